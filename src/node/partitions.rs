@@ -3,7 +3,7 @@
 //! Everything here is idempotent and begins with what is there, so that a crash, or an error, at any point is gone on
 //! from by the next call. A topic is published when all of its partitions are open.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::home::Home;
@@ -44,9 +44,13 @@ impl Node {
     /// Closes the partitions of deleted topics and removes their directories.
     fn remove_deleted(&self) -> Failures {
         let mut failures = Failures::new();
-        let actions = self.driver.lock().actions(self.clock.now());
-        for action in actions {
-            let Action::RemoveTopic { name, id, partitions } = action;
+        // Recording one removal can commit another deletion whose fsync had failed, so query again after each.
+        let mut attempted = BTreeSet::new();
+        let mut next_removal = || {
+            let actions = self.driver.lock().actions(self.clock.now());
+            actions.into_iter().find(|Action::RemoveTopic { id, .. }| attempted.insert(*id))
+        };
+        while let Some(Action::RemoveTopic { name, id, partitions }) = next_removal() {
             let mut topics = Topics::clone(&self.topics.load());
             if topics.get(name.as_str()).is_some_and(|topic| topic.id == id)
                 && let Some(topic) = topics.remove(name.as_str())

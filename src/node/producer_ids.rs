@@ -33,7 +33,11 @@ impl Node {
         if let Some(id) = ids.block.next() {
             return Ok(ProducerId(id));
         }
-        match self.administer_alone(Command::AllocateProducerIds { from: ProducerId(ids.least) })? {
+        let _admin = self.turn()?;
+        let reply = self.administer_alone(Command::AllocateProducerIds { from: ProducerId(ids.least) });
+        // Any command can commit an earlier change whose fsync had failed. Maintenance retries what cannot be applied.
+        self.reconcile_if_due();
+        match reply? {
             Reply::ProducerIds { first } => {
                 ids.block = first.0.saturating_add(1)..first.0.saturating_add(PRODUCER_IDS_PER_BLOCK);
                 Ok(first)

@@ -1,0 +1,76 @@
+//! A metadata change whose fsync failed may still commit when the controller reloads its log. The call that causes the
+//! reload must also apply the change to the open partitions.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use taffrail::{BatchBuilder, Error, Fault, Log, MemoryStorage, OperationKind, Record, TopicConfig};
+
+fn open_with_topic(storage: &MemoryStorage) -> Log {
+    let log = Log::builder("data").storage(storage.shared()).background(false).open().unwrap();
+    log.create_topic("orders", TopicConfig::new()).unwrap();
+    log
+}
+
+fn fail_next_metadata_sync(storage: &MemoryStorage) {
+    let armed = AtomicBool::new(true);
+    storage.fail_when(move |operation| {
+        let matches = operation.kind == OperationKind::Sync && operation.path.starts_with("data/__taffrail_metadata-0");
+        (matches && armed.swap(false, Ordering::Relaxed)).then_some(Fault::Io)
+    });
+}
+
+/// Fails `change` and then allocates a producer id. Returns one log per seed; the seed decides if the change survives.
+fn after_failed_change(change: impl Fn(&Log) -> bool) -> impl Iterator<Item = Log> {
+    (0..16).map(move |seed| {
+        let storage = MemoryStorage::new(seed);
+        let log = open_with_topic(&storage);
+        fail_next_metadata_sync(&storage);
+        assert!(!change(&log));
+        log.producer().open().unwrap();
+        log
+    })
+}
+
+#[test]
+fn producer_id_allocation_applies_a_late_deletion() {
+    let logs = after_failed_change(|log| log.delete_topic("orders").is_ok());
+    let deleted: Vec<_> = logs.filter(|log| log.describe_topic("orders").is_err()).collect();
+    assert!(!deleted.is_empty());
+    for log in deleted {
+        let result = log.producer().open().unwrap().send("orders", Record::new("lost"));
+        assert!(matches!(result, Err(Error::UnknownTopic { .. })), "{result:?}");
+    }
+}
+
+#[test]
+fn producer_id_allocation_opens_late_partitions() {
+    let logs = after_failed_change(|log| log.add_partitions("orders", 3).is_ok());
+    let topics = logs.map(|log| log.describe_topic("orders").unwrap());
+    let grown: Vec<_> = topics.filter(|topic| topic.config.partitions == 3).collect();
+    assert!(!grown.is_empty());
+    assert!(grown.iter().all(|topic| topic.partitions.len() == 3));
+}
+
+#[test]
+fn completing_one_deletion_applies_another_late_deletion() {
+    let mut late_deletions = 0;
+    for seed in 0..16 {
+        let storage = MemoryStorage::new(seed);
+        let log = open_with_topic(&storage);
+        let partition = log.partition("orders", 0).unwrap();
+        log.create_topic("earlier", TopicConfig::new()).unwrap();
+        storage.fail_when(|operation| operation.path.starts_with("data/earlier-0").then_some(Fault::Io));
+        log.delete_topic("earlier").unwrap_err();
+        storage.clear_faults();
+
+        fail_next_metadata_sync(&storage);
+        log.delete_topic("orders").unwrap_err();
+        if log.describe_topic("orders").is_err() {
+            late_deletions += 1;
+            let mut batch = BatchBuilder::new();
+            batch.push(&Record::new("lost")).unwrap();
+            assert!(partition.append(&mut batch).is_err(), "seed {seed}: a deleted partition accepted a record");
+        }
+    }
+    assert!(late_deletions > 0);
+}
