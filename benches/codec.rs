@@ -1,5 +1,4 @@
-//! What batches cost: building them, checking them as a read does, and visiting their records; by the size of a record,
-//! the records in a batch, and the codec.
+//! Benchmarks of building, validating and iterating batches, by record size, records per batch and codec.
 
 use std::hint::black_box;
 
@@ -7,24 +6,24 @@ use bytes::Bytes;
 use criterion::{BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};
 use taffrail::{BatchBuilder, Batches, Compression, Record, Timestamp};
 
-const DECOMPRESSED_BYTES_MAX: usize = 64 << 20;
+const MAX_DECOMPRESSED_BYTES: usize = 64 << 20;
 const TIMESTAMP: Timestamp = Timestamp(1_700_000_000_000);
 
-/// The sizes of a value in bytes, and how many records a batch has.
+/// Pairs of value size in bytes and records per batch.
 const SHAPES: [(usize, usize); 6] = [(100, 1), (100, 100), (1024, 1), (1024, 100), (10_240, 1), (10_240, 10)];
 
 fn codecs() -> Vec<Compression> {
-    let all = [
+    let codecs = [
         (true, Compression::None),
         (cfg!(feature = "gzip"), Compression::Gzip),
         (cfg!(feature = "snappy"), Compression::Snappy),
         (cfg!(feature = "lz4"), Compression::Lz4),
         (cfg!(feature = "zstd"), Compression::Zstd),
     ];
-    all.into_iter().filter(|(is_there, _)| *is_there).map(|(_, codec)| codec).collect()
+    codecs.into_iter().filter(|(is_enabled, _)| *is_enabled).map(|(_, codec)| codec).collect()
 }
 
-/// Values like those of events: words out of a small set, so that they compress some three to one.
+/// Generates event-like values from a small vocabulary. They compress about 3:1.
 fn values(size: usize, count: usize) -> Vec<Vec<u8>> {
     let words = [&b"departure "[..], b"arrival ", b"flight=", b"gate=", b"delayed ", b"{\"carrier\":", b"2013-07-01T"];
     let mut state = 7_u64;
@@ -47,12 +46,12 @@ fn values(size: usize, count: usize) -> Vec<Vec<u8>> {
 fn fill(builder: &mut BatchBuilder, values: &[Vec<u8>]) {
     builder.clear();
     for value in values {
-        builder.push(&Record::new(value).key("customer-7").timestamp(TIMESTAMP)).expect("it fits");
+        builder.push(&Record::new(value).key("customer-7").timestamp(TIMESTAMP)).expect("failed to add a record");
     }
 }
 
-/// Runs `each` for every shape and codec, once by bytes and once by records.
-fn matrix(criterion: &mut Criterion, name: &str, mut each: impl FnMut(&mut criterion::Bencher<'_>, &Case)) {
+/// Benchmarks every shape and codec, reporting throughput in both bytes and records.
+fn bench_cases(criterion: &mut Criterion, name: &str, mut run: impl FnMut(&mut criterion::Bencher<'_>, &Case)) {
     for (unit, by_bytes) in [("bytes", true), ("records", false)] {
         let mut group = criterion.benchmark_group(format!("{name}/{unit}"));
         for case in cases() {
@@ -60,7 +59,7 @@ fn matrix(criterion: &mut Criterion, name: &str, mut each: impl FnMut(&mut crite
             let bytes = Throughput::Bytes(case.size as u64 * count);
             group.throughput(if by_bytes { bytes } else { Throughput::Elements(count) });
             let id = BenchmarkId::new(case.codec.name(), format!("{}x{}B", case.values.len(), case.size));
-            group.bench_with_input(id, &case, |bencher, case| each(bencher, case));
+            group.bench_with_input(id, &case, |bencher, case| run(bencher, case));
         }
         group.finish();
     }
@@ -80,7 +79,7 @@ fn cases() -> Vec<Case> {
             let values = values(size, count);
             let mut builder = BatchBuilder::new().compression(codec);
             fill(&mut builder, &values);
-            let batch = Bytes::copy_from_slice(builder.encode().expect("it has records"));
+            let batch = Bytes::copy_from_slice(builder.encode().expect("failed to encode the batch"));
             cases.push(Case { codec, size, values, batch });
         }
     }
@@ -88,25 +87,28 @@ fn cases() -> Vec<Case> {
 }
 
 fn build(criterion: &mut Criterion) {
-    matrix(criterion, "build", |bencher, case| {
+    bench_cases(criterion, "build", |bencher, case| {
         let mut builder = BatchBuilder::new().compression(case.codec);
         bencher.iter(|| {
             fill(&mut builder, black_box(&case.values));
-            black_box(builder.encode().expect("it has records").len())
+            black_box(builder.encode().expect("failed to encode the batch").len())
         });
     });
 }
 
-fn check(criterion: &mut Criterion) {
-    matrix(criterion, "check", |bencher, case| {
-        bencher.iter(|| Batches::parse(black_box(case.batch.clone()), DECOMPRESSED_BYTES_MAX).expect("it is whole"));
+fn validate(criterion: &mut Criterion) {
+    bench_cases(criterion, "validate", |bencher, case| {
+        bencher.iter(|| {
+            Batches::parse(black_box(case.batch.clone()), MAX_DECOMPRESSED_BYTES).expect("failed to parse the batch")
+        });
     });
 }
 
-fn check_and_visit(criterion: &mut Criterion) {
-    matrix(criterion, "check and visit", |bencher, case| {
+fn validate_and_iterate(criterion: &mut Criterion) {
+    bench_cases(criterion, "validate and iterate", |bencher, case| {
         bencher.iter(|| {
-            let batches = Batches::parse(black_box(case.batch.clone()), DECOMPRESSED_BYTES_MAX).expect("it is whole");
+            let batches = Batches::parse(black_box(case.batch.clone()), MAX_DECOMPRESSED_BYTES)
+                .expect("failed to parse the batch");
             for batch in &batches {
                 for record in batch.records() {
                     black_box((record.key(), record.value()));
@@ -116,5 +118,5 @@ fn check_and_visit(criterion: &mut Criterion) {
     });
 }
 
-criterion_group!(benches, build, check, check_and_visit);
+criterion_group!(benches, build, validate, validate_and_iterate);
 criterion_main!(benches);

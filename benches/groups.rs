@@ -1,61 +1,62 @@
-//! What a coordinator of groups costs, without its log: 1,000 members over 1,000 partitions. The target of all of them, a
-//! heartbeat where nothing changes, one where a member is led on, and all of them joining one after the other.
+//! Benchmarks of the group coordinator without its log, with 1,000 members and 1,000 partitions: target assignment,
+//! steady-state heartbeats, reconciliation and joining.
 
 use std::hint::black_box;
 use std::time::{Duration, Instant};
 
 use criterion::{BatchSize, Criterion, criterion_group, criterion_main};
-use taffrail::testkit::crowd::Crowd;
+use taffrail::testkit::group_bench::SimulatedGroup;
 
 const MEMBERS: usize = 1000;
 const PARTITIONS: u32 = 1000;
 
-fn steps(criterion: &mut Criterion) {
+fn single_operations(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("groups/1000 members");
     group.sample_size(20).warm_up_time(Duration::from_millis(300)).measurement_time(Duration::from_secs(2));
-    let mut crowd = Crowd::settled(MEMBERS, 0);
-    crowd.topic(PARTITIONS);
-    group.bench_function("target of 1000 partitions", |bencher| {
-        bencher.iter(|| black_box(crowd.target_from_nothing()));
+    let mut members = SimulatedGroup::stable(MEMBERS, 0);
+    members.set_partition_count(PARTITIONS);
+    group.bench_function("assign 1000 partitions", |bencher| {
+        bencher.iter(|| black_box(members.compute_target_assignment()));
     });
-    let mut crowd = Crowd::settled(MEMBERS, PARTITIONS);
+    let mut members = SimulatedGroup::stable(MEMBERS, PARTITIONS);
     let mut member = 0;
     group.bench_function("heartbeat", |bencher| {
         bencher.iter(|| {
             member = (member + 1) % MEMBERS;
-            assert_eq!(crowd.report(member), 0, "nothing changes");
+            assert_eq!(members.heartbeat(member), 0, "a steady-state heartbeat should write no records");
         });
     });
     group.finish();
 }
 
-/// One iteration is all heartbeats.
-fn rounds(criterion: &mut Criterion) {
-    let mut group = criterion.benchmark_group("groups/all of 1000 members");
+/// Each iteration sends one heartbeat per member.
+fn whole_group(criterion: &mut Criterion) {
+    let mut group = criterion.benchmark_group("groups/all 1000 members");
     group.sample_size(10).warm_up_time(Duration::from_millis(300)).measurement_time(Duration::from_secs(3));
-    group.bench_function("are led on", |bencher| {
-        bencher.iter_custom(|iterations| (0..iterations).map(|_| time_of_leading()).sum());
+    group.bench_function("reconcile", |bencher| {
+        bencher.iter_custom(|iterations| (0..iterations).map(|_| time_reconciliation()).sum());
     });
-    group.bench_function("join one after the other", |bencher| {
+    group.bench_function("join sequentially", |bencher| {
         bencher.iter_batched(
-            || Crowd::outside(MEMBERS, PARTITIONS),
-            |mut crowd| (0..MEMBERS).map(|member| crowd.report(member)).sum::<usize>(),
+            || SimulatedGroup::unjoined(MEMBERS, PARTITIONS),
+            |mut members| (0..MEMBERS).map(|member| members.heartbeat(member)).sum::<usize>(),
             BatchSize::PerIteration,
         );
     });
     group.finish();
 }
 
-/// The heartbeats behind a new target: the first computes it, and each is given its partition.
-fn time_of_leading() -> Duration {
-    let mut crowd = Crowd::settled(MEMBERS, 0);
-    crowd.topic(PARTITIONS);
+/// Times one heartbeat per member after a topic change. The first computes the target assignment, and each member
+/// receives its partition.
+fn time_reconciliation() -> Duration {
+    let mut members = SimulatedGroup::stable(MEMBERS, 0);
+    members.set_partition_count(PARTITIONS);
     let started = Instant::now();
-    let records = (0..MEMBERS).map(|member| crowd.report(member)).sum::<usize>();
-    let time = started.elapsed();
+    let records = (0..MEMBERS).map(|member| members.heartbeat(member)).sum::<usize>();
+    let elapsed = started.elapsed();
     assert_eq!(records, 2 * MEMBERS + 1);
-    time
+    elapsed
 }
 
-criterion_group!(benches, steps, rounds);
+criterion_group!(benches, single_operations, whole_group);
 criterion_main!(benches);

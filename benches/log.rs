@@ -1,6 +1,7 @@
-//! What a log of topics costs through its front doors: sending by the size of a record, the number of partitions and the
-//! codec, and polling everything back. Topics are not synced (`Durability::Os`): what a sync costs is the disk's, and
-//! `ratios` measures it beside a raw loop.
+//! Benchmarks of producing and polling through a `Log`, by record size, partition count and codec.
+//!
+//! Topics use `Durability::Os`, because sync time depends on the disk. The `ratios` benchmark compares synced writes
+//! with a raw baseline.
 
 use std::hint::black_box;
 use std::time::{Duration, Instant};
@@ -10,10 +11,10 @@ use taffrail::{Compression, Durability, Log, Record, Retention, TopicConfig};
 use tempfile::TempDir;
 
 const TOPIC: &str = "events";
-/// How many bytes of values one iteration sends or polls.
+/// The total value bytes sent or polled per iteration.
 const BYTES: usize = 8 << 20;
 
-/// What a benchmark sends or polls.
+/// The parameters of one benchmark.
 #[derive(Clone, Copy)]
 struct Case {
     record_bytes: usize,
@@ -24,7 +25,7 @@ struct Case {
 impl Case {
     fn all() -> Vec<Self> {
         let case = |record_bytes, partitions, codec| Self { record_bytes, partitions, codec };
-        let mut all = vec![
+        let mut cases = vec![
             case(100, 1, Compression::None),
             case(1024, 1, Compression::None),
             case(1024, 16, Compression::None),
@@ -32,72 +33,72 @@ impl Case {
             case(10_240, 1, Compression::None),
         ];
         let lz4 = || case(1024, 1, Compression::Lz4);
-        all.extend(cfg!(feature = "lz4").then(lz4));
+        cases.extend(cfg!(feature = "lz4").then(lz4));
         let zstd = || case(1024, 1, Compression::Zstd);
-        all.extend(cfg!(feature = "zstd").then(zstd));
-        all
+        cases.extend(cfg!(feature = "zstd").then(zstd));
+        cases
     }
 
     fn id(&self) -> BenchmarkId {
-        BenchmarkId::new(self.codec.name(), format!("{} B to {}", self.record_bytes, self.partitions))
+        BenchmarkId::new(self.codec.name(), format!("{} B, {} partitions", self.record_bytes, self.partitions))
     }
 
     fn records(&self) -> usize {
         BYTES / self.record_bytes
     }
 
-    /// A new log with the topic, in a directory that goes with it.
-    fn log(&self) -> (Log, TempDir) {
-        let home = tempfile::tempdir().expect("a temporary directory can be made");
-        let log = Log::open(home.path()).expect("a new directory opens");
+    /// Creates a log and its topic in a temporary directory.
+    fn create_log(&self) -> (Log, TempDir) {
+        let directory = tempfile::tempdir().expect("failed to create a temporary directory");
+        let log = Log::open(directory.path()).expect("failed to open the log");
         let config = TopicConfig::new()
             .partitions(self.partitions)
             .durability(Durability::Os)
             .retention(Retention::forever())
             .compression(self.codec);
-        log.create_topic(TOPIC, config).expect("the topic is new");
-        (log, home)
+        log.create_topic(TOPIC, config).expect("failed to create the topic");
+        (log, directory)
     }
 
-    /// Text with some repetition, so that codecs find something.
+    /// Returns compressible text.
     fn value(&self) -> String {
         let mut value: String = (0..).map(|word| format!("item {}; ", word % 97)).take(self.record_bytes / 7).collect();
         value.truncate(self.record_bytes);
         value
     }
 
-    /// Sends one iteration's records and says how long that took.
+    /// Sends one iteration's records and returns the elapsed time.
     fn send(&self, log: &Log) -> Duration {
         let value = self.value();
-        let keys: Vec<_> = (0..1000).map(|number| format!("customer-{number}")).collect();
-        let producer = log.producer().open().expect("the settings are sound");
+        let keys: Vec<_> = (0..1000).map(|index| format!("customer-{index}")).collect();
+        let producer = log.producer().open().expect("failed to open the producer");
         let started = Instant::now();
-        for number in 0..self.records() {
-            let record = Record::new(&value).key(&keys[number % keys.len()]);
-            let _not_waited_for = producer.send(TOPIC, record).expect("the record is taken");
+        for index in 0..self.records() {
+            let record = Record::new(&value).key(&keys[index % keys.len()]);
+            let _delivery = producer.send(TOPIC, record).expect("failed to send a record");
         }
-        producer.flush().expect("everything is appended");
+        producer.flush().expect("failed to flush the producer");
         started.elapsed()
     }
 
-    /// Polls all of it and says how long that took.
+    /// Polls all records and returns the elapsed time.
     fn poll(&self, log: &Log) -> Duration {
-        let mut reader = log.reader().topics([TOPIC]).open().expect("the topic is there");
+        let mut reader = log.reader().topics([TOPIC]).open().expect("failed to open the reader");
         let started = Instant::now();
-        let mut left = self.records();
-        while left > 0 {
-            let polled = reader.poll(Duration::from_secs(10)).expect("the log is sound");
-            for record in &polled {
+        let mut remaining = self.records();
+        while remaining > 0 {
+            let records = reader.poll(Duration::from_secs(10)).expect("failed to poll");
+            for record in &records {
                 black_box(record.value());
-                left -= 1;
+                remaining -= 1;
             }
         }
         started.elapsed()
     }
 }
 
-/// Runs `each` for every case, once by bytes of values and once by records.
-fn matrix(criterion: &mut Criterion, name: &str, each: impl Fn(&Case, u64) -> Duration) {
+/// Benchmarks every case, reporting throughput in both value bytes and records.
+fn bench_cases(criterion: &mut Criterion, name: &str, run: impl Fn(&Case, u64) -> Duration) {
     for unit in ["bytes", "records"] {
         let mut group = criterion.benchmark_group(format!("{name}/{unit}"));
         group.sample_size(10).warm_up_time(Duration::from_millis(300)).measurement_time(Duration::from_secs(1));
@@ -108,7 +109,7 @@ fn matrix(criterion: &mut Criterion, name: &str, each: impl Fn(&Case, u64) -> Du
                 _ => Throughput::Elements(records),
             });
             group.bench_with_input(case.id(), &case, |bencher, case| {
-                bencher.iter_custom(|iterations| each(case, iterations));
+                bencher.iter_custom(|iterations| run(case, iterations));
             });
         }
         group.finish();
@@ -117,19 +118,19 @@ fn matrix(criterion: &mut Criterion, name: &str, each: impl Fn(&Case, u64) -> Du
 
 /// One iteration sends 8 MiB of values to a new log.
 fn producer(criterion: &mut Criterion) {
-    matrix(criterion, "producer", |case, iterations| {
-        let one = |_| {
-            let (log, _home) = case.log();
+    bench_cases(criterion, "producer", |case, iterations| {
+        let run_once = |_| {
+            let (log, _directory) = case.create_log();
             case.send(&log)
         };
-        (0..iterations).map(one).sum()
+        (0..iterations).map(run_once).sum()
     });
 }
 
 /// One iteration polls 8 MiB of values from the beginning.
 fn reader(criterion: &mut Criterion) {
-    matrix(criterion, "reader", |case, iterations| {
-        let (log, _home) = case.log();
+    bench_cases(criterion, "reader", |case, iterations| {
+        let (log, _directory) = case.create_log();
         case.send(&log);
         (0..iterations).map(|_| case.poll(&log)).sum()
     });

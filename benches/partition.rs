@@ -1,6 +1,8 @@
-//! What a partition costs on the disk of this machine: appending, fetching, and opening; by the size of a record, the
-//! records in a batch, and the codec. Appends are not synced (`Durability::Os`): what a sync costs is the disk's, and
-//! `ratios` measures it beside a raw loop.
+//! Benchmarks of appending to, fetching from and opening an on-disk partition, by record size, records per batch and
+//! codec.
+//!
+//! Appends use `Durability::Os`, because sync time depends on the disk. The `ratios` benchmark compares synced writes
+//! with a raw baseline.
 
 use std::fs;
 use std::hint::black_box;
@@ -14,25 +16,25 @@ use tempfile::TempDir;
 const TIMESTAMP: Timestamp = Timestamp(1_700_000_000_000);
 const CONFIG: PartitionConfig = PartitionConfig::new().durability(Durability::Os);
 
-/// The sizes of a value in bytes, and how many records a batch has.
+/// Pairs of value size in bytes and records per batch.
 const SHAPES: [(usize, usize); 5] = [(100, 1), (100, 100), (1024, 1), (1024, 100), (10_240, 10)];
-/// A log is begun anew when it has this many bytes of values.
+/// The partition is recreated after this many value bytes.
 const LOG_BYTES: usize = 64 << 20;
-/// What one iteration of a fetch goes through.
+/// The value bytes read per fetch iteration.
 const FETCH_BYTES: usize = 4 << 20;
 
 fn codecs() -> Vec<Compression> {
-    let all = [
+    let codecs = [
         (true, Compression::None),
         (cfg!(feature = "gzip"), Compression::Gzip),
         (cfg!(feature = "snappy"), Compression::Snappy),
         (cfg!(feature = "lz4"), Compression::Lz4),
         (cfg!(feature = "zstd"), Compression::Zstd),
     ];
-    all.into_iter().filter(|(is_there, _)| *is_there).map(|(_, codec)| codec).collect()
+    codecs.into_iter().filter(|(is_enabled, _)| *is_enabled).map(|(_, codec)| codec).collect()
 }
 
-/// What a benchmark appends or fetches.
+/// The parameters of one benchmark.
 #[derive(Clone, Copy)]
 struct Case {
     record_bytes: usize,
@@ -46,10 +48,10 @@ impl Case {
         let case =
             |codec| shapes.clone().map(move |(record_bytes, batch_records)| (*record_bytes, *batch_records, codec));
         let cases = codecs().into_iter().flat_map(case);
-        // A codec works on batches: one record at a time says nothing about it.
-        let tells = |(_, records, codec): &(usize, usize, Compression)| *records > 1 || *codec == Compression::None;
+        // Compression works on whole batches, so skip compressed single-record cases.
+        let is_useful = |(_, records, codec): &(usize, usize, Compression)| *records > 1 || *codec == Compression::None;
         let make = |(record_bytes, batch_records, codec)| Self { record_bytes, batch_records, codec };
-        cases.filter(tells).map(make).collect()
+        cases.filter(is_useful).map(make).collect()
     }
 
     fn id(&self) -> BenchmarkId {
@@ -60,11 +62,11 @@ impl Case {
         self.record_bytes * self.batch_records
     }
 
-    /// Text with some repetition, so that codecs find something.
+    /// Returns compressible values for one batch.
     fn values(&self) -> Vec<String> {
-        let words = |number: usize| (0..).map(move |word| format!("{:04x} item {}; ", word * number, word % 7));
-        let value = |number: usize| {
-            let mut value = words(number).take(self.record_bytes / 12 + 1).collect::<Vec<_>>().concat();
+        let words = |index: usize| (0..).map(move |word| format!("{:04x} item {}; ", word * index, word % 7));
+        let value = |index: usize| {
+            let mut value = words(index).take(self.record_bytes / 12 + 1).collect::<Vec<_>>().concat();
             value.truncate(self.record_bytes);
             value
         };
@@ -78,65 +80,65 @@ impl Case {
 
 fn fill(batch: &mut BatchBuilder, values: &[String]) {
     for value in values {
-        batch.push(&Record::new(value).key("customer-7").timestamp(TIMESTAMP)).expect("it fits");
+        batch.push(&Record::new(value).key("customer-7").timestamp(TIMESTAMP)).expect("failed to add a record");
     }
 }
 
-fn temporary() -> TempDir {
-    tempfile::tempdir().expect("a temporary directory can be made")
+fn temp_dir() -> TempDir {
+    tempfile::tempdir().expect("failed to create a temporary directory")
 }
 
 fn open(path: &Path) -> Partition {
-    Partition::open(path, CONFIG).expect("the partition opens")
+    Partition::open(path, CONFIG).expect("failed to open the partition")
 }
 
-/// Runs `each` for every case, once by bytes of values and once by records.
-fn matrix(
+/// Benchmarks every case, reporting throughput in both value bytes and records.
+fn bench_cases(
     criterion: &mut Criterion,
     name: &str,
-    work: impl Fn(&Case) -> usize,
-    each: impl Fn(&mut Bencher<'_>, &Case),
+    batches_per_iteration: impl Fn(&Case) -> usize,
+    run: impl Fn(&mut Bencher<'_>, &Case),
 ) {
     for unit in ["bytes", "records"] {
         let mut group = criterion.benchmark_group(format!("{name}/{unit}"));
         group.sample_size(10).warm_up_time(Duration::from_millis(300)).measurement_time(Duration::from_secs(1));
         for case in Case::all() {
-            let batches = work(&case) as u64;
+            let batches = batches_per_iteration(&case) as u64;
             group.throughput(match unit {
                 "bytes" => Throughput::Bytes(batches * case.batch_bytes() as u64),
                 _ => Throughput::Elements(batches * case.batch_records as u64),
             });
-            group.bench_with_input(case.id(), &case, &each);
+            group.bench_with_input(case.id(), &case, &run);
         }
         group.finish();
     }
 }
 
-/// One iteration appends one batch. Logs are made and removed outside of the time that counts.
+/// One iteration appends one batch. Creating and removing the partition is not timed.
 fn append(criterion: &mut Criterion) {
-    matrix(
+    bench_cases(
         criterion,
         "append",
         |_| 1,
         |bencher, case| {
-            let (values, mut batch, directory) = (case.values(), case.builder(), temporary());
+            let (values, mut batch, directory) = (case.values(), case.builder(), temp_dir());
             let path = directory.path().join("append-0");
             bencher.iter_custom(|iterations| {
-                let (mut time, mut left) = (Duration::ZERO, iterations);
-                while left > 0 {
-                    let count = left.min((LOG_BYTES / case.batch_bytes()) as u64);
+                let (mut elapsed, mut remaining) = (Duration::ZERO, iterations);
+                while remaining > 0 {
+                    let count = remaining.min((LOG_BYTES / case.batch_bytes()) as u64);
                     let partition = open(&path);
                     let started = Instant::now();
                     for _ in 0..count {
                         fill(&mut batch, &values);
-                        let _not_waited_for = partition.append(&mut batch).expect("it is taken");
+                        let _append = partition.append(&mut batch).expect("failed to append a batch");
                     }
-                    time += started.elapsed();
+                    elapsed += started.elapsed();
                     drop(partition);
-                    fs::remove_dir_all(&path).expect("it is there");
-                    left -= count;
+                    fs::remove_dir_all(&path).expect("failed to remove the directory");
+                    remaining -= count;
                 }
-                time
+                elapsed
             });
         },
     );
@@ -145,17 +147,17 @@ fn append(criterion: &mut Criterion) {
 /// One iteration fetches a log of 4 MiB and visits its records.
 fn fetch(criterion: &mut Criterion) {
     let batches = |case: &Case| FETCH_BYTES / case.batch_bytes();
-    matrix(criterion, "fetch", batches, |bencher, case| {
-        let (values, mut batch, directory) = (case.values(), case.builder(), temporary());
+    bench_cases(criterion, "fetch", batches, |bencher, case| {
+        let (values, mut batch, directory) = (case.values(), case.builder(), temp_dir());
         let partition = open(&directory.path().join("fetch-0"));
         for _ in 0..batches(case) {
             fill(&mut batch, &values);
-            let _not_waited_for = partition.append(&mut batch).expect("it is taken");
+            let _append = partition.append(&mut batch).expect("failed to append a batch");
         }
         bencher.iter(|| {
-            let mut offset = partition.start();
-            while offset < partition.end() {
-                let fetched = partition.read(offset, ReadOptions::new()).expect("it is sound");
+            let mut offset = partition.log_start_offset();
+            while offset < partition.log_end_offset() {
+                let fetched = partition.read(offset, ReadOptions::new()).expect("failed to read the partition");
                 for record in &fetched {
                     black_box((record.key(), record.value()));
                 }
@@ -165,57 +167,57 @@ fn fetch(criterion: &mut Criterion) {
     });
 }
 
-/// A closed partition with this many segments of 1 MiB each.
-fn closed(directory: &Path, segments: usize) -> PathBuf {
+/// Creates and closes a partition with `segments` segments of 1 MiB each.
+fn create_closed_partition(directory: &Path, segments: usize) -> PathBuf {
     let case = Case { record_bytes: 1024, batch_records: 100, codec: Compression::None };
     let (values, mut batch, path) = (case.values(), case.builder(), directory.join("open-0"));
     let partition = open(&path);
-    for number in 0..segments {
-        if number > 0 {
-            partition.roll().expect("it rolls");
+    for index in 0..segments {
+        if index > 0 {
+            partition.roll().expect("failed to roll the segment");
         }
         for _ in 0..(1 << 20) / case.batch_bytes() {
             fill(&mut batch, &values);
-            let _not_waited_for = partition.append(&mut batch).expect("it is taken");
+            let _append = partition.append(&mut batch).expect("failed to append a batch");
         }
     }
-    partition.close().expect("it closes");
+    partition.close().expect("failed to close the partition");
     path
 }
 
-/// One iteration opens a partition, closed cleanly or not; where not, all of it is checked.
-fn opening(criterion: &mut Criterion) {
+/// One iteration opens a partition. After an unclean shutdown, that validates the whole log.
+fn startup(criterion: &mut Criterion) {
     for (name, is_clean) in [("clean", true), ("after a crash", false)] {
         let mut group = criterion.benchmark_group(format!("open/{name}"));
         group.sample_size(10).warm_up_time(Duration::from_millis(300)).measurement_time(Duration::from_secs(1));
         for segments in [1, 10, 100] {
-            let directory = temporary();
-            let path = closed(directory.path(), segments);
+            let directory = temp_dir();
+            let path = create_closed_partition(directory.path(), segments);
             group.throughput(if is_clean {
                 Throughput::Elements(segments as u64)
             } else {
                 Throughput::Bytes((segments << 20) as u64)
             });
             group.bench_function(BenchmarkId::from_parameter(format!("{segments} segments")), |bencher| {
-                bencher.iter_custom(|iterations| (0..iterations).map(|_| time_of_open(&path, is_clean)).sum());
+                bencher.iter_custom(|iterations| (0..iterations).map(|_| time_open(&path, is_clean)).sum());
             });
         }
         group.finish();
     }
 }
 
-fn time_of_open(path: &Path, is_clean: bool) -> Duration {
+fn time_open(path: &Path, is_clean: bool) -> Duration {
     if !is_clean {
         for file in [".kafka_cleanshutdown", "recovery-point-offset-checkpoint"] {
-            fs::remove_file(path.join(file)).expect("a closed partition has it");
+            fs::remove_file(path.join(file)).expect("failed to remove the file");
         }
     }
     let started = Instant::now();
     let partition = open(path);
-    let time = started.elapsed();
-    assert_eq!(partition.recovery().clean, is_clean, "it was opened as it was left");
-    time
+    let elapsed = started.elapsed();
+    assert_eq!(partition.recovery().clean_shutdown, is_clean, "unexpected shutdown state");
+    elapsed
 }
 
-criterion_group!(benches, append, fetch, opening);
+criterion_group!(benches, append, fetch, startup);
 criterion_main!(benches);

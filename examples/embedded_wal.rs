@@ -1,13 +1,13 @@
-//! A key-value map that survives kill -9: a `BTreeMap` in memory, and every change in a partition first.
+//! A key-value store that survives `kill -9`: an in-memory `BTreeMap` with a partition as its write-ahead log.
 //!
 //! ```text
-//! cargo run --release --example embedded_wal                     20 rounds
+//! cargo run --release --example embedded_wal                    # 20 rounds
 //! cargo run --release --example embedded_wal -- --rounds 200
 //! ```
 //!
-//! It proves it itself. Each round starts this program once more as a child that changes the map and says which
-//! changes were acknowledged, kills it (SIGKILL) at a random moment, opens what it left, and compares: all that was
-//! acknowledged is there, and at most the one change that was under way besides.
+//! Each round spawns a child process that updates the store and prints every acknowledged change. The parent sends
+//! SIGKILL at a random time and reopens the store. It must contain all acknowledged changes, plus at most the one that
+//! was in flight.
 
 #[path = "shared/program.rs"]
 mod program;
@@ -18,52 +18,50 @@ use std::path::Path;
 use std::process::{Command, ExitCode, Stdio};
 use std::time::Duration;
 
-use program::Outcome;
-use taffrail::{BatchBuilder, Hold, Partition, PartitionConfig, ReadOptions, Record};
+use program::AppResult;
+use taffrail::{BatchBuilder, Partition, PartitionConfig, ReadOptions, Record, RetentionPin};
 
-const USAGE: &str = "\
-usage: embedded_wal [--rounds N]
-
-Kills a program that changes a map, N times (20), and checks that everything it acknowledged is there.";
+const USAGE: &str = "usage: embedded_wal [--rounds N]\n\nKills a process that writes to a key-value store N times (default 20), \
+     and checks that no acknowledged change is lost.";
 
 type Map = BTreeMap<String, String>;
 
-/// The map and its log. A change is acknowledged when `put` or `remove` returns.
+/// A map backed by a write-ahead log. A change is durable once `put` or `remove` returns.
 struct Store {
     map: Map,
     log: Partition,
     batch: BatchBuilder,
-    /// The map is what the log says from here on: no retention may remove that.
-    needed: Hold,
+    /// Prevents retention from deleting the records needed to rebuild the map.
+    pin: RetentionPin,
 }
 
 impl Store {
-    /// Replays what is in the log. The log rolls early here, so that something can be trimmed.
+    /// Opens the log and replays it. Segments are small so that checkpoints can delete some.
     fn open(directory: &Path) -> taffrail::Result<Self> {
         let log = Partition::open(directory, PartitionConfig::new().segment_bytes(64 << 10))?;
-        let (mut map, mut offset) = (Map::new(), log.start());
-        while offset < log.end() {
+        let (mut map, mut offset) = (Map::new(), log.log_start_offset());
+        while offset < log.log_end_offset() {
             let fetched = log.read(offset, ReadOptions::new())?;
-            let text = |bytes: Option<&[u8]>| bytes.map(|bytes| String::from_utf8_lossy(bytes).into_owned());
+            let to_string = |bytes: Option<&[u8]>| bytes.map(|bytes| String::from_utf8_lossy(bytes).into_owned());
             for record in &fetched {
-                apply(&mut map, &text(record.key()).unwrap_or_default(), text(record.value()));
+                apply(&mut map, &to_string(record.key()).unwrap_or_default(), to_string(record.value()));
             }
             offset = fetched.next_offset();
         }
-        let needed = log.hold(log.start())?;
-        Ok(Self { map, log, batch: BatchBuilder::new(), needed })
+        let pin = log.pin(log.log_start_offset())?;
+        Ok(Self { map, log, batch: BatchBuilder::new(), pin })
     }
 
     fn put(&mut self, key: &str, value: &str) -> taffrail::Result<()> {
-        self.change(key, Some(value))
+        self.write(key, Some(value))
     }
 
     fn remove(&mut self, key: &str) -> taffrail::Result<()> {
-        self.change(key, None)
+        self.write(key, None)
     }
 
-    /// To the log, to the disk, then to the map.
-    fn change(&mut self, key: &str, value: Option<&str>) -> taffrail::Result<()> {
+    /// Makes a change durable in the log, then applies it to the map.
+    fn write(&mut self, key: &str, value: Option<&str>) -> taffrail::Result<()> {
         self.batch.push(&value.map_or(Record::tombstone(key), |value| Record::new(value).key(key)))?;
         let end = self.log.append(&mut self.batch)?.offsets.end;
         self.log.sync_to(end)?;
@@ -71,10 +69,10 @@ impl Store {
         Ok(())
     }
 
-    /// Repeats the whole map at the end of the log; then nothing before that is needed. A crash on the way does no
-    /// harm: what was repeated so far is what the map says anyway.
+    /// Appends a snapshot of the map and deletes everything before it. A crash midway is harmless, because the snapshot
+    /// only repeats current values.
     fn checkpoint(&mut self) -> taffrail::Result<()> {
-        let begin = self.log.end();
+        let checkpoint_offset = self.log.log_end_offset();
         for (key, value) in &self.map {
             self.batch.push(&Record::new(value).key(key))?;
         }
@@ -83,8 +81,8 @@ impl Store {
         }
         let end = self.log.append(&mut self.batch)?.offsets.end;
         self.log.sync_to(end)?;
-        self.needed = self.log.hold(begin)?;
-        self.log.trim_before(begin)?;
+        self.pin = self.log.pin(checkpoint_offset)?;
+        self.log.advance_log_start_offset(checkpoint_offset)?;
         Ok(())
     }
 }
@@ -96,40 +94,40 @@ fn apply(map: &mut Map, key: &str, value: Option<String>) {
     };
 }
 
-// The proof from here on.
+// The rest of this file is the crash test.
 
-/// The change of this number: every seventh removes a key, the others put one.
-fn change(number: u64) -> (String, Option<String>) {
-    let key = format!("key-{}", number * number % 83);
-    (key, (number % 7 != 6).then(|| format!("value {number}")))
+/// Returns the key and value of a change. Every seventh change is a removal.
+fn nth_change(sequence: u64) -> (String, Option<String>) {
+    let key = format!("key-{}", sequence * sequence % 83);
+    (key, (sequence % 7 != 6).then(|| format!("value {sequence}")))
 }
 
-/// The child: makes changes until it is killed, and says the number of each once it is acknowledged.
-fn write_until_killed(directory: &Path, first: u64) -> Outcome<()> {
+/// Runs in the child: writes changes until killed, printing each sequence number once it is acknowledged.
+fn write_until_killed(directory: &Path, first: u64) -> AppResult<()> {
     let mut store = Store::open(directory)?;
     let mut out = std::io::stdout().lock();
-    for number in first.. {
-        match change(number) {
+    for sequence in first.. {
+        match nth_change(sequence) {
             (key, Some(value)) => store.put(&key, &value)?,
             (key, None) => store.remove(&key)?,
         }
-        writeln!(out, "{number}")?;
-        if number % 100 == 99 {
+        writeln!(out, "{sequence}")?;
+        if sequence % 100 == 99 {
             store.checkpoint()?;
         }
     }
     Ok(())
 }
 
-/// Starts a child, kills it a random time after its first acknowledged change, and says which was its last.
-fn run_and_kill(directory: &Path, first: u64) -> Outcome<u64> {
+/// Spawns a child and kills it at a random time after its first change. Returns the last acknowledged sequence number.
+fn run_and_kill(directory: &Path, first: u64) -> AppResult<u64> {
     let mut child = Command::new(std::env::current_exe()?)
         .args(["--child", &first.to_string()])
         .arg(directory)
         .stdout(Stdio::piped())
         .spawn()?;
-    let mut lines = BufReader::new(child.stdout.take().ok_or("the child's output is piped")?).lines();
-    let first_line = lines.next().ok_or("the child ended before its first change")??;
+    let mut lines = BufReader::new(child.stdout.take().ok_or("the child's stdout is not piped")?).lines();
+    let first_line = lines.next().ok_or("the child exited before its first change")??;
     std::thread::sleep(Duration::from_millis(fastrand::u64(0..150)));
     child.kill()?;
     child.wait()?;
@@ -137,48 +135,51 @@ fn run_and_kill(directory: &Path, first: u64) -> Outcome<u64> {
     Ok(last.parse()?)
 }
 
-fn prove(rounds: u32) -> Outcome<()> {
-    let temporary = tempfile::tempdir()?;
-    let directory = temporary.path().join("map-0");
+fn run_crash_test(rounds: u32) -> AppResult<()> {
+    let temp_dir = tempfile::tempdir()?;
+    let directory = temp_dir.path().join("map-0");
     let (mut expected, mut next) = (Map::new(), 0);
-    let (mut under_way, mut out) = (0, io::stdout());
+    let (mut recovered_in_flight, mut out) = (0, io::stdout());
     for round in 1..=rounds {
         let last = run_and_kill(&directory, next)?;
-        for number in next..=last {
-            let (key, value) = change(number);
+        for sequence in next..=last {
+            let (key, value) = nth_change(sequence);
             apply(&mut expected, &key, value);
         }
         next = last + 1;
         let store = Store::open(&directory)?;
         if store.map != expected {
-            let (key, value) = change(next);
+            let (key, value) = nth_change(next);
             apply(&mut expected, &key, value);
-            (next, under_way) = (next + 1, under_way + 1);
+            (next, recovered_in_flight) = (next + 1, recovered_in_flight + 1);
         }
         if store.map != expected {
-            return Err(format!("round {round}: after change {last} the map is not what was acknowledged").into());
+            return Err(format!(
+                "round {round}: the recovered map does not match the changes acknowledged up to {last}"
+            )
+            .into());
         }
-        let (log, needed) = (&store.log, store.needed.offset());
-        let (keys, end) = (store.map.len(), log.end());
-        writeln!(out, "round {round}: killed after change {last}, {keys} keys, log {needed} to {end}")?;
+        let (log, pinned_offset) = (&store.log, store.pin.offset());
+        let (keys, end) = (store.map.len(), log.log_end_offset());
+        writeln!(out, "round {round}: killed after change {last}, {keys} keys, offsets {pinned_offset} to {end}")?;
     }
     writeln!(
         out,
-        "killed {rounds} times, {} acknowledged changes all there, {under_way} came through besides",
-        next - under_way
+        "killed {rounds} times, recovered all {} acknowledged changes and {recovered_in_flight} in-flight changes",
+        next - recovered_in_flight
     )?;
     Ok(())
 }
 
 fn main() -> ExitCode {
-    program::run(USAGE, std::env::args().skip(1), |arguments| work(&arguments))
+    program::run(USAGE, std::env::args().skip(1), |arguments| try_main(&arguments))
 }
 
-fn work(arguments: &[String]) -> Outcome<()> {
+fn try_main(arguments: &[String]) -> AppResult<()> {
     match arguments.iter().map(String::as_str).collect::<Vec<_>>()[..] {
         ["--child", first, directory] => write_until_killed(Path::new(directory), first.parse()?),
-        ["--rounds", rounds] => prove(rounds.parse()?),
-        [] => prove(20),
-        _ => Err("--rounds N is all it takes".into()),
+        ["--rounds", rounds] => run_crash_test(rounds.parse()?),
+        [] => run_crash_test(20),
+        _ => Err("unexpected arguments; see --help".into()),
     }
 }

@@ -1,14 +1,14 @@
-//! Counts every flight once, although the program that counts is killed again and again.
+//! Exactly-once processing: counts every flight once, even though the processor is killed repeatedly.
 //!
 //! ```text
-//! cargo run --release --example exactly_once                     the flights of examples/data, 12 rounds
-//! cargo run --release --example exactly_once -- --rounds 40      killed 40 times
+//! cargo run --release --example exactly_once                   # 12 rounds
+//! cargo run --release --example exactly_once -- --rounds 40
 //! ```
 //!
-//! A child process reads the flights from a topic, a few at a time. What it adds up of them (flights and minutes of
-//! delay, by carrier) and how far it has read go into one transaction: both count, or none. It is killed with SIGKILL
-//! at a random moment and started again, and begins where the last committed transaction says. At the end the results
-//! are read back and added up: they must be those of a plain loop over the file.
+//! A child process consumes flights in small batches and sums flights and delay minutes per carrier. It commits the
+//! sums and its consumed offsets in one transaction. The parent sends SIGKILL at a random time and restarts the child,
+//! which resumes from the last committed transaction. The final totals must match those computed directly from the
+//! input file.
 
 #[path = "shared/exactly_once.rs"]
 pub(crate) mod exactly_once;
@@ -21,39 +21,37 @@ pub(crate) mod program;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 
-use program::Outcome;
+use program::AppResult;
 
-pub(crate) const USAGE: &str = "\
-usage: exactly_once [--rounds N]
+pub(crate) const USAGE: &str = "usage: exactly_once [--rounds N]\n\nCounts the flights in examples/data in a child process that is killed N \
+     times (default 12), then checks the totals.";
 
-Counts the flights of examples/data in a child process that is killed N times (12), and checks what it has counted.";
-
-const FLIGHTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/examples/data/flights.jsonl");
-const ROUNDS: u64 = 12;
+const FLIGHTS_PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/examples/data/flights.jsonl");
+const DEFAULT_ROUNDS: u64 = 12;
 
 fn main() -> ExitCode {
-    program::run(USAGE, std::env::args().skip(1), |arguments| work(&arguments))
+    program::run(USAGE, std::env::args().skip(1), |arguments| try_main(&arguments))
 }
 
-fn work(arguments: &[String]) -> Outcome<()> {
+fn try_main(arguments: &[String]) -> AppResult<()> {
     match arguments.iter().map(String::as_str).collect::<Vec<_>>()[..] {
-        ["--count", directory] => exactly_once::count(Path::new(directory)),
+        ["--count", directory] => exactly_once::run_processor(Path::new(directory)),
         ["--rounds", rounds] => run(rounds.parse().map_err(|_| "--rounds needs a number")?),
-        [] => run(ROUNDS),
-        _ => Err("only --rounds N is known".into()),
+        [] => run(DEFAULT_ROUNDS),
+        _ => Err("unexpected arguments; see --help".into()),
     }
 }
 
-fn run(rounds: u64) -> Outcome<()> {
-    let temporary = tempfile::tempdir()?;
-    let directory: PathBuf = temporary.path().join("log");
-    let this = std::env::current_exe()?;
-    let child = |directory: &Path| {
-        let mut child = Command::new(&this);
-        child.arg("--count").arg(directory);
-        child
+fn run(rounds: u64) -> AppResult<()> {
+    let temp_dir = tempfile::tempdir()?;
+    let directory: PathBuf = temp_dir.path().join("log");
+    let executable = std::env::current_exe()?;
+    let child_command = |directory: &Path| {
+        let mut command = Command::new(&executable);
+        command.arg("--count").arg(directory);
+        command
     };
-    let proof = exactly_once::run(Path::new(FLIGHTS), &directory, rounds, &child)?;
-    println!("{proof}");
+    let summary = exactly_once::run(Path::new(FLIGHTS_PATH), &directory, rounds, &child_command)?;
+    println!("{summary}");
     Ok(())
 }

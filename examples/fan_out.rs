@@ -1,16 +1,17 @@
-//! One stream, four groups: a fraud check, a ledger, a warehouse loader and a dashboard read the same payments, each at
-//! its own pace. The loader stands still for a day, is warned of the edge of the retention, comes back with six times the
-//! speed of the stream and catches up, while publishing goes on.
+//! Fan-out: four consumer groups read the same stream of payments independently.
+//!
+//! The groups are a fraud check, a ledger, a warehouse loader and a dashboard. The loader stops for a day, and the lag
+//! monitor warns that its unread records are nearing the retention limit. It then restarts and catches up at six times
+//! the produce rate while new payments keep arriving.
 //!
 //! ```text
-//! cargo run --release --example fan_out                   one outage of a day
-//! cargo run --release --example fan_out -- --rounds 3     three, one after the other
-//! cargo run --release --example fan_out -- --follow       every ten minutes of it, slowly enough to watch
+//! cargo run --release --example fan_out                  # one 24-hour outage
+//! cargo run --release --example fan_out -- --rounds 3    # three outages in a row
+//! cargo run --release --example fan_out -- --follow      # slow enough to watch
 //! ```
 //!
-//! Time is virtual: a `ManualClock` that goes on two minutes with each step, so that two days pass in some seconds. The
-//! last line is the proof: nothing was lost or doubled, each account's payments came in order, and the catch-up took a
-//! fifth of the outage.
+//! A `ManualClock` advances two minutes per step, so a day passes in seconds. The program verifies that no payment was
+//! lost or duplicated, that each account's payments arrived in order, and that catching up took a fifth of the outage.
 
 #[path = "shared/fan_out/mod.rs"]
 mod fan_out;
@@ -21,41 +22,39 @@ use std::io::{self, Write};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use fan_out::{Day, table};
-use program::Outcome;
+use fan_out::{Simulation, table};
+use program::AppResult;
 
-const USAGE: &str = "\
-usage: fan_out [--rounds NUMBER] [--follow]
-
-Lets one of four groups stand still for a day, NUMBER times (1), and checks that nothing is lost; --follow is slow enough
-to be watched.";
-/// How long a table stands where it is followed.
-const FRAME: Duration = Duration::from_millis(150);
+const USAGE: &str = "usage: fan_out [--rounds NUMBER] [--follow]\n\nStops one of four consumer groups for a simulated day, \
+     NUMBER times (default 1), and checks that nothing is lost.\n--follow slows the simulation down so that you \
+     can watch it.";
+/// Pause between table updates with `--follow`.
+const FRAME_DELAY: Duration = Duration::from_millis(150);
 
 fn main() -> ExitCode {
-    program::run(USAGE, std::env::args().skip(1), work)
+    program::run(USAGE, std::env::args().skip(1), try_main)
 }
 
-fn work(arguments: Vec<String>) -> Outcome<()> {
-    let (rounds, follow) = parse(arguments)?;
+fn try_main(arguments: Vec<String>) -> AppResult<()> {
+    let (rounds, follow) = parse_args(arguments)?;
     let directory = tempfile::tempdir()?;
     let mut out = io::stdout();
-    let mut day = Day::begin(&directory.path().join("data"))?;
-    let mut screen = table::Screen::new(follow);
+    let mut simulation = Simulation::start(&directory.path().join("data"))?;
+    let mut lag_table = table::LagTable::new(follow);
     for round in 1..=rounds {
-        writeln!(out, "round {round} of {rounds}: the loader will stand still for a day")?;
-        day.outage(|day| {
-            screen.show(day, &mut out)?;
+        writeln!(out, "round {round} of {rounds}: the loader will stop for a day")?;
+        simulation.run_outage(|simulation| {
+            lag_table.render(simulation, &mut out)?;
             if follow {
-                std::thread::sleep(FRAME);
+                std::thread::sleep(FRAME_DELAY);
             }
             Ok(())
         })?;
     }
-    Ok(writeln!(out, "{}", day.prove()?)?)
+    Ok(writeln!(out, "{}", simulation.verify()?)?)
 }
 
-fn parse(arguments: Vec<String>) -> Outcome<(u32, bool)> {
+fn parse_args(arguments: Vec<String>) -> AppResult<(u32, bool)> {
     let (mut rounds, mut follow) = (1, false);
     let mut arguments = arguments.into_iter();
     while let Some(argument) = arguments.next() {
@@ -63,10 +62,10 @@ fn parse(arguments: Vec<String>) -> Outcome<(u32, bool)> {
             "--rounds" => {
                 let text = arguments.next().unwrap_or_default();
                 let number = text.parse().ok().filter(|number| *number > 0);
-                rounds = number.ok_or_else(|| format!("--rounds is a whole number from 1 on, not {text:?}"))?;
+                rounds = number.ok_or_else(|| format!("--rounds must be a positive integer, got {text:?}"))?;
             }
             "--follow" => follow = true,
-            other => return Err(format!("{other} is not known; --help names every flag").into()),
+            other => return Err(format!("unknown argument {other}; see --help").into()),
         }
     }
     Ok((rounds, follow))

@@ -1,14 +1,13 @@
-//! The latest state of many things as a log: of each aircraft its last flight, whatever came before.
+//! Log compaction: keeps the latest flight of each aircraft.
 //!
 //! ```text
-//! cargo run --release --example latest_state                     the flights of examples/data
-//! cargo run --release --example latest_state -- PATH             another file of that shape
+//! cargo run --release --example latest_state            # the flights in examples/data
+//! cargo run --release --example latest_state -- PATH    # another file in the same format
 //! ```
 //!
-//! The topic is compacted: of each key (the aircraft) the log keeps the last record, at the offset that it always had. A
-//! reader that begins at the start of the log, and knows nothing, comes to the same state as one that has seen every
-//! record; it only has less to read. Flights without an aircraft have no key, and are left out. In a program that goes on
-//! compaction happens in the background; here it is asked for, so that there is something to look at.
+//! A compacted topic retains the last record of each key at its original offset. A new reader therefore reaches the
+//! same state as one that saw every record, but reads less. The key is the aircraft's tail number, and flights without
+//! one are skipped. Compaction normally runs in the background; this example triggers it explicitly to show the result.
 
 #[path = "shared/flights.rs"]
 pub(crate) mod flights;
@@ -20,109 +19,112 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use program::Outcome;
-use taffrail::{Cleanup, Log, Record, TopicConfig};
+use program::AppResult;
+use taffrail::{CleanupPolicy, Log, Record, TopicConfig};
 
-pub(crate) const USAGE: &str = "\
-usage: latest_state [PATH]
+pub(crate) const USAGE: &str = "usage: latest_state [PATH]\n\nPublishes the flights in PATH (JSON Lines, default: examples/data) to a \
+     compacted topic,\nthen rebuilds the latest flight of each aircraft from the compacted log.";
 
-Publishes the flights in PATH, a JSON object a line (without it those of examples/data), to a compacted topic, and builds
-the last flight of each aircraft from what compaction leaves.";
-
-const FLIGHTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/examples/data/flights.jsonl");
+const FLIGHTS_PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/examples/data/flights.jsonl");
 const TOPIC: &str = "aircraft";
 const PARTITIONS: u32 = 4;
-/// Small, so that a week of flights fills several.
+/// Small enough that a week of flights fills several segments.
 const SEGMENT_BYTES: u32 = 128 << 10;
 
-/// The last flight of each aircraft.
-type State = BTreeMap<String, String>;
+/// The latest flight by tail number.
+type LatestFlights = BTreeMap<String, String>;
 
 fn main() -> ExitCode {
-    program::run(USAGE, std::env::args().skip(1), work)
+    program::run(USAGE, std::env::args().skip(1), try_main)
 }
 
-pub(crate) fn work(arguments: Vec<String>) -> Outcome<()> {
+pub(crate) fn try_main(arguments: Vec<String>) -> AppResult<()> {
     let mut path = None;
     for argument in arguments {
         if argument.starts_with('-') {
-            return Err(format!("{argument} is not known: PATH is").into());
+            return Err(format!("unknown flag {argument}; see --help").into());
         }
         if path.is_some() {
-            return Err(format!("one file at a time: what is {argument:?} for?").into());
+            return Err(format!("unexpected argument {argument:?}: only one PATH is allowed").into());
         }
         path = Some(PathBuf::from(argument));
     }
-    let path = path.unwrap_or_else(|| FLIGHTS.into());
-    let temporary = tempfile::tempdir()?;
-    run(&path, &temporary.path().join("log"), &mut io::stdout())
+    let path = path.unwrap_or_else(|| FLIGHTS_PATH.into());
+    let temp_dir = tempfile::tempdir()?;
+    run(&path, &temp_dir.path().join("log"), &mut io::stdout())
 }
 
-/// Publishes, compacts, and proves that a new reader comes to the same state.
-pub(crate) fn run(path: &Path, directory: &Path, out: &mut impl Write) -> Outcome<()> {
+/// Publishes and compacts the flights, then checks that a new reader rebuilds the same state.
+pub(crate) fn run(path: &Path, directory: &Path, out: &mut impl Write) -> AppResult<()> {
     let log = Log::open(directory)?;
-    let config = TopicConfig::new().partitions(PARTITIONS).cleanup(Cleanup::Compact).segment_bytes(SEGMENT_BYTES);
+    let config =
+        TopicConfig::new().partitions(PARTITIONS).cleanup_policy(CleanupPolicy::Compact).segment_bytes(SEGMENT_BYTES);
     log.ensure_topic(TOPIC, config)?;
     let (published, expected) = publish(&log, path)?;
     writeln!(out, "published {published} flights of {} aircraft", expected.len())?;
     compact(&log, out)?;
     log.close()?;
 
-    // Whoever comes now has seen nothing of it.
+    // Reopen the log and read it as a new application would.
     let log = Log::open(directory)?;
     let (read, state) = rebuild(&log)?;
     log.close()?;
     if state != expected {
-        return Err(format!("of {} aircraft {} came back, or other flights", expected.len(), state.len()).into());
+        return Err(format!(
+            "the rebuilt state differs from the published state ({} aircraft published, {} rebuilt)",
+            expected.len(),
+            state.len()
+        )
+        .into());
     }
     if read != state.len() {
-        return Err(format!("{read} records are left, {} are needed", state.len()).into());
+        return Err(format!("{read} records remain after compaction, expected {}", state.len()).into());
     }
     let count = state.len();
-    writeln!(out, "rebuilt the last flight of {count} aircraft from {read} records of {published}: all as published")?;
+    writeln!(out, "rebuilt the latest flight of {count} aircraft from {read} of {published} records")?;
     Ok(())
 }
 
-/// Sends all flights that have an aircraft; answers how many, and the last of each aircraft.
-fn publish(log: &Log, path: &Path) -> Outcome<(usize, State)> {
+/// Sends every flight that has a tail number. Returns the record count and the expected state.
+fn publish(log: &Log, path: &Path) -> AppResult<(usize, LatestFlights)> {
     let producer = log.producer().open()?;
-    let mut last = State::new();
+    let mut latest = LatestFlights::new();
     let mut count = 0;
     for flight in flights::read(path)? {
         let Some(tail) = flight.tail else { continue };
         drop(producer.send(TOPIC, Record::new(&flight.line).key(&tail).timestamp(flight.scheduled))?);
-        last.insert(tail, flight.line);
+        latest.insert(tail, flight.line);
         count += 1;
     }
     producer.close()?;
-    Ok((count, last))
+    Ok((count, latest))
 }
 
-/// Compacts every partition to its end.
-fn compact(log: &Log, out: &mut impl Write) -> Outcome<()> {
-    for number in 0..PARTITIONS {
-        let partition = log.partition(TOPIC, number)?;
-        // What is appended to is not compacted: it is closed, and another segment begun.
+/// Compacts every partition up to its log end offset.
+fn compact(log: &Log, out: &mut impl Write) -> AppResult<()> {
+    for index in 0..PARTITIONS {
+        let partition = log.partition(TOPIC, index)?;
+        // The active segment is never compacted, so roll it first.
         partition.roll()?;
-        let done = log.compact(TOPIC, number)?;
-        writeln!(out, "partition {number}: {done}")?;
+        let report = log.compact(TOPIC, index)?;
+        writeln!(out, "partition {index}: {report}")?;
     }
     Ok(())
 }
 
-/// Reads the topic from its start to its end; answers how many records there were, and the last of each aircraft.
-fn rebuild(log: &Log) -> Outcome<(usize, State)> {
+/// Reads the whole topic. Returns the record count and the resulting state.
+fn rebuild(log: &Log) -> AppResult<(usize, LatestFlights)> {
     let mut reader = log.reader().topics([TOPIC]).open()?;
-    let mut state = State::new();
+    let mut state = LatestFlights::new();
     let mut count = 0;
     loop {
-        let polled = reader.try_poll()?;
-        if polled.is_empty() {
+        let records = reader.try_poll()?;
+        if records.is_empty() {
             return Ok((count, state));
         }
-        for record in &polled {
+        for record in &records {
             count += 1;
-            let key = record.key().ok_or("a compacted topic has keys")?;
+            let key = record.key().ok_or("record in a compacted topic has no key")?;
             let tail = String::from_utf8(key.to_vec())?;
             match record.value_str() {
                 Some(line) => state.insert(tail, line.to_owned()),

@@ -1,19 +1,19 @@
-//! Publishes real events to a topic, reads them back, and replays from the middle.
+//! Publishes real flight data to a topic, reads it back, and replays it from an offset and from a timestamp.
 //!
 //! ```text
-//! cargo run --release --example quickstart                       the flights of examples/data
-//! cargo run --release --example quickstart -- PATH               another file of that shape
-//! cargo run --release --example quickstart -- --data DIR         keeps the log in DIR
+//! cargo run --release --example quickstart                  # the flights in examples/data
+//! cargo run --release --example quickstart -- PATH          # another file in the same format
+//! cargo run --release --example quickstart -- --data DIR    # keep the log in DIR
 //! ```
 //!
-//! Each flight is a record: the key is the aircraft (`tail`), the time is the scheduled departure, the value is the
-//! line. What was published must come back whole, and each aircraft's flights in the order in which they were sent.
-//! Run again on the same directory it publishes the file behind what is there, and reads and checks its own part.
+//! Each flight becomes a record. The key is the aircraft's tail number, the timestamp is the scheduled departure, and
+//! the value is the line of JSON. The program checks that every record is read back unchanged, in send order per key. A
+//! second run on the same directory appends the file again and checks only the new records.
 
 #[path = "shared/flights.rs"]
 pub(crate) mod flights;
-#[path = "shared/place.rs"]
-mod place;
+#[path = "shared/log_dir.rs"]
+mod log_dir;
 #[path = "shared/program.rs"]
 pub(crate) mod program;
 
@@ -25,62 +25,60 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use flights::Flight;
-use program::Outcome;
+use program::AppResult;
 use taffrail::{Log, Offset, Reader, Record, RecordView, Retention, TopicConfig, TopicPartition};
 
-pub(crate) const USAGE: &str = "\
-usage: quickstart [PATH] [--data DIR]
+pub(crate) const USAGE: &str = "usage: quickstart [PATH] [--data DIR]\n\nPublishes the flights in PATH (JSON Lines, default: \
+     examples/data), reads them back and checks them.\nThe log is stored in DIR, or in a temporary directory that \
+     is deleted on exit.";
 
-Publishes the flights in PATH, a JSON object a line (without it those of examples/data), reads them back and checks them.
-The log is kept in DIR; without it, it goes at the end.";
-
-const FLIGHTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/examples/data/flights.jsonl");
+const FLIGHTS_PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/examples/data/flights.jsonl");
 const TOPIC: &str = "flights";
 const PARTITIONS: u32 = 8;
-/// Everything is there before it is read: who waits as long as this waits for what does not come.
-const PATIENCE: Duration = Duration::from_secs(10);
+/// All records are durable before reading starts, so a timeout means that some are missing.
+const POLL_TIMEOUT: Duration = Duration::from_secs(10);
 
 fn main() -> ExitCode {
-    program::run(USAGE, std::env::args().skip(1), work)
+    program::run(USAGE, std::env::args().skip(1), try_main)
 }
 
-pub(crate) fn work(arguments: Vec<String>) -> Outcome<()> {
-    let (path, data) = parse(arguments)?;
-    if let Some(data) = &data {
-        check_is_ours(data)?;
+pub(crate) fn try_main(arguments: Vec<String>) -> AppResult<()> {
+    let (path, data_dir) = parse_args(arguments)?;
+    if let Some(data_dir) = &data_dir {
+        check_data_dir(data_dir)?;
     }
-    // Dropped at the end, a temporary directory goes with all that is in it.
-    let temporary = tempfile::tempdir()?;
-    let directory = data.unwrap_or_else(|| temporary.path().join("log"));
+    // The temporary directory is deleted on drop.
+    let temp_dir = tempfile::tempdir()?;
+    let directory = data_dir.unwrap_or_else(|| temp_dir.path().join("log"));
     let mut out = io::stdout();
     let summary = run(&path, &directory, &mut out)?;
     Ok(writeln!(out, "{summary}")?)
 }
 
-/// The file to publish, and the directory to keep the log in.
-fn parse(arguments: Vec<String>) -> Outcome<(PathBuf, Option<PathBuf>)> {
-    let (mut path, mut data) = (None, None);
+/// Returns the input file and the log directory, if one was given.
+fn parse_args(arguments: Vec<String>) -> AppResult<(PathBuf, Option<PathBuf>)> {
+    let (mut path, mut data_dir) = (None, None);
     let mut arguments = arguments.into_iter();
     while let Some(argument) = arguments.next() {
         match argument.as_str() {
-            "--data" => data = Some(PathBuf::from(arguments.next().ok_or("--data needs a directory")?)),
-            flag if flag.starts_with('-') => return Err(format!("{flag} is not known: PATH and --data DIR are").into()),
+            "--data" => data_dir = Some(PathBuf::from(arguments.next().ok_or("--data needs a directory")?)),
+            flag if flag.starts_with('-') => return Err(format!("unknown flag {flag}; see --help").into()),
             other if path.is_none() => path = Some(PathBuf::from(other)),
-            other => return Err(format!("one file at a time: what is {other:?} for?").into()),
+            other => return Err(format!("unexpected argument {other:?}: only one PATH is allowed").into()),
         }
     }
-    Ok((path.unwrap_or_else(|| FLIGHTS.into()), data))
+    Ok((path.unwrap_or_else(|| FLIGHTS_PATH.into()), data_dir))
 }
 
-/// A directory becomes a log if it is new or empty.
-fn check_is_ours(directory: &Path) -> Outcome<()> {
-    if !directory.is_dir() || place::is_log(directory)? || directory.read_dir()?.next().is_none() {
+/// Rejects an existing directory unless it is empty or already contains a log.
+fn check_data_dir(directory: &Path) -> AppResult<()> {
+    if !directory.is_dir() || log_dir::is_log(directory)? || directory.read_dir()?.next().is_none() {
         return Ok(());
     }
-    Err(format!("{} holds something else than a log", directory.display()).into())
+    Err(format!("{} is neither empty nor a log directory", directory.display()).into())
 }
 
-/// What was done, once all of it has been checked.
+/// Record and key counts of a successful run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Summary {
     pub(crate) published: usize,
@@ -94,53 +92,56 @@ impl fmt::Display for Summary {
     }
 }
 
-/// Publishes the file to the log in `directory`, checks what comes back, and says on the way what has been done.
-pub(crate) fn run(path: &Path, directory: &Path, out: &mut impl Write) -> Outcome<Summary> {
+/// Publishes the file to the log in `directory` and verifies it, reporting progress to `out`.
+pub(crate) fn run(path: &Path, directory: &Path, out: &mut impl Write) -> AppResult<Summary> {
     let flights = flights::read(path)?;
     let log = Log::open(directory)?;
-    // A topic keeps its records for 7 days unless told otherwise, and their age goes by their own time: flights of 2013
-    // would be removed at once. So this topic keeps them for ever.
+    // Retention defaults to 7 days and uses record timestamps, so it would delete these flights from 2013 immediately.
     let config = TopicConfig::new().partitions(PARTITIONS).retention(Retention::forever());
-    let ensured = log.ensure_topic(TOPIC, config)?;
-    ensure(ensured.differences.is_empty(), || format!("{TOPIC:?} is there, with {:?}", ensured.differences))?;
+    let topic = log.ensure_topic(TOPIC, config)?;
+    ensure(topic.differences.is_empty(), || {
+        format!("topic {TOPIC:?} already exists with a different config: {:?}", topic.differences)
+    })?;
 
     let published = publish(&log, &flights)?;
     writeln!(out, "published {} flights to {PARTITIONS} partitions in {}", flights.len(), directory.display())?;
-    let summary = check(&log, &published, &flights)?;
+    let summary = read_and_verify(&log, &published, &flights)?;
     let replayed = replay_by_offset(&log, &published)?;
     writeln!(out, "replayed from the middle of each partition, by offset: {replayed} records")?;
     if let Some(replayed) = replay_by_time(&log, &flights)? {
         writeln!(out, "{replayed}")?;
     }
 
-    let ends = ends(&log)?;
+    let end_offsets = log_end_offsets(&log)?;
     log.close()?;
     let reopened = Log::open(directory)?;
-    let clean = (0..PARTITIONS).map(|number| Ok(reopened.partition(TOPIC, number)?.recovery().clean));
+    let clean = (0..PARTITIONS).map(|partition| Ok(reopened.partition(TOPIC, partition)?.recovery().clean_shutdown));
     let clean = clean.collect::<taffrail::Result<Vec<_>>>()?;
-    ensure(self::ends(&reopened)? == ends && !clean.contains(&false), || "it does not end where it was closed".into())?;
-    writeln!(out, "closed and opened again: every partition ends where it did")?;
+    ensure(self::log_end_offsets(&reopened)? == end_offsets && !clean.contains(&false), || {
+        "the log did not reopen cleanly with the same end offsets".into()
+    })?;
+    writeln!(out, "closed and reopened the log: all end offsets are unchanged")?;
     reopened.close()?;
     Ok(summary)
 }
 
-/// What this run has published to one partition: from which offset on, and in which order.
+/// The flights that this run sent to one partition, in offset order.
 #[derive(Debug)]
-struct Part<'f> {
-    first: Offset,
+struct PartitionFlights<'f> {
+    first_offset: Offset,
     flights: Vec<&'f Flight>,
 }
 
-impl Part<'_> {
+impl PartitionFlights<'_> {
     fn offset(&self, index: usize) -> Offset {
-        self.first.plus(index as u64)
+        self.first_offset.plus(index as u64)
     }
 }
 
-type Parts<'f> = BTreeMap<u32, Part<'f>>;
+type FlightsByPartition<'f> = BTreeMap<u32, PartitionFlights<'f>>;
 
-/// Sends all flights, and returns when they are stored.
-fn publish<'f>(log: &Log, flights: &'f [Flight]) -> Outcome<Parts<'f>> {
+/// Sends all flights and waits until they are durable.
+fn publish<'f>(log: &Log, flights: &'f [Flight]) -> AppResult<FlightsByPartition<'f>> {
     let producer = log.producer().open()?;
     let mut deliveries = Vec::with_capacity(flights.len());
     for flight in flights {
@@ -150,30 +151,33 @@ fn publish<'f>(log: &Log, flights: &'f [Flight]) -> Outcome<Parts<'f>> {
             None => producer.send(TOPIC, record)?,
         });
     }
-    // One sync for each partition. After it, the deliveries know their offsets without waiting.
+    // Closing fsyncs each partition once, so the `wait` calls below return immediately.
     producer.close()?;
-    let mut parts = Parts::new();
+    let mut published = FlightsByPartition::new();
     for (delivery, flight) in deliveries.into_iter().zip(flights) {
-        let stored = delivery.wait()?;
-        let part = parts.entry(stored.partition).or_insert(Part { first: stored.offset, flights: Vec::new() });
-        ensure(stored.offset == part.offset(part.flights.len()), || format!("{stored:?} is not the next of its part"))?;
-        part.flights.push(flight);
+        let metadata = delivery.wait()?;
+        let sent = published
+            .entry(metadata.partition)
+            .or_insert(PartitionFlights { first_offset: metadata.offset, flights: Vec::new() });
+        ensure(metadata.offset == sent.offset(sent.flights.len()), || {
+            format!("offsets are not consecutive at {metadata:?}")
+        })?;
+        sent.flights.push(flight);
     }
-    Ok(parts)
+    Ok(published)
 }
 
-/// Where each partition ends: the offset that its next record gets.
-fn ends(log: &Log) -> Outcome<Vec<Offset>> {
-    Ok(log.describe_topic(TOPIC)?.partitions.iter().map(|partition| partition.end).collect())
+fn log_end_offsets(log: &Log) -> AppResult<Vec<Offset>> {
+    Ok(log.describe_topic(TOPIC)?.partitions.iter().map(|partition| partition.log_end_offset).collect())
 }
 
-/// Reads what was published: nothing is missing, added or changed, and each aircraft's flights come in order.
-fn check(log: &Log, published: &Parts<'_>, flights: &[Flight]) -> Outcome<Summary> {
+/// Checks that exactly the published records are read back, in send order per key.
+fn read_and_verify(log: &Log, published: &FlightsByPartition<'_>, flights: &[Flight]) -> AppResult<Summary> {
     let mut expected: BTreeMap<&str, Vec<&Flight>> = BTreeMap::new();
     for (tail, flight) in flights.iter().filter_map(|flight| Some((flight.tail.as_deref()?, flight))) {
         expected.entry(tail).or_default().push(flight);
     }
-    let mut came: BTreeMap<String, usize> = BTreeMap::new();
+    let mut count_by_key: BTreeMap<String, usize> = BTreeMap::new();
     let read = read_from(
         log,
         published,
@@ -181,50 +185,61 @@ fn check(log: &Log, published: &Parts<'_>, flights: &[Flight]) -> Outcome<Summar
         |record| {
             let Some(key) = record.key() else { return Ok(()) };
             let tail = std::str::from_utf8(key)?;
-            let count = came.entry(tail.to_owned()).or_default();
+            let count = count_by_key.entry(tail.to_owned()).or_default();
             let flight = expected.get(tail).and_then(|flights| flights.get(*count));
             *count += 1;
-            ensure(flight.is_some_and(|flight| is(record, flight)), || {
+            ensure(flight.is_some_and(|flight| matches_flight(record, flight)), || {
                 format!("offset {} is not the next flight of {tail}", record.offset())
             })
         },
     )?;
-    ensure(read == flights.len() && came.len() == expected.len(), || format!("{read} flights came back"))?;
-    Ok(Summary { published: flights.len(), read, keys: came.len() })
+    ensure(read == flights.len() && count_by_key.len() == expected.len(), || {
+        format!("unexpected record or key count after reading {read} flights")
+    })?;
+    Ok(Summary { published: flights.len(), read, keys: count_by_key.len() })
 }
 
-/// Reads the second half of what was published to each partition again, by its offset.
-fn replay_by_offset(log: &Log, published: &Parts<'_>) -> Outcome<usize> {
-    read_from(log, published, |part| part.flights.len() / 2, |_| Ok(()))
+/// Seeks to the middle of this run's records in each partition and reads the second half again.
+fn replay_by_offset(log: &Log, published: &FlightsByPartition<'_>) -> AppResult<usize> {
+    read_from(log, published, |sent| sent.flights.len() / 2, |_| Ok(()))
 }
 
-/// Reads each partition from the flight on whose index `begin` says to the end, and checks that what comes is what was
-/// sent there. Says how many records came.
+/// Reads each partition from the flight selected by `start_index`, comparing every record with the one sent. Returns
+/// the record count.
 fn read_from(
     log: &Log,
-    published: &Parts<'_>,
-    begin: impl Fn(&Part<'_>) -> usize,
-    mut visit: impl FnMut(&RecordView<'_>) -> Outcome<()>,
-) -> Outcome<usize> {
-    let mut next: BTreeMap<u32, usize> = published.iter().map(|(number, part)| (*number, begin(part))).collect();
-    let missing: usize = published.iter().map(|(number, part)| part.flights.len() - next[number]).sum();
-    if missing == 0 {
+    published: &FlightsByPartition<'_>,
+    start_index: impl Fn(&PartitionFlights<'_>) -> usize,
+    mut visit: impl FnMut(&RecordView<'_>) -> AppResult<()>,
+) -> AppResult<usize> {
+    let mut next_index: BTreeMap<u32, usize> =
+        published.iter().map(|(partition, sent)| (*partition, start_index(sent))).collect();
+    let expected_count: usize =
+        published.iter().map(|(partition, sent)| sent.flights.len() - next_index[partition]).sum();
+    if expected_count == 0 {
         return Ok(0);
     }
-    let mut reader = log.reader().partitions(next.keys().map(|number| (TOPIC, *number))).open()?;
-    for (number, index) in &next {
-        reader.seek(TOPIC, *number, published[number].offset(*index))?;
+    let mut reader = log.reader().partitions(next_index.keys().map(|partition| (TOPIC, *partition))).open()?;
+    for (partition, index) in &next_index {
+        reader.seek(TOPIC, *partition, published[partition].offset(*index))?;
     }
     let mut count = 0;
-    while count < missing {
-        let polled = reader.poll(PATIENCE)?;
-        ensure(!polled.is_empty(), || format!("{} records do not come", missing - count))?;
-        let (part, index) = (&published[&polled.partition()], next.entry(polled.partition()).or_default());
-        for record in &polled {
-            let flight = part.flights.get(*index);
-            ensure(flight.is_some_and(|flight| is(&record, flight) && record.offset() == part.offset(*index)), || {
-                format!("partition {}, offset {} is not what was sent there", polled.partition(), record.offset())
-            })?;
+    while count < expected_count {
+        let records = reader.poll(POLL_TIMEOUT)?;
+        ensure(!records.is_empty(), || format!("timed out waiting for {} more records", expected_count - count))?;
+        let (sent, index) = (&published[&records.partition()], next_index.entry(records.partition()).or_default());
+        for record in &records {
+            let flight = sent.flights.get(*index);
+            ensure(
+                flight.is_some_and(|flight| matches_flight(&record, flight) && record.offset() == sent.offset(*index)),
+                || {
+                    format!(
+                        "partition {}, offset {} differs from the record sent",
+                        records.partition(),
+                        record.offset()
+                    )
+                },
+            )?;
             visit(&record)?;
             *index += 1;
             count += 1;
@@ -233,54 +248,61 @@ fn read_from(
     Ok(count)
 }
 
-fn is(record: &RecordView<'_>, flight: &Flight) -> bool {
+fn matches_flight(record: &RecordView<'_>, flight: &Flight) -> bool {
     record.key() == flight.tail.as_deref().map(str::as_bytes)
         && record.value_str() == Some(&flight.line)
         && record.timestamp() == Some(flight.scheduled)
 }
 
-/// Reads again from the scheduled departure of the flight in the middle on. In each partition reading begins at the
-/// first record that is as late, of whichever run: every record before it is earlier.
-fn replay_by_time(log: &Log, flights: &[Flight]) -> Outcome<Option<String>> {
+/// Replays from the scheduled departure of the middle flight.
+///
+/// Each partition starts at its first record with that timestamp or a later one, which may be from an earlier run.
+fn replay_by_time(log: &Log, flights: &[Flight]) -> AppResult<Option<String>> {
     let Some(middle) = flights.get(flights.len() / 2) else { return Ok(None) };
     let time = middle.scheduled;
     let mut reader = log.reader().topics([TOPIC]).open()?;
     reader.seek_to_time(TOPIC, time)?;
-    let begins = positions(&reader)?;
+    let start_offsets = positions(&reader)?;
     let mut count = 0;
-    visit_all(&mut reader, |number, record| {
+    read_to_end(&mut reader, |partition, record| {
         count += 1;
-        let is_first = record.offset() == begins[&number];
-        ensure(!is_first || record.timestamp() >= Some(time), || format!("partition {number} begins too early"))
+        let is_first = record.offset() == start_offsets[&partition];
+        ensure(!is_first || record.timestamp() >= Some(time), || {
+            format!("replay of partition {partition} starts too early")
+        })
     })?;
     reader.seek_to_beginning(TOPIC)?;
-    let mut late = 0;
-    visit_all(&mut reader, |number, record| {
-        late += usize::from(record.timestamp() >= Some(time));
-        let is_before = record.offset() < begins[&number];
-        ensure(!is_before || record.timestamp() < Some(time), || format!("partition {number} begins too late"))
+    let mut at_or_after = 0;
+    read_to_end(&mut reader, |partition, record| {
+        at_or_after += usize::from(record.timestamp() >= Some(time));
+        let is_before = record.offset() < start_offsets[&partition];
+        ensure(!is_before || record.timestamp() < Some(time), || {
+            format!("replay of partition {partition} starts too late")
+        })
     })?;
-    ensure(late > 0 && count >= late, || format!("{late} records are as late, {count} came"))?;
-    Ok(Some(format!("replayed from time {time} on, {} partitions: {count} records", begins.len())))
+    ensure(at_or_after > 0 && count >= at_or_after, || {
+        format!("expected to replay at least {at_or_after} records, got {count}")
+    })?;
+    Ok(Some(format!("replayed {} partitions from timestamp {time}: {count} records", start_offsets.len())))
 }
 
-/// Where each partition is read next.
-fn positions(reader: &Reader) -> Outcome<BTreeMap<u32, Offset>> {
+/// Returns the reader's fetch position in each partition.
+fn positions(reader: &Reader) -> AppResult<BTreeMap<u32, Offset>> {
     let position = |TopicPartition { topic, partition }| Ok((partition, reader.position(&topic, partition)?.offset));
     reader.assignment().into_iter().map(position).collect()
 }
 
-/// Shows every record from where the reader is up to the end.
-fn visit_all(reader: &mut Reader, mut visit: impl FnMut(u32, &RecordView<'_>) -> Outcome<()>) -> Outcome<()> {
+/// Calls `visit` with the partition and contents of every remaining record.
+fn read_to_end(reader: &mut Reader, mut visit: impl FnMut(u32, &RecordView<'_>) -> AppResult<()>) -> AppResult<()> {
     loop {
-        let polled = reader.try_poll()?;
-        if polled.is_empty() {
+        let records = reader.try_poll()?;
+        if records.is_empty() {
             return Ok(());
         }
-        polled.records().try_for_each(|record| visit(polled.partition(), &record))?;
+        records.records().try_for_each(|record| visit(records.partition(), &record))?;
     }
 }
 
-fn ensure(holds: bool, what: impl FnOnce() -> String) -> Outcome<()> {
-    if holds { Ok(()) } else { Err(what().into()) }
+fn ensure(condition: bool, message: impl FnOnce() -> String) -> AppResult<()> {
+    if condition { Ok(()) } else { Err(message().into()) }
 }

@@ -1,22 +1,21 @@
-//! Follows topics: a line per record, from the beginning, from an offset or from a time on.
+//! Prints the records of topics, starting from the beginning, an offset or a timestamp.
 //!
 //! ```text
-//! cargo run --release --example tail                                         shows it: publishes and tails at once
-//! cargo run --release --example tail -- --data DIR orders                    all of it, from the beginning
-//! cargo run --release --example tail -- --data DIR orders:3@2000 invoices    partition 3 from offset 2000 on; invoices
+//! cargo run --release --example tail                                         # demo
+//! cargo run --release --example tail -- --data DIR orders                    # a whole topic
+//! cargo run --release --example tail -- --data DIR orders:3@2000 invoices    # partition 3 from offset 2000
 //! cargo run --release --example tail -- --data DIR orders --since 1357035300000
 //! cargo run --release --example tail -- --data DIR orders --latest --follow
 //! ```
 //!
-//! A log is open in one process at a time, so what follows it sees what is published in its own process: `--follow` on
-//! a directory shows what is there and then waits. How the two go together shows the run without arguments: one thread
-//! publishes flights to a temporary log, another tails them. Its last line says that what was tailed is what was
-//! published, in order in each partition; where it is not, the program fails.
+//! Only one process can open a log at a time, so `--follow` never sees new records from another process. The demo shows
+//! live tailing within a process: one thread publishes flights to a temporary log while another reads them. It fails
+//! unless every partition is read exactly as it was published.
 
 #[path = "shared/flights.rs"]
 mod flights;
-#[path = "shared/place.rs"]
-mod place;
+#[path = "shared/log_dir.rs"]
+mod log_dir;
 #[path = "shared/program.rs"]
 pub(crate) mod program;
 #[path = "shared/tail.rs"]
@@ -30,78 +29,76 @@ use std::thread;
 use std::time::Duration;
 
 use flights::Flight;
-use program::Outcome;
+use program::AppResult;
 use taffrail::{Log, Offset, Reader, Record, Retention, TopicConfig};
 use tail::Arguments;
 
-pub(crate) const USAGE: &str = "\
-usage: tail                                     publishes flights to a temporary log, and tails them meanwhile
-       tail --data DIR WHAT... [--since MILLIS | --latest] [--follow]
+pub(crate) const USAGE: &str = "usage: tail [--data DIR SOURCE... [--since MILLIS | --latest] [--follow]]\n\nPrints the topic, partition, \
+     offset, timestamp, key and value of each record, separated by tabs.\nSOURCE is TOPIC, TOPIC:PARTITION or \
+     TOPIC:PARTITION@OFFSET. Without --follow, stops at the end of the log.\nWithout arguments, publishes flights \
+     to a temporary log while tailing it.";
 
-WHAT is TOPIC, TOPIC:PARTITION or TOPIC:PARTITION@OFFSET. Without --follow it ends where the log ends.
-A line has topic, partition, offset, timestamp, key and value, divided by tabs.";
-
-const FLIGHTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/examples/data/flights.jsonl");
+const FLIGHTS_PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/examples/data/flights.jsonl");
 const TOPIC: &str = "flights";
 const PARTITIONS: u32 = 4;
-const COUNT: usize = 200;
-/// Who tails gives up after as long without a record.
-const PATIENCE: Duration = Duration::from_secs(10);
+const FLIGHT_COUNT: usize = 200;
+/// The demo fails if no record arrives within this time.
+const POLL_TIMEOUT: Duration = Duration::from_secs(10);
 
 fn main() -> ExitCode {
-    program::run(USAGE, std::env::args().skip(1), work)
+    program::run(USAGE, std::env::args().skip(1), try_main)
 }
 
-pub(crate) fn work(words: Vec<String>) -> Outcome<()> {
+pub(crate) fn try_main(raw_arguments: Vec<String>) -> AppResult<()> {
     let mut out = io::stdout();
-    if words.is_empty() {
-        let temporary = tempfile::tempdir()?;
-        let proof = publish_and_tail(temporary.path(), &mut out)?;
-        return Ok(writeln!(out, "{proof}")?);
+    if raw_arguments.is_empty() {
+        let temp_dir = tempfile::tempdir()?;
+        let summary = publish_and_tail(temp_dir.path(), &mut out)?;
+        return Ok(writeln!(out, "{summary}")?);
     }
-    let arguments = Arguments::parse(words)?;
+    let arguments = Arguments::parse(raw_arguments)?;
     let directory = arguments.directory.display();
     if !arguments.directory.is_dir() {
-        return Err(format!("{directory} is no directory").into());
+        return Err(format!("{directory} is not a directory").into());
     }
-    if !place::is_log(&arguments.directory)? {
-        return Err(format!("{directory} holds no log").into());
+    if !log_dir::is_log(&arguments.directory)? {
+        return Err(format!("{directory} does not contain a log").into());
     }
     let log = Log::open(&arguments.directory)?;
-    let count = arguments.open(&log).and_then(|mut reader| tail::run(&mut reader, arguments.follow, &mut out));
+    let count = arguments.open_reader(&log).and_then(|mut reader| tail::run(&mut reader, arguments.follow, &mut out));
     log.close()?;
     Ok(writeln!(out, "{} records", count?)?)
 }
 
-/// The values of a partition, each with its offset.
-type Values = BTreeMap<u32, Vec<(Offset, String)>>;
+/// The offsets and values of each partition's records.
+type ValuesByPartition = BTreeMap<u32, Vec<(Offset, String)>>;
 
-/// Publishes some flights to a new log while another thread tails them, and proves that they came as they were sent.
-pub(crate) fn publish_and_tail(directory: &Path, out: &mut (impl Write + Send)) -> Outcome<String> {
-    let mut flights = flights::read(Path::new(FLIGHTS))?;
-    flights.truncate(COUNT);
+/// Publishes flights to a new log while another thread tails it, and checks that both saw the same records.
+pub(crate) fn publish_and_tail(directory: &Path, out: &mut (impl Write + Send)) -> AppResult<String> {
+    let mut flights = flights::read(Path::new(FLIGHTS_PATH))?;
+    flights.truncate(FLIGHT_COUNT);
     let log = Log::open(directory)?;
-    // The flights are of 2013: with the 7 days that a topic keeps its records by default they would be removed at once.
+    // The default retention of 7 days would delete these flights from 2013 immediately.
     log.create_topic(TOPIC, TopicConfig::new().partitions(PARTITIONS).retention(Retention::forever()))?;
     let reader = log.reader().topics([TOPIC]).open()?;
     let (published, tailed) = thread::scope(|scope| {
-        let tailing = scope.spawn(|| tail_until(reader, flights.len(), out));
+        let tail_thread = scope.spawn(|| tail_until(reader, flights.len(), out));
         let published = publish(&log, &flights);
-        (published, tailing.join())
+        (published, tail_thread.join())
     });
-    let (published, tailed) = (published?, tailed.map_err(|_| "the tailing thread has panicked")??);
+    let (published, tailed) = (published?, tailed.map_err(|_| "the tail thread panicked")??);
     log.close()?;
     if published != tailed {
-        return Err("what was tailed is not what was published".into());
+        return Err("the tailed records differ from the published records".into());
     }
     let count: usize = tailed.values().map(Vec::len).sum();
-    Ok(format!("published {}, tailed {count}, the same in order in each of {} partitions", flights.len(), tailed.len()))
+    Ok(format!("published {}, tailed {count}, order preserved in all {} partitions", flights.len(), tailed.len()))
 }
 
-/// Publishes the flights, and waits for some on the way, so that there is something to follow.
-fn publish(log: &Log, flights: &[Flight]) -> Outcome<Values> {
+/// Publishes the flights in chunks, waiting for each, so that the reader sees them arrive gradually.
+fn publish(log: &Log, flights: &[Flight]) -> AppResult<ValuesByPartition> {
     let producer = log.producer().open()?;
-    let mut published = Values::new();
+    let mut published = ValuesByPartition::new();
     for flights in flights.chunks(20) {
         let mut deliveries = Vec::new();
         for flight in flights {
@@ -112,26 +109,26 @@ fn publish(log: &Log, flights: &[Flight]) -> Outcome<Values> {
             });
         }
         for (delivery, flight) in deliveries.into_iter().zip(flights) {
-            let stored = delivery.wait()?;
-            published.entry(stored.partition).or_default().push((stored.offset, flight.line.clone()));
+            let metadata = delivery.wait()?;
+            published.entry(metadata.partition).or_default().push((metadata.offset, flight.line.clone()));
         }
     }
     producer.close()?;
     Ok(published)
 }
 
-/// Writes what comes until so many records have come, and keeps their values.
-fn tail_until(mut reader: Reader, total: usize, out: &mut impl Write) -> Outcome<Values> {
-    let (mut count, mut tailed) = (0, Values::new());
+/// Prints `total` records and returns their offsets and values.
+fn tail_until(mut reader: Reader, total: usize, out: &mut impl Write) -> AppResult<ValuesByPartition> {
+    let (mut count, mut tailed) = (0, ValuesByPartition::new());
     while count < total {
-        let polled = reader.poll(PATIENCE)?;
-        if polled.is_empty() {
-            return Err(format!("only {count} of {total} records came").into());
+        let records = reader.poll(POLL_TIMEOUT)?;
+        if records.is_empty() {
+            return Err(format!("timed out after {count} of {total} records").into());
         }
-        count += tail::write(&polled, out)?;
-        for record in &polled {
-            let value = record.value_str().ok_or("a flight without a value")?;
-            tailed.entry(polled.partition()).or_default().push((record.offset(), value.to_owned()));
+        count += tail::write_records(&records, out)?;
+        for record in &records {
+            let value = record.value_str().ok_or("record has no UTF-8 value")?;
+            tailed.entry(records.partition()).or_default().push((record.offset(), value.to_owned()));
         }
     }
     Ok(tailed)

@@ -1,13 +1,13 @@
-//! A pool of workers shares a topic of jobs. Workers come and go while jobs keep coming: one is hired, one says goodbye,
-//! one walks out without a word, and one falls asleep over its work. The others take over, and no job is lost.
+//! A consumer group as a worker pool. Workers join, leave, crash and hang while jobs keep arriving, and the group
+//! rebalances without losing a job.
 //!
 //! ```text
-//! cargo run --release --example worker_pool                  two rounds of coming and going
-//! cargo run --release --example worker_pool -- --rounds 10   ten
+//! cargo run --release --example worker_pool                   # two rounds
+//! cargo run --release --example worker_pool -- --rounds 10
 //! ```
 //!
-//! The last line is the proof: every job was done at least once, those of one customer in order, and who did it owned its
-//! partition at that time.
+//! The program verifies that every job was processed at least once, in order per customer, by the worker that owned its
+//! partition.
 
 #[path = "shared/program.rs"]
 mod program;
@@ -17,42 +17,42 @@ mod worker_pool;
 use std::io::{self, Write};
 use std::process::ExitCode;
 
-use program::Outcome;
-use worker_pool::{Pool, Scene};
+use program::AppResult;
+use worker_pool::{Pool, Scenario};
 
-const USAGE: &str = "\
-usage: worker_pool [--rounds NUMBER]
-
-Has workers come and go while jobs are published, NUMBER times all over (2), and checks that none is lost.";
-const ROUNDS: u32 = 2;
+const USAGE: &str = "usage: worker_pool [--rounds NUMBER]\n\nStarts and stops workers while publishing jobs for NUMBER rounds \
+     (default 2), and checks that no job is lost.";
+const DEFAULT_ROUNDS: u32 = 2;
 
 fn main() -> ExitCode {
-    program::run(USAGE, std::env::args().skip(1), |arguments| work(&arguments))
+    program::run(USAGE, std::env::args().skip(1), |arguments| try_main(&arguments))
 }
 
-fn work(arguments: &[String]) -> Outcome<()> {
-    let rounds = parse(arguments)?;
+fn try_main(arguments: &[String]) -> AppResult<()> {
+    let rounds = parse_args(arguments)?;
     let directory = tempfile::tempdir()?;
     let mut out = io::stdout();
     let mut pool = Pool::open(&directory.path().join("data"))?;
     for _ in 0..3 {
-        pool.play(Scene::Hire, &mut out)?;
+        pool.run_scenario(Scenario::Join, &mut out)?;
     }
     for _ in 0..rounds {
-        for scene in [Scene::Hire, Scene::Goodbye, Scene::Hire, Scene::WalkOut, Scene::Hire, Scene::Sleep] {
-            pool.play(scene, &mut out)?;
+        for scenario in
+            [Scenario::Join, Scenario::Leave, Scenario::Join, Scenario::Crash, Scenario::Join, Scenario::Hang]
+        {
+            pool.run_scenario(scenario, &mut out)?;
         }
     }
-    Ok(writeln!(out, "{}", pool.prove()?)?)
+    Ok(writeln!(out, "{}", pool.verify()?)?)
 }
 
-fn parse(arguments: &[String]) -> Outcome<u32> {
+fn parse_args(arguments: &[String]) -> AppResult<u32> {
     match arguments.iter().map(String::as_str).collect::<Vec<_>>()[..] {
-        [] => Ok(ROUNDS),
+        [] => Ok(DEFAULT_ROUNDS),
         ["--rounds", number] => match number.parse() {
             Ok(rounds) if rounds > 0 => Ok(rounds),
-            _ => Err(format!("--rounds is a whole number from 1 on, not {number:?}").into()),
+            _ => Err(format!("--rounds must be a positive integer, got {number:?}").into()),
         },
-        _ => Err(format!("{arguments:?} is not known; --help says what is").into()),
+        _ => Err(format!("unexpected arguments {arguments:?}; see --help").into()),
     }
 }

@@ -1,7 +1,6 @@
-//! Time comes from here and nowhere else: wall time for timestamps, a monotonic [`Moment`] for time-outs.
+//! The crate's only source of time: wall-clock time for timestamps, and [`MonotonicTime`] for timeouts.
 //!
-//! Invariant: a [`Moment`] never goes back within a process; wall time may, and nothing that decides
-//! about waiting looks at it.
+//! Wall-clock time can move backwards, so it is never used to decide how long to wait.
 
 use std::fmt;
 use std::sync::OnceLock;
@@ -10,44 +9,44 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use crate::types::Timestamp;
 
-/// A point on the monotonic clock, in nanoseconds since an arbitrary start. Only differences mean something.
+/// A point on the monotonic clock, in nanoseconds since an arbitrary origin. Only differences are meaningful.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Moment(pub u64);
+pub struct MonotonicTime(pub u64);
 
-impl Moment {
-    /// The moment `duration` later.
+impl MonotonicTime {
+    /// Returns the time `duration` after this one, saturating on overflow.
     #[must_use]
     pub fn after(self, duration: Duration) -> Self {
         Self(self.0.saturating_add(u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)))
     }
 
-    /// How long ago `earlier` was; zero where it is later than `self`.
+    /// Returns the time elapsed since `earlier`, or zero if `earlier` is later than `self`.
     #[must_use]
     pub fn since(self, earlier: Self) -> Duration {
         Duration::from_nanos(self.0.saturating_sub(earlier.0))
     }
 }
 
-/// Both clocks read at once: what every function that takes time as an argument is given.
+/// A reading of both clocks, passed to functions that take the current time as an argument.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Now {
-    /// Wall time, for timestamps and retention.
+pub struct ClockReading {
+    /// Wall-clock time, for timestamps and retention.
     pub wall: Timestamp,
-    /// Monotonic time, for intervals and time-outs.
-    pub monotonic: Moment,
+    /// Monotonic time, for intervals and timeouts.
+    pub monotonic: MonotonicTime,
 }
 
-/// Where a host's log reads the time.
+/// A source of wall-clock and monotonic time.
 pub trait Clock: Send + Sync + fmt::Debug + 'static {
-    /// Wall time. It may jump either way.
+    /// Returns the wall-clock time, which may jump forwards or backwards.
     fn wall(&self) -> Timestamp;
 
-    /// Monotonic time. It never goes back.
-    fn monotonic(&self) -> Moment;
+    /// Returns the monotonic time, which must never decrease.
+    fn monotonic(&self) -> MonotonicTime;
 
-    /// Both.
-    fn now(&self) -> Now {
-        Now { wall: self.wall(), monotonic: self.monotonic() }
+    /// Reads both clocks.
+    fn now(&self) -> ClockReading {
+        ClockReading { wall: self.wall(), monotonic: self.monotonic() }
     }
 }
 
@@ -62,17 +61,18 @@ impl Clock for SystemClock {
         Timestamp(seconds.saturating_mul(1_000).saturating_add(since_epoch.subsec_millis().into()))
     }
 
-    fn monotonic(&self) -> Moment {
+    fn monotonic(&self) -> MonotonicTime {
         static START: OnceLock<Instant> = OnceLock::new();
-        Moment::default().after(START.get_or_init(Instant::now).elapsed())
+        MonotonicTime::default().after(START.get_or_init(Instant::now).elapsed())
     }
 }
 
-/// A clock that stands still until it is told otherwise, for tests and simulation.
+/// A clock that is advanced manually, for tests and simulation.
 ///
-/// A call that waits goes by it: a [`Consumer::poll`](crate::Consumer::poll) with a time-out that finds nothing to read does
-/// not return before the clock was moved on by so much, or it was woken ([`Consumer::waker`](crate::Consumer::waker)). Who
-/// moves the clock on in the thread that polls takes [`Consumer::try_poll`](crate::Consumer::try_poll).
+/// Blocking calls measure their timeouts on this clock. With no records available,
+/// [`Consumer::poll`](crate::Consumer::poll) blocks until the clock is advanced past the timeout or the consumer is
+/// woken through [`Consumer::waker`](crate::Consumer::waker). Use [`Consumer::try_poll`](crate::Consumer::try_poll) if
+/// the same thread polls and advances the clock.
 ///
 /// ```
 /// use std::time::Duration;
@@ -88,13 +88,13 @@ pub struct ManualClock {
 }
 
 impl ManualClock {
-    /// A clock that stands at `wall`.
+    /// Creates a clock with the given wall-clock time.
     #[must_use]
     pub fn at(wall: Timestamp) -> Self {
         Self { wall: AtomicI64::new(wall.0), monotonic: AtomicU64::new(0) }
     }
 
-    /// Moves both clocks on.
+    /// Advances both clocks by `duration`.
     pub fn advance(&self, duration: Duration) {
         let millis = i64::try_from(duration.as_millis()).unwrap_or(i64::MAX);
         let nanos = u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
@@ -102,7 +102,7 @@ impl ManualClock {
         self.monotonic.fetch_add(nanos, Ordering::SeqCst);
     }
 
-    /// Sets the wall clock, backwards too; the monotonic one is not touched.
+    /// Sets the wall-clock time, possibly to an earlier value. Monotonic time is unaffected.
     pub fn set_wall(&self, wall: Timestamp) {
         self.wall.store(wall.0, Ordering::SeqCst);
     }
@@ -113,7 +113,7 @@ impl Clock for ManualClock {
         Timestamp(self.wall.load(Ordering::SeqCst))
     }
 
-    fn monotonic(&self) -> Moment {
-        Moment(self.monotonic.load(Ordering::SeqCst))
+    fn monotonic(&self) -> MonotonicTime {
+        MonotonicTime(self.monotonic.load(Ordering::SeqCst))
     }
 }

@@ -1,6 +1,6 @@
-//! Settings: what they mean, their defaults, and the one place where they are checked.
+//! Configuration types, their defaults and their validation.
 //!
-//! Invariant: a configuration that an `open` accepted has passed `check` as a whole; no later code asks again.
+//! A configuration is validated as a whole when it is accepted. All later code assumes that it is valid.
 
 mod cleaner;
 mod groups;
@@ -16,79 +16,82 @@ pub(crate) use cleaner::SLOT_BYTES;
 pub use cleaner::{CleanerConfig, Ratio};
 pub use groups::GroupConfig;
 pub use retention::Retention;
-pub use settings::SettingDifference;
-pub(crate) use topic::PARTITIONS_MAX;
+pub use settings::ConfigDifference;
+pub(crate) use topic::MAX_PARTITIONS;
 pub use topic::TopicConfig;
 
-/// What "stored" means on a copy of a partition: when an append counts as acknowledged.
+/// Defines when an append is durable on a replica and can be acknowledged.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Durability {
-    /// Decided per acknowledgement: [`Durability::Os`] while two or more copies are in sync,
-    /// [`Durability::Sync`] while this copy is alone. A partition opened by itself is always alone.
+    /// Behaves as [`Durability::Os`] while the ISR has two or more replicas, and as [`Durability::Sync`] otherwise.
+    /// This is decided for each acknowledgement. A standalone partition always syncs.
     #[default]
     Auto,
-    /// An acknowledged record survives a loss of power: it has been synced.
+    /// Records are synced to disk before they are acknowledged, so they survive power loss.
     Sync,
-    /// An acknowledged record survives the end of the process: the operating system has it.
+    /// Records are written to the operating system before they are acknowledged, so they survive a process crash.
     Os,
 }
 
-/// How old records go (Kafka: `cleanup.policy`).
+/// The policy for removing old records (Kafka: `cleanup.policy`).
 #[doc(alias = "cleanup.policy")]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]
-pub enum Cleanup {
-    /// Whole segments from the front, by [`Retention`].
+pub enum CleanupPolicy {
+    /// Deletes the oldest segments according to [`Retention`].
     #[default]
     Delete,
-    /// Records that a later one with the same key replaces. Every record needs a key. Offsets never change, and a deleted
-    /// key (a record without a value) is kept for [`PartitionConfig::delete_retention`], so that who reads in time hears
-    /// of it.
+    /// Keeps the latest record for each key. Every record must have a key, and offsets never change.
+    ///
+    /// A tombstone (a record without a value) is kept for [`PartitionConfig::delete_retention`], so that consumers can
+    /// observe the deletion.
     Compact,
-    /// Both.
+    /// Applies both compaction and retention.
     CompactAndDelete,
 }
 
-impl Cleanup {
-    /// Whether segments are dropped from the front by time and size.
+impl CleanupPolicy {
+    /// Returns `true` if old segments are deleted by age and size.
     #[must_use]
     pub const fn deletes(self) -> bool {
         matches!(self, Self::Delete | Self::CompactAndDelete)
     }
 
-    /// Whether the log keeps the latest record per key.
+    /// Returns `true` if the log is compacted by key.
     #[must_use]
     pub const fn compacts(self) -> bool {
         matches!(self, Self::Compact | Self::CompactAndDelete)
     }
 }
 
-/// Who says up to where a log is committed, so that readers see it.
+/// Controls how the high watermark advances, and so when records become visible to readers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]
-pub enum Commits {
-    /// The partition: what is stored as its durability demands is committed.
+pub enum HighWatermarkMode {
+    /// The partition commits records as soon as they are durable.
     #[default]
-    WhenStored,
-    /// A host with a consensus of its own, by `commit_to`. What is not stored is not shown for all that. Leader
-    /// epochs are the host's too: an unclean open begins none.
-    ByHost,
+    Automatic,
+    /// The application runs its own replication and calls `advance_high_watermark`. Records are still not visible until
+    /// they are durable.
+    ///
+    /// The application also manages leader epochs: recovery after an unclean shutdown does not begin a new one.
+    Manual,
 }
 
-/// Whose clock a record's timestamp is (Kafka: `message.timestamp.type`).
+/// The source of record timestamps (Kafka: `message.timestamp.type`).
 #[doc(alias = "message.timestamp.type")]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum TimestampType {
-    /// The producer's.
+    /// The producer sets the timestamp.
     #[default]
     CreateTime,
-    /// The log's, when it appended the batch.
+    /// The log sets the timestamp when it appends the batch.
     LogAppendTime,
 }
 
-/// The settings of one partition. The default keeps everything: no retention, no compaction, no roll by time.
+/// Configuration for a partition. By default, all records are kept and segments are not rolled by age.
 ///
 /// ```
 /// use std::time::Duration;
@@ -102,47 +105,47 @@ pub enum TimestampType {
 #[must_use]
 #[non_exhaustive]
 pub struct PartitionConfig {
-    /// See the [method](Self::durability()) of this name.
+    /// See [`durability()`](Self::durability()).
     pub durability: Durability,
-    /// See the [method](Self::commits()) of this name.
-    pub commits: Commits,
-    /// See the [method](Self::cleanup()) of this name.
-    pub cleanup: Cleanup,
-    /// See the [method](Self::retention()) of this name.
+    /// See [`high_watermark_mode()`](Self::high_watermark_mode()).
+    pub high_watermark_mode: HighWatermarkMode,
+    /// See [`cleanup_policy()`](Self::cleanup_policy()).
+    pub cleanup_policy: CleanupPolicy,
+    /// See [`retention()`](Self::retention()).
     pub retention: Retention,
-    /// See the [method](Self::segment_bytes()) of this name.
+    /// See [`segment_bytes()`](Self::segment_bytes()).
     pub segment_bytes: u32,
-    /// See the [method](Self::segment_age()) of this name.
-    pub segment_age: Option<Duration>,
-    /// See the [method](Self::index_interval_bytes()) of this name.
+    /// See [`max_segment_age()`](Self::max_segment_age()).
+    pub max_segment_age: Option<Duration>,
+    /// See [`index_interval_bytes()`](Self::index_interval_bytes()).
     pub index_interval_bytes: u32,
-    /// See the [method](Self::index_bytes_max()) of this name.
-    pub index_bytes_max: u32,
-    /// See the [method](Self::batch_bytes_max()) of this name.
-    pub batch_bytes_max: u32,
-    /// See the [method](Self::decompressed_bytes_max()) of this name.
-    pub decompressed_bytes_max: usize,
-    /// See the [method](Self::timestamp_type()) of this name.
+    /// See [`segment_index_bytes()`](Self::segment_index_bytes()).
+    pub segment_index_bytes: u32,
+    /// See [`max_message_bytes()`](Self::max_message_bytes()).
+    pub max_message_bytes: u32,
+    /// See [`max_decompressed_bytes()`](Self::max_decompressed_bytes()).
+    pub max_decompressed_bytes: usize,
+    /// See [`timestamp_type()`](Self::timestamp_type()).
     pub timestamp_type: TimestampType,
-    /// See the [method](Self::timestamp_before_max()) of this name.
-    pub timestamp_before_max: Option<Duration>,
-    /// See the [method](Self::timestamp_after_max()) of this name.
-    pub timestamp_after_max: Option<Duration>,
-    /// See the [method](Self::flush_interval()) of this name.
+    /// See [`max_timestamp_before()`](Self::max_timestamp_before()).
+    pub max_timestamp_before: Option<Duration>,
+    /// See [`max_timestamp_after()`](Self::max_timestamp_after()).
+    pub max_timestamp_after: Option<Duration>,
+    /// See [`flush_interval()`](Self::flush_interval()).
     pub flush_interval: Duration,
-    /// See the [method](Self::checkpoint_interval()) of this name.
+    /// See [`checkpoint_interval()`](Self::checkpoint_interval()).
     pub checkpoint_interval: Duration,
-    /// See the [method](Self::idle_after()) of this name.
-    pub idle_after: Duration,
-    /// See the [method](Self::producer_id_expiration()) of this name.
+    /// See [`index_idle_timeout()`](Self::index_idle_timeout()).
+    pub index_idle_timeout: Duration,
+    /// See [`producer_id_expiration()`](Self::producer_id_expiration()).
     pub producer_id_expiration: Duration,
-    /// See the [method](Self::min_dirty_ratio()) of this name.
-    pub min_dirty_ratio: Ratio,
-    /// See the [method](Self::min_compaction_lag()) of this name.
+    /// See [`min_cleanable_dirty_ratio()`](Self::min_cleanable_dirty_ratio()).
+    pub min_cleanable_dirty_ratio: Ratio,
+    /// See [`min_compaction_lag()`](Self::min_compaction_lag()).
     pub min_compaction_lag: Duration,
-    /// See the [method](Self::max_compaction_lag()) of this name.
+    /// See [`max_compaction_lag()`](Self::max_compaction_lag()).
     pub max_compaction_lag: Option<Duration>,
-    /// See the [method](Self::delete_retention()) of this name.
+    /// See [`delete_retention()`](Self::delete_retention()).
     pub delete_retention: Duration,
 }
 
@@ -153,53 +156,54 @@ impl Default for PartitionConfig {
 }
 
 impl PartitionConfig {
-    /// The default settings.
+    /// Creates the default configuration.
     pub const fn new() -> Self {
         Self {
             durability: Durability::Auto,
-            commits: Commits::WhenStored,
-            cleanup: Cleanup::Delete,
+            high_watermark_mode: HighWatermarkMode::Automatic,
+            cleanup_policy: CleanupPolicy::Delete,
             retention: Retention::forever(),
             segment_bytes: 1 << 30,
-            segment_age: None,
+            max_segment_age: None,
             index_interval_bytes: 4096,
-            index_bytes_max: 10 << 20,
-            batch_bytes_max: 1_048_588,
-            decompressed_bytes_max: 64 << 20,
+            segment_index_bytes: 10 << 20,
+            max_message_bytes: 1_048_588,
+            max_decompressed_bytes: 64 << 20,
             timestamp_type: TimestampType::CreateTime,
-            timestamp_before_max: None,
-            timestamp_after_max: None,
+            max_timestamp_before: None,
+            max_timestamp_after: None,
             flush_interval: Duration::from_millis(5),
             checkpoint_interval: Duration::from_secs(5),
-            idle_after: Duration::from_secs(10),
+            index_idle_timeout: Duration::from_secs(10),
             producer_id_expiration: Duration::from_secs(24 * 60 * 60),
-            min_dirty_ratio: Ratio::new(0.5),
+            min_cleanable_dirty_ratio: Ratio::new(0.5),
             min_compaction_lag: Duration::ZERO,
             max_compaction_lag: None,
             delete_retention: Duration::from_secs(24 * 60 * 60),
         }
     }
 
-    /// What an acknowledgement promises. Default: [`Durability::Auto`].
+    /// Sets the durability guarantee for acknowledged records. Default: [`Durability::Auto`].
     pub const fn durability(mut self, durability: Durability) -> Self {
         self.durability = durability;
         self
     }
 
-    /// Who commits. Default: the partition, as soon as a record is stored.
-    pub const fn commits(mut self, commits: Commits) -> Self {
-        self.commits = commits;
+    /// Sets how the high watermark advances. Default: [`HighWatermarkMode::Automatic`].
+    pub const fn high_watermark_mode(mut self, mode: HighWatermarkMode) -> Self {
+        self.high_watermark_mode = mode;
         self
     }
 
-    /// How old records go. Default: [`Cleanup::Delete`], which with the default retention removes nothing.
+    /// Sets how old records are removed (Kafka: `cleanup.policy`). Default: [`CleanupPolicy::Delete`], which removes
+    /// nothing under the default retention.
     #[doc(alias = "cleanup.policy")]
-    pub const fn cleanup(mut self, cleanup: Cleanup) -> Self {
-        self.cleanup = cleanup;
+    pub const fn cleanup_policy(mut self, policy: CleanupPolicy) -> Self {
+        self.cleanup_policy = policy;
         self
     }
 
-    /// How long and how much is kept. Default: everything.
+    /// Sets the age and size limits (Kafka: `retention.ms`, `retention.bytes`). Default: unlimited.
     #[doc(alias = "retention.ms")]
     #[doc(alias = "retention.bytes")]
     pub fn retention(mut self, retention: Retention) -> Self {
@@ -207,191 +211,212 @@ impl PartitionConfig {
         self
     }
 
-    /// A segment is closed before it would grow beyond this many bytes. Default: 1 GiB, at most 2^31 − 1.
+    /// Sets the maximum segment size in bytes, up to 2^31 − 1 (Kafka: `segment.bytes`). Default: 1 GiB.
     #[doc(alias = "segment.bytes")]
     pub const fn segment_bytes(mut self, bytes: u32) -> Self {
         self.segment_bytes = bytes;
         self
     }
 
-    /// A segment is closed when a record arrives whose timestamp is later than its first one's by more than
-    /// this. Default: never (Kafka: 7 days).
+    /// Sets the age at which the active segment is rolled (Kafka: `segment.ms`). Default: `None` (never), whereas
+    /// Kafka's is 7 days.
+    ///
+    /// Age is the difference between the timestamps of an incoming record and the segment's first record.
     #[doc(alias = "segment.ms")]
-    pub const fn segment_age(mut self, age: Option<Duration>) -> Self {
-        self.segment_age = age;
+    pub const fn max_segment_age(mut self, age: Option<Duration>) -> Self {
+        self.max_segment_age = age;
         self
     }
 
-    /// How many bytes of log lie between two index entries. Default: 4,096; 0 indexes every batch but the first.
+    /// Sets the number of log bytes between index entries (Kafka: `index.interval.bytes`). Default: 4,096.
+    ///
+    /// A value of 0 indexes every batch except the first.
     #[doc(alias = "index.interval.bytes")]
     pub const fn index_interval_bytes(mut self, bytes: u32) -> Self {
         self.index_interval_bytes = bytes;
         self
     }
 
-    /// A segment is closed when one of its indexes would outgrow this many bytes. Default: 10 MiB.
+    /// Sets the maximum index size in bytes (Kafka: `segment.index.bytes`). Default: 10 MiB.
+    ///
+    /// A segment is rolled when one of its indexes is full.
     #[doc(alias = "segment.index.bytes")]
-    pub const fn index_bytes_max(mut self, bytes: u32) -> Self {
-        self.index_bytes_max = bytes;
+    pub const fn segment_index_bytes(mut self, bytes: u32) -> Self {
+        self.segment_index_bytes = bytes;
         self
     }
 
-    /// The largest batch that is taken, in bytes, compressed and with its header, as in Kafka. A larger record is taken
-    /// where compression gets it down. Default: 1,048,588.
+    /// Sets the maximum batch size in bytes (Kafka: `max.message.bytes`). Default: 1,048,588.
+    ///
+    /// The limit applies after compression and includes the batch header.
     #[doc(alias = "max.message.bytes")]
-    pub const fn batch_bytes_max(mut self, bytes: u32) -> Self {
-        self.batch_bytes_max = bytes;
+    pub const fn max_message_bytes(mut self, bytes: u32) -> Self {
+        self.max_message_bytes = bytes;
         self
     }
 
-    /// The most bytes of records that one compressed batch may hold: what has more is not appended
-    /// ([`Error::DecompressionBound`](crate::Error::DecompressionBound)), and where a replica or a broker brought it, not
-    /// decompressed. A change holds for what is there already, too. Default: 64 MiB. Kafka has no such bound.
-    pub const fn decompressed_bytes_max(mut self, bytes: usize) -> Self {
-        self.decompressed_bytes_max = bytes;
+    /// Sets the maximum decompressed size of a batch's records, in bytes. Default: 64 MiB. Kafka has no such limit.
+    ///
+    /// Appending a larger batch fails with [`Error::DecompressedSizeExceeded`]. So does reading one that was
+    /// replicated, written by a broker, or appended before the limit was lowered.
+    pub const fn max_decompressed_bytes(mut self, bytes: usize) -> Self {
+        self.max_decompressed_bytes = bytes;
         self
     }
 
-    /// Whose clock stamps records. Default: the producer's.
+    /// Sets the source of record timestamps (Kafka: `message.timestamp.type`). Default: [`TimestampType::CreateTime`].
     #[doc(alias = "message.timestamp.type")]
     pub const fn timestamp_type(mut self, timestamp_type: TimestampType) -> Self {
         self.timestamp_type = timestamp_type;
         self
     }
 
-    /// How far before now a record's timestamp may lie. Default: any distance.
+    /// Sets how far in the past a record's timestamp may be (Kafka: `message.timestamp.before.max.ms`). Default: `None`
+    /// (unlimited).
     #[doc(alias = "message.timestamp.before.max.ms")]
-    pub const fn timestamp_before_max(mut self, distance: Option<Duration>) -> Self {
-        self.timestamp_before_max = distance;
+    pub const fn max_timestamp_before(mut self, limit: Option<Duration>) -> Self {
+        self.max_timestamp_before = limit;
         self
     }
 
-    /// How far after now a record's timestamp may lie. Default: any distance.
+    /// Sets how far in the future a record's timestamp may be (Kafka: `message.timestamp.after.max.ms`). Default:
+    /// `None` (unlimited).
     #[doc(alias = "message.timestamp.after.max.ms")]
-    pub const fn timestamp_after_max(mut self, distance: Option<Duration>) -> Self {
-        self.timestamp_after_max = distance;
+    pub const fn max_timestamp_after(mut self, limit: Option<Duration>) -> Self {
+        self.max_timestamp_after = limit;
         self
     }
 
-    /// After how long a batch that nobody waits for is synced, and so becomes visible. Default: 5 ms (Kafka leaves it to
-    /// the operating system).
+    /// Sets the delay before a batch is synced, and so becomes visible, if no caller waits for it. Default: 5 ms. Kafka
+    /// leaves flushing to the operating system.
     pub const fn flush_interval(mut self, interval: Duration) -> Self {
         self.flush_interval = interval;
         self
     }
 
-    /// How often `maintain` writes the recovery point and the high watermark to their checkpoints. Default: 5 s.
+    /// Sets how often maintenance checkpoints the recovery point and the high watermark. Default: 5 s.
     pub const fn checkpoint_interval(mut self, interval: Duration) -> Self {
         self.checkpoint_interval = interval;
         self
     }
 
-    /// After how long without an append `maintain` lets go of the memory of a partition's index. Default: 10 s.
-    pub const fn idle_after(mut self, idle: Duration) -> Self {
-        self.idle_after = idle;
+    /// Sets how long after the last append maintenance releases a partition's in-memory indexes. Default: 10 s.
+    pub const fn index_idle_timeout(mut self, timeout: Duration) -> Self {
+        self.index_idle_timeout = timeout;
         self
     }
 
-    /// After how long a producer is forgotten that has no transaction open, and of which nothing was heard: neither by the
-    /// timestamps of its records nor by the clock when they were appended, or the partition was opened. What it sends again
-    /// then is taken for new. Default: 24 hours, as in Kafka (where it holds for all topics); not zero.
+    /// Sets how long the state of an inactive producer is kept (Kafka's broker-wide `producer.id.expiration.ms`). Must
+    /// be at least 1 ms. Default: 24 hours.
+    ///
+    /// Inactivity is measured from the latest of the producer's record timestamps, its last append, and the time the
+    /// partition was opened. A producer with an open transaction never expires. After expiration, a retried batch is no
+    /// longer recognized as a duplicate.
     #[doc(alias = "producer.id.expiration.ms")]
     pub const fn producer_id_expiration(mut self, expiration: Duration) -> Self {
         self.producer_id_expiration = expiration;
         self
     }
 
-    /// A compacted partition is compacted once more than this part of what could be cleaned has not been, in bytes.
-    /// Default: 0.5.
+    /// Sets the fraction of cleanable bytes that must be dirty to trigger compaction (Kafka:
+    /// `min.cleanable.dirty.ratio`). Default: 0.5.
     #[doc(alias = "min.cleanable.dirty.ratio")]
-    pub const fn min_dirty_ratio(mut self, ratio: Ratio) -> Self {
-        self.min_dirty_ratio = ratio;
+    pub const fn min_cleanable_dirty_ratio(mut self, ratio: Ratio) -> Self {
+        self.min_cleanable_dirty_ratio = ratio;
         self
     }
 
-    /// A segment is not compacted while its newest record is younger than this, by its timestamp. Default: 0.
+    /// Sets how old a segment's newest record must be, by timestamp, before the segment can be compacted (Kafka:
+    /// `min.compaction.lag.ms`). Default: 0.
     #[doc(alias = "min.compaction.lag.ms")]
     pub const fn min_compaction_lag(mut self, lag: Duration) -> Self {
         self.min_compaction_lag = lag;
         self
     }
 
-    /// A partition is compacted, whatever the ratio, once a segment that was not is older than this, by the timestamp of
-    /// its first batch; and a segment is closed when a record comes whose timestamp is later than its first one's by
-    /// more. Default: never.
+    /// Sets the age at which a dirty segment triggers compaction regardless of the dirty ratio (Kafka:
+    /// `max.compaction.lag.ms`). Default: `None` (unlimited).
+    ///
+    /// Age is measured from the timestamp of the segment's first batch. In a compacted partition, this also caps the
+    /// maximum segment age.
     #[doc(alias = "max.compaction.lag.ms")]
     pub const fn max_compaction_lag(mut self, lag: Option<Duration>) -> Self {
         self.max_compaction_lag = lag;
         self
     }
 
-    /// For how long a deleted key (a record without a value) is kept once what it deletes is gone; and so is the marker of
-    /// a transaction. Whoever reads the log from its start to its end within that time hears of the deletion.
-    /// Default: 24 hours.
+    /// Sets how long tombstones and transaction markers are kept after compaction has removed the records they apply to
+    /// (Kafka: `delete.retention.ms`). Default: 24 hours.
+    ///
+    /// A consumer that reads the whole log within this time observes every deletion.
     #[doc(alias = "delete.retention.ms")]
-    pub const fn delete_retention(mut self, time: Duration) -> Self {
-        self.delete_retention = time;
+    pub const fn delete_retention(mut self, retention: Duration) -> Self {
+        self.delete_retention = retention;
         self
     }
 
-    /// After which time a segment is closed: a compacted one is, so that it can be compacted in time.
-    pub(crate) fn segment_age_in_force(&self) -> Option<Duration> {
-        let lag = self.max_compaction_lag.filter(|lag| self.cleanup.compacts() && !lag.is_zero());
-        self.segment_age.into_iter().chain(lag).min()
+    /// Returns the age at which a segment is rolled. `max_compaction_lag` caps it, because the active segment cannot be
+    /// compacted.
+    pub(crate) fn effective_max_segment_age(&self) -> Option<Duration> {
+        let lag = self.max_compaction_lag.filter(|lag| self.cleanup_policy.compacts() && !lag.is_zero());
+        self.max_segment_age.into_iter().chain(lag).min()
     }
 
-    /// Refuses settings that are out of bounds or contradict each other.
-    pub(crate) fn check(&self) -> Result<()> {
-        let refuse = |setting, reason: String| Err(Error::InvalidConfig { setting, reason });
-        let own_time = self.timestamp_type == TimestampType::LogAppendTime;
+    /// Rejects settings that are out of range or conflict with each other.
+    pub(crate) fn validate(&self) -> Result<()> {
+        let invalid = |setting, reason: String| Err(Error::InvalidConfig { setting, reason });
+        let uses_log_append_time = self.timestamp_type == TimestampType::LogAppendTime;
         match () {
-            () if self.segment_bytes < SEGMENT_BYTES_MIN || self.segment_bytes > i32::MAX.cast_unsigned() => {
-                refuse("segment_bytes", format!("{} is outside of {SEGMENT_BYTES_MIN} to 2^31 - 1", self.segment_bytes))
-            }
-            () if self.batch_bytes_max < SEGMENT_BYTES_MIN || self.batch_bytes_max > i32::MAX.cast_unsigned() => {
-                refuse(
-                    "batch_bytes_max",
-                    format!("{} is outside of {SEGMENT_BYTES_MIN} to 2^31 - 1", self.batch_bytes_max),
+            () if self.segment_bytes < MIN_SEGMENT_BYTES || self.segment_bytes > i32::MAX.cast_unsigned() => invalid(
+                "segment_bytes",
+                format!("must be between {MIN_SEGMENT_BYTES} and 2^31 - 1, got {}", self.segment_bytes),
+            ),
+            () if self.max_message_bytes < MIN_SEGMENT_BYTES || self.max_message_bytes > i32::MAX.cast_unsigned() => {
+                invalid(
+                    "max_message_bytes",
+                    format!("must be between {MIN_SEGMENT_BYTES} and 2^31 - 1, got {}", self.max_message_bytes),
                 )
             }
-            () if self.index_bytes_max < 24 => refuse(
-                "index_bytes_max",
-                format!("{} bytes do not hold two entries of the time index", self.index_bytes_max),
+            () if self.segment_index_bytes < 24 => invalid(
+                "segment_index_bytes",
+                format!("must be at least 24 bytes (two time index entries), got {}", self.segment_index_bytes),
             ),
-            () if own_time && (self.timestamp_before_max.is_some() || self.timestamp_after_max.is_some()) => refuse(
-                "timestamp_type",
-                "LogAppendTime stamps every record itself, so bounds on the producer's timestamps contradict it"
-                    .to_owned(),
-            ),
-            () if !self.min_dirty_ratio.is_possible() => {
-                refuse("min_dirty_ratio", "a ratio is a number from 0 to 1".to_owned())
-            }
-            () if self.max_compaction_lag.is_some_and(|most| most.is_zero() || most < self.min_compaction_lag) => {
-                refuse(
-                    "max_compaction_lag",
-                    "what has to be compacted may not be: it is 0, or less than min_compaction_lag".to_owned(),
+            () if uses_log_append_time
+                && (self.max_timestamp_before.is_some() || self.max_timestamp_after.is_some()) =>
+            {
+                invalid(
+                    "timestamp_type",
+                    "LogAppendTime cannot be combined with max_timestamp_before or max_timestamp_after".to_owned(),
                 )
             }
-            () if self.retention.check().is_err() => {
-                refuse("retention", self.retention.check().err().unwrap_or_default())
+            () if !self.min_cleanable_dirty_ratio.is_valid() => {
+                invalid("min_cleanable_dirty_ratio", "must be between 0 and 1".to_owned())
             }
-            () if !self.cleanup.deletes() && self.retention != Retention::forever() => refuse(
+            () if self
+                .max_compaction_lag
+                .is_some_and(|max_lag| max_lag.is_zero() || max_lag < self.min_compaction_lag) =>
+            {
+                invalid("max_compaction_lag", "must be greater than zero and at least min_compaction_lag".to_owned())
+            }
+            () if self.retention.validate().is_err() => {
+                invalid("retention", self.retention.validate().err().unwrap_or_default())
+            }
+            () if !self.cleanup_policy.deletes() && self.retention != Retention::forever() => invalid(
                 "retention",
-                "Cleanup::Compact alone drops nothing by time or size: choose CompactAndDelete, or no retention"
-                    .to_owned(),
+                "has no effect with CleanupPolicy::Compact; use CompactAndDelete or Retention::forever()".to_owned(),
             ),
             () if self.producer_id_expiration < Duration::from_millis(1) => {
-                refuse("producer_id_expiration", "it is below one millisecond".to_owned())
+                invalid("producer_id_expiration", "must be at least 1 ms".to_owned())
             }
             () => Ok(()),
         }
     }
 
-    /// The largest batch that fits: `batch_bytes_max`, or a whole segment where that is less.
-    pub(crate) fn batch_limit(&self) -> u64 {
-        u64::from(self.batch_bytes_max.min(self.segment_bytes))
+    /// Returns the effective batch size limit. A batch must also fit in one segment.
+    pub(crate) fn max_batch_bytes(&self) -> u64 {
+        u64::from(self.max_message_bytes.min(self.segment_bytes))
     }
 }
 
-/// Less than this holds no batch with a record.
-const SEGMENT_BYTES_MIN: u32 = 70;
+/// Enough for a batch with one small record.
+const MIN_SEGMENT_BYTES: u32 = 70;

@@ -1,7 +1,7 @@
-//! One error type. Each variant says where it happened, [`Error::kind`] says what to do.
+//! The crate's error type. Each variant describes what failed, and [`Error::kind`] classifies how to handle it.
 //!
-//! Invariants: an error is an answer, so nothing was changed by the call that returned it unless the
-//! variant says otherwise; bytes that failed a check are described by a [`Corruption`] and never served.
+//! A call that returns an error has changed nothing, unless the variant documents otherwise. Data that fails validation
+//! is reported as a [`Corruption`] and is never returned to a reader.
 
 use std::fmt;
 use std::io;
@@ -12,674 +12,691 @@ use std::time::Duration;
 
 use crate::types::{LeaderEpoch, Offset, ProducerEpoch, ProducerId, Sequence, Timestamp, TopicId, TopicPartition};
 
-/// What every fallible call returns.
+/// A result whose error type is [`Error`].
 pub type Result<T> = std::result::Result<T, Error>;
 
-/// What to do about an [`Error`].
+/// Classifies an [`Error`] by the action needed to recover from it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum ErrorKind {
-    /// The call or its configuration is at fault: change it. Repeating it as it is fails again.
-    Fix,
-    /// Nothing is wrong with the call: repeat it, once what it ran into (a full disk, a moved end) has passed.
-    Retry,
-    /// The partition refuses writes because it no longer knows what the disk holds: `reopen` it.
-    Reopen,
-    /// Bytes are lost or damaged: seek past them, or restore them from a copy.
-    Restore,
+    /// The request or configuration is invalid. Retrying it unchanged fails again.
+    NonRetriable,
+    /// The failure is transient, such as a full disk or a concurrent append. Retry once the condition has cleared.
+    Retriable,
+    /// The partition rejects writes because an I/O error left its on-disk state unknown. Reopen the partition.
+    Poisoned,
+    /// Data is missing or corrupt. Seek past it, or restore it from a replica or backup.
+    Corruption,
 }
 
-/// Why bytes are not what they should be.
+/// The reason why a batch or file failed validation.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Corruption {
-    /// The bytes end before the batch does.
-    #[error("the batch needs {needed} bytes, {present} are there")]
+    /// The data ends in the middle of a batch.
+    #[error("truncated batch: needs {needed} bytes, {available} available")]
     Truncated {
-        /// Bytes that the batch would take.
+        /// The number of bytes that the batch requires.
         needed: u64,
-        /// Bytes that are there.
-        present: u64,
+        /// The number of bytes available.
+        available: u64,
     },
-    /// The length field of a batch is smaller than a batch can be.
-    #[error("the length field says {0}, less than any batch has")]
+    /// The batch length field is below the minimum batch size.
+    #[error("batch length {0} is below the minimum")]
     Length(i32),
-    /// The magic byte is none that Kafka ever wrote.
-    #[error("the magic byte is {0}, batches have 2")]
+    /// The magic byte does not identify any Kafka message format.
+    #[error("invalid magic byte {0}, expected 2")]
     Magic(i8),
-    /// The CRC-32C over the batch does not match the one stored in it.
-    #[error("the CRC-32C is {computed:08x}, the batch says {stored:08x}")]
+    /// The computed CRC-32C does not match the one stored in the batch.
+    #[error("CRC-32C mismatch: computed {computed:08x}, stored {stored:08x}")]
     Checksum {
-        /// The checksum that the batch carries.
+        /// The checksum in the batch header.
         stored: u32,
-        /// The checksum of the bytes that are there.
+        /// The checksum computed from the batch contents.
         computed: u32,
     },
-    /// A header field holds a value that no writer produces.
-    #[error("the header field {field} holds {value}")]
+    /// A batch header field has an invalid value.
+    #[error("header field {field} has invalid value {value}")]
     Header {
-        /// Kafka's name of the field.
+        /// Kafka's name for the field.
         field: &'static str,
-        /// What it holds.
+        /// The invalid value.
         value: i64,
     },
-    /// A record inside the batch does not fit its framing.
+    /// A record in the batch is malformed.
     #[error("record {index} of the batch is malformed: {reason}")]
     Record {
-        /// Which record, from 0.
+        /// The zero-based index of the record in the batch.
         index: u32,
-        /// What is wrong with it.
+        /// A description of the problem.
         reason: &'static str,
     },
-    /// The compressed records do not decompress.
-    #[error("the {codec} data does not decompress: {reason}")]
+    /// The records cannot be decompressed.
+    #[error("cannot decompress {codec} data: {reason}")]
     Compression {
-        /// The codec's name.
+        /// The name of the codec.
         codec: &'static str,
-        /// What the codec says.
+        /// The error reported by the codec.
         reason: String,
     },
-    /// The batch stands where offsets before or behind it leave no room for it.
-    #[error("the batch says it begins at offset {found}, here {expected} is due")]
-    Order {
-        /// The offset that the batch carries.
+    /// The base offset of the batch is inconsistent with the surrounding batches.
+    #[error("unexpected base offset {found}, expected {expected}")]
+    UnexpectedBaseOffset {
+        /// The base offset in the batch header.
         found: i64,
-        /// What its neighbours allow.
+        /// The offset implied by the surrounding batches.
         expected: Offset,
     },
-    /// The batch carries another leader epoch than the epoch checkpoint has for its offset.
-    #[error("the batch carries leader epoch {found}, the epoch checkpoint says {expected:?}")]
+    /// The leader epoch of the batch disagrees with the leader epoch checkpoint.
+    #[error("batch has leader epoch {found}, but the leader epoch checkpoint has {expected:?}")]
     Epoch {
-        /// The epoch in the batch.
+        /// The epoch in the batch header.
         found: i32,
-        /// The epoch that the checkpoint has for the batch's offset.
+        /// The checkpointed epoch for the batch's offset.
         expected: Option<LeaderEpoch>,
     },
-    /// A small file (checkpoint, index, snapshot) is not of its form.
+    /// A checkpoint, index or snapshot file is malformed.
     #[error("{0}")]
-    Form(String),
+    Malformed(String),
 }
 
-/// Everything that can go wrong.
+/// The error type for all operations in this crate.
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// The operating system refused an operation on a file.
+    /// A file system operation failed.
     #[error("cannot {operation} {}: {source}", path.display())]
     Io {
-        /// What was tried, as a verb.
+        /// The operation that failed, such as `"read"` or `"sync"`.
         operation: &'static str,
-        /// On which file or directory.
+        /// The file or directory involved.
         path: PathBuf,
-        /// What the operating system said.
+        /// The underlying I/O error.
         source: Arc<io::Error>,
     },
-    /// Bytes in a file are damaged. Reading goes on at `next`, where there is something behind them.
-    #[error("{} is damaged at byte {position} (offsets {} to {}): {reason}", path.display(), offsets.start, offsets.end)]
+    /// A segment contains corrupt data. Reading can resume at `offsets.end`.
+    #[error("{} is corrupt at byte {position} (offsets {} to {}): {reason}", path.display(), offsets.start, offsets.end)]
     Corrupt {
-        /// The file.
+        /// The path of the file.
         path: PathBuf,
-        /// The byte position in it.
+        /// The byte position of the corruption in the file.
         position: u64,
-        /// The offsets that cannot be read; seek to the end of this range to go on.
+        /// The unreadable offsets. Seek to the end of this range to continue.
         offsets: Range<Offset>,
-        /// What is wrong with the bytes.
+        /// The validation failure.
         reason: Corruption,
     },
-    /// A batch that was handed in is damaged.
-    #[error("the batch at byte {position} of what was handed in is damaged: {reason}")]
+    /// A batch supplied by the caller is corrupt.
+    #[error("invalid batch at byte {position} of the input: {reason}")]
     InvalidBatch {
-        /// The byte position in what was handed in.
+        /// The byte position of the batch in the input.
         position: u64,
-        /// What is wrong with it.
+        /// The validation failure.
         reason: Corruption,
     },
-    /// A small file (checkpoint, index, marker) is damaged.
-    #[error("{} is damaged: {reason}", path.display())]
+    /// An auxiliary file, such as a checkpoint or an index, is corrupt.
+    #[error("{} is corrupt: {reason}", path.display())]
     CorruptFile {
-        /// The file.
+        /// The path of the file.
         path: PathBuf,
-        /// What is wrong with it.
+        /// The validation failure.
         reason: Corruption,
     },
-    /// A file says it is of a version that this release does not know.
-    #[error("{} has format version {found}, this release reads {known}", path.display())]
+    /// A file has a format version that this release does not support.
+    #[error("{} has format version {found}, but this release supports version {supported}", path.display())]
     UnsupportedVersion {
-        /// The file.
+        /// The path of the file.
         path: PathBuf,
-        /// The version it says.
+        /// The version in the file.
         found: i64,
-        /// The version that is known.
-        known: i64,
+        /// The version that this release supports.
+        supported: i64,
     },
-    /// A message of Kafka's magic 0 or 1. Its checksum is right, but taffrail does not read the format.
-    #[error("{} holds a message of the legacy magic {magic} at byte {position}: rewrite the log with a newer broker first", path.display())]
+    /// A message has a valid checksum but uses Kafka's legacy format (magic 0 or 1), which is not supported.
+    #[error("{} contains a legacy message (magic {magic}) at byte {position}; rewrite the log with a newer broker first", path.display())]
     LegacyFormat {
-        /// The file.
+        /// The path of the file.
         path: PathBuf,
-        /// Where in the file.
+        /// The byte position of the message in the file.
         position: u64,
-        /// 0 or 1.
+        /// The magic byte: 0 or 1.
         magic: i8,
     },
-    /// A batch needs a codec that is compiled out.
-    #[error("a batch is compressed with {codec}: enable the feature `{codec}` of the crate")]
+    /// A batch requires a compression codec whose Cargo feature is disabled.
+    #[error("{codec} compression is not available; enable the `{codec}` crate feature")]
     CodecDisabled {
-        /// The codec, and the name of the feature.
+        /// The name of the codec, which is also the name of the feature.
         codec: &'static str,
     },
-    /// A compressed batch would grow beyond the bound: it is not decompressed, or, where it was to be appended, not
-    /// appended.
+    /// The decompressed size of a batch exceeds the configured limit, so it cannot be read or appended.
     #[error(
-        "a batch compressed with {codec} decompresses to more than {limit} bytes: raise `decompressed_bytes_max` if that is right"
+        "{codec} batch decompresses to more than {limit} bytes; raise `max_decompressed_bytes` if this is \
+             expected"
     )]
-    DecompressionBound {
-        /// The codec.
+    DecompressedSizeExceeded {
+        /// The name of the codec.
         codec: &'static str,
-        /// The bound, in bytes.
+        /// The limit in bytes.
         limit: usize,
     },
-    /// The offset lies outside the log.
-    #[error("offset {requested} is outside the log of {partition}, which goes from {start} to {end}")]
+    /// The requested offset is outside the range of the log.
+    #[error(
+        "offset {requested} is out of range for {partition} (log start offset {log_start_offset}, log end offset \
+         {log_end_offset})"
+    )]
     OffsetOutOfRange {
-        /// Whose log.
+        /// The affected partition.
         partition: TopicPartition,
-        /// The offset asked for.
+        /// The requested offset.
         requested: Offset,
-        /// The first offset of the log.
-        start: Offset,
-        /// The end of the log: the offset that the next record gets.
-        end: Offset,
+        /// The first offset in the log.
+        log_start_offset: Offset,
+        /// The offset that the next appended record will receive.
+        log_end_offset: Offset,
     },
-    /// The end is not where an `append_at` expected it, or a replica's batches do not begin at or behind it.
-    #[error("the log ends at offset {end}, {expected} was expected")]
-    UnexpectedEnd {
-        /// Where the caller expected the end.
+    /// The log end offset differs from the one passed to `append_at`, or a follower append starts below it.
+    #[error("log end offset is {actual}, expected {expected}")]
+    LogEndOffsetMismatch {
+        /// The log end offset that the caller expected.
         expected: Offset,
-        /// Where it is.
-        end: Offset,
+        /// The actual log end offset.
+        actual: Offset,
     },
-    /// The log was truncated or reopened while a sync was waited for, or an export was made: whether the records are
-    /// stored, or still there, is not known.
-    #[error("the log was truncated or reopened while it was synced or copied up to offset {offset}")]
-    Superseded {
-        /// Up to where.
+    /// The log was truncated or reopened during a sync or an export. It is unknown whether the records are durable, or
+    /// still in the log.
+    #[error("the log was truncated or reopened while being synced or copied up to offset {offset}")]
+    LogChanged {
+        /// The offset up to which the log was being synced or copied.
         offset: Offset,
     },
-    /// A truncation below the high watermark, which was not forced.
-    #[error("truncation to offset {requested} would take back records below the high watermark {high_watermark}")]
+    /// A truncation would remove committed records and was not forced.
+    #[error("cannot truncate to offset {requested}: it is below the high watermark {high_watermark}")]
     BelowHighWatermark {
-        /// Where the log was to be cut.
+        /// The requested truncation offset.
         requested: Offset,
         /// The high watermark.
         high_watermark: Offset,
     },
-    /// Something still needs the records that were to go.
-    #[error("records from offset {held} on are held, offset {requested} was to be passed")]
-    Held {
-        /// The first held offset.
-        held: Offset,
-        /// Up to where records were to go.
+    /// A retention pin protects some of the records to be deleted.
+    #[error("cannot delete records before offset {requested}: offset {pinned} is pinned")]
+    OffsetPinned {
+        /// The lowest pinned offset.
+        pinned: Offset,
+        /// The requested log start offset.
         requested: Offset,
     },
-    /// A batch is larger than the partition takes (Kafka: `max.message.bytes`, `segment.bytes`).
-    #[error("a batch of {size} bytes is too large: at most {limit}")]
+    /// A batch exceeds the partition's size limit (Kafka: `max.message.bytes`, `segment.bytes`).
+    #[error("batch of {size} bytes is too large: the limit is {limit}")]
     BatchTooLarge {
-        /// Its size with the header, in bytes.
+        /// The size of the batch in bytes, including its header.
         size: u64,
-        /// The most it may have.
+        /// The limit in bytes.
         limit: u64,
     },
-    /// A record does not fit the format: a key, value or header above 2^31 − 1 bytes, or too many of them. Or the batch
-    /// that holds it alone does not fit the memory of the producer that was to send it
-    /// ([`ProducerBuilder::memory_bytes`](crate::ProducerBuilder::memory_bytes)).
-    #[error("a record is too large: {size} bytes, and the format, or the memory of its producer, has room for {limit}")]
+    /// A record exceeds the limits of the record format or the producer's buffer memory.
+    ///
+    /// The format limits the size of a key, value or header, and the number of headers, to 2^31 − 1. In a producer, a
+    /// batch containing only this record must fit in
+    /// [`ProducerBuilder::buffer_memory`](crate::ProducerBuilder::buffer_memory).
+    #[error("record of {size} bytes is too large: the record format or the producer's `buffer_memory` allows {limit}")]
     RecordTooLarge {
-        /// Its size, or that of its batch in the producer, in bytes.
+        /// The size in bytes of the record or, in a producer, of its batch.
         size: u64,
-        /// The most it may have.
+        /// The limit in bytes.
         limit: u64,
     },
-    /// A record without a key, where the log keeps the latest record per key.
-    #[error("record {index} of the batch has no key, and the log is compacted by key")]
+    /// A record without a key was written to a compacted log.
+    #[error("record {index} of the batch has no key, which a compacted log requires")]
     NullKey {
-        /// Which record of the batch, from 0.
+        /// The zero-based index of the record in the batch.
         index: u32,
     },
-    /// A timestamp below zero or outside the bounds of the partition.
-    #[error("timestamp {timestamp} is not taken: {reason}")]
+    /// A timestamp is negative or outside the range that the partition accepts.
+    #[error("invalid timestamp {timestamp}: {reason}")]
     InvalidTimestamp {
-        /// The timestamp.
+        /// The rejected timestamp.
         timestamp: Timestamp,
-        /// Which rule it breaks.
+        /// The rule that it violates.
         reason: &'static str,
     },
-    /// A batch that this call does not take (empty, a control batch, two batches where one is due).
-    #[error("the batch is not taken: {0}")]
+    /// A batch is not valid for this call. For example, it is empty, is a control batch, or is followed by a second
+    /// batch.
+    #[error("batch rejected: {0}")]
     InvalidRecord(&'static str),
-    /// A setting contradicts another or is outside its bounds.
-    #[error("setting {setting}: {reason}")]
+    /// A setting is out of range or conflicts with another setting.
+    #[error("invalid setting {setting}: {reason}")]
     InvalidConfig {
-        /// The setting's name.
+        /// The name of the setting.
         setting: &'static str,
-        /// What is wrong with it.
+        /// A description of the problem.
         reason: String,
     },
-    /// A name that Kafka's rules do not allow.
-    #[error("the name {} is not valid: {reason}", Short(name))]
+    /// A name violates Kafka's naming rules.
+    #[error("invalid name {}: {reason}", Abbreviated(name))]
     InvalidName {
-        /// The name.
+        /// The rejected name.
         name: String,
-        /// The rule it breaks.
+        /// The rule that it violates.
         reason: &'static str,
     },
-    /// No topic has this name.
-    #[error("there is no topic {}", Short(name))]
+    /// The topic does not exist.
+    #[error("unknown topic {}", Abbreviated(name))]
     UnknownTopic {
-        /// The name asked for.
+        /// The topic name.
         name: String,
     },
-    /// The topic has no such partition.
-    #[error("topic {topic:?} has {partitions} partitions, there is no partition {partition}")]
+    /// The topic exists, but the partition does not.
+    #[error("topic {topic:?} has no partition {partition} (partition count: {partitions})")]
     UnknownPartition {
-        /// The topic.
+        /// The topic name.
         topic: String,
-        /// The partition asked for, from 0.
+        /// The requested partition index.
         partition: u32,
-        /// How many the topic has.
+        /// The topic's partition count.
         partitions: u32,
     },
-    /// The transactional id is nobody's any more, or is that of another producer id: it was not used for a week, say. Open
-    /// the producer again.
-    #[error("transactional id {id:?} is not that of this producer: open it again")]
+    /// The transactional id has expired (after 7 days without use) or maps to a different producer id. Open a new
+    /// producer.
+    #[error("transactional id {id:?} has expired or belongs to another producer id; open a new producer")]
     #[doc(alias = "INVALID_PRODUCER_ID_MAPPING")]
-    UnknownTransactionalId {
+    InvalidProducerIdMapping {
         /// The transactional id.
         id: String,
     },
-    /// An earlier transaction of the id is not wholly ended yet: each of its partitions is to have a marker. Where that
-    /// lasts, one of them takes no writes since a failure: [`Partition::failure`](crate::Partition::failure) says so, and
-    /// [`Log::reopen`](crate::Log::reopen) mends it.
-    #[error("an earlier transaction is being ended: try again, or reopen the partition of it that takes no writes")]
+    /// The markers of the previous transaction with this transactional id are still being written.
+    ///
+    /// If the error persists, one of that transaction's partitions is poisoned. Find it with
+    /// [`Partition::poison_cause`](crate::Partition::poison_cause) and recover it with
+    /// [`Log::reopen_partition`](crate::Log::reopen_partition).
+    #[error("the previous transaction is still completing; retry, and reopen any poisoned partition that it wrote to")]
     #[doc(alias = "CONCURRENT_TRANSACTIONS")]
     ConcurrentTransactions,
-    /// The transaction took longer than it may, and was aborted (Kafka: `transaction.timeout.ms`).
-    #[error("a transaction of {id:?} was aborted: it took longer than {timeout:?}")]
+    /// The transaction exceeded its timeout and was aborted (Kafka: `transaction.timeout.ms`).
+    #[error("transaction of {id:?} timed out after {timeout:?} and was aborted")]
     TransactionTimedOut {
         /// The transactional id.
         id: String,
-        /// How long a transaction of it may take.
+        /// The transaction timeout.
         timeout: Duration,
     },
-    /// A send of this transaction has failed, so that it cannot be committed; it can be aborted, and done again.
-    #[error("the transaction cannot be committed, since a send failed ({cause}): abort it, and begin again")]
-    TransactionFailed {
-        /// What failed first.
+    /// A send in this transaction failed, so it cannot be committed. Abort it and retry in a new transaction.
+    #[error("cannot commit the transaction because a send failed ({cause}); abort it and begin a new one")]
+    TransactionAbortable {
+        /// The first error in the transaction.
         cause: Arc<Error>,
     },
-    /// The transaction was aborted, or has ended, before the record was written: it was not, and will not be.
-    #[error("the transaction has ended without the record")]
+    /// The transaction was aborted or had already ended. Its unwritten records are discarded.
+    #[error("the transaction was aborted or has already ended")]
     TransactionAborted,
-    /// Nobody in the group has this member id: the member was silent for too long, or did not give back in time, and was
-    /// removed.
-    #[error("group {} has no member {}", Short(group), who(member))]
+    /// The member id is not in the group. A member is removed if its session expires or if it fails to revoke
+    /// partitions in time.
+    #[error("group {} has no member {}", Abbreviated(group), describe_member(member))]
     #[doc(alias = "UNKNOWN_MEMBER_ID")]
-    UnknownMember {
-        /// The group.
+    UnknownMemberId {
+        /// The group id.
         group: String,
-        /// The member id; empty where there was none, in a group that has members.
+        /// The member id. Empty if a request without a member id was made to a non-empty group.
         member: String,
     },
-    /// The member is in another epoch than it says, so that it does not know what it owns: it has to join again.
-    #[error("member {member} of group {group:?} says that it is in epoch {epoch}: it has to join again")]
+    /// The member's epoch is fenced, so its assignment is no longer valid. It must rejoin the group.
+    #[error("member {member} of group {group:?} is fenced at epoch {epoch} and must rejoin")]
     #[doc(alias = "FENCED_MEMBER_EPOCH")]
-    FencedMember {
-        /// The group.
+    FencedMemberEpoch {
+        /// The group id.
         group: String,
-        /// The member.
+        /// The member id.
         member: String,
-        /// The epoch that it says.
+        /// The member epoch in the request.
         epoch: u32,
     },
-    /// The member has been led on to another epoch meanwhile: commit again with that one.
-    #[error("member {member} of group {group:?} commits with epoch {epoch}, it is in another")]
+    /// The member's epoch has advanced since the commit was prepared. Commit again with the current epoch.
+    #[error("member {member} of group {group:?} tried to commit with stale epoch {epoch}; retry")]
     #[doc(alias = "STALE_MEMBER_EPOCH")]
-    StaleMember {
-        /// The group.
+    StaleMemberEpoch {
+        /// The group id.
         group: String,
-        /// The member.
+        /// The member id.
         member: String,
-        /// The epoch that it says.
+        /// The member epoch in the request.
         epoch: u32,
     },
-    /// The consumer has given up a partition, records of which it had handed out and nobody has committed: another consumer
-    /// reads them, too. Abort the transaction that has their results, and go on with
+    /// A partition was revoked or lost before the offsets consumed from it were committed, so another consumer will
+    /// process the same records.
+    ///
+    /// Abort the transaction that contains their results, then call
     /// [`Consumer::seek_to_committed`](crate::Consumer::seek_to_committed).
     #[error(
-        "what was read of {partition} was not committed when the consumer of group {group:?} gave it up: abort the transaction"
+        "{partition} was revoked or lost before its consumed offsets were committed (group {group:?}); abort \
+             the transaction"
     )]
-    GivenUp {
-        /// The group.
+    RevokedBeforeCommit {
+        /// The group id.
         group: String,
-        /// The partition.
+        /// The affected partition.
         partition: TopicPartition,
     },
-    /// Another member has joined with the same instance id.
+    /// Another member has joined with the same instance id (Kafka: `group.instance.id`).
     #[error("another member of group {group:?} has joined with the instance id {instance:?}")]
     #[doc(alias = "FENCED_INSTANCE_ID")]
-    FencedInstance {
-        /// The group.
+    FencedInstanceId {
+        /// The group id.
         group: String,
         /// The instance id.
         instance: String,
     },
-    /// No group has this name.
-    #[error("there is no group {}", Short(group))]
+    /// The group does not exist.
+    #[error("unknown group {}", Abbreviated(group))]
     #[doc(alias = "GROUP_ID_NOT_FOUND")]
     UnknownGroup {
-        /// The group.
+        /// The group id.
         group: String,
     },
-    /// The group has members, and this is for groups without: close their consumers first. One with an instance id stays a
-    /// member for a session after its close, or after its log was opened again.
-    #[error("group {group:?} has members")]
+    /// The operation requires an empty group. Close the group's consumers first.
+    ///
+    /// A static member stays in the group for one session timeout after it is closed, or after the log is reopened.
+    #[error("group {group:?} is not empty; close its consumers first")]
     #[doc(alias = "NON_EMPTY_GROUP")]
     GroupNotEmpty {
-        /// The group.
+        /// The group id.
         group: String,
     },
-    /// The group has as many members as it may (Kafka: `group.consumer.max.size`).
-    #[error("group {group:?} has {limit} members, and takes no more")]
+    /// The group has reached its maximum size (Kafka: `group.consumer.max.size`).
+    #[error("group {group:?} has reached its limit of {limit} members")]
     #[doc(alias = "GROUP_MAX_SIZE_REACHED")]
-    GroupFull {
-        /// The group.
+    GroupMaxSizeReached {
+        /// The group id.
         group: String,
-        /// So many it may have.
+        /// The maximum number of members.
         limit: usize,
     },
-    /// A member of the group subscribes to the topic, so that its positions are in use.
-    #[error("topic {topic:?} is subscribed to in group {group:?}")]
+    /// The committed offsets for the topic are in use, because a member of the group subscribes to it.
+    #[error("group {group:?} is still subscribed to topic {topic:?}")]
     #[doc(alias = "GROUP_SUBSCRIBED_TO_TOPIC")]
-    TopicSubscribed {
-        /// The group.
+    GroupSubscribedToTopic {
+        /// The group id.
         group: String,
-        /// The topic.
+        /// The topic name.
         topic: String,
     },
-    /// The group has no position in the partition.
-    #[error("group {group:?} has no position in {partition}")]
-    NoPosition {
-        /// The group.
+    /// The group has no committed offset for the partition.
+    #[error("group {group:?} has no committed offset for {partition}")]
+    NoCommittedOffset {
+        /// The group id.
         group: String,
-        /// The partition.
+        /// The affected partition.
         partition: TopicPartition,
     },
-    /// A transaction is open that changes the group's position in the partition.
-    #[error("the position of group {group:?} in {partition} is that of an open transaction: try again")]
+    /// An open transaction has a pending offset commit for the partition (KIP-447).
+    #[error("group {group:?} has a pending transactional offset commit for {partition}; retry")]
     #[doc(alias = "UNSTABLE_OFFSET_COMMIT")]
-    UnstableOffset {
-        /// The group.
+    UnstableOffsetCommit {
+        /// The group id.
         group: String,
-        /// The partition.
+        /// The affected partition.
         partition: TopicPartition,
     },
-    /// What a consumer notes with a position is too long (Kafka: `offset.metadata.max.bytes`).
-    #[error("the metadata for {partition} has {size} bytes: at most {limit}")]
+    /// The metadata attached to an offset commit is too large (Kafka: `offset.metadata.max.bytes`).
+    #[error("offset metadata for {partition} is {size} bytes; the limit is {limit}")]
     #[doc(alias = "OFFSET_METADATA_TOO_LARGE")]
     OffsetMetadataTooLarge {
-        /// The partition.
+        /// The affected partition.
         partition: TopicPartition,
-        /// Its size, in bytes.
+        /// The size of the metadata in bytes.
         size: usize,
-        /// The most it may have.
+        /// The limit in bytes.
         limit: usize,
     },
-    /// A pattern for topics is no regular expression that is taken.
-    #[error("{} is not a pattern: {reason}", Short(pattern))]
+    /// A subscription pattern is not a supported regular expression.
+    #[error("invalid topic pattern {}: {reason}", Abbreviated(pattern))]
     #[doc(alias = "INVALID_REGULAR_EXPRESSION")]
     InvalidPattern {
-        /// The pattern.
+        /// The rejected pattern.
         pattern: String,
-        /// What is wrong with it.
+        /// A description of the problem.
         reason: String,
     },
-    /// The coordinator of the group has just been made, and does not know the topics yet.
-    #[error("the coordinator of group {group:?} is being made: try again")]
+    /// The group coordinator is loading and does not have topic metadata yet.
+    #[error("the coordinator for group {group:?} is loading; retry")]
     #[doc(alias = "COORDINATOR_LOAD_IN_PROGRESS")]
     CoordinatorLoading {
-        /// The group.
+        /// The group id.
         group: String,
     },
-    /// A record that a coordinator keeps its state in cannot be read. Nothing was changed.
-    #[error("the state of a coordinator in {} is damaged at offset {offset}: {reason}", path.display())]
-    CorruptState {
-        /// The partition that holds it.
+    /// A record in a coordinator's state partition cannot be read. Nothing was changed.
+    #[error("coordinator state in {} is corrupt at offset {offset}: {reason}", path.display())]
+    CorruptCoordinatorState {
+        /// The partition directory.
         path: PathBuf,
-        /// The record's offset.
+        /// The offset of the record.
         offset: Offset,
-        /// What is wrong with it.
+        /// A description of the problem.
         reason: String,
     },
-    /// The topic or partition is there, but is none of those that are read here.
-    #[error("topic {topic:?}{} is not assigned here", partition.map(|number| format!(", partition {number},")).unwrap_or_default())]
+    /// The topic or partition exists, but is not assigned to this consumer or reader.
+    #[error("topic {topic:?}{} is not assigned to this consumer or reader", partition.map(|index| format!(", partition {index},")).unwrap_or_default())]
     NotAssigned {
-        /// The topic.
+        /// The topic name.
         topic: String,
-        /// The partition asked for, from 0; `None` where any of the topic's was.
+        /// The requested partition index, or `None` if the whole topic was requested.
         partition: Option<u32>,
     },
-    /// A topic of this name is there already.
-    #[error("topic {name:?} exists")]
+    /// A topic with this name already exists.
+    #[error("topic {name:?} already exists")]
     TopicExists {
-        /// The topic.
+        /// The topic name.
         name: String,
     },
-    /// The name differs from another topic's only in dots and underscores, which metrics cannot tell apart.
-    #[error("topic name {name:?} collides with topic {existing:?}: dot and underscore count as one")]
-    TopicNameCollides {
-        /// The name that was to be given.
+    /// The name differs from an existing topic's only in dots and underscores, which collide in metric names.
+    #[error("topic name {name:?} collides with topic {existing:?}: '.' and '_' are treated as equal")]
+    TopicNameCollision {
+        /// The requested name.
         name: String,
-        /// The topic that is there.
+        /// The name of the existing topic.
         existing: String,
     },
-    /// Two topics would have one id: a directory was copied with its `partition.metadata`, or belongs to a topic that
-    /// was deleted and not removed yet.
-    #[error("topic {name:?} has the id {id} of topic {existing:?}: remove `partition.metadata` from what was copied")]
-    TopicIdTaken {
-        /// The topic that is not taken.
-        name: String,
-        /// The id.
-        id: TopicId,
-        /// The topic that has it.
-        existing: String,
-    },
-    /// The topic has another number of partitions than was asked for, or more: their number only grows.
+    /// Two topics have the same id. Either a directory was copied along with its `partition.metadata`, or it belongs to
+    /// a deleted topic whose files have not been removed yet.
     #[error(
-        "topic {topic:?} has {partitions} partitions, {requested} were asked for: `add_partitions` gives it more, and it never has fewer"
+        "topic {name:?} has the same id {id} as topic {existing:?}; remove `partition.metadata` from the copied \
+         directories"
     )]
-    PartitionCount {
-        /// The topic.
+    DuplicateTopicId {
+        /// The name of the rejected topic.
+        name: String,
+        /// The duplicate id.
+        id: TopicId,
+        /// The topic that already has the id.
+        existing: String,
+    },
+    /// The requested partition count conflicts with the topic's current count, which can only increase.
+    #[error(
+        "topic {topic:?} has {partitions} partitions, but {requested} were requested; the count can only be \
+             increased, with `add_partitions`"
+    )]
+    InvalidPartitions {
+        /// The topic name.
         topic: String,
-        /// How many it has.
+        /// The current partition count.
         partitions: u32,
-        /// How many were asked for.
+        /// The requested partition count.
         requested: u32,
     },
-    /// The producer holds as many unsent bytes as it may (Kafka: `buffer.memory`).
-    #[error("the producer's memory of {limit} bytes is full")]
-    MemoryFull {
-        /// The bound, in bytes.
+    /// The producer's buffer memory is exhausted (Kafka: `buffer.memory`).
+    #[error("the producer's buffer memory of {limit} bytes is exhausted")]
+    BufferExhausted {
+        /// The limit in bytes.
         limit: usize,
     },
-    /// The log behind a position was cut: what was read there is gone, others may stand in its place.
+    /// The log was truncated below the fetch position (KIP-320). Records that were already read have been removed, and
+    /// their offsets may have been reused.
     #[error(
-        "the log of {partition} was cut at offset {end}: records of leader epoch {epoch} from there up to offset {position} are gone"
+        "{partition} was truncated at offset {divergent_offset}: records of leader epoch {epoch} from there \
+             to offset {position} were removed"
     )]
-    Truncated {
-        /// Whose log.
+    LogTruncation {
+        /// The affected partition.
         partition: TopicPartition,
-        /// The epoch of the record before the position.
+        /// The leader epoch of the record before the fetch position.
         epoch: LeaderEpoch,
-        /// The position.
+        /// The fetch position.
         position: Offset,
-        /// Where that epoch ends now: go on from here.
-        end: Offset,
+        /// The offset at which that epoch now ends. Resume reading from here.
+        divergent_offset: Offset,
     },
-    /// The directory belongs to another cluster, or to another node of it.
+    /// The directory belongs to a different cluster, node or topic than expected.
     #[error("{} belongs to {found}, not to {expected}", path.display())]
-    WrongCluster {
-        /// The directory.
+    InconsistentClusterId {
+        /// The path of the directory.
         path: PathBuf,
-        /// To whom it belongs.
+        /// The owner recorded in the directory.
         found: String,
-        /// To whom it was opened as belonging.
+        /// The expected owner.
         expected: String,
     },
-    /// A new partition's directory has a name that something else has.
-    #[error("{} is in the way of a partition's directory: move it out of the log's directory", path.display())]
+    /// The path of a new partition directory is already in use.
+    #[error("cannot create a partition directory: {} already exists; move it out of the log directory", path.display())]
     InTheWay {
-        /// What has the name.
+        /// The conflicting path.
         path: PathBuf,
     },
-    /// The directory of a partition was opened as a log.
-    #[error("{} is the directory of a partition: open the log around it, or the partition by itself", path.display())]
+    /// A partition directory was opened as a log directory.
+    #[error("{} is a partition directory; open its parent as a log, or open it as a standalone partition", path.display())]
     NotALog {
-        /// The directory.
+        /// The path of the directory.
         path: PathBuf,
     },
-    /// A directory inside of the log's is none of a partition. It was not touched.
-    #[error("{} is no partition's directory (TOPIC-NUMBER): move it out of the log's directory", path.display())]
+    /// The log directory contains a subdirectory that is not a partition. It was not modified.
+    #[error("{} is not a partition directory (<topic>-<partition>); move it out of the log directory", path.display())]
     ForeignDirectory {
-        /// The directory.
+        /// The path of the directory.
         path: PathBuf,
     },
-    /// An export into the directory did not come to its end. What is there is no log: records are missing in it.
-    #[error("{} holds an export that was not finished: remove the directory and export again", path.display())]
+    /// The directory contains an interrupted export. Records are missing, so it cannot be opened as a log.
+    #[error("{} contains an unfinished export; remove the directory and export again", path.display())]
     UnfinishedExport {
-        /// The directory.
+        /// The path of the directory.
         path: PathBuf,
     },
-    /// A record of the catalogue cannot be read. Nothing was changed.
-    #[error("the catalogue in {} is damaged at offset {offset}: {reason}", path.display())]
-    CorruptCatalogue {
-        /// The partition that holds the catalogue.
+    /// A record in the metadata log cannot be read. Nothing was changed.
+    #[error("metadata log in {} is corrupt at offset {offset}: {reason}", path.display())]
+    CorruptMetadataLog {
+        /// The directory of the metadata log.
         path: PathBuf,
-        /// The record's offset.
+        /// The offset of the record.
         offset: Offset,
-        /// What is wrong with it.
+        /// A description of the problem.
         reason: String,
     },
-    /// The policy of the partition does not allow the call.
+    /// The partition's policy does not allow the operation.
     #[error("not allowed by the partition's policy: {0}")]
-    Policy(&'static str),
-    /// Another handle has the directory open.
+    PolicyViolation(&'static str),
+    /// The directory is locked by another handle.
     #[error("{} is in use{}", path.display(), owner.map(|id| format!(" by process {id}")).unwrap_or_default())]
     Locked {
-        /// The lock file.
+        /// The path of the lock file.
         path: PathBuf,
-        /// The process that holds it, where the lock file says so.
+        /// The id of the process that holds the lock, if the lock file records it.
         owner: Option<u32>,
     },
-    /// The handle was opened by another process, of which this one is a fork.
-    #[error(
-        "this handle belongs to the process that opened it, not to its fork: open it again after the parent closed it"
-    )]
+    /// The handle was inherited from the parent process through `fork`.
+    #[error("cannot use this handle in a forked process; open a new one after the parent has closed it")]
     Forked,
     /// The handle was closed.
-    #[error("it is closed")]
+    #[error("the log, partition or client is closed")]
     Closed,
-    /// An earlier write or sync failed, so that nothing is known of what the disk holds.
-    #[error("{} takes no writes since an earlier failure ({cause}): reopen it", path.display())]
+    /// An earlier write or sync failed and left the partition's on-disk state unknown.
+    #[error("{} is poisoned by an earlier failure ({cause}) and rejects writes; reopen it", path.display())]
     Poisoned {
-        /// The partition's directory.
+        /// The partition directory.
         path: PathBuf,
-        /// What failed.
+        /// The error that poisoned the partition.
         cause: Arc<Error>,
     },
-    /// Time ran out.
+    /// The operation timed out.
     #[error("timed out")]
     TimedOut,
-    /// Another instance of the producer has taken over: its epoch is the later one. Nothing was written.
+    /// The producer was fenced by a newer instance with a higher epoch. Nothing was written.
     #[error("epoch {} of producer {} is fenced by epoch {}", epoch.0, producer_id.0, current.0)]
     ProducerFenced {
-        /// The producer.
+        /// The producer id.
         producer_id: ProducerId,
-        /// The epoch of the batch, or of the marker.
+        /// The epoch of the rejected batch, marker or request.
         epoch: ProducerEpoch,
-        /// The epoch that the partition knows.
+        /// The producer's current epoch.
         current: ProducerEpoch,
     },
-    /// A batch of an idempotent producer does not follow the one before. Nothing was written.
+    /// A batch from an idempotent producer has an unexpected sequence number. Nothing was written.
     #[error(
-        "a batch of producer {} begins at sequence {}, {} is due: batches between are missing, or it was stored long ago",
+        "batch from producer {} starts at sequence {}, expected {}: earlier batches are missing, or it is an \
+             old duplicate",
         producer_id.0, found.0, expected.0
     )]
     OutOfOrderSequence {
-        /// The producer.
+        /// The producer id.
         producer_id: ProducerId,
-        /// The sequence that is due.
+        /// The expected sequence number.
         expected: Sequence,
-        /// The first sequence of the batch.
+        /// The base sequence of the batch.
         found: Sequence,
     },
-    /// A call that the state of the transaction does not allow. Nothing was written.
-    #[error("the state of the transaction does not allow it: {0}")]
+    /// The operation is not allowed in the current transaction state. Nothing was written.
+    #[error("invalid transaction state: {0}")]
     InvalidTransactionState(&'static str),
-    /// A later transaction coordinator has spoken for the producer already. Nothing was written.
+    /// A newer transaction coordinator has already written a marker for the producer. Nothing was written.
     #[error("coordinator epoch {epoch} is fenced by coordinator epoch {current}, for producer {}", producer_id.0)]
     CoordinatorFenced {
-        /// Whose transaction it was.
+        /// The producer id.
         producer_id: ProducerId,
-        /// The epoch of the coordinator that is fenced.
+        /// The epoch of the fenced coordinator.
         epoch: i32,
-        /// The epoch of the later one.
+        /// The current coordinator epoch.
         current: i32,
     },
-    /// Every producer id was given out, up to 2^63 - 1.
-    #[error("every producer id was given out")]
+    /// All producer ids up to 2^63 - 1 have been allocated.
+    #[error("producer ids are exhausted")]
     ProducerIdsExhausted,
 }
 
 impl Error {
-    /// Wraps what the operating system said; `operation` is a verb: "read", "sync".
+    /// Wraps an I/O error. `operation` is a verb, such as "read" or "sync".
     pub(crate) fn io(operation: &'static str, path: impl Into<PathBuf>, source: io::Error) -> Self {
         Self::Io { operation, path: path.into(), source: Arc::new(source) }
     }
 
-    /// What to do about it.
+    /// Returns the category of this error, which indicates how to recover from it.
     ///
     /// ```
     /// use taffrail::{Error, ErrorKind, Offset};
-    /// let moved = Error::UnexpectedEnd { expected: Offset(3), end: Offset(5) };
-    /// assert_eq!(moved.kind(), ErrorKind::Retry);
+    /// let error = Error::LogEndOffsetMismatch { expected: Offset(3), actual: Offset(5) };
+    /// assert_eq!(error.kind(), ErrorKind::Retriable);
     /// ```
     #[must_use]
     pub fn kind(&self) -> ErrorKind {
         match self {
-            Self::Io { source, .. } => kind_of(source),
+            Self::Io { source, .. } => classify_io_error(source),
             Self::Corrupt { .. }
             | Self::CorruptFile { .. }
-            | Self::CorruptCatalogue { .. }
-            | Self::CorruptState { .. } => ErrorKind::Restore,
-            Self::UnexpectedEnd { .. }
-            | Self::Superseded { .. }
-            | Self::Held { .. }
+            | Self::CorruptMetadataLog { .. }
+            | Self::CorruptCoordinatorState { .. } => ErrorKind::Corruption,
+            Self::LogEndOffsetMismatch { .. }
+            | Self::LogChanged { .. }
+            | Self::OffsetPinned { .. }
             | Self::Locked { .. }
-            | Self::MemoryFull { .. }
+            | Self::BufferExhausted { .. }
             | Self::ConcurrentTransactions
-            | Self::StaleMember { .. }
-            | Self::UnstableOffset { .. }
+            | Self::StaleMemberEpoch { .. }
+            | Self::UnstableOffsetCommit { .. }
             | Self::CoordinatorLoading { .. }
-            | Self::TimedOut => ErrorKind::Retry,
-            Self::Poisoned { .. } => ErrorKind::Reopen,
-            _ => ErrorKind::Fix,
+            | Self::TimedOut => ErrorKind::Retriable,
+            Self::Poisoned { .. } => ErrorKind::Poisoned,
+            _ => ErrorKind::NonRetriable,
         }
     }
 }
 
-/// What the path leads to, or what may be done there, does not change by itself; everything else may pass.
-fn kind_of(error: &io::Error) -> ErrorKind {
-    /// Symbolic links that lead to each other: `io::ErrorKind` has no stable name for it.
+/// Classifies path and permission errors as permanent, and all other I/O errors as transient.
+fn classify_io_error(error: &io::Error) -> ErrorKind {
+    /// A symbolic link loop, for which `io::ErrorKind` has no stable variant.
     const ELOOP: i32 = if cfg!(target_os = "linux") { 40 } else { 62 };
     match error.kind() {
         io::ErrorKind::NotFound
@@ -690,32 +707,31 @@ fn kind_of(error: &io::Error) -> ErrorKind {
         | io::ErrorKind::IsADirectory
         | io::ErrorKind::InvalidFilename
         | io::ErrorKind::InvalidInput
-        | io::ErrorKind::CrossesDevices => ErrorKind::Fix,
-        _ if error.raw_os_error() == Some(ELOOP) => ErrorKind::Fix,
-        _ => ErrorKind::Retry,
+        | io::ErrorKind::CrossesDevices => ErrorKind::NonRetriable,
+        _ if error.raw_os_error() == Some(ELOOP) => ErrorKind::NonRetriable,
+        _ => ErrorKind::Retriable,
     }
 }
 
-/// A name that somebody asked for, which may be longer than any name is.
-struct Short<'a>(&'a str);
+/// Displays a caller-supplied name in quotes, shortened if it is very long.
+struct Abbreviated<'a>(&'a str);
 
-impl Short<'_> {
-    /// The longest name of a topic (Kafka: `Topic.MAX_NAME_LENGTH`).
-    const CHARACTERS: usize = 249;
+impl Abbreviated<'_> {
+    /// The maximum length of a topic name (Kafka: `Topic.MAX_NAME_LENGTH`).
+    const MAX_CHARS: usize = 249;
 }
 
-impl fmt::Display for Short<'_> {
+impl fmt::Display for Abbreviated<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.0.char_indices().nth(Self::CHARACTERS) {
-            Some((at, _)) => write!(f, "{:?}... ({} bytes)", &self.0[..at], self.0.len()),
+        match self.0.char_indices().nth(Self::MAX_CHARS) {
+            Some((end, _)) => write!(f, "{:?}... ({} bytes)", &self.0[..end], self.0.len()),
             None => write!(f, "{:?}", self.0),
         }
     }
 }
 
-/// A member as it is told.
-fn who(member: &str) -> &str {
-    if member.is_empty() { "of this consumer's: it has not joined yet, or was out of the group" } else { member }
+fn describe_member(member: &str) -> &str {
+    if member.is_empty() { "for this consumer: it has not joined yet, or was removed from the group" } else { member }
 }
 
 #[cfg(test)]
@@ -723,18 +739,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_is_told_as_far_as_a_name_goes() {
-        let told = |name: &str| Error::UnknownTopic { name: name.to_owned() }.to_string();
-        assert_eq!(told("a\"b"), r#"there is no topic "a\"b""#);
+    fn long_names_are_abbreviated() {
+        let message = |name: &str| Error::UnknownTopic { name: name.to_owned() }.to_string();
+        assert_eq!(message("a\"b"), r#"unknown topic "a\"b""#);
         let longest = "\u{e4}".repeat(249);
-        assert_eq!(told(&longest), format!("there is no topic {longest:?}"));
-        assert_eq!(told(&format!("{longest}xy")), format!("there is no topic {longest:?}... (500 bytes)"));
+        assert_eq!(message(&longest), format!("unknown topic {longest:?}"));
+        assert_eq!(message(&format!("{longest}xy")), format!("unknown topic {longest:?}... (500 bytes)"));
     }
 
     #[test]
-    fn nobody_has_no_name() {
-        let told = |member: &str| Error::UnknownMember { group: "g".to_owned(), member: member.to_owned() }.to_string();
-        assert_eq!(told("a-1"), r#"group "g" has no member a-1"#);
-        assert!(told("").ends_with("was out of the group"));
+    fn empty_member_id_is_explained() {
+        let message =
+            |member: &str| Error::UnknownMemberId { group: "g".to_owned(), member: member.to_owned() }.to_string();
+        assert_eq!(message("a-1"), r#"group "g" has no member a-1"#);
+        assert!(message("").ends_with("was removed from the group"));
     }
 }

@@ -64,18 +64,18 @@
 //!
 //! # Groups
 //!
-//! - reading: [`Log::consumer`], [`Consumer`]: at most once, at least once, exactly once ([`Transaction::commit_progress`]);
-//! - watching: [`Log::lag`], [`Log::monitor`], [`Log::stats`]; keeping for them: [`Retention::hold_for`];
-//! - setting: [`Log::groups`], [`Log::describe_group`], [`Log::reset_group`], [`Log::delete_group`], [`GroupConfig`].
+//! - reading: [`Log::consumer`], [`Consumer`]: at most once, at least once, exactly once ([`Transaction::send_offsets`]);
+//! - watching: [`Log::lag`], [`Log::monitor`], [`Log::stats`]; keeping for them: [`Retention::hold_for_groups`];
+//! - setting: [`Log::list_groups`], [`Log::describe_group`], [`Log::reset_group_offsets`], [`Log::delete_group`], [`GroupConfig`].
 //!
 //! # What a database needs
 //!
 //! - writing: [`Partition::append`], [`Partition::append_at`] (if the end is where it is expected),
-//!   [`Partition::append_replica`] (offsets and epochs kept), [`Partition::sync_to`], [`Partition::sync_many`];
-//! - reading: [`Partition::read`] (waits on demand), [`Partition::try_read`], [`Partition::find_timestamp`];
-//! - the front: [`Partition::trim_before`], [`Partition::hold`], [`Partition::remove_while`], [`Retention`];
-//! - the end: [`Partition::truncate_from`], [`Partition::epoch_end`], and for a host with a consensus of its own
-//!   [`Commits::ByHost`] with [`Partition::commit_to`] and [`Partition::begin_epoch`];
+//!   [`Partition::append_as_follower`] (offsets and epochs kept), [`Partition::sync_to`], [`Partition::sync_many`];
+//! - reading: [`Partition::read`] (waits on demand), [`Partition::try_read`], [`Partition::offset_for_timestamp`];
+//! - the front: [`Partition::advance_log_start_offset`], [`Partition::pin`], [`Partition::delete_segments_while`], [`Retention`];
+//! - the end: [`Partition::truncate_to`], [`Partition::end_offset_for_epoch`], and for a host with a consensus of its own
+//!   [`Commits::Manual`] with [`Partition::advance_high_watermark`] and [`Partition::begin_leader_epoch`];
 //! - operation: [`Partition::maintain`], [`Partition::reopen`], [`Partition::export`], [`Partition::stats`],
 //!   [`Partition::recovery`].
 //!
@@ -85,12 +85,12 @@
 //!
 //! - A record that could not be stored: its [`Delivery`] answers why, and so does [`Producer::flush`]. Batches behind it
 //!   go on.
-//! - A failed sync, or a write that could not be undone, fences that partition until [`Log::reopen`] or
+//! - A failed sync, or a write that could not be undone, fences that partition until [`Log::reopen_partition`] or
 //!   [`Partition::reopen`]: it is read, and takes no writes ([`Error::Poisoned`]). Other partitions go on.
 //! - Damaged bytes are [`Error::Corrupt`], with the offsets that cannot be read; a [`Reader::seek`] to the end of these
 //!   goes on behind them.
 //! - A position that the retention has overtaken is [`Error::OffsetOutOfRange`] with both ends; one that the log was cut
-//!   below is [`Error::Truncated`]. [`Log::monitor`] says long before that a group is about to be overtaken.
+//!   below is [`Error::LogTruncation`]. [`Log::monitor`] says long before that a group is about to be overtaken.
 //! - A reader that meets any of these answers it when the turn of that partition comes, and goes on with the others.
 //!
 //! Nothing is deleted by being read, and nothing is skipped in silence. A log that was not closed is recovered by the
@@ -125,49 +125,51 @@ mod trace;
 mod txn;
 mod types;
 
-pub use clock::{Clock, ManualClock, Moment, Now, SystemClock};
+pub use clock::{Clock, ClockReading, ManualClock, MonotonicTime, SystemClock};
 pub use config::{
-    CleanerConfig, Cleanup, Commits, Durability, GroupConfig, PartitionConfig, Ratio, Retention, SettingDifference,
-    TimestampType, TopicConfig,
+    CleanerConfig, CleanupPolicy, ConfigDifference, Durability, GroupConfig, HighWatermarkMode, PartitionConfig, Ratio,
+    Retention, TimestampType, TopicConfig,
 };
 pub use consumer::{
-    CommittedOffset, Consumer, ConsumerBuilder, OutOfRange, PollWaker, Polled, Position, Reader, ReaderBuilder,
-    Rebalance, RebalanceListener, StartAt, Which,
+    CommittedOffset, Consumer, ConsumerBuilder, ConsumerRecords, OffsetResetPolicy, PartitionSelector, PollWaker,
+    Position, Reader, ReaderBuilder, RebalanceContext, RebalanceListener, StartOffset,
 };
-pub use epochs::Epochs;
+pub use epochs::LeaderEpochCache;
 pub use error::{Corruption, Error, ErrorKind, Result};
-pub use group::{Assignor, GroupState, Progress};
-pub use lag::{Alert, Astray, GroupLag, Margin, Monitor, MonitorBuilder, PartitionLag, Rate, TotalLag};
+pub use group::{Assignor, GroupState, TransactionOffsets};
+pub use lag::{
+    GroupLag, InvalidOffset, LagAlert, LagMonitor, LagMonitorBuilder, PartitionLag, Rate, RetentionMargin, TotalLag,
+};
 pub use log::{
-    Ensured, GroupDescription, GroupListing, GroupMember, GroupPosition, Log, LogBuilder, LogStats, MemberState,
-    PartitionsAdded, ResetTo, TopicDescription,
+    EnsureTopicResult, GroupDescription, GroupListing, GroupMember, GroupOffset, Log, LogBuilder, LogStats,
+    MemberState, OffsetResetTarget, PartitionsAdded, TopicDescription,
 };
 pub use partition::{
-    Appended, Compacting, Compaction, CompactionEnd, Cut, DamagedRange, Fetched, FetchedRecords, Force, Found, Hold,
-    Maintenance, Partition, PartitionBuilder, ReadOptions, Recovery, RemovalReason, Removed, SegmentSummary, Stats,
-    UpTo,
+    AppendInfo, CompactionReport, CompactionStatus, CompactionStopReason, CorruptRange, DeletedSegment, DeletionReason,
+    FetchData, FetchedRecords, MaintenanceReport, OffsetAndTimestamp, Partition, PartitionBuilder, PartitionStats,
+    ReadLimit, ReadOptions, RecoveryReport, RetentionPin, SegmentSummary, TruncateMode, TruncatedTail,
 };
 pub use producer::{
-    Choice, Delivery, Murmur2, Partitioner, Producer, ProducerBuilder, Spread, Stored, Transaction,
-    TransactionalProducer, TransactionalProducerBuilder, WhenFull, murmur2,
+    BufferFullPolicy, DefaultPartitioner, Delivery, KeySpreadPartitioner, Partitioner, PartitionerContext, Producer,
+    ProducerBuilder, RecordMetadata, Transaction, TransactionalProducer, TransactionalProducerBuilder, murmur2,
 };
-pub use record::batch::{BatchHeader, HEADER_BYTES, set_base_offset, set_leader_epoch, verify_checksum};
 pub use record::batches::{Batch, BatchIter, Batches};
 pub use record::builder::{BatchBuilder, Record};
-pub use record::control::{ControlRecord, Marker, Outcome, TransactionVersion, marker_batch};
+pub use record::control::{ControlRecord, EndTxnMarker, TransactionResult, TransactionVersion, marker_batch};
 pub use record::decode::{Header, Headers, RecordView, Records};
+pub use record::header::{BatchHeader, HEADER_BYTES, set_base_offset, set_leader_epoch, verify_checksum};
 pub use segment::{
-    AbortedTransaction, Damage, Incoming, IndexEntry, OffsetIndex, ReadBounds, RecoveryChecks, RecoveryMode,
-    RecoveryOptions, RollReason, Segment, SegmentBatches, SegmentConfig, SegmentReader, SegmentRecovery, Stop,
-    TimeIndex, TimeIndexEntry, TxnIndex,
+    AbortedTransaction, IndexEntry, InvalidTail, OffsetIndex, ReadBounds, RecoveryChecks, RecoveryMode,
+    RecoveryOptions, RollParams, RollReason, Segment, SegmentBatches, SegmentConfig, SegmentCorruption, SegmentReader,
+    SegmentRecovery, TimeIndex, TimeIndexEntry, TxnIndex,
 };
 pub use storage::{
-    BootId, Entry, Fault, FileStorage, LockMode, MemoryStorage, Operation, OperationKind, Reads, Storage, StorageFile,
-    StorageLock,
+    BootId, DirEntry, Fault, FileStorage, LockMode, MemoryStorage, Operation, OperationKind, ReadMode, Storage,
+    StorageFile, StorageLock,
 };
 pub use types::{
-    Acks, Compression, Isolation, LeaderEpoch, NodeId, Offset, ProducerEpoch, ProducerId, Sequence, Timestamp, TopicId,
-    TopicPartition,
+    Acks, Compression, IsolationLevel, LeaderEpoch, NodeId, Offset, ProducerEpoch, ProducerId, Sequence, Timestamp,
+    TopicId, TopicPartition,
 };
 
 /// The programs in the README are compiled; the second one runs. (The first one runs in `tests/readme.rs`.)

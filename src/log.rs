@@ -1,7 +1,4 @@
-//! The face of it all: a directory of topics, their admin calls, and the doors to producers and readers.
-//!
-//! Thread rule: a [`Log`] is a handle, cheap to clone, of one open directory; every method may be called from any
-//! thread.
+//! [`Log`], the main entry point: topic administration and builders for producers, consumers and readers.
 
 mod groups;
 mod stats;
@@ -11,22 +8,27 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use crate::clock::{Clock, SystemClock};
-use crate::config::{CleanerConfig, GroupConfig, SettingDifference, TopicConfig};
+use crate::config::{CleanerConfig, ConfigDifference, GroupConfig, TopicConfig};
 use crate::consumer::{ConsumerBuilder, ReaderBuilder};
-use crate::controller::{Command, Reply, TopicState, is_internal};
+use crate::controller::{Command, Reply, TopicImage, is_internal};
 use crate::error::{Error, Result};
-use crate::lag::{GroupLag, MonitorBuilder, Monitors, lag_of};
+use crate::lag::{GroupLag, LagMonitorBuilder, MonitorRegistry, group_lag};
 use crate::node::{Node, NodeOptions};
-use crate::partition::{Compaction, Partition, Recovery, Stats};
+use crate::partition::{CompactionReport, Partition, PartitionStats, RecoveryReport};
 use crate::producer::{ProducerBuilder, TransactionalProducerBuilder};
 use crate::random::Random;
 use crate::storage::{FileStorage, Storage};
 use crate::types::{TopicId, TopicPartition};
 
-pub use groups::{GroupDescription, GroupListing, GroupMember, GroupPosition, MemberState, ResetTo};
+pub use groups::{GroupDescription, GroupListing, GroupMember, GroupOffset, MemberState, OffsetResetTarget};
 pub use stats::LogStats;
 
-/// A log of topics in one directory, which one process has open at a time.
+/// A set of partitioned topics stored in one directory.
+///
+/// Only one process can have the directory open at a time. A `Log` is cheap to clone and can be used from any thread.
+/// Dropping the last clone closes it.
+///
+/// # Examples
 ///
 /// ```
 /// use std::time::Duration;
@@ -37,8 +39,8 @@ pub use stats::LogStats;
 /// log.ensure_topic("orders", TopicConfig::new().partitions(4))?;
 ///
 /// let producer = log.producer().open()?;
-/// let stored = producer.send("orders", Record::new("placed").key("customer-7"))?.wait()?;
-/// println!("stored in partition {} at offset {}", stored.partition, stored.offset);
+/// let metadata = producer.send("orders", Record::new("placed").key("customer-7"))?.wait()?;
+/// println!("written to partition {} at offset {}", metadata.partition, metadata.offset);
 ///
 /// let mut reader = log.reader().topics(["orders"]).open()?;
 /// for record in &reader.poll(Duration::from_secs(1))? {
@@ -49,24 +51,26 @@ pub use stats::LogStats;
 /// ```
 #[derive(Clone, Debug)]
 pub struct Log {
-    handle: Arc<Handle>,
+    inner: Arc<LogInner>,
 }
 
-/// What the clones share. The last one closes.
+/// State shared by all clones of a [`Log`]. Dropping it closes the node.
 #[derive(Debug)]
-struct Handle {
+struct LogInner {
     node: Arc<Node>,
-    monitors: Arc<Monitors>,
+    monitors: Arc<MonitorRegistry>,
 }
 
-impl Drop for Handle {
+impl Drop for LogInner {
     fn drop(&mut self) {
-        // What fails is traced; `Log::close` answers it.
+        // The node logs any error. Callers that need it use `Log::close`.
         drop(self.node.close());
     }
 }
 
-/// Opens a [`Log`] with doors of the host's own.
+/// Builder for a [`Log`] with custom storage, clock or configuration.
+///
+/// # Examples
 ///
 /// ```
 /// use std::sync::Arc;
@@ -74,7 +78,7 @@ impl Drop for Handle {
 /// let log = Log::builder("data")
 ///     .storage(Arc::new(MemoryStorage::new(7)))
 ///     .clock(Arc::new(ManualClock::at(Timestamp(0))))
-///     .background(false)
+///     .background_threads(false)
 ///     .open()?;
 /// log.tick();
 /// log.close()?;
@@ -86,144 +90,161 @@ pub struct LogBuilder {
     directory: PathBuf,
     storage: Option<Arc<dyn Storage>>,
     clock: Arc<dyn Clock>,
-    background: bool,
-    cluster: Option<String>,
+    background_threads: bool,
+    cluster_id: Option<String>,
     cleaner: CleanerConfig,
     groups: GroupConfig,
     seed: Option<u64>,
 }
 
 impl LogBuilder {
-    /// Where the bytes lie. Default: the operating system's files, [`FileStorage::new`].
+    /// Sets the storage backend. Defaults to the local file system, [`FileStorage::new`].
     pub fn storage(mut self, storage: Arc<dyn Storage>) -> Self {
         self.storage = Some(storage);
         self
     }
 
-    /// What tells the time. Default: [`SystemClock`].
+    /// Sets the time source. Defaults to [`SystemClock`].
     pub fn clock(mut self, clock: Arc<dyn Clock>) -> Self {
         self.clock = clock;
         self
     }
 
-    /// Whether threads of the log's own (five) do what falls due. Without them no thread is started, ever: the host calls
-    /// [`Log::tick`], and calls that wait do what falls due meanwhile. Default: they do.
-    pub const fn background(mut self, background: bool) -> Self {
-        self.background = background;
+    /// Sets whether the log runs flushing, timers, retention and compaction on five background threads. Defaults to
+    /// `true`.
+    ///
+    /// If disabled, the log never starts a thread and the application must call [`Log::tick`]. Blocking calls also run
+    /// scheduled tasks while they wait.
+    pub const fn background_threads(mut self, enabled: bool) -> Self {
+        self.background_threads = enabled;
         self
     }
 
-    /// The id of the cluster that the directory has to be of (Kafka: `cluster.id` in `meta.properties`); a new one
-    /// becomes of it. Default: whichever the directory is of; a new one gets an id of its own.
+    /// Sets the expected cluster id (`cluster.id` in Kafka's `meta.properties`).
+    ///
+    /// An existing directory must have this id, and a new one is initialized with it. By default any existing id is
+    /// accepted, and a new directory gets a random one.
     #[doc(alias = "cluster.id")]
     pub fn cluster_id(mut self, id: impl Into<String>) -> Self {
-        self.cluster = Some(id.into());
+        self.cluster_id = Some(id.into());
         self
     }
 
-    /// What compaction may use: memory, and how much it may read and write. Default: [`CleanerConfig::new`].
+    /// Sets the memory and I/O limits for compaction. Defaults to [`CleanerConfig::new`].
     pub const fn cleaner(mut self, cleaner: CleanerConfig) -> Self {
         self.cleaner = cleaner;
         self
     }
 
-    /// What holds for all groups: how long a member may be silent, how long positions are kept. Default:
+    /// Sets the configuration for all consumer groups, such as the session timeout and offset retention. Defaults to
     /// [`GroupConfig::new`].
     pub const fn groups(mut self, groups: GroupConfig) -> Self {
         self.groups = groups;
         self
     }
 
-    /// Makes every random choice (ids of topics, partitions for records without a key) follow from `seed`, so that a
-    /// test can repeat a run. Default: nobody can foresee them.
+    /// Seeds all random choices, such as topic ids and the partitions of records without a key, to make tests
+    /// reproducible. Defaults to a random seed.
     pub const fn seed(mut self, seed: u64) -> Self {
         self.seed = Some(seed);
         self
     }
 
-    /// Opens the log: recovers what was not closed, on several threads.
+    /// Opens the log, creating the directory if it does not exist.
     ///
-    /// Topics that lie in the directory and are not in its catalogue (copied from a broker, say) are adopted: nothing of
-    /// them is removed until [`Log::set_topic_config`] gives them settings.
+    /// After an unclean shutdown the partitions are recovered, in parallel if background threads are enabled.
+    ///
+    /// Topics that are in the directory but not in the cluster metadata, such as those copied from a Kafka broker, are
+    /// imported. An imported topic retains all records until [`Log::set_topic_config`] is called for it.
     ///
     /// # Errors
-    /// [`Error::Locked`] where another process has it open, or a partition in it is open alone;
-    /// [`Error::ForeignDirectory`] where a directory in it is none of a partition; [`Error::InvalidName`] where the cluster's
-    /// id is none, or a directory has the name of what is no topic (a broker's `__cluster_metadata`); [`Error::WrongCluster`], [`Error::CorruptCatalogue`], [`Error::Io`].
+    ///
+    /// - [`Error::Locked`] if the log is already open, or one of its partitions is open standalone.
+    /// - [`Error::NotALog`] if the path is a partition directory.
+    /// - [`Error::ForeignDirectory`] if a subdirectory is not a topic partition. This includes a broker's
+    ///   `__cluster_metadata-0`.
+    /// - [`Error::InvalidName`] or [`Error::InvalidConfig`] if the cluster id or a setting is invalid.
+    /// - [`Error::InconsistentClusterId`] if the directory belongs to another cluster, or the partition directories of
+    ///   a topic have different topic ids.
+    /// - [`Error::CorruptMetadataLog`], [`Error::Corrupt`] or [`Error::CorruptFile`] if the cluster metadata is
+    ///   corrupt.
+    /// - [`Error::Io`] if a file operation fails.
     pub fn open(self) -> Result<Log> {
         let options = NodeOptions {
             directory: self.directory,
             storage: self.storage.unwrap_or_else(|| Arc::new(FileStorage::new())),
             clock: self.clock,
-            background: self.background,
-            cluster: self.cluster,
+            background_threads: self.background_threads,
+            cluster_id: self.cluster_id,
             cleaner: self.cleaner,
             groups: self.groups,
             seed: self.seed.unwrap_or_else(|| Random::from_system().below(u64::MAX)),
         };
         let node = Node::open(options)?;
-        Ok(Log { handle: Arc::new(Handle { node, monitors: Arc::default() }) })
+        Ok(Log { inner: Arc::new(LogInner { node, monitors: Arc::default() }) })
     }
 }
 
-/// What a topic is like.
+/// The configuration and state of a topic, returned by [`Log::describe_topic`].
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct TopicDescription {
-    /// Its name.
+    /// The topic name.
     pub name: String,
-    /// Its identity.
+    /// The unique topic id (KIP-516).
     pub id: TopicId,
-    /// Its settings.
+    /// The current configuration.
     pub config: TopicConfig,
-    /// It was found in the directory, without settings: everything in it is kept until it gets some.
-    pub adopted: bool,
-    /// Its partitions, by number.
-    pub partitions: Vec<Stats>,
-    /// Partitions whose compaction has failed, and how. Where the kind of the error is
-    /// [`ErrorKind::Retry`](crate::ErrorKind::Retry) it is tried again, ten times at most; else they are not compacted any
-    /// more. A [`Log::reopen`] ends it.
+    /// Whether the topic was imported from existing directories and has not been configured since. Such a topic retains
+    /// all records.
+    pub imported: bool,
+    /// Statistics for each partition, in partition order.
+    pub partitions: Vec<PartitionStats>,
+    /// The partitions whose compaction failed, each with its error.
+    ///
+    /// Compaction is retried up to ten times after an [`ErrorKind::Retriable`](crate::ErrorKind::Retriable) error, and
+    /// stops after any other. [`Log::reopen_partition`] clears the error.
     pub uncleanable: BTreeMap<u32, Error>,
 }
 
-/// What [`Log::ensure_topic`] found.
+/// The result of [`Log::ensure_topic`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Ensured {
-    /// The topic was not there and is now.
+pub struct EnsureTopicResult {
+    /// Whether this call created the topic.
     pub created: bool,
-    /// Settings of the topic that are other than those asked for; they were left as they are.
-    pub differences: Vec<SettingDifference>,
+    /// The settings of the existing topic that differ from the requested ones. They were not changed.
+    pub differences: Vec<ConfigDifference>,
 }
 
-/// What [`Log::add_partitions`] did.
+/// The result of [`Log::add_partitions`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct PartitionsAdded {
-    /// How many partitions the topic had.
-    pub before: u32,
-    /// How many it has. Keys go by this number from now on: records of one key that were sent earlier stay in the
-    /// partition they are in, which may be another, so that their order holds only within each.
-    pub after: u32,
+    /// The partition count before the call.
+    pub previous_count: u32,
+    /// The partition count after the call.
+    pub new_count: u32,
 }
 
 impl Log {
-    /// Opens the log in `directory`; creates it where it is missing.
+    /// Opens the log in `directory` with default settings, creating it if it does not exist.
     ///
     /// # Errors
-    /// As [`LogBuilder::open`].
+    ///
+    /// Returns the same errors as [`LogBuilder::open`].
     pub fn open(directory: impl AsRef<Path>) -> Result<Self> {
         Self::builder(directory).open()
     }
 
-    /// Opens a log with doors of the host's own.
+    /// Returns a builder for opening the log with custom storage, clock or configuration.
     pub fn builder(directory: impl AsRef<Path>) -> LogBuilder {
         LogBuilder {
             directory: directory.as_ref().to_owned(),
             storage: None,
             clock: Arc::new(SystemClock),
-            background: true,
-            cluster: None,
+            background_threads: true,
+            cluster_id: None,
             cleaner: CleanerConfig::new(),
             groups: GroupConfig::new(),
             seed: None,
@@ -231,118 +252,158 @@ impl Log {
     }
 
     fn node(&self) -> &Arc<Node> {
-        &self.handle.node
+        &self.inner.node
     }
 
-    /// Publishes records. A producer is shared by threads, and one for all topics is enough.
+    /// Returns a builder for a producer. One producer can be shared between threads and can write to all topics.
     pub fn producer(&self) -> ProducerBuilder {
         ProducerBuilder::new(Arc::clone(self.node()))
     }
 
-    /// Publishes records in transactions: all of one become visible, or none. `id` is the transactional id, which one
-    /// instance has at a time: who opens it fences whoever had it (Kafka: `transactional.id`).
+    /// Returns a builder for a transactional producer, whose records become visible atomically.
+    ///
+    /// `id` is Kafka's `transactional.id`. Opening the producer fences any earlier producer with the same id.
     #[doc(alias = "transactional.id")]
     pub fn transactional_producer(&self, id: impl Into<String>) -> TransactionalProducerBuilder {
         TransactionalProducerBuilder::new(Arc::clone(self.node()), id.into())
     }
 
-    /// Reads records without a group: positions are the host's to keep. A reader is one thread's.
+    /// Returns a builder for a reader, which consumes records without a consumer group.
+    ///
+    /// The application stores the reader's offsets itself. A reader is used by one thread at a time.
     pub fn reader(&self) -> ReaderBuilder {
         ReaderBuilder::new(Arc::clone(self.node()))
     }
 
-    /// Reads topics as one of a group of consumers, which share their partitions and keep their positions in the log. A
-    /// consumer is one thread's.
+    /// Returns a builder for a consumer in `group` (Kafka's `group.id`).
+    ///
+    /// The members of a group divide the partitions among themselves and commit their offsets to the log. A consumer is
+    /// used by one thread at a time.
     #[doc(alias = "group.id")]
     pub fn consumer(&self, group: impl Into<String>) -> ConsumerBuilder {
         ConsumerBuilder::new(Arc::clone(self.node()), group.into())
     }
 
-    /// How far behind a group is, how fast it goes, and how long until retention reaches it. Rates, and what follows from
-    /// them, are there while a [`Log::monitor`] watches.
+    /// Returns a group's lag, its consume rate, and the time until retention deletes its unread records.
+    ///
+    /// Rates and the estimates based on them are available only while a [monitor](Log::monitor) is running.
+    ///
+    /// # Examples
     ///
     /// ```no_run
     /// # let log = taffrail::Log::open("data")?;
     /// for lag in log.lag("billing")?.partitions {
-    ///     println!("{}: {} records behind, {:?} left", lag.partition, lag.records, lag.left);
+    ///     println!("{}: {} records behind, {:?} until deletion", lag.partition, lag.records, lag.time_to_deletion);
     /// }
     /// # Ok::<(), taffrail::Error>(())
     /// ```
     ///
     /// # Errors
-    /// [`Error::UnknownGroup`]; where its positions cannot be read, why; [`Error::Closed`].
+    ///
+    /// Returns [`Error::UnknownGroup`] if the group does not exist, [`Error::Closed`] if the log is closed, or a
+    /// storage error if the committed offsets cannot be loaded.
     pub fn lag(&self, group: &str) -> Result<GroupLag> {
-        lag_of(self.node(), &self.handle.monitors, group)
+        group_lag(self.node(), &self.inner.monitors, group)
     }
 
-    /// Watches groups in the background, and says so before retention reaches what one of them has not read. A group has
-    /// no position in a partition before it has committed one there: until then nothing is said of it.
-    pub fn monitor(&self) -> MonitorBuilder {
-        MonitorBuilder::new(Arc::clone(self.node()), Arc::clone(&self.handle.monitors))
+    /// Returns a builder for a background monitor that raises an alert before retention deletes unread records.
+    ///
+    /// A partition is monitored for a group only after the group has committed an offset for it.
+    pub fn monitor(&self) -> LagMonitorBuilder {
+        LagMonitorBuilder::new(Arc::clone(self.node()), Arc::clone(&self.inner.monitors))
     }
 
-    /// Creates a topic: 1 to 249 letters, digits, dots, underscores and dashes. It is there for ever when this returns.
+    /// Creates a topic and returns its id. The topic is durable when this returns.
+    ///
+    /// The name must consist of 1 to 249 ASCII letters, digits, dots, underscores and hyphens.
     ///
     /// # Errors
-    /// [`Error::TopicExists`], [`Error::TopicNameCollides`], [`Error::InvalidName`], [`Error::InvalidConfig`]: nothing
-    /// is changed. [`Error::InTheWay`]: something has the name of one of its directories; nothing is changed.
-    /// [`Error::Io`]: the topic may be there, without all of its partitions; they are made as soon as the disk allows.
-    /// [`Error::Poisoned`], by the catalogue's own partition, where writing it down failed: the topic may be there; the
-    /// next call of this kind reopens the catalogue by itself.
+    ///
+    /// The topic is not created after these errors:
+    ///
+    /// - [`Error::TopicExists`] or [`Error::TopicNameCollision`] if the name is in use.
+    /// - [`Error::InvalidName`] or [`Error::InvalidConfig`] if an argument is invalid.
+    /// - [`Error::InTheWay`] if a file or a non-empty directory has the name of one of its partitions.
+    /// - [`Error::Closed`] if the log is closed.
+    ///
+    /// The topic may exist after these errors:
+    ///
+    /// - [`Error::Io`] if a file operation fails. Creating the missing partitions is retried automatically.
+    /// - [`Error::Poisoned`] if writing the metadata log fails. The next topic change reopens the metadata log.
     pub fn create_topic(&self, name: &str, config: TopicConfig) -> Result<TopicId> {
         let id = self.node().new_topic_id();
-        let command = Command::Create { name: name.to_owned(), id, config };
-        self.node().administer(name, command).map(|_| id)
+        let command = Command::CreateTopic { name: name.to_owned(), id, config };
+        self.node().execute_admin(name, command).map(|_| id)
     }
 
-    /// Makes sure that there is a topic of this name with so many partitions; says which other settings differ. A program
-    /// that calls this at its start names the number that [`Log::add_partitions`] has given the topic meanwhile: with
-    /// another number keys would not be where the program looks for them.
+    /// Creates a topic unless it already exists.
+    ///
+    /// An existing topic is not changed. Its partition count must match `config`, because the count determines the
+    /// partition of each key; other differences are only reported. If you call this at startup, update the count after
+    /// using [`Log::add_partitions`].
     ///
     /// # Errors
-    /// [`Error::PartitionCount`] where it has another number of them, and as [`Log::create_topic`].
-    pub fn ensure_topic(&self, name: &str, config: TopicConfig) -> Result<Ensured> {
+    ///
+    /// Returns [`Error::InvalidPartitions`] if the topic exists with a different partition count. See
+    /// [`Log::create_topic`] for the other errors.
+    pub fn ensure_topic(&self, name: &str, config: TopicConfig) -> Result<EnsureTopicResult> {
         let id = self.node().new_topic_id();
-        let command = Command::Ensure { name: name.to_owned(), id, config };
-        match self.node().administer(name, command)? {
-            Reply::Found { differences, .. } => Ok(Ensured { created: false, differences }),
-            _ => Ok(Ensured { created: true, differences: Vec::new() }),
+        let command = Command::EnsureTopic { name: name.to_owned(), id, config };
+        match self.node().execute_admin(name, command)? {
+            Reply::AlreadyExists { differences, .. } => Ok(EnsureTopicResult { created: false, differences }),
+            _ => Ok(EnsureTopicResult { created: true, differences: Vec::new() }),
         }
     }
 
-    /// Deletes a topic with all that is in it. Handles of its partitions answer [`Error::Closed`] from then on; what
-    /// readers hold stays as it is until they drop it.
+    /// Deletes a topic and all its records.
+    ///
+    /// Existing handles to its partitions return [`Error::Closed`] afterwards. Records that were already fetched stay
+    /// valid until they are dropped.
     ///
     /// # Errors
-    /// [`Error::UnknownTopic`]. [`Error::Io`]: the topic is gone, and its files go as soon as the disk allows.
+    ///
+    /// - [`Error::UnknownTopic`] if the topic does not exist.
+    /// - [`Error::InvalidName`] if it is an internal topic.
+    /// - [`Error::Closed`] if the log is closed.
+    /// - [`Error::Io`] or [`Error::Poisoned`] if a file operation fails. The topic may still have been deleted, in
+    ///   which case removing its files is retried automatically.
     pub fn delete_topic(&self, name: &str) -> Result<()> {
-        self.node().administer(name, Command::Delete { name: name.to_owned() }).map(drop)
+        self.node().execute_admin(name, Command::DeleteTopic { name: name.to_owned() }).map(drop)
     }
 
-    /// The partitions whose last recovery found damage, cut something off or missed something, and what that was. Empty
-    /// where every record is there that is to be.
+    /// Returns the recovery report of each partition whose last recovery found corrupt or missing data, or truncated
+    /// the log. The list is empty if all partitions are intact.
     #[must_use]
-    pub fn damaged(&self) -> Vec<(TopicPartition, Arc<Recovery>)> {
+    pub fn recovery_problems(&self) -> Vec<(TopicPartition, Arc<RecoveryReport>)> {
         let topics = self.node().topics();
-        let all = topics.values().flat_map(|topic| &topic.partitions);
-        let all = all.map(|partition| (partition.name().clone(), partition.recovery()));
-        all.filter(|(_, recovery)| !recovery.is_sound()).collect()
+        let partitions = topics.values().flat_map(|topic| &topic.partitions);
+        let reports = partitions.map(|partition| (partition.name().clone(), partition.recovery()));
+        reports.filter(|(_, recovery)| !recovery.is_intact()).collect()
     }
 
-    /// Gives a topic more partitions, `total` in all. Keys move: see [`PartitionsAdded::after`].
+    /// Increases a topic's partition count to `total`.
+    ///
+    /// This changes the mapping from keys to partitions. Existing records are not moved, so old and new records with
+    /// the same key may be in different partitions, with no ordering between them.
     ///
     /// # Errors
-    /// [`Error::PartitionCount`] where it has so many or more, [`Error::UnknownTopic`], and as [`Log::create_topic`].
+    ///
+    /// Returns [`Error::UnknownTopic`] if the topic does not exist, or [`Error::InvalidPartitions`] if it already has
+    /// at least `total` partitions. See [`Log::create_topic`] for the other errors.
     pub fn add_partitions(&self, name: &str, total: u32) -> Result<PartitionsAdded> {
         let command = Command::AddPartitions { name: name.to_owned(), total };
-        match self.node().administer(name, command)? {
-            Reply::Grown { before } => Ok(PartitionsAdded { before, after: total }),
-            _ => Ok(PartitionsAdded { before: total, after: total }),
+        match self.node().execute_admin(name, command)? {
+            Reply::PartitionsAdded { previous_count } => Ok(PartitionsAdded { previous_count, new_count: total }),
+            _ => Ok(PartitionsAdded { previous_count: total, new_count: total }),
         }
     }
 
-    /// Gives a topic other settings, all of them: begin with those of [`Log::describe_topic`] to change one. Those of
-    /// segments (sizes, indexes) hold from the next segment on. An adopted topic is none any more: its retention begins.
+    /// Replaces a topic's entire configuration.
+    ///
+    /// To change one setting, start with the configuration from [`Log::describe_topic`]. Segment and index settings
+    /// apply from the next segment. For an imported topic, this call enables retention.
+    ///
+    /// # Examples
     ///
     /// ```
     /// use std::time::Duration;
@@ -356,100 +417,123 @@ impl Log {
     /// ```
     ///
     /// # Errors
-    /// [`Error::InvalidConfig`], [`Error::PartitionCount`] where they say another number of partitions,
-    /// [`Error::UnknownTopic`].
+    ///
+    /// - [`Error::UnknownTopic`] if the topic does not exist.
+    /// - [`Error::InvalidConfig`] if a setting is invalid.
+    /// - [`Error::InvalidPartitions`] if `config` has a different partition count.
+    /// - [`Error::Closed`] if the log is closed.
+    /// - [`Error::Io`] or [`Error::Poisoned`] if a file operation fails. The change may still take effect.
     pub fn set_topic_config(&self, name: &str, config: TopicConfig) -> Result<()> {
-        self.node().administer(name, Command::Configure { name: name.to_owned(), config }).map(drop)
+        self.node().execute_admin(name, Command::SetTopicConfig { name: name.to_owned(), config }).map(drop)
     }
 
-    /// What a topic is like.
+    /// Returns a topic's configuration and partition statistics.
     ///
     /// # Errors
-    /// [`Error::UnknownTopic`], [`Error::Closed`].
+    ///
+    /// Returns [`Error::UnknownTopic`] if the topic does not exist, or [`Error::Closed`] if the log is closed.
     pub fn describe_topic(&self, name: &str) -> Result<TopicDescription> {
         self.node().check_open()?;
-        let catalogue = self.node().catalogue();
-        let state = catalogue.topic(name).ok_or_else(|| Error::UnknownTopic { name: name.to_owned() })?;
-        let open = self.node().topic(name).ok().filter(|topic| topic.id == state.id);
-        let partitions = || open.iter().flat_map(|topic| &topic.partitions);
-        let failed = (0..).zip(partitions()).filter_map(|(number, one)| Some((number, one.compaction_error()?)));
-        Ok(describe(state, partitions().map(Partition::stats).collect(), failed.collect()))
+        let image = self.node().metadata_image();
+        let metadata = image.topic(name).ok_or_else(|| Error::UnknownTopic { name: name.to_owned() })?;
+        let local_topic = self.node().topic(name).ok().filter(|topic| topic.id == metadata.id);
+        let partitions = || local_topic.iter().flat_map(|topic| &topic.partitions);
+        let uncleanable =
+            (0..).zip(partitions()).filter_map(|(index, partition)| Some((index, partition.compaction_error()?)));
+        Ok(topic_description(metadata, partitions().map(Partition::stats).collect(), uncleanable.collect()))
     }
 
-    /// The names of all topics, sorted, without those that the log keeps for itself ([`Log::internal_topics`]).
+    /// Returns the sorted names of all topics, excluding [internal topics](Log::list_internal_topics).
     #[must_use]
-    pub fn topics(&self) -> Vec<String> {
-        self.topics_where(|name| !is_internal(name))
+    pub fn list_topics(&self) -> Vec<String> {
+        self.topic_names_matching(|name| !is_internal(name))
     }
 
-    /// The names of the topics that the log keeps for itself, sorted: what it knows of transactions, say. They are made
-    /// when they are needed, and cannot be deleted; [`Log::set_topic_config`] sets how durable they are.
+    /// Returns the sorted names of the existing internal topics: `__consumer_offsets` and `__transaction_state`.
+    ///
+    /// They are created on first use and cannot be deleted. Use [`Log::set_topic_config`] to change their durability.
     #[must_use]
-    pub fn internal_topics(&self) -> Vec<String> {
-        self.topics_where(is_internal)
+    pub fn list_internal_topics(&self) -> Vec<String> {
+        self.topic_names_matching(is_internal)
     }
 
-    fn topics_where(&self, is_meant: impl Fn(&str) -> bool) -> Vec<String> {
-        let catalogue = self.node().catalogue();
-        catalogue.topics().map(|topic| &topic.name).filter(|name| is_meant(name)).cloned().collect()
+    fn topic_names_matching(&self, predicate: impl Fn(&str) -> bool) -> Vec<String> {
+        let image = self.node().metadata_image();
+        image.topics().map(|topic| &topic.name).filter(|name| predicate(name)).cloned().collect()
     }
 
-    /// One partition of a topic, to be used by itself: appended to, read, exported. It is closed with the log and has the
-    /// settings of its topic, so that [`Partition::close`] and [`Partition::set_config`] answer [`Error::Policy`].
+    /// Returns a handle for appending to, reading or exporting a partition directly.
+    ///
+    /// The log controls the partition's lifetime and configuration, so [`Partition::close`] and
+    /// [`Partition::set_config`] return [`Error::PolicyViolation`].
     ///
     /// # Errors
-    /// [`Error::UnknownTopic`], [`Error::UnknownPartition`], [`Error::Closed`].
+    ///
+    /// Returns [`Error::UnknownTopic`] or [`Error::UnknownPartition`] if the partition does not exist, or
+    /// [`Error::Closed`] if the log is closed.
     pub fn partition(&self, topic: &str, partition: u32) -> Result<Partition> {
         self.node().topic(topic)?.partition(partition).cloned()
     }
 
-    /// Recovers a partition anew that a failed write or sync has fenced.
+    /// Recovers a partition that was poisoned by a failed write or sync.
     ///
     /// # Errors
-    /// As [`Partition::reopen`].
-    pub fn reopen(&self, topic: &str, partition: u32) -> Result<()> {
+    ///
+    /// Returns the errors of [`Log::partition`] and [`Partition::reopen`].
+    pub fn reopen_partition(&self, topic: &str, partition: u32) -> Result<()> {
         self.partition(topic, partition)?.reopen()
     }
 
-    /// Compacts everything of a partition that can be, now and whatever the dirty ratio, and says what it did. In the
-    /// background the log does so by itself, the dirtiest partition first. The active segment is not compacted:
-    /// [`Partition::roll`] closes it.
+    /// Compacts a partition immediately, regardless of its dirty ratio, and returns a report.
+    ///
+    /// The log also compacts automatically, starting with the dirtiest partition. The active segment is never
+    /// compacted; call [`Partition::roll`] first to include its records.
     ///
     /// # Errors
-    /// [`Error::UnknownTopic`], [`Error::UnknownPartition`], and as [`Partition::compact_all`].
-    pub fn compact(&self, topic: &str, partition: u32) -> Result<Compaction> {
+    ///
+    /// Returns the errors of [`Log::partition`] and [`Partition::compact_all`].
+    pub fn compact(&self, topic: &str, partition: u32) -> Result<CompactionReport> {
         self.node().compact(topic, partition)
     }
 
-    /// Does everything that is due: what the background threads do where there are any. Without them call it every
-    /// few milliseconds.
+    /// Runs the background tasks whose deadline has passed, on the calling thread.
+    ///
+    /// If [background threads](LogBuilder::background_threads) are disabled, call this every few milliseconds.
     pub fn tick(&self) {
         self.node().tick();
     }
 
-    /// The cluster that the log is of.
+    /// Returns the id of the cluster that this log belongs to.
     #[must_use]
     pub fn cluster_id(&self) -> String {
-        self.node().catalogue().cluster().unwrap_or_default().to_owned()
+        self.node().metadata_image().cluster_id().unwrap_or_default().to_owned()
     }
 
-    /// Hands over what producers hold, syncs, writes the checkpoints, marks the log as cleanly closed and releases the
-    /// directory. Every handle answers [`Error::Closed`] from then on. The drop of the last `Log` does the same, and
-    /// traces what fails.
+    /// Shuts the log down cleanly.
+    ///
+    /// This flushes all producers, syncs the partitions, writes the checkpoints and the clean-shutdown file, and
+    /// unlocks the directory. All handles return [`Error::Closed`] afterwards. Dropping the last clone of the `Log`
+    /// does the same, but only logs errors.
     ///
     /// # Errors
-    /// The first thing that failed: the log is closed all the same, and the next open recovers it.
+    ///
+    /// Returns the first error from closing a partition or writing a file. The log is still closed, and the next open
+    /// recovers it. In a forked child process, returns [`Error::Forked`] without closing anything.
     pub fn close(self) -> Result<()> {
         self.node().close()
     }
 }
 
-fn describe(state: &TopicState, partitions: Vec<Stats>, uncleanable: BTreeMap<u32, Error>) -> TopicDescription {
+fn topic_description(
+    metadata: &TopicImage,
+    partitions: Vec<PartitionStats>,
+    uncleanable: BTreeMap<u32, Error>,
+) -> TopicDescription {
     TopicDescription {
-        name: state.name.clone(),
-        id: state.id,
-        config: state.config.clone(),
-        adopted: state.adopted,
+        name: metadata.name.clone(),
+        id: metadata.id,
+        config: metadata.config.clone(),
+        imported: metadata.imported,
         partitions,
         uncleanable,
     }

@@ -1,150 +1,151 @@
-//! What a coordinator is: a state that follows from its records alone.
+//! The state machine interface shared by the group coordinator, the transaction coordinator and the controller.
 //!
 //! ```text
-//!  command ──► decide ──► events ──► encode ──► one batch of its partition
-//!                │                                      │ read back, in order
-//!                ▼ held until committed                 ▼
+//!  command ──► decide ──► events ──► encode ──► one batch in the log
+//!                │                                      │ replayed in order
+//!                ▼ deferred until committed             ▼
 //!              reply                        decode ──► apply ──► state ──► actions, deadline, snapshot
 //! ```
 //!
-//! Groups, transactions and cluster metadata are machines. Whoever runs one applies the events of a decision at once,
-//! appends them as one batch, and holds the reply, and the actions behind it, until the batch is committed. If the
-//! append fails, or leadership is lost, the machine is dropped and another is made from the records that are there.
+//! The runtime applies the events of a decision immediately and appends them as one batch. It defers the reply and any
+//! resulting actions until the batch is committed. If the append fails or leadership is lost, it discards the state
+//! machine and rebuilds it from the log.
 //!
-//! What an event is on the disk is the machine's choice of two: bytes in a journal, with a snapshot that bounds the
-//! replay ([`Journaled`]: cluster metadata), or a record of Kafka's, key and value, in a partition that is compacted by
-//! key ([`Recorded`]: coordinators). Then the replay is of the latest record of each key.
+//! Events are persisted in one of two ways:
+//!
+//! - [`RaftStateMachine`]: as entries in the metadata log, with snapshots to bound the replay.
+//! - [`CoordinatorShard`]: as Kafka key-value records in a compacted partition.
 
-pub(crate) mod fields;
-pub(crate) mod home;
-pub(crate) mod message;
+pub(crate) mod field_reader;
+pub(crate) mod kafka_codec;
+pub(crate) mod partition_for;
 
 use std::fmt;
 
-use crate::clock::{Moment, Now};
-use crate::record::control::Outcome;
+use crate::clock::{ClockReading, MonotonicTime};
+use crate::record::control::TransactionResult;
 use crate::types::{Offset, ProducerEpoch, ProducerId, Timestamp};
 
-/// A state machine over the records of a partition: no thread, lock, clock, file or channel inside; time is an argument.
+/// A sans-IO state machine whose state is derived from a log. It uses no threads, locks, clocks, files or channels.
 ///
-/// The contract:
+/// Implementations must follow these rules:
 ///
-/// 1. **`apply` alone changes what is replayed.** `decide` reads the state and may move deadlines, nothing else; a
-///    decision whose events are dropped has changed nothing.
-/// 2. **The same events in the same order give the same state**, on every machine, whatever the time. Time that
-///    matters to the state is in the event.
-/// 3. **An event that was decided applies**: `apply` cannot refuse. What an event names and is not there any more is
-///    left alone.
-/// 4. **Actions follow from the state alone**, are idempotent, and are found again after a replay. They are given out
-///    when the events behind them are committed, and repeated until an event says that they are done.
-/// 5. **Deadlines are soft**: `loaded` starts them afresh after a replay.
-/// 6. **Bytes are not trusted** ([`Journaled`], [`Recorded`]): `decode` and `restore` answer what is wrong, and never panic or allocate by a number
-///    that they read. What they take is written again as something that reads the same.
-pub(crate) trait Machine {
-    /// What is asked of the machine.
+/// 1. **Only events change persistent state.** `decide` may update transient state such as deadlines, but discarding
+///    its events must leave the persistent state unchanged.
+/// 2. **Replay is deterministic.** The same events in the same order produce the same state, on any node and at any
+///    time. A time that affects the state is part of the event.
+/// 3. **`apply` cannot fail.** It ignores references to entities that no longer exist.
+/// 4. **Actions depend only on the state.** They are idempotent and reappear after a replay. They run once the events
+///    that caused them are committed, and repeat until an event records their completion.
+/// 5. **Deadlines are not persisted.** `on_loaded` restarts them after a replay.
+/// 6. **Input bytes are untrusted.** `decode` and `restore` never panic or size an allocation by an unchecked length.
+///    Any value that they accept survives another encode and decode unchanged.
+pub(crate) trait StateMachine {
+    /// A request to the state machine.
     type Command;
-    /// What happened: one record each.
+    /// A persistent state change.
     type Event: fmt::Debug;
-    /// What the asker is told once the events are committed; refusals are replies without events.
+    /// The result of a command. A rejected command has a reply but no events.
     type Reply: fmt::Debug;
-    /// Work that the machine wants done.
+    /// A side effect that the runtime must perform.
     type Action;
 
-    /// Says what follows from `command` in the present state.
-    fn decide(&mut self, now: Now, command: Self::Command) -> Decision<Self::Event, Self::Reply>;
+    /// Returns the events and the reply for `command`, without applying the events.
+    fn decide(&mut self, now: ClockReading, command: Self::Command) -> Decision<Self::Event, Self::Reply>;
 
-    /// Takes an event in, when it was decided or when it is replayed.
-    fn apply(&mut self, at: Applied, event: &Self::Event);
+    /// Applies a newly decided or replayed event.
+    fn apply(&mut self, context: EventContext, event: &Self::Event);
 
-    /// A transaction of `producer` ended: its events before `at` count, or never happened. Only a machine that decides
-    /// with a producer sees this; the others leave it as it is.
-    fn end_transaction(&mut self, at: Offset, producer: ProducerIdentity, outcome: Outcome) {
-        let _ = (at, producer, outcome);
+    /// Commits or discards the events that `producer` wrote in the transaction that ends at `marker_offset`.
+    ///
+    /// Only state machines that write transactional events need to override this.
+    fn end_transaction(&mut self, marker_offset: Offset, producer: ProducerIdentity, result: TransactionResult) {
+        let _ = (marker_offset, producer, result);
     }
 
-    /// The replay is over and commands follow: deadlines begin at `now`.
-    fn loaded(&mut self, now: Now);
+    /// Starts the deadlines at `now`. Called after the replay and before the first command.
+    fn on_loaded(&mut self, now: ClockReading);
 
-    /// Everything that is to be done at `now`, in a fixed order.
-    fn actions(&self, now: Now) -> Vec<Self::Action>;
+    /// Returns the actions to perform at `now`, in a deterministic order.
+    fn actions(&self, now: ClockReading) -> Vec<Self::Action>;
 
-    /// When `actions` or `decide` would have something to say without a command.
-    fn deadline(&self) -> Option<Moment>;
+    /// Returns the next time at which a timer expires, if any.
+    fn deadline(&self) -> Option<MonotonicTime>;
 }
 
-/// A machine whose events are bytes in a journal.
-pub(crate) trait Journaled: Machine {
-    /// Appends the event's bytes.
+/// A state machine that is persisted as Raft log entries and snapshots.
+pub(crate) trait RaftStateMachine: StateMachine {
+    /// Appends the encoded event to `buffer`.
     fn encode(event: &Self::Event, into: &mut Vec<u8>);
 
-    /// Reads an event; the error is a reason for a person.
+    /// Decodes an event, or describes why it is invalid.
     fn decode(bytes: &[u8]) -> Result<Self::Event, String>;
 
-    /// The whole replayed state.
+    /// Serializes all persistent state.
     fn snapshot(&self) -> Vec<u8>;
 
-    /// The machine whose `snapshot` this is; the error is a reason for a person.
+    /// Rebuilds the state machine from a snapshot, or describes why the snapshot is invalid.
     fn restore(bytes: &[u8]) -> Result<Self, String>
     where
         Self: Sized;
 }
 
-/// A machine whose events are Kafka's records in a partition. The latest record of a key says all that there is to say
-/// of it, so that compaction loses nothing.
-pub(crate) trait Recorded: Machine {
-    /// Whether a replay goes on behind what cannot be read. What is known of one key says nothing of another then, and to
-    /// know too little of one does less harm than to know of none.
-    const PASSES_OVER_DAMAGE: bool = false;
+/// A state machine that is persisted in one partition of a compacted topic, like Kafka's `CoordinatorShard`.
+///
+/// The latest record for a key must hold that key's entire state, so that compaction loses nothing.
+pub(crate) trait CoordinatorShard: StateMachine {
+    /// Whether loading continues after a corrupt record. Enable this only if keys are independent, and stale state for
+    /// one key is less harmful than making all keys unavailable.
+    const SKIPS_CORRUPT_RECORDS: bool = false;
 
-    /// The event as a record.
-    fn encode(event: &Self::Event) -> KeyValue;
+    /// Encodes an event as a record.
+    fn encode(event: &Self::Event) -> CoordinatorRecord;
 
-    /// Reads a record; `None` where it is of a kind that is not known, and kept; the error is a reason for a person.
+    /// Decodes a record, or describes why it is invalid. Returns `None` for an unknown record type, which is skipped
+    /// but stays in the log.
     fn decode(key: &[u8], value: Option<&[u8]>) -> Result<Option<Self::Event>, String>;
 }
 
-/// The key and the value of a record; without a value the key is forgotten.
+/// An encoded coordinator event. A record without a value is a tombstone.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct KeyValue {
+pub(crate) struct CoordinatorRecord {
     pub(crate) key: Vec<u8>,
     pub(crate) value: Option<Vec<u8>>,
 }
 
-/// What a command leads to.
+/// The events and the reply produced by a command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Decision<E, R> {
-    /// What happens, in this order, all of it or nothing; empty where nothing changes.
+    /// The events to append atomically, in order. Empty if nothing changes.
     pub(crate) events: Vec<E>,
-    /// In whose transaction it happens; `None` where it counts at once.
+    /// The producer whose transaction contains the events, or `None` if they are not transactional.
     pub(crate) producer: Option<ProducerIdentity>,
-    /// What the asker is told once the events are committed.
+    /// The reply to release once the events are committed.
     pub(crate) reply: R,
 }
 
 impl<E, R> Decision<E, R> {
-    /// Nothing happens.
+    /// Creates a decision without events.
     pub(crate) const fn reply(reply: R) -> Self {
         Self { events: Vec::new(), producer: None, reply }
     }
 
-    /// `events` happen, outside of any transaction.
+    /// Creates a decision with non-transactional events.
     pub(crate) const fn events(events: Vec<E>, reply: R) -> Self {
         Self { events, producer: None, reply }
     }
 }
 
-/// Where an event stands in its partition.
+/// Metadata of the record that contains an event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Applied {
-    /// The offset of its record.
+pub(crate) struct EventContext {
     pub(crate) offset: Offset,
-    /// The timestamp of its record.
     pub(crate) timestamp: Option<Timestamp>,
-    /// In whose transaction it happened; it waits for `end_transaction` then.
+    /// The producer of a transactional event. Such an event stays pending until [`StateMachine::end_transaction`].
     pub(crate) producer: Option<ProducerIdentity>,
 }
 
-/// A transactional producer, and which incarnation of it.
+/// A producer id and epoch, like Kafka's `ProducerIdAndEpoch`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct ProducerIdentity {
     pub(crate) id: ProducerId,

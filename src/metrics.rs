@@ -1,103 +1,99 @@
-//! What a dashboard shows, through the `metrics` facade where the feature is on, else nothing.
+//! Metric definitions, reported through the `metrics` facade if that feature is enabled.
 //!
-//! The names stand in one table. Nothing here is called per record: gauges and totals are set at intervals, by the log's
-//! keeper and by monitors, and rare events count when they happen. Totals count since the log was opened, and go on
-//! where a topic is made again under its name; the gauges of what is gone are set once more, to nothing.
+//! Nothing here is called per record. The maintenance thread and lag monitors update gauges and totals periodically,
+//! and rare events are counted as they occur. Counters start when the log is opened and continue if a topic is
+//! recreated. Gauges of deleted topics and groups are reset one last time.
 
-/// How a metric behaves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Kind {
-    /// It is what was set last.
+pub(crate) enum MetricKind {
     Gauge,
-    /// It rises.
     Counter,
 }
 
-/// One line of the table.
+/// The definition of a metric.
 #[derive(Clone, Copy, Debug)]
-#[cfg_attr(not(feature = "metrics"), expect(dead_code, reason = "nobody listens"))]
+#[cfg_attr(not(feature = "metrics"), expect(dead_code, reason = "only read when the `metrics` feature is enabled"))]
 pub(crate) struct Metric {
     pub(crate) name: &'static str,
-    pub(crate) kind: Kind,
+    pub(crate) kind: MetricKind,
     pub(crate) labels: &'static [&'static str],
-    pub(crate) about: &'static str,
+    pub(crate) description: &'static str,
 }
 
-macro_rules! table {
-    ($($id:ident = $kind:ident $name:literal [$($label:literal),*] $about:literal;)*) => {
+macro_rules! define_metrics {
+    ($($id:ident = $kind:ident $name:literal [$($label:literal),*] $description:literal;)*) => {
         $(
             pub(crate) const $id: Metric =
-                Metric { name: $name, kind: Kind::$kind, labels: &[$($label),*], about: $about };
+                Metric { name: $name, kind: MetricKind::$kind, labels: &[$($label),*], description: $description };
         )*
 
-        /// Every metric that there is.
         #[cfg(feature = "metrics")]
         pub(crate) const ALL: &[Metric] = &[$($id),*];
     };
 }
 
-table! {
-    TOPIC_BYTES = Gauge "taffrail_topic_bytes" ["topic"] "bytes of log";
-    TOPIC_SEGMENTS = Gauge "taffrail_topic_segments" ["topic"] "segments";
-    PARTITION_END = Gauge "taffrail_partition_end" ["topic", "partition"] "the offset that the next record gets";
-    PARTITION_HIGH_WATERMARK = Gauge "taffrail_partition_high_watermark" ["topic", "partition"] "up to where readers see records";
+define_metrics! {
+    TOPIC_BYTES = Gauge "taffrail_topic_bytes" ["topic"] "log size in bytes";
+    TOPIC_SEGMENTS = Gauge "taffrail_topic_segments" ["topic"] "number of segments";
+    PARTITION_LOG_END_OFFSET = Gauge "taffrail_partition_end" ["topic", "partition"] "log end offset";
+    PARTITION_HIGH_WATERMARK = Gauge "taffrail_partition_high_watermark" ["topic", "partition"] "high watermark";
     RECORDS_IN = Counter "taffrail_records_in_total" ["topic"] "records appended";
-    BYTES_IN = Counter "taffrail_bytes_in_total" ["topic"] "bytes of log appended";
-    SYNCS = Counter "taffrail_syncs_total" ["topic"] "syncs that records waited for";
-    RETENTION_SEGMENTS = Counter "taffrail_retention_segments_total" ["topic", "reason"] "segments that retention removed";
-    RETENTION_BYTES = Counter "taffrail_retention_bytes_total" ["topic", "reason"] "bytes of log that retention removed";
-    COMPACTIONS = Counter "taffrail_compactions_total" ["topic"] "compactions that came to an end";
-    COMPACTION_BYTES = Counter "taffrail_compaction_bytes_total" ["topic"] "bytes of log that compaction removed";
+    BYTES_IN = Counter "taffrail_bytes_in_total" ["topic"] "bytes appended";
+    SYNCS = Counter "taffrail_syncs_total" ["topic"] "syncs performed to make records durable";
+    RETENTION_SEGMENTS = Counter "taffrail_retention_segments_total" ["topic", "reason"] "segments deleted by retention";
+    RETENTION_BYTES = Counter "taffrail_retention_bytes_total" ["topic", "reason"] "bytes deleted by retention";
+    COMPACTIONS = Counter "taffrail_compactions_total" ["topic"] "completed compactions";
+    COMPACTION_BYTES = Counter "taffrail_compaction_bytes_total" ["topic"] "bytes removed by compaction";
     RECOVERIES = Counter "taffrail_recoveries_total" ["outcome"] "partitions opened: clean, recovered, or damaged";
-    GROUPS = Gauge "taffrail_groups" [] "groups that are known";
-    GROUP_LAG_RECORDS = Gauge "taffrail_group_lag_records" ["group", "topic", "partition"] "records not read";
-    GROUP_LAG_BYTES = Gauge "taffrail_group_lag_bytes" ["group", "topic", "partition"] "bytes of log not read";
-    GROUP_LAG_SECONDS = Gauge "taffrail_group_lag_seconds" ["group", "topic", "partition"] "age of the next record to read; 0 where there is none";
-    GROUP_EDGE_SECONDS = Gauge "taffrail_group_edge_seconds" ["group", "topic", "partition"] "until retention reaches the position; infinite where it does not";
-    ALERTS = Counter "taffrail_alerts_total" ["kind"] "alerts of a monitor: near_edge, overtaken, astray, hot_partition, hold_exceeded";
+    GROUPS = Gauge "taffrail_groups" [] "number of consumer groups";
+    GROUP_LAG_RECORDS = Gauge "taffrail_group_lag_records" ["group", "topic", "partition"] "consumer lag in records";
+    GROUP_LAG_BYTES = Gauge "taffrail_group_lag_bytes" ["group", "topic", "partition"] "consumer lag in bytes";
+    GROUP_LAG_SECONDS = Gauge "taffrail_group_lag_seconds" ["group", "topic", "partition"] "age of the next unconsumed record; 0 if there is none";
+    GROUP_RETENTION_MARGIN_SECONDS = Gauge "taffrail_group_edge_seconds" ["group", "topic", "partition"] "time until retention reaches the committed offset; infinite if it never does";
+    ALERTS = Counter "taffrail_alerts_total" ["kind"] "lag monitor alerts: near_edge, overtaken, astray, hot_partition, hold_exceeded";
 }
 
-/// Whether anybody may listen: what is only worked out for metrics is not worked out without.
-pub(crate) const ARE_ON: bool = cfg!(feature = "metrics");
+/// Whether metrics are compiled in. Callers use it to skip work that only metrics need.
+pub(crate) const ENABLED: bool = cfg!(feature = "metrics");
 
 impl Metric {
-    /// Sets a gauge. The values of its labels stand in the table's order.
+    /// Sets a gauge. Label values must be in the order in which the labels are declared.
     pub(crate) fn set(&self, labels: &[&str], value: f64) {
         #[cfg(feature = "metrics")]
-        ::metrics::gauge!(self.name, &self.labelled(labels)).set(value);
+        ::metrics::gauge!(self.name, &self.label_pairs(labels)).set(value);
         #[cfg(not(feature = "metrics"))]
         let _ = (self, labels, value);
     }
 
-    /// Counts so many more.
-    pub(crate) fn count(&self, labels: &[&str], more: u64) {
+    /// Adds `amount` to a counter.
+    pub(crate) fn increment(&self, labels: &[&str], amount: u64) {
         #[cfg(feature = "metrics")]
-        ::metrics::counter!(self.name, &self.labelled(labels)).increment(more);
+        ::metrics::counter!(self.name, &self.label_pairs(labels)).increment(amount);
         #[cfg(not(feature = "metrics"))]
-        let _ = (self, labels, more);
+        let _ = (self, labels, amount);
     }
 
     #[cfg(feature = "metrics")]
-    fn labelled(&self, values: &[&str]) -> Vec<(&'static str, String)> {
+    fn label_pairs(&self, values: &[&str]) -> Vec<(&'static str, String)> {
         debug_assert_eq!(self.labels.len(), values.len(), "{}", self.name);
         self.labels.iter().copied().zip(values.iter().map(|value| (*value).to_owned())).collect()
     }
 }
 
-/// Tells whoever listens what there is.
+/// Registers the description of every metric with the recorder.
 pub(crate) fn describe() {
     #[cfg(feature = "metrics")]
     for metric in ALL {
         match metric.kind {
-            Kind::Gauge => ::metrics::describe_gauge!(metric.name, metric.about),
-            Kind::Counter => ::metrics::describe_counter!(metric.name, metric.about),
+            MetricKind::Gauge => ::metrics::describe_gauge!(metric.name, metric.description),
+            MetricKind::Counter => ::metrics::describe_counter!(metric.name, metric.description),
         }
     }
 }
 
-/// A count as what gauges hold, and rates are worked out with.
-#[expect(clippy::cast_precision_loss, reason = "a gauge holds no more, and rates are estimates")]
-pub(crate) const fn number(count: u64) -> f64 {
+/// Converts a count for use in a gauge or a rate.
+#[expect(clippy::cast_precision_loss, reason = "gauges are `f64` and rates are estimates")]
+pub(crate) const fn to_f64(count: u64) -> f64 {
     count as f64
 }
 
@@ -105,16 +101,16 @@ pub(crate) const fn number(count: u64) -> f64 {
 mod tests {
     use super::*;
 
-    /// The README has a line for each, with its kind, labels and meaning, and for no other.
+    /// The README table must match the definitions exactly: name, kind, labels and description.
     #[test]
-    fn the_readme_has_the_table() {
+    fn readme_lists_all_metrics() {
         let readme = include_str!("../README.md");
         let line = |metric: &Metric| {
             let labels: Vec<_> = metric.labels.iter().map(|label| format!("`{label}`")).collect();
-            let kind = if metric.kind == Kind::Gauge { "gauge" } else { "counter" };
-            format!("| `{}` | {kind} | {} | {} |", metric.name, labels.join(", "), metric.about)
+            let kind = if metric.kind == MetricKind::Gauge { "gauge" } else { "counter" };
+            format!("| `{}` | {kind} | {} | {} |", metric.name, labels.join(", "), metric.description)
         };
-        let found: Vec<_> = readme.lines().filter(|line| line.starts_with("| `taffrail_")).collect();
-        assert_eq!(found, ALL.iter().map(line).collect::<Vec<_>>());
+        let documented: Vec<_> = readme.lines().filter(|line| line.starts_with("| `taffrail_")).collect();
+        assert_eq!(documented, ALL.iter().map(line).collect::<Vec<_>>());
     }
 }

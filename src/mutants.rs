@@ -1,70 +1,72 @@
-//! Bugs on purpose, to see that the simulator finds them. They are there with `--cfg mutants` only, and of those the one
-//! that the environment variable `MUTANT` names; elsewhere asking is a constant `false`.
+//! Deliberate bugs that verify the simulator's ability to find them.
+//!
+//! In a build with `--cfg mutants`, the `MUTANT` environment variable enables one of them. In any other build,
+//! [`is_enabled`] is a constant `false`.
 
-/// Readers of a synced partition see what is written and not synced.
-pub(crate) const VISIBLE_BEFORE_STORED: &str = "visible-before-stored";
-/// The names of new segments and of a new partition's files are not synced.
-pub(crate) const LOST_DIRECTORY_SYNC: &str = "lost-directory-sync";
-/// After a crash the log ends at its recovery point, and the offsets from there on are given again.
+/// Records become visible before they are synced, in a partition that requires syncs.
+pub(crate) const VISIBLE_BEFORE_DURABLE: &str = "visible-before-durable";
+/// The directory is not synced after a segment or partition is created.
+pub(crate) const SKIPPED_DIRECTORY_SYNC: &str = "skipped-directory-sync";
+/// Crash recovery truncates the log to the recovery point, so later offsets are reused.
 pub(crate) const REUSED_OFFSET: &str = "reused-offset";
-/// A producer appends the batch after one before that one.
+/// A producer appends two consecutive batches in reverse order.
 #[cfg(mutants)]
-pub(crate) const OVERTAKING_BATCH: &str = "overtaking-batch";
-/// The retention does not ask what is held.
-pub(crate) const RETENTION_PAST_HOLD: &str = "retention-past-hold";
-/// Readers of committed records see what lies behind the beginning of an open transaction.
-pub(crate) const STABLE_PAST_OPEN: &str = "stable-past-open";
-/// A commit is answered before the coordinator's decision is synced.
-pub(crate) const DECISION_NOT_STORED: &str = "decision-not-stored";
-/// Compaction takes the marker of a transaction before the transaction's records.
-pub(crate) const MARKER_BEFORE_DATA: &str = "marker-before-data";
-/// Compaction takes the last record of a key that is deleted, and keeps none of the deletion.
-pub(crate) const DELETION_FORGOTTEN: &str = "deletion-forgotten";
+pub(crate) const REORDERED_BATCHES: &str = "reordered-batches";
+/// Retention ignores pins.
+pub(crate) const RETENTION_IGNORES_PINS: &str = "retention-ignores-pins";
+/// The last stable offset advances past an open transaction.
+pub(crate) const LSO_IGNORES_OPEN_TXN: &str = "lso-ignores-open-txn";
+/// A transaction commit is acknowledged before the coordinator's decision is synced.
+pub(crate) const TXN_COMMIT_NOT_DURABLE: &str = "txn-commit-not-durable";
+/// Compaction removes a transaction marker before the transaction's records.
+pub(crate) const TXN_MARKER_REMOVED_EARLY: &str = "txn-marker-removed-early";
+/// Compaction removes a tombstone before its retention has expired.
+pub(crate) const TOMBSTONE_REMOVED_EARLY: &str = "tombstone-removed-early";
 
-/// A partition is given to a member of a group while another has it.
-pub(crate) const GIVEN_BEFORE_RELEASED: &str = "given-before-released";
-/// The coordinator of a group answers before its records are synced.
-pub(crate) const POSITION_NOT_STORED: &str = "position-not-stored";
-/// The coordinator of a group is not told that a transaction has ended.
-pub(crate) const MARKER_UNHEARD: &str = "marker-unheard";
-/// A member of a group commits though another has taken its place.
-pub(crate) const REPLACED_COMMITS: &str = "replaced-commits";
-/// Positions in a topic that was deleted are not forgotten before there is another of its name.
-pub(crate) const POSITIONS_INHERITED: &str = "positions-inherited";
+/// A partition is assigned to a member while another member still owns it.
+pub(crate) const ASSIGNED_BEFORE_REVOKED: &str = "assigned-before-revoked";
+/// The group coordinator responds before its records are synced.
+pub(crate) const OFFSET_COMMIT_NOT_DURABLE: &str = "offset-commit-not-durable";
+/// The group coordinator is not notified of transaction markers.
+pub(crate) const GROUP_IGNORES_TXN_MARKER: &str = "group-ignores-txn-marker";
+/// A fenced member is allowed to commit offsets.
+pub(crate) const FENCED_MEMBER_COMMITS: &str = "fenced-member-commits";
+/// A recreated topic inherits the committed offsets of the deleted topic.
+pub(crate) const OFFSETS_OUTLIVE_TOPIC: &str = "offsets-outlive-topic";
 
-/// Whether this bug is in.
+/// Returns `false`, because mutants are compiled out.
 #[cfg(not(mutants))]
 #[inline]
-pub(crate) const fn is_in(_mutant: &str) -> bool {
+pub(crate) const fn is_enabled(_mutant: &str) -> bool {
     false
 }
 
-/// Whether this bug is in.
+/// Returns `true` if the `MUTANT` environment variable selects this mutant.
 #[cfg(mutants)]
-pub(crate) fn is_in(mutant: &str) -> bool {
-    static CHOSEN: std::sync::OnceLock<Option<String>> = std::sync::OnceLock::new();
-    let chosen = CHOSEN.get_or_init(|| {
-        let chosen = std::env::var("MUTANT").ok().filter(|name| !name.is_empty())?;
-        assert!(ALL.contains(&chosen.as_str()), "there is no mutant {chosen}; there are {ALL:?}");
-        Some(chosen)
+pub(crate) fn is_enabled(mutant: &str) -> bool {
+    static SELECTED: std::sync::OnceLock<Option<String>> = std::sync::OnceLock::new();
+    let selected = SELECTED.get_or_init(|| {
+        let selected = std::env::var("MUTANT").ok().filter(|name| !name.is_empty())?;
+        assert!(ALL.contains(&selected.as_str()), "unknown mutant {selected}, expected one of {ALL:?}");
+        Some(selected)
     });
-    chosen.as_deref() == Some(mutant)
+    selected.as_deref() == Some(mutant)
 }
 
 #[cfg(mutants)]
 const ALL: &[&str] = &[
-    VISIBLE_BEFORE_STORED,
-    LOST_DIRECTORY_SYNC,
+    VISIBLE_BEFORE_DURABLE,
+    SKIPPED_DIRECTORY_SYNC,
     REUSED_OFFSET,
-    OVERTAKING_BATCH,
-    RETENTION_PAST_HOLD,
-    STABLE_PAST_OPEN,
-    DECISION_NOT_STORED,
-    MARKER_BEFORE_DATA,
-    DELETION_FORGOTTEN,
-    GIVEN_BEFORE_RELEASED,
-    POSITION_NOT_STORED,
-    MARKER_UNHEARD,
-    REPLACED_COMMITS,
-    POSITIONS_INHERITED,
+    REORDERED_BATCHES,
+    RETENTION_IGNORES_PINS,
+    LSO_IGNORES_OPEN_TXN,
+    TXN_COMMIT_NOT_DURABLE,
+    TXN_MARKER_REMOVED_EARLY,
+    TOMBSTONE_REMOVED_EARLY,
+    ASSIGNED_BEFORE_REVOKED,
+    OFFSET_COMMIT_NOT_DURABLE,
+    GROUP_IGNORES_TXN_MARKER,
+    FENCED_MEMBER_COMMITS,
+    OFFSETS_OUTLIVE_TOPIC,
 ];

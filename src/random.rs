@@ -1,22 +1,21 @@
-//! The seeded source of every random choice, so that a seed repeats a run.
+//! The crate's only source of randomness. It is seeded so that runs are reproducible.
 
-/// A small generator (not for secrets): the same seed yields the same choices, on every machine.
+/// A non-cryptographic random number generator. A seed yields the same sequence on every platform.
 #[derive(Clone, Debug)]
 pub(crate) struct Random(fastrand::Rng);
 
 impl Random {
-    /// A generator whose choices follow from `seed`.
     #[must_use]
     pub(crate) fn seeded(seed: u64) -> Self {
         Self(fastrand::Rng::with_seed(seed))
     }
 
-    /// A number in `0..bound`; 0 where `bound` is 0.
+    /// Returns a number in `0..bound`, or 0 if `bound` is 0.
     pub(crate) fn below(&mut self, bound: u64) -> u64 {
         if bound == 0 { 0 } else { self.0.u64(0..bound) }
     }
 
-    /// The bytes of a random UUID (version 4), never zero.
+    /// Returns a random version 4 UUID, which is never all zeros.
     pub(crate) fn uuid(&mut self) -> [u8; 16] {
         let mut bytes = self.0.u128(..).to_be_bytes();
         bytes[6] = bytes[6] & 0x0f | 0x40;
@@ -24,13 +23,13 @@ impl Random {
         bytes
     }
 
-    /// A generator whose choices nobody can foresee.
+    /// Creates a generator with a random seed.
     pub(crate) fn from_system() -> Self {
         Self(fastrand::Rng::new())
     }
 
-    /// `true` once in `chances` on average; never where `chances` is 0.
-    pub(crate) fn one_in(&mut self, chances: u64) -> bool {
-        chances != 0 && self.below(chances) == 0
+    /// Returns `true` with probability `1 / n`, or `false` if `n` is 0.
+    pub(crate) fn one_in(&mut self, n: u64) -> bool {
+        n != 0 && self.below(n) == 0
     }
 }

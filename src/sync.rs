@@ -1,16 +1,19 @@
-//! Locks, conditions, shared pointers and atomics: `parking_lot` and std, or loom's under `--cfg loom`.
+//! Synchronization primitives.
 //!
-//! The primitives that taffrail builds of them stand below this file: [`Event`] (wait until something
-//! was published; [`Signal`]: any of several), [`SharedSync`] (one sync serves all who wait) and [`Swap`] (the pointer to an
-//! immutable picture). Each is checked under loom.
+//! Locks, `Arc` and atomics come from `parking_lot` and `std`, or from `loom` under `--cfg loom`. These types are built
+//! on them and checked with loom:
+//!
+//! - [`Event`] waits for a condition on atomic state, and [`Signal`] waits for any of several events.
+//! - [`GroupCommit`] shares one fsync among concurrent waiters.
+//! - [`ArcCell`] publishes immutable snapshots.
 
+mod arc_cell;
 mod event;
-mod shared;
-mod swap;
+mod group_commit;
 
+pub(crate) use arc_cell::ArcCell;
 pub(crate) use event::{Event, Signal};
-pub(crate) use shared::SharedSync;
-pub(crate) use swap::Swap;
+pub(crate) use group_commit::GroupCommit;
 
 #[cfg(not(loom))]
 mod primitives {
@@ -26,7 +29,7 @@ mod primitives {
 
 #[cfg(loom)]
 mod primitives {
-    //! parking_lot's shapes over loom's types: no poisoning, conditions that take the guard by reference.
+    //! Wraps loom's types in the `parking_lot` API: no poisoning, and condition variables borrow the guard.
 
     use std::ops::{Deref, DerefMut};
 
@@ -55,13 +58,13 @@ mod primitives {
     impl<T> Deref for MutexGuard<'_, T> {
         type Target = T;
         fn deref(&self) -> &T {
-            self.0.as_ref().expect("the guard is there outside of a wait")
+            self.0.as_ref().expect("the guard is only taken during a wait")
         }
     }
 
     impl<T> DerefMut for MutexGuard<'_, T> {
         fn deref_mut(&mut self) -> &mut T {
-            self.0.as_mut().expect("the guard is there outside of a wait")
+            self.0.as_mut().expect("the guard is only taken during a wait")
         }
     }
 
@@ -91,7 +94,7 @@ mod primitives {
         }
 
         pub(crate) fn wait<T>(&self, guard: &mut MutexGuard<'_, T>) {
-            let inner = guard.0.take().expect("the guard is there outside of a wait");
+            let inner = guard.0.take().expect("the guard is only taken during a wait");
             guard.0 = Some(self.0.wait(inner).expect("loom mutexes are not poisoned"));
         }
 
@@ -100,12 +103,13 @@ mod primitives {
         }
     }
 
-    /// Waits until notified: under loom time does not pass.
+    /// Waits until notified. The timeout is ignored because loom does not model time.
     pub(crate) fn wait_for<T>(condvar: &Condvar, guard: &mut MutexGuard<'_, T>, _timeout: std::time::Duration) {
         condvar.wait(guard);
     }
 }
 
-/// A lock that can stand in a static, which loom's cannot: for counters of the process, nothing that threads agree by.
+/// A mutex that can be used in a `static`. Loom does not see it, so use it only for process-wide counters, not to
+/// coordinate threads.
 pub(crate) use parking_lot::Mutex as StaticMutex;
 pub(crate) use primitives::{Arc, Condvar, Mutex, MutexGuard, RwLock, atomic, wait_for};

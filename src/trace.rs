@@ -1,20 +1,26 @@
-//! What an operator must know, as `tracing` events where the feature is on, else nothing.
+//! Operator-facing events, emitted through `tracing` if that feature is enabled.
 //!
-//! Never called per record: recovery, truncation, damage, failed syncs, alerts. The message is made only where
-//! somebody listens.
+//! Use these for recovery, truncation, corruption, failed syncs and alerts, never per record. A message is formatted
+//! only if a subscriber is interested in it.
 
 use std::fmt::Display;
 use std::path::Path;
 
-/// Something was lost, damaged or could not be done.
-#[cfg_attr(not(feature = "tracing"), expect(unused_variables, reason = "nobody listens"))]
+/// Logs data loss, corruption or a failed operation.
+#[cfg_attr(
+    not(feature = "tracing"),
+    expect(unused_variables, reason = "only used when the `tracing` feature is enabled")
+)]
 pub(crate) fn warn<M: Display>(path: &Path, message: impl FnOnce() -> M) {
     #[cfg(feature = "tracing")]
     tracing::warn!(path = %path.display(), "{}", message());
 }
 
-/// Something an operator looks for later: a recovery, a truncation.
-#[cfg_attr(not(feature = "tracing"), expect(unused_variables, reason = "nobody listens"))]
+/// Logs a notable event, such as a recovery or a truncation.
+#[cfg_attr(
+    not(feature = "tracing"),
+    expect(unused_variables, reason = "only used when the `tracing` feature is enabled")
+)]
 pub(crate) fn info<M: Display>(path: &Path, message: impl FnOnce() -> M) {
     #[cfg(feature = "tracing")]
     tracing::info!(path = %path.display(), "{}", message());

@@ -1,39 +1,38 @@
-//! The words of the field as types: offsets, timestamps, epochs, identities.
+//! Core value types: offsets, timestamps, epochs and ids.
 //!
-//! Invariants: a value of these types is what it says, never a sentinel. Kafka writes −1 for "none";
-//! inside taffrail that is `Option::None`, converted where bytes are read and written.
+//! These types never hold sentinel values. Kafka's −1 for "none" is converted to and from `Option::None` during
+//! encoding and decoding.
 
 use std::fmt::{self, Write as _};
 use std::str::FromStr;
 
 use crate::error::{Error, Result};
 
-/// The position of a record in its partition: 0 for the first record ever, rising by one with each.
+/// The logical position of a record in its partition. Offsets start at 0 and increase by one per record.
 ///
-/// Offsets are Kafka's non-negative `i64`, so the greatest is [`Offset::MAX`]. An offset is no byte
-/// position and no count.
+/// Kafka stores offsets as non-negative `i64` values, so the largest valid offset is [`Offset::MAX`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Offset(pub u64);
 
 impl Offset {
     /// The first offset of a new partition.
     pub const ZERO: Self = Self(0);
-    /// The greatest offset that Kafka's files can hold.
+    /// The largest offset that Kafka's file formats can represent.
     pub const MAX: Self = Self(i64::MAX as u64);
 
-    /// The offset `count` records further on, stopping at `u64::MAX`.
+    /// Returns this offset advanced by `count`, saturating at `u64::MAX`.
     #[must_use]
     pub const fn plus(self, count: u64) -> Self {
         Self(self.0.saturating_add(count))
     }
 
-    /// Reads Kafka's `i64`; `None` where it is negative.
+    /// Converts from Kafka's `i64` representation. Returns `None` if `value` is negative.
     #[must_use]
     pub const fn from_i64(value: i64) -> Option<Self> {
         if value < 0 { None } else { Some(Self(value.cast_unsigned())) }
     }
 
-    /// Kafka's `i64`.
+    /// Converts to Kafka's `i64` representation.
     #[must_use]
     pub const fn to_i64(self) -> i64 {
         self.0.cast_signed()
@@ -46,18 +45,18 @@ impl fmt::Display for Offset {
     }
 }
 
-/// Milliseconds since 1 January 1970, UTC.
+/// Milliseconds since the Unix epoch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Timestamp(pub i64);
 
 impl Timestamp {
-    /// Reads Kafka's `i64`; −1, its word for "none", and everything below it become `None`.
+    /// Converts from Kafka's `i64` representation. Returns `None` if `value` is negative.
     #[must_use]
     pub const fn from_i64(value: i64) -> Option<Self> {
         if value < 0 { None } else { Some(Self(value)) }
     }
 
-    /// Kafka's `i64`: −1 for none.
+    /// Converts to Kafka's `i64` representation, in which `None` is −1.
     #[must_use]
     pub fn to_i64(timestamp: Option<Self>) -> i64 {
         timestamp.map_or(-1, |t| t.0)
@@ -70,12 +69,13 @@ impl fmt::Display for Timestamp {
     }
 }
 
-/// How often the leadership of a partition has changed; each batch carries the epoch it was appended in.
+/// A counter that increases when a partition's leadership changes. Each batch records the epoch in which it was
+/// appended.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LeaderEpoch(pub i32);
 
 impl LeaderEpoch {
-    /// Reads Kafka's `i32`; `None` where it is negative (Kafka writes −1 for "unknown").
+    /// Converts from Kafka's `i32` representation. Returns `None` if `value` is negative (unknown).
     #[must_use]
     pub const fn from_i32(value: i32) -> Option<Self> {
         if value < 0 { None } else { Some(Self(value)) }
@@ -88,20 +88,20 @@ impl fmt::Display for LeaderEpoch {
     }
 }
 
-/// The identity of an idempotent or transactional producer.
+/// The id of an idempotent or transactional producer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ProducerId(pub i64);
 
-/// Which incarnation of a producer wrote a batch; a higher one fences the lower.
+/// The epoch of a producer id. A higher epoch fences all lower ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ProducerEpoch(pub i16);
 
-/// The running number of a producer's record in one partition, modulo 2^31.
+/// The sequence number of a record, counted per producer and partition, modulo 2^31.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Sequence(pub i32);
 
 impl Sequence {
-    /// The sequence `count` records further on: 0 follows `i32::MAX`.
+    /// Returns this sequence advanced by `count`, wrapping from `i32::MAX` to 0.
     ///
     /// ```
     /// use taffrail::Sequence;
@@ -112,26 +112,23 @@ impl Sequence {
         Self((self.0.cast_unsigned().wrapping_add(count) & 0x7fff_ffff).cast_signed())
     }
 
-    /// The sequence `count` records before: `i32::MAX` precedes 0.
+    /// Returns this sequence moved back by `count`, wrapping from 0 to `i32::MAX`.
     pub(crate) const fn minus(self, count: u32) -> Self {
         Self((self.0.cast_unsigned().wrapping_sub(count) & 0x7fff_ffff).cast_signed())
     }
 }
 
-/// A topic's name and one of its partitions.
+/// A topic name and a partition index.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct TopicPartition {
-    /// The topic: 1 to 249 characters out of `[a-zA-Z0-9._-]`.
+    /// The topic name: 1 to 249 characters from `[a-zA-Z0-9._-]`.
     pub topic: String,
-    /// The partition's number, from 0.
+    /// The zero-based partition index.
     pub partition: u32,
 }
 
 impl TopicPartition {
-    /// Reads a directory name as Kafka has it, `orders-0`: the last dash divides.
-    ///
-    /// # Errors
-    /// [`Error::InvalidName`] where the name is not of that form.
+    /// Parses a partition directory name such as `orders-0`, splitting it at the last dash.
     ///
     /// ```
     /// use taffrail::TopicPartition;
@@ -139,15 +136,19 @@ impl TopicPartition {
     /// assert_eq!((parsed.topic.as_str(), parsed.partition), ("my-orders", 12));
     /// # Ok::<(), taffrail::Error>(())
     /// ```
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::InvalidName`] unless `name` is a valid topic name followed by a dash and a partition index.
     pub fn from_directory_name(name: &str) -> Result<Self> {
         let invalid = |reason| Error::InvalidName { name: name.to_owned(), reason };
-        let (topic, number) = name
+        let (topic, suffix) = name
             .rsplit_once('-')
-            .ok_or_else(|| invalid("a partition's directory is named TOPIC-NUMBER, as orders-0"))?;
-        let digits = !number.is_empty() && number.bytes().all(|b| b.is_ascii_digit());
-        let partition = number.parse::<i32>().ok().filter(|_| digits).and_then(|n| u32::try_from(n).ok());
+            .ok_or_else(|| invalid("a partition directory must be named <topic>-<partition>, such as orders-0"))?;
+        let is_numeric = !suffix.is_empty() && suffix.bytes().all(|b| b.is_ascii_digit());
+        let partition = suffix.parse::<i32>().ok().filter(|_| is_numeric).and_then(|n| u32::try_from(n).ok());
         let partition = partition
-            .ok_or_else(|| invalid("after the last dash a partition's directory has its number, as orders-0"))?;
+            .ok_or_else(|| invalid("a partition directory name must end in a partition index, such as orders-0"))?;
         check_topic_name(topic).map_err(invalid)?;
         Ok(Self { topic: topic.to_owned(), partition })
     }
@@ -160,8 +161,8 @@ impl<T: Into<String>> From<(T, u32)> for TopicPartition {
 }
 
 impl From<&TopicPartition> for TopicPartition {
-    fn from(one: &TopicPartition) -> Self {
-        one.clone()
+    fn from(topic_partition: &TopicPartition) -> Self {
+        topic_partition.clone()
     }
 }
 
@@ -171,33 +172,35 @@ impl fmt::Display for TopicPartition {
     }
 }
 
-/// Kafka's rules for a topic's name; the error is the rule that was broken.
+/// Validates a topic name against Kafka's rules. The error describes the violated rule.
 pub(crate) fn check_topic_name(topic: &str) -> std::result::Result<(), &'static str> {
-    let legal = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'_' | b'-');
+    let is_legal = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'_' | b'-');
     match topic {
-        "" => Err("a topic's name is not empty"),
-        "." | ".." => Err("a topic is not named . or .."),
-        _ if topic.len() > 249 => Err("a topic's name has at most 249 characters"),
-        _ if !topic.bytes().all(legal) => Err("a topic's name consists of letters, digits, dot, underscore and dash"),
+        "" => Err("topic name must not be empty"),
+        "." | ".." => Err("topic name must not be '.' or '..'"),
+        _ if topic.len() > 249 => Err("topic name must be at most 249 characters long"),
+        _ if !topic.bytes().all(is_legal) => Err("topic name may contain only ASCII letters, digits, '.', '_' and '-'"),
         _ => Ok(()),
     }
 }
 
-/// What a producer waits for before a record counts as stored (Kafka: `acks`, with `0`, `1` and `all`).
+/// The acknowledgement that a producer requires before a send succeeds (Kafka: `acks`).
 #[doc(alias = "acks")]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Acks {
-    /// Nothing: no promise is made.
+    /// No guarantee (`acks=0`).
     None,
-    /// The leader has written it, so that it survives the end of the leader's process. No sync is waited for.
+    /// The leader has written the record, so it survives a crash of the leader's process (`acks=1`). Does not wait for
+    /// a sync.
     Leader,
-    /// Every copy in sync has stored it as the topic's [`Durability`](crate::Durability) says.
+    /// The record is durable on every in-sync replica, as defined by the topic's [`Durability`](crate::Durability)
+    /// (`acks=all`).
     #[default]
     All,
 }
 
-/// The identity of a topic: a topic that is deleted and created again under its name has another.
+/// The unique id of a topic. A topic that is deleted and recreated gets a new id.
 ///
 /// ```
 /// use taffrail::TopicId;
@@ -209,7 +212,7 @@ pub enum Acks {
 pub struct TopicId(pub [u8; 16]);
 
 impl fmt::Display for TopicId {
-    /// As Kafka writes it: base64url without padding, 22 characters.
+    /// Formats the id as Kafka does: 22 characters of unpadded base64url.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let bits = u128::from_be_bytes(self.0);
         for digit in 0..22 {
@@ -231,16 +234,17 @@ impl FromStr for TopicId {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
-        let invalid = || Error::InvalidName { name: text.to_owned(), reason: "a topic's id is 16 bytes in base64url" };
+        let invalid =
+            || Error::InvalidName { name: text.to_owned(), reason: "topic id must be 16 bytes encoded as base64url" };
         let digit = |byte| BASE64_URL.iter().position(|other| *other == byte);
         let mut bits = 0_u128;
         if text.len() != 22 {
             return Err(invalid());
         }
-        for (at, byte) in text.bytes().enumerate() {
+        for (index, byte) in text.bytes().enumerate() {
             let value = digit(byte).ok_or_else(invalid)? as u128;
             // The last character holds two bits; the other four are zero.
-            if at < 21 {
+            if index < 21 {
                 bits = bits << 6 | value;
             } else if value.trailing_zeros() >= 4 {
                 bits = bits << 2 | value >> 4;
@@ -254,7 +258,7 @@ impl FromStr for TopicId {
 
 const BASE64_URL: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
 
-/// The identity of a node of a cluster. A log without a cluster is node 0.
+/// The id of a node in a cluster. A standalone log is node 0.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct NodeId(pub u32);
 
@@ -264,37 +268,37 @@ impl fmt::Display for NodeId {
     }
 }
 
-/// Which records a reader is given where transactions are in the log (Kafka: `isolation.level`).
+/// Controls which transactional records are visible to a reader (Kafka: `isolation.level`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]
-pub enum Isolation {
-    /// Records of committed transactions and records outside of any, up to the first open transaction.
-    /// The default here; Kafka's consumer defaults to uncommitted.
+pub enum IsolationLevel {
+    /// Returns non-transactional records and records of committed transactions, up to the last stable offset. This is
+    /// the default, unlike in Kafka.
     #[default]
-    Committed,
-    /// Every record below the high watermark.
-    Uncommitted,
+    ReadCommitted,
+    /// Returns all records below the high watermark.
+    ReadUncommitted,
 }
 
-/// How the records of a batch are compressed (Kafka: `compression.type`).
+/// The compression codec of a record batch (Kafka: `compression.type`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Compression {
-    /// Not at all.
+    /// No compression.
     #[default]
     None,
-    /// Feature `gzip`.
+    /// Gzip. Requires the `gzip` feature.
     Gzip,
-    /// Feature `snappy`.
+    /// Snappy. Requires the `snappy` feature.
     Snappy,
-    /// Feature `lz4`.
+    /// LZ4. Requires the `lz4` feature.
     Lz4,
-    /// Feature `zstd`.
+    /// Zstandard. Requires the `zstd` feature.
     Zstd,
 }
 
 impl Compression {
-    /// Kafka's name of the codec, which is that of the crate's feature; `none` where there is none.
+    /// Returns Kafka's name for the codec, which is also its Cargo feature, or `"none"`.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {

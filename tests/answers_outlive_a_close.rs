@@ -1,66 +1,70 @@
-//! What a read has handed out stays what it is, also when the partition is closed, opened again and cut. On files that
-//! were mapped the bytes once went with the cut: looking at them ended the process.
+//! Tests that fetched data stays valid after the partition is closed, reopened and truncated.
+//!
+//! Truncating a mapped file in place would raise SIGBUS on the next access to the fetched bytes.
 
 use std::path::Path;
 use std::sync::Arc;
 
 use taffrail::{
-    BatchBuilder, FileStorage, Force, MemoryStorage, Offset, Partition, PartitionConfig, ReadOptions, Reads, Record,
-    Storage, Timestamp,
+    BatchBuilder, FileStorage, MemoryStorage, Offset, Partition, PartitionConfig, ReadMode, ReadOptions, Record,
+    Storage, Timestamp, TruncateMode,
 };
 
 fn open(storage: &Arc<dyn Storage>, path: &Path) -> Partition {
     let config = PartitionConfig::new().segment_bytes(90 << 10).index_interval_bytes(4096);
-    Partition::builder(path).config(config).storage(Arc::clone(storage)).open().expect("opens")
+    Partition::builder(path).config(config).storage(Arc::clone(storage)).open().unwrap()
 }
 
 fn append(partition: &Partition, value: &str, count: usize) {
     for _ in 0..count {
         let mut batch = BatchBuilder::new();
-        batch.push(&Record::new(&value.repeat(10_000))).expect("small");
-        partition.append(&mut batch).expect("taken").wait().expect("stored");
+        batch.push(&Record::new(&value.repeat(10_000))).unwrap();
+        partition.append(&mut batch).unwrap().wait().unwrap();
     }
 }
 
-fn outlives(new_storage: impl Fn() -> Arc<dyn Storage>, path: &Path) {
-    let (storage, next) = (new_storage(), new_storage());
+fn check_fetched_data_outlives_close(new_storage: impl Fn() -> Arc<dyn Storage>, path: &Path) {
+    let (storage, second_storage) = (new_storage(), new_storage());
     let partition = open(&storage, path);
     append(&partition, "a", 60);
-    partition.close().expect("closes");
+    partition.close().unwrap();
     let partition = open(&storage, path);
-    let held: Vec<_> =
-        (0..60).map(|offset| partition.read(Offset(offset), ReadOptions::new().max_bytes(1)).expect("sound")).collect();
-    assert!(partition.find_timestamp(Timestamp(0)).expect("sound").is_some());
-    partition.close().expect("closes");
+    let fetches: Vec<_> =
+        (0..60).map(|offset| partition.read(Offset(offset), ReadOptions::new().max_bytes(1)).unwrap()).collect();
+    assert!(partition.offset_for_timestamp(Timestamp(0)).unwrap().is_some());
+    partition.close().unwrap();
 
-    let partition = open(&next, path);
-    assert_eq!(partition.truncate_from(Offset(30), Force::Yes).expect("cut"), Offset(30));
+    let partition = open(&second_storage, path);
+    assert_eq!(partition.truncate_to(Offset(30), TruncateMode::Force).unwrap(), Offset(30));
     append(&partition, "b", 40);
-    assert_eq!(partition.truncate_from(Offset(5), Force::Yes).expect("cut"), Offset(5));
+    assert_eq!(partition.truncate_to(Offset(5), TruncateMode::Force).unwrap(), Offset(5));
     append(&partition, "c", 20);
-    for (offset, fetched) in held.iter().enumerate() {
-        let record = fetched.records().next().expect("one record");
+    for (offset, fetched) in fetches.iter().enumerate() {
+        let record = fetched.records().next().unwrap();
         assert_eq!(record.offset().0, offset as u64);
-        assert!(record.value().expect("a value").iter().all(|byte| *byte == b'a'), "offset {offset} has changed");
+        assert!(record.value().unwrap().iter().all(|byte| *byte == b'a'), "offset {offset} has changed");
     }
-    partition.trim_before(Offset(25)).expect("trimmed");
-    drop(held);
-    partition.close().expect("closes");
+    partition.advance_log_start_offset(Offset(25)).unwrap();
+    drop(fetches);
+    partition.close().unwrap();
 }
 
 #[test]
-fn in_memory() {
+fn fetched_data_outlives_close_on_memory_storage() {
     let storage = MemoryStorage::new(1);
-    outlives(|| storage.shared(), Path::new("data/wal-0"));
+    check_fetched_data_outlives_close(|| storage.shared(), Path::new("data/wal-0"));
 }
 
 #[test]
-fn in_files() {
-    for reads in [Reads::Mapped, Reads::Buffered] {
-        let place = tempfile::tempdir().expect("a place");
-        let storage: Arc<dyn Storage> = Arc::new(FileStorage::new().reads(reads));
-        outlives(|| Arc::clone(&storage), &place.path().join("wal-0"));
-        let place = tempfile::tempdir().expect("a place");
-        outlives(|| Arc::new(FileStorage::new().reads(reads)), &place.path().join("wal-0"));
+fn fetched_data_outlives_close_on_file_storage() {
+    for read_mode in [ReadMode::Mapped, ReadMode::Buffered] {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let storage: Arc<dyn Storage> = Arc::new(FileStorage::new().read_mode(read_mode));
+        check_fetched_data_outlives_close(|| Arc::clone(&storage), &temp_dir.path().join("wal-0"));
+        let temp_dir = tempfile::tempdir().unwrap();
+        check_fetched_data_outlives_close(
+            || Arc::new(FileStorage::new().read_mode(read_mode)),
+            &temp_dir.path().join("wal-0"),
+        );
     }
 }

@@ -1,11 +1,11 @@
-//! Bad input gets a clear error, and nothing has changed afterwards.
+//! Tests that a partition rejects invalid input with a specific error and leaves its state unchanged.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use taffrail::{
-    BatchBuilder, Cleanup, Commits, Compression, Error, ErrorKind, Fault, Isolation, LeaderEpoch, ManualClock,
-    MemoryStorage, Offset, Partition, PartitionConfig, ReadOptions, Record, Retention, Storage, Timestamp,
+    BatchBuilder, CleanupPolicy, Compression, Error, ErrorKind, Fault, HighWatermarkMode, IsolationLevel, LeaderEpoch,
+    ManualClock, MemoryStorage, Offset, Partition, PartitionConfig, ReadOptions, Record, Retention, Storage, Timestamp,
     TimestampType,
 };
 
@@ -20,137 +20,137 @@ fn open_on(storage: &MemoryStorage, config: PartitionConfig) -> taffrail::Result
 }
 
 fn open(config: PartitionConfig) -> Partition {
-    open_on(&MemoryStorage::new(1), config).expect("an empty disk opens")
+    open_on(&MemoryStorage::new(1), config).unwrap()
 }
 
 fn batch(records: &[Record<'_>]) -> BatchBuilder {
     let mut batch = BatchBuilder::new();
     for record in records {
-        batch.push(record).expect("the record fits");
+        batch.push(record).unwrap();
     }
     batch
 }
 
-/// The partition refuses the batch, is as it was, and takes the next one.
-fn refused(partition: &Partition, batch: &mut BatchBuilder) -> Error {
-    let (end, bytes, records) = (partition.end(), partition.stats().bytes, batch.len());
-    let error = partition.append(batch).expect_err("it is refused");
-    assert_eq!((partition.end(), partition.stats().bytes), (end, bytes), "something was appended");
-    assert_eq!(batch.len(), records, "the builder keeps its records");
+/// Asserts that `batch` is rejected without side effects and that a valid batch is still accepted. Returns the error.
+fn assert_rejected(partition: &Partition, batch: &mut BatchBuilder) -> Error {
+    let (end, bytes, records) = (partition.log_end_offset(), partition.stats().bytes, batch.len());
+    let error = partition.append(batch).unwrap_err();
+    assert_eq!(
+        (partition.log_end_offset(), partition.stats().bytes),
+        (end, bytes),
+        "the rejected batch changed the log"
+    );
+    assert_eq!(batch.len(), records, "the builder must keep its records");
     let mut good = self::batch(&[Record::new("good").key("k").timestamp(NOW)]);
-    partition.append(&mut good).expect("the next one is taken").wait().expect("stored");
-    assert_eq!(partition.end(), end.plus(1));
+    partition.append(&mut good).unwrap().wait().unwrap();
+    assert_eq!(partition.log_end_offset(), end.plus(1));
     error
 }
 
 #[test]
-fn a_batch_that_is_too_large() {
-    let partition = open(PartitionConfig::new().batch_bytes_max(1_000));
+fn rejects_oversized_batch() {
+    let partition = open(PartitionConfig::new().max_message_bytes(1_000));
     let value = vec![0; 2_000];
-    let error = refused(&partition, &mut batch(&[Record::new(&value)]));
+    let error = assert_rejected(&partition, &mut batch(&[Record::new(&value)]));
     assert!(matches!(error, Error::BatchTooLarge { size: 2_0.., limit: 1_000 }), "{error}");
     let partition = open(PartitionConfig::new().segment_bytes(500));
-    let error = refused(&partition, &mut batch(&[Record::new(&value)]));
+    let error = assert_rejected(&partition, &mut batch(&[Record::new(&value)]));
     assert!(matches!(error, Error::BatchTooLarge { limit: 500, .. }), "{error}");
 }
 
 #[test]
-fn an_empty_batch() {
-    let error = refused(&open(PartitionConfig::new()), &mut BatchBuilder::new());
+fn rejects_empty_batch() {
+    let error = assert_rejected(&open(PartitionConfig::new()), &mut BatchBuilder::new());
     assert!(matches!(error, Error::InvalidRecord(_)), "{error}");
 }
 
 #[test]
-fn a_record_without_a_key_on_a_compacted_log() {
-    let partition = open(PartitionConfig::new().cleanup(Cleanup::Compact));
-    let error = refused(&partition, &mut batch(&[Record::new("a").key("k"), Record::new("b")]));
+fn rejects_null_key_on_compacted_partition() {
+    let partition = open(PartitionConfig::new().cleanup_policy(CleanupPolicy::Compact));
+    let error = assert_rejected(&partition, &mut batch(&[Record::new("a").key("k"), Record::new("b")]));
     assert!(matches!(error, Error::NullKey { index: 1 }), "{error}");
 }
 
 #[test]
-fn timestamps_out_of_bounds() {
+fn rejects_out_of_range_timestamps() {
     let mut builder = BatchBuilder::new();
-    let error = builder.push(&Record::new("v").timestamp(Timestamp(-2))).expect_err("negative");
+    let error = builder.push(&Record::new("v").timestamp(Timestamp(-2))).unwrap_err();
     assert!(matches!(error, Error::InvalidTimestamp { timestamp: Timestamp(-2), .. }), "{error}");
     assert!(builder.is_empty());
 
     let second = Some(Duration::from_secs(1));
-    let partition = open(PartitionConfig::new().timestamp_before_max(second).timestamp_after_max(second));
-    for wrong in [NOW.0 - 1_001, NOW.0 + 1_001] {
-        let error = refused(&partition, &mut batch(&[Record::new("v").timestamp(Timestamp(wrong))]));
-        assert!(matches!(error, Error::InvalidTimestamp { timestamp, .. } if timestamp.0 == wrong), "{error}");
+    let partition = open(PartitionConfig::new().max_timestamp_before(second).max_timestamp_after(second));
+    for invalid in [NOW.0 - 1_001, NOW.0 + 1_001] {
+        let error = assert_rejected(&partition, &mut batch(&[Record::new("v").timestamp(Timestamp(invalid))]));
+        assert!(matches!(error, Error::InvalidTimestamp { timestamp, .. } if timestamp.0 == invalid), "{error}");
     }
-    for right in [NOW.0 - 1_000, NOW.0 + 1_000] {
-        partition
-            .append(&mut batch(&[Record::new("v").timestamp(Timestamp(right))]))
-            .expect("within")
-            .wait()
-            .expect("stored");
+    for valid in [NOW.0 - 1_000, NOW.0 + 1_000] {
+        partition.append(&mut batch(&[Record::new("v").timestamp(Timestamp(valid))])).unwrap().wait().unwrap();
     }
 }
 
 #[test]
-fn offsets_outside_of_the_log() {
+fn rejects_out_of_range_offsets() {
     let partition = open(PartitionConfig::new());
     for _ in 0..5 {
-        partition.append(&mut batch(&[Record::new("v")])).expect("taken").wait().expect("stored");
+        partition.append(&mut batch(&[Record::new("v")])).unwrap().wait().unwrap();
     }
-    partition.trim_before(Offset(2)).expect("trimmed");
-    for wrong in [0, 1, 6, u64::MAX] {
-        let error = partition.read(Offset(wrong), ReadOptions::new()).expect_err("outside");
+    partition.advance_log_start_offset(Offset(2)).unwrap();
+    for invalid in [0, 1, 6, u64::MAX] {
+        let error = partition.read(Offset(invalid), ReadOptions::new()).unwrap_err();
         assert!(
-            matches!(error, Error::OffsetOutOfRange { requested, start: Offset(2), end: Offset(5), .. } if requested.0 == wrong),
+            matches!(error, Error::OffsetOutOfRange { requested, log_start_offset: Offset(2), log_end_offset: Offset(5), .. } if requested.0 == invalid),
             "{error}"
         );
-        assert_eq!(error.kind(), ErrorKind::Fix);
+        assert_eq!(error.kind(), ErrorKind::NonRetriable);
     }
-    assert!(partition.read(Offset(5), ReadOptions::new()).expect("the end itself").is_empty());
-    assert!(matches!(partition.trim_before(Offset(6)), Err(Error::OffsetOutOfRange { .. })));
+    assert!(partition.read(Offset(5), ReadOptions::new()).unwrap().is_empty());
+    assert!(matches!(partition.advance_log_start_offset(Offset(6)), Err(Error::OffsetOutOfRange { .. })));
     assert!(matches!(partition.delete_records(Some(Offset(6))), Err(Error::OffsetOutOfRange { .. })));
-    assert!(matches!(partition.hold(Offset(1)), Err(Error::OffsetOutOfRange { .. })));
-    assert!(matches!(partition.sync_to(Offset(6)), Err(Error::UnexpectedEnd { .. })));
+    assert!(matches!(partition.pin(Offset(1)), Err(Error::OffsetOutOfRange { .. })));
+    assert!(matches!(partition.sync_to(Offset(6)), Err(Error::LogEndOffsetMismatch { .. })));
 }
 
 #[test]
-fn a_directory_that_is_in_use() {
+fn rejects_locked_directory() {
     let storage = MemoryStorage::new(1);
-    let first = open_on(&storage, PartitionConfig::new()).expect("it opens");
-    let error = open_on(&storage, PartitionConfig::new()).expect_err("it is in use");
+    let first = open_on(&storage, PartitionConfig::new()).unwrap();
+    let error = open_on(&storage, PartitionConfig::new()).unwrap_err();
     assert!(matches!(error, Error::Locked { .. }), "{error}");
-    first.close().expect("it closes");
-    open_on(&storage, PartitionConfig::new()).expect("it is free again");
+    first.close().unwrap();
+    open_on(&storage, PartitionConfig::new()).unwrap();
 }
 
 #[test]
-fn a_directory_that_is_not_writable() {
+fn rejects_read_only_directory() {
     let storage = MemoryStorage::new(1);
-    storage.fail_from(0, Fault::Denied);
-    let error = open_on(&storage, PartitionConfig::new()).expect_err("nothing may be written");
+    storage.fail_from(0, Fault::PermissionDenied);
+    let error = open_on(&storage, PartitionConfig::new()).unwrap_err();
     assert!(matches!(error, Error::Io { .. }), "{error}");
-    assert_eq!(error.kind(), ErrorKind::Fix);
+    assert_eq!(error.kind(), ErrorKind::NonRetriable);
     assert!(storage.paths().is_empty());
 }
 
 #[test]
-fn a_format_version_that_is_not_known() {
+fn rejects_unknown_format_version() {
     let storage = MemoryStorage::new(1);
-    open_on(&storage, PartitionConfig::new()).expect("it opens").close().expect("it closes");
+    open_on(&storage, PartitionConfig::new()).unwrap().close().unwrap();
     let path = "data/wal-0/history.taffrail";
-    let sound = storage.bytes_of(path).expect("it is there");
-    let mut later = 99_u16.to_be_bytes().to_vec();
-    later.extend_from_slice(b"whatever");
+    let valid = storage.contents(path).unwrap();
+    let mut future_version = 99_u16.to_be_bytes().to_vec();
+    future_version.extend_from_slice(b"whatever");
     let mut framed = b"TAFF".to_vec();
-    framed.extend_from_slice(&crc32(&later).to_be_bytes());
-    framed.extend_from_slice(&later);
-    storage.set_bytes(path, &framed).expect("replaced");
-    let error = open_on(&storage, PartitionConfig::new()).expect_err("another version");
-    assert!(matches!(error, Error::UnsupportedVersion { found: 99, known: 1, .. }), "{error}");
-    storage.set_bytes(path, &sound).expect("replaced");
-    open_on(&storage, PartitionConfig::new()).expect("it opens again");
+    framed.extend_from_slice(&crc32(&future_version).to_be_bytes());
+    framed.extend_from_slice(&future_version);
+    storage.set_contents(path, &framed).unwrap();
+    let error = open_on(&storage, PartitionConfig::new()).unwrap_err();
+    assert!(matches!(error, Error::UnsupportedVersion { found: 99, supported: 1, .. }), "{error}");
+    storage.set_contents(path, &valid).unwrap();
+    open_on(&storage, PartitionConfig::new()).unwrap();
 }
 
 #[test]
-fn messages_of_the_legacy_formats() {
+fn rejects_legacy_message_formats() {
     for magic in [0_u8, 1] {
         let storage = MemoryStorage::new(1);
         let mut body = vec![magic, 0];
@@ -163,20 +163,20 @@ fn messages_of_the_legacy_formats() {
         let mut crc = crc32(&body).to_be_bytes().to_vec();
         crc.extend_from_slice(&body);
         let mut message = 0_i64.to_be_bytes().to_vec();
-        message.extend_from_slice(&i32::try_from(crc.len()).expect("small").to_be_bytes());
+        message.extend_from_slice(&i32::try_from(crc.len()).unwrap().to_be_bytes());
         message.extend_from_slice(&crc);
-        storage.set_bytes("data/wal-0/00000000000000000000.log", &message).expect("placed");
-        let error = open_on(&storage, PartitionConfig::new()).expect_err("it is not read");
+        storage.set_contents("data/wal-0/00000000000000000000.log", &message).unwrap();
+        let error = open_on(&storage, PartitionConfig::new()).unwrap_err();
         assert!(
             matches!(error, Error::LegacyFormat { position: 0, magic: found, .. } if found.cast_unsigned() == magic),
             "{error}"
         );
-        let left = storage.bytes_of("data/wal-0/00000000000000000000.log").expect("it is there");
-        assert_eq!(&left[..], &message[..], "nothing was cut");
+        let on_disk = storage.contents("data/wal-0/00000000000000000000.log").unwrap();
+        assert_eq!(&on_disk[..], &message[..], "the segment must not be truncated");
     }
 }
 
-/// CRC-32 (IEEE), bit by bit.
+/// Computes CRC-32 (IEEE) without a lookup table.
 fn crc32(bytes: &[u8]) -> u32 {
     let mut crc = u32::MAX;
     for byte in bytes {
@@ -190,71 +190,74 @@ fn crc32(bytes: &[u8]) -> u32 {
 
 #[cfg(not(feature = "zstd"))]
 #[test]
-fn a_codec_that_is_compiled_out() {
+fn rejects_disabled_codec() {
     let mut builder = BatchBuilder::new().compression(Compression::Zstd);
-    builder.push(&Record::new("v")).expect("small");
-    let error = open(PartitionConfig::new()).append(&mut builder).expect_err("compiled out");
+    builder.push(&Record::new("v")).unwrap();
+    let error = open(PartitionConfig::new()).append(&mut builder).unwrap_err();
     assert!(matches!(error, Error::CodecDisabled { codec: "zstd" }), "{error}");
 }
 
 #[cfg(feature = "zstd")]
 #[test]
-fn a_batch_that_decompresses_beyond_the_bound() {
+fn rejects_batch_above_decompression_limit() {
     let partition = open(PartitionConfig::new());
     let mut builder = BatchBuilder::new().compression(Compression::Zstd);
     let zeros = vec![0; 100_000];
-    builder.push(&Record::new(&zeros)).expect("it fits");
-    partition.append(&mut builder).expect("compressed it is small").wait().expect("stored");
-    partition.set_config(PartitionConfig::new().decompressed_bytes_max(10_000)).expect("changed");
-    let error = partition.read(Offset(0), ReadOptions::new()).expect_err("too much");
-    assert!(matches!(error, Error::DecompressionBound { limit: 10_000, .. }), "{error}");
+    builder.push(&Record::new(&zeros)).unwrap();
+    partition.append(&mut builder).unwrap().wait().unwrap();
+    partition.set_config(PartitionConfig::new().max_decompressed_bytes(10_000)).unwrap();
+    let error = partition.read(Offset(0), ReadOptions::new()).unwrap_err();
+    assert!(matches!(error, Error::DecompressedSizeExceeded { limit: 10_000, .. }), "{error}");
 }
 
 #[test]
-fn a_clock_that_goes_backwards_does_no_harm() {
+fn tolerates_clock_moving_backwards() {
     let storage = MemoryStorage::new(1);
     let clock = Arc::new(ManualClock::at(NOW));
     let config = PartitionConfig::new()
         .timestamp_type(TimestampType::LogAppendTime)
-        .segment_age(Some(Duration::from_secs(1)))
+        .max_segment_age(Some(Duration::from_secs(1)))
         .retention(Retention::forever().age(Duration::from_secs(10)));
     let partition =
         Partition::builder("data/wal-0").config(config).storage(storage.shared()).clock(clock.clone()).open();
-    let partition = partition.expect("it opens");
+    let partition = partition.unwrap();
     for (offset, wall) in (0..).zip([NOW.0, NOW.0 - 500_000, NOW.0 - 900_000, NOW.0 + 5_000, 0]) {
         clock.set_wall(Timestamp(wall));
-        let appended = partition.append(&mut batch(&[Record::new("v")])).expect("taken");
+        let appended = partition.append(&mut batch(&[Record::new("v")])).unwrap();
         assert_eq!(appended.offsets.start, Offset(offset));
-        appended.wait().expect("stored");
-        partition.maintain(taffrail::Clock::now(&*clock)).expect("maintained");
+        appended.wait().unwrap();
+        partition.maintain(taffrail::Clock::now(&*clock)).unwrap();
     }
-    let fetched = partition.read(partition.start(), ReadOptions::new()).expect("readable");
+    let fetched = partition.read(partition.log_start_offset(), ReadOptions::new()).unwrap();
     assert!(fetched.records().next().is_some());
 }
 
 #[test]
-fn a_configuration_that_contradicts_itself() {
+fn rejects_invalid_config() {
     let second = Some(Duration::from_secs(1));
     for (setting, config) in [
         ("segment_bytes", PartitionConfig::new().segment_bytes(10)),
         ("segment_bytes", PartitionConfig::new().segment_bytes(u32::MAX)),
-        ("batch_bytes_max", PartitionConfig::new().batch_bytes_max(0)),
-        ("index_bytes_max", PartitionConfig::new().index_bytes_max(20)),
+        ("batch_bytes_max", PartitionConfig::new().max_message_bytes(0)),
+        ("index_bytes_max", PartitionConfig::new().segment_index_bytes(20)),
         (
             "timestamp_type",
-            PartitionConfig::new().timestamp_type(TimestampType::LogAppendTime).timestamp_after_max(second),
+            PartitionConfig::new().timestamp_type(TimestampType::LogAppendTime).max_timestamp_after(second),
         ),
-        ("retention", PartitionConfig::new().cleanup(Cleanup::Compact).retention(Retention::forever().bytes(1))),
+        (
+            "retention",
+            PartitionConfig::new().cleanup_policy(CleanupPolicy::Compact).retention(Retention::forever().bytes(1)),
+        ),
     ] {
         let storage = MemoryStorage::new(1);
         let error = open_on(&storage, config).expect_err(setting);
         assert!(matches!(error, Error::InvalidConfig { setting: found, .. } if found == setting), "{error}");
-        assert!(storage.paths().is_empty(), "nothing was touched");
+        assert!(storage.paths().is_empty(), "no files should be created");
     }
 }
 
 #[test]
-fn names_that_are_not_partitions() {
+fn rejects_invalid_directory_names() {
     for name in ["wal", "wal-", "wal-x", "-0", "wa l-0", "wal-99999999999"] {
         let storage = MemoryStorage::new(1);
         let error = Partition::builder(name).storage(storage.shared()).open().expect_err(name);
@@ -263,64 +266,65 @@ fn names_that_are_not_partitions() {
 }
 
 #[test]
-fn use_after_close() {
+fn rejects_use_after_close() {
     let partition = open(PartitionConfig::new());
     let other = partition.clone();
-    partition.close().expect("it closes");
+    partition.close().unwrap();
     assert!(matches!(other.append(&mut batch(&[Record::new("v")])), Err(Error::Closed)));
     assert!(matches!(other.read(Offset(0), ReadOptions::new()), Err(Error::Closed)));
     assert!(matches!(other.reopen(), Err(Error::Closed)));
     assert!(matches!(other.sync(), Err(Error::Closed)));
-    other.close().expect("closing twice is no error");
+    other.close().unwrap();
 }
 
 #[test]
-fn the_policy_is_kept() {
-    let partition = open(PartitionConfig::new().cleanup(Cleanup::Compact));
-    assert!(matches!(partition.delete_records(None), Err(Error::Policy(_))));
-    assert!(matches!(partition.commit_to(Offset(0)), Err(Error::Policy(_))));
-    let partition = open(PartitionConfig::new().commits(Commits::ByHost));
-    assert!(matches!(partition.commit_to(Offset(1)), Err(Error::OffsetOutOfRange { .. })));
-    assert!(matches!(partition.begin_epoch(LeaderEpoch(0)), Err(Error::Policy(_))));
+fn rejects_policy_violations() {
+    let partition = open(PartitionConfig::new().cleanup_policy(CleanupPolicy::Compact));
+    assert!(matches!(partition.delete_records(None), Err(Error::PolicyViolation(_))));
+    assert!(matches!(partition.advance_high_watermark(Offset(0)), Err(Error::PolicyViolation(_))));
+    let partition = open(PartitionConfig::new().high_watermark_mode(HighWatermarkMode::Manual));
+    assert!(matches!(partition.advance_high_watermark(Offset(1)), Err(Error::OffsetOutOfRange { .. })));
+    assert!(matches!(partition.begin_leader_epoch(LeaderEpoch(0)), Err(Error::PolicyViolation(_))));
 }
 
-/// What another copy sends is checked before anything is written.
 #[test]
-fn a_replicas_nonsense() {
+fn follower_append_validates_before_writing() {
     let partition = open(PartitionConfig::new());
     let mut builder = batch(&[Record::new("a").timestamp(NOW), Record::new("b").timestamp(NOW)]);
     builder.base_offset(Offset(0));
     builder.leader_epoch(LeaderEpoch(0));
-    let sound = builder.encode().expect("it encodes").to_vec();
-    for byte in 0..sound.len() {
+    let valid = builder.encode().unwrap().to_vec();
+    for byte in 0..valid.len() {
         for bit in 0..8 {
-            let mut bytes = sound.clone();
+            let mut bytes = valid.clone();
             bytes[byte] ^= 1 << bit;
-            let before = partition.end();
-            if partition.append_replica(&bytes, LeaderEpoch(0)).is_err() {
-                assert_eq!(partition.end(), before);
+            let before = partition.log_end_offset();
+            if partition.append_as_follower(&bytes, LeaderEpoch(0)).is_err() {
+                assert_eq!(partition.log_end_offset(), before);
             } else {
-                // Outside of the checksum lie the base offset, the length (a shorter piece then) and the epoch.
-                assert!(byte < 16, "byte {byte} bit {bit} passed");
-                partition.truncate_from(Offset(0), taffrail::Force::Yes).expect("cut again");
+                // The checksum does not cover the base offset, the length or the leader epoch. A wrong length can look
+                // like a partial batch.
+                assert!(byte < 16, "flipping bit {bit} of byte {byte} went undetected");
+                partition.truncate_to(Offset(0), taffrail::TruncateMode::Force).unwrap();
             }
         }
     }
-    for cut in 0..sound.len() {
-        let appended = partition.append_replica(&sound[..cut], LeaderEpoch(0)).expect("a piece is left out");
+    for len in 0..valid.len() {
+        let appended = partition.append_as_follower(&valid[..len], LeaderEpoch(0)).unwrap();
         assert!(appended.offsets.is_empty());
     }
-    let appended = partition.append_replica(&sound, LeaderEpoch(0)).expect("it is sound");
+    let appended = partition.append_as_follower(&valid, LeaderEpoch(0)).unwrap();
     assert_eq!(appended.offsets, Offset(0)..Offset(2));
-    let error = partition.append_replica(&sound, LeaderEpoch(0)).expect_err("again");
-    assert!(matches!(error, Error::UnexpectedEnd { .. }), "{error}");
-    let options = ReadOptions::new().isolation(Isolation::Uncommitted).up_to(taffrail::UpTo::LogEnd);
-    assert_eq!(partition.read(Offset(0), options).expect("readable").records().count(), 2);
+    let error = partition.append_as_follower(&valid, LeaderEpoch(0)).unwrap_err();
+    assert!(matches!(error, Error::LogEndOffsetMismatch { .. }), "{error}");
+    let options =
+        ReadOptions::new().isolation_level(IsolationLevel::ReadUncommitted).up_to(taffrail::ReadLimit::LogEnd);
+    assert_eq!(partition.read(Offset(0), options).unwrap().records().count(), 2);
 }
 
-/// The storage trait is an object: hosts bring their own.
+/// Applications supply custom storage as a trait object.
 #[test]
-fn storage_is_an_object() {
+fn storage_is_dyn_compatible() {
     let storage: Arc<dyn Storage> = MemoryStorage::new(3).shared();
-    Partition::builder("wal-0").storage(storage).open().expect("it opens").close().expect("it closes");
+    Partition::builder("wal-0").storage(storage).open().unwrap().close().unwrap();
 }

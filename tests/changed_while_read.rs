@@ -1,167 +1,163 @@
-//! The log changes between the moment at which a reader looked up the view and the moment at which it reads the
-//! file. What fails then is looked at again; what fails without such a change is answered. No threads: the storage
-//! runs the change inside the reader's own read.
+//! Tests for changes to the log between a reader's snapshot of the segment list and its file read.
+//!
+//! A failed read is retried if the segment list has changed. Otherwise the error is returned. A storage hook makes the
+//! change inside the read, so the tests need no threads.
 
-#[path = "support/hooked.rs"]
-mod hooked;
+#[path = "support/hooked_storage.rs"]
+mod hooked_storage;
 
 use std::io;
 use std::sync::{Arc, Mutex};
 
-use hooked::{At, Hooked};
+use hooked_storage::{HookPoint, HookedStorage};
 use taffrail::{
-    BatchBuilder, Commits, Durability, Error, Force, MemoryStorage, Offset, Partition, PartitionConfig, ReadOptions,
-    Record, Storage, Timestamp, UpTo,
+    BatchBuilder, Durability, Error, HighWatermarkMode, MemoryStorage, Offset, Partition, PartitionConfig, ReadLimit,
+    ReadOptions, Record, Storage, Timestamp, TruncateMode,
 };
 
-/// What happens inside the next read of a `.log`; an error is that read's answer.
+/// A callback that runs inside the next read of a `.log` file. If it returns an error, the read fails with it.
 type Interruption = Box<dyn FnOnce() -> io::Result<()> + Send>;
 
-/// A storage in memory, one read of which can be interrupted.
-struct Interrupted {
+/// In-memory storage that can run an [`Interruption`].
+struct InterruptibleStorage {
     storage: Arc<dyn Storage>,
     next: Arc<Mutex<Option<Interruption>>>,
 }
 
-impl Interrupted {
+impl InterruptibleStorage {
     fn new() -> Self {
-        let hooked = Hooked::new(MemoryStorage::new(1).shared());
+        let hooked = HookedStorage::new(MemoryStorage::new(1).shared());
         let next = Arc::new(Mutex::new(None::<Interruption>));
-        let waiting = Arc::clone(&next);
-        hooked.set(At::Read, move |path| {
+        let pending = Arc::clone(&next);
+        hooked.set_hook(HookPoint::BeforeRead, move |path| {
             if path.extension().is_none_or(|extension| extension != "log") {
                 return Ok(());
             }
-            let interruption = waiting.lock().expect("no panic").take();
+            let interruption = pending.lock().unwrap().take();
             interruption.map_or(Ok(()), |interrupt| interrupt())
         });
         Self { storage: hooked.shared(), next }
     }
 
-    fn interrupt(&self, with: impl FnOnce() -> io::Result<()> + Send + 'static) {
-        *self.next.lock().expect("no panic") = Some(Box::new(with));
+    fn interrupt_next_read(&self, callback: impl FnOnce() -> io::Result<()> + Send + 'static) {
+        *self.next.lock().unwrap() = Some(Box::new(callback));
     }
 
     fn has_interrupted(&self) -> bool {
-        self.next.lock().expect("no panic").is_none()
+        self.next.lock().unwrap().is_none()
     }
 }
 
 fn append(partition: &Partition, values: &[&str]) {
     for value in values {
         let mut batch = BatchBuilder::new();
-        batch.push(&Record::new(value).timestamp(Timestamp(partition.end().0.cast_signed()))).expect("small");
-        partition.append(&mut batch).expect("appended").wait().expect("stored");
+        batch.push(&Record::new(value).timestamp(Timestamp(partition.log_end_offset().0.cast_signed()))).unwrap();
+        partition.append(&mut batch).unwrap().wait().unwrap();
     }
 }
 
-/// Ten records, `old` each, a batch each, five in a segment.
-fn ten() -> (Interrupted, Partition) {
-    let storage = Interrupted::new();
-    let config = PartitionConfig::new().durability(Durability::Os).commits(Commits::WhenStored);
+/// Creates a partition with two segments of five one-record batches. Every value is `old`.
+fn setup() -> (InterruptibleStorage, Partition) {
+    let storage = InterruptibleStorage::new();
+    let config = PartitionConfig::new().durability(Durability::Os).high_watermark_mode(HighWatermarkMode::Automatic);
     let partition = Partition::builder("data/wal-0").config(config).storage(Arc::clone(&storage.storage)).open();
-    let partition = partition.expect("an empty disk opens");
+    let partition = partition.unwrap();
     append(&partition, &["old"; 5]);
-    partition.roll().expect("rolled");
+    partition.roll().unwrap();
     append(&partition, &["old"; 5]);
     (storage, partition)
 }
 
-const ALL: ReadOptions = ReadOptions::new().up_to(UpTo::LogEnd);
+const TO_LOG_END: ReadOptions = ReadOptions::new().up_to(ReadLimit::LogEnd);
 
 fn values(partition: &Partition, from: u64) -> taffrail::Result<Vec<String>> {
-    let fetched = partition.try_read(Offset(from), ALL)?;
-    Ok(fetched.records().map(|record| record.value_str().expect("text").to_owned()).collect())
+    let fetched = partition.try_read(Offset(from), TO_LOG_END)?;
+    Ok(fetched.records().map(|record| record.value_str().unwrap().to_owned()).collect())
 }
 
-/// The reader holds the view of a longer log, and finds the file cut.
 #[test]
-fn what_was_cut_off_is_out_of_range() {
-    let (storage, partition) = ten();
+fn concurrently_truncated_offset_is_out_of_range() {
+    let (storage, partition) = setup();
     let writer = partition.clone();
-    storage.interrupt(move || {
-        writer.truncate_from(Offset(6), Force::Yes).expect("truncated");
+    storage.interrupt_next_read(move || {
+        writer.truncate_to(Offset(6), TruncateMode::Force).unwrap();
         Ok(())
     });
-    let error = values(&partition, 8).expect_err("it was cut off");
+    let error = values(&partition, 8).unwrap_err();
     assert!(storage.has_interrupted());
-    assert!(matches!(error, Error::OffsetOutOfRange { end: Offset(6), .. }), "{error}");
+    assert!(matches!(error, Error::OffsetOutOfRange { log_end_offset: Offset(6), .. }), "{error}");
 }
 
-/// Other records stand there by the time it looks again.
 #[test]
-fn what_took_the_place_of_what_was_cut_off_is_read() {
-    let (storage, partition) = ten();
+fn read_returns_records_appended_after_concurrent_truncation() {
+    let (storage, partition) = setup();
     let writer = partition.clone();
-    storage.interrupt(move || {
-        writer.truncate_from(Offset(6), Force::Yes).expect("truncated");
+    storage.interrupt_next_read(move || {
+        writer.truncate_to(Offset(6), TruncateMode::Force).unwrap();
         append(&writer, &["new"; 3]);
         Err(io::ErrorKind::NotFound.into())
     });
-    assert_eq!(values(&partition, 7).expect("readable"), ["new"; 2]);
+    assert_eq!(values(&partition, 7).unwrap(), ["new"; 2]);
     assert!(storage.has_interrupted());
 }
 
-/// The segment goes, and its file cannot be reopened.
+/// The injected error simulates a failure to reopen the deleted segment's file.
 #[test]
-fn what_was_removed_is_out_of_range() {
-    let (storage, partition) = ten();
-    values(&partition, 0).expect("its indexes are open");
+fn concurrently_deleted_offset_is_out_of_range() {
+    let (storage, partition) = setup();
+    values(&partition, 0).unwrap();
     let writer = partition.clone();
-    storage.interrupt(move || {
-        writer.trim_before(Offset(5)).expect("trimmed");
+    storage.interrupt_next_read(move || {
+        writer.advance_log_start_offset(Offset(5)).unwrap();
         Err(io::ErrorKind::NotFound.into())
     });
-    let error = values(&partition, 2).expect_err("it was removed");
+    let error = values(&partition, 2).unwrap_err();
     assert!(storage.has_interrupted());
-    assert!(matches!(error, Error::OffsetOutOfRange { start: Offset(5), .. }), "{error}");
+    assert!(matches!(error, Error::OffsetOutOfRange { log_start_offset: Offset(5), .. }), "{error}");
 }
 
-/// The log has another view, in which what is asked for is as it was.
 #[test]
-fn what_is_still_there_is_read() {
-    let (storage, partition) = ten();
+fn read_retries_after_unrelated_segment_deletion() {
+    let (storage, partition) = setup();
     let writer = partition.clone();
-    storage.interrupt(move || {
-        writer.trim_before(Offset(5)).expect("trimmed");
+    storage.interrupt_next_read(move || {
+        writer.advance_log_start_offset(Offset(5)).unwrap();
         Err(io::ErrorKind::NotFound.into())
     });
-    assert_eq!(values(&partition, 7).expect("readable"), ["old"; 3]);
+    assert_eq!(values(&partition, 7).unwrap(), ["old"; 3]);
     assert!(storage.has_interrupted());
 }
 
-/// A search by time looks again too.
 #[test]
-fn a_search_by_time_looks_again() {
-    let (storage, partition) = ten();
+fn timestamp_lookup_retries_after_truncation() {
+    let (storage, partition) = setup();
     let writer = partition.clone();
-    storage.interrupt(move || {
-        writer.truncate_from(Offset(6), Force::Yes).expect("truncated");
+    storage.interrupt_next_read(move || {
+        writer.truncate_to(Offset(6), TruncateMode::Force).unwrap();
         Err(io::ErrorKind::NotFound.into())
     });
-    assert_eq!(partition.find_timestamp(Timestamp(8)).expect("searchable"), None);
+    assert_eq!(partition.offset_for_timestamp(Timestamp(8)).unwrap(), None);
     assert!(storage.has_interrupted());
 }
 
-/// Nothing has changed, so the error is the answer: at once, and once.
 #[test]
-fn a_failure_without_a_change_is_answered() {
-    let (storage, partition) = ten();
-    storage.interrupt(|| Err(io::ErrorKind::NotFound.into()));
-    let error = values(&partition, 7).expect_err("the read failed");
+fn read_error_is_returned_if_log_is_unchanged() {
+    let (storage, partition) = setup();
+    storage.interrupt_next_read(|| Err(io::ErrorKind::NotFound.into()));
+    let error = values(&partition, 7).unwrap_err();
     assert!(matches!(&error, Error::Io { operation: "read", source, .. } if source.kind() == io::ErrorKind::NotFound));
-    assert_eq!(values(&partition, 7).expect("readable"), ["old"; 3]);
+    assert_eq!(values(&partition, 7).unwrap(), ["old"; 3]);
 }
 
-/// An append meanwhile is no reason to look again: it changes nothing below.
+/// An append leaves existing data unchanged, so it cannot explain the error.
 #[test]
-fn a_failure_beside_an_append_is_answered() {
-    let (storage, partition) = ten();
+fn concurrent_append_does_not_trigger_retry() {
+    let (storage, partition) = setup();
     let writer = partition.clone();
-    storage.interrupt(move || {
+    storage.interrupt_next_read(move || {
         append(&writer, &["new"]);
         Err(io::ErrorKind::NotFound.into())
     });
-    values(&partition, 7).expect_err("the read failed");
-    assert_eq!(values(&partition, 7).expect("readable"), ["old", "old", "old", "new"]);
+    values(&partition, 7).unwrap_err();
+    assert_eq!(values(&partition, 7).unwrap(), ["old", "old", "old", "new"]);
 }

@@ -1,5 +1,5 @@
-//! Once a log's close has returned, its directory belongs to the next owner: nothing of the old handles touches it, and no
-//! call of theirs that was under way is half-done behind it.
+//! Tests that a log never touches its directory after `close` returns, through either a leftover handle or a call that
+//! was in flight.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -9,74 +9,74 @@ use taffrail::{Error, Fault, Log, ManualClock, MemoryStorage, OperationKind, Tim
 
 fn open(storage: &MemoryStorage, clock: &Arc<ManualClock>, background: bool) -> Log {
     let builder = Log::builder("data").storage(storage.shared()).clock(Arc::clone(clock) as Arc<_>);
-    builder.background(background).open().expect("it opens")
+    builder.background_threads(background).open().unwrap()
 }
 
-/// What could not be made before the close used to be made by a tick of a handle that was left.
+/// A leftover handle must not retry a partition creation that failed before the close.
 #[test]
-fn a_tick_of_a_closed_log_does_nothing() {
+fn tick_after_close_does_no_io() {
     let storage = MemoryStorage::new(1);
     let clock = Arc::new(ManualClock::at(Timestamp(0)));
     let log = open(&storage, &clock, false);
     storage.fail_when(|operation| (operation.kind == OperationKind::CreateDirectory).then_some(Fault::NoSpace));
     assert!(log.create_topic("a", TopicConfig::new().partitions(3)).is_err());
     let other = log.clone();
-    log.close().expect("the disk takes that");
+    log.close().unwrap();
     storage.clear_faults();
-    let next = open(&storage, &clock, false);
-    next.delete_topic("a").expect("it is there");
-    let operations = storage.operations();
+    let reopened = open(&storage, &clock, false);
+    reopened.delete_topic("a").unwrap();
+    let operations = storage.operation_count();
     for _ in 0..20 {
         clock.advance(Duration::from_secs(3));
         other.tick();
     }
-    assert_eq!(storage.operations(), operations);
+    assert_eq!(storage.operation_count(), operations);
     assert!(matches!(other.create_topic("b", TopicConfig::new()), Err(Error::Closed)));
-    assert_eq!(storage.operations(), operations);
+    assert_eq!(storage.operation_count(), operations);
 }
 
-/// A topic that was being made while the log closed used to be made in the next owner's directory.
+/// Guards against creating a topic in a directory that already has a new owner.
 #[test]
-fn administration_beside_a_close_ends_before_it() {
+fn close_waits_for_in_flight_admin_calls() {
     for round in 0..60_u64 {
         let storage = MemoryStorage::new(round);
         let clock = Arc::new(ManualClock::at(Timestamp(0)));
         let log = open(&storage, &clock, round % 2 == 0);
-        let (other, begun) = (log.clone(), AtomicBool::new(false));
-        let made = std::thread::scope(|scope| {
-            let maker = scope.spawn(|| {
-                let make = |number: u64| other.create_topic(&format!("t{number}"), TopicConfig::new()).is_ok();
+        let (other, started) = (log.clone(), AtomicBool::new(false));
+        let created = std::thread::scope(|scope| {
+            let creator = scope.spawn(|| {
+                let create = |index: u64| other.create_topic(&format!("t{index}"), TopicConfig::new()).is_ok();
                 (0..)
-                    .inspect(|number| begun.store(*number >= round % 7, Ordering::Release))
-                    .take_while(|n| make(*n))
+                    .inspect(|index| started.store(*index >= round % 7, Ordering::Release))
+                    .take_while(|n| create(*n))
                     .count()
             });
-            while !begun.load(Ordering::Acquire) {
+            while !started.load(Ordering::Acquire) {
                 std::thread::yield_now();
             }
-            log.close().expect("it closes");
-            let operations = storage.operations();
-            let made = maker.join().expect("it ends");
-            assert_eq!(storage.operations(), operations, "round {round}");
-            made
+            log.close().unwrap();
+            let operations = storage.operation_count();
+            let created = creator.join().unwrap();
+            assert_eq!(storage.operation_count(), operations, "round {round}");
+            created
         });
-        assert_eq!(open(&storage, &clock, false).topics().len(), made, "round {round}");
+        assert_eq!(open(&storage, &clock, false).list_topics().len(), created, "round {round}");
     }
 }
 
-/// The second of two used to answer at once, and a program that ended then had closed nothing.
+/// If the second caller returned early, the process could exit before the shutdown is complete.
 #[test]
-fn every_close_returns_when_the_log_is_closed() {
+fn concurrent_closes_all_wait_for_shutdown() {
     for round in 0..40 {
         let storage = MemoryStorage::new(round);
         let clock = Arc::new(ManualClock::at(Timestamp(0)));
         let log = open(&storage, &clock, true);
-        log.create_topic("a", TopicConfig::new().partitions(8)).expect("it is made");
+        log.create_topic("a", TopicConfig::new().partitions(8)).unwrap();
         std::thread::scope(|scope| {
             for log in [log.clone(), log.clone()] {
                 let storage = &storage;
                 scope.spawn(move || {
-                    log.close().expect("it closes");
+                    log.close().unwrap();
                     let names = storage.paths();
                     assert!(names.iter().any(|path| path.ends_with(".kafka_cleanshutdown")), "round {round}");
                 });
@@ -85,36 +85,38 @@ fn every_close_returns_when_the_log_is_closed() {
     }
 }
 
-/// The same seed gave the same ids in a log that had given them, and no topic could be made any more.
+/// Reopening with the same seed repeats the random sequence, which must not block topic creation.
 #[test]
-fn ids_are_never_given_twice_by_one_seed() {
+fn topic_ids_are_unique_with_fixed_seed() {
     let storage = MemoryStorage::new(1);
     let mut ids = std::collections::BTreeSet::new();
     for round in 0..20 {
-        let log = Log::builder("data").storage(storage.shared()).background(false).seed(7).open().expect("it opens");
-        assert!(ids.insert(log.create_topic(&format!("t{round}"), TopicConfig::new()).expect("it is made")));
-        assert!(ids.insert(log.create_topic("short", TopicConfig::new()).expect("it is made")));
-        log.delete_topic("short").expect("it goes");
-        log.close().expect("it closes");
+        let log = Log::builder("data").storage(storage.shared()).background_threads(false).seed(7).open().unwrap();
+        assert!(ids.insert(log.create_topic(&format!("t{round}"), TopicConfig::new()).unwrap()));
+        assert!(ids.insert(log.create_topic("short", TopicConfig::new()).unwrap()));
+        log.delete_topic("short").unwrap();
+        log.close().unwrap();
     }
 }
 
-/// Of several who add partitions at once each is told how many there were before its own.
+/// Each caller gets the partition count from immediately before its own change.
 #[test]
-fn partitions_are_added_one_behind_the_other() {
+fn concurrent_add_partitions_calls_are_serialized() {
     let storage = MemoryStorage::new(1);
     let clock = Arc::new(ManualClock::at(Timestamp(0)));
     let log = open(&storage, &clock, true);
     for round in 0..20 {
         let name = format!("t{round}");
-        log.create_topic(&name, TopicConfig::new()).expect("it is made");
+        log.create_topic(&name, TopicConfig::new()).unwrap();
         let mut steps: Vec<_> = std::thread::scope(|scope| {
             let add = |total| {
                 let (log, name) = (log.clone(), name.clone());
-                scope.spawn(move || log.add_partitions(&name, total).ok().map(|added| (added.before, added.after)))
+                scope.spawn(move || {
+                    log.add_partitions(&name, total).ok().map(|added| (added.previous_count, added.new_count))
+                })
             };
-            let adding: Vec<_> = (2..6).map(add).collect();
-            adding.into_iter().filter_map(|adding| adding.join().expect("it ends")).collect()
+            let threads: Vec<_> = (2..6).map(add).collect();
+            threads.into_iter().filter_map(|thread| thread.join().unwrap()).collect()
         });
         steps.sort_unstable();
         assert_eq!(steps.first().map(|step| step.0), Some(1));

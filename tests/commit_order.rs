@@ -1,5 +1,6 @@
-//! Commits that nobody waits for count in the order in which they were made, also while the members of the group are led
-//! from one epoch to the next: one that came with an old epoch is sent again, and once overtook those behind it.
+//! Tests that asynchronous commits take effect in order while the member epoch changes.
+//!
+//! Guards against a commit that is retried after a stale epoch overwriting later commits.
 
 mod support;
 
@@ -8,70 +9,70 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use support::env_count;
-use taffrail::{GroupConfig, Log, MemoryStorage, Offset, Record, TopicConfig, Which};
+use taffrail::{GroupConfig, Log, MemoryStorage, Offset, PartitionSelector, Record, TopicConfig};
 
 const COMMITS: u64 = 30;
 
-/// `TAFFRAIL_SEEDS` says how many rounds there are.
+/// `TAFFRAIL_SEEDS` scales the number of rounds.
 #[test]
-fn the_last_of_many_commits_is_the_one_that_counts() {
+fn last_async_commit_wins_across_epoch_changes() {
     let groups = GroupConfig::new().heartbeat_interval(Duration::from_millis(20));
     let builder = Log::builder("data").storage(MemoryStorage::new(1).shared()).groups(groups);
-    let log = builder.open().expect("it opens");
-    log.create_topic("t", TopicConfig::new().partitions(2)).expect("it is new");
-    let producer = log.producer().open().expect("it opens");
-    for number in 0..200 {
-        producer.send("t", Record::new("v").partition(number % 2)).expect("it is taken");
+    let log = builder.open().unwrap();
+    log.create_topic("t", TopicConfig::new().partitions(2)).unwrap();
+    let producer = log.producer().open().unwrap();
+    for index in 0..200 {
+        producer.send("t", Record::new("v").partition(index % 2)).unwrap();
     }
-    producer.flush().expect("it is stored");
-    let is_over = Arc::new(AtomicBool::new(false));
-    // Others come and go, and commit nothing: each time the one that commits is led on.
-    let others: Vec<_> = (0..2)
+    producer.flush().unwrap();
+    let shutdown = Arc::new(AtomicBool::new(false));
+    // Other members keep joining and leaving without committing, which bumps the member epoch.
+    let churn_threads: Vec<_> = (0..2)
         .map(|_| {
-            let (log, is_over) = (log.clone(), Arc::clone(&is_over));
+            let (log, shutdown) = (log.clone(), Arc::clone(&shutdown));
             std::thread::spawn(move || {
-                while !is_over.load(Ordering::SeqCst) {
-                    let mut other = log.consumer("g").subscribe(["t", "none"]).open().expect("it opens");
-                    // Where it begins there is nothing yet.
+                while !shutdown.load(Ordering::SeqCst) {
+                    let mut other = log.consumer("g").subscribe(["t", "none"]).open().unwrap();
+                    // The poll may fail, because the committed offsets can be beyond the log end offset.
                     drop(other.poll(Duration::from_millis(10)));
                 }
             })
         })
         .collect();
-    let mut consumer = log.consumer("g").subscribe(["t"]).max_bytes(100).open().expect("it opens");
+    let mut consumer = log.consumer("g").subscribe(["t"]).max_bytes(100).open().unwrap();
     let (mut offset, mut checked) = (0, 0);
     while checked < env_count("TAFFRAIL_SEEDS", 20) * 10 {
-        consumer.pause(Which::All).expect("it pauses");
+        consumer.pause(PartitionSelector::All).unwrap();
         drop(consumer.try_poll());
-        let mine = consumer.assignment();
-        if mine.is_empty() {
+        let assignment = consumer.assignment();
+        if assignment.is_empty() {
             drop(consumer.poll(Duration::from_millis(1)));
             continue;
         }
-        let stored = Arc::new(Mutex::new(Vec::new()));
+        let successes = Arc::new(Mutex::new(Vec::new()));
         for _ in 0..COMMITS {
             offset += 1;
-            for one in &mine {
-                consumer.seek(&one.topic, one.partition, Offset(offset)).expect("it is assigned");
+            for partition in &assignment {
+                consumer.seek(&partition.topic, partition.partition, Offset(offset)).unwrap();
             }
-            let stored = Arc::clone(&stored);
-            consumer.commit_async(move |outcome| stored.lock().expect("nobody panics").push(outcome.is_ok()));
+            let successes = Arc::clone(&successes);
+            consumer.commit_async(move |result| successes.lock().unwrap().push(result.is_ok()));
         }
-        // It waits for all of them.
-        let committed = consumer.commit();
-        let stored = std::mem::take(&mut *stored.lock().expect("nobody panics"));
-        if committed.is_err() || stored.len() as u64 != COMMITS || stored.contains(&false) {
-            continue; // it was out of the group
+        // A synchronous commit waits for all asynchronous ones.
+        let result = consumer.commit();
+        let successes = std::mem::take(&mut *successes.lock().unwrap());
+        if result.is_err() || successes.len() as u64 != COMMITS || successes.contains(&false) {
+            continue; // The consumer was removed from the group.
         }
-        for one in &mine {
-            let found = consumer.committed([one.clone()]).expect("it is known");
-            assert_eq!(found.get(one).map(|found| found.offset), Some(Offset(offset)), "{one}");
+        for partition in &assignment {
+            let committed = consumer.committed([partition.clone()]).unwrap();
+            assert_eq!(committed.get(partition).map(|committed| committed.offset), Some(Offset(offset)), "{partition}");
             checked += 1;
         }
     }
-    is_over.store(true, Ordering::SeqCst);
-    for other in others {
-        other.join().expect("it ends");
+    shutdown.store(true, Ordering::SeqCst);
+    for thread in churn_threads {
+        thread.join().unwrap();
     }
-    log.close().expect("it closes");
+    log.close().unwrap();
 }

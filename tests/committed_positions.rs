@@ -1,5 +1,6 @@
-//! How far a group has come is kept: over closes, crashes and other consumers; and what is not committed comes again.
-#![expect(clippy::unwrap_used, reason = "in a test it is an assertion")]
+//! Tests that committed offsets survive restarts, crashes and reassignment, and that uncommitted records are
+//! redelivered.
+#![expect(clippy::unwrap_used, reason = "unwrap acts as an assertion in tests")]
 
 #[path = "support/consumers.rs"]
 mod support;
@@ -8,312 +9,311 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use support::{Place, arrive, committed, drain};
+use support::{ConsumerFixture, committed_offset, drain, join_and_drain};
 use taffrail::{
-    Clock, CommittedOffset, Consumer, Error, Fault, LeaderEpoch, Log, MemoryStorage, Moment, Offset, OutOfRange,
-    Record, StartAt, SystemClock, Timestamp, TopicConfig,
+    Clock, CommittedOffset, Consumer, Error, Fault, LeaderEpoch, Log, MemoryStorage, MonotonicTime, Offset,
+    OffsetResetPolicy, Record, StartOffset, SystemClock, Timestamp, TopicConfig,
 };
 
-fn offsets(seen: &[(String, u64)]) -> Vec<u64> {
-    seen.iter().map(|(_, offset)| *offset).collect()
+fn offsets(consumed: &[(String, u64)]) -> Vec<u64> {
+    consumed.iter().map(|(_, offset)| *offset).collect()
 }
 
 #[test]
-fn a_committed_position_survives_a_close_and_a_crash() {
+fn committed_offset_survives_close_and_crash() {
     for crashes in [false, true] {
-        let place = Place::with("orders", 1);
-        place.send("orders", 0, 5);
-        let mut consumer = place.member("orders").max_bytes(1).open().unwrap();
-        let polled = consumer.poll(Duration::ZERO).unwrap();
-        assert_eq!(polled.records().count(), 1);
+        let fixture = ConsumerFixture::with_topic("orders", 1);
+        fixture.send("orders", 0, 5);
+        let mut consumer = fixture.member("orders").max_bytes(1).open().unwrap();
+        let records = consumer.poll(Duration::ZERO).unwrap();
+        assert_eq!(records.records().count(), 1);
         consumer.try_poll().unwrap();
         consumer.commit().unwrap();
         consumer.try_poll().unwrap();
         let storage = if crashes {
-            let storage = place.storage.crash(1);
-            drop((consumer, place));
+            let storage = fixture.storage.crash(1);
+            drop((consumer, fixture));
             storage
         } else {
             drop(consumer);
-            place.log.close().unwrap();
-            place.storage
+            fixture.log.close().unwrap();
+            fixture.storage
         };
-        let place = Place::at(storage);
-        let mut consumer = place.member("orders").open().unwrap();
-        assert_eq!(offsets(&arrive(&mut consumer)), [2, 3, 4], "crashes: {crashes}");
-        // The epoch of the log that has begun since says nothing against it.
+        let fixture = ConsumerFixture::open(storage);
+        let mut consumer = fixture.member("orders").open().unwrap();
+        assert_eq!(offsets(&join_and_drain(&mut consumer)), [2, 3, 4], "crashes: {crashes}");
+        // The new leader epoch after the restart does not invalidate the offset.
         assert_eq!(consumer.position("orders", 0).unwrap().offset, Offset(5));
     }
 }
 
-/// Stored when it returns: a crash right after it changes nothing.
 #[test]
-fn a_commit_is_stored_when_it_returns() {
-    let place = Place::with("orders", 1);
-    place.send("orders", 0, 2);
-    let mut consumer = place.member("orders").open().unwrap();
-    arrive(&mut consumer);
+fn commit_is_durable_on_return() {
+    let fixture = ConsumerFixture::with_topic("orders", 1);
+    fixture.send("orders", 0, 2);
+    let mut consumer = fixture.member("orders").open().unwrap();
+    join_and_drain(&mut consumer);
     consumer.commit().unwrap();
     for seed in 0..20 {
-        let survivor = Place::at(place.storage.crash(seed));
-        let consumer = survivor.member("orders").open().unwrap();
-        assert_eq!(committed(&consumer, "orders", 0), Some(2), "{seed}");
+        let recovered = ConsumerFixture::open(fixture.storage.crash(seed));
+        let consumer = recovered.member("orders").open().unwrap();
+        assert_eq!(committed_offset(&consumer, "orders", 0), Some(2), "{seed}");
     }
 }
 
 #[test]
-fn what_has_not_moved_is_not_written_again() {
-    let place = Place::with("orders", 3);
-    place.send("orders", 0, 1);
-    let mut consumer = place.member("orders").open().unwrap();
-    arrive(&mut consumer);
-    let written = |place: &Place| -> u64 {
-        let all = (0..50).map(|number| place.log.partition("__consumer_offsets", number).unwrap().end().0);
-        all.sum()
+fn unchanged_offsets_are_not_rewritten() {
+    let fixture = ConsumerFixture::with_topic("orders", 3);
+    fixture.send("orders", 0, 1);
+    let mut consumer = fixture.member("orders").open().unwrap();
+    join_and_drain(&mut consumer);
+    let written = |fixture: &ConsumerFixture| -> u64 {
+        let end_offsets =
+            (0..50).map(|partition| fixture.log.partition("__consumer_offsets", partition).unwrap().log_end_offset().0);
+        end_offsets.sum()
     };
-    let before = written(&place);
+    let before = written(&fixture);
     consumer.commit().unwrap();
-    let after_first = written(&place);
-    // Two of them are empty: that they begin where they do is known by now, and noted with the first one.
-    assert_eq!((after_first - before, committed(&consumer, "orders", 1)), (3, Some(0)));
+    let after_first = written(&fixture);
+    // The first commit also includes the start offsets of the two empty partitions.
+    assert_eq!((after_first - before, committed_offset(&consumer, "orders", 1)), (3, Some(0)));
     consumer.commit().unwrap();
-    assert_eq!(written(&place), after_first);
-    place.send("orders", 2, 1);
+    assert_eq!(written(&fixture), after_first);
+    fixture.send("orders", 2, 1);
     drain(&mut consumer);
     consumer.commit().unwrap();
-    assert_eq!(written(&place), after_first + 1);
-    // A position that was found is not stored again either.
+    assert_eq!(written(&fixture), after_first + 1);
+    // A position initialized from the committed offset is not rewritten either.
     drop(consumer);
-    place.log.tick();
-    let mut next = place.member("orders").open().unwrap();
-    arrive(&mut next);
-    let before = written(&place);
+    fixture.log.tick();
+    let mut next = fixture.member("orders").open().unwrap();
+    join_and_drain(&mut next);
+    let before = written(&fixture);
     next.commit().unwrap();
-    assert_eq!(written(&place), before);
+    assert_eq!(written(&fixture), before);
 }
 
 #[test]
-fn explicit_positions_carry_notes_and_go_anywhere() {
-    let place = Place::with("orders", 2);
-    place.send("orders", 0, 5);
-    let mut consumer = place.member("orders").open().unwrap();
-    arrive(&mut consumer);
-    let noted =
-        CommittedOffset { offset: Offset(2), epoch: Some(LeaderEpoch(0)), metadata: "as far as May".to_owned() };
-    consumer.commit_offsets([(("orders", 0), noted.clone())]).unwrap();
+fn commits_explicit_offsets_with_metadata() {
+    let fixture = ConsumerFixture::with_topic("orders", 2);
+    fixture.send("orders", 0, 5);
+    let mut consumer = fixture.member("orders").open().unwrap();
+    join_and_drain(&mut consumer);
+    let with_metadata =
+        CommittedOffset { offset: Offset(2), leader_epoch: Some(LeaderEpoch(0)), metadata: "as far as May".to_owned() };
+    consumer.commit_offsets([(("orders", 0), with_metadata.clone())]).unwrap();
     assert_eq!(
         consumer.committed([("orders", 0), ("orders", 1)]).unwrap(),
-        [(("orders", 0).into(), noted.clone())].into()
+        [(("orders", 0).into(), with_metadata.clone())].into()
     );
-    // The consumer reads on where it is, and the next commit says where that is.
+    // The fetch position is unchanged, and the next commit overwrites the explicit offset.
     assert_eq!(consumer.position("orders", 0).unwrap().offset, Offset(5));
     consumer.commit().unwrap();
-    assert_eq!(committed(&consumer, "orders", 0), Some(5));
-    let long = CommittedOffset::from(Offset(1)).metadata("m".repeat(4097));
-    let refused = consumer.commit_offsets([(("orders", 0), long)]).unwrap_err();
-    assert!(matches!(refused, Error::OffsetMetadataTooLarge { size: 4097, limit: 4096, .. }), "{refused}");
+    assert_eq!(committed_offset(&consumer, "orders", 0), Some(5));
+    let oversized = CommittedOffset::from(Offset(1)).metadata("m".repeat(4097));
+    let error = consumer.commit_offsets([(("orders", 0), oversized)]).unwrap_err();
+    assert!(matches!(error, Error::OffsetMetadataTooLarge { size: 4097, limit: 4096, .. }), "{error}");
     consumer.commit_offsets([(("orders", 0), CommittedOffset::from(Offset(1)).metadata("m".repeat(4096)))]).unwrap();
-    // Nothing is stored of a commit that names what is not there.
-    let unknown = consumer.commit_offsets([(("orders", 0), Offset(2)), (("a/b", 0), Offset(1))]);
-    assert!(matches!(unknown, Err(Error::UnknownTopic { name }) if name == "a/b"));
-    let unknown = consumer.commit_offsets([(("orders", 0), Offset(2)), (("orders", 9), Offset(1))]);
-    assert!(matches!(unknown, Err(Error::UnknownPartition { partition: 9, .. })));
-    let found = consumer.committed([("orders", 0)]).unwrap();
-    assert_eq!(found.values().map(|found| found.offset).collect::<Vec<_>>(), [Offset(1)]);
-    assert_eq!(committed(&consumer, "orders", 0), Some(1));
+    // A commit that names an unknown partition is rejected as a whole.
+    let result = consumer.commit_offsets([(("orders", 0), Offset(2)), (("a/b", 0), Offset(1))]);
+    assert!(matches!(result, Err(Error::UnknownTopic { name }) if name == "a/b"));
+    let result = consumer.commit_offsets([(("orders", 0), Offset(2)), (("orders", 9), Offset(1))]);
+    assert!(matches!(result, Err(Error::UnknownPartition { partition: 9, .. })));
+    let commits = consumer.committed([("orders", 0)]).unwrap();
+    assert_eq!(commits.values().map(|commit| commit.offset).collect::<Vec<_>>(), [Offset(1)]);
+    assert_eq!(committed_offset(&consumer, "orders", 0), Some(1));
     consumer.close().unwrap();
-    let mut next = place.member("orders").open().unwrap();
-    assert_eq!(offsets(&arrive(&mut next)), [1, 2, 3, 4]);
+    let mut next = fixture.member("orders").open().unwrap();
+    assert_eq!(offsets(&join_and_drain(&mut next)), [1, 2, 3, 4]);
 }
 
-/// A commit beyond the end, or below what the retention has left, is accepted; the next poll answers by the policy.
+/// An out-of-range offset can be committed. The next consumer to fetch from it applies its reset policy.
 #[test]
-fn a_position_outside_of_the_log_is_the_next_polls_matter() {
-    let place = Place::with("orders", 1);
-    place.send("orders", 0, 5);
-    place.log.partition("orders", 0).unwrap().delete_records(Some(Offset(2))).unwrap();
-    for outside in [1, 9] {
-        let mut consumer = place.member("orders").open().unwrap();
+fn out_of_range_commit_is_detected_by_poll() {
+    let fixture = ConsumerFixture::with_topic("orders", 1);
+    fixture.send("orders", 0, 5);
+    fixture.log.partition("orders", 0).unwrap().delete_records(Some(Offset(2))).unwrap();
+    for offset in [1, 9] {
+        let mut consumer = fixture.member("orders").open().unwrap();
         consumer.poll(Duration::ZERO).unwrap();
-        consumer.commit_offsets([(("orders", 0), Offset(outside))]).unwrap();
+        consumer.commit_offsets([(("orders", 0), Offset(offset))]).unwrap();
         consumer.close().unwrap();
-        let mut strict = place.member("orders").open().unwrap();
-        let refused = strict.poll(Duration::ZERO).unwrap_err();
-        let is_outside = matches!(refused, Error::OffsetOutOfRange { requested, .. } if requested == Offset(outside));
-        assert!(is_outside, "{refused}");
-        assert_eq!(strict.failed().unwrap().to_string(), "orders-0");
+        let mut strict = fixture.member("orders").open().unwrap();
+        let error = strict.poll(Duration::ZERO).unwrap_err();
+        let is_out_of_range = matches!(error, Error::OffsetOutOfRange { requested, .. } if requested == Offset(offset));
+        assert!(is_out_of_range, "{error}");
+        assert_eq!(strict.last_error_partition().unwrap().to_string(), "orders-0");
         strict.seek_to_beginning("orders").unwrap();
         assert_eq!(offsets(&drain(&mut strict)), [2, 3, 4]);
         strict.close().unwrap();
-        let mut lenient = place.member("orders").out_of_range(OutOfRange::Latest).open().unwrap();
-        assert!(arrive(&mut lenient).is_empty());
+        let mut lenient = fixture.member("orders").offset_reset_policy(OffsetResetPolicy::Latest).open().unwrap();
+        assert!(join_and_drain(&mut lenient).is_empty());
         lenient.commit().unwrap();
-        assert_eq!(committed(&lenient, "orders", 0), Some(5));
+        assert_eq!(committed_offset(&lenient, "orders", 0), Some(5));
         lenient.close().unwrap();
     }
 }
 
-/// The log was cut below what was read, and grew again: the epoch of the committed position tells.
+/// The committed leader epoch reveals the truncation even after the log has grown again.
 #[test]
-fn a_committed_position_notices_that_the_log_was_cut() {
-    let place = Place::with("orders", 1);
-    place.send("orders", 0, 5);
-    let mut consumer = place.member("orders").open().unwrap();
-    arrive(&mut consumer);
+fn committed_epoch_detects_truncation() {
+    let fixture = ConsumerFixture::with_topic("orders", 1);
+    fixture.send("orders", 0, 5);
+    let mut consumer = fixture.member("orders").open().unwrap();
+    join_and_drain(&mut consumer);
     consumer.commit().unwrap();
     consumer.close().unwrap();
-    let partition = place.log.partition("orders", 0).unwrap();
-    partition.truncate_from(Offset(2), taffrail::Force::Yes).unwrap();
-    partition.begin_epoch(LeaderEpoch(7)).unwrap();
-    place.send("orders", 0, 8);
-    let mut consumer = place.member("orders").out_of_range(OutOfRange::Latest).open().unwrap();
-    let told = consumer.poll(Duration::ZERO).unwrap_err();
-    assert!(matches!(told, Error::Truncated { position: Offset(5), end: Offset(2), .. }), "{told}");
+    let partition = fixture.log.partition("orders", 0).unwrap();
+    partition.truncate_to(Offset(2), taffrail::TruncateMode::Force).unwrap();
+    partition.begin_leader_epoch(LeaderEpoch(7)).unwrap();
+    fixture.send("orders", 0, 8);
+    let mut consumer = fixture.member("orders").offset_reset_policy(OffsetResetPolicy::Latest).open().unwrap();
+    let error = consumer.poll(Duration::ZERO).unwrap_err();
+    assert!(matches!(error, Error::LogTruncation { position: Offset(5), divergent_offset: Offset(2), .. }), "{error}");
     consumer.seek("orders", 0, Offset(2)).unwrap();
     assert_eq!(drain(&mut consumer).len(), 8);
 }
 
 #[test]
-fn a_group_without_a_position_begins_where_it_is_told_to_once() {
-    let place = Place::with("orders", 1);
-    place.send("orders", 0, 3);
-    let latest = || place.member("orders").start_at(StartAt::Latest).open().unwrap();
+fn start_offset_applies_only_until_first_commit() {
+    let fixture = ConsumerFixture::with_topic("orders", 1);
+    fixture.send("orders", 0, 3);
+    let latest = || fixture.member("orders").start_offset(StartOffset::Latest).open().unwrap();
     let mut consumer = latest();
-    assert!(arrive(&mut consumer).is_empty());
-    // Where it has begun is its position: whoever comes next begins there too, not at the latest of then.
+    assert!(join_and_drain(&mut consumer).is_empty());
+    // The resolved start offset is committed, so the next consumer starts there rather than at the new end.
     consumer.commit().unwrap();
-    assert_eq!(committed(&consumer, "orders", 0), Some(3));
+    assert_eq!(committed_offset(&consumer, "orders", 0), Some(3));
     consumer.close().unwrap();
-    place.send("orders", 0, 2);
-    assert_eq!(offsets(&arrive(&mut latest())), [3, 4]);
-    let since = |time| place.log.consumer("other").subscribe(["orders"]).start_at(StartAt::Time(Timestamp(time)));
-    assert_eq!(arrive(&mut since(0).open().unwrap()).len(), 5);
+    fixture.send("orders", 0, 2);
+    assert_eq!(offsets(&join_and_drain(&mut latest())), [3, 4]);
+    let since =
+        |time| fixture.log.consumer("other").subscribe(["orders"]).start_offset(StartOffset::Time(Timestamp(time)));
+    assert_eq!(join_and_drain(&mut since(0).open().unwrap()).len(), 5);
 }
 
 #[test]
-fn commits_that_nobody_waits_for_tell_a_later_call() {
-    let place = Place::with("orders", 1);
-    place.send("orders", 0, 4);
-    let mut consumer = place.member("orders").max_bytes(1).open().unwrap();
-    let told: Arc<Mutex<Vec<(u32, bool)>>> = Arc::default();
-    let commit = |consumer: &mut Consumer, number| {
-        let told = Arc::clone(&told);
-        consumer.commit_async(move |outcome| told.lock().unwrap().push((number, outcome.is_ok())));
+fn async_commit_callbacks_run_in_later_calls() {
+    let fixture = ConsumerFixture::with_topic("orders", 1);
+    fixture.send("orders", 0, 4);
+    let mut consumer = fixture.member("orders").max_bytes(1).open().unwrap();
+    let results: Arc<Mutex<Vec<(u32, bool)>>> = Arc::default();
+    let commit = |consumer: &mut Consumer, id| {
+        let results = Arc::clone(&results);
+        consumer.commit_async(move |result| results.lock().unwrap().push((id, result.is_ok())));
     };
-    let count = || told.lock().unwrap().len();
+    let count = || results.lock().unwrap().len();
     consumer.poll(Duration::ZERO).unwrap();
     commit(&mut consumer, 1);
     consumer.try_poll().unwrap();
-    assert_eq!(count(), 0, "it waits for the disk");
+    assert_eq!(count(), 0, "the commit is not durable yet");
     commit(&mut consumer, 2);
-    commit(&mut consumer, 3); // nothing is left to commit
+    commit(&mut consumer, 3); // This commit is empty.
     for _ in 0..5 {
-        place.clock.advance(Duration::from_millis(10));
-        place.log.tick();
+        fixture.clock.advance(Duration::from_millis(10));
+        fixture.log.tick();
     }
-    assert_eq!(count(), 0, "no callback of a tick");
+    assert_eq!(count(), 0, "tick should not run callbacks");
     consumer.try_poll().unwrap();
-    assert_eq!(*told.lock().unwrap(), [(1, true), (2, true), (3, true)]);
-    assert_eq!(committed(&consumer, "orders", 0), Some(2));
-    // A commit waits for those before it, and so does a close.
+    assert_eq!(*results.lock().unwrap(), [(1, true), (2, true), (3, true)]);
+    assert_eq!(committed_offset(&consumer, "orders", 0), Some(2));
+    // Both `commit` and `close` wait for earlier asynchronous commits.
     commit(&mut consumer, 4);
     consumer.commit().unwrap();
-    assert_eq!((count(), committed(&consumer, "orders", 0)), (4, Some(3)));
+    assert_eq!((count(), committed_offset(&consumer, "orders", 0)), (4, Some(3)));
     consumer.try_poll().unwrap();
     commit(&mut consumer, 5);
     consumer.close().unwrap();
     assert_eq!(count(), 5);
 }
 
-/// A commit that failed is not taken for stored: the next one stores it.
 #[test]
-fn what_failed_is_committed_by_the_next_commit() {
-    let place = Place::with("orders", 1);
-    place.send("orders", 0, 2);
-    let mut consumer = place.member("orders").open().unwrap();
-    arrive(&mut consumer);
-    let told: Arc<Mutex<Option<bool>>> = Arc::default();
-    place.storage.fail_from(place.storage.operations(), Fault::NoSpace);
-    let telling = Arc::clone(&told);
-    consumer.commit_async(move |outcome| *telling.lock().unwrap() = Some(outcome.is_ok()));
+fn next_commit_resends_failed_offsets() {
+    let fixture = ConsumerFixture::with_topic("orders", 1);
+    fixture.send("orders", 0, 2);
+    let mut consumer = fixture.member("orders").open().unwrap();
+    join_and_drain(&mut consumer);
+    let succeeded: Arc<Mutex<Option<bool>>> = Arc::default();
+    fixture.storage.fail_from(fixture.storage.operation_count(), Fault::NoSpace);
+    let callback_succeeded = Arc::clone(&succeeded);
+    consumer.commit_async(move |result| *callback_succeeded.lock().unwrap() = Some(result.is_ok()));
     assert!(consumer.commit().is_err());
-    assert_eq!(*told.lock().unwrap(), Some(false));
-    place.storage.clear_faults();
+    assert_eq!(*succeeded.lock().unwrap(), Some(false));
+    fixture.storage.clear_faults();
     consumer.commit().unwrap();
-    assert_eq!(committed(&consumer, "orders", 0), Some(2));
+    assert_eq!(committed_offset(&consumer, "orders", 0), Some(2));
 }
 
-/// What the last poll has returned is committed by the next one that is due, before anything else is handed out.
+/// Auto-commit runs before the fetch, so it covers only the records of earlier polls.
 #[test]
-fn automatic_commits_follow_the_work() {
-    let place = Place::with("orders", 1);
-    place.send("orders", 0, 4);
-    let mut consumer = place.member("orders").max_bytes(1).auto_commit(Duration::from_secs(5)).open().unwrap();
+fn auto_commit_covers_only_earlier_polls() {
+    let fixture = ConsumerFixture::with_topic("orders", 1);
+    fixture.send("orders", 0, 4);
+    let mut consumer = fixture.member("orders").max_bytes(1).auto_commit(Duration::from_secs(5)).open().unwrap();
     consumer.poll(Duration::ZERO).unwrap();
     consumer.try_poll().unwrap();
-    assert_eq!(committed(&consumer, "orders", 0), None);
-    place.clock.advance(Duration::from_secs(5));
-    assert_eq!(committed(&consumer, "orders", 0), None, "by a poll, and nobody else");
+    assert_eq!(committed_offset(&consumer, "orders", 0), None);
+    fixture.clock.advance(Duration::from_secs(5));
+    assert_eq!(committed_offset(&consumer, "orders", 0), None, "auto-commit runs only during a poll");
     consumer.try_poll().unwrap();
-    assert_eq!(committed(&consumer, "orders", 0), Some(2), "not what this poll returns");
+    assert_eq!(committed_offset(&consumer, "orders", 0), Some(2), "the current poll's records are not committed");
     consumer.try_poll().unwrap();
-    assert_eq!(committed(&consumer, "orders", 0), Some(2), "not before the interval is over again");
+    assert_eq!(committed_offset(&consumer, "orders", 0), Some(2), "the interval has not elapsed again");
     consumer.close().unwrap();
-    let other = place.member("orders").open().unwrap();
-    assert_eq!(committed(&other, "orders", 0), Some(4));
+    let other = fixture.member("orders").open().unwrap();
+    assert_eq!(committed_offset(&other, "orders", 0), Some(4));
 }
 
 #[test]
-fn it_does_not_commit_by_itself_unless_told_to() {
-    let place = Place::with("orders", 1);
-    place.send("orders", 0, 1);
-    let mut consumer = place.member("orders").open().unwrap();
-    arrive(&mut consumer);
-    place.pass(&mut [&mut consumer], 20);
+fn auto_commit_is_off_by_default() {
+    let fixture = ConsumerFixture::with_topic("orders", 1);
+    fixture.send("orders", 0, 1);
+    let mut consumer = fixture.member("orders").open().unwrap();
+    join_and_drain(&mut consumer);
+    fixture.poll_for(&mut [&mut consumer], 20);
     consumer.close().unwrap();
-    assert_eq!(committed(&place.member("orders").open().unwrap(), "orders", 0), None);
+    assert_eq!(committed_offset(&fixture.member("orders").open().unwrap(), "orders", 0), None);
 }
 
-/// A topic that is made again under its name is another one: positions of the one before are not its own.
 #[test]
-fn a_topic_made_again_has_no_position() {
-    let place = Place::with("orders", 1);
-    place.send("orders", 0, 5);
-    let mut consumer = place.member("orders").open().unwrap();
-    arrive(&mut consumer);
-    place.log.delete_topic("orders").unwrap();
-    place.topic("orders", 1);
-    place.send("orders", 0, 3);
-    // What was read of the one before goes nowhere.
+fn recreated_topic_has_no_committed_offset() {
+    let fixture = ConsumerFixture::with_topic("orders", 1);
+    fixture.send("orders", 0, 5);
+    let mut consumer = fixture.member("orders").open().unwrap();
+    join_and_drain(&mut consumer);
+    fixture.log.delete_topic("orders").unwrap();
+    fixture.create_topic("orders", 1);
+    fixture.send("orders", 0, 3);
+    // The position in the deleted topic is not committed.
     consumer.commit().unwrap();
-    assert_eq!(committed(&consumer, "orders", 0), None);
-    let seen = place.pass(&mut [&mut consumer], 10);
-    assert_eq!(offsets(&seen[0]), [0, 1, 2]);
+    assert_eq!(committed_offset(&consumer, "orders", 0), None);
+    let consumed = fixture.poll_for(&mut [&mut consumer], 10);
+    assert_eq!(offsets(&consumed[0]), [0, 1, 2]);
     consumer.commit().unwrap();
-    assert_eq!(committed(&consumer, "orders", 0), Some(3));
+    assert_eq!(committed_offset(&consumer, "orders", 0), Some(3));
 }
 
-/// The system's time, which counts how often it is asked for.
+/// A system clock that counts its reads.
 #[derive(Debug, Default)]
-struct Counting(AtomicU64);
+struct CountingClock(AtomicU64);
 
-impl Clock for Counting {
+impl Clock for CountingClock {
     fn wall(&self) -> Timestamp {
         SystemClock.wall()
     }
 
-    fn monotonic(&self) -> Moment {
+    fn monotonic(&self) -> MonotonicTime {
         self.0.fetch_add(1, Ordering::Relaxed);
         SystemClock.monotonic()
     }
 }
 
-/// A poll that has nothing to commit sleeps, however often it would.
+/// A poll with nothing to commit blocks, however short the auto-commit interval is.
 #[test]
-fn a_commit_at_each_poll_keeps_nobody_awake() {
-    let clock = Arc::new(Counting::default());
+fn zero_auto_commit_interval_does_not_spin() {
+    let clock = Arc::new(CountingClock::default());
     let builder = Log::builder("data").storage(MemoryStorage::new(1).shared()).clock(Arc::clone(&clock) as _);
-    let log = builder.background(false).open().unwrap();
+    let log = builder.background_threads(false).open().unwrap();
     log.create_topic("orders", TopicConfig::new()).unwrap();
     log.producer().open().unwrap().send("orders", Record::new("v")).unwrap().wait().unwrap();
     let mut consumer = log.consumer("g").subscribe(["orders"]).auto_commit(Duration::ZERO).open().unwrap();
@@ -321,42 +321,42 @@ fn a_commit_at_each_poll_keeps_nobody_awake() {
     clock.0.store(0, Ordering::Relaxed);
     assert!(consumer.poll(Duration::from_millis(400)).unwrap().is_empty());
     assert!(clock.0.load(Ordering::Relaxed) < 5_000, "{clock:?}");
-    assert_eq!(committed(&consumer, "orders", 0), Some(1));
+    assert_eq!(committed_offset(&consumer, "orders", 0), Some(1));
 }
 
-/// Where a partition begins cannot be found out: that is its error at each attempt, until a seek, and holds up nobody.
+/// The error repeats on every attempt to resolve the start offset, unless the partition is paused.
 #[test]
-fn a_beginning_that_cannot_be_found_is_an_error_of_its_partition() {
-    let place = Place::with("orders", 2);
-    (0..2).for_each(|number| place.send("orders", number, 3));
-    let damaged = "data/orders-1/00000000000000000000.log";
-    place.storage.flip_bit(damaged, 16, 0).unwrap(); // the magic byte of its first batch
-    let mut consumer = place.member("orders").start_at(StartAt::Time(Timestamp(0))).open().unwrap();
+fn start_offset_error_affects_only_its_partition() {
+    let fixture = ConsumerFixture::with_topic("orders", 2);
+    (0..2).for_each(|partition| fixture.send("orders", partition, 3));
+    let segment_path = "data/orders-1/00000000000000000000.log";
+    fixture.storage.flip_bit(segment_path, 16, 0).unwrap(); // The magic byte of the first batch.
+    let mut consumer = fixture.member("orders").start_offset(StartOffset::Time(Timestamp(0))).open().unwrap();
     for _ in 0..2 {
-        let told = consumer.poll(Duration::ZERO).unwrap_err();
-        assert!(matches!(told, Error::Corrupt { .. }), "{told}");
-        assert_eq!(consumer.failed().unwrap().to_string(), "orders-1");
+        let error = consumer.poll(Duration::ZERO).unwrap_err();
+        assert!(matches!(error, Error::Corrupt { .. }), "{error}");
+        assert_eq!(consumer.last_error_partition().unwrap().to_string(), "orders-1");
         drain(&mut consumer);
         assert_eq!(consumer.position("orders", 0).unwrap().offset, Offset(3));
-        place.clock.advance(Duration::from_millis(100));
+        fixture.clock.advance(Duration::from_millis(100));
     }
     consumer.pause(("orders", 1)).unwrap();
-    place.clock.advance(Duration::from_millis(100));
+    fixture.clock.advance(Duration::from_millis(100));
     assert!(consumer.poll(Duration::ZERO).unwrap().is_empty());
 }
 
-/// It could be neither read nor committed, and held up every commit.
+/// Guards against a position that cannot be encoded making every later commit fail.
 #[test]
-fn no_seek_leads_to_an_offset_that_no_log_has() {
-    let place = Place::with("orders", 1);
-    let mut consumer = place.member("orders").open().unwrap();
-    arrive(&mut consumer);
-    for beyond in [Offset(1 << 63), Offset(u64::MAX)] {
-        let refused = consumer.seek("orders", 0, beyond);
-        assert!(matches!(refused, Err(Error::OffsetOutOfRange { requested, .. }) if requested == beyond));
+fn rejects_offsets_above_i64_max() {
+    let fixture = ConsumerFixture::with_topic("orders", 1);
+    let mut consumer = fixture.member("orders").open().unwrap();
+    join_and_drain(&mut consumer);
+    for too_large in [Offset(1 << 63), Offset(u64::MAX)] {
+        let result = consumer.seek("orders", 0, too_large);
+        assert!(matches!(result, Err(Error::OffsetOutOfRange { requested, .. }) if requested == too_large));
         consumer.commit().unwrap();
-        let refused = consumer.commit_offsets([(("orders", 0), beyond)]);
-        assert!(matches!(refused, Err(Error::InvalidRecord(_))), "{refused:?}");
+        let result = consumer.commit_offsets([(("orders", 0), too_large)]);
+        assert!(matches!(result, Err(Error::InvalidRecord(_))), "{result:?}");
     }
     consumer.seek("orders", 0, Offset(i64::MAX as u64)).unwrap();
     consumer.commit().unwrap();

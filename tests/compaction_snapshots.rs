@@ -1,6 +1,8 @@
-//! Compaction takes the marker of a transaction once nothing else of it is left. A producer snapshot from before the marker
-//! says that the transaction is open, and whoever began with it, and read on in the log, found no marker: a transaction
-//! that had ended long ago was open again, and the last stable offset stood still for good.
+//! Tests that compaction does not make a completed transaction look open again.
+//!
+//! Compaction removes a transaction's marker once its data is gone, but a producer snapshot taken before the marker
+//! still lists the transaction as open. Replaying the log from that snapshot would never find the marker, and the last
+//! stable offset would never advance.
 
 mod support {
     pub(crate) mod compacted;
@@ -11,11 +13,11 @@ use std::time::Duration;
 
 use support::compacted::*;
 use taffrail::{
-    Clock, Durability, Fault, Force, Isolation, ManualClock, MemoryStorage, Offset, Outcome, Partition,
-    PartitionConfig, Timestamp,
+    Clock, Durability, Fault, IsolationLevel, ManualClock, MemoryStorage, Offset, Partition, PartitionConfig,
+    Timestamp, TransactionResult, TruncateMode,
 };
 
-fn settings(durability: Durability) -> PartitionConfig {
+fn base_config(durability: Durability) -> PartitionConfig {
     config()
         .durability(durability)
         .segment_bytes(500)
@@ -24,105 +26,114 @@ fn settings(durability: Durability) -> PartitionConfig {
         .checkpoint_interval(Duration::from_secs(5))
 }
 
-/// A transaction in the first segment, its marker in the second, which is rolled; the recovery point lies between. The
-/// producer has been forgotten since, so that nothing of it is needed.
-fn filled(durability: Durability, outcome: Outcome) -> (Partition, MemoryStorage, Arc<ManualClock>) {
+/// Creates a partition with a transaction's data in the first segment, its marker in the second, and the recovery point
+/// between them. The producer has expired, so compaction may remove all of its batches.
+fn setup(durability: Durability, outcome: TransactionResult) -> (Partition, MemoryStorage, Arc<ManualClock>) {
     let (storage, clock) = (MemoryStorage::new(3), Arc::new(ManualClock::at(Timestamp(1000))));
-    let partition = builder(&storage, &clock, settings(durability)).open().expect("it opens");
-    let long = "x".repeat(220);
-    put(&partition, &[(Some("x"), Some(&long), 1)]);
-    put_of(&partition, 9, 0, true, &[(Some("a"), Some("1"), 1)]);
-    partition.roll().expect("rolled");
+    let partition = builder(&storage, &clock, base_config(durability)).open().unwrap();
+    let long_value = "x".repeat(220);
+    put(&partition, &[(Some("x"), Some(&long_value), 1)]);
+    put_from_producer(&partition, 9, 0, true, &[(Some("a"), Some("1"), 1)]);
+    partition.roll().unwrap();
     clock.advance(Duration::from_secs(6));
-    assert!(partition.maintain(clock.now()).expect("maintained").checkpointed);
-    mark(&partition, 9, outcome, 1);
-    put(&partition, &[(Some("a"), Some(&long), 1)]);
+    assert!(partition.maintain(clock.now()).unwrap().checkpointed);
+    append_marker(&partition, 9, outcome, 1);
+    put(&partition, &[(Some("a"), Some(&long_value), 1)]);
     put(&partition, &[(Some("c"), Some("2"), 1)]);
-    partition.roll().expect("rolled");
+    partition.roll().unwrap();
     put(&partition, &[(Some("z"), Some("1"), 1)]);
-    partition.sync().expect("synced");
+    partition.sync().unwrap();
     clock.advance(Duration::from_secs(1));
-    partition.maintain(clock.now()).expect("maintained");
+    partition.maintain(clock.now()).unwrap();
     (partition, storage, clock)
 }
 
-/// The data goes, the horizon of the marker is set, the marker goes.
+/// Runs enough rounds to remove the data, set the marker's delete horizon and remove the marker.
 fn compact(partition: &Partition) {
-    (8000..8004).for_each(|millis| drop(partition.compact_all(at(millis))));
+    (8000..8004).for_each(|millis| drop(partition.compact_all(at_millis(millis))));
 }
 
-fn assert_decided(partition: &Partition, context: &str) {
-    assert_eq!(partition.last_stable(), partition.high_watermark(), "{context}: a transaction that had ended is open");
-    let keys: Vec<_> = read(partition, Isolation::Committed).into_iter().filter_map(|seen| seen.1).collect();
+fn assert_no_open_transaction(partition: &Partition, context: &str) {
+    assert_eq!(
+        partition.last_stable_offset(),
+        partition.high_watermark(),
+        "{context}: a completed transaction is open again"
+    );
+    let keys: Vec<_> =
+        read(partition, IsolationLevel::ReadCommitted).into_iter().filter_map(|record| record.1).collect();
     assert_eq!(keys, ["x", "a", "c", "z"], "{context}");
 }
 
 #[test]
-fn a_transaction_that_has_ended_is_not_open_after_a_crash() {
+fn completed_transaction_stays_closed_after_crash() {
     for durability in [Durability::Sync, Durability::Os] {
-        let (partition, storage, clock) = filled(durability, Outcome::Committed);
+        let (partition, storage, clock) = setup(durability, TransactionResult::Committed);
         compact(&partition);
-        assert!(headers(&partition).iter().all(|header| header.producer_id().is_none()), "the marker is gone");
-        assert_decided(&partition, "before");
-        partition.reopen().expect("reopened");
-        assert_decided(&partition, "after a reopen");
-        for left in [storage.kill(), storage.crash(1)] {
-            let partition = builder(&left, &clock, settings(durability)).open().expect("it opens");
-            assert_decided(&partition, "after a crash");
+        assert!(
+            headers(&partition).iter().all(|header| header.producer_id().is_none()),
+            "the marker should have been removed"
+        );
+        assert_no_open_transaction(&partition, "before");
+        partition.reopen().unwrap();
+        assert_no_open_transaction(&partition, "after a reopen");
+        for survivor in [storage.kill(), storage.crash(1)] {
+            let partition = builder(&survivor, &clock, base_config(durability)).open().unwrap();
+            assert_no_open_transaction(&partition, "after a crash");
         }
     }
 }
 
-/// The same where the producer has gone on, and the log is cut where that begins.
+/// Here the producer is still active, and the truncation removes its next transaction.
 #[test]
-fn a_transaction_that_has_ended_is_not_open_after_a_cut() {
-    let (partition, ..) = fresh(settings(Durability::Sync).producer_id_expiration(Duration::from_secs(3600)));
-    let long = "x".repeat(220);
-    put(&partition, &[(Some("x"), Some(&long), 1)]);
-    put_of(&partition, 9, 0, true, &[(Some("a"), Some("1"), 1)]);
-    partition.roll().expect("rolled");
-    mark(&partition, 9, Outcome::Committed, 1);
-    put(&partition, &[(Some("a"), Some(&long), 1)]);
+fn completed_transaction_stays_closed_after_truncation() {
+    let (partition, ..) =
+        new_partition(base_config(Durability::Sync).producer_id_expiration(Duration::from_secs(3600)));
+    let long_value = "x".repeat(220);
+    put(&partition, &[(Some("x"), Some(&long_value), 1)]);
+    put_from_producer(&partition, 9, 0, true, &[(Some("a"), Some("1"), 1)]);
+    partition.roll().unwrap();
+    append_marker(&partition, 9, TransactionResult::Committed, 1);
+    put(&partition, &[(Some("a"), Some(&long_value), 1)]);
     put(&partition, &[(Some("c"), Some("2"), 1)]);
-    partition.roll().expect("rolled");
-    put_of(&partition, 9, 1, true, &[(Some("b"), Some("1"), 1)]);
-    mark(&partition, 9, Outcome::Committed, 1);
-    partition.roll().expect("rolled");
+    partition.roll().unwrap();
+    put_from_producer(&partition, 9, 1, true, &[(Some("b"), Some("1"), 1)]);
+    append_marker(&partition, 9, TransactionResult::Committed, 1);
+    partition.roll().unwrap();
     put(&partition, &[(Some("z"), Some("1"), 1)]);
     compact(&partition);
-    assert_eq!(shape(&partition).iter().map(|batch| batch.0).collect::<Vec<_>>(), [0, 3, 4, 5, 6, 7]);
-    assert_eq!(partition.truncate_from(Offset(4), Force::Yes).expect("cut"), Offset(4));
-    assert_eq!(partition.last_stable(), Offset(4));
+    assert_eq!(batch_layout(&partition).iter().map(|batch| batch.0).collect::<Vec<_>>(), [0, 3, 4, 5, 6, 7]);
+    assert_eq!(partition.truncate_to(Offset(4), TruncateMode::Force).unwrap(), Offset(4));
+    assert_eq!(partition.last_stable_offset(), Offset(4));
     put(&partition, &[(Some("after"), Some("1"), 1)]);
-    assert_eq!(partition.last_stable(), Offset(5));
+    assert_eq!(partition.last_stable_offset(), Offset(5));
 }
 
-/// Wherever it is interrupted. Until its marker goes, the transaction is what the log says that it is.
+/// Crashes at every storage operation of the compaction.
 #[test]
-fn a_transaction_that_has_ended_is_not_open_wherever_compaction_stops() {
-    for outcome in [Outcome::Committed, Outcome::Aborted] {
-        let (partition, storage, _) = filled(Durability::Sync, outcome);
-        let begin = storage.operations();
+fn completed_transaction_stays_closed_after_interrupted_compaction() {
+    for outcome in [TransactionResult::Committed, TransactionResult::Aborted] {
+        let (partition, storage, _) = setup(Durability::Sync, outcome);
+        let first_operation = storage.operation_count();
         compact(&partition);
-        let count = storage.operations() - begin;
-        for number in 0..=count {
-            let seed = number % 3;
-            let (partition, storage, clock) = filled(Durability::Sync, outcome);
-            let begin = storage.operations();
+        let count = storage.operation_count() - first_operation;
+        for crash_point in 0..=count {
+            let seed = crash_point % 3;
+            let (partition, storage, clock) = setup(Durability::Sync, outcome);
+            let first_operation = storage.operation_count();
             match seed {
-                0 => storage.fail_from(begin + number, Fault::Io),
-                _ => storage.crash_at(begin + number),
+                0 => storage.fail_from(first_operation + crash_point, Fault::Io),
+                _ => storage.crash_at(first_operation + crash_point),
             }
             compact(&partition);
             drop(partition);
-            let left = if seed == 0 { storage.kill() } else { storage.crash(number) };
-            let context = format!("{outcome:?}, operation {number}");
-            let partition = builder(&left, &clock, settings(Durability::Sync)).open().expect("it opens");
-            assert_eq!(partition.last_stable(), partition.high_watermark(), "{context}");
+            let survivor = if seed == 0 { storage.kill() } else { storage.crash(crash_point) };
+            let context = format!("{outcome:?}, operation {crash_point}");
+            let partition = builder(&survivor, &clock, base_config(Durability::Sync)).open().unwrap();
+            assert_eq!(partition.last_stable_offset(), partition.high_watermark(), "{context}");
             compact(&partition);
-            assert_decided(&partition, &context);
-            let names = left.paths();
-            assert!(names.iter().all(|path| path.extension().is_none_or(|kind| kind != "tmp")), "{context}");
+            assert_no_open_transaction(&partition, &context);
+            let paths = survivor.paths();
+            assert!(paths.iter().all(|path| path.extension().is_none_or(|extension| extension != "tmp")), "{context}");
         }
     }
 }

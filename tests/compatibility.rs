@@ -6,7 +6,7 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
-use taffrail::{Cleanup, Durability, Log, ManualClock, Offset, Retention, Timestamp, TopicConfig};
+use taffrail::{CleanupPolicy, Durability, Log, ManualClock, Offset, Retention, Timestamp, TopicConfig};
 
 const FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data/log-0.1.tar.gz");
 /// The time at which the fixture was written.
@@ -21,8 +21,8 @@ fn with_fixture(check: impl Fn(&Log)) {
             std::fs::remove_file(directory.path().join(".kafka_cleanshutdown")).unwrap();
         }
         let clock = Arc::new(ManualClock::at(WRITTEN_AT));
-        let log = Log::builder(directory.path()).clock(clock).background(false).open().unwrap();
-        assert!(log.damaged().is_empty() && log.damaged_groups().is_empty());
+        let log = Log::builder(directory.path()).clock(clock).background_threads(false).open().unwrap();
+        assert!(log.recovery_problems().is_empty() && log.group_load_errors().is_empty());
         check(&log);
         log.close().unwrap();
     }
@@ -45,10 +45,11 @@ fn read_committed(log: &Log, topic: &str, partition: u32) -> Vec<String> {
 fn topics_keep_their_configs_and_records() {
     with_fixture(|log| {
         assert_eq!(log.cluster_id(), "fixture");
-        assert_eq!(log.topics(), ["orders", "profiles"]);
-        let retention = Retention::forever().age(Duration::from_secs(86_400)).hold_for(["billing"], 1 << 20);
+        assert_eq!(log.list_topics(), ["orders", "profiles"]);
+        let retention = Retention::forever().age(Duration::from_secs(86_400)).hold_for_groups(["billing"], 1 << 20);
         assert_eq!(log.describe_topic("orders").unwrap().config, TopicConfig::new().partitions(2).retention(retention));
-        let compacted = TopicConfig::new().cleanup(Cleanup::Compact).durability(Durability::Os).segment_bytes(1 << 20);
+        let compacted =
+            TopicConfig::new().cleanup_policy(CleanupPolicy::Compact).durability(Durability::Os).segment_bytes(1 << 20);
         assert_eq!(log.describe_topic("profiles").unwrap().config, compacted);
         assert_eq!(read_committed(log, "orders", 1), ["1:order-3", "2:order-5"]);
         assert_eq!(read_committed(log, "profiles", 0), ["1:b1", "2:a2"]);
@@ -58,7 +59,7 @@ fn topics_keep_their_configs_and_records() {
 #[test]
 fn group_keeps_its_committed_offsets() {
     with_fixture(|log| {
-        let offsets = log.describe_group("billing").unwrap().positions;
+        let offsets = log.describe_group("billing").unwrap().offsets;
         let offsets: Vec<_> =
             offsets.iter().map(|entry| (entry.committed.offset, &*entry.committed.metadata)).collect();
         assert_eq!(offsets, [(Offset(2), "invoice-7"), (Offset(3), "")]);
@@ -69,7 +70,7 @@ fn group_keeps_its_committed_offsets() {
 fn open_transaction_is_aborted_by_the_next_producer() {
     with_fixture(|log| {
         let mut expected = vec!["0:order-0", "1:order-2", "2:order-4", "3:committed"];
-        assert_eq!(log.partition("orders", 0).unwrap().last_stable(), Offset(7));
+        assert_eq!(log.partition("orders", 0).unwrap().last_stable_offset(), Offset(7));
         assert_eq!(read_committed(log, "orders", 0), expected);
 
         log.transactional_producer("checkout").open().unwrap().close().unwrap();

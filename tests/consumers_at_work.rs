@@ -1,10 +1,12 @@
-//! Eight consumers on threads of their own read 64 partitions while records are published, and members come, go, and are
-//! lost: they neither poll nor leave any more. Every record is processed once at least, no partition by two owners that
-//! are alive, and what an owner reads of a key comes in order and without a gap.
+//! Stress test: eight consumer threads read 64 partitions while records are produced and members join, leave or hang.
 //!
-//! Nothing goes by time but what the group does: a member that is not polled for 500 ms is out. One that has overslept so
-//! long, on a busy machine, may be: that is no failure, and is not counted as alive. `TAFFRAIL_GROUP_RECORDS` says how many
-//! records there are, `TAFFRAIL_GROUP_CHANGES` how often a member comes or goes meanwhile.
+//! Every record must be processed at least once, no partition may have two live owners, and each owner must see a key's
+//! records in order and without gaps.
+//!
+//! A member that does not poll for 500 ms is removed from the group. That can happen to any member on a busy machine,
+//! so such a member no longer counts as live and does not fail the test.
+//!
+//! `TAFFRAIL_GROUP_RECORDS` sets the number of records, and `TAFFRAIL_GROUP_CHANGES` the number of membership changes.
 
 mod support;
 
@@ -16,8 +18,8 @@ use std::time::{Duration, Instant};
 
 use support::env_count;
 use taffrail::{
-    Consumer, Durability, Error, GroupConfig, Log, Polled, Rebalance, RebalanceListener, Record, Result, TopicConfig,
-    TopicPartition,
+    Consumer, ConsumerRecords, Durability, Error, GroupConfig, Log, RebalanceContext, RebalanceListener, Record,
+    Result, TopicConfig, TopicPartition,
 };
 
 const TOPIC: &str = "orders";
@@ -25,66 +27,65 @@ const GROUP: &str = "workers";
 const PARTITIONS: u32 = 64;
 const WORKERS: usize = 8;
 const KEYS: u64 = 200;
-/// How long a member may be silent.
-const PATIENCE: Duration = Duration::from_millis(500);
-/// So many records are published and not processed at most.
-const WINDOW: u64 = 5_000;
+/// The session timeout and maximum poll interval.
+const MEMBER_TIMEOUT: Duration = Duration::from_millis(500);
+/// Maximum number of records that are produced but not yet processed.
+const MAX_BACKLOG: u64 = 5_000;
 
-/// Far longer than it takes a group to give a partition to another.
-const STUCK: Duration = Duration::from_secs(30);
+/// Much longer than any rebalance should take.
+const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What the threads share.
-struct Work {
-    /// How often each record was processed, by its number.
+struct SharedState {
+    /// The number of times each record was processed, indexed by record id.
     processed: Vec<AtomicUsize>,
     distinct: AtomicU64,
     published: AtomicU64,
     owners: Mutex<BTreeMap<u32, usize>>,
     members: Mutex<BTreeMap<usize, Arc<Member>>>,
-    began: Instant,
-    is_over: AtomicBool,
-    taken_over: AtomicU64,
+    start: Instant,
+    shutdown: AtomicBool,
+    takeovers: AtomicU64,
 }
 
-/// A member, as the others see it.
+/// The state of a worker that other threads can access.
 struct Member {
-    /// When its last poll began, in nanoseconds since the test did; the group counts from then on at the earliest.
-    polled: AtomicU64,
-    end: Mutex<Option<End>>,
+    /// Start of the last poll, in nanoseconds since the test started. The group's timer cannot start earlier.
+    last_poll: AtomicU64,
+    exit: Mutex<Option<ExitMode>>,
 }
 
-/// How a member ends.
 #[derive(Clone, Copy, Debug)]
-enum End {
+enum ExitMode {
     Close,
     Drop,
-    /// It is neither polled nor dropped any more.
-    Lose,
+    /// The consumer stops polling but is never dropped.
+    Leak,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().expect("no thread panics with it")
+    mutex.lock().unwrap()
 }
 
-impl Work {
+impl SharedState {
     fn now(&self) -> u64 {
-        u64::try_from(self.began.elapsed().as_nanos()).expect("no test takes 500 years")
+        u64::try_from(self.start.elapsed().as_nanos()).unwrap()
     }
 
-    /// Waits until so many records were processed; where nothing is for far too long, it says how the group is.
-    fn wait_until(&self, log: &Log, is_enough: impl Fn(u64) -> bool) {
+    /// Waits until `condition` holds for the number of processed records. Dumps the group state and aborts if
+    /// processing stalls.
+    fn wait_until(&self, log: &Log, condition: impl Fn(u64) -> bool) {
         let (mut last, mut since) = (0, Instant::now());
         loop {
             let distinct = self.distinct.load(Ordering::SeqCst);
-            if is_enough(distinct) {
+            if condition(distinct) {
                 return;
             }
             if distinct != last {
                 (last, since) = (distinct, Instant::now());
             }
-            if since.elapsed() > STUCK {
-                let left = self.processed.iter().filter(|one| one.load(Ordering::SeqCst) == 0).count();
-                eprintln!("{left} records are left, and nobody reads them: {:#?}", log.describe_group(GROUP));
+            if since.elapsed() > STALL_TIMEOUT {
+                let remaining = self.processed.iter().filter(|count| count.load(Ordering::SeqCst) == 0).count();
+                eprintln!("stalled with {remaining} unprocessed records: {:#?}", log.describe_group(GROUP));
                 eprintln!("{:#?} {:?}", log.describe_topic(TOPIC).map(|topic| topic.partitions), lock(&self.owners));
                 std::process::abort();
             }
@@ -92,69 +93,75 @@ impl Work {
         }
     }
 
-    /// Whether a member may have been removed: it has not polled for so long.
-    fn may_be_out(&self, member: usize) -> bool {
+    /// Returns whether the member has gone long enough without polling to have been removed.
+    fn may_have_expired(&self, member: usize) -> bool {
         let members = lock(&self.members);
         let Some(member) = members.get(&member) else { return true };
-        Duration::from_nanos(self.now() - member.polled.load(Ordering::SeqCst)) >= PATIENCE
+        Duration::from_nanos(self.now() - member.last_poll.load(Ordering::SeqCst)) >= MEMBER_TIMEOUT
     }
 }
 
-/// Notes who owns what.
-struct Owner {
-    work: Arc<Work>,
-    me: usize,
-    /// What of each key was read last, since the partition is this one's; by partition.
-    read: Arc<Mutex<BTreeMap<u32, BTreeMap<u64, u64>>>>,
+/// Tracks partition ownership and asserts that it is exclusive.
+struct OwnershipListener {
+    shared: Arc<SharedState>,
+    worker_id: usize,
+    /// The last sequence number read since the assignment, by partition and key.
+    last_sequences: Arc<Mutex<BTreeMap<u32, BTreeMap<u64, u64>>>>,
 }
 
-impl RebalanceListener for Owner {
-    fn assigned(&mut self, _: &mut Rebalance<'_>, partitions: &[TopicPartition]) -> Result<()> {
+impl RebalanceListener for OwnershipListener {
+    fn on_partitions_assigned(&mut self, _: &mut RebalanceContext<'_>, partitions: &[TopicPartition]) -> Result<()> {
         for TopicPartition { partition, .. } in partitions {
-            let before = lock(&self.work.owners).insert(*partition, self.me);
-            if let Some(before) = before.filter(|before| *before != self.me) {
-                assert!(self.work.may_be_out(before), "{partition} is {before}'s still, and is given to {}", self.me);
-                self.work.taken_over.fetch_add(1, Ordering::Relaxed);
+            let previous = lock(&self.shared.owners).insert(*partition, self.worker_id);
+            if let Some(previous) = previous.filter(|previous| *previous != self.worker_id) {
+                assert!(
+                    self.shared.may_have_expired(previous),
+                    "partition {partition} was assigned to worker {} while worker {previous} still owns it",
+                    self.worker_id
+                );
+                self.shared.takeovers.fetch_add(1, Ordering::Relaxed);
             }
-            lock(&self.read).insert(*partition, BTreeMap::new());
+            lock(&self.last_sequences).insert(*partition, BTreeMap::new());
         }
         Ok(())
     }
 
-    fn revoked(&mut self, _: &mut Rebalance<'_>, partitions: &[TopicPartition]) -> Result<()> {
-        let mut owners = lock(&self.work.owners);
+    fn on_partitions_revoked(&mut self, _: &mut RebalanceContext<'_>, partitions: &[TopicPartition]) -> Result<()> {
+        let mut owners = lock(&self.shared.owners);
         for TopicPartition { partition, .. } in partitions {
-            if owners.get(partition) == Some(&self.me) {
+            if owners.get(partition) == Some(&self.worker_id) {
                 owners.remove(partition);
             }
-            lock(&self.read).remove(partition);
+            lock(&self.last_sequences).remove(partition);
         }
         Ok(())
     }
 }
 
-/// One thread: polls, processes, commits, until it is told how to end.
-fn labour(log: &Log, work: &Arc<Work>, me: usize, member: &Member) -> Result<()> {
-    let read = Arc::new(Mutex::new(BTreeMap::new()));
-    let owner = Owner { work: Arc::clone(work), me, read: Arc::clone(&read) };
-    let builder = log.consumer(GROUP).subscribe([TOPIC]).max_poll_interval(PATIENCE).session_timeout(PATIENCE);
-    let mut consumer = builder.max_bytes(2_000).on_rebalance(owner).open()?;
+/// Polls, processes and commits until asked to exit.
+fn run_worker(log: &Log, shared: &Arc<SharedState>, worker_id: usize, member: &Member) -> Result<()> {
+    let last_sequences = Arc::new(Mutex::new(BTreeMap::new()));
+    let listener =
+        OwnershipListener { shared: Arc::clone(shared), worker_id, last_sequences: Arc::clone(&last_sequences) };
+    let builder =
+        log.consumer(GROUP).subscribe([TOPIC]).max_poll_interval(MEMBER_TIMEOUT).session_timeout(MEMBER_TIMEOUT);
+    let mut consumer = builder.max_bytes(2_000).rebalance_listener(listener).open()?;
     loop {
-        member.polled.store(work.now(), Ordering::SeqCst);
-        let polled = consumer.poll(Duration::from_millis(20))?;
-        process(work, me, member, &polled, &read);
-        commit(&mut consumer, me)?;
-        let end = if work.is_over.load(Ordering::SeqCst) { Some(End::Close) } else { *lock(&member.end) };
-        match end {
+        member.last_poll.store(shared.now(), Ordering::SeqCst);
+        let records = consumer.poll(Duration::from_millis(20))?;
+        process(shared, worker_id, member, &records, &last_sequences);
+        commit(&mut consumer, worker_id)?;
+        let exit = if shared.shutdown.load(Ordering::SeqCst) { Some(ExitMode::Close) } else { *lock(&member.exit) };
+        match exit {
             None => {}
-            Some(End::Close) => return leave(work, me, || consumer.close()),
-            Some(End::Drop) => {
-                return leave(work, me, || {
+            Some(ExitMode::Close) => return leave(shared, worker_id, || consumer.close()),
+            Some(ExitMode::Drop) => {
+                return leave(shared, worker_id, || {
                     drop(consumer);
                     Ok(())
                 });
             }
-            Some(End::Lose) => {
+            Some(ExitMode::Leak) => {
                 std::mem::forget(consumer);
                 return Ok(());
             }
@@ -162,64 +169,79 @@ fn labour(log: &Log, work: &Arc<Work>, me: usize, member: &Member) -> Result<()>
     }
 }
 
-/// It owns nothing any more from when it says so, which is before anybody else can.
-fn leave(work: &Work, me: usize, go: impl FnOnce() -> Result<()>) -> Result<()> {
-    lock(&work.owners).retain(|_, owner| *owner != me);
-    go()
+/// Clears the worker's ownership before it leaves, and so before its partitions can be reassigned.
+fn leave(shared: &SharedState, worker_id: usize, leave_group: impl FnOnce() -> Result<()>) -> Result<()> {
+    lock(&shared.owners).retain(|_, owner| *owner != worker_id);
+    leave_group()
 }
 
-fn process(work: &Work, me: usize, member: &Member, polled: &Polled, read: &Mutex<BTreeMap<u32, BTreeMap<u64, u64>>>) {
-    let overslept = || Duration::from_nanos(work.now() - member.polled.load(Ordering::SeqCst)) >= PATIENCE;
-    for record in polled {
-        let owner = lock(&work.owners).get(&polled.partition()).copied();
-        assert!(owner == Some(me) || overslept(), "{me} processes {} of {owner:?}", polled.partition());
-        let text = record.value_str().expect("it was sent as text");
-        let mut numbers = text.split(':').map(|number| number.parse::<u64>().expect("they are numbers"));
-        let [key, in_key, number] = std::array::from_fn(|_| numbers.next().expect("there are three"));
-        let mut read = lock(read);
-        let last = read.entry(polled.partition()).or_default().insert(key, in_key);
-        assert!(last.is_none_or(|last| in_key == last + 1), "{me} reads {in_key} of key {key} behind {last:?}");
-        let number = usize::try_from(number).expect("they fit");
-        if work.processed[number].fetch_add(1, Ordering::SeqCst) == 0 {
-            work.distinct.fetch_add(1, Ordering::SeqCst);
+fn process(
+    shared: &SharedState,
+    worker_id: usize,
+    member: &Member,
+    records: &ConsumerRecords,
+    last_sequences: &Mutex<BTreeMap<u32, BTreeMap<u64, u64>>>,
+) {
+    let may_have_expired =
+        || Duration::from_nanos(shared.now() - member.last_poll.load(Ordering::SeqCst)) >= MEMBER_TIMEOUT;
+    for record in records {
+        let owner = lock(&shared.owners).get(&records.partition()).copied();
+        assert!(
+            owner == Some(worker_id) || may_have_expired(),
+            "worker {worker_id} processed partition {}, which is owned by {owner:?}",
+            records.partition()
+        );
+        let text = record.value_str().unwrap();
+        let mut fields = text.split(':').map(|field| field.parse::<u64>().unwrap());
+        let [key, sequence, record_id] = std::array::from_fn(|_| fields.next().unwrap());
+        let mut last_sequences = lock(last_sequences);
+        let last = last_sequences.entry(records.partition()).or_default().insert(key, sequence);
+        assert!(
+            last.is_none_or(|last| sequence == last + 1),
+            "worker {worker_id} read sequence {sequence} of key {key} after {last:?}"
+        );
+        let record_id = usize::try_from(record_id).unwrap();
+        if shared.processed[record_id].fetch_add(1, Ordering::SeqCst) == 0 {
+            shared.distinct.fetch_add(1, Ordering::SeqCst);
         }
     }
 }
 
-fn commit(consumer: &mut Consumer, me: usize) -> Result<()> {
-    if !me.is_multiple_of(2) {
+fn commit(consumer: &mut Consumer, worker_id: usize) -> Result<()> {
+    if !worker_id.is_multiple_of(2) {
         consumer.commit_async(|_| {});
         return Ok(());
     }
     match consumer.commit() {
-        // It was out: the next poll says so.
-        Err(Error::UnknownMember { .. } | Error::FencedMember { .. } | Error::StaleMember { .. }) => Ok(()),
+        // The member was removed, which the next poll handles.
+        Err(Error::UnknownMemberId { .. } | Error::FencedMemberEpoch { .. } | Error::StaleMemberEpoch { .. }) => Ok(()),
         other => other,
     }
 }
 
-/// Whoever works, by number.
-struct Crew {
+struct WorkerPool {
     log: Log,
-    work: Arc<Work>,
+    shared: Arc<SharedState>,
     threads: Vec<(Arc<Member>, JoinHandle<()>)>,
-    hired: usize,
+    spawned: usize,
 }
 
-impl Crew {
-    fn hire(&mut self) {
-        let me = self.hired;
-        self.hired += 1;
-        let member = Arc::new(Member { polled: AtomicU64::new(self.work.now()), end: Mutex::new(None) });
-        lock(&self.work.members).insert(me, Arc::clone(&member));
-        let (log, work, mine) = (self.log.clone(), Arc::clone(&self.work), Arc::clone(&member));
+impl WorkerPool {
+    fn spawn(&mut self) {
+        let worker_id = self.spawned;
+        self.spawned += 1;
+        let member = Arc::new(Member { last_poll: AtomicU64::new(self.shared.now()), exit: Mutex::new(None) });
+        lock(&self.shared.members).insert(worker_id, Arc::clone(&member));
+        let (log, shared, thread_member) = (self.log.clone(), Arc::clone(&self.shared), Arc::clone(&member));
         let thread = std::thread::spawn(move || {
-            // What one of them finds ends the test.
-            let outcome = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| labour(&log, &work, me, &mine)));
-            match outcome {
+            // A failure in any worker aborts the test.
+            let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
+                run_worker(&log, &shared, worker_id, &thread_member)
+            }));
+            match result {
                 Ok(Ok(())) => {}
                 Ok(Err(error)) => {
-                    eprintln!("{me}: {error}");
+                    eprintln!("{worker_id}: {error}");
                     std::process::abort();
                 }
                 Err(_) => std::process::abort(),
@@ -228,68 +250,68 @@ impl Crew {
         self.threads.push((member, thread));
     }
 
-    /// The oldest ends.
-    fn dismiss(&mut self, end: End) {
+    fn stop_oldest(&mut self, exit: ExitMode) {
         let (member, thread) = self.threads.remove(0);
-        *lock(&member.end) = Some(end);
-        thread.join().expect("it ends by itself");
+        *lock(&member.exit) = Some(exit);
+        thread.join().unwrap();
     }
 }
 
 #[test]
-fn work_goes_on_while_workers_come_and_go() {
+fn all_records_are_processed_under_member_churn() {
     let records = env_count("TAFFRAIL_GROUP_RECORDS", 60_000);
     let changes = env_count("TAFFRAIL_GROUP_CHANGES", 12);
-    let directory = tempfile::tempdir().expect("a temporary directory can be made");
-    let groups = GroupConfig::new().session_timeout(PATIENCE).heartbeat_interval(Duration::from_millis(50));
-    let log = Log::builder(directory.path().join("data")).groups(groups).open().expect("it opens");
+    let directory = tempfile::tempdir().unwrap();
+    let groups = GroupConfig::new().session_timeout(MEMBER_TIMEOUT).heartbeat_interval(Duration::from_millis(50));
+    let log = Log::builder(directory.path().join("data")).groups(groups).open().unwrap();
     let config = TopicConfig::new().partitions(PARTITIONS).durability(Durability::Os);
-    log.create_topic(TOPIC, config).expect("it is new");
-    let work = Arc::new(Work {
+    log.create_topic(TOPIC, config).unwrap();
+    let shared = Arc::new(SharedState {
         processed: (0..records).map(|_| AtomicUsize::new(0)).collect(),
         distinct: AtomicU64::new(0),
         published: AtomicU64::new(0),
         owners: Mutex::new(BTreeMap::new()),
         members: Mutex::new(BTreeMap::new()),
-        began: Instant::now(),
-        is_over: AtomicBool::new(false),
-        taken_over: AtomicU64::new(0),
+        start: Instant::now(),
+        shutdown: AtomicBool::new(false),
+        takeovers: AtomicU64::new(0),
     });
-    let mut crew = Crew { log: log.clone(), work: Arc::clone(&work), threads: Vec::new(), hired: 0 };
-    (0..WORKERS).for_each(|_| crew.hire());
-    let producer = log.producer().open().expect("it opens");
-    let mut ends = [End::Lose, End::Drop, End::Close].into_iter().cycle();
-    let (mut by_key, mut next_change) = (BTreeMap::<u64, u64>::new(), 0);
-    for number in 0..records {
-        let key = number * number % KEYS;
-        let in_key = by_key.entry(key).or_default();
-        *in_key += 1;
-        let record = format!("{key}:{in_key}:{number}");
-        producer.send(TOPIC, Record::new(&record).key(&format!("key-{key}"))).expect("it is taken");
-        work.published.store(number + 1, Ordering::SeqCst);
-        if number >= next_change {
+    let mut pool = WorkerPool { log: log.clone(), shared: Arc::clone(&shared), threads: Vec::new(), spawned: 0 };
+    (0..WORKERS).for_each(|_| pool.spawn());
+    let producer = log.producer().open().unwrap();
+    let mut exit_modes = [ExitMode::Leak, ExitMode::Drop, ExitMode::Close].into_iter().cycle();
+    let (mut sequences, mut next_change) = (BTreeMap::<u64, u64>::new(), 0);
+    for record_id in 0..records {
+        let key = record_id * record_id % KEYS;
+        let sequence = sequences.entry(key).or_default();
+        *sequence += 1;
+        let record = format!("{key}:{sequence}:{record_id}");
+        producer.send(TOPIC, Record::new(&record).key(&format!("key-{key}"))).unwrap();
+        shared.published.store(record_id + 1, Ordering::SeqCst);
+        if record_id >= next_change {
             next_change += records / changes + 1;
-            if number > 0 {
-                crew.dismiss(ends.next().expect("there is always another"));
-                crew.hire();
+            if record_id > 0 {
+                pool.stop_oldest(exit_modes.next().unwrap());
+                pool.spawn();
             }
         }
-        work.wait_until(&log, |distinct| number < distinct + WINDOW);
+        shared.wait_until(&log, |distinct| record_id < distinct + MAX_BACKLOG);
     }
-    producer.flush().expect("everything is sent");
-    work.wait_until(&log, |distinct| distinct == records);
-    work.is_over.store(true, Ordering::SeqCst);
-    for (_, thread) in crew.threads {
-        thread.join().expect("it ends by itself");
+    producer.flush().unwrap();
+    shared.wait_until(&log, |distinct| distinct == records);
+    shared.shutdown.store(true, Ordering::SeqCst);
+    for (_, thread) in pool.threads {
+        thread.join().unwrap();
     }
-    let total: usize = work.processed.iter().map(|one| one.load(Ordering::SeqCst)).sum();
-    let taken_over = work.taken_over.load(Ordering::Relaxed);
+    let total: usize = shared.processed.iter().map(|count| count.load(Ordering::SeqCst)).sum();
+    let takeovers = shared.takeovers.load(Ordering::Relaxed);
     println!(
-        "{records} records, {} members, {taken_over} partitions taken over of those that were out, {} records twice, {:.1} s",
-        crew.hired,
+        "{records} records, {} members, {takeovers} partitions taken over from expired members, {} \
+             duplicates, {:.1} s",
+        pool.spawned,
         total as u64 - records,
-        work.began.elapsed().as_secs_f64()
+        shared.start.elapsed().as_secs_f64()
     );
-    assert!(taken_over > 0, "nobody was lost");
-    log.close().expect("it closes");
+    assert!(takeovers > 0, "expected a takeover from an expired member");
+    log.close().unwrap();
 }

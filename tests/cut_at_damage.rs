@@ -1,116 +1,121 @@
-//! Cutting a log at the damage is the natural repair where a copy has the rest. It was once refused, with the very error
-//! that it was to mend.
+//! Tests that a partition can be truncated at a corrupt batch.
+//!
+//! A replica repairs itself this way before it refetches the data, so the corruption must not make the truncation fail.
 
 use std::path::PathBuf;
 
 use taffrail::{
-    BatchBuilder, BatchHeader, Cleanup, Commits, Error, Force, MemoryStorage, Offset, Partition, PartitionConfig,
-    ReadOptions, Record, UpTo,
+    BatchBuilder, BatchHeader, CleanupPolicy, Error, HighWatermarkMode, MemoryStorage, Offset, Partition,
+    PartitionConfig, ReadLimit, ReadOptions, Record, TruncateMode,
 };
 
 fn open(storage: &MemoryStorage) -> Partition {
-    let config = PartitionConfig::new().segment_bytes(1_500).index_interval_bytes(200).commits(Commits::ByHost);
-    Partition::builder("data/wal-0").config(config).storage(storage.shared()).open().expect("opens")
+    let config = PartitionConfig::new()
+        .segment_bytes(1_500)
+        .index_interval_bytes(200)
+        .high_watermark_mode(HighWatermarkMode::Manual);
+    Partition::builder("data/wal-0").config(config).storage(storage.shared()).open().unwrap()
 }
 
 fn append(partition: &Partition) {
     let mut batch = BatchBuilder::new();
-    (0..2).for_each(|_| batch.push(&Record::new(&"v".repeat(100))).expect("small"));
-    partition.append(&mut batch).expect("taken").wait().expect("stored");
+    (0..2).for_each(|_| batch.push(&Record::new(&"v".repeat(100))).unwrap());
+    partition.append(&mut batch).unwrap().wait().unwrap();
 }
 
-/// A log of ten batches of two records, four in each full segment, and where each batch of the second segment begins.
-fn filled() -> (MemoryStorage, Partition, PathBuf, Vec<u64>) {
+/// Writes ten two-record batches. Also returns the second segment's path and the byte positions of its batches.
+fn setup() -> (MemoryStorage, Partition, PathBuf, Vec<u64>) {
     let storage = MemoryStorage::new(1);
     let partition = open(&storage);
     (0..10).for_each(|_| append(&partition));
     let is_log = |path: &PathBuf| path.extension().is_some_and(|extension| extension == "log");
-    let path = storage.paths().into_iter().filter(is_log).nth(1).expect("a second segment");
-    let bytes = storage.bytes_of(&path).expect("there");
-    let (mut at, mut positions) = (0, Vec::new());
-    while let Ok(header) = BatchHeader::parse(bytes.get(at..).unwrap_or_default()) {
-        positions.push(at as u64);
-        at += usize::try_from(header.size()).expect("fits");
+    let path = storage.paths().into_iter().filter(is_log).nth(1).unwrap();
+    let bytes = storage.contents(&path).unwrap();
+    let (mut position, mut positions) = (0, Vec::new());
+    while let Ok(header) = BatchHeader::parse(bytes.get(position..).unwrap_or_default()) {
+        positions.push(position as u64);
+        position += usize::try_from(header.size()).unwrap();
     }
     (storage, partition, path, positions)
 }
 
 fn read_all(partition: &Partition) -> Vec<u64> {
-    let mut at = partition.start();
-    let mut read = Vec::new();
-    while at < partition.end() {
-        let fetched = partition.try_read(at, ReadOptions::new().up_to(UpTo::LogEnd)).expect("sound");
-        read.extend(fetched.records().map(|record| record.offset().0));
-        at = fetched.next_offset();
+    let mut offset = partition.log_start_offset();
+    let mut offsets = Vec::new();
+    while offset < partition.log_end_offset() {
+        let fetched = partition.try_read(offset, ReadOptions::new().up_to(ReadLimit::LogEnd)).unwrap();
+        offsets.extend(fetched.records().map(|record| record.offset().0));
+        offset = fetched.next_offset();
     }
-    read
+    offsets
 }
 
 #[test]
-fn a_cut_at_damage_ends_the_log_with_the_last_sound_batch() {
-    let (_, partition, path, positions) = filled();
-    let first: u64 = path.file_stem().and_then(|stem| stem.to_str()).expect("digits").parse().expect("digits");
+fn truncation_at_corruption_keeps_preceding_batches() {
+    let (_, partition, path, positions) = setup();
+    let first: u64 = path.file_stem().and_then(|stem| stem.to_str()).unwrap().parse().unwrap();
     drop(partition);
-    // A payload, the length, the last offset delta, the base offset, the checksum.
+    // Corrupt the payload, length, last offset delta (twice), base offset and checksum.
     for (byte, bit) in [(80, 1), (11, 2), (26, 0), (26, 4), (7, 1), (17, 3)] {
-        for (number, offset) in [(1, 2), (1, 3), (0, 0), (0, 1)] {
+        for (batch_index, offset) in [(1, 2), (1, 3), (0, 0), (0, 1)] {
             for reopened in [false, true] {
-                let (storage, mut partition, path, _) = filled();
-                let expected = Offset(first + 2 * number);
-                storage.flip_bit(&path, positions[usize::try_from(number).expect("small")] + byte, bit).expect("there");
+                let (storage, mut partition, path, _) = setup();
+                let expected = Offset(first + 2 * batch_index);
+                storage.flip_bit(&path, positions[usize::try_from(batch_index).unwrap()] + byte, bit).unwrap();
                 if reopened {
-                    partition.close().expect("closes");
+                    partition.close().unwrap();
                     partition = open(&storage);
                 }
-                let cut = partition.truncate_from(Offset(first + offset), Force::Yes);
-                let story = format!("byte {byte} of batch {number}, cut from {offset}, reopened {reopened}");
-                assert_eq!(cut.expect(&story), expected, "{story}");
-                assert_eq!(read_all(&partition), (0..expected.0).collect::<Vec<_>>(), "{story}");
+                let result = partition.truncate_to(Offset(first + offset), TruncateMode::Force);
+                let context =
+                    format!("byte {byte} of batch {batch_index}, truncated to {offset}, reopened: {reopened}");
+                assert_eq!(result.expect(&context), expected, "{context}");
+                assert_eq!(read_all(&partition), (0..expected.0).collect::<Vec<_>>(), "{context}");
                 append(&partition);
-                partition.close().expect("closes");
-                assert_eq!(read_all(&open(&storage)), (0..expected.0 + 2).collect::<Vec<_>>(), "{story}");
+                partition.close().unwrap();
+                assert_eq!(read_all(&open(&storage)), (0..expected.0 + 2).collect::<Vec<_>>(), "{context}");
             }
         }
     }
 }
 
 #[test]
-fn what_is_not_forced_stays_below_the_high_watermark() {
-    let (storage, partition, path, positions) = filled();
-    partition.commit_to(partition.end()).expect("in the log");
-    storage.flip_bit(&path, positions[1] + 80, 1).expect("there");
-    let refused = partition.truncate_from(Offset(11), Force::No);
-    assert!(matches!(refused, Err(Error::BelowHighWatermark { .. })), "{refused:?}");
+fn unforced_truncation_at_corruption_respects_high_watermark() {
+    let (storage, partition, path, positions) = setup();
+    partition.advance_high_watermark(partition.log_end_offset()).unwrap();
+    storage.flip_bit(&path, positions[1] + 80, 1).unwrap();
+    let result = partition.truncate_to(Offset(11), TruncateMode::UncommittedOnly);
+    assert!(matches!(result, Err(Error::BelowHighWatermark { .. })), "{result:?}");
 }
 
-/// The power took the front of a last, unsynced batch, its base offset with it, which no checksum covers. In a log that
-/// may have gaps it was believed, and the synced batch before it was cut as the one that is wrong.
+/// A power loss can zero the base offset of the last unsynced batch, which the checksum does not cover. Even if the log
+/// may have offset gaps, recovery must discard that batch and keep the synced batch before it.
 #[test]
-fn a_half_written_last_batch_contradicts_nobody() {
+fn torn_base_offset_does_not_invalidate_previous_batch() {
     for records in 1..4 {
         let storage = MemoryStorage::new(1);
-        let config = PartitionConfig::new().cleanup(Cleanup::Compact);
+        let config = PartitionConfig::new().cleanup_policy(CleanupPolicy::Compact);
         let open = |storage: &MemoryStorage| {
             let builder = Partition::builder("data/wal-0").config(config.clone());
-            builder.storage(storage.shared()).open().expect("opens")
+            builder.storage(storage.shared()).open().unwrap()
         };
         let partition = open(&storage);
         let append = |count: u64| {
             let mut batch = BatchBuilder::new();
-            (0..count).for_each(|_| batch.push(&Record::new("v").key("k")).expect("small"));
-            partition.append(&mut batch).expect("taken").offsets.start
+            (0..count).for_each(|_| batch.push(&Record::new("v").key("k")).unwrap());
+            partition.append(&mut batch).unwrap().offsets.start
         };
         append(records);
-        partition.sync().expect("synced");
+        partition.sync().unwrap();
         append(2);
         let storage = storage.kill();
-        let log = "data/wal-0/00000000000000000000.log";
-        let mut bytes = storage.bytes_of(log).expect("there").to_vec();
-        let second = usize::try_from(BatchHeader::parse(&bytes).expect("sound").size()).expect("small");
+        let segment_path = "data/wal-0/00000000000000000000.log";
+        let mut bytes = storage.contents(segment_path).unwrap().to_vec();
+        let second = usize::try_from(BatchHeader::parse(&bytes).unwrap().size()).unwrap();
         bytes[second..second + 8].fill(0);
-        storage.set_bytes(log, &bytes).expect("there");
+        storage.set_contents(segment_path, &bytes).unwrap();
         let partition = open(&storage);
-        assert_eq!(partition.end(), Offset(records), "{:?}", partition.recovery());
-        assert_eq!(partition.recovery().lost, None);
+        assert_eq!(partition.log_end_offset(), Offset(records), "{:?}", partition.recovery());
+        assert_eq!(partition.recovery().lost_offsets, None);
     }
 }

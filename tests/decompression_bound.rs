@@ -1,4 +1,5 @@
-//! What a reader would not decompress is not appended: it would be acknowledged, and never be read.
+//! Tests that the decompressed size limit also applies to appends. Otherwise a batch could be acknowledged but never
+//! read.
 #![cfg(feature = "lz4")]
 
 use taffrail::{
@@ -7,23 +8,23 @@ use taffrail::{
 
 fn batch(bytes: usize, compression: Compression) -> BatchBuilder {
     let mut batch = BatchBuilder::new().compression(compression);
-    batch.push(&Record::new(&vec![7; bytes])).expect("small");
+    batch.push(&Record::new(&vec![7; bytes])).unwrap();
     batch
 }
 
-/// A batch whose records take so many bytes.
-fn records_of(bytes: usize) -> BatchBuilder {
+/// Returns an LZ4 batch whose records total exactly `bytes` bytes before compression.
+fn batch_of_size(bytes: usize) -> BatchBuilder {
     let found = (0..bytes).map(|length| batch(length, Compression::Lz4)).find(|batch| batch.size_bytes() == 61 + bytes);
-    found.expect("one length makes it")
+    found.unwrap()
 }
 
-fn config(bound: usize) -> PartitionConfig {
-    PartitionConfig::new().decompressed_bytes_max(bound)
+fn config(limit: usize) -> PartitionConfig {
+    PartitionConfig::new().max_decompressed_bytes(limit)
 }
 
-fn partition(bound: usize) -> Partition {
+fn open(limit: usize) -> Partition {
     let storage = MemoryStorage::new(1).shared();
-    Partition::builder("wal-0").config(config(bound)).storage(storage).open().expect("opens")
+    Partition::builder("wal-0").config(config(limit)).storage(storage).open().unwrap()
 }
 
 fn read(partition: &Partition, offset: u64) -> Result<usize, Error> {
@@ -31,38 +32,38 @@ fn read(partition: &Partition, offset: u64) -> Result<usize, Error> {
 }
 
 #[test]
-fn the_bound_holds_to_the_byte_and_nothing_is_appended_beyond_it() {
-    let partition = partition(1000);
-    let _ = partition.append(&mut records_of(1000)).expect("inside");
-    let mut beyond = records_of(1001);
-    let refused = partition.append(&mut beyond).map(drop);
-    assert!(matches!(refused, Err(Error::DecompressionBound { codec: "lz4", limit: 1000 })), "{refused:?}");
-    assert_eq!((partition.end(), beyond.len()), (Offset(1), 1), "the builder keeps its records");
-    let _ = partition.append(&mut batch(5000, Compression::None)).expect("nothing is to be decompressed");
-    partition.sync().expect("synced");
-    assert_eq!([0, 1].map(|offset| read(&partition, offset).expect("readable")), [1, 1]);
+fn append_enforces_exact_decompression_limit() {
+    let partition = open(1000);
+    let _ = partition.append(&mut batch_of_size(1000)).unwrap();
+    let mut oversized = batch_of_size(1001);
+    let result = partition.append(&mut oversized).map(drop);
+    assert!(matches!(result, Err(Error::DecompressedSizeExceeded { codec: "lz4", limit: 1000 })), "{result:?}");
+    assert_eq!((partition.log_end_offset(), oversized.len()), (Offset(1), 1), "the builder keeps its records");
+    let _ = partition.append(&mut batch(5000, Compression::None)).unwrap();
+    partition.sync().unwrap();
+    assert_eq!([0, 1].map(|offset| read(&partition, offset).unwrap()), [1, 1]);
 }
 
-/// Whoever raises the bound because an error says so appends and reads at once, in the segment that is there.
+/// The new limit also applies to existing segments.
 #[test]
-fn another_bound_holds_at_once() {
-    let partition = partition(1000);
-    partition.set_config(config(2000)).expect("changed");
-    partition.append(&mut records_of(1500)).expect("inside").wait().expect("stored");
-    assert_eq!(read(&partition, 0).expect("readable"), 1);
-    partition.set_config(config(1000)).expect("changed");
-    assert!(matches!(read(&partition, 0), Err(Error::DecompressionBound { limit: 1000, .. })));
-    partition.set_config(config(1500)).expect("changed");
-    assert_eq!(read(&partition, 0).expect("readable"), 1);
+fn changed_limit_applies_immediately() {
+    let partition = open(1000);
+    partition.set_config(config(2000)).unwrap();
+    partition.append(&mut batch_of_size(1500)).unwrap().wait().unwrap();
+    assert_eq!(read(&partition, 0).unwrap(), 1);
+    partition.set_config(config(1000)).unwrap();
+    assert!(matches!(read(&partition, 0), Err(Error::DecompressedSizeExceeded { limit: 1000, .. })));
+    partition.set_config(config(1500)).unwrap();
+    assert_eq!(read(&partition, 0).unwrap(), 1);
 }
 
-/// A copy takes what its leader has.
+/// A follower must accept every batch that its leader accepted.
 #[test]
-fn batches_of_a_replica_are_taken_as_they_are() {
-    let (leader, copy) = (partition(2000), partition(1000));
-    let mut sealed = records_of(1500);
-    let bytes = sealed.encode().expect("sealed").to_vec();
-    let _ = leader.append(&mut sealed).expect("inside");
-    let _ = copy.append_replica(&bytes, copy.leader_epoch()).expect("taken");
-    assert_eq!(copy.end(), Offset(1));
+fn follower_append_ignores_limit() {
+    let (leader, follower) = (open(2000), open(1000));
+    let mut builder = batch_of_size(1500);
+    let bytes = builder.encode().unwrap().to_vec();
+    let _ = leader.append(&mut builder).unwrap();
+    let _ = follower.append_as_follower(&bytes, follower.leader_epoch()).unwrap();
+    assert_eq!(follower.log_end_offset(), Offset(1));
 }

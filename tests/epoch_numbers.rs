@@ -1,147 +1,143 @@
-//! The number of a leader epoch is given once, whatever happens to its records: readers and other copies tell by it that
-//! records are not those that they knew (KIP-320).
+//! Tests that a leader epoch is never reused, even if all of its records are lost. Readers and followers rely on epochs
+//! to detect log truncation (KIP-320).
 
 #[path = "support/wal.rs"]
 mod wal;
 
-use taffrail::{Commits, Force, LeaderEpoch, MemoryStorage, Offset, Partition, PartitionConfig};
-use wal::{append, append_replica, append_unsynced, config, open, replica};
+use taffrail::{HighWatermarkMode, LeaderEpoch, MemoryStorage, Offset, Partition, PartitionConfig, TruncateMode};
+use wal::{append, append_as_follower, append_unsynced, config, leader_batch, open};
 
-fn by_host() -> PartitionConfig {
-    config().commits(Commits::ByHost)
+fn manual_commit_config() -> PartitionConfig {
+    config().high_watermark_mode(HighWatermarkMode::Manual)
 }
 
-/// How a partition comes to be opened again.
-const ENDS: [&str; 3] = ["closed", "killed", "reopened"];
+/// The ways in which [`restart`] can restart a partition.
+const RESTART_KINDS: [&str; 3] = ["closed", "killed", "reopened"];
 
-fn open_again(storage: &MemoryStorage, partition: Partition, end: &str, config: PartitionConfig) -> Partition {
-    match end {
-        "closed" => partition.close().expect("closed"),
+fn restart(storage: &MemoryStorage, partition: Partition, kind: &str, config: PartitionConfig) -> Partition {
+    match kind {
+        "closed" => partition.close().unwrap(),
         "killed" => return open(&storage.kill(), config),
         _ => {
-            partition.reopen().expect("reopened");
+            partition.reopen().unwrap();
             return partition;
         }
     }
     open(storage, config)
 }
 
-/// A cut below what readers had seen took the latest epoch along, and the records that came there got its number, at
-/// once or after the next open: nobody noticed that they were others.
+/// If the replacement records reused the truncated epoch, immediately or after a restart, readers could not detect the
+/// truncation.
 #[test]
-fn a_forced_cut_begins_an_epoch() {
-    for end in ENDS {
+fn forced_truncation_starts_new_epoch() {
+    for kind in RESTART_KINDS {
         let storage = MemoryStorage::new(1);
         let partition = open(&storage, config());
         append(&partition, 10, "a");
         let storage = storage.kill();
         let partition = open(&storage, config());
         append(&partition, 10, "seen");
-        assert_eq!(partition.epoch_end(LeaderEpoch(1)), Some((LeaderEpoch(1), Offset(20))));
-        partition.truncate_from(Offset(10), Force::Yes).expect("truncated");
-        let begun = partition.leader_epoch();
-        assert!(begun > LeaderEpoch(1), "{end}");
-        assert_eq!(partition.epoch_end(LeaderEpoch(1)), Some((LeaderEpoch(0), Offset(10))), "{end}");
-        let partition = open_again(&storage, partition, end, config());
-        assert!(partition.leader_epoch() >= begun, "{end}");
+        assert_eq!(partition.end_offset_for_epoch(LeaderEpoch(1)), Some((LeaderEpoch(1), Offset(20))));
+        partition.truncate_to(Offset(10), TruncateMode::Force).unwrap();
+        let new_epoch = partition.leader_epoch();
+        assert!(new_epoch > LeaderEpoch(1), "{kind}");
+        assert_eq!(partition.end_offset_for_epoch(LeaderEpoch(1)), Some((LeaderEpoch(0), Offset(10))), "{kind}");
+        let partition = restart(&storage, partition, kind, config());
+        assert!(partition.leader_epoch() >= new_epoch, "{kind}");
         append(&partition, 10, "other");
-        assert_eq!(partition.epoch_end(LeaderEpoch(1)), Some((LeaderEpoch(0), Offset(10))), "{end}");
+        assert_eq!(partition.end_offset_for_epoch(LeaderEpoch(1)), Some((LeaderEpoch(0), Offset(10))), "{kind}");
     }
 }
 
-/// The same where no epoch ends: the cut lies within the records of the latest one.
 #[test]
-fn a_forced_cut_within_an_epoch_begins_another() {
+fn forced_truncation_within_epoch_starts_new_epoch() {
     let partition = open(&MemoryStorage::new(1), config());
     append(&partition, 5, "a");
     append(&partition, 5, "seen");
-    partition.truncate_from(Offset(5), Force::Yes).expect("truncated");
+    partition.truncate_to(Offset(5), TruncateMode::Force).unwrap();
     append(&partition, 5, "other");
     assert_eq!(partition.leader_epoch(), LeaderEpoch(1));
-    assert_eq!(partition.epoch_end(LeaderEpoch(0)), Some((LeaderEpoch(0), Offset(5))));
+    assert_eq!(partition.end_offset_for_epoch(LeaderEpoch(0)), Some((LeaderEpoch(0), Offset(5))));
 }
 
-/// What nobody has seen is taken back without a new epoch.
 #[test]
-fn a_cut_that_nobody_sees_begins_none() {
+fn truncating_uncommitted_records_keeps_epoch() {
     let storage = MemoryStorage::new(1);
     let partition = open(&storage, config());
     append(&partition, 5, "a");
     append_unsynced(&partition, 5, "b");
-    partition.truncate_from(Offset(5), Force::No).expect("not stored yet");
+    partition.truncate_to(Offset(5), TruncateMode::UncommittedOnly).unwrap();
     assert_eq!(partition.leader_epoch(), LeaderEpoch(0));
 }
 
-/// An epoch whose records were all cut off was forgotten by the next open, and begun again.
 #[test]
-fn the_epoch_of_what_was_cut_off_is_not_begun_again() {
-    for end in ENDS {
-        for commits in [Commits::ByHost, Commits::WhenStored] {
-            for to in [0, 4] {
-                let config = || config().commits(commits);
+fn truncated_epoch_is_not_reused() {
+    for kind in RESTART_KINDS {
+        for mode in [HighWatermarkMode::Manual, HighWatermarkMode::Automatic] {
+            for target in [0, 4] {
+                let config = || config().high_watermark_mode(mode);
                 let storage = MemoryStorage::new(1);
                 let partition = open(&storage, config());
                 append(&partition, 4, "a");
-                partition.begin_epoch(LeaderEpoch(5)).expect("later");
+                partition.begin_leader_epoch(LeaderEpoch(5)).unwrap();
                 append(&partition, 4, "b");
-                partition.truncate_from(Offset(to), Force::Yes).expect("truncated");
-                let partition = open_again(&storage, partition, end, config());
-                assert!(partition.leader_epoch() >= LeaderEpoch(5), "{end}, {commits:?}, cut to {to}");
-                partition.begin_epoch(LeaderEpoch(5)).expect_err("it was begun");
-                partition.begin_epoch(LeaderEpoch(9)).expect("later");
+                partition.truncate_to(Offset(target), TruncateMode::Force).unwrap();
+                let partition = restart(&storage, partition, kind, config());
+                assert!(partition.leader_epoch() >= LeaderEpoch(5), "{kind}, {mode:?}, truncated to {target}");
+                partition.begin_leader_epoch(LeaderEpoch(5)).unwrap_err();
+                partition.begin_leader_epoch(LeaderEpoch(9)).unwrap();
             }
         }
     }
 }
 
-/// The same for an epoch whose records a loss of power took, and for one that gave way to another copy's records.
+/// Covers an epoch whose records were lost in a power failure, and an empty epoch that a leader's records replaced.
 #[test]
-fn an_epoch_without_records_is_not_begun_again() {
+fn empty_epoch_is_not_reused() {
     let mut lost = 0;
     for seed in 0..32 {
         let storage = MemoryStorage::new(seed);
-        let partition = open(&storage, by_host());
+        let partition = open(&storage, manual_commit_config());
         append(&partition, 2, "a");
         append_unsynced(&partition, 2, "b");
-        partition.begin_epoch(LeaderEpoch(5)).expect("later");
+        partition.begin_leader_epoch(LeaderEpoch(5)).unwrap();
         append_unsynced(&partition, 2, "c");
         let storage = storage.crash(seed);
-        let partition = open(&storage, by_host());
-        lost += u32::from(partition.end() < Offset(4));
-        // What the first open knew the second knows too.
-        let partition = open_again(&storage, partition, "killed", by_host());
-        assert_eq!(partition.leader_epoch(), LeaderEpoch(5), "seed {seed}, end {}", partition.end());
+        let partition = open(&storage, manual_commit_config());
+        lost += u32::from(partition.log_end_offset() < Offset(4));
+        // The epoch must also survive a second recovery.
+        let partition = restart(&storage, partition, "killed", manual_commit_config());
+        assert_eq!(partition.leader_epoch(), LeaderEpoch(5), "seed {seed}, end {}", partition.log_end_offset());
     }
     assert!(lost > 0);
-    for end in ENDS {
+    for kind in RESTART_KINDS {
         let storage = MemoryStorage::new(1);
-        let partition = open(&storage, by_host());
+        let partition = open(&storage, manual_commit_config());
         append(&partition, 2, "a");
-        partition.begin_epoch(LeaderEpoch(5)).expect("later");
-        append_replica(&partition, &replica(2, "b", 3)).expect("epoch 5 has no record");
-        let partition = open_again(&storage, partition, end, by_host());
-        assert_eq!(partition.leader_epoch(), LeaderEpoch(5), "{end}");
-        assert_eq!(partition.epoch_end(LeaderEpoch(3)), Some((LeaderEpoch(3), Offset(3))), "{end}");
-        assert_eq!(partition.epoch_end(LeaderEpoch(5)), None, "{end}: no record has it");
+        partition.begin_leader_epoch(LeaderEpoch(5)).unwrap();
+        append_as_follower(&partition, &leader_batch(2, "b", 3)).unwrap();
+        let partition = restart(&storage, partition, kind, manual_commit_config());
+        assert_eq!(partition.leader_epoch(), LeaderEpoch(5), "{kind}");
+        assert_eq!(partition.end_offset_for_epoch(LeaderEpoch(3)), Some((LeaderEpoch(3), Offset(3))), "{kind}");
+        assert_eq!(partition.end_offset_for_epoch(LeaderEpoch(5)), None, "{kind}: epoch 5 has no records");
     }
 }
 
-/// A follower that is told to cut where its log ends forgets the epoch that it had begun there, so that the next fetch
-/// names the epoch of its last record; the number stays given.
+/// The follower's next fetch must carry the epoch of its last record. The removed epoch still counts as used.
 #[test]
-fn a_cut_at_the_end_takes_an_epoch_without_records_away() {
-    for end in ENDS {
+fn truncation_at_log_end_removes_empty_epoch() {
+    for kind in RESTART_KINDS {
         let storage = MemoryStorage::new(1);
-        let partition = open(&storage, by_host());
+        let partition = open(&storage, manual_commit_config());
         append(&partition, 2, "a");
-        partition.begin_epoch(LeaderEpoch(5)).expect("later");
-        assert_eq!(partition.epoch_end(LeaderEpoch(5)), Some((LeaderEpoch(5), Offset(2))));
-        assert_eq!(partition.truncate_from(Offset(2), Force::No).expect("nothing to cut"), Offset(2));
-        assert_eq!(partition.epoch_end(LeaderEpoch(5)), None);
-        let partition = open_again(&storage, partition, end, by_host());
-        assert_eq!(partition.leader_epoch(), LeaderEpoch(5), "{end}");
+        partition.begin_leader_epoch(LeaderEpoch(5)).unwrap();
+        assert_eq!(partition.end_offset_for_epoch(LeaderEpoch(5)), Some((LeaderEpoch(5), Offset(2))));
+        assert_eq!(partition.truncate_to(Offset(2), TruncateMode::UncommittedOnly).unwrap(), Offset(2));
+        assert_eq!(partition.end_offset_for_epoch(LeaderEpoch(5)), None);
+        let partition = restart(&storage, partition, kind, manual_commit_config());
+        assert_eq!(partition.leader_epoch(), LeaderEpoch(5), "{kind}");
         append(&partition, 2, "b");
-        assert_eq!(partition.epoch_end(LeaderEpoch(5)), Some((LeaderEpoch(5), Offset(4))), "{end}");
-        assert_eq!(partition.epoch_end(LeaderEpoch(0)), Some((LeaderEpoch(0), Offset(2))), "{end}");
+        assert_eq!(partition.end_offset_for_epoch(LeaderEpoch(5)), Some((LeaderEpoch(5), Offset(4))), "{kind}");
+        assert_eq!(partition.end_offset_for_epoch(LeaderEpoch(0)), Some((LeaderEpoch(0), Offset(2))), "{kind}");
     }
 }

@@ -1,4 +1,4 @@
-//! The example that counts every flight once, killed as often as `TAFFRAIL_LOG_KILLS` says (3).
+//! Runs the `exactly_once` example, killing its processor `TAFFRAIL_LOG_KILLS` times (default 3).
 
 mod support;
 
@@ -13,25 +13,25 @@ use std::process::Command;
 
 use example::exactly_once;
 
-const CHILD: &str = "TAFFRAIL_EXACTLY_ONCE_CHILD";
-const TEST: &str = "every_flight_is_counted_once_however_often_its_counter_is_killed";
-const FLIGHTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/examples/data/flights.jsonl");
+const CHILD_ENV: &str = "TAFFRAIL_EXACTLY_ONCE_CHILD";
+const TEST_NAME: &str = "flights_are_counted_exactly_once_across_kills";
+const FLIGHTS_PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/examples/data/flights.jsonl");
 
 #[test]
-fn every_flight_is_counted_once_however_often_its_counter_is_killed() {
-    if let Ok(directory) = std::env::var(CHILD) {
-        exactly_once::count(Path::new(&directory)).expect("it counts until it is killed");
+fn flights_are_counted_exactly_once_across_kills() {
+    if let Ok(directory) = std::env::var(CHILD_ENV) {
+        exactly_once::run_processor(Path::new(&directory)).unwrap();
         return;
     }
-    let home = tempfile::tempdir().expect("a temporary directory");
-    let child = |directory: &Path| {
-        let mut child = Command::new(std::env::current_exe().expect("a test knows its own file"));
-        child.args([TEST, "--exact", "--nocapture"]).env(CHILD, directory);
-        child
+    let temp_dir = tempfile::tempdir().unwrap();
+    let child_command = |directory: &Path| {
+        let mut command = Command::new(std::env::current_exe().unwrap());
+        command.args([TEST_NAME, "--exact", "--nocapture"]).env(CHILD_ENV, directory);
+        command
     };
     let rounds = support::env_count("TAFFRAIL_LOG_KILLS", 3);
-    let proof = exactly_once::run(Path::new(FLIGHTS), &home.path().join("log"), rounds, &child);
-    let proof = proof.expect("every flight is counted once");
-    assert_eq!((proof.flights, proof.carriers), (6099, 15), "{proof}");
-    assert!(proof.written > proof.committed, "some were given up: {proof}");
+    let summary = exactly_once::run(Path::new(FLIGHTS_PATH), &temp_dir.path().join("log"), rounds, &child_command);
+    let summary = summary.unwrap();
+    assert_eq!((summary.flights, summary.carriers), (6099, 15), "{summary}");
+    assert!(summary.written > summary.committed, "expected some aborted results: {summary}");
 }

@@ -1,16 +1,18 @@
-//! The disk fails at every operation, one at a time: no space, an I/O error, a short write, a failed sync. The call
-//! that ran into it says so; nothing that was acknowledged is lost; after a reopen the partition goes on.
+//! Injects a fault at each storage operation in turn: a full disk, an I/O error, a short write or a failed sync.
+//!
+//! The affected call must return an error, acknowledged records must survive, and the partition must work again after a
+//! retry or reopen.
 
-#[path = "support/ledger.rs"]
-mod ledger;
+#[path = "support/oracle.rs"]
+mod oracle;
 
 use std::sync::{Arc, Barrier};
 use std::time::Duration;
 
-use ledger::{Ledger, content};
+use oracle::{Oracle, read_content};
 use taffrail::{
-    BatchBuilder, Clock, Durability, Error, ErrorKind, Fault, Force, ManualClock, MemoryStorage, Offset, OperationKind,
-    Partition, PartitionConfig, ReadOptions, Record, Result, Retention, Timestamp,
+    BatchBuilder, Clock, Durability, Error, ErrorKind, Fault, ManualClock, MemoryStorage, Offset, OperationKind,
+    Partition, PartitionConfig, ReadOptions, Record, Result, Retention, Timestamp, TruncateMode,
 };
 
 const DIRECTORY: &str = "data/wal-0";
@@ -26,59 +28,58 @@ fn open(storage: &MemoryStorage, durability: Durability) -> Result<Partition> {
     Partition::builder(DIRECTORY).config(config).storage(storage.shared()).clock(clock).open()
 }
 
-/// One step of the workload, which is tried again where it fails. After a failure that poisons, the partition is
-/// reopened.
-struct Steps {
+/// A workload that retries failed steps and reopens the partition when it is poisoned.
+struct Workload {
     storage: MemoryStorage,
     durability: Durability,
-    ledger: Ledger,
+    oracle: Oracle,
     failures: u64,
 }
 
-impl Steps {
-    fn until_it_works<T>(&mut self, partition: &Partition, mut step: impl FnMut(&Partition) -> Result<T>) -> T {
+impl Workload {
+    fn retry<T>(&mut self, partition: &Partition, mut step: impl FnMut(&Partition) -> Result<T>) -> T {
         for _ in 0..4 {
             match step(partition) {
-                Ok(done) => return done,
+                Ok(value) => return value,
                 Err(error) => self.recover(partition, &error),
             }
         }
-        panic!("a fault that comes once is met four times");
+        panic!("a one-shot fault caused four failures");
     }
 
     fn recover(&mut self, partition: &Partition, error: &Error) {
         self.failures += 1;
         match error.kind() {
-            ErrorKind::Reopen => {
+            ErrorKind::Poisoned => {
                 while partition.reopen().is_err() {
                     self.failures += 1;
-                    assert!(self.failures < 10, "it never reopens");
+                    assert!(self.failures < 10, "reopen keeps failing");
                 }
             }
-            ErrorKind::Retry => {}
-            kind => panic!("a failing disk is {kind:?}: {error}"),
+            ErrorKind::Retriable => {}
+            kind => panic!("unexpected error kind {kind:?} for a disk fault: {error}"),
         }
-        self.ledger.check(partition);
+        self.oracle.check(partition);
     }
 
     fn append(&mut self, partition: &Partition, records: u64, bytes: usize) {
         for _ in 0..4 {
-            let (mut batch, values) = self.ledger.batch(records, bytes);
-            self.ledger.attempt(partition.end(), &values);
-            let outcome = partition.append(&mut batch).and_then(|appended| {
-                let at = appended.offsets.start;
-                appended.wait().map(|()| at)
+            let (mut batch, values) = self.oracle.next_batch(records, bytes);
+            self.oracle.record_attempt(partition.log_end_offset(), &values);
+            let result = partition.append(&mut batch).and_then(|appended| {
+                let base_offset = appended.offsets.start;
+                appended.wait().map(|()| base_offset)
             });
-            match outcome {
-                Ok(at) => {
-                    self.ledger.acknowledge(at, &values);
-                    self.ledger.look(partition);
+            match result {
+                Ok(base_offset) => {
+                    self.oracle.record_ack(base_offset, &values);
+                    self.oracle.observe(partition);
                     return;
                 }
                 Err(error) => self.recover(partition, &error),
             }
         }
-        panic!("a fault that comes once is met four times");
+        panic!("a one-shot fault caused four failures");
     }
 
     fn open(&mut self) -> Partition {
@@ -88,7 +89,7 @@ impl Steps {
                 Err(_) => self.failures += 1,
             }
         }
-        panic!("a fault that comes once is met four times");
+        panic!("a one-shot fault caused four failures");
     }
 
     fn run(&mut self) {
@@ -98,69 +99,72 @@ impl Steps {
             self.append(&partition, 1, 40);
             self.append(&partition, 3, 100);
             self.append(&partition, 1, 300);
-            let (mut batch, values) = self.ledger.batch(1, 200);
-            self.ledger.attempt(partition.end(), &values);
+            let (mut batch, values) = self.oracle.next_batch(1, 200);
+            self.oracle.record_attempt(partition.log_end_offset(), &values);
             if partition.append(&mut batch).is_err() && partition.sync().is_err() {
                 while partition.reopen().is_err() {}
             }
-            let cut = partition.high_watermark();
-            self.until_it_works(&partition, |partition| {
-                partition.truncate_from(cut.min(partition.end()), Force::No).map(drop).or_else(|error| match error {
-                    // A reopen has made it visible meanwhile.
-                    Error::BelowHighWatermark { .. } => Ok(()),
-                    other => Err(other),
-                })
+            let target = partition.high_watermark();
+            self.retry(&partition, |partition| {
+                partition
+                    .truncate_to(target.min(partition.log_end_offset()), TruncateMode::UncommittedOnly)
+                    .map(drop)
+                    .or_else(|error| match error {
+                        // A reopen has committed the batch in the meantime.
+                        Error::BelowHighWatermark { .. } => Ok(()),
+                        other => Err(other),
+                    })
             });
             self.append(&partition, 2, 70);
             clock.advance(Duration::from_secs(2));
-            self.ledger.start_at_most = partition.end().0;
-            self.until_it_works(&partition, |partition| partition.maintain(clock.now()));
-            self.ledger.start_at_least = partition.start().0;
+            self.oracle.max_log_start = partition.log_end_offset().0;
+            self.retry(&partition, |partition| partition.maintain(clock.now()));
+            self.oracle.min_log_start = partition.log_start_offset().0;
         }
-        self.ledger.check(&partition);
+        self.oracle.check(&partition);
         drop(partition.close());
         let partition = self.open();
-        self.ledger.check(&partition);
+        self.oracle.check(&partition);
     }
 }
 
-fn every_operation(durability: Durability, fault: Fault) {
+fn inject_at_every_operation(durability: Durability, fault: Fault) {
     let run = |fail_at: Option<u64>| {
         let storage = MemoryStorage::new(fail_at.unwrap_or_default());
-        if let Some(number) = fail_at {
-            storage.fail_at(number, fault);
+        if let Some(operation) = fail_at {
+            storage.fail_at(operation, fault);
         }
-        let mut steps = Steps { storage, durability, ledger: Ledger::default(), failures: 0 };
-        steps.run();
-        (steps.storage.operations(), steps.failures)
+        let mut workload = Workload { storage, durability, oracle: Oracle::default(), failures: 0 };
+        workload.run();
+        (workload.storage.operation_count(), workload.failures)
     };
     let (total, failures) = run(None);
-    assert_eq!(failures, 0, "without a fault nothing fails");
-    let met: u64 = (0..total).map(|number| run(Some(number)).1).sum();
-    assert!(met > 10, "{fault:?} was met {met} times only");
+    assert_eq!(failures, 0, "the workload failed without a fault");
+    let total_failures: u64 = (0..total).map(|operation| run(Some(operation)).1).sum();
+    assert!(total_failures > 10, "{fault:?} caused only {total_failures} failures");
 }
 
 #[test]
-fn no_space() {
-    every_operation(Durability::Sync, Fault::NoSpace);
-    every_operation(Durability::Os, Fault::NoSpace);
+fn recovers_from_full_disk() {
+    inject_at_every_operation(Durability::Sync, Fault::NoSpace);
+    inject_at_every_operation(Durability::Os, Fault::NoSpace);
 }
 
 #[test]
-fn io_errors() {
-    every_operation(Durability::Sync, Fault::Io);
-    every_operation(Durability::Os, Fault::Io);
+fn recovers_from_io_errors() {
+    inject_at_every_operation(Durability::Sync, Fault::Io);
+    inject_at_every_operation(Durability::Os, Fault::Io);
 }
 
 #[test]
-fn short_writes() {
-    every_operation(Durability::Sync, Fault::ShortWrite(7));
-    every_operation(Durability::Os, Fault::ShortWrite(7));
+fn recovers_from_short_writes() {
+    inject_at_every_operation(Durability::Sync, Fault::ShortWrite(7));
+    inject_at_every_operation(Durability::Os, Fault::ShortWrite(7));
 }
 
 #[test]
-fn failed_syncs() {
-    every_operation(Durability::Sync, Fault::SyncFails);
+fn recovers_from_failed_syncs() {
+    inject_at_every_operation(Durability::Sync, Fault::SyncFailure);
 }
 
 fn append(partition: &Partition, value: &str) -> Result<Offset> {
@@ -171,97 +175,95 @@ fn append(partition: &Partition, value: &str) -> Result<Offset> {
     appended.wait().map(|()| offset)
 }
 
-fn fail_the_next_sync(storage: &MemoryStorage) {
-    storage.fail_when(|operation| (operation.kind == OperationKind::Sync).then_some(Fault::SyncFails));
+fn fail_syncs(storage: &MemoryStorage) {
+    storage.fail_when(|operation| (operation.kind == OperationKind::Sync).then_some(Fault::SyncFailure));
 }
 
-/// A failed sync fences: whoever writes, waits or closes gets the failure, readers go on.
+/// Writes and syncs fail while the partition is poisoned, but reads still work.
 #[test]
-fn a_failed_sync_fences_until_reopen() {
+fn failed_sync_poisons_until_reopen() {
     let storage = MemoryStorage::new(1);
-    let partition = open(&storage, Durability::Sync).expect("it opens");
-    append(&partition, "safe").expect("stored");
-    fail_the_next_sync(&storage);
-    let error = append(&partition, "lost or not").expect_err("the sync fails");
-    assert_eq!(error.kind(), ErrorKind::Reopen, "{error}");
+    let partition = open(&storage, Durability::Sync).unwrap();
+    append(&partition, "safe").unwrap();
+    fail_syncs(&storage);
+    let error = append(&partition, "lost or not").unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Poisoned, "{error}");
     storage.clear_faults();
-    for again in [append(&partition, "more").map(drop), partition.sync(), partition.roll()] {
-        assert!(matches!(again, Err(Error::Poisoned { .. })), "{again:?}");
+    for result in [append(&partition, "more").map(drop), partition.sync(), partition.roll()] {
+        assert!(matches!(result, Err(Error::Poisoned { .. })), "{result:?}");
     }
     assert_eq!(partition.high_watermark(), Offset(1));
-    assert_eq!(partition.read(Offset(0), ReadOptions::new()).expect("readers go on").records().count(), 1);
-    partition.reopen().expect("the disk is well again");
-    assert_eq!(partition.high_watermark(), partition.end());
-    append(&partition, "more").expect("stored");
+    assert_eq!(partition.read(Offset(0), ReadOptions::new()).unwrap().records().count(), 1);
+    partition.reopen().unwrap();
+    assert_eq!(partition.high_watermark(), partition.log_end_offset());
+    append(&partition, "more").unwrap();
 }
 
-/// Reading back proves nothing after a failed sync: what is acknowledged after the reopen survives a loss of power.
+/// After a failed sync, readable data is not necessarily on disk. Everything visible after the reopen must still
+/// survive a power loss.
 #[test]
-fn what_is_acknowledged_after_a_failed_sync_survives() {
+fn records_acknowledged_after_failed_sync_are_durable() {
     for seed in 0..64 {
         let storage = MemoryStorage::new(seed);
-        let partition = open(&storage, Durability::Sync).expect("it opens");
-        append(&partition, "first").expect("stored");
-        fail_the_next_sync(&storage);
-        append(&partition, "unknown").expect_err("the sync fails");
+        let partition = open(&storage, Durability::Sync).unwrap();
+        append(&partition, "first").unwrap();
+        fail_syncs(&storage);
+        append(&partition, "unknown").unwrap_err();
         storage.clear_faults();
-        partition.reopen().expect("the disk is well again");
-        let kept = partition.end();
-        append(&partition, "after").expect("stored");
-        let before = content(&partition);
+        partition.reopen().unwrap();
+        let recovered_end = partition.log_end_offset();
+        append(&partition, "after").unwrap();
+        let before = read_content(&partition);
         let survivor = storage.crash(seed);
-        let partition = open(&survivor, Durability::Sync).expect("it reopens");
-        assert_eq!(content(&partition), before, "seed {seed}");
-        assert_eq!(partition.end(), kept.plus(1));
+        let partition = open(&survivor, Durability::Sync).unwrap();
+        assert_eq!(read_content(&partition), before, "seed {seed}");
+        assert_eq!(partition.log_end_offset(), recovered_end.plus(1));
     }
 }
 
-/// Every waiter of a sync that fails is woken with the error.
 #[test]
-fn every_waiter_gets_the_failure() {
+fn failed_sync_wakes_every_waiter() {
     const THREADS: usize = 8;
     let storage = MemoryStorage::new(1);
-    let partition = open(&storage, Durability::Sync).expect("it opens");
-    append(&partition, "safe").expect("stored");
-    fail_the_next_sync(&storage);
+    let partition = open(&storage, Durability::Sync).unwrap();
+    append(&partition, "safe").unwrap();
+    fail_syncs(&storage);
     let barrier = Barrier::new(THREADS);
     std::thread::scope(|scope| {
         for _ in 0..THREADS {
             scope.spawn(|| {
                 barrier.wait();
-                let error = append(&partition, "lost or not").expect_err("every sync fails");
+                let error = append(&partition, "lost or not").unwrap_err();
                 assert!(matches!(error, Error::Poisoned { .. }), "{error}");
             });
         }
     });
 }
 
-/// A full disk: appends say so, nothing is half there, and when there is space again the log goes on.
 #[test]
-fn a_full_disk_is_waited_out() {
+fn appends_resume_after_space_is_freed() {
     let storage = MemoryStorage::new(1);
-    let partition = open(&storage, Durability::Os).expect("it opens");
-    append(&partition, "before").expect("stored");
-    storage.fill_up();
+    let partition = open(&storage, Durability::Os).unwrap();
+    append(&partition, "before").unwrap();
+    storage.set_disk_full();
     for _ in 0..3 {
-        let error = append(&partition, "no room").expect_err("the disk is full");
-        assert_eq!(error.kind(), ErrorKind::Retry, "{error}");
+        let error = append(&partition, "no room").unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::Retriable, "{error}");
     }
-    storage.free();
-    assert_eq!(append(&partition, "after").expect("there is room"), Offset(1));
-    let values: Vec<_> = content(&partition).into_values().flatten().collect();
+    storage.clear_disk_full();
+    assert_eq!(append(&partition, "after").unwrap(), Offset(1));
+    let values: Vec<_> = read_content(&partition).into_values().flatten().collect();
     assert_eq!(values, [b"before".to_vec(), b"after".to_vec()]);
 }
 
-/// A partition that failed does not say that it was closed cleanly.
 #[test]
-fn a_poisoned_partition_leaves_no_clean_marker() {
+fn poisoned_partition_writes_no_clean_shutdown_file() {
     let storage = MemoryStorage::new(1);
-    let partition = open(&storage, Durability::Sync).expect("it opens");
-    fail_the_next_sync(&storage);
-    append(&partition, "lost or not").expect_err("the sync fails");
+    let partition = open(&storage, Durability::Sync).unwrap();
+    fail_syncs(&storage);
+    append(&partition, "lost or not").unwrap_err();
     storage.clear_faults();
     assert!(matches!(partition.close(), Err(Error::Poisoned { .. })));
-    let partition = open(&storage, Durability::Sync).expect("it opens again");
-    assert!(!partition.recovery().clean);
+    let partition = open(&storage, Durability::Sync).unwrap();
+    assert!(!partition.recovery().clean_shutdown);
 }

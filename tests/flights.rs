@@ -1,4 +1,4 @@
-//! The events that the examples publish: their times, what is no event, and the example that publishes them all.
+//! Tests the flight data parser and the `quickstart` example.
 
 #[path = "../examples/quickstart.rs"]
 #[expect(dead_code, reason = "the program's main is not called")]
@@ -12,7 +12,7 @@ use quickstart::flights::{self, Flight, unix_millis};
 use taffrail::Timestamp;
 
 #[test]
-fn times_are_read_as_rfc_3339_has_them() {
+fn parses_rfc_3339_timestamps() {
     for (text, millis) in [
         ("1970-01-01T00:00:00Z", 0),
         ("1969-12-31T23:59:59.999Z", -1),
@@ -28,7 +28,7 @@ fn times_are_read_as_rfc_3339_has_them() {
 }
 
 #[test]
-fn what_is_no_time_is_refused() {
+fn invalid_timestamps_are_rejected() {
     for text in [
         "",
         "2013-01-01",
@@ -52,60 +52,61 @@ fn what_is_no_time_is_refused() {
 }
 
 #[test]
-fn an_event_without_an_aircraft_has_no_key() {
+fn flight_without_tail_number_has_no_key() {
     let line = r#"{"tail":null,"scheduled":"2013-01-01T05:15:00-05:00"}"#;
-    let flight = Flight::parse(line).expect("it is one");
+    let flight = Flight::parse(line).unwrap();
     assert_eq!((flight.tail, flight.scheduled, flight.line.as_str()), (None, Timestamp(1_357_035_300_000), line));
 }
 
 #[test]
-fn what_is_no_event_is_refused() {
-    for (line, what) in [
+fn invalid_flights_are_rejected() {
+    for (line, expected) in [
         ("{", "EOF"),
         (r#"{"tail":7,"scheduled":"2013-01-01T05:15:00-05:00"}"#, "tail is 7"),
         (r#"{"tail":"N1"}"#, "scheduled is missing"),
         (r#"{"tail":"N1","scheduled":"yesterday"}"#, "yesterday"),
     ] {
-        let refused = Flight::parse(line).expect_err(line).to_string();
-        assert!(refused.contains(what), "{refused}");
+        let error = Flight::parse(line).expect_err(line).to_string();
+        assert!(error.contains(expected), "{error}");
     }
 }
 
-fn week() -> PathBuf {
+fn flights_path() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("examples/data/flights.jsonl")
 }
 
 #[test]
-fn the_week_of_flights_is_whole() {
-    let flights = flights::read(&week()).expect("the file is sound");
+fn sample_data_is_complete_and_sorted() {
+    let flights = flights::read(&flights_path()).unwrap();
     assert_eq!(flights.len(), 6099);
     assert!(flights.is_sorted_by_key(|flight| flight.scheduled));
 }
 
-/// The second run publishes behind what the first has left, and checks its own part.
+/// The second run appends after the first run's records and checks only its own.
 #[test]
-fn quickstart_runs_again_on_the_log_that_it_kept() {
-    let home = tempfile::tempdir().expect("a temporary directory");
-    let directory = home.path().join("log");
+fn quickstart_reruns_on_existing_log() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let directory = temp_dir.path().join("log");
     for _ in 0..2 {
-        let summary = quickstart::run(&week(), &directory, &mut io::sink()).expect("what was published comes back");
+        let summary = quickstart::run(&flights_path(), &directory, &mut io::sink()).unwrap();
         assert_eq!(summary.to_string(), "published 6099, read 6099, keys 2048, order kept");
     }
-    let log = taffrail::Log::open(&directory).expect("it opens");
-    let described = log.describe_topic("flights").expect("it is there");
-    let records: u64 = described.partitions.iter().map(|partition| partition.end.0).sum();
-    assert_eq!((described.partitions.len(), records), (8, 2 * 6099));
+    let log = taffrail::Log::open(&directory).unwrap();
+    let topic = log.describe_topic("flights").unwrap();
+    let records: u64 = topic.partitions.iter().map(|partition| partition.log_end_offset.0).sum();
+    assert_eq!((topic.partitions.len(), records), (8, 2 * 6099));
 }
 
 #[test]
-fn quickstart_takes_files_that_hardly_have_anything() {
-    let home = tempfile::tempdir().expect("a temporary directory");
+fn quickstart_accepts_empty_and_tiny_files() {
+    let temp_dir = tempfile::tempdir().unwrap();
     let line = |tail: &str| format!("{{\"tail\":{tail},\"scheduled\":\"2013-01-01T05:15:00-05:00\"}}\n");
-    let (one, two) = (line("\"N1\""), line("\"N1\"") + &line("null"));
-    for (number, (text, keys)) in [("", 0), (one.as_str(), 1), (two.as_str(), 1)].into_iter().enumerate() {
-        let (path, directory) = (home.path().join("flights.jsonl"), home.path().join(format!("log-{number}")));
-        fs::write(&path, text).expect("it can be written");
-        let summary = quickstart::run(&path, &directory, &mut io::sink()).expect("what was published comes back");
+    let (one_flight, two_flights) = (line("\"N1\""), line("\"N1\"") + &line("null"));
+    for (index, (text, keys)) in [("", 0), (one_flight.as_str(), 1), (two_flights.as_str(), 1)].into_iter().enumerate()
+    {
+        let (path, directory) = (temp_dir.path().join("flights.jsonl"), temp_dir.path().join(format!("log-{index}")));
+        fs::write(&path, text).unwrap();
+        let summary = quickstart::run(&path, &directory, &mut io::sink()).unwrap();
         let count = text.lines().count();
         assert_eq!(summary, quickstart::Summary { published: count, read: count, keys });
     }

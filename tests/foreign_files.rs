@@ -1,11 +1,11 @@
-//! Files that are none of the partition's lie where somebody put them, and stay: an open once removed whatever ended in
-//! `.tmp`, `.deleted` or `.cleaned`, and what had a number in front when a swap was finished.
+//! Tests that opening a partition removes only its own leftover files, even if unrelated files have a numeric prefix or
+//! end in `.tmp`, `.deleted` or `.cleaned`.
 
 use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::Path;
 
-use taffrail::{BatchBuilder, Error, ErrorKind, Force, Offset, Partition, PartitionConfig, Record};
+use taffrail::{BatchBuilder, Error, ErrorKind, Offset, Partition, PartitionConfig, Record, TruncateMode};
 
 fn open(path: &Path) -> taffrail::Result<Partition> {
     Partition::open(path, PartitionConfig::new().segment_bytes(1_500).index_interval_bytes(200))
@@ -14,12 +14,12 @@ fn open(path: &Path) -> taffrail::Result<Partition> {
 fn append(partition: &Partition, count: usize) {
     for _ in 0..count {
         let mut batch = BatchBuilder::new();
-        batch.push(&Record::new(&"v".repeat(200))).expect("small");
-        partition.append(&mut batch).expect("taken").wait().expect("stored");
+        batch.push(&Record::new(&"v".repeat(200))).unwrap();
+        partition.append(&mut batch).unwrap().wait().unwrap();
     }
 }
 
-const FOREIGN: [&str; 17] = [
+const UNRELATED_FILES: [&str; 17] = [
     "draft.tmp",
     ".hidden.tmp",
     "old.deleted",
@@ -40,39 +40,39 @@ const FOREIGN: [&str; 17] = [
 ];
 
 #[test]
-fn foreign_files_stay() {
-    let place = tempfile::tempdir().expect("a place");
-    let path = place.path().join("project-1");
-    fs::create_dir(&path).expect("a directory");
-    for name in FOREIGN {
-        fs::write(path.join(name), name).expect("a file");
+fn unrelated_files_are_preserved() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let path = temp_dir.path().join("project-1");
+    fs::create_dir(&path).unwrap();
+    for name in UNRELATED_FILES {
+        fs::write(path.join(name), name).unwrap();
     }
-    let partition = open(&path).expect("opens");
+    let partition = open(&path).unwrap();
     append(&partition, 20);
-    partition.truncate_from(Offset(12), Force::Yes).expect("cut");
-    partition.trim_before(Offset(8)).expect("trimmed");
-    partition.close().expect("closes");
-    // A swap that had begun: the file replaces the ones in its range, and nothing else.
+    partition.truncate_to(Offset(12), TruncateMode::Force).unwrap();
+    partition.advance_log_start_offset(Offset(8)).unwrap();
+    partition.close().unwrap();
+    // Simulate an interrupted swap. Completing it must replace only the segment files in its offset range.
     let is_log = |name: &String| name.ends_with(".log") && name.len() == 24 && !name.starts_with('9');
-    let names = fs::read_dir(&path).expect("a directory").map(|entry| entry.expect("an entry").file_name());
+    let names = fs::read_dir(&path).unwrap().map(|entry| entry.unwrap().file_name());
     let names = names.map(|name| name.to_string_lossy().into_owned());
-    let log = names.filter(is_log).max().expect("a segment");
-    fs::rename(path.join(&log), path.join(format!("{log}.swap"))).expect("renamed");
-    let partition = open(&path).expect("opens");
-    assert_eq!(partition.end(), Offset(12));
-    partition.close().expect("closes");
-    assert!(!path.join(format!("{log}.swap")).exists(), "the swap is finished");
-    for name in FOREIGN {
-        assert_eq!(fs::read(path.join(name)).ok().as_deref(), Some(name.as_bytes()), "{name} is gone or changed");
+    let log = names.filter(is_log).max().unwrap();
+    fs::rename(path.join(&log), path.join(format!("{log}.swap"))).unwrap();
+    let partition = open(&path).unwrap();
+    assert_eq!(partition.log_end_offset(), Offset(12));
+    partition.close().unwrap();
+    assert!(!path.join(format!("{log}.swap")).exists(), "the swap should have been completed");
+    for name in UNRELATED_FILES {
+        assert_eq!(fs::read(path.join(name)).ok().as_deref(), Some(name.as_bytes()), "{name} was removed or modified");
     }
 }
 
 #[test]
-fn what_a_crash_left_of_ours_goes() {
-    let place = tempfile::tempdir().expect("a place");
-    let path = place.path().join("wal-0");
-    fs::create_dir(&path).expect("a directory");
-    let ours = [
+fn own_leftover_files_are_removed() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let path = temp_dir.path().join("wal-0");
+    fs::create_dir(&path).unwrap();
+    let leftovers = [
         "00000000000000000000.log.deleted",
         "00000000000000000000.log.7.deleted",
         "00000000000000000000.log.copy.deleted",
@@ -91,41 +91,41 @@ fn what_a_crash_left_of_ours_goes() {
         "history.taffrail.tmp",
         ".kafka_cleanshutdown.tmp",
     ];
-    for name in ours {
-        fs::write(path.join(name), name).expect("a file");
+    for name in leftovers {
+        fs::write(path.join(name), name).unwrap();
     }
-    open(&path).expect("opens").close().expect("closes");
-    for name in ours {
-        assert!(!path.join(name).exists(), "{name} is still there");
+    open(&path).unwrap().close().unwrap();
+    for name in leftovers {
+        assert!(!path.join(name).exists(), "{name} was not removed");
     }
 }
 
-/// One link that leads nowhere once made a directory impossible to list; and a segment behind such a link counted as
-/// absent, so that an open took the log for empty and began it anew.
+/// An unrelated broken link must not fail the directory listing. A broken link to a segment must fail the open, or the
+/// segment would be treated as absent and the log could restart empty.
 #[test]
-fn links_that_lead_nowhere() {
-    let place = tempfile::tempdir().expect("a place");
-    let path = place.path().join("wal-0");
-    fs::create_dir(&path).expect("a directory");
-    for directory in [place.path(), &path] {
-        symlink(directory.join("loop"), directory.join("loop")).expect("a link");
-        symlink("/nonexistent/x", directory.join("dangling")).expect("a link");
+fn broken_symlink_fails_open_only_for_segments() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let path = temp_dir.path().join("wal-0");
+    fs::create_dir(&path).unwrap();
+    for directory in [temp_dir.path(), &path] {
+        symlink(directory.join("loop"), directory.join("loop")).unwrap();
+        symlink("/nonexistent/x", directory.join("dangling")).unwrap();
     }
-    let partition = open(&path).expect("opens");
+    let partition = open(&path).unwrap();
     append(&partition, 20);
-    partition.close().expect("closes");
-    open(&place.path().join("new-0")).expect("opens").close().expect("closes");
+    partition.close().unwrap();
+    open(&temp_dir.path().join("new-0")).unwrap().close().unwrap();
 
     let log = path.join("00000000000000000000.log");
-    let (far, away) = (place.path().join("far.log"), place.path().join("away.log"));
-    fs::rename(&log, &far).expect("renamed");
-    symlink(&far, &log).expect("a link");
-    assert_eq!(open(&path).expect("follows the link").end(), Offset(20));
-    fs::rename(&far, &away).expect("the disk is not mounted");
-    let error = open(&path).expect_err("a segment cannot be looked at");
+    let (target, unmounted) = (temp_dir.path().join("far.log"), temp_dir.path().join("away.log"));
+    fs::rename(&log, &target).unwrap();
+    symlink(&target, &log).unwrap();
+    assert_eq!(open(&path).unwrap().log_end_offset(), Offset(20));
+    fs::rename(&target, &unmounted).unwrap();
+    let error = open(&path).unwrap_err();
     assert!(matches!(&error, Error::Io { path, .. } if *path == log), "{error}");
-    assert_eq!(error.kind(), ErrorKind::Fix);
-    fs::rename(&away, &far).expect("mounted");
-    let partition = open(&path).expect("opens");
-    assert_eq!((partition.start(), partition.end()), (Offset(0), Offset(20)));
+    assert_eq!(error.kind(), ErrorKind::NonRetriable);
+    fs::rename(&unmounted, &target).unwrap();
+    let partition = open(&path).unwrap();
+    assert_eq!((partition.log_start_offset(), partition.log_end_offset()), (Offset(0), Offset(20)));
 }

@@ -1,17 +1,17 @@
-//! A rule of the host's own may ask the partition whatever it likes: it was once called with the writer's lock held, and
-//! a rule that asked for the figures, a hold or an epoch waited for itself for ever.
+//! Tests that the predicate of `Partition::delete_segments_while` can call back into the partition. It would deadlock
+//! if it ran under the writer lock.
 
 use std::sync::mpsc;
 use std::time::Duration;
 
 use taffrail::{
-    BatchBuilder, Force, LeaderEpoch, MemoryStorage, Offset, Partition, PartitionConfig, Record, RemovalReason,
+    BatchBuilder, DeletionReason, LeaderEpoch, MemoryStorage, Offset, Partition, PartitionConfig, Record, TruncateMode,
 };
 
-fn filled() -> Partition {
+fn setup() -> Partition {
     let config = PartitionConfig::new().segment_bytes(1_500);
     let storage = MemoryStorage::new(1).shared();
-    let partition = Partition::builder("data/wal-0").config(config).storage(storage).open().expect("opens");
+    let partition = Partition::builder("data/wal-0").config(config).storage(storage).open().unwrap();
     for _ in 0..50 {
         append(&partition);
     }
@@ -20,54 +20,61 @@ fn filled() -> Partition {
 
 fn append(partition: &Partition) {
     let mut batch = BatchBuilder::new();
-    batch.push(&Record::new(&"v".repeat(100))).expect("small");
-    partition.append(&mut batch).expect("taken").wait().expect("stored");
+    batch.push(&Record::new(&"v".repeat(100))).unwrap();
+    partition.append(&mut batch).unwrap().wait().unwrap();
 }
 
 #[test]
-fn a_rule_may_call_the_partition() {
-    let partition = filled();
-    let (done, ended) = mpsc::channel();
+fn predicate_can_call_partition() {
+    let partition = setup();
+    let (sender, receiver) = mpsc::channel();
     let clone = partition.clone();
     std::thread::spawn(move || {
-        let removed = clone.remove_while(|segment| {
-            let _ = (clone.leader_epoch(), clone.epoch_end(LeaderEpoch(0)));
-            let held = clone.hold(segment.end_offset).expect("in the log");
+        let removed = clone.delete_segments_while(|segment| {
+            let _ = (clone.leader_epoch(), clone.end_offset_for_epoch(LeaderEpoch(0)));
+            let pin = clone.pin(segment.end_offset).unwrap();
             append(&clone);
-            drop(held);
+            drop(pin);
             clone.stats().bytes > 3_000 && segment.base_offset < Offset(20)
         });
-        done.send(removed).expect("somebody listens");
+        sender.send(removed).unwrap();
     });
-    let removed = ended.recv_timeout(Duration::from_secs(20)).expect("the rule waits for nobody").expect("removed");
-    assert!(!removed.is_empty() && removed.iter().all(|segment| segment.reason == RemovalReason::Host), "{removed:?}");
-    assert_eq!(partition.start(), removed.last().expect("some").end_offset);
+    let removed = receiver.recv_timeout(Duration::from_secs(20)).expect("the predicate deadlocked").unwrap();
+    assert!(
+        !removed.is_empty() && removed.iter().all(|segment| segment.reason == DeletionReason::Manual),
+        "{removed:?}"
+    );
+    assert_eq!(partition.log_start_offset(), removed.last().unwrap().end_offset);
 }
 
-/// What has changed while the rule was asked is not what the rule was asked about.
+/// A segment that is pinned or rewritten while the predicate runs must not be deleted.
 #[test]
-fn what_the_rule_did_not_see_stays() {
-    let partition = filled();
-    let mut held = None;
-    let removed = partition.remove_while(|segment| {
-        if segment.base_offset > Offset(0) && held.is_none() {
-            held = Some(partition.hold(segment.base_offset).expect("in the log"));
+fn deletion_rechecks_segments_after_predicate() {
+    let partition = setup();
+    let mut pin = None;
+    let removed = partition.delete_segments_while(|segment| {
+        if segment.base_offset > Offset(0) && pin.is_none() {
+            pin = Some(partition.pin(segment.base_offset).unwrap());
         }
         true
     });
-    assert_eq!(removed.expect("removed").len(), 1, "a hold taken by the rule counts");
-    drop(held);
+    assert_eq!(removed.unwrap().len(), 1, "a pin created by the predicate must be honored");
+    drop(pin);
 
-    let partition = filled();
-    let end = partition.end();
+    let partition = setup();
+    let end = partition.log_end_offset();
     let mut is_first = true;
-    let removed = partition.remove_while(|_| {
+    let removed = partition.delete_segments_while(|_| {
         if std::mem::take(&mut is_first) {
-            partition.truncate_from(Offset(3), Force::Yes).expect("cut");
+            partition.truncate_to(Offset(3), TruncateMode::Force).unwrap();
             (0..10).for_each(|_| append(&partition));
         }
         true
     });
-    assert!(removed.expect("nothing fails").is_empty(), "the first segment is another one now");
-    assert_eq!((partition.start(), partition.end()), (Offset(0), Offset(13)), "it ended at {end}");
+    assert!(removed.unwrap().is_empty(), "the first segment was rewritten");
+    assert_eq!(
+        (partition.log_start_offset(), partition.log_end_offset()),
+        (Offset(0), Offset(13)),
+        "the original log end offset was {end}"
+    );
 }

@@ -43,19 +43,19 @@ fn config() -> PartitionConfig {
 
 fn open(path: &Path, clock: &Arc<ManualClock>) -> Partition {
     let builder = Partition::builder(path).config(config()).clock(Arc::clone(clock) as Arc<dyn Clock>);
-    builder.open().expect("it opens")
+    builder.open().unwrap()
 }
 
 fn append(partition: &Partition, batch: &mut BatchBuilder, value: &[u8]) {
-    batch.push(&Record::new(&value).key("k").timestamp(Timestamp(1))).expect("small");
-    partition.append(batch).expect("appended").wait().expect("stored");
+    batch.push(&Record::new(&value).key("k").timestamp(Timestamp(1))).unwrap();
+    partition.append(batch).unwrap().wait().unwrap();
 }
 
 /// Lets a partition have been idle for long enough.
 fn idle(partition: &Partition, clock: &Arc<ManualClock>) {
-    partition.maintain(clock.now()).expect("maintained");
+    partition.maintain(clock.now()).unwrap();
     clock.advance(Duration::from_secs(60));
-    assert!(partition.maintain(clock.now()).expect("maintained").index_dropped);
+    assert!(partition.maintain(clock.now()).unwrap().index_unloaded);
 }
 
 /// Makes a partition with `bytes` of log in batches of 16 KiB, closed. Answers the bytes in use when it had become
@@ -63,35 +63,35 @@ fn idle(partition: &Partition, clock: &Arc<ManualClock>) {
 fn make(path: &Path, bytes: u64) -> usize {
     let clock = Arc::new(ManualClock::at(Timestamp(1)));
     let (mut batch, value) = (BatchBuilder::new(), vec![b'x'; 20_000]);
-    batch.push(&Record::new(&value)).expect("small");
+    batch.push(&Record::new(&value)).unwrap();
     batch.clear();
     let before = live();
     let partition = open(path, &clock);
     let value = &value[..1000];
     while partition.stats().bytes < bytes {
         for _ in 0..15 {
-            batch.push(&Record::new(value).key("k").timestamp(Timestamp(1))).expect("small");
+            batch.push(&Record::new(value).key("k").timestamp(Timestamp(1))).unwrap();
         }
         append(&partition, &mut batch, value);
     }
     idle(&partition, &clock);
     let idle = live().saturating_sub(before);
-    partition.close().expect("it closes");
+    partition.close().unwrap();
     idle
 }
 
 /// Copies a closed partition under another number. (Making each one would take a dozen syncs.)
 fn copy(from: &Path, to: &Path) {
-    let name = |path: &Path| path.file_name().expect("named").to_string_lossy().replace('-', " ");
-    fs::create_dir(to).expect("created");
-    for entry in fs::read_dir(from).expect("listed") {
-        let file = entry.expect("listed").path();
-        let mut bytes = fs::read(&file).expect("readable");
+    let name = |path: &Path| path.file_name().unwrap().to_string_lossy().replace('-', " ");
+    fs::create_dir(to).unwrap();
+    for entry in fs::read_dir(from).unwrap() {
+        let file = entry.unwrap().path();
+        let mut bytes = fs::read(&file).unwrap();
         if file.to_string_lossy().ends_with("-offset-checkpoint") {
-            let text = String::from_utf8(bytes).expect("text");
+            let text = String::from_utf8(bytes).unwrap();
             bytes = text.replace(&format!("{} ", name(from)), &format!("{} ", name(to))).into_bytes();
         }
-        fs::write(to.join(file.file_name().expect("named")), bytes).expect("written");
+        fs::write(to.join(file.file_name().unwrap()), bytes).unwrap();
     }
 }
 
@@ -99,25 +99,25 @@ fn copy(from: &Path, to: &Path) {
 fn measure(path: &Path) -> [usize; 3] {
     let clock = Arc::new(ManualClock::at(Timestamp(1_000_000)));
     let (mut batch, value) = (BatchBuilder::new(), [b'y'; 1000]);
-    batch.push(&Record::new(&value)).expect("small");
+    batch.push(&Record::new(&value)).unwrap();
     batch.clear();
     let before = live();
     let partition = open(path, &clock);
     let opened = live() - before;
     append(&partition, &mut batch, &value);
     let appended = live().saturating_sub(before);
-    let fetched = partition.read(Offset(partition.end().0 - 1), ReadOptions::new()).expect("readable");
+    let fetched = partition.read(Offset(partition.log_end_offset().0 - 1), ReadOptions::new()).unwrap();
     assert_eq!(fetched.records().count(), 1);
     drop(fetched);
     idle(&partition, &clock);
     let idle = live().saturating_sub(before);
-    partition.close().expect("it closes");
+    partition.close().unwrap();
     [opened, appended, idle]
 }
 
 fn stays_small(bytes: u64) {
     let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
-    let place = tempfile::tempdir().expect("a place");
+    let place = tempfile::tempdir().unwrap();
     let path = place.path().join("wal-0");
     let written = make(&path, bytes);
     let [opened, appended, idle] = measure(&path);
@@ -160,10 +160,14 @@ fn open_all(paths: &[PathBuf]) -> Opened {
         opened.memory = opened.memory.max(live().saturating_sub(live_before) / wave.len());
         let grown = || Some(resident()?.saturating_sub(resident_before?) / wave.len());
         opened.resident = opened.resident.or_else(grown);
-        assert!(partitions.iter().all(|partition| partition.recovery().clean && partition.end() > Offset(0)));
+        assert!(
+            partitions
+                .iter()
+                .all(|partition| partition.recovery().clean_shutdown && partition.log_end_offset() > Offset(0))
+        );
         std::thread::scope(|scope| {
             for partition in partitions {
-                scope.spawn(|| partition.close().expect("it closes"));
+                scope.spawn(|| partition.close().unwrap());
             }
         });
     }
@@ -175,11 +179,11 @@ fn unmark_all(paths: &[PathBuf]) -> Duration {
     let mut took = Duration::ZERO;
     for path in paths {
         let name = path.join("raw");
-        fs::write(&name, "marker").expect("written");
-        fs::File::open(path).expect("opened").sync_all().expect("synced");
+        fs::write(&name, "marker").unwrap();
+        fs::File::open(path).unwrap().sync_all().unwrap();
         let began = Instant::now();
-        fs::remove_file(&name).expect("removed");
-        fs::File::open(path).expect("opened").sync_all().expect("synced");
+        fs::remove_file(&name).unwrap();
+        fs::File::open(path).unwrap().sync_all().unwrap();
         took += began.elapsed();
     }
     took
@@ -188,8 +192,8 @@ fn unmark_all(paths: &[PathBuf]) -> Duration {
 #[test]
 fn many_partitions_open() {
     let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
-    let count = usize::try_from(env_count("TAFFRAIL_IDLE_PARTITIONS", 200)).expect("some");
-    let place = tempfile::tempdir().expect("a place");
+    let count = usize::try_from(env_count("TAFFRAIL_IDLE_PARTITIONS", 200)).unwrap();
+    let place = tempfile::tempdir().unwrap();
     let paths: Vec<_> = (0..count).map(|number| place.path().join(format!("wal-{number}"))).collect();
     make(&paths[0], 1);
     paths[1..].iter().for_each(|path| copy(&paths[0], path));
@@ -207,8 +211,8 @@ fn a_partition_does_not_look_at_its_neighbours() {
     let storage = MemoryStorage::new(1);
     storage.record_history();
     for _ in 0..2 {
-        let partition = Partition::builder("data/deep/wal-0").storage(storage.shared()).open().expect("it opens");
-        partition.close().expect("it closes");
+        let partition = Partition::builder("data/deep/wal-0").storage(storage.shared()).open().unwrap();
+        partition.close().unwrap();
     }
     let is_list = |operation: &&Operation| operation.kind == OperationKind::List;
     let listed: BTreeSet<_> = storage.history().iter().filter(is_list).map(|listing| listing.path.clone()).collect();

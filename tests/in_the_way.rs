@@ -1,5 +1,5 @@
-//! What stands where something else is due (a directory for a file, a file for a directory), and names that lead
-//! nowhere: the caller has to mend that, so it is told which path it is, and that repeating the call will not do.
+//! Tests for unusable paths, such as a directory in place of a file or a symlink loop. The error must name the path and
+//! be non-retriable.
 
 use std::fs;
 use std::io;
@@ -15,25 +15,24 @@ fn open(path: &Path) -> taffrail::Result<Partition> {
     Partition::open(path, PartitionConfig::new())
 }
 
-/// The partition does not open; the error says that `culprit` has to be mended.
-fn refused(path: &Path, culprit: &Path) {
-    let error = open(path).expect_err("something is in the way");
+/// Asserts that opening `path` fails with a non-retriable I/O error that names `culprit`.
+fn assert_open_fails(path: &Path, culprit: &Path) {
+    let error = open(path).unwrap_err();
     assert!(matches!(error, Error::Io { .. }), "{error:?}");
-    assert_eq!(error.kind(), ErrorKind::Fix, "{error:?}");
+    assert_eq!(error.kind(), ErrorKind::NonRetriable, "{error:?}");
     let message = error.to_string();
     assert!(message.contains(&*culprit.to_string_lossy()), "{message} does not name {}", culprit.display());
 }
 
-/// Opens, and has `records` records.
-fn holds(path: &Path, records: usize) {
-    let partition = open(path).expect("nothing is in the way");
-    assert_eq!(partition.read(Offset(0), ReadOptions::new()).expect("readable").records().count(), records);
-    partition.close().expect("it closes");
+fn assert_record_count(path: &Path, records: usize) {
+    let partition = open(path).unwrap();
+    assert_eq!(partition.read(Offset(0), ReadOptions::new()).unwrap().records().count(), records);
+    partition.close().unwrap();
 }
 
 #[test]
-fn a_directory_where_a_file_is_due() {
-    let place = tempfile::tempdir().expect("a place");
+fn rejects_directory_in_place_of_new_file() {
+    let temp_dir = tempfile::tempdir().unwrap();
     let names = [
         ".lock",
         ".kafka_cleanshutdown",
@@ -44,101 +43,101 @@ fn a_directory_where_a_file_is_due() {
         "history.taffrail",
         "00000000000000000000.log",
     ];
-    for (number, name) in names.iter().enumerate() {
-        let path = place.path().join(format!("wal-{number}"));
+    for (index, name) in names.iter().enumerate() {
+        let path = temp_dir.path().join(format!("wal-{index}"));
         let obstacle = path.join(name);
-        fs::create_dir_all(&obstacle).expect("a directory");
-        refused(&path, &obstacle);
-        fs::remove_dir(&obstacle).expect("it is empty");
-        holds(&path, 0);
+        fs::create_dir_all(&obstacle).unwrap();
+        assert_open_fails(&path, &obstacle);
+        fs::remove_dir(&obstacle).unwrap();
+        assert_record_count(&path, 0);
     }
 }
 
 #[test]
-fn a_directory_in_the_place_of_a_file_that_was_there() {
-    let place = tempfile::tempdir().expect("a place");
-    let path = place.path().join("wal-0");
-    let partition = open(&path).expect("it opens");
+fn rejects_directory_in_place_of_existing_file() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let path = temp_dir.path().join("wal-0");
+    let partition = open(&path).unwrap();
     let mut batch = BatchBuilder::new();
-    batch.push(&Record::new("v")).expect("small");
-    partition.append(&mut batch).expect("taken").wait().expect("stored");
-    partition.close().expect("it closes");
+    batch.push(&Record::new("v")).unwrap();
+    partition.append(&mut batch).unwrap().wait().unwrap();
+    partition.close().unwrap();
     for name in ["recovery-point-offset-checkpoint", "leader-epoch-checkpoint", "history.taffrail"] {
-        let (file, aside) = (path.join(name), place.path().join("aside"));
-        fs::rename(&file, &aside).expect("it is there");
-        fs::create_dir(&file).expect("a directory");
-        refused(&path, &file);
-        fs::remove_dir(&file).expect("it is empty");
-        fs::rename(&aside, &file).expect("back");
+        let (file, backup) = (path.join(name), temp_dir.path().join("aside"));
+        fs::rename(&file, &backup).unwrap();
+        fs::create_dir(&file).unwrap();
+        assert_open_fails(&path, &file);
+        fs::remove_dir(&file).unwrap();
+        fs::rename(&backup, &file).unwrap();
     }
-    holds(&path, 1);
+    assert_record_count(&path, 1);
 }
 
 #[test]
-fn a_file_where_a_directory_is_due() {
-    let place = tempfile::tempdir().expect("a place");
-    let file = place.path().join("wal-0");
-    fs::write(&file, "something else").expect("a file");
-    refused(&file, &file);
-    refused(&file.join("wal-1"), &file);
-    refused(&file.join("deeper/wal-1"), &file);
-    assert_eq!(fs::read(&file).expect("it stays"), b"something else");
+fn rejects_file_in_place_of_directory() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let file = temp_dir.path().join("wal-0");
+    fs::write(&file, "something else").unwrap();
+    assert_open_fails(&file, &file);
+    assert_open_fails(&file.join("wal-1"), &file);
+    assert_open_fails(&file.join("deeper/wal-1"), &file);
+    assert_eq!(fs::read(&file).unwrap(), b"something else");
 }
 
 #[test]
-fn names_that_lead_nowhere() {
-    let place = tempfile::tempdir().expect("a place");
-    let long = place.path().join("x".repeat(300)).join("wal-0");
-    refused(&long, &long);
-    let long = place.path().join("x/".repeat(3_000)).join("wal-0");
-    refused(&long, place.path());
-    let (one, other) = (place.path().join("one"), place.path().join("other"));
-    std::os::unix::fs::symlink(&one, &other).expect("a link");
-    std::os::unix::fs::symlink(&other, &one).expect("a link");
-    refused(&one.join("wal-0"), &one);
+fn rejects_overlong_paths_and_symlink_loops() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let long = temp_dir.path().join("x".repeat(300)).join("wal-0");
+    assert_open_fails(&long, &long);
+    let long = temp_dir.path().join("x/".repeat(3_000)).join("wal-0");
+    assert_open_fails(&long, temp_dir.path());
+    let (first_link, second_link) = (temp_dir.path().join("one"), temp_dir.path().join("other"));
+    std::os::unix::fs::symlink(&first_link, &second_link).unwrap();
+    std::os::unix::fs::symlink(&second_link, &first_link).unwrap();
+    assert_open_fails(&first_link.join("wal-0"), &first_link);
 }
 
 #[test]
-fn a_file_system_that_is_mounted_for_reading() {
+fn read_only_file_system_is_not_retriable() {
     let source = Arc::new(io::Error::from_raw_os_error(30));
     let error = Error::Io { operation: "write", path: "/mnt/wal-0/.lock".into(), source };
-    assert_eq!(error.kind(), ErrorKind::Fix, "{error}");
+    assert_eq!(error.kind(), ErrorKind::NonRetriable, "{error}");
     assert!(error.to_string().contains("/mnt/wal-0/.lock"), "{error}");
 }
 
 #[test]
-fn a_name_with_a_zero_in_it() {
-    let place = tempfile::tempdir().expect("a place");
-    let zero = place.path().join("a\0b");
-    refused(&zero.join("wal-0"), &zero);
+fn rejects_path_with_nul_byte() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let nul_path = temp_dir.path().join("a\0b");
+    assert_open_fails(&nul_path.join("wal-0"), &nul_path);
 }
 
 #[test]
-fn what_no_repetition_mends() {
+fn permanent_io_errors_are_not_retriable() {
     for kind in [io::ErrorKind::InvalidInput, io::ErrorKind::CrossesDevices, io::ErrorKind::PermissionDenied] {
         let error = Error::Io { operation: "link", path: "/mnt/wal-0".into(), source: Arc::new(kind.into()) };
-        assert_eq!(error.kind(), ErrorKind::Fix, "{error}");
+        assert_eq!(error.kind(), ErrorKind::NonRetriable, "{error}");
     }
 }
 
-/// A directory of one's own under one that may be passed through and not be read.
+/// The parent directory has execute permission but no read permission.
 #[test]
-fn a_parent_that_may_not_be_read() {
+fn opens_under_unreadable_parent() {
     let storage = MemoryStorage::new(1);
-    storage.set_bytes("home/other", b"somebody's").expect("a directory");
+    storage.set_contents("home/other", b"somebody's").unwrap();
     storage.fail_when(|operation| {
-        let of_parent = matches!(operation.path.to_str(), Some("home" | "." | ""));
-        let reads = matches!(operation.kind, OperationKind::SyncDirectory | OperationKind::List);
-        (reads && of_parent).then_some(Fault::Denied)
+        let is_parent = matches!(operation.path.to_str(), Some("home" | "." | ""));
+        let needs_read_access = matches!(operation.kind, OperationKind::SyncDirectory | OperationKind::List);
+        (needs_read_access && is_parent).then_some(Fault::PermissionDenied)
     });
     let open = || Partition::builder("home/wal-0").storage(storage.shared()).open();
-    open().expect("it opens").close().expect("it closes");
-    open().expect("it opens again").close().expect("it closes");
-    // Any other error is one still.
+    open().unwrap().close().unwrap();
+    open().unwrap().close().unwrap();
+    // Other errors from the parent directory still fail the open.
     storage.clear_faults();
     storage.fail_when(|operation| {
-        let of_parent = operation.path.to_str() == Some("home");
-        (operation.kind == OperationKind::SyncDirectory && of_parent).then_some(Fault::Io)
+        let is_parent = operation.path.to_str() == Some("home");
+        (operation.kind == OperationKind::SyncDirectory && is_parent).then_some(Fault::Io)
     });
-    Partition::builder("home/wal-1").storage(storage.shared()).open().expect_err("its name is not durable");
+    Partition::builder("home/wal-1").storage(storage.shared()).open().unwrap_err();
 }

@@ -1,4 +1,5 @@
-//! A partition directory as a Kafka broker leaves it opens, reads and goes on, and says what Kafka says.
+//! Tests that a partition directory written by Kafka can be opened, read and appended to, with the same results as in
+//! Kafka.
 
 mod support;
 
@@ -6,8 +7,8 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use support::kafka::{check_content, check_epochs, check_timestamps, copy, fixture, read_all};
-use taffrail::{BatchBuilder, Durability, Isolation, LeaderEpoch, Offset, Partition, PartitionConfig, Record};
+use support::kafka::{check_content, check_epochs, check_timestamps, copy_fixture, fixture_path, read_all};
+use taffrail::{BatchBuilder, Durability, IsolationLevel, LeaderEpoch, Offset, Partition, PartitionConfig, Record};
 
 fn config() -> PartitionConfig {
     PartitionConfig::new().segment_bytes(32_768)
@@ -15,107 +16,114 @@ fn config() -> PartitionConfig {
 
 fn append_one(partition: &Partition, value: &str) -> Offset {
     let mut batch = BatchBuilder::new();
-    batch.push(&Record::new(value).key("later")).expect("small");
-    let appended = partition.append(&mut batch).expect("it goes on");
+    batch.push(&Record::new(value).key("later")).unwrap();
+    let appended = partition.append(&mut batch).unwrap();
     let offset = appended.offsets.start;
-    appended.wait().expect("it is stored");
+    appended.wait().unwrap();
     offset
 }
 
 #[test]
-fn a_copy_with_its_parent_opens_as_cleanly_closed() {
-    let directory = tempfile::tempdir().expect("a temporary directory");
-    let path = copy(directory.path(), true);
-    let partition = Partition::open(&path, config()).expect("it opens");
-    assert!(partition.recovery().clean && partition.recovery().adopted);
+fn fixture_with_log_directory_opens_cleanly() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = copy_fixture(directory.path(), true);
+    let partition = Partition::open(&path, config()).unwrap();
+    assert!(partition.recovery().clean_shutdown && partition.recovery().imported);
     assert_eq!(partition.leader_epoch(), LeaderEpoch(6));
     check_content(&partition);
     check_timestamps(&partition);
     check_epochs(&partition);
     assert_eq!(append_one(&partition, "one"), Offset(354));
-    partition.close().expect("it closes");
-    let partition = Partition::open(&path, config()).expect("it reopens");
-    assert!(partition.recovery().clean && !partition.recovery().adopted);
+    partition.close().unwrap();
+    let partition = Partition::open(&path, config()).unwrap();
+    assert!(partition.recovery().clean_shutdown && !partition.recovery().imported);
     assert_eq!(append_one(&partition, "two"), Offset(355));
-    assert_eq!(read_all(&partition, Isolation::Committed, 1 << 20).last(), Some(&355));
+    assert_eq!(read_all(&partition, IsolationLevel::ReadCommitted, 1 << 20).last(), Some(&355));
 }
 
 #[test]
-fn a_copy_of_the_folder_alone_is_recovered() {
-    let directory = tempfile::tempdir().expect("a temporary directory");
-    let path = copy(directory.path(), false);
-    let partition = Partition::open(&path, config().durability(Durability::Os)).expect("it opens");
+fn fixture_without_log_directory_is_recovered() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = copy_fixture(directory.path(), false);
+    let partition = Partition::open(&path, config().durability(Durability::Os)).unwrap();
     let recovery = partition.recovery();
-    assert!(!recovery.clean && recovery.adopted && recovery.cut.is_none() && recovery.damaged.is_empty());
+    assert!(
+        !recovery.clean_shutdown
+            && recovery.imported
+            && recovery.truncated_tail.is_none()
+            && recovery.corrupt_ranges.is_empty()
+    );
     assert_eq!(recovery.segments_verified, 7);
     check_content(&partition);
     check_timestamps(&partition);
-    // The end was not a clean one: a new epoch begins there.
+    // An unclean shutdown starts a new leader epoch.
     assert_eq!(partition.leader_epoch(), LeaderEpoch(7));
-    assert_eq!(partition.epoch_end(LeaderEpoch(6)), Some((LeaderEpoch(6), Offset(354))));
+    assert_eq!(partition.end_offset_for_epoch(LeaderEpoch(6)), Some((LeaderEpoch(6), Offset(354))));
     assert_eq!(append_one(&partition, "one"), Offset(354));
 }
 
-/// Recovery makes the transaction indexes anew, and they say the same.
 #[test]
 fn transaction_indexes_are_rebuilt() {
-    let directory = tempfile::tempdir().expect("a temporary directory");
-    let path = copy(directory.path(), false);
+    let directory = tempfile::tempdir().unwrap();
+    let path = copy_fixture(directory.path(), false);
     let indexes: Vec<PathBuf> = fs::read_dir(&path)
-        .expect("readable")
-        .map(|entry| entry.expect("readable").path())
+        .unwrap()
+        .map(|entry| entry.unwrap().path())
         .filter(|path| path.extension().is_some_and(|e| e == "txnindex" || e == "index" || e == "timeindex"))
         .collect();
     for index in &indexes {
-        fs::remove_file(index).expect("removed");
+        fs::remove_file(index).unwrap();
     }
-    let partition = Partition::open(&path, config()).expect("it opens");
+    let partition = Partition::open(&path, config()).unwrap();
     check_content(&partition);
     check_timestamps(&partition);
     drop(partition);
-    // The transaction of producer 4003 lost its records to compaction: only its marker tells of it, so the entry of
-    // the first segment cannot come back. The others are Kafka's to the byte.
+    // Compaction left only the marker of producer 4003's transaction, so the first segment's entry cannot be rebuilt.
+    // The other indexes match Kafka's byte for byte.
     for name in ["00000000000000000167.txnindex", "00000000000000000251.txnindex"] {
-        let made = fs::read(path.join(name)).expect("it was made");
-        let kafkas = fs::read(fixture().join("orders-0").join(name)).expect("it is there");
-        assert_eq!(made, kafkas, "{name}");
+        let rebuilt = fs::read(path.join(name)).unwrap();
+        let original = fs::read(fixture_path().join("orders-0").join(name)).unwrap();
+        assert_eq!(rebuilt, original, "{name}");
     }
 }
 
-/// What an open of the folder leaves alone. A close writes the snapshot of its end; that of the end before goes later.
+/// Closing adds a snapshot at the new log end offset. The next open deletes the snapshot at the previous one.
 #[test]
-fn snapshots_and_identity_are_left_as_found() {
-    let directory = tempfile::tempdir().expect("a temporary directory");
-    let path = copy(directory.path(), true);
-    let kept = |path: &Path| -> BTreeSet<(String, Vec<u8>)> {
+fn open_preserves_snapshots_and_partition_metadata() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = copy_fixture(directory.path(), true);
+    let metadata_files = |path: &Path| -> BTreeSet<(String, Vec<u8>)> {
         fs::read_dir(path)
-            .expect("readable")
-            .map(|entry| entry.expect("readable"))
+            .unwrap()
+            .map(|entry| entry.unwrap())
             .filter(|entry| {
-                let name = entry.file_name().into_string().expect("UTF-8");
+                let name = entry.file_name().into_string().unwrap();
                 name.ends_with(".snapshot") || name == "partition.metadata"
             })
-            .map(|entry| (entry.file_name().into_string().expect("UTF-8"), fs::read(entry.path()).expect("readable")))
+            .map(|entry| (entry.file_name().into_string().unwrap(), fs::read(entry.path()).unwrap()))
             .collect()
     };
-    let before = kept(&path);
-    let partition = Partition::open(&path, config()).expect("it opens");
-    assert_eq!(kept(&path), before);
+    let before = metadata_files(&path);
+    let partition = Partition::open(&path, config()).unwrap();
+    assert_eq!(metadata_files(&path), before);
     append_one(&partition, "one");
-    partition.close().expect("it closes");
-    // The record has no producer: what is known of those is the same.
-    let end = |offset: u64| format!("{offset:020}.snapshot");
-    let last = before.iter().find(|(name, _)| *name == end(354)).expect("Kafka has left one").1.clone();
-    let moved = before.iter().cloned().chain([(end(355), last)]).collect();
-    let in_order = |kept: BTreeSet<(String, Vec<u8>)>| -> BTreeSet<(String, Vec<Vec<u8>>)> {
+    partition.close().unwrap();
+    // The appended record has no producer id, so the producer state is unchanged.
+    let snapshot_name = |offset: u64| format!("{offset:020}.snapshot");
+    let last = before.iter().find(|(name, _)| *name == snapshot_name(354)).unwrap().1.clone();
+    let expected = before.iter().cloned().chain([(snapshot_name(355), last)]).collect();
+    let normalize = |files: BTreeSet<(String, Vec<u8>)>| -> BTreeSet<(String, Vec<Vec<u8>>)> {
         let sorted = |bytes: &[u8]| {
             let mut entries: Vec<_> = bytes[10..].chunks(46).map(<[u8]>::to_vec).collect();
             entries.sort();
             entries
         };
-        kept.into_iter().map(|(name, bytes)| (name, sorted(&bytes))).collect()
+        files.into_iter().map(|(name, bytes)| (name, sorted(&bytes))).collect()
     };
-    assert_eq!(in_order(kept(&path)), in_order(moved));
-    drop(Partition::open(&path, config()).expect("it opens"));
-    assert!(!kept(&path).iter().any(|(name, _)| *name == end(354)), "it is no segment's, and there is a newer one");
+    assert_eq!(normalize(metadata_files(&path)), normalize(expected));
+    drop(Partition::open(&path, config()).unwrap());
+    assert!(
+        !metadata_files(&path).iter().any(|(name, _)| *name == snapshot_name(354)),
+        "a stale snapshot without a matching segment must be deleted"
+    );
 }

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use taffrail::{BatchBuilder, Error, Fault, Log, MemoryStorage, OperationKind, Record, TopicConfig};
 
 fn open_with_topic(storage: &MemoryStorage) -> Log {
-    let log = Log::builder("data").storage(storage.shared()).background(false).open().unwrap();
+    let log = Log::builder("data").storage(storage.shared()).background_threads(false).open().unwrap();
     log.create_topic("orders", TopicConfig::new()).unwrap();
     log
 }

@@ -1,61 +1,61 @@
-//! Segments that were moved to another place and linked from the partition's directory: an export once linked the links,
-//! so that a later truncation of the partition changed the copy.
+//! Tests exporting a partition whose segments are symlinks. If the export linked the symlinks themselves, truncating
+//! the source would change the export.
 
 use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::Path;
 
-use taffrail::{BatchBuilder, Force, Offset, Partition, PartitionConfig, ReadOptions, Record};
+use taffrail::{BatchBuilder, Offset, Partition, PartitionConfig, ReadOptions, Record, TruncateMode};
 
 fn open(path: &Path) -> Partition {
-    Partition::open(path, PartitionConfig::new().segment_bytes(1_500).index_interval_bytes(200)).expect("opens")
+    Partition::open(path, PartitionConfig::new().segment_bytes(1_500).index_interval_bytes(200)).unwrap()
 }
 
 fn append(partition: &Partition, value: &str, count: usize) {
     for _ in 0..count {
         let mut batch = BatchBuilder::new();
-        batch.push(&Record::new(&value.repeat(200))).expect("small");
-        partition.append(&mut batch).expect("taken").wait().expect("stored");
+        batch.push(&Record::new(&value.repeat(200))).unwrap();
+        partition.append(&mut batch).unwrap().wait().unwrap();
     }
 }
 
-/// The first letter of each record.
+/// Returns the first character of each record value.
 fn letters(partition: &Partition) -> String {
-    let mut at = partition.start();
+    let mut offset = partition.log_start_offset();
     let mut letters = String::new();
-    while at < partition.end() {
-        let fetched = partition.read(at, ReadOptions::new()).expect("sound");
-        letters.extend(fetched.records().map(|record| char::from(record.value().expect("a value")[0])));
-        at = fetched.next_offset();
+    while offset < partition.log_end_offset() {
+        let fetched = partition.read(offset, ReadOptions::new()).unwrap();
+        letters.extend(fetched.records().map(|record| char::from(record.value().unwrap()[0])));
+        offset = fetched.next_offset();
     }
     letters
 }
 
 #[test]
-fn an_export_has_the_segments_that_links_lead_to() {
-    let place = tempfile::tempdir().expect("a place");
-    let (path, far) = (place.path().join("wal-0"), place.path().join("far"));
-    fs::create_dir(&far).expect("a directory");
+fn export_resolves_symlinked_segments() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let (path, target_directory) = (temp_dir.path().join("wal-0"), temp_dir.path().join("far"));
+    fs::create_dir(&target_directory).unwrap();
     let partition = open(&path);
     append(&partition, "a", 20);
-    partition.close().expect("closes");
-    for entry in fs::read_dir(&path).expect("a directory") {
-        let log = entry.expect("an entry").path();
+    partition.close().unwrap();
+    for entry in fs::read_dir(&path).unwrap() {
+        let log = entry.unwrap().path();
         if log.extension().is_some_and(|extension| extension == "log") {
-            let moved = far.join(log.file_name().expect("a name"));
-            fs::rename(&log, &moved).expect("renamed");
-            symlink(&moved, &log).expect("a link");
+            let moved = target_directory.join(log.file_name().unwrap());
+            fs::rename(&log, &moved).unwrap();
+            symlink(&moved, &log).unwrap();
         }
     }
     let partition = open(&path);
     append(&partition, "b", 1);
-    let copy = place.path().join("copy-0");
-    partition.export(&copy).expect("exported");
-    for entry in fs::read_dir(&copy).expect("a directory") {
-        let entry = entry.expect("an entry");
-        assert!(entry.file_type().expect("a type").is_file(), "{} is a link", entry.path().display());
+    let copy = temp_dir.path().join("copy-0");
+    partition.export(&copy).unwrap();
+    for entry in fs::read_dir(&copy).unwrap() {
+        let entry = entry.unwrap();
+        assert!(entry.file_type().unwrap().is_file(), "{} is a link", entry.path().display());
     }
-    partition.truncate_from(Offset(7), Force::Yes).expect("cut");
+    partition.truncate_to(Offset(7), TruncateMode::Force).unwrap();
     append(&partition, "c", 4);
     assert_eq!(letters(&partition), "aaaaaaacccc");
     assert_eq!(letters(&open(&copy)), format!("{}b", "a".repeat(20)));

@@ -1,4 +1,4 @@
-//! What a log refuses: a clear error each, and nothing has changed afterwards.
+//! Tests that a `Log` rejects invalid input with a specific error and leaves its state unchanged.
 
 mod support;
 
@@ -6,49 +6,49 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Barrier};
 use std::time::Duration;
 
-use support::trees::{copy_tree, files, tree};
+use support::trees::{copy_tree, snapshot_directory, snapshot_storage};
 use taffrail::{
-    Acks, BatchBuilder, Cleanup, Clock, Error, ErrorKind, Log, ManualClock, MemoryStorage, Moment, Offset, Partition,
-    PartitionConfig, ReadOptions, Reader, Record, Result, Retention, StartAt, Timestamp, TimestampType, TopicConfig,
-    WhenFull, Which,
+    Acks, BatchBuilder, BufferFullPolicy, CleanupPolicy, Clock, Error, ErrorKind, Log, ManualClock, MemoryStorage,
+    MonotonicTime, Offset, Partition, PartitionConfig, PartitionSelector, ReadOptions, Reader, Record, Result,
+    Retention, StartOffset, Timestamp, TimestampType, TopicConfig,
 };
 
 const NOW: Timestamp = Timestamp(1_000_000);
 
 fn open(storage: &MemoryStorage) -> Result<Log> {
     let clock = Arc::new(ManualClock::at(NOW));
-    Log::builder("data").storage(storage.shared()).clock(clock).background(false).seed(3).open()
+    Log::builder("data").storage(storage.shared()).clock(clock).background_threads(false).seed(3).open()
 }
 
 fn append(partition: &Partition, value: &str) {
     let mut batch = BatchBuilder::new();
-    batch.push(&Record::new(value).key("k").timestamp(NOW)).expect("small");
-    partition.append(&mut batch).expect("taken").wait().expect("stored");
+    batch.push(&Record::new(value).key("k").timestamp(NOW)).unwrap();
+    partition.append(&mut batch).unwrap().wait().unwrap();
 }
 
-/// A log with the topic `orders`, of three partitions and one record.
-fn with_orders() -> (MemoryStorage, Log) {
+/// Creates a log whose topic `orders` has three partitions and one record.
+fn setup() -> (MemoryStorage, Log) {
     let storage = MemoryStorage::new(1);
-    let log = open(&storage).expect("an empty disk opens");
-    log.create_topic("orders", TopicConfig::new().partitions(3)).expect("it is made");
-    append(&log.partition("orders", 0).expect("it is there"), "kept");
+    let log = open(&storage).unwrap();
+    log.create_topic("orders", TopicConfig::new().partitions(3)).unwrap();
+    append(&log.partition("orders", 0).unwrap(), "kept");
     (storage, log)
 }
 
-/// The call is refused, and changes no byte of the disk and nothing of what there is.
-fn refused<T>(storage: &MemoryStorage, log: &Log, call: impl FnOnce(&Log) -> Result<T>) -> Error {
-    let picture = || (files(storage), log.topics(), format!("{:?}", log.describe_topic("orders")));
-    let before = picture();
-    let Err(error) = call(log) else { panic!("it is not refused") };
-    assert!(picture() == before, "something was changed by what was refused: {error}");
-    assert_eq!(error.kind(), ErrorKind::Fix, "{error}");
+/// Asserts that `call` fails with a non-retriable error and changes neither files nor metadata. Returns the error.
+fn assert_rejected<T>(storage: &MemoryStorage, log: &Log, call: impl FnOnce(&Log) -> Result<T>) -> Error {
+    let snapshot = || (snapshot_storage(storage), log.list_topics(), format!("{:?}", log.describe_topic("orders")));
+    let before = snapshot();
+    let Err(error) = call(log) else { panic!("the call should have been rejected") };
+    assert!(snapshot() == before, "the rejected call changed the log: {error}");
+    assert_eq!(error.kind(), ErrorKind::NonRetriable, "{error}");
     error
 }
 
 #[test]
-fn names_that_no_topic_has() {
-    let (storage, log) = with_orders();
-    let endless = "n".repeat(250);
+fn rejects_invalid_topic_names() {
+    let (storage, log) = setup();
+    let too_long = "n".repeat(250);
     for name in [
         "",
         ".",
@@ -57,89 +57,92 @@ fn names_that_no_topic_has() {
         "a/b",
         "ä",
         "a\0b",
-        &endless,
+        &too_long,
         "__taffrail_x",
         "__taffrail_metadata",
         "__cluster_metadata",
     ] {
         for config in [TopicConfig::new(), TopicConfig::new().partitions(2)] {
-            let error = refused(&storage, &log, |log| log.create_topic(name, config.clone()));
-            assert!(matches!(&error, Error::InvalidName { name: named, .. } if named == name), "{name:?}: {error}");
-            let error = refused(&storage, &log, |log| log.ensure_topic(name, config));
+            let error = assert_rejected(&storage, &log, |log| log.create_topic(name, config.clone()));
+            assert!(
+                matches!(&error, Error::InvalidName { name: reported, .. } if reported == name),
+                "{name:?}: {error}"
+            );
+            let error = assert_rejected(&storage, &log, |log| log.ensure_topic(name, config));
             assert!(matches!(&error, Error::InvalidName { .. }), "{name:?}: {error}");
         }
     }
-    log.create_topic(&"n".repeat(249), TopicConfig::new()).expect("the longest that Kafka takes");
+    log.create_topic(&"n".repeat(249), TopicConfig::new()).unwrap();
 }
 
 #[test]
-fn names_that_are_taken_or_collide() {
-    let (storage, log) = with_orders();
-    let error = refused(&storage, &log, |log| log.create_topic("orders", TopicConfig::new()));
+fn rejects_duplicate_and_colliding_topic_names() {
+    let (storage, log) = setup();
+    let error = assert_rejected(&storage, &log, |log| log.create_topic("orders", TopicConfig::new()));
     assert!(matches!(&error, Error::TopicExists { name } if name == "orders"), "{error}");
-    log.create_topic("a.b", TopicConfig::new()).expect("it is made");
-    let error = refused(&storage, &log, |log| log.create_topic("a_b", TopicConfig::new()));
+    log.create_topic("a.b", TopicConfig::new()).unwrap();
+    let error = assert_rejected(&storage, &log, |log| log.create_topic("a_b", TopicConfig::new()));
     assert!(
-        matches!(&error, Error::TopicNameCollides { name, existing } if name == "a_b" && existing == "a.b"),
+        matches!(&error, Error::TopicNameCollision { name, existing } if name == "a_b" && existing == "a.b"),
         "{error}"
     );
-    log.delete_topic("a.b").expect("it goes");
-    log.create_topic("a_b", TopicConfig::new()).expect("it is free now");
+    log.delete_topic("a.b").unwrap();
+    log.create_topic("a_b", TopicConfig::new()).unwrap();
 }
 
 #[test]
-fn numbers_of_partitions_that_cannot_be() {
-    let (storage, log) = with_orders();
+fn rejects_invalid_partition_counts() {
+    let (storage, log) = setup();
     for partitions in [0, 100_001, u32::MAX] {
         let config = TopicConfig::new().partitions(partitions);
-        let error = refused(&storage, &log, |log| log.create_topic("other", config.clone()));
+        let error = assert_rejected(&storage, &log, |log| log.create_topic("other", config.clone()));
         assert!(matches!(&error, Error::InvalidConfig { setting: "partitions", .. }), "{error}");
-        let error = refused(&storage, &log, |log| log.ensure_topic("other", config));
+        let error = assert_rejected(&storage, &log, |log| log.ensure_topic("other", config));
         assert!(matches!(&error, Error::InvalidConfig { setting: "partitions", .. }), "{error}");
     }
     for total in [0, 1, 2, 3] {
-        let error = refused(&storage, &log, |log| log.add_partitions("orders", total));
+        let error = assert_rejected(&storage, &log, |log| log.add_partitions("orders", total));
         assert!(
-            matches!(error, Error::PartitionCount { partitions: 3, requested, .. } if requested == total),
+            matches!(error, Error::InvalidPartitions { partitions: 3, requested, .. } if requested == total),
             "{error}"
         );
     }
-    let error = refused(&storage, &log, |log| log.add_partitions("orders", 100_001));
+    let error = assert_rejected(&storage, &log, |log| log.add_partitions("orders", 100_001));
     assert!(matches!(&error, Error::InvalidConfig { setting: "partitions", .. }), "{error}");
     for partitions in [1, 2, 4] {
         let config = TopicConfig::new().partitions(partitions);
-        let error = refused(&storage, &log, |log| log.set_topic_config("orders", config.clone()));
-        assert!(matches!(error, Error::PartitionCount { partitions: 3, .. }), "{error}");
-        let error = refused(&storage, &log, |log| log.ensure_topic("orders", config));
-        assert!(matches!(error, Error::PartitionCount { partitions: 3, .. }), "{error}");
+        let error = assert_rejected(&storage, &log, |log| log.set_topic_config("orders", config.clone()));
+        assert!(matches!(error, Error::InvalidPartitions { partitions: 3, .. }), "{error}");
+        let error = assert_rejected(&storage, &log, |log| log.ensure_topic("orders", config));
+        assert!(matches!(error, Error::InvalidPartitions { partitions: 3, .. }), "{error}");
     }
 }
 
 #[test]
-fn settings_that_contradict_each_other() {
-    let (storage, log) = with_orders();
-    let of = TopicConfig::new().partitions(3);
-    let contradicting = [
-        ("retention", of.clone().cleanup(Cleanup::Compact).retention(Retention::forever().bytes(1))),
+fn rejects_invalid_topic_config() {
+    let (storage, log) = setup();
+    let base = TopicConfig::new().partitions(3);
+    let invalid_configs = [
+        ("retention", base.clone().cleanup_policy(CleanupPolicy::Compact).retention(Retention::forever().bytes(1))),
         (
             "timestamp_type",
-            of.clone().timestamp_type(TimestampType::LogAppendTime).timestamp_after_max(Some(Duration::from_secs(1))),
+            base.clone().timestamp_type(TimestampType::LogAppendTime).max_timestamp_after(Some(Duration::from_secs(1))),
         ),
-        ("segment_bytes", of.clone().segment_bytes(1)),
-        ("min_insync_replicas", of.clone().replication_factor(2).min_insync_replicas(3)),
-        ("replication_factor", of.clone().replication_factor(0)),
-        ("retention", of.retention(Retention::forever().age(Duration::from_nanos(1)))),
+        ("segment_bytes", base.clone().segment_bytes(1)),
+        ("min_insync_replicas", base.clone().replication_factor(2).min_insync_replicas(3)),
+        ("replication_factor", base.clone().replication_factor(0)),
+        ("retention", base.retention(Retention::forever().age(Duration::from_nanos(1)))),
     ];
-    for (setting, config) in contradicting {
+    for (setting, config) in invalid_configs {
         for call in [
             &|log: &Log, config| log.create_topic("other", config).map(drop),
             &|log: &Log, config| log.set_topic_config("orders", config),
             &|log: &Log, config| log.ensure_topic("orders", config).map(drop),
         ] as [&dyn Fn(&Log, TopicConfig) -> Result<()>; 3]
         {
-            let error = refused(&storage, &log, |log| call(log, config.clone()));
+            let error = assert_rejected(&storage, &log, |log| call(log, config.clone()));
             assert!(
-                matches!(error, Error::InvalidConfig { setting: named, .. } if named == setting),
+                matches!(error, Error::InvalidConfig { setting: reported, .. } if reported == setting),
                 "{setting}: {error}"
             );
         }
@@ -147,170 +150,174 @@ fn settings_that_contradict_each_other() {
 }
 
 #[test]
-fn topics_and_partitions_that_are_not_there() {
-    let (storage, log) = with_orders();
-    log.create_topic("other", TopicConfig::new()).expect("it is made");
-    let producer = log.producer().open().expect("it opens");
-    let mut reader = log.reader().topics(["orders"]).open().expect("it opens");
+fn rejects_unknown_topics_and_partitions() {
+    let (storage, log) = setup();
+    log.create_topic("other", TopicConfig::new()).unwrap();
+    let producer = log.producer().open().unwrap();
+    let mut reader = log.reader().topics(["orders"]).open().unwrap();
     let unknown_topic =
         |error: Error| assert!(matches!(&error, Error::UnknownTopic { name } if name == "none"), "{error}");
-    unknown_topic(refused(&storage, &log, |log| log.partition("none", 0)));
-    unknown_topic(refused(&storage, &log, |log| log.describe_topic("none")));
-    unknown_topic(refused(&storage, &log, |log| log.delete_topic("none")));
-    unknown_topic(refused(&storage, &log, |log| log.add_partitions("none", 3)));
-    unknown_topic(refused(&storage, &log, |log| log.set_topic_config("none", TopicConfig::new())));
-    unknown_topic(refused(&storage, &log, |log| log.reopen("none", 0)));
-    unknown_topic(refused(&storage, &log, |_| producer.send("none", Record::new("v"))));
-    unknown_topic(refused(&storage, &log, |log| log.reader().topics(["orders", "none"]).open()));
-    unknown_topic(refused(&storage, &log, |log| log.reader().partitions([("none", 0)]).open()));
-    unknown_topic(refused(&storage, &log, |_| reader.seek("none", 0, Offset(0))));
+    unknown_topic(assert_rejected(&storage, &log, |log| log.partition("none", 0)));
+    unknown_topic(assert_rejected(&storage, &log, |log| log.describe_topic("none")));
+    unknown_topic(assert_rejected(&storage, &log, |log| log.delete_topic("none")));
+    unknown_topic(assert_rejected(&storage, &log, |log| log.add_partitions("none", 3)));
+    unknown_topic(assert_rejected(&storage, &log, |log| log.set_topic_config("none", TopicConfig::new())));
+    unknown_topic(assert_rejected(&storage, &log, |log| log.reopen_partition("none", 0)));
+    unknown_topic(assert_rejected(&storage, &log, |_| producer.send("none", Record::new("v"))));
+    unknown_topic(assert_rejected(&storage, &log, |log| log.reader().topics(["orders", "none"]).open()));
+    unknown_topic(assert_rejected(&storage, &log, |log| log.reader().partitions([("none", 0)]).open()));
+    unknown_topic(assert_rejected(&storage, &log, |_| reader.seek("none", 0, Offset(0))));
 
     let unknown_partition = |error: Error| {
-        let named =
+        let is_expected =
             matches!(&error, Error::UnknownPartition { topic, partition: 3, partitions: 3 } if topic == "orders");
-        assert!(named, "{error}");
+        assert!(is_expected, "{error}");
     };
-    unknown_partition(refused(&storage, &log, |log| log.partition("orders", 3)));
-    unknown_partition(refused(&storage, &log, |log| log.reopen("orders", 3)));
-    unknown_partition(refused(&storage, &log, |_| producer.send("orders", Record::new("v").partition(3))));
-    unknown_partition(refused(&storage, &log, |log| log.reader().partitions([("orders", 3)]).open()));
-    unknown_partition(refused(&storage, &log, |_| reader.seek("orders", 3, Offset(0))));
-    let error = refused(&storage, &log, |_| reader.seek("other", 0, Offset(0)));
+    unknown_partition(assert_rejected(&storage, &log, |log| log.partition("orders", 3)));
+    unknown_partition(assert_rejected(&storage, &log, |log| log.reopen_partition("orders", 3)));
+    unknown_partition(assert_rejected(&storage, &log, |_| producer.send("orders", Record::new("v").partition(3))));
+    unknown_partition(assert_rejected(&storage, &log, |log| log.reader().partitions([("orders", 3)]).open()));
+    unknown_partition(assert_rejected(&storage, &log, |_| reader.seek("orders", 3, Offset(0))));
+    let error = assert_rejected(&storage, &log, |_| reader.seek("other", 0, Offset(0)));
     assert!(matches!(&error, Error::NotAssigned { topic, partition: Some(0) } if topic == "other"), "{error}");
-    let error = refused(&storage, &log, |log| log.reader().open());
+    let error = assert_rejected(&storage, &log, |log| log.reader().open());
     assert!(matches!(error, Error::InvalidConfig { setting: "topics", .. }), "{error}");
-    // A seek beyond the log is answered at its turn, and moves nothing.
-    reader.seek("orders", 0, Offset(77)).expect("any offset can be asked for");
-    let found: Vec<_> = (0..3).map(|_| reader.try_poll()).filter_map(Result::err).collect();
+    // An out-of-range seek is reported by the next poll of that partition, and the position is not reset.
+    reader.seek("orders", 0, Offset(77)).unwrap();
+    let errors: Vec<_> = (0..3).map(|_| reader.try_poll()).filter_map(Result::err).collect();
     assert!(
         matches!(
-            found[..],
-            [Error::OffsetOutOfRange { requested: Offset(77), start: Offset(0), end: Offset(1), .. }, ..]
+            errors[..],
+            [
+                Error::OffsetOutOfRange {
+                    requested: Offset(77),
+                    log_start_offset: Offset(0),
+                    log_end_offset: Offset(1),
+                    ..
+                },
+                ..
+            ]
         ),
-        "{found:?}"
+        "{errors:?}"
     );
 }
 
 #[test]
-fn records_that_are_too_large() {
-    let (storage, log) = with_orders();
-    log.create_topic("small", TopicConfig::new().batch_bytes_max(1_000)).expect("it is made");
-    let (value, end) = (vec![b'v'; 70_000], log.partition("small", 0).expect("it is there").end());
-    let producer = log.producer().memory_bytes(64 << 10).open().expect("it opens");
-    let error = refused(&storage, &log, |_| producer.send("orders", Record::new(&value)));
+fn rejects_oversized_records() {
+    let (storage, log) = setup();
+    log.create_topic("small", TopicConfig::new().max_message_bytes(1_000)).unwrap();
+    let (value, end) = (vec![b'v'; 70_000], log.partition("small", 0).unwrap().log_end_offset());
+    let producer = log.producer().buffer_memory(64 << 10).open().unwrap();
+    let error = assert_rejected(&storage, &log, |_| producer.send("orders", Record::new(&value)));
     assert!(matches!(error, Error::RecordTooLarge { size: 70_000.., limit: 65_536 }), "{error}");
-    let error = refused(&storage, &log, |_| {
+    let error = assert_rejected(&storage, &log, |_| {
         producer.send("small", Record::new(&value[..2_000])).and_then(taffrail::Delivery::wait)
     });
     assert!(matches!(error, Error::BatchTooLarge { size: 2_000.., limit: 1_000 }), "{error}");
-    assert_eq!(log.partition("small", 0).expect("it is there").end(), end);
-    let next = producer.send("small", Record::new("fits")).expect("taken").wait().expect("stored");
+    assert_eq!(log.partition("small", 0).unwrap().log_end_offset(), end);
+    let next = producer.send("small", Record::new("fits")).unwrap().wait().unwrap();
     assert_eq!(next.offset, end);
     for (setting, builder) in [
-        ("batch_bytes", log.producer().batch_bytes(0)),
-        ("memory_bytes", log.producer().memory_bytes(1)),
-        ("batch_bytes", log.producer().batch_bytes(usize::MAX)),
+        ("batch_bytes", log.producer().batch_size(0)),
+        ("memory_bytes", log.producer().buffer_memory(1)),
+        ("batch_bytes", log.producer().batch_size(usize::MAX)),
     ] {
-        let error = builder.open().expect_err("it cannot be");
-        assert!(matches!(error, Error::InvalidConfig { setting: named, .. } if named == setting), "{error}");
+        let error = builder.open().unwrap_err();
+        assert!(matches!(error, Error::InvalidConfig { setting: reported, .. } if reported == setting), "{error}");
     }
 }
 
 #[test]
-fn a_full_memory_that_nobody_waits_for() {
-    let (storage, log) = with_orders();
-    let builder = log.producer().batch_bytes(1_000).memory_bytes(2_000).linger(Duration::from_secs(3600));
-    let producer = builder.when_full(WhenFull::Fail).open().expect("it opens");
-    let sent: Vec<_> =
-        (0..2).map(|n| producer.send("orders", Record::new("v").partition(n)).expect("there is room")).collect();
-    let before = files(&storage);
-    let error = producer.send("orders", Record::new("v").partition(2)).expect_err("there is no room");
-    assert!(matches!(error, Error::MemoryFull { limit: 2_000 }), "{error}");
-    assert_eq!(error.kind(), ErrorKind::Retry);
-    assert!(files(&storage) == before);
+fn full_buffer_fails_immediately_with_fail_policy() {
+    let (storage, log) = setup();
+    let builder = log.producer().batch_size(1_000).buffer_memory(2_000).linger(Duration::from_secs(3600));
+    let producer = builder.buffer_full_policy(BufferFullPolicy::Fail).open().unwrap();
+    let sent: Vec<_> = (0..2).map(|n| producer.send("orders", Record::new("v").partition(n)).unwrap()).collect();
+    let before = snapshot_storage(&storage);
+    let error = producer.send("orders", Record::new("v").partition(2)).unwrap_err();
+    assert!(matches!(error, Error::BufferExhausted { limit: 2_000 }), "{error}");
+    assert_eq!(error.kind(), ErrorKind::Retriable);
+    assert!(snapshot_storage(&storage) == before);
     for delivery in sent {
-        delivery.wait().expect("what was taken before is stored");
+        delivery.wait().unwrap();
     }
-    producer.send("orders", Record::new("v").partition(2)).expect("there is room again").wait().expect("stored");
+    producer.send("orders", Record::new("v").partition(2)).unwrap().wait().unwrap();
 }
 
-/// A clock that stands still, and holds up whoever stamps a record until it is let go.
+/// A frozen clock that can block the thread named `slow` when it reads the wall time.
 #[derive(Debug)]
-struct Gate {
+struct BlockingClock {
     clock: ManualClock,
-    is_shut: AtomicBool,
+    is_armed: AtomicBool,
     reached: Barrier,
-    opened: Barrier,
+    released: Barrier,
 }
 
-impl Clock for Gate {
+impl Clock for BlockingClock {
     fn wall(&self) -> Timestamp {
         let is_slow = std::thread::current().name() == Some("slow");
-        if is_slow && self.is_shut.swap(false, Ordering::SeqCst) {
+        if is_slow && self.is_armed.swap(false, Ordering::SeqCst) {
             self.reached.wait();
-            self.opened.wait();
+            self.released.wait();
         }
         self.clock.wall()
     }
 
-    fn monotonic(&self) -> Moment {
+    fn monotonic(&self) -> MonotonicTime {
         self.clock.monotonic()
     }
 }
 
-/// All memory is in a batch that another thread appends, and does not get done with.
+/// The whole buffer is held by a batch whose append is stalled on another thread.
 #[test]
-fn a_full_memory_that_does_not_become_free_in_time() {
-    let gate = Arc::new(Gate {
+fn full_buffer_times_out_with_block_policy() {
+    let clock = Arc::new(BlockingClock {
         clock: ManualClock::at(NOW),
-        is_shut: AtomicBool::new(false),
+        is_armed: AtomicBool::new(false),
         reached: Barrier::new(2),
-        opened: Barrier::new(2),
+        released: Barrier::new(2),
     });
     let storage = MemoryStorage::new(1);
-    let log =
-        Log::builder("data").storage(storage.shared()).clock(Arc::clone(&gate) as Arc<_>).open().expect("it opens");
-    let stamped = TopicConfig::new().partitions(2).timestamp_type(TimestampType::LogAppendTime);
-    log.create_topic("orders", stamped).expect("it is made");
+    let log = Log::builder("data").storage(storage.shared()).clock(Arc::clone(&clock) as Arc<_>).open().unwrap();
+    let config = TopicConfig::new().partitions(2).timestamp_type(TimestampType::LogAppendTime);
+    log.create_topic("orders", config).unwrap();
     let builder =
-        log.producer().acks(Acks::All).batch_bytes(1_000).memory_bytes(1_000).linger(Duration::from_secs(3600));
-    let producer = builder.when_full(WhenFull::Block(Duration::from_millis(150))).open().expect("it opens");
+        log.producer().acks(Acks::All).batch_size(1_000).buffer_memory(1_000).linger(Duration::from_secs(3600));
+    let producer = builder.buffer_full_policy(BufferFullPolicy::Block(Duration::from_millis(150))).open().unwrap();
     std::thread::scope(|scope| {
-        let slow = producer.send("orders", Record::new("slow").partition(0)).expect("there is room");
-        gate.is_shut.store(true, Ordering::SeqCst);
-        let slow =
-            std::thread::Builder::new().name("slow".to_owned()).spawn_scoped(scope, || slow.wait()).expect("started");
-        gate.reached.wait();
-        let before = files(&storage);
-        let error = producer.send("orders", Record::new("v").partition(1)).expect_err("there is no room in time");
-        assert!(matches!(error, Error::MemoryFull { limit: 1_000 }), "{error}");
-        assert!(files(&storage) == before);
-        gate.opened.wait();
-        slow.join().expect("it ends").expect("it is stored");
+        let slow = producer.send("orders", Record::new("slow").partition(0)).unwrap();
+        clock.is_armed.store(true, Ordering::SeqCst);
+        let slow = std::thread::Builder::new().name("slow".to_owned()).spawn_scoped(scope, || slow.wait()).unwrap();
+        clock.reached.wait();
+        let before = snapshot_storage(&storage);
+        let error = producer.send("orders", Record::new("v").partition(1)).unwrap_err();
+        assert!(matches!(error, Error::BufferExhausted { limit: 1_000 }), "{error}");
+        assert!(snapshot_storage(&storage) == before);
+        clock.released.wait();
+        slow.join().unwrap().unwrap();
     });
-    producer.send("orders", Record::new("v").partition(1)).expect("there is room again").wait().expect("stored");
-    log.close().expect("it closes");
+    producer.send("orders", Record::new("v").partition(1)).unwrap().wait().unwrap();
+    log.close().unwrap();
 }
 
-/// What is called, and the call.
+/// A named operation on a handle.
 type Call<'c, T> = (&'c str, &'c dyn Fn(&T) -> Result<()>);
-type CallOfReader<'c> = (&'c str, &'c dyn Fn(&mut Reader) -> Result<()>);
+type ReaderCall<'c> = (&'c str, &'c dyn Fn(&mut Reader) -> Result<()>);
 
-/// Every call of every handle answers that the log is closed, and changes nothing.
 #[test]
-fn handles_of_a_closed_log() {
-    let (storage, log) = with_orders();
-    let partition = log.partition("orders", 0).expect("it is there");
-    let producer = log.producer().linger(Duration::from_secs(3600)).open().expect("it opens");
-    let mut reader = log.reader().topics(["orders"]).open().expect("it opens");
-    let (delivery, other) = (producer.send("orders", Record::new("v").partition(1)).expect("taken"), log.clone());
-    log.close().expect("it closes");
-    let before = files(&storage);
-    assert_eq!(delivery.try_wait().expect("the close handed it over").expect("stored").offset, Offset(0));
-    assert_eq!(delivery.wait().expect("it was stored by the close").offset, Offset(0));
+fn handles_reject_use_after_close() {
+    let (storage, log) = setup();
+    let partition = log.partition("orders", 0).unwrap();
+    let producer = log.producer().linger(Duration::from_secs(3600)).open().unwrap();
+    let mut reader = log.reader().topics(["orders"]).open().unwrap();
+    let (delivery, other) = (producer.send("orders", Record::new("v").partition(1)).unwrap(), log.clone());
+    log.close().unwrap();
+    let before = snapshot_storage(&storage);
+    assert_eq!(delivery.try_wait().unwrap().unwrap().offset, Offset(0));
+    assert_eq!(delivery.wait().unwrap().offset, Offset(0));
 
     let config = || TopicConfig::new().partitions(3);
-    let of_log: [Call<'_, Log>; 10] = [
+    let log_calls: [Call<'_, Log>; 10] = [
         ("create", &|log| log.create_topic("other", config()).map(drop)),
         ("ensure", &|log| log.ensure_topic("orders", config()).map(drop)),
         ("delete", &|log| log.delete_topic("orders")),
@@ -318,164 +325,162 @@ fn handles_of_a_closed_log() {
         ("configure", &|log| log.set_topic_config("orders", config())),
         ("describe", &|log| log.describe_topic("orders").map(drop)),
         ("partition", &|log| log.partition("orders", 0).map(drop)),
-        ("reopen", &|log| log.reopen("orders", 0)),
+        ("reopen", &|log| log.reopen_partition("orders", 0)),
         ("producer", &|log| log.producer().open().map(drop)),
         ("reader", &|log| log.reader().topics(["orders"]).open().map(drop)),
     ];
-    for (what, call) in of_log {
-        assert!(matches!(call(&other), Err(Error::Closed)), "{what}: {:?}", call(&other));
+    for (name, call) in log_calls {
+        assert!(matches!(call(&other), Err(Error::Closed)), "{name}: {:?}", call(&other));
     }
     other.tick();
     let mut batch = BatchBuilder::new();
-    batch.push(&Record::new("late")).expect("small");
+    batch.push(&Record::new("late")).unwrap();
     assert!(matches!(partition.append(&mut batch), Err(Error::Closed)));
-    let of_partition: [Call<'_, Partition>; 9] = [
-        ("read", &|it| it.read(Offset(0), ReadOptions::new()).map(drop)),
-        ("try_read", &|it| it.try_read(Offset(0), ReadOptions::new()).map(drop)),
+    let partition_calls: [Call<'_, Partition>; 9] = [
+        ("read", &|partition| partition.read(Offset(0), ReadOptions::new()).map(drop)),
+        ("try_read", &|partition| partition.try_read(Offset(0), ReadOptions::new()).map(drop)),
         ("sync", &Partition::sync),
-        ("roll", &|it| it.roll().map(drop)),
-        ("trim", &|it| it.trim_before(Offset(1)).map(drop)),
+        ("roll", &|partition| partition.roll().map(drop)),
+        ("trim", &|partition| partition.advance_log_start_offset(Offset(1)).map(drop)),
         ("reopen", &Partition::reopen),
-        ("maintain", &|it| it.maintain(ManualClock::at(NOW).now()).map(drop)),
-        ("find", &|it| it.find_timestamp(NOW).map(drop)),
-        ("hold", &|it| it.hold(Offset(0)).map(drop)),
+        ("maintain", &|partition| partition.maintain(ManualClock::at(NOW).now()).map(drop)),
+        ("find", &|partition| partition.offset_for_timestamp(NOW).map(drop)),
+        ("hold", &|partition| partition.pin(Offset(0)).map(drop)),
     ];
-    for (what, call) in of_partition {
-        assert!(matches!(call(&partition), Err(Error::Closed)), "{what}: {:?}", call(&partition));
+    for (name, call) in partition_calls {
+        assert!(matches!(call(&partition), Err(Error::Closed)), "{name}: {:?}", call(&partition));
     }
-    let of_reader: [CallOfReader<'_>; 5] = [
-        ("poll", &|it| it.poll(Duration::MAX).map(drop)),
-        ("try_poll", &|it| it.try_poll().map(drop)),
-        ("seek", &|it| it.seek("orders", 0, Offset(0))),
-        ("seek_to_end", &|it| it.seek_to_end(Which::All)),
-        ("pause", &|it| it.pause(Which::All)),
+    let reader_calls: [ReaderCall<'_>; 5] = [
+        ("poll", &|reader| reader.poll(Duration::MAX).map(drop)),
+        ("try_poll", &|reader| reader.try_poll().map(drop)),
+        ("seek", &|reader| reader.seek("orders", 0, Offset(0))),
+        ("seek_to_end", &|reader| reader.seek_to_end(PartitionSelector::All)),
+        ("pause", &|reader| reader.pause(PartitionSelector::All)),
     ];
-    for (what, call) in of_reader {
-        assert!(matches!(call(&mut reader), Err(Error::Closed)), "{what}");
+    for (name, call) in reader_calls {
+        assert!(matches!(call(&mut reader), Err(Error::Closed)), "{name}");
     }
     assert!(matches!(producer.send("orders", Record::new("late")), Err(Error::Closed)));
-    other.close().expect("closing twice is no error");
+    other.close().unwrap();
     drop((producer, reader, partition));
-    assert!(files(&storage) == before, "something was changed after the close");
+    assert!(snapshot_storage(&storage) == before, "files were modified after close");
 }
 
-/// A partition of a log is the log's to close and to set.
 #[test]
-fn what_only_the_log_does_to_a_partition() {
-    let (storage, log) = with_orders();
-    let partition = log.partition("orders", 0).expect("it is there");
-    let error = refused(&storage, &log, |_| partition.clone().close());
-    assert!(matches!(error, Error::Policy(_)), "{error}");
-    let error = refused(&storage, &log, |_| partition.set_config(PartitionConfig::new()));
-    assert!(matches!(error, Error::Policy(_)), "{error}");
+fn log_owned_partition_rejects_close_and_set_config() {
+    let (storage, log) = setup();
+    let partition = log.partition("orders", 0).unwrap();
+    let error = assert_rejected(&storage, &log, |_| partition.clone().close());
+    assert!(matches!(error, Error::PolicyViolation(_)), "{error}");
+    let error = assert_rejected(&storage, &log, |_| partition.set_config(PartitionConfig::new()));
+    assert!(matches!(error, Error::PolicyViolation(_)), "{error}");
     append(&partition, "it goes on");
 }
 
 #[test]
-fn a_directory_that_does_not_belong_there() {
-    let home = tempfile::tempdir().expect("a temporary directory");
-    for path in [home.path().join("new"), home.path().join("used")] {
+fn rejects_unrelated_subdirectory() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    for path in [temp_dir.path().join("new"), temp_dir.path().join("used")] {
         if path.ends_with("used") {
-            let log = Log::open(&path).expect("it opens");
-            log.create_topic("orders", TopicConfig::new()).expect("it is made");
-            log.close().expect("it closes");
+            let log = Log::open(&path).unwrap();
+            log.create_topic("orders", TopicConfig::new()).unwrap();
+            log.close().unwrap();
         }
         for foreign in ["photos", "orders", "orders-", "orders-x", "-1", "__cluster_metadata-0"] {
             let foreign = path.join(foreign);
-            std::fs::create_dir_all(&foreign).expect("created");
-            std::fs::write(foreign.join("holiday.txt"), "sun").expect("written");
-            let before = tree(&path);
-            let error = Log::open(&path).expect_err("it is not ours");
+            std::fs::create_dir_all(&foreign).unwrap();
+            std::fs::write(foreign.join("holiday.txt"), "sun").unwrap();
+            let before = snapshot_directory(&path);
+            let error = Log::open(&path).unwrap_err();
             assert!(matches!(&error, Error::ForeignDirectory { path } if *path == foreign), "{error}");
             assert!(error.to_string().contains(&foreign.display().to_string()));
-            assert_eq!(error.kind(), ErrorKind::Fix);
-            assert!(tree(&path) == before, "{}: something was changed", foreign.display());
-            std::fs::remove_dir_all(&foreign).expect("removed");
+            assert_eq!(error.kind(), ErrorKind::NonRetriable);
+            assert!(snapshot_directory(&path) == before, "{}: files were modified", foreign.display());
+            std::fs::remove_dir_all(&foreign).unwrap();
         }
-        std::fs::create_dir_all(path.join("lost+found")).expect("created");
-        std::fs::write(path.join("notes.txt"), "files do not matter").expect("written");
-        Log::open(&path).expect("now it opens").close().expect("it closes");
+        std::fs::create_dir_all(path.join("lost+found")).unwrap();
+        std::fs::write(path.join("notes.txt"), "files do not matter").unwrap();
+        Log::open(&path).unwrap().close().unwrap();
     }
 }
 
 #[test]
-fn a_file_where_the_directory_should_be() {
-    let home = tempfile::tempdir().expect("a temporary directory");
-    let path = home.path().join("data");
-    std::fs::write(&path, "mine").expect("written");
+fn rejects_file_as_log_directory() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let path = temp_dir.path().join("data");
+    std::fs::write(&path, "mine").unwrap();
     for path in [path.clone(), path.join("deeper")] {
-        let error = Log::open(&path).expect_err("it is a file");
+        let error = Log::open(&path).unwrap_err();
         assert!(matches!(&error, Error::Io { .. }), "{error}");
-        assert_eq!(error.kind(), ErrorKind::Fix, "{error}");
+        assert_eq!(error.kind(), ErrorKind::NonRetriable, "{error}");
         assert!(error.to_string().contains("data"), "{error}");
     }
-    assert_eq!(std::fs::read(&path).expect("it is there"), b"mine");
+    assert_eq!(std::fs::read(&path).unwrap(), b"mine");
     let storage = MemoryStorage::new(1);
-    storage.set_bytes("data", b"mine").expect("the name is free");
+    storage.set_contents("data", b"mine").unwrap();
     assert!(matches!(open(&storage), Err(Error::Io { .. })));
-    assert_eq!(storage.bytes_of("data").as_deref(), Some(&b"mine"[..]));
+    assert_eq!(storage.contents("data").as_deref(), Some(&b"mine"[..]));
 }
 
 #[test]
-fn a_damaged_or_foreign_owner() {
-    let home = tempfile::tempdir().expect("a temporary directory");
-    let path = home.path().join("data");
-    let log = Log::open(&path).expect("it opens");
-    log.create_topic("orders", TopicConfig::new()).expect("it is made");
-    log.close().expect("it closes");
+fn rejects_invalid_meta_properties() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let path = temp_dir.path().join("data");
+    let log = Log::open(&path).unwrap();
+    log.create_topic("orders", TopicConfig::new()).unwrap();
+    log.close().unwrap();
     let check = |text: &[u8], expected: &dyn Fn(&Error) -> bool| {
-        let copy = home.path().join("copy");
+        let copy = temp_dir.path().join("copy");
         copy_tree(&path, &copy);
-        std::fs::write(copy.join("meta.properties"), text).expect("written");
-        let before = tree(&copy);
-        let error = Log::open(&copy).expect_err("it is refused");
+        std::fs::write(copy.join("meta.properties"), text).unwrap();
+        let before = snapshot_directory(&copy);
+        let error = Log::open(&copy).unwrap_err();
         assert!(expected(&error), "{error}");
-        assert!(tree(&copy) == before, "something was changed: {error}");
-        std::fs::remove_dir_all(&copy).expect("removed");
+        assert!(snapshot_directory(&copy) == before, "files were modified: {error}");
+        std::fs::remove_dir_all(&copy).unwrap();
     };
     check(b"version=1\n", &|error| matches!(error, Error::CorruptFile { .. }));
     check(b"\xff\xfe", &|error| matches!(error, Error::CorruptFile { .. }));
     check(b"version=9\nnode.id=1\n", &|error| matches!(error, Error::UnsupportedVersion { found: 9, .. }));
 }
 
-/// The catalogue names a cluster too: a `meta.properties` of another one does not make the directory that one's.
+/// The metadata log also records the cluster id, so replacing `meta.properties` cannot move the directory to another
+/// cluster.
 #[test]
-fn an_owner_that_the_catalogue_contradicts() {
-    let (storage, log) = with_orders();
-    log.close().expect("it closes");
-    storage
-        .set_bytes("data/meta.properties", b"version=1\nnode.id=0\ncluster.id=AAECAwQFBgcICQoLDA0ODw\n")
-        .expect("replaced");
-    let error = open(&storage).expect_err("who is right?");
-    assert!(matches!(&error, Error::WrongCluster { .. }), "{error}");
-    assert!(storage.bytes_of("data/.kafka_cleanshutdown").is_some(), "it is closed still");
+fn rejects_cluster_id_that_contradicts_metadata_log() {
+    let (storage, log) = setup();
+    log.close().unwrap();
+    storage.set_contents("data/meta.properties", b"version=1\nnode.id=0\ncluster.id=AAECAwQFBgcICQoLDA0ODw\n").unwrap();
+    let error = open(&storage).unwrap_err();
+    assert!(matches!(&error, Error::InconsistentClusterId { .. }), "{error}");
+    assert!(storage.contents("data/.kafka_cleanshutdown").is_some(), "the clean-shutdown file must remain");
 }
 
 #[test]
-fn a_partition_is_opened_alone_or_in_a_log() {
-    let home = tempfile::tempdir().expect("a temporary directory");
-    let log = Log::open(home.path()).expect("it opens");
-    log.create_topic("orders", TopicConfig::new()).expect("it is made");
-    let path = home.path().join("orders-0");
-    let before = tree(home.path());
-    let error = Partition::open(&path, PartitionConfig::new()).expect_err("the log has it");
-    let own = std::process::id();
-    assert!(matches!(&error, Error::Locked { owner: Some(owner), .. } if *owner == own), "{error}");
-    assert_eq!(error.kind(), ErrorKind::Retry);
-    let mut after = tree(home.path());
+fn standalone_partition_and_log_exclude_each_other() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let log = Log::open(temp_dir.path()).unwrap();
+    log.create_topic("orders", TopicConfig::new()).unwrap();
+    let path = temp_dir.path().join("orders-0");
+    let before = snapshot_directory(temp_dir.path());
+    let error = Partition::open(&path, PartitionConfig::new()).unwrap_err();
+    let pid = std::process::id();
+    assert!(matches!(&error, Error::Locked { owner: Some(owner), .. } if *owner == pid), "{error}");
+    assert_eq!(error.kind(), ErrorKind::Retriable);
+    let mut after = snapshot_directory(temp_dir.path());
     after.remove(&path.join(".lock"));
-    assert!(after == before, "something was changed");
-    let id = log.describe_topic("orders").expect("it is there").id;
-    log.close().expect("it closes");
+    assert!(after == before, "files were modified");
+    let id = log.describe_topic("orders").unwrap().id;
+    log.close().unwrap();
 
-    let alone = Partition::open(&path, PartitionConfig::new()).expect("now it opens");
-    let before = tree(home.path());
-    let error = Log::open(home.path()).expect_err("the partition is in use");
+    let standalone = Partition::open(&path, PartitionConfig::new()).unwrap();
+    let before = snapshot_directory(temp_dir.path());
+    let error = Log::open(temp_dir.path()).unwrap_err();
     assert!(matches!(&error, Error::Locked { owner: Some(_) | None, .. }), "{error}");
-    assert!(tree(home.path()) == before, "something was changed");
-    alone.close().expect("it closes");
-    let log = Log::open(home.path()).expect("it opens");
-    assert_eq!(log.describe_topic("orders").expect("it is there").id, id);
-    let mut reader = log.reader().topics(["orders"]).start_at(StartAt::Earliest).open().expect("it opens");
-    assert!(reader.try_poll().expect("it reads").is_empty());
+    assert!(snapshot_directory(temp_dir.path()) == before, "files were modified");
+    standalone.close().unwrap();
+    let log = Log::open(temp_dir.path()).unwrap();
+    assert_eq!(log.describe_topic("orders").unwrap().id, id);
+    let mut reader = log.reader().topics(["orders"]).start_offset(StartOffset::Earliest).open().unwrap();
+    assert!(reader.try_poll().unwrap().is_empty());
 }

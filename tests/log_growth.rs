@@ -1,73 +1,73 @@
-//! A topic gets more partitions while it is written and read: nothing is lost, order holds within each partition, and
-//! readers find the new ones by themselves.
+//! Tests adding partitions to a topic that is in use. No record may be lost or reordered within a partition, and
+//! readers must discover the new partitions.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use taffrail::{Error, Log, Polled, Reader, Record, TopicConfig};
+use taffrail::{ConsumerRecords, Error, Log, Reader, Record, TopicConfig};
 
 const THREADS: u64 = 4;
 const KEYS: u64 = 40;
-const BEFORE: u32 = 8;
-const AFTER: u32 = 10;
+const INITIAL_PARTITIONS: u32 = 8;
+const FINAL_PARTITIONS: u32 = 10;
 
-/// What a reader has seen: by partition and key, the numbers in their order.
-type Seen = BTreeMap<(u32, String), Vec<u64>>;
+/// The sequence numbers that a reader received, in order, by partition and key.
+type Received = BTreeMap<(u32, String), Vec<u64>>;
 
-fn note(polled: &Polled, seen: &mut Seen) {
-    for record in polled {
-        let key = String::from_utf8_lossy(record.key().expect("it has one")).into_owned();
-        let number = record.value_str().expect("digits").parse().expect("digits");
-        seen.entry((polled.partition(), key)).or_default().push(number);
+fn collect_records(records: &ConsumerRecords, received: &mut Received) {
+    for record in records {
+        let key = String::from_utf8_lossy(record.key().unwrap()).into_owned();
+        let sequence = record.value_str().unwrap().parse().unwrap();
+        received.entry((records.partition(), key)).or_default().push(sequence);
     }
 }
 
-/// Publishes until it is told to stop; answers how many records of each key it sent.
-fn publish(log: &Log, thread: u64, stop: &AtomicBool) -> BTreeMap<String, u64> {
-    let producer = log.producer().batch_bytes(500).open().expect("it opens");
+/// Produces until `stop` is set, and returns the number of records sent per key.
+fn produce(log: &Log, thread: u64, stop: &AtomicBool) -> BTreeMap<String, u64> {
+    let producer = log.producer().batch_size(500).open().unwrap();
     let mut sent = BTreeMap::new();
-    for turn in 0.. {
-        let key = format!("{thread}-{}", turn % KEYS);
-        let number = sent.entry(key.clone()).or_insert(0_u64);
-        let delivery = producer.send("orders", Record::new(&number.to_string()).key(&key)).expect("it is taken");
-        *number += 1;
-        if turn % 64 == 0 {
-            delivery.wait().expect("it is stored");
+    for iteration in 0.. {
+        let key = format!("{thread}-{}", iteration % KEYS);
+        let sequence = sent.entry(key.clone()).or_insert(0_u64);
+        let delivery = producer.send("orders", Record::new(&sequence.to_string()).key(&key)).unwrap();
+        *sequence += 1;
+        if iteration % 64 == 0 {
+            delivery.wait().unwrap();
         }
         if stop.load(Ordering::Relaxed) {
             break;
         }
     }
-    producer.flush().expect("everything is stored");
+    producer.flush().unwrap();
     sent
 }
 
-/// Reads until everything that was sent is there.
-fn read(mut reader: Reader, total: impl Fn() -> Option<u64>) -> Seen {
-    let (mut seen, mut count, began) = (Seen::new(), 0, Instant::now());
+/// Reads until `total` is known and that many records have arrived.
+fn read(mut reader: Reader, total: impl Fn() -> Option<u64>) -> Received {
+    let (mut received, mut count, started) = (Received::new(), 0, Instant::now());
     while total().is_none_or(|total| count < total) {
-        let polled = reader.poll(Duration::from_millis(50)).expect("it reads");
-        count += polled.records().count() as u64;
-        note(&polled, &mut seen);
-        assert!(began.elapsed() < Duration::from_secs(60), "{count} of {:?} records came", total());
+        let records = reader.poll(Duration::from_millis(50)).unwrap();
+        count += records.records().count() as u64;
+        collect_records(&records, &mut received);
+        assert!(started.elapsed() < Duration::from_secs(60), "timed out after {count} of {:?} records", total());
     }
-    let due: Vec<_> = (0..AFTER).collect();
+    let expected: Vec<_> = (0..FINAL_PARTITIONS).collect();
     let assigned: Vec<_> = reader.assignment().iter().map(|assigned| assigned.partition).collect();
-    assert_eq!(assigned, due, "the reader follows the topic");
-    seen
+    assert_eq!(assigned, expected, "the reader must discover the new partitions");
+    received
 }
 
 #[test]
-fn a_topic_grows_while_it_is_used() {
-    let home = tempfile::tempdir().expect("a temporary directory");
-    let log = Log::open(home.path()).expect("it opens");
-    log.create_topic("orders", TopicConfig::new().partitions(BEFORE)).expect("it is made");
+fn partitions_can_be_added_under_load() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let log = Log::open(temp_dir.path()).unwrap();
+    log.create_topic("orders", TopicConfig::new().partitions(INITIAL_PARTITIONS)).unwrap();
     let (stop, total) = (AtomicBool::new(false), std::sync::OnceLock::new());
-    let (sent, seen) = std::thread::scope(|scope| {
+    let (sent, received) = std::thread::scope(|scope| {
         let readers: Vec<_> = (0..2)
             .map(|_| {
-                let reader = log.reader().topics(["orders"]).open().expect("it opens");
+                let reader = log.reader().topics(["orders"]).open().unwrap();
                 let total = &total;
                 scope.spawn(move || read(reader, || total.get().copied()))
             })
@@ -75,46 +75,50 @@ fn a_topic_grows_while_it_is_used() {
         let producers: Vec<_> = (0..THREADS)
             .map(|thread| {
                 let (log, stop) = (&log, &stop);
-                scope.spawn(move || publish(log, thread, stop))
+                scope.spawn(move || produce(log, thread, stop))
             })
             .collect();
         std::thread::sleep(Duration::from_millis(300));
-        let added = log.add_partitions("orders", AFTER).expect("it grows");
-        assert_eq!((added.before, added.after), (BEFORE, AFTER));
+        let added = log.add_partitions("orders", FINAL_PARTITIONS).unwrap();
+        assert_eq!((added.previous_count, added.new_count), (INITIAL_PARTITIONS, FINAL_PARTITIONS));
         std::thread::sleep(Duration::from_millis(300));
         stop.store(true, Ordering::Relaxed);
         let mut sent = BTreeMap::new();
         for producer in producers {
-            sent.extend(producer.join().expect("it publishes"));
+            sent.extend(producer.join().unwrap());
         }
-        total.set(sent.values().sum()).expect("once");
-        let seen: Vec<_> = readers.into_iter().map(|reader| reader.join().expect("it reads")).collect();
-        (sent, seen)
+        total.set(sent.values().sum()).unwrap();
+        let received: Vec<_> = readers.into_iter().map(|reader| reader.join().unwrap()).collect();
+        (sent, received)
     });
-    assert_eq!(seen[0], seen[1], "both readers see the same");
-    check(&sent, &seen[0]);
-    let again = log.add_partitions("orders", AFTER).expect_err("it has so many");
-    assert!(matches!(again, Error::PartitionCount { partitions: AFTER, requested: AFTER, .. }), "{again}");
-    log.close().expect("it closes");
-    let log = Log::open(home.path()).expect("it opens");
-    assert_eq!(log.describe_topic("orders").expect("it is there").partitions.len(), AFTER as usize);
+    assert_eq!(received[0], received[1], "both readers must receive the same records");
+    check(&sent, &received[0]);
+    let error = log.add_partitions("orders", FINAL_PARTITIONS).unwrap_err();
+    assert!(
+        matches!(error, Error::InvalidPartitions { partitions: FINAL_PARTITIONS, requested: FINAL_PARTITIONS, .. }),
+        "{error}"
+    );
+    log.close().unwrap();
+    let log = Log::open(temp_dir.path()).unwrap();
+    assert_eq!(log.describe_topic("orders").unwrap().partitions.len(), FINAL_PARTITIONS as usize);
 }
 
-/// Everything is there once; each key has moved once at most, and its numbers rise within each partition.
-fn check(sent: &BTreeMap<String, u64>, seen: &Seen) {
+/// Asserts that every record arrived once and in order within its partition, and that each key changed partition at
+/// most once.
+fn check(sent: &BTreeMap<String, u64>, received: &Received) {
     let mut by_key: BTreeMap<&String, Vec<u64>> = BTreeMap::new();
-    for ((partition, key), numbers) in seen {
-        assert!(numbers.is_sorted_by(|a, b| a < b), "key {key} in partition {partition}: {numbers:?}");
-        by_key.entry(key).or_default().extend(numbers);
-        let places = seen.keys().filter(|(_, other)| other == key).count();
-        assert!(places <= 2, "key {key} lies in {places} partitions");
+    for ((partition, key), sequences) in received {
+        assert!(sequences.is_sorted_by(|a, b| a < b), "key {key} in partition {partition}: {sequences:?}");
+        by_key.entry(key).or_default().extend(sequences);
+        let partition_count = received.keys().filter(|(_, other)| other == key).count();
+        assert!(partition_count <= 2, "key {key} appears in {partition_count} partitions");
     }
     for (key, count) in sent {
-        let mut numbers = by_key.remove(key).unwrap_or_default();
-        numbers.sort_unstable();
-        assert!(numbers.into_iter().eq(0..*count), "key {key}: not each of {count} records is there once");
+        let mut sequences = by_key.remove(key).unwrap_or_default();
+        sequences.sort_unstable();
+        assert!(sequences.into_iter().eq(0..*count), "key {key}: expected each of {count} records exactly once");
     }
     assert!(by_key.is_empty());
-    let moved = seen.keys().filter(|(partition, _)| *partition >= BEFORE).count();
-    assert!(moved > 0, "the new partitions are used");
+    let moved = received.keys().filter(|(partition, _)| *partition >= INITIAL_PARTITIONS).count();
+    assert!(moved > 0, "no records reached the new partitions");
 }

@@ -1,33 +1,32 @@
-//! Opening a log, and calls about topics, on a disk that fails at any operation from some point on: each is answered,
-//! and once the disk is sound the log opens.
+//! Tests that opening a log and creating topics never hang on a failing disk, and succeed once the disk recovers.
 
 use taffrail::{Fault, Log, MemoryStorage, TopicConfig};
 
 fn open(storage: &MemoryStorage) -> taffrail::Result<Log> {
-    Log::builder("data").storage(storage.shared()).background(false).open()
+    Log::builder("data").storage(storage.shared()).background_threads(false).open()
 }
 
-/// A command that came after the journal had failed while the node was on its way to lead was never answered.
+/// Guards against a command that never completes because the metadata log failed while the node was becoming leader.
 #[test]
-fn every_call_is_answered_wherever_the_disk_begins_to_fail() {
-    let whole = MemoryStorage::new(1);
-    let log = open(&whole).expect("it opens");
-    log.create_topic("orders", TopicConfig::new()).expect("it is made");
+fn open_and_create_topic_complete_on_failing_disk() {
+    let reference = MemoryStorage::new(1);
+    let log = open(&reference).unwrap();
+    log.create_topic("orders", TopicConfig::new()).unwrap();
     let mut opened = 0;
-    for first in 0..whole.operations() {
-        for fault in [Fault::NoSpace, Fault::Io, Fault::SyncFails, Fault::Denied] {
+    for first in 0..reference.operation_count() {
+        for fault in [Fault::NoSpace, Fault::Io, Fault::SyncFailure, Fault::PermissionDenied] {
             for count in [1, 3, 10, 10_000] {
                 let storage = MemoryStorage::new(first);
                 storage.fail_between(first..first + count, fault);
                 if let Ok(log) = open(&storage) {
-                    // With the disk sound again the second call is answered well.
+                    // The first call may fail. The second must succeed once the faults are cleared.
                     let _ = log.create_topic("orders", TopicConfig::new());
                     storage.clear_faults();
-                    log.ensure_topic("orders", TopicConfig::new()).expect("the disk is sound");
+                    log.ensure_topic("orders", TopicConfig::new()).unwrap();
                     opened += 1;
                 }
                 storage.clear_faults();
-                open(&storage.kill()).expect("the disk is sound");
+                open(&storage.kill()).unwrap();
             }
         }
     }

@@ -1,90 +1,93 @@
-//! With `Durability::Os` records are stored when they are written; what a `sync` has acknowledged survives more: a loss
-//! of power.
+//! Tests explicit syncs with `Durability::Os`. Appends are acknowledged once written, but records covered by a
+//! successful `sync` must also survive a power loss.
 
-#[path = "support/hooked.rs"]
-mod hooked;
+#[path = "support/hooked_storage.rs"]
+mod hooked_storage;
 #[path = "support/wal.rs"]
 mod wal;
 
-use hooked::{At, Hooked};
-use taffrail::{Commits, Durability, Fault, MemoryStorage, Offset, OperationKind, Partition, PartitionConfig};
-use wal::{DIRECTORY, append, append_replica, config, offsets, open, replica};
+use hooked_storage::{HookPoint, HookedStorage};
+use taffrail::{
+    Durability, Fault, HighWatermarkMode, MemoryStorage, Offset, OperationKind, Partition, PartitionConfig,
+};
+use wal::{DIRECTORY, append, append_as_follower, config, leader_batch, offsets, open};
 
-fn os() -> PartitionConfig {
+fn os_config() -> PartitionConfig {
     config().durability(Durability::Os)
 }
 
-/// Opens a partition in which `meanwhile` runs once, right behind the sync of the file `name` with this number.
+/// Opens a partition that runs `callback` once, right after the `nth` sync (counting from 1) of the file `name`.
 fn open_hooked(
     storage: &MemoryStorage,
     name: &'static str,
-    number: u32,
-    meanwhile: impl Fn(&Partition) + Send + 'static,
+    nth: u32,
+    callback: impl Fn(&Partition) + Send + 'static,
 ) -> Partition {
-    let hooked = Hooked::new(storage.shared());
-    let partition = Partition::builder(DIRECTORY).config(os()).storage(hooked.shared()).open().expect("it opens");
+    let hooked = HookedStorage::new(storage.shared());
+    let partition = Partition::builder(DIRECTORY).config(os_config()).storage(hooked.shared()).open().unwrap();
     let other = partition.clone();
     let mut syncs = 0;
-    hooked.set_one_at_a_time(At::Synced, move |path| {
+    hooked.set_non_reentrant_hook(HookPoint::AfterSync, move |path| {
         if path.ends_with(name) {
             syncs += 1;
-            if syncs == number {
-                meanwhile(&other);
+            if syncs == nth {
+                callback(&other);
             }
         }
     });
     partition
 }
 
-/// The active segment grew and was closed while it was synced; the sync struck it from the list of what is to be synced
-/// all the same, and no later one covered what had come.
+/// A segment that is appended to and rolled during its sync must remain on the list of unsynced segments.
 #[test]
-fn a_segment_that_grows_during_a_sync_is_synced_again() {
-    for (seed, killed, number) in (0..240).map(|case| (case / 4, case % 2 == 1, 1 + u32::from(case % 4 > 1))) {
-        let begin = |partition: &Partition| {
+fn segment_appended_to_during_sync_is_synced_again() {
+    for (seed, killed, nth) in (0..240).map(|case| (case / 4, case % 2 == 1, 1 + u32::from(case % 4 > 1))) {
+        let fill = |partition: &Partition| {
             append(partition, 3, "v");
-            partition.roll().expect("rolled");
+            partition.roll().unwrap();
             append(partition, 1, "v");
         };
         let mut storage = MemoryStorage::new(seed);
         if killed {
-            let partition = open(&storage, os());
-            begin(&partition);
+            let partition = open(&storage, os_config());
+            fill(&partition);
             storage = storage.kill();
         }
-        let partition = open_hooked(&storage, "00000000000000000003.log", number, |partition| {
+        let partition = open_hooked(&storage, "00000000000000000003.log", nth, |partition| {
             append(partition, 1, "later");
-            partition.roll().expect("rolled");
+            partition.roll().unwrap();
             append(partition, 1, "later still");
         });
         if !killed {
-            begin(&partition);
+            fill(&partition);
         }
-        partition.sync().expect("synced");
-        partition.sync().expect("everything is synced");
-        let end = partition.end();
-        assert_eq!((partition.synced_end(), number > 1 || end == Offset(6)), (end, true));
-        let partition = open(&storage.crash(seed), os());
-        let found = offsets(&partition).expect("readable");
-        assert_eq!(found, (0..end.0).collect::<Vec<_>>(), "seed {seed}, killed {killed}, sync {number}");
+        partition.sync().unwrap();
+        partition.sync().unwrap();
+        let end = partition.log_end_offset();
+        assert_eq!((partition.synced_offset(), nth > 1 || end == Offset(6)), (end, true));
+        let partition = open(&storage.crash(seed), os_config());
+        let actual = offsets(&partition).unwrap();
+        assert_eq!(actual, (0..end.0).collect::<Vec<_>>(), "seed {seed}, killed {killed}, sync {nth}");
     }
 }
 
-/// A segment was begun, and then the partition reopened, or opened after a kill: the segment's name was never synced,
-/// and a loss of power took the whole file, with records that a sync had acknowledged.
+/// If the new segment's directory entry were never synced, a power loss could remove the file together with its synced
+/// records.
 #[test]
-fn the_name_of_a_new_segment_is_synced_after_a_reopen_and_a_kill() {
-    for (by_host, reopens) in [(true, true), (true, false), (false, true), (false, false)] {
+fn new_segment_directory_entry_is_synced_after_recovery() {
+    for (manual_commits, reopens) in [(true, true), (true, false), (false, true), (false, false)] {
         for seed in 0..60 {
-            let config = || if by_host { os().commits(Commits::ByHost) } else { os() };
+            let config = || {
+                if manual_commits { os_config().high_watermark_mode(HighWatermarkMode::Manual) } else { os_config() }
+            };
             let storage = MemoryStorage::new(seed);
             let partition = open(&storage, config());
             append(&partition, 3, "v");
-            partition.close().expect("closed");
+            partition.close().unwrap();
             let partition = open(&storage, config());
-            partition.roll().expect("rolled");
+            partition.roll().unwrap();
             let (storage, partition) = if reopens {
-                partition.reopen().expect("reopened");
+                partition.reopen().unwrap();
                 (storage, partition)
             } else {
                 let killed = storage.kill();
@@ -92,32 +95,32 @@ fn the_name_of_a_new_segment_is_synced_after_a_reopen_and_a_kill() {
                 (killed, partition)
             };
             append(&partition, 1, "acknowledged");
-            partition.sync().expect("synced");
-            let end = open(&storage.crash(seed), config()).end();
-            assert_eq!(end, Offset(4), "by host {by_host}, reopened {reopens}, seed {seed}");
+            partition.sync().unwrap();
+            let end = open(&storage.crash(seed), config()).log_end_offset();
+            assert_eq!(end, Offset(4), "manual commits: {manual_commits}, reopened: {reopens}, seed {seed}");
         }
     }
 }
 
-/// An append that failed had left an empty segment behind a gap, and the upkeep called everything below it synced: what
-/// came before it was in no later sync.
+/// A failed append can leave an empty segment after an offset gap. If maintenance advanced the synced offset to that
+/// segment, later syncs would skip the records appended below it.
 #[test]
-fn the_synced_end_is_not_beyond_the_end() {
+fn synced_offset_never_exceeds_log_end_offset() {
     for seed in 0..40 {
         let storage = MemoryStorage::new(seed);
-        let config = || os().commits(Commits::ByHost);
+        let config = || os_config().high_watermark_mode(HighWatermarkMode::Manual);
         let partition = open(&storage, config());
         append(&partition, 3, "v");
         storage.fail_when(|operation| {
             let is_log = operation.path.extension().is_some_and(|e| e == "log");
             (operation.kind == OperationKind::Write && is_log).then_some(Fault::NoSpace)
         });
-        append_replica(&partition, &replica(3 + (1 << 32), "far", 0)).expect_err("the disk is full");
+        append_as_follower(&partition, &leader_batch(3 + (1 << 32), "far", 0)).unwrap_err();
         storage.clear_faults();
-        partition.maintain(wal::late()).expect("due");
-        assert!(partition.synced_end() <= partition.end());
+        partition.maintain(wal::far_future()).unwrap();
+        assert!(partition.synced_offset() <= partition.log_end_offset());
         append(&partition, 2, "acknowledged");
-        partition.sync().expect("synced");
-        assert_eq!(open(&storage.crash(seed), config()).end(), Offset(5), "seed {seed}");
+        partition.sync().unwrap();
+        assert_eq!(open(&storage.crash(seed), config()).log_end_offset(), Offset(5), "seed {seed}");
     }
 }

@@ -1,26 +1,27 @@
-//! A partition against a plain list of batches: random operations, reopened, killed and crashed in between.
+//! Model-based tests that compare a partition with a plain list of batches under random operations, reopens and
+//! crashes.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use proptest::prelude::*;
 use taffrail::{
-    BatchBuilder, Clock, Compression, Durability, Error, Force, Isolation, ManualClock, MemoryStorage, Offset,
-    Partition, PartitionConfig, ReadOptions, Record, Retention, Timestamp, UpTo,
+    BatchBuilder, Clock, Compression, Durability, Error, IsolationLevel, ManualClock, MemoryStorage, Offset, Partition,
+    PartitionConfig, ReadLimit, ReadOptions, Record, Retention, Timestamp, TruncateMode,
 };
 
 #[derive(Clone, Debug)]
 enum Step {
     Append { records: u8, bytes: u16, compression: u8, age: i16 },
     AppendAt { shift: u8 },
-    Read { at: u16, max_bytes: u16 },
+    Read { offset: u16, max_bytes: u16 },
     FindTimestamp { timestamp: i16 },
     Roll,
     Truncate { back: u8, force: bool },
-    Trim { forward: u8 },
+    AdvanceLogStart { forward: u8 },
     DeleteRecords { forward: u8 },
-    Hold { forward: u8 },
-    Release,
+    Pin { forward: u8 },
+    Unpin,
     Maintain { millis: u16 },
     Sync,
     Reopen,
@@ -34,14 +35,14 @@ fn step() -> impl Strategy<Value = Step> {
         8 => (1..6_u8, 0..240_u16, 0..5_u8, any::<i16>())
             .prop_map(|(records, bytes, compression, age)| Step::Append { records, bytes, compression, age }),
         1 => (0..3_u8).prop_map(|shift| Step::AppendAt { shift }),
-        6 => (any::<u16>(), any::<u16>()).prop_map(|(at, max_bytes)| Step::Read { at, max_bytes }),
+        6 => (any::<u16>(), any::<u16>()).prop_map(|(offset, max_bytes)| Step::Read { offset, max_bytes }),
         2 => any::<i16>().prop_map(|timestamp| Step::FindTimestamp { timestamp }),
         1 => Just(Step::Roll),
         1 => (any::<u8>(), any::<bool>()).prop_map(|(back, force)| Step::Truncate { back, force }),
-        1 => any::<u8>().prop_map(|forward| Step::Trim { forward }),
+        1 => any::<u8>().prop_map(|forward| Step::AdvanceLogStart { forward }),
         1 => any::<u8>().prop_map(|forward| Step::DeleteRecords { forward }),
-        1 => any::<u8>().prop_map(|forward| Step::Hold { forward }),
-        1 => Just(Step::Release),
+        1 => any::<u8>().prop_map(|forward| Step::Pin { forward }),
+        1 => Just(Step::Unpin),
         2 => any::<u16>().prop_map(|millis| Step::Maintain { millis }),
         1 => Just(Step::Sync),
         1 => Just(Step::Reopen),
@@ -51,14 +52,13 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// One batch of the model.
 #[derive(Clone, Debug)]
-struct Known {
+struct ModelBatch {
     base: u64,
     records: Vec<(i64, Vec<u8>)>,
 }
 
-impl Known {
+impl ModelBatch {
     fn end(&self) -> u64 {
         self.base + self.records.len() as u64
     }
@@ -69,10 +69,10 @@ struct Model {
     clock: Arc<ManualClock>,
     partition: Partition,
     durability: Durability,
-    log: Vec<Known>,
+    log: Vec<ModelBatch>,
     start: u64,
     high_watermark: u64,
-    hold: Option<taffrail::Hold>,
+    pin: Option<taffrail::RetentionPin>,
     next_value: u64,
 }
 
@@ -81,11 +81,11 @@ fn open(storage: &MemoryStorage, clock: &Arc<ManualClock>, durability: Durabilit
         .durability(durability)
         .segment_bytes(1_500)
         .index_interval_bytes(200)
-        .segment_age(Some(Duration::from_secs(20)))
-        .idle_after(Duration::from_secs(3))
+        .max_segment_age(Some(Duration::from_secs(20)))
+        .index_idle_timeout(Duration::from_secs(3))
         .retention(Retention::forever().bytes(6_000));
     let clock: Arc<ManualClock> = Arc::clone(clock);
-    Partition::builder("data/wal-0").config(config).storage(storage.shared()).clock(clock).open().expect("it opens")
+    Partition::builder("data/wal-0").config(config).storage(storage.shared()).clock(clock).open().unwrap()
 }
 
 impl Model {
@@ -101,134 +101,134 @@ impl Model {
             log: Vec::new(),
             start: 0,
             high_watermark: 0,
-            hold: None,
+            pin: None,
             next_value: 0,
         }
     }
 
     fn end(&self) -> u64 {
-        self.log.last().map_or(self.start, Known::end).max(self.start)
+        self.log.last().map_or(self.start, ModelBatch::end).max(self.start)
     }
 
-    fn batch(&mut self, records: u8, bytes: u16, compression: u8, age: i16) -> (BatchBuilder, Known) {
+    fn batch(&mut self, records: u8, bytes: u16, compression: u8, age: i16) -> (BatchBuilder, ModelBatch) {
         let codec = [Compression::None, Compression::Gzip, Compression::Snappy, Compression::Lz4, Compression::Zstd];
         let enabled = cfg!(all(feature = "gzip", feature = "snappy", feature = "lz4", feature = "zstd"));
         let codec = if enabled { codec[usize::from(compression)] } else { Compression::None };
         let mut builder = BatchBuilder::new().compression(codec);
-        let mut known = Known { base: self.end(), records: Vec::new() };
+        let mut batch = ModelBatch { base: self.end(), records: Vec::new() };
         for index in 0..records {
             self.next_value += 1;
             let timestamp = 1_000_000 + i64::from(age) + i64::from(index % 2) * 7;
             let mut value = self.next_value.to_string().into_bytes();
             value.resize(value.len().max(usize::from(bytes)), b'v');
-            builder.push(&Record::new(&value).key("k").timestamp(Timestamp(timestamp))).expect("small");
-            known.records.push((timestamp, value));
+            builder.push(&Record::new(&value).key("k").timestamp(Timestamp(timestamp))).unwrap();
+            batch.records.push((timestamp, value));
         }
-        (builder, known)
+        (builder, batch)
     }
 
-    fn push(&mut self, known: Known) {
-        self.log.push(known);
+    fn push(&mut self, batch: ModelBatch) {
+        self.log.push(batch);
         if self.durability == Durability::Os {
             self.high_watermark = self.end();
         }
     }
 
-    fn held(&self) -> u64 {
-        self.hold.as_ref().map_or(u64::MAX, |hold| hold.offset().0)
+    fn pinned_offset(&self) -> u64 {
+        self.pin.as_ref().map_or(u64::MAX, |pin| pin.offset().0)
     }
 
     fn run(&mut self, step: &Step) {
         match *step {
             Step::Append { records, bytes, compression, age } => {
-                let (mut builder, known) = self.batch(records, bytes, compression, age);
-                let offsets = self.partition.append(&mut builder).expect("it fits").offsets;
-                assert_eq!(offsets, Offset(known.base)..Offset(known.end()));
-                self.push(known);
+                let (mut builder, batch) = self.batch(records, bytes, compression, age);
+                let offsets = self.partition.append(&mut builder).unwrap().offsets;
+                assert_eq!(offsets, Offset(batch.base)..Offset(batch.end()));
+                self.push(batch);
             }
             Step::AppendAt { shift } => self.append_at(shift),
-            Step::Read { at, max_bytes } => self.read(at, max_bytes),
+            Step::Read { offset, max_bytes } => self.read(offset, max_bytes),
             Step::FindTimestamp { timestamp } => self.find_timestamp(1_000_000 + i64::from(timestamp)),
-            Step::Roll => self.partition.roll().expect("rolled"),
+            Step::Roll => self.partition.roll().unwrap(),
             Step::Truncate { back, force } => self.truncate(back, force),
-            Step::Trim { forward } => self.trim(forward),
+            Step::AdvanceLogStart { forward } => self.advance_log_start(forward),
             Step::DeleteRecords { forward } => self.delete_records(forward),
-            Step::Hold { forward } => {
+            Step::Pin { forward } => {
                 let offset = (self.start + u64::from(forward)).min(self.end());
-                self.hold = Some(self.partition.hold(Offset(offset)).expect("it is in the log"));
+                self.pin = Some(self.partition.pin(Offset(offset)).unwrap());
             }
-            Step::Release => self.hold = None,
+            Step::Unpin => self.pin = None,
             Step::Maintain { millis } => self.maintain(millis),
             Step::Sync => {
-                self.partition.sync().expect("synced");
+                self.partition.sync().unwrap();
                 self.high_watermark = self.end();
             }
             Step::Reopen => {
-                self.partition.reopen().expect("reopened");
+                self.partition.reopen().unwrap();
                 self.high_watermark = self.end();
             }
             Step::CloseAndOpen => {
-                self.hold = None;
-                self.partition.clone().close().expect("closed");
+                self.pin = None;
+                self.partition.clone().close().unwrap();
                 self.partition = open(&self.storage, &self.clock, self.durability);
-                assert!(self.partition.recovery().clean);
+                assert!(self.partition.recovery().clean_shutdown);
                 self.high_watermark = self.end();
             }
-            Step::Kill => self.survive(self.storage.kill()),
+            Step::Kill => self.recover(self.storage.kill()),
             Step::Crash { seed } => {
                 if self.durability == Durability::Os {
-                    self.partition.sync().expect("synced");
+                    self.partition.sync().unwrap();
                 }
-                self.survive(self.storage.crash(u64::from(seed)));
+                self.recover(self.storage.crash(u64::from(seed)));
             }
         }
-        self.compare_marks();
+        self.check_offsets();
     }
 
     fn append_at(&mut self, shift: u8) {
-        let (mut builder, known) = self.batch(1, 10, 0, 0);
-        let expected = Offset(known.base + u64::from(shift));
+        let (mut builder, batch) = self.batch(1, 10, 0, 0);
+        let expected = Offset(batch.base + u64::from(shift));
         match self.partition.append_at(expected, &mut builder) {
             Ok(_) => {
                 assert_eq!(shift, 0);
-                self.push(known);
+                self.push(batch);
             }
-            Err(Error::UnexpectedEnd { expected: told, end }) => {
-                assert!(shift > 0 && told == expected && end == Offset(known.base));
+            Err(Error::LogEndOffsetMismatch { expected: reported, actual }) => {
+                assert!(shift > 0 && reported == expected && actual == Offset(batch.base));
             }
             Err(error) => panic!("{error}"),
         }
     }
 
-    fn read(&self, at: u16, max_bytes: u16) {
+    fn read(&self, from: u16, max_bytes: u16) {
         let span = self.end() - self.start + 4;
-        let at = (self.start + u64::from(at) % span).saturating_sub(2);
-        let options =
-            ReadOptions::new().isolation(Isolation::Uncommitted).up_to(UpTo::LogEnd).max_bytes(max_bytes.into());
-        let fetched = match self.partition.try_read(Offset(at), options) {
+        let from = (self.start + u64::from(from) % span).saturating_sub(2);
+        let options = ReadOptions::new()
+            .isolation_level(IsolationLevel::ReadUncommitted)
+            .up_to(ReadLimit::LogEnd)
+            .max_bytes(max_bytes.into());
+        let fetched = match self.partition.try_read(Offset(from), options) {
             Ok(fetched) => fetched,
-            Err(Error::OffsetOutOfRange { start, end, .. }) => {
-                assert!(at < start.0 || at > end.0);
-                assert_eq!((start.0, end.0), (self.start, self.end()));
+            Err(Error::OffsetOutOfRange { log_start_offset, log_end_offset, .. }) => {
+                assert!(from < log_start_offset.0 || from > log_end_offset.0);
+                assert_eq!((log_start_offset.0, log_end_offset.0), (self.start, self.end()));
                 return;
             }
             Err(error) => panic!("{error}"),
         };
-        let got: Vec<_> = fetched
+        let actual: Vec<_> = fetched
             .records()
-            .map(|record| {
-                (record.offset().0, record.timestamp().expect("set").0, record.value().expect("set").to_vec())
-            })
+            .map(|record| (record.offset().0, record.timestamp().unwrap().0, record.value().unwrap().to_vec()))
             .collect();
         let expected: Vec<_> =
-            self.log.iter().flat_map(records_of).filter(|(offset, ..)| *offset >= at).take(got.len()).collect();
-        assert_eq!(got, expected);
-        assert_eq!(got.is_empty(), at == self.end());
-        assert_eq!(fetched.next_offset().0, got.last().map_or(at, |(offset, ..)| offset + 1));
+            self.log.iter().flat_map(records_of).filter(|(offset, ..)| *offset >= from).take(actual.len()).collect();
+        assert_eq!(actual, expected);
+        assert_eq!(actual.is_empty(), from == self.end());
+        assert_eq!(fetched.next_offset().0, actual.last().map_or(from, |(offset, ..)| offset + 1));
     }
 
     fn find_timestamp(&self, timestamp: i64) {
-        let found = self.partition.find_timestamp(Timestamp(timestamp)).expect("searched");
+        let found = self.partition.offset_for_timestamp(Timestamp(timestamp)).unwrap();
         let visible = |(offset, time, _): &(u64, i64, Vec<u8>)| {
             *time >= timestamp && *offset >= self.start && *offset < self.high_watermark
         };
@@ -238,32 +238,32 @@ impl Model {
 
     fn truncate(&mut self, back: u8, force: bool) {
         let offset = self.end().saturating_sub(u64::from(back % 12)).max(self.start);
-        let cut = self.log.iter().find(|known| known.end() > offset).map_or(self.end(), |known| known.base);
-        let policy = if force { Force::Yes } else { Force::No };
-        match self.partition.truncate_from(Offset(offset), policy) {
+        let new_end = self.log.iter().find(|batch| batch.end() > offset).map_or(self.end(), |batch| batch.base);
+        let mode = if force { TruncateMode::Force } else { TruncateMode::UncommittedOnly };
+        match self.partition.truncate_to(Offset(offset), mode) {
             Ok(end) => {
-                assert!(force || cut >= self.high_watermark || offset >= self.end());
-                self.log.retain(|known| known.base < cut);
-                self.start = self.start.min(cut);
-                self.high_watermark = self.high_watermark.min(cut);
-                assert_eq!(end.0, cut);
+                assert!(force || new_end >= self.high_watermark || offset >= self.end());
+                self.log.retain(|batch| batch.base < new_end);
+                self.start = self.start.min(new_end);
+                self.high_watermark = self.high_watermark.min(new_end);
+                assert_eq!(end.0, new_end);
             }
-            Err(Error::BelowHighWatermark { .. }) => assert!(!force && cut < self.high_watermark),
+            Err(Error::BelowHighWatermark { .. }) => assert!(!force && new_end < self.high_watermark),
             Err(error) => panic!("{error}"),
         }
     }
 
     fn drop_below(&mut self, start: u64) {
         self.start = self.start.max(start);
-        self.log.retain(|known| known.end() > self.start);
+        self.log.retain(|batch| batch.end() > self.start);
     }
 
-    fn trim(&mut self, forward: u8) {
+    fn advance_log_start(&mut self, forward: u8) {
         let offset = self.start + u64::from(forward % 10);
-        match self.partition.trim_before(Offset(offset)) {
+        match self.partition.advance_log_start_offset(Offset(offset)) {
             Ok(start) => {
                 assert!(offset <= self.high_watermark);
-                let expected = offset.min(self.held()).max(self.start);
+                let expected = offset.min(self.pinned_offset()).max(self.start);
                 assert_eq!(start.0, expected);
                 self.drop_below(expected);
             }
@@ -280,59 +280,63 @@ impl Model {
                 self.drop_below(offset);
             }
             Err(Error::OffsetOutOfRange { .. }) => assert!(offset > self.high_watermark),
-            Err(Error::Held { held, .. }) => assert!(held.0 == self.held() && self.held() < offset),
+            Err(Error::OffsetPinned { pinned, .. }) => {
+                assert!(pinned.0 == self.pinned_offset() && self.pinned_offset() < offset)
+            }
             Err(error) => panic!("{error}"),
         }
     }
 
     fn maintain(&mut self, millis: u16) {
         self.clock.advance(Duration::from_millis(millis.into()));
-        let done = self.partition.maintain(self.clock.now()).expect("maintained");
-        if done.synced {
+        let report = self.partition.maintain(self.clock.now()).unwrap();
+        if report.synced {
             self.high_watermark = self.end();
         }
-        for removed in &done.removed {
-            assert!(removed.end_offset.0 <= self.held().min(self.high_watermark));
+        for removed in &report.deleted_segments {
+            assert!(removed.end_offset.0 <= self.pinned_offset().min(self.high_watermark));
             self.drop_below(removed.end_offset.0);
         }
         let stats = self.partition.stats();
-        assert!(stats.bytes <= 6_000 + 3_000 || self.hold.is_some() || self.high_watermark < self.end());
+        assert!(stats.bytes <= 6_000 + 3_000 || self.pin.is_some() || self.high_watermark < self.end());
     }
 
-    /// What was acknowledged is there; what was not may be, as a prefix of what was appended.
-    fn survive(&mut self, storage: MemoryStorage) {
-        self.hold = None;
+    /// Recovers from `storage`. All acknowledged batches must survive, followed by any prefix of the unacknowledged
+    /// ones.
+    fn recover(&mut self, storage: MemoryStorage) {
+        self.pin = None;
         self.storage = storage;
         self.partition = open(&self.storage, &self.clock, self.durability);
-        let end = self.partition.end().0;
-        assert!(end >= self.high_watermark, "ends at {end}, {} was stored", self.high_watermark);
+        let end = self.partition.log_end_offset().0;
+        assert!(end >= self.high_watermark, "log end offset {end} is below durable offset {}", self.high_watermark);
         assert!(end <= self.end());
-        self.log.retain(|known| known.base < end);
-        assert_eq!(self.end(), end, "a batch is half there");
+        self.log.retain(|batch| batch.base < end);
+        assert_eq!(self.end(), end, "recovery kept a partial batch");
         self.high_watermark = end;
     }
 
-    /// A roll of a synced partition syncs as well: there the high watermark may have risen.
-    fn compare_marks(&mut self) {
-        assert_eq!(self.partition.start().0, self.start, "start");
-        assert_eq!(self.partition.end().0, self.end(), "end");
+    /// Checks the partition's offsets. With `Durability::Sync`, a roll also syncs, so the high watermark may be ahead
+    /// of the model's.
+    fn check_offsets(&mut self) {
+        assert_eq!(self.partition.log_start_offset().0, self.start, "start");
+        assert_eq!(self.partition.log_end_offset().0, self.end(), "end");
         let high_watermark = self.partition.high_watermark().0;
         assert!((self.high_watermark..=self.end()).contains(&high_watermark), "high watermark {high_watermark}");
         assert!(self.durability == Durability::Sync || high_watermark == self.high_watermark);
         self.high_watermark = high_watermark;
-        assert_eq!(self.partition.last_stable().0, high_watermark, "last stable offset");
+        assert_eq!(self.partition.last_stable_offset().0, high_watermark, "last stable offset");
     }
 }
 
-fn records_of(known: &Known) -> impl Iterator<Item = (u64, i64, Vec<u8>)> + '_ {
-    (known.base..).zip(&known.records).map(|(offset, (timestamp, value))| (offset, *timestamp, value.clone()))
+fn records_of(batch: &ModelBatch) -> impl Iterator<Item = (u64, i64, Vec<u8>)> + '_ {
+    (batch.base..).zip(&batch.records).map(|(offset, (timestamp, value))| (offset, *timestamp, value.clone()))
 }
 
 proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, max_shrink_iters: 2_000, ..ProptestConfig::default() })]
 
     #[test]
-    fn a_synced_partition_is_its_model(steps in prop::collection::vec(step(), 1..80)) {
+    fn partition_matches_model_with_sync_durability(steps in prop::collection::vec(step(), 1..80)) {
         let mut model = Model::new(Durability::Sync);
         for step in &steps {
             model.run(step);
@@ -340,7 +344,7 @@ proptest! {
     }
 
     #[test]
-    fn a_partition_of_the_page_cache_is_its_model(steps in prop::collection::vec(step(), 1..80)) {
+    fn partition_matches_model_with_os_durability(steps in prop::collection::vec(step(), 1..80)) {
         let mut model = Model::new(Durability::Os);
         for step in &steps {
             model.run(step);

@@ -1,4 +1,5 @@
-//! Producer snapshots: what they keep over an open, what damage to them costs, and how little of the log is read with them.
+//! Tests that producer snapshots preserve producer state across restarts, tolerate corruption and avoid replaying the
+//! log.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -11,200 +12,204 @@ use taffrail::{
 
 const DIRECTORY: &str = "data/wal-0";
 const HOUR: Duration = Duration::from_secs(3_600);
-/// Ten years after the records.
+/// Ten years after [`RECORD_TIME`].
 const NOW: Timestamp = Timestamp(1_700_000_000_000);
-const OLD: Timestamp = Timestamp(1_384_000_000_000);
+const RECORD_TIME: Timestamp = Timestamp(1_384_000_000_000);
 
 fn open_at(storage: &MemoryStorage, clock: &Arc<ManualClock>) -> Partition {
     let config = PartitionConfig::new().durability(Durability::Os).segment_bytes(1_000);
     let clock: Arc<ManualClock> = Arc::clone(clock);
-    Partition::builder(DIRECTORY).config(config).storage(storage.shared()).clock(clock).open().expect("it opens")
+    Partition::builder(DIRECTORY).config(config).storage(storage.shared()).clock(clock).open().unwrap()
 }
 
 fn open(storage: &MemoryStorage) -> Partition {
     open_at(storage, &Arc::new(ManualClock::at(NOW)))
 }
 
-/// Appends one record of a producer; answers its offset, and whether it was there.
+/// Appends one record from producer `id`. Returns its offset and whether it was a duplicate.
 fn send(partition: &Partition, id: i64, sequence: i32) -> Result<(u64, bool)> {
     let mut batch = BatchBuilder::new();
-    batch.push(&Record::new(&"v".repeat(50)).timestamp(OLD)).expect("small");
+    batch.push(&Record::new(&"v".repeat(50)).timestamp(RECORD_TIME)).unwrap();
     batch.producer(ProducerId(id), ProducerEpoch(0), Sequence(sequence));
     partition.append(&mut batch).map(|appended| (appended.offsets.start.0, appended.duplicate))
 }
 
-fn is_due(outcome: &Result<(u64, bool)>, due: i32) -> bool {
-    matches!(outcome, Err(Error::OutOfOrderSequence { expected, .. }) if expected.0 == due)
+fn expects_sequence(result: &Result<(u64, bool)>, sequence: i32) -> bool {
+    matches!(result, Err(Error::OutOfOrderSequence { expected, .. }) if expected.0 == sequence)
 }
 
 fn snapshots(storage: &MemoryStorage) -> Vec<PathBuf> {
     storage.paths().into_iter().filter(|path| path.extension().is_some_and(|e| e == "snapshot")).collect()
 }
 
-fn name(offset: u64) -> String {
+fn snapshot_path(offset: u64) -> String {
     format!("{DIRECTORY}/{offset:020}.snapshot")
 }
 
-/// A log of forty records in several segments, by two producers; closed.
-fn closed() -> MemoryStorage {
+/// Returns the storage of a closed partition with 40 records from two producers in several segments.
+fn closed_partition() -> MemoryStorage {
     let storage = MemoryStorage::new(1);
     let partition = open(&storage);
     for sequence in 0..20 {
-        send(&partition, 7, sequence).expect("appended");
-        send(&partition, 8, sequence).expect("appended");
+        send(&partition, 7, sequence).unwrap();
+        send(&partition, 8, sequence).unwrap();
     }
-    partition.close().expect("closed");
+    partition.close().unwrap();
     storage
 }
 
-/// What was appended last is known, and what is due.
-fn check(partition: &Partition, what: &str) {
-    assert_eq!(send(partition, 7, 19).expect("known"), (38, true), "{what}");
-    assert_eq!(send(partition, 8, 19).expect("known"), (39, true), "{what}");
+/// Asserts that each producer's last batch is recognized as a duplicate and that a sequence gap is rejected.
+fn assert_producer_state(partition: &Partition, context: &str) {
+    assert_eq!(send(partition, 7, 19).unwrap(), (38, true), "{context}");
+    assert_eq!(send(partition, 8, 19).unwrap(), (39, true), "{context}");
     let gap = send(partition, 7, 21);
-    assert!(is_due(&gap, 20), "{what}: {gap:?}");
+    assert!(expects_sequence(&gap, 20), "{context}: {gap:?}");
 }
 
 #[test]
-fn a_producer_of_events_ten_years_old_stays_known_for_a_day() {
+fn producer_expiry_ignores_record_timestamps() {
     let (storage, clock) = (MemoryStorage::new(1), Arc::new(ManualClock::at(NOW)));
     let partition = open_at(&storage, &clock);
-    send(&partition, 7, 0).expect("appended");
+    send(&partition, 7, 0).unwrap();
     clock.advance(23 * HOUR);
-    assert_eq!(partition.maintain(clock.now()).expect("maintained").producers_expired, 0);
-    assert_eq!(send(&partition, 7, 0).expect("known"), (0, true));
-    partition.roll().expect("rolled");
-    partition.close().expect("closed");
+    assert_eq!(partition.maintain(clock.now()).unwrap().producers_expired, 0);
+    assert_eq!(send(&partition, 7, 0).unwrap(), (0, true));
+    partition.roll().unwrap();
+    partition.close().unwrap();
     let partition = open_at(&storage, &clock);
     clock.advance(23 * HOUR);
-    assert_eq!(partition.maintain(clock.now()).expect("maintained").producers_expired, 0);
-    assert_eq!(send(&partition, 7, 0).expect("known"), (0, true), "over a snapshot, an open and 23 hours");
+    assert_eq!(partition.maintain(clock.now()).unwrap().producers_expired, 0);
+    assert_eq!(
+        send(&partition, 7, 0).unwrap(),
+        (0, true),
+        "the producer must still be known 23 hours after the restart"
+    );
     let gap = send(&partition, 7, 2);
-    assert!(is_due(&gap, 1), "{gap:?}");
+    assert!(expects_sequence(&gap, 1), "{gap:?}");
     clock.advance(HOUR);
-    assert_eq!(partition.maintain(clock.now()).expect("maintained").producers_expired, 1);
-    assert_eq!(send(&partition, 7, 2).expect("nobody knows it"), (1, false));
+    assert_eq!(partition.maintain(clock.now()).unwrap().producers_expired, 1);
+    assert_eq!(send(&partition, 7, 2).unwrap(), (1, false));
 }
 
 #[test]
-fn damage_to_snapshots_costs_nothing_but_the_way_through_the_log() {
-    let storage = closed();
+fn corrupt_snapshots_fall_back_to_log_replay() {
+    let storage = closed_partition();
     let written = snapshots(&storage);
-    assert!(written.len() > 3 && written.contains(&name(40).into()), "{written:?}");
+    assert!(written.len() > 3 && written.contains(&snapshot_path(40).into()), "{written:?}");
     for clean in [true, false] {
-        let found = storage.snapshot();
+        let original = storage.snapshot();
         if !clean {
-            found.shared().remove(Path::new("data/wal-0/.kafka_cleanshutdown")).expect("it was closed");
+            original.shared().remove(Path::new("data/wal-0/.kafka_cleanshutdown")).unwrap();
         }
-        for damaged in &written {
-            for damage in [&b""[..], b"torn", &[0; 56]] {
-                let storage = found.snapshot();
-                storage.set_bytes(damaged, damage).expect("placed");
-                check(&open(&storage), &format!("{} of {damage:?}", damaged.display()));
+        for snapshot in &written {
+            for contents in [&b""[..], b"torn", &[0; 56]] {
+                let storage = original.snapshot();
+                storage.set_contents(snapshot, contents).unwrap();
+                assert_producer_state(&open(&storage), &format!("{} replaced with {contents:?}", snapshot.display()));
             }
-            let storage = found.snapshot();
-            storage.flip_bit(damaged, 12, 3).expect("flipped");
+            let storage = original.snapshot();
+            storage.flip_bit(snapshot, 12, 3).unwrap();
             let partition = open(&storage);
-            check(&partition, "a flipped bit");
-            partition.close().expect("closed");
-            check(&open(&storage), "closed again");
+            assert_producer_state(&partition, "a flipped bit");
+            partition.close().unwrap();
+            assert_producer_state(&open(&storage), "closed again");
         }
-        let none = found.snapshot();
+        let all_corrupt = original.snapshot();
         for path in &written {
-            none.set_bytes(path, b"gone").expect("placed");
+            all_corrupt.set_contents(path, b"gone").unwrap();
         }
-        check(&open(&none), "all of them");
+        assert_producer_state(&open(&all_corrupt), "all snapshots corrupt");
     }
 }
 
-/// What is told of batches that are gone is not believed, also where others stand in their place.
+/// The snapshot describes batches that were lost in the crash, and whose offsets are then reused.
 #[test]
-fn a_snapshot_of_what_did_not_survive_is_not_believed() {
+fn snapshot_beyond_log_end_is_ignored() {
     let storage = MemoryStorage::new(1);
     let partition = open(&storage);
     for sequence in 0..3 {
-        send(&partition, 7, sequence).expect("appended");
+        send(&partition, 7, sequence).unwrap();
     }
-    partition.sync().expect("synced");
-    let survives = storage.snapshot();
+    partition.sync().unwrap();
+    let survivor = storage.snapshot();
     for sequence in 3..6 {
-        send(&partition, 7, sequence).expect("appended");
+        send(&partition, 7, sequence).unwrap();
     }
-    partition.roll().expect("rolled");
-    let lies = storage.bytes_of(name(6)).expect("written at the roll");
-    survives.set_bytes(name(6), &lies).expect("placed");
-    let partition = open(&survives.kill());
-    assert_eq!(send(&partition, 7, 2).expect("known"), (2, true));
+    partition.roll().unwrap();
+    let stale_snapshot = storage.contents(snapshot_path(6)).unwrap();
+    survivor.set_contents(snapshot_path(6), &stale_snapshot).unwrap();
+    let partition = open(&survivor.kill());
+    assert_eq!(send(&partition, 7, 2).unwrap(), (2, true));
     for (offset, sequence) in (3..).zip(3..9) {
-        assert_eq!(send(&partition, 7, sequence).expect("the next"), (offset, false));
+        assert_eq!(send(&partition, 7, sequence).unwrap(), (offset, false));
     }
 }
 
-/// A clean open reads the newest snapshot, and of the log no more than an open without producers does.
+/// A clean open reads only the newest snapshot and does not replay sealed segments.
 #[test]
-fn a_clean_open_reads_one_snapshot() {
-    let storage = closed();
+fn clean_open_reads_one_snapshot() {
+    let storage = closed_partition();
     storage.record_history();
     let partition = open(&storage);
-    let of = |suffix: &str| {
-        let opened = storage.history();
-        opened.iter().filter(|operation| operation.path.to_string_lossy().ends_with(suffix)).count()
+    let count_operations = |suffix: &str| {
+        let history = storage.history();
+        history.iter().filter(|operation| operation.path.to_string_lossy().ends_with(suffix)).count()
     };
     let read: Vec<_> =
         storage.history().iter().map(ToString::to_string).filter(|text| text.contains(".snapshot")).collect();
     assert!(read.iter().all(|text| text.contains(&format!("{:020}", 40))), "{read:?}");
     assert!(!read.is_empty());
     let sealed = format!("{:020}.log", 0);
-    let bytes_of_sealed = storage
+    let sealed_segment_reads = storage
         .history()
         .iter()
         .filter(|operation| operation.path.ends_with(&sealed))
         .map(ToString::to_string)
         .filter(|text| text.contains("read"))
         .count();
-    assert_eq!(bytes_of_sealed, 0, "{} operations on logs", of(".log"));
-    check(&partition, "opened");
+    assert_eq!(sealed_segment_reads, 0, "{} operations on logs", count_operations(".log"));
+    assert_producer_state(&partition, "opened");
 }
 
-/// Segments that go take their snapshots along; what is known of producers stays.
+/// Deleting segments also deletes their snapshots, but not the producer state.
 #[test]
-fn retention_leaves_producers_known() {
-    let storage = closed();
+fn producer_state_survives_segment_deletion() {
+    let storage = closed_partition();
     let partition = open(&storage);
-    partition.trim_before(Offset(40)).expect("all of it goes");
-    assert_eq!((partition.start(), partition.stats().segments), (Offset(40), 1));
-    assert_eq!(snapshots(&storage), [PathBuf::from(name(40))]);
-    check_forgotten_offsets(&partition);
-    check_forgotten_offsets(&open(&storage.kill()));
+    partition.advance_log_start_offset(Offset(40)).unwrap();
+    assert_eq!((partition.log_start_offset(), partition.stats().segments), (Offset(40), 1));
+    assert_eq!(snapshots(&storage), [PathBuf::from(snapshot_path(40))]);
+    assert_sequences_known(&partition);
+    assert_sequences_known(&open(&storage.kill()));
 }
 
-fn check_forgotten_offsets(partition: &Partition) {
+fn assert_sequences_known(partition: &Partition) {
     for id in [7, 8] {
-        assert!(send(partition, id, 19).expect("known").1);
+        assert!(send(partition, id, 19).unwrap().1);
         let gap = send(partition, id, 21);
-        assert!(is_due(&gap, 20), "{gap:?}");
+        assert!(expects_sequence(&gap, 20), "{gap:?}");
     }
 }
 
-/// A log start is durable at once, and where nothing is synced for itself, that there were producers was not: an open began
-/// behind their batches and knew none.
+/// The log start offset is persisted immediately, even with `Durability::Os`. Recovery must still find the producers
+/// whose batches are all below it.
 #[test]
-fn what_was_removed_within_a_segment_is_known_of_producers_after_a_kill() {
+fn producer_state_below_log_start_survives_crash() {
     let mut storage = MemoryStorage::new(1);
     let open = |storage: &MemoryStorage| {
         let config = PartitionConfig::new().durability(Durability::Os);
-        Partition::builder(DIRECTORY).config(config).storage(storage.shared()).open().expect("it opens")
+        Partition::builder(DIRECTORY).config(config).storage(storage.shared()).open().unwrap()
     };
     let partition = open(&storage);
-    assert_eq!(send(&partition, 7, 0).expect("appended"), (0, false));
+    assert_eq!(send(&partition, 7, 0).unwrap(), (0, false));
     for _ in 0..300 {
         let mut batch = BatchBuilder::new();
-        batch.push(&Record::new(&"v".repeat(50)).timestamp(NOW)).expect("small");
-        partition.append(&mut batch).expect("appended").wait().expect("written");
+        batch.push(&Record::new(&"v".repeat(50)).timestamp(NOW)).unwrap();
+        partition.append(&mut batch).unwrap().wait().unwrap();
     }
-    partition.trim_before(Offset(250)).expect("trimmed");
+    partition.advance_log_start_offset(Offset(250)).unwrap();
     storage = storage.kill();
     std::mem::forget(partition);
     let partition = open(&storage);
-    assert_eq!(send(&partition, 7, 0).expect("it is there"), (0, true));
+    assert_eq!(send(&partition, 7, 0).unwrap(), (0, true));
 }

@@ -1,11 +1,13 @@
-//! Producers of one partition against a plain list of batches: plain, idempotent and transactional ones, whose requests are
-//! repeated, late, lost and out of order; retention, truncation, reopening, faults and losses of power in between.
+//! Model-based tests for plain, idempotent and transactional producers on one partition.
 //!
-//! The model knows what each producer has sent by going through the list. After every step: what
-//! [`Isolation::Committed`] shows is what it says, in order, each record once; [`Isolation::Uncommitted`] shows the log;
-//! the last stable offset never passes an open transaction, and goes back only where the log is cut.
+//! Requests are duplicated, delayed, lost and reordered, and interleaved with retention, truncation, reopens, I/O
+//! errors and power losses. The model derives each producer's state from a plain list of batches. After every step:
 //!
-//! `TAFFRAIL_SEEDS` says how many seeds are tried, `TAFFRAIL_SEED` repeats one.
+//! - Read-committed readers see each committed record exactly once and in order.
+//! - Read-uncommitted readers see the whole log.
+//! - The last stable offset is not past any open transaction, and has moved back only if the log was truncated.
+//!
+//! `TAFFRAIL_SEEDS` sets the number of seeds. `TAFFRAIL_SEED` replays a single one.
 
 mod support;
 
@@ -14,19 +16,19 @@ use std::time::Duration;
 
 use support::seeds;
 use taffrail::{
-    BatchBuilder, Clock, Durability, Error, Fault, Force, Isolation, ManualClock, Marker, MemoryStorage, Offset,
-    Outcome, Partition, PartitionConfig, ProducerEpoch, ProducerId, ReadOptions, Record, Result, Retention, Sequence,
-    Timestamp, TransactionVersion, UpTo,
+    BatchBuilder, Clock, Durability, EndTxnMarker, Error, Fault, IsolationLevel, ManualClock, MemoryStorage, Offset,
+    Partition, PartitionConfig, ProducerEpoch, ProducerId, ReadLimit, ReadOptions, Record, Result, Retention, Sequence,
+    Timestamp, TransactionResult, TransactionVersion, TruncateMode,
 };
 
 const STEPS: u64 = 120;
-/// 0 is plain, 1 and 2 are idempotent, 3 and 4 transactional.
+/// Producer 0 is plain, 1 and 2 are idempotent, and 3 and 4 are transactional.
 const PRODUCERS: u64 = 5;
 
-/// A seeded source of choices.
-struct Choices(u64);
+/// A `SplitMix64` random number generator.
+struct Rng(u64);
 
-impl Choices {
+impl Rng {
     fn below(&mut self, end: u64) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut mixed = self.0;
@@ -40,14 +42,14 @@ impl Choices {
     }
 }
 
-/// What is handed in.
+/// A request to append a data batch or a transaction marker.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Request {
-    Data { producer: u64, epoch: i16, first: i32, transactional: bool, values: Vec<String> },
-    Marker { producer: u64, epoch: i16, aborts: bool, coordinator: i32, version: TransactionVersion },
+    Data { producer: u64, epoch: i16, first_sequence: i32, transactional: bool, values: Vec<String> },
+    Marker { producer: u64, epoch: i16, aborts: bool, coordinator_epoch: i32, version: TransactionVersion },
 }
 
-/// What is in the log.
+/// An accepted request and its base offset.
 #[derive(Clone, Debug)]
 struct Entry {
     base: u64,
@@ -75,56 +77,56 @@ impl Request {
     }
 }
 
-/// What the list says of a producer.
+/// A producer's state, derived from the model's log.
 #[derive(Clone, Debug, Default)]
-struct Known {
+struct ProducerState {
     epoch: i16,
-    coordinator: i32,
-    /// First and last sequence, base, and whether it must be recognised: it was appended since the partition was loaded,
-    /// or is the last.
-    window: Vec<(i32, i32, u64, bool)>,
-    open: bool,
+    coordinator_epoch: i32,
+    /// The first sequence, last sequence and base offset of the last five batches, and whether a duplicate must be
+    /// detected. Detection is required for the last batch and for those appended since the partition was loaded.
+    recent_batches: Vec<(i32, i32, u64, bool)>,
+    in_transaction: bool,
 }
 
-/// Whose it is, its first record, its marker and whether that aborts it.
+/// The producer, the first offset and, once the transaction has ended, the marker's offset and whether it aborts.
 type Transaction = (u64, u64, Option<(u64, bool)>);
 
-/// What is to come of a request.
+/// The expected result of a request.
 #[derive(Debug, PartialEq, Eq)]
-enum Due {
+enum Expected {
     New,
-    /// Already there, at this base; an old one may be forgotten since the partition was loaded.
+    /// The batch is already in the log at `base`. Unless `must_detect` is set, a reload may have dropped it from the
+    /// producer state.
     Duplicate {
         base: u64,
-        must: bool,
+        must_detect: bool,
     },
-    /// A marker that is there.
-    Ended,
-    Fenced,
+    DuplicateMarker,
+    ProducerFenced,
     OutOfOrder {
         expected: i32,
     },
-    Transaction,
-    Coordinator,
+    InvalidTransactionState,
+    CoordinatorFenced,
 }
 
 struct Model {
-    choices: Choices,
+    rng: Rng,
     clock: Arc<ManualClock>,
     storage: MemoryStorage,
     durability: Durability,
     partition: Partition,
     log: Vec<Entry>,
     start: u64,
-    /// What was appended before is known from the disk.
+    /// The length of `log` when the partition last rebuilt its producer state from disk.
     loaded_at: usize,
-    stable: u64,
-    /// Handed in before, whatever came of it.
+    last_stable_offset: u64,
+    /// Every request sent so far, whether or not it was accepted.
     sent: Vec<Request>,
-    coordinator: i32,
-    values: u64,
-    /// Counted, so that the test is known to have tried them.
-    seen: [u64; 7],
+    coordinator_epoch: i32,
+    value_counter: u64,
+    /// The number of results of each kind, to verify that the test covers them all.
+    result_counts: [u64; 7],
 }
 
 fn open(storage: &MemoryStorage, clock: &Arc<ManualClock>, durability: Durability) -> Result<Partition> {
@@ -141,9 +143,9 @@ fn open(storage: &MemoryStorage, clock: &Arc<ManualClock>, durability: Durabilit
 impl Model {
     fn new(seed: u64, durability: Durability) -> Self {
         let (storage, clock) = (MemoryStorage::new(seed), Arc::new(ManualClock::at(Timestamp(1_000_000))));
-        let partition = open(&storage, &clock, durability).expect("it opens");
+        let partition = open(&storage, &clock, durability).unwrap();
         Self {
-            choices: Choices(seed),
+            rng: Rng(seed),
             clock,
             storage,
             durability,
@@ -151,11 +153,11 @@ impl Model {
             log: Vec::new(),
             start: 0,
             loaded_at: 0,
-            stable: 0,
+            last_stable_offset: 0,
             sent: Vec::new(),
-            coordinator: 0,
-            values: 0,
-            seen: [0; 7],
+            coordinator_epoch: 0,
+            value_counter: 0,
+            result_counts: [0; 7],
         }
     }
 
@@ -163,144 +165,166 @@ impl Model {
         self.log.last().map_or(0, Entry::end)
     }
 
-    /// What is known of a producer; `None` where it was never heard of.
-    fn known(&self, producer: u64) -> Option<Known> {
-        let mut known: Option<Known> = None;
+    /// Returns the producer's state, or `None` if it has nothing in the log.
+    fn producer_state(&self, producer: u64) -> Option<ProducerState> {
+        let mut state: Option<ProducerState> = None;
         for (index, entry) in self.log.iter().enumerate().filter(|(_, entry)| entry.request.producer() == producer) {
-            let sure = index >= self.loaded_at;
+            let must_detect = index >= self.loaded_at;
             match &entry.request {
-                Request::Data { epoch, first, transactional, values, .. } => {
-                    let known =
-                        known.get_or_insert_with(|| Known { epoch: *epoch, coordinator: -1, ..Known::default() });
-                    known.turn(*epoch);
-                    let last = plus(*first, values.len() as u64 - 1);
-                    known.window.push((*first, last, entry.base, sure));
-                    if known.window.len() > 5 {
-                        known.window.remove(0);
+                Request::Data { epoch, first_sequence, transactional, values, .. } => {
+                    let state = state.get_or_insert_with(|| ProducerState {
+                        epoch: *epoch,
+                        coordinator_epoch: -1,
+                        ..ProducerState::default()
+                    });
+                    state.set_epoch(*epoch);
+                    let last = add_to_sequence(*first_sequence, values.len() as u64 - 1);
+                    state.recent_batches.push((*first_sequence, last, entry.base, must_detect));
+                    if state.recent_batches.len() > 5 {
+                        state.recent_batches.remove(0);
                     }
-                    known.open |= *transactional;
+                    state.in_transaction |= *transactional;
                 }
-                Request::Marker { epoch, coordinator, .. } => {
-                    let known =
-                        known.get_or_insert_with(|| Known { epoch: *epoch, coordinator: -1, ..Known::default() });
-                    known.turn(*epoch);
-                    known.coordinator = *coordinator;
-                    known.open = false;
+                Request::Marker { epoch, coordinator_epoch, .. } => {
+                    let state = state.get_or_insert_with(|| ProducerState {
+                        epoch: *epoch,
+                        coordinator_epoch: -1,
+                        ..ProducerState::default()
+                    });
+                    state.set_epoch(*epoch);
+                    state.coordinator_epoch = *coordinator_epoch;
+                    state.in_transaction = false;
                 }
             }
         }
-        if let Some(last) = known.as_mut().and_then(|known| known.window.last_mut()) {
+        if let Some(last) = state.as_mut().and_then(|state| state.recent_batches.last_mut()) {
             last.3 = true;
         }
-        known
+        state
     }
 
-    fn due(&self, request: &Request) -> Due {
+    fn expected_result(&self, request: &Request) -> Expected {
         if request.producer() == 0 {
-            return Due::New;
+            return Expected::New;
         }
-        let Some(known) = self.known(request.producer()) else { return Due::New };
+        let Some(state) = self.producer_state(request.producer()) else { return Expected::New };
         match request {
-            Request::Data { epoch, first, transactional, values, .. } => {
-                let last = plus(*first, values.len() as u64 - 1);
-                let found = known.window.iter().find(|(f, l, ..)| (f, l) == (first, &last));
-                if let Some((_, _, base, must)) = found.filter(|_| *epoch == known.epoch) {
-                    return Due::Duplicate { base: *base, must: *must };
+            Request::Data { epoch, first_sequence, transactional, values, .. } => {
+                let last = add_to_sequence(*first_sequence, values.len() as u64 - 1);
+                let duplicate = state.recent_batches.iter().find(|(f, l, ..)| (f, l) == (first_sequence, &last));
+                if let Some((_, _, base, must_detect)) = duplicate.filter(|_| *epoch == state.epoch) {
+                    return Expected::Duplicate { base: *base, must_detect: *must_detect };
                 }
-                let expected = match known.window.last().filter(|_| *epoch == known.epoch) {
-                    Some((_, last, ..)) => plus(*last, 1),
+                let expected = match state.recent_batches.last().filter(|_| *epoch == state.epoch) {
+                    Some((_, last, ..)) => add_to_sequence(*last, 1),
                     None => 0,
                 };
                 match () {
-                    () if *epoch < known.epoch => Due::Fenced,
-                    () if *first != expected => Due::OutOfOrder { expected },
-                    () if known.open && (!transactional || *epoch > known.epoch) => Due::Transaction,
-                    () => Due::New,
+                    () if *epoch < state.epoch => Expected::ProducerFenced,
+                    () if *first_sequence != expected => Expected::OutOfOrder { expected },
+                    () if state.in_transaction && (!transactional || *epoch > state.epoch) => {
+                        Expected::InvalidTransactionState
+                    }
+                    () => Expected::New,
                 }
             }
-            Request::Marker { epoch, coordinator, version, aborts, .. } => match () {
-                () if *epoch < known.epoch => Due::Fenced,
-                () if *coordinator < known.coordinator => Due::Coordinator,
-                // A power cut has taken the end of the one that is open, and this one is repeated.
-                () if known.open && !aborts && *epoch > known.epoch + 1 => Due::Transaction,
-                () if *version == TransactionVersion::V1 || *epoch > known.epoch => Due::New,
-                () if known.open => Due::Fenced,
-                () => Due::Ended,
+            Request::Marker { epoch, coordinator_epoch, version, aborts, .. } => match () {
+                () if *epoch < state.epoch => Expected::ProducerFenced,
+                () if *coordinator_epoch < state.coordinator_epoch => Expected::CoordinatorFenced,
+                // A power loss removed the open transaction's marker, and this is a retried commit of a later
+                // transaction.
+                () if state.in_transaction && !aborts && *epoch > state.epoch + 1 => Expected::InvalidTransactionState,
+                () if *version == TransactionVersion::V1 || *epoch > state.epoch => Expected::New,
+                () if state.in_transaction => Expected::ProducerFenced,
+                () => Expected::DuplicateMarker,
             },
         }
     }
 
-    fn values(&mut self) -> Vec<String> {
-        let count = 1 + self.choices.below(3);
-        let bytes = usize::try_from(self.choices.below(60)).expect("small");
+    fn next_values(&mut self) -> Vec<String> {
+        let count = 1 + self.rng.below(3);
+        let bytes = usize::try_from(self.rng.below(60)).unwrap();
         let mut value = || {
-            self.values += 1;
-            format!("{}:{}", self.values, "v".repeat(bytes))
+            self.value_counter += 1;
+            format!("{}:{}", self.value_counter, "v".repeat(bytes))
         };
         (0..count).map(|_| value()).collect()
     }
 
-    /// A request as a producer would make it, or as a network would spoil it.
-    fn request(&mut self) -> Request {
-        if !self.sent.is_empty() && self.choices.one_in(4) {
-            let back = self.choices.below(12.min(self.sent.len() as u64));
-            let index = self.sent.len() - 1 - usize::try_from(back).expect("small");
+    /// Generates the next request, which may be a duplicate or otherwise invalid.
+    fn next_request(&mut self) -> Request {
+        if !self.sent.is_empty() && self.rng.one_in(4) {
+            let back = self.rng.below(12.min(self.sent.len() as u64));
+            let index = self.sent.len() - 1 - usize::try_from(back).unwrap();
             return self.sent[index].clone();
         }
-        let producer = self.choices.below(PRODUCERS);
-        let known = self.known(producer);
-        let epoch = known.as_ref().map_or(0, |known| known.epoch);
-        let is_open = known.as_ref().is_some_and(|known| known.open);
-        if producer > 2 && (is_open && self.choices.one_in(3) || self.choices.one_in(12)) {
-            return self.marker(producer, epoch);
+        let producer = self.rng.below(PRODUCERS);
+        let state = self.producer_state(producer);
+        let epoch = state.as_ref().map_or(0, |state| state.epoch);
+        let is_open = state.as_ref().is_some_and(|state| state.in_transaction);
+        if producer > 2 && (is_open && self.rng.one_in(3) || self.rng.one_in(12)) {
+            return self.next_marker(producer, epoch);
         }
-        // Rarely a gap, an older epoch, or another instance of the producer; sequences begin near their end.
-        let jump = if self.choices.one_in(15) { 1 + self.choices.below(3) } else { 0 };
-        let begin = if self.choices.one_in(2) { 0 } else { i32::MAX - 3 };
-        let next = match known.as_ref().map(|known| known.window.last()) {
-            None => begin,
-            Some(last) => last.map_or(0, |last| plus(last.1, 1)),
+        // Occasionally skip sequence numbers, use a stale epoch or bump the epoch. Some sequences start near `i32::MAX`
+        // to test wraparound.
+        let jump = if self.rng.one_in(15) { 1 + self.rng.below(3) } else { 0 };
+        let initial_sequence = if self.rng.one_in(2) { 0 } else { i32::MAX - 3 };
+        let next = match state.as_ref().map(|state| state.recent_batches.last()) {
+            None => initial_sequence,
+            Some(last) => last.map_or(0, |last| add_to_sequence(last.1, 1)),
         };
-        let (epoch, next) = match self.choices.below(30) {
+        let (epoch, next) = match self.rng.below(30) {
             0 if epoch > 0 => (epoch - 1, next),
-            1 if known.is_some() => (epoch + 1, 0),
+            1 if state.is_some() => (epoch + 1, 0),
             _ => (epoch, next),
         };
-        let transactional = producer > 2 && (is_open || !self.choices.one_in(6)) && !self.choices.one_in(20);
-        Request::Data { producer, epoch, first: plus(next, jump), transactional, values: self.values() }
-    }
-
-    fn marker(&mut self, producer: u64, epoch: i16) -> Request {
-        let version = if self.choices.one_in(2) { TransactionVersion::V1 } else { TransactionVersion::V2 };
-        let bumps = version == TransactionVersion::V2 && !self.choices.one_in(8) || self.choices.one_in(8);
-        if self.choices.one_in(6) {
-            self.coordinator += 1;
+        let transactional = producer > 2 && (is_open || !self.rng.one_in(6)) && !self.rng.one_in(20);
+        Request::Data {
+            producer,
+            epoch,
+            first_sequence: add_to_sequence(next, jump),
+            transactional,
+            values: self.next_values(),
         }
-        let coordinator = self.coordinator - i32::from(self.choices.one_in(10));
-        let aborts = self.choices.one_in(2);
-        Request::Marker { producer, epoch: epoch + i16::from(bumps), aborts, coordinator: coordinator.max(0), version }
     }
 
-    /// Appends; answers the offsets and whether it was a duplicate.
-    fn hand_in(&self, request: &Request) -> Result<(u64, u64, bool)> {
+    fn next_marker(&mut self, producer: u64, epoch: i16) -> Request {
+        let version = if self.rng.one_in(2) { TransactionVersion::V1 } else { TransactionVersion::V2 };
+        let bumps = version == TransactionVersion::V2 && !self.rng.one_in(8) || self.rng.one_in(8);
+        if self.rng.one_in(6) {
+            self.coordinator_epoch += 1;
+        }
+        let coordinator = self.coordinator_epoch - i32::from(self.rng.one_in(10));
+        let aborts = self.rng.one_in(2);
+        Request::Marker {
+            producer,
+            epoch: epoch + i16::from(bumps),
+            aborts,
+            coordinator_epoch: coordinator.max(0),
+            version,
+        }
+    }
+
+    /// Appends the request. Returns its start and end offsets and whether it was a duplicate.
+    fn submit(&self, request: &Request) -> Result<(u64, u64, bool)> {
         let appended = match request {
-            Request::Data { producer, epoch, first, transactional, values } => {
+            Request::Data { producer, epoch, first_sequence, transactional, values } => {
                 let mut batch = BatchBuilder::new();
                 for value in values {
-                    batch.push(&Record::new(value).timestamp(Timestamp(7))).expect("small");
+                    batch.push(&Record::new(value).timestamp(Timestamp(7))).unwrap();
                 }
                 if *producer > 0 {
-                    batch.producer(id(*producer), ProducerEpoch(*epoch), Sequence(*first));
+                    batch.producer(producer_id(*producer), ProducerEpoch(*epoch), Sequence(*first_sequence));
                     batch.transactional(*transactional);
                 }
                 self.partition.append(&mut batch)?
             }
-            Request::Marker { producer, epoch, aborts, coordinator, version } => {
-                let marker = Marker {
-                    outcome: if *aborts { Outcome::Aborted } else { Outcome::Committed },
-                    producer_id: id(*producer),
+            Request::Marker { producer, epoch, aborts, coordinator_epoch, version } => {
+                let marker = EndTxnMarker {
+                    result: if *aborts { TransactionResult::Aborted } else { TransactionResult::Committed },
+                    producer_id: producer_id(*producer),
                     producer_epoch: ProducerEpoch(*epoch),
-                    coordinator_epoch: *coordinator,
+                    coordinator_epoch: *coordinator_epoch,
                     timestamp: Timestamp(8),
                 };
                 self.partition.append_marker(&marker, *version)?
@@ -310,237 +334,243 @@ impl Model {
     }
 
     fn append(&mut self, request: Request) {
-        let due = self.due(&request);
-        let outcome = self.hand_in(&request);
+        let prediction = self.expected_result(&request);
+        let result = self.submit(&request);
         let end = self.end();
-        match (&due, &outcome) {
-            (Due::New, Ok((base, next, false))) => {
+        match (&prediction, &result) {
+            (Expected::New, Ok((base, next, false))) => {
                 assert_eq!((*base, *next), (end, end + request.count()), "{request:?}");
                 self.log.push(Entry { base: end, request: request.clone() });
-                self.seen[0] += 1;
+                self.result_counts[0] += 1;
             }
-            (Due::Duplicate { base, .. }, Ok((from, to, true))) => {
+            (Expected::Duplicate { base, .. }, Ok((from, to, true))) => {
                 assert_eq!((*from, *to), (*base, base + request.count()), "{request:?}");
-                self.seen[1] += 1;
+                self.result_counts[1] += 1;
             }
             (
-                Due::Duplicate { must: false, .. } | Due::OutOfOrder { .. },
+                Expected::Duplicate { must_detect: false, .. } | Expected::OutOfOrder { .. },
                 Err(Error::OutOfOrderSequence { expected, .. }),
             ) => {
-                assert!(due != Due::Duplicate { base: 0, must: true });
-                if let Due::OutOfOrder { expected: due } = due {
-                    assert_eq!(expected.0, due, "{request:?}");
+                assert!(prediction != Expected::Duplicate { base: 0, must_detect: true });
+                if let Expected::OutOfOrder { expected: predicted_sequence } = prediction {
+                    assert_eq!(expected.0, predicted_sequence, "{request:?}");
                 }
-                self.seen[2] += 1;
+                self.result_counts[2] += 1;
             }
-            (Due::Ended, Ok((from, to, true))) => {
+            (Expected::DuplicateMarker, Ok((from, to, true))) => {
                 assert_eq!((*from, *to), (end, end));
-                self.seen[3] += 1;
+                self.result_counts[3] += 1;
             }
-            (Due::Fenced, Err(Error::ProducerFenced { .. })) => self.seen[4] += 1,
-            (Due::Transaction, Err(Error::InvalidTransactionState(_))) => self.seen[5] += 1,
-            (Due::Coordinator, Err(Error::CoordinatorFenced { .. })) => self.seen[6] += 1,
-            _ => panic!("{request:?}: {due:?} was due, {outcome:?}"),
+            (Expected::ProducerFenced, Err(Error::ProducerFenced { .. })) => self.result_counts[4] += 1,
+            (Expected::InvalidTransactionState, Err(Error::InvalidTransactionState(_))) => self.result_counts[5] += 1,
+            (Expected::CoordinatorFenced, Err(Error::CoordinatorFenced { .. })) => self.result_counts[6] += 1,
+            _ => panic!("{request:?}: expected {prediction:?}, got {result:?}"),
         }
         self.sent.push(request);
     }
 
-    /// An append while the disk fails, or the power does, at one of its operations.
-    fn append_failing(&mut self, loses_power: bool) {
-        let request = self.request();
-        let at = self.storage.operations() + self.choices.below(12);
+    /// Appends with an I/O error or power loss injected at a random storage operation.
+    fn append_with_fault(&mut self, loses_power: bool) {
+        let request = self.next_request();
+        let operation = self.storage.operation_count() + self.rng.below(12);
         if loses_power {
-            self.storage.crash_at(at);
+            self.storage.crash_at(operation);
         } else {
-            self.storage.fail_at(at, Fault::Io);
+            self.storage.fail_at(operation, Fault::Io);
         }
-        let due = self.due(&request);
-        let outcome = self.hand_in(&request);
-        let synced = if outcome.is_ok() { self.partition.sync() } else { Ok(()) };
+        let prediction = self.expected_result(&request);
+        let result = self.submit(&request);
+        let synced = if result.is_ok() { self.partition.sync() } else { Ok(()) };
         self.storage.clear_faults();
-        let pending = (due == Due::New).then(|| Entry { base: self.end(), request: request.clone() });
+        let pending = (prediction == Expected::New).then(|| Entry { base: self.end(), request: request.clone() });
         self.sent.push(request);
         let has_lost_power = self.storage.has_lost_power();
-        if let (Ok(_), false) = (&outcome, has_lost_power) {
+        if let (Ok(_), false) = (&result, has_lost_power) {
             self.log.extend(pending.clone());
         }
         if has_lost_power {
-            let seed = self.choices.below(1 << 40);
-            let stored = self.partition.high_watermark().0;
+            let seed = self.rng.below(1 << 40);
+            let durable_offset = self.partition.high_watermark().0;
             self.log.extend(pending);
             let storage = self.storage.crash(seed);
-            self.survive(storage, stored);
-        } else if outcome.is_err() && !matches!(outcome, Err(Error::Poisoned { .. })) {
-            assert_eq!(self.partition.end().0, self.end(), "nothing was written: {outcome:?}");
-        } else if outcome.is_err() || synced.is_err() {
-            if outcome.is_err() {
+            self.recover(storage, durable_offset);
+        } else if result.is_err() && !matches!(result, Err(Error::Poisoned { .. })) {
+            assert_eq!(self.partition.log_end_offset().0, self.end(), "a failed append must write nothing: {result:?}");
+        } else if result.is_err() || synced.is_err() {
+            if result.is_err() {
                 self.log.extend(pending);
             }
-            self.partition.reopen().expect("the disk is well again");
-            self.loaded();
+            self.partition.reopen().unwrap();
+            self.on_reload();
         }
     }
 
-    /// The log is what the disk has: a prefix.
-    fn loaded(&mut self) {
-        let end = self.partition.end().0;
-        assert!(self.log.iter().any(|entry| entry.end() == end) || end == 0, "half a batch at {end}");
+    /// Truncates the model to the prefix that the partition has after a reload.
+    fn on_reload(&mut self) {
+        let end = self.partition.log_end_offset().0;
+        assert!(self.log.iter().any(|entry| entry.end() == end) || end == 0, "log end offset {end} is inside a batch");
         self.log.retain(|entry| entry.base < end);
         self.loaded_at = self.log.len();
-        self.stable = self.stable.min(self.expected_stable());
+        self.last_stable_offset = self.last_stable_offset.min(self.expected_last_stable_offset());
     }
 
-    fn survive(&mut self, storage: MemoryStorage, stored: u64) {
+    fn recover(&mut self, storage: MemoryStorage, durable_offset: u64) {
         self.storage = storage;
-        self.partition = open(&self.storage, &self.clock, self.durability).expect("it opens");
-        let end = self.partition.end().0;
-        assert!(end >= stored || self.durability == Durability::Os, "ends at {end}, {stored} was stored");
-        self.loaded();
+        self.partition = open(&self.storage, &self.clock, self.durability).unwrap();
+        let end = self.partition.log_end_offset().0;
+        assert!(
+            end >= durable_offset || self.durability == Durability::Os,
+            "log end offset {end} is below durable offset {durable_offset}"
+        );
+        self.on_reload();
     }
 
     fn step(&mut self) {
-        match self.choices.below(40) {
-            0 => self.partition.sync().expect("synced"),
+        match self.rng.below(40) {
+            0 => self.partition.sync().unwrap(),
             1 => self.truncate(),
             2 => {
-                self.partition.reopen().expect("reopened");
-                self.loaded();
+                self.partition.reopen().unwrap();
+                self.on_reload();
             }
             3 => {
-                self.partition.clone().close().expect("closed");
-                self.partition = open(&self.storage, &self.clock, self.durability).expect("it opens");
-                assert!(self.partition.recovery().clean);
-                self.loaded();
+                self.partition.clone().close().unwrap();
+                self.partition = open(&self.storage, &self.clock, self.durability).unwrap();
+                assert!(self.partition.recovery().clean_shutdown);
+                self.on_reload();
             }
             4 => {
-                let (storage, stored) = (self.storage.kill(), self.partition.high_watermark().0);
-                self.survive(storage, stored);
+                let (storage, durable_offset) = (self.storage.kill(), self.partition.high_watermark().0);
+                self.recover(storage, durable_offset);
             }
             5 => {
                 if self.durability == Durability::Os {
-                    self.partition.sync().expect("synced");
+                    self.partition.sync().unwrap();
                 }
-                let stored = self.partition.high_watermark().0;
-                let storage = self.storage.crash(self.choices.below(1 << 40));
-                self.survive(storage, stored);
+                let durable_offset = self.partition.high_watermark().0;
+                let storage = self.storage.crash(self.rng.below(1 << 40));
+                self.recover(storage, durable_offset);
             }
-            6 | 7 => self.append_failing(false),
-            8 => self.append_failing(self.durability == Durability::Sync),
+            6 | 7 => self.append_with_fault(false),
+            8 => self.append_with_fault(self.durability == Durability::Sync),
             9 | 10 => {
-                self.clock.advance(Duration::from_millis(self.choices.below(3_000)));
-                self.partition.maintain(self.clock.now()).expect("maintained");
+                self.clock.advance(Duration::from_millis(self.rng.below(3_000)));
+                self.partition.maintain(self.clock.now()).unwrap();
             }
-            11 => self.partition.roll().expect("rolled"),
+            11 => self.partition.roll().unwrap(),
             12 => {
-                let reach = self.partition.high_watermark().0 - self.start;
-                let to = self.start + self.choices.below(reach.min(9) + 1);
-                self.partition.trim_before(Offset(to)).expect("it is in the log");
+                let span = self.partition.high_watermark().0 - self.start;
+                let to = self.start + self.rng.below(span.min(9) + 1);
+                self.partition.advance_log_start_offset(Offset(to)).unwrap();
             }
             _ => {
-                let request = self.request();
+                let request = self.next_request();
                 self.append(request);
             }
         }
-        self.start = self.partition.start().0;
+        self.start = self.partition.log_start_offset().0;
         self.compare();
     }
 
     fn truncate(&mut self) {
-        let reach = (self.end() - self.start).min(12);
-        let at = self.end() - self.choices.below(reach + 1);
-        let cut = self.log.iter().find(|entry| entry.end() > at).map_or(self.end(), |entry| entry.base);
-        if cut < self.start || at == self.end() {
+        let span = (self.end() - self.start).min(12);
+        let offset = self.end() - self.rng.below(span + 1);
+        let new_end = self.log.iter().find(|entry| entry.end() > offset).map_or(self.end(), |entry| entry.base);
+        if new_end < self.start || offset == self.end() {
             return;
         }
-        let end = self.partition.truncate_from(Offset(at), Force::Yes).expect("cut");
-        assert_eq!(end.0, cut);
-        self.loaded();
+        let end = self.partition.truncate_to(Offset(offset), TruncateMode::Force).unwrap();
+        assert_eq!(end.0, new_end);
+        self.on_reload();
     }
 
-    /// The first record of every transaction, the marker that ends it, and whether that aborts it.
+    /// Returns every transaction in the log, ordered by first offset.
     fn transactions(&self) -> Vec<Transaction> {
-        let mut found: Vec<Transaction> = Vec::new();
+        let mut transactions: Vec<Transaction> = Vec::new();
         for entry in &self.log {
             let producer = entry.request.producer();
-            let open = found.iter_mut().find(|(other, _, marker)| *other == producer && marker.is_none());
+            let open = transactions.iter_mut().find(|(other, _, marker)| *other == producer && marker.is_none());
             match (&entry.request, open) {
                 (Request::Marker { aborts, .. }, Some(open)) => open.2 = Some((entry.base, *aborts)),
-                (Request::Data { transactional: true, .. }, None) => found.push((producer, entry.base, None)),
+                (Request::Data { transactional: true, .. }, None) => transactions.push((producer, entry.base, None)),
                 _ => {}
             }
         }
-        found
+        transactions
     }
 
-    fn expected_stable(&self) -> u64 {
+    fn expected_last_stable_offset(&self) -> u64 {
         let high_watermark = self.partition.high_watermark().0;
-        let is_undecided = |marker: Option<(u64, bool)>| marker.is_none_or(|(at, _)| at >= high_watermark);
+        let is_undecided = |marker: Option<(u64, bool)>| marker.is_none_or(|(offset, _)| offset >= high_watermark);
         let transactions = self.transactions();
         let unstable =
             transactions.iter().filter(|(.., marker)| is_undecided(*marker)).map(|(_, first, _)| *first).min();
-        unstable.unwrap_or(high_watermark).min(high_watermark).max(self.partition.start().0)
+        unstable.unwrap_or(high_watermark).min(high_watermark).max(self.partition.log_start_offset().0)
     }
 
     fn compare(&mut self) {
-        assert_eq!(self.partition.end().0, self.end());
-        let stable = self.partition.last_stable().0;
-        assert_eq!(stable, self.expected_stable(), "last stable offset");
-        assert!(stable >= self.stable, "it went back from {} to {stable}", self.stable);
-        self.stable = stable;
+        assert_eq!(self.partition.log_end_offset().0, self.end());
+        let stable = self.partition.last_stable_offset().0;
+        assert_eq!(stable, self.expected_last_stable_offset(), "last stable offset");
+        assert!(
+            stable >= self.last_stable_offset,
+            "last stable offset moved back from {} to {stable}",
+            self.last_stable_offset
+        );
+        self.last_stable_offset = stable;
         let transactions = self.transactions();
         let is_aborted = |entry: &&Entry| {
-            let of = |(producer, first, marker): &&Transaction| {
+            let contains_entry = |(producer, first, marker): &&Transaction| {
                 *producer == entry.request.producer()
-                    && (*first..marker.map_or(u64::MAX, |(at, _)| at)).contains(&entry.base)
+                    && (*first..marker.map_or(u64::MAX, |(offset, _)| offset)).contains(&entry.base)
             };
-            transactions.iter().find(of).and_then(|(.., marker)| *marker).is_some_and(|(_, aborts)| aborts)
+            transactions.iter().find(contains_entry).and_then(|(.., marker)| *marker).is_some_and(|(_, aborts)| aborts)
         };
         let committed = self.log.iter().filter(|entry| !is_aborted(entry) || !is_transactional(entry));
-        let expected = shown(committed, self.start, stable);
+        let expected = records_in_range(committed, self.start, stable);
         assert_eq!(self.read(ReadOptions::new()), expected, "committed");
-        let all = ReadOptions::new().isolation(Isolation::Uncommitted).up_to(UpTo::LogEnd);
-        assert_eq!(self.read(all), shown(self.log.iter(), self.start, self.end()), "uncommitted");
+        let uncommitted = ReadOptions::new().isolation_level(IsolationLevel::ReadUncommitted).up_to(ReadLimit::LogEnd);
+        assert_eq!(self.read(uncommitted), records_in_range(self.log.iter(), self.start, self.end()), "uncommitted");
     }
 
     fn read(&self, options: ReadOptions) -> Vec<(u64, String)> {
-        let mut found = Vec::new();
-        let mut at = Offset(self.start);
+        let mut records = Vec::new();
+        let mut offset = Offset(self.start);
         loop {
-            let fetched = self.partition.try_read(at, options).expect("it reads");
-            let text =
-                |record: taffrail::RecordView<'_>| (record.offset().0, record.value_str().expect("text").to_owned());
-            found.extend(fetched.records().map(text));
-            if fetched.next_offset() == at {
-                return found;
+            let fetched = self.partition.try_read(offset, options).unwrap();
+            let text = |record: taffrail::RecordView<'_>| (record.offset().0, record.value_str().unwrap().to_owned());
+            records.extend(fetched.records().map(text));
+            if fetched.next_offset() == offset {
+                return records;
             }
-            at = fetched.next_offset();
+            offset = fetched.next_offset();
         }
     }
 }
 
-impl Known {
-    fn turn(&mut self, epoch: i16) {
+impl ProducerState {
+    fn set_epoch(&mut self, epoch: i16) {
         if self.epoch != epoch {
             self.epoch = epoch;
-            self.window.clear();
+            self.recent_batches.clear();
         }
     }
 }
 
-fn id(producer: u64) -> ProducerId {
+fn producer_id(producer: u64) -> ProducerId {
     ProducerId(1_000 + producer.cast_signed())
 }
 
-fn plus(sequence: i32, count: u64) -> i32 {
-    Sequence(sequence).plus(u32::try_from(count).expect("small")).0
+fn add_to_sequence(sequence: i32, count: u64) -> i32 {
+    Sequence(sequence).plus(u32::try_from(count).unwrap()).0
 }
 
 fn is_transactional(entry: &Entry) -> bool {
     matches!(entry.request, Request::Data { transactional: true, .. })
 }
 
-/// Offsets and values of data from `start` on, below `end`.
-fn shown<'a>(entries: impl Iterator<Item = &'a Entry>, start: u64, end: u64) -> Vec<(u64, String)> {
+/// Returns the offsets and values of the data records in `start..end`.
+fn records_in_range<'a>(entries: impl Iterator<Item = &'a Entry>, start: u64, end: u64) -> Vec<(u64, String)> {
     let records = |entry: &'a Entry| match &entry.request {
         Request::Data { values, .. } => (entry.base..).zip(values.clone()).collect(),
         Request::Marker { .. } => Vec::new(),
@@ -549,30 +579,33 @@ fn shown<'a>(entries: impl Iterator<Item = &'a Entry>, start: u64, end: u64) -> 
 }
 
 fn run(durability: Durability) {
-    let mut seen = [0; 7];
+    let mut totals = [0; 7];
     for seed in seeds() {
         let mut model = Model::new(seed, durability);
         for step in 0..STEPS {
-            let stepped = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| model.step()));
-            if let Err(panic) = stepped {
+            let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| model.step()));
+            if let Err(panic) = result {
                 eprintln!("TAFFRAIL_SEED={seed}, step {step}: {:?} with {:?}", model.partition, model.log);
                 std::panic::resume_unwind(panic);
             }
         }
-        for (all, of_this) in seen.iter_mut().zip(model.seen) {
-            *all += of_this;
+        for (total, count) in totals.iter_mut().zip(model.result_counts) {
+            *total += count;
         }
     }
-    println!("new, duplicates, out of order, ended before, fenced, in a transaction, older coordinators: {seen:?}");
-    assert!(seeds().count() < 100 || seen.iter().all(|count| *count > 0), "{seen:?}");
+    println!(
+        "new, duplicate, out of order, duplicate marker, producer fenced, invalid state, coordinator fenced: \
+         {totals:?}"
+    );
+    assert!(seeds().count() < 100 || totals.iter().all(|count| *count > 0), "{totals:?}");
 }
 
 #[test]
-fn producers_of_a_synced_partition() {
+fn producers_match_model_with_sync_durability() {
     run(Durability::Sync);
 }
 
 #[test]
-fn producers_of_a_partition_of_the_page_cache() {
+fn producers_match_model_with_os_durability() {
     run(Durability::Os);
 }

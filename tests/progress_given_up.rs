@@ -1,6 +1,7 @@
-//! A transaction that has results of what its consumer gave up before a position covered it commits nothing: another
-//! consumer reads that, too.
-#![expect(clippy::unwrap_used, reason = "in a test it is an assertion")]
+//! Tests that a transaction cannot commit if a partition was revoked before its consumed offsets were sent.
+//!
+//! The new owner reads those records again, so committing would duplicate the output.
+#![expect(clippy::unwrap_used, reason = "unwrap acts as an assertion in tests")]
 
 #[path = "support/consumers.rs"]
 mod support;
@@ -8,198 +9,203 @@ mod support;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use support::{Place, drain};
+use support::{ConsumerFixture, drain};
 use taffrail::{
-    Consumer, Error, Isolation, Offset, Rebalance, RebalanceListener, Record, Result, TopicPartition, Transaction,
-    TransactionalProducer, Which,
+    Consumer, Error, IsolationLevel, Offset, PartitionSelector, RebalanceContext, RebalanceListener, Record, Result,
+    TopicPartition, Transaction, TransactionalProducer,
 };
 
-/// Two partitions of five records, of which each poll gives one, and a topic for the results.
-fn place() -> (Place, TransactionalProducer, Consumer) {
-    let place = Place::with("orders", 2);
-    place.topic("results", 1);
-    (0..2).for_each(|number| place.send("orders", number, 5));
-    let producer = place.log.transactional_producer("t").open().unwrap();
-    let consumer = place.member("orders").max_bytes(1).max_poll_interval(Duration::from_secs(60)).open().unwrap();
-    (place, producer, consumer)
+/// Creates two input partitions of five records and an output topic. The consumer returns one record per poll.
+fn setup() -> (ConsumerFixture, TransactionalProducer, Consumer) {
+    let fixture = ConsumerFixture::with_topic("orders", 2);
+    fixture.create_topic("results", 1);
+    (0..2).for_each(|partition| fixture.send("orders", partition, 5));
+    let producer = fixture.log.transactional_producer("t").open().unwrap();
+    let consumer = fixture.member("orders").max_bytes(1).max_poll_interval(Duration::from_secs(60)).open().unwrap();
+    (fixture, producer, consumer)
 }
 
-/// Works on what so many polls give: each record has one result.
-fn work(consumer: &mut Consumer, transaction: &Transaction<'_>, polls: usize) -> usize {
-    let mut worked = 0;
+/// Polls `polls` times and sends one output record per input record. Returns the number processed.
+fn process(consumer: &mut Consumer, transaction: &Transaction<'_>, polls: usize) -> usize {
+    let mut processed = 0;
     for _ in 0..polls {
-        let polled = consumer.poll(Duration::ZERO).unwrap();
-        for record in &polled {
-            let result = format!("{}-{}", polled.partition(), record.offset());
-            drop(transaction.send("results", Record::new(&result)).unwrap());
-            worked += 1;
+        let records = consumer.poll(Duration::ZERO).unwrap();
+        for record in &records {
+            let output = format!("{}-{}", records.partition(), record.offset());
+            drop(transaction.send("results", Record::new(&output)).unwrap());
+            processed += 1;
         }
     }
-    worked
+    processed
 }
 
-/// Reads nothing before it is told to.
-struct Pausing;
+struct PauseOnAssign;
 
-impl RebalanceListener for Pausing {
-    fn assigned(&mut self, rebalance: &mut Rebalance<'_>, partitions: &[TopicPartition]) -> Result<()> {
-        partitions.iter().try_for_each(|one| rebalance.pause(&one.topic, one.partition))
+impl RebalanceListener for PauseOnAssign {
+    fn on_partitions_assigned(
+        &mut self,
+        context: &mut RebalanceContext<'_>,
+        partitions: &[TopicPartition],
+    ) -> Result<()> {
+        partitions.iter().try_for_each(|assigned| context.pause(&assigned.topic, assigned.partition))
     }
 }
 
-/// Another comes into the group, and one that polls meanwhile gives it a partition.
-fn share(place: &Place, one: &mut Consumer, mut poll: impl FnMut(&mut Consumer)) -> Consumer {
-    let mut two = place.member("orders").max_bytes(1).on_rebalance(Pausing).open().unwrap();
+/// Adds a paused member, and calls `poll` on `first` until each owns one partition.
+fn add_second_member(fixture: &ConsumerFixture, first: &mut Consumer, mut poll: impl FnMut(&mut Consumer)) -> Consumer {
+    let mut second = fixture.member("orders").max_bytes(1).rebalance_listener(PauseOnAssign).open().unwrap();
     for _ in 0..60 {
-        place.clock.advance(Duration::from_millis(500));
-        place.log.tick();
-        assert!(two.try_poll().unwrap().is_empty());
-        poll(one);
+        fixture.clock.advance(Duration::from_millis(500));
+        fixture.log.tick();
+        assert!(second.try_poll().unwrap().is_empty());
+        poll(first);
     }
-    assert_eq!((one.assignment().len(), two.assignment().len()), (1, 1));
-    two
+    assert_eq!((first.assignment().len(), second.assignment().len()), (1, 1));
+    second
 }
 
-/// It comes back into the group, and reads what its transaction has results of already.
-fn is_refused_once_it_reads_again(place: &Place, one: &mut Consumer, transaction: &Transaction<'_>) {
-    let mut again = 0;
+/// Lets the consumer rejoin and process the same records again, then asserts that its offsets are rejected.
+fn assert_rejected_after_rejoin(fixture: &ConsumerFixture, consumer: &mut Consumer, transaction: &Transaction<'_>) {
+    let mut reprocessed = 0;
     for _ in 0..6 {
-        again += work(one, transaction, 1);
-        place.clock.advance(Duration::from_millis(500));
-        place.log.tick();
+        reprocessed += process(consumer, transaction, 1);
+        fixture.clock.advance(Duration::from_millis(500));
+        fixture.log.tick();
     }
-    assert!(again > 0);
-    let refused = transaction.commit_progress(one.progress());
-    assert!(matches!(refused, Err(Error::GivenUp { .. })), "{refused:?}");
+    assert!(reprocessed > 0);
+    let result = transaction.send_offsets(consumer.transaction_offsets());
+    assert!(matches!(result, Err(Error::RevokedBeforeCommit { .. })), "{result:?}");
 }
 
-/// How often there is a result of each record.
-fn results(place: &Place) -> BTreeMap<String, usize> {
-    let mut reader = place.log.reader().topics(["results"]).isolation(Isolation::Committed).open().unwrap();
-    let mut results = BTreeMap::new();
+/// Returns the number of committed output records for each input record.
+fn output_counts(fixture: &ConsumerFixture) -> BTreeMap<String, usize> {
+    let mut reader =
+        fixture.log.reader().topics(["results"]).isolation_level(IsolationLevel::ReadCommitted).open().unwrap();
+    let mut counts = BTreeMap::new();
     loop {
-        let polled = reader.try_poll().unwrap();
-        if polled.is_empty() {
-            return results;
+        let records = reader.try_poll().unwrap();
+        if records.is_empty() {
+            return counts;
         }
-        for record in &polled {
-            *results.entry(record.value_str().unwrap().to_owned()).or_default() += 1;
+        for record in &records {
+            *counts.entry(record.value_str().unwrap().to_owned()).or_default() += 1;
         }
     }
 }
 
-/// All that is left is worked on, each poll in a transaction of its own.
-fn finish(place: &Place, producer: &mut TransactionalProducer, consumers: &mut [&mut Consumer]) {
+/// Processes the remaining input with one transaction per poll, and asserts exactly one output per record.
+fn finish_and_verify(fixture: &ConsumerFixture, producer: &mut TransactionalProducer, consumers: &mut [&mut Consumer]) {
     for _ in 0..60 {
-        place.clock.advance(Duration::from_millis(500));
-        place.log.tick();
+        fixture.clock.advance(Duration::from_millis(500));
+        fixture.log.tick();
         for consumer in consumers.iter_mut() {
-            consumer.resume(Which::All).unwrap();
+            consumer.resume(PartitionSelector::All).unwrap();
             let transaction = producer.begin().unwrap();
-            if work(consumer, &transaction, 1) == 0 {
+            if process(consumer, &transaction, 1) == 0 {
                 transaction.abort().unwrap();
                 continue;
             }
-            transaction.commit_progress(consumer.progress()).unwrap();
+            transaction.send_offsets(consumer.transaction_offsets()).unwrap();
             transaction.commit().unwrap();
         }
     }
-    let results = results(place);
-    assert!(results.len() == 10 && results.values().all(|count| *count == 1), "{results:?}");
+    let counts = output_counts(fixture);
+    assert!(counts.len() == 10 && counts.values().all(|count| *count == 1), "{counts:?}");
 }
 
 #[test]
-fn a_transaction_over_polls_that_give_back_what_they_have_read_is_refused_once() {
-    for then in ["seeks", "goes on", "seeks unasked", "commits itself"] {
-        let (place, mut producer, mut one) = place();
+fn revocation_fails_only_current_transaction() {
+    for recovery in ["seek after rejection", "continue after rejection", "seek after abort", "commit after abort"] {
+        let (fixture, mut producer, mut first) = setup();
         let transaction = producer.begin().unwrap();
-        assert_eq!(work(&mut one, &transaction, 2), 2);
-        one.pause(Which::All).unwrap();
-        // A progress that nobody commits makes no difference.
-        drop(one.progress());
-        let mut two = share(&place, &mut one, |one| assert_eq!(work(one, &transaction, 1), 0));
-        let gone = u32::from(one.assignment()[0].partition == 0);
-        if then == "seeks" || then == "goes on" {
-            let refused = transaction.commit_progress(one.progress());
-            let is_it = matches!(&refused, Err(Error::GivenUp { group, partition })
-                if group == "g" && partition.to_string() == format!("orders-{gone}"));
-            assert!(is_it, "{refused:?}");
-            assert!(matches!(transaction.commit(), Err(Error::TransactionFailed { .. })));
+        assert_eq!(process(&mut first, &transaction, 2), 2);
+        first.pause(PartitionSelector::All).unwrap();
+        // Offsets that are never sent to a transaction have no effect.
+        drop(first.transaction_offsets());
+        let mut second =
+            add_second_member(&fixture, &mut first, |first| assert_eq!(process(first, &transaction, 1), 0));
+        let revoked = u32::from(first.assignment()[0].partition == 0);
+        if recovery == "seek after rejection" || recovery == "continue after rejection" {
+            let result = transaction.send_offsets(first.transaction_offsets());
+            let is_expected_error = matches!(&result, Err(Error::RevokedBeforeCommit { group, partition })
+                if group == "g" && partition.to_string() == format!("orders-{revoked}"));
+            assert!(is_expected_error, "{result:?}");
+            assert!(matches!(transaction.commit(), Err(Error::TransactionAbortable { .. })));
         } else {
             transaction.abort().unwrap();
         }
-        if then == "commits itself" {
-            one.commit().unwrap();
+        if recovery == "commit after abort" {
+            first.commit().unwrap();
         }
-        if then.starts_with("seeks") {
-            one.seek_to_committed(Which::All).unwrap();
-            finish(&place, &mut producer, &mut [&mut one, &mut two]);
+        if recovery.starts_with("seek") {
+            first.seek_to_committed(PartitionSelector::All).unwrap();
+            finish_and_verify(&fixture, &mut producer, &mut [&mut first, &mut second]);
         } else {
             let transaction = producer.begin().unwrap();
-            transaction.commit_progress(one.progress()).unwrap();
+            transaction.send_offsets(first.transaction_offsets()).unwrap();
             transaction.commit().unwrap();
         }
     }
 }
 
 #[test]
-fn what_is_lost_is_given_up_too() {
-    let (place, mut producer, mut one) = place();
+fn lost_partition_fails_transaction() {
+    let (fixture, mut producer, mut consumer) = setup();
     let transaction = producer.begin().unwrap();
-    assert_eq!(work(&mut one, &transaction, 2), 2);
+    assert_eq!(process(&mut consumer, &transaction, 2), 2);
     for _ in 0..140 {
-        place.clock.advance(Duration::from_millis(500));
-        place.log.tick();
+        fixture.clock.advance(Duration::from_millis(500));
+        fixture.log.tick();
     }
-    // It is a member again, and reads from the start.
-    is_refused_once_it_reads_again(&place, &mut one, &transaction);
+    // The consumer rejoins and reads from the beginning.
+    assert_rejected_after_rejoin(&fixture, &mut consumer, &transaction);
     transaction.abort().unwrap();
-    one.seek_to_committed(Which::All).unwrap();
-    finish(&place, &mut producer, &mut [&mut one]);
+    consumer.seek_to_committed(PartitionSelector::All).unwrap();
+    finish_and_verify(&fixture, &mut producer, &mut [&mut consumer]);
 }
 
-/// Another has come with its instance id, and it comes back.
+/// The consumer is fenced by a duplicate instance id and then resubscribes.
 #[test]
-fn what_goes_with_the_membership_is_given_up_too() {
-    let (place, mut producer, _) = place();
-    let member = || place.member("orders").max_bytes(1).instance_id("i").open().unwrap();
-    let mut one = member();
+fn fenced_membership_fails_transaction() {
+    let (fixture, mut producer, _) = setup();
+    let member = || fixture.member("orders").max_bytes(1).instance_id("i").open().unwrap();
+    let mut first = member();
     let transaction = producer.begin().unwrap();
-    assert_eq!(work(&mut one, &transaction, 2), 2);
-    let mut two = member();
-    assert!(two.poll(Duration::ZERO).is_ok());
-    place.clock.advance(Duration::from_secs(6));
-    place.log.tick();
-    assert!(matches!(one.poll(Duration::ZERO), Err(Error::FencedInstance { .. })));
-    one.subscribe(["orders"]).unwrap();
-    is_refused_once_it_reads_again(&place, &mut one, &transaction);
+    assert_eq!(process(&mut first, &transaction, 2), 2);
+    let mut second = member();
+    assert!(second.poll(Duration::ZERO).is_ok());
+    fixture.clock.advance(Duration::from_secs(6));
+    fixture.log.tick();
+    assert!(matches!(first.poll(Duration::ZERO), Err(Error::FencedInstanceId { .. })));
+    first.subscribe(["orders"]).unwrap();
+    assert_rejected_after_rejoin(&fixture, &mut first, &transaction);
 }
 
-/// By a transaction that is open still, or by the consumer itself; or it was sought away from.
+/// Revocation is safe if the offsets were sent to the open transaction, committed directly or discarded by a seek.
 #[test]
-fn what_is_covered_by_a_position_may_be_given_up() {
-    for by in ["a transaction", "the consumer", "a seek"] {
-        let (place, mut producer, mut one) = place();
+fn revocation_without_uncommitted_records_is_allowed() {
+    for covered_by in ["a transaction", "the consumer", "a seek"] {
+        let (fixture, mut producer, mut first) = setup();
         let transaction = producer.begin().unwrap();
-        if by == "a transaction" {
-            assert_eq!(work(&mut one, &transaction, 2), 2);
-            transaction.commit_progress(one.progress()).unwrap();
+        if covered_by == "a transaction" {
+            assert_eq!(process(&mut first, &transaction, 2), 2);
+            transaction.send_offsets(first.transaction_offsets()).unwrap();
         } else {
-            (0..2).for_each(|_| assert_eq!(one.poll(Duration::ZERO).unwrap().records().count(), 1));
+            (0..2).for_each(|_| assert_eq!(first.poll(Duration::ZERO).unwrap().records().count(), 1));
         }
-        if by == "the consumer" {
-            one.commit().unwrap();
-        } else if by == "a seek" {
-            (0..2).for_each(|number| one.seek("orders", number, Offset(0)).unwrap());
+        if covered_by == "the consumer" {
+            first.commit().unwrap();
+        } else if covered_by == "a seek" {
+            (0..2).for_each(|partition| first.seek("orders", partition, Offset(0)).unwrap());
         }
-        one.pause(Which::All).unwrap();
-        let mut two = share(&place, &mut one, |one| assert!(one.try_poll().unwrap().is_empty()));
-        transaction.commit_progress(one.progress()).unwrap();
+        first.pause(PartitionSelector::All).unwrap();
+        let mut second = add_second_member(&fixture, &mut first, |first| assert!(first.try_poll().unwrap().is_empty()));
+        transaction.send_offsets(first.transaction_offsets()).unwrap();
         transaction.commit().unwrap();
-        if by == "the consumer" {
-            assert_eq!(drain(&mut two).len(), 0, "it is paused");
+        if covered_by == "the consumer" {
+            assert_eq!(drain(&mut second).len(), 0, "the second member is paused");
         } else {
-            finish(&place, &mut producer, &mut [&mut one, &mut two]);
+            finish_and_verify(&fixture, &mut producer, &mut [&mut first, &mut second]);
         }
     }
 }

@@ -1,87 +1,91 @@
-//! What a transaction has committed of a consumer's progress is not committed once more, and what it has not is.
-#![expect(clippy::unwrap_used, reason = "in a test it is an assertion")]
+//! Tests that offsets committed by a transaction are not committed again, while aborted ones are.
+#![expect(clippy::unwrap_used, reason = "unwrap acts as an assertion in tests")]
 
 #[path = "support/consumers.rs"]
 mod support;
 
 use std::time::Duration;
 
-use support::{Place, arrive, committed};
-use taffrail::{Consumer, Offset, TransactionalProducer, Which};
+use support::{ConsumerFixture, committed_offset, join_and_drain};
+use taffrail::{Consumer, Offset, PartitionSelector, TransactionalProducer};
 
-/// Two partitions of five records, of which each poll gives one.
-fn place() -> (Place, TransactionalProducer, Consumer) {
-    let place = Place::with("orders", 2);
-    (0..2).for_each(|number| place.send("orders", number, 5));
-    let producer = place.log.transactional_producer("t").open().unwrap();
-    let mut consumer = place.member("orders").max_bytes(1).open().unwrap();
-    assert_eq!(arrive(&mut consumer).len(), 10);
-    seek(&mut consumer, 1);
-    (place, producer, consumer)
+/// Creates two partitions of five records. The consumer is at offset 1 and returns one record per poll.
+fn setup() -> (ConsumerFixture, TransactionalProducer, Consumer) {
+    let fixture = ConsumerFixture::with_topic("orders", 2);
+    (0..2).for_each(|partition| fixture.send("orders", partition, 5));
+    let producer = fixture.log.transactional_producer("t").open().unwrap();
+    let mut consumer = fixture.member("orders").max_bytes(1).open().unwrap();
+    assert_eq!(join_and_drain(&mut consumer).len(), 10);
+    seek_all(&mut consumer, 1);
+    (fixture, producer, consumer)
 }
 
-fn seek(consumer: &mut Consumer, offset: u64) {
-    (0..2).for_each(|number| consumer.seek("orders", number, Offset(offset)).unwrap());
+fn seek_all(consumer: &mut Consumer, offset: u64) {
+    (0..2).for_each(|partition| consumer.seek("orders", partition, Offset(offset)).unwrap());
 }
 
-/// Commits in a transaction; how many positions that has stored.
-fn transact(place: &Place, producer: &mut TransactionalProducer, consumer: &mut Consumer) -> usize {
-    place.clock.advance(Duration::from_secs(1));
+/// Commits the consumer's offsets in a transaction and returns how many were written.
+fn commit_in_transaction(
+    fixture: &ConsumerFixture,
+    producer: &mut TransactionalProducer,
+    consumer: &mut Consumer,
+) -> usize {
+    fixture.clock.advance(Duration::from_secs(1));
     let transaction = producer.begin().unwrap();
-    transaction.commit_progress(consumer.progress()).unwrap();
+    transaction.send_offsets(consumer.transaction_offsets()).unwrap();
     transaction.commit().unwrap();
-    stored_now(place)
+    new_commit_count(fixture)
 }
 
-/// How many positions were stored since the clock has moved.
-fn stored_now(place: &Place) -> usize {
-    let now = taffrail::Clock::wall(&*place.clock);
-    let positions = place.log.describe_group("g").unwrap().positions;
-    positions.iter().filter(|one| one.timestamp == now).count()
+/// Returns the number of offsets committed since the clock last advanced.
+fn new_commit_count(fixture: &ConsumerFixture) -> usize {
+    let now = taffrail::Clock::wall(&*fixture.clock);
+    let offsets = fixture.log.describe_group("g").unwrap().offsets;
+    offsets.iter().filter(|offset| offset.timestamp == now).count()
 }
 
-fn stored(consumer: &Consumer) -> [Option<u64>; 2] {
-    [0, 1].map(|number| committed(consumer, "orders", number))
+fn committed_offsets(consumer: &Consumer) -> [Option<u64>; 2] {
+    [0, 1].map(|partition| committed_offset(consumer, "orders", partition))
 }
 
 #[test]
-fn what_is_committed_is_not_committed_again() {
-    let (place, mut producer, mut consumer) = place();
-    assert_eq!(transact(&place, &mut producer, &mut consumer), 2);
-    assert_eq!(transact(&place, &mut producer, &mut consumer), 0);
+fn committed_offsets_are_not_resent() {
+    let (fixture, mut producer, mut consumer) = setup();
+    assert_eq!(commit_in_transaction(&fixture, &mut producer, &mut consumer), 2);
+    assert_eq!(commit_in_transaction(&fixture, &mut producer, &mut consumer), 0);
     assert_eq!(consumer.poll(Duration::ZERO).unwrap().records().count(), 1);
-    assert_eq!(transact(&place, &mut producer, &mut consumer), 1);
-    place.clock.advance(Duration::from_secs(1));
+    assert_eq!(commit_in_transaction(&fixture, &mut producer, &mut consumer), 1);
+    fixture.clock.advance(Duration::from_secs(1));
     consumer.commit().unwrap();
-    assert_eq!(stored_now(&place), 0);
+    assert_eq!(new_commit_count(&fixture), 0);
 }
 
 #[test]
-fn what_is_aborted_or_forgotten_is_committed_later() {
-    let (place, mut producer, mut consumer) = place();
+fn aborted_or_dropped_offsets_are_resent() {
+    let (fixture, mut producer, mut consumer) = setup();
     let transaction = producer.begin().unwrap();
-    transaction.commit_progress(consumer.progress()).unwrap();
+    transaction.send_offsets(consumer.transaction_offsets()).unwrap();
     transaction.abort().unwrap();
-    drop(consumer.progress());
-    assert_eq!(transact(&place, &mut producer, &mut consumer), 2);
-    seek(&mut consumer, 2);
+    drop(consumer.transaction_offsets());
+    assert_eq!(commit_in_transaction(&fixture, &mut producer, &mut consumer), 2);
+    seek_all(&mut consumer, 2);
     let transaction = producer.begin().unwrap();
-    transaction.commit_progress(consumer.progress()).unwrap();
+    transaction.send_offsets(consumer.transaction_offsets()).unwrap();
     drop(transaction);
-    assert_eq!(stored(&consumer), [Some(1); 2]);
-    assert_eq!(transact(&place, &mut producer, &mut consumer), 2);
-    assert_eq!(stored(&consumer), [Some(2); 2]);
+    assert_eq!(committed_offsets(&consumer), [Some(1); 2]);
+    assert_eq!(commit_in_transaction(&fixture, &mut producer, &mut consumer), 2);
+    assert_eq!(committed_offsets(&consumer), [Some(2); 2]);
 }
 
-/// By the consumer itself, or by a transaction.
+/// Covers both orders of a direct commit and a transactional commit.
 #[test]
-fn what_was_committed_last_counts() {
-    for itself_last in [true, false] {
-        let (_place, mut producer, mut consumer) = place();
+fn last_commit_wins() {
+    for direct_commit_last in [true, false] {
+        let (_fixture, mut producer, mut consumer) = setup();
         let transaction = producer.begin().unwrap();
-        transaction.commit_progress(consumer.progress()).unwrap();
-        seek(&mut consumer, 4);
-        let earlier = if itself_last {
+        transaction.send_offsets(consumer.transaction_offsets()).unwrap();
+        seek_all(&mut consumer, 4);
+        let earlier = if direct_commit_last {
             transaction.commit().unwrap();
             consumer.commit().unwrap();
             1
@@ -90,49 +94,48 @@ fn what_was_committed_last_counts() {
             transaction.commit().unwrap();
             4
         };
-        // Back to what the group does not have any more.
-        seek(&mut consumer, earlier);
+        // Seek back to the offset of the commit that completed first.
+        seek_all(&mut consumer, earlier);
         consumer.commit().unwrap();
-        assert_eq!(stored(&consumer), [Some(earlier); 2], "{itself_last}");
+        assert_eq!(committed_offsets(&consumer), [Some(earlier); 2], "{direct_commit_last}");
     }
 }
 
 #[test]
-fn a_commit_by_hand_behind_it_counts() {
-    let (place, mut producer, mut consumer) = place();
-    seek(&mut consumer, 4);
-    assert_eq!(transact(&place, &mut producer, &mut consumer), 2);
-    consumer.commit_offsets((0..2).map(|number| (("orders", number), Offset(3)))).unwrap();
+fn explicit_commit_after_transaction_is_tracked() {
+    let (fixture, mut producer, mut consumer) = setup();
+    seek_all(&mut consumer, 4);
+    assert_eq!(commit_in_transaction(&fixture, &mut producer, &mut consumer), 2);
+    consumer.commit_offsets((0..2).map(|partition| (("orders", partition), Offset(3)))).unwrap();
     consumer.commit().unwrap();
-    assert_eq!(stored(&consumer), [Some(4); 2], "the consumer is there");
+    assert_eq!(committed_offsets(&consumer), [Some(4); 2], "commit should restore the fetch position");
 }
 
 #[test]
-fn an_aborted_transaction_is_done_again_from_where_the_group_is() {
-    let (place, mut producer, mut consumer) = place();
-    assert_eq!(transact(&place, &mut producer, &mut consumer), 2);
-    let two_polls = |consumer: &mut Consumer| {
+fn seek_to_committed_replays_aborted_input() {
+    let (fixture, mut producer, mut consumer) = setup();
+    assert_eq!(commit_in_transaction(&fixture, &mut producer, &mut consumer), 2);
+    let poll_twice = |consumer: &mut Consumer| {
         let mut offsets = [0, 1].map(|_| consumer.poll(Duration::ZERO).unwrap().records().next().unwrap().offset().0);
         offsets.sort_unstable();
         offsets
     };
-    assert_eq!(two_polls(&mut consumer), [1, 1]);
+    assert_eq!(poll_twice(&mut consumer), [1, 1]);
     let transaction = producer.begin().unwrap();
-    transaction.commit_progress(consumer.progress()).unwrap();
+    transaction.send_offsets(consumer.transaction_offsets()).unwrap();
     transaction.abort().unwrap();
-    consumer.seek_to_committed(Which::All).unwrap();
-    assert_eq!(two_polls(&mut consumer), [1, 1]);
-    assert_eq!(transact(&place, &mut producer, &mut consumer), 2);
+    consumer.seek_to_committed(PartitionSelector::All).unwrap();
+    assert_eq!(poll_twice(&mut consumer), [1, 1]);
+    assert_eq!(commit_in_transaction(&fixture, &mut producer, &mut consumer), 2);
     consumer.seek_to_committed(("orders", 1)).unwrap();
     assert_eq!(consumer.position("orders", 1).unwrap().offset, Offset(2));
-    assert_eq!(transact(&place, &mut producer, &mut consumer), 0);
+    assert_eq!(commit_in_transaction(&fixture, &mut producer, &mut consumer), 0);
     assert!(consumer.seek_to_committed("elsewhere").is_err());
 }
 
-/// Where the group has no position, a partition begins anew.
 #[test]
-fn without_a_position_it_begins_anew() {
-    let (_place, _producer, mut consumer) = place();
+fn seek_to_committed_falls_back_to_start_offset() {
+    let (_fixture, _producer, mut consumer) = setup();
     consumer.pause(("orders", 0)).unwrap();
     consumer.seek_to_committed(("orders", 1)).unwrap();
     assert_eq!(consumer.poll(Duration::ZERO).unwrap().records().next().unwrap().offset(), Offset(0));

@@ -1,5 +1,5 @@
-//! The engine of a single node keeps the contract of the metadata quorum, and one that breaks a rule is caught.
-#![expect(clippy::unwrap_used, reason = "a test ends where something is missing")]
+//! Runs the quorum conformance suite on `SingleNodeQuorum`, and checks that the suite detects contract violations.
+#![expect(clippy::unwrap_used, reason = "tests may unwrap")]
 
 mod support;
 
@@ -10,95 +10,95 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use bytes::Bytes;
 use support::seeds;
 use taffrail::quorum::{
-    Entry, EntryId, Journal, MetadataQuorum, NotLeader, Output, Persist, PersistSeq, QuorumFault, QuorumView, Role,
-    Solo,
+    Entry, EntryId, InvalidMessage, MetadataQuorum, NotLeader, Output, Persist, PersistSeq, QuorumStatus, RaftLog,
+    Role, SingleNodeQuorum,
 };
 use taffrail::testkit::quorum_suite;
-use taffrail::{Error, LeaderEpoch, Moment, NodeId, Offset};
+use taffrail::{Error, LeaderEpoch, MonotonicTime, NodeId, Offset};
 
-fn solo(journal: &Journal) -> Solo {
-    Solo::restore(NodeId(7), journal).unwrap()
+fn single_node(raft_log: &RaftLog) -> SingleNodeQuorum {
+    SingleNodeQuorum::restore(NodeId(7), raft_log).unwrap()
 }
 
 #[test]
-fn the_engine_of_a_single_node() {
-    quorum_suite(seeds(), &|journal, _| Box::new(solo(journal)));
+fn single_node_quorum_conforms() {
+    quorum_suite(seeds(), &|raft_log, _| Box::new(single_node(raft_log)));
 }
 
-/// A rule, and how it is broken.
+/// A violation of the `MetadataQuorum` contract.
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Breaks {
-    Nothing,
-    ReleasesBeforeSync,
+enum Defect {
+    None,
+    CommitsBeforeSync,
     RepeatsCommits,
     SkipsCommits,
-    GivesAnEmptyCommit,
-    ForgetsItsVote,
+    EmitsEmptyCommit,
+    OmitsVote,
     AnnouncesTwice,
-    LeadsTwiceInAnEpoch,
-    LeadsBeforeItsCommits,
-    LeadsWithoutASync,
-    TakesAnyEpoch,
-    IgnoresFaults,
-    HidesFaults,
-    ObeysStrangers,
+    ReusesEpoch,
+    LeadsBeforeCommits,
+    LeadsBeforeSync,
+    AcceptsAnyEpoch,
+    IgnoresStorageErrors,
+    HidesStorageErrors,
+    AppliesInvalidMessages,
     LosesEntries,
     ReordersEntries,
     SplitsBatches,
-    ShowsUnsyncedEpochs,
+    ReportsUnsyncedEpoch,
     NeverLeads,
-    RepeatsNumbers,
+    RepeatsPersistSeq,
 }
 
-/// The only epoch of an engine that leads twice in one.
-const ONE_EPOCH: LeaderEpoch = LeaderEpoch(1);
-const NO_EPOCH: LeaderEpoch = LeaderEpoch(i32::MAX);
+/// The epoch that [`Defect::ReusesEpoch`] always announces.
+const REUSED_EPOCH: LeaderEpoch = LeaderEpoch(1);
+const UNKNOWN_EPOCH: LeaderEpoch = LeaderEpoch(i32::MAX);
 
-/// `Solo`, wrong in one way.
+/// A `SingleNodeQuorum` with one injected defect.
 #[derive(Debug)]
-struct Broken {
-    inner: Solo,
-    breaks: Breaks,
-    waiting: VecDeque<Output>,
-    last: PersistSeq,
+struct FaultyQuorum {
+    inner: SingleNodeQuorum,
+    defect: Defect,
+    queued: VecDeque<Output>,
+    last_seq: PersistSeq,
     failed: bool,
-    bonus: i32,
+    epoch_skew: i32,
 }
 
-impl Broken {
-    fn new(breaks: Breaks, journal: &Journal) -> Self {
-        let last = PersistSeq::default();
-        Self { inner: solo(journal), breaks, waiting: VecDeque::new(), last, failed: false, bonus: 0 }
+impl FaultyQuorum {
+    fn new(defect: Defect, raft_log: &RaftLog) -> Self {
+        let last_seq = PersistSeq::default();
+        Self { inner: single_node(raft_log), defect, queued: VecDeque::new(), last_seq, failed: false, epoch_skew: 0 }
     }
 
-    fn spoil_persist(&mut self, mut persist: Persist) -> Persist {
-        self.last = persist.seq;
-        match self.breaks {
-            Breaks::ReleasesBeforeSync => self.inner.synced(persist.seq),
-            Breaks::LeadsWithoutASync if persist.hard_state.is_some() => self.inner.synced(persist.seq),
-            Breaks::ForgetsItsVote => persist.hard_state = None,
-            Breaks::LosesEntries => drop(persist.entries.pop()),
-            Breaks::ReordersEntries => swap_payloads(&mut persist.entries),
-            Breaks::SplitsBatches => {
+    fn tamper_with_persist(&mut self, mut persist: Persist) -> Persist {
+        self.last_seq = persist.seq;
+        match self.defect {
+            Defect::CommitsBeforeSync => self.inner.on_synced(persist.seq),
+            Defect::LeadsBeforeSync if persist.hard_state.is_some() => self.inner.on_synced(persist.seq),
+            Defect::OmitsVote => persist.hard_state = None,
+            Defect::LosesEntries => drop(persist.entries.pop()),
+            Defect::ReordersEntries => swap_payloads(&mut persist.entries),
+            Defect::SplitsBatches => {
                 persist.entries.iter_mut().for_each(|entry| entry.payload = entry.payload.slice(1..));
             }
-            Breaks::LeadsTwiceInAnEpoch => persist.entries.iter_mut().for_each(|entry| entry.epoch = ONE_EPOCH),
-            Breaks::RepeatsNumbers => persist.seq.0 = persist.seq.0.min(2),
+            Defect::ReusesEpoch => persist.entries.iter_mut().for_each(|entry| entry.epoch = REUSED_EPOCH),
+            Defect::RepeatsPersistSeq => persist.seq.0 = persist.seq.0.min(2),
             _ => {}
         }
         persist
     }
 
-    fn spoil_commit(&mut self, range: Range<Offset>) -> Output {
-        match self.breaks {
-            Breaks::RepeatsCommits => self.waiting.push_back(Output::Committed(range.clone())),
-            Breaks::GivesAnEmptyCommit => self.waiting.push_back(Output::Committed(range.end..range.end)),
-            Breaks::SkipsCommits if range.end.0 - range.start.0 > 1 => {
+    fn tamper_with_commit(&mut self, range: Range<Offset>) -> Output {
+        match self.defect {
+            Defect::RepeatsCommits => self.queued.push_back(Output::Committed(range.clone())),
+            Defect::EmitsEmptyCommit => self.queued.push_back(Output::Committed(range.end..range.end)),
+            Defect::SkipsCommits if range.end.0 - range.start.0 > 1 => {
                 return Output::Committed(range.start.plus(1)..range.end);
             }
-            Breaks::LeadsBeforeItsCommits => {
+            Defect::LeadsBeforeCommits => {
                 if let Some(leadership @ Output::Leadership { .. }) = self.inner.poll() {
-                    self.waiting.push_back(Output::Committed(range));
+                    self.queued.push_back(Output::Committed(range));
                     return leadership;
                 }
             }
@@ -114,116 +114,116 @@ fn swap_payloads(entries: &mut [Entry]) {
     }
 }
 
-impl MetadataQuorum for Broken {
-    fn tick(&mut self, now: Moment) {
+impl MetadataQuorum for FaultyQuorum {
+    fn tick(&mut self, now: MonotonicTime) {
         self.inner.tick(now);
     }
 
-    fn step(&mut self, from: NodeId, message: &[u8]) -> Result<(), QuorumFault> {
-        self.bonus += i32::from(self.breaks == Breaks::ObeysStrangers);
+    fn step(&mut self, from: NodeId, message: &[u8]) -> Result<(), InvalidMessage> {
+        self.epoch_skew += i32::from(self.defect == Defect::AppliesInvalidMessages);
         self.inner.step(from, message)
     }
 
     fn propose(&mut self, epoch: LeaderEpoch, batch: Bytes) -> Result<Offset, NotLeader> {
-        let own = self.inner.view().epoch;
-        let asked = match self.breaks {
-            Breaks::TakesAnyEpoch => own,
-            Breaks::LeadsTwiceInAnEpoch if epoch == ONE_EPOCH => own,
-            Breaks::LeadsTwiceInAnEpoch => NO_EPOCH,
+        let current_epoch = self.inner.status().epoch;
+        let effective_epoch = match self.defect {
+            Defect::AcceptsAnyEpoch => current_epoch,
+            Defect::ReusesEpoch if epoch == REUSED_EPOCH => current_epoch,
+            Defect::ReusesEpoch => UNKNOWN_EPOCH,
             _ => epoch,
         };
-        self.inner.propose(asked, batch)
+        self.inner.propose(effective_epoch, batch)
     }
 
-    fn resign(&mut self, epoch: LeaderEpoch, to: Option<NodeId>) {
-        self.inner.resign(epoch, to);
+    fn resign(&mut self, epoch: LeaderEpoch, successor: Option<NodeId>) {
+        self.inner.resign(epoch, successor);
     }
 
-    fn compacted(&mut self, at: EntryId) {
-        self.inner.compacted(at);
+    fn on_snapshot_created(&mut self, last_included: EntryId) {
+        self.inner.on_snapshot_created(last_included);
     }
 
-    fn snapshot_installed(&mut self, at: EntryId) {
-        self.inner.snapshot_installed(at);
+    fn on_snapshot_installed(&mut self, last_included: EntryId) {
+        self.inner.on_snapshot_installed(last_included);
     }
 
-    fn synced(&mut self, upto: PersistSeq) {
-        self.inner.synced(upto);
+    fn on_synced(&mut self, seq: PersistSeq) {
+        self.inner.on_synced(seq);
     }
 
-    fn failed(&mut self, cause: Error) {
+    fn on_storage_error(&mut self, cause: Error) {
         self.failed = true;
-        if self.breaks != Breaks::IgnoresFaults {
-            self.inner.failed(cause);
+        if self.defect != Defect::IgnoresStorageErrors {
+            self.inner.on_storage_error(cause);
         }
     }
 
     fn poll(&mut self) -> Option<Output> {
-        if let Some(output) = self.waiting.pop_front() {
+        if let Some(output) = self.queued.pop_front() {
             return Some(output);
         }
         match self.inner.poll()? {
-            Output::Persist(persist) => Some(Output::Persist(self.spoil_persist(persist))),
-            Output::Committed(range) => Some(self.spoil_commit(range)),
-            Output::Leadership { .. } if self.breaks == Breaks::NeverLeads => None,
-            Output::Leadership { leader, .. } if self.breaks == Breaks::LeadsTwiceInAnEpoch => {
-                Some(Output::Leadership { epoch: ONE_EPOCH, leader })
+            Output::Persist(persist) => Some(Output::Persist(self.tamper_with_persist(persist))),
+            Output::Committed(range) => Some(self.tamper_with_commit(range)),
+            Output::Leadership { .. } if self.defect == Defect::NeverLeads => None,
+            Output::Leadership { leader, .. } if self.defect == Defect::ReusesEpoch => {
+                Some(Output::Leadership { epoch: REUSED_EPOCH, leader })
             }
-            leadership @ Output::Leadership { .. } if self.breaks == Breaks::AnnouncesTwice => {
-                self.waiting.push_back(leadership.clone());
+            leadership @ Output::Leadership { .. } if self.defect == Defect::AnnouncesTwice => {
+                self.queued.push_back(leadership.clone());
                 Some(leadership)
             }
             other => Some(other),
         }
     }
 
-    fn deadline(&self) -> Option<Moment> {
+    fn deadline(&self) -> Option<MonotonicTime> {
         self.inner.deadline()
     }
 
-    fn view(&self) -> QuorumView {
-        let mut view = self.inner.view();
-        view.epoch.0 += self.bonus + i32::from(self.breaks == Breaks::ShowsUnsyncedEpochs);
-        if self.failed && self.breaks == Breaks::HidesFaults {
-            (view.role, view.fault) = (Role::Follower, None);
+    fn status(&self) -> QuorumStatus {
+        let mut status = self.inner.status();
+        status.epoch.0 += self.epoch_skew + i32::from(self.defect == Defect::ReportsUnsyncedEpoch);
+        if self.failed && self.defect == Defect::HidesStorageErrors {
+            (status.role, status.error) = (Role::Follower, None);
         }
-        view
+        status
     }
 }
 
-/// What the suite says of an engine that breaks a rule; `None` where it notices nothing.
-fn verdict(breaks: Breaks) -> Option<String> {
-    let run = || quorum_suite(0..200, &|journal, _| Box::new(Broken::new(breaks, journal)));
+/// Returns the suite's panic message for `defect`, or `None` if the suite passes.
+fn suite_failure(defect: Defect) -> Option<String> {
+    let run = || quorum_suite(0..200, &|raft_log, _| Box::new(FaultyQuorum::new(defect, raft_log)));
     let panic = catch_unwind(AssertUnwindSafe(run)).err()?;
     Some(panic.downcast_ref::<String>().cloned().unwrap_or_default())
 }
 
 #[test]
-fn the_suite_catches_each_broken_rule() {
-    assert_eq!(verdict(Breaks::Nothing), None);
-    let broken = [
-        (Breaks::ReleasesBeforeSync, "1: "),
-        (Breaks::LeadsWithoutASync, "1: "),
-        (Breaks::ShowsUnsyncedEpochs, "1: "),
-        (Breaks::RepeatsCommits, "2: commits are gapless"),
-        (Breaks::SkipsCommits, "2: commits are gapless"),
-        (Breaks::GivesAnEmptyCommit, "2: commits are gapless"),
-        (Breaks::ForgetsItsVote, "1: an epoch is"),
-        (Breaks::AnnouncesTwice, "3: an epoch is announced once"),
-        (Breaks::LeadsTwiceInAnEpoch, "3: an epoch is"),
-        (Breaks::LeadsBeforeItsCommits, "4: leadership is announced after"),
-        (Breaks::TakesAnyEpoch, "4: a proposal of an epoch"),
-        (Breaks::IgnoresFaults, "6: after a storage fault"),
-        (Breaks::HidesFaults, "6: a storage fault can be seen"),
-        (Breaks::ObeysStrangers, "6: nonsense from a peer"),
-        (Breaks::LosesEntries, "1: nothing is committed"),
-        (Breaks::ReordersEntries, "7: what is kept is what was proposed"),
-        (Breaks::SplitsBatches, "7: what is kept is what was proposed"),
-        (Breaks::NeverLeads, "undisturbed, a single node leads"),
-        (Breaks::RepeatsNumbers, "a persist is numbered"),
+fn suite_detects_each_defect() {
+    assert_eq!(suite_failure(Defect::None), None);
+    let cases = [
+        (Defect::CommitsBeforeSync, "1: "),
+        (Defect::LeadsBeforeSync, "1: "),
+        (Defect::ReportsUnsyncedEpoch, "1: "),
+        (Defect::RepeatsCommits, "2: commits are gapless"),
+        (Defect::SkipsCommits, "2: commits are gapless"),
+        (Defect::EmitsEmptyCommit, "2: commits are gapless"),
+        (Defect::OmitsVote, "1: an epoch must be synced"),
+        (Defect::AnnouncesTwice, "3: an epoch is announced once"),
+        (Defect::ReusesEpoch, "3: an epoch is"),
+        (Defect::LeadsBeforeCommits, "4: leadership is announced after"),
+        (Defect::AcceptsAnyEpoch, "4: a proposal must be rejected"),
+        (Defect::IgnoresStorageErrors, "6: there must be no output"),
+        (Defect::HidesStorageErrors, "6: the status must report a storage fault"),
+        (Defect::AppliesInvalidMessages, "6: a malformed peer message"),
+        (Defect::LosesEntries, "1: an entry must be synced"),
+        (Defect::ReordersEntries, "7: proposals must be persisted unchanged"),
+        (Defect::SplitsBatches, "7: proposals must be persisted unchanged"),
+        (Defect::NeverLeads, "a single voter must become leader"),
+        (Defect::RepeatsPersistSeq, "persist sequence numbers must be consecutive"),
     ];
-    for (breaks, rule) in broken {
-        let said = verdict(breaks).unwrap_or_else(|| panic!("{breaks:?} was not noticed"));
-        assert!(said.contains(rule), "{breaks:?}: {said}");
+    for (defect, rule) in cases {
+        let message = suite_failure(defect).unwrap_or_else(|| panic!("{defect:?} was not detected"));
+        assert!(message.contains(rule), "{defect:?}: {message}");
     }
 }

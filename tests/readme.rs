@@ -14,31 +14,31 @@ mod first_program {
 
 fn readme() -> String {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("README.md");
-    std::fs::read_to_string(path).expect("the README is there")
+    std::fs::read_to_string(path).unwrap()
 }
 
 #[test]
 fn the_first_program_is_the_one_that_is_tested() {
     let readme = readme();
-    let first = readme.split("```rust").nth(1).and_then(|rest| rest.split_once('\n')).expect("it has a program");
-    let program = first.1.split("```").next().expect("it ends");
+    let first = readme.split("```rust").nth(1).and_then(|rest| rest.split_once('\n')).unwrap();
+    let program = first.1.split("```").next().unwrap();
     assert_eq!(program, include_str!("support/first_program.rs"));
 }
 
 #[test]
 fn the_first_program_runs_twice_on_its_directory() {
-    let home = tempfile::tempdir().expect("a temporary directory");
+    let home = tempfile::tempdir().unwrap();
     // It opens `./data`. No other test of this program looks at where it runs.
-    std::env::set_current_dir(home.path()).expect("it is there");
+    std::env::set_current_dir(home.path()).unwrap();
     for runs in 1..=2 {
-        first_program::run().expect("it runs");
-        let log = taffrail::Log::open(home.path().join("data")).expect("it was closed");
-        let orders = log.describe_topic("orders").expect("it is there");
-        let records: u64 = orders.partitions.iter().map(|partition| partition.end.0).sum();
+        first_program::run().unwrap();
+        let log = taffrail::Log::open(home.path().join("data")).unwrap();
+        let orders = log.describe_topic("orders").unwrap();
+        let records: u64 = orders.partitions.iter().map(|partition| partition.log_end_offset.0).sum();
         assert_eq!((orders.partitions.len(), records), (4, runs));
         // The group has read what there is, and the next run goes on behind it.
-        let group = log.describe_group("billing").expect("it is known");
-        let read: u64 = group.positions.iter().map(|position| position.committed.offset.0).sum();
+        let group = log.describe_group("billing").unwrap();
+        let read: u64 = group.offsets.iter().map(|position| position.committed.offset.0).sum();
         assert_eq!((read, group.members.len()), (runs, 0));
     }
 }
@@ -70,10 +70,10 @@ fn every_file_that_the_readme_names_is_there() {
 fn every_example_is_in_the_readme() {
     let examples = Path::new(env!("CARGO_MANIFEST_DIR")).join("examples");
     let readme = readme();
-    for entry in std::fs::read_dir(examples).expect("it is there") {
-        let path = entry.expect("it lists").path();
+    for entry in std::fs::read_dir(examples).unwrap() {
+        let path = entry.unwrap().path();
         if path.extension().is_some_and(|extension| extension == "rs") {
-            let name = path.file_stem().and_then(|stem| stem.to_str()).expect("a name");
+            let name = path.file_stem().and_then(|stem| stem.to_str()).unwrap();
             assert!(
                 readme.contains(&format!("--example {name}`")) || readme.contains(&format!("--example {name} ")),
                 "{name}"

@@ -1,28 +1,28 @@
-//! The golden batches: bytes made and checked by Kafka's own classes are read as what they are, and written again.
+//! Decodes and re-encodes golden batches that were generated or verified with Kafka's own classes.
 //!
-//! `tests/data/batches.json` says of each whether Kafka's Java client makes the same bytes. What only compaction or a
-//! coordinator makes (L, M) or only a partition (K) is written again by the unit tests beside the code for it.
-#![expect(clippy::unwrap_used, reason = "in a test it is an assertion")]
+//! The batches are named A to M in `tests/data/batches.json`, which records whether Kafka's Java client produces
+//! identical bytes. Encoding K (log append time), L and M (compacted) needs internal APIs, so unit tests cover that.
+#![expect(clippy::unwrap_used, reason = "tests may panic")]
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use taffrail::{
-    Batch, BatchBuilder, BatchHeader, Batches, Compression, ControlRecord, LeaderEpoch, Marker, Offset, Outcome,
-    ProducerEpoch, ProducerId, Record, Sequence, Timestamp, TimestampType, marker_batch, set_base_offset,
-    set_leader_epoch, verify_checksum,
+    Batch, BatchBuilder, BatchHeader, Batches, Compression, ControlRecord, EndTxnMarker, LeaderEpoch, Offset,
+    ProducerEpoch, ProducerId, Record, Sequence, Timestamp, TimestampType, TransactionResult, marker_batch,
+    set_base_offset, set_leader_epoch, verify_checksum,
 };
 
-const T: i64 = 1_700_000_000_000;
-const DECOMPRESSED_BYTES_MAX: usize = 1 << 20;
+const T0: i64 = 1_700_000_000_000;
+const MAX_DECOMPRESSED_BYTES: usize = 1 << 20;
 
-struct Vector {
+struct TestVector {
     bytes: Vec<u8>,
     alternative: Option<Vec<u8>>,
-    is_kafkas: bool,
+    matches_java_client: bool,
 }
 
-fn vectors() -> BTreeMap<String, Vector> {
+fn vectors() -> BTreeMap<String, TestVector> {
     let json: serde_json::Value = serde_json::from_str(include_str!("data/batches.json")).unwrap();
     let entries = json.as_object().unwrap().iter();
     entries
@@ -30,28 +30,27 @@ fn vectors() -> BTreeMap<String, Vector> {
             let hex = |field: &str| entry.get(field).and_then(|value| value.as_str()).map(unhex);
             let bytes = hex("batch_hex").unwrap();
             assert_eq!(entry["length_bytes"].as_u64().unwrap(), bytes.len() as u64, "{name}");
-            let is_kafkas = entry["byte_identical_to_java_client"].as_bool().unwrap();
-            (name.clone(), Vector { bytes, alternative: hex("alternative_batch_hex_java"), is_kafkas })
+            let matches_java_client = entry["byte_identical_to_java_client"].as_bool().unwrap();
+            (name.clone(), TestVector { bytes, alternative: hex("alternative_batch_hex_java"), matches_java_client })
         })
         .collect()
 }
 
 fn unhex(text: &str) -> Vec<u8> {
-    (0..text.len()).step_by(2).map(|at| u8::from_str_radix(&text[at..at + 2], 16).unwrap()).collect()
+    (0..text.len()).step_by(2).map(|i| u8::from_str_radix(&text[i..i + 2], 16).unwrap()).collect()
 }
 
-fn vector(letter: char) -> Vector {
-    let mut found = vectors().into_iter().filter(|(name, _)| name.starts_with(letter));
-    found.next().unwrap_or_else(|| panic!("there is no vector {letter}")).1
+fn vector(letter: char) -> TestVector {
+    let mut matching = vectors().into_iter().filter(|(name, _)| name.starts_with(letter));
+    matching.next().unwrap_or_else(|| panic!("there is no vector {letter}")).1
 }
 
 fn parse(bytes: &[u8]) -> Batches {
-    Batches::parse(Bytes::copy_from_slice(bytes), DECOMPRESSED_BYTES_MAX).unwrap()
+    Batches::parse(Bytes::copy_from_slice(bytes), MAX_DECOMPRESSED_BYTES).unwrap()
 }
 
-/// Everything that can be read of a record, owned.
 #[derive(Debug, PartialEq, Eq)]
-struct Read {
+struct OwnedRecord {
     offset: u64,
     timestamp: i64,
     sequence: Option<i32>,
@@ -60,11 +59,11 @@ struct Read {
     headers: Vec<(Vec<u8>, Option<Vec<u8>>)>,
 }
 
-fn read(batch: Batch<'_>) -> Vec<Read> {
+fn read_records(batch: Batch<'_>) -> Vec<OwnedRecord> {
     let records = batch.records();
     assert_eq!(records.len(), batch.header().record_count() as usize);
     records
-        .map(|record| Read {
+        .map(|record| OwnedRecord {
             offset: record.offset().0,
             timestamp: Timestamp::to_i64(record.timestamp()),
             sequence: record.sequence().map(|sequence| sequence.0),
@@ -75,18 +74,18 @@ fn read(batch: Batch<'_>) -> Vec<Read> {
         .collect()
 }
 
-fn expect(offset: u64, timestamp: i64, key: Option<&str>, value: Option<&str>) -> Read {
+fn expected_record(offset: u64, timestamp: i64, key: Option<&str>, value: Option<&str>) -> OwnedRecord {
     let owned = |text: Option<&str>| text.map(|text| text.as_bytes().to_vec());
-    Read { offset, timestamp, sequence: None, key: owned(key), value: owned(value), headers: Vec::new() }
+    OwnedRecord { offset, timestamp, sequence: None, key: owned(key), value: owned(value), headers: Vec::new() }
 }
 
-fn one(batches: &Batches) -> Batch<'_> {
+fn single_batch(batches: &Batches) -> Batch<'_> {
     assert_eq!(batches.len(), 1);
     batches.iter().next().unwrap()
 }
 
 #[test]
-fn every_vector_passes_and_is_lent_as_it_is() {
+fn all_vectors_validate_and_keep_their_bytes() {
     let vectors = vectors();
     assert_eq!(vectors.len(), 13);
     for (name, vector) in &vectors {
@@ -98,8 +97,8 @@ fn every_vector_passes_and_is_lent_as_it_is() {
         #[cfg(all(feature = "gzip", feature = "snappy", feature = "lz4", feature = "zstd"))]
         {
             let batches = parse(&vector.bytes);
-            assert_eq!(one(&batches).bytes(), vector.bytes, "{name}");
-            assert_eq!(one(&batches).to_bytes(), vector.bytes, "{name}");
+            assert_eq!(single_batch(&batches).bytes(), vector.bytes, "{name}");
+            assert_eq!(single_batch(&batches).to_bytes(), vector.bytes, "{name}");
             assert_eq!(batches.size_bytes(), vector.bytes.len(), "{name}");
         }
     }
@@ -109,30 +108,30 @@ fn every_vector_passes_and_is_lent_as_it_is() {
 fn a_empty_and_null_keys_and_values() {
     let vector = vector('A');
     let batches = parse(&vector.bytes);
-    let header = one(&batches).header();
+    let header = single_batch(&batches).header();
     assert_eq!((header.base_offset(), header.last_offset(), header.next_offset()), (Offset(0), Offset(3), Offset(4)));
     assert_eq!(header.leader_epoch(), Some(LeaderEpoch(0)));
-    assert_eq!((header.base_timestamp(), header.max_timestamp()), (T, Some(Timestamp(T + 5))));
+    assert_eq!((header.base_timestamp(), header.max_timestamp()), (T0, Some(Timestamp(T0 + 5))));
     assert_eq!((header.producer_id(), header.producer_epoch(), header.base_sequence()), (None, None, None));
     assert_eq!((header.compression(), header.timestamp_type()), (Compression::None, TimestampType::CreateTime));
     assert_eq!(
-        read(one(&batches)),
+        read_records(single_batch(&batches)),
         [
-            expect(0, T, Some(""), Some("")),
-            expect(1, T + 1, None, None),
-            expect(2, T + 5, Some("k"), None),
-            expect(3, T + 3, None, Some("v")),
+            expected_record(0, T0, Some(""), Some("")),
+            expected_record(1, T0 + 1, None, None),
+            expected_record(2, T0 + 5, Some("k"), None),
+            expected_record(3, T0 + 3, None, Some("v")),
         ]
     );
 
     let mut builder = BatchBuilder::new();
     builder.leader_epoch(LeaderEpoch(0));
-    let nothing = "";
-    builder.push(&Record::new(nothing).key(nothing).timestamp(Timestamp(T))).unwrap();
-    builder.push(&Record::null().timestamp(Timestamp(T + 1))).unwrap();
-    builder.push(&Record::tombstone("k").timestamp(Timestamp(T + 5))).unwrap();
-    builder.push(&Record::new("v").timestamp(Timestamp(T + 3))).unwrap();
-    assert!(vector.is_kafkas);
+    let empty = "";
+    builder.push(&Record::new(empty).key(empty).timestamp(Timestamp(T0))).unwrap();
+    builder.push(&Record::null().timestamp(Timestamp(T0 + 1))).unwrap();
+    builder.push(&Record::tombstone("k").timestamp(Timestamp(T0 + 5))).unwrap();
+    builder.push(&Record::new("v").timestamp(Timestamp(T0 + 3))).unwrap();
+    assert!(vector.matches_java_client);
     assert_eq!(builder.encode().unwrap(), vector.bytes);
 }
 
@@ -140,8 +139,8 @@ fn a_empty_and_null_keys_and_values() {
 fn b_headers_keep_order_and_duplicates() {
     let vector = vector('B');
     let batches = parse(&vector.bytes);
-    assert_eq!(one(&batches).header().leader_epoch(), Some(LeaderEpoch(7)));
-    let mut expected = expect(100, T, Some("key"), Some("value"));
+    assert_eq!(single_batch(&batches).header().leader_epoch(), Some(LeaderEpoch(7)));
+    let mut expected = expected_record(100, T0, Some("key"), Some("value"));
     let header = |name: &str, value: Option<&[u8]>| (name.as_bytes().to_vec(), value.map(<[u8]>::to_vec));
     expected.headers = vec![
         header("h1", Some(b"x")),
@@ -150,32 +149,32 @@ fn b_headers_keep_order_and_duplicates() {
         header("h1", Some(b"dup")),
         header("é", Some(&[0, 0xff])),
     ];
-    assert_eq!(read(one(&batches)), [expected]);
-    let record = one(&batches).records().next().unwrap();
+    assert_eq!(read_records(single_batch(&batches)), [expected]);
+    let record = single_batch(&batches).records().next().unwrap();
     assert_eq!(record.headers().last().unwrap().name_str(), Some("é"));
 
     let mut builder = BatchBuilder::new();
     builder.base_offset(Offset(100));
     builder.leader_epoch(LeaderEpoch(7));
-    let record = Record::new("value").key("key").timestamp(Timestamp(T)).header("h1", "x").header("empty", "");
+    let record = Record::new("value").key("key").timestamp(Timestamp(T0)).header("h1", "x").header("empty", "");
     builder.push(&record.null_header("null").header("h1", "dup").header("é", &[0, 0xff])).unwrap();
-    assert!(vector.is_kafkas);
+    assert!(vector.matches_java_client);
     assert_eq!(builder.encode().unwrap(), vector.bytes);
 }
 
-/// C to F: the same four records in each codec, from more than one writer.
+/// Checks one of the vectors C to F, which hold the same four records compressed by different codecs and encoders.
 fn check_compressed(letter: char, compression: Compression) {
     let vector = vector(letter);
-    let expected: Vec<Read> = (0..4)
+    let expected: Vec<OwnedRecord> = (0..4)
         .map(|i| {
             let value = format!("value-value-value-{i}");
-            expect(i, T + i.cast_signed(), Some(&format!("key-{i}")), Some(&value))
+            expected_record(i, T0 + i.cast_signed(), Some(&format!("key-{i}")), Some(&value))
         })
         .collect();
     for bytes in [Some(&vector.bytes), vector.alternative.as_ref()].into_iter().flatten() {
         let batches = parse(bytes);
-        assert_eq!(one(&batches).header().compression(), compression);
-        assert_eq!(read(one(&batches)), expected);
+        assert_eq!(single_batch(&batches).header().compression(), compression);
+        assert_eq!(read_records(single_batch(&batches)), expected);
     }
 
     let mut builder = BatchBuilder::new().compression(compression);
@@ -185,8 +184,8 @@ fn check_compressed(letter: char, compression: Compression) {
         builder.push(&Record::new(value).key(key).timestamp(Timestamp(record.timestamp))).unwrap();
     }
     let bytes = builder.encode().unwrap();
-    assert_eq!(read(one(&parse(bytes))), expected);
-    if vector.is_kafkas && compression != Compression::Lz4 {
+    assert_eq!(read_records(single_batch(&parse(bytes))), expected);
+    if vector.matches_java_client && compression != Compression::Lz4 {
         assert_eq!(bytes, vector.bytes);
     }
 }
@@ -206,7 +205,7 @@ fn d_snappy() {
 #[test]
 #[cfg(feature = "lz4")]
 fn e_lz4() {
-    // The frame is Kafka's; the library behind it finds its matches elsewhere.
+    // The framing matches Kafka's, but `lz4_flex` chooses different matches, so the bytes are not compared.
     check_compressed('E', Compression::Lz4);
 }
 
@@ -219,20 +218,20 @@ fn f_zstd() {
 #[test]
 fn g_and_h_transaction_markers() {
     let cases = [
-        ('G', Outcome::Committed, 42, T + 100, ControlRecord::Commit { coordinator_epoch: 9 }),
-        ('H', Outcome::Aborted, 43, T + 101, ControlRecord::Abort { coordinator_epoch: 9 }),
+        ('G', TransactionResult::Committed, 42, T0 + 100, ControlRecord::Commit { coordinator_epoch: 9 }),
+        ('H', TransactionResult::Aborted, 43, T0 + 101, ControlRecord::Abort { coordinator_epoch: 9 }),
     ];
-    for (letter, outcome, offset, timestamp, control) in cases {
+    for (letter, result, offset, timestamp, control) in cases {
         let vector = vector(letter);
         let batches = parse(&vector.bytes);
-        let header = one(&batches).header();
+        let header = single_batch(&batches).header();
         assert!(header.is_control() && header.is_transactional());
         assert_eq!((header.producer_id(), header.producer_epoch()), (Some(ProducerId(1000)), Some(ProducerEpoch(5))));
         assert_eq!((header.base_sequence(), header.last_sequence()), (None, None));
-        assert_eq!(one(&batches).control(), Some(control));
+        assert_eq!(single_batch(&batches).control(), Some(control));
 
-        let mut bytes = marker_batch(&Marker {
-            outcome,
+        let mut bytes = marker_batch(&EndTxnMarker {
+            result,
             producer_id: ProducerId(1000),
             producer_epoch: ProducerEpoch(5),
             coordinator_epoch: 9,
@@ -240,7 +239,7 @@ fn g_and_h_transaction_markers() {
         });
         set_base_offset(&mut bytes, Offset(offset));
         set_leader_epoch(&mut bytes, LeaderEpoch(3));
-        assert!(vector.is_kafkas);
+        assert!(vector.matches_java_client);
         assert_eq!(bytes, vector.bytes);
     }
 }
@@ -249,75 +248,76 @@ fn g_and_h_transaction_markers() {
 fn i_sequences_wrap_to_zero() {
     let vector = vector('I');
     let batches = parse(&vector.bytes);
-    let sequences: Vec<_> = read(one(&batches)).iter().map(|record| record.sequence.unwrap()).collect();
+    let sequences: Vec<_> =
+        read_records(single_batch(&batches)).iter().map(|record| record.sequence.unwrap()).collect();
     assert_eq!(sequences, [i32::MAX - 1, i32::MAX, 0]);
-    assert_eq!(one(&batches).header().last_sequence(), Some(Sequence(0)));
+    assert_eq!(single_batch(&batches).header().last_sequence(), Some(Sequence(0)));
 
     let mut builder = BatchBuilder::new();
     builder.base_offset(Offset(500));
     builder.leader_epoch(LeaderEpoch(4));
     builder.producer(ProducerId(4242), ProducerEpoch(1), Sequence(i32::MAX - 1));
-    assert!(rebuilds(&mut builder, &vector));
+    assert!(reencodes_identically(&mut builder, &vector));
 }
 
 #[test]
 fn j_transactional_data() {
     let vector = vector('J');
     let batches = parse(&vector.bytes);
-    let header = one(&batches).header();
+    let header = single_batch(&batches).header();
     assert!(header.is_transactional() && !header.is_control());
     assert_eq!((header.base_sequence(), header.last_sequence()), (Some(Sequence(0)), Some(Sequence(1))));
-    assert_eq!(one(&batches).control(), None);
+    assert_eq!(single_batch(&batches).control(), None);
 
     let mut builder = BatchBuilder::new();
     builder.base_offset(Offset(40));
     builder.leader_epoch(LeaderEpoch(3));
     builder.producer(ProducerId(1000), ProducerEpoch(5), Sequence(0));
     builder.transactional(true);
-    assert!(rebuilds(&mut builder, &vector));
+    assert!(reencodes_identically(&mut builder, &vector));
 }
 
-/// Pushes what the vector holds into a builder that has been told the rest; whether that gives the same bytes.
-fn rebuilds(builder: &mut BatchBuilder, vector: &Vector) -> bool {
-    for record in read(one(&parse(&vector.bytes))) {
+/// Pushes the vector's records into a preconfigured builder, and returns `true` if it produces the same bytes.
+fn reencodes_identically(builder: &mut BatchBuilder, vector: &TestVector) -> bool {
+    for record in read_records(single_batch(&parse(&vector.bytes))) {
         let (key, value) = (record.key.unwrap(), record.value.unwrap());
         builder.push(&Record::new(&value).key(&key).timestamp(Timestamp(record.timestamp))).unwrap();
     }
-    vector.is_kafkas && builder.encode().unwrap() == vector.bytes
+    vector.matches_java_client && builder.encode().unwrap() == vector.bytes
 }
 
 #[test]
-fn k_log_append_time_is_every_records_time() {
+fn k_log_append_time_overrides_record_timestamps() {
     let batches = parse(&vector('K').bytes);
-    let header = one(&batches).header();
+    let header = single_batch(&batches).header();
     assert_eq!(header.timestamp_type(), TimestampType::LogAppendTime);
-    assert_eq!((header.base_timestamp(), header.max_timestamp()), (T, Some(Timestamp(T + 1234))));
-    let times: Vec<_> = read(one(&batches)).iter().map(|record| record.timestamp).collect();
-    assert_eq!(times, [T + 1234, T + 1234]);
+    assert_eq!((header.base_timestamp(), header.max_timestamp()), (T0, Some(Timestamp(T0 + 1234))));
+    let times: Vec<_> = read_records(single_batch(&batches)).iter().map(|record| record.timestamp).collect();
+    assert_eq!(times, [T0 + 1234, T0 + 1234]);
 }
 
 #[test]
 fn l_compacted_with_gaps_and_a_delete_horizon() {
     let batches = parse(&vector('L').bytes);
-    let header = one(&batches).header();
+    let header = single_batch(&batches).header();
     assert_eq!((header.base_offset(), header.last_offset(), header.record_count()), (Offset(200), Offset(209), 2));
-    assert_eq!(header.delete_horizon(), Some(Timestamp(T + 86_400_000)));
+    assert_eq!(header.delete_horizon(), Some(Timestamp(T0 + 86_400_000)));
     assert_eq!((header.base_sequence(), header.last_sequence()), (Some(Sequence(10)), Some(Sequence(19))));
-    let records = read(one(&batches));
-    assert_eq!((records[0].offset, records[0].timestamp, records[0].sequence), (202, T + 2, Some(12)));
+    let records = read_records(single_batch(&batches));
+    assert_eq!((records[0].offset, records[0].timestamp, records[0].sequence), (202, T0 + 2, Some(12)));
     assert_eq!((records[0].key.as_deref(), records[0].value.as_deref()), (Some(&b"k2"[..]), None));
-    assert_eq!((records[1].offset, records[1].timestamp, records[1].sequence), (205, T + 7, Some(15)));
+    assert_eq!((records[1].offset, records[1].timestamp, records[1].sequence), (205, T0 + 7, Some(15)));
 }
 
 #[test]
-fn m_an_empty_batch_keeps_its_place() {
+fn m_empty_batch_keeps_offsets_and_sequences() {
     let vector = vector('M');
     assert_eq!(vector.bytes.len(), taffrail::HEADER_BYTES);
     let batches = parse(&vector.bytes);
-    let header = one(&batches).header();
+    let header = single_batch(&batches).header();
     assert_eq!((header.base_offset(), header.next_offset(), header.record_count()), (Offset(300), Offset(305), 0));
     assert_eq!((header.base_sequence(), header.last_sequence()), (Some(Sequence(20)), Some(Sequence(24))));
-    assert_eq!((header.base_timestamp(), header.max_timestamp()), (-1, Some(Timestamp(T + 40))));
-    assert_eq!(one(&batches).records().len(), 0);
-    assert!(one(&batches).records().next().is_none());
+    assert_eq!((header.base_timestamp(), header.max_timestamp()), (-1, Some(Timestamp(T0 + 40))));
+    assert_eq!(single_batch(&batches).records().len(), 0);
+    assert!(single_batch(&batches).records().next().is_none());
 }

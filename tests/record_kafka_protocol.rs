@@ -1,37 +1,37 @@
-//! An independent decoder, the crate kafka-protocol, reads what we write.
+//! Checks that an independent decoder, the `kafka-protocol` crate, can read taffrail's batches.
 //!
-//! Within its limits: it keeps headers in a map (so names here come once), does not wrap sequences, and reports −1,
-//! 0, 1, … where a batch has no sequence.
-#![expect(clippy::unwrap_used, reason = "in a test it is an assertion")]
+//! The inputs avoid that crate's limitations: it drops duplicate header names, does not wrap sequence numbers, and
+//! reports −1, 0, 1, … for a batch without sequence numbers.
+#![expect(clippy::unwrap_used, reason = "tests may panic")]
 #![cfg(all(feature = "gzip", feature = "snappy", feature = "lz4", feature = "zstd"))]
 
 use bytes::Bytes;
-use kafka_protocol::records::{self as theirs, RecordBatchDecoder};
+use kafka_protocol::records::{self as reference, RecordBatchDecoder};
 use proptest::collection::{btree_map, vec};
 use proptest::prelude::*;
 use taffrail::{
-    BatchBuilder, Compression, LeaderEpoch, Marker, Offset, Outcome, ProducerEpoch, ProducerId, Record, Sequence,
-    Timestamp, marker_batch,
+    BatchBuilder, Compression, EndTxnMarker, LeaderEpoch, Offset, ProducerEpoch, ProducerId, Record, Sequence,
+    Timestamp, TransactionResult, marker_batch,
 };
 
 type Headers = std::collections::BTreeMap<String, Option<Vec<u8>>>;
-type Owned = (Option<Vec<u8>>, Vec<u8>, Headers, i64);
+type OwnedRecord = (Option<Vec<u8>>, Vec<u8>, Headers, i64);
 
-fn a_record() -> impl Strategy<Value = Owned> {
-    let some_bytes = || proptest::option::of(vec(any::<u8>(), 0..100));
-    let headers = btree_map("[a-z]{0,8}", some_bytes(), 0..4);
+fn arb_record() -> impl Strategy<Value = OwnedRecord> {
+    let nullable_bytes = || proptest::option::of(vec(any::<u8>(), 0..100));
+    let headers = btree_map("[a-z]{0,8}", nullable_bytes(), 0..4);
     let value = prop_oneof![vec(any::<u8>(), 0..300), (0..5_000_usize).prop_map(|size| vec![b'x'; size])];
-    (some_bytes(), value, headers, 1_700_000_000_000..1_700_000_100_000_i64)
+    (nullable_bytes(), value, headers, 1_700_000_000_000..1_700_000_100_000_i64)
 }
 
-fn decode(bytes: &[u8]) -> Vec<theirs::Record> {
+fn decode(bytes: &[u8]) -> Vec<reference::Record> {
     let mut bytes = Bytes::copy_from_slice(bytes);
     let set = RecordBatchDecoder::decode(&mut bytes).unwrap();
     assert!(bytes.is_empty());
     set.records
 }
 
-fn owned(record: &theirs::Record) -> Owned {
+fn to_owned_record(record: &reference::Record) -> OwnedRecord {
     let headers = record.headers.iter().map(|(name, value)| (name.to_string(), value.as_ref().map(|v| v.to_vec())));
     let key = record.key.as_ref().map(|key| key.to_vec());
     (key, record.value.clone().unwrap().to_vec(), headers.collect(), record.timestamp)
@@ -41,8 +41,8 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 64, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn batches_of_data(
-        records in vec(a_record(), 1..60),
+    fn reference_decoder_reads_data_batches(
+        records in vec(arb_record(), 1..60),
         codec in prop::sample::select(vec![
             Compression::None, Compression::Gzip, Compression::Snappy, Compression::Lz4, Compression::Zstd,
         ]),
@@ -67,7 +67,7 @@ proptest! {
             builder.push(&record).unwrap();
         }
         let decoded = decode(builder.encode().unwrap());
-        prop_assert_eq!(decoded.iter().map(owned).collect::<Vec<_>>(), records);
+        prop_assert_eq!(decoded.iter().map(to_owned_record).collect::<Vec<_>>(), records);
         for ((record, offset), sequence) in decoded.iter().zip(base.cast_signed()..).zip(17..) {
             prop_assert_eq!((record.offset, record.sequence), (offset, sequence));
             prop_assert_eq!((record.producer_id, record.producer_epoch), (4242, 3));
@@ -77,7 +77,7 @@ proptest! {
 }
 
 #[test]
-fn tombstones() {
+fn reference_decoder_reads_tombstones() {
     let mut builder = BatchBuilder::new();
     builder.push(&Record::tombstone("k").timestamp(Timestamp(7))).unwrap();
     let decoded = decode(builder.encode().unwrap());
@@ -85,10 +85,10 @@ fn tombstones() {
 }
 
 #[test]
-fn markers() {
-    for (outcome, kind) in [(Outcome::Aborted, 0), (Outcome::Committed, 1)] {
-        let bytes = marker_batch(&Marker {
-            outcome,
+fn reference_decoder_reads_transaction_markers() {
+    for (result, kind) in [(TransactionResult::Aborted, 0), (TransactionResult::Committed, 1)] {
+        let bytes = marker_batch(&EndTxnMarker {
+            result,
             producer_id: ProducerId(1000),
             producer_epoch: ProducerEpoch(5),
             coordinator_epoch: 258,

@@ -1,24 +1,24 @@
-//! A truncation lowers the recovery point that is on the disk, too.
+//! Tests that truncation lowers the checkpointed recovery point.
 //!
 //! ```text
-//!   synced up to 10       |0|1|2|3|4|5|6|7|8|9|            recovery point 10
-//!   cut at 4              |0|1|2|3|                        recovery point 4
+//!   synced up to 10       |0|1|2|3|4|5|6|7|8|9|        recovery point 10
+//!   truncated to 4        |0|1|2|3|                    recovery point 4
 //!   appended, not synced  |0|1|2|3|a|b|c|d|e|f|g|h|
-//!   power lost            |0|1|2|3|a|?|c|d|e|f|g|h|        the header of `?` is there, its records are not
+//!   power lost            |0|1|2|3|a|?|c|d|e|f|g|h|    `?` has a valid header but torn records
 //! ```
 //!
-//! With a recovery point of 10 the recovery would trust everything below 10: headers lead over `?`, so the log would
-//! go on to its end with a hole of unreadable records in it, for good. From 4 on it is verified, and ends before `?`.
+//! With a stale recovery point of 10, recovery would not verify `?`, and the log would keep an unreadable batch
+//! forever. Verifying from offset 4 truncates the log before `?`.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use taffrail::{
-    BatchBuilder, Clock, Durability, Force, ManualClock, MemoryStorage, Offset, Partition, PartitionConfig,
-    ReadOptions, Record, Timestamp, UpTo,
+    BatchBuilder, Clock, Durability, ManualClock, MemoryStorage, Offset, Partition, PartitionConfig, ReadLimit,
+    ReadOptions, Record, Timestamp, TruncateMode,
 };
 
-const LOG: &str = "data/wal-0/00000000000000000000.log";
+const SEGMENT_PATH: &str = "data/wal-0/00000000000000000000.log";
 const INDEX_INTERVAL_BYTES: u32 = 200;
 
 fn open(storage: &MemoryStorage, durability: Durability, clock: &Arc<ManualClock>) -> Partition {
@@ -27,76 +27,76 @@ fn open(storage: &MemoryStorage, durability: Durability, clock: &Arc<ManualClock
         .index_interval_bytes(INDEX_INTERVAL_BYTES)
         .checkpoint_interval(Duration::from_secs(1));
     let builder = Partition::builder("data/wal-0").config(config).storage(storage.shared());
-    builder.clock(Arc::clone(clock) as Arc<dyn Clock>).open().expect("it opens")
+    builder.clock(Arc::clone(clock) as Arc<dyn Clock>).open().unwrap()
 }
 
-/// A batch of one record; answers its bytes in the log.
+/// Appends a one-record batch and returns its size in bytes.
 fn append(partition: &Partition, value: &str) -> u64 {
     let before = partition.stats().bytes;
     let mut batch = BatchBuilder::new();
-    batch.push(&Record::new(value).timestamp(Timestamp(1))).expect("small");
-    let _ = partition.append(&mut batch).expect("appended");
+    batch.push(&Record::new(value).timestamp(Timestamp(1))).unwrap();
+    let _ = partition.append(&mut batch).unwrap();
     partition.stats().bytes - before
 }
 
 fn values(partition: &Partition) -> Vec<String> {
-    let options = ReadOptions::new().up_to(UpTo::LogEnd);
+    let options = ReadOptions::new().up_to(ReadLimit::LogEnd);
     let mut values = Vec::new();
-    let mut at = partition.start();
-    while at < partition.end() {
-        let fetched = partition.try_read(at, options).expect("everything in the log is readable");
-        values.extend(fetched.records().map(|record| record.value_str().expect("text").to_owned()));
-        at = fetched.next_offset();
+    let mut offset = partition.log_start_offset();
+    while offset < partition.log_end_offset() {
+        let fetched = partition.try_read(offset, options).unwrap();
+        values.extend(fetched.records().map(|record| record.value_str().unwrap().to_owned()));
+        offset = fetched.next_offset();
     }
     values
 }
 
-/// Takes the second half of a batch's records away, as a page that was never written would be.
+/// Zeroes the second half of a batch, as if a page had never been written.
 fn tear(storage: &MemoryStorage, batch: std::ops::Range<usize>) {
-    let mut bytes = storage.bytes_of(LOG).expect("the segment is there").to_vec();
+    let mut bytes = storage.contents(SEGMENT_PATH).unwrap().to_vec();
     let middle = batch.start.midpoint(batch.end);
     bytes[middle..batch.end].fill(0);
-    storage.set_bytes(LOG, &bytes).expect("written");
+    storage.set_contents(SEGMENT_PATH, &bytes).unwrap();
 }
 
-fn torn_below_the_old_recovery_point(durability: Durability) {
+fn check_torn_batch_below_old_recovery_point(durability: Durability) {
     let (storage, clock) = (MemoryStorage::new(1), Arc::new(ManualClock::at(Timestamp(1_000_000))));
     let partition = open(&storage, durability, &clock);
     let old = "an old record ".repeat(20);
     let size = append(&partition, &old);
-    (1..10).for_each(|_| assert_eq!(append(&partition, &old), size, "all batches have one size"));
+    (1..10).for_each(|_| assert_eq!(append(&partition, &old), size, "all batches must have the same size"));
     assert!(size > u64::from(INDEX_INTERVAL_BYTES), "each batch has an index entry");
-    partition.sync().expect("synced");
+    partition.sync().unwrap();
     clock.advance(Duration::from_secs(2));
-    assert!(partition.maintain(clock.now()).expect("maintained").checkpointed);
+    assert!(partition.maintain(clock.now()).unwrap().checkpointed);
 
-    assert_eq!(partition.truncate_from(Offset(4), Force::Yes).expect("truncated"), Offset(4));
+    assert_eq!(partition.truncate_to(Offset(4), TruncateMode::Force).unwrap(), Offset(4));
     for value in ["a", "b", "c", "d", "e", "f", "g", "h"] {
-        assert_eq!(append(&partition, &value.repeat(old.len())), size, "the new ones too");
+        assert_eq!(append(&partition, &value.repeat(old.len())), size, "all batches must have the same size");
     }
-    let size = usize::try_from(size).expect("small");
-    let durable = storage.durable_bytes_of(LOG).expect("the segment is there").len();
-    assert_eq!(durable, 4 * size, "what was appended since is not synced");
+    let size = usize::try_from(size).unwrap();
+    let durable = storage.durable_contents(SEGMENT_PATH).unwrap().len();
+    assert_eq!(durable, 4 * size, "the new batches should be unsynced");
 
     let survivor = storage.kill();
     drop(partition);
     tear(&survivor, 5 * size..6 * size);
     let partition = open(&survivor, durability, &clock);
-    assert_eq!(partition.end(), Offset(5), "the log ends before the torn batch");
-    let kept = values(&partition);
-    assert_eq!(kept.len(), 5);
-    assert!(kept[..4].iter().all(|value| *value == old) && kept[4].starts_with('a'));
-    let cut = partition.recovery().cut.clone().expect("it says what it cut");
-    assert_eq!(cut.position, 5 * size as u64);
-    assert!(cut.saved_to.is_some_and(|path| survivor.bytes_of(path).is_some()));
+    assert_eq!(partition.log_end_offset(), Offset(5), "the log ends before the torn batch");
+    let recovered = values(&partition);
+    assert_eq!(recovered.len(), 5);
+    assert!(recovered[..4].iter().all(|value| *value == old) && recovered[4].starts_with('a'));
+    let tail = partition.recovery().truncated_tail.clone().unwrap();
+    assert_eq!(tail.position, 5 * size as u64);
+    assert!(tail.saved_to.is_some_and(|path| survivor.contents(path).is_some()));
 }
 
 #[test]
-fn torn_below_the_old_recovery_point_of_a_synced_partition() {
-    torn_below_the_old_recovery_point(Durability::Sync);
+fn truncation_lowers_recovery_point_with_sync_durability() {
+    check_torn_batch_below_old_recovery_point(Durability::Sync);
 }
 
 #[test]
-fn torn_below_the_old_recovery_point_of_an_unsynced_one() {
-    torn_below_the_old_recovery_point(Durability::Os);
+fn truncation_lowers_recovery_point_with_os_durability() {
+    check_torn_batch_below_old_recovery_point(Durability::Os);
 }

@@ -1,96 +1,102 @@
-//! A removal from the front that has taken effect is answered, whatever fails afterwards: it was once an error where a
-//! file could not be renamed, although the records were gone, and which segments had gone was never told.
+//! Tests that a segment deletion reports success once it has taken effect, even if the file cleanup fails. An error
+//! would hide from the caller which segments were deleted.
 
 use std::sync::Arc;
 
 use taffrail::{
-    BatchBuilder, Fault, ManualClock, MemoryStorage, Moment, Now, Offset, OperationKind, Partition, PartitionConfig,
-    Record, Retention, Timestamp,
+    BatchBuilder, ClockReading, Fault, ManualClock, MemoryStorage, MonotonicTime, Offset, OperationKind, Partition,
+    PartitionConfig, Record, Retention, Timestamp,
 };
 
 fn open(storage: &MemoryStorage, retention: Retention) -> Partition {
     let config = PartitionConfig::new().segment_bytes(1_500).retention(retention);
     let clock = Arc::new(ManualClock::at(Timestamp(1_000_000)));
-    Partition::builder("data/wal-0").config(config).storage(storage.shared()).clock(clock).open().expect("opens")
+    Partition::builder("data/wal-0").config(config).storage(storage.shared()).clock(clock).open().unwrap()
 }
 
-fn filled(retention: Retention) -> (MemoryStorage, Partition) {
+fn setup(retention: Retention) -> (MemoryStorage, Partition) {
     let storage = MemoryStorage::new(1);
     let partition = open(&storage, retention);
     for _ in 0..50 {
         let mut batch = BatchBuilder::new();
-        batch.push(&Record::new(&"v".repeat(100))).expect("small");
-        partition.append(&mut batch).expect("taken").wait().expect("stored");
+        batch.push(&Record::new(&"v".repeat(100))).unwrap();
+        partition.append(&mut batch).unwrap().wait().unwrap();
     }
     (storage, partition)
 }
 
-fn logs(storage: &MemoryStorage) -> usize {
+fn segment_file_count(storage: &MemoryStorage) -> usize {
     storage.paths().iter().filter(|path| path.extension().is_some_and(|extension| extension == "log")).count()
 }
 
-fn later(nanoseconds: u64) -> Now {
-    Now { monotonic: Moment(nanoseconds), wall: Timestamp(1_000_000) }
+fn at_nanos(nanoseconds: u64) -> ClockReading {
+    ClockReading { monotonic: MonotonicTime(nanoseconds), wall: Timestamp(1_000_000) }
 }
 
-/// No segment can be renamed.
-fn refuse_renames(storage: &MemoryStorage) {
+/// Makes every rename of a `.log` file fail.
+fn fail_renames(storage: &MemoryStorage) {
     storage.fail_when(|operation| {
-        let of_segment = operation.path.extension().is_some_and(|extension| extension == "log");
-        (operation.kind == OperationKind::Rename && of_segment).then_some(Fault::Io)
+        let is_segment = operation.path.extension().is_some_and(|extension| extension == "log");
+        (operation.kind == OperationKind::Rename && is_segment).then_some(Fault::Io)
     });
 }
 
 #[test]
-fn a_rename_that_fails_afterwards_is_tried_again() {
-    type Removal = fn(&Partition) -> usize;
+fn failed_rename_after_deletion_is_retried() {
+    type Deletion = fn(&Partition) -> usize;
     let forever = Retention::forever;
-    let removals: [(Retention, Removal); 4] = [
-        (forever(), |partition| usize::from(partition.trim_before(Offset(25)).expect("removed") == Offset(25))),
+    let deletions: [(Retention, Deletion); 4] = [
+        (forever(), |partition| usize::from(partition.advance_log_start_offset(Offset(25)).unwrap() == Offset(25))),
+        (forever(), |partition| usize::from(partition.delete_records(Some(Offset(25))).unwrap() == Offset(25))),
         (forever(), |partition| {
-            usize::from(partition.delete_records(Some(Offset(25))).expect("removed") == Offset(25))
+            partition.delete_segments_while(|segment| segment.end_offset <= Offset(25)).unwrap().len()
         }),
-        (forever(), |partition| {
-            partition.remove_while(|segment| segment.end_offset <= Offset(25)).expect("removed").len()
-        }),
-        (forever().bytes(3_000), |partition| partition.maintain(later(1)).expect("removed").removed.len()),
+        (forever().bytes(3_000), |partition| partition.maintain(at_nanos(1)).unwrap().deleted_segments.len()),
     ];
-    for (number, (retention, removal)) in removals.into_iter().enumerate() {
+    for (index, (retention, deletion)) in deletions.into_iter().enumerate() {
         for reopened in [false, true] {
-            let (storage, mut partition) = filled(retention.clone());
-            let before = logs(&storage);
-            refuse_renames(&storage);
-            assert!(removal(&partition) > 0, "removal {number}");
-            let (start, segments) = (partition.start(), partition.stats().segments);
-            assert!(start > Offset(0) && segments < before, "removal {number}");
+            let (storage, mut partition) = setup(retention.clone());
+            let before = segment_file_count(&storage);
+            fail_renames(&storage);
+            assert!(deletion(&partition) > 0, "removal {index}");
+            let (start, segments) = (partition.log_start_offset(), partition.stats().segments);
+            assert!(start > Offset(0) && segments < before, "removal {index}");
             storage.clear_faults();
             if reopened {
-                partition.close().expect("closes");
+                partition.close().unwrap();
                 partition = open(&storage, Retention::forever());
             } else {
-                partition.maintain(later(2)).expect("renamed");
+                partition.maintain(at_nanos(2)).unwrap();
             }
-            assert_eq!((logs(&storage), partition.start()), (segments, start), "removal {number}, {reopened}");
+            assert_eq!(
+                (segment_file_count(&storage), partition.log_start_offset()),
+                (segments, start),
+                "removal {index}, {reopened}"
+            );
         }
     }
 }
 
-/// What maintenance does beside it fails: nothing is removed yet, or it is told.
+/// Maintenance must either fail before it deletes anything or report the deleted segments.
 #[test]
-fn no_removal_is_lost_in_an_error() {
-    for number in 0..200 {
-        let (storage, partition) = filled(Retention::forever().bytes(3_000));
-        let begun = storage.operations();
-        storage.fail_at(begun + number, Fault::Io);
-        let outcome = partition.maintain(later(u64::MAX / 2));
-        if storage.operations() <= begun + number {
-            assert!(number > 3, "it does more than that");
+fn maintenance_error_never_hides_deletion() {
+    for fault_point in 0..200 {
+        let (storage, partition) = setup(Retention::forever().bytes(3_000));
+        let first_operation = storage.operation_count();
+        storage.fail_at(first_operation + fault_point, Fault::Io);
+        let result = partition.maintain(at_nanos(u64::MAX / 2));
+        if storage.operation_count() <= first_operation + fault_point {
+            assert!(fault_point > 3, "maintenance performed too few operations");
             return;
         }
-        match outcome {
-            Ok(done) => assert_eq!(done.removed.is_empty(), partition.start() == Offset(0), "operation {number}"),
-            Err(error) => assert_eq!(partition.start(), Offset(0), "operation {number}: {error}"),
+        match result {
+            Ok(report) => assert_eq!(
+                report.deleted_segments.is_empty(),
+                partition.log_start_offset() == Offset(0),
+                "operation {fault_point}"
+            ),
+            Err(error) => assert_eq!(partition.log_start_offset(), Offset(0), "operation {fault_point}: {error}"),
         }
     }
-    panic!("200 operations");
+    panic!("maintenance did not finish within 200 operations");
 }

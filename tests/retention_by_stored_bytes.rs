@@ -1,5 +1,5 @@
-//! What is not on the disk yet does not push out what is. Retention by size once counted records that no sync had covered:
-//! it removed the oldest segments for their sake, and a loss of power then took both.
+//! Tests that size-based retention counts only durable bytes. If unsynced records displaced old segments, a power loss
+//! could lose both.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,40 +9,40 @@ use taffrail::{
     Timestamp,
 };
 
-const KEPT_BYTES: u64 = 1000;
+const RETENTION_BYTES: u64 = 1000;
 
 fn open(storage: &MemoryStorage, clock: &Arc<ManualClock>) -> Partition {
     let config = PartitionConfig::new()
         .durability(Durability::Sync)
         .segment_bytes(300)
-        .retention(Retention::forever().bytes(KEPT_BYTES))
+        .retention(Retention::forever().bytes(RETENTION_BYTES))
         .flush_interval(Duration::from_secs(3600));
     let partition = Partition::builder("data/wal-0").config(config).storage(storage.shared()).clock(clock.clone());
-    partition.open().expect("it opens")
+    partition.open().unwrap()
 }
 
-fn append(partition: &Partition, is_waited_for: bool) {
+fn append(partition: &Partition, wait: bool) {
     let mut batch = BatchBuilder::new();
-    batch.push(&Record::new(&"v".repeat(30))).expect("small");
-    let appended = partition.append(&mut batch).expect("taken");
-    if is_waited_for {
-        appended.wait().expect("stored");
+    batch.push(&Record::new(&"v".repeat(30))).unwrap();
+    let appended = partition.append(&mut batch).unwrap();
+    if wait {
+        appended.wait().unwrap();
     }
 }
 
 #[test]
-fn a_loss_of_power_leaves_as_much_as_is_kept() {
+fn size_retention_ignores_unsynced_bytes() {
     let clock = Arc::new(ManualClock::at(Timestamp(1_700_000_000_000)));
     let storage = MemoryStorage::new(1);
     let partition = open(&storage, &clock);
     (0..12).for_each(|_| append(&partition, true));
-    // In one segment with what nobody waits for, so that no roll syncs it.
-    partition.roll().expect("rolled");
+    // Roll first, so that the unsynced records fit in one segment and no later roll syncs them.
+    partition.roll().unwrap();
     (0..2).for_each(|_| append(&partition, false));
-    let removed = partition.maintain(clock.now()).expect("maintained").removed;
-    assert!(!removed.is_empty(), "there was too much");
+    let removed = partition.maintain(clock.now()).unwrap().deleted_segments;
+    assert!(!removed.is_empty(), "the log should have exceeded the retention size");
     for seed in 0..20 {
-        let after = open(&storage.snapshot().crash(seed), &clock);
-        assert!(after.stats().bytes >= KEPT_BYTES, "{} bytes are left", after.stats().bytes);
+        let recovered = open(&storage.snapshot().crash(seed), &clock);
+        assert!(recovered.stats().bytes >= RETENTION_BYTES, "{} bytes are left", recovered.stats().bytes);
     }
 }

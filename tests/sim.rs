@@ -1,51 +1,52 @@
-//! One node on a disk in memory, in virtual time: producers, readers, groups of consumers, an admin and a clock take turns by
-//! a seed, while power fails, processes are killed and the disk answers errors; what was promised is checked after every
-//! step.
+//! Deterministic simulation of a single node on in-memory storage, in virtual time.
 //!
-//! `SIM_SEEDS=2000` runs so many seeds, from `SIM_FIRST` on (0), `SIM_SEED=17` that one and nothing else. A failure says
-//! the seed, the step, and what happened before it; the same seed repeats it to the last byte.
+//! A seed schedules producers, readers, consumer groups, admin operations and clock ticks, and injects power losses,
+//! process kills and I/O errors. Invariants are checked after every step. A failure prints the seed, the step and the
+//! end of the trace. The same seed reproduces the run exactly.
 //!
-//! With `RUSTFLAGS="--cfg mutants"` the variable `MUTANT` puts one of the bugs of `src/mutants.rs` in, which the seeds
-//! have to find.
+//! - `SIM_SEEDS=2000` runs that many seeds, starting at `SIM_FIRST` (default 0).
+//! - `SIM_SEED=17` runs only that seed.
+//! - `SIM_TRACE=1` prints the trace during the run.
+//! - With `RUSTFLAGS="--cfg mutants"`, `MUTANT` enables one of the bugs in `src/mutants.rs`, which the simulator must
+//!   detect.
 
 #[path = "sim/mod.rs"]
 mod sim;
 
 use std::time::Instant;
 
-fn number(name: &str) -> Option<u64> {
+fn env_u64(name: &str) -> Option<u64> {
     let text = std::env::var(name).ok()?;
-    Some(text.parse().unwrap_or_else(|_| panic!("{name} is {text:?}, which is no number")))
+    Some(text.parse().unwrap_or_else(|_| panic!("{name} must be a number, got {text:?}")))
 }
 
-/// Without a word from outside this many seeds are run.
-const SEEDS: u64 = sim::SEEDS;
+const DEFAULT_SEED_COUNT: u64 = sim::MIN_SEEDS_FOR_COMMON_EVENTS;
 
 #[test]
-fn what_was_promised_holds_whatever_happens() {
-    let (first, count) = match number("SIM_SEED") {
+fn invariants_hold_under_faults() {
+    let (first, count) = match env_u64("SIM_SEED") {
         Some(seed) => (seed, 1),
-        None => (number("SIM_FIRST").unwrap_or(0), number("SIM_SEEDS").unwrap_or(SEEDS)),
+        None => (env_u64("SIM_FIRST").unwrap_or(0), env_u64("SIM_SEEDS").unwrap_or(DEFAULT_SEED_COUNT)),
     };
     let seeds = first..first + count;
-    let (began, mut tally) = (Instant::now(), sim::Tally::default());
+    let (start, mut counters) = (Instant::now(), sim::Counters::default());
     for seed in seeds {
-        tally.add(&sim::run(seed).tally);
+        counters.merge(&sim::run(seed).counters);
     }
-    let seconds = began.elapsed().as_secs_f64();
-    println!("{count} seeds in {seconds:.1} s\n{tally}");
-    tally.assert_busy(count);
+    let seconds = start.elapsed().as_secs_f64();
+    println!("{count} seeds in {seconds:.1} s\n{counters}");
+    counters.assert_coverage(count);
 }
 
 #[test]
-fn the_same_seed_leaves_the_same_trace() {
-    if number("SIM_SEED").is_some() {
+fn same_seed_produces_same_trace() {
+    if env_u64("SIM_SEED").is_some() {
         return;
     }
     for seed in 1_000_000..1_000_004 {
-        let (one, other) = (sim::run(seed), sim::run(seed));
-        let parts = one.lines.iter().zip(&other.lines).find(|(one, other)| one != other);
-        assert!(parts.is_none(), "seed {seed} went two ways: {parts:#?}");
-        assert_eq!(one.lines.len(), other.lines.len(), "seed {seed} went two ways");
+        let (first, second) = (sim::run(seed), sim::run(seed));
+        let divergence = first.lines.iter().zip(&second.lines).find(|(first, second)| first != second);
+        assert!(divergence.is_none(), "seed {seed} is not deterministic: {divergence:#?}");
+        assert_eq!(first.lines.len(), second.lines.len(), "seed {seed} is not deterministic");
     }
 }

@@ -1,22 +1,28 @@
-//! A small file whose length says terabytes (a sparse file: nothing else of it is there) once ended the process: with
-//! `Reads::Buffered` as much memory was asked for as the length says. Nothing is allocated by a length that cannot be
-//! right: such an index is built anew, such a checkpoint is damaged.
+//! Tests that an implausible file length never determines the size of an allocation.
+//!
+//! With `ReadMode::Buffered`, reading a multi-terabyte sparse file in full would abort the process. Such an index is
+//! rebuilt, and such a checkpoint is treated as corrupt.
 
 use std::fs;
 use std::path::Path;
 use std::sync::Arc;
 
-use taffrail::{BatchBuilder, ErrorKind, FileStorage, Offset, Partition, PartitionConfig, ReadOptions, Reads, Record};
+use taffrail::{
+    BatchBuilder, ErrorKind, FileStorage, Offset, Partition, PartitionConfig, ReadMode, ReadOptions, Record,
+};
 
 const LENGTH: u64 = 1 << 43;
 
-fn open(path: &Path, reads: Reads) -> taffrail::Result<Partition> {
-    Partition::builder(path).config(PartitionConfig::new()).storage(Arc::new(FileStorage::new().reads(reads))).open()
+fn open(path: &Path, read_mode: ReadMode) -> taffrail::Result<Partition> {
+    Partition::builder(path)
+        .config(PartitionConfig::new())
+        .storage(Arc::new(FileStorage::new().read_mode(read_mode)))
+        .open()
 }
 
 #[test]
-fn a_length_that_cannot_be_right_allocates_nothing() {
-    let place = tempfile::tempdir().expect("a place");
+fn huge_sparse_file_is_not_read_into_memory() {
+    let temp_dir = tempfile::tempdir().unwrap();
     let names = [
         ("recovery-point-offset-checkpoint", true),
         ("log-start-offset-checkpoint", true),
@@ -26,31 +32,31 @@ fn a_length_that_cannot_be_right_allocates_nothing() {
         ("00000000000000000000.timeindex", true),
         ("00000000000000000000.txnindex", false),
     ];
-    for (number, (name, heals)) in names.into_iter().enumerate() {
-        for reads in [Reads::Buffered, Reads::Mapped] {
+    for (index, (name, must_recover)) in names.into_iter().enumerate() {
+        for read_mode in [ReadMode::Buffered, ReadMode::Mapped] {
             for clean in [true, false] {
-                let path = place.path().join(format!("wal{reads:?}{clean}-{number}"));
-                let partition = open(&path, reads).expect("opens");
+                let path = temp_dir.path().join(format!("wal{read_mode:?}{clean}-{index}"));
+                let partition = open(&path, read_mode).unwrap();
                 let mut batch = BatchBuilder::new();
-                (0..3).for_each(|_| batch.push(&Record::new("v")).expect("small"));
-                partition.append(&mut batch).expect("taken").wait().expect("stored");
-                partition.close().expect("closes");
+                (0..3).for_each(|_| batch.push(&Record::new("v")).unwrap());
+                partition.append(&mut batch).unwrap().wait().unwrap();
+                partition.close().unwrap();
                 if !clean {
-                    fs::remove_file(path.join(".kafka_cleanshutdown")).expect("there");
+                    fs::remove_file(path.join(".kafka_cleanshutdown")).unwrap();
                 }
                 let file = fs::File::options().create(true).truncate(false).write(true).open(path.join(name));
-                file.expect("opened").set_len(LENGTH).expect("sparse");
-                let outcome = open(&path, reads).and_then(|partition| {
+                file.unwrap().set_len(LENGTH).unwrap();
+                let result = open(&path, read_mode).and_then(|partition| {
                     let records = partition.read(Offset(0), ReadOptions::new())?.records().count();
-                    partition.find_timestamp(taffrail::Timestamp(1))?;
-                    partition.truncate_from(Offset(0), taffrail::Force::Yes)?;
+                    partition.offset_for_timestamp(taffrail::Timestamp(1))?;
+                    partition.truncate_to(Offset(0), taffrail::TruncateMode::Force)?;
                     Ok(records)
                 });
-                match outcome {
+                match result {
                     Ok(records) => assert_eq!(records, 3, "{name}"),
                     Err(error) => {
-                        assert!(!heals, "{name}: {error}");
-                        assert!(matches!(error.kind(), ErrorKind::Restore | ErrorKind::Reopen), "{name}: {error}");
+                        assert!(!must_recover, "{name}: {error}");
+                        assert!(matches!(error.kind(), ErrorKind::Corruption | ErrorKind::Poisoned), "{name}: {error}");
                     }
                 }
             }

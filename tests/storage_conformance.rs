@@ -1,43 +1,43 @@
-//! Every storage keeps the one contract, however it reads and however few files it may keep open.
-#![expect(clippy::unwrap_used, reason = "a test ends where something is missing")]
+//! Runs the storage conformance suite against each implementation, with different read modes and open file limits.
+#![expect(clippy::unwrap_used, reason = "tests may panic")]
 
 use std::cell::RefCell;
 use std::sync::Arc;
 
 use taffrail::testkit::storage_suite;
-use taffrail::{FileStorage, MemoryStorage, Reads};
+use taffrail::{FileStorage, MemoryStorage, ReadMode};
 
-fn check_files(make: impl Fn() -> FileStorage) {
-    let homes = RefCell::new(Vec::new());
+fn check_file_storage(new_storage: impl Fn() -> FileStorage) {
+    let temp_dirs = RefCell::new(Vec::new());
     storage_suite(&|| {
-        let home = tempfile::tempdir().unwrap();
-        let path = home.path().to_path_buf();
-        homes.borrow_mut().push(home);
-        (Arc::new(make()), path)
+        let temp_dir = tempfile::tempdir().unwrap();
+        let path = temp_dir.path().to_path_buf();
+        temp_dirs.borrow_mut().push(temp_dir);
+        (Arc::new(new_storage()), path)
     });
 }
 
 #[test]
-fn mapped_files() {
-    check_files(|| FileStorage::new().reads(Reads::Mapped));
+fn mapped_storage_conforms() {
+    check_file_storage(|| FileStorage::new().read_mode(ReadMode::Mapped));
 }
 
 #[test]
-fn buffered_files() {
-    check_files(|| FileStorage::new().reads(Reads::Buffered));
+fn buffered_storage_conforms() {
+    check_file_storage(|| FileStorage::new().read_mode(ReadMode::Buffered));
 }
 
 #[test]
-fn mapped_files_of_which_two_are_open() {
-    check_files(|| FileStorage::new().reads(Reads::Mapped).open_files(2));
+fn mapped_storage_conforms_with_two_open_files() {
+    check_file_storage(|| FileStorage::new().read_mode(ReadMode::Mapped).max_open_files(2));
 }
 
 #[test]
-fn buffered_files_of_which_one_is_open() {
-    check_files(|| FileStorage::new().reads(Reads::Buffered).open_files(1));
+fn buffered_storage_conforms_with_one_open_file() {
+    check_file_storage(|| FileStorage::new().read_mode(ReadMode::Buffered).max_open_files(1));
 }
 
 #[test]
-fn memory() {
+fn memory_storage_conforms() {
     storage_suite(&|| (Arc::new(MemoryStorage::new(7)), "/".into()));
 }

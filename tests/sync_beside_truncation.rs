@@ -1,83 +1,89 @@
-//! A sync ends, however often the log is cut meanwhile: what was appended when it was called is synced then, or taken
-//! back. It once began anew at each truncation, up to what had been appended by then, and beside a replica that is cut
-//! again and again it never came to an end; nor did an export, which syncs first, nor whoever waited for records that no
-//! truncation touched.
+//! Tests that repeated truncations cannot starve a sync.
+//!
+//! A sync is complete once the records appended before it started are either synced or truncated. If each truncation
+//! restarted it with a new target, syncs, exports and durability waits could block forever.
 
-#[path = "support/hooked.rs"]
-mod hooked;
+#[path = "support/hooked_storage.rs"]
+mod hooked_storage;
 
 use std::cell::Cell;
 use std::sync::{Arc, Mutex};
 
-use hooked::{At, Hooked};
-use taffrail::{BatchBuilder, Durability, Error, Force, MemoryStorage, Offset, Partition, PartitionConfig, Record};
+use hooked_storage::{HookPoint, HookedStorage};
+use taffrail::{
+    BatchBuilder, Durability, Error, MemoryStorage, Offset, Partition, PartitionConfig, Record, TruncateMode,
+};
 
 thread_local! {
-    /// How many truncations come in between the syncs of this thread.
-    static CUTS: Cell<u32> = const { Cell::new(0) };
+    /// The number of truncations still to inject into this thread's syncs.
+    static REMAINING_TRUNCATIONS: Cell<u32> = const { Cell::new(0) };
 }
 
 fn append(partition: &Partition) {
     let mut batch = BatchBuilder::new();
-    batch.push(&Record::new("v")).expect("small");
-    drop(partition.append(&mut batch).expect("taken"));
+    batch.push(&Record::new("v")).unwrap();
+    drop(partition.append(&mut batch).unwrap());
 }
 
-/// A partition that another thread appends two records to and takes one back from, during each sync of this thread
-/// while there are cuts left.
-fn restless(durability: Durability) -> (Partition, MemoryStorage) {
+/// Opens a partition with a sync hook. While `REMAINING_TRUNCATIONS` is non-zero, the hook appends two records and
+/// truncates one from another thread.
+fn open_with_racing_truncations(durability: Durability) -> (Partition, MemoryStorage) {
     let slot: Arc<Mutex<Option<Partition>>> = Arc::default();
-    let files = MemoryStorage::new(1);
-    let inside = Arc::clone(&slot);
-    let storage = Hooked::new(files.shared());
-    storage.set(At::Sync, move |_| {
-        let left = CUTS.take();
-        let partition = inside.lock().expect("nobody panics").clone();
-        if let Some(partition) = partition.filter(|_| left > 0) {
-            let cut = move || {
+    let memory = MemoryStorage::new(1);
+    let hook_slot = Arc::clone(&slot);
+    let storage = HookedStorage::new(memory.shared());
+    storage.set_hook(HookPoint::BeforeSync, move |_| {
+        let remaining = REMAINING_TRUNCATIONS.take();
+        let partition = hook_slot.lock().unwrap().clone();
+        if let Some(partition) = partition.filter(|_| remaining > 0) {
+            let truncate = move || {
                 append(&partition);
                 append(&partition);
-                let end = partition.end();
-                partition.truncate_from(Offset(end.0 - 1), Force::Yes).expect("cut");
+                let end = partition.log_end_offset();
+                partition.truncate_to(Offset(end.0 - 1), TruncateMode::Force).unwrap();
             };
-            std::thread::spawn(cut).join().expect("no panic");
-            CUTS.set(left - 1);
+            std::thread::spawn(truncate).join().unwrap();
+            REMAINING_TRUNCATIONS.set(remaining - 1);
         }
         Ok(())
     });
     let config = PartitionConfig::new().durability(durability);
-    let partition = Partition::builder("data/wal-0").config(config).storage(storage.shared()).open().expect("opens");
-    *slot.lock().expect("nobody panics") = Some(partition.clone());
-    (partition, files)
+    let partition = Partition::builder("data/wal-0").config(config).storage(storage.shared()).open().unwrap();
+    *slot.lock().unwrap() = Some(partition.clone());
+    (partition, memory)
 }
 
 #[test]
-fn a_sync_beside_truncations_ends() {
-    const CUTS_MAX: u32 = 100;
+fn sync_completes_despite_repeated_truncations() {
+    const MAX_TRUNCATIONS: u32 = 100;
     for durability in [Durability::Os, Durability::Sync] {
         type Call = fn(&Partition);
         let calls: [(&str, Call); 3] = [
-            ("sync", |partition| partition.sync().expect("synced")),
+            ("sync", |partition| partition.sync().unwrap()),
             ("export", |partition| match partition.export("data/copy-0") {
                 Ok(end) => assert!(end >= Offset(2)),
-                Err(error) => assert!(matches!(error, Error::Superseded { .. }), "{error}"),
+                Err(error) => assert!(matches!(error, Error::LogChanged { .. }), "{error}"),
             }),
-            ("sync_to", |partition| partition.sync_to(Offset(2)).expect("synced")),
+            ("sync_to", |partition| partition.sync_to(Offset(2)).unwrap()),
         ];
         for (name, call) in calls {
-            let (partition, files) = restless(durability);
+            let (partition, memory) = open_with_racing_truncations(durability);
             (0..3).for_each(|_| append(&partition));
-            CUTS.set(CUTS_MAX);
+            REMAINING_TRUNCATIONS.set(MAX_TRUNCATIONS);
             call(&partition);
-            let cuts = CUTS_MAX - CUTS.take();
-            assert!((1..10).contains(&cuts), "{durability:?}: {name} took as long as {cuts} truncations");
-            assert!(partition.synced_end() >= Offset(2), "{durability:?}: {name}: {}", partition.synced_end());
-            // What it says is synced survives.
-            let synced = partition.synced_end();
+            let truncations = MAX_TRUNCATIONS - REMAINING_TRUNCATIONS.take();
+            assert!((1..10).contains(&truncations), "{durability:?}: {name} completed after {truncations} truncations");
+            assert!(partition.synced_offset() >= Offset(2), "{durability:?}: {name}: {}", partition.synced_offset());
+            // Everything below the reported synced offset must survive a power loss.
+            let synced = partition.synced_offset();
             for seed in 0..20 {
-                let storage = files.snapshot().crash(seed);
-                let after = Partition::builder("data/wal-0").storage(storage.shared()).open().expect("opens");
-                assert!(after.end() >= synced, "{durability:?}: {name}: {} of {synced}", after.end());
+                let storage = memory.snapshot().crash(seed);
+                let recovered = Partition::builder("data/wal-0").storage(storage.shared()).open().unwrap();
+                assert!(
+                    recovered.log_end_offset() >= synced,
+                    "{durability:?}: {name}: {} of {synced}",
+                    recovered.log_end_offset()
+                );
             }
         }
     }

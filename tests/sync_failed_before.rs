@@ -1,108 +1,113 @@
-//! A failed sync says nothing of what reached the disk, and no later sync covers what was written before it. A process
-//! that ended there used to leave nothing that told the next one: with `Durability::Os`, where recovery does not write
-//! again what it finds, a sync that succeeded then, or a clean close, promised more than the disk had.
+//! Tests that a failed sync is recorded for the next process.
+//!
+//! After a failed sync, a later sync does not cover the earlier writes. With `Durability::Os`, recovery does not
+//! normally rewrite the data that it finds. Without the `sync-failed.taffrail` file, the next sync or clean shutdown
+//! would therefore wrongly report that data as synced.
 
 #[path = "support/wal.rs"]
 mod wal;
 
 use taffrail::{
-    Appended, BatchBuilder, Durability, Error, Fault, MemoryStorage, Offset, Operation, OperationKind, Partition,
+    AppendInfo, BatchBuilder, Durability, Error, Fault, MemoryStorage, Offset, Operation, OperationKind, Partition,
     PartitionConfig, ProducerEpoch, ProducerId, Record, Sequence,
 };
 use wal::{DIRECTORY, append, config, offsets, open};
 
-const NOTE: &str = "data/wal-0/sync-failed.taffrail";
+const SYNC_FAILED_FILE: &str = "data/wal-0/sync-failed.taffrail";
 
-fn os() -> PartitionConfig {
+fn os_config() -> PartitionConfig {
     config().durability(Durability::Os)
 }
 
 fn fail_syncs(storage: &MemoryStorage) {
-    storage.fail_when(|operation| (operation.kind == OperationKind::Sync).then_some(Fault::SyncFails));
+    storage.fail_when(|operation| (operation.kind == OperationKind::Sync).then_some(Fault::SyncFailure));
 }
 
-/// A process that ends after a failed sync, as `end` has it.
-fn ended(seed: u64, end: impl Fn(Partition)) -> MemoryStorage {
+/// Returns the storage left by a process that runs `shut_down` while every sync fails.
+fn storage_after_failed_sync(seed: u64, shut_down: impl Fn(Partition)) -> MemoryStorage {
     let storage = MemoryStorage::new(seed);
-    let partition = open(&storage, os());
+    let partition = open(&storage, os_config());
     append(&partition, 3, "v");
-    partition.roll().expect("rolled");
+    partition.roll().unwrap();
     append(&partition, 2, "w");
     fail_syncs(&storage);
-    end(partition);
+    shut_down(partition);
     storage.clear_faults();
-    assert!(storage.bytes_of(NOTE).is_some(), "it is noted in {DIRECTORY}");
+    assert!(storage.contents(SYNC_FAILED_FILE).is_some(), "the failed sync must be recorded in {DIRECTORY}");
     storage.kill()
 }
 
-fn fails_and_is_killed(partition: Partition) {
+fn fail_sync_then_crash(partition: Partition) {
     assert!(matches!(partition.sync(), Err(Error::Poisoned { .. })));
     std::mem::forget(partition);
 }
 
-fn fails_at_the_close(partition: Partition) {
+fn fail_on_close(partition: Partition) {
     assert!(partition.close().is_err());
 }
 
-/// What the next process says is synced survives a loss of power.
-fn survives(promise: impl Fn(Partition), config: &PartitionConfig) {
+/// Asserts that all records survive a power loss after the next process has run `make_durable`.
+fn assert_survives_power_loss(make_durable: impl Fn(Partition), config: &PartitionConfig) {
     for seed in 0..32 {
-        for end in [fails_and_is_killed, fails_at_the_close] {
-            let storage = ended(seed, end);
-            promise(open(&storage, config.clone()));
-            assert!(storage.bytes_of(NOTE).is_none(), "everything was written again");
+        for shut_down in [fail_sync_then_crash, fail_on_close] {
+            let storage = storage_after_failed_sync(seed, shut_down);
+            make_durable(open(&storage, config.clone()));
+            assert!(
+                storage.contents(SYNC_FAILED_FILE).is_none(),
+                "the file must be removed once the data is rewritten"
+            );
             let storage = storage.crash(seed + 1);
-            assert_eq!(offsets(&open(&storage, os())).expect("readable"), (0..5).collect::<Vec<_>>());
+            assert_eq!(offsets(&open(&storage, os_config())).unwrap(), (0..5).collect::<Vec<_>>());
         }
     }
 }
 
 #[test]
-fn a_sync_of_the_next_process_covers_it() {
-    survives(
+fn sync_after_restart_repairs_failed_sync() {
+    assert_survives_power_loss(
         |partition| {
-            partition.sync().expect("the disk is sound");
+            partition.sync().unwrap();
             std::mem::forget(partition);
         },
-        &os(),
+        &os_config(),
     );
 }
 
 #[test]
-fn a_clean_close_of_the_next_process_covers_it() {
-    survives(|partition| partition.close().expect("the disk is sound"), &os());
+fn close_after_restart_repairs_failed_sync() {
+    assert_survives_power_loss(|partition| partition.close().unwrap(), &os_config());
 }
 
 #[test]
-fn a_partition_that_becomes_synced_covers_it() {
-    survives(std::mem::forget, &config().durability(Durability::Sync));
+fn open_with_sync_durability_repairs_failed_sync() {
+    assert_survives_power_loss(std::mem::forget, &config().durability(Durability::Sync));
 }
 
-/// The process after the next must not take the note for gone where the next one could not do what it asks for.
+/// The file must remain until a recovery has rewritten the data successfully.
 #[test]
-fn a_recovery_that_fails_leaves_the_note() {
-    let storage = ended(1, fails_and_is_killed);
+fn failed_recovery_keeps_sync_failed_file() {
+    let storage = storage_after_failed_sync(1, fail_sync_then_crash);
     storage.fail_when(|operation| (operation.kind == OperationKind::Write).then_some(Fault::Io));
-    assert!(wal::try_open(&storage, DIRECTORY, os()).is_err());
+    assert!(wal::try_open(&storage, DIRECTORY, os_config()).is_err());
     storage.clear_faults();
-    assert!(storage.bytes_of(NOTE).is_some());
+    assert!(storage.contents(SYNC_FAILED_FILE).is_some());
 }
 
-/// The disk was full when the partition was to become synced. Who asked again was told that it is, and the records that
-/// readers had seen before were not.
+/// If switching to `Durability::Sync` fails on a full disk, the retry must still sync the records that are already
+/// visible.
 #[test]
-fn a_partition_becomes_synced_when_it_is_asked_again() {
+fn retried_switch_to_sync_durability_syncs() {
     let storage = MemoryStorage::new(1);
-    let partition = open(&storage, os());
+    let partition = open(&storage, os_config());
     let mut batch = BatchBuilder::new();
-    batch.push(&Record::new("v").key("k")).expect("small");
+    batch.push(&Record::new("v").key("k")).unwrap();
     batch.producer(ProducerId(1), ProducerEpoch(0), Sequence(0));
-    partition.append(&mut batch).and_then(Appended::wait).expect("stored");
-    let full = |operation: &Operation| operation.path.ends_with("history.taffrail.tmp").then_some(Fault::NoSpace);
-    storage.fail_when(full);
-    partition.set_config(config().durability(Durability::Sync)).expect_err("it cannot be synced");
+    partition.append(&mut batch).and_then(AppendInfo::wait).unwrap();
+    let disk_full = |operation: &Operation| operation.path.ends_with("history.taffrail.tmp").then_some(Fault::NoSpace);
+    storage.fail_when(disk_full);
+    partition.set_config(config().durability(Durability::Sync)).unwrap_err();
     storage.clear_faults();
-    partition.set_config(config().durability(Durability::Sync)).expect("the disk is sound");
+    partition.set_config(config().durability(Durability::Sync)).unwrap();
     let stats = partition.stats();
-    assert_eq!((stats.high_watermark, stats.synced_end), (Offset(1), Offset(1)));
+    assert_eq!((stats.high_watermark, stats.synced_offset), (Offset(1), Offset(1)));
 }

@@ -83,13 +83,13 @@ fn sources() -> Vec<Source> {
 }
 
 fn collect(root: &Path, directory: &Path, found: &mut Vec<Source>) {
-    for entry in fs::read_dir(directory).expect("src is readable") {
-        let path: PathBuf = entry.expect("src is readable").path();
+    for entry in fs::read_dir(directory).unwrap() {
+        let path: PathBuf = entry.unwrap().path();
         if path.is_dir() {
             collect(root, &path, found);
         } else if path.extension().is_some_and(|e| e == "rs") {
-            let text = fs::read_to_string(&path).expect("sources are UTF-8");
-            let relative = path.strip_prefix(root).expect("it lies below").to_string_lossy().replace('\\', "/");
+            let text = fs::read_to_string(&path).unwrap();
+            let relative = path.strip_prefix(root).unwrap().to_string_lossy().replace('\\', "/");
             found.push(Source { path: relative, code: strip(&text) });
         }
     }
@@ -107,7 +107,7 @@ fn strip(text: &str) -> String {
 
 /// The room a file belongs to: its top folder, or its name.
 fn room(path: &str) -> &str {
-    path.split('/').next().expect("a path is not empty").trim_end_matches(".rs")
+    path.split('/').next().unwrap().trim_end_matches(".rs")
 }
 
 fn floor(room: &str) -> Option<u32> {
@@ -198,7 +198,7 @@ fn things_stay_in_their_home() {
 fn every_file_says_what_it_is() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     for source in sources() {
-        let text = fs::read_to_string(root.join("src").join(&source.path)).expect("sources are UTF-8");
+        let text = fs::read_to_string(root.join("src").join(&source.path)).unwrap();
         assert!(text.starts_with("//!"), "{} does not begin with module docs", source.path);
     }
 }

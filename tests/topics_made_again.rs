@@ -1,4 +1,4 @@
-//! Calls about topics that are there, or were: what they answer, and what a crash leaves of them.
+//! Tests for deleting and recreating topics, including crashes during either operation.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,221 +11,227 @@ use taffrail::{
 fn open(storage: &MemoryStorage, clock: &Arc<ManualClock>) -> Log {
     let clock: Arc<dyn Clock> = Arc::clone(clock) as _;
     let builder = Log::builder("data").storage(storage.shared()).clock(clock);
-    builder.background(false).open().expect("it opens")
+    builder.background_threads(false).open().unwrap()
 }
 
 fn send(log: &Log, count: u64) {
-    let producer = log.producer().acks(Acks::All).open().expect("it opens");
-    for number in 0..count {
-        let sent = producer.send("orders", Record::new(&number.to_string())).expect("it is taken");
-        assert_eq!(sent.wait().expect("it is stored").offset, Offset(number));
+    let producer = log.producer().acks(Acks::All).open().unwrap();
+    for offset in 0..count {
+        let delivery = producer.send("orders", Record::new(&offset.to_string())).unwrap();
+        assert_eq!(delivery.wait().unwrap().offset, Offset(offset));
     }
 }
 
-/// The catalogue answered only when it had something to write, so that a call which changes nothing never returned.
+/// A command that writes nothing to the metadata log must still get a response.
 #[test]
-fn what_changes_nothing_is_answered() {
+fn no_op_admin_calls_complete() {
     let log = open(&MemoryStorage::new(1), &Arc::new(ManualClock::at(Timestamp(0))));
     let config = || TopicConfig::new().partitions(2);
-    let id = log.create_topic("orders", config()).expect("it is made");
+    let id = log.create_topic("orders", config()).unwrap();
     assert!(matches!(log.create_topic("orders", config()), Err(Error::TopicExists { .. })));
-    assert!(!log.ensure_topic("orders", config()).expect("it is there").created);
-    assert!(matches!(log.ensure_topic("orders", TopicConfig::new()), Err(Error::PartitionCount { .. })));
+    assert!(!log.ensure_topic("orders", config()).unwrap().created);
+    assert!(matches!(log.ensure_topic("orders", TopicConfig::new()), Err(Error::InvalidPartitions { .. })));
     assert!(matches!(log.delete_topic("bills"), Err(Error::UnknownTopic { .. })));
-    log.set_topic_config("orders", config()).expect("it is so already");
-    assert_eq!(log.describe_topic("orders").expect("it is there").id, id);
+    log.set_topic_config("orders", config()).unwrap();
+    assert_eq!(log.describe_topic("orders").unwrap().id, id);
 }
 
-/// The log start of a deleted topic stood in the checkpoint file until the next save, five seconds later. A topic that
-/// was made under the same name meanwhile was, after a crash, taken to begin there, and lost its records.
+/// After a crash, a recreated topic must not inherit the deleted topic's log start offset from a stale checkpoint.
 #[test]
-fn a_topic_made_again_keeps_its_records_over_a_kill() {
+fn recreated_topic_keeps_records_after_crash() {
     for durability in [Durability::Sync, Durability::Os] {
         let clock = Arc::new(ManualClock::at(Timestamp(0)));
         let storage = MemoryStorage::new(1);
         let log = open(&storage, &clock);
         let config = TopicConfig::new().durability(durability);
-        log.create_topic("orders", config.clone()).expect("it is made");
+        log.create_topic("orders", config.clone()).unwrap();
         send(&log, 20);
-        let start = log.partition("orders", 0).expect("it is there").delete_records(Some(Offset(16)));
-        assert_eq!(start.expect("they go"), Offset(16));
+        let start = log.partition("orders", 0).unwrap().delete_records(Some(Offset(16)));
+        assert_eq!(start.unwrap(), Offset(16));
         clock.advance(Duration::from_secs(10));
         log.tick();
 
-        log.delete_topic("orders").expect("it goes");
-        log.create_topic("orders", config).expect("it is made again");
+        log.delete_topic("orders").unwrap();
+        log.create_topic("orders", config).unwrap();
         send(&log, 8);
         let survivor = storage.kill();
         drop(log);
         let log = open(&survivor, &clock);
-        let partition = log.partition("orders", 0).expect("it is there");
-        assert_eq!((partition.start(), partition.end()), (Offset(0), Offset(8)), "{durability:?}");
+        let partition = log.partition("orders", 0).unwrap();
+        assert_eq!(
+            (partition.log_start_offset(), partition.log_end_offset()),
+            (Offset(0), Offset(8)),
+            "{durability:?}"
+        );
     }
 }
 
-/// A topic whose removal a crash had cut short was taken for one that somebody had copied in: the log did not open any
-/// more, or had the topic again.
+/// The remaining directories must neither be imported as a new topic nor fail the open.
 #[test]
-fn a_removal_that_was_cut_short_is_gone_on_with() {
+fn interrupted_deletion_resumes_on_open() {
     let clock = Arc::new(ManualClock::at(Timestamp(0)));
-    let operations = |cut: Option<u64>| {
+    let run_deletion = |crash_point: Option<u64>| {
         let storage = MemoryStorage::new(1);
         let log = open(&storage, &clock);
-        log.create_topic("orders", TopicConfig::new().partitions(2)).expect("it is made");
+        log.create_topic("orders", TopicConfig::new().partitions(2)).unwrap();
         send(&log, 1);
-        let before = storage.operations();
-        if let Some(cut) = cut {
-            storage.crash_at(before + cut);
+        let before = storage.operation_count();
+        if let Some(crash_point) = crash_point {
+            storage.crash_at(before + crash_point);
         }
         let deleted = log.delete_topic("orders");
         (storage, deleted.is_ok(), before)
     };
-    let (whole, _, before) = operations(None);
+    let (reference, _, before) = run_deletion(None);
     let mut removed = 0;
-    for cut in 0..whole.operations() - before {
+    for crash_point in 0..reference.operation_count() - before {
         for seed in 0..4 {
-            let survivor = operations(Some(cut)).0.crash(seed);
+            let survivor = run_deletion(Some(crash_point)).0.crash(seed);
             let log = open(&survivor, &clock);
-            let there = log.describe_topic("orders");
-            assert!(there.as_ref().is_ok_and(|topic| !topic.adopted) || log.topics().is_empty(), "{cut}: {there:?}");
-            let left = survivor.paths().iter().any(|path| path.starts_with("data/orders-0"));
-            assert_eq!(left, there.is_ok(), "cut at operation {cut} (seed {seed})");
-            removed += u64::from(there.is_err());
+            let description = log.describe_topic("orders");
+            assert!(
+                description.as_ref().is_ok_and(|topic| !topic.imported) || log.list_topics().is_empty(),
+                "{crash_point}: {description:?}"
+            );
+            let has_files = survivor.paths().iter().any(|path| path.starts_with("data/orders-0"));
+            assert_eq!(has_files, description.is_ok(), "crash at operation {crash_point} (seed {seed})");
+            removed += u64::from(description.is_err());
         }
     }
     assert!(removed > 0);
 }
 
-/// A directory that a killed process had removed was back after a loss of power: that it was gone was taken for durable,
-/// and the log did not open any more once there was another topic of its name.
+/// A crashed process may have removed a directory without syncing its parent. If a power loss restored the directory,
+/// it would conflict with a recreated topic and fail the open.
 #[test]
-fn a_removal_by_a_killed_process_is_made_durable() {
+fn deletion_by_crashed_process_is_made_durable() {
     let clock = Arc::new(ManualClock::at(Timestamp(0)));
     let config = || TopicConfig::new().partitions(2);
-    for cut in 0..120 {
+    for crash_point in 0..120 {
         for seed in 0..8 {
             let storage = MemoryStorage::new(1);
             let log = open(&storage, &clock);
-            log.create_topic("orders", config()).expect("it is made");
-            storage.fail_from(storage.operations() + cut, Fault::Io);
+            log.create_topic("orders", config()).unwrap();
+            storage.fail_from(storage.operation_count() + crash_point, Fault::Io);
             let _ = log.delete_topic("orders");
-            let next = storage.kill();
+            let restarted = storage.kill();
             drop(log);
-            let log = open(&next, &clock);
+            let log = open(&restarted, &clock);
             let _ = log.delete_topic("orders");
-            next.crash_at(next.operations() + cut % 40);
+            restarted.crash_at(restarted.operation_count() + crash_point % 40);
             let _ = log.create_topic("orders", config());
-            drop(open(&next.crash(seed), &clock));
+            drop(open(&restarted.crash(seed), &clock));
         }
     }
 }
 
-/// The coordinators forgot the positions in a deleted topic when they were told so, by the next tick or by whoever asked
-/// them next. A topic that was made under the same name before had them after a crash: what lay below was never read.
+/// The old topic's committed offsets must be deleted durably before the name is reused. Otherwise consumers would skip
+/// the new topic's first records after a crash.
 #[test]
-fn a_topic_made_again_has_no_positions_of_the_one_before() {
+fn recreated_topic_has_no_committed_offsets() {
     let clock = Arc::new(ManualClock::at(Timestamp(0)));
     let storage = MemoryStorage::new(1);
     let log = open(&storage, &clock);
     let config = TopicConfig::new().durability(Durability::Sync);
-    log.create_topic("orders", config.clone()).expect("it is made");
+    log.create_topic("orders", config.clone()).unwrap();
     send(&log, 8);
-    let mut consumer = log.consumer("billing").assign([("orders", 0)]).open().expect("it opens");
-    consumer.commit_offsets([(("orders", 0), Offset(5))]).expect("it is stored");
-    log.delete_topic("orders").expect("it goes");
-    log.create_topic("orders", config).expect("it is made again");
+    let mut consumer = log.consumer("billing").assign([("orders", 0)]).open().unwrap();
+    consumer.commit_offsets([(("orders", 0), Offset(5))]).unwrap();
+    log.delete_topic("orders").unwrap();
+    log.create_topic("orders", config).unwrap();
     send(&log, 8);
     let survivor = storage.kill();
     drop(log);
 
     let log = open(&survivor, &clock);
-    let mut consumer = log.consumer("billing").assign([("orders", 0)]).open().expect("it opens");
-    assert!(consumer.committed([("orders", 0)]).expect("it is known").is_empty());
-    assert_eq!(consumer.try_poll().expect("it reads").records().count(), 8);
+    let mut consumer = log.consumer("billing").assign([("orders", 0)]).open().unwrap();
+    assert!(consumer.committed([("orders", 0)]).unwrap().is_empty());
+    assert_eq!(consumer.try_poll().unwrap().records().count(), 8);
 }
 
-/// Nobody has a position in a topic that is not there, which the one that comes would have.
+/// A topic created later would inherit the offset.
 #[test]
-fn positions_in_a_topic_that_is_not_there_are_not_committed() {
+fn commit_for_unknown_topic_is_rejected() {
     let log = open(&MemoryStorage::new(1), &Arc::new(ManualClock::at(Timestamp(0))));
-    log.create_topic("bills", TopicConfig::new()).expect("it is made");
-    let mut consumer = log.consumer("billing").assign([("bills", 0)]).open().expect("it opens");
-    let refused = consumer.commit_offsets([(("orders", 0), Offset(5))]);
-    assert!(matches!(refused, Err(Error::UnknownTopic { name }) if name == "orders"));
-    log.create_topic("orders", TopicConfig::new()).expect("it is made");
-    assert!(consumer.committed([("orders", 0)]).expect("it is known").is_empty());
+    log.create_topic("bills", TopicConfig::new()).unwrap();
+    let mut consumer = log.consumer("billing").assign([("bills", 0)]).open().unwrap();
+    let result = consumer.commit_offsets([(("orders", 0), Offset(5))]);
+    assert!(matches!(result, Err(Error::UnknownTopic { name }) if name == "orders"));
+    log.create_topic("orders", TopicConfig::new()).unwrap();
+    assert!(consumer.committed([("orders", 0)]).unwrap().is_empty());
 }
 
-/// A log whose topic "orders", with a position in it, was deleted half-way: the catalogue has it, and could not sync it.
-fn deleted_half_way() -> (MemoryStorage, Arc<ManualClock>, Log, TopicId) {
+/// Returns a log in which the deletion of `orders` was written to the metadata log but failed to sync. The topic has a
+/// committed offset.
+fn setup_failed_deletion() -> (MemoryStorage, Arc<ManualClock>, Log, TopicId) {
     let clock = Arc::new(ManualClock::at(Timestamp(0)));
     let storage = MemoryStorage::new(1);
     let log = open(&storage, &clock);
-    let id = log.create_topic("orders", TopicConfig::new()).expect("it is made");
-    let mut consumer = log.consumer("billing").assign([("orders", 0)]).open().expect("it opens");
-    consumer.commit_offsets([(("orders", 0), Offset(5))]).expect("it is stored");
+    let id = log.create_topic("orders", TopicConfig::new()).unwrap();
+    let mut consumer = log.consumer("billing").assign([("orders", 0)]).open().unwrap();
+    consumer.commit_offsets([(("orders", 0), Offset(5))]).unwrap();
     storage.fail_when(|operation| {
-        let is_catalogue = operation.path.to_string_lossy().contains("__taffrail_metadata");
-        (is_catalogue && operation.kind == OperationKind::Sync).then_some(Fault::SyncFails)
+        let is_metadata_log = operation.path.to_string_lossy().contains("__taffrail_metadata");
+        (is_metadata_log && operation.kind == OperationKind::Sync).then_some(Fault::SyncFailure)
     });
-    assert!(log.delete_topic("orders").is_err(), "its sync fails");
+    assert!(log.delete_topic("orders").is_err(), "the metadata sync should fail");
     storage.clear_faults();
     (storage, clock, log, id)
 }
 
-/// Whether the topic "orders" that is not the one of `id` is there; it has no positions then.
-fn has_another_without_positions(log: &Log, id: TopicId) -> bool {
-    let is_another = log.describe_topic("orders").is_ok_and(|described| described.id != id);
-    if is_another {
-        let consumer = log.consumer("billing").assign([("orders", 0)]).open().expect("it opens");
-        assert!(consumer.committed([("orders", 0)]).expect("it is known").is_empty(), "a position is inherited");
+/// Returns whether `orders` exists with an id other than `id`. If so, asserts that it has no committed offsets.
+fn check_recreated_topic(log: &Log, id: TopicId) -> bool {
+    let is_recreated = log.describe_topic("orders").is_ok_and(|description| description.id != id);
+    if is_recreated {
+        let consumer = log.consumer("billing").assign([("orders", 0)]).open().unwrap();
+        assert!(consumer.committed([("orders", 0)]).unwrap().is_empty(), "the new topic inherited a committed offset");
     }
-    is_another
+    is_recreated
 }
 
-/// A deletion that had failed half-way came to light with the creation of the next topic of that name, which had the
-/// positions of the one before after a restart, wherever that creation was cut short.
+/// Recreating the topic reloads the metadata log, which applies the failed deletion. The old offsets must not reach the
+/// new topic, wherever the creation crashes.
 #[test]
-fn a_deletion_that_comes_to_light_late_takes_its_positions_with_it() {
-    let mut made = 0;
-    for number in 0.. {
-        let (storage, clock, log, id) = deleted_half_way();
-        storage.crash_at(storage.operations() + number);
-        let outcome = log.create_topic("orders", TopicConfig::new());
-        let is_over = !storage.has_lost_power();
-        let survivor = if is_over { storage.kill() } else { storage.crash(number) };
+fn crash_while_recreating_after_failed_deletion_inherits_no_offsets() {
+    let mut created = 0;
+    for fault_point in 0.. {
+        let (storage, clock, log, id) = setup_failed_deletion();
+        storage.crash_at(storage.operation_count() + fault_point);
+        let result = log.create_topic("orders", TopicConfig::new());
+        let completed = !storage.has_lost_power();
+        let survivor = if completed { storage.kill() } else { storage.crash(fault_point) };
         drop(log);
-        let is_made = has_another_without_positions(&open(&survivor, &clock), id);
-        assert!(is_made || outcome.is_err());
-        made += u32::from(is_made);
-        if is_over {
+        let is_created = check_recreated_topic(&open(&survivor, &clock), id);
+        assert!(is_created || result.is_err());
+        created += u32::from(is_created);
+        if completed {
             break;
         }
     }
-    assert!(made > 3, "{made}");
+    assert!(created > 3, "{created}");
 }
 
-/// The same where one thing fails at that creation, and it is tried again.
+/// Like the previous test, but with an I/O error and a retry instead of a crash.
 #[test]
-fn a_creation_that_fails_where_a_deletion_came_to_light_inherits_nothing() {
-    for fault in [Fault::SyncFails, Fault::NoSpace, Fault::Io] {
+fn error_while_recreating_after_failed_deletion_inherits_no_offsets() {
+    for fault in [Fault::SyncFailure, Fault::NoSpace, Fault::Io] {
         let mut failed = 0;
-        for number in 0.. {
-            let (storage, clock, log, id) = deleted_half_way();
-            let at = storage.operations() + number;
-            storage.fail_at(at, fault);
-            let is_over = log.create_topic("orders", TopicConfig::new()).is_ok();
-            failed += u32::from(!is_over);
-            if is_over && storage.operations() <= at {
+        for fault_point in 0.. {
+            let (storage, clock, log, id) = setup_failed_deletion();
+            let operation = storage.operation_count() + fault_point;
+            storage.fail_at(operation, fault);
+            let completed = log.create_topic("orders", TopicConfig::new()).is_ok();
+            failed += u32::from(!completed);
+            if completed && storage.operation_count() <= operation {
                 break;
             }
             storage.clear_faults();
-            let again = log.create_topic("orders", TopicConfig::new());
-            assert!(matches!(again, Ok(_) | Err(Error::TopicExists { .. })), "{again:?}");
-            assert!(has_another_without_positions(&log, id));
+            let retry = log.create_topic("orders", TopicConfig::new());
+            assert!(matches!(retry, Ok(_) | Err(Error::TopicExists { .. })), "{retry:?}");
+            assert!(check_recreated_topic(&log, id));
             let survivor = storage.kill();
             drop(log);
-            assert!(has_another_without_positions(&open(&survivor, &clock), id));
+            assert!(check_recreated_topic(&open(&survivor, &clock), id));
         }
         assert!(failed > 3, "{failed}");
     }

@@ -1,4 +1,5 @@
-//! Transactions through a log: all of one become visible or none, whoever fails and whenever.
+//! End-to-end tests for transactions on a `Log`. Either all records of a transaction become visible or none do,
+//! regardless of failures.
 
 mod support;
 
@@ -8,62 +9,62 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use taffrail::{
-    Clock, Durability, Error, ErrorKind, Fault, Isolation, Log, ManualClock, Marker, MemoryStorage, OperationKind,
-    Outcome, ProducerEpoch, ProducerId, Record, Timestamp, TopicConfig, Transaction, TransactionVersion,
-    TransactionalProducer,
+    Clock, Durability, EndTxnMarker, Error, ErrorKind, Fault, IsolationLevel, Log, ManualClock, MemoryStorage,
+    OperationKind, ProducerEpoch, ProducerId, Record, Timestamp, TopicConfig, Transaction, TransactionResult,
+    TransactionVersion, TransactionalProducer,
 };
 
-struct House {
+struct Fixture {
     storage: MemoryStorage,
     clock: Arc<ManualClock>,
     log: Log,
 }
 
-impl House {
+impl Fixture {
     fn new(durability: Durability) -> Self {
         let clock = Arc::new(ManualClock::at(Timestamp(1_700_000_000_000)));
-        let house = Self::open(MemoryStorage::new(1), clock).expect("a new log opens");
+        let fixture = Self::open(MemoryStorage::new(1), clock).unwrap();
         for topic in ["orders", "invoices"] {
-            house.log.create_topic(topic, TopicConfig::new().partitions(2).durability(durability)).expect("it is new");
+            fixture.log.create_topic(topic, TopicConfig::new().partitions(2).durability(durability)).unwrap();
         }
-        house
+        fixture
     }
 
     fn open(storage: MemoryStorage, clock: Arc<ManualClock>) -> taffrail::Result<Self> {
         let builder = Log::builder("/log").storage(storage.shared()).clock(Arc::clone(&clock) as _);
-        let log = builder.background(false).seed(1).open()?;
+        let log = builder.background_threads(false).seed(1).open()?;
         Ok(Self { storage, clock, log })
     }
 
-    /// The same disk, after its power was gone.
-    fn crashed(self, seed: u64) -> Self {
-        Self::open(self.storage.crash(seed), self.clock).expect("it is recovered")
+    /// Simulates a power loss and reopens the log.
+    fn crash_and_reopen(self, seed: u64) -> Self {
+        Self::open(self.storage.crash(seed), self.clock).unwrap()
     }
 
     fn producer(&self) -> TransactionalProducer {
-        self.log.transactional_producer("billing").open().expect("it opens")
+        self.log.transactional_producer("billing").open().unwrap()
     }
 
-    /// All values that readers see, of all partitions of a topic.
-    fn values_as(&self, topic: &str, isolation: Isolation) -> BTreeSet<String> {
-        let mut reader = self.log.reader().topics([topic]).isolation(isolation).open().expect("it opens");
+    /// Returns the values visible at `isolation` in all partitions of `topic`.
+    fn values_at(&self, topic: &str, isolation: IsolationLevel) -> BTreeSet<String> {
+        let mut reader = self.log.reader().topics([topic]).isolation_level(isolation).open().unwrap();
         let mut values = BTreeSet::new();
         loop {
-            let polled = reader.try_poll().expect("it reads");
-            if polled.is_empty() {
+            let records = reader.try_poll().unwrap();
+            if records.is_empty() {
                 return values;
             }
-            values.extend(polled.records().filter_map(|record| record.value_str().map(str::to_owned)));
+            values.extend(records.records().filter_map(|record| record.value_str().map(str::to_owned)));
         }
     }
 
-    fn values(&self, topic: &str) -> BTreeSet<String> {
-        self.values_as(topic, Isolation::Committed)
+    fn committed_values(&self, topic: &str) -> BTreeSet<String> {
+        self.values_at(topic, IsolationLevel::ReadCommitted)
     }
 
-    fn tick_for(&self, time: Duration) {
+    fn tick_for(&self, duration: Duration) {
         for _ in 0..20 {
-            self.clock.advance(time / 20);
+            self.clock.advance(duration / 20);
             self.log.tick();
         }
     }
@@ -74,512 +75,525 @@ fn set(values: &[&str]) -> BTreeSet<String> {
 }
 
 #[test]
-fn what_is_committed_is_seen_and_what_is_aborted_never_is() {
+fn only_committed_records_are_visible() {
     for durability in [Durability::Os, Durability::Sync] {
-        let house = House::new(durability);
-        let mut producer = house.producer();
-        let first = producer.begin().expect("nothing is open");
-        first.send("orders", Record::new("a").partition(0)).expect("it takes it");
-        first.send("invoices", Record::new("b").partition(1)).expect("it takes it").wait().expect("it is stored");
-        assert!(house.values("invoices").is_empty(), "it is not decided");
-        first.commit().expect("it commits");
+        let fixture = Fixture::new(durability);
+        let mut producer = fixture.producer();
+        let first = producer.begin().unwrap();
+        first.send("orders", Record::new("a").partition(0)).unwrap();
+        first.send("invoices", Record::new("b").partition(1)).unwrap().wait().unwrap();
+        assert!(fixture.committed_values("invoices").is_empty(), "the transaction is still open");
+        first.commit().unwrap();
         for end in ["abort", "drop"] {
-            let transaction = producer.begin().expect("nothing is open");
-            let stored = transaction.send("orders", Record::new(end).partition(0)).expect("it takes it");
-            stored.wait().expect("it is stored");
-            let open = transaction.send("orders", Record::new("open").partition(1)).expect("it takes it");
+            let transaction = producer.begin().unwrap();
+            let delivery = transaction.send("orders", Record::new(end).partition(0)).unwrap();
+            delivery.wait().unwrap();
+            let buffered = transaction.send("orders", Record::new("open").partition(1)).unwrap();
             if end == "abort" {
-                transaction.abort().expect("it aborts");
+                transaction.abort().unwrap();
             } else {
                 drop(transaction);
             }
-            assert!(matches!(open.wait(), Err(Error::TransactionAborted)));
+            assert!(matches!(buffered.wait(), Err(Error::TransactionAborted)));
         }
-        let last = producer.begin().expect("nothing is open");
-        last.send("orders", Record::new("z").partition(0)).expect("it takes it");
-        last.commit().expect("it commits");
-        house.tick_for(Duration::from_millis(100));
-        assert_eq!((house.values("orders"), house.values("invoices")), (set(&["a", "z"]), set(&["b"])));
-        assert_eq!(house.values_as("orders", Isolation::Uncommitted), set(&["a", "abort", "drop", "z"]));
-        let marked = house.log.partition("orders", 0).expect("it is there");
-        assert_eq!(marked.last_stable(), marked.end(), "everything is decided");
+        let last = producer.begin().unwrap();
+        last.send("orders", Record::new("z").partition(0)).unwrap();
+        last.commit().unwrap();
+        fixture.tick_for(Duration::from_millis(100));
+        assert_eq!(
+            (fixture.committed_values("orders"), fixture.committed_values("invoices")),
+            (set(&["a", "z"]), set(&["b"]))
+        );
+        assert_eq!(fixture.values_at("orders", IsolationLevel::ReadUncommitted), set(&["a", "abort", "drop", "z"]));
+        let partition = fixture.log.partition("orders", 0).unwrap();
+        assert_eq!(partition.last_stable_offset(), partition.log_end_offset(), "no transaction should be open");
     }
 }
 
 #[test]
-fn an_empty_transaction_costs_nothing() {
-    let house = House::new(Durability::Os);
-    let mut producer = house.producer();
+fn empty_transaction_is_no_op() {
+    let fixture = Fixture::new(Durability::Os);
+    let mut producer = fixture.producer();
     let before = (producer.producer_id(), producer.epoch());
-    producer.begin().expect("nothing is open").commit().expect("nothing is to be done");
-    producer.begin().expect("nothing is open").abort().expect("nothing is to be done");
+    producer.begin().unwrap().commit().unwrap();
+    producer.begin().unwrap().abort().unwrap();
     assert_eq!((producer.producer_id(), producer.epoch()), before);
-    assert!(house.storage.paths().iter().all(|path| !path.ends_with("orders-0/00000000000000000000.txnindex")));
+    assert!(fixture.storage.paths().iter().all(|path| !path.ends_with("orders-0/00000000000000000000.txnindex")));
 }
 
 #[test]
-fn a_later_instance_fences_the_earlier_one() {
-    let house = House::new(Durability::Os);
-    let mut old = house.producer();
-    let open = old.begin().expect("nothing is open");
-    store(&open, "orders", "old");
-    let mut new = house.producer();
-    let late = open.send("orders", Record::new("late").partition(0)).expect("it takes it").wait();
-    assert!(matches!(late, Err(Error::ProducerFenced { .. })), "{late:?}");
-    let refused = open.commit();
-    let Err(Error::ProducerFenced { epoch, current, .. }) = refused else { panic!("{refused:?}") };
+fn new_producer_fences_old_producer() {
+    let fixture = Fixture::new(Durability::Os);
+    let mut old = fixture.producer();
+    let old_transaction = old.begin().unwrap();
+    send_and_wait(&old_transaction, "orders", "old");
+    let mut new = fixture.producer();
+    let late_send = old_transaction.send("orders", Record::new("late").partition(0)).unwrap().wait();
+    assert!(matches!(late_send, Err(Error::ProducerFenced { .. })), "{late_send:?}");
+    let result = old_transaction.commit();
+    let Err(Error::ProducerFenced { epoch, current, .. }) = result else { panic!("{result:?}") };
     assert!(current > epoch);
-    assert!(matches!(old.begin(), Err(Error::ProducerFenced { .. })), "for good");
-    let transaction = new.begin().expect("it has the id");
-    transaction.send("orders", Record::new("new").partition(0)).expect("it takes it");
-    transaction.commit().expect("it commits");
-    assert_eq!(house.values("orders"), set(&["new"]));
+    assert!(matches!(old.begin(), Err(Error::ProducerFenced { .. })), "fencing must be permanent");
+    let transaction = new.begin().unwrap();
+    transaction.send("orders", Record::new("new").partition(0)).unwrap();
+    transaction.commit().unwrap();
+    assert_eq!(fixture.committed_values("orders"), set(&["new"]));
 }
 
 #[test]
-fn a_transaction_that_takes_too_long_is_aborted_and_the_next_one_goes_on() {
-    let house = House::new(Durability::Sync);
-    let mut producer = house.producer();
-    for is_known_to_the_partition in [false, true] {
-        let slow = producer.begin().expect("nothing is open");
-        store(&slow, "orders", "slow");
-        house.tick_for(Duration::from_secs(59));
-        store(&slow, "orders", "still");
-        house.tick_for(Duration::from_secs(2));
-        if is_known_to_the_partition {
-            let late = slow.send("orders", Record::new("late").partition(0)).expect("it takes it").wait();
-            assert!(late.is_err());
+fn timed_out_transaction_is_aborted_and_producer_continues() {
+    let fixture = Fixture::new(Durability::Sync);
+    let mut producer = fixture.producer();
+    for send_after_timeout in [false, true] {
+        let slow = producer.begin().unwrap();
+        send_and_wait(&slow, "orders", "slow");
+        fixture.tick_for(Duration::from_secs(59));
+        send_and_wait(&slow, "orders", "still");
+        fixture.tick_for(Duration::from_secs(2));
+        if send_after_timeout {
+            let late_send = slow.send("orders", Record::new("late").partition(0)).unwrap().wait();
+            assert!(late_send.is_err());
         }
-        let refused = slow.commit();
-        assert!(matches!(refused, Err(Error::TransactionTimedOut { ref id, .. }) if id == "billing"), "{refused:?}");
+        let result = slow.commit();
+        assert!(matches!(result, Err(Error::TransactionTimedOut { ref id, .. }) if id == "billing"), "{result:?}");
         commit_one(&mut producer, "next");
     }
-    house.tick_for(Duration::from_millis(100));
-    assert_eq!(house.values("orders"), set(&["next"]));
+    fixture.tick_for(Duration::from_millis(100));
+    assert_eq!(fixture.committed_values("orders"), set(&["next"]));
 }
 
 #[test]
-fn after_a_failed_send_only_an_abort_is_left() {
-    let house = House::new(Durability::Os);
-    let mut producer = house.producer();
-    let transaction = producer.begin().expect("nothing is open");
-    store(&transaction, "orders", "a");
+fn failed_send_forces_abort() {
+    let fixture = Fixture::new(Durability::Os);
+    let mut producer = fixture.producer();
+    let transaction = producer.begin().unwrap();
+    send_and_wait(&transaction, "orders", "a");
     assert!(matches!(transaction.send("none", Record::new("b")), Err(Error::UnknownTopic { .. })));
-    assert!(matches!(transaction.send("orders", Record::new("c")), Err(Error::TransactionFailed { .. })));
-    let refused = transaction.commit();
-    let Err(Error::TransactionFailed { cause }) = refused else { panic!("{refused:?}") };
+    assert!(matches!(transaction.send("orders", Record::new("c")), Err(Error::TransactionAbortable { .. })));
+    let result = transaction.commit();
+    let Err(Error::TransactionAbortable { cause }) = result else { panic!("{result:?}") };
     assert!(matches!(*cause, Error::UnknownTopic { .. }));
     commit_one(&mut producer, "d");
-    assert_eq!(house.values("orders"), set(&["d"]));
+    assert_eq!(fixture.committed_values("orders"), set(&["d"]));
 }
 
 #[test]
-fn a_batch_that_the_disk_refused_is_a_failed_send() {
-    let house = House::new(Durability::Os);
-    let mut producer = house.producer();
-    let transaction = producer.begin().expect("nothing is open");
+fn failed_append_fails_commit() {
+    let fixture = Fixture::new(Durability::Os);
+    let mut producer = fixture.producer();
+    let transaction = producer.begin().unwrap();
     let fails = |path: &Path| path.to_string_lossy().contains("orders-0");
-    house.storage.fail_when(move |operation| {
+    fixture.storage.fail_when(move |operation| {
         (operation.kind == OperationKind::Write && fails(&operation.path)).then_some(Fault::NoSpace)
     });
-    transaction.send("orders", Record::new("a").partition(0)).expect("it is in its batch");
-    let refused = transaction.commit();
-    assert!(matches!(refused, Err(Error::TransactionFailed { .. })), "{refused:?}");
-    house.storage.clear_faults();
+    transaction.send("orders", Record::new("a").partition(0)).unwrap();
+    let result = transaction.commit();
+    assert!(matches!(result, Err(Error::TransactionAbortable { .. })), "{result:?}");
+    fixture.storage.clear_faults();
     commit_one(&mut producer, "b");
-    house.tick_for(Duration::from_secs(1));
-    assert_eq!(house.values("orders"), set(&["b"]));
+    fixture.tick_for(Duration::from_secs(1));
+    assert_eq!(fixture.committed_values("orders"), set(&["b"]));
 }
 
 #[test]
-fn a_topic_that_is_deleted_does_not_block_the_end() {
-    let house = House::new(Durability::Os);
-    let mut producer = house.producer();
-    let transaction = producer.begin().expect("nothing is open");
+fn deleted_topic_does_not_block_commit() {
+    let fixture = Fixture::new(Durability::Os);
+    let mut producer = fixture.producer();
+    let transaction = producer.begin().unwrap();
     for topic in ["orders", "invoices"] {
-        store(&transaction, topic, "a");
+        send_and_wait(&transaction, topic, "a");
     }
-    house.log.delete_topic("invoices").expect("it is there");
-    transaction.commit().expect("it commits");
+    fixture.log.delete_topic("invoices").unwrap();
+    transaction.commit().unwrap();
     commit_one(&mut producer, "b");
-    assert_eq!(house.values("orders"), set(&["a", "b"]));
+    assert_eq!(fixture.committed_values("orders"), set(&["a", "b"]));
 }
 
 #[test]
-fn a_fenced_partition_gets_its_marker_once_it_is_reopened() {
-    let house = House::new(Durability::Sync);
-    let mut producer = house.producer();
-    let transaction = producer.begin().expect("nothing is open");
+fn poisoned_partition_receives_marker_after_reopen() {
+    let fixture = Fixture::new(Durability::Sync);
+    let mut producer = fixture.producer();
+    let transaction = producer.begin().unwrap();
     for topic in ["orders", "invoices"] {
-        store(&transaction, topic, "a");
+        send_and_wait(&transaction, topic, "a");
     }
-    let other = house.log.partition("invoices", 0).expect("it is there");
-    house.storage.fail_when(|operation| {
-        let is_it = operation.path.to_string_lossy().contains("invoices-0");
-        (is_it && operation.kind == OperationKind::Sync).then_some(Fault::Io)
+    let invoices = fixture.log.partition("invoices", 0).unwrap();
+    fixture.storage.fail_when(|operation| {
+        let is_target = operation.path.to_string_lossy().contains("invoices-0");
+        (is_target && operation.kind == OperationKind::Sync).then_some(Fault::Io)
     });
     let mut batch = taffrail::BatchBuilder::new();
-    batch.push(&Record::new("plain")).expect("it is small");
-    other.append(&mut batch).and_then(taffrail::Appended::wait).expect_err("it is not synced");
-    house.storage.clear_faults();
-    transaction.commit().expect("it is decided");
-    house.tick_for(Duration::from_secs(1));
-    assert_eq!((house.values("orders"), house.values("invoices")), (set(&["a"]), set(&[])));
-    let next = producer.begin().expect("nothing is open");
-    let refused = next.send("orders", Record::new("b").partition(0)).expect("it takes it").wait();
-    assert!(matches!(refused, Err(Error::ConcurrentTransactions)), "the one before has not ended: {refused:?}");
-    assert_eq!(Error::ConcurrentTransactions.kind(), ErrorKind::Retry);
-    next.abort().expect("nothing was begun");
-    house.log.reopen("invoices", 0).expect("the disk is well");
-    house.tick_for(Duration::from_secs(1));
-    assert!(house.values("invoices").contains("a"));
+    batch.push(&Record::new("plain")).unwrap();
+    invoices.append(&mut batch).and_then(taffrail::AppendInfo::wait).unwrap_err();
+    fixture.storage.clear_faults();
+    transaction.commit().unwrap();
+    fixture.tick_for(Duration::from_secs(1));
+    assert_eq!((fixture.committed_values("orders"), fixture.committed_values("invoices")), (set(&["a"]), set(&[])));
+    let next = producer.begin().unwrap();
+    let result = next.send("orders", Record::new("b").partition(0)).unwrap().wait();
+    assert!(
+        matches!(result, Err(Error::ConcurrentTransactions)),
+        "the previous transaction has not completed: {result:?}"
+    );
+    assert_eq!(Error::ConcurrentTransactions.kind(), ErrorKind::Retriable);
+    next.abort().unwrap();
+    fixture.log.reopen_partition("invoices", 0).unwrap();
+    fixture.tick_for(Duration::from_secs(1));
+    assert!(fixture.committed_values("invoices").contains("a"));
     commit_one(&mut producer, "b");
-    house.tick_for(Duration::from_secs(1));
-    assert_eq!(house.values("orders"), set(&["a", "b"]));
+    fixture.tick_for(Duration::from_secs(1));
+    assert_eq!(fixture.committed_values("orders"), set(&["a", "b"]));
 }
 
 #[test]
-fn what_was_decided_is_ended_by_the_next_open_without_anybody_asking() {
-    let house = House::new(Durability::Sync);
-    let mut producer = house.producer();
+fn prepared_transaction_completes_after_crash() {
+    let fixture = Fixture::new(Durability::Sync);
+    let mut producer = fixture.producer();
     for value in ["a", "b", "c"] {
         commit_one(&mut producer, value);
     }
-    // The marker of the last one is not synced: the crash may take it.
+    // The last transaction's marker is unsynced, so the crash may lose it.
     drop(producer);
-    let house = house.crashed(3);
-    house.tick_for(Duration::from_millis(100));
-    assert_eq!(house.values("orders"), set(&["a", "b", "c"]));
+    let fixture = fixture.crash_and_reopen(3);
+    fixture.tick_for(Duration::from_millis(100));
+    assert_eq!(fixture.committed_values("orders"), set(&["a", "b", "c"]));
 }
 
 #[test]
-fn what_was_open_at_a_crash_is_aborted_when_its_time_is_up() {
-    let house = House::new(Durability::Sync);
-    let mut producer = house.producer();
-    let transaction = producer.begin().expect("nothing is open");
-    store(&transaction, "orders", "a");
+fn open_transaction_times_out_after_crash() {
+    let fixture = Fixture::new(Durability::Sync);
+    let mut producer = fixture.producer();
+    let transaction = producer.begin().unwrap();
+    send_and_wait(&transaction, "orders", "a");
     std::mem::forget(transaction);
-    house.clock.advance(Duration::from_secs(30));
-    let house = house.crashed(5);
-    let partition = house.log.partition("orders", 0).expect("it is there");
-    house.tick_for(Duration::from_secs(29));
-    assert!(partition.last_stable() < partition.end());
-    house.tick_for(Duration::from_secs(2));
-    house.tick_for(Duration::from_secs(2));
-    assert_eq!(partition.last_stable(), partition.end());
-    assert_eq!((house.values("orders"), partition.end().0), (set(&[]), 2));
+    fixture.clock.advance(Duration::from_secs(30));
+    let fixture = fixture.crash_and_reopen(5);
+    let partition = fixture.log.partition("orders", 0).unwrap();
+    fixture.tick_for(Duration::from_secs(29));
+    assert!(partition.last_stable_offset() < partition.log_end_offset());
+    fixture.tick_for(Duration::from_secs(2));
+    fixture.tick_for(Duration::from_secs(2));
+    assert_eq!(partition.last_stable_offset(), partition.log_end_offset());
+    assert_eq!((fixture.committed_values("orders"), partition.log_end_offset().0), (set(&[]), 2));
 }
 
 #[test]
-fn the_topic_of_the_coordinators_is_the_logs_own() {
-    let house = House::new(Durability::Os);
-    assert!(house.log.internal_topics().is_empty());
-    let _producer = house.producer();
-    let own = "__transaction_state";
+fn transaction_state_topic_is_internal() {
+    let fixture = Fixture::new(Durability::Os);
+    assert!(fixture.log.list_internal_topics().is_empty());
+    let _producer = fixture.producer();
+    let state_topic = "__transaction_state";
     assert_eq!(
-        (house.log.topics(), house.log.internal_topics()),
-        (vec!["invoices".into(), "orders".into()], vec![own.to_owned()])
+        (fixture.log.list_topics(), fixture.log.list_internal_topics()),
+        (vec!["invoices".into(), "orders".into()], vec![state_topic.to_owned()])
     );
-    assert_eq!(house.log.describe_topic(own).expect("it is there").partitions.len(), 50);
-    assert!(matches!(house.log.delete_topic(own), Err(Error::InvalidName { .. })));
-    assert!(matches!(house.log.add_partitions(own, 60), Err(Error::InvalidName { .. })));
-    let producer = house.log.producer().open().expect("it opens");
-    assert!(matches!(producer.send(own, Record::new("a").key("b")), Err(Error::InvalidName { .. })));
-    let config = house.log.describe_topic(own).expect("it is there").config;
-    house.log.set_topic_config(own, config.durability(Durability::Os)).expect("it may be");
+    assert_eq!(fixture.log.describe_topic(state_topic).unwrap().partitions.len(), 50);
+    assert!(matches!(fixture.log.delete_topic(state_topic), Err(Error::InvalidName { .. })));
+    assert!(matches!(fixture.log.add_partitions(state_topic, 60), Err(Error::InvalidName { .. })));
+    let producer = fixture.log.producer().open().unwrap();
+    assert!(matches!(producer.send(state_topic, Record::new("a").key("b")), Err(Error::InvalidName { .. })));
+    let config = fixture.log.describe_topic(state_topic).unwrap().config;
+    fixture.log.set_topic_config(state_topic, config.durability(Durability::Os)).unwrap();
 }
 
 #[test]
-fn a_disk_that_fails_under_the_coordinator_fails_what_is_pending_and_no_more() {
-    let house = House::new(Durability::Os);
-    let mut producer = house.producer();
-    let transaction = producer.begin().expect("nothing is open");
-    store(&transaction, "orders", "a");
-    house.storage.fail_when(|operation| {
-        let is_it = operation.path.to_string_lossy().contains("__transaction_state");
-        (is_it && operation.kind == OperationKind::Write).then_some(Fault::NoSpace)
+fn commit_is_retried_after_coordinator_disk_error() {
+    let fixture = Fixture::new(Durability::Os);
+    let mut producer = fixture.producer();
+    let transaction = producer.begin().unwrap();
+    send_and_wait(&transaction, "orders", "a");
+    fixture.storage.fail_when(|operation| {
+        let is_target = operation.path.to_string_lossy().contains("__transaction_state");
+        (is_target && operation.kind == OperationKind::Write).then_some(Fault::NoSpace)
     });
-    transaction.commit().expect_err("it is not decided");
-    producer.begin().expect_err("nor is it now");
-    house.storage.clear_faults();
-    let next = producer.begin().expect("the end that was asked for comes first");
-    next.send("orders", Record::new("b").partition(0)).expect("it takes it");
-    next.commit().expect("it commits");
-    assert_eq!(house.values("orders"), set(&["a", "b"]));
+    transaction.commit().unwrap_err();
+    producer.begin().unwrap_err();
+    fixture.storage.clear_faults();
+    let next = producer.begin().unwrap();
+    next.send("orders", Record::new("b").partition(0)).unwrap();
+    next.commit().unwrap();
+    assert_eq!(fixture.committed_values("orders"), set(&["a", "b"]));
 }
 
 #[test]
-fn readers_by_time_stop_at_what_is_not_decided() {
-    let house = House::new(Durability::Os);
-    let mut producer = house.producer();
-    let begun = house.clock.wall();
-    let transaction = producer.begin().expect("nothing is open");
-    store(&transaction, "orders", "a");
-    let partition = house.log.partition("orders", 0).expect("it is there");
-    assert_eq!(partition.find_timestamp(begun).expect("it reads"), None);
-    let mut reader = house.log.reader().partitions([("orders", 0)]).open().expect("it opens");
-    reader.seek_to_time("orders", begun).expect("it seeks");
-    assert_eq!(reader.position("orders", 0).expect("it is read").offset.0, 0);
-    transaction.commit().expect("it commits");
-    assert_eq!(partition.find_timestamp(begun).expect("it reads").map(|found| found.offset.0), Some(0));
-    reader.seek_to_time("orders", begun).expect("it seeks");
-    assert_eq!(reader.try_poll().expect("it reads").records().count(), 1);
+fn timestamp_lookup_stops_at_last_stable_offset() {
+    let fixture = Fixture::new(Durability::Os);
+    let mut producer = fixture.producer();
+    let start_time = fixture.clock.wall();
+    let transaction = producer.begin().unwrap();
+    send_and_wait(&transaction, "orders", "a");
+    let partition = fixture.log.partition("orders", 0).unwrap();
+    assert_eq!(partition.offset_for_timestamp(start_time).unwrap(), None);
+    let mut reader = fixture.log.reader().partitions([("orders", 0)]).open().unwrap();
+    reader.seek_to_time("orders", start_time).unwrap();
+    assert_eq!(reader.position("orders", 0).unwrap().offset.0, 0);
+    transaction.commit().unwrap();
+    assert_eq!(partition.offset_for_timestamp(start_time).unwrap().map(|found| found.offset.0), Some(0));
+    reader.seek_to_time("orders", start_time).unwrap();
+    assert_eq!(reader.try_poll().unwrap().records().count(), 1);
 }
 
-/// An instance that was taken over, or whose transaction took too long, and its log.
-fn late(house: &House, producer: &mut TransactionalProducer, is_taken_over: bool, late: impl FnOnce(&Transaction<'_>)) {
-    let transaction = producer.begin().expect("nothing is open");
-    store(&transaction, "orders", "x");
-    let other = is_taken_over.then(|| house.producer());
-    if other.is_none() {
-        house.tick_for(Duration::from_secs(61));
-        house.tick_for(Duration::from_secs(1));
+/// Starts a transaction, fences its producer or lets it time out, and then runs `action`. Asserts that the commit fails
+/// and that the next transaction succeeds.
+fn with_zombie_transaction(
+    fixture: &Fixture,
+    producer: &mut TransactionalProducer,
+    is_fenced: bool,
+    action: impl FnOnce(&Transaction<'_>),
+) {
+    let transaction = producer.begin().unwrap();
+    send_and_wait(&transaction, "orders", "x");
+    let successor = is_fenced.then(|| fixture.producer());
+    if successor.is_none() {
+        fixture.tick_for(Duration::from_secs(61));
+        fixture.tick_for(Duration::from_secs(1));
     }
-    late(&transaction);
-    let refused = transaction.commit();
-    let is_told = match &refused {
-        Err(Error::ProducerFenced { .. }) => is_taken_over,
-        Err(Error::TransactionTimedOut { .. }) => !is_taken_over,
+    action(&transaction);
+    let result = transaction.commit();
+    let is_expected = match &result {
+        Err(Error::ProducerFenced { .. }) => is_fenced,
+        Err(Error::TransactionTimedOut { .. }) => !is_fenced,
         _ => false,
     };
-    assert!(is_told, "{refused:?}");
-    let mut next = other;
-    let next = next.as_mut().unwrap_or(producer).begin().expect("who has the id goes on");
-    next.send("orders", Record::new("next").partition(0)).expect("it takes it");
-    next.commit().expect("it commits");
-    house.tick_for(Duration::from_millis(100));
-    assert_eq!(house.values("orders"), set(&["next"]));
+    assert!(is_expected, "{result:?}");
+    let mut next = successor;
+    let next = next.as_mut().unwrap_or(producer).begin().unwrap();
+    next.send("orders", Record::new("next").partition(0)).unwrap();
+    next.commit().unwrap();
+    fixture.tick_for(Duration::from_millis(100));
+    assert_eq!(fixture.committed_values("orders"), set(&["next"]));
 }
 
-/// A topic that is deleted and made again under its name is another one. A late instance counted it as entered, wrote to
-/// it, and readers of committed records waited there, until a later transaction committed the record.
+/// A recreated topic is not part of the old transaction. A write to it would block read-committed readers, and a later
+/// transaction would commit it.
 #[test]
-fn a_late_instance_writes_nothing_to_a_topic_that_was_made_again() {
-    for is_taken_over in [false, true] {
-        let house = House::new(Durability::Sync);
-        let mut producer = house.producer();
-        late(&house, &mut producer, is_taken_over, |transaction| {
-            house.log.delete_topic("orders").expect("it is there");
+fn zombie_cannot_write_to_recreated_topic() {
+    for is_fenced in [false, true] {
+        let fixture = Fixture::new(Durability::Sync);
+        let mut producer = fixture.producer();
+        with_zombie_transaction(&fixture, &mut producer, is_fenced, |transaction| {
+            fixture.log.delete_topic("orders").unwrap();
             let config = TopicConfig::new().partitions(2).durability(Durability::Sync);
-            house.log.create_topic("orders", config).expect("its name is free");
+            fixture.log.create_topic("orders", config).unwrap();
             let sent = transaction.send("orders", Record::new("y").partition(0)).and_then(taffrail::Delivery::wait);
             assert!(sent.is_err(), "{sent:?}");
-            assert_eq!(house.log.partition("orders", 0).expect("it is there").end().0, 0);
+            assert_eq!(fixture.log.partition("orders", 0).unwrap().log_end_offset().0, 0);
         });
     }
 }
 
-/// A partition forgets a producer in time. A late instance that nobody there knew any more opened a transaction anew.
+/// Once the partition has expired the producer's state, it can no longer fence the producer by epoch.
 #[test]
-fn a_late_instance_writes_nothing_where_it_has_been_forgotten() {
-    for is_taken_over in [false, true] {
-        let house = House::new(Durability::Os);
-        let mut producer = house.producer();
-        late(&house, &mut producer, is_taken_over, |transaction| {
+fn zombie_cannot_write_after_producer_state_expires() {
+    for is_fenced in [false, true] {
+        let fixture = Fixture::new(Durability::Os);
+        let mut producer = fixture.producer();
+        with_zombie_transaction(&fixture, &mut producer, is_fenced, |transaction| {
             for _ in 0..160 {
-                house.clock.advance(Duration::from_secs(600));
-                house.log.tick();
+                fixture.clock.advance(Duration::from_secs(600));
+                fixture.log.tick();
             }
-            let partition = house.log.partition("orders", 0).expect("it is there");
-            let end = partition.end();
+            let partition = fixture.log.partition("orders", 0).unwrap();
+            let end = partition.log_end_offset();
             let sent = transaction.send("orders", Record::new("y").partition(0)).and_then(taffrail::Delivery::wait);
             assert!(sent.is_err(), "{sent:?}");
-            assert_eq!((partition.end(), partition.last_stable()), (end, end));
+            assert_eq!((partition.log_end_offset(), partition.last_stable_offset()), (end, end));
         });
     }
 }
 
-/// Records that were taken back by hand while their transaction was open: what is left is no whole transaction.
+/// Committing the remaining records would break atomicity.
 #[test]
-fn a_transaction_whose_records_were_cut_away_cannot_be_committed() {
-    let house = House::new(Durability::Os);
-    let mut producer = house.producer();
-    let transaction = producer.begin().expect("nothing is open");
-    store(&transaction, "orders", "a");
-    let partition = house.log.partition("orders", 0).expect("it is there");
-    partition.truncate_from(taffrail::Offset(0), taffrail::Force::Yes).expect("it is forced");
-    let sent = transaction.send("orders", Record::new("b").partition(0)).expect("it takes it").wait();
-    assert!(matches!(sent, Err(Error::Superseded { .. })), "{sent:?}");
-    assert!(matches!(transaction.commit(), Err(Error::TransactionFailed { .. })));
-    assert!(house.values("orders").is_empty());
+fn truncated_transaction_cannot_commit() {
+    let fixture = Fixture::new(Durability::Os);
+    let mut producer = fixture.producer();
+    let transaction = producer.begin().unwrap();
+    send_and_wait(&transaction, "orders", "a");
+    let partition = fixture.log.partition("orders", 0).unwrap();
+    partition.truncate_to(taffrail::Offset(0), taffrail::TruncateMode::Force).unwrap();
+    let sent = transaction.send("orders", Record::new("b").partition(0)).unwrap().wait();
+    assert!(matches!(sent, Err(Error::LogChanged { .. })), "{sent:?}");
+    assert!(matches!(transaction.commit(), Err(Error::TransactionAbortable { .. })));
+    assert!(fixture.committed_values("orders").is_empty());
 }
 
-/// Where the power goes, a partition that is not synced may keep the records of a transaction and lose its marker, while
-/// its coordinator has noted that all is done. Readers waited there, and the next commit showed what had been aborted.
+/// With `Durability::Os`, a power loss can keep a transaction's records but lose its marker after the coordinator has
+/// completed it. Without repair, readers would block and the next commit would expose aborted records.
 #[test]
-fn what_a_loss_of_power_leaves_open_is_ended_as_it_was_decided() {
+fn lost_marker_is_rewritten_after_power_loss() {
     for seed in 0..40 {
         let commits = seed % 2 == 0;
-        let house = House::new(Durability::Os);
-        let mut producer = house.producer();
-        let transaction = producer.begin().expect("nothing is open");
-        store(&transaction, "orders", "old");
-        house.log.partition("orders", 0).expect("it is there").sync().expect("the disk is well");
-        let ended = if commits { transaction.commit() } else { transaction.abort() };
-        ended.expect("it is decided");
-        house.tick_for(Duration::from_millis(100));
+        let fixture = Fixture::new(Durability::Os);
+        let mut producer = fixture.producer();
+        let transaction = producer.begin().unwrap();
+        send_and_wait(&transaction, "orders", "old");
+        fixture.log.partition("orders", 0).unwrap().sync().unwrap();
+        let result = if commits { transaction.commit() } else { transaction.abort() };
+        result.unwrap();
+        fixture.tick_for(Duration::from_millis(100));
         drop(producer);
-        let house = house.crashed(seed);
-        house.tick_for(Duration::from_millis(100));
-        let partition = house.log.partition("orders", 0).expect("it is there");
-        assert_eq!(partition.last_stable(), partition.end(), "seed {seed}: it hangs");
+        let fixture = fixture.crash_and_reopen(seed);
+        fixture.tick_for(Duration::from_millis(100));
+        let partition = fixture.log.partition("orders", 0).unwrap();
+        assert_eq!(partition.last_stable_offset(), partition.log_end_offset(), "seed {seed}: hanging transaction");
         let mut values = if commits { set(&["old"]) } else { set(&[]) };
-        assert_eq!(house.values("orders"), values, "seed {seed}");
-        let mut producer = house.producer();
+        assert_eq!(fixture.committed_values("orders"), values, "seed {seed}");
+        let mut producer = fixture.producer();
         commit_one(&mut producer, "new");
         values.insert("new".to_owned());
-        assert_eq!(house.values("orders"), values, "seed {seed}");
+        assert_eq!(fixture.committed_values("orders"), values, "seed {seed}");
     }
 }
 
-/// As above, and the transaction behind it was decided, and its records are lost: its marker commits nothing else.
+/// A power loss removes an abort marker and the next transaction's records. That transaction's commit marker must not
+/// commit the aborted records.
 #[test]
-fn a_marker_commits_no_transaction_but_its_own() {
+fn marker_commits_only_its_own_transaction() {
     for seed in 0..40 {
-        let house = House::new(Durability::Os);
-        let mut producer = house.producer();
+        let fixture = Fixture::new(Durability::Os);
+        let mut producer = fixture.producer();
         for end in ["aborted", "committed"] {
-            let transaction = producer.begin().expect("nothing is open");
-            store(&transaction, "orders", end);
+            let transaction = producer.begin().unwrap();
+            send_and_wait(&transaction, "orders", end);
             if end == "aborted" {
-                house.log.partition("orders", 0).expect("it is there").sync().expect("the disk is well");
-                transaction.abort().expect("it is decided");
+                fixture.log.partition("orders", 0).unwrap().sync().unwrap();
+                transaction.abort().unwrap();
             } else {
-                transaction.commit().expect("it is decided");
+                transaction.commit().unwrap();
             }
         }
         drop(producer);
-        let house = house.crashed(seed);
-        house.tick_for(Duration::from_millis(100));
-        assert!(!house.values("orders").contains("aborted"), "seed {seed}");
-        let partition = house.log.partition("orders", 0).expect("it is there");
-        assert_eq!(partition.last_stable(), partition.end(), "seed {seed}: it hangs");
+        let fixture = fixture.crash_and_reopen(seed);
+        fixture.tick_for(Duration::from_millis(100));
+        assert!(!fixture.committed_values("orders").contains("aborted"), "seed {seed}");
+        let partition = fixture.log.partition("orders", 0).unwrap();
+        assert_eq!(partition.last_stable_offset(), partition.log_end_offset(), "seed {seed}: hanging transaction");
     }
 }
 
-/// What a host's own coordinator has written, or the one of the log that a partition was copied from.
-fn foreign_marker(house: &House, id: i64, epoch: i16) {
-    let marker = Marker {
-        outcome: Outcome::Committed,
+/// Appends a marker from another coordinator, such as the application's own or that of the log from which the partition
+/// was copied.
+fn append_foreign_marker(fixture: &Fixture, id: i64, epoch: i16) {
+    let marker = EndTxnMarker {
+        result: TransactionResult::Committed,
         producer_id: ProducerId(id),
         producer_epoch: ProducerEpoch(epoch),
         coordinator_epoch: 12,
-        timestamp: house.clock.wall(),
+        timestamp: fixture.clock.wall(),
     };
-    let partition = house.log.partition("orders", 0).expect("it is there");
-    partition.append_marker(&marker, TransactionVersion::V1).expect("it takes it").wait().expect("it is stored");
+    let partition = fixture.log.partition("orders", 0).unwrap();
+    partition.append_marker(&marker, TransactionVersion::V1).unwrap().wait().unwrap();
 }
 
-/// Sends a record of a transaction to partition 0 and waits until it is there.
-fn store(transaction: &Transaction<'_>, topic: &str, value: &str) {
-    let sent = transaction.send(topic, Record::new(value).partition(0)).expect("it takes it");
-    sent.wait().expect("it is stored");
+/// Sends a record to partition 0 and waits for its acknowledgement.
+fn send_and_wait(transaction: &Transaction<'_>, topic: &str, value: &str) {
+    let sent = transaction.send(topic, Record::new(value).partition(0)).unwrap();
+    sent.wait().unwrap();
 }
 
 fn commit_one(producer: &mut TransactionalProducer, value: &str) {
-    let transaction = producer.begin().expect("nothing is open");
-    transaction.send("orders", Record::new(value).partition(0)).expect("it takes it");
-    transaction.commit().expect("it commits");
+    let transaction = producer.begin().unwrap();
+    transaction.send("orders", Record::new(value).partition(0)).unwrap();
+    transaction.commit().unwrap();
 }
 
-/// A marker that was refused as that of an earlier coordinator counted as needless: the commit was answered, and its
-/// records were never seen.
+/// If a marker rejected for a stale coordinator epoch were dropped, the commit would succeed but its records would
+/// never become visible.
 #[test]
-fn a_partition_that_knows_a_later_coordinator_gets_its_markers_all_the_same() {
-    let house = House::new(Durability::Os);
-    let mut producer = house.producer();
-    foreign_marker(&house, producer.producer_id().0, producer.epoch().0);
+fn marker_is_written_despite_higher_coordinator_epoch() {
+    let fixture = Fixture::new(Durability::Os);
+    let mut producer = fixture.producer();
+    append_foreign_marker(&fixture, producer.producer_id().0, producer.epoch().0);
     commit_one(&mut producer, "a");
-    assert_eq!(house.values("orders"), set(&["a"]));
+    assert_eq!(fixture.committed_values("orders"), set(&["a"]));
 }
 
 #[test]
-fn producer_ids_that_partitions_have_from_elsewhere_are_not_given_out() {
-    let house = House::new(Durability::Sync);
-    foreign_marker(&house, 0, 5);
-    let mut producer = house.producer();
+fn producer_ids_found_in_partitions_are_not_allocated() {
+    let fixture = Fixture::new(Durability::Sync);
+    append_foreign_marker(&fixture, 0, 5);
+    let mut producer = fixture.producer();
     assert_eq!(producer.producer_id(), ProducerId(1));
     commit_one(&mut producer, "a");
-    foreign_marker(&house, 4321, 5);
-    foreign_marker(&house, i64::MAX, 5);
+    append_foreign_marker(&fixture, 4321, 5);
+    append_foreign_marker(&fixture, i64::MAX, 5);
     drop(producer);
-    let house = house.crashed(1);
-    let mut producer = house.log.transactional_producer("other").open().expect("it opens");
+    let fixture = fixture.crash_and_reopen(1);
+    let mut producer = fixture.log.transactional_producer("other").open().unwrap();
     assert_eq!(producer.producer_id(), ProducerId(4322));
     commit_one(&mut producer, "b");
-    house.tick_for(Duration::from_millis(100));
-    assert_eq!(house.values("orders"), set(&["a", "b"]));
+    fixture.tick_for(Duration::from_millis(100));
+    assert_eq!(fixture.committed_values("orders"), set(&["a", "b"]));
 }
 
-/// A transaction that is open in a partition that was copied from another log is that log's, until somebody says how the
-/// topic is to be kept.
+/// The transaction belongs to the source log until the imported topic is configured.
 #[test]
-fn an_open_transaction_of_a_topic_that_was_found_is_left_alone_until_it_is_configured() {
-    let directory = tempfile::tempdir().expect("a directory");
+fn imported_open_transaction_is_kept_until_topic_is_configured() {
+    let directory = tempfile::tempdir().unwrap();
     let (from, to) = (directory.path().join("from"), directory.path().join("to"));
-    let open = |path: &Path| Log::builder(path).background(false).open().expect("it opens");
+    let open = |path: &Path| Log::builder(path).background_threads(false).open().unwrap();
     {
         let log = open(&from);
-        log.create_topic("orders", TopicConfig::new()).expect("it is new");
-        let mut producer = log.transactional_producer("theirs").open().expect("it opens");
-        let transaction = producer.begin().expect("nothing is open");
-        transaction.send("orders", Record::new("a")).expect("it takes it").wait().expect("it is stored");
+        log.create_topic("orders", TopicConfig::new()).unwrap();
+        let mut producer = log.transactional_producer("theirs").open().unwrap();
+        let transaction = producer.begin().unwrap();
+        transaction.send("orders", Record::new("a")).unwrap().wait().unwrap();
         std::mem::forget(transaction);
-        log.close().expect("it closes");
+        log.close().unwrap();
         let log = open(&to);
-        drop(log.transactional_producer("ours").open().expect("it opens"));
-        log.close().expect("it closes");
+        drop(log.transactional_producer("ours").open().unwrap());
+        log.close().unwrap();
     }
-    std::fs::create_dir(to.join("orders-0")).expect("its name is free");
-    for file in std::fs::read_dir(from.join("orders-0")).expect("it is there") {
-        let file = file.expect("it is listed");
-        std::fs::copy(file.path(), to.join("orders-0").join(file.file_name())).expect("there is room");
+    std::fs::create_dir(to.join("orders-0")).unwrap();
+    for file in std::fs::read_dir(from.join("orders-0")).unwrap() {
+        let file = file.unwrap();
+        std::fs::copy(file.path(), to.join("orders-0").join(file.file_name())).unwrap();
     }
     let is_open = |log: &Log| {
-        let partition = log.partition("orders", 0).expect("it is there");
-        partition.sync().expect("the disk is well");
-        partition.last_stable() < partition.end()
+        let partition = log.partition("orders", 0).unwrap();
+        partition.sync().unwrap();
+        partition.last_stable_offset() < partition.log_end_offset()
     };
     let log = open(&to);
     assert!(is_open(&log));
-    log.set_topic_config("orders", TopicConfig::new()).expect("it may be");
-    log.close().expect("it closes");
+    log.set_topic_config("orders", TopicConfig::new()).unwrap();
+    log.close().unwrap();
     let log = open(&to);
     assert!(!is_open(&log));
-    log.close().expect("it closes");
+    log.close().unwrap();
 }
 
-/// The owner of a transaction that took too long was told, again and again, that it had ended the other way.
+/// The producer must be able to start a new transaction instead of getting the same error forever.
 #[test]
-fn who_took_too_long_goes_on_also_where_the_coordinator_was_read_anew() {
-    let house = House::new(Durability::Sync);
-    let mut producer = house.producer();
-    let transaction = producer.begin().expect("nothing is open");
-    store(&transaction, "orders", "slow");
-    house.tick_for(Duration::from_secs(61));
-    house.tick_for(Duration::from_secs(1));
-    house.storage.fail_when(|operation| {
-        let is_it = operation.path.to_string_lossy().contains("__transaction_state");
-        (is_it && operation.kind == OperationKind::Write).then_some(Fault::NoSpace)
+fn timed_out_producer_continues_after_coordinator_reload() {
+    let fixture = Fixture::new(Durability::Sync);
+    let mut producer = fixture.producer();
+    let transaction = producer.begin().unwrap();
+    send_and_wait(&transaction, "orders", "slow");
+    fixture.tick_for(Duration::from_secs(61));
+    fixture.tick_for(Duration::from_secs(1));
+    fixture.storage.fail_when(|operation| {
+        let is_target = operation.path.to_string_lossy().contains("__transaction_state");
+        (is_target && operation.kind == OperationKind::Write).then_some(Fault::NoSpace)
     });
-    house.log.transactional_producer("billing").open().expect_err("the disk is full");
-    house.storage.clear_faults();
-    let refused = transaction.commit();
-    assert!(matches!(refused, Err(Error::TransactionAborted)), "{refused:?}");
+    fixture.log.transactional_producer("billing").open().unwrap_err();
+    fixture.storage.clear_faults();
+    let result = transaction.commit();
+    assert!(matches!(result, Err(Error::TransactionAborted)), "{result:?}");
     commit_one(&mut producer, "next");
-    house.tick_for(Duration::from_millis(100));
-    assert_eq!(house.values("orders"), set(&["next"]));
+    fixture.tick_for(Duration::from_millis(100));
+    assert_eq!(fixture.committed_values("orders"), set(&["next"]));
 }
 
-/// Of each id the last record stays, and that is all that a coordinator needs: who has the id, with which epoch, and what
-/// was decided and has not ended.
+/// The latest record for each transactional id holds its producer id, epoch and any prepared transaction, which is all
+/// that the coordinator needs.
 #[test]
-fn what_coordinators_wrote_may_be_compacted() {
-    let own = "__transaction_state";
-    let house = House::new(Durability::Sync);
-    let ids: Vec<String> = (0..12).map(|number| format!("id-{number}")).collect();
-    let open = |house: &House, id: &String| house.log.transactional_producer(id).open().expect("it opens");
-    let mut producers: Vec<_> = ids.iter().map(|id| open(&house, id)).collect();
+fn transaction_state_survives_compaction() {
+    let state_topic = "__transaction_state";
+    let fixture = Fixture::new(Durability::Sync);
+    let ids: Vec<String> = (0..12).map(|index| format!("id-{index}")).collect();
+    let open = |fixture: &Fixture, id: &String| fixture.log.transactional_producer(id).open().unwrap();
+    let mut producers: Vec<_> = ids.iter().map(|id| open(&fixture, id)).collect();
     let mut expected = BTreeSet::new();
     for round in 0..10 {
         for (id, producer) in ids.iter().zip(&mut producers) {
@@ -588,90 +602,97 @@ fn what_coordinators_wrote_may_be_compacted() {
             expected.insert(value);
         }
     }
-    // Decided, and its marker is not written before the log is opened again.
-    let other = house.log.partition("invoices", 0).expect("it is there");
-    let prepared = producers[0].begin().expect("nothing is open");
-    prepared.send("invoices", Record::new("late").partition(0)).expect("it takes it").wait().expect("it is stored");
-    house.storage.fail_when(|operation| {
-        let is_it = operation.path.to_string_lossy().contains("invoices-0");
-        (is_it && operation.kind == OperationKind::Sync).then_some(Fault::Io)
+    // Prepare a commit whose marker cannot be written until the log is reopened.
+    let invoices = fixture.log.partition("invoices", 0).unwrap();
+    let prepared = producers[0].begin().unwrap();
+    prepared.send("invoices", Record::new("late").partition(0)).unwrap().wait().unwrap();
+    fixture.storage.fail_when(|operation| {
+        let is_target = operation.path.to_string_lossy().contains("invoices-0");
+        (is_target && operation.kind == OperationKind::Sync).then_some(Fault::Io)
     });
     let mut batch = taffrail::BatchBuilder::new();
-    batch.push(&Record::new("plain")).expect("it is small");
-    other.append(&mut batch).and_then(taffrail::Appended::wait).expect_err("it is not synced");
-    house.storage.clear_faults();
-    prepared.commit().expect("it is decided");
+    batch.push(&Record::new("plain")).unwrap();
+    invoices.append(&mut batch).and_then(taffrail::AppendInfo::wait).unwrap_err();
+    fixture.storage.clear_faults();
+    prepared.commit().unwrap();
     let mut dropped = 0;
-    for number in 0..50 {
-        house.log.partition(own, number).expect("it is there").roll().expect("rolled");
-        dropped += house.log.compact(own, number).expect("compacted").records_dropped;
+    for index in 0..50 {
+        fixture.log.partition(state_topic, index).unwrap().roll().unwrap();
+        dropped += fixture.log.compact(state_topic, index).unwrap().records_dropped;
     }
-    assert!(dropped > 300, "{dropped} records went");
+    assert!(dropped > 300, "only {dropped} records were removed");
     let identities: Vec<_> = producers.iter().map(|producer| (producer.producer_id(), producer.epoch())).collect();
     drop(producers);
-    let house = house.crashed(7);
-    house.tick_for(Duration::from_secs(1));
-    assert!(house.values("invoices").contains("late"), "what was prepared is ended");
+    let fixture = fixture.crash_and_reopen(7);
+    fixture.tick_for(Duration::from_secs(1));
+    assert!(fixture.committed_values("invoices").contains("late"), "the prepared transaction must complete");
     for (id, before) in ids.iter().zip(identities) {
-        let mut producer = open(&house, id);
-        let now = (producer.producer_id(), producer.epoch());
-        assert!(now.0 == before.0 && now.1 > before.1, "{id}: {before:?}, then {now:?}");
+        let mut producer = open(&fixture, id);
+        let after = (producer.producer_id(), producer.epoch());
+        assert!(after.0 == before.0 && after.1 > before.1, "{id}: {before:?}, then {after:?}");
         commit_one(&mut producer, id);
         expected.insert(id.clone());
     }
-    house.tick_for(Duration::from_millis(100));
-    assert_eq!(house.values("orders"), expected);
+    fixture.tick_for(Duration::from_millis(100));
+    assert_eq!(fixture.committed_values("orders"), expected);
 }
 
-/// A seeded sequence of transactions over two topics, and the power goes at some operation: what was committed is there
-/// in both topics, what was aborted is in none, and the last one, which nobody was told of, is in both or in none.
+/// Runs random transactions across two topics until a power loss. Committed transactions must be visible in both topics
+/// and aborted ones in neither. An unacknowledged commit may go either way.
 #[test]
-fn the_loss_of_power_takes_no_half_of_a_transaction() {
+fn transactions_are_atomic_across_power_loss() {
     for seed in support::seeds() {
         let mut random = Random(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1);
-        let house = House::new(Durability::Sync);
-        let mut producer = house.producer();
-        let begun = house.storage.operations();
-        house.storage.crash_at(begun + random.below(300));
+        let fixture = Fixture::new(Durability::Sync);
+        let mut producer = fixture.producer();
+        let first_operation = fixture.storage.operation_count();
+        fixture.storage.crash_at(first_operation + random.below(300));
         let mut committed = BTreeSet::new();
         let mut in_doubt = None;
-        for number in 0..40 {
-            let value = format!("{number}");
+        for index in 0..40 {
+            let value = format!("{index}");
             let commits = random.below(3) > 0;
             let Ok(transaction) = producer.begin() else { break };
             let partitions = [random.below(2), random.below(2)];
             let sent = ["orders", "invoices"].iter().zip(partitions).try_for_each(|(topic, partition)| {
-                let partition = u32::try_from(partition).expect("it is small");
+                let partition = u32::try_from(partition).unwrap();
                 transaction.send(topic, Record::new(&value).partition(partition)).map(drop)
             });
-            let ended = sent.and_then(|()| if commits { transaction.commit() } else { transaction.abort() });
-            match (ended, commits) {
+            let result = sent.and_then(|()| if commits { transaction.commit() } else { transaction.abort() });
+            match (result, commits) {
                 (Ok(()), true) => drop(committed.insert(value)),
                 (Err(_), true) => in_doubt = Some(value),
                 (_, false) => {}
             }
-            if house.storage.has_lost_power() {
+            if fixture.storage.has_lost_power() {
                 break;
             }
-            house.clock.advance(Duration::from_millis(1 + random.below(7)));
-            house.log.tick();
+            fixture.clock.advance(Duration::from_millis(1 + random.below(7)));
+            fixture.log.tick();
         }
         drop(producer);
-        let house = house.crashed(seed);
-        let again = house.producer();
-        house.tick_for(Duration::from_secs(1));
-        let (orders, invoices) = (house.values("orders"), house.values("invoices"));
-        assert_eq!(orders, invoices, "seed {seed}: a half of a transaction");
-        let mut with_doubt = committed.clone();
-        with_doubt.extend(in_doubt);
-        assert!(orders == committed || orders == with_doubt, "seed {seed}: {orders:?}, {committed:?} were committed");
+        let fixture = fixture.crash_and_reopen(seed);
+        let new_producer = fixture.producer();
+        fixture.tick_for(Duration::from_secs(1));
+        let (orders, invoices) = (fixture.committed_values("orders"), fixture.committed_values("invoices"));
+        assert_eq!(orders, invoices, "seed {seed}: a transaction is partially visible");
+        let mut with_in_doubt = committed.clone();
+        with_in_doubt.extend(in_doubt);
+        assert!(
+            orders == committed || orders == with_in_doubt,
+            "seed {seed}: {orders:?}, {committed:?} were committed"
+        );
         for topic in ["orders", "invoices"] {
-            for number in 0..2 {
-                let partition = house.log.partition(topic, number).expect("it is there");
-                assert_eq!(partition.last_stable(), partition.end(), "seed {seed}: {topic}-{number} hangs");
+            for index in 0..2 {
+                let partition = fixture.log.partition(topic, index).unwrap();
+                assert_eq!(
+                    partition.last_stable_offset(),
+                    partition.log_end_offset(),
+                    "seed {seed}: hanging transaction in {topic}-{index}"
+                );
             }
         }
-        drop(again);
+        drop(new_producer);
     }
 }
 

@@ -1,21 +1,21 @@
-//! Room for a batch takes memory only as records fill it.
+//! Tests that the unused capacity of a `BatchBuilder` does not become resident memory.
 #![cfg(target_os = "linux")]
 
 use taffrail::{BatchBuilder, Record};
 
 fn resident_bytes() -> usize {
-    let status = std::fs::read_to_string("/proc/self/status").expect("Linux has it");
-    let line = status.lines().find(|line| line.starts_with("VmRSS:")).expect("it is told");
+    let status = std::fs::read_to_string("/proc/self/status").unwrap();
+    let line = status.lines().find(|line| line.starts_with("VmRSS:")).unwrap();
     let kib = line.split_whitespace().nth(1).and_then(|number| number.parse::<usize>().ok());
-    kib.expect("a number of KiB") << 10
+    kib.unwrap() << 10
 }
 
 #[test]
-fn room_for_much_costs_little() {
+fn unused_batch_capacity_is_not_resident() {
     let before = resident_bytes();
     let mut builder = BatchBuilder::with_capacity(1 << 30);
-    builder.push(&Record::new("a")).expect("it has room");
-    assert_eq!(builder.encode().expect("one record").len(), builder.size_bytes());
-    let taken = resident_bytes().saturating_sub(before);
-    assert!(taken < 16 << 20, "{taken} bytes");
+    builder.push(&Record::new("a")).unwrap();
+    assert_eq!(builder.encode().unwrap().len(), builder.size_bytes());
+    let growth = resident_bytes().saturating_sub(before);
+    assert!(growth < 16 << 20, "{growth} bytes");
 }

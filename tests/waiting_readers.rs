@@ -1,79 +1,80 @@
-//! A reader that waits takes no lock that a writer holds over the disk's work. It once took the writer's lock to begin its
-//! wait: while a roll synced for two seconds, a wait of at most ten milliseconds took two seconds.
+//! Tests that a waiting reader takes no lock that the writer holds during I/O. Otherwise a slow sync would make it
+//! overrun its `max_wait`.
 
-#[path = "support/hooked.rs"]
-mod hooked;
+#[path = "support/hooked_storage.rs"]
+mod hooked_storage;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use hooked::{At, Hooked};
+use hooked_storage::{HookPoint, HookedStorage};
 use taffrail::{
-    BatchBuilder, Durability, LeaderEpoch, MemoryStorage, Offset, Partition, PartitionConfig, ReadOptions, Record, UpTo,
+    BatchBuilder, Durability, LeaderEpoch, MemoryStorage, Offset, Partition, PartitionConfig, ReadLimit, ReadOptions,
+    Record,
 };
 
 fn append(partition: &Partition) {
     let mut batch = BatchBuilder::new();
-    batch.push(&Record::new("v")).expect("small");
-    partition.append(&mut batch).expect("taken").wait().expect("stored");
+    batch.push(&Record::new("v")).unwrap();
+    partition.append(&mut batch).unwrap().wait().unwrap();
 }
 
 #[test]
-fn a_wait_ends_in_time_while_a_roll_syncs() {
-    let slow = Arc::new(AtomicBool::new(false));
-    let slows = Arc::clone(&slow);
-    let storage = Hooked::new(MemoryStorage::new(1).shared());
-    storage.set(At::Sync, move |_| {
-        let begun = Instant::now();
-        while slows.load(Ordering::Relaxed) && begun.elapsed() < Duration::from_secs(20) {
+fn read_times_out_while_roll_is_syncing() {
+    let stall_syncs = Arc::new(AtomicBool::new(false));
+    let is_stalled = Arc::clone(&stall_syncs);
+    let storage = HookedStorage::new(MemoryStorage::new(1).shared());
+    storage.set_hook(HookPoint::BeforeSync, move |_| {
+        let started = Instant::now();
+        while is_stalled.load(Ordering::Relaxed) && started.elapsed() < Duration::from_secs(20) {
             std::thread::sleep(Duration::from_millis(1));
         }
         Ok(())
     });
     let config = PartitionConfig::new().durability(Durability::Sync);
-    let partition = Partition::builder("data/wal-0").config(config).storage(storage.shared()).open().expect("opens");
+    let partition = Partition::builder("data/wal-0").config(config).storage(storage.shared()).open().unwrap();
     append(&partition);
-    slow.store(true, Ordering::Relaxed);
-    let rolling = partition.clone();
-    let roll = std::thread::spawn(move || rolling.roll());
+    stall_syncs.store(true, Ordering::Relaxed);
+    let handle = partition.clone();
+    let roll = std::thread::spawn(move || handle.roll());
     std::thread::sleep(Duration::from_millis(100));
 
-    let begun = Instant::now();
+    let started = Instant::now();
     let options = ReadOptions::new().max_wait(Duration::from_millis(10));
-    assert!(partition.read(Offset(1), options).expect("in the log").is_empty());
-    assert!(begun.elapsed() < Duration::from_secs(5), "a wait of 10 ms took {:?}", begun.elapsed());
+    assert!(partition.read(Offset(1), options).unwrap().is_empty());
+    assert!(started.elapsed() < Duration::from_secs(5), "a wait of 10 ms took {:?}", started.elapsed());
     let _ = partition.stats();
-    assert_eq!(partition.epoch_end(LeaderEpoch(0)), Some((LeaderEpoch(0), Offset(1))));
-    assert!(begun.elapsed() < Duration::from_secs(5), "the figures took {:?}", begun.elapsed());
-    assert!(!roll.is_finished(), "the roll was to sync all the while");
-    slow.store(false, Ordering::Relaxed);
-    roll.join().expect("no panic").expect("rolled");
+    assert_eq!(partition.end_offset_for_epoch(LeaderEpoch(0)), Some((LeaderEpoch(0), Offset(1))));
+    assert!(started.elapsed() < Duration::from_secs(5), "reading the statistics took {:?}", started.elapsed());
+    assert!(!roll.is_finished(), "the roll should still be blocked in its sync");
+    stall_syncs.store(false, Ordering::Relaxed);
+    roll.join().unwrap().unwrap();
 }
 
-/// Whoever begins to wait while the writer is at work is woken by what it appends, at once.
+/// A reader that starts to wait during an append must still be woken by that append.
 #[test]
-fn no_append_is_missed() {
+fn waiting_reader_misses_no_wakeup() {
     for durability in [Durability::Os, Durability::Sync] {
         let config = PartitionConfig::new().durability(durability).segment_bytes(4096);
         let storage = MemoryStorage::new(1).shared();
-        let partition = Partition::builder("data/wal-0").config(config).storage(storage).open().expect("opens");
-        let writing = partition.clone();
+        let partition = Partition::builder("data/wal-0").config(config).storage(storage).open().unwrap();
+        let handle = partition.clone();
         let writer = std::thread::spawn(move || {
-            for number in 0..2_000 {
-                append(&writing);
-                if number % 64 == 0 {
+            for index in 0..2_000 {
+                append(&handle);
+                if index % 64 == 0 {
                     std::thread::sleep(Duration::from_millis(1));
                 }
             }
         });
-        let options = ReadOptions::new().up_to(UpTo::HighWatermark).max_bytes(1).max_wait(Duration::from_secs(30));
-        let begun = Instant::now();
-        let mut at = Offset(0);
-        while at < Offset(2_000) {
-            at = partition.read(at, options).expect("in the log").next_offset();
+        let options = ReadOptions::new().up_to(ReadLimit::HighWatermark).max_bytes(1).max_wait(Duration::from_secs(30));
+        let started = Instant::now();
+        let mut offset = Offset(0);
+        while offset < Offset(2_000) {
+            offset = partition.read(offset, options).unwrap().next_offset();
         }
-        assert!(begun.elapsed() < Duration::from_secs(25), "somebody was not woken: {:?}", begun.elapsed());
-        writer.join().expect("no panic");
+        assert!(started.elapsed() < Duration::from_secs(25), "the reader missed a wakeup: {:?}", started.elapsed());
+        writer.join().unwrap();
     }
 }

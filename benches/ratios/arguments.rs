@@ -1,21 +1,20 @@
-//! What the command line says. Arguments that cargo adds for harnesses (`--bench`) are passed over.
+//! Command-line parsing. The `--bench` flag that cargo adds is ignored.
 
 use std::time::{Duration, Instant};
 
-/// After this long a quick run hurries: on a busy disk each row gets a single round.
-const HURRY: Duration = Duration::from_secs(20);
+/// After this long, a quick run allows a single round per row, so that it finishes on a busy disk.
+const QUICK_RUN_BUDGET: Duration = Duration::from_secs(20);
 
-/// How to run.
-#[expect(clippy::struct_excessive_bools, reason = "flags of a command line")]
+#[expect(clippy::struct_excessive_bools, reason = "independent command-line flags")]
 #[derive(Debug)]
 pub(crate) struct Arguments {
-    /// Fewer and smaller rounds: all rows in under 40 s.
+    /// Runs fewer and smaller rounds, to finish in under 40 s.
     pub(crate) quick: bool,
-    /// The raw loop on both sides.
+    /// Compares the baseline with itself, to measure noise.
     pub(crate) noise: bool,
-    /// The raw loops of all synced rows write into files that were filled with zeros from the start.
+    /// Fully preallocates the files of the synced baselines.
     pub(crate) filled: bool,
-    /// Printed as a table in Markdown.
+    /// Prints a Markdown table.
     pub(crate) markdown: bool,
     started: Instant,
     /// The rows to run; empty for all.
@@ -23,7 +22,7 @@ pub(crate) struct Arguments {
 }
 
 impl Arguments {
-    /// Reads the arguments behind the program's name.
+    /// Parses the arguments after the program name.
     pub(crate) fn parse(mut arguments: impl Iterator<Item = String>) -> Result<Self, String> {
         let mut parsed = Self {
             quick: false,
@@ -40,10 +39,10 @@ impl Arguments {
                 "--noise" => parsed.noise = true,
                 "--markdown" => parsed.markdown = true,
                 "--filled" => parsed.filled = true,
-                "--row" => parsed.rows.push(arguments.next().ok_or("--row needs the name of a row")?),
+                "--row" => parsed.rows.push(arguments.next().ok_or("--row requires a row name")?),
                 other => {
                     return Err(format!(
-                        "{other} is not known: --quick, --noise, --filled, --markdown and --row NAME are"
+                        "unknown argument {other}; expected --quick, --noise, --filled, --markdown or --row NAME"
                     ));
                 }
             }
@@ -51,18 +50,16 @@ impl Arguments {
         Ok(parsed)
     }
 
-    /// How many rounds a row gets at least, whatever they take.
-    pub(crate) fn rounds_least(&self) -> usize {
-        if self.quick && self.started.elapsed() > HURRY { 1 } else { 3 }
+    /// Returns the minimum number of rounds per row, regardless of their duration.
+    pub(crate) fn min_rounds(&self) -> usize {
+        if self.quick && self.started.elapsed() > QUICK_RUN_BUDGET { 1 } else { 3 }
     }
 
-    /// Whether the row of this name is to run.
-    pub(crate) fn wants(&self, name: &str) -> bool {
+    pub(crate) fn is_selected(&self, name: &str) -> bool {
         self.rows.is_empty() || self.rows.iter().any(|row| row == name)
     }
 
-    /// `full`, or `quick` in quick mode.
-    pub(crate) fn choose<T>(&self, full: T, quick: T) -> T {
+    pub(crate) fn full_or_quick<T>(&self, full: T, quick: T) -> T {
         if self.quick { quick } else { full }
     }
 }

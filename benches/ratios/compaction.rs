@@ -1,9 +1,9 @@
-//! Compaction beside a raw loop that reads a file of as many bytes, sums them (CRC-32C), writes those that stay to a
-//! fresh file, and syncs it.
+//! Compares compaction with a baseline that reads a file of the same size, checksums it (CRC-32C), writes half of it to
+//! a new file, and syncs.
 //!
-//! Records have values of 1 KiB and keys of 16 bytes; every key comes twice, so half of the records go. What counts is
-//! bytes of log that are read. Ours reads those that stay twice, once for the keys, and removes the old files within its
-//! time, which the raw loop does not; the log is made anew outside of the time.
+//! Records have 16-byte keys and 1 KiB values. Each key occurs twice, so half of the records are removed. Throughput is
+//! measured in input bytes. Unlike the baseline, compaction reads the retained records twice and deletes the old files
+//! while timed. Recreating the log is not timed.
 
 use std::fs::{self, File};
 use std::io::Write as _;
@@ -14,83 +14,86 @@ use std::time::Instant;
 use std::hint::black_box;
 
 use taffrail::{
-    BatchBuilder, Cleanup, Clock as _, Compaction, Durability, Partition, PartitionConfig, Record, SystemClock,
+    BatchBuilder, CleanupPolicy, Clock as _, CompactionReport, Durability, Partition, PartitionConfig, Record,
+    SystemClock,
 };
 
-use crate::measure::Side;
+use crate::data::RecordSource;
+use crate::measure::Workload;
 use crate::raw::crc;
-use crate::work::Source;
 
-/// The row.
+/// The name of the row.
 pub(crate) const NAME: &str = "compact 1 KiB";
 const RECORD_BYTES: usize = 1024;
 const BLOCK_BYTES: usize = 1 << 20;
 const CONFIG: PartitionConfig =
-    PartitionConfig::new().durability(Durability::Os).cleanup(Cleanup::Compact).segment_bytes(1 << 30);
+    PartitionConfig::new().durability(Durability::Os).cleanup_policy(CleanupPolicy::Compact).segment_bytes(1 << 30);
 
-/// Makes the log anew and compacts it; answers its bytes too, and what the last compaction said.
-pub(crate) fn ours(directory: &Path, records: usize) -> (u64, Side) {
+/// Returns the log size in bytes, and a workload that recreates and compacts the log.
+pub(crate) fn subject(directory: &Path, records: usize) -> (u64, Workload) {
     let path = directory.join("compacted-0");
-    let log = made(&path, records).stats().bytes;
-    let side = move || {
+    let log_bytes = create_partition(&path, records).stats().bytes;
+    let workload = move || {
         let _ = fs::remove_dir_all(&path);
-        let partition = made(&path, records);
+        let partition = create_partition(&path, records);
         let started = Instant::now();
-        let done: Compaction = partition.compact_all(SystemClock.now()).expect("it is compacted");
-        let time = started.elapsed();
-        assert_eq!(done.records_dropped as usize, records / 2);
-        time
+        let report: CompactionReport =
+            partition.compact_all(SystemClock.now()).expect("failed to compact the partition");
+        let elapsed = started.elapsed();
+        assert_eq!(report.records_dropped as usize, records / 2);
+        elapsed
     };
-    (log, Box::new(side))
+    (log_bytes, Box::new(workload))
 }
 
-/// How many bytes of memory the map takes for each key.
+/// Returns the offset map's memory use per key, in bytes.
 pub(crate) fn bytes_per_key(records: usize) -> f64 {
-    let directory = tempfile::TempDir::new().expect("a temporary directory can be made");
-    let partition = made(&directory.path().join("keys-0"), records);
-    let done = partition.compact_all(SystemClock.now()).expect("it is compacted");
-    done.map_bytes as f64 / done.keys as f64
+    let directory = tempfile::TempDir::new().expect("failed to create a temporary directory");
+    let partition = create_partition(&directory.path().join("keys-0"), records);
+    let report = partition.compact_all(SystemClock.now()).expect("failed to compact the partition");
+    report.map_bytes as f64 / report.keys as f64
 }
 
-fn made(path: &Path, records: usize) -> Partition {
-    let partition = Partition::open(path, CONFIG).expect("a new directory opens");
-    let mut source = Source::new(RECORD_BYTES);
+fn create_partition(path: &Path, records: usize) -> Partition {
+    let partition = Partition::open(path, CONFIG).expect("failed to open the partition");
+    let mut source = RecordSource::new(RECORD_BYTES);
     let mut batch = BatchBuilder::new();
-    for number in 0..records {
-        let key = format!("{:016}", number % (records / 2));
-        batch.push(&Record::new(source.record()).key(&key)).expect("the record fits");
-        if batch.len() == 100 || number + 1 == records {
-            let _not_waited_for = partition.append(&mut batch).expect("the partition takes the batch");
+    for index in 0..records {
+        let key = format!("{:016}", index % (records / 2));
+        batch.push(&Record::new(source.next_record()).key(&key)).expect("failed to add a record");
+        if batch.len() == 100 || index + 1 == records {
+            let _append = partition.append(&mut batch).expect("failed to append a batch");
         }
     }
-    partition.roll().expect("it rolls");
-    partition.sync().expect("it is synced");
+    partition.roll().expect("failed to roll the segment");
+    partition.sync().expect("failed to sync the partition");
     partition
 }
 
-/// Reads a file of `bytes`, sums it, writes every other block of it to a fresh one, and syncs that.
-pub(crate) fn raw(directory: &Path, bytes: u64) -> Side {
+/// Reads and checksums a file of `bytes` bytes, writes every other block to a new file, and syncs it.
+pub(crate) fn baseline(directory: &Path, bytes: u64) -> Workload {
     let (from, to) = (directory.join("raw-from"), directory.join("raw-to"));
-    let blocks = usize::try_from(bytes).expect("it fits").div_ceil(BLOCK_BYTES);
-    let mut file = File::create_new(&from).expect("the file is new");
-    for number in 0..blocks {
-        file.write_all(&vec![u8::try_from(number % 251).expect("small"); BLOCK_BYTES]).expect("it is written");
+    let blocks = usize::try_from(bytes).expect("value out of range").div_ceil(BLOCK_BYTES);
+    let mut file = File::create_new(&from).expect("failed to create the file");
+    for index in 0..blocks {
+        file.write_all(&vec![u8::try_from(index % 251).expect("value out of range"); BLOCK_BYTES])
+            .expect("failed to write the file");
     }
-    file.sync_all().expect("it is synced");
+    file.sync_all().expect("failed to sync the file");
     let mut buffer = vec![0; BLOCK_BYTES];
     Box::new(move || {
         let _ = fs::remove_file(&to);
         let started = Instant::now();
-        let file = File::open(&from).expect("it is there");
-        let mut out = File::create_new(&to).expect("the file is new");
-        for number in 0..blocks {
-            file.read_exact_at(&mut buffer, (number * BLOCK_BYTES) as u64).expect("it is readable");
+        let file = File::open(&from).expect("failed to open the file");
+        let mut out = File::create_new(&to).expect("failed to create the file");
+        for index in 0..blocks {
+            file.read_exact_at(&mut buffer, (index * BLOCK_BYTES) as u64).expect("failed to read the file");
             black_box(crc(&buffer));
-            if number % 2 == 1 {
-                out.write_all(&buffer).expect("it is written");
+            if index % 2 == 1 {
+                out.write_all(&buffer).expect("failed to write the file");
             }
         }
-        out.sync_data().expect("it is synced");
+        out.sync_data().expect("failed to sync the file");
         started.elapsed()
     })
 }

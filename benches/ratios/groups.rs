@@ -1,9 +1,9 @@
-//! Rows of groups, through a [`Log`] with its threads.
+//! Consumer group workloads, on a [`Log`] with background threads.
 //!
-//! * Reading through a group, one member, beside readers of the same partitions.
-//! * Commits, each waited for and synced: of one member beside the raw loop that writes and syncs one record of the same
-//!   size into a window that was filled and synced before; of 32 threads that share one group beside 32 threads that share
-//!   a raw file; and such as nobody waits for, beside the raw loop of one thread.
+//! - Reading as the only member of a group is compared with a plain reader.
+//! - Synchronous commits are compared with synced writes of the same size to a preallocated file. With 32 threads, they
+//!   share one group or one file.
+//! - Asynchronous commits are compared with single-threaded synced writes.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -12,122 +12,121 @@ use std::time::{Duration, Instant};
 
 use taffrail::{Consumer, Durability, Log, Offset, Record, TopicConfig};
 
-use crate::measure::Side;
-use crate::raw_sync::together;
-use crate::work::{Source, touch};
+use crate::data::{RecordSource, touch};
+use crate::measure::Workload;
+use crate::raw_sync::time_concurrently;
 
 const TOPIC: &str = "events";
 const GROUP: &str = "bench";
 const PARTITIONS: u32 = 8;
-/// What the record of a position has here, beside the framing of a batch of one record.
+/// The size of an offset commit record, excluding batch framing.
 pub(crate) const COMMIT_BYTES: usize = 56;
 
-/// Who reads.
 #[derive(Clone, Copy)]
-pub(crate) enum By {
-    Group,
+pub(crate) enum ClientKind {
+    Consumer,
     Reader,
 }
 
-/// Fills a topic to read: 1 KiB records over all partitions.
-pub(crate) fn topic_to_read(directory: &Path, records: usize) -> Log {
-    let log = Log::open(directory.join("log")).expect("a new directory opens");
+/// Creates a topic with 1 KiB records spread over all partitions.
+pub(crate) fn create_filled_log(directory: &Path, records: usize) -> Log {
+    let log = Log::open(directory.join("log")).expect("failed to open the log");
     let config = TopicConfig::new().partitions(PARTITIONS).durability(Durability::Os);
-    log.create_topic(TOPIC, config).expect("the topic is new");
-    let producer = log.producer().open().expect("it opens");
-    let mut source = Source::new(1024);
-    for number in 0..records {
-        let partition = u32::try_from(number / 100).unwrap_or(0) % PARTITIONS;
-        producer.send(TOPIC, Record::new(source.record()).partition(partition)).expect("it is taken");
+    log.create_topic(TOPIC, config).expect("failed to create the topic");
+    let producer = log.producer().open().expect("failed to open the producer");
+    let mut source = RecordSource::new(1024);
+    for index in 0..records {
+        let partition = u32::try_from(index / 100).unwrap_or(0) % PARTITIONS;
+        producer.send(TOPIC, Record::new(source.next_record()).partition(partition)).expect("failed to send a record");
     }
-    producer.close().expect("everything is appended");
+    producer.close().expect("failed to close the producer");
     log
 }
 
-/// Reads all of it, and touches every byte.
-pub(crate) fn read(log: Log, records: usize, by: By) -> Side {
+/// Reads all records and touches every value byte.
+pub(crate) fn read(log: Log, records: usize, client: ClientKind) -> Workload {
     let mut rounds = 0;
     Box::new(move || {
         rounds += 1;
-        match by {
-            By::Group => {
+        match client {
+            ClientKind::Consumer => {
                 let consumer = log.consumer(format!("{GROUP}-{rounds}")).subscribe([TOPIC]).open();
-                let mut consumer = consumer.expect("it opens");
-                // Joining is no part of it.
+                let mut consumer = consumer.expect("failed to open the consumer");
+                // The first poll joins the group and is not timed.
                 let (mut count, mut sum) = (0, 0);
-                take(&consumer.poll(Duration::from_secs(10)).expect("it reads"), &mut count, &mut sum);
-                let (first, started) = (count, Instant::now());
+                consume(&consumer.poll(Duration::from_secs(10)).expect("failed to poll"), &mut count, &mut sum);
+                let (untimed, started) = (count, Instant::now());
                 while count < records {
-                    take(&consumer.poll(Duration::from_secs(10)).expect("it reads"), &mut count, &mut sum);
+                    consume(&consumer.poll(Duration::from_secs(10)).expect("failed to poll"), &mut count, &mut sum);
                 }
-                let time = started.elapsed();
+                let elapsed = started.elapsed();
                 std::hint::black_box(sum);
-                consumer.close().expect("it leaves");
-                time.mul_f64(records as f64 / (records - first) as f64)
+                consumer.close().expect("failed to close the consumer");
+                elapsed.mul_f64(records as f64 / (records - untimed) as f64)
             }
-            By::Reader => {
-                let mut reader = log.reader().topics([TOPIC]).open().expect("it opens");
+            ClientKind::Reader => {
+                let mut reader = log.reader().topics([TOPIC]).open().expect("failed to open the reader");
                 let (mut count, mut sum) = (0, 0);
                 let started = Instant::now();
                 while count < records {
-                    take(&reader.poll(Duration::from_secs(10)).expect("it reads"), &mut count, &mut sum);
+                    consume(&reader.poll(Duration::from_secs(10)).expect("failed to poll"), &mut count, &mut sum);
                 }
-                let time = started.elapsed();
+                let elapsed = started.elapsed();
                 std::hint::black_box(sum);
-                time
+                elapsed
             }
         }
     })
 }
 
-fn take(polled: &taffrail::Polled, count: &mut usize, sum: &mut u64) {
-    for record in polled {
+fn consume(records: &taffrail::ConsumerRecords, count: &mut usize, sum: &mut u64) {
+    for record in records {
         *count += 1;
         *sum = sum.wrapping_add(touch(record.value().unwrap_or_default()));
     }
 }
 
-fn log_to_commit(directory: &Path, partitions: u32) -> (PathBuf, Log) {
+fn create_empty_log(directory: &Path, partitions: u32) -> (PathBuf, Log) {
     let path = directory.join("log");
-    let log = Log::open(&path).expect("a new directory opens");
+    let log = Log::open(&path).expect("failed to open the log");
     let config = TopicConfig::new().partitions(partitions).durability(Durability::Os);
-    log.create_topic(TOPIC, config).expect("the topic is new");
+    log.create_topic(TOPIC, config).expect("failed to create the topic");
     (path, log)
 }
 
 fn commit(consumer: &mut Consumer, partition: u32, offset: u64) {
-    let positions = [((TOPIC, partition), Offset(offset))];
-    consumer.commit_offsets(positions).expect("it is stored");
+    let offsets = [((TOPIC, partition), Offset(offset))];
+    consumer.commit_offsets(offsets).expect("failed to commit offsets");
 }
 
-/// One member commits, and waits each time.
-pub(crate) fn commits(directory: &Path, operations: usize) -> Side {
+/// Commits synchronously from one member.
+pub(crate) fn commits(directory: &Path, operations: usize) -> Workload {
     let directory = directory.to_owned();
     Box::new(move || {
-        let (path, log) = log_to_commit(&directory, 1);
-        let mut consumer = log.consumer(GROUP).subscribe([TOPIC]).open().expect("it opens");
-        consumer.poll(Duration::from_millis(1)).expect("it joins");
+        let (path, log) = create_empty_log(&directory, 1);
+        let mut consumer = log.consumer(GROUP).subscribe([TOPIC]).open().expect("failed to open the consumer");
+        consumer.poll(Duration::from_millis(1)).expect("failed to poll");
         commit(&mut consumer, 0, 0);
         let started = Instant::now();
         for offset in 0..operations {
             commit(&mut consumer, 0, offset as u64);
         }
-        let time = started.elapsed();
+        let elapsed = started.elapsed();
         drop((consumer, log));
-        std::fs::remove_dir_all(&path).expect("the log's directory is there");
-        time
+        std::fs::remove_dir_all(&path).expect("failed to remove the directory");
+        elapsed
     })
 }
 
-/// Threads that commit for one group at once, each waiting for its own.
-pub(crate) fn commits_at_once(directory: &Path, threads: usize, operations: usize) -> Side {
+/// Commits synchronously to one group from several threads.
+pub(crate) fn concurrent_commits(directory: &Path, threads: usize, operations: usize) -> Workload {
     let directory = directory.to_owned();
     Box::new(move || {
-        let (path, log) = log_to_commit(&directory, u32::try_from(threads).unwrap_or(1));
-        let time = together(threads, |thread| {
+        let (path, log) = create_empty_log(&directory, u32::try_from(threads).unwrap_or(1));
+        let elapsed = time_concurrently(threads, |thread| {
             let partition = u32::try_from(thread).unwrap_or(0);
             let consumer = log.consumer(GROUP).assign([(TOPIC, partition)]).open();
-            let mut consumer = consumer.expect("it opens");
+            let mut consumer = consumer.expect("failed to open the consumer");
             commit(&mut consumer, partition, 0);
             move || {
                 for offset in 0..operations / threads {
@@ -136,40 +135,40 @@ pub(crate) fn commits_at_once(directory: &Path, threads: usize, operations: usiz
             }
         });
         drop(log);
-        std::fs::remove_dir_all(&path).expect("the log's directory is there");
-        time
+        std::fs::remove_dir_all(&path).expect("failed to remove the directory");
+        elapsed
     })
 }
 
-/// One member commits behind each poll and does not wait; in the end everything is stored.
-pub(crate) fn commits_async(directory: &Path, operations: usize) -> Side {
+/// Commits asynchronously after each poll, until all commits have completed.
+pub(crate) fn commits_async(directory: &Path, operations: usize) -> Workload {
     let directory = directory.to_owned();
     Box::new(move || {
-        let (path, log) = log_to_commit(&directory, 1);
-        let producer = log.producer().open().expect("it opens");
+        let (path, log) = create_empty_log(&directory, 1);
+        let producer = log.producer().open().expect("failed to open the producer");
         for _ in 0..operations {
-            producer.send(TOPIC, Record::new("x")).expect("it is taken");
-            producer.flush().expect("it is appended");
+            producer.send(TOPIC, Record::new("x")).expect("failed to send a record");
+            producer.flush().expect("failed to flush the producer");
         }
         let consumer = log.consumer(GROUP).subscribe([TOPIC]).max_bytes(1).open();
-        let mut consumer = consumer.expect("it opens");
-        let stored = Arc::new(AtomicU64::new(0));
+        let mut consumer = consumer.expect("failed to open the consumer");
+        let completed = Arc::new(AtomicU64::new(0));
         let mut count = 0;
         let started = Instant::now();
-        while stored.load(Ordering::Acquire) < operations as u64 {
-            let wait = if count < operations { Duration::from_secs(10) } else { Duration::from_millis(1) };
-            if !consumer.poll(wait).expect("it reads").is_empty() {
+        while completed.load(Ordering::Acquire) < operations as u64 {
+            let timeout = if count < operations { Duration::from_secs(10) } else { Duration::from_millis(1) };
+            if !consumer.poll(timeout).expect("failed to poll").is_empty() {
                 count += 1;
-                let stored = Arc::clone(&stored);
-                consumer.commit_async(move |outcome| {
-                    outcome.expect("it is stored");
-                    stored.fetch_add(1, Ordering::Release);
+                let completed = Arc::clone(&completed);
+                consumer.commit_async(move |result| {
+                    result.expect("failed to commit offsets");
+                    completed.fetch_add(1, Ordering::Release);
                 });
             }
         }
-        let time = started.elapsed();
+        let elapsed = started.elapsed();
         drop((consumer, producer, log));
-        std::fs::remove_dir_all(&path).expect("the log's directory is there");
-        time
+        std::fs::remove_dir_all(&path).expect("failed to remove the directory");
+        elapsed
     })
 }

@@ -1,10 +1,10 @@
-//! The raw loops of one thread: what a program does that has no log, only a file, and does it well.
+//! Single-threaded baselines that use a plain file efficiently.
 //!
-//! * Append: each record is copied into a buffer, the buffer is summed (CRC-32C) and written in one `write`.
-//!   The buffer has the size of the batch that ours writes, so the bytes and the blocks are the same.
-//! * Scan: the file is mapped, and every byte of it is touched, or it is read with `pread` into one buffer that is
-//!   used again, in blocks of the same size as ours.
-//! * Check: the file is read in blocks of 1 MiB into one buffer, and each is summed.
+//! - Append: copies records into a buffer, checksums it (CRC-32C), and writes it with one `write`. The buffer has the
+//!   size of taffrail's batch.
+//! - Scan: touches every byte of the file, either memory-mapped or read with `pread` into a reused buffer of taffrail's
+//!   read size.
+//! - Checksum: reads the file in 1 MiB blocks and checksums each block.
 
 use std::fs::File;
 use std::hint::black_box;
@@ -15,16 +15,16 @@ use std::time::Instant;
 
 use crc_fast::{CrcAlgorithm, checksum};
 
-use crate::measure::Side;
-use crate::work::{Shape, Source, batch_bytes, touch};
+use crate::data::{AppendParams, RecordSource, batch_bytes, touch};
+use crate::measure::Workload;
 
-/// CRC-32C, by the library that ours uses.
+/// Computes a CRC-32C with the same library as taffrail.
 #[inline]
 pub(crate) fn crc(bytes: &[u8]) -> u64 {
     checksum(CrcAlgorithm::Crc32Iscsi, bytes)
 }
 
-/// What a batch is built in: the records, behind each other, and room for as much framing as ours has.
+/// A buffer for consecutive records, with the size of the equivalent batch including its framing.
 pub(crate) struct Block {
     bytes: Vec<u8>,
     record_bytes: usize,
@@ -35,11 +35,11 @@ impl Block {
         Self { bytes: vec![0; batch_bytes(record_bytes, batch_records)], record_bytes }
     }
 
-    /// Copies as many records as fit, and sums the block.
+    /// Copies in as many records as fit, and checksums the block.
     #[inline]
-    pub(crate) fn fill(&mut self, source: &mut Source) -> &[u8] {
-        for place in self.bytes.chunks_exact_mut(self.record_bytes) {
-            place.copy_from_slice(source.record());
+    pub(crate) fn fill(&mut self, source: &mut RecordSource) -> &[u8] {
+        for slot in self.bytes.chunks_exact_mut(self.record_bytes) {
+            slot.copy_from_slice(source.next_record());
         }
         let sum = crc(&self.bytes[21..]);
         self.bytes[17..21].copy_from_slice(&sum.to_be_bytes()[4..]);
@@ -47,28 +47,28 @@ impl Block {
     }
 }
 
-/// Appends to a fresh file, which is removed outside of the time that counts.
-pub(crate) fn append(directory: PathBuf, shape: Shape) -> Side {
-    let mut source = Source::new(shape.record_bytes);
-    let mut block = Block::new(shape.record_bytes, shape.batch_records);
+/// Appends to a new file. Removing the file is not timed.
+pub(crate) fn append(directory: PathBuf, params: AppendParams) -> Workload {
+    let mut source = RecordSource::new(params.record_bytes);
+    let mut block = Block::new(params.record_bytes, params.batch_records);
     Box::new(move || {
         let path = directory.join("raw");
-        let mut file = File::create_new(&path).expect("the file is new");
+        let mut file = File::create_new(&path).expect("failed to create the file");
         let started = Instant::now();
-        for _ in 0..shape.batches {
-            file.write_all(block.fill(&mut source)).expect("the file takes the block");
+        for _ in 0..params.batches {
+            file.write_all(block.fill(&mut source)).expect("failed to write the file");
         }
-        let time = started.elapsed();
-        std::fs::remove_file(&path).expect("the file is there");
-        time
+        let elapsed = started.elapsed();
+        std::fs::remove_file(&path).expect("failed to remove the file");
+        elapsed
     })
 }
 
-/// Touches every byte of the mapped file. The map is made once and warmed up by the first call.
-pub(crate) fn scan_mapped(path: &Path) -> Side {
-    let file = File::open(path).expect("the file is there");
-    // SAFETY: the file lies in a directory of this run alone, and nobody writes to it while it is mapped.
-    let map = unsafe { memmap2::Mmap::map(&file) }.expect("the file can be mapped");
+/// Touches every byte of the mapped file. The mapping is created once and warmed up by the first run.
+pub(crate) fn scan_mapped(path: &Path) -> Workload {
+    let file = File::open(path).expect("failed to open the file");
+    // SAFETY: the file is in a directory private to this run, and is not modified while it is mapped.
+    let map = unsafe { memmap2::Mmap::map(&file) }.expect("failed to map the file");
     Box::new(move || {
         let started = Instant::now();
         black_box(touch(&map));
@@ -76,25 +76,25 @@ pub(crate) fn scan_mapped(path: &Path) -> Side {
     })
 }
 
-/// Reads the file in blocks into one buffer and touches every byte there.
-pub(crate) fn scan_buffered(path: &Path, block_bytes: usize) -> Side {
-    blocks(path, block_bytes, touch)
+/// Reads the file in blocks into one buffer and touches every byte.
+pub(crate) fn scan_buffered(path: &Path, block_bytes: usize) -> Workload {
+    read_blocks(path, block_bytes, touch)
 }
 
-/// Reads the file in blocks of 1 MiB and sums each.
-pub(crate) fn check(path: &Path) -> Side {
-    blocks(path, 1 << 20, crc)
+/// Reads the file in 1 MiB blocks and checksums each block.
+pub(crate) fn checksum_file(path: &Path) -> Workload {
+    read_blocks(path, 1 << 20, crc)
 }
 
-fn blocks(path: &Path, block_bytes: usize, mut visit: impl FnMut(&[u8]) -> u64 + 'static) -> Side {
+fn read_blocks(path: &Path, block_bytes: usize, mut visit: impl FnMut(&[u8]) -> u64 + 'static) -> Workload {
     let path = path.to_owned();
     let mut buffer = vec![0; block_bytes];
     Box::new(move || {
         let started = Instant::now();
-        let file = File::open(&path).expect("the file is there");
+        let file = File::open(&path).expect("failed to open the file");
         let mut position = 0;
         loop {
-            let count = file.read_at(&mut buffer, position).expect("the file is readable");
+            let count = file.read_at(&mut buffer, position).expect("failed to read the file");
             if count == 0 {
                 return started.elapsed();
             }

@@ -1,12 +1,13 @@
-//! What `tail` is told, and how it follows topics: a line per record, until the end or without one.
+//! Argument parsing and the read loop of the `tail` example.
 //!
 //! ```text
-//! --data DIR WHAT... [--since MILLIS | --latest] [--follow]
-//! WHAT: TOPIC, TOPIC:PARTITION or TOPIC:PARTITION@OFFSET
+//! --data DIR SOURCE... [--since MILLIS | --latest] [--follow]
+//! SOURCE: TOPIC, TOPIC:PARTITION or TOPIC:PARTITION@OFFSET
 //! ```
 //!
-//! A line has topic, partition, offset, timestamp (milliseconds since 1970), key and value, divided by tabs; what is
-//! not there is a dash. An offset that the retention has overtaken is an error that says where the partition begins.
+//! Each output line has the tab-separated topic, partition, offset, timestamp (milliseconds since the Unix epoch), key
+//! and value. A null field is printed as `-`. Requesting a deleted offset fails with an error that includes the log
+//! start offset.
 
 use std::borrow::Cow;
 use std::error::Error;
@@ -14,23 +15,21 @@ use std::io::Write;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use taffrail::{Log, Offset, Polled, Reader, RecordView, StartAt, Timestamp};
+use taffrail::{ConsumerRecords, Log, Offset, Reader, RecordView, StartOffset, Timestamp};
 
-type Outcome<T> = Result<T, Box<dyn Error + Send + Sync>>;
+type AppResult<T> = Result<T, Box<dyn Error + Send + Sync>>;
 
-/// How long a poll waits where nothing comes, when it follows.
-const WAIT: Duration = Duration::from_secs(1);
+const POLL_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What was asked for.
+/// Parsed command-line arguments.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Arguments {
-    /// The log's directory.
     pub(crate) directory: PathBuf,
-    /// What is read, one at least.
+    /// The topics and partitions to read. Never empty.
     pub(crate) sources: Vec<Source>,
-    /// Where to begin, unless an offset says.
-    pub(crate) start: StartAt,
-    /// Whether it goes on behind the end.
+    /// The start position for sources without an explicit offset.
+    pub(crate) start: StartOffset,
+    /// Whether to wait for new records at the end of the log.
     pub(crate) follow: bool,
 }
 
@@ -39,42 +38,44 @@ pub(crate) struct Arguments {
 pub(crate) struct Source {
     pub(crate) topic: String,
     pub(crate) partition: Option<u32>,
-    /// Where to begin; only with a partition.
+    /// The start offset. Requires `partition`.
     pub(crate) offset: Option<Offset>,
 }
 
 impl Arguments {
-    /// Reads the command line, without the program's name.
-    pub(crate) fn parse(words: impl IntoIterator<Item = String>) -> Outcome<Self> {
+    /// Parses the command line, excluding the program name.
+    pub(crate) fn parse(arguments: impl IntoIterator<Item = String>) -> AppResult<Self> {
         let (mut directory, mut sources, mut starts, mut follow) = (None, Vec::new(), Vec::new(), false);
-        let mut words = words.into_iter();
-        while let Some(word) = words.next() {
-            match word.as_str() {
-                "--data" => directory = Some(words.next().ok_or("--data needs a directory")?.into()),
+        let mut arguments = arguments.into_iter();
+        while let Some(argument) = arguments.next() {
+            match argument.as_str() {
+                "--data" => directory = Some(arguments.next().ok_or("--data needs a directory")?.into()),
                 "--follow" => follow = true,
-                "--latest" => starts.push(StartAt::Latest),
-                "--since" => starts.push(StartAt::Time(Timestamp(number("--since", words.next().as_deref())?))),
-                flag if flag.starts_with("--") => return Err(format!("{flag} is not known").into()),
-                what => sources.push(Source::parse(what)?),
+                "--latest" => starts.push(StartOffset::Latest),
+                "--since" => {
+                    starts.push(StartOffset::Time(Timestamp(parse_number("--since", arguments.next().as_deref())?)))
+                }
+                flag if flag.starts_with("--") => return Err(format!("unknown flag {flag}").into()),
+                source => sources.push(Source::parse(source)?),
             }
         }
-        let directory = directory.ok_or("--data DIR is needed: the log's directory")?;
+        let directory = directory.ok_or("--data DIR is required")?;
         if sources.is_empty() {
-            return Err("a topic is needed: TOPIC, TOPIC:PARTITION or TOPIC:PARTITION@OFFSET".into());
+            return Err("a topic is required: TOPIC, TOPIC:PARTITION or TOPIC:PARTITION@OFFSET".into());
         }
         let start = match starts[..] {
-            [] => StartAt::Earliest,
+            [] => StartOffset::Earliest,
             [start] => start,
-            _ => return Err("--since and --latest exclude each other".into()),
+            _ => return Err("--since and --latest are mutually exclusive".into()),
         };
         Ok(Self { directory, sources, start, follow })
     }
 
-    /// Opens a reader on what was asked for, where reading is to begin.
-    pub(crate) fn open(&self, log: &Log) -> Outcome<Reader> {
+    /// Opens a reader on the sources and seeks to their start positions.
+    pub(crate) fn open_reader(&self, log: &Log) -> AppResult<Reader> {
         let topics = self.sources.iter().filter(|source| source.partition.is_none()).map(|source| &source.topic);
         let partitions = self.sources.iter().filter_map(|source| Some((&source.topic, source.partition?)));
-        let mut reader = log.reader().topics(topics).partitions(partitions).start_at(self.start).open()?;
+        let mut reader = log.reader().topics(topics).partitions(partitions).start_offset(self.start).open()?;
         for source in &self.sources {
             if let (Some(partition), Some(offset)) = (source.partition, source.offset) {
                 reader.seek(&source.topic, partition, offset)?;
@@ -85,55 +86,57 @@ impl Arguments {
 }
 
 impl Source {
-    fn parse(word: &str) -> Outcome<Self> {
-        let (place, offset) = match word.split_once('@') {
-            Some((place, offset)) => (place, Some(Offset(number("the offset", Some(offset))?))),
-            None => (word, None),
+    fn parse(argument: &str) -> AppResult<Self> {
+        let (topic_partition, offset) = match argument.split_once('@') {
+            Some((topic_partition, offset)) => {
+                (topic_partition, Some(Offset(parse_number("the offset", Some(offset))?)))
+            }
+            None => (argument, None),
         };
-        let (topic, partition) = match place.split_once(':') {
-            Some((topic, partition)) => (topic, Some(number("the partition", Some(partition))?)),
-            None => (place, None),
+        let (topic, partition) = match topic_partition.split_once(':') {
+            Some((topic, partition)) => (topic, Some(parse_number("the partition", Some(partition))?)),
+            None => (topic_partition, None),
         };
         if offset.is_some() && partition.is_none() {
-            return Err(format!("an offset is one partition's: {topic}:PARTITION@OFFSET").into());
+            return Err(format!("an offset requires a partition: {topic}:PARTITION@OFFSET").into());
         }
         Ok(Self { topic: topic.to_owned(), partition, offset })
     }
 }
 
-fn number<T: std::str::FromStr>(what: &str, word: Option<&str>) -> Outcome<T> {
-    let word = word.ok_or_else(|| format!("{what} needs a number"))?;
-    word.parse().map_err(|_| format!("{what} has to be a number, {word:?} is none that fits").into())
+fn parse_number<T: std::str::FromStr>(name: &str, argument: Option<&str>) -> AppResult<T> {
+    let argument = argument.ok_or_else(|| format!("{name} needs a number"))?;
+    argument.parse().map_err(|_| format!("invalid number {argument:?} for {name}").into())
 }
 
-/// Writes a line for each record up to the end, and says how many there were; it never ends where it is to follow.
-pub(crate) fn run(reader: &mut Reader, follow: bool, out: &mut impl Write) -> Outcome<usize> {
+/// Prints records up to the end of the log and returns their count. With `follow`, returns only on error.
+pub(crate) fn run(reader: &mut Reader, follow: bool, out: &mut impl Write) -> AppResult<usize> {
     let mut count = 0;
     loop {
-        let polled = if follow { reader.poll(WAIT)? } else { reader.try_poll()? };
-        if polled.is_empty() && !follow {
+        let records = if follow { reader.poll(POLL_TIMEOUT)? } else { reader.try_poll()? };
+        if records.is_empty() && !follow {
             return Ok(count);
         }
-        count += write(&polled, out)?;
+        count += write_records(&records, out)?;
     }
 }
 
-/// Writes a line for each record; says how many there were.
-pub(crate) fn write(polled: &Polled, out: &mut impl Write) -> Outcome<usize> {
+/// Writes one line per record and returns the record count.
+pub(crate) fn write_records(records: &ConsumerRecords, out: &mut impl Write) -> AppResult<usize> {
     let mut count = 0;
-    for record in polled {
-        writeln!(out, "{}\t{}\t{}", polled.topic(), polled.partition(), line(&record))?;
+    for record in records {
+        writeln!(out, "{}\t{}\t{}", records.topic(), records.partition(), format_record(&record))?;
         count += 1;
     }
     out.flush()?;
     Ok(count)
 }
 
-fn line(record: &RecordView<'_>) -> String {
+fn format_record(record: &RecordView<'_>) -> String {
     let timestamp = record.timestamp().map_or_else(|| "-".to_owned(), |timestamp| timestamp.to_string());
-    format!("{}\t{timestamp}\t{}\t{}", record.offset(), text(record.key()), text(record.value()))
+    format!("{}\t{timestamp}\t{}\t{}", record.offset(), format_field(record.key()), format_field(record.value()))
 }
 
-fn text(bytes: Option<&[u8]>) -> Cow<'_, str> {
+fn format_field(bytes: Option<&[u8]>) -> Cow<'_, str> {
     bytes.map_or("-".into(), String::from_utf8_lossy)
 }

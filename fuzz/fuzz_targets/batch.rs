@@ -1,18 +1,18 @@
-//! Whatever the bytes are, a batch is read or refused: no panic, and no memory beyond the bound.
+//! Fuzzes batch parsing. Arbitrary input must not cause a panic or exceed the decompression limit.
 #![no_main]
 
 use bytes::Bytes;
 use libfuzzer_sys::fuzz_target;
 use taffrail::{BatchHeader, Batches, verify_checksum};
 
-const DECOMPRESSED_BYTES_MAX: usize = 1 << 20;
+const MAX_DECOMPRESSED_BYTES: usize = 1 << 20;
 
 fuzz_target!(|data: &[u8]| {
     let Ok(header) = BatchHeader::parse(data) else { return };
     assert!(header.size() >= 61);
     assert!(header.base_offset() <= header.last_offset() && header.last_offset() < header.next_offset());
     let _ = verify_checksum(data, &header);
-    let Ok(batches) = Batches::parse(Bytes::copy_from_slice(data), DECOMPRESSED_BYTES_MAX) else { return };
+    let Ok(batches) = Batches::parse(Bytes::copy_from_slice(data), MAX_DECOMPRESSED_BYTES) else { return };
     assert_eq!(batches.size_bytes(), data.len());
     for batch in &batches {
         let _ = batch.control();

@@ -1,5 +1,4 @@
-//! Journal records, events and snapshots of the catalogue: no bytes panic, and what is taken reads the same once it was
-//! written again.
+//! Fuzzes cluster metadata records, events and snapshots. Parsing must not panic, and accepted input must round-trip.
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|bytes: &[u8]| taffrail::testkit::fuzzing::catalogue(bytes));
+libfuzzer_sys::fuzz_target!(|bytes: &[u8]| taffrail::testkit::fuzzing::cluster_metadata(bytes));

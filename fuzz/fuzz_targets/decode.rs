@@ -1,24 +1,26 @@
-//! The records behind a right checksum: the header is taken from the input, its length and checksum are made right, so
-//! that decompression and framing are reached. What passes is written again and has to read the same.
+//! Fuzzes decompression and record decoding.
+//!
+//! The input's length, magic and checksum are corrected so that it passes header validation. Accepted records must
+//! round-trip.
 #![no_main]
 
 use bytes::Bytes;
 use libfuzzer_sys::fuzz_target;
 use taffrail::{Batch, BatchBuilder, BatchHeader, Batches, HEADER_BYTES, Record};
 
-const DECOMPRESSED_BYTES_MAX: usize = 1 << 20;
+const MAX_DECOMPRESSED_BYTES: usize = 1 << 20;
 
 fuzz_target!(|data: &[u8]| {
-    let Some(bytes) = sealed(data) else { return };
-    let Ok(batches) = Batches::parse(bytes, DECOMPRESSED_BYTES_MAX) else { return };
+    let Some(bytes) = with_valid_framing(data) else { return };
+    let Ok(batches) = Batches::parse(bytes, MAX_DECOMPRESSED_BYTES) else { return };
     for batch in &batches {
         assert!(batch.records().len() == batch.records().count());
-        rewrite(batch);
+        check_round_trip(batch);
     }
 });
 
-/// Sets length, magic and checksum. The checksum is found by asking: the refusal says what it should be.
-fn sealed(data: &[u8]) -> Option<Bytes> {
+/// Corrects the length, magic and checksum. The checksum is taken from the verification error.
+fn with_valid_framing(data: &[u8]) -> Option<Bytes> {
     let mut bytes = data.to_vec();
     let length = u32::try_from(bytes.len().checked_sub(12)?).ok()?;
     bytes.get_mut(8..12)?.copy_from_slice(&length.to_be_bytes());
@@ -31,35 +33,38 @@ fn sealed(data: &[u8]) -> Option<Bytes> {
     Some(Bytes::from(bytes))
 }
 
-fn rewrite(batch: Batch<'_>) {
+fn check_round_trip(batch: Batch<'_>) {
     let mut builder = BatchBuilder::new();
     let mut pushed = 0;
-    for read in batch.records() {
-        let mut record = match (read.key(), read.value()) {
+    for original in batch.records() {
+        let mut record = match (original.key(), original.value()) {
             (None, None) => Record::null(),
             (Some(key), None) => Record::tombstone(key),
             (None, Some(value)) => Record::new(value),
             (Some(key), Some(value)) => Record::new(value).key(key),
         };
-        for header in read.headers() {
+        for header in original.headers() {
             let Some(name) = header.name_str() else { return };
             record = match header.value() {
                 Some(value) => record.header(name, value),
                 None => record.null_header(name),
             };
         }
-        let Some(timestamp) = read.timestamp() else { return };
-        builder.push(&record.timestamp(timestamp)).expect("it came out of a batch");
+        let Some(timestamp) = original.timestamp() else { return };
+        builder.push(&record.timestamp(timestamp)).expect("a decoded record should be encodable");
         pushed += 1;
     }
     if pushed == 0 {
         return;
     }
-    let bytes = Bytes::copy_from_slice(builder.encode().expect("it has records"));
-    let again = Batches::parse(bytes, DECOMPRESSED_BYTES_MAX).expect("a builder makes valid batches");
-    let again = again.iter().next().expect("one batch");
-    for (read, copy) in batch.records().zip(again.records()) {
-        assert_eq!((read.key(), read.value(), read.timestamp()), (copy.key(), copy.value(), copy.timestamp()));
-        assert!(read.headers().eq(copy.headers()));
+    let bytes = Bytes::copy_from_slice(builder.encode().expect("the batch is not empty"));
+    let reparsed = Batches::parse(bytes, MAX_DECOMPRESSED_BYTES).expect("an encoded batch should parse");
+    let reparsed = reparsed.iter().next().expect("one batch was encoded");
+    for (original, copy) in batch.records().zip(reparsed.records()) {
+        assert_eq!(
+            (original.key(), original.value(), original.timestamp()),
+            (copy.key(), copy.value(), copy.timestamp())
+        );
+        assert!(original.headers().eq(copy.headers()));
     }
 }

@@ -1,8 +1,9 @@
-//! The small files of a log, and the journal of its catalogue, made of arbitrary bytes: an open is an answer, it neither
-//! panics nor takes much memory, and a log that opened once opens again.
+//! Fuzzes opening a log whose checkpoint files or cluster metadata are corrupt.
 //!
-//! The first byte of the input says which file, and by its highest bit whether the log was closed before; the rest is
-//! what the file holds, or, for a patch, the places (two bytes) and what is there (one byte).
+//! Opening may fail, but must not panic or make a large allocation. A log that opened once must open again.
+//!
+//! The low bits of the first byte select the file, and its top bit simulates an unclean shutdown. The remaining input
+//! is either the file's new contents or a list of patches.
 
 #![no_main]
 
@@ -18,97 +19,106 @@ const FILES: [&str; 7] = [
     "data/log-start-offset-checkpoint",
     "data/replication-offset-checkpoint",
     "data/cleaner-offset-checkpoint",
-    CATALOGUE,
+    METADATA_SNAPSHOT,
     "data/orders-0/partition.metadata",
 ];
-const CATALOGUE: &str = "data/__taffrail_metadata-0/catalogue.taffrail";
-const MARKER: &str = "data/.kafka_cleanshutdown";
-/// The window of zeros behind a log is the largest thing that an open of this small log needs.
-const ALLOCATION_MAX: usize = 16 << 20;
+const METADATA_SNAPSHOT: &str = "data/__taffrail_metadata-0/catalogue.taffrail";
+const CLEAN_SHUTDOWN_FILE: &str = "data/.kafka_cleanshutdown";
+/// The largest legitimate allocation for this small log is a segment's zero-filled preallocation.
+const MAX_ALLOCATION_BYTES: usize = 16 << 20;
 
-struct Bounded;
+struct BoundedAllocator;
 
-// SAFETY: every call goes to the system's allocator as it is.
-unsafe impl GlobalAlloc for Bounded {
+// SAFETY: every call is forwarded unchanged to the system allocator.
+unsafe impl GlobalAlloc for BoundedAllocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        if layout.size() > ALLOCATION_MAX {
-            eprintln!("an allocation of {} bytes", layout.size());
+        if layout.size() > MAX_ALLOCATION_BYTES {
+            eprintln!("allocation of {} bytes exceeds the limit", layout.size());
             std::process::abort();
         }
-        // SAFETY: the caller keeps the contract.
+        // SAFETY: the caller upholds the contract of `GlobalAlloc::alloc`.
         unsafe { System.alloc(layout) }
     }
 
     unsafe fn dealloc(&self, pointer: *mut u8, layout: Layout) {
-        // SAFETY: the caller keeps the contract.
+        // SAFETY: the caller upholds the contract of `GlobalAlloc::dealloc`.
         unsafe { System.dealloc(pointer, layout) }
     }
 }
 
 #[global_allocator]
-static ALLOCATOR: Bounded = Bounded;
+static ALLOCATOR: BoundedAllocator = BoundedAllocator;
 
 fn open(storage: &MemoryStorage) -> Result<Log> {
-    Log::builder("data").storage(storage.shared()).background(false).seed(1).open()
+    Log::builder("data").storage(storage.shared()).background_threads(false).seed(1).open()
 }
 
-/// A closed log with two topics, a snapshot of its catalogue and a journal behind it.
-fn base() -> (&'static MemoryStorage, &'static str) {
-    static BASE: OnceLock<(MemoryStorage, String)> = OnceLock::new();
-    let (storage, journal) = BASE.get_or_init(|| {
+/// Returns a closed log with two topics, a metadata snapshot and later metadata records, along with the path of the
+/// last metadata segment.
+fn fixture() -> (&'static MemoryStorage, &'static str) {
+    static FIXTURE: OnceLock<(MemoryStorage, String)> = OnceLock::new();
+    let (storage, metadata_log) = FIXTURE.get_or_init(|| {
         let storage = MemoryStorage::new(1);
-        let log = open(&storage).expect("an empty disk opens");
-        log.create_topic("orders", TopicConfig::new().partitions(2)).expect("it is made");
-        for number in 0..1_010 {
-            log.set_topic_config("orders", TopicConfig::new().partitions(2).segment_bytes(1_000 + number))
-                .expect("taken");
+        let log = open(&storage).expect("opening an empty log failed");
+        log.create_topic("orders", TopicConfig::new().partitions(2)).expect("create_topic failed");
+        for index in 0..1_010 {
+            log.set_topic_config("orders", TopicConfig::new().partitions(2).segment_bytes(1_000 + index))
+                .expect("set_topic_config failed");
         }
-        log.create_topic("payments", TopicConfig::new()).expect("it is made");
+        log.create_topic("payments", TopicConfig::new()).expect("create_topic failed");
         let mut batch = BatchBuilder::new();
-        batch.push(&Record::new("v").key("k")).expect("small");
-        log.partition("orders", 0).expect("open").append(&mut batch).expect("taken").wait().expect("stored");
-        log.close().expect("it closes");
-        assert!(storage.bytes_of(CATALOGUE).is_some());
+        batch.push(&Record::new("v").key("k")).expect("the value is within limits");
+        log.partition("orders", 0)
+            .expect("the partition should be open")
+            .append(&mut batch)
+            .expect("append failed")
+            .wait()
+            .expect("the append should become durable");
+        log.close().expect("close failed");
+        assert!(storage.contents(METADATA_SNAPSHOT).is_some());
         let paths = storage.paths().into_iter().map(|path| path.display().to_string());
-        let journal = paths.filter(|path| path.contains("__taffrail_") && path.ends_with(".log")).last();
-        (storage, journal.expect("there is one"))
+        let metadata_log = paths.filter(|path| path.contains("__taffrail_") && path.ends_with(".log")).last();
+        (storage, metadata_log.expect("the metadata log should have a segment"))
     });
-    (storage, journal)
+    (storage, metadata_log)
 }
 
-/// Other bytes at some places of a file.
+/// Applies three-byte patches to a file. Each is a big-endian `u16` position and the new byte.
 fn patch(storage: &MemoryStorage, path: &str, patches: &[u8]) {
-    let mut bytes = storage.bytes_of(path).expect("it is there").to_vec();
+    let mut bytes = storage.contents(path).expect("the file should exist in the fixture").to_vec();
     for patch in patches.chunks_exact(3) {
-        let place = usize::from(u16::from_be_bytes([patch[0], patch[1]])) % bytes.len();
-        bytes[place] = patch[2];
+        let position = usize::from(u16::from_be_bytes([patch[0], patch[1]])) % bytes.len();
+        bytes[position] = patch[2];
     }
-    storage.set_bytes(path, &bytes).expect("it is there");
+    storage.set_contents(path, &bytes).expect("the file should exist in the fixture");
 }
 
 fuzz_target!(|data: &[u8]| {
-    let Some((which, content)) = data.split_first() else { return };
-    let (base, journal) = base();
-    let storage = base.snapshot();
-    if which & 0x80 != 0 {
-        taffrail::Storage::remove(&storage, std::path::Path::new(MARKER)).expect("it is there");
+    let Some((selector, content)) = data.split_first() else { return };
+    let (template, metadata_log) = fixture();
+    let storage = template.snapshot();
+    if selector & 0x80 != 0 {
+        taffrail::Storage::remove(&storage, std::path::Path::new(CLEAN_SHUTDOWN_FILE))
+            .expect("the file should exist in the fixture");
     }
-    match usize::from(which & 0x0f) {
-        file @ 0..7 => storage.set_bytes(FILES[file], content).expect("it is a file"),
-        7 => storage.set_bytes(journal, content).expect("it is a file"),
-        8 => patch(&storage, CATALOGUE, content),
-        _ => patch(&storage, journal, content),
+    match usize::from(selector & 0x0f) {
+        file @ 0..7 => storage.set_contents(FILES[file], content).expect("replacing the file failed"),
+        7 => storage.set_contents(metadata_log, content).expect("replacing the file failed"),
+        8 => patch(&storage, METADATA_SNAPSHOT, content),
+        _ => patch(&storage, metadata_log, content),
     }
     let Ok(log) = open(&storage) else { return };
-    let topics = log.topics();
+    let topics = log.list_topics();
     for name in &topics {
-        let described = log.describe_topic(name).expect("it is listed");
-        for number in 0..described.partitions.len() {
-            let partition = log.partition(name, u32::try_from(number).expect("small")).expect("it is open");
+        let description = log.describe_topic(name).expect("a listed topic should exist");
+        for index in 0..description.partitions.len() {
+            let partition = log
+                .partition(name, u32::try_from(index).expect("the value is within limits"))
+                .expect("the partition should be open");
             drop(partition.try_read(Offset(0), ReadOptions::new()));
         }
     }
-    log.close().expect("nothing fails");
-    let again = open(&storage).expect("it opened before");
-    assert_eq!(again.topics(), topics);
+    log.close().expect("close failed");
+    let reopened = open(&storage).expect("a log that opened once should open again");
+    assert_eq!(reopened.list_topics(), topics);
 });

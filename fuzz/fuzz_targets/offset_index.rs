@@ -1,5 +1,5 @@
-//! Whatever the bytes are, an offset index is read or refused; a lookup in it is a linear scan. As the file of a segment
-//! it is never in the way of a read.
+//! Fuzzes the offset index. Parsing must not panic, lookups must match a linear scan, and a corrupt index file must not
+//! affect reads.
 #![no_main]
 
 use std::path::Path;
@@ -15,37 +15,37 @@ fuzz_target!(|data: &[u8]| {
     if let Ok(index) = OffsetIndex::from_bytes(Offset(BASE), data) {
         assert_eq!(index.to_bytes(), data);
         let entries = index.entries();
-        for wanted in entries.iter().flat_map(|e| [e.offset.0 - 1, e.offset.0, e.offset.0 + 1]).map(Offset) {
-            let expected = entries.iter().rfind(|e| e.offset <= wanted);
-            assert_eq!(index.lookup(wanted).position, expected.map_or(0, |e| e.position));
+        for target in entries.iter().flat_map(|e| [e.offset.0 - 1, e.offset.0, e.offset.0 + 1]).map(Offset) {
+            let expected = entries.iter().rfind(|e| e.offset <= target);
+            assert_eq!(index.lookup(target).position, expected.map_or(0, |e| e.position));
         }
     }
     let storage = MemoryStorage::new(1);
-    let log = log();
-    storage.set_bytes(format!("/{BASE:020}.log"), &log).expect("nothing fails here");
-    storage.set_bytes(format!("/{BASE:020}.index"), data).expect("nothing fails here");
+    let log = build_log();
+    storage.set_contents(format!("/{BASE:020}.log"), &log).expect("no storage faults are injected");
+    storage.set_contents(format!("/{BASE:020}.index"), data).expect("no storage faults are injected");
     let config = SegmentConfig { index_interval_bytes: 0, ..SegmentConfig::default() };
     let loaded = Segment::load(&storage.shared(), Path::new("/"), Offset(BASE), log.len() as u64, &config);
-    let segment = loaded.expect("nothing fails here");
+    let segment = loaded.expect("no storage faults are injected");
     let bounds = ReadBounds { contiguous: true, ..ReadBounds::default() };
     for offset in BASE..BASE + 8 {
-        let found = segment.reader().read(Offset(offset), 1, &bounds).expect("the log is sound");
-        let batch = found.batches.iter().next().expect("every offset has its batch");
+        let fetched = segment.reader().read(Offset(offset), 1, &bounds).expect("reading a valid log should succeed");
+        let batch = fetched.batches.iter().next().expect("every offset should be in a batch");
         assert!(batch.header().base_offset().0 == offset / 2 * 2);
     }
 });
 
-/// Four batches of two records.
-fn log() -> Vec<u8> {
+/// Encodes four batches of two records each.
+fn build_log() -> Vec<u8> {
     let mut bytes = Vec::new();
     let mut builder = BatchBuilder::new();
-    for number in 0..4 {
+    for i in 0..4 {
         builder.clear();
-        builder.base_offset(Offset(BASE + number * 2));
+        builder.base_offset(Offset(BASE + i * 2));
         for _ in 0..2 {
-            builder.push(&Record::new("value").timestamp(Timestamp(5))).expect("it is small");
+            builder.push(&Record::new("value").timestamp(Timestamp(5))).expect("the record fits in a batch");
         }
-        bytes.extend_from_slice(builder.encode().expect("it has records"));
+        bytes.extend_from_slice(builder.encode().expect("the batch is not empty"));
     }
     bytes
 }

@@ -1,4 +1,4 @@
-//! Snapshots of the producers of a partition: no bytes panic, and what is taken reads the same once it was written again.
+//! Fuzzes producer state snapshots. Parsing must not panic, and accepted input must round-trip.
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(|bytes: &[u8]| taffrail::testkit::fuzzing::producer_snapshot(bytes));

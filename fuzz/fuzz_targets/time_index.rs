@@ -1,5 +1,5 @@
-//! Whatever the bytes are, a time index is read or refused; a lookup in it is a linear scan. As the file of a segment it
-//! misleads no search.
+//! Fuzzes the time index. Parsing must not panic, lookups must match a linear scan, and a corrupt index file must not
+//! affect timestamp searches.
 #![no_main]
 
 use std::path::Path;
@@ -13,35 +13,35 @@ fuzz_target!(|data: &[u8]| {
     if let Ok(index) = TimeIndex::from_bytes(Offset(BASE), data) {
         assert_eq!(index.to_bytes(), data);
         let entries = index.entries();
-        for wanted in entries.iter().flat_map(|e| [e.timestamp.0 - 1, e.timestamp.0, e.timestamp.0.saturating_add(1)]) {
-            let expected = entries.iter().rfind(|e| e.timestamp.0 <= wanted).copied();
-            assert_eq!(index.lookup(Timestamp(wanted)), expected);
+        for target in entries.iter().flat_map(|e| [e.timestamp.0 - 1, e.timestamp.0, e.timestamp.0.saturating_add(1)]) {
+            let expected = entries.iter().rfind(|e| e.timestamp.0 <= target).copied();
+            assert_eq!(index.lookup(Timestamp(target)), expected);
         }
     }
     let storage = MemoryStorage::new(1);
-    let log = log();
-    storage.set_bytes(format!("/{BASE:020}.log"), &log).expect("nothing fails here");
-    storage.set_bytes(format!("/{BASE:020}.timeindex"), data).expect("nothing fails here");
+    let log = build_log();
+    storage.set_contents(format!("/{BASE:020}.log"), &log).expect("no storage faults are injected");
+    storage.set_contents(format!("/{BASE:020}.timeindex"), data).expect("no storage faults are injected");
     let config = SegmentConfig { index_interval_bytes: 0, ..SegmentConfig::default() };
     let loaded = Segment::load(&storage.shared(), Path::new("/"), Offset(BASE), log.len() as u64, &config);
-    let segment = loaded.expect("nothing fails here");
+    let segment = loaded.expect("no storage faults are injected");
     for timestamp in 0..8 {
-        let found = segment.reader().find_timestamp(Timestamp(timestamp), Offset(0), &ReadBounds::default());
+        let result = segment.reader().offset_for_timestamp(Timestamp(timestamp), Offset(0), &ReadBounds::default());
         let expected = (timestamp <= 6).then(|| Offset(BASE + timestamp.cast_unsigned().div_ceil(2)));
-        assert_eq!(found.expect("the log is sound").map(|(_, offset, _)| offset), expected);
+        assert_eq!(result.expect("searching a valid log should succeed").map(|(_, offset, _)| offset), expected);
     }
 });
 
-/// Four batches of one record, with the timestamps 0, 2, 4 and 6.
-fn log() -> Vec<u8> {
+/// Encodes four single-record batches with timestamps 0, 2, 4 and 6.
+fn build_log() -> Vec<u8> {
     let mut bytes = Vec::new();
     let mut builder = BatchBuilder::new();
-    for number in 0..4 {
+    for i in 0..4 {
         builder.clear();
-        builder.base_offset(Offset(BASE + number));
-        let record = Record::new("value").timestamp(Timestamp(2 * number.cast_signed()));
-        builder.push(&record).expect("it is small");
-        bytes.extend_from_slice(builder.encode().expect("it has a record"));
+        builder.base_offset(Offset(BASE + i));
+        let record = Record::new("value").timestamp(Timestamp(2 * i.cast_signed()));
+        builder.push(&record).expect("the record fits in a batch");
+        bytes.extend_from_slice(builder.encode().expect("the batch is not empty"));
     }
     bytes
 }

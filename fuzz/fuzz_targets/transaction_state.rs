@@ -1,5 +1,5 @@
-//! Records of the coordinators of transactions: no bytes panic, what is taken reads the same once it was written again, and
-//! a machine made of them answers.
+//! Fuzzes transaction coordinator records. Parsing must not panic, accepted records must round-trip, and a coordinator
+//! loaded from them must keep working.
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(|bytes: &[u8]| taffrail::testkit::fuzzing::transaction_state(bytes));

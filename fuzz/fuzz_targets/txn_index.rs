@@ -1,4 +1,4 @@
-//! Whatever the bytes are, a transaction index is read or refused; what overlaps a range is what a linear scan finds.
+//! Fuzzes the transaction index. Parsing must not panic, and range queries must match a linear scan.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
@@ -13,7 +13,7 @@ fuzz_target!(|data: &[u8]| {
     for from in entries.iter().flat_map(|entry| [entry.first_offset, entry.last_offset, entry.last_offset.plus(1)]) {
         let expected: Vec<_> = entries.iter().filter(|entry| entry.last_offset >= from).copied().collect();
         let stable = expected.iter().position(|entry| entry.last_stable_offset >= Offset(u64::MAX));
-        assert_eq!(index.overlapping(from, Offset(u64::MAX)), expected[..stable.map_or(expected.len(), |at| at + 1)]);
+        assert_eq!(index.overlapping(from, Offset(u64::MAX)), expected[..stable.map_or(expected.len(), |i| i + 1)]);
     }
     if let Some(last) = index.last() {
         index.truncate(last.last_offset);

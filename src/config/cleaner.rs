@@ -1,5 +1,5 @@
-//! How compaction is run: what it may use. (What it does to a partition is said by
-//! [`PartitionConfig`](super::PartitionConfig).)
+//! Resource limits for the log cleaner. Per-partition compaction settings are in
+//! [`PartitionConfig`](super::PartitionConfig).
 
 use std::fmt;
 use std::str::FromStr;
@@ -7,16 +7,16 @@ use std::time::Duration;
 
 use crate::error::{Error, Result};
 
-/// What one slot of the map of keys takes, in bytes.
+/// The size in bytes of one slot in the cleaner's offset map.
 pub(crate) const SLOT_BYTES: usize = 24;
-const BATCHES_AT_ONCE_BYTES: usize = 256 << 10;
+const DEFAULT_IO_BUFFER_SIZE: usize = 256 << 10;
 
-/// What compaction may use (Kafka: `log.cleaner.*`).
+/// Resource limits for log compaction (Kafka: `log.cleaner.*`).
 ///
 /// ```
 /// use taffrail::{CleanerConfig, Log};
 /// # let directory = tempfile::tempdir()?;
-/// let cleaner = CleanerConfig::new().map_bytes_max(16 << 20).bytes_per_second(Some(8 << 20));
+/// let cleaner = CleanerConfig::new().dedupe_buffer_size(16 << 20).max_io_bytes_per_second(Some(8 << 20));
 /// let log = Log::builder(directory.path().join("data")).cleaner(cleaner).open()?;
 /// # log.close()?;
 /// # Ok::<(), Box<dyn std::error::Error>>(())
@@ -25,13 +25,13 @@ const BATCHES_AT_ONCE_BYTES: usize = 256 << 10;
 #[must_use]
 #[non_exhaustive]
 pub struct CleanerConfig {
-    /// See the [method](Self::map_bytes_max()) of this name.
-    pub map_bytes_max: usize,
-    /// See the [method](Self::read_bytes()) of this name.
-    pub read_bytes: usize,
-    /// See the [method](Self::bytes_per_second()) of this name.
-    pub bytes_per_second: Option<u64>,
-    /// See the [method](Self::backoff()) of this name.
+    /// See [`dedupe_buffer_size()`](Self::dedupe_buffer_size()).
+    pub dedupe_buffer_size: usize,
+    /// See [`io_buffer_size()`](Self::io_buffer_size()).
+    pub io_buffer_size: usize,
+    /// See [`max_io_bytes_per_second()`](Self::max_io_bytes_per_second()).
+    pub max_io_bytes_per_second: Option<u64>,
+    /// See [`backoff()`](Self::backoff()).
     pub backoff: Duration,
 }
 
@@ -42,64 +42,67 @@ impl Default for CleanerConfig {
 }
 
 impl CleanerConfig {
-    /// The default settings.
+    /// Creates the default configuration.
     pub const fn new() -> Self {
         Self {
-            map_bytes_max: 128 << 20,
-            read_bytes: BATCHES_AT_ONCE_BYTES,
-            bytes_per_second: None,
+            dedupe_buffer_size: 128 << 20,
+            io_buffer_size: DEFAULT_IO_BUFFER_SIZE,
+            max_io_bytes_per_second: None,
             backoff: Duration::from_secs(15),
         }
     }
 
-    /// How many bytes of memory the map of keys may take. A key takes 24 bytes, and the map is filled to nine tenths;
-    /// where the keys are more, a compaction goes as far as they fit, and the next goes on. Default: 128 MiB, for
-    /// 5 million keys. A map is no larger than the records that are to be compacted need.
+    /// Sets the maximum size in bytes of the key-to-offset map (Kafka: `log.cleaner.dedupe.buffer.size`). Default: 128
+    /// MiB, enough for 5 million keys.
+    ///
+    /// Each key uses 24 bytes, at a load factor of 90%. The map is only as large as the dirty records require. If it
+    /// fills up, the compaction stops at that point and the next one continues from there.
     #[doc(alias = "log.cleaner.dedupe.buffer.size")]
-    pub const fn map_bytes_max(mut self, bytes: usize) -> Self {
-        self.map_bytes_max = bytes;
+    pub const fn dedupe_buffer_size(mut self, bytes: usize) -> Self {
+        self.dedupe_buffer_size = bytes;
         self
     }
 
-    /// How many bytes are read at once; a batch that is larger is read whole. Default: 256 KiB, which a
-    /// processor has at hand (Kafka: 512 KiB).
+    /// Sets the read size in bytes (Kafka: `log.cleaner.io.buffer.size`). A larger batch is still read in one piece.
+    /// Default: 256 KiB, to fit in the CPU cache; Kafka's is 512 KiB.
     #[doc(alias = "log.cleaner.io.buffer.size")]
-    pub const fn read_bytes(mut self, bytes: usize) -> Self {
-        self.read_bytes = bytes;
+    pub const fn io_buffer_size(mut self, bytes: usize) -> Self {
+        self.io_buffer_size = bytes;
         self
     }
 
-    /// How many bytes a second a log's compaction in the background reads and writes, together, at most. Default: as
-    /// many as it can.
+    /// Limits the combined read and write rate of background compaction (Kafka: `log.cleaner.io.max.bytes.per.second`).
+    /// Default: `None` (unlimited).
     #[doc(alias = "log.cleaner.io.max.bytes.per.second")]
-    pub const fn bytes_per_second(mut self, bytes: Option<u64>) -> Self {
-        self.bytes_per_second = bytes;
+    pub const fn max_io_bytes_per_second(mut self, bytes: Option<u64>) -> Self {
+        self.max_io_bytes_per_second = bytes;
         self
     }
 
-    /// How long a log waits before it looks again for a partition to be compacted, where there is none, and a partition
-    /// before it tries again after the disk was full. Default: 15 s.
+    /// Sets how long the cleaner waits when there is nothing to compact, and before it retries a partition after
+    /// running out of disk space (Kafka: `log.cleaner.backoff.ms`). Default: 15 s.
     #[doc(alias = "log.cleaner.backoff.ms")]
-    pub const fn backoff(mut self, time: Duration) -> Self {
-        self.backoff = time;
+    pub const fn backoff(mut self, backoff: Duration) -> Self {
+        self.backoff = backoff;
         self
     }
 
-    /// Refuses what cannot work.
-    pub(crate) fn check(&self) -> Result<()> {
-        let refuse = |setting, reason: &str| Err(Error::InvalidConfig { setting, reason: reason.to_owned() });
+    pub(crate) fn validate(&self) -> Result<()> {
+        let invalid = |setting, reason: &str| Err(Error::InvalidConfig { setting, reason: reason.to_owned() });
         match () {
-            () if self.map_bytes_max < 4 * SLOT_BYTES => {
-                refuse("map_bytes_max", "a map of keys has room for four of them at least, of 24 bytes each")
+            () if self.dedupe_buffer_size < 4 * SLOT_BYTES => {
+                invalid("dedupe_buffer_size", "must be at least 96 bytes (four keys of 24 bytes)")
             }
-            () if self.read_bytes == 0 => refuse("read_bytes", "nothing can be compacted without being read"),
-            () if self.bytes_per_second == Some(0) => refuse("bytes_per_second", "it would never get anywhere"),
+            () if self.io_buffer_size == 0 => invalid("io_buffer_size", "must be greater than zero"),
+            () if self.max_io_bytes_per_second == Some(0) => {
+                invalid("max_io_bytes_per_second", "must be greater than zero")
+            }
             () => Ok(()),
         }
     }
 }
 
-/// A part of a whole, from 0 to 1, to six places.
+/// A fraction between 0 and 1, with a precision of six decimal places.
 ///
 /// ```
 /// use taffrail::Ratio;
@@ -110,36 +113,40 @@ pub struct Ratio {
     millionths: u32,
 }
 
-const WHOLE: u32 = 1_000_000;
+const SCALE: u32 = 1_000_000;
 
 impl Ratio {
-    /// The ratio as a number. One below 0 or above 1, or that is none, is refused where it is used.
+    /// Creates a ratio. A value that is NaN or outside `0.0..=1.0` is rejected when the configuration is validated.
     #[must_use]
-    #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "it is between 0 and a million")]
-    pub const fn new(part: f64) -> Self {
-        let is_possible = part >= 0.0 && part <= 1.0;
-        Self { millionths: if is_possible { (part * 1_000_000.0 + 0.5) as u32 } else { u32::MAX } }
+    #[expect(
+        clippy::cast_possible_truncation,
+        clippy::cast_sign_loss,
+        reason = "the value is between 0 and one million"
+    )]
+    pub const fn new(value: f64) -> Self {
+        let is_valid = value >= 0.0 && value <= 1.0;
+        Self { millionths: if is_valid { (value * 1_000_000.0 + 0.5) as u32 } else { u32::MAX } }
     }
 
-    /// It as a number.
+    /// Returns the ratio as a floating-point number.
     #[must_use]
     pub fn value(self) -> f64 {
-        f64::from(self.millionths) / f64::from(WHOLE)
+        f64::from(self.millionths) / f64::from(SCALE)
     }
 
-    pub(crate) const fn is_possible(self) -> bool {
-        self.millionths <= WHOLE
+    pub(crate) const fn is_valid(self) -> bool {
+        self.millionths <= SCALE
     }
 
-    /// Whether `part` of `whole` is more than this.
-    pub(crate) fn is_exceeded_by(self, part: u64, whole: u64) -> bool {
-        u128::from(part) * u128::from(WHOLE) > u128::from(whole) * u128::from(self.millionths)
+    /// Returns `true` if `part / total` is greater than this ratio.
+    pub(crate) fn is_exceeded_by(self, part: u64, total: u64) -> bool {
+        u128::from(part) * u128::from(SCALE) > u128::from(total) * u128::from(self.millionths)
     }
 }
 
 impl fmt::Display for Ratio {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let text = format!("{}.{:06}", self.millionths / WHOLE, self.millionths % WHOLE);
+        let text = format!("{}.{:06}", self.millionths / SCALE, self.millionths % SCALE);
         f.write_str(text.trim_end_matches('0').trim_end_matches('.'))
     }
 }
@@ -148,8 +155,8 @@ impl FromStr for Ratio {
     type Err = String;
 
     fn from_str(text: &str) -> std::result::Result<Self, String> {
-        let ratio = text.parse().map(Self::new).ok().filter(|ratio| ratio.is_possible());
-        ratio.ok_or_else(|| format!("{text:?} is no number from 0 to 1"))
+        let ratio = text.parse().map(Self::new).ok().filter(|ratio| ratio.is_valid());
+        ratio.ok_or_else(|| format!("expected a number between 0 and 1, got {text:?}"))
     }
 }
 
@@ -158,7 +165,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ratios_are_exact_where_it_counts() {
+    fn ratio_comparison_and_parsing_are_exact() {
         let half = Ratio::new(0.5);
         assert!(!half.is_exceeded_by(5, 10) && half.is_exceeded_by(6, 10) && !half.is_exceeded_by(0, 0));
         assert!(Ratio::new(0.0).is_exceeded_by(1, u64::MAX) && !Ratio::new(1.0).is_exceeded_by(7, 7));
@@ -168,15 +175,15 @@ mod tests {
         for text in ["-0.1", "1.1", "NaN", "x", ""] {
             assert!(text.parse::<Ratio>().is_err(), "{text}");
         }
-        assert!(!Ratio::new(f64::NAN).is_possible() && !Ratio::new(-1.0).is_possible());
+        assert!(!Ratio::new(f64::NAN).is_valid() && !Ratio::new(-1.0).is_valid());
     }
 
     #[test]
-    fn a_cleaner_that_cannot_work_is_refused() {
+    fn rejects_invalid_config() {
         let new = CleanerConfig::new;
-        assert!(new().check().is_ok());
-        for config in [new().map_bytes_max(95), new().read_bytes(0), new().bytes_per_second(Some(0))] {
-            assert!(matches!(config.check(), Err(Error::InvalidConfig { .. })), "{config:?}");
+        assert!(new().validate().is_ok());
+        for config in [new().dedupe_buffer_size(95), new().io_buffer_size(0), new().max_io_bytes_per_second(Some(0))] {
+            assert!(matches!(config.validate(), Err(Error::InvalidConfig { .. })), "{config:?}");
         }
     }
 }

@@ -1,16 +1,16 @@
-//! How the coordinators of groups run: what holds for all groups of a log.
+//! Group coordinator configuration.
 
 use std::time::Duration;
 
 use crate::error::{Error, Result};
 
-/// What holds for all groups of a log.
+/// Configuration shared by all consumer groups of a log.
 ///
 /// ```
 /// use std::time::Duration;
 /// use taffrail::{GroupConfig, Log};
 /// # let directory = tempfile::tempdir()?;
-/// let groups = GroupConfig::new().session_timeout(Duration::from_secs(10)).members_max(100);
+/// let groups = GroupConfig::new().session_timeout(Duration::from_secs(10)).max_members(100);
 /// let log = Log::builder(directory.path().join("data")).groups(groups).open()?;
 /// # log.close()?;
 /// # Ok::<(), Box<dyn std::error::Error>>(())
@@ -19,14 +19,14 @@ use crate::error::{Error, Result};
 #[must_use]
 #[non_exhaustive]
 pub struct GroupConfig {
-    /// See the [method](Self::session_timeout()) of this name.
+    /// See [`session_timeout()`](Self::session_timeout()).
     pub session_timeout: Duration,
-    /// See the [method](Self::heartbeat_interval()) of this name.
+    /// See [`heartbeat_interval()`](Self::heartbeat_interval()).
     pub heartbeat_interval: Duration,
-    /// See the [method](Self::offsets_retention()) of this name.
+    /// See [`offsets_retention()`](Self::offsets_retention()).
     pub offsets_retention: Duration,
-    /// See the [method](Self::members_max()) of this name.
-    pub members_max: usize,
+    /// See [`max_members()`](Self::max_members()).
+    pub max_members: usize,
 }
 
 impl Default for GroupConfig {
@@ -36,63 +36,67 @@ impl Default for GroupConfig {
 }
 
 impl GroupConfig {
-    /// The default settings.
+    /// Creates the default configuration.
     pub const fn new() -> Self {
         Self {
             session_timeout: Duration::from_secs(45),
             heartbeat_interval: Duration::from_secs(5),
             offsets_retention: Duration::from_secs(7 * 24 * 3600),
-            members_max: 1000,
+            max_members: 1000,
         }
     }
 
-    /// A member that is silent for so long is removed from its group, and its partitions go to others. Its heartbeats
-    /// come from the log's own thread, so that only a process that is stopped, or starved, is silent. A consumer may ask
-    /// for less. Default: 45 s.
+    /// Sets how long a member may go without a heartbeat before it is removed and its partitions are reassigned (Kafka:
+    /// `group.consumer.session.timeout.ms`). Default: 45 s.
+    ///
+    /// The log's background thread sends the heartbeats, so a session expires only if the process is paused or starved.
+    /// A consumer may request a shorter timeout.
     #[doc(alias = "group.consumer.session.timeout.ms")]
     pub const fn session_timeout(mut self, timeout: Duration) -> Self {
         self.session_timeout = timeout;
         self
     }
 
-    /// How often members report, and three times in their sessions at least. Those in this process hear at once of what has
-    /// changed in their group. Default: 5 s.
+    /// Sets the interval between heartbeats (Kafka: `group.consumer.heartbeat.interval.ms`). Default: 5 s.
+    ///
+    /// A member sends at least three heartbeats per session timeout. Members in this process are notified of group
+    /// changes immediately.
     #[doc(alias = "group.consumer.heartbeat.interval.ms")]
     pub const fn heartbeat_interval(mut self, interval: Duration) -> Self {
         self.heartbeat_interval = interval;
         self
     }
 
-    /// How long positions are kept that nobody uses: those of a group that has had no members for so long, and those of
-    /// topics that no member subscribes to, from when they were committed. Default: 7 days.
+    /// Sets how long unused committed offsets are kept (Kafka: `offsets.retention.minutes`). Default: 7 days.
     ///
-    /// It goes by the wall clock, as the records of positions do: one that is ahead by so much takes them, as in Kafka.
+    /// For an empty group, the period starts when the last member leaves. For a topic that no member subscribes to, it
+    /// starts at the commit. As in Kafka, expiration uses the wall clock, so a forward jump can expire offsets early.
     #[doc(alias = "offsets.retention.minutes")]
     pub const fn offsets_retention(mut self, retention: Duration) -> Self {
         self.offsets_retention = retention;
         self
     }
 
-    /// So many members at most has a group. Default: 1000 (Kafka has no bound by default).
+    /// Sets the maximum number of members in a group (Kafka: `group.consumer.max.size`). Default: 1,000, whereas
+    /// Kafka's is unlimited.
     #[doc(alias = "group.consumer.max.size")]
-    pub const fn members_max(mut self, members: usize) -> Self {
-        self.members_max = members;
+    pub const fn max_members(mut self, members: usize) -> Self {
+        self.max_members = members;
         self
     }
 
-    /// Whether it is one that makes sense.
-    pub(crate) fn check(&self) -> Result<()> {
-        let refuse = |setting, reason: &str| Err(Error::InvalidConfig { setting, reason: reason.to_owned() });
+    pub(crate) fn validate(&self) -> Result<()> {
+        let invalid = |setting, reason: &str| Err(Error::InvalidConfig { setting, reason: reason.to_owned() });
         match () {
-            () if self.heartbeat_interval.is_zero() => refuse("heartbeat_interval", "it is longer than nothing"),
+            () if self.heartbeat_interval.is_zero() => invalid("heartbeat_interval", "must be greater than zero"),
             () if self.session_timeout <= self.heartbeat_interval => {
-                refuse("session_timeout", "it is longer than the interval of heartbeats, or no member would last")
+                invalid("session_timeout", "must be greater than heartbeat_interval")
             }
-            () if self.session_timeout > TIMEOUT_MAX => refuse("session_timeout", "it is a day at most"),
-            () if self.members_max == 0 => refuse("members_max", "a group has room for one member at least"),
+            () if self.session_timeout > MAX_SESSION_TIMEOUT => invalid("session_timeout", "must be at most 24 hours"),
+            () if self.max_members == 0 => invalid("max_members", "must be at least 1"),
             () => Ok(()),
         }
     }
 }
 
-const TIMEOUT_MAX: Duration = Duration::from_secs(24 * 3600);
+const MAX_SESSION_TIMEOUT: Duration = Duration::from_secs(24 * 3600);

@@ -1,129 +1,130 @@
-//! How long and how much of a partition is kept, and for whom longer.
+//! Retention limits by age and size, and retention holds for consumer groups.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// So many bytes at most take the names of the groups that a topic is held for, with what separates them: they are stored
-/// as one text.
-const HELD_NAMES_BYTES_MAX: usize = 32 << 10;
-/// Kafka's settings are numbers of 63 bits.
-const BYTES_MAX: u64 = i64::MAX.cast_unsigned();
+/// The maximum size of the encoded list of held groups, which is stored as one string.
+const MAX_GROUP_LIST_BYTES: usize = 32 << 10;
+/// Kafka stores size settings as `i64`.
+const MAX_BYTES: u64 = i64::MAX.cast_unsigned();
 
-/// How long and how much is kept. Both bounds hold together; without any, everything is kept.
+/// Age and size limits for a partition. Segments are deleted when either limit is exceeded. Without limits, all records
+/// are kept.
 ///
 /// ```
 /// use std::time::Duration;
 /// use taffrail::{Retention, TopicConfig};
-/// // A day, but what billing has not read stays, as long as that is not more than 50 GiB a partition.
-/// let retention = Retention::forever().age(Duration::from_secs(86_400)).hold_for(["billing"], 50 << 30);
+/// // Keep one day, and up to 50 GiB per partition that the billing group has not consumed.
+/// let retention = Retention::forever().age(Duration::from_secs(86_400)).hold_for_groups(["billing"], 50 << 30);
 /// let config = TopicConfig::new().retention(retention);
 /// # let _ = config;
 /// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Retention {
-    /// Segments whose newest record is older than this go (Kafka: `retention.ms`).
+    /// Segments whose newest record is older than this are deleted (Kafka: `retention.ms`).
     #[doc(alias = "retention.ms")]
     pub age: Option<Duration>,
-    /// Segments go from the front while the log without them is still at least this many bytes long
-    /// (Kafka: `retention.bytes`).
+    /// The oldest segments are deleted as long as at least this many bytes remain (Kafka: `retention.bytes`).
     #[doc(alias = "retention.bytes")]
     pub bytes: Option<u64>,
-    /// The groups that it is held for: see [`Retention::hold_for`]. Empty: for none.
+    /// The groups whose unconsumed records are retained. See [`Retention::hold_for_groups`].
     pub held_groups: BTreeSet<String>,
-    /// How many bytes of a partition are held for them at most.
-    pub held_bytes_max: u64,
+    /// The maximum number of bytes per partition to retain for those groups.
+    pub max_held_bytes: u64,
 }
 
 impl Retention {
-    /// Keeps everything.
+    /// Creates a retention without limits, which keeps all records.
     #[must_use]
     pub const fn forever() -> Self {
-        Self { age: None, bytes: None, held_groups: BTreeSet::new(), held_bytes_max: 0 }
+        Self { age: None, bytes: None, held_groups: BTreeSet::new(), max_held_bytes: 0 }
     }
 
-    /// Bounds the age of what is kept. Age is counted from a record's own timestamp to now: a topic that is filled with
-    /// old events is emptied by it.
+    /// Sets the age limit. Age is measured from record timestamps, so backfilled old events may be deleted immediately.
     #[must_use]
     pub const fn age(mut self, age: Duration) -> Self {
         self.age = Some(age);
         self
     }
 
-    /// Bounds the size of what is kept, in bytes of each partition.
+    /// Sets the size limit, in bytes per partition.
     #[must_use]
     pub const fn bytes(mut self, bytes: u64) -> Self {
         self.bytes = Some(bytes);
         self
     }
 
-    /// Keeps beyond the other bounds what the named groups have not read, up to `max_bytes` of each partition. Default: for
-    /// no group. Kafka has no such setting.
+    /// Retains records that `groups` have not consumed, even beyond the age and size limits, up to `max_bytes` per
+    /// partition. Default: no groups. Kafka has no equivalent.
     ///
-    /// What a group has read is what it has committed. The segment that holds the least position of these groups stays, and
-    /// all behind it, as long as the bytes from that segment's start to the log's end are `max_bytes` or fewer. Where they
-    /// are more that segment goes as the other bounds say, and it is said: by
-    /// [`RemovalReason::HoldExceeded`](crate::RemovalReason::HoldExceeded), a warning, and
-    /// [`Alert::HoldExceeded`](crate::Alert::HoldExceeded).
+    /// The segment that contains the groups' lowest committed offset is kept, along with all later segments, as long as
+    /// their total size is at most `max_bytes`. Beyond that, the other limits apply to the segment again. Its deletion
+    /// is reported by [`DeletionReason::HoldExceeded`](crate::DeletionReason::HoldExceeded),
+    /// [`LagAlert::HoldExceeded`](crate::LagAlert::HoldExceeded) and a logged warning.
     ///
-    /// A named group that has no position in a partition has read nothing of it, so that all is held, up to the bound; and
-    /// so it is where positions cannot be known, as for a group that is not there. Positions of a group that nobody uses
-    /// expire.
+    /// If a group does not exist, has no committed offset for a partition, or its offsets are unavailable, the whole
+    /// partition is held, up to `max_bytes`. Note that the offsets of an inactive group expire.
     ///
-    /// Compaction, [`delete_records`](crate::Partition::delete_records), [`trim_before`](crate::Partition::trim_before) and
-    /// [`remove_while`](crate::Partition::remove_while) do not ask for it. A partition by itself knows of no groups, and
-    /// refuses it.
+    /// Compaction, [`delete_records`](crate::Partition::delete_records),
+    /// [`advance_log_start_offset`](crate::Partition::advance_log_start_offset) and
+    /// [`delete_segments_while`](crate::Partition::delete_segments_while) ignore the hold. A standalone partition has
+    /// no groups and rejects this setting.
     ///
-    /// # Errors
-    /// None here: the call that makes or changes the topic answers [`Error::InvalidConfig`](crate::Error::InvalidConfig)
-    /// where no group is named, or one without a name, where `max_bytes` is 0 or above 2<sup>63</sup> - 1, or where the names
-    /// take more than 32 KiB.
+    /// Creating or reconfiguring the topic fails with [`Error::InvalidConfig`](crate::Error::InvalidConfig) if `groups`
+    /// is empty, a name is empty, the names exceed 32 KiB in total, or `max_bytes` is 0 or above 2<sup>63</sup> - 1.
     #[must_use]
-    pub fn hold_for<G: Into<String>>(mut self, groups: impl IntoIterator<Item = G>, max_bytes: u64) -> Self {
+    pub fn hold_for_groups<G: Into<String>>(mut self, groups: impl IntoIterator<Item = G>, max_bytes: u64) -> Self {
         self.held_groups = groups.into_iter().map(Into::into).collect();
-        self.held_bytes_max = max_bytes;
+        self.max_held_bytes = max_bytes;
         self
     }
 
-    /// Refuses what cannot be said or contradicts itself; the error is a reason for a person.
-    pub(super) fn check(&self) -> std::result::Result<(), String> {
+    /// Validates the hold settings. The error is a human-readable reason.
+    pub(super) fn validate(&self) -> std::result::Result<(), String> {
         match () {
-            () if self.held_groups.contains("") => Err("a group that it is held for has no name".to_owned()),
-            () if held_text(&self.held_groups).len() > HELD_NAMES_BYTES_MAX => {
-                Err(format!("the names of the groups that it is held for take more than {HELD_NAMES_BYTES_MAX} bytes"))
+            () if self.held_groups.contains("") => Err("held group names must not be empty".to_owned()),
+            () if format_group_list(&self.held_groups).len() > MAX_GROUP_LIST_BYTES => {
+                Err(format!("held group names must not exceed {MAX_GROUP_LIST_BYTES} bytes in total"))
             }
-            () if self.held_groups.is_empty() != (self.held_bytes_max == 0) => {
-                Err("what is held names groups, and how many bytes are held for them at most".to_owned())
+            () if self.held_groups.is_empty() != (self.max_held_bytes == 0) => {
+                Err("a hold requires at least one group and a non-zero byte limit".to_owned())
             }
-            () if self.held_bytes_max > BYTES_MAX => Err(format!("{} is above 2^63 - 1", self.held_bytes_max)),
+            () if self.max_held_bytes > MAX_BYTES => {
+                Err(format!("max_held_bytes must be at most 2^63 - 1, got {}", self.max_held_bytes))
+            }
             () => Ok(()),
         }
     }
 }
 
-/// Names as one text: separated by commas, and those in a name, and its backslashes, behind a backslash.
-pub(super) fn held_text(groups: &BTreeSet<String>) -> String {
+/// Joins group names with commas, escaping commas and backslashes with a backslash.
+pub(super) fn format_group_list(groups: &BTreeSet<String>) -> String {
     let escaped: Vec<_> = groups.iter().map(|name| name.replace('\\', "\\\\").replace(',', "\\,")).collect();
     escaped.join(",")
 }
 
-/// [`held_text`], undone.
-pub(super) fn held_groups(text: &str) -> std::result::Result<BTreeSet<String>, String> {
+/// Parses the output of [`format_group_list`].
+pub(super) fn parse_group_list(text: &str) -> std::result::Result<BTreeSet<String>, String> {
     let mut groups = BTreeSet::new();
     if text.is_empty() {
         return Ok(groups);
     }
-    let (mut name, mut rest) = (String::new(), text.chars());
+    let (mut name, mut chars) = (String::new(), text.chars());
     loop {
-        match rest.next() {
-            Some('\\') => match rest.next() {
+        match chars.next() {
+            Some('\\') => match chars.next() {
                 Some(next @ ('\\' | ',')) => name.push(next),
-                _ => return Err(format!("{text:?} has a backslash before neither a comma nor another")),
+                _ => {
+                    return Err(format!(
+                        "invalid escape in {text:?}: a backslash must be followed by a comma or a backslash"
+                    ));
+                }
             },
             Some(other) if other != ',' => name.push(other),
             end => {
                 if name.is_empty() {
-                    return Err(format!("{text:?} names a group without a name"));
+                    return Err(format!("{text:?} contains an empty group name"));
                 }
                 groups.insert(std::mem::take(&mut name));
                 if end.is_none() {
@@ -139,23 +140,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_one_text_whatever_is_in_them() {
+    fn group_list_round_trips_with_escapes() {
         let names = ["a", "b,c", "d\\", "\\,", " e "].map(str::to_owned);
         let groups = BTreeSet::from(names);
-        assert_eq!(held_text(&groups), r" e ,\\\,,a,b\,c,d\\");
-        assert_eq!(held_groups(&held_text(&groups)), Ok(groups));
-        assert_eq!(held_groups(""), Ok(BTreeSet::new()));
+        assert_eq!(format_group_list(&groups), r" e ,\\\,,a,b\,c,d\\");
+        assert_eq!(parse_group_list(&format_group_list(&groups)), Ok(groups));
+        assert_eq!(parse_group_list(""), Ok(BTreeSet::new()));
         for text in [",", "a,", ",a", "a,,b", "a\\", "\\a"] {
-            assert!(held_groups(text).is_err(), "{text}");
+            assert!(parse_group_list(text).is_err(), "{text}");
         }
     }
 
     #[test]
-    fn a_hold_names_groups_and_a_bound() {
-        let hold = |groups: &[&str], bytes| Retention::forever().hold_for(groups.iter().copied(), bytes).check();
+    fn hold_requires_groups_and_byte_limit() {
+        let hold =
+            |groups: &[&str], bytes| Retention::forever().hold_for_groups(groups.iter().copied(), bytes).validate();
         assert_eq!(hold(&["a"], 1), Ok(()));
-        assert_eq!(Retention::forever().check(), Ok(()));
-        let long = "x".repeat(HELD_NAMES_BYTES_MAX + 1);
+        assert_eq!(Retention::forever().validate(), Ok(()));
+        let long = "x".repeat(MAX_GROUP_LIST_BYTES + 1);
         assert_eq!(hold(&[&long[1..]], 1), Ok(()));
         assert!(hold(&[&long], 1).is_err());
         for (groups, bytes) in [(&["a"][..], 0), (&[], 1), (&["a", ""], 1), (&["a"], 1 << 63)] {

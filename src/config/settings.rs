@@ -1,172 +1,176 @@
-//! The settings of a topic as text: Kafka's names and forms, and names of ours where Kafka has none.
+//! Converts topic configuration to and from string settings. Keys are Kafka's, or start with `taffrail.` if Kafka has
+//! no equivalent.
 //!
-//! | form | is written as |
+//! | Value | Format |
 //! |---|---|
-//! | a duration | milliseconds; it has no part of one, which [`TopicConfig::check`] has seen to |
-//! | no bound | `-1` for retention, 9223372036854775807 for the age of a segment or the distance of a timestamp |
-//! | groups | their names, separated by commas; a comma or backslash in one stands behind a backslash |
-//! | a choice | Kafka's word, or that of the enum in lower case with dashes |
+//! | duration | whole milliseconds, enforced by [`TopicConfig::validate`] |
+//! | unlimited | `-1` for retention, otherwise 9223372036854775807 |
+//! | group list | comma-separated names, with commas and backslashes escaped by a backslash |
+//! | enum | Kafka's value, or a kebab-case name |
 //!
-//! Invariant: for a configuration that was checked, applying its settings to a default one gives it back, but for the
-//! number of partitions and copies, which are no settings.
+//! Applying the settings of a valid configuration to the default configuration reproduces it, except for the partition
+//! count and replication factor, which are not settings.
 
 use std::str::FromStr;
 use std::time::Duration;
 
-use super::retention::{held_groups, held_text};
-use super::{Cleanup, Commits, Durability, TimestampType, TopicConfig};
+use super::retention::{format_group_list, parse_group_list};
+use super::{CleanupPolicy, Durability, HighWatermarkMode, TimestampType, TopicConfig};
 use crate::error::{Error, Result};
 use crate::types::Compression;
 
-type Parsed<T> = std::result::Result<T, String>;
+type ParseResult<T> = std::result::Result<T, String>;
 
-/// One setting, by its name: how it is written, where it is set, and how it is read.
+/// A setting's key, with functions to format and parse its value.
 struct Setting {
     name: &'static str,
-    text: fn(&TopicConfig) -> Option<String>,
-    apply: fn(&mut TopicConfig, &str) -> Parsed<()>,
+    format: fn(&TopicConfig) -> Option<String>,
+    apply: fn(&mut TopicConfig, &str) -> ParseResult<()>,
 }
 
-/// What Kafka writes for no bound.
-const NEVER: i64 = i64::MAX;
+/// Kafka's value for an unlimited duration.
+const UNLIMITED: i64 = i64::MAX;
 
 const SETTINGS: &[Setting] = &[
     Setting {
         name: "cleanup.policy",
-        text: |of| word(CLEANUP, of.partition.cleanup),
-        apply: |of, text| set(&mut of.partition.cleanup, choice(CLEANUP, text)),
+        format: |config| format_enum(CLEANUP_POLICY, config.partition.cleanup_policy),
+        apply: |config, text| set(&mut config.partition.cleanup_policy, parse_enum(CLEANUP_POLICY, text)),
     },
     Setting {
         name: "retention.ms",
-        text: |of| Some(of.partition.retention.age.map_or("-1".to_owned(), millis)),
-        apply: |of, text| {
-            set(&mut of.partition.retention.age, unless(text, -1).map(|ms| ms.map(Duration::from_millis)))
+        format: |config| Some(config.partition.retention.age.map_or("-1".to_owned(), format_millis)),
+        apply: |config, text| {
+            set(&mut config.partition.retention.age, parse_limit(text, -1).map(|ms| ms.map(Duration::from_millis)))
         },
     },
     Setting {
         name: "retention.bytes",
-        text: |of| Some(of.partition.retention.bytes.map_or("-1".to_owned(), |bytes| bytes.to_string())),
-        apply: |of, text| set(&mut of.partition.retention.bytes, unless(text, -1)),
+        format: |config| Some(config.partition.retention.bytes.map_or("-1".to_owned(), |bytes| bytes.to_string())),
+        apply: |config, text| set(&mut config.partition.retention.bytes, parse_limit(text, -1)),
     },
     Setting {
         name: "segment.bytes",
-        text: |of| Some(of.partition.segment_bytes.to_string()),
-        apply: |of, text| set(&mut of.partition.segment_bytes, number(text)),
+        format: |config| Some(config.partition.segment_bytes.to_string()),
+        apply: |config, text| set(&mut config.partition.segment_bytes, parse_number(text)),
     },
     Setting {
         name: "segment.ms",
-        text: |of| Some(distance(of.partition.segment_age)),
-        apply: |of, text| set(&mut of.partition.segment_age, bounded(text)),
+        format: |config| Some(format_duration_limit(config.partition.max_segment_age)),
+        apply: |config, text| set(&mut config.partition.max_segment_age, parse_duration_limit(text)),
     },
     Setting {
         name: "segment.index.bytes",
-        text: |of| Some(of.partition.index_bytes_max.to_string()),
-        apply: |of, text| set(&mut of.partition.index_bytes_max, number(text)),
+        format: |config| Some(config.partition.segment_index_bytes.to_string()),
+        apply: |config, text| set(&mut config.partition.segment_index_bytes, parse_number(text)),
     },
     Setting {
         name: "index.interval.bytes",
-        text: |of| Some(of.partition.index_interval_bytes.to_string()),
-        apply: |of, text| set(&mut of.partition.index_interval_bytes, number(text)),
+        format: |config| Some(config.partition.index_interval_bytes.to_string()),
+        apply: |config, text| set(&mut config.partition.index_interval_bytes, parse_number(text)),
     },
     Setting {
         name: "max.message.bytes",
-        text: |of| Some(of.partition.batch_bytes_max.to_string()),
-        apply: |of, text| set(&mut of.partition.batch_bytes_max, number(text)),
+        format: |config| Some(config.partition.max_message_bytes.to_string()),
+        apply: |config, text| set(&mut config.partition.max_message_bytes, parse_number(text)),
     },
     Setting {
         name: "message.timestamp.type",
-        text: |of| word(TIMESTAMP_TYPE, of.partition.timestamp_type),
-        apply: |of, text| set(&mut of.partition.timestamp_type, choice(TIMESTAMP_TYPE, text)),
+        format: |config| format_enum(TIMESTAMP_TYPE, config.partition.timestamp_type),
+        apply: |config, text| set(&mut config.partition.timestamp_type, parse_enum(TIMESTAMP_TYPE, text)),
     },
     Setting {
         name: "message.timestamp.before.max.ms",
-        text: |of| Some(distance(of.partition.timestamp_before_max)),
-        apply: |of, text| set(&mut of.partition.timestamp_before_max, bounded(text)),
+        format: |config| Some(format_duration_limit(config.partition.max_timestamp_before)),
+        apply: |config, text| set(&mut config.partition.max_timestamp_before, parse_duration_limit(text)),
     },
     Setting {
         name: "message.timestamp.after.max.ms",
-        text: |of| Some(distance(of.partition.timestamp_after_max)),
-        apply: |of, text| set(&mut of.partition.timestamp_after_max, bounded(text)),
+        format: |config| Some(format_duration_limit(config.partition.max_timestamp_after)),
+        apply: |config, text| set(&mut config.partition.max_timestamp_after, parse_duration_limit(text)),
     },
     Setting {
         name: "min.cleanable.dirty.ratio",
-        text: |of| Some(of.partition.min_dirty_ratio.to_string()),
-        apply: |of, text| set(&mut of.partition.min_dirty_ratio, text.parse()),
+        format: |config| Some(config.partition.min_cleanable_dirty_ratio.to_string()),
+        apply: |config, text| set(&mut config.partition.min_cleanable_dirty_ratio, text.parse()),
     },
     Setting {
         name: "min.compaction.lag.ms",
-        text: |of| Some(millis(of.partition.min_compaction_lag)),
-        apply: |of, text| set(&mut of.partition.min_compaction_lag, duration(text)),
+        format: |config| Some(format_millis(config.partition.min_compaction_lag)),
+        apply: |config, text| set(&mut config.partition.min_compaction_lag, parse_duration(text)),
     },
     Setting {
         name: "max.compaction.lag.ms",
-        text: |of| Some(distance(of.partition.max_compaction_lag)),
-        apply: |of, text| set(&mut of.partition.max_compaction_lag, bounded(text)),
+        format: |config| Some(format_duration_limit(config.partition.max_compaction_lag)),
+        apply: |config, text| set(&mut config.partition.max_compaction_lag, parse_duration_limit(text)),
     },
     Setting {
         name: "delete.retention.ms",
-        text: |of| Some(millis(of.partition.delete_retention)),
-        apply: |of, text| set(&mut of.partition.delete_retention, duration(text)),
+        format: |config| Some(format_millis(config.partition.delete_retention)),
+        apply: |config, text| set(&mut config.partition.delete_retention, parse_duration(text)),
     },
     Setting {
         name: "compression.type",
-        text: |of| of.compression.and_then(|compression| word(COMPRESSION, compression)),
-        apply: |of, text| set(&mut of.compression, choice(COMPRESSION, text).map(Some)),
+        format: |config| config.compression.and_then(|compression| format_enum(COMPRESSION, compression)),
+        apply: |config, text| set(&mut config.compression, parse_enum(COMPRESSION, text).map(Some)),
     },
     Setting {
         name: "min.insync.replicas",
-        text: |of| of.min_insync_replicas.map(|copies| copies.to_string()),
-        apply: |of, text| set(&mut of.min_insync_replicas, number(text).map(Some)),
+        format: |config| config.min_insync_replicas.map(|count| count.to_string()),
+        apply: |config, text| set(&mut config.min_insync_replicas, parse_number(text).map(Some)),
     },
     Setting {
         name: "taffrail.durability",
-        text: |of| word(DURABILITY, of.partition.durability),
-        apply: |of, text| set(&mut of.partition.durability, choice(DURABILITY, text)),
+        format: |config| format_enum(DURABILITY, config.partition.durability),
+        apply: |config, text| set(&mut config.partition.durability, parse_enum(DURABILITY, text)),
     },
     Setting {
         name: "taffrail.hold.groups",
-        text: |of| Some(held_text(&of.partition.retention.held_groups)),
-        apply: |of, text| set(&mut of.partition.retention.held_groups, held_groups(text)),
+        format: |config| Some(format_group_list(&config.partition.retention.held_groups)),
+        apply: |config, text| set(&mut config.partition.retention.held_groups, parse_group_list(text)),
     },
     Setting {
         name: "taffrail.hold.bytes.max",
-        text: |of| Some(of.partition.retention.held_bytes_max.to_string()),
-        apply: |of, text| set(&mut of.partition.retention.held_bytes_max, number(text)),
+        format: |config| Some(config.partition.retention.max_held_bytes.to_string()),
+        apply: |config, text| set(&mut config.partition.retention.max_held_bytes, parse_number(text)),
     },
     Setting {
         name: "taffrail.commits",
-        text: |of| word(COMMITS, of.partition.commits),
-        apply: |of, text| set(&mut of.partition.commits, choice(COMMITS, text)),
+        format: |config| format_enum(HIGH_WATERMARK_MODE, config.partition.high_watermark_mode),
+        apply: |config, text| set(&mut config.partition.high_watermark_mode, parse_enum(HIGH_WATERMARK_MODE, text)),
     },
     Setting {
         name: "taffrail.flush.interval.ms",
-        text: |of| Some(millis(of.partition.flush_interval)),
-        apply: |of, text| set(&mut of.partition.flush_interval, duration(text)),
+        format: |config| Some(format_millis(config.partition.flush_interval)),
+        apply: |config, text| set(&mut config.partition.flush_interval, parse_duration(text)),
     },
     Setting {
         name: "taffrail.checkpoint.interval.ms",
-        text: |of| Some(millis(of.partition.checkpoint_interval)),
-        apply: |of, text| set(&mut of.partition.checkpoint_interval, duration(text)),
+        format: |config| Some(format_millis(config.partition.checkpoint_interval)),
+        apply: |config, text| set(&mut config.partition.checkpoint_interval, parse_duration(text)),
     },
     Setting {
         name: "taffrail.idle.after.ms",
-        text: |of| Some(millis(of.partition.idle_after)),
-        apply: |of, text| set(&mut of.partition.idle_after, duration(text)),
+        format: |config| Some(format_millis(config.partition.index_idle_timeout)),
+        apply: |config, text| set(&mut config.partition.index_idle_timeout, parse_duration(text)),
     },
     Setting {
         name: "producer.id.expiration.ms",
-        text: |of| Some(millis(of.partition.producer_id_expiration)),
-        apply: |of, text| set(&mut of.partition.producer_id_expiration, duration(text)),
+        format: |config| Some(format_millis(config.partition.producer_id_expiration)),
+        apply: |config, text| set(&mut config.partition.producer_id_expiration, parse_duration(text)),
     },
     Setting {
         name: "taffrail.decompressed.bytes.max",
-        text: |of| Some(of.partition.decompressed_bytes_max.to_string()),
-        apply: |of, text| set(&mut of.partition.decompressed_bytes_max, number(text)),
+        format: |config| Some(config.partition.max_decompressed_bytes.to_string()),
+        apply: |config, text| set(&mut config.partition.max_decompressed_bytes, parse_number(text)),
     },
 ];
 
-const CLEANUP: &[(&str, Cleanup)] =
-    &[("delete", Cleanup::Delete), ("compact", Cleanup::Compact), ("compact,delete", Cleanup::CompactAndDelete)];
+const CLEANUP_POLICY: &[(&str, CleanupPolicy)] = &[
+    ("delete", CleanupPolicy::Delete),
+    ("compact", CleanupPolicy::Compact),
+    ("compact,delete", CleanupPolicy::CompactAndDelete),
+];
 
 const TIMESTAMP_TYPE: &[(&str, TimestampType)] =
     &[("CreateTime", TimestampType::CreateTime), ("LogAppendTime", TimestampType::LogAppendTime)];
@@ -182,31 +186,34 @@ const COMPRESSION: &[(&str, Compression)] = &[
 const DURABILITY: &[(&str, Durability)] =
     &[("auto", Durability::Auto), ("sync", Durability::Sync), ("os", Durability::Os)];
 
-const COMMITS: &[(&str, Commits)] = &[("when-stored", Commits::WhenStored), ("by-host", Commits::ByHost)];
+const HIGH_WATERMARK_MODE: &[(&str, HighWatermarkMode)] =
+    &[("when-stored", HighWatermarkMode::Automatic), ("by-host", HighWatermarkMode::Manual)];
 
-/// A setting in which two configurations of a topic differ.
+/// A setting that differs between two topic configurations.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct SettingDifference {
-    /// Its name, as in [`TopicConfig::settings`]; the number of copies is `replication.factor`.
+pub struct ConfigDifference {
+    /// The key, as in [`TopicConfig::settings`], or `replication.factor`.
     pub setting: &'static str,
-    /// What the topic has; `None` leaves it to the log.
+    /// The topic's current value, or `None` if it uses the log's default.
     pub existing: Option<String>,
-    /// What was asked for; `None` leaves it to the log.
+    /// The requested value, or `None` for the log's default.
     pub requested: Option<String>,
 }
 
 impl TopicConfig {
-    /// The settings that differ from the default, by Kafka's names, and by names that begin with `taffrail.` where
-    /// Kafka has none. The number of partitions and copies are no settings.
+    /// Returns the settings that differ from the defaults, as key-value pairs.
+    ///
+    /// Keys are Kafka's, or start with `taffrail.` if Kafka has no equivalent. The partition count and replication
+    /// factor are not included.
     #[must_use]
     pub fn settings(&self) -> Vec<(&'static str, String)> {
         let default = Self::new();
-        let differing = SETTINGS.iter().filter(|setting| (setting.text)(self) != (setting.text)(&default));
-        differing.filter_map(|setting| Some((setting.name, (setting.text)(self)?))).collect()
+        let differing = SETTINGS.iter().filter(|setting| (setting.format)(self) != (setting.format)(&default));
+        differing.filter_map(|setting| Some((setting.name, (setting.format)(self)?))).collect()
     }
 
-    /// Sets one by its name, to the text that Kafka's tools take and [`TopicConfig::settings`] answers.
+    /// Sets a value by key, in the format used by Kafka's tools and [`TopicConfig::settings`].
     ///
     /// ```
     /// use taffrail::TopicConfig;
@@ -217,76 +224,79 @@ impl TopicConfig {
     /// ```
     ///
     /// # Errors
-    /// [`Error::InvalidConfig`] where no setting has this name, or none takes this text. Settings that contradict each
-    /// other are found where they are used.
+    ///
+    /// Returns [`Error::InvalidConfig`] if the key is unknown or the value cannot be parsed. Conflicts between settings
+    /// are detected when the configuration is used.
     pub fn setting(mut self, name: &str, value: &str) -> Result<Self> {
-        let known = SETTINGS.iter().find(|setting| setting.name == name).map(|setting| setting.name);
+        let static_name = SETTINGS.iter().find(|setting| setting.name == name).map(|setting| setting.name);
         match self.apply(name, value) {
             Ok(()) => Ok(self),
-            Err(reason) => Err(Error::InvalidConfig { setting: known.unwrap_or("of a topic"), reason }),
+            Err(reason) => Err(Error::InvalidConfig { setting: static_name.unwrap_or("name"), reason }),
         }
     }
 
-    /// Sets what `settings` wrote. The error is a reason for a person; nothing was changed then.
-    pub(crate) fn apply(&mut self, name: &str, value: &str) -> Parsed<()> {
+    /// Parses and applies one setting. On failure, returns a human-readable reason and changes nothing.
+    pub(crate) fn apply(&mut self, name: &str, value: &str) -> ParseResult<()> {
         let setting = SETTINGS.iter().find(|setting| setting.name == name);
-        let setting = setting.ok_or_else(|| format!("no setting is called {name:?}"))?;
-        (setting.apply)(self, value).map_err(|reason| format!("setting {name}: {reason}"))
+        let setting = setting.ok_or_else(|| format!("unknown setting {name:?}"))?;
+        (setting.apply)(self, value).map_err(|reason| format!("cannot parse {name}: {reason}"))
     }
 
-    /// In which settings `requested` differs from this one, the number of partitions aside.
-    pub(crate) fn differences(&self, requested: &Self) -> Vec<SettingDifference> {
-        let copies = |of: &Self| of.replication_factor.map(|copies| copies.to_string());
-        let both = |setting, text: &dyn Fn(&Self) -> Option<String>| {
-            let (existing, requested) = (text(self), text(requested));
-            (existing != requested).then_some(SettingDifference { setting, existing, requested })
+    /// Returns the settings in which `requested` differs from `self`, ignoring the partition count.
+    pub(crate) fn differences(&self, requested: &Self) -> Vec<ConfigDifference> {
+        let replicas = |config: &Self| config.replication_factor.map(|replicas| replicas.to_string());
+        let compare = |setting, format: &dyn Fn(&Self) -> Option<String>| {
+            let (existing, requested) = (format(self), format(requested));
+            (existing != requested).then_some(ConfigDifference { setting, existing, requested })
         };
-        let settings = SETTINGS.iter().filter_map(|setting| both(setting.name, &setting.text));
-        both("replication.factor", &copies).into_iter().chain(settings).collect()
+        let settings = SETTINGS.iter().filter_map(|setting| compare(setting.name, &setting.format));
+        compare("replication.factor", &replicas).into_iter().chain(settings).collect()
     }
 }
 
-fn set<T>(field: &mut T, value: Parsed<T>) -> Parsed<()> {
+fn set<T>(field: &mut T, value: ParseResult<T>) -> ParseResult<()> {
     *field = value?;
     Ok(())
 }
 
-fn word<T: Copy + PartialEq>(words: &[(&'static str, T)], value: T) -> Option<String> {
-    words.iter().find(|(_, other)| *other == value).map(|(word, _)| (*word).to_owned())
+fn format_enum<T: Copy + PartialEq>(variants: &[(&'static str, T)], value: T) -> Option<String> {
+    variants.iter().find(|(_, other)| *other == value).map(|(name, _)| (*name).to_owned())
 }
 
-fn choice<T: Copy>(words: &[(&'static str, T)], text: &str) -> Parsed<T> {
-    let found = words.iter().find(|(word, _)| *word == text).map(|(_, value)| *value);
-    found.ok_or_else(|| format!("{text:?} is none of {:?}", words.iter().map(|(word, _)| *word).collect::<Vec<_>>()))
+fn parse_enum<T: Copy>(variants: &[(&'static str, T)], text: &str) -> ParseResult<T> {
+    let found = variants.iter().find(|(name, _)| *name == text).map(|(_, value)| *value);
+    found.ok_or_else(|| {
+        format!("{text:?} is not one of {:?}", variants.iter().map(|(name, _)| *name).collect::<Vec<_>>())
+    })
 }
 
-fn number<T: FromStr>(text: &str) -> Parsed<T> {
-    text.parse().map_err(|_| format!("{text:?} is no number that belongs here"))
+fn parse_number<T: FromStr>(text: &str) -> ParseResult<T> {
+    text.parse().map_err(|_| format!("{text:?} is not an integer in the allowed range"))
 }
 
-/// A number that is not negative; `none` is its word for no bound.
-fn unless(text: &str, none: i64) -> Parsed<Option<u64>> {
-    let value = number::<i64>(text)?;
-    if value == none {
+/// Parses a non-negative integer, or returns `None` for the sentinel `unlimited`.
+fn parse_limit(text: &str, unlimited: i64) -> ParseResult<Option<u64>> {
+    let value = parse_number::<i64>(text)?;
+    if value == unlimited {
         return Ok(None);
     }
     u64::try_from(value).map(Some).map_err(|_| format!("{value} is negative"))
 }
 
-fn bounded(text: &str) -> Parsed<Option<Duration>> {
-    unless(text, NEVER).map(|ms| ms.map(Duration::from_millis))
+fn parse_duration_limit(text: &str) -> ParseResult<Option<Duration>> {
+    parse_limit(text, UNLIMITED).map(|ms| ms.map(Duration::from_millis))
 }
 
-fn duration(text: &str) -> Parsed<Duration> {
-    bounded(text)?.ok_or_else(|| format!("{text} is no time to wait"))
+fn parse_duration(text: &str) -> ParseResult<Duration> {
+    parse_duration_limit(text)?.ok_or_else(|| format!("{text} (unlimited) is not allowed"))
 }
 
-fn millis(duration: Duration) -> String {
+fn format_millis(duration: Duration) -> String {
     duration.as_millis().to_string()
 }
 
-fn distance(bound: Option<Duration>) -> String {
-    bound.map_or_else(|| NEVER.to_string(), millis)
+fn format_duration_limit(limit: Option<Duration>) -> String {
+    limit.map_or_else(|| UNLIMITED.to_string(), format_millis)
 }
 
 #[cfg(test)]

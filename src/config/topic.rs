@@ -1,22 +1,22 @@
-//! The settings of a topic: those of each of its partitions, and those that all of them share.
+//! Topic configuration: topic-wide settings, and the settings applied to each partition.
 
 use std::time::Duration;
 
-use super::{Cleanup, Commits, Durability, PartitionConfig, Ratio, Retention, TimestampType};
+use super::{CleanupPolicy, Durability, HighWatermarkMode, PartitionConfig, Ratio, Retention, TimestampType};
 use crate::error::{Error, Result};
 use crate::types::Compression;
 
-/// How many partitions a topic has at most.
-pub(crate) const PARTITIONS_MAX: u32 = 100_000;
+/// The maximum number of partitions per topic.
+pub(crate) const MAX_PARTITIONS: u32 = 100_000;
 const WEEK: Duration = Duration::from_secs(7 * 24 * 60 * 60);
-const KAFKAS_RETENTION: Retention = Retention::forever().age(WEEK);
-/// Above this Kafka's `i64` of milliseconds is "never".
-const MILLIS_END: u128 = i64::MAX as u128;
+const DEFAULT_RETENTION: Retention = Retention::forever().age(WEEK);
+/// Exclusive upper bound for durations, because Kafka uses `i64::MAX` milliseconds to mean unlimited.
+const UNLIMITED_MILLIS: u128 = i64::MAX as u128;
 
-/// The settings of a topic. The default is Kafka's: one partition, records are kept for 7 days, a segment is closed
-/// after 7 days at the latest.
+/// Configuration for a topic. The defaults match Kafka's: one partition, 7 days of retention, and a maximum segment age
+/// of 7 days.
 ///
-/// What is set can be read from the fields; the [`settings`](Self::settings) are the same as text, by Kafka's names.
+/// Read values from the fields, or as Kafka-style key-value pairs from [`settings`](Self::settings).
 ///
 /// ```
 /// use taffrail::{Compression, Retention, TopicConfig};
@@ -29,16 +29,15 @@ const MILLIS_END: u128 = i64::MAX as u128;
 #[must_use]
 #[non_exhaustive]
 pub struct TopicConfig {
-    /// Into how many partitions the topic is divided.
+    /// The number of partitions.
     pub partitions: u32,
-    /// How many copies each partition has; `None` leaves it to the log.
+    /// The number of replicas per partition, or `None` for the log's default.
     pub replication_factor: Option<u32>,
-    /// How many copies must be in sync for `Acks::All`; `None` leaves it to the log.
+    /// The minimum ISR size for `Acks::All`, or `None` for the log's default.
     pub min_insync_replicas: Option<u32>,
-    /// What producers use unless they set their own.
+    /// The codec for producers that do not set their own.
     pub compression: Option<Compression>,
-    /// What each partition is opened with, but for a retention that does not apply: see
-    /// [`partition_config`](Self::partition_config).
+    /// The per-partition settings. [`partition_config`](Self::partition_config) returns their effective values.
     pub partition: PartitionConfig,
 }
 
@@ -49,53 +48,56 @@ impl Default for TopicConfig {
 }
 
 impl TopicConfig {
-    /// Kafka's default settings.
+    /// Creates a configuration with Kafka's defaults.
     pub const fn new() -> Self {
-        let mut partition = PartitionConfig::new().segment_age(Some(WEEK));
+        let mut partition = PartitionConfig::new().max_segment_age(Some(WEEK));
         partition.retention.age = Some(WEEK);
         Self { partitions: 1, replication_factor: None, min_insync_replicas: None, compression: None, partition }
     }
 
-    /// A single partition, nothing of which is ever removed: what a topic is that was found and not described.
-    pub(crate) fn keeping_everything() -> Self {
+    /// Returns the configuration for a topic imported without settings: one partition, and nothing is ever deleted.
+    pub(crate) fn with_unlimited_retention() -> Self {
         Self::new().retention(Retention::forever())
     }
 
-    /// Into how many partitions the topic is divided. Default: 1; at most 100,000. It grows by
-    /// [`Log::add_partitions`](crate::Log::add_partitions), and never shrinks.
+    /// Sets the number of partitions, up to 100,000 (Kafka: `num.partitions`). Default: 1.
+    ///
+    /// The count can later be increased with [`Log::add_partitions`](crate::Log::add_partitions), but never decreased.
     #[doc(alias = "num.partitions")]
     pub const fn partitions(mut self, count: u32) -> Self {
         self.partitions = count;
         self
     }
 
-    /// How many copies each partition has. Default: what the log says. A log without a cluster has one, and refuses
-    /// more.
+    /// Sets the number of replicas per partition (Kafka: `replication.factor`). Default: chosen by the log. A
+    /// standalone log rejects values above 1.
     #[doc(alias = "replication.factor")]
     #[doc(alias = "default.replication.factor")]
-    pub const fn replication_factor(mut self, copies: u32) -> Self {
-        self.replication_factor = Some(copies);
+    pub const fn replication_factor(mut self, replicas: u32) -> Self {
+        self.replication_factor = Some(replicas);
         self
     }
 
-    /// How many copies must be in sync for a record to be taken with [`Acks::All`](crate::Acks::All). Default: what the
-    /// log says. A log without a cluster has one copy, and refuses to ask for more.
+    /// Sets the minimum ISR size for writes with [`Acks::All`](crate::Acks::All) (Kafka: `min.insync.replicas`).
+    /// Default: chosen by the log. A standalone log rejects values above 1.
     #[doc(alias = "min.insync.replicas")]
-    pub const fn min_insync_replicas(mut self, copies: u32) -> Self {
-        self.min_insync_replicas = Some(copies);
+    pub const fn min_insync_replicas(mut self, replicas: u32) -> Self {
+        self.min_insync_replicas = Some(replicas);
         self
     }
 
-    /// What producers use unless they set their own. Default: [`Compression::None`]. The log stores what it is given:
-    /// it does not compress again, as a broker would.
+    /// Sets the codec for producers that do not set their own (Kafka: `compression.type`). Default:
+    /// [`Compression::None`].
+    ///
+    /// Unlike a Kafka broker, the log does not recompress appended batches.
     #[doc(alias = "compression.type")]
     pub const fn compression(mut self, compression: Compression) -> Self {
         self.compression = Some(compression);
         self
     }
 
-    /// How long and how much of each partition is kept. Default: 7 days by the records' own timestamps, and any number of
-    /// bytes.
+    /// Sets the age and size limits for each partition (Kafka: `retention.ms`, `retention.bytes`). Default: 7 days by
+    /// record timestamp, and no size limit.
     #[doc(alias = "retention.ms")]
     #[doc(alias = "retention.bytes")]
     pub fn retention(mut self, retention: Retention) -> Self {
@@ -103,81 +105,89 @@ impl TopicConfig {
         self
     }
 
-    /// What each partition is opened with. As in Kafka the default retention of 7 days does not apply where the policy
-    /// is [`Cleanup::Compact`] alone.
+    /// Returns the effective configuration of each partition. As in Kafka, the default 7-day retention does not apply
+    /// under [`CleanupPolicy::Compact`].
     pub fn partition_config(&self) -> PartitionConfig {
         let mut config = self.partition.clone();
-        if !config.cleanup.deletes() && config.retention == KAFKAS_RETENTION {
+        if !config.cleanup_policy.deletes() && config.retention == DEFAULT_RETENTION {
             config.retention = Retention::forever();
         }
         config
     }
 
-    /// Refuses settings that are out of bounds or contradict each other. Durations are kept exactly, so one that is
-    /// finer than a millisecond, which Kafka's settings cannot say, is refused.
-    pub(crate) fn check(&self) -> Result<()> {
-        self.check_counts().map_err(|(setting, reason)| Error::InvalidConfig { setting, reason })?;
-        self.check_texts().map_err(|(setting, reason)| Error::InvalidConfig { setting, reason })?;
-        self.partition_config().check()
+    /// Rejects settings that are out of range or conflict with each other. Durations must be whole milliseconds, so
+    /// that they can be persisted exactly.
+    pub(crate) fn validate(&self) -> Result<()> {
+        self.validate_counts().map_err(|(setting, reason)| Error::InvalidConfig { setting, reason })?;
+        self.validate_representable().map_err(|(setting, reason)| Error::InvalidConfig { setting, reason })?;
+        self.partition_config().validate()
     }
 
-    /// Whether the numbers of partitions and copies can be.
-    pub(crate) fn check_counts(&self) -> std::result::Result<(), (&'static str, String)> {
-        let (copies, in_sync) = (self.replication_factor, self.min_insync_replicas);
+    /// Validates the partition and replica counts.
+    pub(crate) fn validate_counts(&self) -> std::result::Result<(), (&'static str, String)> {
+        let (replicas, min_isr) = (self.replication_factor, self.min_insync_replicas);
         match () {
-            () if self.partitions == 0 || self.partitions > PARTITIONS_MAX => {
-                Err(("partitions", format!("{} is outside of 1 to {PARTITIONS_MAX}", self.partitions)))
+            () if self.partitions == 0 || self.partitions > MAX_PARTITIONS => {
+                Err(("partitions", format!("must be between 1 and {MAX_PARTITIONS}, got {}", self.partitions)))
             }
-            () if copies == Some(0) => Err(("replication_factor", "a partition has at least one copy".to_owned())),
-            () if in_sync == Some(0) => Err(("min_insync_replicas", "at least one copy is in sync".to_owned())),
-            () if copies.zip(in_sync).is_some_and(|(copies, in_sync)| in_sync > copies) => {
-                let reason = format!("{} of {} copies cannot be", in_sync.unwrap_or(0), copies.unwrap_or(0));
+            () if replicas == Some(0) => Err(("replication_factor", "must be at least 1".to_owned())),
+            () if min_isr == Some(0) => Err(("min_insync_replicas", "must be at least 1".to_owned())),
+            () if replicas.zip(min_isr).is_some_and(|(replicas, min_isr)| min_isr > replicas) => {
+                let reason =
+                    format!("{} exceeds the replication factor {}", min_isr.unwrap_or(0), replicas.unwrap_or(0));
                 Err(("min_insync_replicas", reason))
             }
             () => Ok(()),
         }
     }
 
-    /// Whether every setting can be said in Kafka's numbers.
-    fn check_texts(&self) -> std::result::Result<(), (&'static str, String)> {
+    /// Checks that every duration and size can be represented as a Kafka setting.
+    fn validate_representable(&self) -> std::result::Result<(), (&'static str, String)> {
         for (setting, duration) in self.durations() {
             let millis = duration.as_millis();
-            if Duration::from_millis(u64::try_from(millis).unwrap_or(u64::MAX)) != duration || millis >= MILLIS_END {
-                return Err((setting, format!("{duration:?} is not a number of milliseconds below 2^63 - 1")));
+            if Duration::from_millis(u64::try_from(millis).unwrap_or(u64::MAX)) != duration
+                || millis >= UNLIMITED_MILLIS
+            {
+                return Err((
+                    setting,
+                    format!("must be a whole number of milliseconds below 2^63 - 1, got {duration:?}"),
+                ));
             }
         }
         match self.partition.retention.bytes {
-            Some(bytes) if i64::try_from(bytes).is_err() => Err(("retention", format!("{bytes} is above 2^63 - 1"))),
+            Some(bytes) if i64::try_from(bytes).is_err() => {
+                Err(("retention", format!("must be at most 2^63 - 1 bytes, got {bytes}")))
+            }
             _ => Ok(()),
         }
     }
 
     fn durations(&self) -> impl Iterator<Item = (&'static str, Duration)> {
-        let of = &self.partition;
+        let config = &self.partition;
         [
-            ("retention", of.retention.age),
-            ("segment_age", of.segment_age),
-            ("timestamp_before_max", of.timestamp_before_max),
-            ("timestamp_after_max", of.timestamp_after_max),
-            ("flush_interval", Some(of.flush_interval)),
-            ("checkpoint_interval", Some(of.checkpoint_interval)),
-            ("idle_after", Some(of.idle_after)),
-            ("producer_id_expiration", Some(of.producer_id_expiration)),
-            ("min_compaction_lag", Some(of.min_compaction_lag)),
-            ("max_compaction_lag", of.max_compaction_lag),
-            ("delete_retention", Some(of.delete_retention)),
+            ("retention", config.retention.age),
+            ("max_segment_age", config.max_segment_age),
+            ("max_timestamp_before", config.max_timestamp_before),
+            ("max_timestamp_after", config.max_timestamp_after),
+            ("flush_interval", Some(config.flush_interval)),
+            ("checkpoint_interval", Some(config.checkpoint_interval)),
+            ("index_idle_timeout", Some(config.index_idle_timeout)),
+            ("producer_id_expiration", Some(config.producer_id_expiration)),
+            ("min_compaction_lag", Some(config.min_compaction_lag)),
+            ("max_compaction_lag", config.max_compaction_lag),
+            ("delete_retention", Some(config.delete_retention)),
         ]
         .into_iter()
         .filter_map(|(setting, duration)| Some((setting, duration?)))
     }
 }
 
-/// The setters of [`PartitionConfig`], for every partition of the topic.
-macro_rules! for_each_partition {
-    ($($(#[$about:meta])* $setting:ident: $kind:ty;)*) => {
+/// Generates [`TopicConfig`] setters for fields of its [`PartitionConfig`].
+macro_rules! partition_setters {
+    ($($(#[$attribute:meta])* $setting:ident: $kind:ty;)*) => {
         impl TopicConfig {
             $(
-                $(#[$about])*
+                $(#[$attribute])*
                 pub const fn $setting(mut self, $setting: $kind) -> Self {
                     self.partition.$setting = $setting;
                     self
@@ -187,66 +197,88 @@ macro_rules! for_each_partition {
     };
 }
 
-for_each_partition! {
-    /// What an acknowledgement promises. Default: [`Durability::Auto`].
+partition_setters! {
+    /// Sets the durability guarantee for acknowledged records. Default: [`Durability::Auto`].
     durability: Durability;
-    /// Who commits. Default: the partition, as soon as a record is stored.
-    commits: Commits;
-    /// How old records go. Default: [`Cleanup::Delete`].
+    /// Sets how the high watermark advances. Default: [`HighWatermarkMode::Automatic`].
+    high_watermark_mode: HighWatermarkMode;
+    /// Sets how old records are removed (Kafka: `cleanup.policy`). Default: [`CleanupPolicy::Delete`].
     #[doc(alias = "cleanup.policy")]
-    cleanup: Cleanup;
-    /// A segment is closed before it would grow beyond this many bytes. Default: 1 GiB, at most 2^31 − 1.
+    cleanup_policy: CleanupPolicy;
+    /// Sets the maximum segment size in bytes, up to 2^31 − 1 (Kafka: `segment.bytes`). Default: 1 GiB.
     #[doc(alias = "segment.bytes")]
     segment_bytes: u32;
-    /// A segment is closed when a record arrives whose timestamp is later than its first one's by more than this.
-    /// Default: 7 days; `None` is never.
+    /// Sets the age at which the active segment is rolled, or `None` to never roll by age (Kafka: `segment.ms`).
+    /// Default: 7 days.
+    ///
+    /// Age is the difference between the timestamps of an incoming record and the segment's first record.
     #[doc(alias = "segment.ms")]
-    segment_age: Option<Duration>;
-    /// How many bytes of log lie between two index entries. Default: 4,096; 0 indexes every batch but the first.
+    max_segment_age: Option<Duration>;
+    /// Sets the number of log bytes between index entries (Kafka: `index.interval.bytes`). Default: 4,096.
+    ///
+    /// A value of 0 indexes every batch except the first.
     #[doc(alias = "index.interval.bytes")]
     index_interval_bytes: u32;
-    /// A segment is closed when one of its indexes would outgrow this many bytes. Default: 10 MiB.
+    /// Sets the maximum index size in bytes (Kafka: `segment.index.bytes`). Default: 10 MiB.
+    ///
+    /// A segment is rolled when one of its indexes is full.
     #[doc(alias = "segment.index.bytes")]
-    index_bytes_max: u32;
-    /// The largest batch that is taken, in bytes, compressed and with its header. Default: 1,048,588.
+    segment_index_bytes: u32;
+    /// Sets the maximum batch size in bytes (Kafka: `max.message.bytes`). Default: 1,048,588.
+    ///
+    /// The limit applies after compression and includes the batch header.
     #[doc(alias = "max.message.bytes")]
-    batch_bytes_max: u32;
-    /// The most bytes that one compressed batch may decompress to. Default: 64 MiB. Kafka has no such bound.
-    decompressed_bytes_max: usize;
-    /// Whose clock stamps records. Default: the producer's.
+    max_message_bytes: u32;
+    /// Sets the maximum decompressed size of a batch's records, in bytes. Default: 64 MiB. Kafka has no such limit.
+    ///
+    /// Appending a larger batch fails with [`Error::DecompressedSizeExceeded`]. So does reading one that was
+    /// replicated, written by a broker, or appended before the limit was lowered.
+    max_decompressed_bytes: usize;
+    /// Sets the source of record timestamps (Kafka: `message.timestamp.type`). Default: [`TimestampType::CreateTime`].
     #[doc(alias = "message.timestamp.type")]
     timestamp_type: TimestampType;
-    /// How far before now a record's timestamp may lie. Default: any distance.
+    /// Sets how far in the past a record's timestamp may be (Kafka: `message.timestamp.before.max.ms`). Default: `None`
+    /// (unlimited).
     #[doc(alias = "message.timestamp.before.max.ms")]
-    timestamp_before_max: Option<Duration>;
-    /// How far after now a record's timestamp may lie. Default: any distance.
+    max_timestamp_before: Option<Duration>;
+    /// Sets how far in the future a record's timestamp may be (Kafka: `message.timestamp.after.max.ms`). Default:
+    /// `None` (unlimited).
     #[doc(alias = "message.timestamp.after.max.ms")]
-    timestamp_after_max: Option<Duration>;
-    /// After how long a batch that nobody waits for is synced, and so becomes visible. Default: 5 ms (Kafka leaves it to
-    /// the operating system).
+    max_timestamp_after: Option<Duration>;
+    /// Sets the delay before a batch is synced, and so becomes visible, if no caller waits for it. Default: 5 ms. Kafka
+    /// leaves flushing to the operating system.
     flush_interval: Duration;
-    /// How often the recovery point and the high watermark are written to their checkpoints. Default: 5 s.
+    /// Sets how often maintenance checkpoints the recovery point and the high watermark. Default: 5 s.
     checkpoint_interval: Duration;
-    /// After how long without an append the memory of a partition's index is let go. Default: 10 s.
-    idle_after: Duration;
-    /// After how long a producer is forgotten that has no transaction open, and of which nothing was heard. What it sends
-    /// again then is taken for new. Default: 24 hours, as in Kafka (where it holds for all topics); not zero.
+    /// Sets how long after the last append maintenance releases a partition's in-memory indexes. Default: 10 s.
+    index_idle_timeout: Duration;
+    /// Sets how long the state of an inactive producer is kept (Kafka's broker-wide `producer.id.expiration.ms`). Must
+    /// be at least 1 ms. Default: 24 hours.
+    ///
+    /// Inactivity is measured from the latest of the producer's record timestamps, its last append, and the time the
+    /// partition was opened. A producer with an open transaction never expires. After expiration, a retried batch is no
+    /// longer recognized as a duplicate.
     #[doc(alias = "producer.id.expiration.ms")]
     producer_id_expiration: Duration;
-    /// A compacted partition is compacted once more than this part of what could be cleaned has not been, in bytes.
-    /// Default: 0.5.
+    /// Sets the fraction of cleanable bytes that must be dirty to trigger compaction (Kafka:
+    /// `min.cleanable.dirty.ratio`). Default: 0.5.
     #[doc(alias = "min.cleanable.dirty.ratio")]
-    min_dirty_ratio: Ratio;
-    /// A segment is not compacted while its newest record is younger than this, by its timestamp. Default: 0.
+    min_cleanable_dirty_ratio: Ratio;
+    /// Sets how old a segment's newest record must be, by timestamp, before the segment can be compacted (Kafka:
+    /// `min.compaction.lag.ms`). Default: 0.
     #[doc(alias = "min.compaction.lag.ms")]
     min_compaction_lag: Duration;
-    /// A partition is compacted, whatever the ratio, once a segment that was not is older than this, by the timestamp of
-    /// its first batch; and a segment is closed when a record comes whose timestamp is later than its first one's by
-    /// more. Default: never.
+    /// Sets the age at which a dirty segment triggers compaction regardless of the dirty ratio (Kafka:
+    /// `max.compaction.lag.ms`). Default: `None` (unlimited).
+    ///
+    /// Age is measured from the timestamp of the segment's first batch. In a compacted partition, this also caps the
+    /// maximum segment age.
     #[doc(alias = "max.compaction.lag.ms")]
     max_compaction_lag: Option<Duration>;
-    /// For how long a deleted key (a record without a value) is kept once what it deletes is gone; and so is the marker of
-    /// a transaction. Default: 24 hours.
+    /// Sets how long tombstones and transaction markers are kept after compaction has removed the records they apply to
+    /// (Kafka: `delete.retention.ms`). Default: 24 hours.
+    ///
+    /// A consumer that reads the whole log within this time observes every deletion.
     #[doc(alias = "delete.retention.ms")]
     delete_retention: Duration;
 }
@@ -256,61 +288,64 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_default_is_kafkas_and_can_be() {
+    fn default_is_valid_and_matches_kafka() {
         let config = TopicConfig::default();
-        assert!(config.check().is_ok() && config.settings().is_empty());
+        assert!(config.validate().is_ok() && config.settings().is_empty());
         assert_eq!(
             config.partition_config(),
-            PartitionConfig::new().retention(KAFKAS_RETENTION).segment_age(Some(WEEK))
+            PartitionConfig::new().retention(DEFAULT_RETENTION).max_segment_age(Some(WEEK))
         );
     }
 
     #[test]
-    fn seven_days_are_no_bound_where_only_compaction_removes() {
-        let compacted = TopicConfig::new().cleanup(Cleanup::Compact);
-        assert!(compacted.check().is_ok());
+    fn compact_only_topic_ignores_default_retention() {
+        let compacted = TopicConfig::new().cleanup_policy(CleanupPolicy::Compact);
+        assert!(compacted.validate().is_ok());
         assert_eq!(compacted.partition_config().retention, Retention::forever());
-        assert_eq!(compacted.clone().cleanup(Cleanup::CompactAndDelete).partition_config().retention, KAFKAS_RETENTION);
-        let contradiction = compacted.retention(KAFKAS_RETENTION.bytes(5));
-        assert!(matches!(contradiction.check(), Err(Error::InvalidConfig { setting: "retention", .. })));
+        assert_eq!(
+            compacted.clone().cleanup_policy(CleanupPolicy::CompactAndDelete).partition_config().retention,
+            DEFAULT_RETENTION
+        );
+        let conflicting = compacted.retention(DEFAULT_RETENTION.bytes(5));
+        assert!(matches!(conflicting.validate(), Err(Error::InvalidConfig { setting: "retention", .. })));
     }
 
     #[test]
-    fn settings_that_cannot_be_are_refused_by_name() {
+    fn validation_error_names_the_setting() {
         let new = TopicConfig::new;
-        let nano = Duration::from_nanos(1_000_001);
-        let refused = [
+        let fractional = Duration::from_nanos(1_000_001);
+        let cases = [
             (new().partitions(0), "partitions"),
             (new().partitions(100_001), "partitions"),
             (new().replication_factor(0), "replication_factor"),
             (new().min_insync_replicas(0), "min_insync_replicas"),
             (new().replication_factor(2).min_insync_replicas(3), "min_insync_replicas"),
-            (new().retention(Retention::forever().age(nano)), "retention"),
+            (new().retention(Retention::forever().age(fractional)), "retention"),
             (new().retention(Retention::forever().bytes(1 << 63)), "retention"),
-            (new().segment_age(Some(Duration::from_millis(i64::MAX.cast_unsigned()))), "segment_age"),
-            (new().segment_age(Some(Duration::MAX)), "segment_age"),
-            (new().timestamp_before_max(Some(nano)), "timestamp_before_max"),
-            (new().timestamp_after_max(Some(nano)), "timestamp_after_max"),
-            (new().flush_interval(nano), "flush_interval"),
-            (new().checkpoint_interval(nano), "checkpoint_interval"),
-            (new().idle_after(nano), "idle_after"),
-            (new().producer_id_expiration(nano), "producer_id_expiration"),
+            (new().max_segment_age(Some(Duration::from_millis(i64::MAX.cast_unsigned()))), "max_segment_age"),
+            (new().max_segment_age(Some(Duration::MAX)), "max_segment_age"),
+            (new().max_timestamp_before(Some(fractional)), "max_timestamp_before"),
+            (new().max_timestamp_after(Some(fractional)), "max_timestamp_after"),
+            (new().flush_interval(fractional), "flush_interval"),
+            (new().checkpoint_interval(fractional), "checkpoint_interval"),
+            (new().index_idle_timeout(fractional), "index_idle_timeout"),
+            (new().producer_id_expiration(fractional), "producer_id_expiration"),
             (new().producer_id_expiration(Duration::ZERO), "producer_id_expiration"),
-            (new().min_compaction_lag(nano), "min_compaction_lag"),
-            (new().max_compaction_lag(Some(nano)), "max_compaction_lag"),
+            (new().min_compaction_lag(fractional), "min_compaction_lag"),
+            (new().max_compaction_lag(Some(fractional)), "max_compaction_lag"),
             (new().max_compaction_lag(Some(Duration::ZERO)), "max_compaction_lag"),
             (
                 new().max_compaction_lag(Some(Duration::from_secs(1))).min_compaction_lag(Duration::from_secs(2)),
                 "max_compaction_lag",
             ),
-            (new().delete_retention(nano), "delete_retention"),
-            (new().min_dirty_ratio(Ratio::new(1.5)), "min_dirty_ratio"),
+            (new().delete_retention(fractional), "delete_retention"),
+            (new().min_cleanable_dirty_ratio(Ratio::new(1.5)), "min_cleanable_dirty_ratio"),
             (new().segment_bytes(1), "segment_bytes"),
         ];
-        for (config, name) in refused {
-            let error = config.check().expect_err(name);
+        for (config, name) in cases {
+            let error = config.validate().expect_err(name);
             assert!(matches!(error, Error::InvalidConfig { setting, .. } if setting == name), "{name}: {error}");
         }
-        assert!(new().partitions(100_000).replication_factor(2).min_insync_replicas(2).check().is_ok());
+        assert!(new().partitions(100_000).replication_factor(2).min_insync_replicas(2).validate().is_ok());
     }
 }

@@ -1,28 +1,28 @@
-//! Opening a consumer: its settings, and what is refused before anything happens.
+//! Consumer configuration and its validation.
 
 use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::commits::Commits;
-use super::core::{Core, Seat};
+use super::commit_manager::CommitManager;
+use super::core::{ConsumerCore, GroupSubscription};
 use super::fetcher::{FetchOptions, Fetcher};
 use super::handle::Consumer;
-use super::placing::Placing;
-use super::position::{OutOfRange, StartAt};
+use super::position::{OffsetResetPolicy, StartOffset};
+use super::position_initializer::PositionInitializer;
 use super::rebalance::RebalanceListener;
 use crate::error::{Error, Result};
-use crate::group::{Assignor, Details, MAX_POLL_INTERVAL, MemberSettings, Subscription};
-use crate::group::{check_details, check_group, check_time};
+use crate::group::{Assignor, DEFAULT_MAX_POLL_INTERVAL, MemberConfig, MemberDetails, Subscription};
+use crate::group::{check_details, check_group_id, check_timeout};
 use crate::node::Node;
-use crate::types::Isolation;
+use crate::types::IsolationLevel;
 
-/// Opens a [`Consumer`]. [`Log::consumer`](crate::Log::consumer) makes it.
+/// Builder for a [`Consumer`], created by [`Log::consumer`](crate::Log::consumer).
 ///
 /// ```
 /// use std::time::Duration;
-/// use taffrail::{Assignor, Log, OutOfRange, TopicConfig};
+/// use taffrail::{Assignor, Log, OffsetResetPolicy, TopicConfig};
 /// # let directory = tempfile::tempdir()?;
 /// # let log = Log::open(directory.path().join("data"))?;
 /// # log.ensure_topic("orders", TopicConfig::new().partitions(4))?;
@@ -32,7 +32,7 @@ use crate::types::Isolation;
 ///     .instance_id("billing-1")
 ///     .assignor(Assignor::Range)
 ///     .max_poll_interval(Duration::from_secs(60))
-///     .out_of_range(OutOfRange::Earliest)
+///     .offset_reset_policy(OffsetResetPolicy::Earliest)
 ///     .open()?;
 /// consumer.poll(Duration::ZERO)?;
 /// assert_eq!(consumer.assignment().len(), 4);
@@ -42,11 +42,11 @@ use crate::types::Isolation;
 pub struct ConsumerBuilder {
     node: Arc<Node>,
     group: String,
-    details: Details,
+    details: MemberDetails,
     max_poll_interval: Duration,
     partitions: BTreeSet<(String, u32)>,
     auto_commit: Option<Duration>,
-    start_at: StartAt,
+    start_offset: StartOffset,
     options: FetchOptions,
     listener: Option<Box<dyn RebalanceListener>>,
 }
@@ -56,74 +56,93 @@ impl ConsumerBuilder {
         Self {
             node,
             group,
-            details: Details::default(),
-            max_poll_interval: MAX_POLL_INTERVAL,
+            details: MemberDetails::default(),
+            max_poll_interval: DEFAULT_MAX_POLL_INTERVAL,
             partitions: BTreeSet::new(),
             auto_commit: None,
-            start_at: StartAt::Earliest,
+            start_offset: StartOffset::Earliest,
             options: FetchOptions::default(),
             listener: None,
         }
     }
 
-    /// Wants all partitions of these topics, besides what was named before; the group shares them out among its consumers.
-    /// A topic that is not there yet, or is deleted, is waited for; partitions that a topic gets later come by themselves.
+    /// Adds `topics` to the subscription. The group distributes their partitions among its members.
+    ///
+    /// The topics need not exist yet. Topics and partitions that are created later are assigned automatically.
     pub fn subscribe(mut self, topics: impl IntoIterator<Item = impl Into<String>>) -> Self {
         self.details.subscription.topics.extend(topics.into_iter().map(Into::into));
         self
     }
 
-    /// Wants all partitions of the topics whose whole name this regular expression matches, those that are made later too;
-    /// besides the topics that were named. The topics that a log keeps for itself do not match. The syntax is that of the
-    /// crate `regex-lite`; `orders-.*` matches `orders-paid`, not `reorders-paid`.
+    /// Subscribes to all current and future topics whose full name matches the regular expression `pattern`, in
+    /// addition to those passed to [`subscribe`](Self::subscribe).
+    ///
+    /// Internal topics never match. The syntax is that of the `regex-lite` crate. For example, `orders-.*` matches
+    /// `orders-paid` but not `reorders-paid`.
     pub fn subscribe_pattern(mut self, pattern: impl Into<String>) -> Self {
         self.details.subscription.pattern = Some(pattern.into());
         self
     }
 
-    /// Reads these partitions, by topic and number from 0, besides what was named before, and is no member of its group:
-    /// nothing is shared out, nothing taken away. It goes on from the group's positions, and commits them, as long as the
-    /// group has no members.
+    /// Adds `(topic, partition)` pairs to the manual assignment.
+    ///
+    /// A consumer with a manual assignment does not join its group or take part in rebalances. It starts from the
+    /// group's committed offsets, and can commit while the group has no members.
     pub fn assign(mut self, partitions: impl IntoIterator<Item = (impl Into<String>, u32)>) -> Self {
-        self.partitions.extend(partitions.into_iter().map(|(topic, number)| (topic.into(), number)));
+        self.partitions.extend(partitions.into_iter().map(|(topic, partition)| (topic.into(), partition)));
         self
     }
 
-    /// The name of this instance of the program, of which there is one in a group at a time: a consumer that closes or is
-    /// dropped keeps its partitions for a session, and whoever comes with its instance id has them at once. Who comes while
-    /// the one before is there takes its place, and that one is told [`Error::FencedInstance`]. (A log that is opened again
-    /// knows no shorter sessions than its own: [`GroupConfig::session_timeout`](crate::GroupConfig::session_timeout()).)
-    /// Default: none.
+    /// Makes the consumer a static member with the given instance id (KIP-345).
+    ///
+    /// When a static member is closed or dropped, its partitions stay reserved for one session timeout, and the next
+    /// consumer with the same id receives them immediately. If the previous consumer is still active, it is replaced
+    /// and fails with [`Error::FencedInstanceId`]. After the log is reopened, the reservation lasts for
+    /// [`GroupConfig::session_timeout`](crate::GroupConfig::session_timeout()) even if the member had a shorter
+    /// timeout.
+    ///
+    /// Default: none. Kafka: `group.instance.id`.
     #[doc(alias = "group.instance.id")]
     pub fn instance_id(mut self, id: impl Into<String>) -> Self {
-        self.details.instance = Some(id.into());
+        self.details.instance_id = Some(id.into());
         self
     }
 
-    /// Where it runs, so that it gets partitions that have a copy there. Default: not said.
+    /// Sets the consumer's rack, so that the assignor can prefer partitions with a replica in that rack.
+    ///
+    /// Default: none. Kafka: `client.rack`.
     #[doc(alias = "client.rack")]
     pub fn rack(mut self, rack: impl Into<String>) -> Self {
         self.details.rack = Some(rack.into());
         self
     }
 
-    /// What it is called where a group is described. Default: the empty string.
+    /// Sets the name shown for this consumer in group descriptions.
+    ///
+    /// Default: empty. Kafka: `client.id`.
     #[doc(alias = "client.id")]
     pub fn client_id(mut self, id: impl Into<String>) -> Self {
         self.details.client_id = id.into();
         self
     }
 
-    /// How partitions are to be shared out. Default: it does not mind, which is [`Assignor::Uniform`] where nobody does.
+    /// Sets the preferred partition assignor.
+    ///
+    /// Default: no preference. The group uses [`Assignor::Uniform`] if no member has one. Kafka:
+    /// `group.remote.assignor`.
     #[doc(alias = "group.remote.assignor")]
     pub fn assignor(mut self, assignor: Assignor) -> Self {
         self.details.assignor = Some(assignor);
         self
     }
 
-    /// A consumer of which nothing was heard for so long is out of its group. The log's threads tell of it, so this is for
-    /// processes that are gone, or stand still: three times in this time at least. Default, and at most: what the group's
-    /// coordinator has (45 s). Machines that stand still for a moment under load are out of their groups with a short one.
+    /// Sets how long the coordinator waits for a heartbeat before it removes the consumer from the group.
+    ///
+    /// The log's background threads send at least three heartbeats per timeout, so this detects crashed or stalled
+    /// processes. With a short timeout, a brief stall under load is enough to be removed.
+    ///
+    /// Default and maximum: the coordinator's session timeout (45 seconds unless configured). Kafka:
+    /// `session.timeout.ms`.
     #[doc(alias = "session.timeout.ms")]
     #[doc(alias = "group.consumer.session.timeout.ms")]
     pub fn session_timeout(mut self, timeout: Duration) -> Self {
@@ -131,19 +150,27 @@ impl ConsumerBuilder {
         self
     }
 
-    /// A consumer that does not poll for so long is out of its group, and its partitions go to others; a poll that waits
-    /// polls. What is asked back from it is to be given back within the same time. Default: 5 minutes.
+    /// Sets the maximum time between polls. A consumer that exceeds it is removed from the group and loses its
+    /// partitions.
+    ///
+    /// Time spent blocked in a poll does not count. The same limit applies to releasing revoked partitions.
+    ///
+    /// Default: 5 minutes. Kafka: `max.poll.interval.ms`.
     #[doc(alias = "max.poll.interval.ms")]
     pub fn max_poll_interval(mut self, interval: Duration) -> Self {
         self.max_poll_interval = interval;
         self
     }
 
-    /// Commits by itself what the poll before has returned: at the head of a poll, once so much time has passed since the
-    /// last time; before partitions are given back; and by [`Consumer::close`]. A poll waits until that is stored.
+    /// Enables automatic commits of the offsets consumed by earlier polls.
     ///
-    /// Default: it does not. (Kafka: every 5 seconds.) Whoever polls says by the next poll that the work is done: a host that
-    /// hands records on to other threads, or commits in transactions, would lose some.
+    /// The consumer commits at the start of a poll once `interval` has elapsed, before partitions are revoked, and in
+    /// [`Consumer::close`]. The call blocks until the commit is durable.
+    ///
+    /// Polling again marks all earlier records as processed. Leave this disabled if you pass records to other threads
+    /// or commit offsets in transactions, because records could be lost.
+    ///
+    /// Default: disabled. Kafka: `enable.auto.commit` and `auto.commit.interval.ms` (default: every 5 seconds).
     #[doc(alias = "enable.auto.commit")]
     #[doc(alias = "auto.commit.interval.ms")]
     pub fn auto_commit(mut self, interval: Duration) -> Self {
@@ -151,38 +178,46 @@ impl ConsumerBuilder {
         self
     }
 
-    /// Where reading begins in a partition in which the group has no position. Found once, when the partition is assigned;
-    /// it is the consumer's position from then on, and the next commit stores it. Default: [`StartAt::Earliest`] (Kafka: the
-    /// latest).
+    /// Sets where to start in a partition for which the group has no committed offset.
     ///
-    /// [`StartAt::Latest`] is about partitions that are there when the consumer is opened. Those that come while it lives are
-    /// read from their first record on, whenever they are assigned: partitions that a topic gets, and topics that are made,
-    /// or made again. (Kafka: these begin at the latest, too, and what was written to them before is skipped.) A consumer that
-    /// is opened after a partition came begins at the end of that one, as in Kafka, also where others of its group have read
-    /// it and have committed nothing. [`StartAt::Time`] means the same in every partition: the timestamps say what is read.
+    /// The offset is resolved once per assignment. It becomes the fetch position and is included in the next commit.
+    ///
+    /// [`StartOffset::Latest`] applies only to partitions that exist when the consumer is opened. Partitions created
+    /// later, including those of new or recreated topics, are read from the beginning, whereas Kafka skips the records
+    /// written before the assignment. As in Kafka, a consumer opened after a partition was created starts at its end,
+    /// even if other members have read from it without committing. [`StartOffset::Time`] applies to all partitions
+    /// alike.
+    ///
+    /// Default: [`StartOffset::Earliest`]. Kafka: `auto.offset.reset` (default: `latest`).
     #[doc(alias = "auto.offset.reset")]
-    pub fn start_at(mut self, start: StartAt) -> Self {
-        self.start_at = start;
+    pub fn start_offset(mut self, start: StartOffset) -> Self {
+        self.start_offset = start;
         self
     }
 
-    /// What a poll does where a position is not in the log, because the retention overtook it, say. Default:
-    /// [`OutOfRange::Error`] (Kafka: go on at the latest).
+    /// Sets how a poll handles a position that is out of range, for example because retention deleted it.
+    ///
+    /// Default: [`OffsetResetPolicy::Error`]. Kafka: `auto.offset.reset` (default: `latest`).
     #[doc(alias = "auto.offset.reset")]
-    pub fn out_of_range(mut self, policy: OutOfRange) -> Self {
-        self.options.out_of_range = policy;
+    pub fn offset_reset_policy(mut self, policy: OffsetResetPolicy) -> Self {
+        self.options.offset_reset_policy = policy;
         self
     }
 
-    /// Which records of transactions are shown. Default: [`Isolation::Committed`] (Kafka: uncommitted).
+    /// Sets which transactional records are visible.
+    ///
+    /// Default: [`IsolationLevel::ReadCommitted`]. Kafka: `isolation.level` (default: `read_uncommitted`).
     #[doc(alias = "isolation.level")]
-    pub fn isolation(mut self, isolation: Isolation) -> Self {
+    pub fn isolation_level(mut self, isolation: IsolationLevel) -> Self {
         self.options.isolation = isolation;
         self
     }
 
-    /// How many bytes of batches a poll hands out at most; one batch is handed out whole even where it is larger.
-    /// Default: 256 KiB (Kafka: 50 MiB, and 1 MiB of one partition; and 500 records).
+    /// Sets the maximum total size in bytes of the batches returned by one poll. The first batch is returned even if it
+    /// is larger.
+    ///
+    /// Default: 256 KiB. Kafka: `fetch.max.bytes` (50 MiB), `max.partition.fetch.bytes` (1 MiB) and `max.poll.records`
+    /// (500).
     #[doc(alias = "fetch.max.bytes")]
     #[doc(alias = "max.partition.fetch.bytes")]
     #[doc(alias = "max.poll.records")]
@@ -191,55 +226,58 @@ impl ConsumerBuilder {
         self
     }
 
-    /// Is told which partitions come and go. Default: nobody.
-    pub fn on_rebalance(mut self, listener: impl RebalanceListener + 'static) -> Self {
+    /// Sets a listener that is called when partitions are assigned, revoked or lost. Default: none.
+    pub fn rebalance_listener(mut self, listener: impl RebalanceListener + 'static) -> Self {
         self.listener = Some(Box::new(listener));
         self
     }
 
-    /// Opens the consumer. Its first poll joins the group.
+    /// Opens the consumer. It joins the group on its first poll.
     ///
     /// # Errors
-    /// [`Error::InvalidName`] where the name of the group or of a topic is none, or an instance id or a rack is empty;
-    /// [`Error::InvalidPattern`]; [`Error::InvalidConfig`] where nothing is to be read, where topics are subscribed to and
-    /// partitions assigned, or a time is not within 1 ms and 2^31 ms; [`Error::UnknownTopic`] and
-    /// [`Error::UnknownPartition`] of partitions that are assigned; [`Error::Closed`].
+    ///
+    /// - [`Error::InvalidName`] if the group id or a topic name is invalid, or the instance id or rack is empty.
+    /// - [`Error::InvalidPattern`] if the pattern is empty or not a valid regular expression.
+    /// - [`Error::InvalidConfig`] if the consumer has both a subscription and a manual assignment or has neither, or if
+    ///   a timeout is not between 1 ms and 2^31 ms.
+    /// - [`Error::UnknownTopic`] or [`Error::UnknownPartition`] if a manually assigned partition does not exist.
+    /// - [`Error::Closed`] if the log is closed.
     pub fn open(self) -> Result<Consumer> {
         self.node.check_open()?;
-        check_group(&self.group)?;
+        check_group_id(&self.group)?;
         let mut fetcher = Fetcher::new(Arc::clone(&self.node), self.options);
-        let seat = if self.partitions.is_empty() {
-            Some(Seat::new(self.member()?))
+        let subscription = if self.partitions.is_empty() {
+            Some(GroupSubscription::new(self.member_settings()?))
         } else {
-            self.check_alone()?;
-            for (topic, number) in &self.partitions {
-                fetcher.assignment_mut().put(&*self.node.topic(topic)?, *number)?;
+            self.check_no_subscription()?;
+            for (topic, partition) in &self.partitions {
+                fetcher.assignment_mut().assign_uninitialized(&*self.node.topic(topic)?, *partition)?;
             }
             None
         };
-        // The topics now: what was just assigned by hand is among them.
-        let mut placing = Placing::new(self.start_at, &self.node.topics());
-        if seat.is_none() {
-            placing.begin();
+        // Take the topic snapshot after the manual assignment, so that it includes those partitions.
+        let mut initializer = PositionInitializer::new(self.start_offset, &self.node.topics());
+        if subscription.is_none() {
+            initializer.schedule_now();
         }
-        let (commits, group) = (Commits::new(self.auto_commit, fetcher.now()), self.group);
-        let core = Core { fetcher, group, seat, commits, placing };
+        let (commits, group) = (CommitManager::new(self.auto_commit, fetcher.now()), self.group);
+        let core = ConsumerCore { fetcher, group, subscription, commits, initializer };
         Ok(Consumer::new(core, self.listener, self.max_poll_interval))
     }
 
-    fn member(&self) -> Result<MemberSettings> {
-        let asked = Details { rebalance_timeout: self.max_poll_interval, ..self.details.clone() };
-        let details = checked_subscription(&asked, asked.subscription.clone())?;
-        let mut settings = MemberSettings::new(self.group.clone(), details);
+    fn member_settings(&self) -> Result<MemberConfig> {
+        let requested = MemberDetails { rebalance_timeout: self.max_poll_interval, ..self.details.clone() };
+        let details = with_validated_subscription(&requested, requested.subscription.clone())?;
+        let mut settings = MemberConfig::new(self.group.clone(), details);
         settings.max_poll_interval = self.max_poll_interval;
         Ok(settings)
     }
 
-    fn check_alone(&self) -> Result<()> {
+    fn check_no_subscription(&self) -> Result<()> {
         if self.details.subscription == Subscription::default() {
             return Ok(());
         }
-        let reason = "topics are subscribed to as well: the group shares these out, or the host, not both".to_owned();
+        let reason = "manual assignment cannot be combined with a subscription".to_owned();
         Err(Error::InvalidConfig { setting: "assign", reason })
     }
 }
@@ -251,26 +289,29 @@ impl fmt::Debug for ConsumerBuilder {
             .field("details", &self.details)
             .field("partitions", &self.partitions)
             .field("auto_commit", &self.auto_commit)
-            .field("start_at", &self.start_at)
+            .field("start_offset", &self.start_offset)
             .field("options", &self.options)
             .finish_non_exhaustive()
     }
 }
 
-/// What a member says of itself, with this subscription.
-pub(super) fn checked_subscription(details: &Details, subscription: Subscription) -> Result<Details> {
+/// Returns a validated copy of `details` with its subscription replaced.
+pub(super) fn with_validated_subscription(
+    details: &MemberDetails,
+    subscription: Subscription,
+) -> Result<MemberDetails> {
     if subscription.pattern.as_deref() == Some("") {
-        let reason = "it is empty: no topic has a name like that".to_owned();
+        let reason = "the pattern must not be empty".to_owned();
         return Err(Error::InvalidPattern { pattern: String::new(), reason });
     }
     if subscription == Subscription::default() {
-        let reason = "a consumer subscribes to topics, or is assigned partitions: name one at least".to_owned();
+        let reason = "subscribe to at least one topic or assign at least one partition".to_owned();
         return Err(Error::InvalidConfig { setting: "subscribe", reason });
     }
-    let details = Details { subscription, ..details.clone() };
+    let details = MemberDetails { subscription, ..details.clone() };
     check_details(&details)?;
     if let Some(timeout) = details.session_timeout {
-        check_time("session_timeout", timeout)?;
+        check_timeout("session_timeout", timeout)?;
     }
     Ok(details)
 }

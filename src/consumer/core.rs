@@ -1,152 +1,165 @@
-//! What a consumer consists of, its listener excepted, which is lent all of it.
+//! Consumer state that is separate from the rebalance listener, so that listener callbacks can borrow it mutably.
 
 use std::sync::Arc;
 
-use super::assignment::Slot;
-use super::commits::Commits;
+use super::commit_manager::CommitManager;
 use super::fetcher::Fetcher;
-use super::placing::Placing;
 use super::position::Position;
-use crate::clock::Moment;
+use super::position_initializer::PositionInitializer;
+use super::subscription_state::TopicPartitionState;
+use crate::clock::MonotonicTime;
 use crate::error::{Error, Result};
-use crate::group::{Claim, Epoch, MemberSettings, Partitions};
-use crate::node::Membership;
+use crate::group::{Epoch, MemberConfig, MemberIdentity, PartitionSet};
+use crate::node::MembershipManager;
 use crate::types::TopicPartition;
 
-/// What reads, commits, and belongs to a group.
-pub(super) struct Core {
+/// The fetch, commit and group membership state of a consumer.
+pub(super) struct ConsumerCore {
     pub(super) fetcher: Fetcher,
     pub(super) group: String,
-    /// `None` where the partitions were assigned by hand.
-    pub(super) seat: Option<Seat>,
-    pub(super) commits: Commits,
-    pub(super) placing: Placing,
+    /// `None` if partitions are assigned manually.
+    pub(super) subscription: Option<GroupSubscription>,
+    pub(super) commits: CommitManager,
+    pub(super) initializer: PositionInitializer,
 }
 
-/// A place among the members of a group. The first poll takes it.
-pub(super) struct Seat {
-    pub(super) settings: MemberSettings,
-    membership: Option<Arc<Membership>>,
-    /// Under which id something was assigned last; empty before.
-    member: String,
-    /// What is assigned, and not open here yet.
-    awaited: Partitions,
-    /// Up to which change of the topics it was looked for.
-    version: u64,
+/// A consumer's group settings and, from the first poll on, its membership.
+pub(super) struct GroupSubscription {
+    pub(super) settings: MemberConfig,
+    membership: Option<Arc<MembershipManager>>,
+    /// The member id at the last assignment, or empty if there was none.
+    member_id: String,
+    /// Assigned partitions that are not open on this node yet.
+    unresolved: PartitionSet,
+    /// The topic metadata version at which `unresolved` was last checked.
+    metadata_version: u64,
 }
 
-impl Seat {
-    pub(super) fn new(settings: MemberSettings) -> Self {
-        Self { settings, membership: None, member: String::new(), awaited: Partitions::default(), version: 0 }
+impl GroupSubscription {
+    pub(super) fn new(settings: MemberConfig) -> Self {
+        Self {
+            settings,
+            membership: None,
+            member_id: String::new(),
+            unresolved: PartitionSet::default(),
+            metadata_version: 0,
+        }
     }
 
-    pub(super) fn membership(&self) -> Option<&Arc<Membership>> {
+    pub(super) fn membership(&self) -> Option<&Arc<MembershipManager>> {
         self.membership.as_ref()
     }
 }
 
-impl Core {
-    pub(super) fn now(&self) -> Moment {
+impl ConsumerCore {
+    pub(super) fn now(&self) -> MonotonicTime {
         self.fetcher.now()
     }
 
-    /// By which it belongs to its group: joins where it has not yet. `None` where the partitions were assigned by hand.
-    pub(super) fn join(&mut self) -> Result<Option<Arc<Membership>>> {
-        let Some(seat) = &mut self.seat else { return Ok(None) };
-        if let Some(membership) = &seat.membership {
+    /// Returns the membership, joining the group on first use. Returns `None` if partitions are assigned manually.
+    pub(super) fn ensure_joined(&mut self) -> Result<Option<Arc<MembershipManager>>> {
+        let Some(subscription) = &mut self.subscription else { return Ok(None) };
+        if let Some(membership) = &subscription.membership {
             return Ok(Some(Arc::clone(membership)));
         }
-        let membership = Membership::join(self.fetcher.node(), seat.settings.clone(), self.fetcher.signal())?;
-        self.fetcher.read_by(Arc::clone(&membership));
-        seat.membership = Some(Arc::clone(&membership));
+        let membership =
+            MembershipManager::join(self.fetcher.node(), subscription.settings.clone(), self.fetcher.signal())?;
+        self.fetcher.set_membership(Arc::clone(&membership));
+        subscription.membership = Some(Arc::clone(&membership));
         Ok(Some(membership))
     }
 
-    /// Who commits: `None` where the partitions were assigned by hand. Whoever is no member at present, or does not know
-    /// yet what it has lost, commits nothing.
-    pub(super) fn claim(&self) -> Result<Option<Claim>> {
-        let Some(seat) = &self.seat else { return Ok(None) };
-        let claim = seat.membership().and_then(|membership| membership.claim());
-        claim.map(Some).ok_or_else(|| self.no_member())
+    /// Returns the identity to commit with, or `None` if partitions are assigned manually.
+    ///
+    /// Fails if the consumer is not currently a member, or has not yet processed the loss of its partitions.
+    pub(super) fn member_identity(&self) -> Result<Option<MemberIdentity>> {
+        let Some(subscription) = &self.subscription else { return Ok(None) };
+        let identity = subscription.membership().and_then(|membership| membership.identity());
+        identity.map(Some).ok_or_else(|| self.not_a_member_error())
     }
 
-    /// The same, or a claim that no coordinator takes.
-    pub(super) fn claim_to_hand_on(&self) -> Option<Claim> {
-        let nobody = |seat: &Seat| {
-            let instance = seat.settings.details.instance.clone();
-            Claim { member: String::new(), instance, epoch: Epoch::default() }
+    /// Returns the member identity, or one that the coordinator will reject if the consumer may not commit.
+    pub(super) fn identity_for_transaction(&self) -> Option<MemberIdentity> {
+        let invalid_identity = |subscription: &GroupSubscription| {
+            let instance_id = subscription.settings.details.instance_id.clone();
+            MemberIdentity { member_id: String::new(), instance_id, epoch: Epoch::default() }
         };
-        self.claim().unwrap_or_else(|_| self.seat.as_ref().map(nobody))
+        self.member_identity().unwrap_or_else(|_| self.subscription.as_ref().map(invalid_identity))
     }
 
-    /// That it is no member any more, or not yet.
-    pub(super) fn no_member(&self) -> Error {
-        let seat = self.seat.as_ref();
-        let failure = seat.and_then(Seat::membership).and_then(|membership| membership.failure());
+    /// Returns the membership's fatal error if there is one, otherwise `UnknownMemberId`.
+    pub(super) fn not_a_member_error(&self) -> Error {
+        let subscription = self.subscription.as_ref();
+        let failure =
+            subscription.and_then(GroupSubscription::membership).and_then(|membership| membership.fatal_error());
         failure.unwrap_or_else(|| {
-            let member = seat.map(|seat| seat.member.clone()).unwrap_or_default();
-            Error::UnknownMember { group: self.group.clone(), member }
+            let member = subscription.map(|subscription| subscription.member_id.clone()).unwrap_or_default();
+            Error::UnknownMemberId { group: self.group.clone(), member }
         })
     }
 
-    /// Where a partition is read next.
-    pub(super) fn position(&mut self, topic: &str, number: u32) -> Result<Position> {
-        if let Some(position) = self.fetcher.position(topic, number)? {
+    /// Returns the fetch position, initializing it from the committed offset if necessary.
+    pub(super) fn position(&mut self, topic: &str, partition: u32) -> Result<Position> {
+        if let Some(position) = self.fetcher.position(topic, partition)? {
             return Ok(position);
         }
-        self.place_now()?;
-        self.fetcher.position(topic, number)?.ok_or_else(|| {
-            let partition = TopicPartition { topic: topic.to_owned(), partition: number };
-            Error::UnstableOffset { group: self.group.clone(), partition }
+        self.initialize_positions()?;
+        self.fetcher.position(topic, partition)?.ok_or_else(|| {
+            let partition = TopicPartition { topic: topic.to_owned(), partition };
+            Error::UnstableOffsetCommit { group: self.group.clone(), partition }
         })
     }
 
-    /// Whether something is assigned that may be open here by now.
-    pub(super) fn has_awaited(&self) -> bool {
-        let version = self.fetcher.node().version();
-        self.seat.as_ref().is_some_and(|seat| !seat.awaited.is_empty() && seat.version != version)
+    /// Returns whether there are unresolved partitions and the metadata has changed since they were checked.
+    pub(super) fn should_retry_unresolved(&self) -> bool {
+        let version = self.fetcher.node().topics_version();
+        self.subscription
+            .as_ref()
+            .is_some_and(|subscription| !subscription.unresolved.is_empty() && subscription.metadata_version != version)
     }
 
-    /// Reads these no more.
-    pub(super) fn give_up(&mut self, partitions: &Partitions) {
-        self.note_given_up(|slot| slot.is_in(partitions));
-        if let Some(seat) = self.seat.as_mut().filter(|_| !partitions.is_empty()) {
-            seat.awaited = seat.awaited.without(partitions);
-            self.commits.withdraw(&self.fetcher.names(partitions));
+    pub(super) fn unassign(&mut self, partitions: &PartitionSet) {
+        self.track_revoked_before_commit(|state| state.is_in(partitions));
+        if let Some(subscription) = self.subscription.as_mut().filter(|_| !partitions.is_empty()) {
+            subscription.unresolved = subscription.unresolved.difference(partitions);
+            self.commits.cancel_retries(&self.fetcher.assigned_among(partitions));
             self.fetcher.assignment_mut().remove(partitions);
         }
     }
 
-    /// Reads nothing any more.
-    pub(super) fn give_up_all(&mut self) {
-        self.note_given_up(|_| true);
-        if let Some(seat) = &mut self.seat {
-            seat.awaited = Partitions::default();
+    pub(super) fn unassign_all(&mut self) {
+        self.track_revoked_before_commit(|_| true);
+        if let Some(subscription) = &mut self.subscription {
+            subscription.unresolved = PartitionSet::default();
         }
-        self.commits.withdraw(&self.fetcher.assignment().slots().iter().map(Slot::name).collect::<Vec<_>>());
+        self.commits.cancel_retries(
+            &self.fetcher.assignment().states().iter().map(TopicPartitionState::topic_partition).collect::<Vec<_>>(),
+        );
         self.fetcher.assignment_mut().clear();
     }
 
-    /// Reads these, as far as they are open here, and what is open meanwhile of what was assigned before. Answers what has
-    /// come; where each goes on is not known yet.
-    pub(super) fn take(&mut self, partitions: &Partitions) -> Vec<TopicPartition> {
-        let Some(seat) = &mut self.seat else { return Vec::new() };
-        let claim = seat.membership.as_ref().and_then(|membership| membership.claim());
-        seat.member = claim.map_or_else(|| std::mem::take(&mut seat.member), |claim| claim.member);
-        // The version first: topics that are exchanged in between are looked at once more.
-        seat.version = self.fetcher.node().version();
+    /// Assigns those of `partitions` and of the unresolved partitions that are open on this node.
+    ///
+    /// Returns the newly assigned partitions in sorted order. Their positions are not initialized yet.
+    pub(super) fn assign(&mut self, partitions: &PartitionSet) -> Vec<TopicPartition> {
+        let Some(subscription) = &mut self.subscription else { return Vec::new() };
+        let identity = subscription.membership.as_ref().and_then(|membership| membership.identity());
+        subscription.member_id =
+            identity.map_or_else(|| std::mem::take(&mut subscription.member_id), |identity| identity.member_id);
+        // Read the version before the topics, so that a concurrent change triggers another check.
+        subscription.metadata_version = self.fetcher.node().topics_version();
         let topics = self.fetcher.node().topics();
-        let mut taken = Vec::new();
-        for (id, numbers) in std::mem::take(&mut seat.awaited).joined_with(partitions).topics() {
-            let topic = topics.values().find(|topic| topic.id == id);
-            for &number in numbers {
-                match topic.map(|topic| self.fetcher.assignment_mut().put(topic, number)) {
-                    Some(Ok(name)) => taken.push(name),
-                    Some(Err(_)) | None => drop(seat.awaited.insert(id, number)),
+        let mut assigned = Vec::new();
+        for (topic_id, indexes) in std::mem::take(&mut subscription.unresolved).union(partitions).topics() {
+            let topic = topics.values().find(|topic| topic.id == topic_id);
+            for &partition in indexes {
+                match topic.map(|topic| self.fetcher.assignment_mut().assign_uninitialized(topic, partition)) {
+                    Some(Ok(topic_partition)) => assigned.push(topic_partition),
+                    Some(Err(_)) | None => drop(subscription.unresolved.insert(topic_id, partition)),
                 }
             }
         }
-        taken.sort();
-        taken
+        assigned.sort();
+        assigned
     }
 }

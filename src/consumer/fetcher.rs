@@ -1,86 +1,80 @@
-//! Fetching: partitions take turns, each turn is one read, and where none has anything the fetcher sleeps.
-//!
-//! ```text
-//!   poll ─▶ step ─▶ a turn ─▶ records            → handed out, the position moves
-//!            ▲        │     ─▶ nothing to show   → the position moves, the next turn
-//!            │        │     ─▶ an error          → answered, the position stays
-//!            │        └─────▶ nothing there      → the next turn; after a whole round: idle
-//!            └── woken ◀── sleep ◀── look again ◀── listen ◀── idle
-//! ```
+//! Fetches from the assigned partitions in round-robin order.
 //!
 //! Invariants:
-//! - Whatever a turn comes to, the next one is the next partition's: neither endless data nor an error that stays
-//!   holds up the others.
-//! - A position moves only with the records before it, or past what is not shown (markers, aborted records, gaps); it
-//!   is set elsewhere only by a seek, and by the policy for positions that are out of range.
-//! - A member of a group reads nothing, and moves no position, while others may own what it owned.
-//! - It listens to its partitions and to the node before it looks a last time, and sleeps after (`nap.rs`): no change is
-//!   missed. It listens only within a poll that found nothing.
+//!
+//! - Whatever the result of a fetch, the next one goes to the next partition. A busy or failing partition cannot starve
+//!   the others.
+//! - A position advances only past returned records or invisible offsets (transaction markers, aborted records, gaps).
+//!   Errors leave it unchanged. Only a seek or the offset reset policy moves it elsewhere.
+//! - A group member neither returns records nor advances positions while another member may own its partitions.
+//! - An idle poll registers its listeners, fetches once more and only then blocks, so it cannot miss a wake-up.
+//!   Listeners exist only during an idle poll (see `poll_waiter`).
 
 use std::sync::Arc;
 
-use super::assignment::{Assignment, Slot, Which};
-use super::nap::Polls;
-use super::polled::Polled;
-use super::position::{OutOfRange, Position, StartAt, Target};
+use super::consumer_records::ConsumerRecords;
+use super::poll_waiter::Pollable;
+use super::position::{FetchPosition, OffsetResetPolicy, Position, StartOffset};
+use super::subscription_state::{PartitionSelector, SubscriptionState, TopicPartitionState};
 use super::waker::PollWaker;
-use crate::clock::Moment;
+use crate::clock::MonotonicTime;
 use crate::error::{Error, Result};
-use crate::group::Partitions;
-use crate::node::{Membership, Node, Topic};
-use crate::partition::{Fetched, Partition, ReadOptions};
-use crate::sync::{Arc as Pointer, Signal};
-use crate::types::{Isolation, Offset, TopicPartition};
+use crate::group::PartitionSet;
+use crate::node::{MembershipManager, Node, Topic};
+use crate::partition::{FetchData, Partition, ReadOptions};
+use crate::sync::{self, Signal};
+use crate::types::{IsolationLevel, Offset, TopicPartition};
 
-/// How a fetcher reads.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct FetchOptions {
-    pub(super) isolation: Isolation,
-    pub(super) out_of_range: OutOfRange,
+    pub(super) isolation: IsolationLevel,
+    pub(super) offset_reset_policy: OffsetResetPolicy,
     pub(super) max_bytes: usize,
 }
 
 impl Default for FetchOptions {
     fn default() -> Self {
-        Self { isolation: Isolation::Committed, out_of_range: OutOfRange::Error, max_bytes: 256 << 10 }
+        Self {
+            isolation: IsolationLevel::ReadCommitted,
+            offset_reset_policy: OffsetResetPolicy::Error,
+            max_bytes: 256 << 10,
+        }
     }
 }
 
-/// Reads the partitions that are assigned to it, in turns.
+/// Reads the assigned partitions for a consumer or reader.
 pub(super) struct Fetcher {
     node: Arc<Node>,
-    assignment: Assignment,
+    assignment: SubscriptionState,
     options: FetchOptions,
     waker: PollWaker,
-    /// By which it reads, in a group that gives its partitions to members.
-    membership: Option<Arc<Membership>>,
-    /// Whose turn the last poll ended at with an error.
-    failed: Option<TopicPartition>,
+    /// The group membership whose lease permits reading. `None` unless the consumer has joined a group.
+    membership: Option<Arc<MembershipManager>>,
+    /// The partition that caused the last poll's error.
+    last_error_partition: Option<TopicPartition>,
 }
 
-/// What a step came to.
-pub(super) enum Step {
-    Records(Polled),
-    /// The position moved past something that is not shown: there may be more at once.
-    Passed,
-    /// No partition has anything.
+/// Result of one fetch attempt.
+pub(super) enum FetchOutcome {
+    Records(ConsumerRecords),
+    /// There are no records, but the position or the metadata changed. Fetch again without waiting.
+    Retry,
+    /// There is nothing to fetch.
     Idle,
 }
 
-/// What is assigned.
 impl Fetcher {
-    /// Reads nothing yet.
     pub(super) fn new(node: Arc<Node>, options: FetchOptions) -> Self {
-        let assignment = Assignment::new(node.version());
-        Self { node, assignment, options, waker: PollWaker::new(), membership: None, failed: None }
+        let assignment = SubscriptionState::new(node.topics_version());
+        Self { node, assignment, options, waker: PollWaker::new(), membership: None, last_error_partition: None }
     }
 
     pub(super) fn node(&self) -> &Arc<Node> {
         &self.node
     }
 
-    /// What wakes it.
-    pub(super) fn signal(&self) -> &Pointer<Signal> {
+    /// Returns the signal that an idle poll waits on.
+    pub(super) fn signal(&self) -> &sync::Arc<Signal> {
         self.waker.signal()
     }
 
@@ -88,275 +82,284 @@ impl Fetcher {
         &self.waker
     }
 
-    pub(super) fn isolation(&self) -> Isolation {
+    pub(super) fn isolation(&self) -> IsolationLevel {
         self.options.isolation
     }
 
-    pub(super) fn assignment(&self) -> &Assignment {
+    pub(super) fn assignment(&self) -> &SubscriptionState {
         &self.assignment
     }
 
-    pub(super) fn assignment_mut(&mut self) -> &mut Assignment {
+    pub(super) fn assignment_mut(&mut self) -> &mut SubscriptionState {
         &mut self.assignment
     }
 
-    /// Reads by this from now on.
-    pub(super) fn read_by(&mut self, membership: Arc<Membership>) {
+    pub(super) fn set_membership(&mut self, membership: Arc<MembershipManager>) {
         self.membership = Some(membership);
     }
 
-    /// Those of these that are read, by name.
-    pub(super) fn names(&self, partitions: &Partitions) -> Vec<TopicPartition> {
-        self.assignment.within(partitions).map(Slot::name).collect()
+    /// Returns the subset of `partitions` that is assigned, in sorted order.
+    pub(super) fn assigned_among(&self, partitions: &PartitionSet) -> Vec<TopicPartition> {
+        self.assignment.states_in(partitions).map(TopicPartitionState::topic_partition).collect()
     }
 
-    /// Adds all partitions of a topic, also those that come later: these from their first record on.
-    pub(super) fn follow(&mut self, topic: &Topic, start: StartAt) -> Result<()> {
+    /// Assigns all partitions of `topic`. Partitions added later are read from their log start offset.
+    pub(super) fn assign_topic(&mut self, topic: &Topic, start: StartOffset) -> Result<()> {
         let isolation = self.options.isolation;
-        self.assignment.follow(topic, |partition| start.target(partition, isolation))
+        self.assignment.assign_topic(topic, |partition| start.resolve(partition, isolation))
     }
 
-    /// Adds one partition.
-    pub(super) fn assign(&mut self, topic: &Topic, number: u32, start: StartAt) -> Result<()> {
+    pub(super) fn assign_partition(&mut self, topic: &Topic, partition_index: u32, start: StartOffset) -> Result<()> {
         let isolation = self.options.isolation;
-        self.assignment.add(topic, number, |partition| start.target(partition, isolation))
+        self.assignment.assign_partition(topic, partition_index, |partition| start.resolve(partition, isolation))
     }
 
-    /// Follows the topics where they have changed.
-    pub(super) fn update(&mut self) -> Result<()> {
+    /// Applies any topic changes since the last call. Fails if the log is closed.
+    pub(super) fn refresh_metadata(&mut self) -> Result<()> {
         self.node.check_open()?;
-        // The version first: topics that are exchanged in between are looked at once more.
-        let version = self.node.version();
-        if version != self.assignment.version() {
-            self.assignment.update(version, &self.node.topics());
+        // Read the version before the topics, so that a concurrent change triggers another refresh.
+        let version = self.node.topics_version();
+        if version != self.assignment.metadata_version() {
+            self.assignment.apply_metadata(version, &self.node.topics());
         }
         Ok(())
     }
 
-    fn find(&self, topic: &str, number: u32) -> Result<usize> {
-        self.assignment.find(topic, number).ok_or_else(|| self.not_assigned(topic, Some(number)))
+    fn index_of(&self, topic: &str, partition_index: u32) -> Result<usize> {
+        self.assignment
+            .index_of(topic, partition_index)
+            .ok_or_else(|| self.not_assigned_error(topic, Some(partition_index)))
     }
 
-    fn select(&self, which: Which<'_>) -> Result<Vec<usize>> {
-        let selected = self.assignment.select(which);
-        match which {
-            Which::Topic(topic) if selected.is_empty() => Err(self.not_assigned(topic, None)),
-            Which::Partition(topic, number) if selected.is_empty() => Err(self.not_assigned(topic, Some(number))),
+    fn select(&self, selector: PartitionSelector<'_>) -> Result<Vec<usize>> {
+        let selected = self.assignment.select(selector);
+        match selector {
+            PartitionSelector::Topic(topic) if selected.is_empty() => Err(self.not_assigned_error(topic, None)),
+            PartitionSelector::Partition(topic, partition_index) if selected.is_empty() => {
+                Err(self.not_assigned_error(topic, Some(partition_index)))
+            }
             _ => Ok(selected),
         }
     }
 
-    /// Why there is no such slot.
-    fn not_assigned(&self, topic: &str, partition: Option<u32>) -> Error {
-        let there = self.node.topic(topic).and_then(|found| match partition {
-            Some(number) => found.partition(number).map(drop),
+    fn not_assigned_error(&self, topic: &str, partition: Option<u32>) -> Error {
+        let lookup = self.node.topic(topic).and_then(|topic| match partition {
+            Some(partition_index) => topic.partition(partition_index).map(drop),
             None => Ok(()),
         });
-        there.err().unwrap_or_else(|| Error::NotAssigned { topic: topic.to_owned(), partition })
+        lookup.err().unwrap_or_else(|| Error::NotAssigned { topic: topic.to_owned(), partition })
     }
 }
 
-/// Positions.
 impl Fetcher {
-    /// Where a partition is read next; `None` where that is not known yet.
-    pub(super) fn position(&self, topic: &str, number: u32) -> Result<Option<Position>> {
-        self.assignment.slots()[self.find(topic, number)?].position()
+    /// Returns the fetch position, or `None` if it is not initialized yet.
+    pub(super) fn position(&self, topic: &str, partition_index: u32) -> Result<Option<Position>> {
+        self.assignment.states()[self.index_of(topic, partition_index)?].position()
     }
 
-    pub(super) fn seek(&mut self, topic: &str, number: u32, position: Position) -> Result<()> {
-        self.update()?;
-        let index = self.find(topic, number)?;
-        let slot = self.assignment.slot(index);
-        let partition = slot.partition()?;
+    pub(super) fn seek(&mut self, topic: &str, partition_index: u32, position: Position) -> Result<()> {
+        self.refresh_metadata()?;
+        let index = self.index_of(topic, partition_index)?;
+        let state = self.assignment.state_mut(index);
+        let partition = state.partition()?;
         if position.offset > Offset::MAX {
-            // No log has it, nor can it be committed.
-            let (start, end) = (partition.start(), partition.end());
-            let (partition, requested) = (slot.name(), position.offset);
-            return Err(Error::OffsetOutOfRange { partition, requested, start, end });
+            // Such an offset can be neither read nor committed.
+            let (log_start_offset, log_end_offset) = (partition.log_start_offset(), partition.log_end_offset());
+            let (partition, requested) = (state.topic_partition(), position.offset);
+            return Err(Error::OffsetOutOfRange { partition, requested, log_start_offset, log_end_offset });
         }
-        slot.send_to(Target::At(position));
+        state.seek(FetchPosition::At(position));
         Ok(())
     }
 
-    /// Sends each of them to where `to` is in it.
-    pub(super) fn seek_to(&mut self, which: Which<'_>, to: StartAt) -> Result<()> {
+    /// Seeks each selected partition to `target`.
+    pub(super) fn seek_to(&mut self, selector: PartitionSelector<'_>, target: StartOffset) -> Result<()> {
         let isolation = self.options.isolation;
-        self.send(which, |partition| to.target(partition, isolation))
+        self.set_positions(selector, |partition| target.resolve(partition, isolation))
     }
 
-    /// Where each of them goes on is to be found out.
-    pub(super) fn forget(&mut self, which: Which<'_>) -> Result<()> {
-        self.send(which, |_| Ok(Target::Unknown))
+    /// Marks the selected positions as uninitialized.
+    pub(super) fn clear_positions(&mut self, selector: PartitionSelector<'_>) -> Result<()> {
+        self.set_positions(selector, |_| Ok(FetchPosition::Uninitialized))
     }
 
-    /// Sends each of them somewhere; on an error none. Where several are meant, those that are gone are left as they are:
-    /// their turns say so. Where every one of a topic is, that is the error.
-    fn send(&mut self, which: Which<'_>, to: impl Fn(&Partition) -> Result<Target>) -> Result<()> {
-        self.update()?;
-        let (mut found, mut gone) = (Vec::new(), None);
-        for index in self.select(which)? {
-            match self.assignment.slots()[index].partition() {
-                Ok(partition) => found.push((index, to(partition)?)),
-                Err(error) => gone = gone.or(Some(error)),
+    /// Sets the position of all selected partitions, or of none if an error occurs.
+    ///
+    /// Deleted partitions are skipped, because a poll reports them. They are an error here only if the selector names a
+    /// topic or partition and everything it matches is deleted.
+    fn set_positions(
+        &mut self,
+        selector: PartitionSelector<'_>,
+        resolve: impl Fn(&Partition) -> Result<FetchPosition>,
+    ) -> Result<()> {
+        self.refresh_metadata()?;
+        let (mut positions, mut first_error) = (Vec::new(), None);
+        for index in self.select(selector)? {
+            match self.assignment.states()[index].partition() {
+                Ok(partition) => positions.push((index, resolve(partition)?)),
+                Err(error) => first_error = first_error.or(Some(error)),
             }
         }
-        if let Some(gone) = gone.filter(|_| found.is_empty() && which != Which::All) {
-            return Err(gone);
+        if let Some(error) = first_error.filter(|_| positions.is_empty() && selector != PartitionSelector::All) {
+            return Err(error);
         }
-        for (index, target) in found {
-            self.assignment.slot(index).send_to(target);
+        for (index, position) in positions {
+            self.assignment.state_mut(index).seek(position);
         }
         Ok(())
     }
 
-    /// Has turns of these pass by, or come again.
-    pub(super) fn set_paused(&mut self, which: Which<'_>, paused: bool) -> Result<()> {
-        self.update()?;
-        for index in self.select(which)? {
-            self.assignment.slot(index).paused = paused;
+    pub(super) fn set_paused(&mut self, selector: PartitionSelector<'_>, paused: bool) -> Result<()> {
+        self.refresh_metadata()?;
+        for index in self.select(selector)? {
+            self.assignment.state_mut(index).paused = paused;
         }
-        self.assignment.revise();
+        self.assignment.bump_revision();
         Ok(())
     }
 
-    /// Those whose turns pass by, by name.
     pub(super) fn paused(&self) -> Vec<TopicPartition> {
-        self.assignment.slots().iter().filter(|slot| slot.paused).map(Slot::name).collect()
+        self.assignment.states().iter().filter(|state| state.paused).map(TopicPartitionState::topic_partition).collect()
     }
 }
 
-impl Polls for Fetcher {
+impl Pollable for Fetcher {
     fn fetcher(&self) -> &Fetcher {
         self
     }
 
-    /// Takes turns until one comes to something, once around at most.
-    fn step(&mut self) -> Result<Step> {
-        self.failed = None;
-        self.update()?;
-        if !self.may_read() {
-            return Ok(Step::Idle);
+    /// Tries each partition at most once, stopping at the first that is not idle.
+    fn poll_once(&mut self) -> Result<FetchOutcome> {
+        self.last_error_partition = None;
+        self.refresh_metadata()?;
+        if !self.has_valid_lease() {
+            return Ok(FetchOutcome::Idle);
         }
         for _ in 0..self.assignment.len() {
-            let index = self.assignment.take_turn();
-            match self.turn(index) {
-                Ok(Step::Idle) => {}
-                Ok(something) => return Ok(something),
+            let index = self.assignment.advance_round_robin();
+            match self.fetch_partition(index) {
+                Ok(FetchOutcome::Idle) => {}
+                Ok(outcome) => return Ok(outcome),
                 Err(error) => {
-                    self.failed = Some(self.assignment.slots()[index].name());
+                    self.last_error_partition = Some(self.assignment.states()[index].topic_partition());
                     if matches!(error, Error::UnknownTopic { .. }) {
-                        self.assignment.tell(index, &self.node.topics());
+                        self.assignment.mark_deletion_reported(index, &self.node.topics());
                     }
                     return Err(error);
                 }
             }
         }
-        Ok(Step::Idle)
+        Ok(FetchOutcome::Idle)
     }
 
-    fn wake_by(&self, deadline: Moment) -> Moment {
+    fn next_wakeup(&self, deadline: MonotonicTime) -> MonotonicTime {
         deadline
     }
 }
 
-/// Turns.
 impl Fetcher {
-    /// Whose error the last poll has answered.
-    pub(super) fn failed(&self) -> Option<&TopicPartition> {
-        self.failed.as_ref()
+    pub(super) fn last_error_partition(&self) -> Option<&TopicPartition> {
+        self.last_error_partition.as_ref()
     }
 
-    /// A poll begins, or goes on: nobody's error is answered yet.
-    pub(super) fn forget_failed(&mut self) {
-        self.failed = None;
+    pub(super) fn clear_error_partition(&mut self) {
+        self.last_error_partition = None;
     }
 
-    /// The error that is answered is that of this one.
-    pub(super) fn fail(&mut self, partition: TopicPartition) {
-        self.failed = Some(partition);
+    pub(super) fn set_error_partition(&mut self, partition: TopicPartition) {
+        self.last_error_partition = Some(partition);
     }
 
-    pub(super) fn now(&self) -> Moment {
+    pub(super) fn now(&self) -> MonotonicTime {
         self.node.clock().monotonic()
     }
 
-    /// Whether nobody else can own what is read.
-    fn may_read(&self) -> bool {
-        self.membership.as_ref().is_none_or(|membership| membership.may_read())
+    /// Returns `false` if another member may own the assigned partitions by now.
+    fn has_valid_lease(&self) -> bool {
+        self.membership.as_ref().is_none_or(|membership| membership.can_fetch())
     }
 
-    /// One partition's turn.
-    fn turn(&mut self, index: usize) -> Result<Step> {
+    fn fetch_partition(&mut self, index: usize) -> Result<FetchOutcome> {
         let options = self.options;
-        let slot = &self.assignment.slots()[index];
-        // A group takes back what is gone.
-        if slot.paused || slot.target == Target::Unknown || slot.is_gone() && self.membership.is_some() {
-            return Ok(Step::Idle);
+        let state = &self.assignment.states()[index];
+        // A group member skips deleted partitions, because the group will revoke them.
+        if state.paused
+            || state.fetch_position == FetchPosition::Uninitialized
+            || state.is_deleted() && self.membership.is_some()
+        {
+            return Ok(FetchOutcome::Idle);
         }
-        let outcome = read(slot, options);
-        let is_nothing = outcome.as_ref().is_ok_and(|fetched| fetched.next_offset() == fetched.start());
-        // Reading takes time.
-        if !is_nothing && !self.may_read() {
-            return Ok(Step::Idle);
+        let result = read(state, options);
+        let is_empty = result.as_ref().is_ok_and(|fetched| fetched.next_offset() == fetched.fetch_offset());
+        // The lease may have expired during the read.
+        if !is_empty && !self.has_valid_lease() {
+            return Ok(FetchOutcome::Idle);
         }
-        let slot = self.assignment.slot(index);
-        match outcome {
-            Ok(fetched) => Ok(hand_out(slot, fetched)),
-            Err(Error::OffsetOutOfRange { .. }) if slot.target == Target::Earliest => Ok(Step::Passed),
-            Err(error @ Error::OffsetOutOfRange { .. }) => return_to_range(slot, error, options),
-            Err(Error::Closed) => self.closed(),
+        let state = self.assignment.state_mut(index);
+        match result {
+            Ok(fetched) => Ok(advance_position(state, fetched)),
+            Err(Error::OffsetOutOfRange { .. }) if state.fetch_position == FetchPosition::Earliest => {
+                Ok(FetchOutcome::Retry)
+            }
+            Err(error @ Error::OffsetOutOfRange { .. }) => apply_reset_policy(state, error, options),
+            Err(Error::Closed) => self.handle_closed_partition(),
             Err(error) => Err(error),
         }
     }
 
-    /// A partition is closed: because the log is, or because the topics have changed since they were looked at.
-    fn closed(&self) -> Result<Step> {
+    /// Retries if the partition may have been closed by a topic change, and fails with `Closed` otherwise.
+    fn handle_closed_partition(&self) -> Result<FetchOutcome> {
         self.node.check_open()?;
-        if self.node.version() == self.assignment.version() { Err(Error::Closed) } else { Ok(Step::Passed) }
+        if self.node.topics_version() == self.assignment.metadata_version() {
+            Err(Error::Closed)
+        } else {
+            Ok(FetchOutcome::Retry)
+        }
     }
 }
 
-fn read(slot: &Slot, options: FetchOptions) -> Result<Fetched> {
-    let partition: &Partition = slot.partition()?;
-    // It is known where there is a turn.
-    let Position { offset, epoch } = slot.target.position(partition).unwrap_or_default();
-    let options = ReadOptions::new().isolation(options.isolation).max_bytes(options.max_bytes);
-    partition.try_read_after(offset, epoch, options)
+fn read(state: &TopicPartitionState, options: FetchOptions) -> Result<FetchData> {
+    let partition: &Partition = state.partition()?;
+    // The caller skips partitions with an uninitialized position.
+    let Position { offset, leader_epoch } = state.fetch_position.resolve(partition).unwrap_or_default();
+    let options = ReadOptions::new().isolation_level(options.isolation).max_bytes(options.max_bytes);
+    partition.try_read_with_epoch(offset, leader_epoch, options)
 }
 
-/// Moves the position behind what was fetched. A first read that finds nothing fixes where the first record is.
-fn hand_out(slot: &mut Slot, fetched: Fetched) -> Step {
-    let moved = fetched.next_offset() > fetched.start();
-    if moved {
-        slot.target = Target::At(Position { offset: fetched.next_offset(), epoch: fetched.epoch() });
-    } else if slot.target == Target::Earliest {
-        slot.target = Target::At(fetched.start().into());
+/// Advances the position past `fetched`. Even an empty fetch resolves `Earliest` to a fixed offset.
+fn advance_position(state: &mut TopicPartitionState, fetched: FetchData) -> FetchOutcome {
+    let advanced = fetched.next_offset() > fetched.fetch_offset();
+    if advanced {
+        state.fetch_position =
+            FetchPosition::At(Position { offset: fetched.next_offset(), leader_epoch: fetched.leader_epoch() });
+    } else if state.fetch_position == FetchPosition::Earliest {
+        state.fetch_position = FetchPosition::At(fetched.fetch_offset().into());
     }
     match fetched.records().next() {
         Some(_) => {
-            slot.has_handed_out = true;
-            Step::Records(Polled::new(Arc::clone(&slot.topic), slot.number, fetched))
+            state.has_returned_records = true;
+            FetchOutcome::Records(ConsumerRecords::new(Arc::clone(&state.topic), state.partition_index, fetched))
         }
-        None if moved => Step::Passed,
-        None => Step::Idle,
+        None if advanced => FetchOutcome::Retry,
+        None => FetchOutcome::Idle,
     }
 }
 
-/// The position is not in the log.
-fn return_to_range(slot: &mut Slot, error: Error, options: FetchOptions) -> Result<Step> {
-    let to = match options.out_of_range {
-        OutOfRange::Error => return Err(error),
-        OutOfRange::Earliest => StartAt::Earliest,
-        OutOfRange::Latest => StartAt::Latest,
+/// Resets an out-of-range position, or returns `error` if the policy does not allow that.
+fn apply_reset_policy(state: &mut TopicPartitionState, error: Error, options: FetchOptions) -> Result<FetchOutcome> {
+    let target = match options.offset_reset_policy {
+        OffsetResetPolicy::Error => return Err(error),
+        OffsetResetPolicy::Earliest => StartOffset::Earliest,
+        OffsetResetPolicy::Latest => StartOffset::Latest,
     };
-    slot.target = to.target(slot.partition()?, options.isolation)?;
-    Ok(Step::Passed)
+    state.fetch_position = target.resolve(state.partition()?, options.isolation)?;
+    Ok(FetchOutcome::Retry)
 }
 
 #[cfg(all(test, not(loom)))]
 impl Fetcher {
-    /// How many things may raise the signal now.
-    pub(super) fn listeners(&self) -> usize {
-        Pointer::strong_count(self.signal()) - 1
+    /// Returns the number of listeners that can raise the signal.
+    pub(super) fn listener_count(&self) -> usize {
+        sync::Arc::strong_count(self.signal()) - 1
     }
 }

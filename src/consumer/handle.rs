@@ -1,36 +1,38 @@
-//! A member of a group, or one whose partitions were assigned by hand: it reads where its group has come to, and says how
-//! far it has come.
+//! The public [`Consumer`] type: polling, offset commits and subscriptions.
 
 use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
-use super::assignment::Slot;
-use super::builder::checked_subscription;
-use super::commits::CommittedOffset;
-use super::core::Core;
-use super::fetcher::{Fetcher, Step};
-use super::nap::{self, Polls};
-use super::polled::Polled;
-use super::rebalance::{RebalanceListener, positions};
+use super::builder::with_validated_subscription;
+use super::commit_manager::CommittedOffset;
+use super::consumer_records::ConsumerRecords;
+use super::core::ConsumerCore;
+use super::fetcher::{FetchOutcome, Fetcher};
+use super::poll_waiter::{self, Pollable};
+use super::rebalance::{RebalanceListener, to_partition_offsets};
+use super::subscription_state::TopicPartitionState;
 use super::waker::PollWaker;
-use crate::clock::Moment;
+use crate::clock::MonotonicTime;
 use crate::error::{Error, Result};
 use crate::group::Subscription;
 use crate::types::TopicPartition;
 
-/// Reads the topics of a group: its partitions are shared out among the group's consumers, and how far each has come is kept
-/// in the log. [`Log::consumer`](crate::Log::consumer) makes it; it is one thread's.
+/// Reads topics as part of a consumer group, whose committed offsets are stored in the log.
 ///
-/// Each partition is one consumer's at any moment. When consumers come and go, topics are made or get partitions, the group
-/// shares anew, and moves as few partitions as it can; a consumer takes and gives back partitions within its polls
-/// ([`RebalanceListener`] is told), and keeps what stays with it as it is. So it has to poll: one that does not for
-/// [`max_poll_interval`](crate::ConsumerBuilder::max_poll_interval) is out of the group, and its next poll joins anew. The
-/// log's own threads tell the group that a consumer is alive.
+/// Create one with [`Log::consumer`](crate::Log::consumer). A consumer is used by one thread at a time.
 ///
-/// A poll hands out records of one partition, and its position there moves behind them. Partitions take turns, also those
-/// that answer an error. What a poll has handed out, [`Consumer::commit`] stores as the group's position: whoever gets the
-/// partition next, in another process or after a crash, goes on there.
+/// Each partition is assigned to at most one member of the group. When members, topics or partition counts change, the
+/// group rebalances incrementally and moves as few partitions as possible (KIP-848). A consumer applies these changes
+/// during its polls and notifies its [`RebalanceListener`]. Partitions that stay assigned are unaffected.
+///
+/// The log's background threads send the heartbeats, but the consumer must still poll at least once per
+/// [`max_poll_interval`](crate::ConsumerBuilder::max_poll_interval). Otherwise it is removed from the group and rejoins
+/// on its next poll.
+///
+/// Each poll returns records from one partition and advances the position past them. Partitions are polled in
+/// round-robin order, including those that return errors. [`Consumer::commit`] saves the positions, and the next owner
+/// of a partition resumes from there, even after a crash.
 ///
 /// ```
 /// use std::time::Duration;
@@ -41,9 +43,9 @@ use crate::types::TopicPartition;
 /// # log.producer().open()?.send("orders", Record::new("placed").key("customer-7"))?.wait()?;
 /// let mut consumer = log.consumer("billing").subscribe(["orders"]).open()?;
 /// loop {
-///     let polled = consumer.poll(Duration::from_secs(1))?;
-///     for record in &polled {
-///         println!("{}-{} {} {:?}", polled.topic(), polled.partition(), record.offset(), record.value_str());
+///     let records = consumer.poll(Duration::from_secs(1))?;
+///     for record in &records {
+///         println!("{}-{} {} {:?}", records.topic(), records.partition(), record.offset(), record.value_str());
 ///     }
 ///     consumer.commit()?;
 ///     # break;
@@ -52,36 +54,37 @@ use crate::types::TopicPartition;
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 ///
-/// # At most once, at least once, exactly once
+/// # Delivery semantics
 ///
-/// It depends on when the position is committed. Behind the work: records whose work was done and not committed come again
-/// after a crash, or to whoever gets the partition. **At least once**, so that the work has to bear repetition:
+/// For **at-least-once** delivery, commit after processing. Uncommitted records are delivered again after a crash or
+/// rebalance, so processing must tolerate duplicates:
 ///
 /// ```
 /// # use std::time::Duration;
 /// # use taffrail::{Log, Record, TopicConfig};
 /// # let directory = tempfile::tempdir()?;
 /// # let path = directory.path().join("data");
-/// # fn work(_: &str) {}
+/// # fn process(_: &str) {}
 /// let log = Log::open(&path)?;
 /// log.ensure_topic("orders", TopicConfig::new())?;
 /// log.producer().open()?.send("orders", Record::new("placed"))?.wait()?;
 ///
 /// let mut consumer = log.consumer("billing").subscribe(["orders"]).open()?;
-/// let polled = consumer.poll(Duration::from_secs(1))?;
-/// polled.records().filter_map(|record| record.value_str()).for_each(work);
-/// drop(consumer); // it ends here, before the commit
+/// let records = consumer.poll(Duration::from_secs(1))?;
+/// records.iter().filter_map(|record| record.value_str()).for_each(process);
+/// drop(consumer); // Simulate a crash before the commit.
 ///
 /// let mut consumer = log.consumer("billing").subscribe(["orders"]).open()?;
-/// let again = consumer.poll(Duration::from_secs(1))?;
-/// assert_eq!(again.records().count(), 1);
-/// again.records().filter_map(|record| record.value_str()).for_each(work);
+/// let redelivered = consumer.poll(Duration::from_secs(1))?;
+/// assert_eq!(redelivered.iter().count(), 1);
+/// redelivered.iter().filter_map(|record| record.value_str()).for_each(process);
 /// consumer.commit()?;
 /// assert_eq!(consumer.committed([("orders", 0)])?.len(), 1);
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 ///
-/// Before the work: what was committed and whose work was not done is never seen again. **At most once**:
+/// For **at-most-once** delivery, commit before processing. Records that were committed but not processed are never
+/// delivered again:
 ///
 /// ```
 /// # use std::time::Duration;
@@ -93,21 +96,21 @@ use crate::types::TopicPartition;
 /// log.producer().open()?.send("readings", Record::new("21.5"))?.wait()?;
 ///
 /// let mut consumer = log.consumer("display").subscribe(["readings"]).open()?;
-/// let polled = consumer.poll(Duration::from_secs(1))?;
+/// let records = consumer.poll(Duration::from_secs(1))?;
 /// consumer.commit()?;
-/// drop((polled, consumer)); // it ends here, before the work
+/// drop((records, consumer)); // Simulate a crash before processing.
 ///
 /// let mut consumer = log.consumer("display").subscribe(["readings"]).open()?;
 /// assert!(consumer.poll(Duration::from_millis(10))?.is_empty());
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 ///
-/// [`auto_commit`](crate::ConsumerBuilder::auto_commit) is at least once where the work on what a poll has returned is done
-/// before the next poll, and neither where records are handed on to other threads: then a position may be committed before
-/// the work.
+/// [`auto_commit`](crate::ConsumerBuilder::auto_commit) is at-least-once if all records are processed before the next
+/// poll. It gives neither guarantee if records are passed to other threads, because an offset may then be committed
+/// before its record is processed.
 ///
-/// **Exactly once** is there where the results are records of the same log: the position is stored in the transaction that
-/// writes them, so that both count or neither:
+/// **Exactly-once** processing is possible when the output goes to the same log. Commit the offsets in the transaction
+/// that writes the output, so that both take effect atomically:
 ///
 /// ```
 /// # use std::time::Duration;
@@ -119,183 +122,210 @@ use crate::types::TopicPartition;
 /// log.ensure_topic("invoices", TopicConfig::new())?;
 /// log.producer().open()?.send("orders", Record::new("placed").key("customer-7"))?.wait()?;
 ///
-/// for attempt in ["it ends here, before the commit", "it is committed"] {
-///     let mut output = log.transactional_producer("billing-1").open()?; // fences whoever had the id
-///     let mut input = log.consumer("billing").subscribe(["orders"]).open()?;
-///     let polled = input.poll(Duration::from_secs(1))?;
-///     let transaction = output.begin()?;
-///     for order in &polled {
+/// for crash_before_commit in [true, false] {
+///     // Fences any earlier producer with this transactional id.
+///     let mut producer = log.transactional_producer("billing-1").open()?;
+///     let mut consumer = log.consumer("billing").subscribe(["orders"]).open()?;
+///     let orders = consumer.poll(Duration::from_secs(1))?;
+///     let transaction = producer.begin()?;
+///     for order in &orders {
 ///         transaction.send("invoices", Record::new("12.50").key(order.key().unwrap_or_default()))?;
 ///     }
-///     transaction.commit_progress(input.progress())?;
-///     if attempt == "it is committed" {
+///     transaction.send_offsets(consumer.transaction_offsets())?;
+///     if !crash_before_commit {
 ///         transaction.commit()?;
 ///     }
 /// }
 ///
 /// let mut invoices = log.reader().topics(["invoices"]).open()?;
-/// assert_eq!(invoices.poll(Duration::from_secs(1))?.records().count(), 1);
+/// assert_eq!(invoices.poll(Duration::from_secs(1))?.iter().count(), 1);
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 ///
-/// A transaction may have the results of several polls. Where one of these gives back a partition that another has read in the
-/// same transaction, [`Transaction::commit_progress`](crate::Transaction::commit_progress) answers [`Error::GivenUp`]: abort it,
-/// and go on with [`Consumer::seek_to_committed`].
+/// A transaction may span several polls. If a later poll revokes a partition that an earlier one read,
+/// [`Transaction::send_offsets`](crate::Transaction::send_offsets) returns [`Error::RevokedBeforeCommit`]. Abort the
+/// transaction and call [`Consumer::seek_to_committed`].
 ///
-/// Whoever writes elsewhere stores the position there, with the results, and seeks to it when a partition is assigned.
+/// If the output goes to an external system, store the position there together with the output, and seek to it when the
+/// partition is assigned.
 #[doc(alias = "KafkaConsumer")]
 pub struct Consumer {
-    pub(super) core: Core,
+    pub(super) core: ConsumerCore,
     pub(super) listener: Option<Box<dyn RebalanceListener>>,
-    /// Whether the first poll has waited for its partitions.
-    has_arrived: bool,
-    /// The longest time between two polls.
-    poll_interval: Duration,
+    /// Whether the first poll has finished waiting to join the group.
+    initial_join_done: bool,
+    max_poll_interval: Duration,
 }
 
-/// So long at most the first poll waits for the group, before its own time begins.
-const ARRIVAL: Duration = Duration::from_secs(30);
+/// Maximum time the first poll waits to join the group, in addition to its own timeout.
+const INITIAL_JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How often a poll that sleeps looks at commits that nobody waits for.
-const LOOK: Duration = Duration::from_millis(10);
+/// Interval at which a blocked poll checks for completed asynchronous commits.
+const ASYNC_COMMIT_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 
 impl Consumer {
-    pub(super) fn new(core: Core, listener: Option<Box<dyn RebalanceListener>>, poll_interval: Duration) -> Self {
-        Self { core, listener, has_arrived: false, poll_interval }
+    pub(super) fn new(
+        core: ConsumerCore,
+        listener: Option<Box<dyn RebalanceListener>>,
+        max_poll_interval: Duration,
+    ) -> Self {
+        Self { core, listener, initial_join_done: false, max_poll_interval }
     }
 
-    /// Records of one partition; empty where none came within `timeout`. `Duration::MAX` waits without end, or until
-    /// its [waker](Self::waker) ends that.
+    /// Returns records from one partition, waiting up to `timeout` for some to become available.
     ///
-    /// The first poll joins the group. Before its own time begins it waits for what the group gives it, 30 seconds at most:
-    /// so `poll(Duration::ZERO)` returns records if there are any for it. What other consumers have to give back first
-    /// comes when they have polled; a poll wakes for it, and for all that [`Reader::poll`](crate::Reader::poll) wakes for.
+    /// The result is empty if the timeout expires or the [waker](Self::waker) interrupts the wait. `Duration::MAX`
+    /// waits indefinitely.
     ///
-    /// Every poll, also while it waits, gives back what the group asks for, and takes what it gives: see
-    /// [`RebalanceListener`]. Then it commits if that is due ([`auto_commit`](crate::ConsumerBuilder::auto_commit)). Nothing
-    /// is handed out that another consumer may own by now.
+    /// The first poll joins the group. It waits up to 30 seconds for the initial assignment before `timeout` starts, so
+    /// even `poll(Duration::ZERO)` returns any available records. Partitions owned by other members arrive only after
+    /// those members have polled. A blocked poll wakes up for assignment changes and for the same events as
+    /// [`Reader::poll`](crate::Reader::poll).
+    ///
+    /// Every poll applies assignment changes (see [`RebalanceListener`]) and then runs any scheduled
+    /// [`auto_commit`](crate::ConsumerBuilder::auto_commit), including while it waits. It never returns records from a
+    /// partition that another member may own.
     ///
     /// # Errors
-    /// Those of partitions, as [`Reader::poll`](crate::Reader::poll) answers them at their turns ([`Consumer::failed`] says
-    /// whose), but for a topic that was deleted: the group takes it from its consumers, and it is waited for. Besides:
-    /// - [`Error::FencedInstance`] where another consumer has the instance id, [`Error::GroupFull`]: for good, until
-    ///   [`Consumer::subscribe`];
-    /// - what a commit that is due by itself answers ([`Consumer::commit`]), and what the listener answers;
-    /// - [`Error::Closed`] once the log is closed.
-    pub fn poll(&mut self, timeout: Duration) -> Result<Polled> {
-        if !self.arrive()? {
-            return Ok(Polled::default());
+    ///
+    /// - The per-partition errors of [`Reader::poll`](crate::Reader::poll); [`Consumer::last_error_partition`]
+    ///   identifies the partition. Deleting a subscribed topic is not an error: the group revokes its partitions.
+    /// - [`Error::FencedInstanceId`] if another consumer took over the instance id, or [`Error::GroupMaxSizeReached`]
+    ///   if the group is full. Both persist until [`Consumer::subscribe`] is called.
+    /// - Any error from an automatic commit (see [`Consumer::commit`]) or from the rebalance listener.
+    /// - [`Error::Closed`] if the log is closed.
+    pub fn poll(&mut self, timeout: Duration) -> Result<ConsumerRecords> {
+        if !self.wait_for_initial_join()? {
+            return Ok(ConsumerRecords::default());
         }
-        nap::poll(self, timeout)
+        poll_waiter::poll(self, timeout)
     }
 
-    /// Records of one partition, without waiting for any, nor for the group; empty where there are none, or where nothing
-    /// is assigned yet.
+    /// Returns records from one partition without waiting for records or for an assignment.
+    ///
+    /// The result is empty if no records are available or no partitions are assigned yet.
     ///
     /// # Errors
-    /// As [`Consumer::poll`].
-    pub fn try_poll(&mut self) -> Result<Polled> {
-        nap::try_poll(self)
+    ///
+    /// Returns the same errors as [`Consumer::poll`].
+    pub fn try_poll(&mut self) -> Result<ConsumerRecords> {
+        poll_waiter::try_poll(self)
     }
 
-    /// Ends the wait of a poll, from another thread.
+    /// Returns a handle that interrupts a blocked poll from another thread.
     #[must_use]
     pub fn waker(&self) -> PollWaker {
         self.core.fetcher.waker().clone()
     }
 
-    /// What is done at the head of each poll.
-    fn attend(&mut self) -> Result<()> {
-        self.core.fetcher.forget_failed();
-        self.core.fetcher.update()?;
-        self.core.look_at_commits();
+    /// Brings the metadata, commits, assignment and positions up to date before a fetch.
+    fn prepare_fetch(&mut self) -> Result<()> {
+        self.core.fetcher.clear_error_partition();
+        self.core.fetcher.refresh_metadata()?;
+        self.core.poll_pending_commits();
         self.rebalance()?;
-        self.core.commit_if_due()?;
-        self.core.place()
+        self.core.maybe_auto_commit()?;
+        self.core.maybe_initialize_positions()
     }
 
-    /// Waits for what the group gives, the first time; `false` where somebody has ended that.
-    fn arrive(&mut self) -> Result<bool> {
-        let deadline = self.core.now().after(ARRIVAL);
-        while !self.has_arrived {
-            self.attend()?;
-            let Some(membership) = self.core.join()? else { break };
-            if membership.claim().is_some() || self.core.now() >= deadline {
+    /// Waits for the initial assignment on the first poll. Returns `false` if the waker interrupted the wait.
+    fn wait_for_initial_join(&mut self) -> Result<bool> {
+        let deadline = self.core.now().after(INITIAL_JOIN_TIMEOUT);
+        while !self.initial_join_done {
+            self.prepare_fetch()?;
+            let Some(membership) = self.core.ensure_joined()? else { break };
+            if membership.identity().is_some() || self.core.now() >= deadline {
                 break;
             }
-            membership.settle();
-            if membership.claim().is_none() {
-                if self.core.fetcher.waker().take() {
+            membership.wait_for_responses();
+            if membership.identity().is_none() {
+                if self.core.fetcher.waker().take_wakeup() {
                     return Ok(false);
                 }
-                self.core.fetcher.node().wait(self.core.fetcher.signal(), self.wake_by(deadline));
+                self.core.fetcher.node().wait(self.core.fetcher.signal(), self.next_wakeup(deadline));
             }
         }
-        self.has_arrived = true;
+        self.initial_join_done = true;
         Ok(true)
     }
 }
 
-impl Polls for Consumer {
+impl Pollable for Consumer {
     fn fetcher(&self) -> &Fetcher {
         &self.core.fetcher
     }
 
-    fn step(&mut self) -> Result<Step> {
-        self.attend()?;
-        self.core.fetcher.step()
+    fn poll_once(&mut self) -> Result<FetchOutcome> {
+        self.prepare_fetch()?;
+        self.core.fetcher.poll_once()
     }
 
-    /// When there is something to do, though nothing comes.
-    fn wake_by(&self, deadline: Moment) -> Moment {
+    fn next_wakeup(&self, deadline: MonotonicTime) -> MonotonicTime {
         let now = self.core.now();
-        let Core { commits, placing, seat, .. } = &self.core;
-        let stay = seat.as_ref().map(|_| now.after(self.poll_interval / 2));
-        let look = commits.is_pending().then(|| now.after(LOOK));
-        let commit = commits.due().filter(|_| self.core.has_moved());
-        [stay, look, commit, placing.due()].into_iter().flatten().fold(deadline, Moment::min)
+        let ConsumerCore { commits, initializer, subscription, .. } = &self.core;
+        let keep_alive = subscription.as_ref().map(|_| now.after(self.max_poll_interval / 2));
+        let commit_check = commits.has_pending().then(|| now.after(ASYNC_COMMIT_CHECK_INTERVAL));
+        let auto_commit = commits.next_auto_commit().filter(|_| self.core.has_uncommitted_offsets());
+        [keep_alive, commit_check, auto_commit, initializer.next_attempt()]
+            .into_iter()
+            .flatten()
+            .fold(deadline, MonotonicTime::min)
     }
 }
 
-/// Commits.
+/// Offset commits.
 impl Consumer {
-    /// Stores what polls have handed out as the group's position, in each partition that is assigned and whose position has
-    /// changed since: it is stored when this returns, as durably as the topic of positions says
-    /// (`__consumer_offsets`; [`Durability::Auto`](crate::Durability::Auto) by default). Earlier commits that are under way
-    /// are waited for.
+    /// Commits the position of every assigned partition where it has changed since the last commit.
     ///
-    /// What a seek has set is stored too, and where reading begins in a partition in which the group has no position, once that
-    /// is known: whoever gets the partition later begins there, though nothing was read of it.
+    /// Waits for earlier asynchronous commits, then blocks until the offsets are durable under the setting of
+    /// `__consumer_offsets` ([`Durability::Auto`](crate::Durability::Auto) by default).
+    ///
+    /// Positions set by a seek or resolved from the start offset are committed too, even if no record was read. The
+    /// next owner of the partition starts there.
+    ///
+    /// Equivalent to Kafka's `commitSync`.
     ///
     /// # Errors
-    /// The position is not stored in these cases, and whoever gets the partition reads the records again:
-    /// - [`Error::UnknownMember`], [`Error::FencedMember`]: the consumer was out of its group for a while, or has not joined
-    ///   yet. The next poll joins anew;
-    /// - [`Error::FencedInstance`]: another consumer has taken over the instance id;
-    /// - [`Error::UnknownMember`] also where partitions were assigned by hand and the group has members: it is theirs.
     ///
-    /// [`Error::UnknownTopic`] where a topic was deleted meanwhile: the next commit stores the others. It may be stored, or
-    /// not, after what the disk says ([`Error::Io`], [`Error::Poisoned`]); the next commit stores it.
-    /// [`Error::Closed`] once the log is closed. (A member that the group leads on meanwhile commits with its new epoch by
-    /// itself; should it be led on again and again, that is [`Error::StaleMember`].)
+    /// After these errors the offsets are not committed, and the next owner reads the records again:
+    ///
+    /// - [`Error::UnknownMemberId`] or [`Error::FencedMemberEpoch`] if the consumer was removed from the group or has
+    ///   not joined yet. The next poll rejoins.
+    /// - [`Error::UnknownMemberId`] if partitions are assigned manually and the group has members.
+    /// - [`Error::FencedInstanceId`] if another consumer took over the instance id.
+    ///
+    /// Other errors:
+    ///
+    /// - [`Error::UnknownTopic`] if a topic was deleted concurrently. The next commit covers the remaining topics.
+    /// - [`Error::Io`] or [`Error::Poisoned`] if storage fails. The outcome is unknown, and the next commit sends the
+    ///   offsets again.
+    /// - [`Error::StaleMemberEpoch`] if the member epoch keeps changing and the automatic retries run out.
+    /// - [`Error::Closed`] if the log is closed.
     #[doc(alias = "commitSync")]
     pub fn commit(&mut self) -> Result<()> {
         self.core.commit()
     }
 
-    /// As [`Consumer::commit`], without waiting. A later call tells `callback` what became of it: [`Consumer::poll`],
-    /// [`Consumer::try_poll`], a commit, [`Consumer::seek_to_committed`] or [`Consumer::close`]. If the consumer is dropped, the callback is dropped too.
+    /// Commits like [`Consumer::commit`], but does not wait for the result.
     ///
-    /// What has failed is stored by the next commit, if it is not overtaken by then. A poll that gives partitions back waits
-    /// for what is under way.
+    /// `callback` receives the result during a later poll or commit, [`Consumer::transaction_offsets`],
+    /// [`Consumer::seek_to_committed`] or [`Consumer::close`]. It is not called if the consumer is dropped first.
+    ///
+    /// If the commit fails, the next commit includes its partitions again. A poll waits for pending commits before it
+    /// revokes partitions.
     #[doc(alias = "commitAsync")]
     pub fn commit_async(&mut self, callback: impl FnOnce(Result<()>) + Send + 'static) {
         self.core.commit_async(Box::new(callback));
     }
 
-    /// Stores these as positions of the group: an [`Offset`](crate::Offset), a [`Position`](crate::Position), or a [`CommittedOffset`] with a
-    /// note. Each is that of the next record to read, and may lie before the one stored now. The consumer reads on where it
-    /// is, and its next [`commit`](Consumer::commit) stores where that is: also where nothing was read meanwhile.
+    /// Commits explicit offsets, given as an [`Offset`](crate::Offset), a [`Position`](crate::Position) or a
+    /// [`CommittedOffset`] with metadata.
+    ///
+    /// Each offset is that of the next record to read, and may be lower than the current committed offset. An
+    /// out-of-range offset is accepted here and detected when a consumer fetches from it.
+    ///
+    /// Fetch positions do not change, so the next [`commit`](Consumer::commit) overwrites these offsets for assigned
+    /// partitions even if nothing was read in between.
     ///
     /// ```
     /// use std::time::Duration;
@@ -305,29 +335,34 @@ impl Consumer {
     /// # log.ensure_topic("orders", TopicConfig::new().partitions(4))?;
     /// let mut consumer = log.consumer("billing").subscribe(["orders"]).open()?;
     /// consumer.poll(Duration::ZERO)?;
-    /// consumer.commit_offsets([(("orders", 2), CommittedOffset::from(Offset(7)).metadata("by hand"))])?;
-    /// let found = consumer.committed([("orders", 2)])?;
-    /// assert_eq!(found.values().next().map(|committed| committed.offset), Some(Offset(7)));
+    /// consumer.commit_offsets([(("orders", 2), CommittedOffset::from(Offset(7)).metadata("manual"))])?;
+    /// let offsets = consumer.committed([("orders", 2)])?;
+    /// assert_eq!(offsets.values().next().map(|committed| committed.offset), Some(Offset(7)));
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     ///
     /// # Errors
-    /// [`Error::UnknownTopic`], [`Error::UnknownPartition`]: nothing is stored. [`Error::OffsetMetadataTooLarge`], and as
-    /// [`Consumer::commit`]. That an offset lies outside of the log is no error here, but at the next poll of whoever
-    /// begins there.
+    ///
+    /// - [`Error::UnknownTopic`] or [`Error::UnknownPartition`] if a partition does not exist. Nothing is committed.
+    /// - [`Error::OffsetMetadataTooLarge`] if the metadata exceeds the size limit.
+    /// - [`Error::InvalidRecord`] if an offset is 2^63 or greater.
+    /// - Any error of [`Consumer::commit`].
     #[doc(alias = "commitSync")]
     pub fn commit_offsets(
         &mut self,
         offsets: impl IntoIterator<Item = (impl Into<TopicPartition>, impl Into<CommittedOffset>)>,
     ) -> Result<()> {
-        self.core.commit_offsets(positions(offsets))
+        self.core.commit_offsets(to_partition_offsets(offsets))
     }
 
-    /// The group's positions in these partitions, assigned here or not; those without one are left out. What an open
-    /// transaction is about to store does not count yet.
+    /// Returns the group's committed offsets for `partitions`, which need not be assigned to this consumer.
+    ///
+    /// Partitions without a committed offset are omitted. Offsets pending in an open transaction are ignored.
     ///
     /// # Errors
-    /// [`Error::Closed`], [`Error::CoordinatorLoading`], and what the disk says.
+    ///
+    /// Returns [`Error::CoordinatorLoading`] if the coordinator is not ready, [`Error::Closed`] if the log is closed,
+    /// or a storage error if the offsets cannot be loaded.
     pub fn committed(
         &self,
         partitions: impl IntoIterator<Item = impl Into<TopicPartition>>,
@@ -335,80 +370,92 @@ impl Consumer {
         let node = self.core.fetcher.node();
         node.check_open()?;
         let partitions = partitions.into_iter().map(Into::into).collect();
-        let found = node.committed(&self.core.group, Some(partitions), false)?;
-        Ok(found.into_iter().map(|(partition, found)| (partition, found.position.into())).collect())
+        let offsets = node.fetch_offsets(&self.core.group, Some(partitions), false)?;
+        Ok(offsets.into_iter().map(|(partition, committed)| (partition, committed.value.into())).collect())
     }
 }
 
-/// The group.
+/// Subscription and group membership.
 impl Consumer {
-    /// What is read, by topic and number: as the last poll has found it.
+    /// Returns the partitions assigned as of the last poll, sorted by topic and partition.
     #[must_use]
     pub fn assignment(&self) -> Vec<TopicPartition> {
-        self.core.fetcher.assignment().slots().iter().map(Slot::name).collect()
+        self.core.fetcher.assignment().states().iter().map(TopicPartitionState::topic_partition).collect()
     }
 
-    /// The partition whose error the last poll has answered: the one to seek in, or to pause. `None` where it answered
-    /// records, or an error that is no partition's.
+    /// Returns the partition that caused the last poll's error, so that you can seek or pause it.
+    ///
+    /// Returns `None` if the poll succeeded or the error was not specific to a partition.
     #[must_use]
-    pub fn failed(&self) -> Option<&TopicPartition> {
-        self.core.fetcher.failed()
+    pub fn last_error_partition(&self) -> Option<&TopicPartition> {
+        self.core.fetcher.last_error_partition()
     }
 
-    /// Wants these topics from now on, all of their partitions, and no others: the group shares anew. What it has of others
-    /// is read until a poll gives it back. A topic that is not there yet is waited for.
+    /// Replaces the subscription with `topics`, which triggers a rebalance.
+    ///
+    /// Partitions of other topics are still read until a poll revokes them. The topics need not exist yet.
     ///
     /// # Errors
-    /// [`Error::InvalidName`], and [`Error::InvalidConfig`] where there is none, or where partitions were assigned by hand;
-    /// [`Error::Closed`].
+    ///
+    /// - [`Error::InvalidName`] if a topic name is invalid.
+    /// - [`Error::InvalidConfig`] if `topics` is empty or partitions are assigned manually.
+    /// - [`Error::Closed`] if the log is closed.
     pub fn subscribe(&mut self, topics: impl IntoIterator<Item = impl Into<String>>) -> Result<()> {
         let topics = topics.into_iter().map(Into::into).collect();
         self.resubscribe(Subscription { topics, pattern: None })
     }
 
-    /// Wants the topics from now on whose whole name the pattern matches, and no others: see
-    /// [`ConsumerBuilder::subscribe_pattern`](crate::ConsumerBuilder::subscribe_pattern).
+    /// Replaces the subscription with all topics whose full name matches `pattern`.
+    ///
+    /// See [`ConsumerBuilder::subscribe_pattern`](crate::ConsumerBuilder::subscribe_pattern) for the syntax.
     ///
     /// # Errors
-    /// [`Error::InvalidPattern`], and as [`Consumer::subscribe`].
+    ///
+    /// Returns [`Error::InvalidPattern`] if the pattern is empty or invalid, or any error of [`Consumer::subscribe`].
     pub fn subscribe_pattern(&mut self, pattern: impl Into<String>) -> Result<()> {
         self.resubscribe(Subscription { pattern: Some(pattern.into()), ..Subscription::default() })
     }
 
     fn resubscribe(&mut self, subscription: Subscription) -> Result<()> {
         self.core.fetcher.node().check_open()?;
-        let Some(seat) = &mut self.core.seat else {
-            let reason = "its partitions were assigned by hand".to_owned();
+        let Some(group_subscription) = &mut self.core.subscription else {
+            let reason = "a consumer with manually assigned partitions cannot subscribe to topics".to_owned();
             return Err(Error::InvalidConfig { setting: "subscribe", reason });
         };
-        let details = checked_subscription(&seat.settings.details, subscription)?;
-        if let Some(membership) = seat.membership() {
+        let details = with_validated_subscription(&group_subscription.settings.details, subscription)?;
+        if let Some(membership) = group_subscription.membership() {
             membership.subscribe(details.subscription.clone());
         }
-        seat.settings.details = details;
+        group_subscription.settings.details = details;
         Ok(())
     }
 
-    /// By which id the group knows this consumer; `None` before it has joined, while it is out of its group, and where
-    /// partitions were assigned by hand. Whoever was out comes back with another id.
+    /// Returns the member id, or `None` if the consumer is not currently a group member.
+    ///
+    /// A consumer with a manual assignment is never a member. A consumer that rejoins after being removed gets a new
+    /// id.
     #[must_use]
     pub fn member_id(&self) -> Option<String> {
-        let membership = self.core.seat.as_ref().and_then(|seat| seat.membership());
-        membership.and_then(|membership| membership.claim()).map(|claim| claim.member)
+        let membership = self.core.subscription.as_ref().and_then(|subscription| subscription.membership());
+        membership.and_then(|membership| membership.identity()).map(|identity| identity.member_id)
     }
 
-    /// Commits if it does so by itself, gives everything back (the listener is told), and leaves the group, so that the
-    /// others have its partitions at once; a consumer with an instance id leaves them to its next instance, for a session.
-    /// Commits that are under way are waited for, and their callbacks told.
+    /// Closes the consumer and leaves the group.
     ///
-    /// A consumer that is dropped leaves as well, and neither commits nor waits for anything; its listener is not told.
+    /// Waits for pending commits and invokes their callbacks, commits if auto-commit is enabled, and notifies the
+    /// listener that all partitions are revoked. Other members can take them over immediately, except that a static
+    /// member's partitions stay reserved for one session timeout.
+    ///
+    /// Dropping a consumer also leaves the group, but does not commit, wait or notify the listener.
     ///
     /// # Errors
-    /// The first thing that failed; it has left all the same, or its session ends.
+    ///
+    /// Returns the first error from the automatic commit, the listener or the leave request. The consumer leaves the
+    /// group regardless, at the latest when its session expires.
     pub fn close(mut self) -> Result<()> {
-        // Whoever has left commits nothing.
-        self.core.finish_commits();
-        self.leave()
+        // Commits are rejected once the member has left.
+        self.core.wait_for_pending_commits();
+        self.leave_group()
     }
 }
 

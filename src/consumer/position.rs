@@ -1,122 +1,125 @@
-//! Where a partition is read next, where reading begins, and what happens where a position is not in the log.
+//! Fetch positions, start offsets and the offset reset policy.
 //!
-//! Invariant: the epoch of a position is that of the record before it, the last one that was read. Where reading was
-//! sent by hand nothing was read yet, so there is no epoch to compare.
+//! A position carries the leader epoch of the last record read. After a seek to a plain offset nothing has been read
+//! yet, so there is no epoch to validate.
 
 use crate::error::Result;
 use crate::partition::Partition;
-use crate::types::{Isolation, LeaderEpoch, Offset, Timestamp};
+use crate::types::{IsolationLevel, LeaderEpoch, Offset, Timestamp};
 
-/// Where a partition is read next.
+/// A fetch position: the next offset to read from a partition.
 ///
-/// It says nothing of the topic. One that was kept from a topic that was deleted is an offset like any other in the topic
-/// that has its name now: a seek there skips what lies before, if there is so much. Whoever deletes topics keeps the
-/// topic's id with the position ([`TopicDescription::id`](crate::TopicDescription::id)), and begins anew where it is another.
+/// A position does not identify its topic. If the topic is deleted and recreated, seeking to a saved position may skip
+/// records of the new topic. To detect this, store [`TopicDescription::id`](crate::TopicDescription::id) with the
+/// position and start over if it changes.
 ///
 /// ```
 /// use taffrail::{LeaderEpoch, Offset, Position};
-/// let by_hand = Position::from(Offset(40));
-/// let kept = Position { offset: Offset(40), epoch: Some(LeaderEpoch(3)) };
-/// assert_eq!(by_hand.offset, kept.offset);
+/// let without_epoch = Position::from(Offset(40));
+/// let with_epoch = Position { offset: Offset(40), leader_epoch: Some(LeaderEpoch(3)) };
+/// assert_eq!(without_epoch.offset, with_epoch.offset);
 /// ```
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Position {
-    /// The next record's offset, or one before it where offsets are left out.
+    /// The next offset to read. If it falls in a gap, reading continues at the following record.
     pub offset: Offset,
-    /// The leader epoch of the record before it. Whoever keeps a position keeps this too: when the log was cut and
-    /// grew again meanwhile, the epoch tells ([`Error::Truncated`](crate::Error::Truncated)). `None`: not known,
-    /// nothing is compared.
-    pub epoch: Option<LeaderEpoch>,
+    /// The leader epoch of the preceding record, or `None` to skip truncation detection.
+    ///
+    /// Store it together with the offset. It lets a poll return [`Error::LogTruncation`](crate::Error::LogTruncation)
+    /// even if a truncated log has since grown past the offset (KIP-320).
+    pub leader_epoch: Option<LeaderEpoch>,
 }
 
 impl From<Offset> for Position {
     fn from(offset: Offset) -> Self {
-        Self { offset, epoch: None }
+        Self { offset, leader_epoch: None }
     }
 }
 
-/// Where reading begins in a partition that has no position yet.
+/// The offset at which to start reading a partition that has no position yet. Kafka: `auto.offset.reset`.
 ///
 /// ```
-/// use taffrail::{StartAt, Timestamp};
-/// assert_eq!(StartAt::default(), StartAt::Earliest);
-/// let since = StartAt::Time(Timestamp(1_700_000_000_000));
+/// use taffrail::{StartOffset, Timestamp};
+/// assert_eq!(StartOffset::default(), StartOffset::Earliest);
+/// let since = StartOffset::Time(Timestamp(1_700_000_000_000));
 /// # let _ = since;
 /// ```
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]
-pub enum StartAt {
-    /// At the first record that is there when it is first read. The default; Kafka's is the latest.
+pub enum StartOffset {
+    /// The log start offset at the time of the first fetch. This is the default, whereas Kafka defaults to `latest`.
     #[default]
     Earliest,
-    /// Behind the last record that can be read at the time of the call: what is appended after it is read.
+    /// The offset after the last visible record, so that only new records are read.
     Latest,
-    /// At the first record whose timestamp is at or after this one, in milliseconds since 1970, among those that
-    /// [`Isolation::Committed`] can reach; behind them where there is none.
+    /// The first offset whose timestamp is at or after this one (milliseconds since the Unix epoch).
+    ///
+    /// The search stops at the last stable offset, which is used if no record matches.
     Time(Timestamp),
 }
 
-/// What a poll does where its position is not in the log (Kafka: `auto.offset.reset`).
+/// The action a poll takes when the fetch position is out of range. Kafka: `auto.offset.reset`.
 ///
 /// ```
-/// assert_eq!(taffrail::OutOfRange::default(), taffrail::OutOfRange::Error);
+/// use taffrail::OffsetResetPolicy;
+/// assert_eq!(OffsetResetPolicy::default(), OffsetResetPolicy::Error);
 /// ```
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]
-pub enum OutOfRange {
-    /// It answers [`Error::OffsetOutOfRange`](crate::Error::OffsetOutOfRange) with both ends, until a seek. The
-    /// default: nothing is skipped unasked.
+pub enum OffsetResetPolicy {
+    /// Returns [`Error::OffsetOutOfRange`](crate::Error::OffsetOutOfRange) with the valid range until the application
+    /// seeks. This is the default, so records are never skipped silently.
     #[default]
     Error,
-    /// It goes on at the first record. What the retention removed before it was read is skipped.
+    /// Continues at the log start offset, skipping any unread records that were deleted.
     Earliest,
-    /// It goes on behind the last record that can be read. What lies between is skipped.
+    /// Continues after the last visible record, skipping everything before it.
     Latest,
 }
 
-/// A position as it is kept.
+/// A fetch position that may not be resolved to an offset yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Target {
-    /// What the group has committed, which is not known yet: nothing is read.
-    Unknown,
-    /// The first record, whichever that is when it is read.
+pub(super) enum FetchPosition {
+    /// The committed offset has not been fetched yet, so the partition is not read.
+    Uninitialized,
+    /// The log start offset at the time of the next fetch.
     Earliest,
     At(Position),
 }
 
-impl Target {
-    /// Where that is now, where it is known.
-    pub(super) fn position(self, partition: &Partition) -> Option<Position> {
+impl FetchPosition {
+    /// Returns the current position in `partition`, or `None` if it is uninitialized.
+    pub(super) fn resolve(self, partition: &Partition) -> Option<Position> {
         match self {
-            Self::Unknown => None,
-            Self::Earliest => Some(partition.start().into()),
+            Self::Uninitialized => None,
+            Self::Earliest => Some(partition.log_start_offset().into()),
             Self::At(position) => Some(position),
         }
     }
 }
 
-impl StartAt {
-    /// Where that is in this partition.
-    pub(super) fn target(self, partition: &Partition, isolation: Isolation) -> Result<Target> {
+impl StartOffset {
+    pub(super) fn resolve(self, partition: &Partition, isolation: IsolationLevel) -> Result<FetchPosition> {
         match self {
-            Self::Earliest => Ok(Target::Earliest),
-            Self::Latest => Ok(Target::At(readable_end(partition, isolation).into())),
+            Self::Earliest => Ok(FetchPosition::Earliest),
+            Self::Latest => Ok(FetchPosition::At(visible_end_offset(partition, isolation).into())),
             Self::Time(timestamp) => {
-                // Taken before the search: what becomes readable during it is not passed over where nothing is found.
-                let searched = readable_end(partition, Isolation::Committed);
-                let found = partition.find_timestamp(timestamp)?;
-                Ok(Target::At(found.map_or(searched, |found| found.offset).into()))
+                // Read the fallback before searching, so that records that become visible during the search are not
+                // skipped.
+                let end_offset = visible_end_offset(partition, IsolationLevel::ReadCommitted);
+                let found = partition.offset_for_timestamp(timestamp)?;
+                Ok(FetchPosition::At(found.map_or(end_offset, |found| found.offset).into()))
             }
         }
     }
 }
 
-/// Behind the last record that is shown.
-fn readable_end(partition: &Partition, isolation: Isolation) -> Offset {
+/// Returns the offset after the last record visible at `isolation`.
+fn visible_end_offset(partition: &Partition, isolation: IsolationLevel) -> Offset {
     let end = match isolation {
-        Isolation::Committed => partition.last_stable(),
-        Isolation::Uncommitted => partition.high_watermark(),
+        IsolationLevel::ReadCommitted => partition.last_stable_offset(),
+        IsolationLevel::ReadUncommitted => partition.high_watermark(),
     };
-    // While records are removed from the front the start moves before the marks do.
-    end.max(partition.start())
+    // During deletion, the log start offset advances before the high watermark and last stable offset do.
+    end.max(partition.log_start_offset())
 }

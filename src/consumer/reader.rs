@@ -1,29 +1,35 @@
-//! A consumer without a group: it keeps its positions itself, and commits nothing.
+//! A client that reads without a consumer group and commits no offsets.
 
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::assignment::{Slot, Which};
+use super::consumer_records::ConsumerRecords;
 use super::fetcher::{FetchOptions, Fetcher};
-use super::nap;
-use super::polled::Polled;
-use super::position::{OutOfRange, Position, StartAt};
+use super::poll_waiter;
+use super::position::{OffsetResetPolicy, Position, StartOffset};
+use super::subscription_state::{PartitionSelector, TopicPartitionState};
 use super::waker::PollWaker;
 use crate::error::{Error, Result};
 use crate::node::Node;
-use crate::types::{Isolation, Timestamp, TopicPartition};
+use crate::types::{IsolationLevel, Timestamp, TopicPartition};
 
-/// Opens a [`Reader`]. [`Log::reader`](crate::Log::reader) makes it.
+/// Builder for a [`Reader`], created by [`Log::reader`](crate::Log::reader).
 ///
 /// ```
-/// use taffrail::{Isolation, Log, StartAt, TopicConfig};
+/// use taffrail::{IsolationLevel, Log, StartOffset, TopicConfig};
 /// # let directory = tempfile::tempdir()?;
 /// # let log = Log::open(directory.path().join("data"))?;
 /// # log.ensure_topic("orders", TopicConfig::new().partitions(4))?;
-/// let all = log.reader().topics(["orders"]).start_at(StartAt::Latest).open()?;
-/// let one = log.reader().partitions([("orders", 2)]).isolation(Isolation::Uncommitted).open()?;
-/// assert_eq!((all.assignment().len(), one.assignment().len()), (4, 1));
+/// let reader = log.reader().topics(["orders"]).start_offset(StartOffset::Latest).open()?;
+/// assert_eq!(reader.assignment().len(), 4);
+///
+/// let reader = log
+///     .reader()
+///     .partitions([("orders", 2)])
+///     .isolation_level(IsolationLevel::ReadUncommitted)
+///     .open()?;
+/// assert_eq!(reader.assignment().len(), 1);
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 #[must_use]
@@ -31,56 +37,63 @@ pub struct ReaderBuilder {
     node: Arc<Node>,
     topics: Vec<String>,
     partitions: Vec<(String, u32)>,
-    start_at: StartAt,
+    start_offset: StartOffset,
     options: FetchOptions,
 }
 
 impl ReaderBuilder {
     pub(crate) fn new(node: Arc<Node>) -> Self {
         let options = FetchOptions::default();
-        Self { node, topics: Vec::new(), partitions: Vec::new(), start_at: StartAt::Earliest, options }
+        Self { node, topics: Vec::new(), partitions: Vec::new(), start_offset: StartOffset::Earliest, options }
     }
 
-    /// Reads all partitions of these topics, besides what was named before. Partitions that a topic gets later are
-    /// read too, from their first record on, wherever reading started.
+    /// Adds all partitions of the named topics to the assignment.
+    ///
+    /// Partitions created later are assigned too. They are read from the beginning, regardless of the start offset.
     #[doc(alias = "subscribe")]
     pub fn topics(mut self, names: impl IntoIterator<Item = impl Into<String>>) -> Self {
         self.topics.extend(names.into_iter().map(Into::into));
         self
     }
 
-    /// Reads these partitions, by topic and number from 0, besides what was named before.
+    /// Adds `(topic, partition)` pairs to the assignment.
     #[doc(alias = "assign")]
     pub fn partitions(mut self, partitions: impl IntoIterator<Item = (impl Into<String>, u32)>) -> Self {
-        self.partitions.extend(partitions.into_iter().map(|(topic, number)| (topic.into(), number)));
+        self.partitions.extend(partitions.into_iter().map(|(topic, partition)| (topic.into(), partition)));
         self
     }
 
-    /// Where reading begins, in each partition, until a seek says otherwise. Default: [`StartAt::Earliest`] (Kafka: the
-    /// latest).
+    /// Sets the initial position in each partition.
+    ///
+    /// Default: [`StartOffset::Earliest`]. Kafka: `auto.offset.reset` (default: `latest`).
     #[doc(alias = "auto.offset.reset")]
-    pub fn start_at(mut self, start: StartAt) -> Self {
-        self.start_at = start;
+    pub fn start_offset(mut self, start: StartOffset) -> Self {
+        self.start_offset = start;
         self
     }
 
-    /// What a poll does where a position is not in the log, because the retention overtook it, say. Default:
-    /// [`OutOfRange::Error`] (Kafka: go on at the latest).
+    /// Sets how a poll handles a position that is out of range, for example because retention deleted it.
+    ///
+    /// Default: [`OffsetResetPolicy::Error`]. Kafka: `auto.offset.reset` (default: `latest`).
     #[doc(alias = "auto.offset.reset")]
-    pub fn out_of_range(mut self, policy: OutOfRange) -> Self {
-        self.options.out_of_range = policy;
+    pub fn offset_reset_policy(mut self, policy: OffsetResetPolicy) -> Self {
+        self.options.offset_reset_policy = policy;
         self
     }
 
-    /// Which records of transactions are shown. Default: [`Isolation::Committed`] (Kafka: uncommitted).
+    /// Sets which transactional records are visible.
+    ///
+    /// Default: [`IsolationLevel::ReadCommitted`]. Kafka: `isolation.level` (default: `read_uncommitted`).
     #[doc(alias = "isolation.level")]
-    pub fn isolation(mut self, isolation: Isolation) -> Self {
+    pub fn isolation_level(mut self, isolation: IsolationLevel) -> Self {
         self.options.isolation = isolation;
         self
     }
 
-    /// How many bytes of batches a poll hands out at most; one batch is handed out whole even where it is larger.
-    /// Default: 256 KiB (Kafka: 50 MiB, and 1 MiB of one partition).
+    /// Sets the maximum total size in bytes of the batches returned by one poll. The first batch is returned even if it
+    /// is larger.
+    ///
+    /// Default: 256 KiB. Kafka: `fetch.max.bytes` (50 MiB) and `max.partition.fetch.bytes` (1 MiB).
     #[doc(alias = "fetch.max.bytes")]
     #[doc(alias = "max.partition.fetch.bytes")]
     pub fn max_bytes(mut self, bytes: usize) -> Self {
@@ -91,20 +104,24 @@ impl ReaderBuilder {
     /// Opens the reader.
     ///
     /// # Errors
-    /// [`Error::UnknownTopic`], [`Error::UnknownPartition`], [`Error::InvalidConfig`] where nothing is to be read,
-    /// [`Error::Closed`], and with [`StartAt::Time`] what a search by time answers.
+    ///
+    /// - [`Error::InvalidConfig`] if no topics or partitions were specified.
+    /// - [`Error::UnknownTopic`] or [`Error::UnknownPartition`] if one of them does not exist.
+    /// - [`Error::Closed`] if the log is closed.
+    /// - With [`StartOffset::Time`], any error of
+    ///   [`Partition::offset_for_timestamp`](crate::Partition::offset_for_timestamp).
     pub fn open(self) -> Result<Reader> {
         self.node.check_open()?;
         if self.topics.is_empty() && self.partitions.is_empty() {
-            let reason = "a reader reads topics or partitions: name one at least".to_owned();
+            let reason = "specify at least one topic or partition to read".to_owned();
             return Err(Error::InvalidConfig { setting: "topics", reason });
         }
         let mut fetcher = Fetcher::new(Arc::clone(&self.node), self.options);
         for name in &self.topics {
-            fetcher.follow(&*self.node.topic(name)?, self.start_at)?;
+            fetcher.assign_topic(&*self.node.topic(name)?, self.start_offset)?;
         }
-        for (name, number) in &self.partitions {
-            fetcher.assign(&*self.node.topic(name)?, *number, self.start_at)?;
+        for (name, partition) in &self.partitions {
+            fetcher.assign_partition(&*self.node.topic(name)?, *partition, self.start_offset)?;
         }
         Ok(Reader { fetcher })
     }
@@ -115,20 +132,19 @@ impl fmt::Debug for ReaderBuilder {
         f.debug_struct("ReaderBuilder")
             .field("topics", &self.topics)
             .field("partitions", &self.partitions)
-            .field("start_at", &self.start_at)
+            .field("start_offset", &self.start_offset)
             .field("options", &self.options)
             .finish_non_exhaustive()
     }
 }
 
-/// Reads partitions without belonging to a group: what it has read, it alone knows.
+/// Reads partitions without joining a consumer group.
 ///
-/// A poll hands out records of one partition, and its position there moves behind them. Partitions take turns, also
-/// those that answer an error: the next poll goes on with the next partition, and one with endless data holds up no
-/// other. Order is kept within each partition.
+/// Each poll returns records from one partition, in offset order, and advances the position past them. Partitions are
+/// polled in round-robin order, so a busy or failing partition cannot starve the others.
 ///
-/// Positions are not stored anywhere: whoever wants to go on after a restart keeps [`Reader::position`] with what it
-/// made of the records, and hands it to [`Reader::seek`].
+/// Positions are not persisted. To resume after a restart, store [`Reader::position`] together with your output and
+/// pass it to [`Reader::seek`].
 ///
 /// ```
 /// use std::time::Duration;
@@ -139,28 +155,28 @@ impl fmt::Debug for ReaderBuilder {
 /// # log.producer().open()?.send("orders", Record::new("placed").key("customer-7"))?;
 /// let mut reader = log.reader().topics(["orders"]).open()?;
 /// loop {
-///     let polled = reader.poll(Duration::from_secs(1))?;
-///     for record in &polled {
-///         println!("{}-{} {} {:?}", polled.topic(), polled.partition(), record.offset(), record.value_str());
+///     let records = reader.poll(Duration::from_secs(1))?;
+///     for record in &records {
+///         println!("{}-{} {} {:?}", records.topic(), records.partition(), record.offset(), record.value_str());
 ///     }
 ///     # break;
 /// }
 ///
-/// // What there is without waiting, up to the end of all partitions:
+/// // Read to the end of all partitions without waiting.
 /// reader.seek_to_beginning("orders")?;
 /// let mut count = 0;
 /// loop {
-///     let polled = reader.try_poll()?;
-///     if polled.is_empty() {
+///     let records = reader.try_poll()?;
+///     if records.is_empty() {
 ///         break;
 ///     }
-///     count += polled.records().count();
+///     count += records.iter().count();
 /// }
 /// assert_eq!(count, 1);
 ///
-/// // To go on later, keep positions with what was made of the records:
-/// let kept = reader.position("orders", 3)?;
-/// reader.seek("orders", 3, kept)?;
+/// // Save a position and resume from it later.
+/// let saved = reader.position("orders", 3)?;
+/// reader.seek("orders", 3, saved)?;
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 #[doc(alias = "KafkaConsumer")]
@@ -169,150 +185,178 @@ pub struct Reader {
 }
 
 impl Reader {
-    /// Records of one partition; empty where none came within `timeout`. `Duration::MAX` waits without end.
+    /// Returns records from one partition, waiting up to `timeout` for some to become available.
     ///
-    /// It wakes when records can be read, when topics change, and when the log is closed. What is not shown (aborted
-    /// transactions, say) is passed over meanwhile, so that an empty answer says that time ran out, not that the end
-    /// is reached: [`Reader::try_poll`] says that.
+    /// `Duration::MAX` waits indefinitely. A blocked poll wakes up when records become visible, topics change or the
+    /// log is closed.
     ///
-    /// # Errors
-    /// An error is answered when the turn of its partition comes ([`Reader::failed`] says whose), at each of its turns,
-    /// and nothing is skipped, until a seek or a pause:
-    /// - [`Error::OffsetOutOfRange`], with both ends, where the position is not in the log (unless
-    ///   [`ReaderBuilder::out_of_range`] says otherwise);
-    /// - [`Error::Truncated`] where the log was cut below the position, even if it has grown again: what was read is
-    ///   not what stands there now, so this is an error under every policy;
-    /// - [`Error::Corrupt`] where bytes are damaged: a seek to the end of its offsets goes on behind them;
-    /// - [`Error::UnknownTopic`] where the topic was deleted. If there is another of that name by then, it is read from
-    ///   its first record on after this has been answered once. A partition that the other one does not have is no
-    ///   longer assigned then, if its topic was named ([`ReaderBuilder::topics`]);
-    /// - [`Error::UnknownPartition`] in that case, if the partition was named ([`ReaderBuilder::partitions`]);
-    /// - what else a read answers: [`Error::Io`], [`Error::CodecDisabled`], [`Error::DecompressionBound`],
-    ///   [`Error::LegacyFormat`].
-    ///
-    /// [`Error::Closed`] once the log is closed.
-    pub fn poll(&mut self, timeout: Duration) -> Result<Polled> {
-        nap::poll(&mut self.fetcher, timeout)
-    }
-
-    /// Records of one partition, without waiting; empty where no partition has any to show.
+    /// An empty result means that the timeout expired or the [waker](Self::waker) interrupted the wait. The timeout can
+    /// expire while the poll skips invisible records such as aborted transactions, so use [`Reader::try_poll`] to
+    /// detect the end of the log.
     ///
     /// # Errors
-    /// As [`Reader::poll`].
-    pub fn try_poll(&mut self) -> Result<Polled> {
-        nap::try_poll(&mut self.fetcher)
+    ///
+    /// Returns [`Error::Closed`] if the log is closed.
+    ///
+    /// All other errors concern one partition, identified by [`Reader::last_error_partition`]. No records are skipped:
+    /// the error repeats on every fetch from that partition until you seek or pause it.
+    ///
+    /// - [`Error::OffsetOutOfRange`] if the position is outside the log, unless [`ReaderBuilder::offset_reset_policy`]
+    ///   resets it.
+    /// - [`Error::LogTruncation`] if the log was truncated below the position, even if it has grown since. The reset
+    ///   policy does not apply, because records that were already returned are no longer in the log.
+    /// - [`Error::Corrupt`] if a batch is corrupt. Seek to the end of the reported offset range to skip it.
+    /// - [`Error::UnknownTopic`] if the topic was deleted. Once this is reported, a recreated topic is read from the
+    ///   beginning. Partitions that it lacks are unassigned if they came from [`ReaderBuilder::topics`].
+    /// - [`Error::UnknownPartition`] if a recreated topic lacks a partition passed to [`ReaderBuilder::partitions`].
+    /// - [`Error::Io`], [`Error::CodecDisabled`], [`Error::DecompressedSizeExceeded`] or [`Error::LegacyFormat`] if a
+    ///   batch cannot be read or decoded.
+    pub fn poll(&mut self, timeout: Duration) -> Result<ConsumerRecords> {
+        poll_waiter::poll(&mut self.fetcher, timeout)
     }
 
-    /// Ends the wait of a poll, from another thread.
+    /// Returns records from one partition without waiting. The result is empty if no unpaused partition has visible
+    /// records left.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`Reader::poll`].
+    pub fn try_poll(&mut self) -> Result<ConsumerRecords> {
+        poll_waiter::try_poll(&mut self.fetcher)
+    }
+
+    /// Returns a handle that interrupts a blocked poll from another thread.
     #[must_use]
     pub fn waker(&self) -> PollWaker {
         self.fetcher.waker().clone()
     }
 
-    /// Reads a partition from `position` on: an [`Offset`](crate::Offset), or a [`Position`] that was kept with its
-    /// leader epoch. Whether it is in the log, the next poll says.
+    /// Sets a partition's fetch position to an [`Offset`](crate::Offset) or a saved [`Position`]. The next fetch checks
+    /// that it is in range.
     ///
     /// # Errors
-    /// [`Error::UnknownTopic`], [`Error::UnknownPartition`], [`Error::NotAssigned`] where it is none of this reader's,
-    /// [`Error::OffsetOutOfRange`] for 2^63 and above, which no log has,
-    /// [`Error::Closed`].
+    ///
+    /// - [`Error::UnknownTopic`] or [`Error::UnknownPartition`] if the partition does not exist.
+    /// - [`Error::NotAssigned`] if it is not assigned to this reader.
+    /// - [`Error::OffsetOutOfRange`] if the offset is 2^63 or greater.
+    /// - [`Error::Closed`] if the log is closed.
     pub fn seek(&mut self, topic: &str, partition: u32, position: impl Into<Position>) -> Result<()> {
         self.fetcher.seek(topic, partition, position.into())
     }
 
-    /// Reads these from their first record on, as it is when it is read: [`Which::All`], `"topic"`, or
-    /// `("topic", 2)`.
+    /// Seeks to the log start offset, which is evaluated lazily by the next fetch.
+    ///
+    /// `partitions` is [`PartitionSelector::All`], a topic name, or a pair such as `("topic", 2)`. Deleted partitions
+    /// among those selected are skipped here and reported by a poll.
     ///
     /// # Errors
-    /// As [`Reader::seek`]; on an error no position has moved. Of several, those that were deleted are no error here, but
-    /// at their turn: the others are moved. A topic of which none is left is.
+    ///
+    /// No position changes if an error is returned.
+    ///
+    /// - [`Error::UnknownTopic`] or [`Error::UnknownPartition`] if the named topic or partition does not exist.
+    /// - [`Error::NotAssigned`] if it is not assigned.
+    /// - [`Error::Closed`] if the log is closed.
     #[doc(alias = "seekToBeginning")]
-    pub fn seek_to_beginning<'a>(&mut self, which: impl Into<Which<'a>>) -> Result<()> {
-        self.fetcher.seek_to(which.into(), StartAt::Earliest)
+    pub fn seek_to_beginning<'a>(&mut self, partitions: impl Into<PartitionSelector<'a>>) -> Result<()> {
+        self.fetcher.seek_to(partitions.into(), StartOffset::Earliest)
     }
 
-    /// Goes behind the last record that can be read now, in each of these: what is appended from now on is read.
+    /// Seeks past the last visible record of each selected partition, so that only new records are read.
     ///
     /// # Errors
-    /// As [`Reader::seek_to_beginning`].
+    ///
+    /// Returns the same errors as [`Reader::seek_to_beginning`].
     #[doc(alias = "seekToEnd")]
-    pub fn seek_to_end<'a>(&mut self, which: impl Into<Which<'a>>) -> Result<()> {
-        self.fetcher.seek_to(which.into(), StartAt::Latest)
+    pub fn seek_to_end<'a>(&mut self, partitions: impl Into<PartitionSelector<'a>>) -> Result<()> {
+        self.fetcher.seek_to(partitions.into(), StartOffset::Latest)
     }
 
-    /// Goes to the first record whose timestamp (milliseconds since 1970) is at or after this one, in each of these,
-    /// as [`StartAt::Time`] does; later records may have earlier timestamps.
+    /// Seeks to the first record whose timestamp is at or after `timestamp` (milliseconds since the Unix epoch), like
+    /// [`StartOffset::Time`].
+    ///
+    /// Subsequent records may have earlier timestamps.
     ///
     /// # Errors
-    /// As [`Reader::seek_to_beginning`], and what [`Partition::find_timestamp`](crate::Partition::find_timestamp)
-    /// answers.
+    ///
+    /// Returns any error of [`Reader::seek_to_beginning`] or
+    /// [`Partition::offset_for_timestamp`](crate::Partition::offset_for_timestamp).
     #[doc(alias = "offsetsForTimes")]
-    pub fn seek_to_time<'a>(&mut self, which: impl Into<Which<'a>>, timestamp: Timestamp) -> Result<()> {
-        self.fetcher.seek_to(which.into(), StartAt::Time(timestamp))
+    pub fn seek_to_time<'a>(
+        &mut self,
+        partitions: impl Into<PartitionSelector<'a>>,
+        timestamp: Timestamp,
+    ) -> Result<()> {
+        self.fetcher.seek_to(partitions.into(), StartOffset::Time(timestamp))
     }
 
-    /// Where a partition is read next: behind the last record that a poll has handed out.
+    /// Returns the position of the next fetch from a partition. This also works after the log is closed.
     ///
     /// # Errors
-    /// As [`Reader::seek`], but it is answered in a closed log too.
+    ///
+    /// Returns [`Error::UnknownTopic`] or [`Error::UnknownPartition`] if the partition does not exist, or
+    /// [`Error::NotAssigned`] if it is not assigned.
     pub fn position(&self, topic: &str, partition: u32) -> Result<Position> {
         let position = self.fetcher.position(topic, partition)?;
-        // It is known from the beginning: no group has committed it.
+        // A reader's positions are always initialized, because they do not depend on committed offsets.
         Ok(position.unwrap_or_default())
     }
 
-    /// Reads these no more until [`Reader::resume`]; their positions stay, and their errors keep quiet. Partitions that
-    /// come later are not paused.
+    /// Stops fetching from the selected partitions until [`Reader::resume`] is called.
+    ///
+    /// Paused partitions keep their positions and report no errors. Partitions that are assigned later are not paused.
     ///
     /// # Errors
-    /// As [`Reader::seek`]; deleted topics can be paused.
-    pub fn pause<'a>(&mut self, which: impl Into<Which<'a>>) -> Result<()> {
-        self.fetcher.set_paused(which.into(), true)
+    ///
+    /// Returns the same errors as [`Reader::seek_to_beginning`], except that assigned partitions of a deleted topic can
+    /// be paused.
+    pub fn pause<'a>(&mut self, partitions: impl Into<PartitionSelector<'a>>) -> Result<()> {
+        self.fetcher.set_paused(partitions.into(), true)
     }
 
-    /// Reads these again.
+    /// Resumes fetching from the selected partitions.
     ///
     /// # Errors
-    /// As [`Reader::pause`].
-    pub fn resume<'a>(&mut self, which: impl Into<Which<'a>>) -> Result<()> {
-        self.fetcher.set_paused(which.into(), false)
+    ///
+    /// Returns the same errors as [`Reader::pause`].
+    pub fn resume<'a>(&mut self, partitions: impl Into<PartitionSelector<'a>>) -> Result<()> {
+        self.fetcher.set_paused(partitions.into(), false)
     }
 
-    /// Those that are paused, by topic and number.
+    /// Returns the paused partitions, sorted by topic and partition.
     #[must_use]
     pub fn paused(&self) -> Vec<TopicPartition> {
         self.fetcher.paused()
     }
 
-    /// What is read, by topic and number: as the last poll or seek has found it.
+    /// Returns the partitions assigned as of the last poll or seek, sorted by topic and partition.
     #[must_use]
     pub fn assignment(&self) -> Vec<TopicPartition> {
-        let slots = self.fetcher.assignment().slots().iter();
-        slots.map(Slot::name).collect()
+        let states = self.fetcher.assignment().states().iter();
+        states.map(TopicPartitionState::topic_partition).collect()
     }
 
-    /// The partition whose error the last [`Reader::poll`] or [`Reader::try_poll`] has answered: the one to seek in, or
-    /// to pause. `None` where it answered records, or an error that is no partition's ([`Error::Closed`]).
+    /// Returns the partition that caused the last poll's error, so that you can seek or pause it.
+    ///
+    /// Returns `None` if the poll succeeded or the error was not specific to a partition, such as [`Error::Closed`].
     ///
     /// ```
-    /// use taffrail::{Error, Log, Offset, TopicConfig, Which};
+    /// use taffrail::{Error, Log, Offset, TopicConfig};
     /// # let directory = tempfile::tempdir()?;
     /// # let log = Log::open(directory.path().join("data"))?;
     /// # log.ensure_topic("orders", TopicConfig::new().partitions(4))?;
     /// let mut reader = log.reader().topics(["orders"]).open()?;
     /// reader.seek("orders", 2, Offset(1000))?;
-    /// let error = reader.try_poll().expect_err("there is no such offset");
-    /// assert!(matches!(error, Error::OffsetOutOfRange { .. }));
-    /// if let Some(failed) = reader.failed().cloned() {
-    ///     assert_eq!(failed.to_string(), "orders-2");
-    ///     reader.seek_to_beginning(&failed)?;
+    /// assert!(matches!(reader.try_poll(), Err(Error::OffsetOutOfRange { .. })));
+    /// if let Some(partition) = reader.last_error_partition().cloned() {
+    ///     assert_eq!(partition.to_string(), "orders-2");
+    ///     reader.seek_to_beginning(&partition)?;
     /// }
     /// assert!(reader.try_poll()?.is_empty());
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     #[must_use]
-    pub fn failed(&self) -> Option<&TopicPartition> {
-        self.fetcher.failed()
+    pub fn last_error_partition(&self) -> Option<&TopicPartition> {
+        self.fetcher.last_error_partition()
     }
 }
 
@@ -324,7 +368,7 @@ impl fmt::Debug for Reader {
 
 #[cfg(all(test, not(loom)))]
 impl Reader {
-    pub(super) fn listeners(&self) -> usize {
-        self.fetcher.listeners()
+    pub(super) fn listener_count(&self) -> usize {
+        self.fetcher.listener_count()
     }
 }

@@ -1,49 +1,52 @@
-//! Partitions come and go: what a member of a group does at the head of each poll.
+//! Applies assignment changes at the start of each poll.
 //!
-//! ```text
-//!   upcoming ─▶ to be given back: committed (if that is on) ─▶ revoked ─┐
-//!                                                                       ▼
-//!                           lost ◀── what is gone already ────────── polled ──▶ dropped ──▶ taken, placed ──▶ assigned
-//! ```
+//! 1. If partitions are being revoked, finish pending commits, auto-commit and call `on_partitions_revoked`.
+//! 2. Report the poll to the membership manager, which returns the changes.
+//! 3. Call `on_partitions_lost`, then unassign the lost and revoked partitions.
+//! 4. Assign new partitions, initialize their positions and call `on_partitions_assigned`.
 //!
-//! Invariants: what is given back was named to the listener before; what it was asked for meanwhile waits for the next
-//! poll. What stays assigned keeps its position, and stays paused.
+//! A partition is released only after the listener was notified, so revocations that arrive during a callback wait for
+//! the next poll. Partitions that stay assigned keep their position and pause state.
 
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 
-use super::assignment::Slot;
-use super::commits::{CommittedOffset, Positions};
-use super::core::Core;
+use super::commit_manager::{CommittedOffset, PartitionOffsets};
+use super::core::ConsumerCore;
 use super::handle::Consumer;
 use super::position::Position;
+use super::subscription_state::TopicPartitionState;
 use crate::error::Result;
-use crate::group::{Changes, Partitions};
+use crate::group::{AssignmentChanges, PartitionSet};
 use crate::types::TopicPartition;
 
-/// Is told which partitions a [`Consumer`] gets and gives up, within its polls and its close.
+/// Callbacks for changes to a [`Consumer`]'s assignment. Equivalent to Kafka's `ConsumerRebalanceListener`.
 ///
-/// An error that it returns holds up nothing: the change is made all the same, and the poll answers it.
+/// The callbacks run during a poll or [`Consumer::close`]. An error does not stop the rebalance: the change is applied,
+/// and the call then returns the error.
 ///
 /// ```
 /// use std::time::Duration;
-/// use taffrail::{Log, Rebalance, RebalanceListener, Result, TopicConfig, TopicPartition};
+/// use taffrail::{Log, RebalanceContext, RebalanceListener, Result, TopicConfig, TopicPartition};
 ///
-/// struct Told;
+/// struct CommitOnRevoke;
 ///
-/// impl RebalanceListener for Told {
-///     fn assigned(&mut self, _: &mut Rebalance<'_>, partitions: &[TopicPartition]) -> Result<()> {
-///         println!("mine from now on: {partitions:?}");
-///         Ok(())
+/// impl RebalanceListener for CommitOnRevoke {
+///     fn on_partitions_revoked(
+///         &mut self,
+///         context: &mut RebalanceContext<'_>,
+///         _: &[TopicPartition],
+///     ) -> Result<()> {
+///         // The next owner resumes where this consumer stopped.
+///         context.commit()
 ///     }
 ///
-///     fn revoked(&mut self, rebalance: &mut Rebalance<'_>, _: &[TopicPartition]) -> Result<()> {
-///         // Whoever gets them goes on where this consumer ends.
-///         rebalance.commit()
-///     }
-///
-///     fn lost(&mut self, _: &mut Rebalance<'_>, partitions: &[TopicPartition]) -> Result<()> {
-///         println!("another has them already: {partitions:?}");
+///     fn on_partitions_lost(
+///         &mut self,
+///         _: &mut RebalanceContext<'_>,
+///         partitions: &[TopicPartition],
+///     ) -> Result<()> {
+///         println!("too late to commit {partitions:?}");
 ///         Ok(())
 ///     }
 /// }
@@ -51,191 +54,240 @@ use crate::types::TopicPartition;
 /// # let directory = tempfile::tempdir()?;
 /// # let log = Log::open(directory.path().join("data"))?;
 /// # log.ensure_topic("orders", TopicConfig::new().partitions(4))?;
-/// let mut consumer = log.consumer("billing").subscribe(["orders"]).on_rebalance(Told).open()?;
+/// let mut consumer =
+///     log.consumer("billing").subscribe(["orders"]).rebalance_listener(CommitOnRevoke).open()?;
 /// consumer.poll(Duration::ZERO)?;
 /// consumer.close()?;
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 #[doc(alias = "ConsumerRebalanceListener")]
 pub trait RebalanceListener: Send {
-    /// These are read from now on, each from the group's position, which can be asked for and moved here. Nothing of them
-    /// was handed out yet. What the consumer had besides is not named again.
+    /// Handles newly assigned partitions, before any of their records are returned.
     ///
-    /// Default: nothing.
+    /// `partitions` excludes those the consumer already owned. Each starts at the group's committed offset, which you
+    /// can inspect or override through `context`. The default implementation does nothing.
+    ///
+    /// # Errors
+    ///
+    /// An error is returned from the poll. The partitions are assigned regardless.
     #[doc(alias = "onPartitionsAssigned")]
-    fn assigned(&mut self, rebalance: &mut Rebalance<'_>, partitions: &[TopicPartition]) -> Result<()> {
-        let _ = (rebalance, partitions);
+    fn on_partitions_assigned(
+        &mut self,
+        context: &mut RebalanceContext<'_>,
+        partitions: &[TopicPartition],
+    ) -> Result<()> {
+        let _ = (context, partitions);
         Ok(())
     }
 
-    /// These are given back when this returns: the last occasion to commit what was done of them. Automatic commits were
-    /// made before. (Whoever takes longer here than it may between two polls has lost them meanwhile; that is not told.)
+    /// Handles partitions that are about to be released. This is the last chance to commit their offsets.
     ///
-    /// Default: nothing.
+    /// Any automatic commit has already run. If the callback exceeds the maximum poll interval, these partitions are
+    /// lost without a further notification. The default implementation does nothing.
+    ///
+    /// # Errors
+    ///
+    /// An error is returned from the poll or close. The partitions are released regardless.
     #[doc(alias = "onPartitionsRevoked")]
-    fn revoked(&mut self, rebalance: &mut Rebalance<'_>, partitions: &[TopicPartition]) -> Result<()> {
-        let _ = (rebalance, partitions);
+    fn on_partitions_revoked(
+        &mut self,
+        context: &mut RebalanceContext<'_>,
+        partitions: &[TopicPartition],
+    ) -> Result<()> {
+        let _ = (context, partitions);
         Ok(())
     }
 
-    /// These were taken away, as the consumer did not poll in time, or was not heard of: another may have read on in them
-    /// already, from the position that was committed last. Nothing can be committed here.
+    /// Handles partitions that were lost, for example because the poll interval or the session expired.
     ///
-    /// Default: as [`RebalanceListener::revoked`], in which commits are refused then ([`Error::UnknownMember`](crate::Error::UnknownMember)).
+    /// Another member may already be reading them from the last committed offset, so commits fail here, typically with
+    /// [`Error::UnknownMemberId`](crate::Error::UnknownMemberId). The default implementation calls
+    /// [`RebalanceListener::on_partitions_revoked`].
+    ///
+    /// # Errors
+    ///
+    /// An error is returned from the poll or close, unless a fatal membership error takes precedence. The partitions
+    /// are unassigned regardless.
     #[doc(alias = "onPartitionsLost")]
-    fn lost(&mut self, rebalance: &mut Rebalance<'_>, partitions: &[TopicPartition]) -> Result<()> {
-        self.revoked(rebalance, partitions)
+    fn on_partitions_lost(&mut self, context: &mut RebalanceContext<'_>, partitions: &[TopicPartition]) -> Result<()> {
+        self.on_partitions_revoked(context, partitions)
     }
 }
 
-/// What a [`RebalanceListener`] may do with its consumer meanwhile.
-pub struct Rebalance<'c> {
-    core: &'c mut Core,
+/// The consumer operations available to a [`RebalanceListener`] callback.
+pub struct RebalanceContext<'c> {
+    core: &'c mut ConsumerCore,
     is_lost: bool,
 }
 
-impl Rebalance<'_> {
-    /// As [`Consumer::commit`].
+impl RebalanceContext<'_> {
+    /// Commits the current positions, like [`Consumer::commit`].
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`Consumer::commit`]. Always fails in [`RebalanceListener::on_partitions_lost`].
     pub fn commit(&mut self) -> Result<()> {
         self.check_not_lost()?;
         self.core.commit()
     }
 
-    /// As [`Consumer::commit_offsets`].
+    /// Commits explicit offsets, like [`Consumer::commit_offsets`].
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`Consumer::commit_offsets`]. Always fails in
+    /// [`RebalanceListener::on_partitions_lost`].
     pub fn commit_offsets(
         &mut self,
         offsets: impl IntoIterator<Item = (impl Into<TopicPartition>, impl Into<CommittedOffset>)>,
     ) -> Result<()> {
         self.check_not_lost()?;
-        self.core.commit_offsets(positions(offsets))
+        self.core.commit_offsets(to_partition_offsets(offsets))
     }
 
-    /// As [`Consumer::position`].
+    /// Returns a partition's fetch position.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`Consumer::position`].
     pub fn position(&mut self, topic: &str, partition: u32) -> Result<Position> {
         self.core.position(topic, partition)
     }
 
-    /// As [`Consumer::seek`].
+    /// Sets a partition's fetch position.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`Consumer::seek`].
     pub fn seek(&mut self, topic: &str, partition: u32, position: impl Into<Position>) -> Result<()> {
         self.core.fetcher.seek(topic, partition, position.into())
     }
 
-    /// As [`Consumer::pause`], of one partition.
+    /// Stops fetching from a partition until [`Consumer::resume`] is called.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`Consumer::pause`].
     pub fn pause(&mut self, topic: &str, partition: u32) -> Result<()> {
         self.core.fetcher.set_paused((topic, partition).into(), true)
     }
 
     fn check_not_lost(&self) -> Result<()> {
-        if self.is_lost { Err(self.core.no_member()) } else { Ok(()) }
+        if self.is_lost { Err(self.core.not_a_member_error()) } else { Ok(()) }
     }
 }
 
-impl fmt::Debug for Rebalance<'_> {
+impl fmt::Debug for RebalanceContext<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Rebalance").field("is_lost", &self.is_lost).finish_non_exhaustive()
+        f.debug_struct("RebalanceContext").field("is_lost", &self.is_lost).finish_non_exhaustive()
     }
 }
 
-/// As the group has them.
-pub(super) fn positions(
+/// Converts offsets to the coordinator's representation.
+pub(super) fn to_partition_offsets(
     offsets: impl IntoIterator<Item = (impl Into<TopicPartition>, impl Into<CommittedOffset>)>,
-) -> Positions {
+) -> PartitionOffsets {
     offsets.into_iter().map(|(partition, offset)| (partition.into(), offset.into().into())).collect()
 }
 
-/// What the listener is told.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum News {
+enum RebalanceEvent {
     Assigned,
     Revoked,
     Lost,
 }
 
 impl Consumer {
-    /// Gives back what the group asks for, and takes what it gives.
+    /// Applies any pending assignment changes.
     pub(super) fn rebalance(&mut self) -> Result<()> {
-        let Some(membership) = self.core.join()? else { return Ok(()) };
-        let upcoming = membership.upcoming();
-        let prepared = self.prepare(&upcoming.revoked);
-        match membership.polled(&upcoming.revoked) {
-            Ok(changes) if is_nothing(&changes) && !self.core.has_awaited() => prepared,
-            Ok(changes) => prepared.and(self.change(&changes, &upcoming.revoked)),
+        let Some(membership) = self.core.ensure_joined()? else { return Ok(()) };
+        let pending = membership.pending_changes();
+        let revoke_result = self.prepare_revocation(&pending.revoked);
+        match membership.on_poll(&pending.revoked) {
+            Ok(changes) if is_unchanged(&changes) && !self.core.should_retry_unresolved() => revoke_result,
+            Ok(changes) => revoke_result.and(self.apply_changes(&changes, &pending.revoked)),
             Err(error) => {
-                drop(self.lose_all(&upcoming.revoked));
+                drop(self.lose_all_partitions(&pending.revoked));
                 Err(error)
             }
         }
     }
 
-    /// These are about to be given back.
-    fn prepare(&mut self, revoked: &Partitions) -> Result<()> {
+    /// Finishes commits and notifies the listener before `revoked` is released.
+    fn prepare_revocation(&mut self, revoked: &PartitionSet) -> Result<()> {
         if revoked.is_empty() {
             return Ok(());
         }
-        let names = self.core.fetcher.names(revoked);
-        // One that is sent again later could take back what the next owner commits.
-        self.core.finish_commits();
-        let committed = self.commit_by_itself();
-        committed.and(self.tell(News::Revoked, &names))
+        let partitions = self.core.fetcher.assigned_among(revoked);
+        // A commit that is retried later could overwrite the next owner's offsets.
+        self.core.wait_for_pending_commits();
+        let commit_result = self.auto_commit_now();
+        commit_result.and(self.notify_listener(RebalanceEvent::Revoked, &partitions))
     }
 
-    /// Makes the changes. What was named to the listener as revoked is not named again, even where it was lost meanwhile.
-    fn change(&mut self, changes: &Changes, revoked: &Partitions) -> Result<()> {
-        let lost = self.core.fetcher.names(&changes.lost.without(revoked));
-        let told = self.tell_loss(&lost, |core| core.give_up(&changes.lost));
-        self.core.give_up(&changes.revoked);
-        let taken = self.core.take(&changes.assigned);
-        if taken.is_empty() {
-            return told;
+    /// Applies `changes`. The listener already knows about `revoked`, so those partitions are not reported as lost.
+    fn apply_changes(&mut self, changes: &AssignmentChanges, revoked: &PartitionSet) -> Result<()> {
+        let lost = self.core.fetcher.assigned_among(&changes.lost.difference(revoked));
+        let listener_result = self.handle_lost_partitions(&lost, |core| core.unassign(&changes.lost));
+        self.core.unassign(&changes.revoked);
+        let assigned = self.core.assign(&changes.assigned);
+        if assigned.is_empty() {
+            return listener_result;
         }
-        self.core.placing.begin();
-        let placed = self.core.place();
-        told.and(placed).and(self.tell(News::Assigned, &taken))
+        self.core.initializer.schedule_now();
+        let init_result = self.core.maybe_initialize_positions();
+        listener_result.and(init_result).and(self.notify_listener(RebalanceEvent::Assigned, &assigned))
     }
 
-    /// The membership has ended, and with it went everything. What was named as revoked is not named again.
-    fn lose_all(&mut self, revoked: &Partitions) -> Result<()> {
-        let slots = self.core.fetcher.assignment().slots().iter();
-        let names: Vec<_> = slots.filter(|slot| !slot.is_in(revoked)).map(Slot::name).collect();
-        self.tell_loss(&names, Core::give_up_all)
+    /// Unassigns everything after the membership has ended. Partitions in `revoked` are not reported again.
+    fn lose_all_partitions(&mut self, revoked: &PartitionSet) -> Result<()> {
+        let states = self.core.fetcher.assignment().states().iter();
+        let partitions: Vec<_> =
+            states.filter(|state| !state.is_in(revoked)).map(TopicPartitionState::topic_partition).collect();
+        self.handle_lost_partitions(&partitions, ConsumerCore::unassign_all)
     }
 
-    /// Tells of what is another's by now, and gives it up: also where the listener panics, for nobody reads that on.
-    fn tell_loss(&mut self, lost: &[TopicPartition], give_up: impl FnOnce(&mut Core)) -> Result<()> {
-        let told = catch_unwind(AssertUnwindSafe(|| self.tell(News::Lost, lost)));
-        give_up(&mut self.core);
-        told.unwrap_or_else(|panic| resume_unwind(panic))
+    /// Notifies the listener, then calls `unassign` even if the listener panics, because lost partitions must not be
+    /// read.
+    fn handle_lost_partitions(
+        &mut self,
+        lost: &[TopicPartition],
+        unassign: impl FnOnce(&mut ConsumerCore),
+    ) -> Result<()> {
+        let listener_result = catch_unwind(AssertUnwindSafe(|| self.notify_listener(RebalanceEvent::Lost, lost)));
+        unassign(&mut self.core);
+        listener_result.unwrap_or_else(|panic| resume_unwind(panic))
     }
 
-    /// Gives everything back, and leaves.
-    pub(super) fn leave(&mut self) -> Result<()> {
-        let membership = self.core.seat.as_ref().and_then(|seat| seat.membership()).cloned();
-        let Some(membership) = membership else { return self.commit_by_itself() };
-        let is_member = membership.claim().is_some();
-        let given = if is_member {
-            let committed = self.commit_by_itself();
-            committed.and(self.tell(News::Revoked, &self.assignment()))
+    /// Releases all partitions and leaves the group.
+    pub(super) fn leave_group(&mut self) -> Result<()> {
+        let membership = self.core.subscription.as_ref().and_then(|subscription| subscription.membership()).cloned();
+        let Some(membership) = membership else { return self.auto_commit_now() };
+        let is_member = membership.identity().is_some();
+        let release_result = if is_member {
+            let commit_result = self.auto_commit_now();
+            commit_result.and(self.notify_listener(RebalanceEvent::Revoked, &self.assignment()))
         } else {
-            self.lose_all(&Partitions::default())
+            self.lose_all_partitions(&PartitionSet::default())
         };
-        given.and(membership.close())
+        release_result.and(membership.close())
     }
 
-    fn commit_by_itself(&mut self) -> Result<()> {
-        if self.core.commits.interval.is_some() { self.core.commit() } else { Ok(()) }
+    fn auto_commit_now(&mut self) -> Result<()> {
+        if self.core.commits.auto_commit_interval.is_some() { self.core.commit() } else { Ok(()) }
     }
 
-    fn tell(&mut self, news: News, partitions: &[TopicPartition]) -> Result<()> {
+    fn notify_listener(&mut self, event: RebalanceEvent, partitions: &[TopicPartition]) -> Result<()> {
         let Some(listener) = self.listener.as_mut().filter(|_| !partitions.is_empty()) else { return Ok(()) };
-        let mut rebalance = Rebalance { core: &mut self.core, is_lost: news == News::Lost };
-        match news {
-            News::Assigned => listener.assigned(&mut rebalance, partitions),
-            News::Revoked => listener.revoked(&mut rebalance, partitions),
-            News::Lost => listener.lost(&mut rebalance, partitions),
+        let mut context = RebalanceContext { core: &mut self.core, is_lost: event == RebalanceEvent::Lost };
+        match event {
+            RebalanceEvent::Assigned => listener.on_partitions_assigned(&mut context, partitions),
+            RebalanceEvent::Revoked => listener.on_partitions_revoked(&mut context, partitions),
+            RebalanceEvent::Lost => listener.on_partitions_lost(&mut context, partitions),
         }
     }
 }
 
-fn is_nothing(changes: &Changes) -> bool {
+fn is_unchanged(changes: &AssignmentChanges) -> bool {
     changes.lost.is_empty() && changes.revoked.is_empty() && changes.assigned.is_empty()
 }

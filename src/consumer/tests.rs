@@ -1,11 +1,11 @@
-//! What the reader promises, over topics in memory.
+//! Shared fixture for the reader and consumer tests.
 
+mod async_commit;
+mod fetching;
 mod group;
-mod led_on;
 mod model;
 mod positions;
 mod topics;
-mod turns;
 mod waiting;
 
 use std::path::PathBuf;
@@ -17,20 +17,20 @@ use crate::config::{Durability, PartitionConfig, TopicConfig};
 use crate::error::Error;
 use crate::node::{Node, Topic, Topics};
 use crate::partition::Partition;
-use crate::record::batch::{set_base_offset, set_leader_epoch};
 use crate::record::builder::{BatchBuilder, Record};
-use crate::record::control::{Marker, Outcome, marker_batch};
+use crate::record::control::{EndTxnMarker, TransactionResult, marker_batch};
+use crate::record::header::{set_base_offset, set_leader_epoch};
 use crate::storage::MemoryStorage;
 use crate::types::{Offset, ProducerEpoch, ProducerId, Sequence, Timestamp, TopicId};
 
-/// A node with topics in memory. What is appended is readable at once.
-struct Rig {
+/// A node with in-memory topics. Appended records are visible immediately.
+struct Fixture {
     node: Arc<Node>,
     storage: MemoryStorage,
     clock: Arc<dyn Clock>,
 }
 
-impl Rig {
+impl Fixture {
     fn new() -> Self {
         Self::with_clock(Arc::new(ManualClock::at(Timestamp(0))))
     }
@@ -39,38 +39,38 @@ impl Rig {
         Self { node: Node::new(Arc::clone(&clock)), storage: MemoryStorage::new(3), clock }
     }
 
-    fn open(&self, storage: &MemoryStorage, id: u8, name: &str, number: usize) -> Partition {
+    fn open_partition(&self, storage: &MemoryStorage, id: u8, name: &str, index: usize) -> Partition {
         let config = PartitionConfig::new().durability(Durability::Os).segment_bytes(600).index_interval_bytes(100);
-        let directory = PathBuf::from(format!("data/{id}")).join(format!("{name}-{number}"));
+        let directory = PathBuf::from(format!("data/{id}")).join(format!("{name}-{index}"));
         let builder = Partition::builder(directory).config(config).storage(storage.shared());
-        builder.clock(Arc::clone(&self.clock)).open().expect("it opens")
+        builder.clock(Arc::clone(&self.clock)).open().unwrap()
     }
 
-    /// A topic of this identity has so many partitions from now on: those that it has stay.
-    fn topic(&self, name: &str, id: u8, partitions: usize) {
+    /// Creates a topic, or adds partitions to it if it already exists with this id.
+    fn ensure_topic(&self, name: &str, id: u8, partitions: usize) {
         let mut topics = Topics::clone(&self.node.topics());
-        let same = topics.get(name).filter(|topic| topic.id == TopicId([id; 16]));
-        let mut opened = same.map(|topic| topic.partitions.clone()).unwrap_or_default();
-        for number in opened.len()..partitions {
-            opened.push(self.open(&self.storage, id, name, number));
+        let existing = topics.get(name).filter(|topic| topic.id == TopicId([id; 16]));
+        let mut handles = existing.map(|topic| topic.partitions.clone()).unwrap_or_default();
+        for index in handles.len()..partitions {
+            handles.push(self.open_partition(&self.storage, id, name, index));
         }
-        put(&mut topics, name, id, opened);
-        self.node.publish(topics);
+        insert_topic(&mut topics, name, id, handles);
+        self.node.publish_topics(topics);
     }
 
-    fn delete(&self, name: &str) {
+    fn delete_topic(&self, name: &str) {
         let mut topics = Topics::clone(&self.node.topics());
-        topics.remove(name).expect("it is there");
-        self.node.publish(topics);
+        topics.remove(name).unwrap();
+        self.node.publish_topics(topics);
     }
 
-    fn partition(&self, topic: &str, number: u32) -> Partition {
-        self.node.topic(topic).expect("it is there").partition(number).expect("it is there").clone()
+    fn partition(&self, topic: &str, index: u32) -> Partition {
+        self.node.topic(topic).unwrap().partition(index).unwrap().clone()
     }
 
-    /// Appends one batch of so many records.
-    fn append(&self, topic: &str, number: u32, records: u64) {
-        append(&self.partition(topic, number), records);
+    /// Appends one batch of `records` records.
+    fn append(&self, topic: &str, index: u32, records: u64) {
+        append(&self.partition(topic, index), records);
     }
 
     fn reader(&self) -> ReaderBuilder {
@@ -78,76 +78,74 @@ impl Rig {
     }
 }
 
-fn put(topics: &mut Topics, name: &str, id: u8, partitions: Vec<Partition>) {
+fn insert_topic(topics: &mut Topics, name: &str, id: u8, partitions: Vec<Partition>) {
     let (name, config): (Arc<str>, _) = (Arc::from(name), TopicConfig::default());
     let topic = Topic { name: Arc::clone(&name), id: TopicId([id; 16]), config, partitions };
     topics.insert(name, Arc::new(topic));
 }
 
-/// A batch whose records carry the given timestamp.
 fn batch(records: u64, timestamp: Timestamp) -> BatchBuilder {
     let mut batch = BatchBuilder::new();
     for _ in 0..records {
-        batch.push(&Record::new("value").key("key").timestamp(timestamp)).expect("small");
+        batch.push(&Record::new("value").key("key").timestamp(timestamp)).unwrap();
     }
     batch
 }
 
-/// Appends one batch of so many records.
+/// Appends one batch of `records` records.
 fn append(partition: &Partition, records: u64) {
     append_at(partition, records, Timestamp(1));
 }
 
 fn append_at(partition: &Partition, records: u64, timestamp: Timestamp) {
-    let _ = partition.append(&mut batch(records, timestamp)).expect("appended");
+    let _ = partition.append(&mut batch(records, timestamp)).unwrap();
 }
 
-/// Appends records of a producer's transaction.
 fn append_transactional(partition: &Partition, producer: i64, records: u64, timestamp: Timestamp) {
     let mut batch = batch(records, timestamp);
     batch.producer(ProducerId(producer), ProducerEpoch(0), Sequence(0));
     batch.transactional(true);
-    let _ = partition.append(&mut batch).expect("appended");
+    let _ = partition.append(&mut batch).unwrap();
 }
 
-/// Appends the end of a producer's transaction, as a coordinator writes it.
-fn end_transaction(partition: &Partition, producer: i64, outcome: Outcome) {
-    let mut bytes = marker_batch(&Marker {
-        outcome,
+/// Appends a transaction marker, as the coordinator would.
+fn end_transaction(partition: &Partition, producer: i64, result: TransactionResult) {
+    let mut bytes = marker_batch(&EndTxnMarker {
+        result,
         producer_id: ProducerId(producer),
         producer_epoch: ProducerEpoch(0),
         coordinator_epoch: 0,
         timestamp: Timestamp(1),
     });
-    set_base_offset(&mut bytes, partition.end());
+    set_base_offset(&mut bytes, partition.log_end_offset());
     set_leader_epoch(&mut bytes, partition.leader_epoch());
-    let _ = partition.append_replica(&bytes, partition.leader_epoch()).expect("appended");
+    let _ = partition.append_as_follower(&bytes, partition.leader_epoch()).unwrap();
 }
 
-/// One poll: the partition and the offsets that it gave; `None` where nothing came.
-fn take(reader: &mut Reader) -> Result<Option<(String, u32, Vec<u64>)>, Error> {
-    let polled = reader.try_poll()?;
-    let offsets: Vec<_> = polled.records().map(|record| record.offset().0).collect();
-    assert_eq!(polled.is_empty(), offsets.is_empty());
-    Ok((!polled.is_empty()).then(|| (polled.topic().to_owned(), polled.partition(), offsets)))
+/// Polls once and returns the topic, partition and offsets, or `None` if there were no records.
+fn poll_once(reader: &mut Reader) -> Result<Option<(String, u32, Vec<u64>)>, Error> {
+    let records = reader.try_poll()?;
+    let offsets: Vec<_> = records.records().map(|record| record.offset().0).collect();
+    assert_eq!(records.is_empty(), offsets.is_empty());
+    Ok((!records.is_empty()).then(|| (records.topic().to_owned(), records.partition(), offsets)))
 }
 
-/// Everything that polls give until nothing comes, without their batches.
+/// Polls until idle and returns the topic, partition and offset of every record.
 fn drain(reader: &mut Reader) -> Vec<(String, u32, u64)> {
-    let mut all = Vec::new();
-    while let Some((topic, partition, offsets)) = take(reader).expect("readable") {
-        all.extend(offsets.into_iter().map(|offset| (topic.clone(), partition, offset)));
+    let mut consumed = Vec::new();
+    while let Some((topic, partition, offsets)) = poll_once(reader).unwrap() {
+        consumed.extend(offsets.into_iter().map(|offset| (topic.clone(), partition, offset)));
     }
-    all
+    consumed
 }
 
-/// The offsets of one partition among those.
-fn offsets(drained: &[(String, u32, u64)], topic: &str, number: u32) -> Vec<u64> {
-    let of = drained.iter().filter(|(name, partition, _)| name == topic && *partition == number);
-    of.map(|(_, _, offset)| *offset).collect()
+/// Returns the offsets in `drained` that belong to one partition.
+fn offsets(drained: &[(String, u32, u64)], topic: &str, index: u32) -> Vec<u64> {
+    let matching = drained.iter().filter(|(name, partition, _)| name == topic && *partition == index);
+    matching.map(|(_, _, offset)| *offset).collect()
 }
 
 fn is_out_of_range(error: &Error, requested: u64, start: u64, end: u64) -> bool {
-    let wanted = (Offset(requested), Offset(start), Offset(end));
-    matches!(error, Error::OffsetOutOfRange { requested, start, end, .. } if (*requested, *start, *end) == wanted)
+    let expected = (Offset(requested), Offset(start), Offset(end));
+    matches!(error, Error::OffsetOutOfRange { requested, log_start_offset, log_end_offset, .. } if (*requested, *log_start_offset, *log_end_offset) == expected)
 }

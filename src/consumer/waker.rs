@@ -1,16 +1,18 @@
-//! Ending the wait of a poll from another thread.
+//! Interrupts a blocked poll from another thread.
 
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use crate::sync::{Arc as Pointer, Signal};
+use crate::sync::{self, Signal};
 
-/// Ends the wait of a poll, from any thread: the poll of its reader or consumer that waits, or else the next one that would,
-/// returns nothing, before its time is up. What is there to be read is returned all the same, first.
+/// A handle that interrupts a blocked poll from any thread.
 ///
-/// It is [`Reader::waker`](crate::Reader::waker)'s or [`Consumer::waker`](crate::Consumer::waker)'s, and all clones are one.
-/// (Kafka: `wakeup`, which has the poll fail.)
+/// The interrupted poll returns an empty result. If no poll is blocked, the wake-up applies to the next poll that would
+/// block. Available records are still returned first.
+///
+/// Create one with [`Reader::waker`](crate::Reader::waker) or [`Consumer::waker`](crate::Consumer::waker). Clones share
+/// their state. Unlike Kafka's `wakeup`, it does not make the poll fail.
 ///
 /// ```
 /// use std::sync::atomic::{AtomicBool, Ordering};
@@ -21,46 +23,46 @@ use crate::sync::{Arc as Pointer, Signal};
 /// # log.ensure_topic("orders", TopicConfig::new())?;
 /// let mut consumer = log.consumer("billing").subscribe(["orders"]).open()?;
 /// let waker = consumer.waker();
-/// let is_over = AtomicBool::new(false);
-/// std::thread::scope(|threads| {
-///     let worker = threads.spawn(|| {
-///         while !is_over.load(Ordering::Acquire) {
-///             let polled = consumer.poll(Duration::MAX)?;
-///             assert!(polled.is_empty());
+/// let shutdown = AtomicBool::new(false);
+/// std::thread::scope(|scope| {
+///     let worker = scope.spawn(|| {
+///         while !shutdown.load(Ordering::Acquire) {
+///             let records = consumer.poll(Duration::MAX)?;
+///             assert!(records.is_empty());
 ///         }
 ///         consumer.close()
 ///     });
-///     is_over.store(true, Ordering::Release);
+///     shutdown.store(true, Ordering::Release);
 ///     waker.wake();
-///     worker.join().expect("it does not panic")
+///     worker.join().expect("worker panicked")
 /// })?;
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 #[derive(Clone)]
 #[doc(alias = "wakeup")]
 pub struct PollWaker {
-    signal: Pointer<Signal>,
+    signal: sync::Arc<Signal>,
     is_woken: Arc<AtomicBool>,
 }
 
 impl PollWaker {
     pub(super) fn new() -> Self {
-        Self { signal: Pointer::new(Signal::new()), is_woken: Arc::default() }
+        Self { signal: sync::Arc::new(Signal::new()), is_woken: Arc::default() }
     }
 
-    /// Ends the wait of one poll, however often it is called before that. It waits for nothing.
+    /// Interrupts one poll without blocking. Repeated calls before that poll returns count as one.
     pub fn wake(&self) {
         self.is_woken.store(true, Ordering::Release);
         self.signal.raise();
     }
 
-    /// What a poll sleeps on.
-    pub(super) fn signal(&self) -> &Pointer<Signal> {
+    /// Returns the signal that an idle poll waits on.
+    pub(super) fn signal(&self) -> &sync::Arc<Signal> {
         &self.signal
     }
 
-    /// Whether a poll is to end, once.
-    pub(super) fn take(&self) -> bool {
+    /// Clears the pending wake-up and returns whether there was one.
+    pub(super) fn take_wakeup(&self) -> bool {
         self.is_woken.swap(false, Ordering::AcqRel)
     }
 }

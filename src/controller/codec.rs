@@ -1,72 +1,73 @@
-//! The bytes of the controller's events, big-endian; `text` is as in the fields of a machine.
+//! Binary encoding of controller events.
+//!
+//! Integers are big-endian and sizes are in bytes. A `string` is a 2-byte length followed by UTF-8.
 //!
 //! ```text
 //!  byte  0  1  version: 0
 //!        1  1  kind
-//!        2  .. by the kind
+//!        2  .. payload, depending on the kind
 //!
-//!  0 formatted          text cluster
-//!  1 created            text name, 16 id, 1 adopted (0 or 1), config
-//!  2 partitions added   16 id, 4 total
-//!  3 configured         16 id, config
-//!  4 deleted            16 id
-//!  5 removed            16 id
-//!  6 producer ids       8 next: every one below it may have been given
+//!  0 Formatted              string cluster id
+//!  1 TopicCreated           string name, 16 topic id, 1 imported (0 or 1), config
+//!  2 PartitionsAdded        16 topic id, 4 new partition count
+//!  3 ConfigChanged          16 topic id, config
+//!  4 TopicDeleted           16 topic id
+//!  5 DeletionCompleted      16 topic id
+//!  6 ProducerIdsAllocated   8 first unallocated producer id
 //!
-//!  config   4  partitions
-//!           4  copies, 0 where they are left to the log
-//!           2  how many settings follow
-//!           .. each: text name, text value, as `TopicConfig::settings` has them
+//!  config   4  partition count
+//!           4  replication factor, or 0 for the default
+//!           2  setting count
+//!           .. for each setting: string name, string value
 //! ```
 //!
-//! Settings are written as text by Kafka's names, so that a setting can be added without a new layout. One that is not
-//! known is refused: to ignore it would be to keep records in another way than was asked for.
+//! Settings are stored as text under their Kafka names, so adding one does not change the layout. An unknown setting is
+//! rejected, because ignoring it could change how records are retained.
 //!
-//! Invariants: names, ids and the numbers of partitions and copies are checked when they are read; the rest of a
-//! configuration is checked where partitions are opened with it, so that a release that checks more can still read
-//! what an earlier one took.
+//! Decoding validates names, ids, the partition count and the replication factor. The rest of the configuration is
+//! validated when partitions are opened, so a release with stricter checks can still read older events.
 
 use super::Event;
-use super::decide::{check_cluster, check_id, check_name};
+use super::decide::{check_allowed_topic_name, check_cluster_id, check_topic_id};
 use crate::config::TopicConfig;
-use crate::machine::fields::{Fields, put_text};
+use crate::machine::field_reader::{FieldReader, put_string};
 use crate::types::{ProducerId, TopicId};
 
-type Parsed<T> = Result<T, String>;
+type DecodeResult<T> = Result<T, String>;
 
 const VERSION: u8 = 0;
 const FORMATTED: u8 = 0;
-const CREATED: u8 = 1;
+const TOPIC_CREATED: u8 = 1;
 const PARTITIONS_ADDED: u8 = 2;
-const CONFIGURED: u8 = 3;
-const DELETED: u8 = 4;
-const REMOVED: u8 = 5;
+const CONFIG_CHANGED: u8 = 3;
+const TOPIC_DELETED: u8 = 4;
+const DELETION_COMPLETED: u8 = 5;
 const PRODUCER_IDS_ALLOCATED: u8 = 6;
 
 pub(super) fn encode(event: &Event, into: &mut Vec<u8>) {
     into.push(VERSION);
     match event {
-        Event::Formatted { cluster } => {
+        Event::Formatted { cluster_id } => {
             into.push(FORMATTED);
-            put_text(cluster, into);
+            put_string(cluster_id, into);
         }
-        Event::Created { name, id, config, adopted } => {
-            into.push(CREATED);
-            put_text(name, into);
+        Event::TopicCreated { name, id, config, imported } => {
+            into.push(TOPIC_CREATED);
+            put_string(name, into);
             into.extend_from_slice(&id.0);
-            into.push(u8::from(*adopted));
+            into.push(u8::from(*imported));
             put_config(config, into);
         }
         Event::PartitionsAdded { id, total } => {
-            put_kind(PARTITIONS_ADDED, *id, into);
+            put_kind_and_id(PARTITIONS_ADDED, *id, into);
             into.extend_from_slice(&total.to_be_bytes());
         }
-        Event::Configured { id, config } => {
-            put_kind(CONFIGURED, *id, into);
+        Event::ConfigChanged { id, config } => {
+            put_kind_and_id(CONFIG_CHANGED, *id, into);
             put_config(config, into);
         }
-        Event::Deleted { id } => put_kind(DELETED, *id, into),
-        Event::Removed { id } => put_kind(REMOVED, *id, into),
+        Event::TopicDeleted { id } => put_kind_and_id(TOPIC_DELETED, *id, into),
+        Event::DeletionCompleted { id } => put_kind_and_id(DELETION_COMPLETED, *id, into),
         Event::ProducerIdsAllocated { next } => {
             into.push(PRODUCER_IDS_ALLOCATED);
             into.extend_from_slice(&next.0.to_be_bytes());
@@ -74,35 +75,37 @@ pub(super) fn encode(event: &Event, into: &mut Vec<u8>) {
     }
 }
 
-pub(super) fn decode(bytes: &[u8]) -> Parsed<Event> {
-    let mut fields = Fields::of(bytes);
-    match fields.u8("the version")? {
+pub(super) fn decode(bytes: &[u8]) -> DecodeResult<Event> {
+    let mut reader = FieldReader::new(bytes);
+    match reader.u8("the version")? {
         VERSION => {}
-        other => return Err(format!("the event is of version {other}, this release reads {VERSION}")),
+        other => return Err(format!("unsupported event version {other}: expected {VERSION}")),
     }
-    let event = decode_kind(&mut fields)?;
-    fields.end().map(|()| event)
+    let event = decode_body(&mut reader)?;
+    reader.finish().map(|()| event)
 }
 
-fn decode_kind(fields: &mut Fields<'_>) -> Parsed<Event> {
-    match fields.u8("the kind")? {
-        FORMATTED => Ok(Event::Formatted { cluster: take_cluster(fields)? }),
-        CREATED => Ok(Event::Created {
-            name: take_name(fields)?,
-            id: take_id(fields)?,
-            adopted: fields.flag("adopted")?,
-            config: take_config(fields)?,
+fn decode_body(reader: &mut FieldReader<'_>) -> DecodeResult<Event> {
+    match reader.u8("the kind")? {
+        FORMATTED => Ok(Event::Formatted { cluster_id: read_cluster_id(reader)? }),
+        TOPIC_CREATED => Ok(Event::TopicCreated {
+            name: read_topic_name(reader)?,
+            id: read_topic_id(reader)?,
+            imported: reader.flag("the imported flag")?,
+            config: read_config(reader)?,
         }),
-        PARTITIONS_ADDED => Ok(Event::PartitionsAdded { id: take_id(fields)?, total: take_partitions(fields)? }),
-        CONFIGURED => Ok(Event::Configured { id: take_id(fields)?, config: take_config(fields)? }),
-        DELETED => Ok(Event::Deleted { id: take_id(fields)? }),
-        REMOVED => Ok(Event::Removed { id: take_id(fields)? }),
-        PRODUCER_IDS_ALLOCATED => Ok(Event::ProducerIdsAllocated { next: take_producer(fields)? }),
-        other => Err(format!("an event of kind {other} is not known")),
+        PARTITIONS_ADDED => {
+            Ok(Event::PartitionsAdded { id: read_topic_id(reader)?, total: read_partition_count(reader)? })
+        }
+        CONFIG_CHANGED => Ok(Event::ConfigChanged { id: read_topic_id(reader)?, config: read_config(reader)? }),
+        TOPIC_DELETED => Ok(Event::TopicDeleted { id: read_topic_id(reader)? }),
+        DELETION_COMPLETED => Ok(Event::DeletionCompleted { id: read_topic_id(reader)? }),
+        PRODUCER_IDS_ALLOCATED => Ok(Event::ProducerIdsAllocated { next: read_producer_id(reader)? }),
+        other => Err(format!("unknown event kind {other}")),
     }
 }
 
-fn put_kind(kind: u8, id: TopicId, into: &mut Vec<u8>) {
+fn put_kind_and_id(kind: u8, id: TopicId, into: &mut Vec<u8>) {
     into.push(kind);
     into.extend_from_slice(&id.0);
 }
@@ -113,50 +116,54 @@ pub(super) fn put_config(config: &TopicConfig, into: &mut Vec<u8>) {
     into.extend_from_slice(&config.replication_factor.unwrap_or(0).to_be_bytes());
     into.extend_from_slice(&u16::try_from(settings.len()).unwrap_or(u16::MAX).to_be_bytes());
     for (name, value) in settings {
-        put_text(name, into);
-        put_text(&value, into);
+        put_string(name, into);
+        put_string(&value, into);
     }
 }
 
-pub(super) fn take_config(fields: &mut Fields<'_>) -> Parsed<TopicConfig> {
-    let mut config = TopicConfig::new().partitions(fields.u32("the number of partitions")?);
-    config.replication_factor = Some(fields.u32("the number of copies")?).filter(|copies| *copies > 0);
-    for _ in 0..fields.u16("the number of settings")? {
-        let name = fields.text("the name of a setting")?;
-        config.apply(name, fields.text("the value of a setting")?)?;
+pub(super) fn read_config(reader: &mut FieldReader<'_>) -> DecodeResult<TopicConfig> {
+    let mut config = TopicConfig::new().partitions(reader.u32("the partition count")?);
+    config.replication_factor = Some(reader.u32("the replication factor")?).filter(|factor| *factor > 0);
+    for _ in 0..reader.u16("the setting count")? {
+        let name = reader.string("the setting name")?;
+        config.apply(name, reader.string("the setting value")?)?;
     }
-    match config.check_counts() {
+    match config.validate_counts() {
         Ok(()) => Ok(config),
         Err((setting, reason)) => Err(format!("setting {setting}: {reason}")),
     }
 }
 
-pub(super) fn take_partitions(fields: &mut Fields<'_>) -> Parsed<u32> {
-    let partitions = fields.u32("the number of partitions")?;
-    match TopicConfig::new().partitions(partitions).check_counts() {
+pub(super) fn read_partition_count(reader: &mut FieldReader<'_>) -> DecodeResult<u32> {
+    let partitions = reader.u32("the partition count")?;
+    match TopicConfig::new().partitions(partitions).validate_counts() {
         Ok(()) => Ok(partitions),
         Err((setting, reason)) => Err(format!("setting {setting}: {reason}")),
     }
 }
 
-pub(super) fn take_cluster(fields: &mut Fields<'_>) -> Parsed<String> {
-    let cluster = fields.text("the cluster's id")?;
-    check_cluster(cluster).map(|()| cluster.to_owned()).map_err(|rule| format!("the cluster {cluster:?}: {rule}"))
+pub(super) fn read_cluster_id(reader: &mut FieldReader<'_>) -> DecodeResult<String> {
+    let cluster_id = reader.string("the cluster id")?;
+    check_cluster_id(cluster_id)
+        .map(|()| cluster_id.to_owned())
+        .map_err(|reason| format!("invalid cluster id {cluster_id:?}: {reason}"))
 }
 
-pub(super) fn take_name(fields: &mut Fields<'_>) -> Parsed<String> {
-    let name = fields.text("the topic's name")?;
-    check_name(name).map(|()| name.to_owned()).map_err(|rule| format!("the topic {name:?}: {rule}"))
+pub(super) fn read_topic_name(reader: &mut FieldReader<'_>) -> DecodeResult<String> {
+    let name = reader.string("the topic name")?;
+    check_allowed_topic_name(name)
+        .map(|()| name.to_owned())
+        .map_err(|reason| format!("invalid topic name {name:?}: {reason}"))
 }
 
-pub(super) fn take_id(fields: &mut Fields<'_>) -> Parsed<TopicId> {
-    let id = fields.array("the topic's id").map(TopicId)?;
-    check_id(id).map(|()| id).map_err(str::to_owned)
+pub(super) fn read_topic_id(reader: &mut FieldReader<'_>) -> DecodeResult<TopicId> {
+    let id = reader.array("the topic id").map(TopicId)?;
+    check_topic_id(id).map(|()| id).map_err(str::to_owned)
 }
 
-pub(super) fn take_producer(fields: &mut Fields<'_>) -> Parsed<ProducerId> {
-    match fields.i64("the next producer id")? {
+pub(super) fn read_producer_id(reader: &mut FieldReader<'_>) -> DecodeResult<ProducerId> {
+    match reader.i64("the next producer id")? {
         id @ 0.. => Ok(ProducerId(id)),
-        other => Err(format!("the next producer id is {other}")),
+        other => Err(format!("invalid next producer id {other}")),
     }
 }

@@ -1,196 +1,195 @@
-//! What follows from a command: events and a reply, or a refusal. Nothing is changed here.
+//! Validates controller commands and turns them into events and a reply, without changing any state.
 
-use super::{Command, Controller, Event, PRODUCER_IDS_PER_BLOCK, Reply, TopicState};
-use crate::config::{Cleanup, TopicConfig};
+use super::{Command, Event, MetadataImage, PRODUCER_ID_BLOCK_SIZE, Reply, TopicImage};
+use crate::config::{CleanupPolicy, TopicConfig};
 use crate::error::{Error, Result};
 use crate::types::{ProducerId, TopicId, check_topic_name};
 
-type Outcome = Result<(Vec<Event>, Reply)>;
+type ControllerResult = Result<(Vec<Event>, Reply)>;
 
-/// What Kafka keeps of groups and transactions. The log makes them itself when it needs them; what it knows of a group or
-/// of a transactional id is found by the number of their partitions, and kept by key.
-const INTERNAL: &[&str] = &["__consumer_offsets", "__transaction_state"];
-/// What names of the log's own begin with: its directories, and the one that no broker would give a topic.
-const RESERVED: &[&str] = &["__taffrail_", "__cluster_metadata"];
+/// The coordinators' state topics, which are created on demand. They must stay compacted, and their partition count
+/// must not change because group ids and transactional ids are hashed onto it.
+const INTERNAL_TOPICS: &[&str] = &["__consumer_offsets", "__transaction_state"];
+/// Prefixes reserved for taffrail's own directories and for Kafka's metadata log.
+const RESERVED_PREFIXES: &[&str] = &["__taffrail_", "__cluster_metadata"];
 
-pub(super) fn decide(state: &Controller, command: Command) -> Outcome {
+pub(super) fn decide(image: &MetadataImage, command: Command) -> ControllerResult {
     match command {
-        Command::Format { cluster } => format(state, cluster),
-        Command::Create { name, id, config } => {
-            check_free(state, &name, id)?;
-            refuse_internal(&name)?;
-            create(state, name, id, config)
+        Command::Format { cluster_id } => format_cluster(image, cluster_id),
+        Command::CreateTopic { name, id, config } => {
+            check_available(image, &name, id)?;
+            reject_internal(&name)?;
+            create_topic(image, name, id, config)
         }
-        Command::Ensure { name, id, config } => match state.topic(&name) {
-            Some(topic) => find(topic, &config),
-            None => decide(state, Command::Create { name, id, config }),
+        Command::EnsureTopic { name, id, config } => match image.topic(&name) {
+            Some(topic) => compare_with_existing(topic, &config),
+            None => decide(image, Command::CreateTopic { name, id, config }),
         },
-        Command::EnsureInternal { name, id, config } => match state.topic(&name) {
-            Some(topic) => Ok((Vec::new(), Reply::Found { id: topic.id, differences: Vec::new() })),
-            None => create(state, name, id, config),
+        Command::EnsureInternalTopic { name, id, config } => match image.topic(&name) {
+            Some(topic) => Ok((Vec::new(), Reply::AlreadyExists { id: topic.id, differences: Vec::new() })),
+            None => create_topic(image, name, id, config),
         },
-        Command::Delete { name } => {
-            let id = known(state, &name)?.id;
-            refuse_internal(&name)?;
-            Ok((vec![Event::Deleted { id }], Reply::Done))
+        Command::DeleteTopic { name } => {
+            let id = existing_topic(image, &name)?.id;
+            reject_internal(&name)?;
+            Ok((vec![Event::TopicDeleted { id }], Reply::Done))
         }
         Command::AddPartitions { name, total } => {
-            let topic = known(state, &name)?;
-            refuse_internal(&name)?;
+            let topic = existing_topic(image, &name)?;
+            reject_internal(&name)?;
             add_partitions(topic, total)
         }
-        Command::Configure { name, config } => configure(known(state, &name)?, config),
-        Command::Adopt { name, id, partitions } => adopt(state, name, id, partitions),
-        Command::Removed { id } => {
-            let event = state.removing().contains_key(&id).then_some(Event::Removed { id });
+        Command::SetTopicConfig { name, config } => set_topic_config(existing_topic(image, &name)?, config),
+        Command::ImportTopic { name, id, partitions } => import_topic(image, name, id, partitions),
+        Command::CompleteDeletion { id } => {
+            let event = image.pending_deletions().contains_key(&id).then_some(Event::DeletionCompleted { id });
             Ok((event.into_iter().collect(), Reply::Done))
         }
-        Command::AllocateProducerIds { from } => allocate(state, from),
+        Command::AllocateProducerIds { min_id } => allocate_producer_ids(image, min_id),
         Command::CountPartitions { name } => {
-            let count = state.topic(&name).map_or(0, |topic| topic.config.partitions);
-            Ok((Vec::new(), Reply::Partitions { count }))
+            let count = image.topic(&name).map_or(0, |topic| topic.config.partitions);
+            Ok((Vec::new(), Reply::PartitionCount { count }))
         }
     }
 }
 
-fn allocate(state: &Controller, from: ProducerId) -> Outcome {
-    let first = state.next_producer_id().max(from);
-    let next = first.0.checked_add(PRODUCER_IDS_PER_BLOCK).map(ProducerId).ok_or(Error::ProducerIdsExhausted)?;
+fn allocate_producer_ids(image: &MetadataImage, min_id: ProducerId) -> ControllerResult {
+    let first = image.next_producer_id().max(min_id);
+    let next = first.0.checked_add(PRODUCER_ID_BLOCK_SIZE).map(ProducerId).ok_or(Error::ProducerIdsExhausted)?;
     Ok((vec![Event::ProducerIdsAllocated { next }], Reply::ProducerIds { first }))
 }
 
-fn format(state: &Controller, cluster: String) -> Outcome {
-    check_cluster(&cluster).map_err(|reason| Error::InvalidName { name: cluster.clone(), reason })?;
-    match state.cluster() {
-        Some(known) => Ok((Vec::new(), Reply::Formatted { cluster: known.to_owned() })),
-        None => Ok((vec![Event::Formatted { cluster: cluster.clone() }], Reply::Formatted { cluster })),
+fn format_cluster(image: &MetadataImage, cluster_id: String) -> ControllerResult {
+    check_cluster_id(&cluster_id).map_err(|reason| Error::InvalidName { name: cluster_id.clone(), reason })?;
+    match image.cluster_id() {
+        Some(existing) => Ok((Vec::new(), Reply::Formatted { cluster_id: existing.to_owned() })),
+        None => Ok((vec![Event::Formatted { cluster_id: cluster_id.clone() }], Reply::Formatted { cluster_id })),
     }
 }
 
-/// Kafka makes ids as it does for topics, and takes any text that stands in one line of `meta.properties`.
-pub(crate) fn check_cluster(cluster: &str) -> std::result::Result<(), &'static str> {
-    const BYTES_MAX: usize = 255;
-    match cluster {
-        "" => Err("a cluster's id is not empty"),
-        _ if cluster.len() > BYTES_MAX => Err("a cluster's id has at most 255 characters"),
-        _ if !cluster.bytes().all(|byte| byte.is_ascii_graphic()) => {
-            Err("a cluster's id is printable ASCII, no blanks")
+/// Validates a cluster id. Kafka generates UUIDs, but accepts any text that fits on one line of `meta.properties`.
+pub(crate) fn check_cluster_id(cluster_id: &str) -> std::result::Result<(), &'static str> {
+    const MAX_LENGTH: usize = 255;
+    match cluster_id {
+        "" => Err("cluster id must not be empty"),
+        _ if cluster_id.len() > MAX_LENGTH => Err("cluster id must be at most 255 characters long"),
+        _ if !cluster_id.bytes().all(|byte| byte.is_ascii_graphic()) => {
+            Err("cluster id must be printable ASCII without spaces")
         }
         _ => Ok(()),
     }
 }
 
-fn create(state: &Controller, name: String, id: TopicId, config: TopicConfig) -> Outcome {
-    check_free(state, &name, id)?;
-    if let Some(existing) = state.topics().find(|topic| collide(&topic.name, &name)) {
-        return Err(Error::TopicNameCollides { name, existing: existing.name.clone() });
+fn create_topic(image: &MetadataImage, name: String, id: TopicId, config: TopicConfig) -> ControllerResult {
+    check_available(image, &name, id)?;
+    if let Some(existing) = image.topics().find(|topic| names_collide(&topic.name, &name)) {
+        return Err(Error::TopicNameCollision { name, existing: existing.name.clone() });
     }
-    config.check()?;
-    check_copies(&config)?;
-    Ok((vec![Event::Created { name, id, config, adopted: false }], Reply::Created { id }))
+    config.validate()?;
+    check_single_replica(&config)?;
+    Ok((vec![Event::TopicCreated { name, id, config, imported: false }], Reply::Created { id }))
 }
 
-/// Whether a topic is the log's own.
+/// Returns `true` if `name` is one of the coordinators' state topics.
 pub(crate) fn is_internal(name: &str) -> bool {
-    INTERNAL.contains(&name)
+    INTERNAL_TOPICS.contains(&name)
 }
 
-fn refuse_internal(name: &str) -> Result<()> {
-    let reason = "the log makes this topic itself when it needs it, and keeps it";
+fn reject_internal(name: &str) -> Result<()> {
+    let reason = "internal topics cannot be created, deleted or resized by the application";
     if is_internal(name) { Err(Error::InvalidName { name: name.to_owned(), reason }) } else { Ok(()) }
 }
 
-/// Without a cluster there is one node, and a copy of each partition on it.
-fn check_copies(config: &TopicConfig) -> Result<()> {
-    let asked =
+/// Rejects settings that need more than one replica, which a single node cannot provide.
+fn check_single_replica(config: &TopicConfig) -> Result<()> {
+    let settings =
         [("replication_factor", config.replication_factor), ("min_insync_replicas", config.min_insync_replicas)];
-    match asked.into_iter().find(|(_, copies)| copies.is_some_and(|copies| copies > 1)) {
-        Some((setting, _)) => Err(Error::InvalidConfig {
-            setting,
-            reason: "a log without a cluster has one copy of each partition".to_owned(),
-        }),
+    match settings.into_iter().find(|(_, replicas)| replicas.is_some_and(|replicas| replicas > 1)) {
+        Some((setting, _)) => {
+            Err(Error::InvalidConfig { setting, reason: "must be 1 on a single-node log".to_owned() })
+        }
         None => Ok(()),
     }
 }
 
-/// The directory has the topic already, so a name that collides with another's is taken as it is, as in Kafka.
-fn adopt(state: &Controller, name: String, id: TopicId, partitions: u32) -> Outcome {
-    check_free(state, &name, id)?;
-    let config = TopicConfig::keeping_everything().partitions(partitions);
-    config.check()?;
-    Ok((vec![Event::Created { name, id, config, adopted: true }], Reply::Created { id }))
+/// Registers a topic found on disk. As in Kafka, name collisions are allowed for topics that already exist.
+fn import_topic(image: &MetadataImage, name: String, id: TopicId, partitions: u32) -> ControllerResult {
+    check_available(image, &name, id)?;
+    let config = TopicConfig::with_unlimited_retention().partitions(partitions);
+    config.validate()?;
+    Ok((vec![Event::TopicCreated { name, id, config, imported: true }], Reply::Created { id }))
 }
 
-/// The topic is there: the number of its partitions must be the one asked for, the rest is reported.
-fn find(topic: &TopicState, config: &TopicConfig) -> Outcome {
-    config.check()?;
-    same_partitions(topic, config.partitions)?;
-    Ok((Vec::new(), Reply::Found { id: topic.id, differences: topic.config.differences(config) }))
+/// Requires the partition count to match `config`, and reports any other differences.
+fn compare_with_existing(topic: &TopicImage, config: &TopicConfig) -> ControllerResult {
+    config.validate()?;
+    check_partition_count(topic, config.partitions)?;
+    Ok((Vec::new(), Reply::AlreadyExists { id: topic.id, differences: topic.config.differences(config) }))
 }
 
-fn add_partitions(topic: &TopicState, total: u32) -> Outcome {
+fn add_partitions(topic: &TopicImage, total: u32) -> ControllerResult {
     if total <= topic.config.partitions {
-        return Err(partition_count(topic, total));
+        return Err(invalid_partitions(topic, total));
     }
-    topic.config.clone().partitions(total).check()?;
-    let before = topic.config.partitions;
-    Ok((vec![Event::PartitionsAdded { id: topic.id, total }], Reply::Grown { before }))
+    topic.config.clone().partitions(total).validate()?;
+    let previous_count = topic.config.partitions;
+    Ok((vec![Event::PartitionsAdded { id: topic.id, total }], Reply::PartitionsAdded { previous_count }))
 }
 
-fn configure(topic: &TopicState, config: TopicConfig) -> Outcome {
-    config.check()?;
-    same_partitions(topic, config.partitions)?;
-    check_copies(&config)?;
-    if is_internal(&topic.name) && config.partition_config().cleanup != Cleanup::Compact {
-        let reason = "a topic of the log's own is kept by key".to_owned();
+fn set_topic_config(topic: &TopicImage, config: TopicConfig) -> ControllerResult {
+    config.validate()?;
+    check_partition_count(topic, config.partitions)?;
+    check_single_replica(&config)?;
+    if is_internal(&topic.name) && config.partition_config().cleanup_policy != CleanupPolicy::Compact {
+        let reason = "internal topics must use the compact policy".to_owned();
         return Err(Error::InvalidConfig { setting: "cleanup.policy", reason });
     }
-    if config == topic.config && !topic.adopted {
+    if config == topic.config && !topic.imported {
         return Ok((Vec::new(), Reply::Done));
     }
-    Ok((vec![Event::Configured { id: topic.id, config }], Reply::Done))
+    Ok((vec![Event::ConfigChanged { id: topic.id, config }], Reply::Done))
 }
 
-fn known<'a>(state: &'a Controller, name: &str) -> Result<&'a TopicState> {
-    state.topic(name).ok_or_else(|| Error::UnknownTopic { name: name.to_owned() })
+fn existing_topic<'a>(image: &'a MetadataImage, name: &str) -> Result<&'a TopicImage> {
+    image.topic(name).ok_or_else(|| Error::UnknownTopic { name: name.to_owned() })
 }
 
-fn same_partitions(topic: &TopicState, requested: u32) -> Result<()> {
-    if topic.config.partitions == requested { Ok(()) } else { Err(partition_count(topic, requested)) }
+fn check_partition_count(topic: &TopicImage, requested: u32) -> Result<()> {
+    if topic.config.partitions == requested { Ok(()) } else { Err(invalid_partitions(topic, requested)) }
 }
 
-fn partition_count(topic: &TopicState, requested: u32) -> Error {
-    Error::PartitionCount { topic: topic.name.clone(), partitions: topic.config.partitions, requested }
+fn invalid_partitions(topic: &TopicImage, requested: u32) -> Error {
+    Error::InvalidPartitions { topic: topic.name.clone(), partitions: topic.config.partitions, requested }
 }
 
-/// Whether a topic can have this name and this id.
-fn check_free(state: &Controller, name: &str, id: TopicId) -> Result<()> {
-    check_name(name).map_err(|reason| Error::InvalidName { name: name.to_owned(), reason })?;
-    check_id(id).map_err(|reason| Error::InvalidName { name: id.to_string(), reason })?;
-    if state.topic(name).is_some() {
+/// Checks that the name and id are valid and unused.
+fn check_available(image: &MetadataImage, name: &str, id: TopicId) -> Result<()> {
+    check_allowed_topic_name(name).map_err(|reason| Error::InvalidName { name: name.to_owned(), reason })?;
+    check_topic_id(id).map_err(|reason| Error::InvalidName { name: id.to_string(), reason })?;
+    if image.topic(name).is_some() {
         return Err(Error::TopicExists { name: name.to_owned() });
     }
-    match state.name_of(id) {
-        Some(existing) => Err(Error::TopicIdTaken { name: name.to_owned(), id, existing: existing.to_owned() }),
+    match image.topic_name(id) {
+        Some(existing) => Err(Error::DuplicateTopicId { name: name.to_owned(), id, existing: existing.to_owned() }),
         None => Ok(()),
     }
 }
 
-/// Kafka's rules, and the names that a log keeps for itself.
-pub(crate) fn check_name(name: &str) -> std::result::Result<(), &'static str> {
-    if RESERVED.iter().any(|reserved| name.starts_with(reserved)) {
-        return Err("names that begin with __taffrail_ or __cluster_metadata are not for topics");
+/// Checks a topic name against Kafka's rules and the reserved prefixes.
+pub(crate) fn check_allowed_topic_name(name: &str) -> std::result::Result<(), &'static str> {
+    if RESERVED_PREFIXES.iter().any(|prefix| name.starts_with(prefix)) {
+        return Err("the prefixes __taffrail_ and __cluster_metadata are reserved");
     }
     check_topic_name(name)
 }
 
-/// Zero is Kafka's word for no id.
-pub(super) fn check_id(id: TopicId) -> std::result::Result<(), &'static str> {
-    if id == TopicId([0; 16]) { Err("a topic's id is not zero") } else { Ok(()) }
+/// Rejects the zero UUID, which means "no id" in Kafka.
+pub(super) fn check_topic_id(id: TopicId) -> std::result::Result<(), &'static str> {
+    if id == TopicId([0; 16]) { Err("topic id must not be zero") } else { Ok(()) }
 }
 
-/// Whether metrics cannot tell the names apart: dot and underscore count as one.
-fn collide(one: &str, other: &str) -> bool {
-    let folded = |byte: u8| if byte == b'.' { b'_' } else { byte };
-    one.bytes().map(folded).eq(other.bytes().map(folded))
+/// Returns `true` if the names are equal in Kafka's metric names, which treat `.` and `_` alike.
+fn names_collide(left: &str, right: &str) -> bool {
+    let normalize = |byte: u8| if byte == b'.' { b'_' } else { byte };
+    left.bytes().map(normalize).eq(right.bytes().map(normalize))
 }

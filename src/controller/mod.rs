@@ -1,157 +1,161 @@
-//! The cluster's metadata: which topics there are, how they are set, and which producer ids were given out.
+//! The cluster metadata state machine: topics, their configuration, and producer id allocation.
 //!
 //! ```text
-//!             Create, Ensure                   Delete                        Removed
-//!  (nothing) ───────────────► topic in force ─────────► its files may be ──────────► (nothing)
-//!             Adopt                │   ▲                 there: RemoveTopic
-//!                                  └───┘
-//!                     AddPartitions, Configure
+//!          CreateTopic, EnsureTopic           DeleteTopic                    CompleteDeletion
+//!  (none) ─────────────────────────► active ─────────────► pending deletion ─────────────────► (none)
+//!          ImportTopic               │    ▲
+//!                                    └────┘
+//!                         AddPartitions, SetTopicConfig
 //! ```
 //!
-//! The controller is a [`Machine`]: commands are decided against the state (`decide`), what happens is an event
-//! (`codec` draws its bytes), and events alone change the state (`state`). A node makes and removes directories as the
-//! state says; [`Action::RemoveTopic`] is repeated until `Removed` says that a deleted topic's are gone.
+//! [`MetadataImage`] is a [`StateMachine`]: commands produce events, and only events change the state. A node creates
+//! and deletes directories to match that state. [`Action::DeleteTopicDirs`] repeats until [`Command::CompleteDeletion`]
+//! confirms that the directories are gone.
 //!
-//! Invariants: a topic's name follows Kafka's rules and is none of the log's own; no two topics, those included whose
-//! files may still be there, have one id; no producer id is in two blocks; what is refused changes nothing.
+//! Invariants:
+//!
+//! - Topic names follow Kafka's rules and have no reserved prefix.
+//! - Topic ids are unique, including those of topics pending deletion.
+//! - Producer id blocks never overlap.
+//! - A rejected command changes nothing.
 
 mod codec;
 mod decide;
+mod image;
 mod snapshot;
-mod state;
 
-use crate::clock::{Moment, Now};
-use crate::config::{SettingDifference, TopicConfig};
+use crate::clock::{ClockReading, MonotonicTime};
+use crate::config::{ConfigDifference, TopicConfig};
 use crate::error::Result;
-use crate::machine::{Applied, Decision, Journaled, Machine};
+use crate::machine::{Decision, EventContext, RaftStateMachine, StateMachine};
 use crate::types::{ProducerId, TopicId};
 
-pub(crate) use decide::{check_cluster, check_name, is_internal};
-pub(crate) use state::{Controller, Removal, TopicState};
+pub(crate) use decide::{check_allowed_topic_name, check_cluster_id, is_internal};
+pub(crate) use image::{MetadataImage, PendingDeletion, TopicImage};
 
-/// What is asked of the controller.
+/// A request to the controller.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Command {
-    /// Gives the cluster its id, where it has none.
-    Format { cluster: String },
-    /// Makes a topic.
-    Create { name: String, id: TopicId, config: TopicConfig },
-    /// Makes a topic, or checks that there is one with as many partitions.
-    Ensure { name: String, id: TopicId, config: TopicConfig },
-    /// Makes a topic of the log's own, or finds it.
-    EnsureInternal { name: String, id: TopicId, config: TopicConfig },
-    /// Removes a topic and its records.
-    Delete { name: String },
-    /// Raises a topic's number of partitions to `total`.
+    /// Sets the cluster id, unless one is already set.
+    Format { cluster_id: String },
+    /// Creates a topic.
+    CreateTopic { name: String, id: TopicId, config: TopicConfig },
+    /// Creates a topic, or checks that the existing one has the same partition count.
+    EnsureTopic { name: String, id: TopicId, config: TopicConfig },
+    /// Creates an internal topic unless it already exists.
+    EnsureInternalTopic { name: String, id: TopicId, config: TopicConfig },
+    /// Deletes a topic and its records.
+    DeleteTopic { name: String },
+    /// Increases a topic's partition count to `total`.
     AddPartitions { name: String, total: u32 },
-    /// Replaces a topic's settings; the number of partitions stays.
-    Configure { name: String, config: TopicConfig },
-    /// Takes in a topic that was found in the directory. Nothing of it is removed until it is configured.
-    Adopt { name: String, id: TopicId, partitions: u32 },
-    /// The directories of a deleted topic are gone.
-    Removed { id: TopicId },
-    /// Gives out a block of producer ids, at or behind `from`, that nobody ever got.
-    AllocateProducerIds { from: ProducerId },
-    /// Asks how many partitions a topic has. Nothing changes; the answer rests on all that was decided before.
+    /// Replaces a topic's configuration. The partition count must not change.
+    SetTopicConfig { name: String, config: TopicConfig },
+    /// Registers a topic found in the log directory. It retains all records until its configuration is set.
+    ImportTopic { name: String, id: TopicId, partitions: u32 },
+    /// Confirms that a deleted topic's directories are gone.
+    CompleteDeletion { id: TopicId },
+    /// Allocates a block of unused producer ids, starting at or after `min_id`.
+    AllocateProducerIds { min_id: ProducerId },
+    /// Reads a topic's partition count. The reply reflects all earlier commands.
     CountPartitions { name: String },
 }
 
-/// What the asker is told.
+/// The result of a successful [`Command`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Reply {
-    /// The cluster has this id, now or for long.
-    Formatted { cluster: String },
-    /// The topic was made, or taken in.
+    /// The cluster id in effect, whether new or existing.
+    Formatted { cluster_id: String },
+    /// The topic was created or imported.
     Created { id: TopicId },
-    /// The topic was there; these settings differ from those asked for, and were left as they are.
-    Found { id: TopicId, differences: Vec<SettingDifference> },
-    /// These producer ids, [`PRODUCER_IDS_PER_BLOCK`] from this one on, are the asker's.
+    /// The topic exists and is unchanged. `differences` lists the settings that differ from the request.
+    AlreadyExists { id: TopicId, differences: Vec<ConfigDifference> },
+    /// The caller owns [`PRODUCER_ID_BLOCK_SIZE`] producer ids, starting at `first`.
     ProducerIds { first: ProducerId },
-    /// The topic had so many partitions, and has more now.
-    Grown { before: u32 },
-    /// The topic has so many partitions; one that is not there has none.
-    Partitions { count: u32 },
-    /// It is as was asked for.
+    /// The partition count was increased.
+    PartitionsAdded { previous_count: u32 },
+    /// The topic's partition count, or 0 if it does not exist.
+    PartitionCount { count: u32 },
+    /// The command succeeded and has no result.
     Done,
 }
 
-/// What happened. A topic's events name it by its id, which is never given twice.
+/// A change to the cluster metadata. Events refer to topics by id, because ids are never reused.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Event {
     Formatted {
-        cluster: String,
+        cluster_id: String,
     },
-    Created {
+    TopicCreated {
         name: String,
         id: TopicId,
         config: TopicConfig,
-        adopted: bool,
+        imported: bool,
     },
     PartitionsAdded {
         id: TopicId,
         total: u32,
     },
-    Configured {
+    ConfigChanged {
         id: TopicId,
         config: TopicConfig,
     },
-    Deleted {
+    TopicDeleted {
         id: TopicId,
     },
-    Removed {
+    DeletionCompleted {
         id: TopicId,
     },
-    /// Every producer id below this one may have been given.
+    /// Every producer id below `next` may be in use.
     ProducerIdsAllocated {
         next: ProducerId,
     },
 }
 
-/// How many producer ids are given out at once, as in Kafka.
-pub(crate) const PRODUCER_IDS_PER_BLOCK: i64 = 1000;
+/// The number of producer ids allocated at once, as in Kafka's `ProducerIdsBlock`.
+pub(crate) const PRODUCER_ID_BLOCK_SIZE: i64 = 1000;
 
-/// Work for a node.
+/// A side effect that the node must perform.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Action {
-    /// Remove the directories `name-0` to `name-(partitions - 1)` that belong to the topic `id`: one of this name that
-    /// was made since has another id.
-    RemoveTopic { name: String, id: TopicId, partitions: u32 },
+    /// Delete the directories `name-0` to `name-(partitions - 1)` if they belong to topic `id`. A recreated topic with
+    /// the same name has a different id.
+    DeleteTopicDirs { name: String, id: TopicId, partitions: u32 },
 }
 
-impl Machine for Controller {
+impl StateMachine for MetadataImage {
     type Command = Command;
     type Event = Event;
     type Reply = Result<Reply>;
     type Action = Action;
 
-    fn decide(&mut self, _now: Now, command: Command) -> Decision<Event, Result<Reply>> {
+    fn decide(&mut self, _now: ClockReading, command: Command) -> Decision<Event, Result<Reply>> {
         match decide::decide(self, command) {
             Ok((events, reply)) => Decision::events(events, Ok(reply)),
-            Err(refusal) => Decision::reply(Err(refusal)),
+            Err(error) => Decision::reply(Err(error)),
         }
     }
 
-    fn apply(&mut self, _at: Applied, event: &Event) {
-        self.take(event);
+    fn apply(&mut self, _context: EventContext, event: &Event) {
+        self.apply_event(event);
     }
 
-    fn loaded(&mut self, _now: Now) {}
+    fn on_loaded(&mut self, _now: ClockReading) {}
 
-    fn actions(&self, _now: Now) -> Vec<Action> {
-        let action = |(id, removal): (&TopicId, &Removal)| Action::RemoveTopic {
-            name: removal.name.clone(),
+    fn actions(&self, _now: ClockReading) -> Vec<Action> {
+        let action = |(id, deletion): (&TopicId, &PendingDeletion)| Action::DeleteTopicDirs {
+            name: deletion.name.clone(),
             id: *id,
-            partitions: removal.partitions,
+            partitions: deletion.partitions,
         };
-        self.removing().iter().map(action).collect()
+        self.pending_deletions().iter().map(action).collect()
     }
 
-    fn deadline(&self) -> Option<Moment> {
+    fn deadline(&self) -> Option<MonotonicTime> {
         None
     }
 }
 
-impl Journaled for Controller {
+impl RaftStateMachine for MetadataImage {
     fn encode(event: &Event, into: &mut Vec<u8>) {
         codec::encode(event, into);
     }
@@ -161,14 +165,14 @@ impl Journaled for Controller {
     }
 
     fn snapshot(&self) -> Vec<u8> {
-        snapshot::write(self)
+        snapshot::encode(self)
     }
 
     fn restore(bytes: &[u8]) -> std::result::Result<Self, String> {
-        snapshot::read(bytes)
+        snapshot::decode(bytes)
     }
 }
 
 #[cfg(test)]
-#[expect(clippy::unwrap_used, reason = "in a test it is an assertion")]
+#[expect(clippy::unwrap_used, reason = "tests may unwrap")]
 mod tests;

@@ -1,70 +1,77 @@
-//! The whole state as bytes, in the frame of taffrail's own files (checksum, version 1), so that they are a file as
-//! they stand:
+//! Binary encoding of a [`MetadataImage`] snapshot.
+//!
+//! The content is wrapped in the checksummed frame of `.taffrail` files, with version 1. Sizes are in bytes.
 //!
 //! ```text
-//!  8  version of the state
-//!  1  1 where the cluster has an id, else 0;  then text cluster
-//!  4  how many topics follow, by name        each: text name, 16 id, 1 adopted (0 or 1), config
-//!  4  how many deleted ones follow, by id    each: 16 id, text name, 4 partitions
-//!  8  the first producer id that nobody has got
+//!  8  image version
+//!  1  1 if a string with the cluster id follows, otherwise 0
+//!  4  topic count; for each, in name order: string name, 16 id, 1 imported (0 or 1), config
+//!  4  pending deletion count; for each, in id order: 16 id, string name, 4 partition count
+//!  8  first unallocated producer id
 //! ```
 //!
-//! Version 0, which is read too, ends before the producer id: none was given then.
+//! Version 0 is also readable. It has no producer id field, which means that none were allocated.
 //!
-//! `text` and `config` are those of the events.
+//! `string` and `config` are encoded as in the `codec` module.
 
 use bytes::Bytes;
 
-use super::codec::{put_config, take_cluster, take_config, take_id, take_name, take_partitions, take_producer};
-use super::{Controller, Removal, TopicState};
-use crate::machine::fields::{Fields, put_text};
-use crate::storage::checkpoint::{Flaw, own};
+use super::codec::{
+    put_config, read_cluster_id, read_config, read_partition_count, read_producer_id, read_topic_id, read_topic_name,
+};
+use super::{MetadataImage, PendingDeletion, TopicImage};
+use crate::machine::field_reader::{FieldReader, put_string};
+use crate::storage::checkpoint::{ParseError, framed};
 use crate::types::{ProducerId, TopicId};
 
-type Parsed<T> = Result<T, String>;
+type DecodeResult<T> = Result<T, String>;
 
 const VERSION: u16 = 1;
-const VERSION_WITHOUT_PRODUCERS: u16 = 0;
+const VERSION_WITHOUT_PRODUCER_IDS: u16 = 0;
 
-pub(super) fn write(state: &Controller) -> Vec<u8> {
-    let mut content = state.version().to_be_bytes().to_vec();
-    content.push(u8::from(state.cluster().is_some()));
-    if let Some(cluster) = state.cluster() {
-        put_text(cluster, &mut content);
+pub(super) fn encode(image: &MetadataImage) -> Vec<u8> {
+    let mut content = image.version().to_be_bytes().to_vec();
+    content.push(u8::from(image.cluster_id().is_some()));
+    if let Some(cluster_id) = image.cluster_id() {
+        put_string(cluster_id, &mut content);
     }
-    put_count(state.topics().count(), &mut content);
-    state.topics().for_each(|topic| put_topic(topic, &mut content));
-    put_count(state.removing().len(), &mut content);
-    state.removing().iter().for_each(|(id, removal)| put_removal(*id, removal, &mut content));
-    content.extend_from_slice(&state.next_producer_id().0.to_be_bytes());
-    own::frame(VERSION, &content)
+    put_count(image.topics().count(), &mut content);
+    image.topics().for_each(|topic| put_topic(topic, &mut content));
+    put_count(image.pending_deletions().len(), &mut content);
+    image.pending_deletions().iter().for_each(|(id, deletion)| put_pending_deletion(*id, deletion, &mut content));
+    content.extend_from_slice(&image.next_producer_id().0.to_be_bytes());
+    framed::frame(VERSION, &content)
 }
 
-pub(super) fn read(bytes: &[u8]) -> Parsed<Controller> {
+pub(super) fn decode(bytes: &[u8]) -> DecodeResult<MetadataImage> {
     let bytes = Bytes::copy_from_slice(bytes);
     let (version, content) = unframe(&bytes)?;
-    let knows_producers = version > VERSION_WITHOUT_PRODUCERS;
-    let mut fields = Fields::of(&content);
-    let version = fields.u64("the state's version")?;
-    let cluster = fields.flag("whether the cluster has an id")?.then(|| take_cluster(&mut fields)).transpose()?;
-    let topics = take_all(&mut fields, "the number of topics", take_topic)?;
-    let removing = take_all(&mut fields, "the number of deleted topics", take_removal)?;
-    let next = if knows_producers { take_producer(&mut fields)? } else { ProducerId(0) };
-    fields.end()?;
-    Controller::of(version, cluster, topics, removing, next)
+    let has_producer_ids = version > VERSION_WITHOUT_PRODUCER_IDS;
+    let mut reader = FieldReader::new(&content);
+    let version = reader.u64("the image version")?;
+    let cluster_id = reader.flag("the cluster id flag")?.then(|| read_cluster_id(&mut reader)).transpose()?;
+    let topics = read_array(&mut reader, "the topic count", read_topic)?;
+    let pending_deletions = read_array(&mut reader, "the pending deletion count", read_pending_deletion)?;
+    let next_producer_id = if has_producer_ids { read_producer_id(&mut reader)? } else { ProducerId(0) };
+    reader.finish()?;
+    MetadataImage::from_parts(version, cluster_id, topics, pending_deletions, next_producer_id)
 }
 
-/// The content, and which version it is of.
-fn unframe(bytes: &Bytes) -> Parsed<(u16, Bytes)> {
-    let older = |flaw| match flaw {
-        Flaw::Version { found, .. } if found == i64::from(VERSION_WITHOUT_PRODUCERS) => {
-            own::unframe(bytes, VERSION_WITHOUT_PRODUCERS).map(|content| (VERSION_WITHOUT_PRODUCERS, content))
+/// Verifies the frame and returns the format version and the content.
+fn unframe(bytes: &Bytes) -> DecodeResult<(u16, Bytes)> {
+    let try_previous_version = |error| match error {
+        ParseError::UnsupportedVersion { found, .. } if found == i64::from(VERSION_WITHOUT_PRODUCER_IDS) => {
+            framed::unframe(bytes, VERSION_WITHOUT_PRODUCER_IDS).map(|content| (VERSION_WITHOUT_PRODUCER_IDS, content))
         }
         other => Err(other),
     };
-    own::unframe(bytes, VERSION).map(|content| (VERSION, content)).or_else(older).map_err(|flaw| match flaw {
-        Flaw::Version { found, known } => format!("the snapshot is of version {found}, this release reads {known}"),
-        Flaw::Form(what) => what,
+    framed::unframe(bytes, VERSION).map(|content| (VERSION, content)).or_else(try_previous_version).map_err(|error| {
+        match error {
+            ParseError::UnsupportedVersion { found, known: supported } => {
+                format!("unsupported snapshot version {found}: expected {supported}")
+            }
+            ParseError::Malformed(reason) => reason,
+        }
     })
 }
 
@@ -72,31 +79,35 @@ fn put_count(count: usize, into: &mut Vec<u8>) {
     into.extend_from_slice(&u32::try_from(count).unwrap_or(u32::MAX).to_be_bytes());
 }
 
-fn put_topic(topic: &TopicState, into: &mut Vec<u8>) {
-    put_text(&topic.name, into);
+fn put_topic(topic: &TopicImage, into: &mut Vec<u8>) {
+    put_string(&topic.name, into);
     into.extend_from_slice(&topic.id.0);
-    into.push(u8::from(topic.adopted));
+    into.push(u8::from(topic.imported));
     put_config(&topic.config, into);
 }
 
-fn put_removal(id: TopicId, removal: &Removal, into: &mut Vec<u8>) {
+fn put_pending_deletion(id: TopicId, deletion: &PendingDeletion, into: &mut Vec<u8>) {
     into.extend_from_slice(&id.0);
-    put_text(&removal.name, into);
-    into.extend_from_slice(&removal.partitions.to_be_bytes());
+    put_string(&deletion.name, into);
+    into.extend_from_slice(&deletion.partitions.to_be_bytes());
 }
 
-/// As many as the count says; each takes bytes, so no count makes it grow beyond what is there.
-fn take_all<T>(fields: &mut Fields<'_>, count: &str, take: fn(&mut Fields<'_>) -> Parsed<T>) -> Parsed<Vec<T>> {
-    let count = fields.u32(count)?;
-    (0..count).map(|_| take(fields)).collect()
+/// Reads a count and that many elements. Each element consumes input, so the input size bounds the allocation.
+fn read_array<T>(
+    reader: &mut FieldReader<'_>,
+    count_field: &str,
+    read_element: fn(&mut FieldReader<'_>) -> DecodeResult<T>,
+) -> DecodeResult<Vec<T>> {
+    let count = reader.u32(count_field)?;
+    (0..count).map(|_| read_element(reader)).collect()
 }
 
-fn take_topic(fields: &mut Fields<'_>) -> Parsed<TopicState> {
-    let (name, id) = (take_name(fields)?, take_id(fields)?);
-    Ok(TopicState { name, id, adopted: fields.flag("adopted")?, config: take_config(fields)? })
+fn read_topic(reader: &mut FieldReader<'_>) -> DecodeResult<TopicImage> {
+    let (name, id) = (read_topic_name(reader)?, read_topic_id(reader)?);
+    Ok(TopicImage { name, id, imported: reader.flag("the imported flag")?, config: read_config(reader)? })
 }
 
-fn take_removal(fields: &mut Fields<'_>) -> Parsed<(TopicId, Removal)> {
-    let id = take_id(fields)?;
-    Ok((id, Removal { name: take_name(fields)?, partitions: take_partitions(fields)? }))
+fn read_pending_deletion(reader: &mut FieldReader<'_>) -> DecodeResult<(TopicId, PendingDeletion)> {
+    let id = read_topic_id(reader)?;
+    Ok((id, PendingDeletion { name: read_topic_name(reader)?, partitions: read_partition_count(reader)? }))
 }

@@ -1,322 +1,364 @@
-//! The records of `__consumer_offsets`, as Kafka writes them (its generated messages are drawn in `machine/message.rs`).
+//! Encodes and decodes `__consumer_offsets` records in Kafka's format.
 //!
 //! ```text
-//!  key       2  kind, all in the plain form
-//!            .. text group
-//!            0, 1:     text topic, 4 partition                  (1 is written)
-//!            5, 7, 8:  text member
+//!  key       i16 type, string group (never flexible), then by type:
+//!            0, 1:     string topic, i32 partition (type 1 is written)
+//!            5, 7, 8:  string member id
 //!
-//!  kind      value; without one the key is forgotten
-//!  0, 1      2  version: 0 to 4 are read, 3 is written, 1 where the position expires at a time of its own
-//!               0: 8 offset, text metadata, 8 committed     1: and 8 expires, -1 for never     2: as 0
-//!               3: 8 offset, 4 leader epoch, -1 for none, text metadata, 8 committed     4: as 3, flexible
-//!  2         a group of the classic protocol: passed over
-//!  3         2  version 0, flexible as all below    4  epoch
-//!  4         the topics of a group: passed over
-//!  5         2  version 0    text? instance    text? rack    text client id    text client host
-//!            .. array of texts, topics    text? pattern    4  rebalance time-out in milliseconds    text? assignor
-//!            .. tag 0, of a member of the classic protocol: passed over
-//!  6         2  version 0    4  epoch
-//!  7         2  version 0    partitions
-//!  8         2  version 0    4  epoch, -2 where it has left for now    4  epoch before
-//!            1  0 Stable  1 Unrevoked  2 Unreleased    partitions, assigned    partitions, to be given back
+//!  type      value (null is a tombstone)
+//!  0, 1      i16 version: reads 0 to 4; writes 3, or 1 if there is an expire timestamp
+//!            v0, v2: i64 offset, string metadata, i64 commit timestamp
+//!            v1:     as v0, then i64 expire timestamp (-1 for none)
+//!            v3:     i64 offset, i32 leader epoch (-1 for none), string metadata,
+//!                    i64 commit timestamp
+//!            v4:     as v3, flexible
+//!  2         classic group metadata (skipped)
+//!  3         i16 version 0 (flexible, like all below), i32 group epoch
+//!  4         subscribed topic metadata (skipped)
+//!  5         i16 version 0, string? instance id, string? rack, string client id,
+//!            string client host, [string] topics, string? pattern,
+//!            i32 rebalance timeout in ms, string? assignor,
+//!            tag 0: classic member metadata (skipped)
+//!  6         i16 version 0, i32 target assignment epoch
+//!  7         i16 version 0, partitions
+//!  8         i16 version 0, i32 member epoch (-2 if temporarily left), i32 previous epoch,
+//!            i8 state (0 stable, 1 unrevoked, 2 unreleased),
+//!            partitions assigned, partitions pending revocation
 //!
-//!  partitions   array of: 16 topic id, array of 4-byte numbers
+//!  partitions = [uuid topic id, [i32] partition indexes]
 //! ```
 //!
-//! `text?` is a text or none. A key of another kind is passed over too: it stays in the log. Of kinds 2 and 4 only it is
-//! read that they are forgotten ([`Leftover`]), as they are with their group.
+//! `string?` is a nullable string. Records of unknown types are skipped and stay in the log. For types 2 and 4, only
+//! tombstones are decoded ([`UnusedRecord`]); they are written when the group is deleted.
 //!
-//! Invariants: offsets, epochs and numbers of partitions that are read are not negative; an assignor that is not known is
-//! read as none; a time-out that is negative is read as none at all; what is assigned is not to be given back.
+//! Decoded offsets, epochs and partition indexes are never negative. An unknown assignor decodes as `None`, and a
+//! negative timeout as zero. A decoded partition is never both assigned and pending revocation.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::offsets::{Committed, Position};
-use super::partitions::Partitions;
-use super::protocol::{Assignor, Details, Epoch, Subscription};
-use super::reconcile::{Current, Phase, Standing};
-use super::{Event, Leftover};
-use crate::machine::KeyValue;
-use crate::machine::message::{FlexibleWriter, Form, MessageReader, put_plain_text};
+use super::offsets::{OffsetAndMetadata, OffsetCommit};
+use super::partition_set::PartitionSet;
+use super::protocol::{Assignor, Epoch, MemberDetails, Subscription};
+use super::reconcile::{CurrentAssignment, Presence, ReconciliationPhase};
+use super::{Event, UnusedRecord};
+use crate::machine::CoordinatorRecord;
+use crate::machine::kafka_codec::{Encoding, FlexibleWriter, MessageReader, put_non_flexible_string};
 use crate::types::{LeaderEpoch, Offset, Timestamp, TopicId, TopicPartition};
 
-type Parsed<T> = Result<T, String>;
+type DecodeResult<T> = Result<T, String>;
 
-const OLD_OFFSET: i16 = 0;
-const OFFSET: i16 = 1;
-const CLASSIC: i16 = 2;
-const GROUP: i16 = 3;
-const TOPICS: i16 = 4;
-const MEMBER: i16 = 5;
-const TARGET_EPOCH: i16 = 6;
-const TARGET: i16 = 7;
-const CURRENT: i16 = 8;
+const LEGACY_OFFSET_COMMIT_KEY: i16 = 0;
+const OFFSET_COMMIT_KEY: i16 = 1;
+const CLASSIC_GROUP_KEY: i16 = 2;
+const GROUP_EPOCH_KEY: i16 = 3;
+const PARTITION_METADATA_KEY: i16 = 4;
+const MEMBER_METADATA_KEY: i16 = 5;
+const TARGET_EPOCH_KEY: i16 = 6;
+const TARGET_ASSIGNMENT_KEY: i16 = 7;
+const CURRENT_ASSIGNMENT_KEY: i16 = 8;
 
-const PLAIN_OFFSET: i16 = 3;
-const EXPIRING_OFFSET: i16 = 1;
-const FLEXIBLE_OFFSET: i16 = 4;
-const VERSION: i16 = 0;
-const AWAY: i32 = -2;
+const DEFAULT_OFFSET_VERSION: i16 = 3;
+const EXPIRING_OFFSET_VERSION: i16 = 1;
+const FLEXIBLE_OFFSET_VERSION: i16 = 4;
+const GROUP_RECORD_VERSION: i16 = 0;
+const STATIC_LEAVE_EPOCH: i32 = -2;
 
-pub(super) fn encode(event: &Event) -> KeyValue {
-    let group = event.group();
+pub(super) fn encode(event: &Event) -> CoordinatorRecord {
+    let group = event.group_id();
     match event {
-        Event::Committed { partition, committed, .. } => {
-            let mut key = key_of(OFFSET, &[group, &partition.topic]);
+        Event::OffsetCommit { partition, committed, .. } => {
+            let mut key = encode_key(OFFSET_COMMIT_KEY, &[group, &partition.topic]);
             key.extend_from_slice(&partition.partition.to_be_bytes());
-            KeyValue { key, value: committed.as_ref().map(offset_value) }
+            CoordinatorRecord { key, value: committed.as_ref().map(encode_offset_commit) }
         }
-        Event::Group { epoch, .. } => KeyValue { key: key_of(GROUP, &[group]), value: epoch.map(epoch_value) },
+        Event::GroupEpoch { epoch, .. } => {
+            CoordinatorRecord { key: encode_key(GROUP_EPOCH_KEY, &[group]), value: epoch.map(encode_epoch) }
+        }
         Event::TargetEpoch { epoch, .. } => {
-            KeyValue { key: key_of(TARGET_EPOCH, &[group]), value: epoch.map(epoch_value) }
+            CoordinatorRecord { key: encode_key(TARGET_EPOCH_KEY, &[group]), value: epoch.map(encode_epoch) }
         }
-        Event::Member { member, details, .. } => {
-            KeyValue { key: key_of(MEMBER, &[group, member]), value: details.as_deref().map(member_value) }
+        Event::MemberMetadata { member_id, details, .. } => CoordinatorRecord {
+            key: encode_key(MEMBER_METADATA_KEY, &[group, member_id]),
+            value: details.as_deref().map(encode_member),
+        },
+        Event::TargetAssignment { member_id, partitions, .. } => CoordinatorRecord {
+            key: encode_key(TARGET_ASSIGNMENT_KEY, &[group, member_id]),
+            value: partitions.as_ref().map(encode_target_assignment),
+        },
+        Event::CurrentAssignment { member_id, current, .. } => CoordinatorRecord {
+            key: encode_key(CURRENT_ASSIGNMENT_KEY, &[group, member_id]),
+            value: current.as_ref().map(encode_current_assignment),
+        },
+        Event::UnusedRecordTombstone { record_type: UnusedRecord::ClassicGroup, .. } => {
+            CoordinatorRecord { key: encode_key(CLASSIC_GROUP_KEY, &[group]), value: None }
         }
-        Event::Target { member, partitions, .. } => {
-            KeyValue { key: key_of(TARGET, &[group, member]), value: partitions.as_ref().map(target_value) }
+        Event::UnusedRecordTombstone { record_type: UnusedRecord::PartitionMetadata, .. } => {
+            CoordinatorRecord { key: encode_key(PARTITION_METADATA_KEY, &[group]), value: None }
         }
-        Event::Current { member, current, .. } => {
-            KeyValue { key: key_of(CURRENT, &[group, member]), value: current.as_ref().map(current_value) }
-        }
-        Event::Leftover { of: Leftover::Classic, .. } => KeyValue { key: key_of(CLASSIC, &[group]), value: None },
-        Event::Leftover { of: Leftover::Topics, .. } => KeyValue { key: key_of(TOPICS, &[group]), value: None },
     }
 }
 
-pub(super) fn decode(key: &[u8], value: Option<&[u8]>) -> Parsed<Option<Event>> {
-    let mut reader = MessageReader::new(key, Form::Plain);
-    let kind = reader.i16("the kind of the key")?;
-    if !(OLD_OFFSET..=CURRENT).contains(&kind) {
+pub(super) fn decode(key: &[u8], value: Option<&[u8]>) -> DecodeResult<Option<Event>> {
+    let mut reader = MessageReader::new(key, Encoding::NonFlexible);
+    let key_type = reader.i16("the key type")?;
+    if !(LEGACY_OFFSET_COMMIT_KEY..=CURRENT_ASSIGNMENT_KEY).contains(&key_type) {
         return Ok(None);
     }
-    let group = reader.text("the group")?.to_owned();
-    let event = match kind {
-        OLD_OFFSET | OFFSET => {
-            let topic = reader.text("the topic")?.to_owned();
-            let partition = number(reader.i32("the partition")?, "the partition")?;
+    let group = reader.string("the group id")?.to_owned();
+    let event = match key_type {
+        LEGACY_OFFSET_COMMIT_KEY | OFFSET_COMMIT_KEY => {
+            let topic = reader.string("the topic")?.to_owned();
+            let partition = non_negative(reader.i32("the partition")?, "the partition")?;
             let partition = TopicPartition { topic, partition };
-            Event::Committed { group, partition, committed: value.map(committed_of).transpose()? }
+            Event::OffsetCommit { group, partition, committed: value.map(decode_offset_commit).transpose()? }
         }
-        CLASSIC | TOPICS => {
-            reader.end()?;
-            let of = if kind == CLASSIC { Leftover::Classic } else { Leftover::Topics };
-            return Ok(value.is_none().then_some(Event::Leftover { group, of }));
+        CLASSIC_GROUP_KEY | PARTITION_METADATA_KEY => {
+            reader.finish()?;
+            let record_type = if key_type == CLASSIC_GROUP_KEY {
+                UnusedRecord::ClassicGroup
+            } else {
+                UnusedRecord::PartitionMetadata
+            };
+            return Ok(value.is_none().then_some(Event::UnusedRecordTombstone { group, record_type }));
         }
-        GROUP => Event::Group { group, epoch: value.map(epoch_of).transpose()? },
-        TARGET_EPOCH => Event::TargetEpoch { group, epoch: value.map(epoch_of).transpose()? },
+        GROUP_EPOCH_KEY => Event::GroupEpoch { group, epoch: value.map(decode_epoch).transpose()? },
+        TARGET_EPOCH_KEY => Event::TargetEpoch { group, epoch: value.map(decode_epoch).transpose()? },
         _ => {
-            let member = reader.text("the member")?.to_owned();
-            match kind {
-                MEMBER => Event::Member { group, member, details: value.map(details_of).transpose()?.map(Arc::new) },
-                TARGET => Event::Target { group, member, partitions: value.map(target_of).transpose()? },
-                _ => Event::Current { group, member, current: value.map(current_of).transpose()? },
+            let member_id = reader.string("the member id")?.to_owned();
+            match key_type {
+                MEMBER_METADATA_KEY => Event::MemberMetadata {
+                    group,
+                    member_id,
+                    details: value.map(decode_member).transpose()?.map(Arc::new),
+                },
+                TARGET_ASSIGNMENT_KEY => Event::TargetAssignment {
+                    group,
+                    member_id,
+                    partitions: value.map(decode_target_assignment).transpose()?,
+                },
+                _ => Event::CurrentAssignment {
+                    group,
+                    member_id,
+                    current: value.map(decode_current_assignment).transpose()?,
+                },
             }
         }
     };
-    reader.end()?;
+    reader.finish()?;
     Ok(Some(event))
 }
 
-fn key_of(kind: i16, texts: &[&String]) -> Vec<u8> {
-    let mut key = kind.to_be_bytes().to_vec();
-    for text in texts {
-        put_plain_text(text, &mut key);
+fn encode_key(key_type: i16, fields: &[&String]) -> Vec<u8> {
+    let mut key = key_type.to_be_bytes().to_vec();
+    for field in fields {
+        put_non_flexible_string(field, &mut key);
     }
     key
 }
 
-fn offset_value(committed: &Committed) -> Vec<u8> {
-    let Committed { position, committed, expires } = committed;
-    let version = if expires.is_some() { EXPIRING_OFFSET } else { PLAIN_OFFSET };
+fn encode_offset_commit(committed: &OffsetCommit) -> Vec<u8> {
+    let OffsetCommit { value: offset, commit_timestamp, expire_timestamp } = committed;
+    let version = if expire_timestamp.is_some() { EXPIRING_OFFSET_VERSION } else { DEFAULT_OFFSET_VERSION };
     let mut value = version.to_be_bytes().to_vec();
-    value.extend_from_slice(&position.offset.to_i64().to_be_bytes());
-    if version == PLAIN_OFFSET {
-        value.extend_from_slice(&position.leader_epoch.map_or(-1, |epoch| epoch.0).to_be_bytes());
+    value.extend_from_slice(&offset.offset.to_i64().to_be_bytes());
+    if version == DEFAULT_OFFSET_VERSION {
+        value.extend_from_slice(&offset.leader_epoch.map_or(-1, |epoch| epoch.0).to_be_bytes());
     }
-    put_plain_text(&position.metadata, &mut value);
-    value.extend_from_slice(&committed.0.to_be_bytes());
-    if let Some(expires) = expires {
-        value.extend_from_slice(&expires.0.to_be_bytes());
+    put_non_flexible_string(&offset.metadata, &mut value);
+    value.extend_from_slice(&commit_timestamp.0.to_be_bytes());
+    if let Some(expire_timestamp) = expire_timestamp {
+        value.extend_from_slice(&expire_timestamp.0.to_be_bytes());
     }
     value
 }
 
-fn committed_of(value: &[u8]) -> Parsed<Committed> {
-    let (version, mut reader) = versioned(value, |version| match version {
-        0..=PLAIN_OFFSET => Some(Form::Plain),
-        FLEXIBLE_OFFSET => Some(Form::Flexible),
+fn decode_offset_commit(value: &[u8]) -> DecodeResult<OffsetCommit> {
+    let (version, mut reader) = value_reader(value, |version| match version {
+        0..=DEFAULT_OFFSET_VERSION => Some(Encoding::NonFlexible),
+        FLEXIBLE_OFFSET_VERSION => Some(Encoding::Flexible),
         _ => None,
     })?;
     let offset = reader.i64("the offset")?;
-    let offset = Offset::from_i64(offset).ok_or_else(|| format!("the offset is {offset}"))?;
-    let has_epoch = version >= PLAIN_OFFSET;
+    let offset = Offset::from_i64(offset).ok_or_else(|| format!("the offset is negative: {offset}"))?;
+    let has_epoch = version >= DEFAULT_OFFSET_VERSION;
     let leader_epoch = if has_epoch { LeaderEpoch::from_i32(reader.i32("the leader epoch")?) } else { None };
-    let metadata = reader.text("the metadata")?.to_owned();
-    let committed = Timestamp(reader.i64("when it was committed")?);
-    let expires = if version == EXPIRING_OFFSET { Timestamp::from_i64(reader.i64("when it expires")?) } else { None };
-    ended(reader)?;
-    Ok(Committed { position: Position { offset, leader_epoch, metadata }, committed, expires })
+    let metadata = reader.string("the metadata")?.to_owned();
+    let commit_timestamp = Timestamp(reader.i64("the commit timestamp")?);
+    let expire_timestamp = if version == EXPIRING_OFFSET_VERSION {
+        Timestamp::from_i64(reader.i64("the expire timestamp")?)
+    } else {
+        None
+    };
+    finish_value(reader)?;
+    Ok(OffsetCommit { value: OffsetAndMetadata { offset, leader_epoch, metadata }, commit_timestamp, expire_timestamp })
 }
 
-fn epoch_value(epoch: Epoch) -> Vec<u8> {
-    let mut writer = begun();
+fn encode_epoch(epoch: Epoch) -> Vec<u8> {
+    let mut writer = value_writer();
     writer.put(&epoch.to_i32().to_be_bytes());
-    writer.tagged(&[]);
+    writer.tagged_fields(&[]);
     writer.into_bytes()
 }
 
-fn epoch_of(value: &[u8]) -> Parsed<Epoch> {
-    let (_, mut reader) = versioned(value, flexible)?;
-    let epoch = number(reader.i32("the epoch")?, "the epoch")?;
-    ended(reader)?;
+fn decode_epoch(value: &[u8]) -> DecodeResult<Epoch> {
+    let (_, mut reader) = value_reader(value, group_record_encoding)?;
+    let epoch = non_negative(reader.i32("the epoch")?, "the epoch")?;
+    finish_value(reader)?;
     Ok(Epoch(epoch))
 }
 
-fn member_value(details: &Details) -> Vec<u8> {
-    let mut writer = begun();
-    writer.optional_text(details.instance.as_deref());
-    writer.optional_text(details.rack.as_deref());
-    writer.text(&details.client_id);
-    writer.text(&details.client_host);
-    writer.count(Some(details.subscription.topics.len()));
+fn encode_member(details: &MemberDetails) -> Vec<u8> {
+    let mut writer = value_writer();
+    writer.nullable_string(details.instance_id.as_deref());
+    writer.nullable_string(details.rack.as_deref());
+    writer.string(&details.client_id);
+    writer.string(&details.client_host);
+    writer.array_len(Some(details.subscription.topics.len()));
     for topic in &details.subscription.topics {
-        writer.text(topic);
+        writer.string(topic);
     }
-    writer.optional_text(details.subscription.pattern.as_deref());
+    writer.nullable_string(details.subscription.pattern.as_deref());
     let millis = i32::try_from(details.rebalance_timeout.as_millis()).unwrap_or(i32::MAX);
     writer.put(&millis.to_be_bytes());
-    writer.optional_text(details.assignor.map(Assignor::name));
-    writer.tagged(&[]);
+    writer.nullable_string(details.assignor.map(Assignor::name));
+    writer.tagged_fields(&[]);
     writer.into_bytes()
 }
 
-fn details_of(value: &[u8]) -> Parsed<Details> {
-    let (_, mut reader) = versioned(value, flexible)?;
-    let instance = reader.optional_text("the instance id")?.map(ToOwned::to_owned);
-    let rack = reader.optional_text("the rack")?.map(ToOwned::to_owned);
-    let client_id = reader.text("the client id")?.to_owned();
-    let client_host = reader.text("the client's host")?.to_owned();
+fn decode_member(value: &[u8]) -> DecodeResult<MemberDetails> {
+    let (_, mut reader) = value_reader(value, group_record_encoding)?;
+    let instance_id = reader.nullable_string("the instance id")?.map(ToOwned::to_owned);
+    let rack = reader.nullable_string("the rack")?.map(ToOwned::to_owned);
+    let client_id = reader.string("the client id")?.to_owned();
+    let client_host = reader.string("the client host")?.to_owned();
     let mut topics = BTreeSet::new();
-    for _ in 0..reader.count("the number of topics")?.unwrap_or(0) {
-        topics.insert(reader.text("a topic's name")?.to_owned());
+    for _ in 0..reader.array_len("the number of topics")?.unwrap_or(0) {
+        topics.insert(reader.string("the topic name")?.to_owned());
     }
-    let pattern = reader.optional_text("the pattern")?.map(ToOwned::to_owned);
-    let millis = reader.i32("the rebalance time-out")?;
+    let pattern = reader.nullable_string("the pattern")?.map(ToOwned::to_owned);
+    let millis = reader.i32("the rebalance timeout")?;
     let rebalance_timeout = Duration::from_millis(u64::try_from(millis).unwrap_or(0));
     let assignor = reader
-        .optional_text("the assignor")?
+        .nullable_string("the assignor")?
         .and_then(|name| [Assignor::Uniform, Assignor::Range].into_iter().find(|assignor| assignor.name() == name));
-    ended(reader)?;
+    finish_value(reader)?;
     let subscription = Subscription { topics, pattern };
     let session_timeout = None;
-    Ok(Details { instance, rack, client_id, client_host, subscription, assignor, rebalance_timeout, session_timeout })
+    Ok(MemberDetails {
+        instance_id,
+        rack,
+        client_id,
+        client_host,
+        subscription,
+        assignor,
+        rebalance_timeout,
+        session_timeout,
+    })
 }
 
-fn target_value(partitions: &Partitions) -> Vec<u8> {
-    let mut writer = begun();
-    put_partitions(partitions, &mut writer);
-    writer.tagged(&[]);
+fn encode_target_assignment(partitions: &PartitionSet) -> Vec<u8> {
+    let mut writer = value_writer();
+    write_partitions(partitions, &mut writer);
+    writer.tagged_fields(&[]);
     writer.into_bytes()
 }
 
-fn target_of(value: &[u8]) -> Parsed<Partitions> {
-    let (_, mut reader) = versioned(value, flexible)?;
-    let partitions = take_partitions(&mut reader)?;
-    ended(reader)?;
+fn decode_target_assignment(value: &[u8]) -> DecodeResult<PartitionSet> {
+    let (_, mut reader) = value_reader(value, group_record_encoding)?;
+    let partitions = read_partitions(&mut reader)?;
+    finish_value(reader)?;
     Ok(partitions)
 }
 
-fn current_value(current: &Current) -> Vec<u8> {
-    let mut writer = begun();
-    let epoch = match current.standing {
-        Standing::Here(epoch) => epoch.to_i32(),
-        Standing::Away => AWAY,
+fn encode_current_assignment(current: &CurrentAssignment) -> Vec<u8> {
+    let mut writer = value_writer();
+    let epoch = match current.presence {
+        Presence::Active(epoch) => epoch.to_i32(),
+        Presence::TemporarilyLeft => STATIC_LEAVE_EPOCH,
     };
     writer.put(&epoch.to_be_bytes());
-    writer.put(&current.previous.to_i32().to_be_bytes());
+    writer.put(&current.previous_epoch.to_i32().to_be_bytes());
     writer.put(&[match current.phase {
-        Phase::Stable => 0,
-        Phase::Unrevoked => 1,
-        Phase::Unreleased => 2,
+        ReconciliationPhase::Stable => 0,
+        ReconciliationPhase::Unrevoked => 1,
+        ReconciliationPhase::Unreleased => 2,
     }]);
-    put_partitions(&current.assigned, &mut writer);
-    put_partitions(&current.revoking, &mut writer);
-    writer.tagged(&[]);
+    write_partitions(&current.assigned, &mut writer);
+    write_partitions(&current.revoking, &mut writer);
+    writer.tagged_fields(&[]);
     writer.into_bytes()
 }
 
-fn current_of(value: &[u8]) -> Parsed<Current> {
-    let (_, mut reader) = versioned(value, flexible)?;
-    let standing = match reader.i32("the epoch")? {
-        AWAY => Standing::Away,
-        epoch => Standing::Here(Epoch(number(epoch, "the epoch")?)),
+fn decode_current_assignment(value: &[u8]) -> DecodeResult<CurrentAssignment> {
+    let (_, mut reader) = value_reader(value, group_record_encoding)?;
+    let presence = match reader.i32("the epoch")? {
+        STATIC_LEAVE_EPOCH => Presence::TemporarilyLeft,
+        epoch => Presence::Active(Epoch(non_negative(epoch, "the epoch")?)),
     };
-    // -1 is what Kafka begins with.
-    let previous = Epoch(u32::try_from(reader.i32("the epoch before")?).unwrap_or(0));
+    // Kafka's initial value is -1.
+    let previous_epoch = Epoch(u32::try_from(reader.i32("the previous epoch")?).unwrap_or(0));
     let phase = match reader.i8("the state")? {
-        0 => Phase::Stable,
-        1 => Phase::Unrevoked,
-        2 => Phase::Unreleased,
-        other => return Err(format!("the state {other} is none that is stored")),
+        0 => ReconciliationPhase::Stable,
+        1 => ReconciliationPhase::Unrevoked,
+        2 => ReconciliationPhase::Unreleased,
+        other => return Err(format!("unknown member state {other}")),
     };
-    let assigned = take_partitions(&mut reader)?;
-    let revoking = take_partitions(&mut reader)?.without(&assigned);
-    ended(reader)?;
-    Ok(Current { standing, previous, phase, assigned, revoking })
+    let assigned = read_partitions(&mut reader)?;
+    let revoking = read_partitions(&mut reader)?.difference(&assigned);
+    finish_value(reader)?;
+    Ok(CurrentAssignment { presence, previous_epoch, phase, assigned, revoking })
 }
 
-fn put_partitions(partitions: &Partitions, writer: &mut FlexibleWriter) {
-    writer.count(Some(partitions.topics().count()));
-    for (topic, numbers) in partitions.topics() {
+fn write_partitions(partitions: &PartitionSet, writer: &mut FlexibleWriter) {
+    writer.array_len(Some(partitions.topics().count()));
+    for (topic, indexes) in partitions.topics() {
         writer.put(&topic.0);
-        writer.count(Some(numbers.len()));
-        for number in numbers {
-            writer.put(&number.to_be_bytes());
+        writer.array_len(Some(indexes.len()));
+        for index in indexes {
+            writer.put(&index.to_be_bytes());
         }
-        writer.tagged(&[]);
+        writer.tagged_fields(&[]);
     }
 }
 
-fn take_partitions(reader: &mut MessageReader<'_>) -> Parsed<Partitions> {
-    let mut partitions = Partitions::default();
-    for _ in 0..reader.count("the number of topics")?.unwrap_or(0) {
-        let topic = TopicId(reader.uuid("a topic's id")?);
-        for _ in 0..reader.count("the number of partitions")?.unwrap_or(0) {
-            partitions.insert(topic, number(reader.i32("a partition's number")?, "a partition's number")?);
+fn read_partitions(reader: &mut MessageReader<'_>) -> DecodeResult<PartitionSet> {
+    let mut partitions = PartitionSet::default();
+    for _ in 0..reader.array_len("the number of topics")?.unwrap_or(0) {
+        let topic = TopicId(reader.uuid("the topic id")?);
+        for _ in 0..reader.array_len("the number of partitions")?.unwrap_or(0) {
+            partitions.insert(topic, non_negative(reader.i32("the partition index")?, "the partition index")?);
         }
-        reader.tagged(|_, _| Ok(false))?;
+        reader.tagged_fields(|_, _| Ok(false))?;
     }
     Ok(partitions)
 }
 
-/// A value of the flexible form, behind its version.
-fn begun() -> FlexibleWriter {
+/// Starts a flexible value by writing its version.
+fn value_writer() -> FlexibleWriter {
     let mut writer = FlexibleWriter::default();
-    writer.put(&VERSION.to_be_bytes());
+    writer.put(&GROUP_RECORD_VERSION.to_be_bytes());
     writer
 }
 
-const fn flexible(version: i16) -> Option<Form> {
-    if version == VERSION { Some(Form::Flexible) } else { None }
+const fn group_record_encoding(version: i16) -> Option<Encoding> {
+    if version == GROUP_RECORD_VERSION { Some(Encoding::Flexible) } else { None }
 }
 
-/// A value's version, and what is behind it in the version's form.
-fn versioned(value: &[u8], form: impl Fn(i16) -> Option<Form>) -> Parsed<(i16, MessageReader<'_>)> {
-    let version = MessageReader::new(value, Form::Plain).i16("the version")?;
-    let form = form(version).ok_or_else(|| format!("the record is of version {version}, which is not known"))?;
-    Ok((version, MessageReader::new(value.get(2..).unwrap_or_default(), form)))
+/// Returns the version of `value` and a reader for the rest, in that version's encoding.
+fn value_reader(value: &[u8], encoding: impl Fn(i16) -> Option<Encoding>) -> DecodeResult<(i16, MessageReader<'_>)> {
+    let version = MessageReader::new(value, Encoding::NonFlexible).i16("the version")?;
+    let encoding = encoding(version).ok_or_else(|| format!("unsupported record version {version}"))?;
+    Ok((version, MessageReader::new(value.get(2..).unwrap_or_default(), encoding)))
 }
 
-/// The tags that end a message, and nothing behind them.
-fn ended(mut reader: MessageReader<'_>) -> Parsed<()> {
-    reader.tagged(|_, _| Ok(false))?;
-    reader.end()
+/// Skips the tagged fields and checks that no bytes remain.
+fn finish_value(mut reader: MessageReader<'_>) -> DecodeResult<()> {
+    reader.tagged_fields(|_, _| Ok(false))?;
+    reader.finish()
 }
 
-fn number(value: i32, field: &str) -> Parsed<u32> {
-    u32::try_from(value).map_err(|_| format!("{field} is {value}"))
+fn non_negative(value: i32, field: &str) -> DecodeResult<u32> {
+    u32::try_from(value).map_err(|_| format!("{field} is negative: {value}"))
 }

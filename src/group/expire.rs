@@ -1,68 +1,70 @@
-//! Which positions have expired, and which groups are of no use any more.
+//! Expires committed offsets, and deletes groups that have neither members nor offsets.
 //!
-//! ```text
-//!  a group that never had members    from when the position was committed
-//!  a group whose members have left   from then, or from when it was committed if that is later
-//!  a group at its target             of topics that nobody subscribes to: from when it was committed
-//!  a group that is being led         never; nor where a transaction is open
-//! ```
+//! The start of the retention period depends on the group:
 //!
-//! A position that says itself when it expires (of an old client) does so then, in any of the first three.
+//! - If it never had members: the commit time.
+//! - If it is empty: the later of the commit time and the time it became empty.
+//! - If it is stable: the commit time, but offsets of subscribed topics never expire.
+//!
+//! In all three cases an explicit expire timestamp, set by an old client, overrides the retention period. Nothing
+//! expires while the group is rebalancing or has pending transactional offsets.
 
-use super::commits::forgotten;
-use super::decide::{subscribed, tombstones};
-use super::offsets::Committed;
+use super::commits::offset_tombstone;
+use super::decide::{group_tombstones, subscribed_topics};
+use super::offsets::OffsetCommit;
 use super::protocol::GroupState;
-use super::state::{Coordinator, Group};
-use super::topics::Catalogue;
-use super::{Event, RECORDS_MAX};
-use crate::clock::Now;
+use super::state::{GroupCoordinatorShard, GroupEntry};
+use super::topics::TopicResolver;
+use super::{Event, MAX_RECORDS_PER_COMMAND};
+use crate::clock::ClockReading;
 use crate::types::Timestamp;
 
-pub(super) fn expire(state: &mut Coordinator, now: Now) -> Vec<Event> {
-    let mut catalogue = state.soft.catalogue.take();
-    let retention = i64::try_from(state.soft.settings.offsets_retention.as_millis()).unwrap_or(i64::MAX);
+pub(super) fn expire(state: &mut GroupCoordinatorShard, now: ClockReading) -> Vec<Event> {
+    let mut resolver = state.transient.resolver.take();
+    let retention_ms = i64::try_from(state.transient.config.offsets_retention.as_millis()).unwrap_or(i64::MAX);
     let mut events = Vec::new();
     for (name, group) in state.groups() {
-        events.extend(of_group(name, group, now.wall, retention, catalogue.as_mut()));
-        if events.len() > RECORDS_MAX {
+        events.extend(expire_group(name, group, now.wall, retention_ms, resolver.as_mut()));
+        if events.len() > MAX_RECORDS_PER_COMMAND {
             break;
         }
     }
-    state.soft.catalogue = catalogue;
-    state.expired(now, events.len() <= RECORDS_MAX);
-    events.truncate(RECORDS_MAX);
+    state.transient.resolver = resolver;
+    state.schedule_expiry(now, events.len() <= MAX_RECORDS_PER_COMMAND);
+    events.truncate(MAX_RECORDS_PER_COMMAND);
     events
 }
 
-fn of_group(
+fn expire_group(
     name: &str,
-    group: &Group,
-    wall: Timestamp,
-    retention: i64,
-    catalogue: Option<&mut Catalogue>,
+    group: &GroupEntry,
+    now: Timestamp,
+    retention_ms: i64,
+    resolver: Option<&mut TopicResolver>,
 ) -> Vec<Event> {
-    let Group { roster, offsets } = group;
-    let state = roster.state();
+    let GroupEntry { consumer_group, offsets } = group;
+    let state = consumer_group.state();
     if offsets.has_pending() || matches!(state, GroupState::Assigning | GroupState::Reconciling) {
         return Vec::new();
     }
-    // Without the topics it is not known what a pattern leads to.
-    if state == GroupState::Stable && catalogue.is_none() {
+    // Pattern subscriptions cannot be resolved without topic metadata.
+    if state == GroupState::Stable && resolver.is_none() {
         return Vec::new();
     }
-    let used = subscribed(roster, catalogue);
-    let emptied = roster.risen().filter(|_| state == GroupState::Empty);
-    let is_expired = |committed: &Committed| {
-        let from = committed.committed.max(emptied.unwrap_or(committed.committed));
-        let end = committed.expires.map_or(from.0.saturating_add(retention), |expires| expires.0);
-        end <= wall.0
+    let subscribed = subscribed_topics(consumer_group, resolver);
+    let empty_since = consumer_group.epoch_timestamp().filter(|_| state == GroupState::Empty);
+    let is_expired = |committed: &OffsetCommit| {
+        let retention_start = committed.commit_timestamp.max(empty_since.unwrap_or(committed.commit_timestamp));
+        let expires_at =
+            committed.expire_timestamp.map_or(retention_start.0.saturating_add(retention_ms), |expires| expires.0);
+        expires_at <= now.0
     };
-    let all = offsets.iter();
-    let expired = all.filter(|(partition, committed)| !used.contains(&partition.topic) && is_expired(committed));
-    let mut events: Vec<_> = expired.map(|(partition, _)| forgotten(name, partition)).collect();
+    let entries = offsets.iter();
+    let expired =
+        entries.filter(|(partition, committed)| !subscribed.contains(&partition.topic) && is_expired(committed));
+    let mut events: Vec<_> = expired.map(|(partition, _)| offset_tombstone(name, partition)).collect();
     if state == GroupState::Empty && events.len() == offsets.iter().count() {
-        events.extend(tombstones(name, roster));
+        events.extend(group_tombstones(name, consumer_group));
     }
     events
 }

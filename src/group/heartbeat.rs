@@ -1,380 +1,478 @@
-//! What follows from a heartbeat: who comes, goes on and leaves, and what each is led to.
+//! Handles heartbeats on the coordinator: joining, session renewal, reconciliation and leaving.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::decide::{Decided, Draft, check_group, check_name, said};
-use super::partitions::Partitions;
-use super::protocol::{Answer, Details, Epoch, Heartbeat, Intent, Report};
-use super::reconcile::{Current, Phase, Standing};
-use super::roster::{Roster, Seat};
-use super::state::{Coordinator, Pulse, Soft};
-use super::topics::compile;
+use super::consumer_group::{ConsumerGroup, ConsumerGroupMember};
+use super::decide::{CommandResult, StagedGroup, check_group_id, check_name, raw_epoch};
+use super::partition_set::PartitionSet;
+use super::protocol::{Epoch, HeartbeatIntent, HeartbeatRequest, HeartbeatResponse, MemberDetails, MemberReport};
+use super::reconcile::{CurrentAssignment, Presence, ReconciliationPhase};
+use super::state::{GroupCoordinatorShard, MemberTimers, TransientState};
+use super::topics::compile_pattern;
 use super::{Event, Reply};
-use crate::clock::Now;
+use crate::clock::ClockReading;
 use crate::error::{Error, Result};
 use crate::types::check_topic_name;
 
-/// So many bytes at most have the names and the pattern that a member subscribes to: its record has to fit a batch.
-const SUBSCRIPTION_BYTES_MAX: usize = 256 * 1024;
-/// So many members are remembered that have left.
-const GONE_MAX: usize = 10_000;
-/// No member reports more often.
-const INTERVAL_MIN: Duration = Duration::from_millis(1);
+/// Maximum total size of a subscription's topic names and pattern. The member record must fit in a batch.
+const MAX_SUBSCRIPTION_BYTES: usize = 256 * 1024;
+/// Maximum number of departed members remembered in order to reject delayed joins.
+const MAX_DEPARTED_MEMBERS: usize = 10_000;
+const MIN_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(1);
 
-pub(super) fn decide(state: &mut Coordinator, now: Now, beat: Heartbeat) -> Decided {
-    check_group(&beat.group)?;
-    check_name(&beat.member, "a member's id is not empty", "a member's id has at most 32,767 bytes")?;
-    match beat.intent {
-        Intent::Join => join(state, now, beat),
-        Intent::Stay(epoch) => stay(state, now, beat, epoch),
-        Intent::Leave | Intent::LeaveForNow => Ok((leave(state, now, &beat), Reply::Left)),
+pub(super) fn decide(state: &mut GroupCoordinatorShard, now: ClockReading, request: HeartbeatRequest) -> CommandResult {
+    check_group_id(&request.group)?;
+    check_name(&request.member_id, "member id must not be empty", "member id must not exceed 32,767 bytes")?;
+    match request.intent {
+        HeartbeatIntent::Join => join(state, now, request),
+        HeartbeatIntent::KeepAlive(epoch) => keep_alive(state, now, request, epoch),
+        HeartbeatIntent::Leave | HeartbeatIntent::LeaveTemporarily => Ok((leave(state, now, &request), Reply::Left)),
     }
 }
 
-fn join(state: &mut Coordinator, now: Now, beat: Heartbeat) -> Decided {
-    let Heartbeat { group, member, details, report, .. } = beat;
-    let roster = state.group(&group).map(|group| &group.roster);
-    if let Some(seat) = roster.and_then(|roster| roster.seat(&member)).cloned() {
-        let session = session_of(&details, &state.soft)?;
-        return joined_before(state, &group, &member, &seat, &report, session);
+fn join(state: &mut GroupCoordinatorShard, now: ClockReading, request: HeartbeatRequest) -> CommandResult {
+    let HeartbeatRequest { group, member_id, details, report, .. } = request;
+    let consumer_group = state.group(&group).map(|group| &group.consumer_group);
+    if let Some(member) = consumer_group.and_then(|consumer_group| consumer_group.member(&member_id)).cloned() {
+        let session_timeout = negotiate_session_timeout(&details, &state.transient)?;
+        return handle_duplicate_join(state, &group, &member_id, &member, &report, session_timeout);
     }
-    if state.soft.has_left(&group, &member) {
-        return Err(Error::UnknownMember { group, member });
+    if state.transient.has_left(&group, &member_id) {
+        return Err(Error::UnknownMemberId { group, member: member_id });
     }
     check_details(&details)?;
-    let session = session_of(&details, &state.soft)?;
-    let details = kept(details);
-    let before = details.instance.as_ref().and_then(|instance| roster?.holder(instance)).cloned();
-    let limit = state.soft.settings.members_max;
-    if before.is_none() && roster.is_some_and(|roster| roster.members().count() >= limit) {
-        return Err(Error::GroupFull { group, limit });
+    let session_timeout = negotiate_session_timeout(&details, &state.transient)?;
+    let details = to_persisted(details);
+    let previous_id =
+        details.instance_id.as_ref().and_then(|instance_id| consumer_group?.instance_owner(instance_id)).cloned();
+    let limit = state.transient.config.max_members;
+    if previous_id.is_none()
+        && consumer_group.is_some_and(|consumer_group| consumer_group.assignable_members().count() >= limit)
+    {
+        return Err(Error::GroupMaxSizeReached { group, limit });
     }
-    let mut draft = Draft::new(&group, roster, now.wall);
-    let Some(catalogue) = &mut state.soft.catalogue else { return Err(Error::CoordinatorLoading { group }) };
-    let event =
-        Event::Member { group: group.clone(), member: member.clone(), details: Some(Arc::new(details.clone())) };
-    draft.push(event);
-    let (has_changed, removed) = if let Some(before) = &before {
-        succeed(&mut draft, before, &member, &details)
+    let mut staged = StagedGroup::new(&group, consumer_group, now.wall);
+    let Some(resolver) = &mut state.transient.resolver else { return Err(Error::CoordinatorLoading { group }) };
+    let event = Event::MemberMetadata {
+        group: group.clone(),
+        member_id: member_id.clone(),
+        details: Some(Arc::new(details.clone())),
+    };
+    staged.push(event);
+    let (has_changed, removed) = if let Some(previous_id) = &previous_id {
+        replace_static_member(&mut staged, previous_id, &member_id, &details)
     } else {
-        seat(&mut draft, &member, Partitions::default());
+        init_assignment(&mut staged, &member_id, PartitionSet::default());
         (true, None)
     };
     if has_changed {
-        draft.raise();
+        staged.bump_group_epoch();
     }
-    draft.retarget(catalogue);
-    draft.lead(&member, Some(&Partitions::default()));
+    staged.update_target_assignment(resolver);
+    staged.reconcile(&member_id, Some(&PartitionSet::default()));
     if let Some(removed) = removed {
-        state.soft.forget(&group, &removed);
+        state.transient.record_departure(&group, &removed);
     }
-    state.soft.hear(&group, &member, &report, session);
-    let reply = conclude(&mut state.soft, &group, &member, draft.roster.seat(&member), draft.has_led(), &report);
-    Ok((draft.into_events(), reply))
+    state.transient.renew_session(&group, &member_id, &report, session_timeout);
+    let reply = finish_heartbeat(
+        &mut state.transient,
+        &group,
+        &member_id,
+        staged.consumer_group.member(&member_id),
+        staged.has_assignment_change(),
+        &report,
+    );
+    Ok((staged.into_events(), reply))
 }
 
-/// A join that was sent twice, as its answer was lost, or that is late.
-fn joined_before(
-    state: &mut Coordinator,
+/// Handles a join from an existing member, which is either delayed or a retry after a lost response.
+fn handle_duplicate_join(
+    state: &mut GroupCoordinatorShard,
     group: &str,
-    member: &str,
-    seat: &Seat,
-    report: &Report,
-    session: Duration,
-) -> Decided {
-    let Some(known) = state.group(group) else { return Err(unknown(group, member)) };
-    if known.roster.is_replaced(member) {
-        return Err(replaced(group, seat));
+    member_id: &str,
+    member: &ConsumerGroupMember,
+    report: &MemberReport,
+    session_timeout: Duration,
+) -> CommandResult {
+    let Some(entry) = state.group(group) else { return Err(unknown_member_error(group, member_id)) };
+    if entry.consumer_group.is_replaced(member_id) {
+        return Err(fenced_instance_error(group, member));
     }
-    let is_first = seat.current.as_ref().is_some_and(|one| one.previous == Epoch(0) && one.standing != Standing::Away);
-    if !is_first || !report.owned.is_empty() {
-        return Err(fenced(group, member, Epoch(0)));
+    let is_first_epoch = member
+        .current
+        .as_ref()
+        .is_some_and(|current| current.previous_epoch == Epoch(0) && current.presence != Presence::TemporarilyLeft);
+    if !is_first_epoch || !report.owned.is_empty() {
+        return Err(fenced_epoch_error(group, member_id, Epoch(0)));
     }
-    let is_late = state.soft.pulse(group, member).is_some_and(|pulse| report.number <= pulse.number);
-    if !is_late {
-        state.soft.hear(group, member, report, session);
+    let is_stale =
+        state.transient.member_timers(group, member_id).is_some_and(|timers| report.sequence <= timers.last_sequence);
+    if !is_stale {
+        state.transient.renew_session(group, member_id, report, session_timeout);
     }
-    Ok((Vec::new(), answer(&state.soft, group, member, seat.current.as_ref(), report)))
+    Ok((Vec::new(), build_response(&state.transient, group, member_id, member.current.as_ref(), report)))
 }
 
-/// The instance of `before` has come as `member`: it has what was meant for that one, and what it held if it has left.
-/// Says whether the target has to be another, and who is gone.
-fn succeed(draft: &mut Draft, before: &str, member: &str, details: &Details) -> (bool, Option<String>) {
-    let old = draft.roster.seat(before).cloned().unwrap_or_default();
+/// Transfers the target assignment of the static member `previous_id` to `member_id`. The current assignment is
+/// transferred too if the previous member has left.
+///
+/// Returns whether the target assignment must be recomputed, and the previous member's id if it was removed.
+fn replace_static_member(
+    staged: &mut StagedGroup,
+    previous_id: &str,
+    member_id: &str,
+    details: &MemberDetails,
+) -> (bool, Option<String>) {
+    let old = staged.consumer_group.member(previous_id).cloned().unwrap_or_default();
     let partitions = Some(old.target()).filter(|target| !target.is_empty());
-    let has_changed = old.details.as_deref().is_none_or(|old| wants_other(old, details));
-    let is_gone = old.is_away() || !old.holds_something();
-    if is_gone {
-        draft.remove(before);
+    let has_changed = old.details.as_deref().is_none_or(|old| affects_target(old, details));
+    let can_remove = old.has_left_temporarily() || !old.holds_partitions();
+    if can_remove {
+        staged.remove_member(previous_id);
     } else {
-        draft.push(Event::Target { group: draft.group(), member: before.to_owned(), partitions: None });
+        staged.push(Event::TargetAssignment {
+            group: staged.group_id(),
+            member_id: previous_id.to_owned(),
+            partitions: None,
+        });
     }
     if partitions.is_some() {
-        draft.push(Event::Target { group: draft.group(), member: member.to_owned(), partitions });
+        staged.push(Event::TargetAssignment { group: staged.group_id(), member_id: member_id.to_owned(), partitions });
     }
-    let held = old.current.filter(|_| is_gone).map(|current| current.assigned).unwrap_or_default();
-    seat(draft, member, held);
-    (has_changed, is_gone.then(|| before.to_owned()))
+    let assigned = old.current.filter(|_| can_remove).map(|current| current.assigned).unwrap_or_default();
+    init_assignment(staged, member_id, assigned);
+    (has_changed, can_remove.then(|| previous_id.to_owned()))
 }
 
-/// Where the first step starts from.
-fn seat(draft: &mut Draft, member: &str, held: Partitions) {
-    let current = Some(Current::joining(held));
-    draft.assume(&Event::Current { group: draft.group(), member: member.to_owned(), current });
+/// Sets the assignment that a new member's first reconciliation step starts from.
+fn init_assignment(staged: &mut StagedGroup, member_id: &str, assigned: PartitionSet) {
+    let current = Some(CurrentAssignment::initial(assigned));
+    staged.apply_unrecorded(&Event::CurrentAssignment {
+        group: staged.group_id(),
+        member_id: member_id.to_owned(),
+        current,
+    });
 }
 
-fn stay(state: &mut Coordinator, now: Now, beat: Heartbeat, epoch: Epoch) -> Decided {
-    let Heartbeat { group, member, details, report, .. } = beat;
-    let Some(known) = state.group(&group) else { return Err(unknown(&group, &member)) };
-    let roster = &known.roster;
-    let seat = present(&group, &member, details.instance.as_deref(), roster)?;
-    let (Some(before), Some(current)) = (&seat.details, &seat.current) else {
-        return Err(fenced(&group, &member, epoch));
+fn keep_alive(
+    state: &mut GroupCoordinatorShard,
+    now: ClockReading,
+    request: HeartbeatRequest,
+    epoch: Epoch,
+) -> CommandResult {
+    let HeartbeatRequest { group, member_id, details, report, .. } = request;
+    let Some(entry) = state.group(&group) else { return Err(unknown_member_error(&group, &member_id)) };
+    let consumer_group = &entry.consumer_group;
+    let member = unfenced_member(&group, &member_id, details.instance_id.as_deref(), consumer_group)?;
+    let (Some(old_details), Some(current)) = (&member.details, &member.current) else {
+        return Err(fenced_epoch_error(&group, &member_id, epoch));
     };
-    if state.soft.catalogue.is_none() {
+    if state.transient.resolver.is_none() {
         return Err(Error::CoordinatorLoading { group });
     }
-    if state.soft.pulse(&group, &member).is_some_and(|pulse| report.number <= pulse.number) {
-        return Ok((Vec::new(), answer(&state.soft, &group, &member, Some(current), &report)));
+    if state.transient.member_timers(&group, &member_id).is_some_and(|timers| report.sequence <= timers.last_sequence) {
+        return Ok((Vec::new(), build_response(&state.transient, &group, &member_id, Some(current), &report)));
     }
-    let is_behind = check_epoch(&group, &member, current, epoch, &report)?;
-    // Whoever owns what is not its own is of another time: of before the group was forgotten, and made again.
-    let is_beyond = !report.owned.is_within(&current.assigned.joined_with(&current.revoking));
-    if before.instance != details.instance || is_beyond {
-        return Err(fenced(&group, &member, epoch));
+    let missed_epoch_bump = check_epoch(&group, &member_id, current, epoch, &report)?;
+    // A member that reports partitions not assigned to it dates from before the group was deleted and recreated.
+    let owns_unassigned = !report.owned.is_subset(&current.assigned.union(&current.revoking));
+    if old_details.instance_id != details.instance_id || owns_unassigned {
+        return Err(fenced_epoch_error(&group, &member_id, epoch));
     }
-    let session = session_of(&details, &state.soft)?;
-    let details = kept(details);
-    let has_changed = **before != details;
+    let session_timeout = negotiate_session_timeout(&details, &state.transient)?;
+    let details = to_persisted(details);
+    let has_changed = **old_details != details;
     if has_changed {
         check_details(&details)?;
     }
-    // What it owns it says where it has heard this machine; else the heartbeat may be an old one.
-    let owned = (report.seen == Some(state.soft.incarnation)).then_some(&report.owned);
-    if is_behind || !has_changed && roster.is_assigned() {
-        let step = if is_behind { None } else { roster.step(&member, owned) };
-        let seat = seat.led(step.as_ref());
-        state.soft.hear(&group, &member, &report, session);
-        let reply = conclude(&mut state.soft, &group, &member, Some(&seat), step.is_some(), &report);
-        let event = step.map(|current| Event::Current { group, member, current: Some(current) });
+    // Trust the owned partitions only if the member has had a response from this incarnation. Otherwise the heartbeat
+    // may be stale.
+    let owned = (report.last_incarnation == Some(state.transient.incarnation)).then_some(&report.owned);
+    if missed_epoch_bump || !has_changed && consumer_group.is_target_current() {
+        let next_assignment = if missed_epoch_bump { None } else { consumer_group.next_assignment(&member_id, owned) };
+        let member = member.with_assignment(next_assignment.as_ref());
+        state.transient.renew_session(&group, &member_id, &report, session_timeout);
+        let reply = finish_heartbeat(
+            &mut state.transient,
+            &group,
+            &member_id,
+            Some(&member),
+            next_assignment.is_some(),
+            &report,
+        );
+        let event =
+            next_assignment.map(|current| Event::CurrentAssignment { group, member_id, current: Some(current) });
         return Ok((event.into_iter().collect(), reply));
     }
-    let mut draft = Draft::new(&group, Some(roster), now.wall);
+    let mut staged = StagedGroup::new(&group, Some(consumer_group), now.wall);
     if has_changed {
-        let has_other_wishes = wants_other(before, &details);
+        let needs_rebalance = affects_target(old_details, &details);
         let details = Some(Arc::new(details));
-        draft.push(Event::Member { group: group.clone(), member: member.clone(), details });
-        if has_other_wishes {
-            draft.raise();
+        staged.push(Event::MemberMetadata { group: group.clone(), member_id: member_id.clone(), details });
+        if needs_rebalance {
+            staged.bump_group_epoch();
         }
     }
-    if let Some(catalogue) = &mut state.soft.catalogue {
-        draft.retarget(catalogue);
+    if let Some(resolver) = &mut state.transient.resolver {
+        staged.update_target_assignment(resolver);
     }
-    draft.lead(&member, owned);
-    state.soft.hear(&group, &member, &report, session);
-    let reply = conclude(&mut state.soft, &group, &member, draft.roster.seat(&member), draft.has_led(), &report);
-    Ok((draft.into_events(), reply))
+    staged.reconcile(&member_id, owned);
+    state.transient.renew_session(&group, &member_id, &report, session_timeout);
+    let reply = finish_heartbeat(
+        &mut state.transient,
+        &group,
+        &member_id,
+        staged.consumer_group.member(&member_id),
+        staged.has_assignment_change(),
+        &report,
+    );
+    Ok((staged.into_events(), reply))
 }
 
-/// Whether the member has not heard of its last step. It is not led on before it has.
-fn check_epoch(group: &str, member: &str, current: &Current, epoch: Epoch, report: &Report) -> Result<bool> {
+/// Validates the member epoch and returns whether the member missed its last epoch bump. Reconciliation pauses until
+/// such a member catches up.
+fn check_epoch(
+    group: &str,
+    member_id: &str,
+    current: &CurrentAssignment,
+    epoch: Epoch,
+    report: &MemberReport,
+) -> Result<bool> {
     match current.epoch() {
-        Some(now) if now == epoch => Ok(false),
-        Some(now) if epoch < now && epoch == current.previous && report.owned.is_within(&current.assigned) => Ok(true),
-        _ => Err(fenced(group, member, epoch)),
+        Some(current_epoch) if current_epoch == epoch => Ok(false),
+        Some(current_epoch)
+            if epoch < current_epoch
+                && epoch == current.previous_epoch
+                && report.owned.is_subset(&current.assigned) =>
+        {
+            Ok(true)
+        }
+        _ => Err(fenced_epoch_error(group, member_id, epoch)),
     }
 }
 
-fn leave(state: &mut Coordinator, now: Now, beat: &Heartbeat) -> Vec<Event> {
-    let Heartbeat { group, member, intent, .. } = beat;
-    let Some(roster) = state.group(group).map(|group| &group.roster) else { return Vec::new() };
-    let Some(seat) = roster.seat(member) else { return Vec::new() };
-    let is_replaced = roster.is_replaced(member);
-    let mut draft = Draft::new(group, Some(roster), now.wall);
-    match &seat.current {
-        Some(current) if *intent == Intent::LeaveForNow && seat.instance().is_some() && !is_replaced => {
-            let Standing::Here(previous) = current.standing else { return Vec::new() };
-            let (assigned, revoking) = (current.assigned.clone(), Partitions::default());
-            let away = Current { standing: Standing::Away, previous, phase: Phase::Stable, assigned, revoking };
-            let current = Some(away);
-            draft.push(Event::Current { group: group.clone(), member: member.clone(), current });
-            state.soft.leave_for_now(group, member);
+fn leave(state: &mut GroupCoordinatorShard, now: ClockReading, request: &HeartbeatRequest) -> Vec<Event> {
+    let HeartbeatRequest { group, member_id, intent, .. } = request;
+    let Some(consumer_group) = state.group(group).map(|group| &group.consumer_group) else { return Vec::new() };
+    let Some(member) = consumer_group.member(member_id) else { return Vec::new() };
+    let is_replaced = consumer_group.is_replaced(member_id);
+    let mut staged = StagedGroup::new(group, Some(consumer_group), now.wall);
+    match &member.current {
+        Some(current)
+            if *intent == HeartbeatIntent::LeaveTemporarily && member.instance_id().is_some() && !is_replaced =>
+        {
+            let Presence::Active(previous_epoch) = current.presence else { return Vec::new() };
+            let (assigned, revoking) = (current.assigned.clone(), PartitionSet::default());
+            let suspended = CurrentAssignment {
+                presence: Presence::TemporarilyLeft,
+                previous_epoch,
+                phase: ReconciliationPhase::Stable,
+                assigned,
+                revoking,
+            };
+            let current = Some(suspended);
+            staged.push(Event::CurrentAssignment { group: group.clone(), member_id: member_id.clone(), current });
+            state.transient.record_temporary_leave(group, member_id);
         }
         _ => {
-            draft.remove(member);
+            staged.remove_member(member_id);
             if !is_replaced {
-                draft.raise();
+                staged.bump_group_epoch();
             }
-            state.soft.forget(group, member);
+            state.transient.record_departure(group, member_id);
         }
     }
-    draft.into_events()
+    staged.into_events()
 }
 
-/// Notes by when the member has to give back, and answers it.
-fn conclude(soft: &mut Soft, group: &str, member: &str, seat: Option<&Seat>, has_led: bool, report: &Report) -> Reply {
-    let elapsed = soft.clock.elapsed();
-    if let Some(pulse) = soft.pulses.get_mut(group).and_then(|pulses| pulses.get_mut(member)) {
-        let details = seat.and_then(|seat| seat.details.as_ref());
-        let within = details.map_or(Duration::ZERO, |details| details.rebalance_timeout);
-        // Until its session is over it may not have heard of it.
-        let end = pulse.session_end.max(elapsed + within);
-        pulse.revoke_end = match pulse.revoke_end {
-            _ if !seat.is_some_and(Seat::is_revoking) => None,
-            Some(end) if !has_led => Some(end),
-            _ => Some(end),
+/// Updates the member's revocation deadline and builds the response.
+fn finish_heartbeat(
+    transient: &mut TransientState,
+    group: &str,
+    member_id: &str,
+    member: Option<&ConsumerGroupMember>,
+    assignment_changed: bool,
+    report: &MemberReport,
+) -> Reply {
+    let elapsed = transient.clock.elapsed();
+    if let Some(timers) = transient.timers.get_mut(group).and_then(|group_timers| group_timers.get_mut(member_id)) {
+        let details = member.and_then(|member| member.details.as_ref());
+        let rebalance_timeout = details.map_or(Duration::ZERO, |details| details.rebalance_timeout);
+        // The member may stay unaware of the revocation until its session expires.
+        let deadline = timers.session_deadline.max(elapsed + rebalance_timeout);
+        timers.revocation_deadline = match timers.revocation_deadline {
+            _ if !member.is_some_and(ConsumerGroupMember::is_revoking) => None,
+            Some(existing_deadline) if !assignment_changed => Some(existing_deadline),
+            _ => Some(deadline),
         };
     }
-    answer(soft, group, member, seat.and_then(|seat| seat.current.as_ref()), report)
+    build_response(transient, group, member_id, member.and_then(|member| member.current.as_ref()), report)
 }
 
-fn answer(soft: &Soft, group: &str, member: &str, current: Option<&Current>, report: &Report) -> Reply {
-    let pulse = soft.pulse(group, member);
+fn build_response(
+    transient: &TransientState,
+    group: &str,
+    member_id: &str,
+    current: Option<&CurrentAssignment>,
+    report: &MemberReport,
+) -> Reply {
+    let timers = transient.member_timers(group, member_id);
     let assigned = current.map(|current| current.assigned.clone()).unwrap_or_default();
-    let elapsed = soft.clock.elapsed();
-    Reply::Answer(Answer {
-        number: report.number,
-        epoch: current.and_then(Current::epoch).unwrap_or_default(),
-        incarnation: soft.incarnation,
-        heartbeat_interval: interval_of(soft, pulse.map(|pulse| pulse.timeout)),
-        session_timeout: pulse.map_or(Duration::ZERO, |pulse| pulse.timeout),
+    let elapsed = transient.clock.elapsed();
+    Reply::Heartbeat(HeartbeatResponse {
+        sequence: report.sequence,
+        epoch: current.and_then(CurrentAssignment::epoch).unwrap_or_default(),
+        incarnation: transient.incarnation,
+        heartbeat_interval: heartbeat_interval(transient, timers.map(|timers| timers.session_timeout)),
+        session_timeout: timers.map_or(Duration::ZERO, |timers| timers.session_timeout),
         assignment: Some(assigned).filter(|assigned| *assigned != report.owned),
-        revoke_within: pulse.and_then(|pulse| pulse.revoke_end).map(|end| end.saturating_sub(elapsed)),
+        revocation_timeout: timers
+            .and_then(|timers| timers.revocation_deadline)
+            .map(|deadline| deadline.saturating_sub(elapsed)),
     })
 }
 
-/// How often a member with this session reports: as often as the setting says, and three times a session at least, so that
-/// one that is late ends nothing.
-fn interval_of(soft: &Soft, session: Option<Duration>) -> Duration {
-    let longest = session.map_or(Duration::MAX, |session| session / 3);
-    soft.settings.heartbeat_interval.min(longest).max(INTERVAL_MIN)
+/// Returns the configured heartbeat interval, capped at a third of the session timeout so that one late heartbeat does
+/// not expire the session.
+fn heartbeat_interval(transient: &TransientState, session_timeout: Option<Duration>) -> Duration {
+    let max_interval = session_timeout.map_or(Duration::MAX, |session_timeout| session_timeout / 3);
+    transient.config.heartbeat_interval.min(max_interval).max(MIN_HEARTBEAT_INTERVAL)
 }
 
-/// The seat of a member that is not replaced.
-pub(super) fn present<'a>(group: &str, member: &str, instance: Option<&str>, roster: &'a Roster) -> Result<&'a Seat> {
-    let holder = instance.and_then(|instance| roster.holder(instance));
-    match roster.seat(member) {
-        Some(seat) if roster.is_replaced(member) => Err(replaced(group, seat)),
-        Some(seat) => Ok(seat),
-        None if holder.is_some() => {
-            Err(Error::FencedInstance { group: group.to_owned(), instance: instance.unwrap_or_default().to_owned() })
-        }
-        None => Err(unknown(group, member)),
+/// Looks up a member, failing if it is unknown or another member has taken over its instance id.
+pub(super) fn unfenced_member<'a>(
+    group: &str,
+    member_id: &str,
+    instance_id: Option<&str>,
+    consumer_group: &'a ConsumerGroup,
+) -> Result<&'a ConsumerGroupMember> {
+    let instance_owner = instance_id.and_then(|instance_id| consumer_group.instance_owner(instance_id));
+    match consumer_group.member(member_id) {
+        Some(member) if consumer_group.is_replaced(member_id) => Err(fenced_instance_error(group, member)),
+        Some(member) => Ok(member),
+        None if instance_owner.is_some() => Err(Error::FencedInstanceId {
+            group: group.to_owned(),
+            instance: instance_id.unwrap_or_default().to_owned(),
+        }),
+        None => Err(unknown_member_error(group, member_id)),
     }
 }
 
-fn replaced(group: &str, seat: &Seat) -> Error {
-    Error::FencedInstance { group: group.to_owned(), instance: seat.instance().cloned().unwrap_or_default() }
+fn fenced_instance_error(group: &str, member: &ConsumerGroupMember) -> Error {
+    Error::FencedInstanceId { group: group.to_owned(), instance: member.instance_id().cloned().unwrap_or_default() }
 }
 
-pub(super) fn unknown(group: &str, member: &str) -> Error {
-    Error::UnknownMember { group: group.to_owned(), member: member.to_owned() }
+pub(super) fn unknown_member_error(group: &str, member_id: &str) -> Error {
+    Error::UnknownMemberId { group: group.to_owned(), member: member_id.to_owned() }
 }
 
-pub(super) fn fenced(group: &str, member: &str, epoch: Epoch) -> Error {
-    Error::FencedMember { group: group.to_owned(), member: member.to_owned(), epoch: said(epoch) }
+pub(super) fn fenced_epoch_error(group: &str, member_id: &str, epoch: Epoch) -> Error {
+    Error::FencedMemberEpoch { group: group.to_owned(), member: member_id.to_owned(), epoch: raw_epoch(epoch) }
 }
 
-/// Whether other partitions may be meant for it.
-fn wants_other(before: &Details, now: &Details) -> bool {
-    before.subscription != now.subscription || before.assignor != now.assignor
+/// Returns whether the change can affect the target assignment.
+fn affects_target(old: &MemberDetails, new: &MemberDetails) -> bool {
+    old.subscription != new.subscription || old.assignor != new.assignor
 }
 
-/// As the record holds it.
-fn kept(details: Details) -> Details {
+/// Reduces `details` to what the member record stores: whole milliseconds and no session timeout.
+fn to_persisted(details: MemberDetails) -> MemberDetails {
     let millis = u64::try_from(details.rebalance_timeout.as_millis()).unwrap_or(u64::MAX);
-    Details { session_timeout: None, rebalance_timeout: Duration::from_millis(millis), ..details }
+    MemberDetails { session_timeout: None, rebalance_timeout: Duration::from_millis(millis), ..details }
 }
 
-/// How long its session is: what it asks for, and no longer than the setting.
-fn session_of(details: &Details, soft: &Soft) -> Result<Duration> {
-    let longest = soft.settings.session_timeout;
-    let session = details.session_timeout.map_or(longest, |wanted| wanted.min(longest));
-    check_time("session_timeout", session)?;
-    Ok(session)
+/// Returns the requested session timeout, capped at the configured one.
+fn negotiate_session_timeout(details: &MemberDetails, transient: &TransientState) -> Result<Duration> {
+    let max_timeout = transient.config.session_timeout;
+    let session_timeout = details.session_timeout.map_or(max_timeout, |requested| requested.min(max_timeout));
+    check_timeout("session_timeout", session_timeout)?;
+    Ok(session_timeout)
 }
 
-/// Checks what a member says of itself, but for its session, which the coordinator may shorten.
-pub(crate) fn check_details(details: &Details) -> Result<()> {
-    let Details { instance, rack, client_id, client_host, subscription, .. } = details;
-    let long = "an instance id, a rack, a client's id and its host have at most 32,767 bytes";
-    for name in [instance.as_ref(), rack.as_ref()].into_iter().flatten() {
-        check_name(name, "an instance id, and a rack, is not empty", long)?;
+/// Validates a member's details, except for the session timeout, which the coordinator may shorten.
+pub(crate) fn check_details(details: &MemberDetails) -> Result<()> {
+    let MemberDetails { instance_id, rack, client_id, client_host, subscription, .. } = details;
+    let too_long_reason = "instance id, rack, client id and client host must not exceed 32,767 bytes";
+    for name in [instance_id.as_ref(), rack.as_ref()].into_iter().flatten() {
+        check_name(name, "instance id and rack must not be empty", too_long_reason)?;
     }
     for name in [client_id, client_host].into_iter().filter(|name| !name.is_empty()) {
-        check_name(name, "", long)?;
+        check_name(name, "", too_long_reason)?;
     }
     for topic in &subscription.topics {
         check_topic_name(topic).map_err(|reason| Error::InvalidName { name: topic.clone(), reason })?;
     }
     let bytes = subscription.topics.iter().chain(&subscription.pattern).map(String::len).sum::<usize>();
-    if bytes > SUBSCRIPTION_BYTES_MAX {
-        let reason = format!("it has {bytes} bytes, at most {SUBSCRIPTION_BYTES_MAX}");
+    if bytes > MAX_SUBSCRIPTION_BYTES {
+        let reason =
+            format!("topic names and pattern total {bytes} bytes, above the limit of {MAX_SUBSCRIPTION_BYTES}");
         return Err(Error::InvalidConfig { setting: "subscription", reason });
     }
     if let Some(pattern) = &subscription.pattern {
-        compile(pattern)?;
+        compile_pattern(pattern)?;
     }
-    check_time("max_poll_interval", details.rebalance_timeout)
+    check_timeout("max_poll_interval", details.rebalance_timeout)
 }
 
-/// Whether it is a time that Kafka's records hold.
-pub(crate) fn check_time(setting: &'static str, time: Duration) -> Result<()> {
-    let millis = i32::try_from(time.as_millis()).ok().filter(|millis| *millis > 0);
-    let reason = || format!("{time:?} is outside of 1 ms to {} ms", i32::MAX);
+/// Checks that `timeout` is a positive `i32` in milliseconds, as Kafka's records require.
+pub(crate) fn check_timeout(setting: &'static str, timeout: Duration) -> Result<()> {
+    let millis = i32::try_from(timeout.as_millis()).ok().filter(|millis| *millis > 0);
+    let reason = || format!("{timeout:?} is not between 1 ms and {} ms", i32::MAX);
     millis.map(|_| ()).ok_or_else(|| Error::InvalidConfig { setting, reason: reason() })
 }
 
-impl Soft {
-    pub(super) fn pulse(&self, group: &str, member: &str) -> Option<&Pulse> {
-        self.pulses.get(group)?.get(member)
+impl TransientState {
+    pub(super) fn member_timers(&self, group: &str, member_id: &str) -> Option<&MemberTimers> {
+        self.timers.get(group)?.get(member_id)
     }
 
-    /// A heartbeat has come that is not late: the session begins again.
-    fn hear(&mut self, group: &str, member: &str, report: &Report, timeout: Duration) {
-        let pulses = self.pulses.entry(group.to_owned()).or_default();
-        let before = pulses.get(member);
-        // An earlier answer may have promised more, and is what the member goes by until it has this one.
-        let promised = before.map_or(Duration::ZERO, |pulse| pulse.session_end);
-        let session_end = promised.max(self.clock.elapsed() + timeout);
-        let revoke_end = before.and_then(|pulse| pulse.revoke_end);
-        pulses.insert(member.to_owned(), Pulse { number: report.number, timeout, session_end, revoke_end });
+    /// Renews the member's session. Must not be called for a stale heartbeat.
+    fn renew_session(&mut self, group: &str, member_id: &str, report: &MemberReport, session_timeout: Duration) {
+        let group_timers = self.timers.entry(group.to_owned()).or_default();
+        let previous = group_timers.get(member_id);
+        // An earlier response may have granted a longer lease, which the member uses until this response arrives.
+        let granted_deadline = previous.map_or(Duration::ZERO, |timers| timers.session_deadline);
+        let session_deadline = granted_deadline.max(self.clock.elapsed() + session_timeout);
+        let revocation_deadline = previous.and_then(|timers| timers.revocation_deadline);
+        group_timers.insert(
+            member_id.to_owned(),
+            MemberTimers { last_sequence: report.sequence, session_timeout, session_deadline, revocation_deadline },
+        );
     }
 
-    fn leave_for_now(&mut self, group: &str, member: &str) {
+    fn record_temporary_leave(&mut self, group: &str, member_id: &str) {
         let elapsed = self.clock.elapsed();
-        if let Some(pulse) = self.pulses.get_mut(group).and_then(|pulses| pulses.get_mut(member)) {
-            pulse.session_end = elapsed + pulse.timeout;
-            pulse.revoke_end = None;
+        if let Some(timers) = self.timers.get_mut(group).and_then(|group_timers| group_timers.get_mut(member_id)) {
+            timers.session_deadline = elapsed + timers.session_timeout;
+            timers.revocation_deadline = None;
         }
     }
 
-    /// The member is gone; a heartbeat of its that is late is known for what it is for a while.
-    pub(super) fn forget(&mut self, group: &str, member: &str) {
-        if let Some(pulses) = self.pulses.get_mut(group) {
-            pulses.remove(member);
-            if pulses.is_empty() {
-                self.pulses.remove(group);
+    /// Drops the member's timers, and remembers its id for two session timeouts in order to reject delayed joins.
+    pub(super) fn record_departure(&mut self, group: &str, member_id: &str) {
+        if let Some(group_timers) = self.timers.get_mut(group) {
+            group_timers.remove(member_id);
+            if group_timers.is_empty() {
+                self.timers.remove(group);
             }
         }
         let elapsed = self.clock.elapsed();
-        if self.gone.len() >= GONE_MAX {
-            self.gone.retain(|_, until| *until > elapsed);
+        if self.departed.len() >= MAX_DEPARTED_MEMBERS {
+            self.departed.retain(|_, expires_at| *expires_at > elapsed);
         }
-        if self.gone.len() >= GONE_MAX {
-            self.gone.pop_first();
+        if self.departed.len() >= MAX_DEPARTED_MEMBERS {
+            self.departed.pop_first();
         }
-        self.gone.insert(gone_key(group, member), elapsed + 2 * self.settings.session_timeout);
+        self.departed.insert(departed_key(group, member_id), elapsed + 2 * self.config.session_timeout);
     }
 
-    fn has_left(&self, group: &str, member: &str) -> bool {
-        let until = self.gone.get(&gone_key(group, member));
-        until.is_some_and(|until| *until > self.clock.elapsed())
+    fn has_left(&self, group: &str, member_id: &str) -> bool {
+        let expires_at = self.departed.get(&departed_key(group, member_id));
+        expires_at.is_some_and(|expires_at| *expires_at > self.clock.elapsed())
     }
 }
 
-fn gone_key(group: &str, member: &str) -> String {
-    format!("{group}\0{member}")
+fn departed_key(group: &str, member_id: &str) -> String {
+    format!("{group}\0{member_id}")
 }

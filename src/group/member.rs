@@ -1,422 +1,436 @@
-//! The member's half: what a consumer owns, when it reports, and when it must not read on.
+//! The client side of the group protocol: partition ownership, heartbeat scheduling and read leases.
 //!
 //! ```text
-//!           heartbeat ─────────► answered: epoch            max_poll_interval without a poll
-//!  Joining ────────────────────────────────────► Joined ─────────────────────────────────────► Out ── polled ─┐
-//!    ▲  ▲                                          │                                                           │
-//!    │  └── fenced, forgotten, not given back in time: what was owned is lost, another member id ◄─────────────┘
-//!    │                                             └── instance taken over, refused for good ──► Failed
-//!    └── subscribe ───────────────────────────────────────────────────────────────────────────────┘
+//!  Joining          ── successful heartbeat ───────────────────► Joined
+//!  Joined           ── fenced, unknown, or revocation timeout ─► Joining
+//!  Joining, Joined  ── no poll for max_poll_interval ──────────► Stale
+//!  Joining, Joined  ── instance fenced, or other fatal error ──► Failed
+//!  Stale            ── poll ───────────────────────────────────► Joining
+//!  Failed           ── subscribe ──────────────────────────────► Joining
 //! ```
 //!
-//! Two drive it. The node's thread calls [`Member::heartbeat`] when [`Member::deadline`] has come, sends what it is given,
-//! and hands the answer to [`Member::answered`]; a heartbeat that is not answered is made again, with another number, and
-//! whatever answers an earlier one is passed over. So each waits longer than the one before: answers that take longer than
-//! the time between two heartbeats would all be passed over otherwise. The consumer calls [`Member::polled`] at the head of each poll, drops and
-//! takes partitions as it is told, and reads of [`Member::readable`] only; [`Member::upcoming`] tells it before what it will
-//! have to give back, so that it commits these positions first.
+//! A member that leaves `Joined` loses its partitions, and rejoins with a new member id.
 //!
-//! A partition is given back by a poll, never for it: what is reported is what was owned at the last poll, together with
-//! what the next one may take. What was offered and taken back between two polls was never owned.
+//! The node's thread calls [`MemberStateMachine::poll_heartbeat`] at [`MemberStateMachine::deadline`], sends the
+//! request, and passes the result to [`MemberStateMachine::handle_response`]. An unanswered heartbeat is retried with a
+//! new sequence number, and responses to earlier ones are ignored. Retries back off, because otherwise every response
+//! slower than the heartbeat interval would be ignored.
 //!
-//! Invariants: what may be read is within what the last answer that counts has assigned, or has asked back; it ends with
-//! the lease, before the coordinator gives anything to another.
+//! The consumer calls [`MemberStateMachine::on_poll`] at the start of each poll, applies the returned changes, and
+//! reads only from [`MemberStateMachine::readable`]. [`MemberStateMachine::pending_changes`] announces revocations, so
+//! that the consumer can commit offsets first.
+//!
+//! Only a poll revokes a partition. A heartbeat reports the partitions owned at the last poll plus those that the next
+//! poll may acquire. A partition that is offered and withdrawn between two polls is never owned.
+//!
+//! The readable partitions are always among those that the last accepted response assigned or asked to revoke. Reading
+//! stops when the lease expires, before the coordinator can reassign them.
 
 use std::time::Duration;
 
-use super::partitions::Partitions;
-use super::protocol::{Answer, Claim, Details, Epoch, Heartbeat, Incarnation, Intent, Report, Subscription};
-use super::stepped::SteppedClock;
-use crate::clock::Moment;
+use super::partition_set::PartitionSet;
+use super::protocol::{
+    Epoch, HeartbeatIntent, HeartbeatRequest, HeartbeatResponse, Incarnation, MemberDetails, MemberIdentity,
+    MemberReport, Subscription,
+};
+use super::stepped_clock::SteppedClock;
+use crate::clock::MonotonicTime;
 use crate::error::{Error, Result};
 use crate::random::Random;
 use crate::types::TopicId;
 
-/// How long a consumer may take between two polls, as in Kafka (`max.poll.interval.ms`).
-pub(crate) const MAX_POLL_INTERVAL: Duration = Duration::from_secs(300);
+/// Default maximum time between polls (Kafka's `max.poll.interval.ms`).
+pub(crate) const DEFAULT_MAX_POLL_INTERVAL: Duration = Duration::from_secs(300);
 
-/// What is not known of the coordinator before it has answered.
-const FIRST_INTERVAL: Duration = Duration::from_secs(5);
+/// Heartbeat interval used until the coordinator's first response.
+const INITIAL_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
 
-/// A refusal that may pass is followed by another try after this time.
-const RETRY_AFTER: Duration = Duration::from_millis(100);
+/// Delay before the next heartbeat after a retriable error.
+const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 
-/// The time that a heartbeat waits is doubled so often at most.
-const REPEATS_MAX: u32 = 10;
+/// Maximum number of times that the response timeout is doubled.
+const MAX_BACKOFF_EXPONENT: u32 = 10;
 
-/// What a member is made with.
+/// Configuration of a [`MemberStateMachine`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct MemberSettings {
+pub(crate) struct MemberConfig {
     pub(crate) group: String,
-    /// `rebalance_timeout` is what [`Self::max_poll_interval`] says.
-    pub(crate) details: Details,
-    /// A consumer that does not poll for so long leaves its group.
+    /// Its `rebalance_timeout` is overwritten with [`Self::max_poll_interval`].
+    pub(crate) details: MemberDetails,
+    /// The member leaves the group if the consumer does not poll within this interval.
     pub(crate) max_poll_interval: Duration,
 }
 
-impl MemberSettings {
-    /// With Kafka's time between polls.
-    pub(crate) const fn new(group: String, details: Details) -> Self {
-        Self { group, details, max_poll_interval: MAX_POLL_INTERVAL }
+impl MemberConfig {
+    /// Creates a configuration with the default `max_poll_interval`.
+    pub(crate) const fn new(group: String, details: MemberDetails) -> Self {
+        Self { group, details, max_poll_interval: DEFAULT_MAX_POLL_INTERVAL }
     }
 }
 
-/// What a poll changes in what the consumer owns: first what is lost and revoked goes, then what is assigned comes, even
-/// where it is the same.
+/// The ownership changes made by a poll. Apply `lost` and `revoked` before `assigned`, which may contain the same
+/// partitions.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Changes {
-    /// Gone without having been given back: another may own it already, and commits are refused.
-    pub(crate) lost: Partitions,
-    /// Given back by this poll.
-    pub(crate) revoked: Partitions,
-    /// The consumer's from now on.
-    pub(crate) assigned: Partitions,
+pub(crate) struct AssignmentChanges {
+    /// Partitions lost without revocation. Another member may already own them, and commits are rejected.
+    pub(crate) lost: PartitionSet,
+    /// Partitions revoked by this poll.
+    pub(crate) revoked: PartitionSet,
+    /// Newly assigned partitions.
+    pub(crate) assigned: PartitionSet,
 }
 
-/// One membership in one group, and whatever memberships follow on it.
+/// A consumer's membership in one group, across rejoins.
 #[derive(Debug)]
-pub(crate) struct Member {
-    settings: MemberSettings,
+pub(crate) struct MemberStateMachine {
+    config: MemberConfig,
     random: Random,
     id: String,
-    /// Whether the coordinator may have heard of `id`.
-    is_known: bool,
-    standing: Standing,
-    number: u64,
-    seen: Option<Incarnation>,
-    awaited: Option<Awaited>,
-    /// So many in a row were made again.
-    repeats: u32,
-    /// What the consumer has, since its last poll.
-    owned: Partitions,
-    /// What it may have, as was answered last.
-    offered: Partitions,
-    /// Whether that is another than what it has.
-    is_moved: bool,
-    /// What it had, and has not been told the loss of.
-    lost: Partitions,
-    /// When it is to report again though nothing was heard yet of what it reported last.
-    hurried: Option<Moment>,
-    /// Until when what is owned may be read.
-    lease: Option<Moment>,
-    /// Until when what is asked back may be read.
-    revoke_by: Option<Moment>,
-    /// By when it is to be given back, on the clock below: the coordinator counts so, too.
-    revoke_end: Option<Duration>,
-    /// The leave of an earlier id, or of this one.
-    parting: Option<Heartbeat>,
-    interval: Duration,
-    /// A heartbeat waits no longer than this for its answer: half of a session.
-    patience: Duration,
-    next: Moment,
+    /// Whether a heartbeat with the current `id` may have reached the coordinator.
+    has_sent_id: bool,
+    state: State,
+    sequence: u64,
+    last_incarnation: Option<Incarnation>,
+    in_flight: Option<InFlightHeartbeat>,
+    /// Number of consecutive heartbeats resent for lack of a response.
+    retries: u32,
+    /// The partitions that the consumer owns as of its last poll.
+    owned: PartitionSet,
+    /// The assignment from the latest response.
+    offered: PartitionSet,
+    /// Caches `owned != offered`.
+    has_pending_changes: bool,
+    /// Lost partitions not yet reported to the consumer.
+    lost: PartitionSet,
+    /// A deadline for the next heartbeat, requested while another was in flight.
+    expedited_deadline: Option<MonotonicTime>,
+    /// Reading must stop at this time unless a response renews the lease.
+    lease_expiry: Option<MonotonicTime>,
+    /// Reading must stop at this time while a revocation is pending.
+    revocation_lease_expiry: Option<MonotonicTime>,
+    /// The revocation deadline on `clock`, which matches how the coordinator measures it.
+    revocation_deadline: Option<Duration>,
+    /// An unsent leave request, for the current or a previous member id.
+    pending_leave: Option<HeartbeatRequest>,
+    heartbeat_interval: Duration,
+    /// Cap on the time to wait for a response: half the session timeout.
+    max_response_wait: Duration,
+    next_heartbeat: MonotonicTime,
     clock: SteppedClock,
-    /// When the consumer polled last, on that clock.
-    polled: Duration,
+    /// Time of the last poll, on `clock`.
+    last_poll: Duration,
 }
 
 #[derive(Clone, Debug)]
-enum Standing {
+enum State {
     Joining,
     Joined(Epoch),
-    /// The consumer does not poll.
-    Out,
+    /// The member left because the consumer exceeded `max_poll_interval`.
+    Stale,
     Failed(Error),
     Closed,
 }
 
-/// A heartbeat that is on its way.
 #[derive(Clone, Debug)]
-struct Awaited {
-    number: u64,
-    sent: Moment,
-    reported: Partitions,
+struct InFlightHeartbeat {
+    sequence: u64,
+    sent_at: MonotonicTime,
+    reported: PartitionSet,
 }
 
-impl Member {
-    /// A member that joins at once. Make it with the consumer's first poll: its time between polls begins here.
-    pub(crate) fn new(now: Moment, mut settings: MemberSettings, mut random: Random) -> Self {
-        settings.details.rebalance_timeout = settings.max_poll_interval;
-        let id = fresh_id(&mut random);
+impl MemberStateMachine {
+    /// Creates a member that joins immediately. Call this on the consumer's first poll, because it starts the poll
+    /// timer.
+    pub(crate) fn new(now: MonotonicTime, mut config: MemberConfig, mut random: Random) -> Self {
+        config.details.rebalance_timeout = config.max_poll_interval;
+        let id = generate_member_id(&mut random);
         Self {
-            settings,
+            config,
             random,
             id,
-            is_known: false,
-            standing: Standing::Joining,
-            number: 0,
-            seen: None,
-            awaited: None,
-            repeats: 0,
-            owned: Partitions::default(),
-            offered: Partitions::default(),
-            is_moved: false,
-            lost: Partitions::default(),
-            hurried: None,
-            lease: None,
-            revoke_by: None,
-            revoke_end: None,
-            parting: None,
-            interval: FIRST_INTERVAL,
-            patience: FIRST_INTERVAL,
-            next: now,
-            clock: SteppedClock::starting(now),
-            polled: Duration::ZERO,
+            has_sent_id: false,
+            state: State::Joining,
+            sequence: 0,
+            last_incarnation: None,
+            in_flight: None,
+            retries: 0,
+            owned: PartitionSet::default(),
+            offered: PartitionSet::default(),
+            has_pending_changes: false,
+            lost: PartitionSet::default(),
+            expedited_deadline: None,
+            lease_expiry: None,
+            revocation_lease_expiry: None,
+            revocation_deadline: None,
+            pending_leave: None,
+            heartbeat_interval: INITIAL_HEARTBEAT_INTERVAL,
+            max_response_wait: INITIAL_HEARTBEAT_INTERVAL,
+            next_heartbeat: now,
+            clock: SteppedClock::new(now),
+            last_poll: Duration::ZERO,
         }
     }
 
-    /// The heartbeat that is to be sent now, if one is. There may be another one at once: ask until there is none.
-    pub(crate) fn heartbeat(&mut self, now: Moment) -> Option<Heartbeat> {
-        self.observe(now);
-        if let Some(parting) = self.parting.take() {
-            return Some(parting);
+    /// Returns the next heartbeat to send, if one is due. Call repeatedly until it returns `None`.
+    pub(crate) fn poll_heartbeat(&mut self, now: MonotonicTime) -> Option<HeartbeatRequest> {
+        self.check_timeouts(now);
+        if let Some(leave) = self.pending_leave.take() {
+            return Some(leave);
         }
-        let intent = match self.standing {
-            Standing::Joining => Intent::Join,
-            Standing::Joined(epoch) => Intent::Stay(epoch),
-            Standing::Out | Standing::Failed(_) | Standing::Closed => return None,
+        let intent = match self.state {
+            State::Joining => HeartbeatIntent::Join,
+            State::Joined(epoch) => HeartbeatIntent::KeepAlive(epoch),
+            State::Stale | State::Failed(_) | State::Closed => return None,
         };
-        if self.next_due() > now {
+        if self.heartbeat_deadline() > now {
             return None;
         }
-        self.repeats = if self.awaited.is_some() { self.repeats.saturating_add(1) } else { 0 };
-        let heartbeat = self.say(intent);
+        self.retries = if self.in_flight.is_some() { self.retries.saturating_add(1) } else { 0 };
+        let heartbeat = self.build_request(intent);
         let reported = heartbeat.report.owned.clone();
-        self.awaited = Some(Awaited { number: self.number, sent: now, reported });
-        self.next = now.after(self.interval);
+        self.in_flight = Some(InFlightHeartbeat { sequence: self.sequence, sent_at: now, reported });
+        self.next_heartbeat = now.after(self.heartbeat_interval);
         Some(heartbeat)
     }
 
-    /// What was answered to the heartbeat of that number.
-    pub(crate) fn answered(&mut self, now: Moment, number: u64, answer: Result<Answer>) {
-        let Some(awaited) = self.awaited.take_if(|awaited| awaited.number == number) else { return };
-        match answer {
-            Ok(answer) => self.accept(now, awaited, answer),
-            Err(Error::UnknownMember { .. }) => self.rejoin(now),
-            Err(Error::FencedMember { .. }) => {
-                self.part(Intent::Leave);
+    /// Handles the response to heartbeat `sequence`, ignoring it unless that heartbeat is in flight.
+    pub(crate) fn handle_response(&mut self, now: MonotonicTime, sequence: u64, response: Result<HeartbeatResponse>) {
+        let Some(in_flight) = self.in_flight.take_if(|in_flight| in_flight.sequence == sequence) else { return };
+        match response {
+            Ok(response) => self.apply_response(now, in_flight, response),
+            Err(Error::UnknownMemberId { .. }) => self.rejoin(now),
+            Err(Error::FencedMemberEpoch { .. }) => {
+                self.queue_leave(HeartbeatIntent::Leave);
                 self.rejoin(now);
             }
             Err(
-                error @ (Error::FencedInstance { .. }
-                | Error::GroupFull { .. }
+                error @ (Error::FencedInstanceId { .. }
+                | Error::GroupMaxSizeReached { .. }
                 | Error::InvalidName { .. }
                 | Error::InvalidPattern { .. }
                 | Error::InvalidConfig { .. }),
             ) => {
-                self.part(Intent::Leave);
-                self.lose();
-                self.standing = Standing::Failed(error);
+                self.queue_leave(HeartbeatIntent::Leave);
+                self.mark_partitions_lost();
+                self.state = State::Failed(error);
             }
-            Err(_) => self.next = now.after(RETRY_AFTER),
+            Err(_) => self.next_heartbeat = now.after(RETRY_BACKOFF),
         }
     }
 
-    /// The consumer polls: what it was asked for is given back, and what it was offered is its own. An error is for good,
-    /// and nothing is owned any more; [`Self::subscribe`] begins again.
+    /// Like [`Self::on_poll`], with every owned partition prepared for revocation.
     #[cfg(test)]
-    pub(crate) fn polled(&mut self, now: Moment) -> Result<Changes> {
-        let all = self.owned.clone();
-        self.polled_prepared(now, &all)
+    pub(crate) fn on_poll_all_prepared(&mut self, now: MonotonicTime) -> Result<AssignmentChanges> {
+        let owned = self.owned.clone();
+        self.on_poll(now, &owned)
     }
 
-    /// The same, but of what it was asked for only that is given back which the consumer is prepared to give, since
-    /// [`Self::upcoming`] has told it so: what it was asked for meanwhile is its own until the next poll.
-    pub(crate) fn polled_prepared(&mut self, now: Moment, prepared: &Partitions) -> Result<Changes> {
-        self.observe(now);
-        self.polled = self.clock.elapsed();
+    /// Records a poll and applies pending assignment changes. Only partitions in `prepared`, which comes from
+    /// [`Self::pending_changes`], are revoked. Revocations that arrived since then wait for the next poll.
+    ///
+    /// After an error the member owns nothing. A failed member stays failed until [`Self::subscribe`] is called.
+    pub(crate) fn on_poll(&mut self, now: MonotonicTime, prepared: &PartitionSet) -> Result<AssignmentChanges> {
+        self.check_timeouts(now);
+        self.last_poll = self.clock.elapsed();
         let lost = std::mem::take(&mut self.lost);
-        match &self.standing {
-            Standing::Failed(error) => return Err(error.clone()),
-            Standing::Closed => return Err(Error::Closed),
-            Standing::Out => self.rejoin(now),
-            Standing::Joining | Standing::Joined(_) => {}
+        match &self.state {
+            State::Failed(error) => return Err(error.clone()),
+            State::Closed => return Err(Error::Closed),
+            State::Stale => self.rejoin(now),
+            State::Joining | State::Joined(_) => {}
         }
-        let Changes { revoked, assigned, .. } = self.changes(now);
-        let revoked = revoked.shared_with(prepared);
+        let AssignmentChanges { revoked, assigned, .. } = self.assignment_diff(now);
+        let revoked = revoked.intersection(prepared);
         if !revoked.is_empty() {
-            self.next = now;
-            self.awaited = None;
+            self.next_heartbeat = now;
+            self.in_flight = None;
         }
         if !(revoked.is_empty() && assigned.is_empty()) {
-            self.owned = self.owned.without(&revoked).joined_with(&assigned);
-            self.is_moved = self.owned != self.offered;
+            self.owned = self.owned.difference(&revoked).union(&assigned);
+            self.has_pending_changes = self.owned != self.offered;
         }
-        Ok(Changes { lost, revoked, assigned })
+        Ok(AssignmentChanges { lost, revoked, assigned })
     }
 
-    /// What the next poll will change, if nothing else happens.
-    pub(crate) fn upcoming(&self, now: Moment) -> Changes {
-        Changes { lost: self.lost.clone(), ..self.changes(now) }
+    /// Returns the changes that a poll at `now` would make.
+    pub(crate) fn pending_changes(&self, now: MonotonicTime) -> AssignmentChanges {
+        AssignmentChanges { lost: self.lost.clone(), ..self.assignment_diff(now) }
     }
 
-    /// What the consumer may read now: what it owned at its last poll, or nothing where that may be another's by now, and
-    /// before it has been told what it has lost.
-    pub(crate) fn readable(&self, now: Moment) -> Option<&Partitions> {
-        (self.is_certain(now) && self.lost.is_empty()).then_some(&self.owned)
+    /// Returns the partitions owned as of the last poll, or `None` if they may have been reassigned or a loss has not
+    /// been reported to the consumer yet.
+    pub(crate) fn readable(&self, now: MonotonicTime) -> Option<&PartitionSet> {
+        (self.has_valid_lease(now) && self.lost.is_empty()).then_some(&self.owned)
     }
 
-    /// Who commits; `None` where it is no member now, or has not been told what it has lost: it would commit that as the
-    /// member that it is since.
-    pub(crate) fn claim(&self) -> Option<Claim> {
-        let Standing::Joined(epoch) = self.standing else { return None };
+    /// Returns the identity to commit offsets with, or `None` if the member has not joined.
+    ///
+    /// Also returns `None` while a loss is unreported, because the consumer would otherwise commit lost partitions
+    /// under its new member id.
+    pub(crate) fn identity(&self) -> Option<MemberIdentity> {
+        let State::Joined(epoch) = self.state else { return None };
         if !self.lost.is_empty() {
             return None;
         }
-        Some(Claim { member: self.id.clone(), instance: self.settings.details.instance.clone(), epoch })
+        Some(MemberIdentity { member_id: self.id.clone(), instance_id: self.config.details.instance_id.clone(), epoch })
     }
 
-    /// Why it is no member for good.
-    pub(crate) fn failure(&self) -> Option<&Error> {
-        if let Standing::Failed(error) = &self.standing { Some(error) } else { None }
+    /// Returns the fatal error that ended the membership, if any.
+    pub(crate) fn fatal_error(&self) -> Option<&Error> {
+        if let State::Failed(error) = &self.state { Some(error) } else { None }
     }
 
-    /// There may be something to hear: it reports by then.
-    pub(crate) fn hurry(&mut self, by: Moment) {
-        match &self.awaited {
-            None => self.next = self.next.min(by),
-            Some(_) => self.hurried = Some(by),
+    /// Requests a heartbeat by `deadline`, because the assignment may have changed.
+    pub(crate) fn expedite_heartbeat(&mut self, deadline: MonotonicTime) {
+        match &self.in_flight {
+            None => self.next_heartbeat = self.next_heartbeat.min(deadline),
+            Some(_) => self.expedited_deadline = Some(deadline),
         }
     }
 
-    /// Wants other topics from now on.
-    pub(crate) fn subscribe(&mut self, now: Moment, subscription: Subscription) {
-        self.settings.details.subscription = subscription;
-        self.next = now;
-        self.awaited = None;
-        if let Standing::Failed(_) = self.standing {
+    /// Replaces the subscription and schedules an immediate heartbeat. A failed member rejoins.
+    pub(crate) fn subscribe(&mut self, now: MonotonicTime, subscription: Subscription) {
+        self.config.details.subscription = subscription;
+        self.next_heartbeat = now;
+        self.in_flight = None;
+        if let State::Failed(_) = self.state {
             self.rejoin(now);
         }
     }
 
-    /// The consumer closes, and owns nothing any more: the heartbeat that says so, where anybody may have heard of it. It
-    /// is not answered, and need not arrive.
-    pub(crate) fn close(&mut self) -> Option<Heartbeat> {
-        if matches!(self.standing, Standing::Joining | Standing::Joined(_)) {
-            self.part(Intent::LeaveForNow);
+    /// Drops all partitions and returns a leave request if the coordinator may know this member. The request is
+    /// best-effort and needs no response.
+    pub(crate) fn close(&mut self) -> Option<HeartbeatRequest> {
+        if matches!(self.state, State::Joining | State::Joined(_)) {
+            self.queue_leave(HeartbeatIntent::LeaveTemporarily);
         }
-        self.lose();
-        self.standing = Standing::Closed;
-        self.parting.take()
+        self.mark_partitions_lost();
+        self.state = State::Closed;
+        self.pending_leave.take()
     }
 
-    /// When [`Self::heartbeat`] is to be called next; `None` where only a poll changes anything.
-    pub(crate) fn deadline(&self) -> Option<Moment> {
-        match self.standing {
-            _ if self.parting.is_some() => Some(Moment::default()),
-            Standing::Joining | Standing::Joined(_) => Some(self.next_due().min(self.clock.next())),
-            Standing::Out | Standing::Failed(_) | Standing::Closed => None,
+    /// Returns when to call [`Self::poll_heartbeat`] next, or `None` if only the consumer can make progress.
+    pub(crate) fn deadline(&self) -> Option<MonotonicTime> {
+        match self.state {
+            _ if self.pending_leave.is_some() => Some(MonotonicTime::default()),
+            State::Joining | State::Joined(_) => Some(self.heartbeat_deadline().min(self.clock.next_step())),
+            State::Stale | State::Failed(_) | State::Closed => None,
         }
     }
 
-    /// Time has passed.
-    fn observe(&mut self, now: Moment) {
+    /// Advances the clock and enforces the poll and revocation timeouts.
+    fn check_timeouts(&mut self, now: MonotonicTime) {
         self.clock.step(now);
-        if !matches!(self.standing, Standing::Joining | Standing::Joined(_)) {
+        if !matches!(self.state, State::Joining | State::Joined(_)) {
             return;
         }
-        if self.clock.elapsed().saturating_sub(self.polled) > self.settings.max_poll_interval {
-            self.part(Intent::LeaveForNow);
-            self.lose();
-            self.standing = Standing::Out;
-        } else if self.revoke_end.is_some_and(|end| end <= self.clock.elapsed()) && !self.owned.is_within(&self.offered)
+        if self.clock.elapsed().saturating_sub(self.last_poll) > self.config.max_poll_interval {
+            self.queue_leave(HeartbeatIntent::LeaveTemporarily);
+            self.mark_partitions_lost();
+            self.state = State::Stale;
+        } else if self.revocation_deadline.is_some_and(|deadline| deadline <= self.clock.elapsed())
+            && !self.owned.is_subset(&self.offered)
         {
-            self.part(Intent::Leave);
+            self.queue_leave(HeartbeatIntent::Leave);
             self.rejoin(now);
         }
     }
 
-    fn next_due(&self) -> Moment {
-        match &self.awaited {
-            Some(awaited) => {
-                let longer = self.interval.saturating_mul(1 << self.repeats.min(REPEATS_MAX));
-                awaited.sent.after(longer.min(self.patience).max(self.interval))
+    fn heartbeat_deadline(&self) -> MonotonicTime {
+        match &self.in_flight {
+            Some(in_flight) => {
+                let backoff = self.heartbeat_interval.saturating_mul(1 << self.retries.min(MAX_BACKOFF_EXPONENT));
+                in_flight.sent_at.after(backoff.min(self.max_response_wait).max(self.heartbeat_interval))
             }
-            None => self.next,
+            None => self.next_heartbeat,
         }
     }
 
-    fn say(&mut self, intent: Intent) -> Heartbeat {
-        self.number += 1;
-        self.is_known = true;
+    fn build_request(&mut self, intent: HeartbeatIntent) -> HeartbeatRequest {
+        self.sequence += 1;
+        self.has_sent_id = true;
         let owned = match intent {
-            Intent::Join | Intent::Stay(_) => self.owned.joined_with(&self.offered),
-            Intent::Leave | Intent::LeaveForNow => Partitions::default(),
+            HeartbeatIntent::Join | HeartbeatIntent::KeepAlive(_) => self.owned.union(&self.offered),
+            HeartbeatIntent::Leave | HeartbeatIntent::LeaveTemporarily => PartitionSet::default(),
         };
-        Heartbeat {
-            group: self.settings.group.clone(),
-            member: self.id.clone(),
+        HeartbeatRequest {
+            group: self.config.group.clone(),
+            member_id: self.id.clone(),
             intent,
-            details: self.settings.details.clone(),
-            report: Report { number: self.number, seen: self.seen, owned },
+            details: self.config.details.clone(),
+            report: MemberReport { sequence: self.sequence, last_incarnation: self.last_incarnation, owned },
         }
     }
 
-    fn accept(&mut self, now: Moment, awaited: Awaited, answer: Answer) {
-        let Awaited { sent, reported, .. } = awaited;
-        self.standing = Standing::Joined(answer.epoch);
-        self.seen = Some(answer.incarnation);
-        self.interval = answer.heartbeat_interval;
-        self.patience = answer.session_timeout / 2;
-        self.lease = Some(sent.after(answer.session_timeout));
+    fn apply_response(&mut self, now: MonotonicTime, in_flight: InFlightHeartbeat, response: HeartbeatResponse) {
+        let InFlightHeartbeat { sent_at, reported, .. } = in_flight;
+        self.state = State::Joined(response.epoch);
+        self.last_incarnation = Some(response.incarnation);
+        self.heartbeat_interval = response.heartbeat_interval;
+        self.max_response_wait = response.session_timeout / 2;
+        self.lease_expiry = Some(sent_at.after(response.session_timeout));
         self.clock.step(now);
-        self.revoke_by = answer.revoke_within.map(|left| sent.after(left));
-        self.revoke_end = answer.revoke_within.map(|left| self.clock.elapsed() + left);
-        self.offered = answer.assignment.unwrap_or_else(|| reported.clone());
-        self.is_moved = self.owned != self.offered;
-        let hurried = self.hurried.take();
-        self.next = hurried.map_or(sent.after(self.interval), |by| by.min(sent.after(self.interval)));
-        // What was offered, was never taken, and is asked back need not wait for a poll.
-        if !reported.is_within(&self.owned.joined_with(&self.offered)) {
-            self.next = now;
+        self.revocation_lease_expiry = response.revocation_timeout.map(|remaining| sent_at.after(remaining));
+        self.revocation_deadline = response.revocation_timeout.map(|remaining| self.clock.elapsed() + remaining);
+        self.offered = response.assignment.unwrap_or_else(|| reported.clone());
+        self.has_pending_changes = self.owned != self.offered;
+        let expedited = self.expedited_deadline.take();
+        self.next_heartbeat = expedited.map_or(sent_at.after(self.heartbeat_interval), |deadline| {
+            deadline.min(sent_at.after(self.heartbeat_interval))
+        });
+        // Partitions that were offered but never acquired can be released without a poll.
+        if !reported.is_subset(&self.owned.union(&self.offered)) {
+            self.next_heartbeat = now;
         }
     }
 
-    fn changes(&self, now: Moment) -> Changes {
-        if !self.is_moved || !self.is_certain(now) {
-            return Changes::default();
+    fn assignment_diff(&self, now: MonotonicTime) -> AssignmentChanges {
+        if !self.has_pending_changes || !self.has_valid_lease(now) {
+            return AssignmentChanges::default();
         }
-        let revoked = self.owned.without(&self.offered);
-        let assigned = self.offered.without(&self.owned);
-        Changes { lost: Partitions::default(), revoked, assigned }
+        let revoked = self.owned.difference(&self.offered);
+        let assigned = self.offered.difference(&self.owned);
+        AssignmentChanges { lost: PartitionSet::default(), revoked, assigned }
     }
 
-    /// Whether the coordinator cannot have given away what is owned.
-    fn is_certain(&self, now: Moment) -> bool {
-        let is_joined = matches!(self.standing, Standing::Joined(_));
-        is_joined && self.lease.is_some_and(|end| now < end) && self.revoke_by.is_none_or(|end| now < end)
+    /// Returns `true` if the coordinator cannot have reassigned the owned partitions.
+    fn has_valid_lease(&self, now: MonotonicTime) -> bool {
+        let is_joined = matches!(self.state, State::Joined(_));
+        is_joined
+            && self.lease_expiry.is_some_and(|deadline| now < deadline)
+            && self.revocation_lease_expiry.is_none_or(|deadline| now < deadline)
     }
 
-    /// Tells the coordinator to forget this id.
-    fn part(&mut self, intent: Intent) {
-        if self.is_known {
-            self.parting = Some(self.say(intent));
+    /// Queues a leave request if the coordinator may know the current id.
+    fn queue_leave(&mut self, intent: HeartbeatIntent) {
+        if self.has_sent_id {
+            self.pending_leave = Some(self.build_request(intent));
         }
     }
 
-    /// Nothing is owned any more.
-    fn lose(&mut self) {
+    fn mark_partitions_lost(&mut self) {
         let owned = std::mem::take(&mut self.owned);
-        self.lost = self.lost.joined_with(&owned);
-        self.offered = Partitions::default();
-        self.is_moved = false;
-        self.lease = None;
-        self.revoke_by = None;
-        self.revoke_end = None;
-        self.awaited = None;
-        self.seen = None;
+        self.lost = self.lost.union(&owned);
+        self.offered = PartitionSet::default();
+        self.has_pending_changes = false;
+        self.lease_expiry = None;
+        self.revocation_lease_expiry = None;
+        self.revocation_deadline = None;
+        self.in_flight = None;
+        self.last_incarnation = None;
     }
 
-    /// Begins again, as another member.
-    fn rejoin(&mut self, now: Moment) {
-        self.lose();
-        self.id = fresh_id(&mut self.random);
-        self.is_known = false;
-        self.standing = Standing::Joining;
-        self.next = now;
+    /// Starts over with a new member id.
+    fn rejoin(&mut self, now: MonotonicTime) {
+        self.mark_partitions_lost();
+        self.id = generate_member_id(&mut self.random);
+        self.has_sent_id = false;
+        self.state = State::Joining;
+        self.next_heartbeat = now;
     }
 }
 
-/// As Kafka makes them: a uuid in base64url.
-fn fresh_id(random: &mut Random) -> String {
+/// Generates a member id in Kafka's format, a base64url-encoded UUID.
+fn generate_member_id(random: &mut Random) -> String {
     TopicId(random.uuid()).to_string()
 }

@@ -1,259 +1,269 @@
-//! Groups: who reads which partition of a topic, and how far a group has come.
+//! Consumer groups: membership, partition assignment and committed offsets.
+//!
+//! [`GroupCoordinatorShard`] is a [`StateMachine`] over one partition of `__consumer_offsets`, and manages all groups
+//! that hash to that partition. [`MemberStateMachine`] is the client side. They use the protocol of KIP-848: the
+//! coordinator computes a target assignment and reconciles each member to it independently.
+//!
+//! # Epochs
+//!
+//! The group epoch increases when the members, subscriptions or subscribed topics change. A target assignment is
+//! computed for one group epoch. A member's epoch is that of the target it has been reconciled to.
 //!
 //! ```text
-//!             Heartbeat: epoch, what is owned, subscription          records of Kafka's, one partition's
-//!  member.rs ────────────────────────────────────────────► Coordinator ───────────────────────────────► state
-//!  (driven by the consumer's polls and the node's thread)      │  ▲   Commit, Fetch, Reset, Delete, Describe, List
-//!     ▲                                                        │  └── Topics, Settings (soft), Tick, Expire (actions)
-//!     └─────────────── epoch, assignment, lease ───────────────┘
+//!  Stable ── nothing to revoke, all partitions free ──► Stable, at the target epoch
+//!  Stable ── partitions to revoke ──► Unrevoked ── no longer owned ──► continues as from Stable
+//!  Stable ── partitions held by others ──► Unreleased, at the target epoch ── freed ──► Stable
 //! ```
 //!
-//! The coordinator is a [`Machine`] over one partition of `__consumer_offsets`, of all groups that hash to it
-//! ([`partition_of`](crate::machine::home::partition_of)). The protocol is Kafka's of KIP-848: the server assigns, and
-//! members are led to the assignment one by one.
+//! # Exclusive ownership
 //!
-//! **Epochs.** The group's epoch rises with each change of members, subscriptions or topics; the target, which partition
-//! is to be whose, is computed for an epoch (`assign`); a member's epoch is that of the target which it has been led to.
+//! A partition is assigned only if no member has it assigned or pending revocation. It is released when a heartbeat
+//! stops reporting it, or when its member leaves or exceeds the session or rebalance timeout.
 //!
-//! ```text
-//!              the target takes nothing away, all is free
-//!   ┌────────┐ ────────────────────────────────────────────► epoch of the target, Stable
-//!   │ Stable │ ── something is to be given back ──► Unrevoked ── not reported as owned ──► (again from here)
-//!   └────────┘ ── something is another's still ───► epoch of the target, Unreleased ── is free ──► Stable
-//! ```
+//! The network can delay, duplicate and reorder heartbeats, and the coordinator can be reloaded. A heartbeat therefore
+//! releases partitions only if its sequence number is the highest so far and it follows a response from the
+//! coordinator's current `Incarnation`.
 //!
-//! **Nobody's before it is anybody's.** A partition is given out only when it is in nobody's current assignment, that to
-//! be given back included. It leaves one by a heartbeat that does not report it any more (a poll of the consumer, or its
-//! close: see `member`), or with its member: who leaves, is silent for its session, or does not give back in time.
-//! A heartbeat gives back only where it is not late: its number is above the last one's, and it was made behind an answer
-//! of this very machine ([`Incarnation`]). For a network may delay, repeat and reorder, and a machine may be made anew.
+//! # Leases
 //!
-//! **Leases.** What a member owns it may read until its session, counted from when its last answered heartbeat was *sent*,
-//! is over; the coordinator counts from when that heartbeat *came*. So whoever is removed has ceased to read by then.
-//! A member that was cut off reads on when a heartbeat is answered: nothing was given away until it is told so.
+//! A member may read for one session timeout from when its last answered heartbeat was *sent*. The coordinator measures
+//! the session from when that heartbeat *arrived*, so a member has always stopped reading by the time it is removed. A
+//! disconnected member resumes reading after a successful heartbeat, which shows that its partitions were not
+//! reassigned.
 //!
-//! **Time.** Sessions and the time for giving back run on a clock of the machine's own, on which the time between two
-//! steps counts for a second at most: a suspended process finds its groups alive. Nothing expires but by [`Command::Tick`];
-//! commands that have arrived are to be decided before it.
+//! # Time
 //!
-//! **Static members** (with an instance id) keep their partitions over a restart: [`Intent::LeaveForNow`] keeps the seat
-//! for a session, and whoever joins with the instance id takes it over. Whoever joins while the one before is in the group
-//! takes its place in the target; the one before is fenced from then on, and its partitions follow when it has left, as it
-//! does when it is told, or its session is over.
+//! Session and rebalance timeouts use a clock that advances by at most one second per step, so groups survive the
+//! suspension of the process. Members expire only on [`Command::Tick`], which must be handled after all commands that
+//! have already arrived.
 //!
-//! **Positions** are committed with the member's epoch, which must be the current one; by nobody where the group has no
-//! members. Those of a transaction wait for [`Machine::end_transaction`]. They expire, but never of a topic that is
-//! subscribed to, nor in a group that is being led to another target or has an open transaction.
+//! # Static membership
 //!
-//! Records of the classic protocol (key 2) are kept in the log and passed over, as those of unknown kinds are: such a
-//! group has its positions here, and no members.
+//! Members with an instance id keep their partitions across a restart. [`HeartbeatIntent::LeaveTemporarily`] reserves
+//! the assignment for one session timeout, and the next member to join with that instance id takes it over. If the
+//! previous member is still active, it is fenced and the new member takes over its target assignment. The partitions
+//! move once the fenced member leaves or its session expires.
 //!
-//! Invariants: a partition is in one current assignment of a group at most; epochs do not fall; what is refused changes
-//! nothing; what is replayed follows from the latest record of each key.
+//! # Offsets
+//!
+//! A commit must carry the member's current epoch. Non-members can commit only while the group is empty. Transactional
+//! commits stay pending until [`StateMachine::end_transaction`]. Offsets never expire for a subscribed topic, during a
+//! rebalance, or while the group has pending transactional offsets.
+//!
+//! Classic group records (key type 2) and unknown records are skipped and stay in the log. A classic group therefore
+//! has offsets but no members.
+//!
+//! # Invariants
+//!
+//! - Within a group, a partition is in at most one current assignment.
+//! - Epochs never decrease.
+//! - A rejected command changes nothing.
+//! - The replayed state depends only on the latest record of each key.
 
 mod assign;
 mod codec;
 mod commits;
+mod consumer_group;
 mod decide;
 mod expire;
 mod heartbeat;
 mod member;
 mod offsets;
-mod partitions;
+mod partition_set;
 mod protocol;
 mod reconcile;
-mod roster;
 mod state;
-mod stepped;
+mod stepped_clock;
 mod sweep;
 mod topics;
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::clock::{Moment, Now};
+use crate::clock::{ClockReading, MonotonicTime};
 use crate::config::GroupConfig;
 use crate::error::Result;
-use crate::machine::{Applied, Decision, KeyValue, Machine, ProducerIdentity, Recorded};
-use crate::record::control::Outcome;
+use crate::machine::{CoordinatorRecord, CoordinatorShard, Decision, EventContext, ProducerIdentity, StateMachine};
+use crate::record::control::TransactionResult;
 use crate::types::{Offset, TopicPartition};
 
-pub(crate) use decide::check_group;
-pub(crate) use heartbeat::{check_details, check_time};
-pub(crate) use member::{Changes, MAX_POLL_INTERVAL, Member, MemberSettings};
-pub(crate) use offsets::{Committed, Position};
-pub(crate) use partitions::Partitions;
+pub(crate) use decide::check_group_id;
+pub(crate) use heartbeat::{check_details, check_timeout};
+pub(crate) use member::{AssignmentChanges, DEFAULT_MAX_POLL_INTERVAL, MemberConfig, MemberStateMachine};
+pub(crate) use offsets::{OffsetAndMetadata, OffsetCommit};
+pub(crate) use partition_set::PartitionSet;
 #[cfg(feature = "testkit")]
 pub(crate) use protocol::Incarnation;
+pub use protocol::{Assignor, GroupState, TransactionOffsets};
 pub(crate) use protocol::{
-    Answer, Claim, Confirmation, Description, Details, Epoch, Heartbeat, Intent, Listing, MemberDescription, Report,
-    Subscription,
+    Epoch, GroupSnapshot, GroupSummary, HeartbeatIntent, HeartbeatRequest, HeartbeatResponse, MemberDescription,
+    MemberDetails, MemberIdentity, MemberReport, Subscription, TxnOffsetsStatus,
 };
-pub use protocol::{Assignor, GroupState, Progress};
-pub(crate) use reconcile::{Current, Phase};
-pub(crate) use state::Coordinator;
-pub(crate) use topics::{Topic, Topics};
+pub(crate) use reconcile::{CurrentAssignment, ReconciliationPhase};
+pub(crate) use state::GroupCoordinatorShard;
+pub(crate) use topics::{AssignableTopic, TopicsSnapshot};
 
-/// The topic whose partitions the coordinators keep their records in.
+/// The internal topic that stores group metadata and committed offsets.
 pub(crate) const OFFSETS_TOPIC: &str = "__consumer_offsets";
 
-/// How many partitions it is made with, as in Kafka (`offsets.topic.num.partitions`).
+/// Partition count of a new offsets topic (Kafka's `offsets.topic.num.partitions`).
 pub(crate) const OFFSETS_PARTITIONS: u32 = 50;
 
-/// The longest metadata of a position, as in Kafka (`offset.metadata.max.bytes`).
-pub(crate) const METADATA_BYTES_MAX: usize = 4096;
+/// Maximum size of a committed offset's metadata (Kafka's `offset.metadata.max.bytes`).
+pub(crate) const MAX_OFFSET_METADATA_BYTES: usize = 4096;
 
-/// How often positions that have expired are looked for, as in Kafka (`offsets.retention.check.interval.ms`).
-const EXPIRY_INTERVAL: Duration = Duration::from_secs(600);
+/// Interval between checks for expired offsets (Kafka's `offsets.retention.check.interval.ms`).
+const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(600);
 
-/// So many records at most are written by one [`Command::Tick`], [`Command::Topics`] or [`Command::Expire`]; what is left
-/// is done by the next one, which is due at once.
-const RECORDS_MAX: usize = 1000;
+/// Limits the records written by one [`Command::Tick`], [`Command::UpdateTopics`] or [`Command::Expire`]. Any remaining
+/// work is rescheduled immediately.
+const MAX_RECORDS_PER_COMMAND: usize = 1000;
 
-/// What is asked of a coordinator.
+/// A request to the group coordinator.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Command {
-    /// A member reports. Answered by [`Reply::Answer`], or [`Reply::Left`].
-    Heartbeat(Box<Heartbeat>),
-    /// Positions are stored.
-    Commit {
+    /// Handles a member's heartbeat. Returns [`Reply::Heartbeat`] or [`Reply::Left`].
+    Heartbeat(Box<HeartbeatRequest>),
+    /// Commits offsets.
+    CommitOffsets {
         group: String,
-        /// Who commits; `None` where it is no member, which is for groups that have none.
-        member: Option<Claim>,
-        positions: Vec<(TopicPartition, Position)>,
-        /// In whose transaction: it counts when that is committed.
+        /// The committing member. `None` is accepted only if the group is empty.
+        member: Option<MemberIdentity>,
+        offsets: Vec<(TopicPartition, OffsetAndMetadata)>,
+        /// If set, the offsets take effect when this producer's transaction commits.
         producer: Option<ProducerIdentity>,
     },
-    /// What was committed is asked for. Answered by [`Reply::Fetched`]: the partitions that have a position.
-    Fetch {
+    /// Fetches committed offsets. Returns [`Reply::Offsets`], omitting partitions that have none.
+    FetchOffsets {
         group: String,
-        /// `None`: all that there are.
+        /// `None` selects all partitions.
         partitions: Option<Vec<TopicPartition>>,
-        /// Refuses where a transaction is open that may change one of them.
+        /// Whether to fail if a selected partition has a pending transactional offset.
         require_stable: bool,
     },
-    /// Positions are set, in a group without members.
-    ResetOffsets { group: String, positions: Vec<(TopicPartition, Position)> },
-    /// Positions are forgotten, of topics that no member subscribes to.
+    /// Overwrites offsets of an empty group.
+    ResetOffsets { group: String, offsets: Vec<(TopicPartition, OffsetAndMetadata)> },
+    /// Deletes offsets of topics that no member subscribes to.
     DeleteOffsets { group: String, partitions: Vec<TopicPartition> },
-    /// A group is forgotten with its positions; it has no members.
+    /// Deletes an empty group and its offsets.
     DeleteGroup { group: String },
-    /// What is known of a group. Answered by [`Reply::Described`].
+    /// Describes a group. Returns [`Reply::Description`].
     Describe { group: String },
-    /// All groups. Answered by [`Reply::Listed`].
+    /// Lists all groups. Returns [`Reply::Groups`].
     List,
-    /// The topics that there are, all of them: soft, and given behind each load and whenever they change. No heartbeat is
-    /// taken before the first. A topic that is gone, or is another of the same name, takes its positions with it; groups
-    /// whose subscriptions lead to other partitions get another epoch.
-    Topics(Arc<Topics>),
-    /// The positions in a topic that is not there are forgotten.
-    ForgetTopic { topic: String },
-    /// What holds for all groups: soft, and given behind each load. The session must be the same wherever the partition
-    /// may be led.
-    Settings(GroupConfig),
-    /// Time has passed: whoever is silent for too long is removed, and who does not give back.
+    /// Replaces the topic metadata. It is not persisted, so it must be sent after every load and every change. Members
+    /// cannot join or renew their sessions until it has been sent.
+    ///
+    /// Deletes the offsets of deleted and recreated topics, and bumps the epoch of each group whose subscribed
+    /// partitions changed.
+    UpdateTopics(Arc<TopicsSnapshot>),
+    /// Deletes every group's offsets for a topic that no longer exists.
+    DeleteTopicOffsets { topic: String },
+    /// Sets the configuration of all groups. It is not persisted, so it must be sent after every load. The session
+    /// timeout must be the same on every node that can lead the partition.
+    Configure(GroupConfig),
+    /// Removes members that exceeded their session or rebalance timeout.
     Tick,
-    /// Positions that have expired are forgotten, and groups that have neither members nor positions.
+    /// Deletes expired offsets, and groups that have neither members nor offsets.
     Expire,
 }
 
-/// What the asker is told.
+/// The response to a successful [`Command`].
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Reply {
-    /// Where a member stands.
-    Answer(Answer),
-    /// The member is out.
+    /// The member's epoch, assignment and lease.
+    Heartbeat(HeartbeatResponse),
+    /// The member has left the group.
     Left,
-    /// What was committed, by partition.
-    Fetched(Vec<(TopicPartition, Committed)>),
-    /// What is known of a group.
-    Described(Box<Description>),
-    /// All groups, by name.
-    Listed(Vec<Listing>),
-    /// It is as was asked for.
+    /// Committed offsets by partition.
+    Offsets(Vec<(TopicPartition, OffsetCommit)>),
+    /// The state of one group.
+    Description(Box<GroupSnapshot>),
+    /// All groups, sorted by id.
+    Groups(Vec<GroupSummary>),
+    /// The command has no result to return.
     Done,
 }
 
-/// What happened: one record each. `None` is that the key is forgotten.
+/// A state change, stored as one record. A `None` value is a tombstone.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Event {
-    /// A position of a group (keys 0 and 1).
-    Committed { group: String, partition: TopicPartition, committed: Option<Committed> },
-    /// The epoch of a group (key 3).
-    Group { group: String, epoch: Option<Epoch> },
-    /// Who a member is and what it wants (key 5).
-    Member { group: String, member: String, details: Option<Arc<Details>> },
-    /// For which epoch of the group the target is (key 6).
+    /// A committed offset (key types 0 and 1).
+    OffsetCommit { group: String, partition: TopicPartition, committed: Option<OffsetCommit> },
+    /// The group epoch (key type 3).
+    GroupEpoch { group: String, epoch: Option<Epoch> },
+    /// A member's details and subscription (key type 5).
+    MemberMetadata { group: String, member_id: String, details: Option<Arc<MemberDetails>> },
+    /// The group epoch that the target assignment was computed for (key type 6).
     TargetEpoch { group: String, epoch: Option<Epoch> },
-    /// What a member is to have (key 7).
-    Target { group: String, member: String, partitions: Option<Partitions> },
-    /// What a member has (key 8).
-    Current { group: String, member: String, current: Option<Current> },
-    /// What else Kafka may have written of the group is forgotten: its record of the classic protocol (key 2), of the
-    /// topics that it subscribes to (key 4). Neither is written or minded here.
-    Leftover { group: String, of: Leftover },
+    /// A member's target assignment (key type 7).
+    TargetAssignment { group: String, member_id: String, partitions: Option<PartitionSet> },
+    /// A member's current assignment (key type 8).
+    CurrentAssignment { group: String, member_id: String, current: Option<CurrentAssignment> },
+    /// A tombstone for a record that Kafka may have written (key types 2 and 4).
+    UnusedRecordTombstone { group: String, record_type: UnusedRecord },
 }
 
-/// A record of Kafka's that is forgotten with its group, and has no other meaning here.
+/// A Kafka record type that this coordinator ignores, but deletes together with its group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Leftover {
-    Classic,
-    Topics,
+pub(crate) enum UnusedRecord {
+    ClassicGroup,
+    PartitionMetadata,
 }
 
-/// Work for a node.
+/// A command that the coordinator asks the node to submit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Action {
-    /// [`Command::Tick`], once what has arrived is decided.
+    /// Submit [`Command::Tick`], after all commands that have already arrived.
     Tick,
-    /// [`Command::Expire`].
+    /// Submit [`Command::Expire`].
     Expire,
 }
 
-impl Machine for Coordinator {
+impl StateMachine for GroupCoordinatorShard {
     type Command = Command;
     type Event = Event;
     type Reply = Result<Reply>;
     type Action = Action;
 
-    fn decide(&mut self, now: Now, command: Command) -> Decision<Event, Result<Reply>> {
-        self.soft.clock.step(now.monotonic);
+    fn decide(&mut self, now: ClockReading, command: Command) -> Decision<Event, Result<Reply>> {
+        self.transient.clock.step(now.monotonic);
         let producer = match &command {
-            Command::Commit { producer, .. } => *producer,
+            Command::CommitOffsets { producer, .. } => *producer,
             _ => None,
         };
         match decide::decide(self, now, command) {
             Ok((events, reply)) => Decision { events, producer, reply: Ok(reply) },
-            Err(refusal) => Decision::reply(Err(refusal)),
+            Err(error) => Decision::reply(Err(error)),
         }
     }
 
-    fn apply(&mut self, at: Applied, event: &Event) {
-        self.take(at, event);
+    fn apply(&mut self, context: EventContext, event: &Event) {
+        self.apply_event(context, event);
     }
 
-    fn end_transaction(&mut self, at: Offset, producer: ProducerIdentity, outcome: Outcome) {
-        self.end(at, producer, outcome);
+    fn end_transaction(&mut self, marker_offset: Offset, producer: ProducerIdentity, result: TransactionResult) {
+        self.complete_transaction(marker_offset, producer, result);
     }
 
-    fn loaded(&mut self, now: Now) {
-        self.start(now);
+    fn on_loaded(&mut self, now: ClockReading) {
+        self.start_sessions(now);
     }
 
-    fn actions(&self, now: Now) -> Vec<Action> {
-        self.due(now)
+    fn actions(&self, now: ClockReading) -> Vec<Action> {
+        self.due_actions(now)
     }
 
-    fn deadline(&self) -> Option<Moment> {
-        self.next_due()
+    fn deadline(&self) -> Option<MonotonicTime> {
+        self.next_action_time()
     }
 }
 
-impl Recorded for Coordinator {
-    /// A group that has lost a position reads again from an earlier one.
-    const PASSES_OVER_DAMAGE: bool = true;
+impl CoordinatorShard for GroupCoordinatorShard {
+    /// Losing an offset commit only makes the group resume from an earlier one.
+    const SKIPS_CORRUPT_RECORDS: bool = true;
 
-    fn encode(event: &Event) -> KeyValue {
+    fn encode(event: &Event) -> CoordinatorRecord {
         codec::encode(event)
     }
 
@@ -263,5 +273,5 @@ impl Recorded for Coordinator {
 }
 
 #[cfg(test)]
-#[expect(clippy::unwrap_used, reason = "in a test it is an assertion")]
+#[expect(clippy::unwrap_used, reason = "unwrap is an assertion in tests")]
 mod tests;

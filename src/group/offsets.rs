@@ -1,124 +1,129 @@
-//! How far a group has come: committed positions, and those of open transactions.
+//! A group's committed offsets and pending transactional offsets.
 //!
-//! A position of a transaction waits beside the committed one. When the transaction is committed it counts, unless the
-//! committed one stands behind it in the log; when it is aborted it never was.
+//! A transactional offset takes effect when its transaction commits, unless the committed offset was written later in
+//! the log. It is discarded if the transaction aborts.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::machine::Applied;
-use crate::record::control::Outcome;
+use crate::machine::EventContext;
+use crate::record::control::TransactionResult;
 use crate::types::{LeaderEpoch, Offset, ProducerId, Timestamp, TopicPartition};
 
-/// How far a partition was read.
+/// An offset to commit for one partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Position {
-    /// The next record to read.
+pub(crate) struct OffsetAndMetadata {
+    /// The offset of the next record to read.
     pub(crate) offset: Offset,
-    /// The leader epoch of the record before.
+    /// The leader epoch of the last consumed record.
     pub(crate) leader_epoch: Option<LeaderEpoch>,
-    /// Whatever the consumer notes, at most [`METADATA_BYTES_MAX`](super::METADATA_BYTES_MAX) bytes.
+    /// Application metadata, at most [`MAX_OFFSET_METADATA_BYTES`](super::MAX_OFFSET_METADATA_BYTES) bytes.
     pub(crate) metadata: String,
 }
 
-/// A position that was committed.
+/// A committed offset as stored in the offsets topic.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[expect(clippy::struct_field_names, reason = "it is when it was committed")]
-pub(crate) struct Committed {
-    pub(crate) position: Position,
-    pub(crate) committed: Timestamp,
-    /// When it expires, where an old client has said so. It is written in a form that has no leader epoch.
-    pub(crate) expires: Option<Timestamp>,
+#[expect(clippy::struct_field_names, reason = "field names follow Kafka's OffsetCommitValue")]
+pub(crate) struct OffsetCommit {
+    pub(crate) value: OffsetAndMetadata,
+    pub(crate) commit_timestamp: Timestamp,
+    /// An explicit expiry time set by an old client. The record version that stores it has no leader epoch.
+    pub(crate) expire_timestamp: Option<Timestamp>,
 }
 
-/// A position, and where in the log it stands.
+/// An offset commit and the location of its record in the offsets topic.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Placed {
-    at: Offset,
-    committed: Committed,
+struct OffsetEntry {
+    record_offset: Offset,
+    committed: OffsetCommit,
 }
 
-/// The positions of a group.
+/// The committed and pending offsets of one group.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Offsets {
-    committed: BTreeMap<TopicPartition, Placed>,
-    pending: BTreeMap<ProducerId, BTreeMap<TopicPartition, Placed>>,
+pub(super) struct OffsetStore {
+    committed: BTreeMap<TopicPartition, OffsetEntry>,
+    pending: BTreeMap<ProducerId, BTreeMap<TopicPartition, OffsetEntry>>,
 }
 
-impl Offsets {
+impl OffsetStore {
     pub(super) fn is_empty(&self) -> bool {
         self.committed.is_empty() && self.pending.is_empty()
     }
 
-    pub(super) fn get(&self, partition: &TopicPartition) -> Option<&Committed> {
-        self.committed.get(partition).map(|placed| &placed.committed)
+    pub(super) fn get(&self, partition: &TopicPartition) -> Option<&OffsetCommit> {
+        self.committed.get(partition).map(|entry| &entry.committed)
     }
 
-    pub(super) fn iter(&self) -> impl Iterator<Item = (&TopicPartition, &Committed)> {
-        self.committed.iter().map(|(partition, placed)| (partition, &placed.committed))
+    pub(super) fn iter(&self) -> impl Iterator<Item = (&TopicPartition, &OffsetCommit)> {
+        self.committed.iter().map(|(partition, entry)| (partition, &entry.committed))
     }
 
-    /// Those that have a position, or will have one if a transaction is committed.
+    /// Returns the partitions that have a committed or pending offset.
     pub(super) fn partitions(&self) -> impl Iterator<Item = &TopicPartition> {
         let pending = self.pending.values().flat_map(BTreeMap::keys);
-        let all: BTreeSet<_> = self.committed.keys().chain(pending).collect();
-        all.into_iter()
+        let partitions: BTreeSet<_> = self.committed.keys().chain(pending).collect();
+        partitions.into_iter()
     }
 
-    /// Whether a transaction is open that may change something.
+    /// Returns whether any open transaction has pending offsets.
     pub(super) fn has_pending(&self) -> bool {
         !self.pending.is_empty()
     }
 
-    /// Whether the producer's transaction is open.
-    pub(super) fn has_pending_of(&self, producer: ProducerId) -> bool {
+    pub(super) fn has_pending_from(&self, producer: ProducerId) -> bool {
         self.pending.contains_key(&producer)
     }
 
-    /// Whether a transaction is open that may change this one.
+    /// Returns whether an open transaction has a pending offset for `partition`.
     pub(super) fn is_pending(&self, partition: &TopicPartition) -> bool {
-        self.pending.values().any(|positions| positions.contains_key(partition))
+        self.pending.values().any(|offsets| offsets.contains_key(partition))
     }
 
-    pub(super) fn take(&mut self, at: Applied, partition: &TopicPartition, committed: Option<&Committed>) {
+    pub(super) fn apply(
+        &mut self,
+        context: EventContext,
+        partition: &TopicPartition,
+        committed: Option<&OffsetCommit>,
+    ) {
         let Some(committed) = committed else {
             self.committed.remove(partition);
             return self.drop_pending(partition);
         };
-        let placed = Placed { at: at.offset, committed: committed.clone() };
-        let positions = match at.producer {
+        let entry = OffsetEntry { record_offset: context.offset, committed: committed.clone() };
+        let offsets = match context.producer {
             Some(producer) => self.pending.entry(producer.id).or_default(),
             None => &mut self.committed,
         };
-        positions.insert(partition.clone(), placed);
+        offsets.insert(partition.clone(), entry);
     }
 
-    /// The transaction of a producer has ended, by a marker at `end`.
-    pub(super) fn end(&mut self, producer: ProducerId, end: Offset, outcome: Outcome) {
-        let Some(positions) = self.pending.get_mut(&producer) else { return };
-        let (ended, open) = std::mem::take(positions).into_iter().partition(|(_, placed)| placed.at < end);
-        *positions = open;
-        if positions.is_empty() {
+    /// Commits or discards the producer's pending offsets that were written before `marker_offset`.
+    pub(super) fn end_transaction(&mut self, producer: ProducerId, marker_offset: Offset, result: TransactionResult) {
+        let Some(offsets) = self.pending.get_mut(&producer) else { return };
+        let (completed, still_pending) =
+            std::mem::take(offsets).into_iter().partition(|(_, entry)| entry.record_offset < marker_offset);
+        *offsets = still_pending;
+        if offsets.is_empty() {
             self.pending.remove(&producer);
         }
-        let ended: BTreeMap<TopicPartition, Placed> = ended;
-        if outcome == Outcome::Committed {
-            for (partition, placed) in ended {
-                self.settle(partition, placed);
+        let completed: BTreeMap<TopicPartition, OffsetEntry> = completed;
+        if result == TransactionResult::Committed {
+            for (partition, entry) in completed {
+                self.commit_if_newer(partition, entry);
             }
         }
     }
 
-    fn settle(&mut self, partition: TopicPartition, placed: Placed) {
-        if self.committed.get(&partition).is_none_or(|current| current.at < placed.at) {
-            self.committed.insert(partition, placed);
+    fn commit_if_newer(&mut self, partition: TopicPartition, entry: OffsetEntry) {
+        if self.committed.get(&partition).is_none_or(|current| current.record_offset < entry.record_offset) {
+            self.committed.insert(partition, entry);
         }
     }
 
-    /// What is forgotten is not brought back by a transaction that wrote before.
+    /// Prevents an earlier transactional commit from restoring a deleted offset.
     fn drop_pending(&mut self, partition: &TopicPartition) {
-        self.pending.retain(|_, positions| {
-            positions.remove(partition);
-            !positions.is_empty()
+        self.pending.retain(|_, offsets| {
+            offsets.remove(partition);
+            !offsets.is_empty()
         });
     }
 }

@@ -1,115 +1,130 @@
-//! How a member is led to its target, one step at a time: pure.
+//! Reconciles a member to its target assignment one step at a time, like Kafka's `CurrentAssignmentBuilder`.
 //!
-//! ```text
-//!  assigned = what it keeps          pending = what it is to give back          wanted = what it lacks
-//!   pending, and still owned ──► Unrevoked, epoch as before: nothing is given until all of it is back
-//!   wanted, some not free    ──► Unreleased, epoch of the target: what is free is given
-//!   else                     ──► Stable, epoch of the target
-//! ```
+//! - If the member owns partitions outside its target, it becomes `Unrevoked` and keeps its epoch. It receives nothing
+//!   until it has revoked all of them.
+//! - Otherwise it moves to the target epoch and receives the target partitions that are free. It becomes `Unreleased`
+//!   if other members still hold some, and `Stable` if not.
 
-use super::partitions::Partitions;
+use super::partition_set::PartitionSet;
 use super::protocol::Epoch;
 use crate::mutants;
 
-/// What a member has, as its record says.
+/// A member's persisted epoch and current assignment.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Current {
-    pub(crate) standing: Standing,
-    /// The epoch before, for a member that has not heard of the step to this one.
-    pub(crate) previous: Epoch,
-    pub(crate) phase: Phase,
-    pub(crate) assigned: Partitions,
-    /// What it is to give back. It is its own until then.
-    pub(crate) revoking: Partitions,
+pub(crate) struct CurrentAssignment {
+    pub(crate) presence: Presence,
+    /// Still accepted from a member that missed the response carrying its current epoch.
+    pub(crate) previous_epoch: Epoch,
+    pub(crate) phase: ReconciliationPhase,
+    pub(crate) assigned: PartitionSet,
+    /// Partitions pending revocation, which the member still owns.
+    pub(crate) revoking: PartitionSet,
 }
 
-/// Whether a member is there.
+/// Whether a member is active or has left temporarily.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Standing {
-    /// In this epoch.
-    Here(Epoch),
-    /// It has left for now, and its instance comes back (Kafka: epoch −2).
-    Away,
+pub(crate) enum Presence {
+    /// The member is active at this epoch.
+    Active(Epoch),
+    /// A static member that is expected to rejoin (epoch −2 in Kafka).
+    TemporarilyLeft,
 }
 
-/// How far a member has been led.
+/// A member's progress towards its target assignment (Kafka's `MemberState`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Phase {
+pub(crate) enum ReconciliationPhase {
     #[default]
     Stable,
-    /// It has to give back first.
+    /// The member must revoke partitions before it can advance.
     Unrevoked,
-    /// It lacks what others have still.
+    /// The member is waiting for other members to release partitions.
     Unreleased,
 }
 
-/// A target, and for which epoch it was computed.
+/// A member's target assignment and the epoch it was computed for.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Target<'a> {
+pub(super) struct TargetAssignment<'a> {
     pub(super) epoch: Epoch,
-    pub(super) partitions: &'a Partitions,
+    pub(super) partitions: &'a PartitionSet,
 }
 
-impl Current {
-    /// A member that has just come, and has nothing or what its instance had before.
-    pub(super) fn joining(assigned: Partitions) -> Self {
+impl CurrentAssignment {
+    /// Creates the state of a new member. `assigned` is empty unless inherited from a static member.
+    pub(super) fn initial(assigned: PartitionSet) -> Self {
         Self {
-            standing: Standing::Here(Epoch(0)),
-            previous: Epoch(0),
-            phase: Phase::Stable,
+            presence: Presence::Active(Epoch(0)),
+            previous_epoch: Epoch(0),
+            phase: ReconciliationPhase::Stable,
             assigned,
-            revoking: Partitions::default(),
+            revoking: PartitionSet::default(),
         }
     }
 
-    /// The epoch that its heartbeats carry.
+    /// Returns the member epoch, or `None` if the member left temporarily.
     pub(super) const fn epoch(&self) -> Option<Epoch> {
-        match self.standing {
-            Standing::Here(epoch) => Some(epoch),
-            Standing::Away => None,
+        match self.presence {
+            Presence::Active(epoch) => Some(epoch),
+            Presence::TemporarilyLeft => None,
         }
     }
 
-    /// Whether nobody else may have it.
-    pub(super) fn holds(&self, partitions: &Partitions) -> bool {
-        partitions.meets(&self.assigned) || partitions.meets(&self.revoking)
+    /// Returns whether any of `partitions` is assigned or pending revocation.
+    pub(super) fn holds_any(&self, partitions: &PartitionSet) -> bool {
+        partitions.intersects(&self.assigned) || partitions.intersects(&self.revoking)
     }
 
-    /// Whether there is nothing left to do.
-    pub(super) fn is_at(&self, target: Epoch) -> bool {
-        self.phase == Phase::Stable && self.standing == Standing::Here(target)
+    pub(super) fn is_reconciled_to(&self, target: Epoch) -> bool {
+        self.phase == ReconciliationPhase::Stable && self.presence == Presence::Active(target)
     }
 
-    /// The next step, where there is one. `owned` is what the member owns, where that is known: what it does not know to be
-    /// gone it has. `is_free` says whether nobody else holds a partition.
-    pub(super) fn step(
+    /// Returns the assignment after one reconciliation step, or `None` if nothing changes.
+    ///
+    /// `owned` is the set reported by the member. If it is `None`, the member is assumed to have revoked nothing.
+    /// `filter_free` returns those of the given partitions that no other member holds.
+    pub(super) fn reconcile(
         &self,
-        target: Target<'_>,
-        owned: Option<&Partitions>,
-        is_free: impl Fn(&Partitions) -> Partitions,
+        target: TargetAssignment<'_>,
+        owned: Option<&PartitionSet>,
+        filter_free: impl Fn(&PartitionSet) -> PartitionSet,
     ) -> Option<Self> {
-        let Standing::Here(epoch) = self.standing else { return None };
-        let owns = |some: &Partitions| !some.is_empty() && owned.is_none_or(|owned| owned.meets(some));
-        // Only damaged records have it elsewhere in the target's epoch than at the target.
-        if self.is_at(target.epoch) && self.assigned == *target.partitions || owns(&self.revoking) {
+        let Presence::Active(epoch) = self.presence else { return None };
+        let owns_any = |partitions: &PartitionSet| {
+            !partitions.is_empty() && owned.is_none_or(|owned| owned.intersects(partitions))
+        };
+        // A stable member at the target epoch can differ from its target only if records are corrupt.
+        if self.is_reconciled_to(target.epoch) && self.assigned == *target.partitions || owns_any(&self.revoking) {
             return None;
         }
-        let kept = self.assigned.shared_with(target.partitions);
-        let revoking = self.assigned.without(target.partitions);
-        let next = if owns(&revoking) {
-            Self { standing: self.standing, previous: epoch, phase: Phase::Unrevoked, assigned: kept, revoking }
+        let retained = self.assigned.intersection(target.partitions);
+        let revoking = self.assigned.difference(target.partitions);
+        let next = if owns_any(&revoking) {
+            Self {
+                presence: self.presence,
+                previous_epoch: epoch,
+                phase: ReconciliationPhase::Unrevoked,
+                assigned: retained,
+                revoking,
+            }
         } else {
-            let wanted = target.partitions.without(&kept);
-            let given = if mutants::is_in(mutants::GIVEN_BEFORE_RELEASED) { wanted.clone() } else { is_free(&wanted) };
-            let phase = if given.count() < wanted.count() { Phase::Unreleased } else { Phase::Stable };
-            let standing = Standing::Here(target.epoch);
-            let revoking = Partitions::default();
-            Self { standing, previous: epoch, phase, assigned: kept.joined_with(&given), revoking }
+            let missing = target.partitions.difference(&retained);
+            let granted = if mutants::is_enabled(mutants::ASSIGNED_BEFORE_REVOKED) {
+                missing.clone()
+            } else {
+                filter_free(&missing)
+            };
+            let phase = if granted.count() < missing.count() {
+                ReconciliationPhase::Unreleased
+            } else {
+                ReconciliationPhase::Stable
+            };
+            let presence = Presence::Active(target.epoch);
+            let revoking = PartitionSet::default();
+            Self { presence, previous_epoch: epoch, phase, assigned: retained.union(&granted), revoking }
         };
-        let is_same = next.standing == self.standing
+        let is_unchanged = next.presence == self.presence
             && next.phase == self.phase
             && next.assigned == self.assigned
             && next.revoking == self.revoking;
-        (!is_same).then_some(next)
+        (!is_unchanged).then_some(next)
     }
 }

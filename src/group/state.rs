@@ -1,178 +1,192 @@
-//! What a coordinator knows of its groups, and the one place where it changes; beside it stands what is soft: when each
-//! member was heard of, which topics there are, and what holds for all.
+//! The coordinator's state: groups replayed from the log, which change only here, and transient state such as timers,
+//! topic metadata and configuration.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::Event;
-use super::offsets::{Committed, Offsets};
+use super::consumer_group::ConsumerGroup;
+use super::offsets::{OffsetCommit, OffsetStore};
 use super::protocol::Incarnation;
-use super::roster::Roster;
-use super::stepped::SteppedClock;
-use super::topics::Catalogue;
-use crate::clock::{Moment, Now};
+use super::stepped_clock::SteppedClock;
+use super::topics::TopicResolver;
+use crate::clock::{ClockReading, MonotonicTime};
 use crate::config::GroupConfig;
-use crate::machine::{Applied, ProducerIdentity};
-use crate::record::control::Outcome;
+use crate::machine::{EventContext, ProducerIdentity};
+use crate::record::control::TransactionResult;
 use crate::types::{Offset, ProducerId, TopicPartition};
 
-/// The groups of one partition of the offsets' topic.
+/// Coordinates the groups of one `__consumer_offsets` partition.
 #[derive(Debug, Default)]
-pub(crate) struct Coordinator {
-    groups: BTreeMap<String, Group>,
-    /// Which groups have positions of open transactions.
-    open: BTreeMap<ProducerId, BTreeSet<String>>,
-    pub(super) soft: Soft,
+pub(crate) struct GroupCoordinatorShard {
+    groups: BTreeMap<String, GroupEntry>,
+    /// The groups in which each producer has pending transactional offsets.
+    open_transactions: BTreeMap<ProducerId, BTreeSet<String>>,
+    pub(super) transient: TransientState,
 }
 
-/// What is replayed of a group.
+/// The persisted membership and offsets of a group.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Group {
-    pub(super) roster: Roster,
-    pub(super) offsets: Offsets,
+pub(super) struct GroupEntry {
+    pub(super) consumer_group: ConsumerGroup,
+    pub(super) offsets: OffsetStore,
 }
 
-/// What no record holds.
+/// Coordinator state that is not persisted.
 #[derive(Debug, Default)]
-pub(super) struct Soft {
-    pub(super) settings: GroupConfig,
+pub(super) struct TransientState {
+    pub(super) config: GroupConfig,
     pub(super) clock: SteppedClock,
     pub(super) incarnation: Incarnation,
-    /// By group and member.
-    pub(super) pulses: BTreeMap<String, BTreeMap<String, Pulse>>,
-    /// Members that have left, until when a heartbeat of theirs may be on its way, by the clock of steps.
-    pub(super) gone: BTreeMap<String, Duration>,
-    pub(super) catalogue: Option<Catalogue>,
-    /// Topics whose positions are to be forgotten.
-    pub(super) doomed: BTreeSet<String>,
-    /// Whether groups are to be compared with the topics.
-    pub(super) is_sweeping: bool,
-    /// Groups whose members may have something to hear.
-    touched: BTreeSet<String>,
-    /// When the next look at sessions is due.
-    pub(super) next_tick: Moment,
-    /// When the next look at positions is due.
-    pub(super) next_expiry: Moment,
+    /// Keyed by group id, then member id.
+    pub(super) timers: BTreeMap<String, BTreeMap<String, MemberTimers>>,
+    /// Recently departed members, with the time on `clock` until which their heartbeats may still arrive.
+    pub(super) departed: BTreeMap<String, Duration>,
+    pub(super) resolver: Option<TopicResolver>,
+    /// Deleted topics whose offsets have yet to be removed.
+    pub(super) deleted_topics: BTreeSet<String>,
+    /// Whether the groups still need to be checked against the topic metadata.
+    pub(super) needs_sweep: bool,
+    /// Groups whose membership or assignments changed.
+    changed_groups: BTreeSet<String>,
+    /// Time of the next check for expired members.
+    pub(super) next_tick: MonotonicTime,
+    /// Time of the next check for expired offsets.
+    pub(super) next_expiry: MonotonicTime,
 }
 
-/// When a member was heard of. Times are those of the clock of steps.
+/// A member's session state. Deadlines are measured on the coordinator's [`SteppedClock`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Pulse {
-    /// The greatest number that one of its heartbeats has had, of this machine.
-    pub(super) number: u64,
-    pub(super) timeout: Duration,
-    pub(super) session_end: Duration,
-    /// When it has to have given back.
-    pub(super) revoke_end: Option<Duration>,
+pub(super) struct MemberTimers {
+    /// The highest heartbeat sequence number seen by this incarnation, or 0 if none.
+    pub(super) last_sequence: u64,
+    pub(super) session_timeout: Duration,
+    pub(super) session_deadline: Duration,
+    /// Set while the member has partitions pending revocation.
+    pub(super) revocation_deadline: Option<Duration>,
 }
 
-impl Coordinator {
-    pub(super) fn group(&self, group: &str) -> Option<&Group> {
+impl GroupCoordinatorShard {
+    pub(super) fn group(&self, group: &str) -> Option<&GroupEntry> {
         self.groups.get(group)
     }
 
-    pub(super) fn groups(&self) -> impl Iterator<Item = (&String, &Group)> {
+    pub(super) fn groups(&self) -> impl Iterator<Item = (&String, &GroupEntry)> {
         self.groups.iter()
     }
 
-    /// The groups whose members may have something to hear since this was asked last: soft, for whoever can tell them
-    /// before they report.
-    pub(crate) fn take_touched(&mut self) -> BTreeSet<String> {
-        std::mem::take(&mut self.soft.touched)
+    /// Returns the groups that changed since the last call, so that the caller can expedite their members' heartbeats.
+    pub(crate) fn take_changed_groups(&mut self) -> BTreeSet<String> {
+        std::mem::take(&mut self.transient.changed_groups)
     }
 
-    /// Every member, by group.
+    /// Iterates over all members as `(group id, member id)`.
     pub(crate) fn members(&self) -> impl Iterator<Item = (&String, &String)> {
-        self.groups.iter().flat_map(|(name, group)| group.roster.seats().map(move |(member, _)| (name, member)))
-    }
-
-    /// Every position that is committed, by group and partition.
-    pub(crate) fn positions(&self) -> impl Iterator<Item = (&str, &TopicPartition, &Committed)> {
-        self.groups.iter().flat_map(|(name, group)| {
-            group.offsets.iter().map(move |(partition, committed)| (name.as_str(), partition, committed))
+        self.groups.iter().flat_map(|(group_id, group)| {
+            group.consumer_group.members().map(move |(member_id, _)| (group_id, member_id))
         })
     }
 
-    /// Whether a group has a position in the topic, or will have one if a transaction is committed.
-    pub(crate) fn has_positions_in(&self, topic: &str) -> bool {
+    /// Iterates over the committed offsets of all groups.
+    pub(crate) fn committed_offsets(&self) -> impl Iterator<Item = (&str, &TopicPartition, &OffsetCommit)> {
+        self.groups.iter().flat_map(|(group_id, group)| {
+            group.offsets.iter().map(move |(partition, committed)| (group_id.as_str(), partition, committed))
+        })
+    }
+
+    /// Returns whether any group has a committed or pending offset for `topic`.
+    pub(crate) fn has_offsets_for_topic(&self, topic: &str) -> bool {
         self.groups.values().any(|group| group.offsets.partitions().any(|partition| partition.topic == topic))
     }
 
-    /// Takes an event in.
-    pub(super) fn take(&mut self, at: Applied, event: &Event) {
-        let name = event.group();
-        let group = self.groups.entry(name.clone()).or_default();
+    pub(super) fn apply_event(&mut self, context: EventContext, event: &Event) {
+        let group_id = event.group_id();
+        let group = self.groups.entry(group_id.clone()).or_default();
         match event {
-            Event::Committed { partition, committed, .. } => {
-                group.offsets.take(at, partition, committed.as_ref());
-                if let Some(producer) = at.producer.filter(|_| committed.is_some()) {
-                    self.open.entry(producer.id).or_default().insert(name.clone());
+            Event::OffsetCommit { partition, committed, .. } => {
+                group.offsets.apply(context, partition, committed.as_ref());
+                if let Some(producer) = context.producer.filter(|_| committed.is_some()) {
+                    self.open_transactions.entry(producer.id).or_default().insert(group_id.clone());
                 }
             }
             other => {
-                group.roster.take(at.offset, at.timestamp, other);
-                self.soft.touched.insert(name.clone());
+                group.consumer_group.apply(context.offset, context.timestamp, other);
+                self.transient.changed_groups.insert(group_id.clone());
             }
         }
-        self.drop_blank(name);
+        self.remove_if_unused(group_id);
     }
 
-    /// A transaction has ended.
-    pub(super) fn end(&mut self, at: Offset, producer: ProducerIdentity, outcome: Outcome) {
-        for name in self.open.remove(&producer.id).unwrap_or_default() {
-            if let Some(group) = self.groups.get_mut(&name) {
-                group.offsets.end(producer.id, at, outcome);
-                if group.offsets.has_pending_of(producer.id) {
-                    self.open.entry(producer.id).or_default().insert(name.clone());
+    /// Applies a transaction marker to the producer's pending offsets in all groups.
+    pub(super) fn complete_transaction(
+        &mut self,
+        marker_offset: Offset,
+        producer: ProducerIdentity,
+        result: TransactionResult,
+    ) {
+        for group_id in self.open_transactions.remove(&producer.id).unwrap_or_default() {
+            if let Some(group) = self.groups.get_mut(&group_id) {
+                group.offsets.end_transaction(producer.id, marker_offset, result);
+                if group.offsets.has_pending_from(producer.id) {
+                    self.open_transactions.entry(producer.id).or_default().insert(group_id.clone());
                 }
             }
-            self.drop_blank(&name);
+            self.remove_if_unused(&group_id);
         }
     }
 
-    fn drop_blank(&mut self, name: &str) {
-        if self.groups.get(name).is_some_and(|group| group.roster.is_blank() && group.offsets.is_empty()) {
-            self.groups.remove(name);
+    fn remove_if_unused(&mut self, group_id: &str) {
+        if self
+            .groups
+            .get(group_id)
+            .is_some_and(|group| group.consumer_group.has_no_records() && group.offsets.is_empty())
+        {
+            self.groups.remove(group_id);
         }
     }
 
-    /// Whether the replayed state is the same.
+    /// Compares the replayed state, ignoring transient state.
     #[cfg(test)]
-    pub(super) fn is_like(&self, other: &Self) -> bool {
+    pub(super) fn has_same_groups(&self, other: &Self) -> bool {
         self.groups == other.groups
     }
 
-    /// The replay is over: sessions begin now.
-    pub(super) fn start(&mut self, now: Now) {
-        let soft = &mut self.soft;
-        soft.clock = SteppedClock::starting(now.monotonic);
-        soft.incarnation = Incarnation(now);
-        soft.next_tick = now.monotonic;
-        soft.next_expiry = now.monotonic;
-        let session = soft.settings.session_timeout;
-        soft.pulses.clear();
-        for (name, group) in &self.groups {
-            for (member, seat) in group.roster.seats() {
-                let timeout = seat.details.as_ref().map_or(session, |details| details.rebalance_timeout.max(session));
-                let revoke_end = seat.is_revoking().then_some(timeout);
-                let pulse = Pulse { number: 0, timeout: session, session_end: session, revoke_end };
-                soft.pulses.entry(name.clone()).or_default().insert(member.clone(), pulse);
+    /// Starts a new incarnation after replay, giving every member a fresh session.
+    pub(super) fn start_sessions(&mut self, now: ClockReading) {
+        let transient = &mut self.transient;
+        transient.clock = SteppedClock::new(now.monotonic);
+        transient.incarnation = Incarnation(now);
+        transient.next_tick = now.monotonic;
+        transient.next_expiry = now.monotonic;
+        let session = transient.config.session_timeout;
+        transient.timers.clear();
+        for (group_id, group) in &self.groups {
+            for (member_id, member) in group.consumer_group.members() {
+                let revocation_timeout =
+                    member.details.as_ref().map_or(session, |details| details.rebalance_timeout.max(session));
+                let revocation_deadline = member.is_revoking().then_some(revocation_timeout);
+                let timers = MemberTimers {
+                    last_sequence: 0,
+                    session_timeout: session,
+                    session_deadline: session,
+                    revocation_deadline,
+                };
+                transient.timers.entry(group_id.clone()).or_default().insert(member_id.clone(), timers);
             }
         }
     }
 }
 
 impl Event {
-    /// Whose it is.
-    pub(super) const fn group(&self) -> &String {
+    pub(super) const fn group_id(&self) -> &String {
         match self {
-            Self::Committed { group, .. }
-            | Self::Group { group, .. }
-            | Self::Member { group, .. }
+            Self::OffsetCommit { group, .. }
+            | Self::GroupEpoch { group, .. }
+            | Self::MemberMetadata { group, .. }
             | Self::TargetEpoch { group, .. }
-            | Self::Target { group, .. }
-            | Self::Current { group, .. }
-            | Self::Leftover { group, .. } => group,
+            | Self::TargetAssignment { group, .. }
+            | Self::CurrentAssignment { group, .. }
+            | Self::UnusedRecordTombstone { group, .. } => group,
         }
     }
 }

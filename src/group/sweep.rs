@@ -1,169 +1,175 @@
-//! What happens by itself: members that are silent are removed, and what topics that are gone leave behind goes.
+//! Background work: removes expired members, and updates groups and offsets after topic changes.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use super::commits::forgotten;
-use super::decide::Draft;
-use super::partitions::Partitions;
-use super::roster::Roster;
-use super::state::Coordinator;
-use super::topics::{Catalogue, Topics};
-use super::{Action, EXPIRY_INTERVAL, Event, RECORDS_MAX};
-use crate::clock::{Moment, Now};
+use super::commits::offset_tombstone;
+use super::consumer_group::ConsumerGroup;
+use super::decide::StagedGroup;
+use super::partition_set::PartitionSet;
+use super::state::GroupCoordinatorShard;
+use super::topics::{TopicResolver, TopicsSnapshot};
+use super::{Action, EXPIRY_CHECK_INTERVAL, Event, MAX_RECORDS_PER_COMMAND};
+use crate::clock::{ClockReading, MonotonicTime};
 use crate::types::Timestamp;
 
-/// The topics are these now.
-pub(super) fn topics(state: &mut Coordinator, now: Now, topics: Arc<Topics>) -> Vec<Event> {
-    let doomed: BTreeSet<String> = match &state.soft.catalogue {
-        // What was forgotten meanwhile is known by its absence.
+/// Installs new topic metadata and starts a sweep.
+pub(super) fn update_topics(
+    state: &mut GroupCoordinatorShard,
+    now: ClockReading,
+    topics: Arc<TopicsSnapshot>,
+) -> Vec<Event> {
+    let deleted: BTreeSet<String> = match &state.transient.resolver {
+        // On the first update after loading, any topic that has offsets but no metadata was deleted.
         None => state
-            .positions()
-            .map(|(_, one, _)| &one.topic)
+            .committed_offsets()
+            .map(|(_, partition, _)| &partition.topic)
             .filter(|name| !topics.0.contains_key(*name))
             .cloned()
             .collect(),
-        Some(before) => {
+        Some(previous) => {
             let id = |name| topics.0.get(name).map(|topic| topic.id);
-            let gone = before.topics().0.iter().filter(|(name, topic)| id(*name) != Some(topic.id));
-            gone.map(|(name, _)| name.clone()).collect()
+            let removed = previous.topics().0.iter().filter(|(name, topic)| id(*name) != Some(topic.id));
+            removed.map(|(name, _)| name.clone()).collect()
         }
     };
-    state.soft.doomed.extend(doomed);
-    state.soft.catalogue = Some(Catalogue::new(topics));
-    state.soft.is_sweeping = true;
-    let events = sweep(state, now.wall, RECORDS_MAX);
-    if state.soft.is_sweeping {
-        state.soft.next_tick = now.monotonic;
+    state.transient.deleted_topics.extend(deleted);
+    state.transient.resolver = Some(TopicResolver::new(topics));
+    state.transient.needs_sweep = true;
+    let events = sweep(state, now.wall, MAX_RECORDS_PER_COMMAND);
+    if state.transient.needs_sweep {
+        state.transient.next_tick = now.monotonic;
     }
     events
 }
 
-/// A topic is not there.
-pub(super) fn forget(state: &mut Coordinator, now: Now, topic: String) -> Vec<Event> {
-    state.soft.doomed.insert(topic);
-    state.soft.is_sweeping = true;
-    sweep(state, now.wall, RECORDS_MAX)
+/// Starts a sweep that removes the offsets of a deleted topic.
+pub(super) fn delete_topic_offsets(state: &mut GroupCoordinatorShard, now: ClockReading, topic: String) -> Vec<Event> {
+    state.transient.deleted_topics.insert(topic);
+    state.transient.needs_sweep = true;
+    sweep(state, now.wall, MAX_RECORDS_PER_COMMAND)
 }
 
-/// Time has passed.
-pub(super) fn tick(state: &mut Coordinator, now: Now) -> Vec<Event> {
-    let mut events = remove_silent(state, now.wall);
-    let left = RECORDS_MAX.saturating_sub(events.len());
-    if state.soft.is_sweeping {
-        // The members that were removed are in no group any more once these events are applied.
+/// Removes expired members, or continues an unfinished sweep.
+pub(super) fn tick(state: &mut GroupCoordinatorShard, now: ClockReading) -> Vec<Event> {
+    let mut events = remove_expired_members(state, now.wall);
+    let budget = MAX_RECORDS_PER_COMMAND.saturating_sub(events.len());
+    if state.transient.needs_sweep {
+        // Member removals must be applied before the sweep inspects the groups.
         if events.is_empty() {
-            events.extend(sweep(state, now.wall, left));
+            events.extend(sweep(state, now.wall, budget));
         }
     }
-    let is_done = events.len() < RECORDS_MAX && !state.soft.is_sweeping;
-    state.soft.next_tick = if is_done { state.soft.clock.next() } else { now.monotonic };
+    let is_done = events.len() < MAX_RECORDS_PER_COMMAND && !state.transient.needs_sweep;
+    state.transient.next_tick = if is_done { state.transient.clock.next_step() } else { now.monotonic };
     events
 }
 
-/// Removes whoever was not heard of, or has not given back, in time.
-fn remove_silent(state: &mut Coordinator, wall: Timestamp) -> Vec<Event> {
-    let elapsed = state.soft.clock.elapsed();
+/// Removes members that missed their session or revocation deadline.
+fn remove_expired_members(state: &mut GroupCoordinatorShard, timestamp: Timestamp) -> Vec<Event> {
+    let elapsed = state.transient.clock.elapsed();
     let mut events = Vec::new();
     let mut removed = Vec::new();
-    for (group, pulses) in &state.soft.pulses {
-        let late = pulses
-            .iter()
-            .filter(|(_, pulse)| pulse.session_end <= elapsed || pulse.revoke_end.is_some_and(|end| end <= elapsed));
-        let late: Vec<_> = late.map(|(member, _)| member.clone()).take((RECORDS_MAX - events.len()) / 3).collect();
-        if late.is_empty() {
+    for (group, group_timers) in &state.transient.timers {
+        let expired = group_timers.iter().filter(|(_, timers)| {
+            timers.session_deadline <= elapsed || timers.revocation_deadline.is_some_and(|deadline| deadline <= elapsed)
+        });
+        let expired: Vec<_> = expired
+            .map(|(member_id, _)| member_id.clone())
+            .take((MAX_RECORDS_PER_COMMAND - events.len()) / 3)
+            .collect();
+        if expired.is_empty() {
             continue;
         }
-        let mut draft = Draft::new(group, state.group(group).map(|group| &group.roster), wall);
+        let mut staged = StagedGroup::new(group, state.group(group).map(|group| &group.consumer_group), timestamp);
         let mut has_changed = false;
-        for member in late {
-            if draft.roster.seat(&member).is_some() {
-                has_changed |= !draft.roster.is_replaced(&member);
-                draft.remove(&member);
+        for member_id in expired {
+            if staged.consumer_group.member(&member_id).is_some() {
+                has_changed |= !staged.consumer_group.is_replaced(&member_id);
+                staged.remove_member(&member_id);
             }
-            removed.push((group.clone(), member));
+            removed.push((group.clone(), member_id));
         }
         if has_changed {
-            draft.raise();
+            staged.bump_group_epoch();
         }
-        events.extend(draft.into_events());
-        if RECORDS_MAX - events.len().min(RECORDS_MAX) < 4 {
+        events.extend(staged.into_events());
+        if MAX_RECORDS_PER_COMMAND - events.len().min(MAX_RECORDS_PER_COMMAND) < 4 {
             break;
         }
     }
-    for (group, member) in removed {
-        state.soft.forget(&group, &member);
+    for (group, member_id) in removed {
+        state.transient.record_departure(&group, &member_id);
     }
     events
 }
 
-/// Compares groups and positions with the topics. Positions in topics that are known to be gone go also where nobody has
-/// said yet which there are.
-fn sweep(state: &mut Coordinator, wall: Timestamp, limit: usize) -> Vec<Event> {
-    let mut catalogue = state.soft.catalogue.take();
+/// Bumps the epoch of groups with an outdated target assignment and removes the offsets of deleted topics. Offsets are
+/// removed even if no topic metadata has arrived yet.
+fn sweep(state: &mut GroupCoordinatorShard, timestamp: Timestamp, limit: usize) -> Vec<Event> {
+    let mut resolver = state.transient.resolver.take();
     let mut events = Vec::new();
     for (name, group) in state.groups() {
-        let is_led = group.roster.has_members() && group.roster.is_assigned();
-        if catalogue.as_mut().is_some_and(|catalogue| is_led && !is_covered(&group.roster, catalogue)) {
-            let mut draft = Draft::new(name, Some(&group.roster), wall);
-            draft.raise();
-            events.extend(draft.into_events());
+        let has_target = group.consumer_group.has_members() && group.consumer_group.is_target_current();
+        if resolver.as_mut().is_some_and(|resolver| has_target && !is_target_valid(&group.consumer_group, resolver)) {
+            let mut staged = StagedGroup::new(name, Some(&group.consumer_group), timestamp);
+            staged.bump_group_epoch();
+            events.extend(staged.into_events());
         }
-        let doomed = group.offsets.partitions().filter(|one| state.soft.doomed.contains(&one.topic));
-        events.extend(doomed.map(|partition| forgotten(name, partition)));
+        let deleted =
+            group.offsets.partitions().filter(|partition| state.transient.deleted_topics.contains(&partition.topic));
+        events.extend(deleted.map(|partition| offset_tombstone(name, partition)));
         if events.len() > limit {
             break;
         }
     }
-    state.soft.catalogue = catalogue;
-    // What is cut off is found again, in what is left.
-    state.soft.is_sweeping = events.len() > limit;
+    state.transient.resolver = resolver;
+    // The next sweep regenerates any events dropped here.
+    state.transient.needs_sweep = events.len() > limit;
     events.truncate(limit);
-    if !state.soft.is_sweeping {
-        state.soft.doomed.clear();
+    if !state.transient.needs_sweep {
+        state.transient.deleted_topics.clear();
     }
     events
 }
 
-/// Whether the target is one of just the partitions that are subscribed to, each with one who does.
-fn is_covered(roster: &Roster, catalogue: &mut Catalogue) -> bool {
+/// Returns whether the target assigns exactly the subscribed partitions, each to one of its subscribers.
+fn is_target_valid(consumer_group: &ConsumerGroup, resolver: &mut TopicResolver) -> bool {
     let mut topics = BTreeSet::new();
-    let mut targeted = Partitions::default();
-    for (_, seat, details) in roster.members() {
-        let wanted = catalogue.resolve(&details.subscription);
-        let target = seat.target();
-        if !target.is_within(&catalogue.partitions(&wanted)) {
+    let mut targeted = PartitionSet::default();
+    for (_, member, details) in consumer_group.assignable_members() {
+        let subscribed = resolver.resolve(&details.subscription);
+        let target = member.target();
+        if !target.is_subset(&resolver.partitions(&subscribed)) {
             return false;
         }
-        if !target.iter().all(|(topic, number)| targeted.insert(topic, number)) {
+        if !target.iter().all(|(topic, partition)| targeted.insert(topic, partition)) {
             return false;
         }
-        topics.extend(wanted);
+        topics.extend(subscribed);
     }
-    targeted.count() == catalogue.partitions(&topics).count()
+    targeted.count() == resolver.partitions(&topics).count()
 }
 
-impl Coordinator {
-    /// What is to be done at `now`.
-    pub(super) fn due(&self, now: Now) -> Vec<Action> {
-        let tick = (self.is_ticking() && self.soft.next_tick <= now.monotonic).then_some(Action::Tick);
-        let is_expiring = self.groups().next().is_some() && self.soft.next_expiry <= now.monotonic;
-        tick.into_iter().chain(is_expiring.then_some(Action::Expire)).collect()
+impl GroupCoordinatorShard {
+    pub(super) fn due_actions(&self, now: ClockReading) -> Vec<Action> {
+        let tick = (self.needs_ticks() && self.transient.next_tick <= now.monotonic).then_some(Action::Tick);
+        let is_expiry_due = self.groups().next().is_some() && self.transient.next_expiry <= now.monotonic;
+        tick.into_iter().chain(is_expiry_due.then_some(Action::Expire)).collect()
     }
 
-    /// When there is something to do.
-    pub(super) fn next_due(&self) -> Option<Moment> {
-        let tick = self.is_ticking().then_some(self.soft.next_tick);
-        let expiry = self.groups().next().map(|_| self.soft.next_expiry);
+    pub(super) fn next_action_time(&self) -> Option<MonotonicTime> {
+        let tick = self.needs_ticks().then_some(self.transient.next_tick);
+        let expiry = self.groups().next().map(|_| self.transient.next_expiry);
         tick.into_iter().chain(expiry).min()
     }
 
-    fn is_ticking(&self) -> bool {
-        !self.soft.pulses.is_empty() || self.soft.is_sweeping
+    fn needs_ticks(&self) -> bool {
+        !self.transient.timers.is_empty() || self.transient.needs_sweep
     }
 
-    /// The next look at positions, where this one has left nothing behind.
-    pub(super) fn expired(&mut self, now: Now, is_done: bool) {
-        self.soft.next_expiry = if is_done { now.monotonic.after(EXPIRY_INTERVAL) } else { now.monotonic };
+    /// Schedules the next offset expiry check, immediately if this one did not finish.
+    pub(super) fn schedule_expiry(&mut self, now: ClockReading, is_done: bool) {
+        self.transient.next_expiry = if is_done { now.monotonic.after(EXPIRY_CHECK_INTERVAL) } else { now.monotonic };
     }
 }

@@ -1,111 +1,112 @@
-//! What the coordinator decides, that its state follows from records, and what members that it leads own.
+//! Shared fixtures for testing the group coordinator and the member state machine.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::protocol::Incarnation;
-use super::reconcile::Standing;
+use super::reconcile::Presence;
 use super::*;
 use crate::error::Error;
 use crate::types::{LeaderEpoch, ProducerEpoch, ProducerId, Timestamp, TopicId};
 
-mod bytes;
+mod client_side;
+mod encoding;
 mod expiry;
 mod fencing;
-mod foreign;
-mod halves;
-mod positions;
-mod reconciling;
+mod offset_commits;
+mod reconciliation;
+mod reference_codec;
 mod simulation;
-mod statics;
+mod static_membership;
 mod timing;
 
 const SECOND: Duration = Duration::from_secs(1);
-const SESSION: Duration = Duration::from_secs(45);
-const POLLS: Duration = Duration::from_secs(60);
+const SESSION_TIMEOUT: Duration = Duration::from_secs(45);
+const POLL_TIMEOUT: Duration = Duration::from_secs(60);
 const GROUP: &str = "billing";
 
-/// What a log holds.
+/// An entry in the simulated offsets partition.
 #[derive(Clone, Debug)]
-enum Entry {
-    Record(KeyValue, Applied),
-    Marker(Offset, ProducerIdentity, Outcome),
+enum LogEntry {
+    Record(CoordinatorRecord, EventContext),
+    Marker(Offset, ProducerIdentity, TransactionResult),
 }
 
-/// A coordinator, its log, and a clock.
-struct Desk {
-    coordinator: Coordinator,
-    now: Now,
-    log: Vec<Entry>,
+/// A coordinator with an in-memory log and a manual clock.
+struct Harness {
+    coordinator: GroupCoordinatorShard,
+    now: ClockReading,
+    log: Vec<LogEntry>,
 }
 
-impl Desk {
-    /// A coordinator that knows these topics, by their numbers of partitions.
+impl Harness {
+    /// Creates a coordinator with the given `(name, partition count)` topics.
     fn new(topics: &[(&str, u32)]) -> Self {
-        let now = Now { wall: Timestamp(1_000_000), monotonic: Moment(1) };
-        let mut desk = Self { coordinator: Coordinator::default(), now, log: Vec::new() };
-        desk.coordinator.loaded(now);
-        desk.topics(topics);
-        desk
+        let now = ClockReading { wall: Timestamp(1_000_000), monotonic: MonotonicTime(1) };
+        let mut harness = Self { coordinator: GroupCoordinatorShard::default(), now, log: Vec::new() };
+        harness.coordinator.on_loaded(now);
+        harness.set_topics(topics);
+        harness
     }
 
-    fn topics(&mut self, topics: &[(&str, u32)]) {
+    fn set_topics(&mut self, topics: &[(&str, u32)]) {
         let topics = topics.iter().map(|(name, partitions)| ((*name).to_owned(), topic(name, *partitions)));
-        let topics = Arc::new(Topics(topics.collect()));
-        assert_eq!(self.run(Command::Topics(topics)).unwrap(), Reply::Done);
+        let topics = Arc::new(TopicsSnapshot(topics.collect()));
+        assert_eq!(self.run(Command::UpdateTopics(topics)).unwrap(), Reply::Done);
     }
 
-    /// Decides, and applies what was decided. Each record is read as it was written, and nothing is two members'.
+    /// Decides a command and applies its events. Asserts that the records round-trip and that ownership stays
+    /// exclusive.
     fn run(&mut self, command: Command) -> Result<Reply> {
-        let reply = self.run_on_damage(command);
-        check_owners(&self.coordinator);
+        let reply = self.run_unchecked(command);
+        assert_exclusive_ownership(&self.coordinator);
         reply
     }
 
-    /// As [`Self::run`], where records say that something is two members'.
-    fn run_on_damage(&mut self, command: Command) -> Result<Reply> {
+    /// Like [`Self::run`], without the ownership check that corrupt records would fail.
+    fn run_unchecked(&mut self, command: Command) -> Result<Reply> {
         let decision = self.coordinator.decide(self.now, command);
-        assert!(decision.reply.is_ok() || decision.events.is_empty(), "a refusal has no events");
+        assert!(decision.reply.is_ok() || decision.events.is_empty(), "a rejected command must not produce events");
         for event in &decision.events {
-            let record = Coordinator::encode(event);
-            let read = Coordinator::decode(&record.key, record.value.as_deref());
-            assert_eq!(read.as_ref(), Ok(&Some(event.clone())));
+            let record = GroupCoordinatorShard::encode(event);
+            let decoded = GroupCoordinatorShard::decode(&record.key, record.value.as_deref());
+            assert_eq!(decoded.as_ref(), Ok(&Some(event.clone())));
             let offset = Offset(self.log.len() as u64);
-            let at = Applied { offset, timestamp: Some(self.now.wall), producer: decision.producer };
-            self.coordinator.apply(at, event);
-            self.log.push(Entry::Record(record, at));
+            let context = EventContext { offset, timestamp: Some(self.now.wall), producer: decision.producer };
+            self.coordinator.apply(context, event);
+            self.log.push(LogEntry::Record(record, context));
         }
         decision.reply
     }
 
-    /// How many records a command writes.
-    fn records_of(&mut self, command: Command) -> usize {
+    /// Runs a command and returns the number of records it wrote.
+    fn run_counting_records(&mut self, command: Command) -> usize {
         let before = self.log.len();
         self.run(command).unwrap();
         self.log.len() - before
     }
 
-    fn end(&mut self, producer: ProducerIdentity, outcome: Outcome) {
-        let at = Offset(self.log.len() as u64);
-        self.log.push(Entry::Marker(at, producer, outcome));
-        self.coordinator.end_transaction(at, producer, outcome);
+    fn end_transaction(&mut self, producer: ProducerIdentity, result: TransactionResult) {
+        let marker_offset = Offset(self.log.len() as u64);
+        self.log.push(LogEntry::Marker(marker_offset, producer, result));
+        self.coordinator.end_transaction(marker_offset, producer, result);
     }
 
-    /// Lets time pass in small steps, and does what falls due.
-    fn pass(&mut self, time: Duration) {
-        let end = self.now.monotonic.after(time);
+    /// Advances time in small steps, running actions as they become due.
+    fn run_for(&mut self, duration: Duration) {
+        let end = self.now.monotonic.after(duration);
         while self.now.monotonic < end {
-            self.skip(Duration::from_millis(100));
-            self.work();
+            self.advance_clock(Duration::from_millis(100));
+            self.run_due_actions();
         }
     }
 
-    /// Lets time pass in one step.
-    fn skip(&mut self, time: Duration) {
-        self.now.monotonic = self.now.monotonic.after(time);
-        self.now.wall.0 += i64::try_from(time.as_millis()).unwrap();
+    /// Advances time in one step, without running actions.
+    fn advance_clock(&mut self, duration: Duration) {
+        self.now.monotonic = self.now.monotonic.after(duration);
+        self.now.wall.0 += i64::try_from(duration.as_millis()).unwrap();
     }
 
-    fn work(&mut self) {
+    fn run_due_actions(&mut self) {
         for action in self.coordinator.actions(self.now) {
             let command = match action {
                 Action::Tick => Command::Tick,
@@ -115,62 +116,67 @@ impl Desk {
         }
     }
 
-    /// The machine is made again from its records, and knows the same topics.
+    /// Reloads the coordinator from its log, with the same configuration and topics.
     fn restart(&mut self) {
-        let next = replayed(&self.log);
-        assert!(next.is_like(&self.coordinator), "the records say something else");
-        let before = std::mem::replace(&mut self.coordinator, next);
-        self.skip(Duration::from_millis(1));
-        self.coordinator.loaded(self.now);
-        self.run(Command::Settings(before.soft.settings)).unwrap();
-        if let Some(catalogue) = before.soft.catalogue {
-            self.run(Command::Topics(Arc::clone(catalogue.topics()))).unwrap();
+        let reloaded = replay(&self.log);
+        assert!(reloaded.has_same_groups(&self.coordinator), "replayed state differs from live state");
+        let previous = std::mem::replace(&mut self.coordinator, reloaded);
+        self.advance_clock(Duration::from_millis(1));
+        self.coordinator.on_loaded(self.now);
+        self.run(Command::Configure(previous.transient.config)).unwrap();
+        if let Some(resolver) = previous.transient.resolver {
+            self.run(Command::UpdateTopics(Arc::clone(resolver.topics()))).unwrap();
         }
     }
 
-    fn describe(&mut self) -> Description {
+    fn describe(&mut self) -> GroupSnapshot {
         match self.run(Command::Describe { group: GROUP.to_owned() }).unwrap() {
-            Reply::Described(description) => *description,
+            Reply::Description(description) => *description,
             other => panic!("{other:?}"),
         }
     }
 
-    fn member(&mut self, member: &str) -> Option<MemberDescription> {
-        self.describe().members.into_iter().find(|one| one.member == member)
+    fn member(&mut self, member_id: &str) -> Option<MemberDescription> {
+        self.describe().members.into_iter().find(|member| member.member_id == member_id)
     }
 
-    fn commit(&mut self, member: Option<Claim>, topic: &str, offset: u64) -> Result<Reply> {
-        self.run(commit_of(member, topic, offset, None))
+    fn commit(&mut self, member: Option<MemberIdentity>, topic: &str, offset: u64) -> Result<Reply> {
+        self.run(commit_command(member, topic, offset, None))
     }
 
-    fn position(&mut self, topic: &str) -> Option<u64> {
-        let command = Command::Fetch { group: GROUP.to_owned(), partitions: None, require_stable: false };
-        let Ok(Reply::Fetched(found)) = self.run(command) else { panic!("it is not refused") };
-        let found = found.into_iter().find(|(partition, _)| partition.topic == topic);
-        found.map(|(_, committed)| committed.position.offset.0)
+    fn committed_offset(&mut self, topic: &str) -> Option<u64> {
+        let command = Command::FetchOffsets { group: GROUP.to_owned(), partitions: None, require_stable: false };
+        let Ok(Reply::Offsets(fetched)) = self.run(command) else { panic!("offset fetch failed") };
+        let fetched = fetched.into_iter().find(|(partition, _)| partition.topic == topic);
+        fetched.map(|(_, committed)| committed.value.offset.0)
     }
 }
 
-fn commit_of(member: Option<Claim>, topic: &str, offset: u64, producer: Option<ProducerIdentity>) -> Command {
-    let positions = vec![(partition(topic), position(offset))];
-    Command::Commit { group: GROUP.to_owned(), member, positions, producer }
+fn commit_command(
+    member: Option<MemberIdentity>,
+    topic: &str,
+    offset: u64,
+    producer: Option<ProducerIdentity>,
+) -> Command {
+    let offsets = vec![(partition(topic), offset_and_metadata(offset))];
+    Command::CommitOffsets { group: GROUP.to_owned(), member, offsets, producer }
 }
 
 fn partition(topic: &str) -> TopicPartition {
     TopicPartition { topic: topic.to_owned(), partition: 0 }
 }
 
-fn position(offset: u64) -> Position {
-    Position { offset: Offset(offset), leader_epoch: Some(LeaderEpoch(3)), metadata: "m".to_owned() }
+fn offset_and_metadata(offset: u64) -> OffsetAndMetadata {
+    OffsetAndMetadata { offset: Offset(offset), leader_epoch: Some(LeaderEpoch(3)), metadata: "m".to_owned() }
 }
 
 fn producer(id: i64) -> ProducerIdentity {
     ProducerIdentity { id: ProducerId(id), epoch: ProducerEpoch(0) }
 }
 
-/// A topic whose id follows from its name.
-fn topic(name: &str, partitions: u32) -> Topic {
-    Topic { id: id(name), partitions, racks: Vec::new(), is_internal: name.starts_with("__") }
+/// Creates a topic whose id is derived from its name.
+fn topic(name: &str, partitions: u32) -> AssignableTopic {
+    AssignableTopic { id: id(name), partitions, racks: Vec::new(), is_internal: name.starts_with("__") }
 }
 
 fn id(name: &str) -> TopicId {
@@ -181,151 +187,161 @@ fn id(name: &str) -> TopicId {
     TopicId(bytes)
 }
 
-fn some(topic: &str, numbers: impl IntoIterator<Item = u32>) -> Partitions {
-    numbers.into_iter().map(|number| (id(topic), number)).collect()
+fn partition_set(topic: &str, indexes: impl IntoIterator<Item = u32>) -> PartitionSet {
+    indexes.into_iter().map(|index| (id(topic), index)).collect()
 }
 
-fn named(topics: &[&str]) -> Subscription {
+fn subscription_to(topics: &[&str]) -> Subscription {
     Subscription { topics: topics.iter().map(|name| (*name).to_owned()).collect(), pattern: None }
 }
 
-fn details(topics: &[&str]) -> Details {
-    Details { subscription: named(topics), rebalance_timeout: POLLS, ..Details::default() }
+fn details(topics: &[&str]) -> MemberDetails {
+    MemberDetails { subscription: subscription_to(topics), rebalance_timeout: POLL_TIMEOUT, ..MemberDetails::default() }
 }
 
-/// No partition is in two current assignments of a group.
-fn check_owners(coordinator: &Coordinator) {
+/// Asserts that no partition is in two current assignments of a group.
+fn assert_exclusive_ownership(coordinator: &GroupCoordinatorShard) {
     for (_, group) in coordinator.groups() {
         let mut held = BTreeSet::new();
-        for (member, seat) in group.roster.seats() {
-            let Some(current) = &seat.current else { continue };
-            for one in current.assigned.iter().chain(current.revoking.iter()) {
-                assert!(held.insert(one), "{one:?} is {member}'s and another's");
+        for (member_id, member) in group.consumer_group.members() {
+            let Some(current) = &member.current else { continue };
+            for partition in current.assigned.iter().chain(current.revoking.iter()) {
+                assert!(held.insert(partition), "{partition:?} is held by {member_id} and another member");
             }
         }
     }
 }
 
-fn replayed(log: &[Entry]) -> Coordinator {
-    let mut coordinator = Coordinator::default();
+fn replay(log: &[LogEntry]) -> GroupCoordinatorShard {
+    let mut coordinator = GroupCoordinatorShard::default();
     for entry in log {
         match entry {
-            Entry::Record(KeyValue { key, value }, at) => {
-                if let Some(event) = Coordinator::decode(key, value.as_deref()).unwrap() {
-                    coordinator.apply(*at, &event);
+            LogEntry::Record(CoordinatorRecord { key, value }, context) => {
+                if let Some(event) = GroupCoordinatorShard::decode(key, value.as_deref()).unwrap() {
+                    coordinator.apply(*context, &event);
                 }
             }
-            Entry::Marker(at, producer, outcome) => coordinator.end_transaction(*at, *producer, *outcome),
+            LogEntry::Marker(marker_offset, producer, result) => {
+                coordinator.end_transaction(*marker_offset, *producer, *result)
+            }
         }
     }
     coordinator
 }
 
-/// What compaction leaves: the latest record of each key.
-fn compacted(log: &[Entry]) -> Vec<Entry> {
+/// Simulates compaction: keeps markers and the latest record of each key, and drops tombstones.
+fn compact(log: &[LogEntry]) -> Vec<LogEntry> {
     let mut latest: BTreeMap<&[u8], usize> = BTreeMap::new();
-    for (at, entry) in log.iter().enumerate() {
-        if let Entry::Record(record, _) = entry {
-            latest.insert(&record.key, at);
+    for (index, entry) in log.iter().enumerate() {
+        if let LogEntry::Record(record, _) = entry {
+            latest.insert(&record.key, index);
         }
     }
-    let is_latest = |(at, entry): &(usize, &Entry)| match entry {
-        Entry::Record(record, _) => record.value.is_some() && latest[record.key.as_slice()] == *at,
-        Entry::Marker(..) => true,
+    let is_latest = |(index, entry): &(usize, &LogEntry)| match entry {
+        LogEntry::Record(record, _) => record.value.is_some() && latest[record.key.as_slice()] == *index,
+        LogEntry::Marker(..) => true,
     };
     log.iter().enumerate().filter(is_latest).map(|(_, entry)| entry.clone()).collect()
 }
 
-/// A member that is led by hand.
+/// A member whose heartbeats are driven by the test.
 #[derive(Clone)]
-struct Peer {
+struct TestMember {
     id: &'static str,
-    details: Details,
-    number: u64,
-    seen: Option<Incarnation>,
+    details: MemberDetails,
+    sequence: u64,
+    last_incarnation: Option<Incarnation>,
     epoch: Epoch,
-    /// What it reports.
-    owned: Partitions,
-    /// What it was told last.
-    assigned: Partitions,
-    within: Option<Duration>,
+    /// The partitions to report in the next heartbeat.
+    owned: PartitionSet,
+    /// The assignment from the last response.
+    assigned: PartitionSet,
+    revocation_timeout: Option<Duration>,
 }
 
-impl Peer {
-    fn new(id: &'static str, details: Details) -> Self {
+impl TestMember {
+    fn new(id: &'static str, details: MemberDetails) -> Self {
         Self {
             id,
             details,
-            number: 0,
-            seen: None,
+            sequence: 0,
+            last_incarnation: None,
             epoch: Epoch(0),
-            owned: Partitions::default(),
-            assigned: Partitions::default(),
-            within: None,
+            owned: PartitionSet::default(),
+            assigned: PartitionSet::default(),
+            revocation_timeout: None,
         }
     }
 
-    fn heartbeat(&mut self, intent: Intent) -> Heartbeat {
-        self.number += 1;
-        Heartbeat {
+    fn build_request(&mut self, intent: HeartbeatIntent) -> HeartbeatRequest {
+        self.sequence += 1;
+        HeartbeatRequest {
             group: GROUP.to_owned(),
-            member: self.id.to_owned(),
+            member_id: self.id.to_owned(),
             intent,
             details: self.details.clone(),
-            report: Report { number: self.number, seen: self.seen, owned: self.owned.clone() },
+            report: MemberReport {
+                sequence: self.sequence,
+                last_incarnation: self.last_incarnation,
+                owned: self.owned.clone(),
+            },
         }
     }
 
-    fn say(&mut self, desk: &mut Desk, intent: Intent) -> Result<Answer> {
-        let beat = self.heartbeat(intent);
-        let reported = beat.report.owned.clone();
-        match desk.run(Command::Heartbeat(Box::new(beat)))? {
-            Reply::Answer(answer) => {
-                assert_eq!(answer.number, self.number);
-                self.epoch = answer.epoch;
-                self.seen = Some(answer.incarnation);
-                self.assigned = answer.assignment.clone().unwrap_or(reported);
-                self.within = answer.revoke_within;
-                Ok(answer)
+    fn send(&mut self, harness: &mut Harness, intent: HeartbeatIntent) -> Result<HeartbeatResponse> {
+        let request = self.build_request(intent);
+        let reported = request.report.owned.clone();
+        match harness.run(Command::Heartbeat(Box::new(request)))? {
+            Reply::Heartbeat(response) => {
+                assert_eq!(response.sequence, self.sequence);
+                self.epoch = response.epoch;
+                self.last_incarnation = Some(response.incarnation);
+                self.assigned = response.assignment.clone().unwrap_or(reported);
+                self.revocation_timeout = response.revocation_timeout;
+                Ok(response)
             }
             Reply::Left => Err(Error::Closed),
             other => panic!("{other:?}"),
         }
     }
 
-    fn join(desk: &mut Desk, id: &'static str, details: Details) -> Self {
-        let mut peer = Self::new(id, details);
-        peer.say(desk, Intent::Join).unwrap();
-        peer
+    fn join(harness: &mut Harness, id: &'static str, details: MemberDetails) -> Self {
+        let mut member = Self::new(id, details);
+        member.send(harness, HeartbeatIntent::Join).unwrap();
+        member
     }
 
-    fn stay(&mut self, desk: &mut Desk) -> Result<Answer> {
-        self.say(desk, Intent::Stay(self.epoch))
+    fn heartbeat(&mut self, harness: &mut Harness) -> Result<HeartbeatResponse> {
+        self.send(harness, HeartbeatIntent::KeepAlive(self.epoch))
     }
 
-    /// Reports until it has what it is to have, and gives back what it is asked for.
-    fn follow(&mut self, desk: &mut Desk) {
+    /// Sends enough heartbeats to converge, acknowledging each assignment.
+    fn reconcile(&mut self, harness: &mut Harness) {
         for _ in 0..4 {
-            self.stay(desk).unwrap();
+            self.heartbeat(harness).unwrap();
             self.owned = self.assigned.clone();
         }
     }
 
-    fn leave(&mut self, desk: &mut Desk, intent: Intent) {
-        assert!(matches!(self.say(desk, intent), Err(Error::Closed)));
+    fn leave(&mut self, harness: &mut Harness, intent: HeartbeatIntent) {
+        assert!(matches!(self.send(harness, intent), Err(Error::Closed)));
     }
 
-    fn claim(&self) -> Claim {
-        Claim { member: self.id.to_owned(), instance: self.details.instance.clone(), epoch: self.epoch }
+    fn identity(&self) -> MemberIdentity {
+        MemberIdentity {
+            member_id: self.id.to_owned(),
+            instance_id: self.details.instance_id.clone(),
+            epoch: self.epoch,
+        }
     }
 }
 
-/// All of them report until nothing moves.
-fn settle(desk: &mut Desk, peers: &mut [&mut Peer]) {
+/// Sends enough rounds of heartbeats for all members to converge.
+fn reconcile_all(harness: &mut Harness, members: &mut [&mut TestMember]) {
     for _ in 0..4 {
-        for peer in &mut *peers {
-            peer.stay(desk).unwrap();
-            peer.owned = peer.assigned.clone();
+        for member in &mut *members {
+            member.heartbeat(harness).unwrap();
+            member.owned = member.assigned.clone();
         }
     }
 }

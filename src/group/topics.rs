@@ -1,103 +1,103 @@
-//! The topics that there are, and which of them a subscription leads to.
+//! The coordinator's view of topic metadata, and resolution of subscriptions against it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use regex_lite::Regex;
 
-use super::partitions::Partitions;
+use super::partition_set::PartitionSet;
 use super::protocol::Subscription;
 use crate::error::{Error, Result};
 use crate::types::TopicId;
 
-/// What so many patterns match is remembered; members may change theirs as often as they like.
-const PATTERNS_MAX: usize = 1000;
+/// Bounds the pattern cache, since members can change their patterns arbitrarily often.
+const MAX_CACHED_PATTERNS: usize = 1000;
 
 /// All topics by name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Topics(pub(crate) BTreeMap<String, Topic>);
+pub(crate) struct TopicsSnapshot(pub(crate) BTreeMap<String, AssignableTopic>);
 
-/// A topic.
+/// The topic metadata needed for assignment.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Topic {
+pub(crate) struct AssignableTopic {
     pub(crate) id: TopicId,
-    /// How many it has.
+    /// The partition count.
     pub(crate) partitions: u32,
-    /// The racks that have a copy of each partition; empty, or shorter, where they are not known.
+    /// The replica racks of each partition. May be empty or incomplete if racks are unknown.
     pub(crate) racks: Vec<BTreeSet<String>>,
-    /// Patterns do not match it.
+    /// Internal topics never match a pattern.
     pub(crate) is_internal: bool,
 }
 
-/// Topics, and what was found of patterns in them.
+/// Resolves subscriptions to topic ids, caching pattern matches.
 #[derive(Clone, Debug)]
-pub(super) struct Catalogue {
-    topics: Arc<Topics>,
-    by_id: BTreeMap<TopicId, String>,
-    matched: BTreeMap<String, BTreeSet<TopicId>>,
+pub(super) struct TopicResolver {
+    topics: Arc<TopicsSnapshot>,
+    names_by_id: BTreeMap<TopicId, String>,
+    pattern_cache: BTreeMap<String, BTreeSet<TopicId>>,
 }
 
-impl Catalogue {
-    pub(super) fn new(topics: Arc<Topics>) -> Self {
-        let by_id = topics.0.iter().map(|(name, topic)| (topic.id, name.clone())).collect();
-        Self { topics, by_id, matched: BTreeMap::new() }
+impl TopicResolver {
+    pub(super) fn new(topics: Arc<TopicsSnapshot>) -> Self {
+        let names_by_id = topics.0.iter().map(|(name, topic)| (topic.id, name.clone())).collect();
+        Self { topics, names_by_id, pattern_cache: BTreeMap::new() }
     }
 
-    pub(super) fn topics(&self) -> &Arc<Topics> {
+    pub(super) fn topics(&self) -> &Arc<TopicsSnapshot> {
         &self.topics
     }
 
     #[cfg(test)]
-    pub(super) fn remembered(&self) -> usize {
-        self.matched.len()
+    pub(super) fn cached_pattern_count(&self) -> usize {
+        self.pattern_cache.len()
     }
 
     pub(super) fn name(&self, id: TopicId) -> Option<&str> {
-        self.by_id.get(&id).map(String::as_str)
+        self.names_by_id.get(&id).map(String::as_str)
     }
 
-    pub(super) fn topic(&self, id: TopicId) -> Option<&Topic> {
-        self.topics.0.get(self.by_id.get(&id)?)
+    pub(super) fn topic(&self, id: TopicId) -> Option<&AssignableTopic> {
+        self.topics.0.get(self.names_by_id.get(&id)?)
     }
 
-    /// The topics that a subscription leads to now. A pattern that is none leads nowhere.
+    /// Returns the existing topics that `subscription` selects. An invalid pattern matches nothing.
     pub(super) fn resolve(&mut self, subscription: &Subscription) -> BTreeSet<TopicId> {
         let named = subscription.topics.iter().filter_map(|name| self.topics.0.get(name));
-        let mut found: BTreeSet<_> = named.map(|topic| topic.id).collect();
+        let mut topic_ids: BTreeSet<_> = named.map(|topic| topic.id).collect();
         if let Some(pattern) = &subscription.pattern {
-            if !self.matched.contains_key(pattern) {
-                if self.matched.len() >= PATTERNS_MAX {
-                    self.matched.clear();
+            if !self.pattern_cache.contains_key(pattern) {
+                if self.pattern_cache.len() >= MAX_CACHED_PATTERNS {
+                    self.pattern_cache.clear();
                 }
-                let matched = self.matching(pattern);
-                self.matched.insert(pattern.clone(), matched);
+                let matched = self.match_pattern(pattern);
+                self.pattern_cache.insert(pattern.clone(), matched);
             }
-            found.extend(self.matched.get(pattern).into_iter().flatten());
+            topic_ids.extend(self.pattern_cache.get(pattern).into_iter().flatten());
         }
-        found
+        topic_ids
     }
 
-    fn matching(&self, pattern: &str) -> BTreeSet<TopicId> {
-        let Ok(regex) = compile(pattern) else { return BTreeSet::new() };
+    fn match_pattern(&self, pattern: &str) -> BTreeSet<TopicId> {
+        let Ok(regex) = compile_pattern(pattern) else { return BTreeSet::new() };
         let topics = self.topics.0.iter().filter(|(_, topic)| !topic.is_internal);
         topics.filter(|(name, _)| regex.is_match(name)).map(|(_, topic)| topic.id).collect()
     }
 
-    /// All partitions of these topics.
-    pub(super) fn partitions(&self, topics: &BTreeSet<TopicId>) -> Partitions {
-        let each = |id: &TopicId| {
+    /// Returns all partitions of `topics`.
+    pub(super) fn partitions(&self, topics: &BTreeSet<TopicId>) -> PartitionSet {
+        let topic_partitions = |id: &TopicId| {
             let id = *id;
-            (0..self.topic(id).map_or(0, |topic| topic.partitions)).map(move |number| (id, number))
+            (0..self.topic(id).map_or(0, |topic| topic.partitions)).map(move |partition| (id, partition))
         };
-        topics.iter().flat_map(each).collect()
+        topics.iter().flat_map(topic_partitions).collect()
     }
 }
 
-/// A pattern that matches whole names.
-pub(super) fn compile(pattern: &str) -> Result<Regex> {
+/// Compiles `pattern`, anchored so that it must match an entire topic name.
+pub(super) fn compile_pattern(pattern: &str) -> Result<Regex> {
     let invalid =
         |error: regex_lite::Error| Error::InvalidPattern { pattern: pattern.to_owned(), reason: error.to_string() };
-    // By itself first: `a)|(b` is a pattern only within parentheses.
+    // Validate the bare pattern first: wrapping `a)|(b` in parentheses would make it valid.
     Regex::new(pattern).map_err(invalid)?;
     Regex::new(&format!("^(?:{pattern})$")).map_err(invalid)
 }

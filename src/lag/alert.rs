@@ -1,172 +1,190 @@
-//! What a monitor says, and when.
+//! Alerts raised by a lag monitor, and the retention margin that triggers them.
 
 use std::fmt;
 use std::ops::Range;
 use std::time::Duration;
 
-use super::{Astray, PartitionLag, Rate};
+use super::{InvalidOffset, PartitionLag, Rate};
 use crate::config::Ratio;
 use crate::types::{Offset, TopicPartition};
 
-/// How near the edge of retention may be before a monitor says so.
+/// The remaining retention at which a monitor raises [`LagAlert::NearRetentionLimit`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum Margin {
-    /// A part of what the topic keeps: of its age, or of its bytes, whichever is reached first. Where it is held for groups,
-    /// also of the bytes that are held.
+pub enum RetentionMargin {
+    /// A fraction of the topic's retention time or retention size, whichever is reached first. If records are held for
+    /// groups, they must also be within this fraction of the hold's byte limit.
     Fraction(Ratio),
-    /// So much time.
+    /// A fixed time before the next unread record can be deleted.
     Duration(Duration),
 }
 
-impl Margin {
-    /// The same, and a quarter of it more.
-    pub(super) fn and_a_quarter(self) -> Self {
+impl RetentionMargin {
+    /// Returns the margin widened by 25%, which a group must leave to clear an alert.
+    pub(super) fn with_hysteresis(self) -> Self {
         match self {
-            Self::Fraction(part) => Self::Fraction(Ratio::new((part.value() * 1.25).min(1.0))),
+            Self::Fraction(fraction) => Self::Fraction(Ratio::new((fraction.value() * 1.25).min(1.0))),
             Self::Duration(margin) => Self::Duration(margin.saturating_add(margin / 4)),
         }
     }
 }
 
-impl Default for Margin {
-    /// A quarter of what is kept.
+impl Default for RetentionMargin {
+    /// Returns a margin of 25% of the retention limit.
     fn default() -> Self {
         Self::Fraction(Ratio::new(0.25))
     }
 }
 
-/// What a [`Monitor`](super::Monitor) says.
+/// An alert raised by a [`LagMonitor`](super::LagMonitor).
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
-pub enum Alert {
-    /// Retention is nearer to the next unread record than the margin allows. Said once, and again after the group was
-    /// beyond the margin.
+pub enum LagAlert {
+    /// The group's next unread record is within the [`RetentionMargin`] of being deleted.
+    ///
+    /// Not raised again until the group has left the margin.
     #[non_exhaustive]
-    NearEdge {
-        /// The group.
+    NearRetentionLimit {
+        /// The group id.
         group: String,
-        /// The partition.
+        /// The affected partition.
         partition: TopicPartition,
-        /// How long until retention reaches the position.
-        left: Duration,
-        /// How far behind it is.
+        /// Estimated time until retention can delete the next unread record.
+        time_to_deletion: Duration,
+        /// The group's lag in this partition.
         lag: Box<PartitionLag>,
     },
-    /// Retention, or somebody's hand, has removed records that the group has not read. Said once, and again after the group
-    /// had gone on from records that are there.
+    /// Records were deleted, by retention or manually, before the group read them.
+    ///
+    /// Not raised again until the group has committed an offset at or after the log start offset.
     #[non_exhaustive]
-    Overtaken {
-        /// The group.
+    UnreadRecordsDeleted {
+        /// The group id.
         group: String,
-        /// The partition.
+        /// The affected partition.
         partition: TopicPartition,
-        /// The offsets that are gone.
+        /// The deleted offsets that the group had not read.
         lost: Range<Offset>,
     },
-    /// A group stands where nothing can be read: beyond the end of the log, or behind a cut. Each of its polls answers an
-    /// error there. Said once, and again after it had stood well.
+    /// The committed offset is beyond the log end offset or was truncated, so fetching from it fails.
+    ///
+    /// Not raised again until the condition has cleared.
     #[non_exhaustive]
-    Astray {
-        /// The group.
+    InvalidOffset {
+        /// The group id.
         group: String,
-        /// The partition.
+        /// The affected partition.
         partition: TopicPartition,
-        /// What it has committed.
-        position: Offset,
-        /// Why nothing can be read there.
-        astray: Astray,
+        /// The group's committed offset.
+        committed: Offset,
+        /// The reason the offset is invalid.
+        reason: InvalidOffset,
     },
-    /// One partition takes more than its share of its topic, and has for a whole window: a key that most records have, say.
-    /// Said once, and again after that had ended.
+    /// One partition has received a disproportionate share of its topic's records for a full window, for example
+    /// because of a hot key.
+    ///
+    /// Not raised again until the condition has cleared.
     #[non_exhaustive]
     HotPartition {
-        /// The partition.
+        /// The hot partition.
         partition: TopicPartition,
-        /// What is appended to it.
+        /// The partition's produce rate.
         rate: Rate,
-        /// The part of the topic's records that it takes, from 0 to 1.
+        /// The partition's share of the topic's records, from 0 to 1.
         share: f64,
-        /// The same for each partition of the topic, by number.
+        /// The shares of all partitions of the topic, indexed by partition.
         shares: Vec<f64>,
     },
-    /// Records that were held for a group ([`Retention::hold_for`](crate::Retention::hold_for)) and that it has not read
-    /// were removed, since more would have to be held than are. Said for each time that the monitor looks and finds that it
-    /// has happened.
+    /// Unread records held by [`Retention::hold_for_groups`](crate::Retention::hold_for_groups) were deleted because
+    /// the hold exceeded its byte limit.
+    ///
+    /// Raised on every check that finds new deletions.
     #[non_exhaustive]
     HoldExceeded {
-        /// The group.
+        /// The group id.
         group: String,
-        /// The partition.
+        /// The affected partition.
         partition: TopicPartition,
-        /// The offsets that are gone, from the first to behind the last.
+        /// The deleted offsets that the group had not read.
         lost: Range<Offset>,
-        /// Bytes of the segments that were removed.
+        /// Total size of the deleted segments in bytes.
         bytes: u64,
     },
 }
 
-impl Alert {
-    /// The partition that it is about.
+impl LagAlert {
+    /// Returns the partition that the alert concerns.
     #[must_use]
     pub fn partition(&self) -> &TopicPartition {
         match self {
-            Self::NearEdge { partition, .. }
-            | Self::Overtaken { partition, .. }
-            | Self::Astray { partition, .. }
+            Self::NearRetentionLimit { partition, .. }
+            | Self::UnreadRecordsDeleted { partition, .. }
+            | Self::InvalidOffset { partition, .. }
             | Self::HotPartition { partition, .. }
             | Self::HoldExceeded { partition, .. } => partition,
         }
     }
 
-    /// What metrics call it.
+    /// Returns the value of the `kind` metric label.
     pub(super) const fn kind(&self) -> &'static str {
         match self {
-            Self::NearEdge { .. } => "near_edge",
-            Self::Overtaken { .. } => "overtaken",
-            Self::Astray { .. } => "astray",
+            Self::NearRetentionLimit { .. } => "near_edge",
+            Self::UnreadRecordsDeleted { .. } => "overtaken",
+            Self::InvalidOffset { .. } => "astray",
             Self::HotPartition { .. } => "hot_partition",
             Self::HoldExceeded { .. } => "hold_exceeded",
         }
     }
 }
 
-impl fmt::Display for Alert {
+impl fmt::Display for LagAlert {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::NearEdge { group, partition, left, lag } => {
+            Self::NearRetentionLimit { group, partition, time_to_deletion, lag } => {
                 let records = lag.records;
-                let left = Left(*left);
-                write!(f, "retention reaches group {group} in {partition} in {left}; it is {records} records behind")
+                let remaining = HumanDuration(*time_to_deletion);
+                write!(
+                    f,
+                    "group {group} is {records} records behind in {partition}; retention may delete unread \
+                     records in {remaining}"
+                )
             }
-            Self::Overtaken { group, partition, lost } => {
-                write!(f, "group {group} in {partition} was overtaken: offsets {} to {} are gone", lost.start, lost.end)
+            Self::UnreadRecordsDeleted { group, partition, lost } => {
+                write!(
+                    f,
+                    "offsets {}..{} of {partition} were deleted before group {group} read them",
+                    lost.start, lost.end
+                )
             }
-            Self::Astray { group, partition, position, astray: Astray::BeyondEnd { end } } => {
-                write!(f, "group {group} stands at offset {position} of {partition}, beyond its end at {end}")
+            Self::InvalidOffset { group, partition, committed, reason: InvalidOffset::BeyondLogEnd { end } } => {
+                write!(f, "group {group} committed offset {committed} for {partition}, beyond the log end offset {end}")
             }
-            Self::Astray { group, partition, position, astray: Astray::Cut { end } } => {
-                write!(f, "{partition} was cut at offset {end}; group {group}, at {position}, had read what is gone")
+            Self::InvalidOffset { group, partition, committed, reason: InvalidOffset::Truncated { end } } => {
+                write!(
+                    f,
+                    "{partition} was truncated to offset {end}, below offset {committed} committed by group {group}"
+                )
             }
             Self::HotPartition { partition, share, rate, .. } => {
                 let (percent, records) = (share * 100.0, rate.records);
-                write!(f, "{partition} takes {percent:.0} % of its topic, {records:.0} records a second")
+                write!(f, "{partition} receives {percent:.0}% of its topic's records ({records:.0} records/s)")
             }
             Self::HoldExceeded { group, partition, lost, bytes } => {
                 let Range { start, end } = lost;
                 write!(
                     f,
-                    "{bytes} bytes that were held for group {group} in {partition} are gone: offsets {start} to {end}"
+                    "retention hold for group {group} exceeded its limit in {partition}: deleted unread \
+                         offsets {start}..{end} ({bytes} bytes)"
                 )
             }
         }
     }
 }
 
-/// A time as people say it: in hours and minutes where it is long.
-struct Left(Duration);
+/// Formats a duration of a minute or more in its two largest units.
+struct HumanDuration(Duration);
 
-impl fmt::Display for Left {
+impl fmt::Display for HumanDuration {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let seconds = self.0.as_secs();
         match seconds {

@@ -1,4 +1,4 @@
-//! What dashboards are shown of groups; and what is gone is shown once more, as nothing.
+//! Publishes consumer lag as gauges, and resets the gauges of deleted groups and partitions once.
 
 use std::collections::BTreeSet;
 
@@ -6,37 +6,43 @@ use super::PartitionLag;
 use crate::metrics;
 use crate::types::TopicPartition;
 
-/// The positions whose figures were shown last.
+/// Tracks the groups and partitions that have published gauges.
 #[derive(Debug, Default)]
-pub(super) struct Gauges {
-    shown: BTreeSet<(String, TopicPartition)>,
+pub(super) struct LagGauges {
+    published: BTreeSet<(String, TopicPartition)>,
 }
 
-impl Gauges {
-    /// Shows how far behind a group is.
-    pub(super) fn show(&mut self, group: &str, lag: &PartitionLag) {
-        let (age, left) = (lag.time.unwrap_or_default(), lag.left.map_or(f64::INFINITY, |left| left.as_secs_f64()));
-        set(group, &lag.partition, [metrics::number(lag.records), metrics::number(lag.bytes), age.as_secs_f64(), left]);
-        self.shown.insert((group.to_owned(), lag.partition.clone()));
+impl LagGauges {
+    pub(super) fn publish(&mut self, group: &str, lag: &PartitionLag) {
+        let (age, remaining) = (
+            lag.time.unwrap_or_default(),
+            lag.time_to_deletion.map_or(f64::INFINITY, |remaining| remaining.as_secs_f64()),
+        );
+        set_gauges(
+            group,
+            &lag.partition,
+            [metrics::to_f64(lag.records), metrics::to_f64(lag.bytes), age.as_secs_f64(), remaining],
+        );
+        self.published.insert((group.to_owned(), lag.partition.clone()));
     }
 
-    /// Sets those to nothing that are gone.
-    pub(super) fn clear(&mut self, is_gone: impl Fn(&str, &TopicPartition) -> bool) {
-        self.shown.retain(|(group, partition)| {
-            let is_gone = is_gone(group, partition);
-            if is_gone {
-                set(group, partition, [0.0, 0.0, 0.0, f64::INFINITY]);
+    /// Resets the matching gauges to zero lag and stops tracking them.
+    pub(super) fn reset_deleted(&mut self, is_deleted: impl Fn(&str, &TopicPartition) -> bool) {
+        self.published.retain(|(group, partition)| {
+            let is_deleted = is_deleted(group, partition);
+            if is_deleted {
+                set_gauges(group, partition, [0.0, 0.0, 0.0, f64::INFINITY]);
             }
-            !is_gone
+            !is_deleted
         });
     }
 }
 
-fn set(group: &str, of: &TopicPartition, [records, bytes, age, left]: [f64; 4]) {
-    let partition = of.partition.to_string();
-    let labels = [group, of.topic.as_str(), partition.as_str()];
+fn set_gauges(group: &str, topic_partition: &TopicPartition, [records, bytes, age, seconds_to_deletion]: [f64; 4]) {
+    let partition = topic_partition.partition.to_string();
+    let labels = [group, topic_partition.topic.as_str(), partition.as_str()];
     metrics::GROUP_LAG_RECORDS.set(&labels, records);
     metrics::GROUP_LAG_BYTES.set(&labels, bytes);
     metrics::GROUP_LAG_SECONDS.set(&labels, age);
-    metrics::GROUP_EDGE_SECONDS.set(&labels, left);
+    metrics::GROUP_RETENTION_MARGIN_SECONDS.set(&labels, seconds_to_deletion);
 }

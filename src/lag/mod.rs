@@ -1,31 +1,29 @@
-//! How far behind a group is, how fast it goes, and how long until retention reaches it.
+//! Consumer lag, throughput and the time until retention deletes unread records.
 //!
 //! ```text
-//!             retention ──►│           position            end
-//!   ───────────────────────┼──────────────┼─────────────────┤ ◄── producers
-//!          gone            │◄─── left ───►│◄───── lag ─────►│
-//!
-//!   gather.rs   a node ──► Facts         figures.rs   Facts, rates, now ──► PartitionLag    pure
-//!   series.rs   samples ──► a rate       crossing.rs  PartitionLag ──► an alert, once       pure
-//!   monitor.rs, round.rs   all of it at intervals   hot.rs   rates ──► a partition that takes too much   pure
-//!   gauges.rs   PartitionLag ──► what dashboards are shown
+//!           log start offset    committed offset    last stable offset
+//!   ───────────────┼───────────────────┼────────────────────┤ ◄── producers
+//!       deleted    │◄──── headroom ───►│◄─────── lag ──────►│
 //! ```
 //!
-//! Nothing here costs anything while records are appended or read: positions in bytes come from the offset indexes, what
-//! was appended from the sizes of segments, and of the records themselves only the next unread batch is looked at.
+//! `collector` reads the inputs from the node, and `compute` turns them into a [`PartitionLag`]. A [`LagMonitor`] does
+//! this periodically, and also samples rates, raises alerts and updates gauges.
+//!
+//! None of this adds work to the append or fetch paths. Byte positions come from the offset indexes and appended volume
+//! from segment sizes. Record data is read only to find the timestamp of the next unread record.
 
 mod alert;
-mod crossing;
-mod figures;
-mod gather;
+mod alert_tracker;
+mod check;
+mod collector;
+mod compute;
 mod gauges;
-mod hot;
+mod hot_partition;
 mod monitor;
-mod round;
-mod samples;
+mod sampler;
 mod series;
 #[cfg(test)]
-#[expect(clippy::unwrap_used, reason = "in a test it is an assertion")]
+#[expect(clippy::unwrap_used, reason = "unwrap acts as an assertion in tests")]
 mod tests;
 
 use std::ops::Range;
@@ -33,98 +31,113 @@ use std::time::Duration;
 
 use crate::types::{Offset, TopicPartition};
 
-pub use alert::{Alert, Margin};
-pub(crate) use gather::lag_of;
-pub(crate) use monitor::Monitors;
-pub use monitor::{Monitor, MonitorBuilder};
+pub use alert::{LagAlert, RetentionMargin};
+pub(crate) use collector::group_lag;
+pub(crate) use monitor::MonitorRegistry;
+pub use monitor::{LagMonitor, LagMonitorBuilder};
 
-/// How far behind a group is. (What Kafka's `kafka-consumer-groups --describe` shows, and more.)
+/// The lag of a consumer group. Extends the information shown by `kafka-consumer-groups --describe`.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub struct GroupLag {
-    /// The group.
+    /// The group id.
     pub group: String,
-    /// Each partition that the group has a position in, or that one of its members is to read; sorted.
+    /// Every partition that has a committed offset or is in a member's current or target assignment, sorted by topic
+    /// and partition.
     pub partitions: Vec<PartitionLag>,
-    /// All of them together.
+    /// The aggregate over all partitions.
     pub total: TotalLag,
 }
 
-/// How far behind a group is in one partition.
+/// The lag of a consumer group in one partition.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub struct PartitionLag {
-    /// The partition.
+    /// The topic and partition.
     pub partition: TopicPartition,
-    /// What the group has committed: the next record that it wants. `None` where it has committed nothing here; what
-    /// follows is then counted from the start of the log.
+    /// The group's committed offset. If `None`, lag is measured from the log start offset.
     pub committed: Option<Offset>,
-    /// Where the log begins.
-    pub start: Offset,
-    /// Up to where a reader of committed records sees them: the last stable offset.
-    pub end: Offset,
-    /// Up to where a reader of uncommitted records sees them.
+    /// The first offset in the log.
+    pub log_start_offset: Offset,
+    /// The end of the log as seen by `read_committed` consumers.
+    pub last_stable_offset: Offset,
+    /// The end of the log as seen by `read_uncommitted` consumers.
     pub high_watermark: Offset,
-    /// Offsets from the position to [`end`](Self::end); where the log was cut below the position, from the cut. Where
-    /// records were compacted, or markers end transactions, there are fewer records than that.
+    /// The number of offsets from the committed offset to the last stable offset.
+    ///
+    /// After a truncation below the committed offset, this counts from the truncation point. Compaction and transaction
+    /// markers can make the actual number of records smaller.
     pub records: u64,
-    /// Bytes of log from the position, or the cut, to [`end`](Self::end), by the index: up to the topic's
-    /// `index_interval_bytes` and a batch too many, and where `end` lies before the end of the log as much too few.
+    /// The size in bytes of the range counted by [`records`](Self::records), estimated from the offset index.
+    ///
+    /// The estimate may be too high by up to `index_interval_bytes` plus one batch. If the last stable offset is below
+    /// the log end offset, it may be too low by the same amount.
     pub bytes: u64,
-    /// How old the next unread record is: now less its timestamp. `None` where there is none, or where it could not be
-    /// read.
+    /// The time lag: the current time minus the timestamp of the next unread record. `None` if there is no such record
+    /// or it cannot be read.
     pub time: Option<Duration>,
-    /// What is appended, of late. `None` without a [`Monitor`], or where it has not looked twice yet.
-    pub rate_in: Option<Rate>,
-    /// What the group reads, of late: how fast its committed position moves. `None` as with `rate_in`.
-    pub rate_out: Option<Rate>,
-    /// When it will have caught up, if both rates stay: `records / (rate_out - rate_in)`. `None` where it gains no ground,
-    /// the rates are not known, or it is [`astray`](Self::astray).
+    /// The recent append rate. `None` until a [`LagMonitor`] has taken two samples.
+    pub produce_rate: Option<Rate>,
+    /// The recent rate at which the committed offset advances. `None` until a [`LagMonitor`] has taken two samples.
+    pub consume_rate: Option<Rate>,
+    /// Estimated time to catch up at the current rates: `records / (consume_rate - produce_rate)`.
     ///
-    /// Zero where there is nothing to catch up: nothing is unread, or no more than what has come in since the monitor's
-    /// last sample but one (samples lie a twelfth of its [`window`](MonitorBuilder::window) apart, or its interval). A group
-    /// that keeps pace has so much unread now and then, and gains no ground.
-    pub catch_up: Option<Duration>,
-    /// How long until retention may remove the next unread record. `None` where nothing removes it: there is none, the
-    /// topic keeps everything, its size does not grow, or the rate at which it does is not known.
+    /// `None` if the lag is not shrinking, the rates are unknown or the committed offset is
+    /// [invalid](Self::invalid_offset).
     ///
-    /// By age: the largest timestamp of the segment that holds the position, by its index, plus `retention.ms`, less now.
-    /// By size: `retention.bytes` less the bytes from that segment's end to the log's end, over the bytes of `rate_in`. The
-    /// smaller counts. Where the topic is held for groups ([`Retention::hold_for`](crate::Retention::hold_for)) that have
-    /// not read it, what the hold has room for counts where that is longer. It may be longer in truth: younger segments in
-    /// front of that segment, and a [`Partition::hold`](crate::Partition::hold), are not looked at.
-    pub left: Option<Duration>,
-    /// The group was overtaken: these offsets it wanted, and they are gone. `left` is zero then.
+    /// Zero if the lag does not exceed the records produced in the last two sampling periods, which is normal for a
+    /// group that keeps up. A sampling period is a twelfth of the monitor's [`window`](LagMonitorBuilder::window), or
+    /// its interval if that is longer.
+    pub time_to_catch_up: Option<Duration>,
+    /// Estimated time until retention can delete the next unread record.
+    ///
+    /// This is the smaller of two estimates for the segment that contains the record:
+    ///
+    /// - By age: the segment's largest indexed timestamp plus `retention.ms`, minus the current time.
+    /// - By size: `retention.bytes` minus the size of all later segments, divided by the produce rate.
+    ///
+    /// If [`Retention::hold_for_groups`](crate::Retention::hold_for_groups) covers the record, the time until the hold
+    /// is full is used when it is longer. The record may survive longer than estimated, because earlier segments with
+    /// newer timestamps and [`Partition::pin`](crate::Partition::pin) are ignored.
+    ///
+    /// `None` if nothing is unread, retention is unlimited, or the estimate depends on a produce rate that is zero or
+    /// unknown.
+    pub time_to_deletion: Option<Duration>,
+    /// The offsets that were deleted before the group read them. If set, `time_to_deletion` is zero.
     pub lost: Option<Range<Offset>>,
-    /// The group has committed a position at which nothing can be read, although nothing was removed before it was read:
-    /// its polls answer an error. `records` may be zero then, and it has not caught up.
-    pub astray: Option<Astray>,
+    /// Set if the committed offset is beyond the log end offset or was truncated. Fetching from it fails, so the group
+    /// has not caught up even if `records` is zero.
+    pub invalid_offset: Option<InvalidOffset>,
 }
 
-/// Why nothing can be read at a position. [`Log::reset_group`](crate::Log::reset_group) sends a group without members
-/// elsewhere, and a seek its consumer.
+/// The reason a committed offset cannot be fetched from.
+///
+/// To recover, seek the consumer, or call [`Log::reset_group_offsets`](crate::Log::reset_group_offsets) if the group
+/// has no members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum Astray {
-    /// It lies beyond the end of the log: polls answer [`Error::OffsetOutOfRange`](crate::Error::OffsetOutOfRange) until
-    /// the log has grown so far, where their consumer has no other policy ([`OutOfRange`](crate::OutOfRange)). Such a
-    /// position can be committed, as in Kafka.
+pub enum InvalidOffset {
+    /// The offset is beyond the log end offset. As in Kafka, such an offset can be committed.
+    ///
+    /// Polls return [`Error::OffsetOutOfRange`](crate::Error::OffsetOutOfRange) until the log reaches it, unless the
+    /// consumer's [`OffsetResetPolicy`](crate::OffsetResetPolicy) resets the position.
     #[non_exhaustive]
-    BeyondEnd {
-        /// Where the log ends.
+    BeyondLogEnd {
+        /// The log end offset.
         end: Offset,
     },
-    /// The log was cut below it, even if it has grown again (the leader epoch that was committed tells): polls answer
-    /// [`Error::Truncated`](crate::Error::Truncated) under every policy. From the cut to the position the group has read
-    /// records that are gone.
+    /// The log was truncated below the offset, so the group has read records that no longer exist.
+    ///
+    /// The committed leader epoch reveals this even if the log has grown since. Polls return
+    /// [`Error::LogTruncation`](crate::Error::LogTruncation) regardless of the reset policy.
     #[non_exhaustive]
-    Cut {
-        /// Where it was cut: reading goes on from here.
+    Truncated {
+        /// The offset the log was truncated to, from which reading can resume.
         end: Offset,
     },
 }
 
-/// How far behind a group is in all of its partitions.
+/// The lag of a consumer group, aggregated over its partitions.
 #[derive(Clone, Debug, Default, PartialEq)]
 #[non_exhaustive]
 pub struct TotalLag {
@@ -134,28 +147,27 @@ pub struct TotalLag {
     pub bytes: u64,
     /// The greatest [`PartitionLag::time`].
     pub time: Option<Duration>,
-    /// The sum of those that are known; `None` where none is.
-    pub rate_in: Option<Rate>,
-    /// The sum of those that are known; `None` where none is.
-    pub rate_out: Option<Rate>,
-    /// When the last partition will have caught up: the greatest [`PartitionLag::catch_up`], to which those that keep pace
-    /// add nothing. `None` where one of them is behind and gains no ground or is astray, or where it is not known.
-    pub catch_up: Option<Duration>,
-    /// The least [`PartitionLag::left`].
-    pub left: Option<Duration>,
-    /// How many offsets were lost, in all partitions.
+    /// The sum of the known produce rates, or `None` if none is known.
+    pub produce_rate: Option<Rate>,
+    /// The sum of the known consume rates, or `None` if none is known.
+    pub consume_rate: Option<Rate>,
+    /// The greatest [`PartitionLag::time_to_catch_up`], or `None` if any partition has no estimate.
+    pub time_to_catch_up: Option<Duration>,
+    /// The smallest [`PartitionLag::time_to_deletion`].
+    pub time_to_deletion: Option<Duration>,
+    /// The number of offsets that were deleted before the group read them.
     pub lost: u64,
-    /// In how many partitions the group is [`astray`](PartitionLag::astray).
-    pub astray: usize,
+    /// The number of partitions with an [invalid committed offset](PartitionLag::invalid_offset).
+    pub invalid_offsets: usize,
 }
 
-/// How much in a second.
+/// Throughput in records and bytes per second.
 #[derive(Clone, Copy, Debug, Default, PartialEq, PartialOrd)]
 #[non_exhaustive]
 pub struct Rate {
-    /// Offsets a second.
+    /// Records per second, measured in offsets.
     pub records: f64,
-    /// Bytes of log a second.
+    /// Bytes per second, as stored in the log.
     pub bytes: f64,
 }
 

@@ -1,7 +1,7 @@
-//! The monitor: looks at groups at intervals, and says what its host has to know before it is too late.
+//! Checks consumer lag periodically and alerts the application before unread records are deleted.
 //!
-//! Thread rule: a round is made by the node's timed thread, or by whoever ticks the log; one at a time, and none within
-//! another. The callback runs at the end of a round, under no lock but the one that is its own.
+//! Checks run on the node's scheduler thread or in `Log::tick`. They never overlap or nest. The callback runs at the
+//! end of a check, with no lock held except its own.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -10,283 +10,293 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use super::crossing::Crossings;
-use super::gauges::Gauges;
-use super::hot::Hot;
-use super::round::Round;
-use super::samples::{Pace, Samples, SeenByGroup};
-use super::{Alert, Margin, Rate};
-use crate::clock::{Moment, Now};
+use super::alert_tracker::AlertTracker;
+use super::check::LagCheck;
+use super::gauges::LagGauges;
+use super::hot_partition::HotPartitionDetector;
+use super::sampler::{RateSampler, Throughput, TimestampCaches};
+use super::{LagAlert, Rate, RetentionMargin};
+use crate::clock::{ClockReading, MonotonicTime};
 use crate::error::{Error, Result};
 use crate::metrics;
-use crate::node::{Losses, Node, Timed};
+use crate::node::{Node, RetentionLossQueue, ScheduledTask};
 use crate::sync::Mutex;
 use crate::trace;
 use crate::types::TopicPartition;
 
 const NEVER: u64 = u64::MAX;
 
-type Callback = Box<dyn FnMut(&Alert) + Send>;
+type AlertCallback = Box<dyn FnMut(&LagAlert) + Send>;
 
-/// What a monitor is to do.
 #[derive(Clone, Debug)]
-pub(super) struct Settings {
-    /// `None`: all that there are.
+pub(super) struct MonitorSettings {
+    /// `None` monitors all groups.
     pub(super) groups: Option<BTreeSet<String>>,
     pub(super) interval: Duration,
     pub(super) window: Duration,
-    pub(super) margin: Margin,
-    pub(super) hot: Option<f64>,
+    pub(super) margin: RetentionMargin,
+    pub(super) hot_partition_threshold: Option<f64>,
 }
 
-/// Starts a [`Monitor`].
+/// Builder for a [`LagMonitor`].
 #[must_use]
-pub struct MonitorBuilder {
+pub struct LagMonitorBuilder {
     node: Arc<Node>,
-    monitors: Arc<Monitors>,
-    settings: Settings,
-    callback: Option<Callback>,
+    monitors: Arc<MonitorRegistry>,
+    settings: MonitorSettings,
+    callback: Option<AlertCallback>,
 }
 
-impl fmt::Debug for MonitorBuilder {
+impl fmt::Debug for LagMonitorBuilder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("MonitorBuilder").field("settings", &self.settings).finish_non_exhaustive()
+        f.debug_struct("LagMonitorBuilder").field("settings", &self.settings).finish_non_exhaustive()
     }
 }
 
-impl MonitorBuilder {
-    pub(crate) fn new(node: Arc<Node>, monitors: Arc<Monitors>) -> Self {
-        let settings = Settings {
+impl LagMonitorBuilder {
+    pub(crate) fn new(node: Arc<Node>, monitors: Arc<MonitorRegistry>) -> Self {
+        let settings = MonitorSettings {
             groups: None,
             interval: Duration::from_secs(1),
             window: Duration::from_secs(60),
-            margin: Margin::default(),
-            hot: None,
+            margin: RetentionMargin::default(),
+            hot_partition_threshold: None,
         };
         Self { node, monitors, settings, callback: None }
     }
 
-    /// Which groups to watch. Default: all that there are.
+    /// Sets the groups to monitor. Default: all groups.
     pub fn groups<G: Into<String>>(mut self, groups: impl IntoIterator<Item = G>) -> Self {
         self.settings.groups = Some(groups.into_iter().map(Into::into).collect());
         self
     }
 
-    /// How often to look. Default: every second. A margin that is shorter may be crossed unseen.
+    /// Sets the time between checks. A margin shorter than this may be crossed without a warning. Default: 1 second.
     pub const fn interval(mut self, interval: Duration) -> Self {
         self.settings.interval = interval;
         self
     }
 
-    /// Over which time rates are taken. Default: a minute.
+    /// Sets the sliding window over which rates are averaged. Default: 1 minute.
     pub const fn window(mut self, window: Duration) -> Self {
         self.settings.window = window;
         self
     }
 
-    /// How near the edge of retention may be before it is said ([`Alert::NearEdge`]): once, until the group has left the
-    /// margin by a quarter of it. Default: a quarter of what is kept.
-    pub const fn margin(mut self, margin: Margin) -> Self {
+    /// Sets the remaining retention at which [`LagAlert::NearRetentionLimit`] is raised.
+    ///
+    /// The alert is not repeated until the group has recovered to more than 1.25 times the margin.
+    ///
+    /// Default: 25% of the retention limit.
+    pub const fn margin(mut self, margin: RetentionMargin) -> Self {
         self.settings.margin = margin;
         self
     }
 
-    /// Says which partition takes more than `multiple` times the mean of its topic, in records, for as long as a
-    /// [`window`](Self::window) ([`Alert::HotPartition`]). In a topic of n partitions none takes more than n times the mean,
-    /// so that nothing is said of it where `multiple` is n or more: of three partitions the one that takes all has 3. Topics
-    /// with fewer than 10 records a second are not looked at. Default: it is not said.
-    pub const fn hot_key(mut self, multiple: f64) -> Self {
-        self.settings.hot = Some(multiple);
+    /// Raises [`LagAlert::HotPartition`] when a partition's record rate exceeds `multiple` times its topic's mean for a
+    /// full [`window`](Self::window).
+    ///
+    /// In a topic with n partitions, no partition can exceed n times the mean, so `multiple` must be less than n to
+    /// have an effect. Topics with fewer than 10 records per second are ignored.
+    ///
+    /// Default: disabled.
+    pub const fn hot_partition_threshold(mut self, multiple: f64) -> Self {
+        self.settings.hot_partition_threshold = Some(multiple);
         self
     }
 
-    /// What to do with an alert. It is called where the monitor looks: on the log's own thread, which its host's
-    /// batches wait for meanwhile, or in [`Log::tick`](crate::Log::tick). It may use the log, and close it. One that
-    /// panics is not called again. Default: nothing; alerts are traced and counted (features `tracing` and `metrics`)
-    /// in any case.
-    pub fn on_alert(mut self, callback: impl FnMut(&Alert) + Send + 'static) -> Self {
+    /// Sets the callback for alerts.
+    ///
+    /// The callback runs on the log's background thread, where it delays lingering producer batches, or in
+    /// [`Log::tick`](crate::Log::tick). It may use or close the log. If it panics, it is not called again.
+    ///
+    /// Default: none. With the `tracing` and `metrics` features, alerts are logged and counted either way.
+    pub fn on_alert(mut self, callback: impl FnMut(&LagAlert) + Send + 'static) -> Self {
         self.callback = Some(Box::new(callback));
         self
     }
 
-    /// Begins to watch; looks for the first time at once (without background threads: with the next
-    /// [`Log::tick`](crate::Log::tick)).
+    /// Starts the monitor. The first check runs immediately, or on the next [`Log::tick`](crate::Log::tick) if
+    /// background threads are disabled.
     ///
     /// # Errors
-    /// [`Error::InvalidConfig`], [`Error::Closed`].
-    pub fn start(self) -> Result<Monitor> {
-        self.settings.check()?;
+    ///
+    /// - [`Error::InvalidConfig`] if the interval is zero, the window is shorter than the interval, the hot partition
+    ///   threshold is not at least 1, or a fractional margin is not between 0 and 1.
+    /// - [`Error::Closed`] if the log is closed.
+    pub fn start(self) -> Result<LagMonitor> {
+        self.settings.validate()?;
         self.node.check_open()?;
-        let watch = Arc::new(Watch {
-            losses: self.node.watch_losses(),
-            samples: Mutex::new(Samples::new(self.settings.window)),
-            memory: Mutex::new(Memory::default()),
+        let task = Arc::new(MonitorTask {
+            losses: self.node.subscribe_to_retention_losses(),
+            samples: Mutex::new(RateSampler::new(self.settings.window)),
+            state: Mutex::new(MonitorState::default()),
             callback: Mutex::new(self.callback),
-            due: AtomicU64::new(self.node.clock().monotonic().0),
+            next_check: AtomicU64::new(self.node.clock().monotonic().0),
             running: AtomicBool::new(false),
             settings: self.settings,
             node: self.node,
         });
-        self.monitors.add(&watch);
-        let timed: Weak<Watch> = Arc::downgrade(&watch);
-        watch.node.register(timed);
-        Ok(Monitor { watch })
+        self.monitors.register(&task);
+        let weak_task: Weak<MonitorTask> = Arc::downgrade(&task);
+        task.node.register_task(weak_task);
+        Ok(LagMonitor { task })
     }
 }
 
-impl Settings {
-    fn check(&self) -> Result<()> {
-        let refuse = |setting, reason: &str| Err(Error::InvalidConfig { setting, reason: reason.to_owned() });
+impl MonitorSettings {
+    fn validate(&self) -> Result<()> {
+        let invalid = |setting, reason: &str| Err(Error::InvalidConfig { setting, reason: reason.to_owned() });
         match () {
-            () if self.interval.is_zero() => refuse("interval", "a monitor that always looks does nothing else"),
-            () if self.window < self.interval => refuse("window", "it is shorter than the interval: there is no rate"),
-            () if self.hot.is_some_and(|multiple| multiple.is_nan() || multiple < 1.0) => {
-                refuse("hot_key", "some partition always takes more than a part of the mean: it is 1 or more")
+            () if self.interval.is_zero() => invalid("interval", "must be greater than zero"),
+            () if self.window < self.interval => invalid("window", "must be at least as long as the interval"),
+            () if self.hot_partition_threshold.is_some_and(|multiple| multiple.is_nan() || multiple < 1.0) => {
+                invalid("hot_partition_threshold", "must be at least 1")
             }
-            () if matches!(self.margin, Margin::Fraction(part) if !part.is_possible()) => {
-                refuse("margin", "a part is a number from 0 to 1")
+            () if matches!(self.margin, RetentionMargin::Fraction(fraction) if !fraction.is_valid()) => {
+                invalid("margin", "the fraction must be between 0 and 1")
             }
             () => Ok(()),
         }
     }
 }
 
-/// Watches groups, as long as it lives.
+/// Monitors the lag of consumer groups until it is dropped.
 ///
 /// ```
-/// use taffrail::{Alert, Log};
+/// use taffrail::{LagAlert, Log};
 /// # let directory = tempfile::tempdir()?;
 /// # let log = Log::open(directory.path().join("data"))?;
-/// let monitor = log.monitor().on_alert(|alert: &Alert| eprintln!("{alert}")).start()?;
-/// // ... until it is dropped
+/// let monitor = log.monitor().on_alert(|alert: &LagAlert| eprintln!("{alert}")).start()?;
+/// // Dropping the monitor stops it.
 /// drop(monitor);
 /// # log.close()?;
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 #[derive(Debug)]
-#[must_use = "dropped, it watches no more"]
-pub struct Monitor {
-    watch: Arc<Watch>,
+#[must_use = "the monitor stops when it is dropped"]
+pub struct LagMonitor {
+    task: Arc<MonitorTask>,
 }
 
-impl Drop for Monitor {
+impl Drop for LagMonitor {
     fn drop(&mut self) {
-        self.watch.due.store(NEVER, Ordering::Release);
-        // What the callback holds goes with its monitor, where it is not what drops it.
-        if let Some(mut callback) = self.watch.callback.try_lock() {
+        self.task.next_check.store(NEVER, Ordering::Release);
+        // Release the callback's captures now. Use `try_lock`, because the callback itself may be dropping the monitor.
+        if let Some(mut callback) = self.task.callback.try_lock() {
             callback.take();
         }
     }
 }
 
-/// What a monitor remembers from round to round.
+/// State carried from one check to the next.
 #[derive(Debug, Default)]
-pub(super) struct Memory {
-    pub(super) crossings: Crossings,
-    pub(super) hot: Hot,
-    pub(super) seen: SeenByGroup,
-    pub(super) gauges: Gauges,
+pub(super) struct MonitorState {
+    pub(super) alerts: AlertTracker,
+    pub(super) hot_partitions: HotPartitionDetector,
+    pub(super) timestamps: TimestampCaches,
+    pub(super) gauges: LagGauges,
 }
 
-/// What the node drives.
-pub(super) struct Watch {
+/// The scheduled task that runs a monitor's checks.
+pub(super) struct MonitorTask {
     node: Arc<Node>,
-    settings: Settings,
-    losses: Arc<Losses>,
-    samples: Mutex<Samples>,
-    memory: Mutex<Memory>,
-    callback: Mutex<Option<Callback>>,
-    due: AtomicU64,
+    settings: MonitorSettings,
+    losses: Arc<RetentionLossQueue>,
+    samples: Mutex<RateSampler>,
+    state: Mutex<MonitorState>,
+    callback: Mutex<Option<AlertCallback>>,
+    next_check: AtomicU64,
     running: AtomicBool,
 }
 
-impl fmt::Debug for Watch {
+impl fmt::Debug for MonitorTask {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Watch").field("settings", &self.settings).finish_non_exhaustive()
+        f.debug_struct("MonitorTask").field("settings", &self.settings).finish_non_exhaustive()
     }
 }
 
-impl Watch {
-    /// One round: samples, figures, alerts.
-    fn round(&self, now: Now) {
-        let mut round = Round::new(&self.node, &self.settings, now);
+impl MonitorTask {
+    /// Samples rates, computes lag, updates gauges and delivers alerts.
+    fn run_check(&self, now: ClockReading) {
+        let mut check = LagCheck::new(&self.node, &self.settings, now);
         let alerts = {
-            let mut memory = self.memory.lock();
-            round.gather(&mut memory);
-            round.sample(&mut self.samples.lock());
-            round.judge(&mut memory, self.losses.take())
+            let mut state = self.state.lock();
+            check.collect(&mut state);
+            check.sample(&mut self.samples.lock());
+            check.evaluate_alerts(&mut state, self.losses.take())
         };
-        round.measure(&mut self.memory.lock().gauges);
+        check.publish_metrics(&mut self.state.lock().gauges);
         for alert in &alerts {
             trace::warn(self.node.directory(), || alert.to_string());
-            metrics::ALERTS.count(&[alert.kind()], 1);
-            self.call(alert);
+            metrics::ALERTS.increment(&[alert.kind()], 1);
+            self.invoke_callback(alert);
         }
     }
 
-    fn call(&self, alert: &Alert) {
-        if self.due.load(Ordering::Acquire) == NEVER {
-            return; // the monitor was dropped meanwhile
+    fn invoke_callback(&self, alert: &LagAlert) {
+        if self.next_check.load(Ordering::Acquire) == NEVER {
+            return; // The monitor was stopped during this check.
         }
-        let mut slot = self.callback.lock();
-        let Some(callback) = slot.as_mut() else { return };
+        let mut guard = self.callback.lock();
+        let Some(callback) = guard.as_mut() else { return };
         if catch_unwind(AssertUnwindSafe(|| callback(alert))).is_err() {
-            trace::warn(self.node.directory(), || "the callback of a monitor has panicked, and is not called again");
-            *slot = None;
+            trace::warn(self.node.directory(), || "lag monitor callback panicked and will not be called again");
+            *guard = None;
         }
     }
 }
 
-impl Timed for Watch {
-    fn due(&self) -> Option<Moment> {
-        let due = self.due.load(Ordering::Acquire);
-        (due != NEVER && !self.running.load(Ordering::Acquire)).then_some(Moment(due))
+impl ScheduledTask for MonitorTask {
+    fn deadline(&self) -> Option<MonotonicTime> {
+        let deadline = self.next_check.load(Ordering::Acquire);
+        (deadline != NEVER && !self.running.load(Ordering::Acquire)).then_some(MonotonicTime(deadline))
     }
 
-    fn run(&self, now: Now) {
+    fn run(&self, now: ClockReading) {
         if self.running.swap(true, Ordering::AcqRel) {
             return;
         }
-        let due = self.due.load(Ordering::Acquire);
+        let deadline = self.next_check.load(Ordering::Acquire);
         let next = now.monotonic.after(self.settings.interval);
-        if self.node.check_open().is_ok() && due <= now.monotonic.0 {
-            // Not where it has been dropped meanwhile.
-            let again = self.due.compare_exchange(due, next.0, Ordering::AcqRel, Ordering::Acquire);
-            if again.is_ok() {
-                self.round(now);
+        if self.node.check_open().is_ok() && deadline <= now.monotonic.0 {
+            // The exchange fails if the monitor was stopped concurrently.
+            let rescheduled = self.next_check.compare_exchange(deadline, next.0, Ordering::AcqRel, Ordering::Acquire);
+            if rescheduled.is_ok() {
+                self.run_check(now);
             }
         }
         self.running.store(false, Ordering::Release);
     }
 
     fn close(&self) {
-        self.due.store(NEVER, Ordering::Release);
+        self.next_check.store(NEVER, Ordering::Release);
     }
 }
 
-/// The monitors of a log, for whoever asks for rates.
+/// The active monitors of a log, which supply rates for lag queries and statistics.
 #[derive(Debug, Default)]
-pub(crate) struct Monitors(Mutex<Vec<Weak<Watch>>>);
+pub(crate) struct MonitorRegistry(Mutex<Vec<Weak<MonitorTask>>>);
 
-impl Monitors {
-    fn add(&self, watch: &Arc<Watch>) {
-        let mut all = self.0.lock();
-        all.retain(|one| one.strong_count() > 0);
-        all.push(Arc::downgrade(watch));
+impl MonitorRegistry {
+    fn register(&self, task: &Arc<MonitorTask>) {
+        let mut tasks = self.0.lock();
+        tasks.retain(|task| task.strong_count() > 0);
+        tasks.push(Arc::downgrade(task));
     }
 
-    fn all(&self) -> Vec<Arc<Watch>> {
+    fn active(&self) -> Vec<Arc<MonitorTask>> {
         self.0.lock().iter().filter_map(Weak::upgrade).collect()
     }
 
-    /// What comes into a partition, and how fast a group reads it, by the first monitor that knows.
-    pub(super) fn pace(&self, group: &str, of: &TopicPartition, now: Moment) -> Pace {
-        let paces = self.all().into_iter().map(|watch| watch.samples.lock().pace(group, of, now));
-        paces.reduce(Pace::or).unwrap_or_default()
+    /// Returns the produce and consume rates, each from the first monitor that has sampled it.
+    pub(super) fn throughput(&self, group: &str, partition: &TopicPartition, now: MonotonicTime) -> Throughput {
+        let throughputs = self.active().into_iter().map(|task| task.samples.lock().throughput(group, partition, now));
+        throughputs.reduce(Throughput::or).unwrap_or_default()
     }
 
-    /// What comes into all partitions, where a monitor knows it.
-    pub(crate) fn rate_in(&self, now: Moment) -> Option<Rate> {
-        self.all().iter().find_map(|watch| watch.samples.lock().total_in(now))
+    /// Returns the combined produce rate of all partitions, if a monitor has sampled it.
+    pub(crate) fn total_produce_rate(&self, now: MonotonicTime) -> Option<Rate> {
+        self.active().iter().find_map(|task| task.samples.lock().total_produce_rate(now))
     }
 }

@@ -1,138 +1,146 @@
-//! Groups as an operator sees them: which there are, who is in them, where they stand; and setting that.
+//! Consumer group administration: listing, describing and deleting groups, and resetting their offsets.
 
-use crate::consumer::{CommittedOffset, Which};
+use crate::consumer::{CommittedOffset, PartitionSelector};
 use crate::error::{Error, Result};
 use crate::group::{
-    Assignor, Command, Committed, Description, GroupState, MemberDescription, Partitions, Phase, Reply, Subscription,
+    Assignor, Command, GroupSnapshot, GroupState, MemberDescription, OffsetCommit, PartitionSet, ReconciliationPhase,
+    Reply, Subscription,
 };
 use crate::log::Log;
 use crate::node::TopicNames;
 use crate::partition::Partition;
 use crate::types::{Offset, Timestamp, TopicPartition};
 
-/// A group, in a list.
+/// A summary of a consumer group, returned by [`Log::list_groups`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct GroupListing {
-    /// Its name.
+    /// The group id.
     pub name: String,
-    /// How it is.
+    /// The current state.
     pub state: GroupState,
 }
 
-/// What a group is like.
+/// The members and committed offsets of a consumer group, returned by [`Log::describe_group`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct GroupDescription {
-    /// Its name.
+    /// The group id.
     pub name: String,
-    /// How it is.
+    /// The current state.
     pub state: GroupState,
-    /// How often its members, subscriptions or topics have changed.
+    /// The group epoch (KIP-848). It increases whenever the members, their subscriptions or the subscribed topics
+    /// change.
     pub epoch: u32,
-    /// For which of these epochs partitions were last assigned.
+    /// The group epoch for which the target assignment was computed.
     pub assignment_epoch: u32,
-    /// How they were.
+    /// The assignor that computes the target assignment.
     pub assignor: Assignor,
-    /// Its members, by their ids; those with an instance id also while they are away.
+    /// The members, sorted by id. Includes static members that left temporarily.
     pub members: Vec<GroupMember>,
-    /// What is committed, by topic and partition.
-    pub positions: Vec<GroupPosition>,
+    /// The committed offsets, sorted by topic and partition.
+    pub offsets: Vec<GroupOffset>,
 }
 
-/// A member of a group.
+/// A member of a consumer group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct GroupMember {
-    /// Its id, which no other has ever had.
+    /// The member id, which is never reused.
     pub id: String,
-    /// Its instance id, if it has one: its partitions wait for it while it is away.
+    /// The `group.instance.id` of a static member (KIP-345), which keeps its partitions when it leaves temporarily.
     pub instance_id: Option<String>,
-    /// Where it is.
+    /// The member's `client.rack`.
     pub rack: Option<String>,
-    /// What it calls itself.
+    /// The member's `client.id`.
     pub client_id: String,
-    /// The topics that it subscribes to by name.
+    /// The subscribed topic names.
     pub topics: Vec<String>,
-    /// The pattern that it subscribes to.
+    /// The subscribed topic pattern, if any.
     pub pattern: Option<String>,
-    /// Its epoch; `None` while it is away.
+    /// The member epoch, or `None` for a static member that left temporarily.
     pub epoch: Option<u32>,
-    /// How far it is on the way to what is meant for it.
+    /// The member's progress towards its target assignment.
     pub state: MemberState,
-    /// What it may read.
+    /// The partitions currently assigned to the member.
     pub assigned: Vec<TopicPartition>,
-    /// What it is to give back first.
+    /// The partitions that the member must revoke before it receives new ones.
     pub revoking: Vec<TopicPartition>,
-    /// What is meant for it.
+    /// The target assignment.
     pub target: Vec<TopicPartition>,
 }
 
-/// How far a member is on the way to what is meant for it.
+/// A member's progress towards its target assignment (KIP-848).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum MemberState {
-    /// It has what is meant for it.
+    /// The member has its target assignment.
     Stable,
-    /// It is to give something back: its next poll does.
-    Revoking,
-    /// It waits for what another has to give back.
-    Waiting,
-    /// Another has joined with its instance id: it is fenced, and what it has is free once it has heard of that.
-    Replaced,
-    /// It has left for now; it comes back with its instance id, or is removed.
-    Away,
+    /// The member must revoke some partitions, which it does in its next poll.
+    UnrevokedPartitions,
+    /// The member is waiting for other members to release partitions.
+    UnreleasedPartitions,
+    /// Another member joined with the same instance id. This member's partitions are released once it has been
+    /// notified.
+    Fenced,
+    /// The static member has left. It is removed unless it rejoins within the session timeout.
+    TemporarilyLeft,
 }
 
-/// Where a group stands in a partition.
+/// A group's committed offset for one partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct GroupPosition {
+pub struct GroupOffset {
     /// The partition.
     pub partition: TopicPartition,
-    /// What was committed.
+    /// The offset and its metadata.
     pub committed: CommittedOffset,
-    /// When it was.
+    /// The commit time, in milliseconds since the Unix epoch.
     pub timestamp: Timestamp,
 }
 
-/// Where a group is sent ([`Log::reset_group`]).
+/// The offset that [`Log::reset_group_offsets`] moves a group to.
+///
+/// # Examples
 ///
 /// ```
-/// use taffrail::{Offset, ResetTo, Timestamp};
-/// let ten_minutes_back = ResetTo::Time(Timestamp(1_700_000_000_000 - 600_000));
-/// let once_more = ResetTo::Shift(-100);
-/// let here = ResetTo::Offset(Offset(4_000));
-/// # let _ = (ten_minutes_back, once_more, here);
+/// use taffrail::{Offset, OffsetResetTarget, Timestamp};
+/// let by_time = OffsetResetTarget::Time(Timestamp(1_700_000_000_000));
+/// let rewind = OffsetResetTarget::Shift(-100);
+/// let absolute = OffsetResetTarget::Offset(Offset(4_000));
+/// # let _ = (by_time, rewind, absolute);
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
-pub enum ResetTo {
-    /// To the first record.
+pub enum OffsetResetTarget {
+    /// The log start offset.
     Earliest,
-    /// Behind the last record that readers of committed records see.
+    /// The last stable offset, which is the end of the log for read-committed consumers.
     Latest,
-    /// To the first record whose timestamp is at or after this one, in milliseconds since 1970; behind the last where
-    /// there is none.
+    /// The first offset whose timestamp is at or after this one (milliseconds since the Unix epoch), or
+    /// [`Latest`](Self::Latest) if every record is older.
     Time(Timestamp),
-    /// So many offsets on from where it stands, or back; no further than the log goes.
+    /// The committed offset plus this amount, clamped between the log start offset and the last stable offset.
     Shift(i64),
-    /// To this offset, or to the nearest that the log has.
+    /// This offset, clamped between the log start offset and the last stable offset.
     Offset(Offset),
 }
 
 impl Log {
-    /// All groups, by name: those with members, and those that have committed something that has not expired.
+    /// Returns all groups that have members or unexpired committed offsets, sorted by name.
     ///
     /// # Errors
-    /// [`Error::Closed`], and what the disk says of the coordinators' records.
+    ///
+    /// Returns [`Error::Closed`] if the log is closed, or a storage error if `__consumer_offsets` cannot be loaded.
     #[doc(alias = "listGroups")]
-    pub fn groups(&self) -> Result<Vec<GroupListing>> {
-        let listed = self.node().list_groups()?.into_iter();
-        Ok(listed.map(|one| GroupListing { name: one.group, state: one.state }).collect())
+    pub fn list_groups(&self) -> Result<Vec<GroupListing>> {
+        let listings = self.node().list_groups()?.into_iter();
+        Ok(listings.map(|listing| GroupListing { name: listing.group, state: listing.state }).collect())
     }
 
-    /// What a group is like.
+    /// Returns a group's state, members and committed offsets.
+    ///
+    /// # Examples
     ///
     /// ```
     /// use std::time::Duration;
@@ -146,94 +154,117 @@ impl Log {
     /// consumer.commit()?;
     /// let group = log.describe_group("billing")?;
     /// assert_eq!(group.members[0].assigned.len(), 4);
-    /// let stands = group.positions.iter().find(|one| one.partition.partition == 2);
-    /// assert_eq!(stands.map(|one| one.committed.offset.0), Some(1));
+    /// let entry = group.offsets.iter().find(|entry| entry.partition.partition == 2);
+    /// assert_eq!(entry.map(|entry| entry.committed.offset.0), Some(1));
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     ///
     /// # Errors
-    /// [`Error::UnknownGroup`], [`Error::Closed`].
+    ///
+    /// Returns [`Error::UnknownGroup`] if the group does not exist, [`Error::Closed`] if the log is closed, or a
+    /// storage error if `__consumer_offsets` cannot be loaded.
     #[doc(alias = "describeConsumerGroups")]
     pub fn describe_group(&self, name: &str) -> Result<GroupDescription> {
         let describe = Command::Describe { group: name.to_owned() };
-        let Reply::Described(described) = self.node().ask_existing_group(name, describe)? else {
+        let Reply::Description(description) = self.node().call_existing_group(name, describe)? else {
             return Err(Error::UnknownGroup { group: name.to_owned() });
         };
-        let positions = self.node().committed(name, None, false)?.into_iter();
-        let position = |(partition, committed)| {
-            let Committed { position, committed: timestamp, .. } = committed;
-            GroupPosition { partition, committed: position.into(), timestamp }
+        let offsets = self.node().fetch_offsets(name, None, false)?.into_iter();
+        let to_group_offset = |(partition, committed)| {
+            let OffsetCommit { value, commit_timestamp: timestamp, .. } = committed;
+            GroupOffset { partition, committed: value.into(), timestamp }
         };
         let topics = self.node().topics();
-        Ok(describe_as(*described, &TopicNames::of(&topics), positions.map(position).collect()))
+        Ok(group_description(*description, &TopicNames::new(&topics), offsets.map(to_group_offset).collect()))
     }
 
-    /// Sends a group elsewhere, while it has no members: in all partitions that it has a position in ([`Which::All`]), in
-    /// all of a topic (`"orders"`), or in one (`("orders", 2)`). Answers where it stands now.
+    /// Resets the committed offsets of a group that has no members, and returns the new offsets.
+    ///
+    /// `selector` is a topic (`"orders"`), one partition (`("orders", 2)`), or [`PartitionSelector::All`] for every
+    /// partition with a committed offset. Selecting a topic or partition creates the group if it does not exist.
+    ///
+    /// # Examples
     ///
     /// ```
-    /// use taffrail::{Log, Offset, Record, ResetTo, TopicConfig, Which};
+    /// use taffrail::{Log, Offset, OffsetResetTarget, PartitionSelector, Record, TopicConfig};
     /// # let directory = tempfile::tempdir()?;
     /// # let log = Log::open(directory.path().join("data"))?;
     /// # log.ensure_topic("orders", TopicConfig::new())?;
     /// # let producer = log.producer().open()?;
     /// # for _ in 0..10 { producer.send("orders", Record::new("placed"))?.wait()?; }
-    /// log.reset_group("billing", "orders", ResetTo::Latest)?;
-    /// let now = log.reset_group("billing", Which::All, ResetTo::Shift(-4))?;
-    /// assert_eq!(now[0].1, Offset(6));
+    /// log.reset_group_offsets("billing", "orders", OffsetResetTarget::Latest)?;
+    /// let offsets = log.reset_group_offsets("billing", PartitionSelector::All, OffsetResetTarget::Shift(-4))?;
+    /// assert_eq!(offsets[0].1, Offset(6));
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     ///
     /// # Errors
-    /// [`Error::GroupNotEmpty`]: close its consumers first. [`Error::NoPosition`] where it is to be shifted and has no position.
-    /// [`Error::UnknownGroup`] where all are meant and there is no such group: named partitions make one.
-    /// [`Error::UnknownTopic`], [`Error::UnknownPartition`], [`Error::InvalidName`], and what a search by time answers.
-    /// Nothing is changed then.
+    ///
+    /// No offset is changed after these errors:
+    ///
+    /// - [`Error::GroupNotEmpty`] if the group has members. Close its consumers first.
+    /// - [`Error::NoCommittedOffset`] if the target is a shift and a partition has no committed offset.
+    /// - [`Error::UnknownGroup`] if the selector is `All` and the group does not exist.
+    /// - [`Error::UnknownTopic`] or [`Error::UnknownPartition`] if a selected partition does not exist.
+    /// - [`Error::InvalidName`] if the group id is invalid.
+    /// - Any error from [`Partition::offset_for_timestamp`].
+    ///
+    /// Also fails if the log is closed or `__consumer_offsets` cannot be written.
     #[doc(alias = "kafka-consumer-groups --reset-offsets")]
-    pub fn reset_group<'a>(
+    pub fn reset_group_offsets<'a>(
         &self,
         name: &str,
-        which: impl Into<Which<'a>>,
-        to: ResetTo,
+        selector: impl Into<PartitionSelector<'a>>,
+        target: OffsetResetTarget,
     ) -> Result<Vec<(TopicPartition, Offset)>> {
-        let mut moved = Vec::new();
-        let stands = self.node().positions_of(name)?;
-        let named = match which.into() {
-            Which::All => {
-                // One that has positions is there.
-                if stands.is_empty() {
-                    self.node().ask_existing_group(name, Command::Describe { group: name.to_owned() })?;
+        let mut new_offsets = Vec::new();
+        let current_offsets = self.node().committed_offsets(name)?;
+        let selected = match selector.into() {
+            PartitionSelector::All => {
+                // A group without offsets may not exist at all, which is an error.
+                if current_offsets.is_empty() {
+                    self.node().call_existing_group(name, Command::Describe { group: name.to_owned() })?;
                 }
-                stands.keys().cloned().collect()
+                current_offsets.keys().cloned().collect()
             }
-            Which::Topic(topic) => {
+            PartitionSelector::Topic(topic) => {
                 let count = self.node().topic(topic)?.partitions.len();
                 (0..).take(count).map(|partition| TopicPartition { topic: topic.to_owned(), partition }).collect()
             }
-            Which::Partition(topic, partition) => vec![TopicPartition { topic: topic.to_owned(), partition }],
+            PartitionSelector::Partition(topic, partition) => {
+                vec![TopicPartition { topic: topic.to_owned(), partition }]
+            }
         };
-        for partition in named {
+        for partition in selected {
             let topic = self.node().topic(&partition.topic)?;
-            let open = topic.partition(partition.partition)?;
-            let offset = to.offset(open, || {
-                let none = || Error::NoPosition { group: name.to_owned(), partition: partition.clone() };
-                stands.get(&partition).copied().ok_or_else(none)
+            let handle = topic.partition(partition.partition)?;
+            let offset = target.resolve(handle, || {
+                let no_offset = || Error::NoCommittedOffset { group: name.to_owned(), partition: partition.clone() };
+                current_offsets.get(&partition).copied().ok_or_else(no_offset)
             })?;
-            moved.push((partition, offset));
+            new_offsets.push((partition, offset));
         }
-        let position =
+        let to_commit =
             |(partition, offset): &(TopicPartition, Offset)| (partition.clone(), CommittedOffset::from(*offset).into());
-        let reset = Command::ResetOffsets { group: name.to_owned(), positions: moved.iter().map(position).collect() };
-        self.node().ask_group(name, reset)?;
-        Ok(moved)
+        let reset =
+            Command::ResetOffsets { group: name.to_owned(), offsets: new_offsets.iter().map(to_commit).collect() };
+        self.node().call_group(name, reset)?;
+        Ok(new_offsets)
     }
 
-    /// Forgets positions of a group, of topics that none of its members subscribes to. Those that it has not are no error.
+    /// Deletes a group's committed offsets for `partitions` (KIP-496). Partitions without one are ignored.
     ///
     /// # Errors
-    /// [`Error::UnknownGroup`]; [`Error::TopicSubscribed`], [`Error::UnstableOffset`]: nothing is changed.
+    ///
+    /// No offset is deleted after these errors:
+    ///
+    /// - [`Error::UnknownGroup`] if the group does not exist.
+    /// - [`Error::GroupSubscribedToTopic`] if a member subscribes to one of the topics.
+    /// - [`Error::UnstableOffsetCommit`] if a transactional offset commit is pending.
+    ///
+    /// Also fails if the log is closed or `__consumer_offsets` cannot be written.
     #[doc(alias = "deleteConsumerGroupOffsets")]
-    pub fn delete_group_positions(
+    pub fn delete_group_offsets(
         &self,
         name: &str,
         partitions: impl IntoIterator<Item = (impl Into<String>, u32)>,
@@ -242,71 +273,85 @@ impl Log {
         let partitions =
             partitions.map(|(topic, partition)| TopicPartition { topic: topic.into(), partition }).collect();
         let delete = Command::DeleteOffsets { group: name.to_owned(), partitions };
-        self.node().ask_existing_group(name, delete).map(drop)
+        self.node().call_existing_group(name, delete).map(drop)
     }
 
-    /// Forgets a group with its positions.
+    /// Deletes a group and its committed offsets.
     ///
     /// # Errors
-    /// [`Error::UnknownGroup`]; [`Error::GroupNotEmpty`] while it has members, [`Error::UnstableOffset`]: nothing is changed.
+    ///
+    /// The group is unchanged after these errors:
+    ///
+    /// - [`Error::UnknownGroup`] if the group does not exist.
+    /// - [`Error::GroupNotEmpty`] if it has members.
+    /// - [`Error::UnstableOffsetCommit`] if a transactional offset commit is pending.
+    ///
+    /// Also fails if the log is closed or `__consumer_offsets` cannot be written.
     #[doc(alias = "deleteConsumerGroups")]
     pub fn delete_group(&self, name: &str) -> Result<()> {
-        self.node().ask_existing_group(name, Command::DeleteGroup { group: name.to_owned() }).map(drop)
+        self.node().call_existing_group(name, Command::DeleteGroup { group: name.to_owned() }).map(drop)
     }
 
-    /// The records of the groups' coordinators that could not be read, by error: each says which it is. What else there
-    /// is was read: a group that has lost a position so goes on from an earlier one, or from where it is to begin. Where the
-    /// record is damaged by which a position in a deleted topic was forgotten, the next topic of that name has that position.
+    /// Returns an error for each corrupt record or range that was skipped while loading `__consumer_offsets`.
     ///
-    /// What an open has cut off the end of one of their partitions was not there to be read: [`Log::damaged`] names that.
+    /// A group that lost a commit this way resumes from an earlier commit, or from its configured start offset. If the
+    /// skipped record was the tombstone for an offset in a deleted topic, a new topic with the same name inherits that
+    /// offset.
+    ///
+    /// Records truncated during recovery are reported by [`Log::recovery_problems`] instead.
     #[must_use]
-    pub fn damaged_groups(&self) -> Vec<Error> {
-        self.node().group_damage()
+    pub fn group_load_errors(&self) -> Vec<Error> {
+        self.node().group_load_errors()
     }
 }
 
-impl ResetTo {
-    /// Where that is in a partition.
-    fn offset(self, partition: &Partition, stands: impl FnOnce() -> Result<Offset>) -> Result<Offset> {
-        let (start, end) = (partition.start(), partition.last_stable().max(partition.start()));
+impl OffsetResetTarget {
+    /// Returns the offset in `partition` that this target refers to.
+    fn resolve(self, partition: &Partition, current_offset: impl FnOnce() -> Result<Offset>) -> Result<Offset> {
+        let (start, end) =
+            (partition.log_start_offset(), partition.last_stable_offset().max(partition.log_start_offset()));
         Ok(match self {
             Self::Earliest => start,
             Self::Latest => end,
-            Self::Time(timestamp) => partition.find_timestamp(timestamp)?.map_or(end, |found| found.offset),
-            Self::Shift(by) => Offset(stands()?.0.saturating_add_signed(by)).clamp(start, end),
+            Self::Time(timestamp) => partition.offset_for_timestamp(timestamp)?.map_or(end, |found| found.offset),
+            Self::Shift(delta) => Offset(current_offset()?.0.saturating_add_signed(delta)).clamp(start, end),
             Self::Offset(offset) => offset.clamp(start, end),
         })
     }
 }
 
-fn describe_as(described: Description, names: &TopicNames<'_>, positions: Vec<GroupPosition>) -> GroupDescription {
-    let Description { group, state, epoch, target_epoch, assignor, members } = described;
+fn group_description(
+    description: GroupSnapshot,
+    names: &TopicNames<'_>,
+    offsets: Vec<GroupOffset>,
+) -> GroupDescription {
+    let GroupSnapshot { group, state, epoch, target_epoch, assignor, members } = description;
     GroupDescription {
         name: group,
         state,
         epoch: epoch.0,
         assignment_epoch: target_epoch.0,
         assignor,
-        members: members.into_iter().map(|member| member_as(member, names)).collect(),
-        positions,
+        members: members.into_iter().map(|member| group_member(member, names)).collect(),
+        offsets,
     }
 }
 
-fn member_as(described: MemberDescription, names: &TopicNames<'_>) -> GroupMember {
-    let MemberDescription { member, details, epoch, phase, is_replaced, assigned, revoking, target } = described;
+fn group_member(description: MemberDescription, names: &TopicNames<'_>) -> GroupMember {
+    let MemberDescription { member_id, details, epoch, phase, is_replaced, assigned, revoking, target } = description;
     let details = details.unwrap_or_default();
     let Subscription { topics: subscribed, pattern } = details.subscription;
     let state = match phase {
-        _ if is_replaced => MemberState::Replaced,
-        _ if epoch.is_none() => MemberState::Away,
-        Phase::Stable => MemberState::Stable,
-        Phase::Unrevoked => MemberState::Revoking,
-        Phase::Unreleased => MemberState::Waiting,
+        _ if is_replaced => MemberState::Fenced,
+        _ if epoch.is_none() => MemberState::TemporarilyLeft,
+        ReconciliationPhase::Stable => MemberState::Stable,
+        ReconciliationPhase::Unrevoked => MemberState::UnrevokedPartitions,
+        ReconciliationPhase::Unreleased => MemberState::UnreleasedPartitions,
     };
-    let partitions = |those: &Partitions| names.partitions(those.iter()).into_iter().collect();
+    let partitions = |assignment: &PartitionSet| names.resolve(assignment.iter()).into_iter().collect();
     GroupMember {
-        id: member,
-        instance_id: details.instance,
+        id: member_id,
+        instance_id: details.instance_id,
         rack: details.rack,
         client_id: details.client_id,
         topics: subscribed.into_iter().collect(),

@@ -1,50 +1,52 @@
-//! Figures of a whole log.
+//! Statistics for a whole log.
 
 use super::Log;
 use crate::error::Result;
 use crate::lag::Rate;
 
-/// Figures of a log at one moment. What its partitions have is summed up over all topics, those that the log keeps for
-/// itself included; its catalogue is not among them. What is counted since the log was opened goes on counting where a topic
-/// is deleted.
+/// A snapshot of a log's statistics, returned by [`Log::stats`].
+///
+/// Totals include internal topics but not the metadata log. Cumulative counters do not decrease when a topic is
+/// deleted.
 #[derive(Clone, Debug, Default, PartialEq)]
 #[non_exhaustive]
 pub struct LogStats {
-    /// Topics of the host's.
+    /// The number of topics, excluding internal topics.
     pub topics: usize,
-    /// Topics that the log keeps for itself.
+    /// The number of internal topics.
     pub internal_topics: usize,
-    /// Partitions of all of them.
+    /// The number of partitions.
     pub partitions: usize,
-    /// Partitions that take no writes until they are reopened.
-    pub fenced: usize,
-    /// Segments.
+    /// The number of partitions that reject writes until they are reopened.
+    pub poisoned_partitions: usize,
+    /// The number of segments.
     pub segments: usize,
-    /// Bytes of log.
+    /// The total size of all segments, in bytes.
     pub bytes: u64,
-    /// Bytes of removed segments that only readers still hold.
-    pub held_bytes: u64,
-    /// Offsets given since the log was opened: records, and the markers that end transactions.
+    /// The size in bytes of deleted segments that readers still reference.
+    pub pending_delete_bytes: u64,
+    /// The number of records appended since the log was opened, including transaction markers.
     pub appended_records: u64,
-    /// Bytes of log appended since it was opened, counted once a second: what is compacted or removed sooner is not.
+    /// The number of bytes appended since the log was opened. It is sampled once per second, so data that is compacted
+    /// or deleted sooner is not counted.
     pub appended_bytes: u64,
-    /// What is appended of late, all topics of the host's together; `None` without a [`Monitor`](crate::Monitor) that has
-    /// looked twice.
-    pub rate_in: Option<Rate>,
-    /// Syncs that records have waited for since the log was opened.
+    /// The recent append rate of all non-internal topics, or `None` until a [`LagMonitor`](crate::LagMonitor) has taken
+    /// two samples.
+    pub produce_rate: Option<Rate>,
+    /// The number of syncs of appended records since the log was opened.
     pub syncs: u64,
-    /// Groups that have members or positions; `None` where that cannot be read now.
+    /// The number of groups with members or committed offsets, or `None` if the groups cannot be loaded.
     pub groups: Option<usize>,
-    /// Files that the storage has open; `None` where it does not say.
+    /// The number of open files, or `None` if the storage backend does not report it.
     pub open_files: Option<usize>,
 }
 
 impl Log {
-    /// Figures of the log: what each partition has is added up, and nothing is read from the disk but what groups there
-    /// are, once.
+    /// Returns statistics summed over all partitions. This reads from disk only if the groups are not loaded yet.
     ///
     /// # Errors
-    /// [`Error::Closed`](crate::Error::Closed).
+    ///
+    /// Returns [`Error::Closed`](crate::Error::Closed) if the log is closed.
     pub fn stats(&self) -> Result<LogStats> {
         let node = self.node();
         node.check_open()?;
@@ -53,14 +55,14 @@ impl Log {
             topics: totals.topics,
             internal_topics: totals.internal_topics,
             partitions: totals.partitions,
-            fenced: totals.fenced,
+            poisoned_partitions: totals.poisoned_partitions,
             segments: totals.segments,
             bytes: totals.bytes,
-            held_bytes: totals.held_bytes,
-            appended_records: totals.counted.appended.records,
-            appended_bytes: totals.counted.appended.bytes,
-            rate_in: self.handle.monitors.rate_in(node.clock().monotonic()),
-            syncs: totals.counted.syncs,
+            pending_delete_bytes: totals.pending_delete_bytes,
+            appended_records: totals.counters.appended.records,
+            appended_bytes: totals.counters.appended.bytes,
+            produce_rate: self.inner.monitors.total_produce_rate(node.clock().monotonic()),
+            syncs: totals.counters.syncs,
             groups: node.list_groups().ok().map(|groups| groups.len()),
             open_files: node.open_files(),
         })

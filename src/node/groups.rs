@@ -1,268 +1,289 @@
-//! Groups as those use them who ask: front ends, members that live here, and transactions that end in a group.
+//! Requests to the group coordinator: offset commits and fetches, heartbeats, admin calls and transaction markers.
 //!
-//! ```text
-//!   ask_group(command) ────────┐
-//!   begin_commit, heartbeats ──┼─► the desk of its partition (group_desks.rs) ─► step ─► answer, once that is stored
-//!   mark_in_group ─────────────┘
-//! ```
-//!
-//! What stands here finds the desk, hands in what is asked, and waits, or leaves the answer to be looked for. What a desk is
-//! told, and what it does by itself, stands in `group_desks.rs`.
+//! Each request is routed to the shard that owns the group. The caller either blocks until the reply is committed, or
+//! receives a handle to poll. Background work is in the `group_coordinator` module.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::Node;
-use super::coordinator::{Asker, Input};
-use super::desk::number_of;
-use super::group_desks::GroupDesk;
-use super::markers::{Ending, MarkerAsker};
-use super::open::SEED_STRIDE;
-use super::slot::Slot;
-use crate::clock::{Moment, Now};
+use super::completion::Completion;
+use super::group_coordinator::GroupContext;
+use super::lifecycle::SEED_STRIDE;
+use super::runtime::shard_index;
+use super::shard_driver::{Input, Responder};
+use super::txn_markers::{MarkerResponder, TxnMarkerEntry};
+use crate::clock::{ClockReading, MonotonicTime};
 use crate::error::{Error, Result};
-use crate::group::{Claim, Command, Committed, Heartbeat, Listing, OFFSETS_TOPIC, Position, Reply};
+use crate::group::{
+    Command, GroupSummary, HeartbeatRequest, MemberIdentity, OFFSETS_TOPIC, OffsetAndMetadata, OffsetCommit, Reply,
+};
 use crate::machine::ProducerIdentity;
 use crate::mutants;
 use crate::partition::Partition;
 use crate::sync::Mutex;
 use crate::types::{Offset, TopicId, TopicPartition};
 
-/// What front ends ask for.
+/// Client requests.
 impl Node {
-    /// Has the coordinator of a group decide, and answers once that is stored.
-    pub(crate) fn ask_group(&self, group: &str, command: Command) -> Result<Reply> {
-        self.ask_desk(self.desk_of(group)?, command, &[])
+    /// Sends a command to the group's shard and waits until the reply is committed.
+    pub(crate) fn call_group(&self, group: &str, command: Command) -> Result<Reply> {
+        self.call_group_shard(self.context_for(group)?, command, &[])
     }
 
-    /// The same where there need not be a coordinator: nothing is made for a group that nobody has named before.
-    fn ask_known_group(&self, group: &str, command: Command) -> Result<Option<Reply>> {
+    /// Like [`Self::call_group`], but returns `None` instead of creating `__consumer_offsets`.
+    fn call_group_if_initialized(&self, group: &str, command: Command) -> Result<Option<Reply>> {
         self.check_open()?;
         match self.topic(OFFSETS_TOPIC) {
-            Ok(_) => self.ask_group(group, command).map(Some),
+            Ok(_) => self.call_group(group, command).map(Some),
             Err(Error::UnknownTopic { .. }) => Ok(None),
             Err(error) => Err(error),
         }
     }
 
-    /// Stores positions of these topics.
-    pub(crate) fn commit_positions(
+    /// Commits offsets and waits for the result. `topic_ids` holds the expected topic id for each offset.
+    pub(crate) fn commit_offsets(
         &self,
         group: &str,
-        member: Option<Claim>,
-        (positions, topics): (Vec<(TopicPartition, Position)>, &[TopicId]),
+        member: Option<MemberIdentity>,
+        (offsets, topic_ids): (Vec<(TopicPartition, OffsetAndMetadata)>, &[TopicId]),
         producer: Option<ProducerIdentity>,
     ) -> Result<()> {
-        let command = Command::Commit { group: group.to_owned(), member, positions, producer };
-        self.ask_desk(self.desk_of(group)?, command, topics).map(drop)
+        let command = Command::CommitOffsets { group: group.to_owned(), member, offsets, producer };
+        self.call_group_shard(self.context_for(group)?, command, topic_ids).map(drop)
     }
 
-    /// Begins to store positions of these topics, and waits for nothing.
-    pub(crate) fn begin_commit(
+    /// Starts an offset commit without waiting for it. `topic_ids` holds the expected topic id for each offset.
+    pub(crate) fn commit_offsets_async(
         self: &Arc<Self>,
         group: &str,
-        member: Option<Claim>,
-        (positions, topics): (Vec<(TopicPartition, Position)>, &[TopicId]),
-    ) -> Result<Committing> {
-        let command = Command::Commit { group: group.to_owned(), member, positions, producer: None };
-        let asker = self.leave_with(self.desk_of(group)?, command, topics)?;
-        Ok(Committing { node: Arc::clone(self), group: group.to_owned(), asker })
+        member: Option<MemberIdentity>,
+        (offsets, topic_ids): (Vec<(TopicPartition, OffsetAndMetadata)>, &[TopicId]),
+    ) -> Result<PendingOffsetCommit> {
+        let command = Command::CommitOffsets { group: group.to_owned(), member, offsets, producer: None };
+        let responder = self.call_group_shard_async(self.context_for(group)?, command, topic_ids)?;
+        Ok(PendingOffsetCommit { node: Arc::clone(self), group: group.to_owned(), responder })
     }
 
-    /// What a group has committed, of these partitions or of all.
-    pub(crate) fn committed(
+    /// Returns the group's committed offsets for `partitions`, or all of them for `None`.
+    pub(crate) fn fetch_offsets(
         &self,
         group: &str,
         partitions: Option<Vec<TopicPartition>>,
         require_stable: bool,
-    ) -> Result<Vec<(TopicPartition, Committed)>> {
-        let fetch = Command::Fetch { group: group.to_owned(), partitions, require_stable };
-        match self.ask_known_group(group, fetch)? {
-            Some(Reply::Fetched(found)) => Ok(found),
+    ) -> Result<Vec<(TopicPartition, OffsetCommit)>> {
+        let fetch = Command::FetchOffsets { group: group.to_owned(), partitions, require_stable };
+        match self.call_group_if_initialized(group, fetch)? {
+            Some(Reply::Offsets(offsets)) => Ok(offsets),
             _ => Ok(Vec::new()),
         }
     }
 
-    /// The positions of a group, those that are stored.
-    pub(crate) fn stored_positions(&self, group: &str) -> Result<BTreeMap<TopicPartition, Position>> {
-        let found = self.committed(group, None, false)?;
-        Ok(found.into_iter().map(|(partition, committed)| (partition, committed.position)).collect())
+    /// Returns all committed offsets of a group, with their leader epochs and metadata.
+    pub(crate) fn committed_offsets_with_metadata(
+        &self,
+        group: &str,
+    ) -> Result<BTreeMap<TopicPartition, OffsetAndMetadata>> {
+        let offsets = self.fetch_offsets(group, None, false)?;
+        Ok(offsets.into_iter().map(|(partition, committed)| (partition, committed.value)).collect())
     }
 
-    /// The offsets of these.
-    pub(crate) fn positions_of(&self, group: &str) -> Result<BTreeMap<TopicPartition, Offset>> {
-        let found = self.stored_positions(group)?;
-        Ok(found.into_iter().map(|(partition, position)| (partition, position.offset)).collect())
+    /// Returns all committed offsets of a group.
+    pub(crate) fn committed_offsets(&self, group: &str) -> Result<BTreeMap<TopicPartition, Offset>> {
+        let offsets = self.committed_offsets_with_metadata(group)?;
+        Ok(offsets.into_iter().map(|(partition, committed)| (partition, committed.offset)).collect())
     }
 
-    /// What is asked of a group that is there.
-    pub(crate) fn ask_existing_group(&self, group: &str, command: Command) -> Result<Reply> {
+    /// Like [`Self::call_group`], but returns [`Error::UnknownGroup`] instead of creating `__consumer_offsets`.
+    pub(crate) fn call_existing_group(&self, group: &str, command: Command) -> Result<Reply> {
         let unknown = || Error::UnknownGroup { group: group.to_owned() };
-        self.ask_known_group(group, command)?.ok_or_else(unknown)
+        self.call_group_if_initialized(group, command)?.ok_or_else(unknown)
     }
 
-    /// All groups, by name.
-    pub(crate) fn list_groups(&self) -> Result<Vec<Listing>> {
+    /// Returns all groups, sorted by name.
+    pub(crate) fn list_groups(&self) -> Result<Vec<GroupSummary>> {
         self.check_open()?;
-        let mut all = Vec::new();
-        for desk in self.groups.desks.all() {
+        let mut groups = Vec::new();
+        for context in self.group_coordinator.runtime.contexts() {
             let is_used = {
-                let locked = desk.lock();
-                locked.desk.coordinator.generation().is_some() || locked.desk.coordinator.has_stopped()
+                let guard = context.lock();
+                guard.inner.driver.generation().is_some() || guard.inner.driver.needs_load()
             };
             if !is_used {
                 continue;
             }
-            if let Reply::Listed(listed) = self.ask_desk(desk, Command::List, &[])? {
-                all.extend(listed);
+            if let Reply::Groups(listings) = self.call_group_shard(context, Command::List, &[])? {
+                groups.extend(listings);
             }
         }
-        all.sort_by(|one, other| one.group.cmp(&other.group));
-        Ok(all)
+        groups.sort_by(|left, right| left.group.cmp(&right.group));
+        Ok(groups)
     }
 
-    /// The records of the coordinators that could not be read.
-    pub(crate) fn group_damage(&self) -> Vec<Error> {
-        let desks = self.groups.desks.all().iter();
-        desks.flat_map(|desk| desk.lock().desk.coordinator.damage().to_vec()).collect()
+    /// Returns the corruption that was skipped while loading the shards.
+    pub(crate) fn group_load_errors(&self) -> Vec<Error> {
+        let contexts = self.group_coordinator.runtime.contexts().iter();
+        contexts.flat_map(|context| context.lock().inner.driver.load_errors().to_vec()).collect()
     }
 
-    /// Makes the topic of the coordinators, where it is not there.
-    pub(crate) fn ensure_groups(&self) -> Result<()> {
-        self.ensure_desks::<GroupDesk>().map(drop)
+    /// Creates `__consumer_offsets` unless it exists.
+    pub(crate) fn ensure_offsets_topic(&self) -> Result<()> {
+        self.ensure_contexts::<GroupContext>().map(drop)
     }
 
-    /// The partition that a group's records are in.
-    pub(crate) fn partition_of_group(&self, group: &str) -> Result<(TopicId, TopicPartition, Partition)> {
-        let topic = self.topic_of_desks::<GroupDesk>()?;
-        let number = number_of(group, topic.partitions.len());
-        let name = TopicPartition { topic: OFFSETS_TOPIC.to_owned(), partition: number };
-        Ok((topic.id, name, topic.partition(number)?.clone()))
+    /// Returns the `__consumer_offsets` partition that stores a group, creating the topic if necessary.
+    pub(crate) fn offsets_partition_for(&self, group: &str) -> Result<(TopicId, TopicPartition, Partition)> {
+        let topic = self.ensure_state_topic::<GroupContext>()?;
+        let index = shard_index(group, topic.partitions.len());
+        let name = TopicPartition { topic: OFFSETS_TOPIC.to_owned(), partition: index };
+        Ok((topic.id, name, topic.partition(index)?.clone()))
     }
 
-    /// A seed for what must be no other's in a group: also where a log is opened again with the seed that it had, for what
-    /// was given out has left records.
-    pub(super) fn seed_in_group(&self, group: &str) -> u64 {
-        let end = self.groups.desks.of(group).map(|desk| desk.lock().desk.coordinator.partition().end());
-        self.seed() ^ end.map_or(0, |end| end.0.wrapping_mul(SEED_STRIDE))
-    }
-
-    /// Has a coordinator be given a command, if the topics that it has positions in are still these; says when it has
-    /// something to do, for whoever does not serve it.
+    /// Returns the seed for a new member's ids.
     ///
-    /// Records of positions have no ids of topics: whoever makes one of that name asks this coordinator to forget, and comes
-    /// before the look at the ids or behind it.
-    fn feed(
+    /// Earlier members have written records, so mixing in the log end offset keeps ids unique even if the log is
+    /// reopened with the same seed.
+    pub(super) fn member_seed(&self, group: &str) -> u64 {
+        let end = self
+            .group_coordinator
+            .runtime
+            .context_for(group)
+            .map(|context| context.lock().inner.driver.partition().log_end_offset());
+        self.next_seed() ^ end.map_or(0, |end| end.0.wrapping_mul(SEED_STRIDE))
+    }
+
+    /// Submits a command, and returns its responder and the context's next deadline.
+    ///
+    /// Offset records contain no topic ids, so `topic_ids` is checked under the context lock. Recreating a topic
+    /// deletes its old offsets under the same lock. A commit for the old topic is therefore either rejected or deleted.
+    fn submit_to_group_shard(
         &self,
-        desk: &Mutex<GroupDesk>,
+        context: &Mutex<GroupContext>,
         command: Command,
-        topics: &[TopicId],
-    ) -> Result<(Asker<Reply>, Option<Moment>)> {
-        let (asker, now) = (Asker::new(Slot::new()), self.now());
-        let mut checked = Ok(());
-        let due = self.turn_of(desk, now, |desk| {
-            checked = self.check_topics(&command, topics);
-            if checked.is_ok() {
-                desk.step(self, now, Input::Command(command, Arc::clone(&asker)));
+        topic_ids: &[TopicId],
+    ) -> Result<(Responder<Reply>, Option<MonotonicTime>)> {
+        let (responder, now) = (Responder::new(Completion::new()), self.now());
+        let mut validation = Ok(());
+        let deadline = self.with_group_context(context, now, |context| {
+            validation = self.check_topic_ids(&command, topic_ids);
+            if validation.is_ok() {
+                context.step(self, now, Input::Command(command, Arc::clone(&responder)));
             }
         });
-        checked.map(|()| (asker, due))
+        validation.map(|()| (responder, deadline))
     }
 
-    fn check_topics(&self, command: &Command, topics: &[TopicId]) -> Result<()> {
-        let Command::Commit { positions, .. } = command else { return Ok(()) };
+    fn check_topic_ids(&self, command: &Command, topic_ids: &[TopicId]) -> Result<()> {
+        let Command::CommitOffsets { offsets, .. } = command else { return Ok(()) };
         let image = self.image.load();
-        let is_gone = |name: &str, id| image.topic(name).is_none_or(|topic| topic.id != id);
-        let mut named = positions.iter().map(|(partition, _)| &partition.topic).zip(topics);
-        let gone = named.find(|(name, id)| is_gone(name, **id));
-        gone.map_or(Ok(()), |(name, _)| Err(Error::UnknownTopic { name: name.clone() }))
+        let is_deleted = |name: &str, id| image.topic(name).is_none_or(|topic| topic.id != id);
+        let mut expected = offsets.iter().map(|(partition, _)| &partition.topic).zip(topic_ids);
+        let deleted = expected.find(|(name, id)| is_deleted(name, **id));
+        deleted.map_or(Ok(()), |(name, _)| Err(Error::UnknownTopic { name: name.clone() }))
     }
 
-    fn ask_desk(&self, desk: &Mutex<GroupDesk>, command: Command, topics: &[TopicId]) -> Result<Reply> {
-        let (asker, _) = self.feed(desk, command, topics)?;
-        self.serve(desk, &asker);
-        asker.wait()
+    fn call_group_shard(
+        &self,
+        context: &Mutex<GroupContext>,
+        command: Command,
+        topic_ids: &[TopicId],
+    ) -> Result<Reply> {
+        let (responder, _) = self.submit_to_group_shard(context, command, topic_ids)?;
+        self.drive_and_schedule(context, &responder);
+        responder.wait()
     }
 
-    /// Gives a command whose answer nobody waits for now.
-    fn leave_with(&self, desk: &Mutex<GroupDesk>, command: Command, topics: &[TopicId]) -> Result<Asker<Reply>> {
-        let (asker, due) = self.feed(desk, command, topics)?;
-        self.note_due_by::<GroupDesk>(due);
-        Ok(asker)
+    /// Submits a command and leaves its completion to the scheduler.
+    fn call_group_shard_async(
+        &self,
+        context: &Mutex<GroupContext>,
+        command: Command,
+        topic_ids: &[TopicId],
+    ) -> Result<Responder<Reply>> {
+        let (responder, deadline) = self.submit_to_group_shard(context, command, topic_ids)?;
+        self.schedule_runtime::<GroupContext>(deadline);
+        Ok(responder)
     }
 
-    /// Hands a heartbeat to the coordinator. Also while the log closes.
-    pub(super) fn send_heartbeat(&self, heartbeat: Heartbeat) -> Result<Asker<Reply>> {
-        let desk = self.groups.desks.of(&heartbeat.group).ok_or(Error::Closed)?;
-        self.leave_with(desk, Command::Heartbeat(Box::new(heartbeat)), &[])
+    /// Submits a heartbeat without waiting for the response. Also works during shutdown.
+    pub(super) fn send_heartbeat(&self, heartbeat: HeartbeatRequest) -> Result<Responder<Reply>> {
+        let context = self.group_coordinator.runtime.context_for(&heartbeat.group).ok_or(Error::Closed)?;
+        self.call_group_shard_async(context, Command::Heartbeat(Box::new(heartbeat)), &[])
     }
 
-    /// Has the coordinators forget the positions in a topic that is not there, and store that. Their records have no ids of
-    /// topics: once there is another of that name, whoever reads the records anew takes the positions for its own.
-    pub(super) fn forget_positions_in(&self, topic: &str) -> Result<()> {
-        for desk in self.groups.desks.all() {
-            let is_spared = mutants::is_in(mutants::POSITIONS_INHERITED);
-            let mut is_due = !is_spared && desk.lock().may_have_positions_in(topic);
-            while is_due {
-                self.ask_desk(desk, Command::ForgetTopic { topic: topic.to_owned() }, &[])?;
-                is_due = desk.lock().has_positions_in(topic);
+    /// Durably deletes all committed offsets for a deleted topic.
+    ///
+    /// This must finish before the name is reused. Offset records contain no topic ids, so a reload would attribute
+    /// them to the new topic.
+    pub(super) fn delete_offsets_for_topic(&self, topic: &str) -> Result<()> {
+        for context in self.group_coordinator.runtime.contexts() {
+            let skip_deletion = mutants::is_enabled(mutants::OFFSETS_OUTLIVE_TOPIC);
+            let mut has_offsets = !skip_deletion && context.lock().may_have_offsets_for(topic);
+            while has_offsets {
+                self.call_group_shard(context, Command::DeleteTopicOffsets { topic: topic.to_owned() }, &[])?;
+                has_offsets = context.lock().has_offsets_for(topic);
             }
         }
         Ok(())
     }
 
-    /// Waits until something is answered that the coordinator of a group was asked.
-    pub(super) fn serve_group<T>(&self, group: &str, slot: &Slot<T>) {
-        if let Some(desk) = self.groups.desks.of(group) {
-            self.serve(desk, slot);
+    /// Drives the group's shard until `completion` has a value.
+    pub(super) fn wait_for_group_reply<T>(&self, group: &str, completion: &Completion<T>) {
+        if let Some(context) = self.group_coordinator.runtime.context_for(group) {
+            self.drive_and_schedule(context, completion);
         }
     }
 }
 
-/// A commit that is on its way.
+/// An offset commit that is in flight.
 #[derive(Debug)]
-pub(crate) struct Committing {
+pub(crate) struct PendingOffsetCommit {
     node: Arc<Node>,
     group: String,
-    asker: Asker<Reply>,
+    responder: Responder<Reply>,
 }
 
-impl Committing {
-    /// What became of it, once, and if that is known.
+impl PendingOffsetCommit {
+    /// Takes the result if the commit has finished. The result is returned only once.
     pub(crate) fn try_take(&self) -> Option<Result<()>> {
-        self.asker.take().map(|reply| reply.map(drop))
+        self.responder.try_take().map(|reply| reply.map(drop))
     }
 
-    /// What became of it, once that is known.
+    /// Blocks until the commit has finished.
     pub(crate) fn wait(self) -> Result<()> {
-        self.node.serve_group(&self.group, &self.asker);
-        self.asker.wait().map(drop)
+        self.node.wait_for_group_reply(&self.group, &self.responder);
+        self.responder.wait().map(drop)
     }
 }
 
-/// What transactions end here.
+/// Transaction markers for `__consumer_offsets`.
 impl Node {
-    /// Has the coordinator of groups append a marker to its partition, where this is one.
-    pub(super) fn mark_in_group(&self, name: &TopicPartition, ending: Ending, now: Now) -> Option<MarkerAsker> {
+    /// Submits a marker to the group shard that owns the partition. Returns `None` if no group shard owns it.
+    pub(super) fn submit_offsets_marker(
+        &self,
+        name: &TopicPartition,
+        marker: TxnMarkerEntry,
+        now: ClockReading,
+    ) -> Option<MarkerResponder> {
         if name.topic != OFFSETS_TOPIC {
             return None;
         }
-        let desk = self.known_desks::<GroupDesk>().get(name.partition as usize)?;
-        let asker = Arc::new(Slot::new());
-        // Whom it concerns hears of it later: a desk of transactions is locked here.
-        desk.lock().step(self, now, Input::Marker(ending, Arc::clone(&asker)));
-        self.note_due(desk);
-        Some(asker)
+        let context = self.existing_contexts::<GroupContext>().get(name.partition as usize)?;
+        let responder = Arc::new(Completion::new());
+        // The caller holds a transaction context lock, so members are notified of any changes later.
+        context.lock().step(self, now, Input::Marker(marker, Arc::clone(&responder)));
+        self.schedule_context(context);
+        Some(responder)
     }
 
-    /// Waits until it is appended.
-    pub(super) fn serve_group_of(&self, name: &TopicPartition, asker: &MarkerAsker) {
-        if let Some(desk) = self.groups.desks.all().get(name.partition as usize) {
-            self.serve(desk, asker);
+    /// Waits for the result of [`Self::submit_offsets_marker`].
+    pub(super) fn wait_for_offsets_marker(&self, name: &TopicPartition, responder: &MarkerResponder) {
+        if let Some(context) = self.group_coordinator.runtime.contexts().get(name.partition as usize) {
+            self.drive_and_schedule(context, responder);
         }
     }
 }
 
 #[cfg(all(test, not(loom)))]
-#[expect(clippy::unwrap_used, reason = "in a test it is an assertion")]
+#[expect(clippy::unwrap_used, reason = "tests may unwrap")]
 mod tests;

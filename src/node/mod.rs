@@ -1,49 +1,38 @@
-//! What joins the machines: the topics that are open on this node, the catalogue, time, and whatever falls due.
+//! The runtime of a log: open partitions, the controller, the coordinators and background tasks.
 //!
-//! Rooms:
+//! - Storage: `log_dir`, `log_manager`, `log_cleaner` and `retention_holds`.
+//! - Cluster metadata: `controller`, `metadata_log`, `admin` and `producer_ids`.
+//! - Coordinators: `group_coordinator` and `txn_coordinator`, built on `runtime`, `shard_driver` and `runner`.
+//! - Startup, shutdown and background threads: `lifecycle` and `scheduler`.
 //!
-//! ```text
-//!   home.rs        the directory: lock, owner, marker        metadata.rs   the journal and snapshot of the catalogue
-//!   driver.rs      one step of the catalogue                 ledger.rs     a machine over a log
-//!   admin.rs       commands to the catalogue                 partitions.rs what the catalogue says is made so
-//!   work.rs        what falls due, and the threads           open.rs       opening and closing
-//!   coordinator.rs one step of a coordinator                 transactions.rs the coordinators of transactions
-//!   markers.rs     what ends a transaction in its partitions  producer_ids.rs ids of producers, in blocks
-//!   groups.rs      what is asked of groups                    group_desks.rs their coordinators, as they run
-//!   members.rs     the members that live here                 desk.rs     a coordinator as several threads use it
-//!   holding.rs     what is held for groups                    cleaning.rs which partition is compacted
-//!   measuring.rs   figures of the whole log                   due.rs      when the next of many is to be looked after
-//! ```
+//! Clients look up topics with [`Node::topic`], register a [`ScheduledTask`] for timed work, and block in
+//! [`Node::wait`].
 //!
-//! Front ends find topics here ([`Node::topic`]), register what has to be driven ([`Timed`]), and wait here
-//! ([`Node::wait`]): with threads in the background they sleep, without any they do what falls due themselves.
-//!
-//! Order of locks: `producer_ids`, the turn, then the driver, then a partition's. None is held over a call of a front end.
-//! The turn ([`Node::turn`]) is whose hands the directory is in: those of one administration, of one piece of upkeep, or of
-//! the close, behind which nobody gets it any more.
+//! Lock order: `producer_ids`, `admin_lock`, `controller`, then a partition. None of these is held while calling into a
+//! client.
 
 mod admin;
-mod cleaning;
-mod coordinator;
-mod desk;
-mod driver;
-mod due;
-mod group_desks;
+mod completion;
+mod controller;
+mod group_coordinator;
 mod groups;
-mod holding;
-mod home;
-mod ledger;
-mod loading;
-mod markers;
-mod measuring;
-mod members;
-mod metadata;
-mod open;
-mod partitions;
+mod lifecycle;
+mod log_cleaner;
+mod log_dir;
+mod log_manager;
+mod membership;
+mod metadata_log;
+mod metrics;
+mod next_deadline;
 mod producer_ids;
-mod slot;
-mod transactions;
-mod work;
+mod retention_holds;
+mod runner;
+mod runtime;
+mod scheduler;
+mod shard_driver;
+mod shard_loader;
+mod txn_coordinator;
+mod txn_markers;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -52,47 +41,47 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::thread::ThreadId;
 
-use crate::clock::{Clock, Moment, Now};
+use crate::clock::{Clock, ClockReading, MonotonicTime};
 use crate::config::TopicConfig;
-use crate::controller::Controller;
+use crate::controller::MetadataImage;
 use crate::error::{Error, Result};
-use crate::partition::{Books, Partition};
+use crate::partition::{OffsetCheckpoints, Partition};
 use crate::random::Random;
-use crate::sync::{Arc as Pointer, Event, Mutex, MutexGuard, Signal, Swap};
+use crate::sync::{self, ArcCell, Event, Mutex, MutexGuard, Signal};
 use crate::types::{NodeId, TopicId, TopicPartition};
 
-pub(crate) use groups::Committing;
-pub(crate) use holding::{Loss, Losses, Readings};
-pub(crate) use members::Membership;
-pub(crate) use open::NodeOptions;
+pub(crate) use groups::PendingOffsetCommit;
+pub(crate) use lifecycle::NodeOptions;
+pub(crate) use membership::MembershipManager;
+pub(crate) use retention_holds::{HeldGroupOffsets, RetentionLoss, RetentionLossQueue};
 
-use cleaning::Cleaning;
-use desk::Desks;
-use driver::Driver;
-use group_desks::Groups;
-use holding::Watchers;
-use home::Home;
-use measuring::Measured;
-use producer_ids::ProducerIds;
-use transactions::TransactionDesk;
-use work::{Alarm, Flusher, Flushes, Intervals, Threads};
+use controller::QuorumController;
+use group_coordinator::GroupCoordinator;
+use log_cleaner::LogCleaner;
+use log_dir::LogDir;
+use metrics::MetricsState;
+use producer_ids::ProducerIdManager;
+use retention_holds::RetentionLossSubscribers;
+use runtime::CoordinatorRuntime;
+use scheduler::{BackgroundThreads, FlushQueue, LastRuns, PartitionFlusher, TimerWaker};
+use txn_coordinator::TransactionContext;
 
-/// A topic as it is on this node.
+/// A topic and its open partitions.
 #[derive(Debug)]
 pub(crate) struct Topic {
     pub(crate) name: Arc<str>,
     pub(crate) id: TopicId,
     pub(crate) config: TopicConfig,
-    /// By number, without gaps.
+    /// All partitions, in index order.
     pub(crate) partitions: Vec<Partition>,
 }
 
 impl Topic {
-    /// One of its partitions.
-    pub(crate) fn partition(&self, number: u32) -> Result<&Partition> {
-        self.partitions.get(number as usize).ok_or_else(|| Error::UnknownPartition {
+    /// Returns a partition, or [`Error::UnknownPartition`] if `index` is out of range.
+    pub(crate) fn partition(&self, index: u32) -> Result<&Partition> {
+        self.partitions.get(index as usize).ok_or_else(|| Error::UnknownPartition {
             topic: self.name.to_string(),
-            partition: number,
+            partition: index,
             partitions: u32::try_from(self.partitions.len()).unwrap_or(u32::MAX),
         })
     }
@@ -101,186 +90,183 @@ impl Topic {
 /// All topics, by name.
 pub(crate) type Topics = BTreeMap<Arc<str>, Arc<Topic>>;
 
-/// The names of topics by their ids, of those that are there.
+/// Maps topic ids to names.
 pub(crate) struct TopicNames<'t>(BTreeMap<TopicId, &'t str>);
 
 impl<'t> TopicNames<'t> {
-    pub(crate) fn of(topics: &'t Topics) -> Self {
+    pub(crate) fn new(topics: &'t Topics) -> Self {
         Self(topics.values().map(|topic| (topic.id, &*topic.name)).collect())
     }
 
-    /// Those of these partitions whose topics are there.
-    pub(crate) fn partitions(&self, partitions: impl Iterator<Item = (TopicId, u32)>) -> BTreeSet<TopicPartition> {
+    /// Replaces topic ids with names, omitting the partitions of unknown topics.
+    pub(crate) fn resolve(&self, partitions: impl Iterator<Item = (TopicId, u32)>) -> BTreeSet<TopicPartition> {
         let name = |(id, partition)| Some(TopicPartition { topic: (*self.0.get(&id)?).to_owned(), partition });
         partitions.filter_map(name).collect()
     }
 }
 
-/// What the node drives without knowing it.
-pub(crate) trait Timed: Send + Sync {
-    /// When it wants to run next; `None`: not until it says otherwise (by [`Node::wake`]).
-    fn due(&self) -> Option<Moment>;
+/// A task that the scheduler runs at its deadline.
+pub(crate) trait ScheduledTask: Send + Sync {
+    /// Returns the next time to run, or `None` if idle. The task must call [`Node::wake_scheduler`] whenever this
+    /// becomes earlier.
+    fn deadline(&self) -> Option<MonotonicTime>;
 
-    /// Does what is due. It does not wait for other nodes or readers.
-    fn run(&self, now: Now);
+    /// Runs the task. It must not block on other nodes or on readers.
+    fn run(&self, now: ClockReading);
 
-    /// The log closes: what is pending is handed over now; later calls answer [`Error::Closed`].
+    /// Flushes pending work at shutdown. Later client calls must return [`Error::Closed`].
     fn close(&self);
 }
 
-/// What the handles of a log share.
+/// The state shared by a log and all its clients.
 pub(crate) struct Node {
     clock: Arc<dyn Clock>,
-    home: Home,
-    books: Arc<Books>,
+    log_dir: LogDir,
+    checkpoints: Arc<OffsetCheckpoints>,
     id: NodeId,
-    /// Whether threads run in the background.
-    background: bool,
+    background_threads: bool,
     random: Mutex<Random>,
-    driver: Mutex<Driver>,
-    /// The partition of the catalogue.
-    metadata: Partition,
-    /// What is committed of the catalogue.
-    image: Arc<Swap<Controller>>,
-    /// Held by whoever changes what the directory holds.
-    turn: Mutex<()>,
-    /// Held by whoever closes the log.
-    closing: Mutex<()>,
-    /// What of the catalogue the directory agrees with; none after a reconciliation that has failed.
-    reconciled: Mutex<Option<Pointer<Controller>>>,
-    topics: Swap<Topics>,
-    producer_ids: Mutex<ProducerIds>,
-    desks: Desks<TransactionDesk>,
-    groups: Groups,
-    /// Counts the changes of the topics.
-    version: AtomicU64,
+    controller: Mutex<QuorumController>,
+    metadata_partition: Partition,
+    /// The committed cluster metadata.
+    image: Arc<ArcCell<MetadataImage>>,
+    /// Serializes changes to the log directory by admin commands, maintenance and shutdown.
+    admin_lock: Mutex<()>,
+    /// Held for the duration of [`Node::close`].
+    close_lock: Mutex<()>,
+    /// The image that the local partitions match, or `None` if the last reconciliation failed.
+    reconciled_image: Mutex<Option<sync::Arc<MetadataImage>>>,
+    topics: ArcCell<Topics>,
+    producer_ids: Mutex<ProducerIdManager>,
+    txn_runtime: CoordinatorRuntime<TransactionContext>,
+    group_coordinator: GroupCoordinator,
+    /// Incremented whenever `topics` changes.
+    topics_version: AtomicU64,
     changed: Event,
-    timed: Mutex<Vec<Weak<dyn Timed>>>,
-    flushes: Flushes,
-    cleaning: Cleaning,
-    watchers: Watchers,
-    measured: Measured,
-    alarm: Alarm,
-    intervals: Mutex<Intervals>,
-    threads: Mutex<Option<Threads>>,
-    /// The threads of the log's own.
-    own: OnceLock<Vec<ThreadId>>,
+    scheduled_tasks: Mutex<Vec<Weak<dyn ScheduledTask>>>,
+    flush_queue: FlushQueue,
+    cleaner: LogCleaner,
+    loss_subscribers: RetentionLossSubscribers,
+    metrics: MetricsState,
+    timer_waker: TimerWaker,
+    last_runs: Mutex<LastRuns>,
+    threads: Mutex<Option<BackgroundThreads>>,
+    /// The ids of the background threads.
+    thread_ids: OnceLock<Vec<ThreadId>>,
     stopping: AtomicBool,
     closed: AtomicBool,
 }
 
 impl fmt::Debug for Node {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Node").field("directory", &self.home.directory).finish_non_exhaustive()
+        f.debug_struct("Node").field("directory", &self.log_dir.directory).finish_non_exhaustive()
     }
 }
 
 impl Node {
-    /// What tells the time.
     pub(crate) fn clock(&self) -> &Arc<dyn Clock> {
         &self.clock
     }
 
-    /// Where the log lies.
     pub(crate) fn directory(&self) -> &Path {
-        &self.home.directory
+        &self.log_dir.directory
     }
 
-    /// A seed for a random choice.
-    pub(crate) fn seed(&self) -> u64 {
+    /// Returns a seed for a new random number generator.
+    pub(crate) fn next_seed(&self) -> u64 {
         self.random.lock().below(u64::MAX)
     }
 
-    /// The topic as it is now. Whoever keeps it looks again when [`Self::version`] has changed.
+    /// Returns a snapshot of a topic. Callers that cache it must refresh it when [`Self::topics_version`] changes.
     pub(crate) fn topic(&self, name: &str) -> Result<Arc<Topic>> {
         self.check_open()?;
         let unknown = || Error::UnknownTopic { name: name.to_owned() };
         self.topics.load().get(name).cloned().ok_or_else(unknown)
     }
 
-    /// All topics.
-    pub(crate) fn topics(&self) -> Pointer<Topics> {
+    pub(crate) fn topics(&self) -> sync::Arc<Topics> {
         self.topics.load()
     }
 
-    /// Rises with every change of the topics.
-    pub(crate) fn version(&self) -> u64 {
-        self.version.load(Ordering::Acquire)
+    /// Returns a counter that increases whenever the topics change.
+    pub(crate) fn topics_version(&self) -> u64 {
+        self.topics_version.load(Ordering::Acquire)
     }
 
-    /// Exchanges the topics.
-    pub(crate) fn publish(&self, topics: Topics) {
-        self.topics.store(Pointer::new(topics));
-        self.version.fetch_add(1, Ordering::AcqRel);
+    /// Replaces the topics and notifies the listeners and the scheduler.
+    pub(crate) fn publish_topics(&self, topics: Topics) {
+        self.topics.store(sync::Arc::new(topics));
+        self.topics_version.fetch_add(1, Ordering::AcqRel);
         self.changed.notify();
-        self.wake();
+        self.wake_scheduler();
     }
 
-    /// Has `signal` raised by every change of the topics, and by the close, until the answer is dropped. Look after
-    /// this: what was there before raises nothing.
-    pub(crate) fn listen(self: &Arc<Self>, signal: &Pointer<Signal>) -> NodeListening {
+    /// Raises `signal` on every topic change and at shutdown, until the guard is dropped. Check the state after this
+    /// call, because earlier changes are not signalled.
+    pub(crate) fn listen(self: &Arc<Self>, signal: &sync::Arc<Signal>) -> NodeListenerGuard {
         self.changed.listen(|| true, signal);
-        NodeListening { node: Arc::clone(self), signal: Pointer::clone(signal) }
+        NodeListenerGuard { node: Arc::clone(self), signal: sync::Arc::clone(signal) }
     }
 
-    /// Whoever has the turn changes what the directory holds, and nobody else; a log that is closed changes nothing.
-    fn turn(&self) -> Result<MutexGuard<'_, ()>> {
-        let turn = self.turn.lock();
+    /// Acquires the lock that serializes changes to the log directory. Returns [`Error::Closed`] if the log is closed.
+    fn lock_admin(&self) -> Result<MutexGuard<'_, ()>> {
+        let guard = self.admin_lock.lock();
         self.check_open()?;
-        Ok(turn)
+        Ok(guard)
     }
 
     pub(crate) fn check_open(&self) -> Result<()> {
-        if self.home.storage.is_forked() {
+        if self.log_dir.storage.is_forked() {
             return Err(Error::Forked);
         }
         if self.closed.load(Ordering::Acquire) { Err(Error::Closed) } else { Ok(()) }
     }
 
-    /// Runs `timed` whenever it is due, for as long as it lives.
-    pub(crate) fn register(&self, timed: Weak<dyn Timed>) {
-        self.timed.lock().push(timed);
-        self.wake();
+    /// Runs `task` at each of its deadlines until it is dropped.
+    pub(crate) fn register_task(&self, task: Weak<dyn ScheduledTask>) {
+        self.scheduled_tasks.lock().push(task);
+        self.wake_scheduler();
     }
 
-    /// Something that is registered is due, or due earlier than it said last. Cheap where the thread is awake. Without
-    /// threads in the background, those who wait and listen to the node do it.
-    pub(crate) fn wake(&self) {
-        if self.background {
-            self.alarm.ring();
+    /// Notifies the scheduler that a deadline has become earlier. This is cheap if the timer thread is awake.
+    ///
+    /// Without background threads, it wakes the node's listeners, which run the tasks in [`Self::wait`].
+    pub(crate) fn wake_scheduler(&self) {
+        if self.background_threads {
+            self.timer_waker.wake();
         } else {
             self.changed.notify();
         }
     }
 
-    /// Sleeps until `signal` is raised or `until` has come, and says whether it was raised. Without threads in the
-    /// background it does what falls due meanwhile.
-    pub(crate) fn wait(&self, signal: &Signal, until: Moment) -> bool {
-        if self.background {
-            return signal.wait(until.since(self.clock.monotonic()));
+    /// Blocks until `signal` is raised or `deadline` passes, and returns `true` if it was raised. Without background
+    /// threads, runs scheduled tasks while waiting.
+    pub(crate) fn wait(&self, signal: &Signal, deadline: MonotonicTime) -> bool {
+        if self.background_threads {
+            return signal.wait(deadline.since(self.clock.monotonic()));
         }
         loop {
             self.tick();
             let now = self.clock.monotonic();
-            let next = self.next_tick().min(until);
-            if signal.wait(next.since(now)) {
+            let wake_at = self.next_tick().min(deadline);
+            if signal.wait(wake_at.since(now)) {
                 return true;
             }
-            if self.clock.monotonic() >= until {
+            if self.clock.monotonic() >= deadline {
                 return false;
             }
         }
     }
 }
 
-/// A signal that the node raises.
+/// Unregisters a signal from the node when dropped.
 #[derive(Debug)]
-pub(crate) struct NodeListening {
+pub(crate) struct NodeListenerGuard {
     node: Arc<Node>,
-    signal: Pointer<Signal>,
+    signal: sync::Arc<Signal>,
 }
 
-impl Drop for NodeListening {
+impl Drop for NodeListenerGuard {
     fn drop(&mut self) {
         self.node.changed.unlisten(&self.signal);
     }
@@ -288,23 +274,31 @@ impl Drop for NodeListening {
 
 #[cfg(test)]
 impl Node {
-    /// A node without a topic, on a disk of its own, that starts no thread.
+    /// Creates an empty in-memory node without background threads.
     pub(crate) fn new(clock: Arc<dyn Clock>) -> Arc<Self> {
-        Self::on(&crate::storage::MemoryStorage::new(0), clock)
+        Self::with_storage(&crate::storage::MemoryStorage::new(0), clock)
     }
 
-    /// The node of the log that a disk has, or that is made there. It starts no thread.
-    pub(crate) fn on(storage: &crate::storage::MemoryStorage, clock: Arc<dyn Clock>) -> Arc<Self> {
+    /// Opens or creates a node on `storage`, without background threads.
+    pub(crate) fn with_storage(storage: &crate::storage::MemoryStorage, clock: Arc<dyn Clock>) -> Arc<Self> {
         let (cleaner, groups) = (crate::config::CleanerConfig::new(), crate::config::GroupConfig::new());
         let (directory, storage) = ("/log".into(), storage.shared());
-        let options =
-            NodeOptions { directory, storage, clock, background: false, cluster: None, cleaner, groups, seed: 7 };
-        Self::open(options).expect("it opens")
+        let options = NodeOptions {
+            directory,
+            storage,
+            clock,
+            background_threads: false,
+            cluster_id: None,
+            cleaner,
+            groups,
+            seed: 7,
+        };
+        Self::open(options).expect("the test node should open")
     }
 
     #[cfg(not(loom))]
-    /// Answers [`Error::Closed`] from now on, and does nothing else of [`Self::close`].
-    pub(crate) fn refuse(&self) {
+    /// Makes later calls return [`Error::Closed`], without performing the rest of [`Self::close`].
+    pub(crate) fn mark_closed(&self) {
         self.closed.store(true, Ordering::Release);
         self.changed.notify();
     }

@@ -1,80 +1,81 @@
-//! The ids of producers: taken from the catalogue in blocks, handed out one by one.
+//! Assigns producer ids from blocks allocated by the controller.
 //!
-//! Ids that came from elsewhere, in partitions that were copied from another log, are skipped when the log is opened.
+//! A block is committed before its first id is used, so no id is assigned twice, even after a crash. As in Kafka, the
+//! unused part of a block is discarded on restart.
 //!
-//! What is left of a block when the log is closed, or its process dies, is never given to anybody, as in Kafka: the
-//! catalogue has the whole block as given before its first id is handed out. So an id is given once, over crashes too.
+//! Ids found in partitions copied from another log are skipped at startup.
 
 use std::ops::Range;
 
 use super::Node;
-use crate::controller::{Command, PRODUCER_IDS_PER_BLOCK, Reply};
+use crate::controller::{Command, PRODUCER_ID_BLOCK_SIZE, Reply};
 use crate::error::{Error, Result};
 use crate::types::ProducerId;
 
-/// One host that writes as a producer of a huge id is not to use up all of them: such ones are passed over one by one.
-const SKIPPED_MAX: i64 = 1 << 62;
+/// Ids from this value up are skipped individually rather than as a range. Otherwise an application that appends with
+/// one huge producer id would exhaust the id space.
+const MAX_SKIPPED_ID: i64 = 1 << 62;
 
-/// What may be handed out.
+/// The producer ids that this node can assign.
 #[derive(Debug, Default)]
-pub(super) struct ProducerIds {
-    /// What is left of the block that was taken last.
+pub(super) struct ProducerIdManager {
+    /// The unused part of the current block.
     block: Range<i64>,
-    /// What is below was given out elsewhere, by a broker whose topic was taken in, say.
-    least: i64,
+    /// Lower ids may have been assigned elsewhere, for example by the broker that wrote an imported topic.
+    min_id: i64,
 }
 
 impl Node {
-    /// An id that no producer ever had. Once in [`PRODUCER_IDS_PER_BLOCK`] calls it waits for a sync of the catalogue.
-    pub(crate) fn producer_id(&self) -> Result<ProducerId> {
+    /// Returns an id that this log has never assigned. Waits for a metadata log sync once per
+    /// [`PRODUCER_ID_BLOCK_SIZE`] calls.
+    pub(crate) fn allocate_producer_id(&self) -> Result<ProducerId> {
         self.check_open()?;
-        let mut ids = self.producer_ids.lock();
-        ids.block.start = ids.block.start.max(ids.least);
-        if let Some(id) = ids.block.next() {
+        let mut manager = self.producer_ids.lock();
+        manager.block.start = manager.block.start.max(manager.min_id);
+        if let Some(id) = manager.block.next() {
             return Ok(ProducerId(id));
         }
-        let _admin = self.turn()?;
-        let reply = self.administer_alone(Command::AllocateProducerIds { from: ProducerId(ids.least) });
+        let _admin = self.lock_admin()?;
+        let reply = self.call_controller(Command::AllocateProducerIds { min_id: ProducerId(manager.min_id) });
         // Any command can commit an earlier change whose fsync had failed. Maintenance retries what cannot be applied.
-        self.reconcile_if_due();
+        self.reconcile_if_needed();
         match reply? {
             Reply::ProducerIds { first } => {
-                ids.block = first.0.saturating_add(1)..first.0.saturating_add(PRODUCER_IDS_PER_BLOCK);
+                manager.block = first.0.saturating_add(1)..first.0.saturating_add(PRODUCER_ID_BLOCK_SIZE);
                 Ok(first)
             }
             _ => Err(Error::ProducerIdsExhausted),
         }
     }
 
-    /// An id that no producer ever had, and no partition knows: one that was copied from another log, or that a host writes
-    /// to as producers of its own, may know ids that nobody was given here.
-    pub(super) fn unknown_producer_id(&self) -> Result<ProducerId> {
+    /// Returns a new id for which no partition has producer state. Imported partitions, and those that the application
+    /// appends to directly, can contain ids that this log never assigned.
+    pub(super) fn allocate_unused_producer_id(&self) -> Result<ProducerId> {
         loop {
-            let id = self.producer_id()?;
+            let id = self.allocate_producer_id()?;
             let topics = self.topics();
-            if !topics.values().flat_map(|topic| &topic.partitions).any(|partition| partition.knows_producer(id)) {
+            if !topics.values().flat_map(|topic| &topic.partitions).any(|partition| partition.has_producer(id)) {
                 return Ok(id);
             }
         }
     }
 
-    /// Skips the ids that partitions know, which may have been copied from another log.
+    /// Skips past the highest producer id in any partition, which may have been copied from another log.
     pub(super) fn skip_known_producer_ids(&self) {
         let topics = self.topics();
         let partitions = topics.values().flat_map(|topic| &topic.partitions);
-        let greatest = partitions.filter_map(|partition| partition.greatest_producer(|id| id.0 < SKIPPED_MAX)).max();
-        self.skip_producer_ids(ProducerId(greatest.map_or(0, |id| id.0.saturating_add(1))));
+        let max_id = partitions.filter_map(|partition| partition.max_producer_id(|id| id.0 < MAX_SKIPPED_ID)).max();
+        self.skip_producer_ids_below(ProducerId(max_id.map_or(0, |id| id.0.saturating_add(1))));
     }
 
-    /// Ids below this one are not handed out: whoever has one had it from elsewhere.
-    pub(super) fn skip_producer_ids(&self, least: ProducerId) {
-        let mut ids = self.producer_ids.lock();
-        ids.least = ids.least.max(least.0);
+    pub(super) fn skip_producer_ids_below(&self, min_id: ProducerId) {
+        let mut manager = self.producer_ids.lock();
+        manager.min_id = manager.min_id.max(min_id.0);
     }
 }
 
 #[cfg(all(test, not(loom)))]
-#[expect(clippy::unwrap_used, reason = "in a test it is an assertion")]
+#[expect(clippy::unwrap_used, reason = "tests may unwrap")]
 mod tests {
     use std::sync::Arc;
 
@@ -84,32 +85,32 @@ mod tests {
     use crate::types::Timestamp;
 
     fn open(storage: &MemoryStorage) -> Arc<Node> {
-        Node::on(storage, Arc::new(ManualClock::at(Timestamp(0))))
+        Node::with_storage(storage, Arc::new(ManualClock::at(Timestamp(0))))
     }
 
     #[test]
-    fn ids_rise_through_the_blocks() {
+    fn ids_increase_across_blocks() {
         let node = open(&MemoryStorage::new(1));
-        let ids: Vec<i64> = (0..2500).map(|_| node.producer_id().unwrap().0).collect();
+        let ids: Vec<i64> = (0..2500).map(|_| node.allocate_producer_id().unwrap().0).collect();
         assert_eq!(ids, (0..2500).collect::<Vec<_>>());
-        assert_eq!(node.catalogue().next_producer_id(), ProducerId(3000));
-        let mut next_behind = |least| {
-            node.skip_producer_ids(ProducerId(least));
-            node.producer_id().unwrap().0
+        assert_eq!(node.metadata_image().next_producer_id(), ProducerId(3000));
+        let mut allocate_from = |min_id| {
+            node.skip_producer_ids_below(ProducerId(min_id));
+            node.allocate_producer_id().unwrap().0
         };
-        assert_eq!([2700, 9999, 5, 10_999].map(&mut next_behind), [2700, 9999, 10_000, 10_999]);
+        assert_eq!([2700, 9999, 5, 10_999].map(&mut allocate_from), [2700, 9999, 10_000, 10_999]);
     }
 
     #[test]
-    fn no_id_is_given_twice_over_crashes_and_closes() {
+    fn ids_are_unique_across_restarts() {
         let mut storage = MemoryStorage::new(3);
-        let mut least = 0_i64;
+        let mut min_id = 0_i64;
         for round in 0..20 {
             let node = open(&storage);
             for _ in 0..=round * 10 {
-                let id = node.producer_id().unwrap().0;
-                assert!(id >= least, "{id} was given before");
-                least = id + 1;
+                let id = node.allocate_producer_id().unwrap().0;
+                assert!(id >= min_id, "producer id {id} was reused");
+                min_id = id + 1;
             }
             if round % 3 == 0 {
                 node.close().unwrap();
@@ -120,9 +121,9 @@ mod tests {
     }
 
     #[test]
-    fn a_closed_log_gives_none() {
+    fn allocation_fails_after_close() {
         let node = open(&MemoryStorage::new(1));
         node.close().unwrap();
-        assert!(matches!(node.producer_id(), Err(Error::Closed)));
+        assert!(matches!(node.allocate_producer_id(), Err(Error::Closed)));
     }
 }

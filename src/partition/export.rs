@@ -1,132 +1,140 @@
-//! A copy of an open partition that stands by itself.
+//! Exports an open partition to a self-contained directory.
 //!
-//! Sealed segments get a second name (hard link), the active one is copied up to the end at the time of the call, so
-//! that the zeros behind it stay out. The copy opens as a partition, cleanly closed, and its directory can be handed
-//! to Kafka's tools as it is.
+//! Sealed segments are hard-linked. The active segment is copied without its preallocation. The result is a cleanly
+//! closed partition that Kafka's tools can read.
 //!
-//! ```text
-//!   marker "unfinished" ──▶ what is copied is settled ──▶ links and copies ──▶ settled still? ──▶ small files
-//!   ──▶ marker "clean" ──▶ marker "unfinished" goes          each durable before the next
-//! ```
+//! An export takes these steps, each durable before the next. If it is interrupted, the marker file prevents the
+//! directory from being opened.
 //!
-//! Whatever interrupts it leaves a directory that no open takes. A truncation beside it may change what a segment's name
-//! leads to, and the bytes of the active segment: each link is made under the writer's lock, while nothing was truncated
-//! since the view was taken, so it names a sealed file of that view (who changes that later makes it his own first); and
-//! what was copied counts only if nothing was truncated until it was.
+//! 1. Create the unfinished-export marker.
+//! 2. Sync the source and capture its state.
+//! 3. Link and copy the segments.
+//! 4. Write the metadata files, then the clean-shutdown file.
+//! 5. Remove the marker.
+//!
+//! A concurrent truncation can replace segment files or change the active segment. Each link is therefore created under
+//! the writer lock, after checking that no truncation has happened, and the check is repeated after copying. A later
+//! truncation makes a private copy of a linked file before modifying it.
 
 use std::path::Path;
 use std::sync::Arc;
 
-use super::books::Mark;
-use super::home::{History, Home};
-use super::trim::Hold;
-use super::view::View;
-use super::{Inner, Partition, Writer, snapshot, snapshots};
+use super::log_start::RetentionPin;
+use super::offset_checkpoints::CheckpointKind;
+use super::partition_dir::{PartitionDir, PartitionFlags};
+use super::published::LogSegments;
+use super::{Inner, Partition, WriterState, snapshot_codec, snapshot_files};
 use crate::error::{Error, Result};
 use crate::segment::SegmentReader;
-use crate::sync::Arc as Pointer;
+use crate::sync;
 use crate::types::{LeaderEpoch, Offset};
 
 impl Partition {
-    /// Exports the log as it is now into `directory`, which is created, and is named as a partition's directory is.
-    /// Answers the end of the copy.
+    /// Exports the current contents of the partition and returns the export's log end offset.
     ///
-    /// The files of a failed export are left where they are, and the directory does not open
-    /// ([`Error::UnfinishedExport`]): remove it.
+    /// `directory` must be named `<topic>-<partition>` and is created if missing. It must be on the same file system,
+    /// because sealed segments are hard-linked.
+    ///
+    /// A failed export is not cleaned up. Opening it returns [`Error::UnfinishedExport`], and the caller should delete
+    /// it.
     ///
     /// # Errors
-    /// [`Error::InvalidName`]; [`Error::Policy`] where the directory is not empty; [`Error::Superseded`] where the log was
-    /// truncated or reopened meanwhile; [`Error::Io`], also where it lies on another file system than the partition
-    /// (hard links do not reach there).
+    ///
+    /// - [`Error::InvalidName`] if the directory name is not valid.
+    /// - [`Error::Locked`] if the directory is in use, or [`Error::PolicyViolation`] if it is not empty.
+    /// - [`Error::LogChanged`] if the log is truncated or reopened during the export.
+    /// - [`Error::Io`] if a file cannot be linked or written.
+    /// - Any error from [`Partition::sync`].
     pub fn export(&self, directory: impl AsRef<Path>) -> Result<Offset> {
         let inner = &*self.inner;
         inner.check_writable()?;
-        let target = Home::enter(Arc::clone(&inner.home.storage), directory.as_ref())?;
+        let target = PartitionDir::open_standalone(Arc::clone(&inner.dir.storage), directory.as_ref())?;
         if target.list()?.iter().any(|entry| entry.name != ".lock") {
-            return Err(Error::Policy("an export goes into a directory of its own"));
+            return Err(Error::PolicyViolation("the export directory must be empty"));
         }
         target.begin_export()?;
-        // What the copy calls its recovery point has to be on the disk.
+        // Everything below the export's recovery point must be synced.
         inner.flush()?;
-        let (source, _held) = inner.settle_source();
+        let (source, _pin) = inner.capture_export_source();
         inner.export_segments(&target, &source)?;
-        source.check(&inner.writer.lock())?;
-        inner.export_small_files(&target, &source)?;
+        source.check_unchanged(&inner.writer.lock())?;
+        inner.export_metadata(&target, &source)?;
         target.end_export()?;
-        target.release();
+        target.unlock();
         Ok(source.end)
     }
 }
 
-/// What is copied: the log at one moment. Its bytes do not change any more, but by a truncation.
-struct Source {
-    view: Pointer<View>,
+/// A snapshot of the partition. Only a truncation can change the bytes it refers to.
+struct ExportSource {
+    view: sync::Arc<LogSegments>,
     end: Offset,
     high_watermark: Offset,
     active_bytes: u64,
     epochs: Vec<(LeaderEpoch, Offset)>,
-    /// The producer snapshot at the end, where there ever was a producer.
-    producers: Option<Vec<u8>>,
-    history: History,
-    rewinds: u64,
+    /// Encoded producer state at `end`, if the partition has ever had a producer.
+    producer_snapshot: Option<Vec<u8>>,
+    flags: PartitionFlags,
+    rewind_count: u64,
 }
 
-impl Source {
-    fn check(&self, writer: &Writer) -> Result<()> {
-        if writer.rewinds == self.rewinds { Ok(()) } else { Err(Error::Superseded { offset: self.end }) }
+impl ExportSource {
+    fn check_unchanged(&self, writer: &WriterState) -> Result<()> {
+        if writer.rewind_count == self.rewind_count { Ok(()) } else { Err(Error::LogChanged { offset: self.end }) }
     }
 }
 
 impl Inner {
-    /// Nothing of it goes from the front while the hold lives.
-    fn settle_source(&self) -> (Source, Hold) {
+    /// Captures the state to export, with a pin that protects its segments from deletion.
+    fn capture_export_source(&self) -> (ExportSource, RetentionPin) {
         let writer = self.writer.lock();
-        let view = self.picture.view();
-        let held = self.holds.add(view.log_start);
-        let source = Source {
-            end: self.picture.end(),
-            high_watermark: self.picture.high_watermark(),
+        let view = self.published.view();
+        let pin = self.pins.add(view.log_start);
+        let source = ExportSource {
+            end: self.published.log_end(),
+            high_watermark: self.published.high_watermark(),
             active_bytes: writer.active.reader().size(),
             epochs: writer.epochs.entries().to_vec(),
-            producers: writer.history.producers.then(|| snapshot::render(&self.producers.lock())),
-            history: History { epoch: Some(writer.epoch).max(writer.history.epoch), ..writer.history },
-            rewinds: writer.rewinds,
+            producer_snapshot: writer.flags.has_producers.then(|| snapshot_codec::encode(&self.producers.lock())),
+            flags: PartitionFlags { highest_epoch: Some(writer.epoch).max(writer.flags.highest_epoch), ..writer.flags },
+            rewind_count: writer.rewind_count,
             view,
         };
-        (source, held)
+        (source, pin)
     }
 
-    fn export_segments(&self, target: &Home, source: &Source) -> Result<()> {
-        let storage = &self.home.storage;
-        let name = |segment: &SegmentReader, suffix| target.path(&format!("{:020}.{suffix}", segment.base_offset().0));
+    fn export_segments(&self, target: &PartitionDir, source: &ExportSource) -> Result<()> {
+        let storage = &self.dir.storage;
+        let target_path =
+            |segment: &SegmentReader, suffix| target.join(&format!("{:020}.{suffix}", segment.base_offset().0));
         let Some((active, sealed)) = source.view.segments.split_last() else { return Ok(()) };
         for segment in sealed {
-            let to = name(segment, "log");
+            let link_path = target_path(segment, "log");
             let writer = self.writer.lock();
-            source.check(&writer)?;
-            storage.link(&segment.path(), &to).map_err(|error| Error::io("link", segment.path(), error))?;
+            source.check_unchanged(&writer)?;
+            storage.link(&segment.path(), &link_path).map_err(|error| Error::io("link", segment.path(), error))?;
         }
-        active.copy_range(0..source.active_bytes, &name(active, "log"), storage)?;
+        active.copy_range(0..source.active_bytes, &target_path(active, "log"), storage)?;
         for segment in &source.view.segments {
-            segment.copy_aborted(source.end, &name(segment, "txnindex"), storage)?;
+            segment.copy_txn_index(source.end, &target_path(segment, "txnindex"), storage)?;
         }
         Ok(())
     }
 
-    /// The indexes are left out: the copy makes them anew when it needs them.
-    fn export_small_files(&self, target: &Home, source: &Source) -> Result<()> {
-        if let Some(producers) = &source.producers {
-            target.write_file(&snapshots::name_of(source.end), producers)?;
+    /// Writes the metadata files. Offset and time indexes are omitted because they are rebuilt on demand.
+    fn export_metadata(&self, target: &PartitionDir, source: &ExportSource) -> Result<()> {
+        if let Some(bytes) = &source.producer_snapshot {
+            target.write_file(&snapshot_files::file_name(source.end), bytes)?;
         }
-        target.write_history(source.history)?;
+        target.write_flags(source.flags)?;
         target.write_epochs(&source.epochs)?;
-        target.write(Mark::LogStart, source.view.log_start)?;
-        target.write(Mark::HighWatermark, source.high_watermark)?;
-        target.write(Mark::RecoveryPoint, source.end)?;
-        if let Some(id) = self.home.sound_topic_id()? {
+        target.write_checkpoint(CheckpointKind::LogStart, source.view.log_start)?;
+        target.write_checkpoint(CheckpointKind::HighWatermark, source.high_watermark)?;
+        target.write_checkpoint(CheckpointKind::RecoveryPoint, source.end)?;
+        if let Some(id) = self.dir.read_topic_id_if_valid()? {
             target.write_topic_id(id)?;
         }
         target.sync_directory()?;
-        target.write_clean_marker()
+        target.write_clean_shutdown_file()
     }
 }

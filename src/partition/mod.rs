@@ -1,101 +1,93 @@
-//! A partition: one append-only log, made of segments, that survives what its durability promises.
+//! A single append-only log made of segments, the equivalent of Kafka's `UnifiedLog`.
 //!
-//! Rooms:
+//! `open` and `recovery` load a partition from its directory. Writes go through `append` or `follower_append` and
+//! become durable in `flush`. `read` serves fetches from the immutable views in `published`. `log_start`, `truncate`
+//! and `compact` remove records, and `producers` tracks idempotent and transactional producers.
 //!
-//! ```text
-//!   open.rs     builder; recovery: what is on the disk becomes a view          recover.rs, names.rs
-//!   append.rs   check → assign → roll → write → publish, under the writer lock
-//!   replica.rs  the same for batches that another copy of the log has       marker.rs   the ends of transactions
-//!   producers.rs, transactions.rs   idempotent producers, and who has a transaction open
-//!   snapshot.rs, snapshots.rs       the same as files           aborted.rs   which aborts are indexed
-//!   durable.rs  the shared sync, waiting, poisoning, checkpoints, close
-//!   read.rs     view and marks → checked batches; waiting for more
-//!   retention.rs, trim.rs   what goes from the front          truncate.rs   what goes from the end
-//!   home.rs     the directory's lock, checkpoints and marker   view.rs   what readers see
-//!   compact/    of each key the last record stays
-//!   place.rs    where an offset lies, for whoever works out lag
-//!   books.rs    the checkpoints of all partitions of a log     settings.rs   what may change while it is open
-//! ```
+//! # Locking
 //!
-//! Order of locks: the cleaner, then the writer, then the shared sync's state, then the producers; those of small lists (holds,
-//! retired segments) come last, and are held for no I/O. No lock is held over a
-//! sync but the writer's at a roll of a synced partition, at truncation, retention, close and reopen. Readers
-//! take none of them.
+//! Locks are acquired in this order: cleaner, writer, group commit, producers. The locks on pins and pending deletes
+//! come last and are never held during I/O. Readers take none of these locks.
 //!
-//! Thread rule: every method may be called from any thread. A partition starts no thread: what falls due is
-//! done by `sync`, `wait`, a blocking read, and [`Partition::maintain`].
+//! A regular flush syncs outside the writer lock. Rolling, truncation, retention, compaction swaps, metadata updates,
+//! closing and reopening may sync while holding it.
+//!
+//! # Threads
+//!
+//! Every method can be called from any thread. A partition starts no threads: pending work is done by `sync`, `wait`,
+//! blocking reads and [`Partition::maintain`].
 
-mod aborted;
 mod append;
-mod books;
 mod compact;
-mod durable;
 mod export;
-mod home;
-mod maintain;
-mod marker;
-mod names;
+mod flush;
+mod follower_append;
+mod internal_api;
+mod leftover_files;
+mod log_start;
+mod maintenance;
+mod offset_checkpoints;
+mod offset_location;
 mod open;
-mod place;
+mod partition_dir;
+mod producer_append;
 mod producers;
+mod published;
 mod read;
-mod receipt;
-mod recover;
-mod replica;
+mod recovery;
+mod replay;
 mod retention;
 mod settings;
-mod snapshot;
-mod snapshots;
+mod snapshot_codec;
+mod snapshot_files;
 mod transactions;
-mod trim;
 mod truncate;
-mod verify;
-mod view;
+mod txn_index_checksums;
 
 use std::fmt;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 
-use crate::clock::{Clock, Moment};
-use crate::config::{Commits, PartitionConfig};
-use crate::epochs::{Epochs, end_offset_for};
+use crate::clock::{Clock, MonotonicTime};
+use crate::config::{HighWatermarkMode, PartitionConfig};
+use crate::epochs::{LeaderEpochCache, end_offset_for};
 use crate::error::{Error, Result};
 use crate::segment::{Segment, SegmentConfig, SegmentReader};
-use crate::sync::{Event, Mutex, SharedSync};
+use crate::sync::{Event, GroupCommit, Mutex};
 use crate::types::{LeaderEpoch, Offset, TopicPartition};
 
-pub use append::Appended;
-pub(crate) use books::Books;
-pub(crate) use compact::Dirtiness;
-pub use compact::{Compacting, Compaction, CompactionEnd};
-pub use maintain::{Maintenance, Stats};
+pub use append::AppendInfo;
+pub(crate) use compact::DirtyRatio;
+pub use compact::{CompactionReport, CompactionStatus, CompactionStopReason};
+pub(crate) use internal_api::{AppendTicket, ListenerGuard, WeakPartition};
+pub use log_start::RetentionPin;
+pub use maintenance::{MaintenanceReport, PartitionStats};
+pub(crate) use offset_checkpoints::OffsetCheckpoints;
+pub(crate) use offset_location::{AppendTotals, OffsetLocation};
 pub use open::PartitionBuilder;
-pub(crate) use open::{InLog, Unsynced};
-pub(crate) use place::{Place, Volume};
+pub(crate) use open::{FlushListener, LogContext};
 pub(crate) use producers::OpenTransaction;
-pub use read::{Fetched, FetchedRecords, Found, ReadOptions};
-pub(crate) use receipt::{Listening, Receipt, WeakPartition};
-pub use recover::{Cut, DamagedRange, Recovery};
-pub(crate) use retention::Reached;
-pub use retention::{RemovalReason, Removed, SegmentSummary};
+pub use published::ReadLimit;
+pub use read::{FetchData, FetchedRecords, OffsetAndTimestamp, ReadOptions};
+pub use recovery::{CorruptRange, RecoveryReport, TruncatedTail};
+pub(crate) use retention::GroupProgress;
+pub use retention::{DeletedSegment, DeletionReason, SegmentSummary};
 #[cfg(feature = "testkit")]
-pub(crate) use snapshot::fuzz as fuzz_snapshot;
-pub use trim::Hold;
-pub use truncate::Force;
-pub use view::UpTo;
+pub(crate) use snapshot_codec::fuzz as fuzz_snapshot;
+pub use truncate::TruncateMode;
 
-use aborted::Noted;
-use home::{History, Home};
-use producers::Producers;
-use settings::Settings;
-use snapshots::Snapshots;
-use view::{Picture, View};
+use partition_dir::{PartitionDir, PartitionFlags};
+use producers::ProducerStateManager;
+use published::{LogSegments, PublishedState};
+use settings::AtomicSettings;
+use snapshot_files::SnapshotFiles;
+use txn_index_checksums::TxnIndexChecksums;
 
-/// A commit log in one directory, usable by itself.
+/// A commit log stored in one directory, either standalone or as part of a [`Log`](crate::Log).
 ///
-/// Cloning is cheap: clones are handles of the same log. [`Partition::close`] or the drop of the last handle
-/// syncs it, writes its checkpoints and marks it as cleanly closed.
+/// Clones are cheap handles to the same partition. Calling [`Partition::close`] or dropping the last handle syncs the
+/// log, writes its checkpoints and records a clean shutdown.
 ///
 /// ```
 /// use taffrail::{BatchBuilder, Partition, PartitionConfig, ReadOptions, Record};
@@ -120,180 +112,184 @@ pub struct Partition {
 
 impl fmt::Debug for Inner {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Inner").field("directory", &self.home.directory).finish_non_exhaustive()
+        f.debug_struct("Inner").field("directory", &self.dir.path).finish_non_exhaustive()
     }
 }
 
 impl fmt::Debug for Partition {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Partition")
-            .field("directory", &self.inner.home.directory)
-            .field("start", &self.start())
-            .field("end", &self.end())
+            .field("directory", &self.inner.dir.path)
+            .field("log_start_offset", &self.log_start_offset())
+            .field("log_end_offset", &self.log_end_offset())
             .field("high_watermark", &self.high_watermark())
             .field("health", &self.inner.health())
             .finish_non_exhaustive()
     }
 }
 
-/// Whether a partition takes calls.
+/// Determines which operations a partition accepts.
 #[repr(u8)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Health {
     Open = 0,
-    /// A write or sync failed: reads go on, writes wait for a reopen.
+    /// A write or sync failed. Reads continue, but writes fail until the partition is reopened.
     Poisoned = 1,
     Closed = 2,
 }
 
-/// What the handles share.
+/// State shared by all handles to a partition.
 struct Inner {
-    home: Home,
-    settings: Settings,
-    commits: Commits,
+    dir: PartitionDir,
+    settings: AtomicSettings,
+    high_watermark_mode: HighWatermarkMode,
     clock: Arc<dyn Clock>,
-    picture: Picture,
-    writer: Mutex<Writer>,
-    sync: SharedSync,
-    /// What the history says of producers is not on the disk yet: it is before a sync counts.
-    history_due: AtomicBool,
+    published: PublishedState,
+    writer: Mutex<WriterState>,
+    group_commit: GroupCommit,
+    /// Whether the `has_producers` flag still has to be persisted, which must happen before a sync completes.
+    flags_dirty: AtomicBool,
     /// Set once a transactional batch is in the log; until then the last stable offset is the high watermark.
-    transactional: AtomicBool,
-    /// The writer's to change, and the sync's, where a decided transaction is forgotten.
-    producers: Mutex<Producers>,
-    /// Something became readable, or the partition changed its health.
+    has_transactions: AtomicBool,
+    /// Updated by the writer. A sync also prunes completed transactions when it advances the high watermark.
+    producers: Mutex<ProducerStateManager>,
+    /// Notified when records become readable or the health changes.
     changed: Event,
-    /// When the oldest append that is not synced was made (nanoseconds of `Moment`, plus one); 0 for none.
+    /// Monotonic time of the oldest unsynced append, in nanoseconds plus one. Zero if there is none.
     unsynced_since: AtomicU64,
-    /// Who is told then.
-    unsynced: Option<Arc<dyn open::Unsynced>>,
-    /// Up to where a host that commits by itself has committed.
-    committed: AtomicU64,
+    /// Notified when an append sets `unsynced_since`.
+    flush_listener: Option<Arc<dyn open::FlushListener>>,
+    /// The high watermark that the application has requested in manual mode.
+    requested_high_watermark: AtomicU64,
     health: AtomicU8,
-    poison: Mutex<Option<Arc<Error>>>,
-    holds: Arc<trim::Holds>,
-    /// Segments that were taken out of the view, with when: readers may still hold them.
-    retired: Mutex<Vec<trim::Retired>>,
-    /// The compaction that is under way. Held for a step of it.
+    poison_cause: Mutex<Option<Arc<Error>>>,
+    pins: Arc<log_start::PinRegistry>,
+    /// Deleted segments that readers may still reference.
+    pending_deletes: Mutex<Vec<log_start::PendingDelete>>,
+    /// Locked for the duration of each compaction step.
     cleaner: Mutex<compact::Cleaner>,
-    /// What its compaction has failed with.
-    uncleanable: Mutex<Option<compact::Trouble>>,
-    recovery: Mutex<Arc<Recovery>>,
-    /// What was appended, as of the last look.
-    tally: Mutex<place::Tally>,
-    /// Counts the syncs.
-    syncs: AtomicU64,
+    cleaner_failure: Mutex<Option<compact::CleanerFailure>>,
+    recovery: Mutex<Arc<RecoveryReport>>,
+    append_counter: Mutex<offset_location::AppendCounter>,
+    sync_count: AtomicU64,
 }
 
-/// What only the holder of the writer lock may touch.
+/// State guarded by the writer lock.
 #[derive(Debug)]
-struct Writer {
+struct WriterState {
     config: PartitionConfig,
     segment_config: SegmentConfig,
     active: Segment,
-    epochs: Epochs,
-    /// The epoch that the next batch of a client gets: the highest that was ever begun.
+    epochs: LeaderEpochCache,
+    /// The leader epoch for new batches, which is the highest ever started.
     epoch: LeaderEpoch,
-    /// Counts truncations and reopens: what was looked at before one is not the log any more.
-    rewinds: u64,
-    history: History,
+    /// Number of truncations and reopens. A change invalidates earlier observations of the log.
+    rewind_count: u64,
+    flags: PartitionFlags,
     /// Sealed segments whose bytes may not all be synced.
     unsynced: Vec<Arc<SegmentReader>>,
-    snapshots: Snapshots,
-    aborted: Noted,
-    /// When it was last looked for producers to be forgotten.
-    last_expiry: Moment,
-    /// A name was created, renamed or removed since the directory was last synced.
+    snapshots: SnapshotFiles,
+    txn_checksums: TxnIndexChecksums,
+    /// Time of the last check for expired producers.
+    last_expiration_check: MonotonicTime,
+    /// Whether a file has been created, renamed or removed since the last directory sync.
     directory_dirty: bool,
-    /// Removed from the front, and not renamed yet, because that failed.
-    unretired: Vec<Arc<SegmentReader>>,
-    /// Distinguishes the names of retired files.
-    retired_count: u64,
-    last_checkpoint: Moment,
-    /// Up to where the log is compacted, as the checkpoint has it.
-    cleaned: Option<Offset>,
-    /// The end at the last call of `maintain`, and since when it has not moved.
-    idle: (Offset, Moment),
-    index_dropped: bool,
+    /// Segments below the log start offset whose rename to `.deleted` must be retried.
+    failed_deletes: Vec<Arc<SegmentReader>>,
+    /// Makes the `.<n>.deleted` file names unique.
+    delete_sequence: u64,
+    last_checkpoint: MonotonicTime,
+    /// The cleaner checkpoint: the offset below which the log is compacted.
+    cleaned_offset: Option<Offset>,
+    /// The log end offset that `maintain` last saw, and the time it first saw that value.
+    last_activity: (Offset, MonotonicTime),
+    index_unloaded: bool,
 }
 
 impl Partition {
-    /// Opens the partition in `directory`, which is named as Kafka names it (`orders-0`); creates it where it is
-    /// missing, recovers it where it was not closed.
+    /// Opens the partition in `directory`, creating or recovering it as needed.
     ///
-    /// Each call has a storage of its own, with a bound of its own on open files. A process that opens many partitions
-    /// gives them all one ([`PartitionBuilder::storage`]), and opens them on several threads: an open waits for the disk
-    /// more than for a core.
+    /// The directory must be named `<topic>-<partition>`, for example `orders-0`.
     ///
-    /// A parent directory that this process may pass through and not read cannot be synced by it. That is no error: whoever
-    /// owns it answers for it that the name of a new partition in it survives a loss of power.
+    /// Each call creates a separate storage with its own limit on open files. To open many partitions, share one
+    /// through [`PartitionBuilder::storage`] and use several threads, since opening is I/O-bound.
+    ///
+    /// A parent directory that the process can traverse but not read cannot be synced. This is not an error, but its
+    /// owner is then responsible for making the new directory entry durable.
     ///
     /// # Errors
-    /// [`Error::Locked`] where another handle has it open, [`Error::InvalidConfig`], [`Error::InvalidName`],
-    /// [`Error::Io`].
+    ///
+    /// - [`Error::Locked`] if the partition or its enclosing log is already open.
+    /// - [`Error::InvalidConfig`] or [`Error::InvalidName`] if an argument is not valid.
+    /// - [`Error::LegacyFormat`] or [`Error::UnsupportedVersion`] if a file has an unsupported format.
+    /// - [`Error::UnfinishedExport`] if the directory holds an incomplete export.
+    /// - [`Error::Io`] if a file operation fails.
     pub fn open(directory: impl AsRef<Path>, config: PartitionConfig) -> Result<Self> {
         Self::builder(directory).config(config).open()
     }
 
-    /// Opens a partition with doors of the host's own.
+    /// Returns a builder for opening a partition with custom storage, clock or configuration.
     pub fn builder(directory: impl AsRef<Path>) -> PartitionBuilder {
         PartitionBuilder::new(directory.as_ref())
     }
 
-    /// Its topic and number, as its directory is named.
+    /// Returns the topic and partition index, as given by the directory name.
     #[must_use]
     pub fn name(&self) -> &TopicPartition {
-        &self.inner.home.name
+        &self.inner.dir.name
     }
 
-    /// The first offset that can be read.
+    /// Returns the first readable offset.
     #[must_use]
-    pub fn start(&self) -> Offset {
-        self.inner.picture.view().log_start
+    pub fn log_start_offset(&self) -> Offset {
+        self.inner.published.view().log_start
     }
 
-    /// The end of the log: the offset that the next record gets.
+    /// Returns the offset that the next record will get.
     #[must_use]
-    pub fn end(&self) -> Offset {
-        self.inner.picture.end()
+    pub fn log_end_offset(&self) -> Offset {
+        self.inner.published.log_end()
     }
 
-    /// Up to where records are stored as the partition's durability demands, and readers see them.
+    /// Returns the offset below which records are committed and visible to readers.
     #[must_use]
     pub fn high_watermark(&self) -> Offset {
-        self.inner.picture.high_watermark()
+        self.inner.published.high_watermark()
     }
 
-    /// Up to where it is decided what [`Isolation::Committed`](crate::Isolation::Committed) shows.
+    /// Returns the offset below which all transactions are complete.
+    /// [`IsolationLevel::ReadCommitted`](crate::IsolationLevel::ReadCommitted) reads stop here.
     #[must_use]
-    pub fn last_stable(&self) -> Offset {
-        self.inner.picture.last_stable()
+    pub fn last_stable_offset(&self) -> Offset {
+        self.inner.published.last_stable()
     }
 
-    /// Up to where everything is synced.
+    /// Returns the offset below which records are synced to disk.
     #[must_use]
-    pub fn synced_end(&self) -> Offset {
-        Offset(self.inner.sync.synced())
+    pub fn synced_offset(&self) -> Offset {
+        Offset(self.inner.group_commit.synced_offset())
     }
 
-    /// The epoch that appended batches carry; every unclean open begins a new one.
+    /// Returns the leader epoch assigned to new batches. With an automatic high watermark, recovery from an unclean
+    /// shutdown starts a new epoch.
     #[must_use]
     pub fn leader_epoch(&self) -> LeaderEpoch {
         self.inner.writer.lock().epoch
     }
 
-    /// Where the records of a leader epoch end: the greatest epoch at or below `epoch`, and the offset behind its
-    /// last record. `None` where the epoch is later than any here, or nothing is known of it.
+    /// Returns the largest leader epoch at or below `epoch`, and its exclusive end offset (KIP-101, KIP-279).
+    ///
+    /// Returns `None` if the partition has no epochs or `epoch` is newer than all of them.
     #[doc(alias = "OffsetForLeaderEpoch")]
     #[must_use]
-    pub fn epoch_end(&self, epoch: LeaderEpoch) -> Option<(LeaderEpoch, Offset)> {
-        let (view, marks) = self.inner.picture.load();
-        end_offset_for(&view.epochs, epoch, marks.end)
+    pub fn end_offset_for_epoch(&self, epoch: LeaderEpoch) -> Option<(LeaderEpoch, Offset)> {
+        let (view, offsets) = self.inner.published.load();
+        end_offset_for(&view.epochs, epoch, offsets.log_end)
     }
 
-    /// What the last open or reopen found and did.
+    /// Returns the recovery report from the last open or reopen.
     #[must_use]
-    pub fn recovery(&self) -> Arc<Recovery> {
+    pub fn recovery(&self) -> Arc<RecoveryReport> {
         Arc::clone(&self.inner.recovery.lock())
     }
 }
@@ -312,9 +308,9 @@ impl Inner {
         self.changed.notify();
     }
 
-    /// Refuses what a closed partition, or one of another process, does not do.
+    /// Fails if the partition is closed or the process has forked.
     fn check_readable(&self) -> Result<()> {
-        if self.home.storage.is_forked() {
+        if self.dir.storage.is_forked() {
             return Err(Error::Forked);
         }
         match self.health() {
@@ -323,25 +319,25 @@ impl Inner {
         }
     }
 
-    /// Refuses what a poisoned partition does not do either.
+    /// Fails if the partition is closed or poisoned, or the process has forked.
     fn check_writable(&self) -> Result<()> {
         self.check_readable()?;
         self.check_health()
     }
 
-    /// The same again once the writer lock is held, when only the health may have changed.
+    /// Fails if the partition is closed or poisoned. Sufficient for a recheck after acquiring the writer lock.
     fn check_health(&self) -> Result<()> {
         match self.health() {
             Health::Open => Ok(()),
-            Health::Poisoned => Err(self.poisoned()),
+            Health::Poisoned => Err(self.poisoned_error()),
             Health::Closed => Err(Error::Closed),
         }
     }
 
-    /// The next view: the current one, changed.
-    fn next_view(&self, change: impl FnOnce(&mut View)) -> View {
-        let current = self.picture.view();
-        let mut next = View {
+    /// Returns a copy of the current view with `change` applied.
+    fn next_view(&self, change: impl FnOnce(&mut LogSegments)) -> LogSegments {
+        let current = self.published.view();
+        let mut next = LogSegments {
             segments: current.segments.clone(),
             log_start: current.log_start,
             epochs: current.epochs.clone(),

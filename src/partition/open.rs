@@ -1,28 +1,28 @@
-//! Opening and reopening: the directory's lock, recovery, and the state that follows from what was found.
+//! Opens and reopens a partition: locks the directory, runs recovery and builds the in-memory state.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 
-use super::books::{Books, Mark};
 use super::compact::Cleaner;
-use super::home::Home;
-use super::place::Tally;
-use super::recover::{Loaded, Loader};
-use super::settings::{Settings, check_knows_groups};
-use super::trim::Holds;
-use super::view::Picture;
-use super::{Health, Inner, Partition, Writer};
+use super::log_start::PinRegistry;
+use super::offset_checkpoints::{CheckpointKind, OffsetCheckpoints};
+use super::offset_location::AppendCounter;
+use super::partition_dir::PartitionDir;
+use super::published::PublishedState;
+use super::recovery::{LoadedLog, LogLoader};
+use super::settings::{AtomicSettings, check_no_group_hold};
+use super::{Health, Inner, Partition, WriterState};
 use crate::clock::{Clock, SystemClock};
 use crate::config::{CleanerConfig, PartitionConfig};
 use crate::error::{Error, Result};
 use crate::segment::SegmentConfig;
 use crate::storage::{FileStorage, Storage};
-use crate::sync::{Event, Mutex, SharedSync};
+use crate::sync::{Event, GroupCommit, Mutex};
 use crate::types::{Offset, TopicId};
 
-/// Opens a [`Partition`] with doors of the host's own.
+/// Builder for a [`Partition`] with custom storage, clock or configuration.
 ///
 /// ```
 /// use std::sync::Arc;
@@ -43,25 +43,26 @@ pub struct PartitionBuilder {
     storage: Option<Arc<dyn Storage>>,
     clock: Arc<dyn Clock>,
     cleaner: CleanerConfig,
-    log: Option<InLog>,
+    log: Option<LogContext>,
 }
 
-/// The log that a partition is opened in.
+/// Resources and options that a log passes to its partitions.
 #[derive(Debug)]
-pub(crate) struct InLog {
-    pub(crate) books: Arc<Books>,
-    /// The topic's id, which is on the disk before the first record is.
-    pub(crate) topic: TopicId,
-    /// Told when an append needs a sync that nobody may ask for.
-    pub(crate) unsynced: Option<Arc<dyn Unsynced>>,
-    /// Damage with sound batches behind it, or in what was synced, is an error at open: nothing of it is cut.
-    pub(crate) refuses_damage: bool,
+pub(crate) struct LogContext {
+    pub(crate) checkpoints: Arc<OffsetCheckpoints>,
+    /// Persisted before the first record is written.
+    pub(crate) topic_id: TopicId,
+    /// Schedules a flush for appends that no caller waits on.
+    pub(crate) flush_listener: Option<Arc<dyn FlushListener>>,
+    /// Makes opening fail, rather than truncate, if corruption is followed by valid batches or affects synced data.
+    pub(crate) fail_on_corruption: bool,
 }
 
-/// Who is told that a partition has something to sync.
-pub(crate) trait Unsynced: Send + Sync + fmt::Debug {
-    /// Called under the writer's lock, once for all that is unsynced then: it must not wait, nor call the partition.
-    fn unsynced(&self);
+/// Receives a notification when a partition needs a flush.
+pub(crate) trait FlushListener: Send + Sync + fmt::Debug {
+    /// Called on the first append after a sync. Runs under the writer lock, so it must not block or call into the
+    /// partition.
+    fn on_flush_needed(&self);
 }
 
 impl PartitionBuilder {
@@ -71,27 +72,27 @@ impl PartitionBuilder {
         Self { directory: directory.to_owned(), config, storage: None, clock, cleaner, log: None }
     }
 
-    /// The settings. Default: [`PartitionConfig::default`].
+    /// Sets the partition configuration. Default: [`PartitionConfig::default`].
     pub fn config(mut self, config: PartitionConfig) -> Self {
         self.config = config;
         self
     }
 
-    /// Where the bytes lie. Default: the operating system's files, a [`FileStorage::new`] for this partition alone.
+    /// Sets the storage backend. Default: a new [`FileStorage`] for this partition.
     ///
-    /// Partitions that share one storage share its bound on open files ([`FileStorage::open_files`]), so many partitions
-    /// of one process share one. Opening them on several threads shortens the wait for the disk:
+    /// Partitions that share a storage also share its limit on open files ([`FileStorage::max_open_files`]). A process
+    /// with many partitions should use one storage, and can open them in parallel:
     ///
     /// ```
     /// use std::sync::Arc;
     /// use taffrail::{FileStorage, Partition, Storage};
-    /// # let home = tempfile::tempdir()?;
-    /// # let home = home.path();
-    /// let files: Arc<dyn Storage> = Arc::new(FileStorage::new().open_files(1024));
-    /// let open = |number| Partition::builder(home.join(format!("wal-{number}"))).storage(Arc::clone(&files)).open();
+    /// # let root = tempfile::tempdir()?;
+    /// # let root = root.path();
+    /// let storage: Arc<dyn Storage> = Arc::new(FileStorage::new().max_open_files(1024));
+    /// let open = |index| Partition::builder(root.join(format!("wal-{index}"))).storage(Arc::clone(&storage)).open();
     /// let partitions = std::thread::scope(|scope| {
-    ///     let threads = [0..4, 4..8].map(|numbers| scope.spawn(move || numbers.map(open).collect::<Vec<_>>()));
-    ///     threads.map(|thread| thread.join().expect("an open does not panic"))
+    ///     let threads = [0..4, 4..8].map(|indexes| scope.spawn(move || indexes.map(open).collect::<Vec<_>>()));
+    ///     threads.map(|thread| thread.join().expect("thread panicked"))
     /// });
     /// for partition in partitions.into_iter().flatten() {
     ///     partition?.close()?;
@@ -103,151 +104,155 @@ impl PartitionBuilder {
         self
     }
 
-    /// What tells the time. Default: [`SystemClock`].
+    /// Sets the time source. Default: [`SystemClock`].
     pub fn clock(mut self, clock: Arc<dyn Clock>) -> Self {
         self.clock = clock;
         self
     }
 
-    /// What compaction may use. Default: [`CleanerConfig::new`].
+    /// Sets the resource limits for compaction. Default: [`CleanerConfig::new`].
     pub fn cleaner(mut self, cleaner: CleanerConfig) -> Self {
         self.cleaner = cleaner;
         self
     }
 
-    /// Opens it as a part of a log, which has its lock and its checkpoints.
-    pub(crate) fn in_log(mut self, log: InLog) -> Self {
+    /// Makes the partition part of a log, which owns the lock and the checkpoints.
+    pub(crate) fn in_log(mut self, log: LogContext) -> Self {
         self.log = Some(log);
         self
     }
 
-    /// Opens the partition.
+    /// Opens the partition, creating or recovering it as needed.
     ///
     /// # Errors
-    /// As [`Partition::open`].
+    ///
+    /// Fails like [`Partition::open`].
     pub fn open(self) -> Result<Partition> {
-        self.config.check()?;
+        self.config.validate()?;
         if self.log.is_none() {
-            check_knows_groups(&self.config)?;
+            check_no_group_hold(&self.config)?;
         }
-        self.cleaner.check()?;
+        self.cleaner.validate()?;
         let storage = self.storage.unwrap_or_else(|| Arc::new(FileStorage::new()));
-        let (home, watcher) = match self.log {
-            None => (Home::enter(storage, &self.directory)?, None),
+        let (dir, listener) = match self.log {
+            None => (PartitionDir::open_standalone(storage, &self.directory)?, None),
             Some(log) => {
-                let home = Home::enter_in_log(storage, &self.directory, log.books, log.refuses_damage)?;
-                home.settle_topic_id(log.topic)?;
-                (home, log.unsynced)
+                let dir = PartitionDir::open_in_log(storage, &self.directory, log.checkpoints, log.fail_on_corruption)?;
+                dir.ensure_topic_id(log.topic_id)?;
+                (dir, log.flush_listener)
             }
         };
-        let was_clean = home.take_clean_marker()?;
+        let clean_shutdown = dir.take_clean_shutdown_file()?;
         let segment_config = SegmentConfig::from(&self.config);
-        let loaded = Loader {
-            home: &home,
+        let loaded = LogLoader {
+            dir: &dir,
             config: &self.config,
             segment_config: &segment_config,
             clock: &*self.clock,
-            known: &[],
-            was_clean,
-            committed: None,
+            open_segments: &[],
+            clean_shutdown,
+            requested_high_watermark: None,
         }
         .load()?;
         let now = self.clock.monotonic();
-        let Loaded {
+        let LoadedLog {
             active,
             view,
-            marks,
+            offsets,
             epochs,
             epoch,
-            history,
+            flags,
             producers,
             snapshots,
-            aborted,
-            synced,
+            txn_checksums,
+            synced_offset,
             unsynced,
             directory_dirty,
-            cleaned,
+            cleaned_offset,
             recovery,
         } = loaded;
-        let settings = Settings::new(&self.config);
-        let commits = self.config.commits;
-        let writer = Writer {
+        let settings = AtomicSettings::new(&self.config);
+        let high_watermark_mode = self.config.high_watermark_mode;
+        let writer = WriterState {
             config: self.config,
             segment_config,
             active,
             epochs,
             epoch,
-            rewinds: 0,
-            history,
+            rewind_count: 0,
+            flags,
             directory_dirty,
             unsynced,
-            unretired: Vec::new(),
-            retired_count: 0,
+            failed_deletes: Vec::new(),
+            delete_sequence: 0,
             last_checkpoint: now,
             snapshots,
-            aborted,
-            last_expiry: now,
-            cleaned,
-            idle: (marks.end, now),
-            index_dropped: false,
+            txn_checksums,
+            last_expiration_check: now,
+            cleaned_offset,
+            last_activity: (offsets.log_end, now),
+            index_unloaded: false,
         };
-        let tally = Mutex::new(Tally::at(&view, marks.end));
+        let append_counter = Mutex::new(AppendCounter::new(&view, offsets.log_end));
         let inner = Inner {
-            home,
+            dir,
             settings,
-            commits,
+            high_watermark_mode,
             clock: self.clock,
-            picture: Picture::new(view, marks),
+            published: PublishedState::new(view, offsets),
             writer: Mutex::new(writer),
-            sync: SharedSync::new(synced.0),
-            history_due: AtomicBool::new(false),
-            transactional: AtomicBool::new(history.transactions),
+            group_commit: GroupCommit::new(synced_offset.0),
+            flags_dirty: AtomicBool::new(false),
+            has_transactions: AtomicBool::new(flags.has_transactions),
             producers: Mutex::new(producers),
             changed: Event::new(),
             unsynced_since: AtomicU64::new(0),
-            unsynced: watcher,
-            committed: AtomicU64::new(marks.high_watermark.0),
+            flush_listener: listener,
+            requested_high_watermark: AtomicU64::new(offsets.high_watermark.0),
             health: AtomicU8::new(Health::Open as u8),
-            poison: Mutex::new(None),
-            holds: Arc::new(Holds::new()),
-            retired: Mutex::new(Vec::new()),
+            poison_cause: Mutex::new(None),
+            pins: Arc::new(PinRegistry::new()),
+            pending_deletes: Mutex::new(Vec::new()),
             cleaner: Mutex::new(Cleaner::new(self.cleaner)),
-            uncleanable: Mutex::new(None),
+            cleaner_failure: Mutex::new(None),
             recovery: Mutex::new(Arc::new(recovery)),
-            tally,
-            syncs: AtomicU64::new(0),
+            append_counter,
+            sync_count: AtomicU64::new(0),
         };
-        inner.stored(marks.high_watermark);
+        inner.mark_durable(offsets.high_watermark);
         Ok(Partition { inner: Arc::new(inner) })
     }
 }
 
 impl Partition {
-    /// Enters into the log's books what this partition knows better; they are saved with those of the others.
-    pub(crate) fn enter_books(&self) -> Result<()> {
-        let home = &self.inner.home;
-        home.note(Mark::RecoveryPoint, self.inner.recovery_point())?;
-        home.note(Mark::LogStart, self.start())?;
-        let cleaned = self.inner.writer.lock().cleaned;
-        cleaned.map_or(Ok(()), |cleaned| home.note(Mark::Cleaned, cleaned))?;
-        home.note(Mark::HighWatermark, self.high_watermark())
+    /// Stages the partition's current offsets in the log's checkpoints, for the log to save.
+    pub(crate) fn stage_checkpoints(&self) -> Result<()> {
+        let dir = &self.inner.dir;
+        dir.stage_checkpoint(CheckpointKind::RecoveryPoint, self.inner.recovery_point())?;
+        dir.stage_checkpoint(CheckpointKind::LogStart, self.log_start_offset())?;
+        let cleaned = self.inner.writer.lock().cleaned_offset;
+        cleaned.map_or(Ok(()), |cleaned| dir.stage_checkpoint(CheckpointKind::Cleaner, cleaned))?;
+        dir.stage_checkpoint(CheckpointKind::HighWatermark, self.high_watermark())
     }
 
-    /// Removes what a partition that was once opened alone keeps inside, now that the log's saved books have it.
-    pub(crate) fn leave_inner_files(&self) -> Result<()> {
-        self.inner.home.remove_inner_files()
+    /// Removes the files left by a standalone open. The log must have saved its checkpoints first.
+    pub(crate) fn remove_standalone_files(&self) -> Result<()> {
+        self.inner.dir.remove_standalone_files()
     }
 
-    /// Whether it takes no writes until it is reopened.
+    /// Returns whether the partition rejects writes until it is reopened.
     pub(crate) fn is_poisoned(&self) -> bool {
         self.inner.health() == Health::Poisoned
     }
 
-    /// Recovers the partition anew from what the disk holds, after a failed write or sync has poisoned it. Handles,
-    /// readers and holds stay as they are; what was not acknowledged may be there or not.
+    /// Recovers the partition from disk after a failed write or sync has poisoned it.
+    ///
+    /// Existing handles, readers and pins remain valid. Unacknowledged records may or may not survive.
     ///
     /// # Errors
-    /// As [`Partition::open`]; the partition stays poisoned then.
+    ///
+    /// Returns [`Error::Closed`] or [`Error::Forked`] if the partition can no longer be used. If recovery fails,
+    /// returns [`Error::Poisoned`] with the new cause and leaves the partition poisoned.
     pub fn reopen(&self) -> Result<()> {
         let inner = &*self.inner;
         inner.check_readable()?;
@@ -256,63 +261,63 @@ impl Partition {
         if inner.health() == Health::Closed {
             return Err(Error::Closed);
         }
-        // What it has written and not exchanged goes before the directory is looked at.
+        // Delete unfinished compaction output before recovery lists the directory.
         cleaner.reset();
-        let known = inner.picture.view();
-        let loaded = Loader {
-            home: &inner.home,
+        let previous_view = inner.published.view();
+        let loaded = LogLoader {
+            dir: &inner.dir,
             config: &writer.config,
             segment_config: &writer.segment_config,
             clock: &*inner.clock,
-            known: &known.segments,
-            was_clean: false,
-            committed: Some(Offset(inner.committed.load(Ordering::Acquire))),
+            open_segments: &previous_view.segments,
+            clean_shutdown: false,
+            requested_high_watermark: Some(Offset(inner.requested_high_watermark.load(Ordering::Acquire))),
         }
         .load()
         .map_err(|error| {
-            // From here on this is why it takes no writes.
-            *inner.poison.lock() = None;
+            // Replace the previous cause with this error.
+            *inner.poison_cause.lock() = None;
             inner.poison(error)
         })?;
-        let Loaded {
+        let LoadedLog {
             active,
             view,
-            marks,
+            offsets,
             epochs,
             epoch,
-            history,
+            flags,
             producers,
             snapshots,
-            aborted,
-            synced,
+            txn_checksums,
+            synced_offset,
             unsynced,
             directory_dirty,
-            cleaned,
+            cleaned_offset,
             recovery,
         } = loaded;
-        writer.rewinds += 1;
+        writer.rewind_count += 1;
         writer.active = active;
         writer.epochs = epochs;
         writer.epoch = epoch;
-        writer.history = history;
+        writer.flags = flags;
         writer.directory_dirty = directory_dirty;
         writer.unsynced = unsynced;
-        writer.unretired.clear(); // the loader has removed them
-        writer.index_dropped = false;
+        writer.failed_deletes.clear(); // the loader has removed them
+        writer.index_unloaded = false;
         *inner.producers.lock() = producers;
         writer.snapshots = snapshots;
-        writer.aborted = aborted;
-        inner.history_due.store(false, Ordering::Release);
-        writer.cleaned = cleaned;
-        inner.transactional.store(history.transactions, Ordering::Release);
-        inner.committed.fetch_min(marks.end.0, Ordering::AcqRel);
+        writer.txn_checksums = txn_checksums;
+        inner.flags_dirty.store(false, Ordering::Release);
+        writer.cleaned_offset = cleaned_offset;
+        inner.has_transactions.store(flags.has_transactions, Ordering::Release);
+        inner.requested_high_watermark.fetch_min(offsets.log_end.0, Ordering::AcqRel);
         inner.unsynced_since.store(0, Ordering::Release);
-        inner.sync.reset(synced.0, inner.sync.synced().min(marks.end.0));
-        inner.picture.replace(view, marks);
-        inner.stored(marks.high_watermark);
+        inner.group_commit.reset(synced_offset.0, inner.group_commit.synced_offset().min(offsets.log_end.0));
+        inner.published.replace(view, offsets);
+        inner.mark_durable(offsets.high_watermark);
         *inner.recovery.lock() = Arc::new(recovery);
-        *inner.poison.lock() = None;
-        *inner.uncleanable.lock() = None;
+        *inner.poison_cause.lock() = None;
+        *inner.cleaner_failure.lock() = None;
         inner.set_health(Health::Open);
         Ok(())
     }

@@ -1,97 +1,91 @@
-//! What a partition knows of its idempotent and transactional producers (SEMANTICS 6 and 7.1).
+//! Per-partition state of idempotent and transactional producers (KIP-98), like Kafka's `ProducerStateManager`.
 //!
-//! ```text
-//!   producer id ─▶ epoch, coordinator's epoch, when it was heard of, first offset of its open transaction,
-//!                  the last five batches of this epoch: sequences, offsets, timestamp
-//! ```
+//! A batch is checked before the write and applied after it, so a failed write leaves the state unchanged. Recovery,
+//! truncation and follower appends apply batches without checking them.
 //!
-//! A batch is **checked** before anything of it is written, which changes nothing here, and **taken in** once it is: what
-//! failed in between has left no trace. Recovery, truncation and replicas take in what they see, unchecked.
+//! - A client batch that matches one of the producer's last five is a duplicate and gets the original offsets.
+//! - Any other client batch must not have a stale epoch. Its sequence must follow the previous batch, wrapping to 0
+//!   after 2^31 − 1, or be 0 in a new epoch. An unknown producer can start at any sequence.
+//! - Coordinator batches skip the duplicate and sequence checks. Markers are checked for producer and coordinator
+//!   epoch.
+//! - While a transaction is open, its producer cannot append non-transactional batches or batches with a newer epoch.
+//!   This keeps the records of different transactions apart.
+//! - A transaction that the log coordinates needs a verification guard to start
+//!   ([`ProducerStateManager::set_verification_guard`], KIP-890). Its marker clears the guard, so a delayed batch
+//!   cannot follow the marker, even if the producer has expired.
+//! - A producer expires once both its last batch timestamp and the local time at which it was appended or loaded are
+//!   old enough. A producer with an open transaction never expires. Retention does not remove producers.
 //!
-//! - A client's batch that is one of the five is a duplicate: it is answered with the offsets of the first time. Else its
-//!   epoch is not earlier than the known one, and its first sequence follows the last (0 follows 2^31 − 1), or is 0 in a
-//!   later epoch. Of a producer that is not known every sequence is taken.
-//! - A coordinator's batch is asked for its epoch alone. A marker is asked for both epochs, as its version says.
-//! - In an open transaction its producer appends nothing else, and a later epoch appends nothing at all before a marker has
-//!   ended it: no transaction takes in records of another one.
-//! - What opens a transaction here, in a log that has coordinators, is asked for whether somebody vouches for it
-//!   ([`Producers::expect`]): its coordinator has said, after it was expected here, that it goes on and has the partition.
-//!   A marker ends that too, so that nothing of a transaction comes behind its marker, however late it is and whatever has
-//!   been forgotten of its producer meanwhile.
-//! - A producer is forgotten once nothing was heard of it for a time: neither by the timestamps of its records, which may
-//!   be old ones, nor by the clock when they were appended here, or loaded. An open transaction keeps it. What retention
-//!   removes makes nobody forgotten.
-//!
-//! Nothing here does I/O. A producer takes less than half a kilobyte, whatever it has sent.
+//! This module performs no I/O. Each producer uses less than 512 bytes.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 
-use super::transactions::Transactions;
+use super::transactions::UnstableTransactions;
 use crate::error::{Error, Result};
-use crate::record::batch::BatchHeader;
-use crate::record::control::{ControlRecord, Marker, Outcome, TransactionVersion};
+use crate::record::control::{ControlRecord, EndTxnMarker, TransactionResult, TransactionVersion};
+use crate::record::header::BatchHeader;
 use crate::segment::AbortedTransaction;
 use crate::types::{Offset, ProducerEpoch, ProducerId, Sequence, Timestamp};
 
-/// The producers of one partition, and their transactions.
+/// Tracks the producers and transactions of one partition.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Producers {
-    known: BTreeMap<ProducerId, Producer>,
-    transactions: Transactions,
-    /// Transactions that may be opened, as their coordinator says.
-    expected: BTreeMap<ProducerId, ProducerEpoch>,
+pub(super) struct ProducerStateManager {
+    entries: BTreeMap<ProducerId, ProducerStateEntry>,
+    transactions: UnstableTransactions,
+    /// The epoch with which each verified producer may open a transaction.
+    verification_guards: BTreeMap<ProducerId, ProducerEpoch>,
 }
 
-/// One producer.
+/// The state of one producer id.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Producer {
+pub(super) struct ProducerStateEntry {
     pub(super) epoch: ProducerEpoch,
-    /// Of the coordinator that wrote the last marker.
+    /// Epoch of the coordinator that wrote the last marker.
     pub(super) coordinator_epoch: Option<i32>,
-    /// The timestamp of its last batch or marker.
-    pub(super) updated: Option<Timestamp>,
-    /// When that was appended here, or loaded, by the local clock.
-    pub(super) heard: Timestamp,
-    /// The first offset of its open transaction.
-    pub(super) transaction: Option<Offset>,
-    pub(super) window: Window,
+    /// Timestamp of the last batch or marker.
+    pub(super) last_timestamp: Option<Timestamp>,
+    /// Local wall-clock time at which the entry was last updated or loaded.
+    pub(super) last_seen: Timestamp,
+    /// First offset of the open transaction, if any.
+    pub(super) txn_first_offset: Option<Offset>,
+    pub(super) recent_batches: RecentBatches,
 }
 
-/// The last batches of a producer's epoch, the newest last.
+/// A producer's latest batches in its current epoch, oldest first.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Window {
-    batches: [Sent; WINDOW],
+pub(super) struct RecentBatches {
+    batches: [BatchMetadata; MAX_RECENT_BATCHES],
     len: usize,
 }
 
-/// As many batches a producer may have under way at once.
-const WINDOW: usize = 5;
+/// Matches the number of batches that an idempotent producer may have in flight.
+const MAX_RECENT_BATCHES: usize = 5;
 
-/// A batch that was appended.
+/// The details of an appended batch that duplicate detection needs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Sent {
-    /// None where a coordinator sent it, which counts nothing.
+pub(super) struct BatchMetadata {
+    /// `None` for coordinator batches, which have no sequence numbers.
     pub(super) last_sequence: Option<Sequence>,
     pub(super) last_offset: Offset,
-    /// How many offsets before that its first one is.
+    /// Last offset minus base offset.
     pub(super) offset_delta: u32,
     pub(super) timestamp: Option<Timestamp>,
 }
 
-/// Who appends.
+/// The source of an append, which determines how it is validated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Origin {
+pub(super) enum AppendOrigin {
     Client,
-    /// A client whose transactions a coordinator of this log decides on.
-    Member,
+    /// A client whose transactions are verified with one of this log's coordinators.
+    VerifiedClient,
     Coordinator,
 }
 
-/// A batch that is there already.
+/// The original offsets and timestamp of a retried batch.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Duplicate {
+pub(super) struct DuplicateBatch {
     pub(super) offsets: Range<Offset>,
     pub(super) timestamp: Option<Timestamp>,
 }
@@ -100,321 +94,335 @@ pub(super) struct Duplicate {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct OpenTransaction {
     pub(crate) producer_id: ProducerId,
-    /// Of its records.
+    /// Producer epoch of the transaction's records.
     pub(crate) epoch: ProducerEpoch,
 }
 
-/// The last that a producer that is known has appended.
+/// Identifies the last record of an active producer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct LastRecord {
     pub(super) epoch: ProducerEpoch,
-    /// The offset of its last record; `None` where this epoch has only a marker.
-    pub(super) last_data: Option<Offset>,
+    /// `None` if the producer has written only markers in this epoch.
+    pub(super) last_data_offset: Option<Offset>,
 }
 
-impl Producers {
-    /// Whether no later epoch of a producer is known.
+impl ProducerStateManager {
+    /// Fails if the producer has been fenced by a newer epoch.
     pub(super) fn check_epoch(&self, id: ProducerId, epoch: ProducerEpoch) -> Result<()> {
-        match self.known.get(&id) {
-            Some(producer) if epoch < producer.epoch => Err(producer.fence(id, epoch)),
+        match self.entries.get(&id) {
+            Some(producer) if epoch < producer.epoch => Err(producer.fenced_error(id, epoch)),
             _ => Ok(()),
         }
     }
 
-    /// Whether a batch may be appended: it is new, or a duplicate. Nothing is changed.
-    pub(super) fn check(&self, batch: &BatchHeader, origin: Origin) -> Result<Option<Duplicate>> {
+    /// Validates a batch. Returns the original if it is a duplicate, or `None` if it should be appended.
+    pub(super) fn check_batch(&self, batch: &BatchHeader, origin: AppendOrigin) -> Result<Option<DuplicateBatch>> {
         let (Some(id), Some(epoch)) = (batch.producer_id(), batch.producer_epoch()) else { return Ok(None) };
-        let Some(producer) = self.known.get(&id) else {
-            return self.check_opening(batch, id, epoch, origin).map(|()| None);
+        let Some(producer) = self.entries.get(&id) else {
+            return self.check_verification_guard(batch, id, epoch, origin).map(|()| None);
         };
-        let is_client = origin != Origin::Coordinator;
+        let is_client = origin != AppendOrigin::Coordinator;
         if is_client && epoch == producer.epoch {
-            let sent = producer.window.find(batch);
-            if sent.is_some() {
-                return Ok(sent.map(Sent::as_duplicate));
+            let metadata = producer.recent_batches.find_duplicate(batch);
+            if metadata.is_some() {
+                return Ok(metadata.map(BatchMetadata::as_duplicate));
             }
         }
         if epoch < producer.epoch {
-            return Err(producer.fence(id, epoch));
+            return Err(producer.fenced_error(id, epoch));
         }
         if let Some(found) = batch.base_sequence().filter(|_| is_client) {
-            let expected = producer.due(epoch);
+            let expected = producer.next_sequence(epoch);
             if found != expected {
                 return Err(Error::OutOfOrderSequence { producer_id: id, expected, found });
             }
         }
-        match producer.transaction {
-            None => self.check_opening(batch, id, epoch, origin).map(|()| None),
-            Some(_) if !batch.is_transactional() => {
-                Err(Error::InvalidTransactionState("the producer has a transaction open in the partition"))
-            }
+        match producer.txn_first_offset {
+            None => self.check_verification_guard(batch, id, epoch, origin).map(|()| None),
+            Some(_) if !batch.is_transactional() => Err(Error::InvalidTransactionState(
+                "cannot append a non-transactional batch while the producer has an open transaction",
+            )),
             Some(_) if epoch > producer.epoch => Err(Error::InvalidTransactionState(
-                "an earlier transaction of the producer has not ended in the partition",
+                "a transaction from an earlier producer epoch is still open in the partition",
             )),
             Some(_) => Ok(None),
         }
     }
 
-    /// Whether a batch may open a transaction, where it does.
-    fn check_opening(&self, batch: &BatchHeader, id: ProducerId, epoch: ProducerEpoch, origin: Origin) -> Result<()> {
-        let opens = origin == Origin::Member && batch.is_transactional();
-        if opens && self.expected.get(&id) != Some(&epoch) {
+    /// Rejects a batch from a verified client that would open a transaction without a matching guard.
+    fn check_verification_guard(
+        &self,
+        batch: &BatchHeader,
+        id: ProducerId,
+        epoch: ProducerEpoch,
+        origin: AppendOrigin,
+    ) -> Result<()> {
+        let needs_guard = origin == AppendOrigin::VerifiedClient && batch.is_transactional();
+        if needs_guard && self.verification_guards.get(&id) != Some(&epoch) {
             return Err(Error::TransactionAborted);
         }
         Ok(())
     }
 
-    /// A transaction may be opened here from now on, until a marker of its producer comes. Its coordinator is asked
-    /// behind this.
-    pub(super) fn expect(&mut self, id: ProducerId, epoch: ProducerEpoch) {
-        // A later one is its successor's.
-        let expected = self.expected.entry(id).or_insert(epoch);
-        *expected = epoch.max(*expected);
+    /// Allows the producer to open a transaction until its next marker. Must be called before checking with the
+    /// coordinator.
+    pub(super) fn set_verification_guard(&mut self, id: ProducerId, epoch: ProducerEpoch) {
+        // A fenced producer must not overwrite its successor's guard.
+        let guard_epoch = self.verification_guards.entry(id).or_insert(epoch);
+        *guard_epoch = epoch.max(*guard_epoch);
     }
 
-    /// No transaction of the producer that is of this epoch, or an earlier one, may be opened here.
-    pub(super) fn expect_no_more(&mut self, id: ProducerId, epoch: ProducerEpoch) {
-        if self.expected.get(&id).is_some_and(|expected| *expected <= epoch) {
-            self.expected.remove(&id);
+    /// Clears the producer's guard unless it belongs to an epoch newer than `epoch`.
+    pub(super) fn clear_verification_guard(&mut self, id: ProducerId, epoch: ProducerEpoch) {
+        if self.verification_guards.get(&id).is_some_and(|guard_epoch| *guard_epoch <= epoch) {
+            self.verification_guards.remove(&id);
         }
     }
 
-    /// Whether a marker may be appended; `false` where it is there already. Nothing is changed.
-    pub(super) fn check_marker(&self, marker: &Marker, version: TransactionVersion) -> Result<bool> {
+    /// Validates a marker. Returns `false` if it is a duplicate.
+    pub(super) fn check_marker(&self, marker: &EndTxnMarker, version: TransactionVersion) -> Result<bool> {
         let (producer_id, epoch) = (marker.producer_id, marker.producer_epoch);
-        let Some(producer) = self.known.get(&producer_id) else { return Ok(true) };
+        let Some(producer) = self.entries.get(&producer_id) else { return Ok(true) };
         if epoch < producer.epoch {
-            return Err(producer.fence(producer_id, epoch));
+            return Err(producer.fenced_error(producer_id, epoch));
         }
         if let Some(current) = producer.coordinator_epoch.filter(|current| marker.coordinator_epoch < *current) {
             return Err(Error::CoordinatorFenced { producer_id, epoch: marker.coordinator_epoch, current });
         }
-        if marker.outcome == Outcome::Committed && producer.transaction.is_some() && producer.is_jumped_by(epoch) {
+        if marker.result == TransactionResult::Committed
+            && producer.txn_first_offset.is_some()
+            && producer.is_later_transaction(epoch)
+        {
             return Err(Error::InvalidTransactionState(
-                "the commit is of a later transaction than the one that is open",
+                "the commit marker belongs to a later transaction than the open one",
             ));
         }
         if version == TransactionVersion::V1 || epoch > producer.epoch {
             return Ok(true);
         }
-        if producer.transaction.is_some() {
-            return Err(producer.fence(producer_id, epoch));
+        if producer.txn_first_offset.is_some() {
+            return Err(producer.fenced_error(producer_id, epoch));
         }
         Ok(false)
     }
 
-    /// Takes in a batch that is appended. What aborts records yields the entry for the transaction index: a marker, or what
-    /// shows that one was lost.
-    pub(super) fn observe(
+    /// Applies an appended batch. Returns a transaction index entry if the batch aborts a transaction, either as an
+    /// abort marker or by revealing that a marker was lost.
+    pub(super) fn apply(
         &mut self,
         batch: &BatchHeader,
         control: Option<ControlRecord>,
         now: Timestamp,
     ) -> Option<AbortedTransaction> {
         let (id, epoch) = (batch.producer_id()?, batch.producer_epoch()?);
-        let (coordinator_epoch, aborts) = match control {
+        let (coordinator_epoch, is_abort) = match control {
             Some(ControlRecord::Abort { coordinator_epoch }) => (coordinator_epoch, true),
             Some(ControlRecord::Commit { coordinator_epoch }) => (coordinator_epoch, false),
-            // Compaction has left nothing of a marker, or it is none.
+            // Either a marker emptied by compaction or another kind of control batch.
             _ if batch.is_control() => return None,
-            _ => return self.observe_data(batch, id, epoch, now),
+            _ => return self.apply_data(batch, id, epoch, now),
         };
-        let producer = self.known.entry(id).or_insert_with(|| Producer::new(epoch));
-        // A commit of a later transaction than the one that is open: the end of that is lost.
-        let is_of_another = producer.transaction.is_some() && producer.is_jumped_by(epoch);
-        producer.hear(batch, epoch, now);
+        let producer = self.entries.entry(id).or_insert_with(|| ProducerStateEntry::new(epoch));
+        // A marker for a later transaction means that the open transaction's marker was lost.
+        let marker_was_lost = producer.txn_first_offset.is_some() && producer.is_later_transaction(epoch);
+        producer.update(batch, epoch, now);
         producer.coordinator_epoch = Some(coordinator_epoch).filter(|epoch| *epoch >= 0);
-        let first_offset = producer.transaction.take()?;
+        let first_offset = producer.txn_first_offset.take()?;
         let last_offset = batch.last_offset();
-        let last_stable_offset = self.transactions.decide(first_offset, last_offset);
+        let last_stable_offset = self.transactions.complete(first_offset, last_offset);
         let aborted = AbortedTransaction { producer_id: id, first_offset, last_offset, last_stable_offset };
-        (aborts || is_of_another).then_some(aborted)
+        (is_abort || marker_was_lost).then_some(aborted)
     }
 
-    /// The entry for the transaction index that a marker will yield, where it aborts records.
-    pub(super) fn abort_of(&self, batch: &BatchHeader, control: Option<ControlRecord>) -> Option<AbortedTransaction> {
+    /// Returns the transaction index entry that applying an abort marker would produce.
+    pub(super) fn preview_abort(
+        &self,
+        batch: &BatchHeader,
+        control: Option<ControlRecord>,
+    ) -> Option<AbortedTransaction> {
         let producer_id = batch.producer_id().filter(|_| matches!(control, Some(ControlRecord::Abort { .. })))?;
-        let first_offset = self.known.get(&producer_id)?.transaction?;
+        let first_offset = self.entries.get(&producer_id)?.txn_first_offset?;
         let last_offset = batch.last_offset();
-        let last_stable_offset = self.transactions.stable_behind(first_offset, last_offset);
+        let last_stable_offset = self.transactions.last_stable_after(first_offset, last_offset);
         Some(AbortedTransaction { producer_id, first_offset, last_offset, last_stable_offset })
     }
 
-    /// Takes in records. Where they are of a later transaction than the one that is open, the marker of that is lost, and
-    /// with it whether its records count: they do not.
-    fn observe_data(
+    /// Applies a data batch. If it has a newer epoch than the open transaction, that transaction's marker was lost and
+    /// it is treated as aborted.
+    fn apply_data(
         &mut self,
         batch: &BatchHeader,
         id: ProducerId,
         epoch: ProducerEpoch,
         now: Timestamp,
     ) -> Option<AbortedTransaction> {
-        let producer = self.known.entry(id).or_insert_with(|| Producer::new(epoch));
-        let unended = if epoch > producer.epoch { producer.transaction.take() } else { None };
-        producer.data(batch, epoch, now);
-        self.open(id, batch);
-        let (first_offset, last_offset) = (unended?, batch.base_offset());
-        let last_stable_offset = self.transactions.decide(first_offset, last_offset);
+        let producer = self.entries.entry(id).or_insert_with(|| ProducerStateEntry::new(epoch));
+        let unfinished_txn = if epoch > producer.epoch { producer.txn_first_offset.take() } else { None };
+        producer.add_batch(batch, epoch, now);
+        self.maybe_begin_transaction(id, batch);
+        let (first_offset, last_offset) = (unfinished_txn?, batch.base_offset());
+        let last_stable_offset = self.transactions.complete(first_offset, last_offset);
         Some(AbortedTransaction { producer_id: id, first_offset, last_offset, last_stable_offset })
     }
 
-    fn open(&mut self, id: ProducerId, batch: &BatchHeader) {
-        let Some(producer) = self.known.get_mut(&id) else { return };
-        if batch.is_transactional() && producer.transaction.is_none() {
-            producer.transaction = Some(batch.base_offset());
-            self.transactions.open(batch.base_offset());
+    fn maybe_begin_transaction(&mut self, id: ProducerId, batch: &BatchHeader) {
+        let Some(producer) = self.entries.get_mut(&id) else { return };
+        if batch.is_transactional() && producer.txn_first_offset.is_none() {
+            producer.txn_first_offset = Some(batch.base_offset());
+            self.transactions.begin(batch.base_offset());
         }
     }
 
-    /// A producer that a snapshot tells of. Says whether there was none of this id.
-    pub(super) fn restore(&mut self, id: ProducerId, producer: Producer) -> bool {
-        if let Some(first) = producer.transaction {
-            self.transactions.open(first);
+    /// Inserts an entry from a snapshot. Returns `false` if the id was already present.
+    pub(super) fn restore(&mut self, id: ProducerId, producer: ProducerStateEntry) -> bool {
+        if let Some(first) = producer.txn_first_offset {
+            self.transactions.begin(first);
         }
-        self.known.insert(id, producer).is_none()
+        self.entries.insert(id, producer).is_none()
     }
 
-    /// What a snapshot tells was heard now.
-    pub(super) fn loaded(&mut self, now: Timestamp) {
-        for producer in self.known.values_mut() {
-            producer.heard = now;
+    /// Restarts every producer's expiration timer after loading a snapshot.
+    pub(super) fn reset_last_seen(&mut self, now: Timestamp) {
+        for producer in self.entries.values_mut() {
+            producer.last_seen = now;
         }
     }
 
-    /// The transactions that are open.
     pub(super) fn open_transactions(&self) -> Vec<OpenTransaction> {
-        let open = self.known.iter().filter(|(_, producer)| producer.transaction.is_some());
+        let open = self.entries.iter().filter(|(_, producer)| producer.txn_first_offset.is_some());
         open.map(|(id, producer)| OpenTransaction { producer_id: *id, epoch: producer.epoch }).collect()
     }
 
-    /// The epoch of the transaction that a producer has open.
-    pub(super) fn open_epoch(&self, id: ProducerId) -> Option<ProducerEpoch> {
-        self.known.get(&id).filter(|producer| producer.transaction.is_some()).map(|producer| producer.epoch)
+    pub(super) fn open_transaction_epoch(&self, id: ProducerId) -> Option<ProducerEpoch> {
+        self.entries.get(&id).filter(|producer| producer.txn_first_offset.is_some()).map(|producer| producer.epoch)
     }
 
-    /// The greatest id that is known, among those that `counts` says count.
-    pub(super) fn greatest(&self, counts: impl Fn(ProducerId) -> bool) -> Option<ProducerId> {
-        self.known.keys().copied().rfind(|id| counts(*id))
+    /// Returns the largest producer id that satisfies `predicate`.
+    pub(super) fn max_producer_id(&self, predicate: impl Fn(ProducerId) -> bool) -> Option<ProducerId> {
+        self.entries.keys().copied().rfind(|id| predicate(*id))
     }
 
-    pub(super) fn knows(&self, id: ProducerId) -> bool {
-        self.known.contains_key(&id)
+    pub(super) fn contains(&self, id: ProducerId) -> bool {
+        self.entries.contains_key(&id)
     }
 
-    /// All of them, by id.
-    pub(super) fn iter(&self) -> impl ExactSizeIterator<Item = (ProducerId, &Producer)> {
-        self.known.iter().map(|(id, producer)| (*id, producer))
+    /// Iterates over the entries in producer id order.
+    pub(super) fn iter(&self) -> impl ExactSizeIterator<Item = (ProducerId, &ProducerStateEntry)> {
+        self.entries.iter().map(|(id, producer)| (*id, producer))
     }
 
-    /// The last record of each of them.
     pub(super) fn last_records(&self) -> BTreeMap<ProducerId, LastRecord> {
-        let last = |producer: &Producer| LastRecord {
+        let last_record = |producer: &ProducerStateEntry| LastRecord {
             epoch: producer.epoch,
-            last_data: producer.window.last().map(|sent| sent.last_offset),
+            last_data_offset: producer.recent_batches.last().map(|metadata| metadata.last_offset),
         };
-        self.known.iter().map(|(id, producer)| (*id, last(producer))).collect()
+        self.entries.iter().map(|(id, producer)| (*id, last_record(producer))).collect()
     }
 
-    /// Forgets whoever nothing was heard of for `expiration`; answers how many these were.
+    /// Removes producers that have been inactive for `expiration`, and returns their number.
     pub(super) fn expire(&mut self, now: Timestamp, expiration: Duration) -> usize {
-        let before = self.known.len();
+        let previous_len = self.entries.len();
         let expiration = i64::try_from(expiration.as_millis()).unwrap_or(i64::MAX);
-        self.known.retain(|_, producer| {
-            let last = producer.updated.map_or(producer.heard, |updated| updated.max(producer.heard));
-            producer.transaction.is_some() || now.0.saturating_sub(last.0) < expiration
+        self.entries.retain(|_, producer| {
+            let last_active =
+                producer.last_timestamp.map_or(producer.last_seen, |timestamp| timestamp.max(producer.last_seen));
+            producer.txn_first_offset.is_some() || now.0.saturating_sub(last_active.0) < expiration
         });
-        before - self.known.len()
+        previous_len - self.entries.len()
     }
 
-    /// The last stable offset under this high watermark. Forgets decided transactions whose marker it passed.
-    pub(super) fn last_stable(&mut self, high_watermark: Offset) -> Offset {
-        self.transactions.last_stable(high_watermark)
+    /// Prunes transactions whose marker is below `high_watermark`, and returns the last stable offset.
+    pub(super) fn update_last_stable(&mut self, high_watermark: Offset) -> Offset {
+        self.transactions.update_last_stable(high_watermark)
     }
 }
 
-impl Producer {
+impl ProducerStateEntry {
     fn new(epoch: ProducerEpoch) -> Self {
         Self {
             epoch,
             coordinator_epoch: None,
-            updated: None,
-            heard: Timestamp::default(),
-            transaction: None,
-            window: Window::default(),
+            last_timestamp: None,
+            last_seen: Timestamp::default(),
+            txn_first_offset: None,
+            recent_batches: RecentBatches::default(),
         }
     }
 
-    /// A batch or a marker of this epoch.
-    fn hear(&mut self, batch: &BatchHeader, epoch: ProducerEpoch, now: Timestamp) {
+    /// Updates the epoch and timestamps for a data batch or marker.
+    fn update(&mut self, batch: &BatchHeader, epoch: ProducerEpoch, now: Timestamp) {
         if self.epoch != epoch {
             self.epoch = epoch;
-            self.window = Window::default();
+            self.recent_batches = RecentBatches::default();
         }
-        self.updated = batch.max_timestamp();
-        self.heard = now;
+        self.last_timestamp = batch.max_timestamp();
+        self.last_seen = now;
     }
 
-    /// Whether a marker of this epoch is that of a later transaction: it has the epoch of the records that it ends, or the
-    /// one above.
-    fn is_jumped_by(&self, epoch: ProducerEpoch) -> bool {
+    /// Returns whether a marker with `epoch` belongs to a later transaction. A transaction's own marker has the epoch
+    /// of its records or the next one.
+    fn is_later_transaction(&self, epoch: ProducerEpoch) -> bool {
         i32::from(epoch.0) > i32::from(self.epoch.0) + 1
     }
 
-    fn data(&mut self, batch: &BatchHeader, epoch: ProducerEpoch, now: Timestamp) {
-        self.hear(batch, epoch, now);
-        self.window.push(Sent::of(batch));
+    fn add_batch(&mut self, batch: &BatchHeader, epoch: ProducerEpoch, now: Timestamp) {
+        self.update(batch, epoch, now);
+        self.recent_batches.push(BatchMetadata::from_header(batch));
     }
 
-    /// The first sequence that is due in an epoch, which is not earlier than the known one.
-    fn due(&self, epoch: ProducerEpoch) -> Sequence {
-        let last = self.window.last().filter(|_| epoch == self.epoch).and_then(|sent| sent.last_sequence);
+    /// Returns the next expected sequence in `epoch`, which must not be stale.
+    fn next_sequence(&self, epoch: ProducerEpoch) -> Sequence {
+        let last =
+            self.recent_batches.last().filter(|_| epoch == self.epoch).and_then(|metadata| metadata.last_sequence);
         last.map_or(Sequence(0), |last| last.plus(1))
     }
 
     #[cold]
-    fn fence(&self, producer_id: ProducerId, epoch: ProducerEpoch) -> Error {
+    fn fenced_error(&self, producer_id: ProducerId, epoch: ProducerEpoch) -> Error {
         Error::ProducerFenced { producer_id, epoch, current: self.epoch }
     }
 }
 
-impl Window {
-    pub(super) fn of(sent: Option<Sent>) -> Self {
+impl RecentBatches {
+    pub(super) fn from_last(metadata: Option<BatchMetadata>) -> Self {
         let mut window = Self::default();
-        if let Some(sent) = sent {
-            window.push(sent);
+        if let Some(metadata) = metadata {
+            window.push(metadata);
         }
         window
     }
 
-    pub(super) fn last(&self) -> Option<&Sent> {
-        self.sent().last()
+    pub(super) fn last(&self) -> Option<&BatchMetadata> {
+        self.as_slice().last()
     }
 
-    fn sent(&self) -> &[Sent] {
+    fn as_slice(&self) -> &[BatchMetadata] {
         self.batches.get(..self.len).unwrap_or_default()
     }
 
-    fn push(&mut self, sent: Sent) {
-        if self.len == WINDOW {
+    fn push(&mut self, metadata: BatchMetadata) {
+        if self.len == MAX_RECENT_BATCHES {
             self.batches.rotate_left(1);
         } else {
             self.len += 1;
         }
         if let Some(last) = self.batches.get_mut(self.len - 1) {
-            *last = sent;
+            *last = metadata;
         }
     }
 
-    /// The batch with these very sequences.
-    fn find(&self, batch: &BatchHeader) -> Option<Sent> {
+    /// Returns the batch with the same first and last sequence, if any.
+    fn find_duplicate(&self, batch: &BatchHeader) -> Option<BatchMetadata> {
         let (first, last) = (batch.base_sequence()?, batch.last_sequence()?);
-        let same = |sent: &&Sent| sent.last_sequence == Some(last) && sent.first_sequence() == Some(first);
-        self.sent().iter().rev().find(same).copied()
+        let has_same_sequences = |metadata: &&BatchMetadata| {
+            metadata.last_sequence == Some(last) && metadata.first_sequence() == Some(first)
+        };
+        self.as_slice().iter().rev().find(has_same_sequences).copied()
     }
 }
 
-impl Sent {
-    fn of(batch: &BatchHeader) -> Self {
+impl BatchMetadata {
+    fn from_header(batch: &BatchHeader) -> Self {
         let (last_offset, base) = (batch.last_offset(), batch.base_offset());
         Self {
             last_sequence: batch.last_sequence(),
@@ -429,9 +437,9 @@ impl Sent {
         self.last_sequence.map(|last| last.minus(self.offset_delta))
     }
 
-    fn as_duplicate(self) -> Duplicate {
+    fn as_duplicate(self) -> DuplicateBatch {
         let first = Offset(self.last_offset.0.saturating_sub(self.offset_delta.into()));
-        Duplicate { offsets: first..self.last_offset.plus(1), timestamp: self.timestamp }
+        DuplicateBatch { offsets: first..self.last_offset.plus(1), timestamp: self.timestamp }
     }
 }
 

@@ -1,13 +1,12 @@
-//! Reading: the view and the marks, one segment's checked batches, and waiting for more.
+//! The read path: fetching batches, waiting for new records and searching by timestamp.
 //!
-//! A read takes no lock that a writer holds: it loads the marks and the view, finds the segment, and lends bytes
-//! of it. What it hands out was checked (checksum and framing) and does not change afterwards. The answer holds
-//! whole batches of one segment; [`Fetched::next_offset`] says where to go on.
+//! A read works on the published view without taking the writer lock. It returns whole batches from one segment,
+//! without copying them, after validating their framing and checksums. The returned bytes never change.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::view::{Marks, UpTo, View};
+use super::published::{LogOffsets, LogSegments, ReadLimit};
 use super::{Health, Inner, Partition};
 use crate::epochs::end_offset_for;
 use crate::error::{Error, Result};
@@ -15,16 +14,16 @@ use crate::record::batches::{Batch, BatchIter, Batches};
 use crate::record::control::ControlRecord;
 use crate::record::decode::{RecordView, Records};
 use crate::segment::{AbortedTransaction, ReadBounds, SegmentReader};
-use crate::sync::Arc as Pointer;
-use crate::types::{Isolation, LeaderEpoch, Offset, ProducerId, Timestamp, TopicPartition};
+use crate::sync;
+use crate::types::{IsolationLevel, LeaderEpoch, Offset, ProducerId, Timestamp, TopicPartition};
 
-/// How a partition is read.
+/// Options for [`Partition::read`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[must_use]
 pub struct ReadOptions {
     max_bytes: usize,
-    isolation: Isolation,
-    up_to: UpTo,
+    isolation_level: IsolationLevel,
+    up_to: ReadLimit,
     max_wait: Duration,
 }
 
@@ -35,124 +34,130 @@ impl Default for ReadOptions {
 }
 
 impl ReadOptions {
-    /// Committed records below the high watermark, up to 256 KiB, without waiting.
+    /// Creates the default options: read up to 256 KiB of committed records without waiting.
     pub const fn new() -> Self {
-        let (isolation, up_to) = (Isolation::Committed, UpTo::HighWatermark);
-        Self { max_bytes: 256 << 10, isolation, up_to, max_wait: Duration::ZERO }
+        let (isolation_level, up_to) = (IsolationLevel::ReadCommitted, ReadLimit::HighWatermark);
+        Self { max_bytes: 256 << 10, isolation_level, up_to, max_wait: Duration::ZERO }
     }
 
-    /// How many bytes of batches to hand out at most; one batch is handed out whole even where it is larger.
-    /// Default: 256 KiB (Kafka: 1 MiB), so that what was checked is still in the cache when it is looked at.
+    /// Sets the maximum number of bytes to return (`max.partition.fetch.bytes`). The first batch is returned even if it
+    /// is larger.
+    ///
+    /// Default: 256 KiB (Kafka: 1 MiB), so that validated batches are still in the CPU cache when the caller reads
+    /// them.
     #[doc(alias = "max.partition.fetch.bytes")]
     pub const fn max_bytes(mut self, bytes: usize) -> Self {
         self.max_bytes = bytes;
         self
     }
 
-    /// Which records of transactions are shown. Default: committed ones.
+    /// Sets which transactional records are returned (`isolation.level`). Default: [`IsolationLevel::ReadCommitted`].
     #[doc(alias = "isolation.level")]
-    pub const fn isolation(mut self, isolation: Isolation) -> Self {
-        self.isolation = isolation;
+    pub const fn isolation_level(mut self, isolation_level: IsolationLevel) -> Self {
+        self.isolation_level = isolation_level;
         self
     }
 
-    /// Up to where to read. Default: the high watermark.
-    pub const fn up_to(mut self, up_to: UpTo) -> Self {
+    /// Sets the upper limit of the read. Default: [`ReadLimit::HighWatermark`].
+    pub const fn up_to(mut self, up_to: ReadLimit) -> Self {
         self.up_to = up_to;
         self
     }
 
-    /// How long [`Partition::read`] waits where there is nothing to read yet. Default: not at all.
+    /// Sets how long [`Partition::read`] waits if no records are available (`fetch.max.wait.ms`). Default: zero.
     #[doc(alias = "fetch.max.wait.ms")]
     pub const fn max_wait(mut self, wait: Duration) -> Self {
         self.max_wait = wait;
         self
     }
 
-    fn bound(&self, marks: Marks) -> Offset {
-        match (self.up_to, self.isolation) {
-            (UpTo::LogEnd, _) => marks.end,
-            (UpTo::HighWatermark, Isolation::Committed) => marks.last_stable,
-            (UpTo::HighWatermark, Isolation::Uncommitted) => marks.high_watermark,
+    fn max_offset(&self, offsets: LogOffsets) -> Offset {
+        match (self.up_to, self.isolation_level) {
+            (ReadLimit::LogEnd, _) => offsets.log_end,
+            (ReadLimit::HighWatermark, IsolationLevel::ReadCommitted) => offsets.last_stable,
+            (ReadLimit::HighWatermark, IsolationLevel::ReadUncommitted) => offsets.high_watermark,
         }
     }
 }
 
-/// The answer to a search by timestamp.
+/// The record found by [`Partition::offset_for_timestamp`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Found {
-    /// The record's timestamp, at or after the one asked for.
+pub struct OffsetAndTimestamp {
+    /// The record's timestamp, which is at or after the requested one.
     pub timestamp: Timestamp,
     /// The record's offset.
     pub offset: Offset,
-    /// The leader epoch that its batch carries.
+    /// The leader epoch of the record's batch, if it has one.
     pub leader_epoch: Option<LeaderEpoch>,
 }
 
-/// What a read hands out: checked batches, and where to go on. Iterating cannot fail.
+/// The batches returned by [`Partition::read`].
 ///
-/// It keeps its bytes alive by itself: they do not change whatever happens to the log.
+/// The batches are already validated, so iteration cannot fail. Their bytes remain valid and unchanged even if the log
+/// is truncated, compacted or closed.
 #[derive(Clone, Debug, Default)]
-pub struct Fetched {
-    start: Offset,
-    next: Offset,
-    /// The leader epoch of what lies right before `next`, as far as the read has seen it.
-    epoch: Option<LeaderEpoch>,
+pub struct FetchData {
+    fetch_offset: Offset,
+    next_offset: Offset,
+    /// Leader epoch of the offset just before `next_offset`, if known.
+    leader_epoch: Option<LeaderEpoch>,
     high_watermark: Offset,
-    log_start: Offset,
+    log_start_offset: Offset,
     batches: Batches,
-    /// Batches of aborted transactions, by number; empty where there are none.
+    /// For each batch, whether it belongs to an aborted transaction. May be empty if none does.
     aborted: Vec<bool>,
     /// Keeps the segment's files from being unlinked.
     segment: Option<Arc<SegmentReader>>,
 }
 
-impl Fetched {
-    /// Where the next read goes on: behind the last batch handed out, or where the read began.
+impl FetchData {
+    /// Returns the offset to pass to the next read. Equals the requested offset if this read made no progress.
     #[must_use]
     pub fn next_offset(&self) -> Offset {
-        self.next
+        self.next_offset
     }
 
-    /// Where the read began.
-    pub(crate) fn start(&self) -> Offset {
-        self.start
+    /// Returns the offset that was requested.
+    pub(crate) fn fetch_offset(&self) -> Offset {
+        self.fetch_offset
     }
 
-    /// The leader epoch of the record before [`Fetched::next_offset`], or of the one that compaction took from there.
-    /// `None` where it is not known, or nothing was passed.
-    pub(crate) fn epoch(&self) -> Option<LeaderEpoch> {
-        self.epoch
+    /// Returns the leader epoch of the offset before [`Self::next_offset`], even if compaction removed that record.
+    /// Returns `None` if it is unknown or the read made no progress.
+    pub(crate) fn leader_epoch(&self) -> Option<LeaderEpoch> {
+        self.leader_epoch
     }
 
-    /// The high watermark at the time of the read.
+    /// Returns the high watermark at the time of the read.
     #[must_use]
     pub fn high_watermark(&self) -> Offset {
         self.high_watermark
     }
 
-    /// The start of the log at the time of the read.
+    /// Returns the log start offset at the time of the read.
     #[must_use]
-    pub fn log_start(&self) -> Offset {
-        self.log_start
+    pub fn log_start_offset(&self) -> Offset {
+        self.log_start_offset
     }
 
-    /// Whether no batch was handed out. (Batches may hold no record that is shown: go on at `next_offset`.)
+    /// Returns `true` if there are no batches.
+    ///
+    /// A non-empty result can still have no visible records, so always continue from [`Self::next_offset`].
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.batches.is_empty()
     }
 
-    /// The batches as they lie in the log, whole: also control batches, and records below the offset asked for.
+    /// Returns the batches as stored, including control batches, aborted batches and records below the requested
+    /// offset.
     #[must_use]
     pub fn batches(&self) -> &Batches {
         &self.batches
     }
 
-    /// The batches without those of aborted transactions (where the read was [`Isolation::Committed`]), control batches
-    /// included.
-    pub(crate) fn settled_batches(&self) -> impl Iterator<Item = Batch<'_>> {
+    /// Iterates over data and control batches. Skips aborted batches under [`IsolationLevel::ReadCommitted`].
+    pub(crate) fn non_aborted_batches(&self) -> impl Iterator<Item = Batch<'_>> {
         let aborted = self.aborted.iter().copied().chain(std::iter::repeat(false));
         self.batches.iter().zip(aborted).filter(|(_, is_aborted)| !is_aborted).map(|(batch, _)| batch)
     }
@@ -162,15 +167,15 @@ impl Fetched {
         self.records()
     }
 
-    /// The records to show, in order: from the offset asked for on, without control records and without those of
-    /// aborted transactions (where the read was [`Isolation::Committed`]).
+    /// Iterates over the records from the requested offset onwards. Skips control records and, under
+    /// [`IsolationLevel::ReadCommitted`], aborted records.
     pub fn records(&self) -> FetchedRecords<'_> {
         let visible = VisibleBatches { batches: self.batches.iter(), aborted: self.aborted.iter() };
-        FetchedRecords { visible, current: Records::none(), start: self.start }
+        FetchedRecords { visible, current: Records::empty(), fetch_offset: self.fetch_offset }
     }
 }
 
-impl<'a> IntoIterator for &'a Fetched {
+impl<'a> IntoIterator for &'a FetchData {
     type Item = RecordView<'a>;
     type IntoIter = FetchedRecords<'a>;
 
@@ -197,20 +202,20 @@ impl<'a> VisibleBatches<'a> {
     }
 }
 
-/// The records of a [`Fetched`].
+/// An iterator over the records of a [`FetchData`].
 #[derive(Clone, Debug)]
 pub struct FetchedRecords<'a> {
     visible: VisibleBatches<'a>,
     current: Records<'a>,
-    start: Offset,
+    fetch_offset: Offset,
 }
 
 impl FetchedRecords<'_> {
-    /// Goes on to the next batch; `false` where there is none.
+    /// Moves to the next visible batch. Returns `false` if there is none.
     #[inline(never)]
     fn advance(&mut self) -> bool {
         let batch = self.visible.next();
-        self.current = batch.map_or(Records::none(), |batch| batch.records());
+        self.current = batch.map_or(Records::empty(), |batch| batch.records());
         batch.is_some()
     }
 }
@@ -218,12 +223,12 @@ impl FetchedRecords<'_> {
 impl<'a> Iterator for FetchedRecords<'a> {
     type Item = RecordView<'a>;
 
-    #[expect(clippy::inline_always, reason = "a call per record, and its result through memory, take as long again")]
+    #[expect(clippy::inline_always, reason = "a function call per record doubles the iteration time")]
     #[inline(always)]
     fn next(&mut self) -> Option<RecordView<'a>> {
         loop {
             match self.current.next() {
-                Some(record) if record.offset() >= self.start => return Some(record),
+                Some(record) if record.offset() >= self.fetch_offset => return Some(record),
                 Some(_) => {}
                 None if self.advance() => {}
                 None => return None,
@@ -234,8 +239,8 @@ impl<'a> Iterator for FetchedRecords<'a> {
     fn fold<B, F: FnMut(B, RecordView<'a>) -> B>(mut self, initial: B, mut visit: F) -> B {
         let mut folded = initial;
         loop {
-            for record in std::mem::replace(&mut self.current, Records::none()) {
-                if record.offset() >= self.start {
+            for record in std::mem::replace(&mut self.current, Records::empty()) {
+                if record.offset() >= self.fetch_offset {
                     folded = visit(folded, record);
                 }
             }
@@ -247,98 +252,107 @@ impl<'a> Iterator for FetchedRecords<'a> {
 }
 
 impl Partition {
-    /// Reads from `offset` on, waiting for up to the options' `max_wait` where there is nothing yet.
+    /// Reads batches starting at `offset`, waiting up to [`ReadOptions::max_wait`] if none are available.
     ///
     /// # Errors
-    /// [`Error::OffsetOutOfRange`] below the start or above the end of the log, with both; [`Error::Corrupt`] where
-    /// the batch that holds `offset` is damaged (its range's end is where reading can go on);
-    /// [`Error::CodecDisabled`], [`Error::DecompressionBound`], [`Error::LegacyFormat`], [`Error::Io`],
-    /// [`Error::Closed`].
+    ///
+    /// - [`Error::OffsetOutOfRange`] if `offset` is below the log start offset or above the log end offset.
+    /// - [`Error::Corrupt`] if the batch at `offset` is corrupt. Reading can resume at the end of the reported range.
+    /// - [`Error::CodecDisabled`], [`Error::DecompressedSizeExceeded`] or [`Error::LegacyFormat`] if the batch cannot
+    ///   be decoded.
+    /// - [`Error::Io`] if a file cannot be read.
+    /// - [`Error::Poisoned`] if a flush performed while waiting fails.
+    /// - [`Error::Closed`] or [`Error::Forked`] if the partition can no longer be used.
     #[doc(alias = "fetch")]
-    pub fn read(&self, offset: Offset, options: ReadOptions) -> Result<Fetched> {
+    pub fn read(&self, offset: Offset, options: ReadOptions) -> Result<FetchData> {
         let fetched = self.try_read(offset, options)?;
-        if !fetched.is_empty() || options.max_wait.is_zero() || fetched.next > offset {
+        if !fetched.is_empty() || options.max_wait.is_zero() || fetched.next_offset > offset {
             return Ok(fetched);
         }
         self.inner.wait_for_data(offset, options)?;
         self.try_read(offset, options)
     }
 
-    /// Reads from `offset` on what is there, without waiting.
+    /// Reads the batches available at `offset` without waiting.
     ///
     /// # Errors
-    /// As [`Partition::read`].
-    pub fn try_read(&self, offset: Offset, options: ReadOptions) -> Result<Fetched> {
-        self.inner.look(|view, marks| read_view(self.name(), view, marks, offset, options))
+    ///
+    /// Fails like [`Partition::read`].
+    pub fn try_read(&self, offset: Offset, options: ReadOptions) -> Result<FetchData> {
+        self.inner.with_view(|view, offsets| read_view(self.name(), view, offsets, offset, options))
     }
 
-    /// As [`Partition::try_read`], for whoever has read up to `offset` and found `epoch` to be the leader epoch of
-    /// the record before it: that is still so, or the answer is an error. Epochs and records are looked up in one
-    /// view, so no truncation comes between; no lock of the writer is taken.
+    /// Reads like [`Partition::try_read`], after checking that the record before `offset` still has leader epoch
+    /// `epoch` (KIP-320). The check and the read use the same view, so no truncation can come between them.
     ///
     /// # Errors
-    /// [`Error::Truncated`] where the epoch ends below `offset`, or is not in the log any more. Else as
-    /// [`Partition::try_read`].
-    pub(crate) fn try_read_after(
+    ///
+    /// Returns [`Error::LogTruncation`] if the epoch ends below `offset` or is no longer in the log. Otherwise fails
+    /// like [`Partition::try_read`].
+    pub(crate) fn try_read_with_epoch(
         &self,
         offset: Offset,
         epoch: Option<LeaderEpoch>,
         options: ReadOptions,
-    ) -> Result<Fetched> {
-        self.inner.look(|view, marks| {
-            check_epoch(self.name(), view, marks, offset, epoch)?;
-            read_view(self.name(), view, marks, offset, options)
+    ) -> Result<FetchData> {
+        self.inner.with_view(|view, offsets| {
+            check_epoch(self.name(), view, offsets, offset, epoch)?;
+            read_view(self.name(), view, offsets, offset, options)
         })
     }
 
-    /// The first record at or after `timestamp`, among those that [`Isolation::Committed`] can reach.
-    /// `None` where there is none.
+    /// Returns the first record below the last stable offset whose timestamp is at or after `timestamp` (milliseconds
+    /// since the Unix epoch), or `None` if there is none.
+    ///
+    /// Equivalent to Kafka's `offsetsForTimes`.
     ///
     /// # Errors
-    /// As [`Partition::read`].
+    ///
+    /// Fails like [`Partition::read`] if the partition is closed or the search reaches an unreadable batch.
     #[doc(alias = "offsetsForTimes")]
     #[doc(alias = "ListOffsets")]
-    pub fn find_timestamp(&self, timestamp: Timestamp) -> Result<Option<Found>> {
-        self.inner.look(|view, marks| find_in_view(view, marks, timestamp))
+    pub fn offset_for_timestamp(&self, timestamp: Timestamp) -> Result<Option<OffsetAndTimestamp>> {
+        self.inner.with_view(|view, offsets| search_by_timestamp(view, offsets, timestamp))
     }
 }
 
 impl Inner {
-    /// Has `look` look at a view. What fails is looked at again where the log has changed meanwhile: what looked
-    /// damaged or out of reach may have been cut off or replaced while it was read. (A truncation lowers the marks
-    /// before it cuts, and cuts before it publishes the view.)
-    pub(super) fn look<T>(&self, look: impl Fn(&View, Marks) -> Result<T>) -> Result<T> {
+    /// Runs `read` on the current view, and retries on error if the log changed in the meantime.
+    ///
+    /// A concurrent truncation can make data look corrupt or out of range. It lowers the offsets, truncates the file
+    /// and then publishes the view, so both the offsets and the view are compared.
+    pub(super) fn with_view<T>(&self, read: impl Fn(&LogSegments, LogOffsets) -> Result<T>) -> Result<T> {
         loop {
             self.check_readable()?;
-            let (view, marks) = self.picture.load();
-            let outcome = look(&view, marks);
-            if outcome.is_ok() {
-                return outcome;
+            let (view, offsets) = self.published.load();
+            let result = read(&view, offsets);
+            if result.is_ok() {
+                return result;
             }
-            let (view_now, marks_now) = self.picture.load();
-            if Pointer::ptr_eq(&view, &view_now) && marks_now.reach(marks) {
-                return outcome;
+            let (current_view, current_offsets) = self.published.load();
+            if sync::Arc::ptr_eq(&view, &current_view) && current_offsets.all_at_least(offsets) {
+                return result;
             }
         }
     }
 
-    /// Returns when there is something to read at `offset`, when reading it would fail, or when time is up.
-    /// Syncs what nobody waits for, once that is due.
+    /// Blocks until `offset` is readable, reading it would fail, or the wait times out. Flushes the partition if its
+    /// flush deadline passes first.
     fn wait_for_data(&self, offset: Offset, options: ReadOptions) -> Result<()> {
         let deadline = self.clock.monotonic().after(options.max_wait);
         loop {
             let ready = || {
-                let (view, marks) = self.picture.load();
-                let in_reach = view.log_start <= offset && offset <= marks.end;
-                options.bound(marks) > offset || !in_reach || self.health() == Health::Closed
+                let (view, offsets) = self.published.load();
+                let in_range = view.log_start <= offset && offset <= offsets.log_end;
+                options.max_offset(offsets) > offset || !in_range || self.health() == Health::Closed
             };
             let mut flush_is_due = false;
             let remaining = || {
                 let now = self.clock.monotonic();
-                let flush = self.flush_due().filter(|_| self.health() == Health::Open);
-                flush_is_due = flush.is_some_and(|due| due <= now);
-                let until = flush.map_or(deadline, |due| due.min(deadline));
-                Some(until.since(now)).filter(|left| !left.is_zero() && !flush_is_due)
+                let flush_deadline = self.flush_deadline().filter(|_| self.health() == Health::Open);
+                flush_is_due = flush_deadline.is_some_and(|flush_at| flush_at <= now);
+                let wake_at = flush_deadline.map_or(deadline, |flush_at| flush_at.min(deadline));
+                Some(wake_at.since(now)).filter(|timeout| !timeout.is_zero() && !flush_is_due)
             };
             if self.changed.wait_until(|| self.writer.try_lock(), ready, remaining) || !flush_is_due {
                 return Ok(());
@@ -348,26 +362,32 @@ impl Inner {
     }
 }
 
-/// One pass over a view.
-fn read_view(of: &TopicPartition, view: &View, marks: Marks, offset: Offset, options: ReadOptions) -> Result<Fetched> {
-    check_range(of, view, marks, offset)?;
-    let bound = options.bound(marks);
-    let mut fetched = Fetched {
-        start: offset,
-        next: offset,
-        high_watermark: marks.high_watermark,
-        log_start: view.log_start,
-        ..Fetched::default()
+/// Reads from the first segment in `view` that has batches at or after `offset`.
+fn read_view(
+    partition: &TopicPartition,
+    view: &LogSegments,
+    offsets: LogOffsets,
+    offset: Offset,
+    options: ReadOptions,
+) -> Result<FetchData> {
+    check_range(partition, view, offsets, offset)?;
+    let max_offset = options.max_offset(offsets);
+    let mut fetched = FetchData {
+        fetch_offset: offset,
+        next_offset: offset,
+        high_watermark: offsets.high_watermark,
+        log_start_offset: view.log_start,
+        ..FetchData::default()
     };
-    let mut index = view.segment_of(offset);
-    while let Some(segment) = view.segments.get(index).filter(|_| fetched.next < bound) {
-        let limits = ReadBounds { end: marks.end, ..bounds(view, index, bound) };
-        let read = segment.read(fetched.next, options.max_bytes, &limits)?;
-        fetched.next = read.next.max(fetched.next);
+    let mut index = view.segment_index(offset);
+    while let Some(segment) = view.segments.get(index).filter(|_| fetched.next_offset < max_offset) {
+        let limits = ReadBounds { log_end_offset: offsets.log_end, ..read_bounds(view, index, max_offset) };
+        let read = segment.read(fetched.next_offset, options.max_bytes, &limits)?;
+        fetched.next_offset = read.next_offset.max(fetched.next_offset);
         if !read.batches.is_empty() {
             fetched.batches = read.batches;
             fetched.segment = Some(Arc::clone(segment));
-            if options.isolation == Isolation::Committed {
+            if options.isolation_level == IsolationLevel::ReadCommitted {
                 fetched.aborted = aborted_batches(view, index, &fetched)?;
             }
             break;
@@ -377,75 +397,79 @@ fn read_view(of: &TopicPartition, view: &View, marks: Marks, offset: Offset, opt
         }
         index += 1;
     }
-    fetched.epoch = epoch_before_next(view, &fetched);
+    fetched.leader_epoch = last_fetched_epoch(view, &fetched);
     Ok(fetched)
 }
 
-/// The leader epoch of the last batch; behind a gap, that of the view.
-fn epoch_before_next(view: &View, fetched: &Fetched) -> Option<LeaderEpoch> {
-    if fetched.next == fetched.start {
+/// Returns the leader epoch of the last batch read. If the read ended after a gap, looks it up in the view instead.
+fn last_fetched_epoch(view: &LogSegments, fetched: &FetchData) -> Option<LeaderEpoch> {
+    if fetched.next_offset == fetched.fetch_offset {
         return None;
     }
     match fetched.batches.iter().next_back() {
-        Some(batch) if batch.header().next_offset() == fetched.next => batch.header().leader_epoch(),
-        _ => view.epoch_before(fetched.next),
+        Some(batch) if batch.header().next_offset() == fetched.next_offset => batch.header().leader_epoch(),
+        _ => view.epoch_before(fetched.next_offset),
     }
 }
 
-/// Refuses a position before which another epoch's record stands now, or none (KIP-320). Of a log that knows no
-/// epoch, and of records below its first, nothing can be said.
+/// Fails if the record before `position` was truncated (KIP-320). This cannot be detected if the log has no epochs, or
+/// below its first epoch.
 fn check_epoch(
-    of: &TopicPartition,
-    view: &View,
-    marks: Marks,
+    partition: &TopicPartition,
+    view: &LogSegments,
+    offsets: LogOffsets,
     position: Offset,
     epoch: Option<LeaderEpoch>,
 ) -> Result<()> {
-    match cut_below(view, marks, position, epoch) {
+    match find_truncation(view, offsets, position, epoch) {
         None => Ok(()),
-        Some((epoch, end)) => Err(Error::Truncated { partition: of.clone(), epoch, position, end }),
+        Some((epoch, divergent_offset)) => {
+            Err(Error::LogTruncation { partition: partition.clone(), epoch, position, divergent_offset })
+        }
     }
 }
 
-/// Where the log was cut below a position, by the epoch of the record before it.
-pub(super) fn cut_below(
-    view: &View,
-    marks: Marks,
+/// Returns `epoch` and the offset where the log diverges, if it was truncated below `position`. `epoch` is that of the
+/// record before `position`.
+pub(super) fn find_truncation(
+    view: &LogSegments,
+    offsets: LogOffsets,
     position: Offset,
     epoch: Option<LeaderEpoch>,
 ) -> Option<(LeaderEpoch, Offset)> {
     let epoch = epoch.filter(|_| !view.epochs.is_empty())?;
-    match end_offset_for(&view.epochs, epoch, marks.end) {
-        Some((known, end)) if known == epoch && end >= position => None,
-        known => Some((epoch, known.map_or(marks.end, |(_, end)| end).min(position))),
+    match end_offset_for(&view.epochs, epoch, offsets.log_end) {
+        Some((found_epoch, end)) if found_epoch == epoch && end >= position => None,
+        epoch_end => Some((epoch, epoch_end.map_or(offsets.log_end, |(_, end)| end).min(position))),
     }
 }
 
-fn check_range(of: &TopicPartition, view: &View, marks: Marks, offset: Offset) -> Result<()> {
-    if offset < view.log_start || offset > marks.end {
-        let (partition, start, end) = (of.clone(), view.log_start, marks.end);
-        return Err(Error::OffsetOutOfRange { partition, requested: offset, start, end });
+fn check_range(partition: &TopicPartition, view: &LogSegments, offsets: LogOffsets, offset: Offset) -> Result<()> {
+    if offset < view.log_start || offset > offsets.log_end {
+        let (partition, log_start_offset, log_end_offset) = (partition.clone(), view.log_start, offsets.log_end);
+        return Err(Error::OffsetOutOfRange { partition, requested: offset, log_start_offset, log_end_offset });
     }
     Ok(())
 }
 
-pub(super) fn bounds(view: &View, index: usize, up_to: Offset) -> ReadBounds<'_> {
+pub(super) fn read_bounds(view: &LogSegments, index: usize, up_to: Offset) -> ReadBounds<'_> {
     ReadBounds {
         up_to,
-        next_base: view.next_base(index),
-        epochs: Some(&view.epochs),
+        next_base_offset: view.next_base(index),
+        leader_epochs: Some(&view.epochs),
         contiguous: view.contiguous,
         ..ReadBounds::default()
     }
 }
 
-/// Which batches belong to aborted transactions (FORMATS 10, SEMANTICS 7.1); empty where none does.
-fn aborted_batches(view: &View, index: usize, fetched: &Fetched) -> Result<Vec<bool>> {
+/// Returns, for each fetched batch, whether it belongs to an aborted transaction. The result is empty if there is no
+/// transactional data.
+fn aborted_batches(view: &LogSegments, index: usize, fetched: &FetchData) -> Result<Vec<bool>> {
     let transactional = |batch: Batch<'_>| batch.header().is_transactional() && !batch.header().is_control();
     if !fetched.batches.iter().any(transactional) {
         return Ok(Vec::new());
     }
-    let mut entries = overlapping(view, index, fetched)?;
+    let mut entries = collect_aborted_transactions(view, index, fetched)?;
     entries.sort_by_key(|entry| entry.first_offset);
     let mut pending = entries.into_iter().peekable();
     let mut open: Vec<AbortedTransaction> = Vec::new();
@@ -455,61 +479,71 @@ fn aborted_batches(view: &View, index: usize, fetched: &Fetched) -> Result<Vec<b
         while let Some(entry) = pending.next_if(|entry| entry.first_offset <= header.last_offset()) {
             open.push(entry);
         }
-        // It ends with its marker, or, where that is lost, with the next records of its producer.
+        // A transaction ends at its marker or, if that was lost, at the producer's next batch.
         open.retain(|entry| header.base_offset() < entry.last_offset);
-        let is_of = |producer: ProducerId| open.iter().any(|entry| entry.producer_id == producer);
-        aborted.push(transactional(batch) && header.producer_id().is_some_and(is_of));
+        let has_aborted_txn = |producer: ProducerId| open.iter().any(|entry| entry.producer_id == producer);
+        aborted.push(transactional(batch) && header.producer_id().is_some_and(has_aborted_txn));
     }
-    abort_before_markers(fetched, &mut aborted);
+    apply_abort_markers(fetched, &mut aborted);
     Ok(aborted)
 }
 
-/// What the marker of an abort says of the batches before it, whatever the index has of them.
-fn abort_before_markers(fetched: &Fetched, aborted: &mut [bool]) {
-    let mut ended: Vec<ProducerId> = Vec::new();
+/// Flags the batches whose abort marker is in the same fetch, even if the transaction index lacks the entry.
+fn apply_abort_markers(fetched: &FetchData, aborted: &mut [bool]) {
+    let mut aborted_producers: Vec<ProducerId> = Vec::new();
     let mut batches = fetched.batches.iter();
     for aborted in aborted.iter_mut().rev() {
         let Some(batch) = batches.next_back() else { return };
         let Some(producer) = batch.header().producer_id() else { continue };
         match batch.control() {
-            Some(ControlRecord::Abort { .. }) if !ended.contains(&producer) => ended.push(producer),
-            Some(ControlRecord::Commit { .. }) => ended.retain(|other| *other != producer),
+            Some(ControlRecord::Abort { .. }) if !aborted_producers.contains(&producer) => {
+                aborted_producers.push(producer)
+            }
+            Some(ControlRecord::Commit { .. }) => aborted_producers.retain(|other| *other != producer),
             Some(_) => {}
-            None => *aborted |= batch.header().is_transactional() && ended.contains(&producer),
+            None => *aborted |= batch.header().is_transactional() && aborted_producers.contains(&producer),
         }
     }
 }
 
-/// The aborted transactions that reach into what was fetched.
-fn overlapping(view: &View, index: usize, fetched: &Fetched) -> Result<Vec<AbortedTransaction>> {
-    let from = fetched.batches.iter().next().map_or(fetched.start, |batch| batch.header().base_offset());
-    let mut found = Vec::new();
+/// Returns the aborted transactions that overlap the fetched offsets.
+fn collect_aborted_transactions(
+    view: &LogSegments,
+    index: usize,
+    fetched: &FetchData,
+) -> Result<Vec<AbortedTransaction>> {
+    let first_offset = fetched.batches.iter().next().map_or(fetched.fetch_offset, |batch| batch.header().base_offset());
+    let mut entries = Vec::new();
     for segment in view.segments.iter().skip(index) {
-        for entry in segment.aborted()?.iter() {
-            if entry.last_offset >= from && entry.first_offset < fetched.next {
-                found.push(*entry);
+        for entry in segment.aborted_transactions()?.iter() {
+            if entry.last_offset >= first_offset && entry.first_offset < fetched.next_offset {
+                entries.push(*entry);
             }
-            if entry.last_stable_offset >= fetched.next {
-                return Ok(found);
+            if entry.last_stable_offset >= fetched.next_offset {
+                return Ok(entries);
             }
         }
     }
-    Ok(found)
+    Ok(entries)
 }
 
-fn find_in_view(view: &View, marks: Marks, timestamp: Timestamp) -> Result<Option<Found>> {
-    let bound = marks.last_stable;
+fn search_by_timestamp(
+    view: &LogSegments,
+    offsets: LogOffsets,
+    timestamp: Timestamp,
+) -> Result<Option<OffsetAndTimestamp>> {
+    let max_offset = offsets.last_stable;
     for (index, segment) in view.segments.iter().enumerate() {
-        if segment.base_offset() >= bound {
+        if segment.base_offset() >= max_offset {
             break;
         }
         if segment.largest_timestamp()?.is_none_or(|largest| largest < timestamp) {
             continue;
         }
-        let limits = ReadBounds { end: marks.end, ..bounds(view, index, bound) };
-        let found = segment.find_timestamp(timestamp, view.log_start, &limits)?;
+        let limits = ReadBounds { log_end_offset: offsets.log_end, ..read_bounds(view, index, max_offset) };
+        let found = segment.offset_for_timestamp(timestamp, view.log_start, &limits)?;
         if let Some((timestamp, offset, leader_epoch)) = found {
-            return Ok(Some(Found { timestamp, offset, leader_epoch }));
+            return Ok(Some(OffsetAndTimestamp { timestamp, offset, leader_epoch }));
         }
     }
     Ok(None)

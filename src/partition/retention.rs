@@ -1,16 +1,12 @@
-//! What may go from the front: a pure function from what is there and the policy to the segments to drop.
+//! Decides which of the oldest segments to delete. Performs no I/O.
 //!
-//! Three passes in Kafka's order (SEMANTICS 4), each removing a prefix: below the log start, by size, by time. A
-//! segment goes only if the high watermark has passed its end and nothing holds its records. If all go, the active
-//! one included, an empty segment is begun first.
+//! The rules apply in the order of Kafka's `UnifiedLog.deleteOldSegments`: log start offset, `retention.bytes`, then
+//! `retention.ms`. Only segments entirely below the high watermark are eligible. If that includes the active segment,
+//! the caller rolls first.
 //!
-//! Two things hold records: a [`Hold`](super::Hold), whatever it costs, and what groups have not read, up to a bound:
-//!
-//! ```text
-//!             position ▼
-//!   │ gone by policy │ stays, and all behind it  │ ...         │ end      as long as these bytes ──┐
-//!                    └──────────────── bytes ──────────────────┘         are within the bound   ◄──┘
-//! ```
+//! Two mechanisms delay deletion. A [`RetentionPin`](super::RetentionPin) protects records unconditionally. A
+//! [`GroupHold`] protects a segment that consumer groups have not finished reading, as long as it and all later
+//! segments fit within a size limit.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -19,158 +15,165 @@ use crate::config::PartitionConfig;
 use crate::error::Result;
 use crate::types::{Offset, Timestamp};
 
-/// Why a segment went.
+/// The reason a segment was deleted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
-pub enum RemovalReason {
-    /// All of it lies below the log start.
-    BelowStart,
-    /// The log was larger than the retention allows.
+pub enum DeletionReason {
+    /// The segment was entirely below the log start offset.
+    BelowLogStart,
+    /// The log exceeded `retention.bytes`.
     Size,
-    /// Its newest record was older than the retention allows.
+    /// The segment's newest record was older than `retention.ms`.
     Age,
-    /// The host's own rule.
-    Host,
-    /// By size or age, though a group that it was held for ([`Retention::hold_for`](crate::Retention::hold_for)) has not
-    /// read it: more bytes would have to be held than are.
+    /// The application selected it in [`Partition::delete_segments_while`](crate::Partition::delete_segments_while).
+    Manual,
+    /// The segment was deleted by size or age before a group had read it, because the size limit of
+    /// [`Retention::hold_for_groups`](crate::Retention::hold_for_groups) was exceeded.
     HoldExceeded,
 }
 
-/// A segment that was removed.
+/// A segment that was deleted from the start of the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Removed {
-    /// Its first offset.
+pub struct DeletedSegment {
+    /// The segment's base offset.
     pub base_offset: Offset,
-    /// The offset behind its last record.
+    /// The exclusive end of its offset range.
     pub end_offset: Offset,
-    /// Its bytes of log.
+    /// Its size in bytes, excluding indexes.
     pub bytes: u64,
-    /// Why it went.
-    pub reason: RemovalReason,
+    /// The reason it was deleted.
+    pub reason: DeletionReason,
 }
 
-impl Removed {
-    /// Whether a group that it was held for has not read all of it.
+impl DeletedSegment {
+    /// Returns whether a group that the segment was held for had not finished reading it.
     pub(crate) fn is_unread(&self) -> bool {
-        self.reason == RemovalReason::HoldExceeded
+        self.reason == DeletionReason::HoldExceeded
     }
 }
 
-/// A segment as a rule about it sees it.
+/// A candidate segment for [`Partition::delete_segments_while`](crate::Partition::delete_segments_while).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct SegmentSummary {
-    /// Its first offset.
+    /// The segment's base offset.
     pub base_offset: Offset,
-    /// The offset behind its last record.
+    /// The exclusive end of its offset range.
     pub end_offset: Offset,
-    /// Its bytes of log.
+    /// Its size in bytes, excluding indexes.
     pub bytes: u64,
 }
 
-/// How many segments go from the front, and why each.
-pub(super) type Plan = Vec<RemovalReason>;
+/// One reason per segment to delete, starting with the oldest.
+pub(super) type DeletionPlan = Vec<DeletionReason>;
 
-/// The bounds of a policy, as the passes use them.
+/// The size and age limits in effect. `None` means unlimited.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Policy {
-    pub(super) bytes: Option<u64>,
-    pub(super) age: Option<Duration>,
+pub(super) struct RetentionPolicy {
+    pub(super) max_bytes: Option<u64>,
+    pub(super) max_age: Option<Duration>,
 }
 
-impl From<&PartitionConfig> for Policy {
+impl From<&PartitionConfig> for RetentionPolicy {
     fn from(config: &PartitionConfig) -> Self {
-        if !config.cleanup.deletes() {
+        if !config.cleanup_policy.deletes() {
             return Self::default();
         }
-        Self { bytes: config.retention.bytes, age: config.retention.age }
+        Self { max_bytes: config.retention.bytes, max_age: config.retention.age }
     }
 }
 
-/// What groups have read of a partition, as whoever knows the groups tells it.
+/// The progress in one partition of the consumer groups that retention waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Reached<'a> {
-    /// Of which groups. Of others nothing is known, and what is held for them is held from the start.
+pub(crate) struct GroupProgress<'a> {
+    /// The groups covered. If they differ from the configured groups, the whole log counts as unread.
     pub(crate) groups: &'a BTreeSet<String>,
-    /// The least of their positions; `None` where one has none, or where it is not known.
-    pub(crate) offset: Option<Offset>,
+    /// Their lowest committed offset, or `None` if any group's offset is missing or unknown.
+    pub(crate) min_offset: Option<Offset>,
 }
 
-/// What groups have not read stays, as long as it is not too much.
+/// Protects up to `max_bytes` of unread records from retention.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct SoftHold {
-    pub(super) from: Offset,
-    pub(super) bytes_max: u64,
+pub(super) struct GroupHold {
+    pub(super) first_unread: Offset,
+    pub(super) max_bytes: u64,
 }
 
-impl SoftHold {
-    /// What is held of a partition with these settings. A position beyond what readers see is none of this log.
-    pub(super) fn of(config: &PartitionConfig, reached: Option<Reached<'_>>, high_watermark: Offset) -> Option<Self> {
+impl GroupHold {
+    /// Returns the hold that `config` requires, if any. A committed offset above the high watermark is invalid and
+    /// counts as unknown.
+    pub(super) fn from_config(
+        config: &PartitionConfig,
+        progress: Option<GroupProgress<'_>>,
+        high_watermark: Offset,
+    ) -> Option<Self> {
         let retention = &config.retention;
         if retention.held_groups.is_empty() {
             return None;
         }
-        let known = reached.filter(|reached| *reached.groups == retention.held_groups);
-        let offset = known.and_then(|reached| reached.offset).filter(|offset| *offset <= high_watermark);
-        Some(Self { from: offset.unwrap_or(Offset::ZERO), bytes_max: retention.held_bytes_max })
+        let matching = progress.filter(|progress| *progress.groups == retention.held_groups);
+        let offset = matching.and_then(|progress| progress.min_offset).filter(|offset| *offset <= high_watermark);
+        Some(Self { first_unread: offset.unwrap_or(Offset::ZERO), max_bytes: retention.max_held_bytes })
     }
 }
 
-/// Up to where records may go at all.
+/// The offsets that constrain deletion.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Limits {
+pub(super) struct DeletionLimits {
     pub(super) log_start: Offset,
     pub(super) high_watermark: Offset,
-    /// The first record that something needs.
-    pub(super) held: Option<Offset>,
-    /// The first that groups have not read.
-    pub(super) soft: Option<SoftHold>,
+    /// The lowest offset protected by a retention pin.
+    pub(super) pinned: Option<Offset>,
+    pub(super) group_hold: Option<GroupHold>,
 }
 
-impl Limits {
-    fn permit(self, segment: &SegmentSummary) -> bool {
-        segment.end_offset <= self.high_watermark && self.held.is_none_or(|held| segment.end_offset <= held)
+impl DeletionLimits {
+    fn can_delete(self, segment: &SegmentSummary) -> bool {
+        segment.end_offset <= self.high_watermark && self.pinned.is_none_or(|pinned| segment.end_offset <= pinned)
     }
 }
 
-/// Decides what goes. `largest` answers a segment's largest timestamp; it is asked only where time decides.
+/// Selects the segments to delete. `max_timestamp` returns the largest timestamp of the segment at an index, and is
+/// only called if the decision depends on age.
 pub(super) fn plan(
     segments: &[SegmentSummary],
-    policy: Policy,
-    limits: Limits,
+    policy: RetentionPolicy,
+    limits: DeletionLimits,
     now: Timestamp,
-    mut largest: impl FnMut(usize) -> Result<Timestamp>,
-) -> Result<Plan> {
-    let mut plan = Plan::new();
-    let mut left: u64 = segments.iter().map(|segment| segment.bytes).sum();
-    let mut excess = policy.bytes.and_then(|keep| left.checked_sub(keep));
-    let oldest = policy.age.map(|age| now.0.saturating_sub(i64::try_from(age.as_millis()).unwrap_or(i64::MAX)));
+    mut max_timestamp: impl FnMut(usize) -> Result<Timestamp>,
+) -> Result<DeletionPlan> {
+    let mut plan = DeletionPlan::new();
+    let mut remaining_bytes: u64 = segments.iter().map(|segment| segment.bytes).sum();
+    let mut excess = policy.max_bytes.and_then(|retention_bytes| remaining_bytes.checked_sub(retention_bytes));
+    let cutoff = policy.max_age.map(|age| now.0.saturating_sub(i64::try_from(age.as_millis()).unwrap_or(i64::MAX)));
     for (index, segment) in segments.iter().enumerate() {
         let is_empty_active = index + 1 == segments.len() && segment.bytes == 0;
-        if is_empty_active || !limits.permit(segment) {
+        if is_empty_active || !limits.can_delete(segment) {
             break;
         }
-        let by_size = excess.and_then(|excess| excess.checked_sub(segment.bytes));
+        let remaining_excess = excess.and_then(|excess| excess.checked_sub(segment.bytes));
         let reason = if segment.end_offset <= limits.log_start {
-            RemovalReason::BelowStart
-        } else if by_size.is_some() {
-            RemovalReason::Size
-        } else if let Some(oldest) = oldest
-            && largest(index)?.0 < oldest
+            DeletionReason::BelowLogStart
+        } else if remaining_excess.is_some() {
+            DeletionReason::Size
+        } else if let Some(cutoff) = cutoff
+            && max_timestamp(index)?.0 < cutoff
         {
-            RemovalReason::Age
+            DeletionReason::Age
         } else {
             break;
         };
-        let unread = limits.soft.filter(|soft| soft.from < segment.end_offset && reason != RemovalReason::BelowStart);
-        let reason = match unread {
-            Some(soft) if left <= soft.bytes_max => break,
-            Some(_) => RemovalReason::HoldExceeded,
+        let active_hold = limits.group_hold.filter(|group_hold| {
+            group_hold.first_unread < segment.end_offset && reason != DeletionReason::BelowLogStart
+        });
+        let reason = match active_hold {
+            Some(group_hold) if remaining_bytes <= group_hold.max_bytes => break,
+            Some(_) => DeletionReason::HoldExceeded,
             None => reason,
         };
-        excess = by_size;
-        left -= segment.bytes;
+        excess = remaining_excess;
+        remaining_bytes -= segment.bytes;
         plan.push(reason);
     }
     Ok(plan)
@@ -181,115 +184,126 @@ mod tests {
     use super::*;
 
     fn segments(sizes: &[u64]) -> Vec<SegmentSummary> {
-        let at = |index: usize| Offset(10 * index as u64);
-        let one = |(index, bytes): (usize, &u64)| SegmentSummary {
-            base_offset: at(index),
-            end_offset: at(index + 1),
+        let base_offset = |index: usize| Offset(10 * index as u64);
+        let summary = |(index, bytes): (usize, &u64)| SegmentSummary {
+            base_offset: base_offset(index),
+            end_offset: base_offset(index + 1),
             bytes: *bytes,
         };
-        sizes.iter().enumerate().map(one).collect()
+        sizes.iter().enumerate().map(summary).collect()
     }
 
-    fn limits(high_watermark: u64) -> Limits {
-        Limits { log_start: Offset(0), high_watermark: Offset(high_watermark), held: None, soft: None }
+    fn limits(high_watermark: u64) -> DeletionLimits {
+        DeletionLimits { log_start: Offset(0), high_watermark: Offset(high_watermark), pinned: None, group_hold: None }
     }
 
-    fn by_size_holding(keep: u64, from: u64, bytes_max: u64) -> Plan {
-        let limits = Limits { soft: Some(SoftHold { from: Offset(from), bytes_max }), ..limits(50) };
-        let policy = Policy { bytes: Some(keep), age: None };
-        plan(&segments(&[100; 5]), policy, limits, Timestamp(0), |_| panic!("time decides nothing")).expect("pure")
+    fn plan_with_hold(retention_bytes: u64, from: u64, max_bytes: u64) -> DeletionPlan {
+        let limits =
+            DeletionLimits { group_hold: Some(GroupHold { first_unread: Offset(from), max_bytes }), ..limits(50) };
+        let policy = RetentionPolicy { max_bytes: Some(retention_bytes), max_age: None };
+        plan(&segments(&[100; 5]), policy, limits, Timestamp(0), |_| panic!("unexpected timestamp lookup")).unwrap()
     }
 
-    fn by_size(bytes: u64, limits: Limits) -> usize {
-        let policy = Policy { bytes: Some(bytes), age: None };
-        plan(&segments(&[100; 5]), policy, limits, Timestamp(0), |_| panic!("time decides nothing"))
-            .expect("pure")
+    fn deleted_by_size(bytes: u64, limits: DeletionLimits) -> usize {
+        let policy = RetentionPolicy { max_bytes: Some(bytes), max_age: None };
+        plan(&segments(&[100; 5]), policy, limits, Timestamp(0), |_| panic!("unexpected timestamp lookup"))
+            .unwrap()
             .len()
     }
 
-    fn by_age(largest: &[i64], limits: Limits) -> usize {
-        let policy = Policy { bytes: None, age: Some(Duration::from_millis(100)) };
-        let segments = segments(&vec![100; largest.len()]);
-        plan(&segments, policy, limits, Timestamp(1000), |i| Ok(Timestamp(largest[i]))).expect("pure").len()
-    }
-
-    /// SEMANTICS 14.6, value for value.
-    #[test]
-    fn the_worked_example() {
-        assert_eq!(by_size(250, limits(50)), 2);
-        assert_eq!(by_size(250, limits(15)), 1);
-        assert_eq!(by_size(0, limits(50)), 5);
-        assert_eq!(by_age(&[10, 999_999, 10], limits(50)), 1);
+    fn deleted_by_age(max_timestamps: &[i64], limits: DeletionLimits) -> usize {
+        let policy = RetentionPolicy { max_bytes: None, max_age: Some(Duration::from_millis(100)) };
+        let segments = segments(&vec![100; max_timestamps.len()]);
+        plan(&segments, policy, limits, Timestamp(1000), |i| Ok(Timestamp(max_timestamps[i]))).unwrap().len()
     }
 
     #[test]
-    fn the_bounds_are_exact() {
-        assert_eq!(by_age(&[899, 900, 1000], limits(30)), 1, "exactly as old as allowed stays");
-        assert_eq!(by_size(500, limits(50)), 0);
-        assert_eq!(by_size(400, limits(50)), 1);
-        assert_eq!(by_size(401, limits(50)), 0);
+    fn deletes_oldest_segments_by_size_and_age() {
+        assert_eq!(deleted_by_size(250, limits(50)), 2);
+        assert_eq!(deleted_by_size(250, limits(15)), 1);
+        assert_eq!(deleted_by_size(0, limits(50)), 5);
+        assert_eq!(deleted_by_age(&[10, 999_999, 10], limits(50)), 1);
     }
 
     #[test]
-    fn both_bounds_hold_together() {
-        let policy = Policy { bytes: Some(250), age: Some(Duration::from_millis(100)) };
-        let old_to_the_third = |i: usize| Ok(Timestamp(if i < 3 { 10 } else { 1000 }));
-        let plan = plan(&segments(&[100; 5]), policy, limits(50), Timestamp(1000), old_to_the_third).expect("pure");
-        assert_eq!(plan, [RemovalReason::Size, RemovalReason::Size, RemovalReason::Age]);
+    fn limits_apply_at_exact_boundaries() {
+        assert_eq!(deleted_by_age(&[899, 900, 1000], limits(30)), 1, "a segment exactly at the age limit is retained");
+        assert_eq!(deleted_by_size(500, limits(50)), 0);
+        assert_eq!(deleted_by_size(400, limits(50)), 1);
+        assert_eq!(deleted_by_size(401, limits(50)), 0);
     }
 
     #[test]
-    fn what_is_held_stays() {
-        let held = |offset| Limits { held: Some(Offset(offset)), ..limits(50) };
-        assert_eq!(by_size(0, held(20)), 2);
-        assert_eq!(by_size(0, held(19)), 1);
-        assert_eq!(by_age(&[0; 5], held(0)), 0);
-    }
-
-    /// Five segments of 100 bytes and ten offsets; the policy would drop four of them.
-    #[test]
-    fn what_groups_have_not_read_stays_up_to_a_bound() {
-        use RemovalReason::{HoldExceeded, Size};
-        assert_eq!(by_size_holding(100, 20, 300), [Size, Size], "read segments go, and 300 bytes are held");
-        assert_eq!(by_size_holding(100, 19, 400), [Size], "a segment with one unread record stays");
-        assert_eq!(by_size_holding(100, 20, 299), [Size, Size, HoldExceeded], "a byte too many");
-        assert_eq!(by_size_holding(100, 0, 500), [], "the bound is met");
-        assert_eq!(by_size_holding(100, 0, 250), [HoldExceeded; 3], "until what is left is within it");
-        assert_eq!(by_size_holding(300, 0, 0), [HoldExceeded; 2], "never more than the policy says");
-        assert_eq!(by_size_holding(100, 50, 0), [Size; 4], "all is read");
+    fn size_and_age_limits_combine() {
+        let policy = RetentionPolicy { max_bytes: Some(250), max_age: Some(Duration::from_millis(100)) };
+        let first_three_expired = |i: usize| Ok(Timestamp(if i < 3 { 10 } else { 1000 }));
+        let plan = plan(&segments(&[100; 5]), policy, limits(50), Timestamp(1000), first_three_expired).unwrap();
+        assert_eq!(plan, [DeletionReason::Size, DeletionReason::Size, DeletionReason::Age]);
     }
 
     #[test]
-    fn a_log_start_is_moved_whatever_groups_have_read() {
-        let soft = Some(SoftHold { from: Offset(0), bytes_max: 1000 });
-        let limits = Limits { log_start: Offset(20), soft, ..limits(50) };
-        let plan = plan(&segments(&[100; 5]), Policy { bytes: Some(0), age: None }, limits, Timestamp(0), |_| {
-            panic!("time decides nothing")
-        });
-        assert_eq!(plan.expect("pure"), [RemovalReason::BelowStart; 2]);
+    fn pinned_segments_are_retained() {
+        let pinned = |offset| DeletionLimits { pinned: Some(Offset(offset)), ..limits(50) };
+        assert_eq!(deleted_by_size(0, pinned(20)), 2);
+        assert_eq!(deleted_by_size(0, pinned(19)), 1);
+        assert_eq!(deleted_by_age(&[0; 5], pinned(0)), 0);
+    }
+
+    /// Uses five segments of 100 bytes and ten offsets. Without a hold, a 100-byte limit deletes four.
+    #[test]
+    fn unread_segments_are_retained_up_to_limit() {
+        use DeletionReason::{HoldExceeded, Size};
+        assert_eq!(plan_with_hold(100, 20, 300), [Size, Size], "consumed segments are deleted and 300 bytes are held");
+        assert_eq!(plan_with_hold(100, 19, 400), [Size], "a segment with one unread record is retained");
+        assert_eq!(plan_with_hold(100, 20, 299), [Size, Size, HoldExceeded], "one byte over the hold limit");
+        assert_eq!(plan_with_hold(100, 0, 500), [], "exactly at the hold limit");
+        assert_eq!(plan_with_hold(100, 0, 250), [HoldExceeded; 3], "deletes until the rest fits the hold limit");
+        assert_eq!(plan_with_hold(300, 0, 0), [HoldExceeded; 2], "never deletes more than retention requires");
+        assert_eq!(plan_with_hold(100, 50, 0), [Size; 4], "everything has been consumed");
     }
 
     #[test]
-    fn what_is_not_known_holds_everything() {
-        let retention = crate::config::Retention::forever().hold_for(["a", "b"], 7);
+    fn log_start_offset_overrides_group_hold() {
+        let group_hold = Some(GroupHold { first_unread: Offset(0), max_bytes: 1000 });
+        let limits = DeletionLimits { log_start: Offset(20), group_hold, ..limits(50) };
+        let plan = plan(
+            &segments(&[100; 5]),
+            RetentionPolicy { max_bytes: Some(0), max_age: None },
+            limits,
+            Timestamp(0),
+            |_| panic!("unexpected timestamp lookup"),
+        );
+        assert_eq!(plan.unwrap(), [DeletionReason::BelowLogStart; 2]);
+    }
+
+    #[test]
+    fn unknown_group_progress_holds_whole_log() {
+        let retention = crate::config::Retention::forever().hold_for_groups(["a", "b"], 7);
         let config = PartitionConfig::new().retention(retention.clone());
-        let of = |config, reached| SoftHold::of(config, reached, Offset(30)).map(|soft| (soft.from.0, soft.bytes_max));
+        let hold_for = |config, progress| {
+            GroupHold::from_config(config, progress, Offset(30))
+                .map(|group_hold| (group_hold.first_unread.0, group_hold.max_bytes))
+        };
         let groups = &retention.held_groups;
-        let reached = |groups, offset: Option<u64>| Some(Reached { groups, offset: offset.map(Offset) });
-        assert_eq!(of(&config, reached(groups, Some(20))), Some((20, 7)));
-        assert_eq!(of(&config, reached(groups, Some(30))), Some((30, 7)));
-        assert_eq!(of(&config, reached(groups, Some(31))), Some((0, 7)), "a position of another log");
-        assert_eq!(of(&config, reached(groups, None)), Some((0, 7)));
-        assert_eq!(of(&config, None), Some((0, 7)));
-        let others = BTreeSet::from(["a".to_owned()]);
-        assert_eq!(of(&config, reached(&others, Some(20))), Some((0, 7)), "of b nothing is known");
-        assert_eq!(of(&PartitionConfig::new(), reached(&others, Some(20))), None);
+        let progress = |groups, offset: Option<u64>| Some(GroupProgress { groups, min_offset: offset.map(Offset) });
+        assert_eq!(hold_for(&config, progress(groups, Some(20))), Some((20, 7)));
+        assert_eq!(hold_for(&config, progress(groups, Some(30))), Some((30, 7)));
+        assert_eq!(hold_for(&config, progress(groups, Some(31))), Some((0, 7)), "offset above the high watermark");
+        assert_eq!(hold_for(&config, progress(groups, None)), Some((0, 7)));
+        assert_eq!(hold_for(&config, None), Some((0, 7)));
+        let other_groups = BTreeSet::from(["a".to_owned()]);
+        assert_eq!(
+            hold_for(&config, progress(&other_groups, Some(20))),
+            Some((0, 7)),
+            "the progress of group b is unknown"
+        );
+        assert_eq!(hold_for(&PartitionConfig::new(), progress(&other_groups, Some(20))), None);
     }
 
     #[test]
-    fn an_empty_active_segment_stays() {
-        let policy = Policy { bytes: Some(0), age: None };
-        let plan = plan(&segments(&[100, 0]), policy, limits(50), Timestamp(0), |_| Ok(Timestamp(0))).expect("pure");
+    fn empty_active_segment_is_retained() {
+        let policy = RetentionPolicy { max_bytes: Some(0), max_age: None };
+        let plan = plan(&segments(&[100, 0]), policy, limits(50), Timestamp(0), |_| Ok(Timestamp(0))).unwrap();
         assert_eq!(plan.len(), 1);
     }
 }

@@ -1,7 +1,7 @@
-//! The settings of an open partition, which a host may change while it is open.
+//! Dynamic reconfiguration of an open partition.
 //!
-//! Writers use the copy that the writer's lock guards. Beside it stands what is asked without that lock, as atomics:
-//! a change is seen by the next append at the latest.
+//! The full config is guarded by the writer lock. Values that are needed without the lock are mirrored in atomics. A
+//! change takes effect no later than the next append.
 
 use std::time::Duration;
 
@@ -11,87 +11,88 @@ use crate::error::{Error, Result};
 use crate::segment::SegmentConfig;
 use crate::sync::atomic::{AtomicI64, AtomicU32, AtomicU64, Ordering};
 
-const SYNCED: u32 = 1;
-const COMPACTS: u32 = 2;
-const STAMPS: u32 = 4;
-const BOUNDS_TIMESTAMPS: u32 = 8;
+const REQUIRES_SYNC: u32 = 1;
+const COMPACTED: u32 = 2;
+const LOG_APPEND_TIME: u32 = 4;
+const HAS_TIMESTAMP_BOUNDS: u32 = 8;
 
-/// What is asked without the writer's lock.
+/// The settings that can be read without the writer lock.
 #[derive(Debug)]
-pub(super) struct Settings {
+pub(super) struct AtomicSettings {
     flags: AtomicU32,
-    batch_limit: AtomicU64,
-    decompressed_limit: AtomicU64,
+    max_batch_bytes: AtomicU64,
+    max_decompressed_bytes: AtomicU64,
     flush_interval_nanos: AtomicU64,
-    /// How far before and after now timestamps may lie, in milliseconds.
-    before_millis: AtomicI64,
-    after_millis: AtomicI64,
+    max_timestamp_before_ms: AtomicI64,
+    max_timestamp_after_ms: AtomicI64,
 }
 
-impl Settings {
+impl AtomicSettings {
     pub(super) fn new(config: &PartitionConfig) -> Self {
         let settings = Self {
             flags: AtomicU32::new(0),
-            batch_limit: AtomicU64::new(0),
-            decompressed_limit: AtomicU64::new(0),
+            max_batch_bytes: AtomicU64::new(0),
+            max_decompressed_bytes: AtomicU64::new(0),
             flush_interval_nanos: AtomicU64::new(0),
-            before_millis: AtomicI64::new(0),
-            after_millis: AtomicI64::new(0),
+            max_timestamp_before_ms: AtomicI64::new(0),
+            max_timestamp_after_ms: AtomicI64::new(0),
         };
         settings.set(config);
         settings
     }
 
     fn set(&self, config: &PartitionConfig) {
-        let bounds = config.timestamp_before_max.is_some() || config.timestamp_after_max.is_some();
-        let flag = |holds: bool, flag: u32| if holds { flag } else { 0 };
-        let flags = flag(config.durability != Durability::Os, SYNCED)
-            | flag(config.cleanup.compacts(), COMPACTS)
-            | flag(config.timestamp_type == TimestampType::LogAppendTime, STAMPS)
-            | flag(bounds, BOUNDS_TIMESTAMPS);
+        let has_bounds = config.max_timestamp_before.is_some() || config.max_timestamp_after.is_some();
+        let flag = |enabled: bool, flag: u32| if enabled { flag } else { 0 };
+        let flags = flag(config.durability != Durability::Os, REQUIRES_SYNC)
+            | flag(config.cleanup_policy.compacts(), COMPACTED)
+            | flag(config.timestamp_type == TimestampType::LogAppendTime, LOG_APPEND_TIME)
+            | flag(has_bounds, HAS_TIMESTAMP_BOUNDS);
         let interval = u64::try_from(config.flush_interval.as_nanos()).unwrap_or(u64::MAX);
         let millis =
             |bound: Option<Duration>| bound.and_then(|bound| i64::try_from(bound.as_millis()).ok()).unwrap_or(i64::MAX);
-        self.before_millis.store(millis(config.timestamp_before_max), Ordering::Release);
-        self.after_millis.store(millis(config.timestamp_after_max), Ordering::Release);
-        self.batch_limit.store(config.batch_limit(), Ordering::Release);
-        self.decompressed_limit.store(config.decompressed_bytes_max as u64, Ordering::Release);
+        self.max_timestamp_before_ms.store(millis(config.max_timestamp_before), Ordering::Release);
+        self.max_timestamp_after_ms.store(millis(config.max_timestamp_after), Ordering::Release);
+        self.max_batch_bytes.store(config.max_batch_bytes(), Ordering::Release);
+        self.max_decompressed_bytes.store(config.max_decompressed_bytes as u64, Ordering::Release);
         self.flush_interval_nanos.store(interval, Ordering::Release);
         self.flags.store(flags, Ordering::Release);
     }
 
-    fn has(&self, flag: u32) -> bool {
+    fn has_flag(&self, flag: u32) -> bool {
         self.flags.load(Ordering::Acquire) & flag != 0
     }
 
-    /// Whether readers see a record only once it is synced: alone, `Auto` is `Sync`.
-    pub(super) fn is_synced(&self) -> bool {
-        self.has(SYNCED)
+    /// Returns whether records must be synced before they become visible. With a single replica, `Auto` behaves as
+    /// `Sync`.
+    pub(super) fn requires_sync(&self) -> bool {
+        self.has_flag(REQUIRES_SYNC)
     }
 
-    /// Whether every record needs a key.
-    pub(super) fn compacts(&self) -> bool {
-        self.has(COMPACTS)
+    /// Returns whether the cleanup policy includes compaction.
+    pub(super) fn is_compacted(&self) -> bool {
+        self.has_flag(COMPACTED)
     }
 
-    /// Whether the log stamps records itself.
-    pub(super) fn stamps(&self) -> bool {
-        self.has(STAMPS)
+    pub(super) fn uses_log_append_time(&self) -> bool {
+        self.has_flag(LOG_APPEND_TIME)
     }
 
-    /// How many milliseconds before and after now a timestamp may lie, where that is bounded.
+    /// Returns how many milliseconds a timestamp may be before and after the current time, or `None` if both are
+    /// unlimited.
     pub(super) fn timestamp_bounds(&self) -> Option<(i64, i64)> {
-        let bounds = || (self.before_millis.load(Ordering::Acquire), self.after_millis.load(Ordering::Acquire));
-        self.has(BOUNDS_TIMESTAMPS).then(bounds)
+        let bounds = || {
+            (self.max_timestamp_before_ms.load(Ordering::Acquire), self.max_timestamp_after_ms.load(Ordering::Acquire))
+        };
+        self.has_flag(HAS_TIMESTAMP_BOUNDS).then(bounds)
     }
 
-    pub(super) fn batch_limit(&self) -> u64 {
-        self.batch_limit.load(Ordering::Acquire)
+    pub(super) fn max_batch_bytes(&self) -> u64 {
+        self.max_batch_bytes.load(Ordering::Acquire)
     }
 
-    /// How many bytes of records a compressed batch may hold.
-    pub(super) fn decompressed_limit(&self) -> usize {
-        usize::try_from(self.decompressed_limit.load(Ordering::Acquire)).unwrap_or(usize::MAX)
+    pub(super) fn max_decompressed_bytes(&self) -> usize {
+        usize::try_from(self.max_decompressed_bytes.load(Ordering::Acquire)).unwrap_or(usize::MAX)
     }
 
     pub(super) fn flush_interval(&self) -> Duration {
@@ -100,82 +101,89 @@ impl Settings {
 }
 
 impl Partition {
-    /// The settings as they are now.
+    /// Returns the current configuration.
     pub fn config(&self) -> PartitionConfig {
         self.inner.writer.lock().config.clone()
     }
 
-    /// Changes the settings. What they say of segments (sizes, indexes) holds from the next segment on. One that
-    /// becomes synced syncs all it has before this returns. One that takes no writes since a failure takes settings all the
-    /// same, but that it becomes synced.
+    /// Replaces the configuration of a standalone partition.
+    ///
+    /// Segment and index settings apply from the next segment. Switching from [`Durability::Os`] to a stronger level
+    /// syncs the log before returning.
     ///
     /// # Errors
-    /// [`Error::InvalidConfig`] where they contradict each other, or say otherwise who commits; what a sync failed with;
-    /// [`Error::Policy`] for a partition of a log, which has the settings of its topic.
+    ///
+    /// - [`Error::InvalidConfig`] if the config is invalid, changes the high watermark mode, or holds records for
+    ///   groups.
+    /// - [`Error::PolicyViolation`] if the partition belongs to a [`Log`](crate::Log). Set the topic config instead.
+    /// - Any error from [`Partition::sync`]. A poisoned partition only fails if the change needs a sync, and still
+    ///   applies all settings except the durability.
     pub fn set_config(&self, config: PartitionConfig) -> Result<()> {
-        if !self.inner.home.is_alone() {
-            return Err(Error::Policy("a partition of a log has its topic's settings: `Log::set_topic_config`"));
+        if !self.inner.dir.is_standalone() {
+            return Err(Error::PolicyViolation(
+                "cannot configure a partition that belongs to a log; use `Log::set_topic_config`",
+            ));
         }
-        check_knows_groups(&config)?;
+        check_no_group_hold(&config)?;
         self.set_config_in_log(config)
     }
 
-    /// The same for a partition of a log.
+    /// Replaces the configuration without the checks for standalone partitions.
     pub(crate) fn set_config_in_log(&self, config: PartitionConfig) -> Result<()> {
         let inner = &*self.inner;
-        config.check()?;
-        if config.commits != inner.commits {
-            let reason = "who commits is settled when a partition is opened".to_owned();
-            return Err(Error::InvalidConfig { setting: "commits", reason });
+        config.validate()?;
+        if config.high_watermark_mode != inner.high_watermark_mode {
+            let reason = "cannot be changed while the partition is open".to_owned();
+            return Err(Error::InvalidConfig { setting: "high_watermark_mode", reason });
         }
         inner.check_readable()?;
         let mut writer = inner.writer.lock();
         inner.check_readable()?;
-        let (was_synced, compacts) = (inner.is_synced(), config.cleanup.compacts());
+        let (required_sync, compacts) = (inner.requires_sync(), config.cleanup_policy.compacts());
         let mut config = config;
-        let becomes_synced = !was_synced && config.durability != Durability::Os;
-        // It cannot sync what readers see: in this it stays as it is.
-        let shows_unsynced = inner.picture.high_watermark().0 > inner.sync.synced();
-        let is_to_sync = config.durability != Durability::Os && (becomes_synced || shows_unsynced);
-        let refused = inner.check_health().err().filter(|_| is_to_sync);
-        if refused.is_some() {
+        let enables_sync = !required_sync && config.durability != Durability::Os;
+        // A poisoned partition cannot sync records that are already visible, so it keeps its old durability.
+        let has_visible_unsynced = inner.published.high_watermark().0 > inner.group_commit.synced_offset();
+        let needs_flush = config.durability != Durability::Os && (enables_sync || has_visible_unsynced);
+        let health_error = inner.check_health().err().filter(|_| needs_flush);
+        if health_error.is_some() {
             config.durability = writer.config.durability;
         }
         writer.segment_config = SegmentConfig::from(&config);
-        for segment in &inner.picture.view().segments {
-            segment.set_decompressed_bytes_max(config.decompressed_bytes_max);
+        for segment in &inner.published.view().segments {
+            segment.set_max_decompressed_bytes(config.max_decompressed_bytes);
         }
         inner.settings.set(&config);
         writer.config = config;
-        if compacts && inner.picture.view().contiguous {
-            inner.picture.publish(inner.next_view(|view| view.contiguous = false));
+        if compacts && inner.published.view().contiguous {
+            inner.published.publish(inner.next_view(|view| view.contiguous = false));
         }
-        if was_synced && !inner.is_synced() {
+        if required_sync && !inner.requires_sync() {
             inner.unsynced_since.store(0, Ordering::Release);
-            inner.stored(inner.picture.end());
+            inner.mark_durable(inner.published.log_end());
         }
         drop(writer);
         inner.changed.notify();
-        if let Some(refused) = refused {
-            return Err(refused);
+        if let Some(error) = health_error {
+            return Err(error);
         }
-        // Also where an earlier call has failed in this.
-        if is_to_sync { inner.flush() } else { Ok(()) }
+        // This also retries a flush that failed in an earlier call.
+        if needs_flush { inner.flush() } else { Ok(()) }
     }
 }
 
-/// Refuses to hold what groups have not read, of which a partition by itself knows nothing.
-pub(super) fn check_knows_groups(config: &PartitionConfig) -> Result<()> {
+/// Rejects `hold_for_groups`, because a standalone partition has no consumer groups.
+pub(super) fn check_no_group_hold(config: &PartitionConfig) -> Result<()> {
     if config.retention.held_groups.is_empty() {
         return Ok(());
     }
-    let reason = "a partition by itself knows of no groups to hold anything for: that is a topic's".to_owned();
+    let reason = "a standalone partition has no consumer groups; use hold_for_groups on a topic".to_owned();
     Err(Error::InvalidConfig { setting: "retention", reason })
 }
 
 impl Inner {
-    /// Whether readers see a record only once it is synced.
-    pub(super) fn is_synced(&self) -> bool {
-        self.settings.is_synced()
+    /// Returns whether records must be synced before they become visible.
+    pub(super) fn requires_sync(&self) -> bool {
+        self.settings.requires_sync()
     }
 }

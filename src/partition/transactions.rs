@@ -1,49 +1,47 @@
-//! Up to where it is decided what a reader of committed records sees (SEMANTICS 7.1).
+//! Computes the last stable offset (KIP-98).
 //!
-//! ```text
-//!   open: first offsets               decided: first offset, marker (until the marker is readable)
-//!   first unstable = the least first offset of both        last stable = min(first unstable, high watermark)
-//! ```
+//! A transaction is unstable from its first record until the high watermark passes its marker. The last stable offset
+//! is the lowest first offset of any unstable transaction, capped at the high watermark.
 
 use std::collections::BTreeSet;
 
 use crate::mutants;
 use crate::types::Offset;
 
-/// The open and the recently decided transactions of one partition.
+/// The transactions that hold back a partition's last stable offset.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Transactions {
-    /// The first offset of each open transaction: no two begin with the same record.
-    open: BTreeSet<Offset>,
-    /// Decided, but the marker is not below the high watermark yet: first offset and marker, by marker.
-    decided: Vec<(Offset, Offset)>,
+pub(super) struct UnstableTransactions {
+    /// First offset of each open transaction, which identifies it uniquely.
+    ongoing: BTreeSet<Offset>,
+    /// First offset and marker offset of completed transactions whose marker is not yet below the high watermark, in
+    /// marker order.
+    unreplicated: Vec<(Offset, Offset)>,
 }
 
-impl Transactions {
-    /// A transaction begins with the record at `first`.
-    pub(super) fn open(&mut self, first: Offset) {
-        self.open.insert(first);
+impl UnstableTransactions {
+    pub(super) fn begin(&mut self, first_offset: Offset) {
+        self.ongoing.insert(first_offset);
     }
 
-    /// The marker of the transaction that began at `first` stands at `marker`. Answers where the first one begins that is
-    /// open still; where none is, what lies behind the marker.
-    pub(super) fn decide(&mut self, first: Offset, marker: Offset) -> Offset {
-        self.open.remove(&first);
-        self.decided.push((first, marker));
-        self.stable_behind(first, marker)
+    /// Completes a transaction. Returns the first offset of the oldest one still open, or the offset after the marker
+    /// if there is none.
+    pub(super) fn complete(&mut self, first_offset: Offset, marker_offset: Offset) -> Offset {
+        self.ongoing.remove(&first_offset);
+        self.unreplicated.push((first_offset, marker_offset));
+        self.last_stable_after(first_offset, marker_offset)
     }
 
-    /// What [`Self::decide`] would answer.
-    pub(super) fn stable_behind(&self, first: Offset, marker: Offset) -> Offset {
-        self.open.iter().copied().find(|other| *other != first).unwrap_or(marker.plus(1))
+    /// Returns the result of [`Self::complete`] without changing any state.
+    pub(super) fn last_stable_after(&self, first_offset: Offset, marker_offset: Offset) -> Offset {
+        self.ongoing.iter().copied().find(|other| *other != first_offset).unwrap_or(marker_offset.plus(1))
     }
 
-    /// The last stable offset under this high watermark. Forgets decided transactions whose marker it passed.
-    pub(super) fn last_stable(&mut self, high_watermark: Offset) -> Offset {
-        self.decided.retain(|(_, marker)| *marker >= high_watermark);
-        let decided = self.decided.iter().map(|(first, _)| *first);
-        let open = self.open.first().copied().filter(|_| !mutants::is_in(mutants::STABLE_PAST_OPEN));
-        let unstable = open.into_iter().chain(decided).min();
-        unstable.map_or(high_watermark, |first| first.min(high_watermark))
+    /// Prunes transactions whose marker is below `high_watermark`, and returns the last stable offset.
+    pub(super) fn update_last_stable(&mut self, high_watermark: Offset) -> Offset {
+        self.unreplicated.retain(|(_, marker_offset)| *marker_offset >= high_watermark);
+        let unreplicated = self.unreplicated.iter().map(|(first_offset, _)| *first_offset);
+        let ongoing = self.ongoing.first().copied().filter(|_| !mutants::is_enabled(mutants::LSO_IGNORES_OPEN_TXN));
+        let first_unstable = ongoing.into_iter().chain(unreplicated).min();
+        first_unstable.map_or(high_watermark, |first_offset| first_offset.min(high_watermark))
     }
 }

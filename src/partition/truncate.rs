@@ -1,263 +1,277 @@
-//! Taking records away from the end.
+//! Removes records from the end of the log.
 //!
-//! Behind a gap the log ends before the offset at which it is cut: where, is found out before anything is changed, and
-//! everything goes by that.
+//! Batch boundaries and gaps can put the new log end below the requested offset, so it is computed before anything
+//! changes. The order of the remaining steps ensures that a crash leaves a prefix of the log:
 //!
-//! The order makes every crash leave a prefix of the log that was there: the recovery point is lowered on the disk
-//! first, so that nothing that is appended later is taken for synced; then the marks are lowered, so that no reader
-//! goes beyond; whole segments go from the highest base down, each durable before the next; the segment that holds
-//! the offset is cut at the batch that holds it, and synced; then the view with the cut segment is published.
-//! Old views keep what they had: their bytes do not change.
+//! 1. Lower the recovery point on disk, so that later appends are not mistaken for synced data.
+//! 2. Lower the published offsets, so that readers stop at the new end.
+//! 3. Delete whole segments from newest to oldest, each durably before the next.
+//! 4. Truncate and sync the segment that contains the new end.
+//! 5. Publish the new view. Bytes that readers already hold do not change.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use super::books::Mark;
-use super::home::base_of;
-use super::read::bounds;
-use super::verify::rebuild_producers;
-use super::view::View;
-use super::{Inner, Partition, Writer};
-use crate::config::Commits;
-use crate::epochs::Epochs;
+use super::offset_checkpoints::CheckpointKind;
+use super::partition_dir::parse_base_offset;
+use super::published::LogSegments;
+use super::read::read_bounds;
+use super::replay::rebuild_producers;
+use super::{Inner, Partition, WriterState};
+use crate::config::HighWatermarkMode;
+use crate::epochs::LeaderEpochCache;
 use crate::error::{Error, Result};
 use crate::segment::{Segment, SegmentReader};
 use crate::trace;
 use crate::types::{LeaderEpoch, Offset};
 
-/// Whether a truncation may take back what readers have seen.
+/// Controls whether [`Partition::truncate_to`] may remove committed records.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum Force {
-    /// Below the high watermark nothing is cut.
+pub enum TruncateMode {
+    /// Reject truncation below the high watermark.
     #[default]
-    No,
-    /// Everything may be cut: readers may have seen what goes.
-    Yes,
+    UncommittedOnly,
+    /// Allow truncation below the high watermark, even though readers may have seen the records.
+    Force,
 }
 
 impl Partition {
-    /// Removes the records at `offset` and above, by whole batches: the batch that holds `offset` goes too. Answers
-    /// the end afterwards, which is durable: behind the last record that is left, so below `offset` where that lies in a
-    /// gap. An offset at or beyond the end takes no record; where the host commits, an epoch that was begun at the end and
-    /// has no record is forgotten there too (its number is not given again), as a follower's next fetch needs it.
+    /// Durably removes the records at and after `offset`, and returns the new log end offset.
     ///
-    /// A forced cut below the high watermark begins a leader epoch where the log decides for itself, so that readers who
-    /// have seen what goes are told ([`Error::Truncated`]). Where the batch that holds `offset` is damaged, the log ends
-    /// with the last sound batch before the damage: so a log is cut at what [`Error::Corrupt`] names, and what was there
-    /// is appended again from a copy.
+    /// Whole batches are removed, including the one that contains `offset`. The log then ends after the last remaining
+    /// record, which can be below `offset`. If that batch is corrupt, the log ends after the last valid batch before
+    /// it. A replica can therefore be repaired by truncating to the offset in [`Error::Corrupt`] and fetching again.
+    ///
+    /// An offset at or beyond the log end removes no records. Under [`HighWatermarkMode::Manual`] it still removes a
+    /// trailing leader epoch that has no records, as a follower requires before its next fetch. That epoch is not
+    /// reused.
+    ///
+    /// Under [`HighWatermarkMode::Automatic`], forced truncation below the high watermark starts a new leader epoch, so
+    /// that consumers that read the removed records get [`Error::LogTruncation`].
     ///
     /// # Errors
-    /// [`Error::BelowHighWatermark`] where the log would end below the high watermark, unless it is forced: readers may
-    /// have seen what would go, or stand where other records would come; [`Error::Io`]: the partition is poisoned then,
-    /// and a reopen finds a prefix of what was there.
-    pub fn truncate_from(&self, offset: Offset, force: Force) -> Result<Offset> {
+    ///
+    /// - [`Error::BelowHighWatermark`] if the log would end below the high watermark and `mode` is not
+    ///   [`TruncateMode::Force`].
+    /// - [`Error::Io`] if a file operation fails before truncation starts.
+    /// - [`Error::Poisoned`] if truncation fails partway or the partition was already poisoned. Reopening recovers a
+    ///   prefix of the log.
+    /// - [`Error::Closed`] or [`Error::Forked`] if the partition can no longer be used.
+    pub fn truncate_to(&self, offset: Offset, mode: TruncateMode) -> Result<Offset> {
         let inner = &*self.inner;
         inner.check_writable()?;
         let mut writer = inner.writer.lock();
         inner.check_writable()?;
-        let end = inner.picture.end();
+        let end = inner.published.log_end();
         if offset >= end {
-            inner.forget_empty_epoch(&mut writer, end)?;
+            inner.remove_empty_epoch(&mut writer, end)?;
         } else {
-            // A sync under way would raise the high watermark after it was looked at, and answer whoever waits.
-            inner.sync.void(end.0);
-            let high_watermark = inner.picture.high_watermark();
-            let view = inner.picture.view();
-            let to = inner.end_of_cut(&view, offset)?;
-            if to < high_watermark && force == Force::No {
-                return Err(Error::BelowHighWatermark { requested: to, high_watermark });
+            // An in-flight sync could otherwise advance the high watermark after the check below and acknowledge its
+            // waiters.
+            inner.group_commit.invalidate_in_flight(end.0);
+            let high_watermark = inner.published.high_watermark();
+            let view = inner.published.view();
+            let new_end = inner.truncation_point(&view, offset)?;
+            if new_end < high_watermark && mode == TruncateMode::UncommittedOnly {
+                return Err(Error::BelowHighWatermark { requested: new_end, high_watermark });
             }
-            inner.truncate(&mut writer, &view, to).map_err(|error| inner.poison(error))?;
-            trace::info(&inner.home.directory, || format!("truncated from {end} to {to}"));
+            inner.truncate(&mut writer, &view, new_end).map_err(|error| inner.poison(error))?;
+            trace::info(&inner.dir.path, || format!("truncated log from offset {end} to {new_end}"));
         }
         drop(writer);
         inner.changed.notify();
-        Ok(inner.picture.end())
+        Ok(inner.published.log_end())
     }
 }
 
 impl Inner {
-    /// Where the log ends once it is cut at the batch that holds `offset`: behind the record before; where the batch is
-    /// damaged, behind the last sound one before it. An offset below the log begins everything anew there.
-    fn end_of_cut(&self, view: &View, offset: Offset) -> Result<Offset> {
-        let index = view.segment_of(offset);
+    /// Returns the log end offset after truncating at `offset`: the end of the last valid batch before it, or `offset`
+    /// itself if it precedes all segments.
+    fn truncation_point(&self, view: &LogSegments, offset: Offset) -> Result<Offset> {
+        let index = view.segment_index(offset);
         let Some(segment) = view.segments.get(index).filter(|segment| segment.base_offset() <= offset) else {
             return Ok(offset);
         };
-        let limit = bounds(view, index, self.picture.end());
-        match segment.batch_at(offset, &limit) {
-            Ok(batch) => segment.end_before(batch.map_or(offset, |batch| batch.base_offset().min(offset))),
-            Err(Error::Corrupt { .. }) => Ok(segment.sound_end(offset)?.max(view.log_start.min(offset))),
+        let limit = read_bounds(view, index, self.published.log_end());
+        match segment.header_for_offset(offset, &limit) {
+            Ok(batch) => segment.end_offset_before(batch.map_or(offset, |batch| batch.base_offset().min(offset))),
+            Err(Error::Corrupt { .. }) => Ok(segment.valid_end_offset(offset)?.max(view.log_start.min(offset))),
             Err(error) => Err(error),
         }
     }
 
-    /// Forgets the epoch that was begun at the end and has no record, where a host decides on epochs.
-    fn forget_empty_epoch(&self, writer: &mut Writer, end: Offset) -> Result<()> {
+    /// Removes a trailing leader epoch without records, if the application manages epochs.
+    fn remove_empty_epoch(&self, writer: &mut WriterState, end: Offset) -> Result<()> {
         let mut epochs = writer.epochs.clone();
-        if self.commits == Commits::ByHost && epochs.truncate_from_end(end) {
+        if self.high_watermark_mode == HighWatermarkMode::Manual && epochs.truncate_from_end(end) {
             self.replace_epochs(writer, epochs)?;
         }
         Ok(())
     }
 
-    /// The epochs of a log that is cut at `to`. What readers have seen and is taken back ends with its epoch, where nobody
-    /// else decides on epochs.
-    fn epochs_after(&self, writer: &Writer, to: Offset) -> Epochs {
+    /// Returns the leader epochs for a log truncated to `new_end`. In automatic mode, removing committed records starts
+    /// a new epoch.
+    fn epochs_after_truncation(&self, writer: &WriterState, new_end: Offset) -> LeaderEpochCache {
         let mut epochs = writer.epochs.clone();
-        epochs.truncate_from_end(to);
-        let was_seen = to.max(self.picture.view().log_start) < self.picture.high_watermark();
-        if let Some(next) = writer.epoch.0.checked_add(1).filter(|_| was_seen && self.commits == Commits::WhenStored) {
-            epochs.assign(LeaderEpoch(next), to);
+        epochs.truncate_from_end(new_end);
+        let truncates_committed = new_end.max(self.published.view().log_start) < self.published.high_watermark();
+        if let Some(next) = writer
+            .epoch
+            .0
+            .checked_add(1)
+            .filter(|_| truncates_committed && self.high_watermark_mode == HighWatermarkMode::Automatic)
+        {
+            epochs.assign(LeaderEpoch(next), new_end);
         }
         epochs
     }
 
-    /// The log ends at `to`, where a record ended or a segment begins, from now on.
-    fn truncate(&self, writer: &mut Writer, view: &View, to: Offset) -> Result<()> {
-        writer.rewinds += 1;
-        let epochs = self.epochs_after(writer, to);
-        self.note_epoch(writer, &epochs)?;
-        self.home.write(Mark::RecoveryPoint, self.recovery_point().min(to))?;
-        self.lower_cleaned(writer, view, to)?;
-        self.sync.reset(self.sync.synced().min(to.0), to.0);
-        self.committed.fetch_min(to.0, Ordering::AcqRel);
+    /// Truncates the log to `new_end`, which must be a batch or segment boundary.
+    fn truncate(&self, writer: &mut WriterState, view: &LogSegments, new_end: Offset) -> Result<()> {
+        writer.rewind_count += 1;
+        let epochs = self.epochs_after_truncation(writer, new_end);
+        self.persist_highest_epoch(writer, &epochs)?;
+        self.dir.write_checkpoint(CheckpointKind::RecoveryPoint, self.recovery_point().min(new_end))?;
+        self.truncate_cleaner_checkpoint(writer, view, new_end)?;
+        self.group_commit.reset(self.group_commit.synced_offset().min(new_end.0), new_end.0);
+        self.requested_high_watermark.fetch_min(new_end.0, Ordering::AcqRel);
         self.unsynced_since.store(0, Ordering::Release);
-        self.lower_producers(writer, to)?;
-        self.picture.lower(to);
-        if self.commits == Commits::ByHost {
-            self.home.write(Mark::HighWatermark, self.picture.high_watermark())?;
+        self.truncate_producer_state(writer, new_end)?;
+        self.published.lower_all(new_end);
+        if self.high_watermark_mode == HighWatermarkMode::Manual {
+            self.dir.write_checkpoint(CheckpointKind::HighWatermark, self.published.high_watermark())?;
         }
-        // The checkpoint may be ahead of the view, where a removal from the front failed half-way.
-        self.home.write(Mark::LogStart, view.log_start.min(to))?;
-        let kept = view.segments.partition_point(|segment| segment.base_offset() <= to);
-        let (kept, gone) = view.segments.split_at(kept);
-        self.remove_strays(view)?;
-        self.retire_from_the_end(writer, gone)?;
-        match kept.split_last() {
-            None => self.begin_at(writer, to, epochs),
-            Some((cut, before)) => {
-                self.cut(writer, cut, to)?;
-                self.publish_truncated(writer, before, to, epochs)
+        // The checkpoint can be ahead of the view if an earlier segment deletion failed partway.
+        self.dir.write_checkpoint(CheckpointKind::LogStart, view.log_start.min(new_end))?;
+        let retained_count = view.segments.partition_point(|segment| segment.base_offset() <= new_end);
+        let (retained, deleted) = view.segments.split_at(retained_count);
+        self.remove_stray_segments(view)?;
+        self.delete_newest_first(writer, deleted)?;
+        match retained.split_last() {
+            None => self.create_first_segment(writer, new_end, epochs),
+            Some((new_active, sealed)) => {
+                self.truncate_segment(writer, new_active, new_end)?;
+                self.publish_truncated(writer, sealed, new_end, epochs)
             }
         }
     }
 
-    /// What is appended behind the cut is not compacted: the segment that is the active one then counts as dirty.
-    fn lower_cleaned(&self, writer: &mut Writer, view: &View, to: Offset) -> Result<()> {
-        if writer.cleaned.is_some_and(|cleaned| cleaned > to) {
-            let cut = view.segments.iter().rev().find(|segment| segment.base_offset() <= to);
-            let lowered = cut.map_or(to, |segment| segment.base_offset());
-            self.home.write(Mark::Cleaned, lowered)?;
-            writer.cleaned = Some(lowered);
+    /// Moves a cleaner checkpoint beyond `new_end` back to the base of the new active segment, so that later appends
+    /// count as dirty.
+    fn truncate_cleaner_checkpoint(&self, writer: &mut WriterState, view: &LogSegments, new_end: Offset) -> Result<()> {
+        if writer.cleaned_offset.is_some_and(|cleaned| cleaned > new_end) {
+            let new_active = view.segments.iter().rev().find(|segment| segment.base_offset() <= new_end);
+            let lowered = new_active.map_or(new_end, |segment| segment.base_offset());
+            self.dir.write_checkpoint(CheckpointKind::Cleaner, lowered)?;
+            writer.cleaned_offset = Some(lowered);
         }
         Ok(())
     }
 
-    /// What is known of the producers is what it was at `to`. What is cut off may have decided a transaction that is open
-    /// again then: the last stable offset sinks to where it was, before anything is cut.
-    fn lower_producers(&self, writer: &mut Writer, to: Offset) -> Result<()> {
-        if !writer.history.producers {
+    /// Restores the producer state as of `new_end`. Removing a marker reopens its transaction, so the last stable
+    /// offset is lowered before any data is truncated.
+    fn truncate_producer_state(&self, writer: &mut WriterState, new_end: Offset) -> Result<()> {
+        if !writer.flags.has_producers {
             return Ok(());
         }
-        let (readers, now) = (&self.picture.view().segments, self.clock.wall());
-        let mut producers = rebuild_producers(&self.home, &mut writer.snapshots, readers, to, now)?;
-        let stable = producers.last_stable(self.picture.high_watermark().min(to));
+        let (readers, now) = (&self.published.view().segments, self.clock.wall());
+        let mut producers = rebuild_producers(&self.dir, &mut writer.snapshots, readers, new_end, now)?;
+        let last_stable = producers.update_last_stable(self.published.high_watermark().min(new_end));
         *self.producers.lock() = producers;
-        if writer.history.transactions {
-            self.picture.lower_last_stable(stable.max(self.picture.view().log_start.min(to)));
+        if writer.flags.has_transactions {
+            self.published.lower_last_stable(last_stable.max(self.published.view().log_start.min(new_end)));
         }
         Ok(())
     }
 
-    /// Removes segments that left the view and could not be renamed then: they must not be behind a new end.
-    fn remove_strays(&self, view: &View) -> Result<()> {
-        let mut strays = false;
-        for entry in self.home.list()? {
-            let base = base_of(&entry.name, ".log");
+    /// Removes the files of deleted segments whose rename failed, so that they cannot reappear after the new log end.
+    fn remove_stray_segments(&self, view: &LogSegments) -> Result<()> {
+        let mut removed_any = false;
+        for entry in self.dir.list()? {
+            let base = parse_base_offset(&entry.name, ".log");
             if base.is_some_and(|base| !view.segments.iter().any(|segment| segment.base_offset() == base)) {
-                self.home.remove(&entry.name)?;
-                strays = true;
+                self.dir.remove(&entry.name)?;
+                removed_any = true;
             }
         }
-        if strays { self.home.sync_directory() } else { Ok(()) }
+        if removed_any { self.dir.sync_directory() } else { Ok(()) }
     }
 
-    /// Everything goes; the log begins anew, empty, at `to`, which is below its start.
-    pub(super) fn restart_at(&self, writer: &mut Writer, to: Offset) -> Result<()> {
-        let view = self.picture.view();
-        let end = self.end_of_cut(&view, to)?;
+    /// Discards the whole log and restarts it at `new_end`, which must be below the log start offset.
+    pub(super) fn restart_at(&self, writer: &mut WriterState, new_end: Offset) -> Result<()> {
+        let view = self.published.view();
+        let end = self.truncation_point(&view, new_end)?;
         self.truncate(writer, &view, end)
     }
 
-    /// No segment is left: the first one begins at `to`.
-    fn begin_at(&self, writer: &mut Writer, to: Offset, epochs: Epochs) -> Result<()> {
-        let home = &self.home;
-        writer.active = Segment::create(&home.storage, &home.directory, to, &writer.segment_config, self.clock.wall())?;
-        home.sync_directory()?;
-        self.publish_truncated(writer, &[], to, epochs)
+    /// Creates an empty segment at `new_end` after truncation has deleted all others.
+    fn create_first_segment(&self, writer: &mut WriterState, new_end: Offset, epochs: LeaderEpochCache) -> Result<()> {
+        let dir = &self.dir;
+        writer.active = Segment::create(&dir.storage, &dir.path, new_end, &writer.segment_config, self.clock.wall())?;
+        dir.sync_directory()?;
+        self.publish_truncated(writer, &[], new_end, epochs)
     }
 
-    /// Highest base first, each durable before the next.
-    fn retire_from_the_end(&self, writer: &mut Writer, gone: &[Arc<SegmentReader>]) -> Result<()> {
-        for segment in gone.iter().rev() {
+    /// Deletes segments in descending order, syncing the directory after each.
+    fn delete_newest_first(&self, writer: &mut WriterState, deleted: &[Arc<SegmentReader>]) -> Result<()> {
+        for segment in deleted.iter().rev() {
             writer.unsynced.retain(|other| !Arc::ptr_eq(segment, other));
-            self.retire_all(writer, std::slice::from_ref(segment))?;
-            self.home.sync_directory()?;
+            self.mark_segments_deleted(writer, std::slice::from_ref(segment))?;
+            self.dir.sync_directory()?;
         }
         Ok(())
     }
 
-    /// Cuts one segment and makes the cut durable. The segment is the active one from then on.
-    fn cut(&self, writer: &mut Writer, reader: &Arc<SegmentReader>, to: Offset) -> Result<()> {
+    /// Truncates a segment durably and makes it the active one.
+    fn truncate_segment(&self, writer: &mut WriterState, reader: &Arc<SegmentReader>, new_end: Offset) -> Result<()> {
         if !Arc::ptr_eq(reader, writer.active.reader()) {
-            writer.active = Segment::resume(reader)?;
+            writer.active = Segment::reopen_for_append(reader)?;
         }
         writer.unsynced.retain(|other| !Arc::ptr_eq(reader, other));
-        writer.active.truncate(to)?;
+        writer.active.truncate(new_end)?;
         writer.active.reader().sync()?;
-        self.home.sync_directory()
+        self.dir.sync_directory()
     }
 
-    /// The view that ends with the active segment, and what follows from the new end.
+    /// Updates the snapshots and leader epochs for the new log end, and publishes the truncated view.
     fn publish_truncated(
         &self,
-        writer: &mut Writer,
-        before: &[Arc<SegmentReader>],
-        to: Offset,
-        epochs: Epochs,
+        writer: &mut WriterState,
+        sealed: &[Arc<SegmentReader>],
+        new_end: Offset,
+        epochs: LeaderEpochCache,
     ) -> Result<()> {
-        writer.snapshots.remove_above(&self.home, to)?;
-        self.home.write_epochs(epochs.entries())?;
+        writer.snapshots.remove_above(&self.dir, new_end)?;
+        self.dir.write_epochs(epochs.entries())?;
         writer.epoch = writer.epoch.max(epochs.latest().unwrap_or_default());
         writer.epochs = epochs;
-        let segments = before.iter().chain([writer.active.reader()]).cloned().collect();
+        let segments = sealed.iter().chain([writer.active.reader()]).cloned().collect();
         let epochs = writer.epochs.entries().to_vec();
-        writer.index_dropped = false;
-        self.picture.publish(self.next_view(|view| {
+        writer.index_unloaded = false;
+        self.published.publish(self.next_view(|view| {
             view.segments = segments;
             view.epochs = epochs;
-            view.log_start = view.log_start.min(to);
+            view.log_start = view.log_start.min(new_end);
         }));
-        self.note_aborted(writer);
-        self.settle_kept(writer, to)
+        self.record_txn_index_checksum(writer);
+        self.sync_after_truncation(writer, new_end)
     }
 
-    /// The segment that was cut is synced. A synced partition syncs what is kept before it too, for nobody may be left who
-    /// asks for it; so what is kept is stored.
-    fn settle_kept(&self, writer: &mut Writer, to: Offset) -> Result<()> {
-        self.settle_history(writer)?;
-        if self.is_synced() {
+    /// Updates the synced offset and high watermark. The truncated segment is already synced. If the partition requires
+    /// syncs, earlier segments are synced here, since no waiter may remain to trigger that.
+    fn sync_after_truncation(&self, writer: &mut WriterState, new_end: Offset) -> Result<()> {
+        self.flush_flags(writer)?;
+        if self.requires_sync() {
             for segment in writer.unsynced.drain(..) {
                 segment.sync()?;
             }
         }
         if writer.unsynced.is_empty() {
             writer.directory_dirty = false;
-            self.sync.raise(to.0);
+            self.group_commit.mark_synced(new_end.0);
         }
-        self.stored(if self.is_synced() { to } else { self.picture.high_watermark() });
+        self.mark_durable(if self.requires_sync() { new_end } else { self.published.high_watermark() });
         Ok(())
     }
 }

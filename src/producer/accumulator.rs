@@ -1,209 +1,210 @@
-//! What the lanes of a producer share: settings, memory, the open batches by age, and what failed.
+//! State shared by a producer's partition queues: configuration, buffer pool, linger queue and failures.
 //!
-//! The node drives it ([`Timed`]): a batch that nobody fills, waits on or flushes is appended when it is due.
+//! The accumulator is a [`ScheduledTask`]. The node runs it to append batches whose linger time has expired.
 
 use std::sync::Arc;
 
-use super::agenda::{Agenda, Key};
-use super::builder::{Settings, WhenFull};
-use super::lane::Lane;
-use super::memory::{Buffer, Memory};
-use super::transactional::Transactional;
-use crate::clock::{Moment, Now};
+use super::buffer_pool::{Buffer, BufferPool};
+use super::builder::{BufferFullPolicy, ProducerConfig};
+use super::linger_queue::{BatchId, LingerQueue};
+use super::partition_queue::PartitionQueue;
+use super::transaction_manager::TransactionManager;
+use crate::clock::{ClockReading, MonotonicTime};
 use crate::error::{Error, Result};
-use crate::node::{Node, Timed};
+use crate::node::{Node, ScheduledTask};
 use crate::sync::{self, Mutex, Signal};
 use crate::types::{Acks, ProducerId};
 
-/// The shared part of a producer.
-pub(super) struct Accumulator {
+pub(super) struct RecordAccumulator {
     pub(super) node: Arc<Node>,
-    pub(super) settings: Settings,
-    /// Of an idempotent producer.
+    pub(super) config: ProducerConfig,
+    /// Set if the producer is idempotent but not transactional.
     pub(super) producer_id: Option<ProducerId>,
-    memory: Arc<Memory>,
-    agenda: Agenda,
-    /// Whose records are those of transactions.
-    pub(super) transactional: Option<Arc<Transactional>>,
+    buffer_pool: Arc<BufferPool>,
+    linger_queue: LingerQueue,
+    /// Set if the producer is transactional.
+    pub(super) txn_manager: Option<Arc<TransactionManager>>,
     failures: Mutex<Failures>,
 }
 
-/// The batches that were not stored.
+/// Tracks failed batches so that `flush` can report them.
 #[derive(Debug, Default)]
 struct Failures {
     count: u64,
-    /// How many of them a flush has answered for.
-    told: u64,
+    /// The value of `count` when failures were last reported.
+    reported: u64,
     last: Option<Error>,
 }
 
-impl Accumulator {
+impl RecordAccumulator {
     pub(super) fn new(
         node: Arc<Node>,
-        settings: Settings,
+        config: ProducerConfig,
         producer_id: Option<ProducerId>,
-        transactional: Option<Arc<Transactional>>,
+        txn_manager: Option<Arc<TransactionManager>>,
     ) -> Arc<Self> {
         Arc::new(Self {
             node,
-            transactional,
-            memory: Memory::new(settings.memory_bytes),
-            agenda: Agenda::new(settings.linger),
+            txn_manager,
+            buffer_pool: BufferPool::new(config.buffer_memory),
+            linger_queue: LingerQueue::new(config.linger),
             failures: Mutex::default(),
             producer_id,
-            settings,
+            config,
         })
     }
 
-    /// Refuses what comes after the close.
+    /// Returns [`Error::Closed`] if the producer is closed.
     #[inline]
     pub(super) fn check_open(&self) -> Result<()> {
-        if self.agenda.is_closed() { Err(Error::Closed) } else { Ok(()) }
+        if self.linger_queue.is_closed() { Err(Error::Closed) } else { Ok(()) }
     }
 
-    /// What is charged now, in bytes.
+    /// Returns the buffer memory in use, in bytes.
     #[cfg(test)]
     pub(super) fn memory_used(&self) -> usize {
-        self.memory.used()
+        self.buffer_pool.used()
     }
 
-    /// How many batches are open.
     #[cfg(test)]
     pub(super) fn open_batches(&self) -> usize {
-        self.agenda.lanes().len()
+        self.linger_queue.open_queues().len()
     }
 
-    /// A batch is opened now. Who waits for memory may take it.
-    pub(super) fn enter(&self, lane: &Arc<Lane>) -> Result<(Key, bool)> {
-        let entered = self.agenda.enter(self.node.clock().monotonic(), lane);
-        self.memory.notify();
-        entered
+    /// Registers a new batch, as [`LingerQueue::insert`] does. Wakes threads waiting for memory, which can flush it to
+    /// reclaim its buffer.
+    pub(super) fn register_batch(&self, queue: &Arc<PartitionQueue>) -> Result<(BatchId, bool)> {
+        let result = self.linger_queue.insert(self.node.clock().monotonic(), queue);
+        self.buffer_pool.notify();
+        result
     }
 
-    /// A lane can be asked to append again, which those who wait for memory have passed over.
-    pub(super) fn lane_is_free(&self) {
-        self.memory.notify();
+    /// Wakes threads waiting for memory, which may have skipped a queue while its send lock was held.
+    pub(super) fn notify_queue_unlocked(&self) {
+        self.buffer_pool.notify();
     }
 
-    /// A batch is taken to be appended.
-    pub(super) fn take(&self, key: Key) {
-        self.agenda.take(key);
+    pub(super) fn mark_in_flight(&self, batch_id: BatchId) {
+        self.linger_queue.mark_in_flight(batch_id);
     }
 
-    /// A batch has its outcome, or was never filled.
-    pub(super) fn leave(&self, key: Key) {
-        self.agenda.leave(key);
+    /// Removes a batch that has completed or stayed empty.
+    pub(super) fn remove_batch(&self, batch_id: BatchId) {
+        self.linger_queue.remove(batch_id);
     }
 
-    /// A batch was not stored.
-    pub(super) fn failed(&self, error: &Error) {
-        if let Some(transactional) = &self.transactional {
-            transactional.failed(error);
+    /// Records a failed batch. This also fails the open transaction, if any.
+    pub(super) fn record_failure(&self, error: &Error) {
+        if let Some(txn_manager) = &self.txn_manager {
+            txn_manager.record_failure(error);
         }
         let mut failures = self.failures.lock();
         failures.count += 1;
         failures.last = Some(error.clone());
     }
 
-    /// Nobody is to be told of what has failed so far.
-    pub(super) fn forget_failures(&self) {
+    /// Marks all failures so far as reported.
+    pub(super) fn discard_failures(&self) {
         let mut failures = self.failures.lock();
-        failures.told = failures.count;
+        failures.reported = failures.count;
     }
 
-    /// How many failures were answered for so far.
-    pub(super) fn failures_told(&self) -> u64 {
-        self.failures.lock().told
+    /// Returns the number of failures reported so far.
+    pub(super) fn reported_failures(&self) -> u64 {
+        self.failures.lock().reported
     }
 
-    /// The last failure behind the first `told`, if anybody is to be told of failures at all.
-    pub(super) fn tell_failures(&self, told: u64) -> Result<()> {
+    /// Marks all failures as reported, and returns the latest one if there are more than `already_reported`. Always
+    /// succeeds with [`Acks::None`].
+    pub(super) fn report_failures(&self, already_reported: u64) -> Result<()> {
         let mut failures = self.failures.lock();
-        failures.told = failures.count;
+        failures.reported = failures.count;
         match &failures.last {
-            Some(last) if failures.count > told && self.settings.acks != Acks::None => Err(last.clone()),
+            Some(last) if failures.count > already_reported && self.config.acks != Acks::None => Err(last.clone()),
             _ => Ok(()),
         }
     }
 
-    /// A buffer for a batch of `bytes`, and of `usual` where that is more. Where memory is full, it is made free or
-    /// waited for, as `when_full` says.
+    /// Allocates a buffer of `bytes` or `batch_size`, whichever is larger. `policy` applies if memory is exhausted.
     ///
     /// # Errors
-    /// [`Error::MemoryFull`], [`Error::RecordTooLarge`] where it never fits, [`Error::Closed`].
-    pub(super) fn buffer(&self, bytes: u64, usual: usize, when_full: WhenFull) -> Result<Buffer> {
-        let limit = self.memory.limit();
+    ///
+    /// Returns [`Error::RecordTooLarge`] if `bytes` exceeds the whole pool, [`Error::BufferExhausted`] if no memory is
+    /// available in time, and [`Error::Closed`] if the producer closes while waiting.
+    pub(super) fn allocate_buffer(&self, bytes: u64, batch_size: usize, policy: BufferFullPolicy) -> Result<Buffer> {
+        let limit = self.buffer_pool.limit();
         let too_large = Error::RecordTooLarge { size: bytes, limit: limit as u64 };
         let bytes = usize::try_from(bytes).ok().filter(|bytes| *bytes <= limit).ok_or(too_large)?;
-        let full = Error::MemoryFull { limit };
-        match (self.memory.try_take(bytes, usual), when_full) {
+        let exhausted = Error::BufferExhausted { limit };
+        match (self.buffer_pool.try_allocate(bytes, batch_size), policy) {
             (Some(buffer), _) => Ok(buffer),
-            (None, WhenFull::Fail) => Err(full),
-            (None, WhenFull::Block(time)) => {
-                let deadline = self.node.clock().monotonic().after(time);
-                self.wait_for_room(bytes, usual, deadline)?.ok_or(full)
+            (None, BufferFullPolicy::Fail) => Err(exhausted),
+            (None, BufferFullPolicy::Block(timeout)) => {
+                let deadline = self.node.clock().monotonic().after(timeout);
+                self.wait_for_buffer(bytes, batch_size, deadline)?.ok_or(exhausted)
             }
         }
     }
 
-    /// Makes room until there is enough or time is up.
-    fn wait_for_room(&self, bytes: usize, usual: usize, deadline: Moment) -> Result<Option<Buffer>> {
+    /// Reclaims or waits for memory until the allocation succeeds. Returns `None` if `deadline` passes first.
+    fn wait_for_buffer(&self, bytes: usize, batch_size: usize, deadline: MonotonicTime) -> Result<Option<Buffer>> {
         let signal = sync::Arc::new(Signal::new());
-        let _listening = self.memory.listen(&signal);
+        let _listener = self.buffer_pool.listen(&signal);
         loop {
             self.check_open()?;
-            if let Some(buffer) = self.make_room(bytes, usual) {
+            if let Some(buffer) = self.reclaim_buffer(bytes, batch_size) {
                 return Ok(Some(buffer));
             }
             if !self.node.wait(&signal, deadline) {
-                return Ok(self.make_room(bytes, usual));
+                return Ok(self.reclaim_buffer(bytes, batch_size));
             }
         }
     }
 
-    /// Appends open batches, the oldest first, until there is room. Where another thread is appending, it passes on.
-    fn make_room(&self, bytes: usize, usual: usize) -> Option<Buffer> {
-        let mut passed = None;
+    /// Flushes open batches, oldest first, until the allocation succeeds. Skips queues that another thread is flushing.
+    fn reclaim_buffer(&self, bytes: usize, batch_size: usize) -> Option<Buffer> {
+        let mut last_tried = None;
         loop {
-            if let Some(buffer) = self.memory.try_take(bytes, usual) {
+            if let Some(buffer) = self.buffer_pool.try_allocate(bytes, batch_size) {
                 return Some(buffer);
             }
-            let (key, lane) = self.agenda.oldest(passed)?;
-            // What fails is told to its deliveries.
-            drop(lane.try_hand_over(key));
-            passed = Some(key);
+            let (batch_id, queue) = self.linger_queue.oldest(last_tried)?;
+            // A failure is reported through the batch's deliveries.
+            drop(queue.try_flush_batch(batch_id));
+            last_tried = Some(batch_id);
         }
     }
 
-    /// Appends what is open.
-    pub(super) fn hand_over_all(&self) {
-        for lane in self.agenda.lanes() {
-            // What fails is told to its deliveries, and to who flushes.
-            drop(lane.hand_over(None));
+    /// Appends all open batches without waiting for a sync.
+    pub(super) fn flush_open_batches(&self) {
+        for queue in self.linger_queue.open_queues() {
+            // A failure is reported through the batch's deliveries and the next `flush`.
+            drop(queue.flush_batch(None));
         }
     }
 
-    /// Takes no more records, and returns once all that was taken is appended, also by others. It waits for no sync.
+    /// Rejects further records and blocks until all batches are appended, including those in flight on other threads.
+    /// Does not wait for a sync.
     pub(super) fn close(&self) {
-        let lanes = self.agenda.close();
-        self.memory.notify();
-        for lane in lanes {
-            trace_failure(&lane, &lane.hand_over(None));
+        let queues = self.linger_queue.close();
+        self.buffer_pool.notify();
+        for queue in queues {
+            log_if_failed(&queue, &queue.flush_batch(None));
         }
-        self.agenda.settle();
+        self.linger_queue.refresh_deadline();
     }
 }
 
-impl Timed for Accumulator {
-    fn due(&self) -> Option<Moment> {
-        self.agenda.due()
+impl ScheduledTask for RecordAccumulator {
+    fn deadline(&self) -> Option<MonotonicTime> {
+        self.linger_queue.deadline()
     }
 
-    fn run(&self, now: Now) {
-        for (key, lane) in self.agenda.due_by(now.monotonic) {
-            trace_failure(&lane, &lane.hand_over(Some(key)));
+    fn run(&self, now: ClockReading) {
+        for (batch_id, queue) in self.linger_queue.expired(now.monotonic) {
+            log_if_failed(&queue, &queue.flush_batch(Some(batch_id)));
         }
-        self.agenda.settle();
+        self.linger_queue.refresh_deadline();
     }
 
     fn close(&self) {
@@ -211,8 +212,8 @@ impl Timed for Accumulator {
     }
 }
 
-fn trace_failure(lane: &Lane, outcome: &Result<()>) {
-    if let Err(error) = outcome {
-        lane.trace(error);
+fn log_if_failed(queue: &PartitionQueue, result: &Result<()>) {
+    if let Err(error) = result {
+        queue.log_failure(error);
     }
 }

@@ -1,28 +1,28 @@
-//! The settings of a producer, and the one place where they are checked.
+//! Producer configuration and its validation.
 
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::Producer;
-use super::partitioner::{Murmur2, Partitioner};
+use super::partitioner::{DefaultPartitioner, Partitioner};
 use crate::error::{Error, Result};
 use crate::node::Node;
 use crate::types::{Acks, Compression};
 
-/// What `send` does where the producer holds as many unsent bytes as it may.
+/// The behaviour of `send` when the producer's buffer memory is exhausted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum WhenFull {
-    /// Appends open batches, the oldest first, and waits at most so long for those that other threads are appending;
-    /// then [`Error::MemoryFull`] (Kafka: `max.block.ms`). The default, with 60 s.
+pub enum BufferFullPolicy {
+    /// Frees memory by appending open batches, oldest first, and waits up to this long for appends on other threads.
+    /// Returns [`Error::BufferExhausted`] on timeout (Kafka: `max.block.ms`). This is the default, with 60 s.
     #[doc(alias = "max.block.ms")]
     Block(Duration),
-    /// Answers [`Error::MemoryFull`] at once.
+    /// Returns [`Error::BufferExhausted`] immediately.
     Fail,
 }
 
-/// Opens a [`Producer`]. [`Log::producer`](crate::Log::producer) makes it.
+/// Builder for a [`Producer`], created by [`Log::producer`](crate::Log::producer).
 ///
 /// ```
 /// use std::time::Duration;
@@ -33,7 +33,7 @@ pub enum WhenFull {
 ///     .producer()
 ///     .acks(Acks::Leader)
 ///     .linger(Duration::from_millis(5))
-///     .batch_bytes(64 << 10)
+///     .batch_size(64 << 10)
 ///     .compression(Compression::None)
 ///     .open()?;
 /// # drop(producer);
@@ -42,19 +42,19 @@ pub enum WhenFull {
 #[must_use]
 pub struct ProducerBuilder {
     node: Arc<Node>,
-    settings: Settings,
+    config: ProducerConfig,
 }
 
-/// What was set; once a producer is open, it has passed the check as a whole.
+/// Producer settings, validated when the producer is opened.
 #[derive(Debug)]
-pub(super) struct Settings {
+pub(super) struct ProducerConfig {
     pub(super) acks: Acks,
     pub(super) idempotent: bool,
     pub(super) linger: Duration,
-    pub(super) batch_bytes: usize,
-    pub(super) memory_bytes: usize,
-    pub(super) when_full: WhenFull,
-    /// None: as the topic says.
+    pub(super) batch_size: usize,
+    pub(super) buffer_memory: usize,
+    pub(super) buffer_full_policy: BufferFullPolicy,
+    /// `None` uses the topic's codec.
     pub(super) compression: Option<Compression>,
     pub(super) partitioner: Arc<dyn Partitioner>,
     pub(super) seed: u64,
@@ -62,129 +62,145 @@ pub(super) struct Settings {
 
 impl ProducerBuilder {
     pub(crate) fn new(node: Arc<Node>) -> Self {
-        let settings = Settings {
+        let config = ProducerConfig {
             acks: Acks::All,
             idempotent: true,
             linger: Duration::ZERO,
-            batch_bytes: 16 << 10,
-            memory_bytes: 32 << 20,
-            when_full: WhenFull::Block(Duration::from_secs(60)),
+            batch_size: 16 << 10,
+            buffer_memory: 32 << 20,
+            buffer_full_policy: BufferFullPolicy::Block(Duration::from_secs(60)),
             compression: None,
-            partitioner: Arc::new(Murmur2),
-            seed: node.seed(),
+            partitioner: Arc::new(DefaultPartitioner),
+            seed: node.next_seed(),
         };
-        Self { node, settings }
+        Self { node, config }
     }
 
-    /// What is waited for before a record counts as stored. Default: [`Acks::All`], as in Kafka.
+    /// Sets the required acknowledgement (Kafka: `acks`). Default: [`Acks::All`].
     ///
-    /// - [`Acks::All`]: it is stored as the topic's [`Durability`](crate::Durability) says; one sync serves all who wait.
-    /// - [`Acks::Leader`]: it is written. No sync is waited for.
-    /// - [`Acks::None`]: as `Leader`, since on this node nothing has to be waited for to know a record's offset; but
-    ///   nobody is told of a failure who did not ask for that very record: `flush` and `close` answer none. A
-    ///   [`Delivery`](crate::Delivery) of a record that was not written has no offset to answer, so it answers the error.
+    /// - [`Acks::All`] waits until the record is durable under the topic's [`Durability`](crate::Durability).
+    ///   Concurrent waiters share one sync.
+    /// - [`Acks::Leader`] waits until the record is written, but not for a sync.
+    /// - [`Acks::None`] behaves like `Leader` on a local partition, except that `flush` and `close` do not report
+    ///   failures. The [`Delivery`](crate::Delivery) of a failed record still returns its error.
     pub fn acks(mut self, acks: Acks) -> Self {
-        self.settings.acks = acks;
+        self.config.acks = acks;
         self
     }
 
-    /// Whether the producer numbers its batches in each partition, so that none is stored twice or out of order, also where
-    /// an append is tried again. Default: yes, as in Kafka; with any [`Acks`] (Kafka asks for all of them).
+    /// Sets whether batches carry sequence numbers, so that retries cannot duplicate or reorder them (Kafka:
+    /// `enable.idempotence`). Default: `true`. Unlike in Kafka, this works with any [`Acks`].
     ///
-    /// It costs next to nothing. The first batch of a partition that never had one of an idempotent producer waits for a
-    /// sync of a small file.
+    /// The overhead is negligible, except that the first idempotent batch in a partition waits for a small file to be
+    /// synced.
     #[doc(alias = "enable.idempotence")]
     pub fn idempotent(mut self, idempotent: bool) -> Self {
-        self.settings.idempotent = idempotent;
+        self.config.idempotent = idempotent;
         self
     }
 
-    /// How long a batch waits for more records, if nobody fills, waits on or flushes it. Default: 0 (Kafka: 5 ms since 4.0), it is
-    /// appended as soon as the log's thread is free; what is sent meanwhile joins it. In a log without threads
-    /// ([`LogBuilder::background`](crate::LogBuilder::background)) a tick does that.
+    /// Sets how long a batch waits for more records, unless it is filled, waited on or flushed first (Kafka:
+    /// `linger.ms`). Default: 0, whereas Kafka's is 5 ms since 4.0.
+    ///
+    /// With 0, a batch collects records until the log's background thread is free to append it. If
+    /// [`LogBuilder::background_threads`](crate::LogBuilder::background_threads) is disabled, the next tick appends it.
     #[doc(alias = "linger.ms")]
     pub fn linger(mut self, linger: Duration) -> Self {
-        self.settings.linger = linger;
+        self.config.linger = linger;
         self
     }
 
-    /// How many bytes a batch is filled to, uncompressed and with its header, at most. A record that is larger gets a
-    /// batch of its own. Where the topic takes less, or readers decompress less, that is the bound. Default: 16,384.
+    /// Sets the maximum uncompressed batch size in bytes, including the header (Kafka: `batch.size`). Default: 16,384.
+    ///
+    /// A larger record gets a batch of its own. The topic's limits on batch size and decompressed size take precedence
+    /// if they are lower.
     #[doc(alias = "batch.size")]
-    pub fn batch_bytes(mut self, bytes: usize) -> Self {
-        self.settings.batch_bytes = bytes;
+    pub fn batch_size(mut self, bytes: usize) -> Self {
+        self.config.batch_size = bytes;
         self
     }
 
-    /// How many bytes of memory all batches may take, open ones, those that are being appended, and buffers that are kept
-    /// for the next. One takes `batch_bytes`, or what its topic takes where that is less, however many records it has, and
-    /// more where its record is larger. What compresses is not counted: as much again, and what the codec needs, for each
-    /// batch that is being compressed and two more. Default: 32 MiB.
+    /// Sets the total memory in bytes for open batches, in-flight batches and pooled buffers (Kafka: `buffer.memory`).
+    /// Default: 32 MiB.
+    ///
+    /// Each batch reserves `batch_size` bytes, or the topic's limit if that is lower, however few records it holds. An
+    /// oversized record reserves what it needs.
+    ///
+    /// Compression buffers are not counted. There is one for each batch being compressed, and up to two are cached.
+    /// Each takes the size of a batch plus the codec's state.
     #[doc(alias = "buffer.memory")]
-    pub fn memory_bytes(mut self, bytes: usize) -> Self {
-        self.settings.memory_bytes = bytes;
+    pub fn buffer_memory(mut self, bytes: usize) -> Self {
+        self.config.buffer_memory = bytes;
         self
     }
 
-    /// What `send` does where that memory is full. Default: [`WhenFull::Block`] for 60 s.
+    /// Sets the behaviour of `send` when buffer memory is exhausted (Kafka: `max.block.ms`). Default:
+    /// [`BufferFullPolicy::Block`] for 60 s.
     #[doc(alias = "max.block.ms")]
-    pub fn when_full(mut self, when_full: WhenFull) -> Self {
-        self.settings.when_full = when_full;
+    pub fn buffer_full_policy(mut self, policy: BufferFullPolicy) -> Self {
+        self.config.buffer_full_policy = policy;
         self
     }
 
-    /// How batches are compressed. A batch that compression makes larger than the topic takes, or that readers would not
-    /// decompress, goes uncompressed where that is small enough.
-    /// Default: as the topic says ([`TopicConfig::compression`](crate::TopicConfig::compression)), and where it does not,
-    /// not at all.
+    /// Sets the compression codec (Kafka: `compression.type`). Default: the topic's
+    /// [`TopicConfig::compression`](crate::TopicConfig::compression), or none if that is unset.
+    ///
+    /// If a compressed batch exceeds the topic's limit on batch size or decompressed size, it is sent uncompressed,
+    /// provided that it then fits.
     #[doc(alias = "compression.type")]
     pub fn compression(mut self, compression: Compression) -> Self {
-        self.settings.compression = Some(compression);
+        self.config.compression = Some(compression);
         self
     }
 
-    /// What chooses the partition of a record. Default: [`Murmur2`].
+    /// Sets the partitioner (Kafka: `partitioner.class`). Default: [`DefaultPartitioner`].
     #[doc(alias = "partitioner.class")]
     pub fn partitioner(mut self, partitioner: impl Partitioner) -> Self {
-        self.settings.partitioner = Arc::new(partitioner);
+        self.config.partitioner = Arc::new(partitioner);
         self
     }
 
-    /// What the random choices follow from: which partition records without a key go to next. The same seed repeats
-    /// them. Default: one that follows from [`LogBuilder::seed`](crate::LogBuilder::seed), or that nobody can foresee.
+    /// Seeds the random choice of partitions for records without a key, to make it reproducible. Default: derived from
+    /// [`LogBuilder::seed`](crate::LogBuilder::seed), or random if that is unset.
     pub fn seed(mut self, seed: u64) -> Self {
-        self.settings.seed = seed;
+        self.config.seed = seed;
         self
     }
 
     /// Opens the producer.
     ///
     /// # Errors
-    /// [`Error::InvalidConfig`], [`Error::CodecDisabled`] where the codec is compiled out, [`Error::Closed`]; what the
-    /// log's catalogue answers where it cannot give an id to an idempotent producer.
+    ///
+    /// - [`Error::InvalidConfig`] if `batch_size` is out of range or exceeds `buffer_memory`.
+    /// - [`Error::CodecDisabled`] if the codec's feature is disabled.
+    /// - [`Error::Closed`] if the log is closed.
+    /// - Any error from the metadata log while allocating an id for an idempotent producer.
     pub fn open(self) -> Result<Producer> {
-        let (node, settings) = self.checked()?;
-        let producer_id = settings.idempotent.then(|| node.producer_id()).transpose()?;
-        Ok(Producer::new(node, settings, producer_id, None))
+        let (node, config) = self.into_validated()?;
+        let producer_id = config.idempotent.then(|| node.allocate_producer_id()).transpose()?;
+        Ok(Producer::new(node, config, producer_id, None))
     }
 
-    /// The settings, where they go together.
-    pub(super) fn checked(self) -> Result<(Arc<Node>, Settings)> {
-        self.settings.check()?;
+    /// Checks that the configuration is valid and the node is open, and returns both.
+    pub(super) fn into_validated(self) -> Result<(Arc<Node>, ProducerConfig)> {
+        self.config.validate()?;
         self.node.check_open()?;
-        Ok((self.node, self.settings))
+        Ok((self.node, self.config))
     }
 }
 
-impl Settings {
-    fn check(&self) -> Result<()> {
-        let refuse = |setting, reason: String| Err(Error::InvalidConfig { setting, reason });
-        let (batch, memory) = (self.batch_bytes, self.memory_bytes);
-        if batch == 0 || batch > BATCH_BYTES_MAX {
-            return refuse("batch_bytes", format!("{batch} is outside of 1 to 2^31 - 1"));
+impl ProducerConfig {
+    fn validate(&self) -> Result<()> {
+        let invalid = |setting, reason: String| Err(Error::InvalidConfig { setting, reason });
+        let (batch_size, buffer_memory) = (self.batch_size, self.buffer_memory);
+        if batch_size == 0 || batch_size > MAX_BATCH_SIZE {
+            return invalid("batch_size", format!("must be between 1 and 2^31 - 1, got {batch_size}"));
         }
-        if batch > memory {
-            return refuse("memory_bytes", format!("{memory} do not hold one batch of {batch} bytes"));
+        if batch_size > buffer_memory {
+            return invalid(
+                "buffer_memory",
+                format!("must be at least batch_size ({batch_size}), got {buffer_memory}"),
+            );
         }
         self.compression.map_or(Ok(()), Compression::check_enabled)
     }
@@ -192,8 +208,8 @@ impl Settings {
 
 impl fmt::Debug for ProducerBuilder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ProducerBuilder").field("settings", &self.settings).finish_non_exhaustive()
+        f.debug_struct("ProducerBuilder").field("config", &self.config).finish_non_exhaustive()
     }
 }
 
-const BATCH_BYTES_MAX: usize = i32::MAX as usize;
+const MAX_BATCH_SIZE: usize = i32::MAX as usize;

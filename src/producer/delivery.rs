@@ -1,104 +1,107 @@
-//! What becomes of a record that was sent.
+//! Tracks the result of a sent record.
 //!
 //! ```text
-//!   open in its lane ──(filled, waited on, flushed, due)──▶ sealed, being appended ──▶ placed, or failed
-//!                                                            under the lane's send lock
+//!   open ──(full, waited on, flushed, linger expired)──▶ in flight ──▶ appended or failed
 //! ```
 //!
-//! Invariants: the outcome of a batch is set once, under the send lock of its lane, before the lock is released. So
-//! whoever holds that lock finds a batch either open or with its outcome: nothing else has to be waited for. A batch is
-//! never forgotten: what drops it unfinished sets an error.
+//! A batch's result is set exactly once, before its partition queue's send lock is released. A thread that acquires
+//! that lock therefore finds each batch either open or complete, and has nothing else to wait for. Dropping an
+//! in-flight batch completes it with an error.
 
 use std::fmt;
 use std::sync::{Arc, OnceLock};
 
-use super::agenda::Key;
-use super::lane::{Lane, is_too_large};
+use super::linger_queue::BatchId;
+use super::partition_queue::{PartitionQueue, is_too_large};
 use crate::error::{Error, Result};
-use crate::partition::Receipt;
+use crate::partition::AppendTicket;
 use crate::types::{Acks, Offset, Timestamp};
 
-/// Where a record was stored.
-#[doc(alias = "RecordMetadata")]
+/// The partition, offset and timestamp of an acknowledged record.
+#[doc(alias = "DeliveryReport")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Stored {
-    /// The partition of the topic, from 0.
+pub struct RecordMetadata {
+    /// The zero-based partition index.
     pub partition: u32,
     /// The record's offset in that partition.
     pub offset: Offset,
-    /// The record's timestamp: its own, else when it was sent; when it was appended, where the topic stamps records
-    /// itself.
+    /// The append time if the topic uses `LogAppendTime`. Otherwise, the record's own timestamp or, if it had none, the
+    /// time of the send.
     pub timestamp: Timestamp,
 }
 
-/// A record that was sent, and may not be stored yet (Kafka: the future that `send` returns).
+/// A handle to the result of a send, like the future returned by Kafka's `send`.
 ///
-/// Dropping it changes nothing: the record is stored all the same.
-///
-/// It ends in [`Stored`] or in an error, whatever happens to the producer, the log and the topic meanwhile.
+/// Dropping it does not cancel the send. It always resolves to [`RecordMetadata`] or an error, even if the producer or
+/// log is closed or the topic is deleted.
 pub struct Delivery {
-    batch: Arc<Batch>,
-    /// Which record of its batch.
+    batch: Arc<BatchCompletion>,
+    /// The index of the record in its batch.
     index: u32,
     timestamp: Timestamp,
 }
 
 impl Delivery {
-    pub(super) fn new(batch: &Arc<Batch>, index: u32, timestamp: Timestamp) -> Self {
+    pub(super) fn new(batch: &Arc<BatchCompletion>, index: u32, timestamp: Timestamp) -> Self {
         Self { batch: Arc::clone(batch), index, timestamp }
     }
 
-    /// The partition of the topic that the record was sent to, from 0.
+    /// Returns the index of the partition that the record was sent to.
     #[must_use]
     pub fn partition(&self) -> u32 {
-        self.batch.lane.number()
+        self.batch.queue.index()
     }
 
-    /// Returns when the record is stored as the producer's [`Acks`] say; with [`Acks::All`] that is as the topic's
-    /// durability says, and one sync serves all who wait. It does not wait for `linger`: a batch that is still open is
-    /// appended now, by this call.
+    /// Blocks until the record is acknowledged according to the producer's [`Acks`].
+    ///
+    /// If the record's batch is still open, this call appends it without waiting for `linger`. With [`Acks::All`], it
+    /// then waits until the batch is durable. Concurrent waiters share one sync.
     ///
     /// # Errors
-    /// What the append or the sync failed with; a batch is taken or refused as a whole, so that may be about a record
-    /// beside this one. [`Error::UnknownTopic`] where the topic was deleted meanwhile, [`Error::Closed`] where the log was
-    /// closed before the record was stored, [`Error::Superseded`] where the partition was cut or reopened while the record
-    /// was not stored yet: whether it is, is not known.
-    pub fn wait(self) -> Result<Stored> {
-        let placed = self.batch.placed()?;
-        if self.batch.lane.acks() == Acks::All {
-            self.batch.lane.wait_stored(placed.receipt)?;
+    ///
+    /// Returns the error from the append or the sync. A batch fails as a whole, so the cause may be another record in
+    /// it. In particular:
+    ///
+    /// - [`Error::UnknownTopic`] if the topic was deleted.
+    /// - [`Error::Closed`] if the log was closed before the record became durable.
+    /// - [`Error::LogChanged`] if the partition was truncated or reopened before the record became durable. The record
+    ///   may or may not be in the log.
+    pub fn wait(self) -> Result<RecordMetadata> {
+        let appended = self.batch.wait_appended()?;
+        if self.batch.queue.acks() == Acks::All {
+            self.batch.queue.wait_durable(appended.ticket)?;
         }
-        Ok(self.stored(placed))
+        Ok(self.metadata(appended))
     }
 
-    /// What [`Self::wait`] would answer at once; `None` where it would have to append, to sync or to wait.
+    /// Returns the result of [`Self::wait`] if it is available without appending, syncing or blocking.
     #[must_use]
-    pub fn try_wait(&self) -> Option<Result<Stored>> {
-        let placed = match self.batch.outcome.get()? {
-            Ok(placed) => *placed,
+    pub fn try_wait(&self) -> Option<Result<RecordMetadata>> {
+        let appended = match self.batch.result.get()? {
+            Ok(appended) => *appended,
             Err(error) => return Some(Err(error.clone())),
         };
-        if self.batch.lane.acks() == Acks::All
-            && let Err(error) = self.batch.lane.try_stored(placed.receipt)?
+        if self.batch.queue.acks() == Acks::All
+            && let Err(error) = self.batch.queue.try_wait_durable(appended.ticket)?
         {
             return Some(Err(error));
         }
-        Some(Ok(self.stored(placed)))
+        Some(Ok(self.metadata(appended)))
     }
 
-    fn stored(&self, placed: Placed) -> Stored {
-        Stored {
+    fn metadata(&self, appended: BatchMetadata) -> RecordMetadata {
+        RecordMetadata {
             partition: self.partition(),
-            offset: placed.first.plus(self.index.into()),
-            timestamp: placed.append_time.unwrap_or(self.timestamp),
+            offset: appended.base_offset.plus(self.index.into()),
+            timestamp: appended.append_time.unwrap_or(self.timestamp),
         }
     }
 
-    /// Why its whole batch was refused as too large, where it was.
-    pub(super) fn too_large(&self) -> Option<Error> {
-        let outcome = self.batch.outcome.get()?;
-        outcome.as_ref().err().filter(|error| is_too_large(error)).cloned()
+    /// Returns the error if the record's batch was rejected as too large.
+    pub(super) fn size_error(&self) -> Option<Error> {
+        let result = self.batch.result.get()?;
+        result.as_ref().err().filter(|error| is_too_large(error)).cloned()
     }
 }
 
@@ -107,52 +110,49 @@ impl fmt::Debug for Delivery {
         f.debug_struct("Delivery")
             .field("partition", &self.partition())
             .field("index", &self.index)
-            .field("outcome", &self.batch.outcome.get())
+            .field("result", &self.batch.result.get())
             .finish_non_exhaustive()
     }
 }
 
-/// Where a batch was appended.
+/// The result of successfully appending a batch.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Placed {
-    /// The offset of its first record.
-    pub(super) first: Offset,
-    /// The timestamp of all its records, where the log stamps them.
+pub(super) struct BatchMetadata {
+    pub(super) base_offset: Offset,
+    /// The timestamp of all records in the batch, if the topic uses `LogAppendTime`.
     pub(super) append_time: Option<Timestamp>,
-    pub(super) receipt: Receipt,
+    pub(super) ticket: AppendTicket,
 }
 
-/// What the deliveries of one batch share.
-pub(super) struct Batch {
-    lane: Arc<Lane>,
-    key: Key,
-    outcome: OnceLock<Result<Placed>>,
+/// The result of a batch, shared by the deliveries of its records.
+pub(super) struct BatchCompletion {
+    queue: Arc<PartitionQueue>,
+    id: BatchId,
+    result: OnceLock<Result<BatchMetadata>>,
 }
 
-impl Batch {
-    pub(super) fn new(lane: &Arc<Lane>, key: Key) -> Arc<Self> {
-        Arc::new(Self { lane: Arc::clone(lane), key, outcome: OnceLock::new() })
+impl BatchCompletion {
+    pub(super) fn new(queue: &Arc<PartitionQueue>, id: BatchId) -> Arc<Self> {
+        Arc::new(Self { queue: Arc::clone(queue), id, result: OnceLock::new() })
     }
 
-    /// Which one it is.
-    pub(super) fn key(&self) -> Key {
-        self.key
+    pub(super) fn id(&self) -> BatchId {
+        self.id
     }
 
-    /// Sets the outcome, unless there is one.
-    pub(super) fn end(&self, outcome: Result<Placed>) {
-        // The first one holds.
-        drop(self.outcome.set(outcome));
+    /// Sets the result, unless it is already set.
+    pub(super) fn complete(&self, result: Result<BatchMetadata>) {
+        drop(self.result.set(result));
     }
 
-    /// Where it was appended; appends it where it is open.
-    fn placed(&self) -> Result<Placed> {
-        if self.outcome.get().is_none() {
-            // What fails is the outcome.
-            drop(self.lane.hand_over(Some(self.key)));
+    /// Returns the append result, flushing the batch first if it is still open.
+    fn wait_appended(&self) -> Result<BatchMetadata> {
+        if self.result.get().is_none() {
+            // A failure is stored in `self.result`.
+            drop(self.queue.flush_batch(Some(self.id)));
             #[cfg(mutants)]
-            drop(self.lane.hand_over(Some(self.key)));
+            drop(self.queue.flush_batch(Some(self.id)));
         }
-        self.outcome.get_or_init(|| Err(Error::Closed)).clone()
+        self.result.get_or_init(|| Err(Error::Closed)).clone()
     }
 }

@@ -1,64 +1,63 @@
-//! The producer: records of any topic go into batches per partition, and the batches into the log.
+//! The producer, which batches records per partition and appends them to the log.
 //!
-//! ```text
-//!   send ─▶ routes      the topic as it is now, the partition              routes.rs, partitioner.rs, sticky.rs
-//!        ─▶ lane        encoded into the open batch of its partition       lane.rs
-//!        ─▶ sequences   numbered, so that nothing is stored twice          sequences.rs
-//!        ─▶ memory      a buffer, for the first record of a batch          memory.rs
-//!        ─▶ agenda      what is open, by age: linger, and who goes first   agenda.rs, accumulator.rs
-//!        ─▶ delivery    what becomes of the record                         delivery.rs
-//! ```
+//! `send` looks up the topic (`metadata`), chooses a partition (`partitioner`), and encodes the record into that
+//! partition's open batch (`partition_queue`). A new batch gets its memory from the `buffer_pool` and its deadline from
+//! the `linger_queue`. It receives sequence numbers when it is appended (`sequencer`), and its result is reported
+//! through each record's [`Delivery`].
 //!
-//! Thread rule: a producer starts no thread, and every method may be called from any. Whoever fills a batch appends
-//! it; so does who waits on one of its records, who flushes, and who needs its memory; what none of them takes the node
-//! appends when it is due.
+//! A producer starts no threads, and its methods can be called from any thread. A batch is appended by the thread that
+//! fills it, waits on one of its records, flushes, or needs its memory. Otherwise, the node appends it when its linger
+//! time expires.
 //!
-//! Invariants: records of one partition are appended in the order in which their `send` calls returned; every delivery
-//! ends in metadata or an error; open batches never take more memory than is allowed.
+//! Invariants:
+//!
+//! - Records for a partition are appended in the order in which their `send` calls returned.
+//! - Every delivery resolves to metadata or an error.
+//! - Open batches never exceed the buffer memory limit.
 
 mod accumulator;
-mod agenda;
+mod buffer_pool;
 mod builder;
 mod delivery;
-mod lane;
-mod memory;
+mod linger_queue;
+mod metadata;
+mod partition_queue;
 mod partitioner;
-mod routes;
-mod sequences;
+mod sequencer;
 mod sticky;
 #[cfg(test)]
 mod tests;
 mod transaction;
-mod transactional;
+mod transaction_manager;
 
 use std::borrow::Borrow;
 use std::fmt;
 use std::sync::{Arc, Weak};
 
 use crate::error::Result;
-use crate::node::{Node, Timed};
+use crate::node::{Node, ScheduledTask};
 use crate::record::builder::Record;
 use crate::types::ProducerId;
 
-pub use builder::{ProducerBuilder, WhenFull};
-pub use delivery::{Delivery, Stored};
-pub use partitioner::{Choice, Murmur2, Partitioner, Spread, murmur2};
+pub use builder::{BufferFullPolicy, ProducerBuilder};
+pub use delivery::{Delivery, RecordMetadata};
+pub use partitioner::{DefaultPartitioner, KeySpreadPartitioner, Partitioner, PartitionerContext, murmur2};
 pub use transaction::{Transaction, TransactionalProducer, TransactionalProducerBuilder};
 
-use accumulator::Accumulator;
-use builder::Settings;
-use lane::{Pushed, Sent};
-use routes::{Route, Routes};
-use transactional::Transactional;
+use accumulator::RecordAccumulator;
+use builder::ProducerConfig;
+use metadata::{ProducerMetadata, TopicRoute};
+use partition_queue::{AcceptedRecord, PushResult};
+use transaction_manager::TransactionManager;
 
 /// Sends records to topics.
 ///
-/// Records of one partition, and so records with one key, are stored in the order in which the `send` calls returned,
-/// from however many threads, as long as the topic keeps its number of partitions. A failed batch fails alone: those
-/// behind it go on.
+/// Records for the same partition are stored in the order in which their `send` calls returned, across all threads. The
+/// same holds for records with the same key, as long as the partition count does not change. A failed batch does not
+/// affect later batches.
 ///
-/// It is shared by reference: `send` takes `&self`. Dropping it appends what is open, without waiting for a sync; what
-/// fails then is traced. [`Producer::close`] waits and answers.
+/// `send` takes `&self`, so threads can share a producer by reference. Dropping the producer appends its open batches
+/// without waiting for a sync, and only logs failures. Use [`Producer::close`] to wait and to receive errors.
 ///
 /// ```
 /// use taffrail::{Log, Record, TopicConfig};
@@ -68,11 +67,11 @@ use transactional::Transactional;
 /// log.ensure_topic("orders", TopicConfig::new().partitions(4))?;
 /// let producer = log.producer().open()?;
 ///
-/// // One record, waited for:
-/// let stored = producer.send("orders", Record::new("placed").key("customer-7"))?.wait()?;
-/// println!("stored in partition {} at offset {}", stored.partition, stored.offset);
+/// // Send one record and wait for its acknowledgement.
+/// let metadata = producer.send("orders", Record::new("placed").key("customer-7"))?.wait()?;
+/// println!("stored in partition {} at offset {}", metadata.partition, metadata.offset);
 ///
-/// // Many, and one wait for all of them:
+/// // Send many records, then wait for all of them.
 /// for amount in 1..=100 {
 ///     let value = format!("{{\"amount\":{amount}}}");
 ///     producer.send("orders", Record::new(&value).key("customer-7"))?;
@@ -83,130 +82,148 @@ use transactional::Transactional;
 /// ```
 #[doc(alias = "KafkaProducer")]
 pub struct Producer {
-    accumulator: Arc<Accumulator>,
-    routes: Arc<Routes>,
+    accumulator: Arc<RecordAccumulator>,
+    metadata: Arc<ProducerMetadata>,
 }
 
 impl Producer {
     fn new(
         node: Arc<Node>,
-        settings: Settings,
+        config: ProducerConfig,
         producer_id: Option<ProducerId>,
-        transactional: Option<Arc<Transactional>>,
+        txn_manager: Option<Arc<TransactionManager>>,
     ) -> Self {
-        let accumulator = Accumulator::new(node, settings, producer_id, transactional);
-        let routes = Arc::new(Routes::new(&accumulator));
-        let (batches, topics) = (Arc::downgrade(&accumulator), Arc::downgrade(&routes));
-        let timed: [Weak<dyn Timed>; 2] = [batches, topics];
-        for timed in timed {
-            accumulator.node.register(timed);
+        let accumulator = RecordAccumulator::new(node, config, producer_id, txn_manager);
+        let metadata = Arc::new(ProducerMetadata::new(&accumulator));
+        let (linger_task, metadata_task) = (Arc::downgrade(&accumulator), Arc::downgrade(&metadata));
+        let tasks: [Weak<dyn ScheduledTask>; 2] = [linger_task, metadata_task];
+        for task in tasks {
+            accumulator.node.register_task(task);
         }
-        Self { accumulator, routes }
+        Self { accumulator, metadata }
     }
 
-    /// Sends a record: encodes it into the open batch of its partition, and appends the batch if that is full. The
-    /// record is stored as [`Delivery::wait`] says, at once where that is called, else when its batch is full or due.
+    /// Adds a record to its partition's open batch, and appends the batch if it is full.
     ///
-    /// A record without a timestamp gets the time of this call.
+    /// Otherwise, the batch is appended when its linger time expires, or earlier by [`Delivery::wait`] or
+    /// [`Self::flush`]. A record without a timestamp gets the current time.
     ///
     /// # Errors
-    /// The record is not sent on [`Error::UnknownTopic`](crate::Error::UnknownTopic),
-    /// [`Error::UnknownPartition`](crate::Error::UnknownPartition), [`Error::NullKey`](crate::Error::NullKey) where the
-    /// topic is compacted, [`Error::InvalidTimestamp`](crate::Error::InvalidTimestamp),
-    /// [`Error::BatchTooLarge`](crate::Error::BatchTooLarge) where no batch of the partition holds it,
-    /// [`Error::DecompressionBound`](crate::Error::DecompressionBound) where no reader would decompress the batch that
-    /// does, [`Error::RecordTooLarge`](crate::Error::RecordTooLarge) where the producer's memory does not hold it,
-    /// [`Error::MemoryFull`](crate::Error::MemoryFull) as [`WhenFull`] says, [`Error::Closed`](crate::Error::Closed)
-    /// after the log was closed. What a full batch fails with is told to its deliveries instead.
     ///
-    /// A batch is appended or refused as a whole. What would be refused is not let in; but where that changes while a batch
-    /// is open (a timestamp gets too old while it lingers, the topic's settings come to ask for keys), its records fail
-    /// together.
+    /// The record is not sent if this returns an error:
+    ///
+    /// - [`Error::UnknownTopic`](crate::Error::UnknownTopic) or
+    ///   [`Error::UnknownPartition`](crate::Error::UnknownPartition) if the destination does not exist.
+    /// - [`Error::InvalidName`](crate::Error::InvalidName) if the topic is internal.
+    /// - [`Error::NullKey`](crate::Error::NullKey) if the topic is compacted and the record has no key.
+    /// - [`Error::InvalidTimestamp`](crate::Error::InvalidTimestamp) if the timestamp is out of range.
+    /// - [`Error::BatchTooLarge`](crate::Error::BatchTooLarge) or
+    ///   [`Error::DecompressedSizeExceeded`](crate::Error::DecompressedSizeExceeded) if the record exceeds the topic's
+    ///   size limits.
+    /// - [`Error::RecordTooLarge`](crate::Error::RecordTooLarge) if it exceeds the producer's total buffer memory.
+    /// - [`Error::BufferExhausted`](crate::Error::BufferExhausted) if no buffer memory is available. See
+    ///   [`BufferFullPolicy`].
+    /// - [`Error::Closed`](crate::Error::Closed) if the log is closed.
+    ///
+    /// Other append errors are reported through the [`Delivery`]. If a record becomes invalid while its batch is open,
+    /// the whole batch fails. This can happen if its timestamp grows too old, or if the topic is reconfigured to
+    /// require keys.
     pub fn send<'r>(&self, topic: &str, record: impl Borrow<Record<'r>>) -> Result<Delivery> {
-        self.send_as(topic, record.borrow(), self.accumulator.settings.when_full)
+        self.send_with_policy(topic, record.borrow(), self.accumulator.config.buffer_full_policy)
     }
 
-    /// As [`Self::send`], but never waits for memory: where it is full it answers
-    /// [`Error::MemoryFull`](crate::Error::MemoryFull), as with [`WhenFull::Fail`].
+    /// Sends a record like [`Self::send`], but never waits for buffer memory, as with [`BufferFullPolicy::Fail`].
     ///
     /// # Errors
-    /// As [`Self::send`].
+    ///
+    /// Returns [`Error::BufferExhausted`](crate::Error::BufferExhausted) immediately if no memory is available.
+    /// Otherwise fails like [`Self::send`].
     pub fn try_send<'r>(&self, topic: &str, record: impl Borrow<Record<'r>>) -> Result<Delivery> {
-        self.send_as(topic, record.borrow(), WhenFull::Fail)
+        self.send_with_policy(topic, record.borrow(), BufferFullPolicy::Fail)
     }
 
-    /// Returns when everything that was sent before is stored as [`Acks`](crate::Acks) say, but what failed.
+    /// Blocks until every record sent so far has failed or is acknowledged according to [`Acks`](crate::Acks).
     ///
     /// # Errors
-    /// The last failure that no flush has answered which had ended when this one began, also where a delivery told of it
-    /// already; none with [`Acks::None`](crate::Acks::None). A failure is so answered once, to whoever flushes next: where
-    /// several threads flush, who wants to know of a record of its own waits on its delivery. Among the failures is
-    /// [`Error::Superseded`](crate::Error::Superseded), as in [`Delivery::wait`]. Everything else is stored all the same.
+    ///
+    /// Returns the latest failure that no flush had reported when this call began, even if a delivery has already
+    /// returned it. See [`Delivery::wait`] for the possible errors. The other batches are still flushed. With
+    /// [`Acks::None`](crate::Acks::None), no failures are reported.
+    ///
+    /// A failure is reported to the next flush on any thread. If several threads flush, use a record's delivery to
+    /// learn its result.
     pub fn flush(&self) -> Result<()> {
-        let told = self.accumulator.failures_told();
-        self.accumulator.hand_over_all();
-        let lanes = self.routes.lanes();
-        for lane in &lanes {
-            // Also waits for what another thread is appending; what fails is noted.
-            drop(lane.hand_over(None));
+        let already_reported = self.accumulator.reported_failures();
+        self.accumulator.flush_open_batches();
+        let queues = self.metadata.queues();
+        for queue in &queues {
+            // This also waits for appends on other threads. The accumulator records any failure.
+            drop(queue.flush_batch(None));
         }
-        let stored = lanes.iter().map(|lane| lane.settle()).fold(Ok(()), Result::and);
-        self.accumulator.tell_failures(told).and(stored)
+        let durable = queues.iter().map(|queue| queue.wait_all_durable()).fold(Ok(()), Result::and);
+        self.accumulator.report_failures(already_reported).and(durable)
     }
 
-    /// Flushes, and ends the producer. Deliveries stay good.
+    /// Flushes and closes the producer. Existing deliveries remain valid.
     ///
     /// # Errors
-    /// As [`Self::flush`]; it is closed all the same.
+    ///
+    /// Returns the same errors as [`Self::flush`]. The producer is closed regardless.
     pub fn close(self) -> Result<()> {
         self.flush()
     }
 
-    fn send_as(&self, topic: &str, record: &Record<'_>, when_full: WhenFull) -> Result<Delivery> {
+    fn send_with_policy(&self, topic: &str, record: &Record<'_>, policy: BufferFullPolicy) -> Result<Delivery> {
         let accumulator = &*self.accumulator;
         accumulator.check_open()?;
-        let route = self.routes.route(topic)?;
-        let stamp = record.timestamp.unwrap_or_else(|| accumulator.node.clock().wall());
+        let route = self.metadata.route(topic)?;
+        let timestamp = record.timestamp.unwrap_or_else(|| accumulator.node.clock().wall());
         let mut buffer = None;
-        let (mut number, mut sticks) = route.choose(accumulator, record);
+        let (mut partition, mut is_sticky) = route.choose_partition(accumulator, record);
         loop {
-            let lane = route.lane(number)?;
-            lane.check(record, route.compression)?;
-            let pushed = lane.push(record, stamp, route.compression, &mut buffer)?;
-            if let Pushed::Done(sent) = pushed {
-                return self.sent(&route, number, sticks, sent);
+            let queue = route.queue(partition)?;
+            queue.validate_record(record, route.compression)?;
+            let push_result = queue.push(record, timestamp, route.compression, &mut buffer)?;
+            if let PushResult::Accepted(accepted) = push_result {
+                return self.finish_send(&route, partition, is_sticky, accepted);
             }
-            // The batch is ready: the sticky partition may move on.
-            if sticks && route.note_sticky(accumulator, number, 0, true) {
-                (number, sticks) = route.choose(accumulator, record);
+            // No open batch can take the record, so the sticky partition may switch.
+            if is_sticky && route.update_sticky(accumulator, partition, 0, true) {
+                (partition, is_sticky) = route.choose_partition(accumulator, record);
                 continue;
             }
-            match pushed {
-                Pushed::NoBuffer => {
-                    let usual = lane.batch_bytes(route.compression);
-                    buffer = Some(accumulator.buffer(record.batch_size_bytes(), usual, when_full)?);
+            match push_result {
+                PushResult::NeedsBuffer => {
+                    let batch_size = queue.batch_size(route.compression);
+                    buffer = Some(accumulator.allocate_buffer(record.batch_size_bytes(), batch_size, policy)?);
                 }
-                // What fails is told to its deliveries.
-                Pushed::NoRoom(full) => drop(lane.hand_over(Some(full))),
-                Pushed::Done(_) => {}
+                // A failure is reported through the batch's deliveries.
+                PushResult::BatchFull(batch_id) => drop(queue.flush_batch(Some(batch_id))),
+                PushResult::Accepted(_) => {}
             }
         }
     }
 
-    /// What follows once a record is in its batch.
+    /// Updates the sticky partition, wakes the scheduler if necessary, and flushes the batch if it is full.
     #[inline]
-    fn sent(&self, route: &Route, number: u32, sticks: bool, sent: Sent) -> Result<Delivery> {
-        let Sent { delivery, bytes, filled, is_due_earlier } = sent;
-        if sticks {
-            route.note_sticky(&self.accumulator, number, bytes, filled.is_some());
+    fn finish_send(
+        &self,
+        route: &TopicRoute,
+        partition: u32,
+        is_sticky: bool,
+        accepted: AcceptedRecord,
+    ) -> Result<Delivery> {
+        let AcceptedRecord { delivery, bytes, full_batch, is_deadline_earlier } = accepted;
+        if is_sticky {
+            route.update_sticky(&self.accumulator, partition, bytes, full_batch.is_some());
         }
-        if is_due_earlier {
-            self.accumulator.node.wake();
+        if is_deadline_earlier {
+            self.accumulator.node.wake_scheduler();
         }
-        if let Some(filled) = filled {
-            // What fails is told to its deliveries.
-            drop(route.lane(number)?.hand_over(Some(filled)));
-            if let Some(error) = delivery.too_large() {
+        if let Some(batch_id) = full_batch {
+            // A failure is reported through the batch's deliveries.
+            drop(route.queue(partition)?.flush_batch(Some(batch_id)));
+            if let Some(error) = delivery.size_error() {
                 return Err(error);
             }
         }
@@ -222,6 +239,6 @@ impl Drop for Producer {
 
 impl fmt::Debug for Producer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Producer").field("settings", &self.accumulator.settings).finish_non_exhaustive()
+        f.debug_struct("Producer").field("config", &self.accumulator.config).finish_non_exhaustive()
     }
 }

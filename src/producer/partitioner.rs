@@ -1,159 +1,168 @@
-//! Which partition of its topic a record goes to.
+//! Partitioners, which choose the partition for a record.
 //!
 //! ```text
-//!   Record::partition(n)      n, always
-//!   a key, Murmur2            (murmur2(key) & 0x7fffffff) % partitions: the same key, the same partition
-//!   a key, Spread             from that partition on, n partitions in turn
-//!   no key                    the sticky one, until about a batch went there
+//!   Record::partition(n)           always n
+//!   key, DefaultPartitioner        (murmur2(key) & 0x7fffffff) % partitions
+//!   key, KeySpreadPartitioner      round-robin over n partitions, starting at the default one
+//!   no key                         the sticky partition, which switches after about one batch
 //! ```
 //!
-//! Invariant: what [`Murmur2`] answers for a key is what Kafka's producers answer, so that both may write one topic.
+//! [`DefaultPartitioner`] must map keys exactly as Kafka's producer does, so that both can write to the same topic.
 
 use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-/// Chooses the partition of each record that does not name its own (Kafka: `partitioner.class`).
+/// Chooses the partition for records that do not specify one (Kafka: `partitioner.class`).
 ///
 /// ```
-/// use taffrail::{Choice, Murmur2, Partitioner};
+/// use taffrail::{DefaultPartitioner, Partitioner, PartitionerContext};
 ///
-/// /// Everything of the head office goes to partition 0, all else by its key to the others.
+/// /// Reserves partition 0 for the head office, and hashes other keys to the remaining partitions.
 /// #[derive(Debug)]
 /// struct HeadOffice;
 ///
 /// impl Partitioner for HeadOffice {
-///     fn partition(&self, choice: &Choice<'_>) -> u32 {
-///         match choice.key {
+///     fn partition(&self, context: &PartitionerContext<'_>) -> u32 {
+///         let partitions = context.partitions - 1;
+///         match context.key {
 ///             Some(b"head-office") => 0,
-///             _ if choice.partitions == 1 => 0,
-///             _ => 1 + Murmur2.partition(&Choice { partitions: choice.partitions - 1, ..*choice }) % (choice.partitions - 1),
+///             _ if partitions == 0 => 0,
+///             _ => 1 + DefaultPartitioner.partition(&PartitionerContext { partitions, ..*context }) % partitions,
 ///         }
 ///     }
 /// }
 ///
-/// let choice = Choice { topic: "sales", key: Some(b"head-office"), value: None, partitions: 8, sticky: 3 };
-/// assert_eq!(HeadOffice.partition(&choice), 0);
+/// let key = Some(b"head-office".as_slice());
+/// let context = PartitionerContext { topic: "sales", key, value: None, partitions: 8, sticky_partition: 3 };
+/// assert_eq!(HeadOffice.partition(&context), 0);
 /// ```
 #[doc(alias = "partitioner.class")]
 pub trait Partitioner: Send + Sync + fmt::Debug + 'static {
-    /// The number of the partition, from 0. `send` refuses one that the topic does not have with
+    /// Returns a zero-based partition index. If it is out of range, `send` fails with
     /// [`Error::UnknownPartition`](crate::Error::UnknownPartition).
     ///
-    /// It is called on the sending thread, once a record; again where the sticky partition has moved on meanwhile.
-    fn partition(&self, choice: &Choice<'_>) -> u32;
+    /// This is called on the sending thread once per record, and again if the sticky partition switches during the
+    /// send.
+    fn partition(&self, context: &PartitionerContext<'_>) -> u32;
 }
 
-/// What a [`Partitioner`] chooses by.
+/// The record and topic information passed to a [`Partitioner`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Choice<'a> {
-    /// The topic.
+pub struct PartitionerContext<'a> {
+    /// The topic name.
     pub topic: &'a str,
-    /// The record's key, where it has one. An empty key is a key.
+    /// The record's key, if any. An empty key is distinct from no key.
     pub key: Option<&'a [u8]>,
-    /// The record's value; none in a tombstone.
+    /// The record's value, or `None` for a tombstone.
     pub value: Option<&'a [u8]>,
-    /// How many partitions the topic has, at least 1.
+    /// The topic's partition count, which is at least 1.
     pub partitions: u32,
-    /// Where records without a key go now: to one partition until about a batch went there, then to another. What
-    /// any partitioner sends there counts.
-    pub sticky: u32,
+    /// The current partition for records without a key (KIP-794). It switches after the partitioner has sent about one
+    /// batch to it, with or without keys.
+    pub sticky_partition: u32,
 }
 
-impl Choice<'_> {
-    /// Where the key belongs, or the sticky partition where there is no key.
-    fn own(&self) -> u32 {
-        let Some(key) = self.key else { return self.sticky };
+impl PartitionerContext<'_> {
+    /// Returns the partition that the key hashes to, or the sticky partition if there is no key.
+    fn default_partition(&self) -> u32 {
+        let Some(key) = self.key else { return self.sticky_partition };
         (murmur2(key) & 0x7fff_ffff) % self.partitions.max(1)
     }
 }
 
-/// Kafka's choice, and the default: by the hash of the key; without a key the sticky partition.
+/// Kafka's default partitioner. It hashes the key, and uses the sticky partition for records without one.
 ///
-/// The same key goes to the same partition as long as the topic keeps its number of partitions: of the keys of a topic
-/// that grows from 8 to 10 partitions four in five move, from 8 to 16 every other.
+/// A key maps to the same partition as long as the partition count does not change. Growing from 8 to 10 partitions
+/// moves 80% of the keys, and growing from 8 to 16 moves half.
 ///
 /// ```
-/// use taffrail::{Choice, Murmur2, Partitioner};
-/// let choice = Choice { topic: "orders", key: Some(b"abc"), value: None, partitions: 10, sticky: 3 };
-/// assert_eq!(Murmur2.partition(&choice), 7);
-/// assert_eq!(Murmur2.partition(&Choice { key: None, ..choice }), 3);
+/// use taffrail::{DefaultPartitioner, Partitioner, PartitionerContext};
+/// let context =
+///     PartitionerContext { topic: "orders", key: Some(b"abc"), value: None, partitions: 10, sticky_partition: 3 };
+/// assert_eq!(DefaultPartitioner.partition(&context), 7);
+/// assert_eq!(DefaultPartitioner.partition(&PartitionerContext { key: None, ..context }), 3);
 /// ```
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Murmur2;
+pub struct DefaultPartitioner;
 
-impl Partitioner for Murmur2 {
+impl Partitioner for DefaultPartitioner {
     #[inline]
-    fn partition(&self, choice: &Choice<'_>) -> u32 {
-        choice.own()
+    fn partition(&self, context: &PartitionerContext<'_>) -> u32 {
+        context.default_partition()
     }
 }
 
-/// For hot keys whose order does not matter: the records of a key go in turn to several partitions, the key's own (the
-/// one that [`Murmur2`] chooses) first, then those behind it. Records without a key go where [`Murmur2`] sends them.
+/// A partitioner that spreads hot keys over several partitions, at the cost of per-key ordering.
 ///
-/// Turns are counted per topic and key, by a hash of both into 4,096 counters: keys that share one share its turns.
+/// A key's records are sent round-robin to consecutive partitions, starting at the one that [`DefaultPartitioner`]
+/// chooses. Records without a key use the sticky partition.
+///
+/// The topic and key are hashed to one of 4,096 round-robin counters, so different keys may share a counter.
 ///
 /// ```
-/// use taffrail::{Choice, Partitioner, Spread};
-/// let spread = Spread::over(3).only(["abc"]);
-/// let hot = Choice { topic: "orders", key: Some(b"abc"), value: None, partitions: 10, sticky: 0 };
+/// use taffrail::{KeySpreadPartitioner, Partitioner, PartitionerContext};
+/// let spread = KeySpreadPartitioner::new(3).only_keys(["abc"]);
+/// let hot =
+///     PartitionerContext { topic: "orders", key: Some(b"abc"), value: None, partitions: 10, sticky_partition: 0 };
 /// assert_eq!([(); 4].map(|()| spread.partition(&hot)), [7, 8, 9, 7]);
-/// let other = Choice { key: Some(b"21"), ..hot };
+/// let other = PartitionerContext { key: Some(b"21"), ..hot };
 /// assert_eq!(spread.partition(&other), spread.partition(&other));
 /// ```
 #[derive(Debug)]
-pub struct Spread {
-    over: u32,
-    /// The keys that are spread; none: all.
-    only: Option<BTreeSet<Box<[u8]>>>,
-    turns: Box<[AtomicU32]>,
+pub struct KeySpreadPartitioner {
+    partitions_per_key: u32,
+    /// The keys to spread, or `None` for all keys.
+    keys: Option<BTreeSet<Box<[u8]>>>,
+    counters: Box<[AtomicU32]>,
 }
 
-const TURN_COUNTERS: u32 = 4096;
+const COUNTER_SLOTS: u32 = 4096;
 
-impl Spread {
-    /// Spreads every key over `partitions` partitions, or over all where the topic has fewer; 0 counts as 1.
+impl KeySpreadPartitioner {
+    /// Creates a partitioner that spreads each key over `partitions` partitions, or over all of them if the topic has
+    /// fewer. 0 is treated as 1.
     #[must_use]
-    pub fn over(partitions: u32) -> Self {
-        let turns = (0..TURN_COUNTERS).map(|_| AtomicU32::new(0)).collect();
-        Self { over: partitions.max(1), only: None, turns }
+    pub fn new(partitions: u32) -> Self {
+        let counters = (0..COUNTER_SLOTS).map(|_| AtomicU32::new(0)).collect();
+        Self { partitions_per_key: partitions.max(1), keys: None, counters }
     }
 
-    /// Spreads these keys alone; all others stay in their one partition. Repeated, it adds.
+    /// Restricts spreading to `keys`. Other keys use their default partition. Repeated calls add to the set.
     #[must_use]
-    pub fn only<K: AsRef<[u8]>>(mut self, keys: impl IntoIterator<Item = K>) -> Self {
+    pub fn only_keys<K: AsRef<[u8]>>(mut self, keys: impl IntoIterator<Item = K>) -> Self {
         let keys = keys.into_iter().map(|key| key.as_ref().into());
-        self.only.get_or_insert_default().extend(keys);
+        self.keys.get_or_insert_default().extend(keys);
         self
     }
 
-    /// The next turn of a key.
-    fn turn(&self, topic: &str, key: &[u8]) -> u32 {
-        // The partition is the low end of the key's hash: the counter is chosen by the high one.
+    /// Increments the key's round-robin counter and returns its previous value.
+    fn next_count(&self, topic: &str, key: &[u8]) -> u32 {
+        // The low bits of the hash select the partition, so use the high bits for the counter.
         let mixed = (murmur2(key) ^ murmur2(topic.as_bytes())).wrapping_mul(0x9e37_79b1);
-        let counter = mixed >> (32 - TURN_COUNTERS.trailing_zeros());
-        self.turns[counter as usize].fetch_add(1, Ordering::Relaxed)
+        let slot = mixed >> (32 - COUNTER_SLOTS.trailing_zeros());
+        self.counters[slot as usize].fetch_add(1, Ordering::Relaxed)
     }
 }
 
-impl Partitioner for Spread {
-    fn partition(&self, choice: &Choice<'_>) -> u32 {
-        let own = choice.own();
-        match choice.key {
-            Some(key) if self.only.as_ref().is_none_or(|only| only.contains(key)) => {
-                let over = self.over.min(choice.partitions).max(1);
-                let place = u64::from(own) + u64::from(self.turn(choice.topic, key) % over);
-                // It is less than the number of partitions, a `u32`.
-                u32::try_from(place % u64::from(choice.partitions.max(1))).unwrap_or(own)
+impl Partitioner for KeySpreadPartitioner {
+    fn partition(&self, context: &PartitionerContext<'_>) -> u32 {
+        let base = context.default_partition();
+        match context.key {
+            Some(key) if self.keys.as_ref().is_none_or(|keys| keys.contains(key)) => {
+                let width = self.partitions_per_key.min(context.partitions).max(1);
+                let index = u64::from(base) + u64::from(self.next_count(context.topic, key) % width);
+                // The remainder is below the partition count, so it fits in a `u32`.
+                u32::try_from(index % u64::from(context.partitions.max(1))).unwrap_or(base)
             }
-            _ => own,
+            _ => base,
         }
     }
 }
 
-/// The hash that Kafka's producers take of a key: murmur2 of 32 bits with the seed `0x9747b28c`. Kafka's own is signed:
-/// `murmur2(bytes).cast_signed()`.
+/// Returns the hash that Kafka's producer uses for keys: 32-bit murmur2 with the seed `0x9747b28c`.
+///
+/// Kafka's result is signed, and equals `murmur2(bytes).cast_signed()`.
 ///
 /// ```
 /// let partition = |key: &str, partitions: u32| (taffrail::murmur2(key.as_bytes()) & 0x7fff_ffff) % partitions;
@@ -164,8 +173,8 @@ impl Partitioner for Spread {
 pub fn murmur2(bytes: &[u8]) -> u32 {
     const SEED: u32 = 0x9747_b28c;
     const M: u32 = 0x5bd1_e995;
-    // Kafka's lengths are of 32 bits.
-    #[expect(clippy::cast_possible_truncation, reason = "no key of a record is as long")]
+    // Kafka uses a 32-bit length.
+    #[expect(clippy::cast_possible_truncation, reason = "record keys are shorter than 2^31 bytes")]
     let mut hash = SEED ^ bytes.len() as u32;
     let (words, tail) = bytes.as_chunks::<4>();
     for word in words {
@@ -183,14 +192,14 @@ pub fn murmur2(bytes: &[u8]) -> u32 {
 
 #[cfg(test)]
 mod tests {
-    use super::{Choice, Murmur2, Partitioner, Spread, murmur2};
+    use super::{DefaultPartitioner, KeySpreadPartitioner, Partitioner, PartitionerContext, murmur2};
 
-    fn choice(key: Option<&[u8]>, partitions: u32) -> Choice<'_> {
-        Choice { topic: "orders", key, value: None, partitions, sticky: 4 }
+    fn context(key: Option<&[u8]>, partitions: u32) -> PartitionerContext<'_> {
+        PartitionerContext { topic: "orders", key, value: None, partitions, sticky_partition: 4 }
     }
 
     #[test]
-    fn hashes_are_kafkas() {
+    fn murmur2_matches_kafka() {
         for (key, hash) in [
             ("", 275_646_681),
             ("21", -973_932_308),
@@ -205,45 +214,45 @@ mod tests {
     }
 
     #[test]
-    fn a_negative_hash_loses_its_sign_and_an_empty_key_is_a_key() {
-        let masked = u32::try_from(i64::from(-973_932_308) & 0x7fff_ffff).expect("it has 31 bits");
-        assert_eq!(Murmur2.partition(&choice(Some(b"21"), 10)), masked % 10);
-        assert_eq!(Murmur2.partition(&choice(Some(b""), 10)), 1);
-        assert_eq!(Murmur2.partition(&choice(None, 10)), 4);
+    fn masks_sign_bit_and_hashes_empty_key() {
+        let masked = u32::try_from(i64::from(-973_932_308) & 0x7fff_ffff).unwrap();
+        assert_eq!(DefaultPartitioner.partition(&context(Some(b"21"), 10)), masked % 10);
+        assert_eq!(DefaultPartitioner.partition(&context(Some(b""), 10)), 1);
+        assert_eq!(DefaultPartitioner.partition(&context(None, 10)), 4);
     }
 
     #[test]
-    fn a_spread_key_goes_round_from_its_own_partition() {
-        let spread = Spread::over(3);
-        assert_eq!([0; 5].map(|_| spread.partition(&choice(Some(b"abc"), 8))), [3, 4, 5, 3, 4]);
-        // 7 is its own of 10; over more than there are it goes to all.
-        let spread = Spread::over(99);
-        let seen: Vec<_> = (0..11).map(|_| spread.partition(&choice(Some(b"abc"), 10))).collect();
+    fn spread_cycles_from_default_partition() {
+        let spread = KeySpreadPartitioner::new(3);
+        assert_eq!([0; 5].map(|_| spread.partition(&context(Some(b"abc"), 8))), [3, 4, 5, 3, 4]);
+        // The key's default partition is 7. A width above the partition count uses all partitions.
+        let spread = KeySpreadPartitioner::new(99);
+        let seen: Vec<_> = (0..11).map(|_| spread.partition(&context(Some(b"abc"), 10))).collect();
         assert_eq!(seen, [7, 8, 9, 0, 1, 2, 3, 4, 5, 6, 7]);
-        assert_eq!(Spread::over(0).partition(&choice(Some(b"abc"), 10)), 7);
+        assert_eq!(KeySpreadPartitioner::new(0).partition(&context(Some(b"abc"), 10)), 7);
     }
 
     #[test]
-    fn keys_and_topics_take_turns_of_their_own() {
-        let spread = Spread::over(2);
-        let other_topic = Choice { topic: "refunds", ..choice(Some(b"abc"), 8) };
+    fn spread_counts_per_topic_and_key() {
+        let spread = KeySpreadPartitioner::new(2);
+        let other_topic = PartitionerContext { topic: "refunds", ..context(Some(b"abc"), 8) };
         let round = || {
-            let keyed = [b"abc".as_slice(), b"foobar"].map(|key| spread.partition(&choice(Some(key), 8)));
+            let keyed = [b"abc".as_slice(), b"foobar"].map(|key| spread.partition(&context(Some(key), 8)));
             [keyed[0], keyed[1], spread.partition(&other_topic)]
         };
-        let own = [3, Murmur2.partition(&choice(Some(b"foobar"), 8)), 3];
-        assert_eq!([round(), round()], [own, own.map(|own| (own + 1) % 8)]);
+        let base = [3, DefaultPartitioner.partition(&context(Some(b"foobar"), 8)), 3];
+        assert_eq!([round(), round()], [base, base.map(|base| (base + 1) % 8)]);
     }
 
     #[test]
-    fn only_the_listed_keys_are_spread() {
-        let spread = Spread::over(8).only(["foobar"]).only(["21"]);
-        for (key, places) in [("abc", 1), ("foobar", 8), ("21", 8)] {
-            let mut seen: Vec<_> = (0..8).map(|_| spread.partition(&choice(Some(key.as_bytes()), 8))).collect();
+    fn spreads_only_listed_keys() {
+        let spread = KeySpreadPartitioner::new(8).only_keys(["foobar"]).only_keys(["21"]);
+        for (key, partition_count) in [("abc", 1), ("foobar", 8), ("21", 8)] {
+            let mut seen: Vec<_> = (0..8).map(|_| spread.partition(&context(Some(key.as_bytes()), 8))).collect();
             seen.sort_unstable();
             seen.dedup();
-            assert_eq!(seen.len(), places, "{key}");
+            assert_eq!(seen.len(), partition_count, "{key}");
         }
-        assert_eq!([0; 3].map(|_| spread.partition(&choice(None, 8))), [4; 3]);
+        assert_eq!([0; 3].map(|_| spread.partition(&context(None, 8))), [4; 3]);
     }
 }

@@ -1,15 +1,14 @@
-//! Transactions: records of any topics that become visible together, or never.
+//! The transactional producer, which writes atomically to any number of partitions (KIP-98).
 //!
 //! ```text
-//!   TransactionalProducer::open ─► begin ─► send, send, .. ─► commit          all of them, for readers of committed records
-//!        takes the id                  ▲        │        └──► abort, drop     none of them
-//!                                      └────────┴─── one transaction at a time: `begin` borrows the producer
+//!   open ─► begin ─► send, send, .. ─┬─► commit         all records become visible to read-committed consumers
+//!                                    └─► abort, drop    none do
 //! ```
 //!
-//! It is the plain producer ([`Producer`]) with another way into a partition: the first batch of a transaction there
-//! tells the coordinator (`transactional.rs`), the others carry its identity. A commit hands over what is open, waits
-//! until all is stored, and has the coordinator decide; the markers are written by this thread, as far as nothing has
-//! to be waited for, and else in the background.
+//! A [`TransactionalProducer`] wraps a [`Producer`]. Before the first batch for a partition is appended, the
+//! [`TransactionManager`] registers that partition with the coordinator. A commit flushes all batches, waits until they
+//! are durable, and asks the coordinator to end the transaction. The committing thread writes the transaction markers
+//! as far as it can without blocking, and the rest is done in the background.
 
 use std::borrow::Borrow;
 use std::fmt;
@@ -19,23 +18,25 @@ use std::time::Duration;
 use super::builder::ProducerBuilder;
 use super::delivery::Delivery;
 use super::partitioner::Partitioner;
-use super::transactional::{Entry, Transactional, failed, insist};
-use super::{Producer, WhenFull};
+use super::transaction_manager::{TransactionManager, TxnPartition, abortable_error, retry_concurrent_txn};
+use super::{BufferFullPolicy, Producer};
 use crate::error::{Error, Result};
-use crate::group::{Confirmation, Progress};
+use crate::group::{TransactionOffsets, TxnOffsetsStatus};
 use crate::machine::ProducerIdentity;
 use crate::node::Node;
 use crate::record::builder::Record;
-use crate::record::control::Outcome;
+use crate::record::control::TransactionResult;
 use crate::sync::Mutex;
 use crate::trace;
 use crate::txn::{Command, Reply};
 use crate::types::{Compression, ProducerEpoch, ProducerId};
 
-/// Opens a [`TransactionalProducer`]. [`Log::transactional_producer`](crate::Log::transactional_producer) makes it.
+/// Builder for a [`TransactionalProducer`], created by
+/// [`Log::transactional_producer`](crate::Log::transactional_producer).
 ///
-/// The settings are those of a [`ProducerBuilder`], but for `acks` and `linger`: a commit waits until all is stored, and
-/// a batch lingers until it is full, waited for, or committed, since nobody sees it before.
+/// It has the settings of [`ProducerBuilder`], except for `acks`, `idempotent` and `linger`. A commit always waits
+/// until all records are durable. A batch stays open until it is full, waited on or committed, because read-committed
+/// consumers cannot see it earlier anyway.
 #[must_use]
 pub struct TransactionalProducerBuilder {
     node: Arc<Node>,
@@ -46,74 +47,83 @@ pub struct TransactionalProducerBuilder {
 
 impl TransactionalProducerBuilder {
     pub(crate) fn new(node: Arc<Node>, id: String) -> Self {
-        let producer = ProducerBuilder::new(Arc::clone(&node)).linger(FOREVER);
-        Self { node, id, timeout: TIMEOUT, producer }
+        let producer = ProducerBuilder::new(Arc::clone(&node)).linger(UNLIMITED_LINGER);
+        Self { node, id, timeout: DEFAULT_TIMEOUT, producer }
     }
 
-    /// How long a transaction may take, from its first write to its end, at most 15 minutes. One that takes longer is
-    /// aborted, since readers of committed records wait for it. Default: 60 s.
+    /// Sets the maximum time from a transaction's first write to its end, up to 15 minutes (Kafka:
+    /// `transaction.timeout.ms`). Default: 60 s.
+    ///
+    /// The coordinator aborts a transaction that takes longer, because it blocks read-committed consumers.
     #[doc(alias = "transaction.timeout.ms")]
     pub const fn transaction_timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
         self
     }
 
-    /// As [`ProducerBuilder::batch_bytes`].
+    /// Sets the batch size in bytes. See [`ProducerBuilder::batch_size`].
     #[doc(alias = "batch.size")]
-    pub fn batch_bytes(mut self, bytes: usize) -> Self {
-        self.producer = self.producer.batch_bytes(bytes);
+    pub fn batch_size(mut self, bytes: usize) -> Self {
+        self.producer = self.producer.batch_size(bytes);
         self
     }
 
-    /// As [`ProducerBuilder::memory_bytes`].
+    /// Sets the total buffer memory in bytes. See [`ProducerBuilder::buffer_memory`].
     #[doc(alias = "buffer.memory")]
-    pub fn memory_bytes(mut self, bytes: usize) -> Self {
-        self.producer = self.producer.memory_bytes(bytes);
+    pub fn buffer_memory(mut self, bytes: usize) -> Self {
+        self.producer = self.producer.buffer_memory(bytes);
         self
     }
 
-    /// As [`ProducerBuilder::when_full`].
+    /// Sets the behaviour when buffer memory is exhausted. See [`ProducerBuilder::buffer_full_policy`].
     #[doc(alias = "max.block.ms")]
-    pub fn when_full(mut self, when_full: WhenFull) -> Self {
-        self.producer = self.producer.when_full(when_full);
+    pub fn buffer_full_policy(mut self, policy: BufferFullPolicy) -> Self {
+        self.producer = self.producer.buffer_full_policy(policy);
         self
     }
 
-    /// As [`ProducerBuilder::compression`].
+    /// Sets the compression codec. See [`ProducerBuilder::compression`].
     #[doc(alias = "compression.type")]
     pub fn compression(mut self, compression: Compression) -> Self {
         self.producer = self.producer.compression(compression);
         self
     }
 
-    /// As [`ProducerBuilder::partitioner`].
+    /// Sets the partitioner. See [`ProducerBuilder::partitioner`].
     #[doc(alias = "partitioner.class")]
     pub fn partitioner(mut self, partitioner: impl Partitioner) -> Self {
         self.producer = self.producer.partitioner(partitioner);
         self
     }
 
-    /// As [`ProducerBuilder::seed`].
+    /// Seeds the choice of partitions for records without a key. See [`ProducerBuilder::seed`].
     pub fn seed(mut self, seed: u64) -> Self {
         self.producer = self.producer.seed(seed);
         self
     }
 
-    /// Takes the transactional id. Whoever had it is fenced, and what it has begun is aborted, before this returns. The
-    /// first open in a log makes the topic that transactions are kept in.
+    /// Opens the producer and acquires its transactional id, like Kafka's `initTransactions`.
+    ///
+    /// Before this returns, any previous producer with the id is fenced and its open transaction is aborted. The first
+    /// call on a log creates the `__transaction_state` topic.
     ///
     /// # Errors
-    /// [`Error::InvalidConfig`], [`Error::InvalidName`] where the id is empty or longer than 32,767 bytes,
-    /// [`Error::ConcurrentTransactions`] where an earlier transaction cannot be ended, because a partition of it takes no
-    /// writes; [`Error::CodecDisabled`], [`Error::Closed`], and what the disk says.
+    ///
+    /// - [`Error::InvalidConfig`] if a setting is out of range.
+    /// - [`Error::InvalidName`] if the id is empty or longer than 32,767 bytes.
+    /// - [`Error::ConcurrentTransactions`] if the previous transaction cannot complete because one of its partitions
+    ///   rejects writes.
+    /// - [`Error::CodecDisabled`] if the codec's feature is disabled.
+    /// - [`Error::Closed`] if the log is closed.
+    /// - A storage error, such as [`Error::Io`], if the coordinator cannot write its state.
     #[doc(alias = "initTransactions")]
     pub fn open(self) -> Result<TransactionalProducer> {
         let Self { node, id, timeout, producer } = self;
-        let (_, settings) = producer.checked()?;
-        let identity = init(&node, &id, timeout, None)?;
-        let transactional = Transactional::new(id, identity);
-        let producer = Producer::new(node, settings, None, Some(Arc::clone(&transactional)));
-        Ok(TransactionalProducer { producer, transactional, timeout, left: Left::Nothing })
+        let (_, config) = producer.into_validated()?;
+        let identity = init_producer_id(&node, &id, timeout, None)?;
+        let txn_manager = TransactionManager::new(id, identity);
+        let producer = Producer::new(node, config, None, Some(Arc::clone(&txn_manager)));
+        Ok(TransactionalProducer { producer, txn_manager, timeout, state: SessionState::Ready })
     }
 }
 
@@ -143,14 +153,14 @@ impl fmt::Debug for TransactionalProducerBuilder {
 /// transaction.send("invoices", Record::new("12.50").key("customer-7"))?;
 /// transaction.commit()?;
 ///
-/// // Dropped instead, it is aborted: readers of committed records never see it.
+/// // Dropping a transaction aborts it, so read-committed consumers never see this record.
 /// let transaction = producer.begin()?;
 /// transaction.send("orders", Record::new("placed twice").key("customer-7"))?;
 /// drop(transaction);
 ///
 /// let mut reader = log.reader().topics(["orders"]).open()?;
-/// let polled = reader.poll(Duration::from_secs(1))?;
-/// let values: Vec<_> = polled.records().map(|record| record.value_str()).collect();
+/// let orders = reader.poll(Duration::from_secs(1))?;
+/// let values: Vec<_> = orders.records().map(|record| record.value_str()).collect();
 /// assert_eq!(values, [Some("placed")]);
 /// # log.close()?;
 /// # Ok::<(), Box<dyn std::error::Error>>(())
@@ -158,68 +168,72 @@ impl fmt::Debug for TransactionalProducerBuilder {
 #[doc(alias = "KafkaProducer")]
 pub struct TransactionalProducer {
     producer: Producer,
-    transactional: Arc<Transactional>,
+    txn_manager: Arc<TransactionManager>,
     timeout: Duration,
-    left: Left,
+    state: SessionState,
 }
 
-/// What the last transaction has left to be done before the next one.
+/// The state left by the previous transaction, which `begin` must resolve first.
 #[derive(Clone, Debug)]
-enum Left {
-    Nothing,
-    /// Its end was asked for, and the answer is not known.
-    End(Outcome),
-    /// It was aborted, for taking too long, say: the coordinator has another epoch.
-    Identity,
-    /// Another instance has the id.
+enum SessionState {
+    Ready,
+    /// A commit or abort was requested, but its result is unknown.
+    EndInDoubt(TransactionResult),
+    /// The coordinator ended the transaction and bumped the epoch, for example after a timeout.
+    NeedsReinit,
+    /// Another producer owns the transactional id.
     Fenced(Error),
 }
 
 impl TransactionalProducer {
-    /// The transactional id.
+    /// Returns the transactional id.
     #[must_use]
     pub fn id(&self) -> &str {
-        &self.transactional.id
+        &self.txn_manager.id
     }
 
-    /// The producer id that the records carry; it changes once in some 32,000 transactions.
+    /// Returns the current producer id. It changes when its epochs are exhausted, about every 32,000 transactions.
     #[must_use]
     pub fn producer_id(&self) -> ProducerId {
-        self.transactional.producer().id
+        self.txn_manager.producer().id
     }
 
-    /// The epoch that the records of the next transaction carry, or those of the open one.
+    /// Returns the producer epoch of the open or next transaction.
     #[must_use]
     pub fn epoch(&self) -> ProducerEpoch {
-        self.transactional.producer().epoch
+        self.txn_manager.producer().epoch
     }
 
-    /// Begins a transaction. That costs nothing before its first record is written.
+    /// Begins a transaction. The coordinator is not involved until the first record is written.
     ///
     /// # Errors
-    /// [`Error::ProducerFenced`] once another instance has taken the id, for good. Where the answer to the last commit or abort
-    /// was an error, what finding out about it answers: [`Error::TransactionTimedOut`], [`Error::TransactionAborted`] or
-    /// [`Error::InvalidTransactionState`] where it has ended otherwise, and the next call begins a transaction;
-    /// [`Error::Closed`].
+    ///
+    /// Returns [`Error::ProducerFenced`] if another producer has acquired the transactional id, which is permanent.
+    /// Returns [`Error::Closed`] if the log is closed.
+    ///
+    /// If the result of the previous commit or abort is unknown, this call retries it and returns any error.
+    /// [`Error::TransactionTimedOut`], [`Error::TransactionAborted`] and [`Error::InvalidTransactionState`] mean that
+    /// the transaction ended differently than requested. Call `begin` again to continue.
     #[doc(alias = "beginTransaction")]
     pub fn begin(&mut self) -> Result<Transaction<'_>> {
         self.producer.accumulator.check_open()?;
         self.producer.accumulator.node.check_open()?;
-        let identity = match self.left.clone() {
-            Left::Nothing => self.transactional.producer(),
-            Left::End(outcome) => self.end(outcome)?,
-            Left::Identity => self.identify_again()?,
-            Left::Fenced(error) => return Err(error),
+        let identity = match self.state.clone() {
+            SessionState::Ready => self.txn_manager.producer(),
+            SessionState::EndInDoubt(outcome) => self.end_transaction(outcome)?,
+            SessionState::NeedsReinit => self.reinitialize()?,
+            SessionState::Fenced(error) => return Err(error),
         };
-        self.left = Left::Nothing;
-        self.transactional.begin(identity);
+        self.state = SessionState::Ready;
+        self.txn_manager.begin(identity);
         Ok(Transaction { producer: self, is_ended: false, confirmations: Mutex::default() })
     }
 
-    /// Ends the producer. It holds nothing outside of a transaction.
+    /// Closes the producer. No records are buffered between transactions.
     ///
     /// # Errors
-    /// As [`Producer::close`].
+    ///
+    /// Returns the same errors as [`Producer::close`].
     pub fn close(self) -> Result<()> {
         self.producer.close()
     }
@@ -228,133 +242,142 @@ impl TransactionalProducer {
         &self.producer.accumulator.node
     }
 
-    /// Has the transaction end, and keeps what is left of it.
-    fn end(&mut self, outcome: Outcome) -> Result<ProducerIdentity> {
-        self.left = Left::End(outcome);
-        let ended = match self.ask_for_end(outcome) {
-            // The machine has been made anew: what it had stored is what counts.
-            Err(error) if may_pass(&error) => self.ask_for_end(outcome),
+    /// Asks the coordinator to commit or abort, and updates `self.state`. Returns the identity for the next
+    /// transaction.
+    fn end_transaction(&mut self, outcome: TransactionResult) -> Result<ProducerIdentity> {
+        self.state = SessionState::EndInDoubt(outcome);
+        let response = match self.request_end(outcome) {
+            // The coordinator has reloaded, so retry against its durable state.
+            Err(error) if is_transient(&error) => self.request_end(outcome),
             other => other,
         };
-        self.left = match &ended {
-            Ok(_) => Left::Nothing,
-            Err(error) if has_ended_otherwise(error) => Left::Identity,
-            Err(error @ (Error::ProducerFenced { .. } | Error::UnknownTransactionalId { .. })) => {
-                Left::Fenced(error.clone())
+        self.state = match &response {
+            Ok(_) => SessionState::Ready,
+            Err(error) if has_ended_differently(error) => SessionState::NeedsReinit,
+            Err(error @ (Error::ProducerFenced { .. } | Error::InvalidProducerIdMapping { .. })) => {
+                SessionState::Fenced(error.clone())
             }
-            Err(_) => Left::End(outcome),
+            Err(_) => SessionState::EndInDoubt(outcome),
         };
-        ended
+        response
     }
 
-    fn ask_for_end(&self, outcome: Outcome) -> Result<ProducerIdentity> {
-        let (id, producer) = (&self.transactional.id, self.transactional.producer());
-        let end = |fresh| Command::End { id: id.clone(), producer, outcome, fresh };
-        identity(insist(self.node(), id, || self.node().transact(id, end))?)
+    fn request_end(&self, outcome: TransactionResult) -> Result<ProducerIdentity> {
+        let (id, producer) = (&self.txn_manager.id, self.txn_manager.producer());
+        let command = |new_producer_id| Command::EndTxn { id: id.clone(), producer, outcome, new_producer_id };
+        expect_identity(retry_concurrent_txn(self.node(), id, || self.node().call_txn_coordinator(id, command))?)
     }
 
-    fn identify_again(&mut self) -> Result<ProducerIdentity> {
-        let expected = Some(self.transactional.producer());
-        let again = init(self.node(), &self.transactional.id, self.timeout, expected);
-        if let Err(error @ Error::ProducerFenced { .. }) = &again {
-            self.left = Left::Fenced(error.clone());
+    fn reinitialize(&mut self) -> Result<ProducerIdentity> {
+        let expected = Some(self.txn_manager.producer());
+        let result = init_producer_id(self.node(), &self.txn_manager.id, self.timeout, expected);
+        if let Err(error @ Error::ProducerFenced { .. }) = &result {
+            self.state = SessionState::Fenced(error.clone());
         }
-        again
+        result
     }
 
-    /// Tells why a transaction has failed: what a partition calls fenced may have been aborted for taking too long.
-    fn explain(&mut self, cause: Error) -> Error {
+    /// Returns the error to report for a failed commit, and updates `self.state`.
+    ///
+    /// A partition cannot distinguish fencing from a timeout, so the coordinator is asked for the actual reason.
+    fn handle_commit_failure(&mut self, cause: Error) -> Error {
         let is_fenced = |cause: &Error| match cause {
-            Error::TransactionFailed { cause } => is_refusal(cause),
-            other => is_refusal(other),
+            Error::TransactionAbortable { cause } => is_fenced_or_aborted(cause),
+            other => is_fenced_or_aborted(other),
         };
-        let told = if is_fenced(&cause) { self.ask_who_it_is().err().unwrap_or(cause) } else { cause };
-        match &told {
-            Error::TransactionTimedOut { .. } | Error::TransactionAborted => self.left = Left::Identity,
-            Error::ProducerFenced { .. } | Error::UnknownTransactionalId { .. } => {
-                self.left = Left::Fenced(told.clone());
+        let error = if is_fenced(&cause) { self.verify_identity().err().unwrap_or(cause) } else { cause };
+        match &error {
+            Error::TransactionTimedOut { .. } | Error::TransactionAborted => self.state = SessionState::NeedsReinit,
+            Error::ProducerFenced { .. } | Error::InvalidProducerIdMapping { .. } => {
+                self.state = SessionState::Fenced(error.clone());
             }
-            _ => return failed(&told),
+            _ => return abortable_error(&error),
         }
-        told
+        error
     }
 
-    fn ask_who_it_is(&self) -> Result<Reply> {
-        let (id, producer) = (&self.transactional.id, self.transactional.producer());
-        self.node().transact(id, |_| Command::Add { id: id.clone(), producer, partitions: Vec::new() })
+    fn verify_identity(&self) -> Result<Reply> {
+        let (id, producer) = (&self.txn_manager.id, self.txn_manager.producer());
+        self.node().call_txn_coordinator(id, |_| Command::AddPartitions {
+            id: id.clone(),
+            producer,
+            partitions: Vec::new(),
+        })
     }
 
-    /// The coordinator is told of all partitions that have records open, at once.
-    fn enter_open(&self) -> Result<()> {
-        let identity = self.transactional.producer();
-        let entries: Vec<_> = self.producer.routes.lanes().iter().filter_map(|lane| lane.to_enter(identity)).collect();
-        if entries.len() < 2 {
+    /// Adds all partitions that have an open batch to the transaction in one request.
+    fn add_pending_partitions(&self) -> Result<()> {
+        let identity = self.txn_manager.producer();
+        let partitions: Vec<_> =
+            self.producer.metadata.queues().iter().filter_map(|queue| queue.pending_txn_partition(identity)).collect();
+        if partitions.len() < 2 {
             return Ok(());
         }
-        self.transactional.add(self.node(), identity, &entries)
+        self.txn_manager.add_partitions(self.node(), identity, &partitions)
     }
 
     fn commit(&mut self) -> Result<()> {
-        if let Some(cause) = self.transactional.failure() {
-            return Err(self.explain(cause));
+        if let Some(cause) = self.txn_manager.failure() {
+            return Err(self.handle_commit_failure(cause));
         }
-        if let Err(error) = self.enter_open().and_then(|()| self.producer.flush()) {
-            self.transactional.failed(&error);
-            return Err(self.explain(error));
+        if let Err(error) = self.add_pending_partitions().and_then(|()| self.producer.flush()) {
+            self.txn_manager.record_failure(&error);
+            return Err(self.handle_commit_failure(error));
         }
-        if !self.transactional.has_partitions() {
-            self.transactional.end();
+        if !self.txn_manager.has_partitions() {
+            self.txn_manager.end();
             return Ok(());
         }
-        let identity = self.end(Outcome::Committed)?;
-        self.transactional.end();
-        self.transactional.identify(identity);
+        let identity = self.end_transaction(TransactionResult::Committed)?;
+        self.txn_manager.end();
+        self.txn_manager.set_producer(identity);
         Ok(())
     }
 
-    fn commit_progress(&self, progress: Progress) -> Result<()> {
-        let Progress { group, member, positions, topics, commits_itself, given_up, .. } = progress;
-        if commits_itself {
-            let reason = "a consumer whose positions are committed in transactions does not commit them by itself too";
+    fn send_offsets(&self, txn_offsets: TransactionOffsets) -> Result<()> {
+        let TransactionOffsets { group, member, offsets, topic_ids, auto_commit, revoked_before_commit, .. } =
+            txn_offsets;
+        if auto_commit {
+            let reason = "must be disabled for a consumer whose offsets are committed in transactions";
             return Err(Error::InvalidConfig { setting: "auto_commit", reason: reason.to_owned() });
         }
-        if let Some(partition) = given_up {
-            return Err(Error::GivenUp { group, partition });
+        if let Some(partition) = revoked_before_commit {
+            return Err(Error::RevokedBeforeCommit { group, partition });
         }
-        if positions.is_empty() {
+        if offsets.is_empty() {
             return Ok(());
         }
-        let (topic, name, partition) = self.node().partition_of_group(&group)?;
-        let entry = || Entry { topic, name, partition };
-        let identity = self.transactional.enter(self.node(), None, entry)?;
-        // Of a topic that was deleted and made again, or of another log, they say nothing here: that is refused.
-        self.node().commit_positions(&group, member, (positions, &topics), Some(identity))
+        let (topic_id, name, partition) = self.node().offsets_partition_for(&group)?;
+        let txn_partition = || TxnPartition { topic_id, name, partition };
+        let identity = self.txn_manager.maybe_add_partition(self.node(), None, txn_partition)?;
+        // This rejects offsets that were read from another log, or before the topic was recreated.
+        self.node().commit_offsets(&group, member, (offsets, &topic_ids), Some(identity))
     }
 
     fn abort(&mut self) -> Result<()> {
-        let is_known = self.transactional.end();
-        // What is open was not written: its deliveries are told so.
-        self.producer.accumulator.hand_over_all();
-        self.producer.accumulator.forget_failures();
-        if let (false, _) | (true, Left::Fenced(_)) = (is_known, &self.left) {
+        let may_be_registered = self.txn_manager.end();
+        // The transaction has ended, so this fails the open batches instead of writing them.
+        self.producer.accumulator.flush_open_batches();
+        self.producer.accumulator.discard_failures();
+        if let (false, _) | (true, SessionState::Fenced(_)) = (may_be_registered, &self.state) {
             return Ok(());
         }
-        if let Left::End(Outcome::Committed) = self.left {
+        if let SessionState::EndInDoubt(TransactionResult::Committed) = self.state {
             return Err(Error::InvalidTransactionState(
-                "whether it was committed is not known; the next `begin` finds out",
+                "the result of the commit is unknown; call `begin` to resolve it",
             ));
         }
-        let aborted = match self.end(Outcome::Aborted) {
-            Err(error) if has_ended_otherwise(&error) => self.identify_again(),
+        let result = match self.end_transaction(TransactionResult::Aborted) {
+            Err(error) if has_ended_differently(&error) => self.reinitialize(),
             other => other,
         };
-        let identity = match aborted {
-            // Whoever has the id now has aborted it.
-            Err(Error::ProducerFenced { .. } | Error::UnknownTransactionalId { .. }) => return Ok(()),
+        let identity = match result {
+            // The new owner of the transactional id has already aborted the transaction.
+            Err(Error::ProducerFenced { .. } | Error::InvalidProducerIdMapping { .. }) => return Ok(()),
             other => other?,
         };
-        self.left = Left::Nothing;
-        self.transactional.identify(identity);
+        self.state = SessionState::Ready;
+        self.txn_manager.set_producer(identity);
         Ok(())
     }
 }
@@ -362,43 +385,47 @@ impl TransactionalProducer {
 impl fmt::Debug for TransactionalProducer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("TransactionalProducer")
-            .field("transactional", &self.transactional)
-            .field("left", &self.left)
+            .field("txn_manager", &self.txn_manager)
+            .field("state", &self.state)
             .finish_non_exhaustive()
     }
 }
 
-/// An open transaction. Dropped, it is aborted.
-#[must_use = "dropped, a transaction is aborted"]
+/// An open transaction. Dropping it aborts it.
+#[must_use = "a transaction is aborted when dropped"]
 pub struct Transaction<'p> {
     producer: &'p mut TransactionalProducer,
     is_ended: bool,
-    /// Of the consumers that are to learn that it is committed.
-    confirmations: Mutex<Vec<Confirmation>>,
+    /// Notifies consumers when the offsets sent in this transaction are committed.
+    confirmations: Mutex<Vec<TxnOffsetsStatus>>,
 }
 
 impl Transaction<'_> {
-    /// Sends a record, as [`Producer::send`] does. It is written when its batch is full, when its delivery is waited for,
-    /// and at the latest by the commit; readers of committed records see it after that.
+    /// Sends a record as part of the transaction, like [`Producer::send`].
+    ///
+    /// The record is written when its batch is full, its delivery is waited on, or the transaction commits.
+    /// Read-committed consumers see it only after the commit.
     ///
     /// # Errors
-    /// As [`Producer::send`]. After any error the transaction can only be aborted.
+    ///
+    /// Returns the same errors as [`Producer::send`], or [`Error::TransactionAbortable`] if the transaction has already
+    /// failed. After any error, the transaction can only be aborted.
     pub fn send<'r>(&self, topic: &str, record: impl Borrow<Record<'r>>) -> Result<Delivery> {
-        let sent = match self.producer.transactional.failure() {
-            Some(failure) => Err(failed(&failure)),
+        let result = match self.producer.txn_manager.failure() {
+            Some(failure) => Err(abortable_error(&failure)),
             None => self.producer.producer.send(topic, record),
         };
-        if let Err(error) = &sent {
-            self.producer.transactional.failed(error);
+        if let Err(error) = &result {
+            self.producer.txn_manager.record_failure(error);
         }
-        sent
+        result
     }
 
-    /// Commits how far a consumer has read, in this transaction: its positions count when the transaction is committed, and
-    /// never did where it is aborted. So what was made of the records, and that they were read, are one step
-    /// ([`Consumer::progress`](crate::Consumer::progress)).
+    /// Adds a consumer's offsets to the transaction, like Kafka's `sendOffsetsToTransaction`.
     ///
-    /// Until the transaction ends, whoever takes a partition over waits for it: nobody reads on from the position before.
+    /// The offsets come from [`Consumer::transaction_offsets`](crate::Consumer::transaction_offsets). They are
+    /// committed only if the transaction commits, which makes consuming the input and producing the output atomic. A
+    /// consumer that takes over one of the partitions waits until the transaction ends (KIP-447).
     ///
     /// ```
     /// use std::time::Duration;
@@ -416,77 +443,90 @@ impl Transaction<'_> {
     /// for order in &orders {
     ///     transaction.send("invoices", Record::new("12.50").key(order.key().unwrap_or_default()))?;
     /// }
-    /// transaction.commit_progress(input.progress())?;
+    /// transaction.send_offsets(input.transaction_offsets())?;
     /// transaction.commit()?;
     /// # assert_eq!(orders.records().count(), 1);
-    /// # let stored = log.describe_group("billing")?.positions;
-    /// # assert_eq!(stored.iter().map(|one| one.committed.offset.0).sum::<u64>(), 1);
+    /// # let offsets = log.describe_group("billing")?.offsets;
+    /// # assert_eq!(offsets.iter().map(|entry| entry.committed.offset.0).sum::<u64>(), 1);
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     ///
     /// # Errors
-    /// After any of them the transaction can only be aborted, and the consumer goes on from what it has committed
-    /// before: [`Error::UnknownMember`], [`Error::FencedMember`], [`Error::FencedInstance`] where another has taken its place in the group;
-    /// [`Error::StaleMember`] where it was led on while it worked; [`Error::GivenUp`] where it polled again meanwhile, and has
-    /// given up a partition of which it had read; [`Error::UnknownTopic`] where one of its topics was
-    /// deleted since, or is another log's; [`Error::InvalidConfig`] where it commits by
-    /// itself ([`ConsumerBuilder::auto_commit`](crate::ConsumerBuilder::auto_commit)); and what
-    /// [`Transaction::send`] answers.
+    ///
+    /// After any error, the transaction can only be aborted, and the consumer has to resume from its committed offsets.
+    ///
+    /// - [`Error::UnknownMemberId`], [`Error::FencedMemberEpoch`] or [`Error::FencedInstanceId`] if the consumer was
+    ///   removed from the group or replaced.
+    /// - [`Error::StaleMemberEpoch`] if its member epoch advanced during processing.
+    /// - [`Error::RevokedBeforeCommit`] if a later poll revoked a partition that it had consumed from.
+    /// - [`Error::UnknownTopic`] if one of the topics was deleted or belongs to another log.
+    /// - [`Error::InvalidConfig`] if the consumer uses
+    ///   [`ConsumerBuilder::auto_commit`](crate::ConsumerBuilder::auto_commit).
+    /// - Any error that [`Transaction::send`] returns.
     #[doc(alias = "sendOffsetsToTransaction")]
-    pub fn commit_progress(&self, progress: Progress) -> Result<()> {
-        let confirmation = progress.confirmation.clone();
-        let committed = match self.producer.transactional.failure() {
-            Some(failure) => Err(failed(&failure)),
-            None => self.producer.commit_progress(progress),
+    pub fn send_offsets(&self, txn_offsets: TransactionOffsets) -> Result<()> {
+        let confirmation = txn_offsets.status.clone();
+        let result = match self.producer.txn_manager.failure() {
+            Some(failure) => Err(abortable_error(&failure)),
+            None => self.producer.send_offsets(txn_offsets),
         };
-        match &committed {
+        match &result {
             Ok(()) => {
-                confirmation.take();
+                confirmation.mark_accepted();
                 self.confirmations.lock().push(confirmation);
             }
             Err(error) => {
-                confirmation.refuse();
-                self.producer.transactional.failed(error);
+                confirmation.mark_rejected();
+                self.producer.txn_manager.record_failure(error);
             }
         }
-        committed
+        result
     }
 
-    /// The identity that the records carry: the producer's id and its epoch, which no other transaction has.
+    /// Returns the producer id and epoch that identify this transaction's records.
     #[must_use]
     pub fn identity(&self) -> (ProducerId, ProducerEpoch) {
-        let ProducerIdentity { id, epoch } = self.producer.transactional.producer();
+        let ProducerIdentity { id, epoch } = self.producer.txn_manager.producer();
         (id, epoch)
     }
 
-    /// Makes all records visible to readers of committed records, and returns when that is decided for good: as durably
-    /// as the topics of the records and that of the coordinators store: of a topic that is
-    /// [`Durability::Os`](crate::Durability::Os) a loss of power can take the records, and not those of the others. Readers
-    /// see them as soon as each partition has its marker, which is at once where nothing has to be synced for it.
+    /// Commits the transaction, and blocks until its records and the commit decision are durable.
+    ///
+    /// Each topic's own durability applies. Power loss can remove the records from a topic with
+    /// [`Durability::Os`](crate::Durability::Os), while those in other topics survive.
+    ///
+    /// Read-committed consumers see the records in a partition once it has its commit marker. That is immediate unless
+    /// the marker must be synced.
     ///
     /// # Errors
-    /// [`Error::TransactionFailed`] after a failed send, with the cause; [`Error::TransactionTimedOut`] and
-    /// [`Error::ProducerFenced`] where it was aborted by the coordinator or by another instance, [`Error::TransactionAborted`]
-    /// where the coordinator has aborted it and does not know why any more: nothing is visible. On
-    /// what the disk says (also of the coordinator's records) it is not known; the next
-    /// [`begin`](TransactionalProducer::begin) ends it the way that it was to end.
+    ///
+    /// After these errors, the transaction is aborted and none of its records are visible:
+    ///
+    /// - [`Error::TransactionAbortable`] if a send failed.
+    /// - [`Error::TransactionTimedOut`] if the transaction exceeded its timeout.
+    /// - [`Error::ProducerFenced`] if another producer acquired the transactional id.
+    /// - [`Error::TransactionAborted`] if the coordinator aborted it and no longer knows the reason.
+    ///
+    /// After a storage error, such as [`Error::Io`], the result is unknown. The next
+    /// [`begin`](TransactionalProducer::begin) retries the commit.
     #[doc(alias = "commitTransaction")]
     pub fn commit(mut self) -> Result<()> {
-        let committed = self.producer.commit();
-        // A failed one is left to the drop.
-        self.is_ended = committed.is_ok();
+        let result = self.producer.commit();
+        // If the commit failed, `drop` cleans up.
+        self.is_ended = result.is_ok();
         if self.is_ended {
-            self.confirmations.lock().iter().for_each(Confirmation::confirm);
+            self.confirmations.lock().iter().for_each(TxnOffsetsStatus::mark_committed);
         }
-        committed
+        result
     }
 
-    /// Takes all of it back: readers of committed records never see any. Deliveries of records that were not written
-    /// answer [`Error::TransactionAborted`].
+    /// Aborts the transaction. Read-committed consumers never see its records, and deliveries of unwritten records fail
+    /// with [`Error::TransactionAborted`].
     ///
     /// # Errors
-    /// What the disk says of the coordinator's records: the transaction is aborted all the same, by the next
-    /// [`begin`](TransactionalProducer::begin), or when its time is up.
+    ///
+    /// Returns a storage error, such as [`Error::Io`], if the coordinator cannot write its state. The transaction is
+    /// then aborted by the next [`begin`](TransactionalProducer::begin), or when it times out.
     #[doc(alias = "abortTransaction")]
     pub fn abort(mut self) -> Result<()> {
         self.is_ended = true;
@@ -500,8 +540,8 @@ impl Drop for Transaction<'_> {
             return;
         }
         if let Err(error) = self.producer.abort() {
-            let path = std::path::Path::new(&self.producer.transactional.id);
-            trace::warn(path, || format!("the transaction is not aborted yet: {error}"));
+            let path = std::path::Path::new(&self.producer.txn_manager.id);
+            trace::warn(path, || format!("failed to abort a dropped transaction: {error}"));
         }
     }
 }
@@ -512,33 +552,41 @@ impl fmt::Debug for Transaction<'_> {
     }
 }
 
-fn init(node: &Node, id: &str, timeout: Duration, expected: Option<ProducerIdentity>) -> Result<ProducerIdentity> {
-    let init = |fresh| Command::Init { id: id.to_owned(), timeout, expected, fresh };
-    identity(insist(node, id, || node.transact(id, init))?)
+fn init_producer_id(
+    node: &Node,
+    id: &str,
+    timeout: Duration,
+    expected: Option<ProducerIdentity>,
+) -> Result<ProducerIdentity> {
+    let command = |new_producer_id| Command::InitProducerId { id: id.to_owned(), timeout, expected, new_producer_id };
+    expect_identity(retry_concurrent_txn(node, id, || node.call_txn_coordinator(id, command))?)
 }
 
-fn identity(reply: Reply) -> Result<ProducerIdentity> {
+fn expect_identity(reply: Reply) -> Result<ProducerIdentity> {
     match reply {
         Reply::Identity(identity) => Ok(identity),
-        _ => Err(Error::InvalidTransactionState("the coordinator gave no identity")),
+        _ => Err(Error::InvalidTransactionState("the coordinator did not return a producer id and epoch")),
     }
 }
 
-/// Whether the coordinator says that the transaction has ended otherwise than was asked for, for good.
-const fn has_ended_otherwise(error: &Error) -> bool {
+/// Returns `true` if the transaction has definitely ended, but not as requested.
+const fn has_ended_differently(error: &Error) -> bool {
     matches!(error, Error::TransactionTimedOut { .. } | Error::TransactionAborted | Error::InvalidTransactionState(_))
 }
 
-/// Whether a partition says that the transaction has ended: the coordinator knows why.
-const fn is_refusal(error: &Error) -> bool {
+/// Returns `true` if a partition reports that the transaction has ended. Only the coordinator knows why.
+const fn is_fenced_or_aborted(error: &Error) -> bool {
     matches!(error, Error::ProducerFenced { .. } | Error::TransactionAborted)
 }
 
-/// Whether the coordinator may answer otherwise when it is asked again.
-fn may_pass(error: &Error) -> bool {
-    matches!(error, Error::Io { .. } | Error::Superseded { .. } | Error::Poisoned { .. } | Error::UnexpectedEnd { .. })
+/// Returns `true` if retrying the coordinator request may succeed.
+fn is_transient(error: &Error) -> bool {
+    matches!(
+        error,
+        Error::Io { .. } | Error::LogChanged { .. } | Error::Poisoned { .. } | Error::LogEndOffsetMismatch { .. }
+    )
 }
 
-const TIMEOUT: Duration = Duration::from_secs(60);
-/// Longer than any transaction.
-const FOREVER: Duration = Duration::from_secs(366 * 24 * 3600);
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(60);
+/// Longer than any transaction timeout.
+const UNLIMITED_LINGER: Duration = Duration::from_secs(366 * 24 * 3600);

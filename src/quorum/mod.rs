@@ -1,19 +1,18 @@
-//! The metadata quorum: what the controller knows of consensus, and the engine for a log without a cluster.
+//! The consensus interface for cluster metadata, and its single-node implementation.
 //!
 //! ```text
-//!  controller ──propose──► engine ──Persist──► the node writes and syncs the journal
-//!      ▲                     ▲                              │
-//!      │                     └───────────synced─────────────┘
-//!      └──Committed, Leadership───┘
+//!  controller ──────── propose ────────► quorum ─── Persist ───► the node writes and
+//!             ◄─ Committed, Leadership ─        ◄── on_synced ── syncs the Raft log
 //! ```
 //!
-//! An engine ([`MetadataQuorum`]) orders entries and says when they are committed. It has no clock, no thread, no
-//! socket and no file: a node calls it, and does what [`poll`](MetadataQuorum::poll) gives out. What it wants kept goes
-//! into a journal ([`Journal`]) whose format is taffrail's, so that an engine can be replaced by another.
-//! [`Solo`] is the engine of a single node. A host with a consensus of its own implements the trait, and runs
-//! `taffrail::testkit::quorum_suite` against it.
+//! A [`MetadataQuorum`] orders entries and reports when they are committed. It has no clock, threads, sockets or files:
+//! the node calls it and acts on the outputs of [`poll`](MetadataQuorum::poll). Its state is stored in a [`RaftLog`],
+//! whose format does not depend on the implementation.
+//!
+//! [`SingleNodeQuorum`] is the implementation for one node. Other implementations can be tested with
+//! `taffrail::testkit::quorum_suite`.
 
-pub(crate) mod journal;
+pub(crate) mod raft_log;
 pub(crate) mod record;
 mod solo;
 
@@ -22,164 +21,165 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
-use crate::clock::Moment;
+use crate::clock::MonotonicTime;
 use crate::error::Error;
 use crate::types::{LeaderEpoch, NodeId, Offset};
 
-pub use journal::Journal;
-pub(crate) use journal::Replay;
-pub use solo::Solo;
+pub use raft_log::RaftLog;
+pub(crate) use raft_log::RaftLogLoader;
+pub use solo::SingleNodeQuorum;
 
-/// Consensus on one sequence of entries.
+/// A sans-IO consensus protocol that agrees on one sequence of entries.
 ///
-/// Calls never block and never panic, whatever a peer sends. After each call the node drains
-/// [`poll`](Self::poll) until it is `None`, does what comes out in that order, and reports the end of each sync by
-/// [`synced`](Self::synced).
+/// Methods must not block or panic, whatever a peer sends. After each call, the node calls [`poll`](Self::poll) until
+/// it returns `None` and handles the outputs in order. It reports each finished sync with
+/// [`on_synced`](Self::on_synced).
 ///
-/// What an engine keeps, and a node relies on:
+/// Implementations must follow these rules:
 ///
-/// 1. **Durable first.** No [`Output::Send`] and no [`Output::Committed`] is given out before every
-///    [`Output::Persist`] that it depends on was reported as synced. That includes what an engine was restored from:
-///    the journal counts as synced.
-/// 2. **Gapless commits.** [`Output::Committed`] ranges follow one another without gap or overlap; the first begins
-///    behind the snapshot that the engine was restored from, else at 0. [`Output::Restore`] sets the next one behind
-///    its `at`. What was committed once is committed with the same bytes for ever, on every node.
-/// 3. **Epochs do not go back**, over restarts too, and each has one leader: no two nodes, and no two incarnations of
-///    one node, lead in the same epoch. An epoch is announced at most twice: without a leader, and with it.
-/// 4. **Leadership comes last.** A node's own leadership is announced only after every earlier commit was given out.
-///    Until then `propose` is refused.
-/// 5. **Messages may be lost, repeated and reordered.** An engine that needs them in order says so by
-///    [`needs_fifo`](Self::needs_fifo) and is refused where the transport may reorder.
-/// 6. **Faults stop it.** After [`failed`](Self::failed) nothing more comes out and nothing is taken; the
-///    [`view`](Self::view) shows why. Nonsense from a peer is an error that changes nothing.
-/// 7. **Proposed is not committed.** After a change of the epoch the fate of a proposal is unknown until it is seen in
-///    `Committed`, or another entry at its index is.
+/// 1. **Persist first.** An [`Output::Send`] or [`Output::Committed`] is emitted only after every [`Output::Persist`]
+///    that it depends on has been reported as synced. The log that the quorum was restored from counts as synced.
+/// 2. **Commits are contiguous.** [`Output::Committed`] ranges have no gaps or overlaps. The first starts after the
+///    restored snapshot, or at 0. After an [`Output::Restore`], the next starts after `last_included`. A committed
+///    entry never changes and is identical on every node.
+/// 3. **Epochs never decrease**, even across restarts. An epoch has at most one leader, and a restarted node cannot
+///    lead the same epoch again. Each epoch is announced at most twice: once without a leader and once with it.
+/// 4. **Commits precede leadership.** A node announces its own leadership only after emitting all earlier commits.
+///    Until then it rejects proposals.
+/// 5. **Messages may be lost, duplicated or reordered.** An implementation that needs ordered delivery must report that
+///    in [`requires_fifo`](Self::requires_fifo), and cannot be used with a transport that reorders.
+/// 6. **Storage errors are fatal.** After [`on_storage_error`](Self::on_storage_error), the quorum emits and accepts
+///    nothing, and [`status`](Self::status) reports the cause. An invalid message from a peer only returns an error and
+///    changes nothing.
+/// 7. **A proposal may be lost.** After an epoch change, its outcome is unknown until it, or another entry at its
+///    index, is committed.
 pub trait MetadataQuorum: fmt::Debug + Send {
-    /// Whether messages of one node to another must arrive in the order in which they were sent.
-    fn needs_fifo(&self) -> bool {
+    /// Returns `true` if messages between two nodes must arrive in the order sent. Defaults to `false`.
+    fn requires_fifo(&self) -> bool {
         false
     }
 
-    /// Time has come to `now`. It does not go back.
-    fn tick(&mut self, now: Moment);
+    /// Advances the quorum's timers to `now`, which never decreases.
+    fn tick(&mut self, now: MonotonicTime);
 
-    /// Takes a message that the engine of `from` gave out as [`Output::Send`].
+    /// Processes a message that node `from` emitted as [`Output::Send`].
     ///
     /// # Errors
-    /// [`QuorumFault`] where it is no message of this quorum; nothing was changed.
-    fn step(&mut self, from: NodeId, message: &[u8]) -> Result<(), QuorumFault>;
-
-    /// Hands over one entry, to be committed whole or not at all, if this node still leads in `epoch`. Answers the
-    /// index that the entry has if it is committed in this epoch.
     ///
-    /// `batch` is not empty: an entry without a payload is an engine's own, which the controller skips.
+    /// Returns [`InvalidMessage`] if the message is not valid for this quorum. The state is unchanged.
+    fn step(&mut self, from: NodeId, message: &[u8]) -> Result<(), InvalidMessage>;
+
+    /// Proposes `batch` as one atomic entry, and returns the index that it will have if it commits in `epoch`.
+    ///
+    /// `batch` must not be empty. Empty entries are reserved for the implementation, and the controller skips them.
     ///
     /// # Errors
-    /// [`NotLeader`] where this node does not lead in `epoch`; nothing was handed over.
+    ///
+    /// Returns [`NotLeader`] if this node is not the leader of `epoch`. Nothing is proposed.
     fn propose(&mut self, epoch: LeaderEpoch, batch: Bytes) -> Result<Offset, NotLeader>;
 
-    /// Gives up the leadership of `epoch`, in favour of `to` where it is said; another epoch changes nothing.
-    fn resign(&mut self, epoch: LeaderEpoch, to: Option<NodeId>);
+    /// Resigns as leader of `epoch`, preferring `successor` as the next leader. Does nothing in any other epoch.
+    fn resign(&mut self, epoch: LeaderEpoch, successor: Option<NodeId>);
 
-    /// The controller has a durable snapshot of everything up to `at`: entries up to there may be forgotten.
-    fn compacted(&mut self, at: EntryId);
+    /// Reports that the controller has a durable snapshot, so entries up to `last_included` may be discarded.
+    fn on_snapshot_created(&mut self, last_included: EntryId);
 
-    /// A snapshot up to `at` that came from another node is durable here.
-    fn snapshot_installed(&mut self, at: EntryId);
+    /// Reports that a snapshot received from another node is durable on this node.
+    fn on_snapshot_installed(&mut self, last_included: EntryId);
 
-    /// Every [`Persist`] up to and with `upto` is durable. Repeating it, or reporting an earlier one late, is allowed.
-    fn synced(&mut self, upto: PersistSeq);
+    /// Reports that every [`Persist`] up to and including `seq` is durable. Duplicate and out-of-order reports are
+    /// allowed.
+    fn on_synced(&mut self, seq: PersistSeq);
 
-    /// The journal could not be written: nothing is known of what it holds.
-    fn failed(&mut self, cause: Error);
+    /// Reports that writing or syncing the log failed, so its contents are unknown. This stops the quorum.
+    fn on_storage_error(&mut self, cause: Error);
 
-    /// The next thing to do; `None` where there is nothing.
+    /// Returns the next output, or `None` if there is none.
     fn poll(&mut self) -> Option<Output>;
 
-    /// When [`tick`](Self::tick) is due.
-    fn deadline(&self) -> Option<Moment>;
+    /// Returns the time at which [`tick`](Self::tick) must next be called, if any.
+    fn deadline(&self) -> Option<MonotonicTime>;
 
-    /// How things stand.
-    fn view(&self) -> QuorumView;
+    /// Returns the state of the quorum as seen by this node.
+    fn status(&self) -> QuorumStatus;
 }
 
-/// What an engine wants done.
+/// A request or notification from the quorum to the node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Output {
-    /// Write this to the journal, sync it, and report it.
+    /// Write this to the log, sync it, and call [`MetadataQuorum::on_synced`].
     Persist(Persist),
-    /// Send a message. The payloads of `entries` are in the journal; the node attaches them behind `head`.
+    /// Send a message. The node reads the payloads of `entries` from the log and appends them to `header`.
     Send {
-        /// To whom.
+        /// The recipient.
         to: NodeId,
-        /// The engine's part of the message.
-        head: Bytes,
-        /// The indexes of the entries that go with it.
+        /// The implementation-specific part of the message.
+        header: Bytes,
+        /// The indexes of the entries to attach.
         entries: Range<Offset>,
     },
     /// Send the latest snapshot.
     SendSnapshot {
-        /// To whom.
+        /// The recipient.
         to: NodeId,
     },
-    /// The entries of these indexes are committed. Never empty.
+    /// The entries in this index range are committed. The range is never empty.
     Committed(Range<Offset>),
-    /// Forget everything and begin with this snapshot.
+    /// Replace all state with this snapshot.
     Restore {
-        /// The last entry that is in it.
-        at: EntryId,
-        /// The snapshot.
+        /// The last entry included in the snapshot.
+        last_included: EntryId,
+        /// The serialized state.
         snapshot: Bytes,
     },
-    /// A new epoch, or its leader, became known.
+    /// A new epoch started, or its leader became known.
     Leadership {
         /// The epoch.
         epoch: LeaderEpoch,
-        /// Who leads in it.
+        /// The leader of the epoch, if known.
         leader: Option<NodeId>,
     },
 }
 
-/// What belongs into the journal, all of it or nothing.
+/// State that must be written to the log atomically.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Persist {
-    /// Its number: one more than that of the one before, from 1.
+    /// The sequence number, which starts at 1 and increases by one with each write.
     pub seq: PersistSeq,
-    /// The hard state, where it changed.
+    /// The hard state, if it changed.
     pub hard_state: Option<HardState>,
-    /// New entries, each one's index one above the one before. The first takes the place of whatever the journal has
-    /// from its index on.
+    /// New entries with consecutive indexes. They replace all existing entries from the first index onwards.
     pub entries: Vec<Entry>,
 }
 
-/// The running number of a [`Persist`].
+/// The sequence number of a [`Persist`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PersistSeq(pub u64);
 
-/// One entry of the journal.
+/// An entry in the Raft log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
-    /// Where it stands: 0 for the first entry ever, rising by one with each.
+    /// The index in the log. Indexes are consecutive and start at 0.
     pub index: Offset,
     /// The epoch in which it was proposed.
     pub epoch: LeaderEpoch,
-    /// What was proposed; empty where the entry is the engine's own.
+    /// The proposed bytes. Empty for an entry that the quorum created itself.
     pub payload: Bytes,
 }
 
 impl Entry {
-    /// Which entry it is.
+    /// Returns the entry's index and epoch.
     #[must_use]
     pub const fn id(&self) -> EntryId {
         EntryId { index: self.index, epoch: self.epoch }
     }
 }
 
-/// Which entry: two of the same index and epoch are the same.
+/// Identifies an entry. Entries with the same index and epoch are identical.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct EntryId {
-    /// Where it stands.
+    /// The index in the log.
     pub index: Offset,
     /// The epoch in which it was proposed.
     pub epoch: LeaderEpoch,
@@ -187,66 +187,66 @@ pub struct EntryId {
 
 impl fmt::Display for EntryId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} of epoch {}", self.index, self.epoch)
+        write!(f, "{} (epoch {})", self.index, self.epoch)
     }
 }
 
-/// What a voter may never forget.
+/// The election state that a voter must persist: Raft's `currentTerm` and `votedFor`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HardState {
     /// The latest epoch that the node has seen.
     pub epoch: LeaderEpoch,
-    /// Whom it voted for in that epoch.
+    /// The node that it voted for in that epoch, if any.
     pub vote: Option<NodeId>,
 }
 
-/// How things stand, as one node sees them.
+/// The state of the quorum as seen by one node.
 #[derive(Clone, Debug)]
-pub struct QuorumView {
-    /// The latest epoch that this node has in its journal.
+pub struct QuorumStatus {
+    /// The latest epoch that is durable on this node.
     pub epoch: LeaderEpoch,
-    /// Who leads in it, where that is known.
+    /// The leader of that epoch, if known.
     pub leader: Option<NodeId>,
-    /// What this node is in it.
+    /// This node's role.
     pub role: Role,
-    /// The end of what is committed: one above the last committed index.
-    pub commit: Offset,
-    /// Who votes.
+    /// The index after the last committed entry.
+    pub high_watermark: Offset,
+    /// The voting members.
     pub voters: Vec<NodeId>,
-    /// What stopped the engine.
-    pub fault: Option<Error>,
+    /// The storage error that stopped the quorum, if any.
+    pub error: Option<Error>,
 }
 
-/// What a node is in its epoch.
+/// A node's role in the current epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Role {
-    /// It takes proposals.
+    /// The node accepts proposals.
     Leader,
-    /// It wants to lead.
+    /// The node is seeking election.
     Candidate,
-    /// It follows.
+    /// The node replicates the leader's log.
     Follower,
-    /// A storage fault stopped it.
+    /// The node stopped after a storage error.
     Stopped,
 }
 
-/// This node does not lead in the epoch of the proposal.
+/// The error returned when a node is not the leader of a proposal's epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("this node does not lead in that epoch; the latest is {epoch}{}", leader.map(|id| format!(", led by node {id}")).unwrap_or_default())]
+#[error("this node is not the leader of the requested epoch; the current epoch is {epoch}{}", leader.map(|id| format!(", led by node {id}")).unwrap_or_default())]
 pub struct NotLeader {
-    /// The latest epoch.
+    /// The latest epoch known to this node.
     pub epoch: LeaderEpoch,
-    /// Who leads in it, where that is known.
+    /// The leader of that epoch, if known.
     pub leader: Option<NodeId>,
 }
 
-/// A message that is none of this quorum.
+/// The error returned for a message that is malformed or does not belong to this quorum.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("a message from node {from} is none of this quorum: {reason}")]
-pub struct QuorumFault {
-    /// Who sent it.
+#[error("invalid quorum message from node {from}: {reason}")]
+pub struct InvalidMessage {
+    /// The sender.
     pub from: NodeId,
-    /// What is wrong with it.
+    /// The reason that the message was rejected.
     pub reason: String,
 }

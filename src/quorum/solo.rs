@@ -1,14 +1,14 @@
-//! The quorum of one node: it leads as soon as it has written down that it does.
+//! A quorum with one voter, which becomes leader as soon as its vote for itself is durable.
 //!
 //! ```text
-//!  restore ─► Persist(epoch + 1) ─synced─► Committed(what was there) ─► Leadership ─► propose ─► Persist ─synced─► Committed
+//!  restore ─► Persist(epoch + 1) ─ synced ─► Committed(existing entries) ─► Leadership
+//!  propose ─► Persist(entries)   ─ synced ─► Committed(entries)
 //! ```
 //!
-//! What a journal holds was synced by its only voter, so all of it is committed. Each start leads in an epoch of its
-//! own. Proposals that arrive between two polls share a [`Persist`], and several may be under way.
+//! With a single voter, every durable entry is committed. Each restart begins a new epoch. Proposals made between two
+//! polls share one [`Persist`], and several of those may be in flight.
 //!
-//! Invariants: `given ≤ stored ≤ next`; what lies below `stored` was reported as synced; `ballot` is the last persist
-//! of an epoch that is not announced yet.
+//! Invariant: `high_watermark <= synced_end <= next_index`.
 
 use std::collections::VecDeque;
 use std::mem;
@@ -16,199 +16,210 @@ use std::mem;
 use bytes::Bytes;
 
 use super::{
-    Entry, EntryId, HardState, Journal, MetadataQuorum, NotLeader, Output, Persist, PersistSeq, QuorumFault,
-    QuorumView, Role,
+    Entry, EntryId, HardState, InvalidMessage, MetadataQuorum, NotLeader, Output, Persist, PersistSeq, QuorumStatus,
+    RaftLog, Role,
 };
-use crate::clock::Moment;
+use crate::clock::MonotonicTime;
 use crate::error::Error;
 use crate::types::{LeaderEpoch, NodeId, Offset};
 
-/// The engine of a log without a cluster.
+/// The [`MetadataQuorum`] for a log with a single node.
+///
+/// # Examples
 ///
 /// ```
 /// use bytes::Bytes;
-/// use taffrail::quorum::{Journal, MetadataQuorum, Output, PersistSeq, Solo};
+/// use taffrail::quorum::{MetadataQuorum, Output, RaftLog, SingleNodeQuorum};
 /// use taffrail::{LeaderEpoch, NodeId, Offset};
 ///
-/// let mut solo = Solo::restore(NodeId(0), &Journal::default())?;
-/// let Some(Output::Persist(ballot)) = solo.poll() else { panic!("its epoch comes first") };
-/// solo.synced(ballot.seq); // once the journal has it
-/// assert!(matches!(solo.poll(), Some(Output::Leadership { epoch: LeaderEpoch(1), .. })));
+/// let mut quorum = SingleNodeQuorum::restore(NodeId(0), &RaftLog::default())?;
+/// let Some(Output::Persist(vote)) = quorum.poll() else { panic!("expected the vote") };
+/// quorum.on_synced(vote.seq); // Call this after writing and syncing the vote.
+/// assert!(matches!(quorum.poll(), Some(Output::Leadership { epoch: LeaderEpoch(1), .. })));
 ///
-/// let index = solo.propose(LeaderEpoch(1), Bytes::from_static(b"a topic")).expect("it leads");
-/// let Some(Output::Persist(entry)) = solo.poll() else { panic!("then the entry") };
-/// solo.synced(entry.seq);
-/// assert_eq!(solo.poll(), Some(Output::Committed(index..Offset(1))));
-/// # Ok::<(), String>(())
+/// let index = quorum.propose(LeaderEpoch(1), Bytes::from_static(b"a topic"))?;
+/// let Some(Output::Persist(entry)) = quorum.poll() else { panic!("expected the entry") };
+/// quorum.on_synced(entry.seq);
+/// assert_eq!(quorum.poll(), Some(Output::Committed(index..Offset(1))));
+/// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 #[derive(Debug)]
-pub struct Solo {
-    node: NodeId,
-    /// What is in the journal.
+pub struct SingleNodeQuorum {
+    node_id: NodeId,
+    /// The latest durable epoch.
     epoch: LeaderEpoch,
-    standing: Standing,
-    /// The number of the last persist that was given out.
-    seq: PersistSeq,
-    /// Persists that are given out and not reported: each with the end of its entries.
-    under_way: VecDeque<(PersistSeq, Offset)>,
-    /// Proposals that no persist has yet.
+    state: ElectionState,
+    /// The sequence number of the last [`Persist`] emitted.
+    last_seq: PersistSeq,
+    /// The writes awaiting a sync, each with the end index of its entries.
+    in_flight: VecDeque<(PersistSeq, Offset)>,
+    /// Proposals that are not in a [`Persist`] yet.
     proposed: Vec<Entry>,
-    /// The index of the next proposal.
-    next: Offset,
-    /// The end of what was reported as synced.
-    stored: Offset,
-    /// The end of what was given out as committed.
-    given: Offset,
+    next_index: Offset,
+    /// The index after the last durable entry.
+    synced_end: Offset,
+    /// The index after the last entry emitted as committed.
+    high_watermark: Offset,
 }
 
-/// How far the node is on its way to lead.
+/// The node's progress towards leadership.
 #[derive(Debug)]
-enum Standing {
-    /// The new epoch is in no persist yet.
-    Begins(LeaderEpoch),
-    /// It is in this one, which is not reported.
-    Asks(PersistSeq, LeaderEpoch),
-    /// It is durable and not announced.
+enum ElectionState {
+    /// The vote for this epoch has not been emitted yet.
+    Starting(LeaderEpoch),
+    /// The vote is in this write, which is not synced yet.
+    PersistingVote(PersistSeq, LeaderEpoch),
+    /// The vote is durable, but leadership has not been announced.
     Elected,
-    Leads,
+    Leader,
     Stopped(Error),
 }
 
-impl Solo {
-    /// The engine of `node`, whose journal this is. It leads in an epoch above every earlier one.
+impl SingleNodeQuorum {
+    /// Creates the quorum from a node's log. The node will become leader in the next epoch.
     ///
     /// # Errors
-    /// A reason for a person, where no epoch is left.
-    pub fn restore(node: NodeId, journal: &Journal) -> Result<Self, String> {
-        let epoch = journal.hard_state().epoch;
-        let end = journal.end();
+    ///
+    /// Returns an error message if the log's epoch is already `i32::MAX`.
+    pub fn restore(node_id: NodeId, raft_log: &RaftLog) -> Result<Self, String> {
+        let epoch = raft_log.hard_state().epoch;
+        let end = raft_log.end_index();
         Ok(Self {
-            node,
+            node_id,
             epoch,
-            standing: Standing::Begins(after(epoch).ok_or_else(|| format!("no epoch is left after {epoch}"))?),
-            seq: PersistSeq::default(),
-            under_way: VecDeque::new(),
+            state: ElectionState::Starting(
+                next_epoch(epoch).ok_or_else(|| format!("cannot start a new epoch: {epoch} is the maximum"))?,
+            ),
+            last_seq: PersistSeq::default(),
+            in_flight: VecDeque::new(),
             proposed: Vec::new(),
-            next: end,
-            stored: end,
-            given: journal.start(),
+            next_index: end,
+            synced_end: end,
+            high_watermark: raft_log.start_index(),
         })
     }
 
-    fn leads_in(&self, epoch: LeaderEpoch) -> bool {
-        matches!(self.standing, Standing::Leads) && epoch == self.epoch
+    fn is_leader_of(&self, epoch: LeaderEpoch) -> bool {
+        matches!(self.state, ElectionState::Leader) && epoch == self.epoch
     }
 
     fn leader(&self) -> Option<NodeId> {
-        matches!(self.standing, Standing::Leads).then_some(self.node)
+        matches!(self.state, ElectionState::Leader).then_some(self.node_id)
     }
 
-    /// Earlier commits come before leadership, and before more is written.
+    /// Returns the next output in priority order: commits, leadership, then writes.
     fn next_output(&mut self) -> Option<Output> {
-        if self.may_commit() && self.given < self.stored {
-            return Some(Output::Committed(mem::replace(&mut self.given, self.stored)..self.stored));
+        if self.can_commit() && self.high_watermark < self.synced_end {
+            return Some(Output::Committed(mem::replace(&mut self.high_watermark, self.synced_end)..self.synced_end));
         }
-        if matches!(self.standing, Standing::Elected) {
-            self.standing = Standing::Leads;
-            return Some(Output::Leadership { epoch: self.epoch, leader: Some(self.node) });
+        if matches!(self.state, ElectionState::Elected) {
+            self.state = ElectionState::Leader;
+            return Some(Output::Leadership { epoch: self.epoch, leader: Some(self.node_id) });
         }
-        self.persist().map(Output::Persist)
+        self.next_persist().map(Output::Persist)
     }
 
-    /// What the journal held is given out once a sync has covered it.
-    const fn may_commit(&self) -> bool {
-        matches!(self.standing, Standing::Elected | Standing::Leads)
+    /// Returns `true` once the vote is durable. That sync also covers the restored entries.
+    const fn can_commit(&self) -> bool {
+        matches!(self.state, ElectionState::Elected | ElectionState::Leader)
     }
 
-    fn persist(&mut self) -> Option<Persist> {
-        let seq = PersistSeq(self.seq.0 + 1);
-        let ballot = match self.standing {
-            Standing::Begins(epoch) => Some(epoch),
+    fn next_persist(&mut self) -> Option<Persist> {
+        let seq = PersistSeq(self.last_seq.0 + 1);
+        let new_epoch = match self.state {
+            ElectionState::Starting(epoch) => Some(epoch),
             _ => None,
         };
-        if ballot.is_none() && self.proposed.is_empty() {
+        if new_epoch.is_none() && self.proposed.is_empty() {
             return None;
         }
-        if let Some(epoch) = ballot {
-            self.standing = Standing::Asks(seq, epoch);
+        if let Some(epoch) = new_epoch {
+            self.state = ElectionState::PersistingVote(seq, epoch);
         }
-        self.seq = seq;
-        self.under_way.push_back((seq, self.next));
-        let hard_state = ballot.map(|epoch| HardState { epoch, vote: Some(self.node) });
+        self.last_seq = seq;
+        self.in_flight.push_back((seq, self.next_index));
+        let hard_state = new_epoch.map(|epoch| HardState { epoch, vote: Some(self.node_id) });
         Some(Persist { seq, hard_state, entries: mem::take(&mut self.proposed) })
     }
 }
 
-impl MetadataQuorum for Solo {
-    fn tick(&mut self, _now: Moment) {}
+impl MetadataQuorum for SingleNodeQuorum {
+    fn tick(&mut self, _now: MonotonicTime) {}
 
-    fn step(&mut self, from: NodeId, _message: &[u8]) -> Result<(), QuorumFault> {
-        Err(QuorumFault { from, reason: format!("node {} is alone in its quorum", self.node) })
+    fn step(&mut self, from: NodeId, _message: &[u8]) -> Result<(), InvalidMessage> {
+        Err(InvalidMessage { from, reason: format!("node {} is the only voter", self.node_id) })
     }
 
     fn propose(&mut self, epoch: LeaderEpoch, batch: Bytes) -> Result<Offset, NotLeader> {
-        let index = self.next;
-        if !self.leads_in(epoch) || index >= Offset::MAX {
+        let index = self.next_index;
+        if !self.is_leader_of(epoch) || index >= Offset::MAX {
             return Err(NotLeader { epoch: self.epoch, leader: self.leader() });
         }
         self.proposed.push(Entry { index, epoch, payload: batch });
-        self.next = index.plus(1);
+        self.next_index = index.plus(1);
         Ok(index)
     }
 
-    /// There is nobody else: the node leads again, in the next epoch, once what is under way was given out.
-    fn resign(&mut self, epoch: LeaderEpoch, _to: Option<NodeId>) {
-        if let Some(next) = after(epoch).filter(|_| self.leads_in(epoch)) {
-            self.standing = Standing::Begins(next);
+    /// Starts a new election. As the only voter, the node commits its pending entries and leads the next epoch.
+    fn resign(&mut self, epoch: LeaderEpoch, _successor: Option<NodeId>) {
+        if let Some(next) = next_epoch(epoch).filter(|_| self.is_leader_of(epoch)) {
+            self.state = ElectionState::Starting(next);
         }
     }
 
-    fn compacted(&mut self, _at: EntryId) {}
+    fn on_snapshot_created(&mut self, _last_included: EntryId) {}
 
-    fn snapshot_installed(&mut self, _at: EntryId) {}
+    fn on_snapshot_installed(&mut self, _last_included: EntryId) {}
 
-    fn synced(&mut self, upto: PersistSeq) {
-        while let Some((_, end)) = self.under_way.front().filter(|(seq, _)| *seq <= upto) {
-            self.stored = *end;
-            self.under_way.pop_front();
+    fn on_synced(&mut self, synced_seq: PersistSeq) {
+        while let Some((_, end)) = self.in_flight.front().filter(|(seq, _)| *seq <= synced_seq) {
+            self.synced_end = *end;
+            self.in_flight.pop_front();
         }
-        if let Standing::Asks(ballot, epoch) = self.standing
-            && ballot <= upto
+        if let ElectionState::PersistingVote(vote_seq, epoch) = self.state
+            && vote_seq <= synced_seq
         {
             self.epoch = epoch;
-            self.standing = Standing::Elected;
+            self.state = ElectionState::Elected;
         }
     }
 
-    fn failed(&mut self, cause: Error) {
-        if !matches!(self.standing, Standing::Stopped(_)) {
-            self.standing = Standing::Stopped(cause);
+    fn on_storage_error(&mut self, cause: Error) {
+        if !matches!(self.state, ElectionState::Stopped(_)) {
+            self.state = ElectionState::Stopped(cause);
         }
     }
 
     fn poll(&mut self) -> Option<Output> {
-        if matches!(self.standing, Standing::Stopped(_)) { None } else { self.next_output() }
+        if matches!(self.state, ElectionState::Stopped(_)) { None } else { self.next_output() }
     }
 
-    fn deadline(&self) -> Option<Moment> {
+    fn deadline(&self) -> Option<MonotonicTime> {
         None
     }
 
-    fn view(&self) -> QuorumView {
-        let (role, fault) = match &self.standing {
-            Standing::Leads => (Role::Leader, None),
-            Standing::Stopped(cause) => (Role::Stopped, Some(cause.clone())),
+    fn status(&self) -> QuorumStatus {
+        let (role, error) = match &self.state {
+            ElectionState::Leader => (Role::Leader, None),
+            ElectionState::Stopped(cause) => (Role::Stopped, Some(cause.clone())),
             _ => (Role::Candidate, None),
         };
-        let voters = vec![self.node];
-        QuorumView { epoch: self.epoch, leader: self.leader(), role, commit: self.given, voters, fault }
+        let voters = vec![self.node_id];
+        QuorumStatus {
+            epoch: self.epoch,
+            leader: self.leader(),
+            role,
+            high_watermark: self.high_watermark,
+            voters,
+            error,
+        }
     }
 }
 
-fn after(epoch: LeaderEpoch) -> Option<LeaderEpoch> {
+fn next_epoch(epoch: LeaderEpoch) -> Option<LeaderEpoch> {
     epoch.0.checked_add(1).map(LeaderEpoch)
 }
 
 #[cfg(test)]
-#[expect(clippy::unwrap_used, reason = "in a test it is an assertion")]
+#[expect(clippy::unwrap_used, reason = "tests may unwrap")]
 mod tests;

@@ -1,8 +1,7 @@
-//! A run of checked batches: what a read hands out.
+//! A sequence of validated record batches, as returned by a read.
 //!
-//! Invariants: every batch in it has passed its checksum, and its records their framing; so iterating has no
-//! errors. The bytes are shared, not copied; only a compressed batch has its records, decompressed once,
-//! in memory of their own.
+//! The checksum and record framing of each batch are validated when it is added, so iteration cannot fail. The
+//! underlying bytes are shared, not copied. A compressed batch is decompressed once into its own buffer.
 
 use std::fmt;
 use std::iter::FusedIterator;
@@ -11,14 +10,14 @@ use std::slice;
 use bytes::Bytes;
 
 use crate::error::{Corruption, Error, Result};
-use crate::record::Rejection;
-use crate::record::batch::{BatchHeader, HEADER_BYTES, verify_checksum};
+use crate::record::BatchError;
 use crate::record::compression;
 use crate::record::control::ControlRecord;
 use crate::record::decode::{self, Records};
+use crate::record::header::{BatchHeader, HEADER_BYTES, verify_checksum};
 use crate::types::Compression;
 
-/// Checked batches, in the order in which they lie in the log.
+/// Validated record batches in log order.
 ///
 /// ```
 /// use bytes::Bytes;
@@ -38,97 +37,100 @@ use crate::types::Compression;
 #[derive(Clone, Default)]
 pub struct Batches {
     bytes: Bytes,
-    checked: Vec<Checked>,
+    entries: Vec<BatchEntry>,
     size_bytes: usize,
     decompressed_bytes: usize,
 }
 
-/// A batch that passed, and where it is.
+/// A validated batch and its position in the shared buffer.
 #[derive(Clone, Debug)]
-struct Checked {
+struct BatchEntry {
     header: BatchHeader,
     start: usize,
-    /// The records of a compressed batch.
+    /// The decompressed records, if the batch is compressed.
     decompressed: Option<Bytes>,
 }
 
 impl Batches {
-    /// Takes in bytes of which nothing is checked yet; [`push`](Self::push) adds batch after batch.
+    /// Creates an empty sequence over unvalidated `bytes`. Call [`push`](Self::push) to add each batch.
     pub(crate) fn new(bytes: Bytes) -> Self {
         Self { bytes, ..Self::default() }
     }
 
-    /// Reads bytes that are whole batches, one behind the other, and nothing else.
+    /// Parses and validates `bytes`, which must consist entirely of complete batches.
     ///
-    /// `decompressed_bytes_max` bounds what one compressed batch may grow to.
+    /// `max_decompressed_bytes` limits the decompressed size of each compressed batch.
     ///
     /// # Errors
-    /// [`Error::InvalidBatch`] with the position of the first batch that is damaged or cut off,
-    /// [`Error::CodecDisabled`] where one needs a codec that is compiled out, and
-    /// [`Error::DecompressionBound`] where one grows beyond the bound.
-    pub fn parse(bytes: Bytes, decompressed_bytes_max: usize) -> Result<Self> {
+    ///
+    /// - [`Error::InvalidBatch`] with the position of the first corrupt or incomplete batch.
+    /// - [`Error::CodecDisabled`] if a batch uses a codec whose Cargo feature is disabled.
+    /// - [`Error::DecompressedSizeExceeded`] if a batch exceeds `max_decompressed_bytes`.
+    pub fn parse(bytes: Bytes, max_decompressed_bytes: usize) -> Result<Self> {
         let mut batches = Self::new(bytes);
         let mut position = 0;
         while position < batches.bytes.len() {
             let invalid = |reason| Error::InvalidBatch { position: position as u64, reason };
             let header = BatchHeader::parse(&batches.bytes[position..]).map_err(invalid)?;
-            batches.push(position, header, decompressed_bytes_max).map_err(|r| r.into_error(invalid))?;
+            batches
+                .push(position, header, max_decompressed_bytes)
+                .map_err(|rejection| rejection.into_error(invalid))?;
             position = batches.size_bytes;
         }
         Ok(batches)
     }
 
-    /// Checks the checksum and the framing of the batch at `start`, whose header is `header`, decompressing it
-    /// once, and adds it. On an error nothing is added.
+    /// Validates the checksum and records of the batch at byte `start` and adds it, decompressing it if necessary. Adds
+    /// nothing on error.
     #[inline]
     pub(crate) fn push(
         &mut self,
         start: usize,
         header: BatchHeader,
-        decompressed_bytes_max: usize,
-    ) -> std::result::Result<(), Rejection> {
-        let batch = slice_of(&self.bytes, start, &header)?;
+        max_decompressed_bytes: usize,
+    ) -> std::result::Result<(), BatchError> {
+        let batch = batch_slice(&self.bytes, start, &header)?;
         verify_checksum(batch, &header)?;
-        let decompressed = check(&header, &batch[HEADER_BYTES..], decompressed_bytes_max)?;
+        let decompressed = validate_payload(&header, &batch[HEADER_BYTES..], max_decompressed_bytes)?;
         self.size_bytes += batch.len();
         self.decompressed_bytes += decompressed.as_ref().map_or(0, Bytes::len);
-        self.checked.push(Checked { header, start, decompressed });
+        self.entries.push(BatchEntry { header, start, decompressed });
         Ok(())
     }
 
-    /// How many batches there are.
+    /// Returns the number of batches.
     #[must_use]
     pub fn len(&self) -> usize {
-        self.checked.len()
+        self.entries.len()
     }
 
-    /// Whether there is none.
+    /// Returns `true` if there are no batches.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.checked.is_empty()
+        self.entries.is_empty()
     }
 
-    /// The bytes that they take on disk.
+    /// Returns the total on-disk size of the batches in bytes.
     #[must_use]
     pub fn size_bytes(&self) -> usize {
         self.size_bytes
     }
 
-    /// The bytes of memory that the decompressed ones among them hold.
+    /// Returns the total size of the decompressed records held in memory.
     pub(crate) fn decompressed_bytes(&self) -> usize {
         self.decompressed_bytes
     }
 
-    /// The batches, in order.
+    /// Returns an iterator over the batches in log order.
     #[must_use]
     pub fn iter(&self) -> BatchIter<'_> {
-        BatchIter { bytes: &self.bytes, checked: self.checked.iter() }
+        BatchIter { bytes: &self.bytes, entries: self.entries.iter() }
     }
 }
 
 impl fmt::Debug for Batches {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_list().entries(self.checked.iter().map(|checked| &checked.header)).finish()
+        f.debug_list().entries(self.entries.iter().map(|entry| &entry.header)).finish()
     }
 }
 
@@ -141,11 +143,11 @@ impl<'a> IntoIterator for &'a Batches {
     }
 }
 
-/// The batches of a [`Batches`], in order.
+/// An iterator over the batches in a [`Batches`].
 #[derive(Clone, Debug)]
 pub struct BatchIter<'a> {
     bytes: &'a Bytes,
-    checked: slice::Iter<'a, Checked>,
+    entries: slice::Iter<'a, BatchEntry>,
 }
 
 impl<'a> Iterator for BatchIter<'a> {
@@ -153,73 +155,73 @@ impl<'a> Iterator for BatchIter<'a> {
 
     #[inline]
     fn next(&mut self) -> Option<Batch<'a>> {
-        let checked = self.checked.next()?;
-        Some(Batch { bytes: self.bytes, checked })
+        let entry = self.entries.next()?;
+        Some(Batch { bytes: self.bytes, entry })
     }
 
     #[inline]
     fn size_hint(&self) -> (usize, Option<usize>) {
-        self.checked.size_hint()
+        self.entries.size_hint()
     }
 }
 
 impl DoubleEndedIterator for BatchIter<'_> {
     fn next_back(&mut self) -> Option<Self::Item> {
-        let checked = self.checked.next_back()?;
-        Some(Batch { bytes: self.bytes, checked })
+        let entry = self.entries.next_back()?;
+        Some(Batch { bytes: self.bytes, entry })
     }
 }
 
 impl ExactSizeIterator for BatchIter<'_> {}
 impl FusedIterator for BatchIter<'_> {}
 
-/// One checked batch.
+/// A validated record batch, borrowed from a [`Batches`].
 #[derive(Clone, Copy)]
 pub struct Batch<'a> {
     bytes: &'a Bytes,
-    checked: &'a Checked,
+    entry: &'a BatchEntry,
 }
 
 impl<'a> Batch<'a> {
-    /// Its header.
+    /// Returns the batch header.
     #[inline]
     #[must_use]
     pub const fn header(&self) -> &'a BatchHeader {
-        &self.checked.header
+        &self.entry.header
     }
 
-    /// The whole batch as it lies on disk, still compressed.
+    /// Returns the whole batch as stored on disk, without decompressing it.
     #[inline]
     #[must_use]
     pub fn bytes(&self) -> &'a [u8] {
-        slice_of(self.bytes, self.checked.start, &self.checked.header).unwrap_or_default()
+        batch_slice(self.bytes, self.entry.start, &self.entry.header).unwrap_or_default()
     }
 
-    /// Its bytes and those of the batches that follow, `size` in all.
+    /// Returns `size` bytes starting at this batch. The slice may extend over the following batches.
     pub(crate) fn bytes_with_following(&self, size: usize) -> &'a [u8] {
-        let start = self.checked.start;
+        let start = self.entry.start;
         self.bytes.get(start..start.saturating_add(size)).unwrap_or_default()
     }
 
-    /// The same, sharing the memory: no byte is copied.
+    /// Returns the same data as [`bytes`](Self::bytes) in an owned handle, without copying it.
     #[must_use]
     pub fn to_bytes(&self) -> Bytes {
         self.bytes.slice_ref(self.bytes())
     }
 
-    /// Its records. Those of a control batch are none that a consumer is given: see [`control`](Self::control).
+    /// Returns an iterator over the records. Control batches hold no application data; use [`control`](Self::control)
+    /// to read them.
     #[inline]
     #[must_use]
     pub fn records(&self) -> Records<'a> {
-        let records = match &self.checked.decompressed {
+        let records = match &self.entry.decompressed {
             Some(decompressed) => decompressed,
             None => self.bytes().get(HEADER_BYTES..).unwrap_or_default(),
         };
-        Records::new(&self.checked.header, records)
+        Records::new(&self.entry.header, records)
     }
 
-    /// What a control batch says: its first record. `None` for batches of data, and where compaction left
-    /// no record.
+    /// Returns the first record of a control batch, or `None` for a data batch or a batch emptied by compaction.
     #[must_use]
     pub fn control(&self) -> Option<ControlRecord> {
         let first = self.records().next().filter(|_| self.header().is_control())?;
@@ -233,43 +235,42 @@ impl fmt::Debug for Batch<'_> {
     }
 }
 
-/// The bytes of the batch at `start`.
 #[inline]
-fn slice_of<'a>(bytes: &'a Bytes, start: usize, header: &BatchHeader) -> std::result::Result<&'a [u8], Corruption> {
-    let behind = bytes.get(start..).unwrap_or_default();
+fn batch_slice<'a>(bytes: &'a Bytes, start: usize, header: &BatchHeader) -> std::result::Result<&'a [u8], Corruption> {
+    let rest = bytes.get(start..).unwrap_or_default();
     let size = usize::try_from(header.size()).unwrap_or(usize::MAX);
-    behind.get(..size).ok_or(Corruption::Truncated { needed: header.size(), present: behind.len() as u64 })
+    rest.get(..size).ok_or(Corruption::Truncated { needed: header.size(), available: rest.len() as u64 })
 }
 
-/// Checks what stands behind the header; returns the decompressed records of a compressed batch.
+/// Validates the bytes after the header. Returns the decompressed records if the batch is compressed.
 #[inline]
-fn check(
+fn validate_payload(
     header: &BatchHeader,
     payload: &[u8],
-    decompressed_bytes_max: usize,
-) -> std::result::Result<Option<Bytes>, Rejection> {
+    max_decompressed_bytes: usize,
+) -> std::result::Result<Option<Bytes>, BatchError> {
     if header.record_count == 0 {
-        return Ok(None); // Kafka does not look at what may stand there either
+        return Ok(None); // Kafka also ignores the payload of an empty batch.
     }
     let codec = header.compression();
     if codec == Compression::None {
-        check_records(header, payload)?;
+        validate_records(header, payload)?;
         return Ok(None);
     }
-    let records = compression::decompress(codec, payload, decompressed_bytes_max)?;
-    check_records(header, &records)?;
+    let records = compression::decompress(codec, payload, max_decompressed_bytes)?;
+    validate_records(header, &records)?;
     Ok(Some(Bytes::from(records)))
 }
 
 #[inline]
-fn check_records(header: &BatchHeader, records: &[u8]) -> std::result::Result<(), Corruption> {
-    decode::check(header, records)?;
-    if header.is_control() { check_control(header, records) } else { Ok(()) }
+fn validate_records(header: &BatchHeader, records: &[u8]) -> std::result::Result<(), Corruption> {
+    decode::validate(header, records)?;
+    if header.is_control() { validate_control_record(header, records) } else { Ok(()) }
 }
 
-/// A control batch is read by its first record, which therefore has to be one.
-fn check_control(header: &BatchHeader, records: &[u8]) -> std::result::Result<(), Corruption> {
+/// Checks that the first record, which determines the type of a control batch, is a valid control record.
+fn validate_control_record(header: &BatchHeader, records: &[u8]) -> std::result::Result<(), Corruption> {
     let Some(first) = Records::new(header, records).next() else { return Ok(()) };
-    let checked = ControlRecord::parse(first.key(), first.value());
-    checked.map(drop).map_err(|reason| Corruption::Record { index: 0, reason })
+    let result = ControlRecord::parse(first.key(), first.value());
+    result.map(drop).map_err(|reason| Corruption::Record { index: 0, reason })
 }

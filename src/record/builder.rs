@@ -1,27 +1,27 @@
-//! What is published, and the batch that it is published in.
+//! Records to be produced, and the builder that encodes them into a batch.
 //!
-//! [`Record`] borrows; [`BatchBuilder::push`] writes it straight into the bytes of the batch, which is the only
-//! copy of the way. [`BatchBuilder::encode`] compresses if that is asked for, and adds header and checksum.
+//! A [`Record`] borrows its data. [`BatchBuilder::push`] encodes it directly into the batch buffer, which is the only
+//! copy on the write path. Sealing the batch compresses it if configured, and writes the header and checksum.
 //!
-//! Invariants: a push that failed has changed nothing; sealing twice without a push between gives the same
-//! bytes; the buffers are kept over [`BatchBuilder::clear`].
+//! A failed push leaves the builder unchanged. Sealing an unchanged builder again yields the same bytes.
+//! [`BatchBuilder::clear`] keeps the buffers for reuse.
 
 use crate::clock::{Clock, SystemClock};
 use crate::error::{Error, Result};
-use crate::record::batch::{Attributes, BatchHeader};
 use crate::record::decode::Header;
-pub(crate) use crate::record::encode::Press;
+pub(crate) use crate::record::encode::CompressionBuffer;
 use crate::record::encode::{BatchEncoder, RecordParts, record_size};
+use crate::record::header::{Attributes, BatchHeader};
 use crate::types::{Compression, LeaderEpoch, Offset, ProducerEpoch, ProducerId, Sequence, Timestamp};
 
-/// A record to be published. It borrows key, value and headers.
+/// A record to be produced (Kafka: `ProducerRecord`). It borrows its key, value and headers.
 ///
 /// ```
 /// use taffrail::{Record, Timestamp};
 /// let order = String::from("{\"amount\":7}");
 /// let record = Record::new(&order).key("customer-7").header("source", "web").timestamp(Timestamp(1_700_000_000_000));
-/// let gone = Record::tombstone("customer-7");
-/// # let _ = (record, gone);
+/// let tombstone = Record::tombstone("customer-7");
+/// # let _ = (record, tombstone);
 /// ```
 #[derive(Clone, Debug)]
 #[must_use]
@@ -34,32 +34,32 @@ pub struct Record<'a> {
 }
 
 impl<'a> Record<'a> {
-    /// A record with a value, and no key.
+    /// Creates a record with a value and no key.
     #[inline]
     pub fn new<V: AsRef<[u8]> + ?Sized>(value: &'a V) -> Self {
         Self { key: None, value: Some(value.as_ref()), headers: Vec::new(), timestamp: None, partition: None }
     }
 
-    /// A record without a value: where the log keeps the latest record per key, it deletes the key.
+    /// Creates a record with a key and a null value. In a compacted topic, it deletes the key.
     #[inline]
     pub fn tombstone<K: AsRef<[u8]> + ?Sized>(key: &'a K) -> Self {
         Self { key: Some(key.as_ref()), value: None, headers: Vec::new(), timestamp: None, partition: None }
     }
 
-    /// A record with neither key nor value.
+    /// Creates a record with a null key and a null value.
     #[inline]
     pub const fn null() -> Self {
         Self { key: None, value: None, headers: Vec::new(), timestamp: None, partition: None }
     }
 
-    /// Gives it a key. An empty key is a key.
+    /// Sets the key. An empty key is distinct from a null key.
     #[inline]
     pub fn key<K: AsRef<[u8]> + ?Sized>(mut self, key: &'a K) -> Self {
         self.key = Some(key.as_ref());
         self
     }
 
-    /// Adds a header. Order and duplicates are kept.
+    /// Adds a header. Headers keep their order, and names may repeat.
     pub fn header<V: AsRef<[u8]> + ?Sized>(mut self, name: &'a str, value: &'a V) -> Self {
         self.headers.push(Header::new(name.as_bytes(), Some(value.as_ref())));
         self
@@ -71,45 +71,47 @@ impl<'a> Record<'a> {
         self
     }
 
-    /// When it happened. Without it the batch's stamp is taken.
+    /// Sets the timestamp, in milliseconds since the Unix epoch. Defaults to [`BatchBuilder::default_timestamp`].
     #[inline]
     pub const fn timestamp(mut self, timestamp: Timestamp) -> Self {
         self.timestamp = Some(timestamp);
         self
     }
 
-    /// To which partition of its topic it goes, from 0, whatever its key is. Only `Producer::send` asks for it: who
-    /// appends to a [`Partition`](crate::Partition) has chosen already. Default: the producer's partitioner decides.
+    /// Sets the target partition (zero-based), regardless of the key. By default the producer's partitioner chooses
+    /// one.
+    ///
+    /// Only `Producer::send` uses this. Appending directly to a [`Partition`](crate::Partition) ignores it.
     #[inline]
     pub const fn partition(mut self, partition: u32) -> Self {
         self.partition = Some(partition);
         self
     }
 
-    /// It takes at most this many bytes of a batch, whatever stands before it.
+    /// Returns an upper bound on the encoded size of this record at any position in a batch.
     #[inline]
-    pub(crate) fn size_bytes_max(&self) -> u64 {
+    pub(crate) fn max_encoded_size(&self) -> u64 {
         let payload = self.key.map_or(0, <[u8]>::len) as u64 + self.value.map_or(0, <[u8]>::len) as u64;
-        let headers = if self.headers.is_empty() { 0 } else { self.headers.iter().map(header_bytes_max).sum() };
-        payload + headers + FIELD_BYTES_MAX
+        let headers = if self.headers.is_empty() { 0 } else { self.headers.iter().map(max_header_size).sum() };
+        payload + headers + MAX_RECORD_OVERHEAD
     }
 
-    /// The size of the batch that holds nothing else, uncompressed.
+    /// Returns the uncompressed size of a batch that contains only this record.
     pub(crate) fn batch_size_bytes(&self) -> u64 {
-        BatchBuilder::new().size_with(self, self.timestamp.unwrap_or_default())
+        BatchBuilder::new().size_after_push(self, self.timestamp.unwrap_or_default())
     }
 }
 
-/// What the fields of a record besides its payload take at most.
-const FIELD_BYTES_MAX: u64 = 36;
+/// Upper bound on the encoded size of a record, excluding its key, value and headers.
+const MAX_RECORD_OVERHEAD: u64 = 36;
 
-fn header_bytes_max(header: &Header<'_>) -> u64 {
+fn max_header_size(header: &Header<'_>) -> u64 {
     header.name().len() as u64 + header.value().map_or(0, <[u8]>::len) as u64 + 10
 }
 
-/// Encodes records into one batch, straight into its bytes, and keeps its buffers for the next.
+/// Encodes records into a record batch. The builder can be cleared and reused without reallocating.
 ///
-/// A builder holds at most 2^31 − 1 bytes; how large a batch may be is for the partition to say that takes it.
+/// A builder holds at most 2^31 − 1 bytes. The partition enforces its own batch size limit on append.
 ///
 /// ```
 /// use taffrail::{BatchBuilder, Compression, Record};
@@ -124,20 +126,20 @@ fn header_bytes_max(header: &Header<'_>) -> u64 {
 pub struct BatchBuilder {
     encoder: BatchEncoder,
     compression: Compression,
-    batch: Pending,
-    /// What the sealed header says of the append time; only of meaning while the encoder is sealed.
+    batch: BatchState,
+    /// The log append time in the sealed header. Only meaningful while the encoder is sealed.
     append_time: Option<Timestamp>,
 }
 
-/// What belongs to the batch in the making, and goes with it.
+/// Per-batch state, reset by [`BatchBuilder::clear`].
 #[derive(Debug, Default)]
-struct Pending {
+struct BatchState {
     count: u32,
     base_timestamp: Timestamp,
     min_timestamp: Timestamp,
     max_timestamp: Timestamp,
     first_null_key: Option<u32>,
-    stamp: Option<Timestamp>,
+    default_timestamp: Option<Timestamp>,
     producer: Option<(ProducerId, ProducerEpoch, Sequence)>,
     transactional: bool,
     base_offset: Offset,
@@ -145,19 +147,19 @@ struct Pending {
 }
 
 impl BatchBuilder {
-    /// An empty builder. It allocates at the first push.
+    /// Creates an empty builder. It does not allocate until the first push.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// An empty builder with room for `bytes` of batch.
+    /// Creates an empty builder with capacity for a batch of `bytes` bytes.
     #[must_use]
     pub fn with_capacity(bytes: usize) -> Self {
         Self { encoder: BatchEncoder::with_capacity(bytes), ..Self::default() }
     }
 
-    /// How records are compressed (Kafka: `compression.type`). The default is not at all.
+    /// Sets the compression codec (Kafka: `compression.type`). Defaults to no compression.
     #[doc(alias = "compression.type")]
     #[must_use]
     pub fn compression(mut self, compression: Compression) -> Self {
@@ -166,45 +168,47 @@ impl BatchBuilder {
         self
     }
 
-    /// The timestamp of records in this batch that are pushed from now on without one. Where it is not set, the
-    /// system clock is read once per batch, at the first such record.
-    pub fn stamp(&mut self, stamp: Timestamp) {
-        self.batch.stamp = Some(stamp);
+    /// Sets the timestamp for records that are subsequently pushed to this batch without one.
+    ///
+    /// If unset, the builder reads the system clock once per batch, at the first such record.
+    pub fn default_timestamp(&mut self, timestamp: Timestamp) {
+        self.batch.default_timestamp = Some(timestamp);
     }
 
-    /// Makes this batch one of an idempotent producer; `first` is the sequence of its first record.
-    pub fn producer(&mut self, id: ProducerId, epoch: ProducerEpoch, first: Sequence) {
-        self.batch.producer = Some((id, epoch, first));
+    /// Sets the id and epoch of the idempotent producer, and the sequence number of the batch's first record.
+    pub fn producer(&mut self, id: ProducerId, epoch: ProducerEpoch, base_sequence: Sequence) {
+        self.batch.producer = Some((id, epoch, base_sequence));
         self.encoder.unseal();
     }
 
-    /// Makes this batch part of its producer's transaction.
+    /// Sets whether the batch is part of its producer's transaction. Defaults to `false`.
     pub fn transactional(&mut self, transactional: bool) {
         self.batch.transactional = transactional;
         self.encoder.unseal();
     }
 
-    /// The offset of the first record of this batch. The default is 0: the partition that appends it decides.
+    /// Sets the offset of the first record. Defaults to 0; the partition assigns the actual offset on append.
     pub fn base_offset(&mut self, offset: Offset) {
         self.batch.base_offset = offset;
         self.encoder.unseal();
     }
 
-    /// The leader epoch of this batch. The default is none: the partition that appends it decides.
+    /// Sets the leader epoch. Unset by default; the partition assigns it on append.
     pub fn leader_epoch(&mut self, epoch: LeaderEpoch) {
         self.batch.leader_epoch = Some(epoch);
         self.encoder.unseal();
     }
 
-    /// Encodes a record behind the others.
+    /// Appends a record to the batch.
     ///
     /// # Errors
-    /// [`Error::RecordTooLarge`] where the batch would pass 2^31 − 1 bytes, [`Error::InvalidTimestamp`] for one
-    /// below zero. The builder is then as before.
+    ///
+    /// Returns [`Error::RecordTooLarge`] if the batch would exceed 2^31 − 1 bytes, or [`Error::InvalidTimestamp`] if
+    /// the timestamp is negative. The builder is unchanged on error.
     #[inline]
     pub fn push(&mut self, record: &Record<'_>) -> Result<()> {
-        let timestamp = match record.timestamp.or(self.batch.stamp) {
-            Some(timestamp) if timestamp.0 < 0 => return Err(negative(timestamp)),
+        let timestamp = match record.timestamp.or(self.batch.default_timestamp) {
+            Some(timestamp) if timestamp.0 < 0 => return Err(negative_timestamp_error(timestamp)),
             Some(timestamp) => timestamp,
             None => SystemClock.wall(),
         };
@@ -216,31 +220,31 @@ impl BatchBuilder {
             value: record.value,
         };
         self.encoder.push(parts, record.headers.iter().copied())?;
-        self.batch.note(record, timestamp);
+        self.batch.track_record(record, timestamp);
         Ok(())
     }
 
-    /// How many records are in it.
+    /// Returns the number of records in the batch.
     #[must_use]
     pub fn len(&self) -> usize {
         self.batch.count as usize
     }
 
-    /// Whether there is none.
+    /// Returns `true` if the batch has no records.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.batch.count == 0
     }
 
-    /// The bytes that the batch would take uncompressed, header included; 61 while it is empty.
+    /// Returns the uncompressed size of the batch in bytes, including the 61-byte header.
     #[must_use]
     pub fn size_bytes(&self) -> usize {
         self.encoder.size_bytes()
     }
 
-    /// What [`Self::size_bytes`] says once `record` is pushed; without a timestamp of its own it gets `stamp`.
-    pub(crate) fn size_with(&self, record: &Record<'_>, stamp: Timestamp) -> u64 {
-        let timestamp = record.timestamp.unwrap_or(stamp);
+    /// Returns the value that [`Self::size_bytes`] would have after pushing `record`.
+    pub(crate) fn size_after_push(&self, record: &Record<'_>, default_timestamp: Timestamp) -> u64 {
+        let timestamp = record.timestamp.unwrap_or(default_timestamp);
         let base = if self.batch.count == 0 { timestamp } else { self.batch.base_timestamp };
         let parts = RecordParts {
             timestamp_delta: timestamp.0.wrapping_sub(base.0),
@@ -251,36 +255,41 @@ impl BatchBuilder {
         self.encoder.size_bytes() as u64 + record_size(&parts, record.headers.iter().copied())
     }
 
-    /// Begins the next batch. Buffers and compression are kept; records, stamp, producer, transaction, base offset
-    /// and leader epoch belonged to the last one.
+    /// Resets the builder for the next batch, keeping its buffers and compression codec.
+    ///
+    /// This clears the records, default timestamp, producer, transactional flag, base offset and leader epoch.
     pub fn clear(&mut self) {
         self.encoder.clear();
-        self.batch = Pending::default();
+        self.batch = BatchState::default();
     }
 
-    /// Compresses with `press` from now on, which was another builder's, and drops its own.
-    pub(crate) fn put_press(&mut self, press: Press) {
-        drop(self.encoder.exchange_press(press));
+    /// Replaces the compression buffer with one taken from another builder.
+    pub(crate) fn set_compression_buffer(&mut self, buffer: CompressionBuffer) {
+        drop(self.encoder.replace_compression_buffer(buffer));
     }
 
-    /// Gives away what it compresses with: all memory that it holds besides the records.
-    pub(crate) fn take_press(&mut self) -> Press {
-        self.encoder.exchange_press(Press::default())
+    /// Takes the compression buffer, leaving the builder with only the memory for its records.
+    pub(crate) fn take_compression_buffer(&mut self) -> CompressionBuffer {
+        self.encoder.replace_compression_buffer(CompressionBuffer::default())
     }
 
-    /// Compresses the records if that is asked for, adds header and checksum, and lends the bytes of the batch.
-    /// Repeated without a push between it does nothing more.
+    /// Compresses the records if configured, writes the header and checksum, and returns the encoded batch.
+    ///
+    /// The result is cached until the builder is modified.
     ///
     /// # Errors
-    /// [`Error::InvalidRecord`] where the builder is empty, a sequence, producer id or epoch is negative, or the
-    /// batch is transactional without a producer; [`Error::CodecDisabled`] where the codec is compiled out.
+    ///
+    /// - [`Error::InvalidRecord`] if the batch is empty, is transactional without a producer, or has a negative
+    ///   producer id, epoch or sequence number, or if compression fails.
+    /// - [`Error::CodecDisabled`] if the codec's Cargo feature is disabled.
+    /// - [`Error::RecordTooLarge`] if the compressed batch exceeds 2^31 − 1 bytes.
     #[inline]
     pub fn encode(&mut self) -> Result<&[u8]> {
         self.seal(None)?;
-        Ok(self.encoder.sealed_mut())
+        Ok(self.encoder.sealed_bytes_mut())
     }
 
-    /// Seals the batch. With an append time, that is the timestamp of all its records.
+    /// Encodes the batch and returns its header. If `append_time` is set, it overrides every record's timestamp.
     #[inline]
     pub(crate) fn seal(&mut self, append_time: Option<Timestamp>) -> Result<&BatchHeader> {
         if self.append_time != append_time {
@@ -294,29 +303,30 @@ impl BatchBuilder {
         self.encoder.sealed_header().ok_or(Error::InvalidRecord("the batch is empty"))
     }
 
-    /// The bytes of the sealed batch, to be patched outside their checksum and written; empty before it is sealed.
+    /// Returns the encoded batch, or an empty slice if it is not sealed. Callers may only modify fields that the
+    /// checksum does not cover.
     #[inline]
-    pub(crate) fn sealed(&mut self) -> &mut [u8] {
-        self.encoder.sealed_mut()
+    pub(crate) fn sealed_bytes_mut(&mut self) -> &mut [u8] {
+        self.encoder.sealed_bytes_mut()
     }
 
-    /// Which record is the first without a key.
+    /// Returns the index of the first record with a null key.
     #[inline]
     pub(crate) fn first_null_key(&self) -> Option<u32> {
         self.batch.first_null_key
     }
 
-    /// The smallest and the greatest timestamp of its records.
+    /// Returns the smallest and largest record timestamps.
     #[inline]
-    pub(crate) fn timestamps(&self) -> Option<(Timestamp, Timestamp)> {
+    pub(crate) fn timestamp_range(&self) -> Option<(Timestamp, Timestamp)> {
         (self.batch.count != 0).then_some((self.batch.min_timestamp, self.batch.max_timestamp))
     }
 }
 
-impl Pending {
-    /// Counts a record that was encoded.
+impl BatchState {
+    /// Updates the state after `record` has been encoded.
     #[inline]
-    fn note(&mut self, record: &Record<'_>, timestamp: Timestamp) {
+    fn track_record(&mut self, record: &Record<'_>, timestamp: Timestamp) {
         if self.count == 0 {
             self.base_timestamp = timestamp;
             self.min_timestamp = timestamp;
@@ -327,7 +337,7 @@ impl Pending {
             self.min_timestamp = timestamp;
         }
         if record.timestamp.is_none() {
-            self.stamp = Some(timestamp);
+            self.default_timestamp = Some(timestamp);
         }
         if record.key.is_none() && self.first_null_key.is_none() {
             self.first_null_key = Some(self.count);
@@ -335,10 +345,10 @@ impl Pending {
         self.count += 1;
     }
 
-    /// What the header says, but for length and checksum.
+    /// Builds the header, except for its length and checksum.
     #[inline]
     fn header(&self, compression: Compression, append_time: Option<Timestamp>) -> Result<BatchHeader> {
-        self.check()?;
+        self.validate()?;
         let attributes = Attributes {
             compression,
             log_append_time: append_time.is_some(),
@@ -353,103 +363,103 @@ impl Pending {
             attributes: attributes.bits(),
             ..BatchHeader::EMPTY
         };
-        if let Some((id, epoch, first)) = self.producer {
-            (header.producer_id, header.producer_epoch, header.base_sequence) = (id.0, epoch.0, first.0);
+        if let Some((id, epoch, base_sequence)) = self.producer {
+            (header.producer_id, header.producer_epoch, header.base_sequence) = (id.0, epoch.0, base_sequence.0);
         }
-        Ok(header.assigned(self.base_offset, self.leader_epoch))
+        Ok(header.with_offset_and_epoch(self.base_offset, self.leader_epoch))
     }
 
     #[inline]
-    fn check(&self) -> Result<()> {
+    fn validate(&self) -> Result<()> {
         if self.count == 0 {
-            return Err(Error::InvalidRecord("it is empty"));
+            return Err(Error::InvalidRecord("the batch is empty"));
         }
         match self.producer {
-            Some((id, epoch, first)) if id.0 < 0 || epoch.0 < 0 || first.0 < 0 => {
-                Err(Error::InvalidRecord("producer id, epoch and sequence are not negative"))
+            Some((id, epoch, base_sequence)) if id.0 < 0 || epoch.0 < 0 || base_sequence.0 < 0 => {
+                Err(Error::InvalidRecord("producer id, epoch and sequence number must not be negative"))
             }
-            None if self.transactional => Err(Error::InvalidRecord("a transaction needs a producer")),
+            None if self.transactional => Err(Error::InvalidRecord("a transactional batch requires a producer id")),
             _ => Ok(()),
         }
     }
 }
 
 #[cold]
-fn negative(timestamp: Timestamp) -> Error {
-    Error::InvalidTimestamp { timestamp, reason: "timestamps are not negative" }
+fn negative_timestamp_error(timestamp: Timestamp) -> Error {
+    Error::InvalidTimestamp { timestamp, reason: "timestamps must not be negative" }
 }
 
 #[cfg(test)]
-#[expect(clippy::unwrap_used, reason = "in a test it is an assertion")]
+#[expect(clippy::unwrap_used, reason = "tests may panic")]
 mod tests {
     use super::*;
 
-    const T: i64 = 1_700_000_000_000;
+    const T0: i64 = 1_700_000_000_000;
 
-    /// Golden batch K.
+    /// Golden batch K from `tests/data/batches.json`.
     const LOG_APPEND_TIME: &str = "000000000000000a0000004300000001027f123d680008000000010000018bcfe568000000018bcfe56cd2\
         ffffffffffffffffffffffffffff00000002100000000261023100100012020262023200";
 
     fn unhex(text: &str) -> Vec<u8> {
-        (0..text.len()).step_by(2).map(|at| u8::from_str_radix(&text[at..at + 2], 16).unwrap()).collect()
+        (0..text.len()).step_by(2).map(|i| u8::from_str_radix(&text[i..i + 2], 16).unwrap()).collect()
     }
 
     fn two_records() -> BatchBuilder {
         let mut builder = BatchBuilder::new();
         builder.base_offset(Offset(10));
         builder.leader_epoch(LeaderEpoch(1));
-        builder.push(&Record::new("1").key("a").timestamp(Timestamp(T))).unwrap();
-        builder.push(&Record::new("2").key("b").timestamp(Timestamp(T + 9))).unwrap();
+        builder.push(&Record::new("1").key("a").timestamp(Timestamp(T0))).unwrap();
+        builder.push(&Record::new("2").key("b").timestamp(Timestamp(T0 + 9))).unwrap();
         builder
     }
 
     #[test]
-    fn an_append_time_gives_kafkas_bytes_and_goes_again() {
+    fn log_append_time_matches_kafka_and_is_reversible() {
         let mut builder = two_records();
-        let plain = builder.encode().unwrap().to_vec();
-        assert_eq!(builder.seal(Some(Timestamp(T + 1234))).unwrap().max_timestamp(), Some(Timestamp(T + 1234)));
-        assert_eq!(builder.sealed(), unhex(LOG_APPEND_TIME));
-        assert_eq!(builder.encode().unwrap(), plain);
+        let create_time_bytes = builder.encode().unwrap().to_vec();
+        assert_eq!(builder.seal(Some(Timestamp(T0 + 1234))).unwrap().max_timestamp(), Some(Timestamp(T0 + 1234)));
+        assert_eq!(builder.sealed_bytes_mut(), unhex(LOG_APPEND_TIME));
+        assert_eq!(builder.encode().unwrap(), create_time_bytes);
     }
 
     #[test]
-    fn what_the_partition_asks_is_of_the_records_pushed() {
+    fn tracks_timestamp_range_and_first_null_key() {
         let mut builder = BatchBuilder::new();
-        assert_eq!((builder.timestamps(), builder.first_null_key()), (None, None));
-        assert!(builder.sealed().is_empty());
-        builder.push(&Record::new("1").key("a").timestamp(Timestamp(T))).unwrap();
-        builder.push(&Record::new("2").timestamp(Timestamp(T - 5))).unwrap();
-        builder.push(&Record::new("3").timestamp(Timestamp(T + 5))).unwrap();
-        assert_eq!(builder.timestamps(), Some((Timestamp(T - 5), Timestamp(T + 5))));
+        assert_eq!((builder.timestamp_range(), builder.first_null_key()), (None, None));
+        assert!(builder.sealed_bytes_mut().is_empty());
+        builder.push(&Record::new("1").key("a").timestamp(Timestamp(T0))).unwrap();
+        builder.push(&Record::new("2").timestamp(Timestamp(T0 - 5))).unwrap();
+        builder.push(&Record::new("3").timestamp(Timestamp(T0 + 5))).unwrap();
+        assert_eq!(builder.timestamp_range(), Some((Timestamp(T0 - 5), Timestamp(T0 + 5))));
         assert_eq!(builder.first_null_key(), Some(1));
         builder.clear();
-        assert_eq!((builder.timestamps(), builder.first_null_key()), (None, None));
+        assert_eq!((builder.timestamp_range(), builder.first_null_key()), (None, None));
     }
 
     #[test]
-    fn sizes_are_known_before_the_push() {
+    fn predicts_size_before_push() {
         let long = "v".repeat(70_000);
         let records = [
             Record::null(),
-            Record::new("1").key("a").timestamp(Timestamp(T)),
-            Record::new(&long).timestamp(Timestamp(T - 1_000_000)),
-            Record::tombstone(&long).header("h", "v").null_header(&long).timestamp(Timestamp(T)),
+            Record::new("1").key("a").timestamp(Timestamp(T0)),
+            Record::new(&long).timestamp(Timestamp(T0 - 1_000_000)),
+            Record::tombstone(&long).header("h", "v").null_header(&long).timestamp(Timestamp(T0)),
         ];
         let mut builder = BatchBuilder::new();
         for record in &records {
-            let mut alone = BatchBuilder::new();
-            alone.push(record).unwrap();
-            assert_eq!(record.batch_size_bytes(), alone.size_bytes() as u64);
-            let (before, expected) = (builder.size_bytes() as u64, builder.size_with(record, Timestamp(T)));
-            builder.stamp(Timestamp(T));
+            let mut single = BatchBuilder::new();
+            single.push(record).unwrap();
+            assert_eq!(record.batch_size_bytes(), single.size_bytes() as u64);
+            let (before, expected) = (builder.size_bytes() as u64, builder.size_after_push(record, Timestamp(T0)));
+            builder.default_timestamp(Timestamp(T0));
             builder.push(record).unwrap();
             assert_eq!(builder.size_bytes() as u64, expected);
-            assert!(expected - before <= record.size_bytes_max());
+            assert!(expected - before <= record.max_encoded_size());
         }
     }
 
     #[test]
-    fn a_failed_push_changes_nothing() {
+    fn failed_push_leaves_builder_unchanged() {
         let mut builder = two_records();
         let before = builder.encode().unwrap().to_vec();
         let negative = Record::new("3").timestamp(Timestamp(-1));
@@ -458,7 +468,7 @@ mod tests {
     }
 
     #[test]
-    fn what_no_batch_can_say_is_refused() {
+    fn encode_rejects_invalid_batches() {
         assert!(matches!(BatchBuilder::new().encode(), Err(Error::InvalidRecord(_))));
         let mut builder = two_records();
         builder.transactional(true);
@@ -470,14 +480,14 @@ mod tests {
     }
 
     #[test]
-    fn one_stamp_serves_the_batch() {
+    fn default_timestamp_applies_until_clear() {
         let mut builder = BatchBuilder::new();
-        builder.stamp(Timestamp(T));
+        builder.default_timestamp(Timestamp(T0));
         builder.push(&Record::new("1")).unwrap();
         builder.push(&Record::new("2")).unwrap();
-        assert_eq!(builder.timestamps(), Some((Timestamp(T), Timestamp(T))));
+        assert_eq!(builder.timestamp_range(), Some((Timestamp(T0), Timestamp(T0))));
         builder.clear();
         builder.push(&Record::new("3")).unwrap();
-        assert!(builder.timestamps().unwrap().0 > Timestamp(T), "the stamp went with its batch");
+        assert!(builder.timestamp_range().unwrap().0 > Timestamp(T0), "clear should reset the default timestamp");
     }
 }

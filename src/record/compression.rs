@@ -1,15 +1,14 @@
-//! The codecs of Kafka's batches, each behind the feature of its name.
+//! Kafka's compression codecs. Each is enabled by the Cargo feature of the same name.
 //!
-//! | attribute | codec | written | read |
+//! | Id | Codec | Writes | Reads |
 //! |---|---|---|---|
-//! | 1 | gzip | one member, level 6 | members one behind the other |
-//! | 2 | snappy | xerial framing, blocks of 32 KiB | xerial framing, or one raw block |
-//! | 3 | lz4 | one frame, independent blocks of 64 KiB, no checksums | one such frame, with or without checksums |
-//! | 4 | zstd | one frame, level 3 | frames one behind the other |
+//! | 1 | gzip | one member, level 6 | concatenated members |
+//! | 2 | snappy | xerial framing, 32 KiB blocks | xerial framing, or one raw block |
+//! | 3 | lz4 | one frame, independent 64 KiB blocks, no checksums | one frame of independent blocks, checksums optional |
+//! | 4 | zstd | one frame, level 3 | concatenated frames |
 //!
-//! Invariants: decompression holds at most `limit` bytes of output, and grows towards it with the output that is
-//! there: no buffer is allocated by a size that the data declare. Compressors, and what is large in them, are
-//! made at the first use and kept.
+//! Decompressed output is capped at `limit` bytes. Buffers grow with the actual output, and a size declared in the
+//! input is never used unchecked for an allocation. Compressor state is allocated on first use and then reused.
 
 #[cfg(feature = "gzip")]
 mod gzip;
@@ -23,11 +22,11 @@ mod zstd;
 use std::fmt;
 
 use crate::error::{Corruption, Error};
-use crate::record::Rejection;
+use crate::record::BatchError;
 use crate::types::Compression;
 
 impl Compression {
-    /// Refuses a codec that is compiled out.
+    /// Returns [`Error::CodecDisabled`] if the codec's Cargo feature is disabled.
     pub(crate) const fn check_enabled(self) -> Result<(), Error> {
         let is_enabled = match self {
             Self::None => true,
@@ -39,7 +38,7 @@ impl Compression {
         if is_enabled { Ok(()) } else { Err(Error::CodecDisabled { codec: self.name() }) }
     }
 
-    /// What the attributes of a batch say, other bits cleared.
+    /// Decodes the codec bits of the batch attributes. The caller must mask out the other bits.
     #[inline]
     pub(super) const fn from_attribute(attribute: i16) -> Option<Self> {
         match attribute {
@@ -63,24 +62,23 @@ impl Compression {
         }
     }
 
-    /// What is answered where the codec is compiled out.
-    #[allow(dead_code, reason = "not needed where every codec is there")]
-    fn disabled(self) -> Rejection {
-        Rejection::CodecDisabled { codec: self.name() }
+    #[allow(dead_code, reason = "unused when all codecs are enabled")]
+    fn disabled_error(self) -> BatchError {
+        BatchError::CodecDisabled { codec: self.name() }
     }
 
-    #[allow(dead_code, reason = "not needed where no codec is there")]
-    fn corrupt(self, reason: impl fmt::Display) -> Rejection {
-        Rejection::Corrupt(Corruption::Compression { codec: self.name(), reason: reason.to_string() })
+    #[allow(dead_code, reason = "unused when no codec is enabled")]
+    fn corrupt_error(self, reason: impl fmt::Display) -> BatchError {
+        BatchError::Corrupt(Corruption::Compression { codec: self.name(), reason: reason.to_string() })
     }
 
-    #[allow(dead_code, reason = "not needed where no codec is there")]
-    fn beyond(self, limit: usize) -> Rejection {
-        Rejection::DecompressionBound { codec: self.name(), limit }
+    #[allow(dead_code, reason = "unused when no codec is enabled")]
+    fn limit_error(self, limit: usize) -> BatchError {
+        BatchError::DecompressedSizeExceeded { codec: self.name(), limit }
     }
 }
 
-/// Compresses, keeping what is costly to make.
+/// Reusable compression state for each enabled codec.
 #[derive(Default)]
 pub(super) struct Compressor {
     #[cfg(feature = "gzip")]
@@ -94,12 +92,12 @@ pub(super) struct Compressor {
 }
 
 impl Compressor {
-    /// Compresses `input` to where `out` is `start` bytes long, and returns where it ends. `out` grows as needed and
-    /// does not shrink.
+    /// Compresses `input` into `out` at position `start` and returns the end position. `out` grows as needed and never
+    /// shrinks.
     #[cold]
     #[cfg_attr(
         not(any(feature = "gzip", feature = "snappy", feature = "lz4", feature = "zstd")),
-        expect(clippy::unused_self, reason = "without a codec there is nothing to keep")
+        expect(clippy::unused_self, reason = "there is no state when no codec is enabled")
     )]
     pub(super) fn compress(
         &mut self,
@@ -107,9 +105,9 @@ impl Compressor {
         input: &[u8],
         out: &mut Vec<u8>,
         start: usize,
-    ) -> Result<usize, Rejection> {
+    ) -> Result<usize, BatchError> {
         match codec {
-            Compression::None => Ok(put(out, start, input)),
+            Compression::None => Ok(write_at(out, start, input)),
             #[cfg(feature = "gzip")]
             Compression::Gzip => self.gzip.compress(input, out, start),
             #[cfg(feature = "snappy")]
@@ -118,16 +116,16 @@ impl Compressor {
             Compression::Lz4 => self.lz4.compress(input, out, start),
             #[cfg(feature = "zstd")]
             Compression::Zstd => self.zstd.compress(input, out, start),
-            #[allow(unreachable_patterns, reason = "where every codec is there")]
-            _ => Err(codec.disabled()),
+            #[allow(unreachable_patterns, reason = "unreachable when all codecs are enabled")]
+            _ => Err(codec.disabled_error()),
         }
     }
 }
 
-/// Decompresses `input` to at most `limit` bytes.
-pub(super) fn decompress(codec: Compression, input: &[u8], limit: usize) -> Result<Vec<u8>, Rejection> {
+/// Decompresses `input`, failing if the output exceeds `limit` bytes.
+pub(super) fn decompress(codec: Compression, input: &[u8], limit: usize) -> Result<Vec<u8>, BatchError> {
     match codec {
-        Compression::None if input.len() > limit => Err(codec.beyond(limit)),
+        Compression::None if input.len() > limit => Err(codec.limit_error(limit)),
         Compression::None => Ok(input.to_vec()),
         #[cfg(feature = "gzip")]
         Compression::Gzip => gzip::decompress(input, limit),
@@ -137,23 +135,23 @@ pub(super) fn decompress(codec: Compression, input: &[u8], limit: usize) -> Resu
         Compression::Lz4 => lz4::decompress(input, limit),
         #[cfg(feature = "zstd")]
         Compression::Zstd => zstd::decompress(input, limit),
-        #[allow(unreachable_patterns, reason = "where every codec is there")]
-        _ => Err(codec.disabled()),
+        #[allow(unreachable_patterns, reason = "unreachable when all codecs are enabled")]
+        _ => Err(codec.disabled_error()),
     }
 }
 
-/// Lends `out` from `start` on, at least `size` bytes of it.
+/// Returns `out[start..]`, growing `out` so that the slice is at least `size` bytes long.
 #[inline]
-fn room(out: &mut Vec<u8>, start: usize, size: usize) -> &mut [u8] {
+fn ensure_space(out: &mut Vec<u8>, start: usize, size: usize) -> &mut [u8] {
     if out.len() < start + size {
         out.resize(start + size, 0);
     }
     &mut out[start..]
 }
 
-/// Copies `bytes` to `start`; returns where they end.
+/// Copies `bytes` into `out` at `start` and returns the end position.
 #[inline]
-fn put(out: &mut Vec<u8>, start: usize, bytes: &[u8]) -> usize {
-    room(out, start, bytes.len())[..bytes.len()].copy_from_slice(bytes);
+fn write_at(out: &mut Vec<u8>, start: usize, bytes: &[u8]) -> usize {
+    ensure_space(out, start, bytes.len())[..bytes.len()].copy_from_slice(bytes);
     start + bytes.len()
 }

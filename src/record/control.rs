@@ -1,31 +1,32 @@
-//! Control records: what the log says about itself, in batches that no consumer is given.
+//! Control records, such as transaction markers. They are stored in control batches, which consumers skip.
 //!
 //! ```text
-//! key     version i16 (0), type i16       (longer ones and higher versions are read)
-//! value   ABORT, COMMIT: version i16 (0), coordinator epoch i32; longer ones are read
+//! key     version i16 (0), type i16
+//! value   for ABORT and COMMIT: version i16 (0), coordinator epoch i32
 //! ```
 //!
-//! The other types belong to Kafka's metadata log; they are named here and their values are not read.
+//! Higher versions and trailing bytes are accepted. The other record types belong to Kafka's metadata log. They are
+//! recognized, but their values are not parsed.
 
-use crate::record::batch::{Attributes, BatchHeader};
 use crate::record::encode::{BatchEncoder, RecordParts};
+use crate::record::header::{Attributes, BatchHeader};
 use crate::types::{ProducerEpoch, ProducerId, Timestamp};
 
 const ABORT: i16 = 0;
 const COMMIT: i16 = 1;
 
-/// What a control batch says.
+/// The content of a control batch (Kafka: `ControlRecordType`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ControlRecord {
     /// The producer's open transaction was aborted.
     Abort {
-        /// The epoch of the transaction coordinator that decided.
+        /// The epoch of the transaction coordinator that wrote the marker.
         coordinator_epoch: i32,
     },
     /// The producer's open transaction was committed.
     Commit {
-        /// The epoch of the transaction coordinator that decided.
+        /// The epoch of the transaction coordinator that wrote the marker.
         coordinator_epoch: i32,
     },
     /// A leader of Kafka's metadata quorum was elected.
@@ -38,30 +39,30 @@ pub enum ControlRecord {
     KraftVersion,
     /// The voters of the metadata quorum.
     KraftVoters,
-    /// A type that this release does not know.
+    /// An unrecognized control record, with its type id.
     Unknown(i16),
 }
 
 impl ControlRecord {
-    /// How a transaction ended, where it says that.
-    pub(crate) const fn outcome(self) -> Option<Outcome> {
+    /// Returns the transaction result if this is a transaction marker.
+    pub(crate) const fn transaction_result(self) -> Option<TransactionResult> {
         match self {
-            Self::Abort { .. } => Some(Outcome::Aborted),
-            Self::Commit { .. } => Some(Outcome::Committed),
+            Self::Abort { .. } => Some(TransactionResult::Aborted),
+            Self::Commit { .. } => Some(TransactionResult::Committed),
             _ => None,
         }
     }
 
-    /// Reads a control record; the error is what is wrong with it.
+    /// Parses a control record, or returns the reason that it is malformed.
     pub(crate) fn parse(key: Option<&[u8]>, value: Option<&[u8]>) -> Result<Self, &'static str> {
-        let key = key.ok_or("a control record has a key")?;
-        let [v0, v1, t0, t1, ..] = *key else { return Err("a control record's key has 4 bytes or more") };
+        let key = key.ok_or("control record key is null")?;
+        let [v0, v1, t0, t1, ..] = *key else { return Err("control record key is shorter than 4 bytes") };
         if i16::from_be_bytes([v0, v1]) < 0 {
-            return Err("the version of a control record's key is negative");
+            return Err("control record key has a negative version");
         }
         Ok(match i16::from_be_bytes([t0, t1]) {
-            ABORT => Self::Abort { coordinator_epoch: coordinator_epoch(value)? },
-            COMMIT => Self::Commit { coordinator_epoch: coordinator_epoch(value)? },
+            ABORT => Self::Abort { coordinator_epoch: parse_coordinator_epoch(value)? },
+            COMMIT => Self::Commit { coordinator_epoch: parse_coordinator_epoch(value)? },
             2 => Self::LeaderChange,
             3 => Self::SnapshotHeader,
             4 => Self::SnapshotFooter,
@@ -72,69 +73,71 @@ impl ControlRecord {
     }
 }
 
-fn coordinator_epoch(value: Option<&[u8]>) -> Result<i32, &'static str> {
-    let value = value.ok_or("a transaction marker has a value")?;
-    let [v0, v1, e0, e1, e2, e3, ..] = *value else { return Err("a transaction marker's value has 6 bytes or more") };
+fn parse_coordinator_epoch(value: Option<&[u8]>) -> Result<i32, &'static str> {
+    let value = value.ok_or("transaction marker value is null")?;
+    let [v0, v1, e0, e1, e2, e3, ..] = *value else { return Err("transaction marker value is shorter than 6 bytes") };
     if i16::from_be_bytes([v0, v1]) < 0 {
-        return Err("the version of a transaction marker is negative");
+        return Err("transaction marker has a negative version");
     }
     Ok(i32::from_be_bytes([e0, e1, e2, e3]))
 }
 
-/// How a transaction ended.
+/// The result of a transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Outcome {
-    /// Its records count.
+pub enum TransactionResult {
+    /// The transaction committed. Its records are visible to `read_committed` consumers.
     Committed,
-    /// Its records are skipped by readers of committed records.
+    /// The transaction aborted. `read_committed` consumers skip its records.
     Aborted,
 }
 
-/// By which rule a partition takes a transaction marker. Its bytes are the same.
+/// The protocol version by which a partition validates a transaction marker (Kafka: `transaction.version`).
+///
+/// The marker's encoding is the same in both versions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum TransactionVersion {
-    /// The marker carries the producer's epoch, or a later one that fences it.
+    /// The marker carries the producer's current epoch, or a higher epoch that fences the producer.
     V1,
-    /// The marker's epoch is later than that of the transaction's records, so that nothing of this transaction can be
-    /// taken for a part of the next (Kafka: `transaction.version` 2, KIP-890). One that comes again is answered without
-    /// being written.
+    /// The marker carries a higher epoch than the transaction's records, so late writes cannot become part of the next
+    /// transaction (KIP-890). A duplicate marker is acknowledged without being appended.
     #[default]
     V2,
 }
 
 impl TransactionVersion {
-    /// The epoch of the records that a marker of this epoch ends, and of all before.
-    pub(crate) const fn ends(self, marker: ProducerEpoch) -> ProducerEpoch {
+    /// Returns the highest producer epoch whose transaction is ended by a marker with `marker_epoch`.
+    pub(crate) const fn max_ended_epoch(self, marker_epoch: ProducerEpoch) -> ProducerEpoch {
         match self {
-            Self::V1 => marker,
-            Self::V2 => ProducerEpoch(marker.0.saturating_sub(1)),
+            Self::V1 => marker_epoch,
+            Self::V2 => ProducerEpoch(marker_epoch.0.saturating_sub(1)),
         }
     }
 }
 
-/// What a transaction marker says.
+/// A marker that commits or aborts a transaction in a partition (Kafka: `EndTransactionMarker`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Marker {
-    /// How the transaction ended.
-    pub outcome: Outcome,
-    /// Whose transaction it was.
+pub struct EndTxnMarker {
+    /// Whether the transaction committed or aborted.
+    pub result: TransactionResult,
+    /// The producer that owns the transaction.
     pub producer_id: ProducerId,
-    /// That producer's epoch.
+    /// The producer's epoch.
     pub producer_epoch: ProducerEpoch,
-    /// The epoch of the transaction coordinator that decided.
+    /// The epoch of the transaction coordinator that ended the transaction.
     pub coordinator_epoch: i32,
-    /// When it decided.
+    /// The time at which the coordinator ended the transaction.
     pub timestamp: Timestamp,
 }
 
-/// The batch that ends a transaction in a partition: 78 bytes, at offset 0 and without a leader epoch until a
-/// partition takes it.
+/// Encodes a transaction marker as a 78-byte control batch.
+///
+/// The batch has base offset 0 and no leader epoch. The partition assigns both on append.
 ///
 /// ```
-/// use taffrail::{BatchHeader, Marker, Outcome, ProducerEpoch, ProducerId, Timestamp, marker_batch};
-/// let bytes = marker_batch(&Marker {
-///     outcome: Outcome::Committed,
+/// use taffrail::{BatchHeader, EndTxnMarker, ProducerEpoch, ProducerId, Timestamp, TransactionResult, marker_batch};
+/// let bytes = marker_batch(&EndTxnMarker {
+///     result: TransactionResult::Committed,
 ///     producer_id: ProducerId(1000),
 ///     producer_epoch: ProducerEpoch(5),
 ///     coordinator_epoch: 9,
@@ -144,8 +147,8 @@ pub struct Marker {
 /// # Ok::<(), taffrail::Corruption>(())
 /// ```
 #[must_use]
-pub fn marker_batch(marker: &Marker) -> Vec<u8> {
-    let kind = if marker.outcome == Outcome::Committed { COMMIT } else { ABORT };
+pub fn marker_batch(marker: &EndTxnMarker) -> Vec<u8> {
+    let kind = if marker.result == TransactionResult::Committed { COMMIT } else { ABORT };
     let [k0, k1] = kind.to_be_bytes();
     let [e0, e1, e2, e3] = marker.coordinator_epoch.to_be_bytes();
     let attributes = Attributes { transactional: true, control: true, ..Attributes::default() };
@@ -163,7 +166,7 @@ pub fn marker_batch(marker: &Marker) -> Vec<u8> {
     let value = [0, 0, e0, e1, e2, e3];
     let parts = RecordParts { timestamp_delta: 0, offset_delta: 0, key: Some(&key), value: Some(&value) };
     let sealed = encoder.push(parts, [].into_iter()).and_then(|()| encoder.seal(header));
-    debug_assert!(sealed.is_ok(), "17 bytes fit into a batch, and nothing is compressed");
+    debug_assert!(sealed.is_ok(), "encoding one uncompressed 17-byte record cannot fail");
     encoder.into_bytes()
 }
 
@@ -172,7 +175,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_no_control_record_says_why() {
+    fn parses_valid_and_rejects_malformed_control_records() {
         let parse = |key: &[u8], value: &[u8]| ControlRecord::parse(Some(key), Some(value));
         assert_eq!(parse(&[0, 0, 0, 1], &[0, 0, 0, 0, 0, 9]), Ok(ControlRecord::Commit { coordinator_epoch: 9 }));
         assert_eq!(parse(&[0, 7, 0, 0, 1], &[0, 1, 0, 0, 0, 9, 4]), Ok(ControlRecord::Abort { coordinator_epoch: 9 }));

@@ -1,38 +1,37 @@
-//! Records inside a batch.
+//! Decodes the records of a batch.
 //!
 //! ```text
-//! length          varint    bytes behind it
+//! length          varint    number of bytes that follow
 //! attributes      i8        unused
-//! timestampDelta  varlong   against the batch's base timestamp
-//! offsetDelta     varint    against the batch's base offset
-//! keyLength       varint    negative: null
+//! timestampDelta  varlong   relative to the base timestamp
+//! offsetDelta     varint    relative to the base offset
+//! keyLength       varint    negative if null
 //! key
-//! valueLength     varint    negative: null, a tombstone
+//! valueLength     varint    negative if null (a tombstone)
 //! value
 //! headerCount     varint
-//!   nameLength    varint    a name is never null
+//!   nameLength    varint    never null
 //!   name
-//!   valueLength   varint    negative: null
+//!   valueLength   varint    negative if null
 //!   value
 //! ```
 //!
-//! Two passes read this: [`check`] once, when a batch is taken in, and [`Records`] whenever somebody iterates.
-//! Both are [`Parts::take`], so they cannot disagree about where a record ends; `check` walks the headers
-//! and compares offsets besides.
+//! Records are parsed once by [`validate`] when a batch is read, and again by [`Records`] on each iteration. Both use
+//! [`RawRecord::read`], so they agree on record boundaries. `validate` also checks the headers and the offset order.
 //!
-//! Invariant: bytes that `check` accepted yield exactly the batch's number of records. (Should another process
-//! change a mapped file in between, iterating ends early; it does not panic.)
+//! Validated bytes yield exactly the record count in the batch header. If another process modifies a mapped file after
+//! validation, iteration ends early instead of panicking.
 
 use std::fmt;
 use std::iter::FusedIterator;
 
 use crate::config::TimestampType;
 use crate::error::Corruption;
-use crate::record::batch::BatchHeader;
-use crate::record::varint::{self, take_i32, take_i64};
+use crate::record::header::BatchHeader;
+use crate::record::varint::{self, read_i32, read_i64};
 use crate::types::{Offset, Sequence, Timestamp};
 
-/// The records of one batch, in order. It cannot fail: the batch was checked when it was read.
+/// An iterator over the records of a batch. It cannot fail, because the batch has already been validated.
 #[derive(Clone)]
 pub struct Records<'a> {
     rest: &'a [u8],
@@ -40,12 +39,12 @@ pub struct Records<'a> {
     base_sequence: i32,
     base_offset: u64,
     base_timestamp: i64,
-    /// All ones where the deltas count, 0 where the log's own time is every record's.
+    /// All ones for `CreateTime`. Zero for `LogAppendTime`, which ignores the per-record deltas.
     timestamp_delta_mask: i64,
 }
 
 impl<'a> Records<'a> {
-    /// `records` are the uncompressed records of the batch, and were checked.
+    /// Creates an iterator over `records`, which must be decompressed and validated.
     #[inline]
     pub(super) fn new(header: &BatchHeader, records: &'a [u8]) -> Self {
         let (base_timestamp, timestamp_delta_mask) = match header.timestamp_type() {
@@ -64,8 +63,7 @@ impl<'a> Records<'a> {
 }
 
 impl Records<'_> {
-    /// No records.
-    pub(crate) const fn none() -> Self {
+    pub(crate) const fn empty() -> Self {
         let (base_offset, base_timestamp) = (0, 0);
         Self { rest: &[], remaining: 0, base_sequence: -1, base_offset, base_timestamp, timestamp_delta_mask: 0 }
     }
@@ -74,20 +72,20 @@ impl Records<'_> {
 impl<'a> Iterator for Records<'a> {
     type Item = RecordView<'a>;
 
-    #[expect(clippy::inline_always, reason = "a call per record, and its result through memory, take as long again")]
+    #[expect(clippy::inline_always, reason = "a call per record would double the decoding time")]
     #[inline(always)]
     fn next(&mut self) -> Option<RecordView<'a>> {
         self.remaining = self.remaining.checked_sub(1)?;
-        let Ok(parts) = Parts::take(&mut self.rest) else {
+        let Ok(raw) = RawRecord::read(&mut self.rest) else {
             self.remaining = 0;
             return None;
         };
-        let delta = parts.timestamp_delta & self.timestamp_delta_mask;
+        let delta = raw.timestamp_delta & self.timestamp_delta_mask;
         Some(RecordView {
-            offset: Offset(self.base_offset.wrapping_add(u64::from(parts.offset_delta))),
+            offset: Offset(self.base_offset.wrapping_add(u64::from(raw.offset_delta))),
             timestamp: self.base_timestamp.wrapping_add(delta),
             base_sequence: self.base_sequence,
-            parts,
+            raw,
         })
     }
 
@@ -107,68 +105,68 @@ impl fmt::Debug for Records<'_> {
     }
 }
 
-/// A record that was read. It borrows the bytes that the read returned.
+/// A decoded record that borrows from the fetched batch.
 #[derive(Clone, Copy)]
 pub struct RecordView<'a> {
-    parts: Parts<'a>,
+    raw: RawRecord<'a>,
     offset: Offset,
     timestamp: i64,
     base_sequence: i32,
 }
 
 impl<'a> RecordView<'a> {
-    /// Its position in the partition.
+    /// Returns the record's offset in the partition.
     #[inline]
     #[must_use]
     pub const fn offset(&self) -> Offset {
         self.offset
     }
 
-    /// Its offset against the batch's base offset.
     #[inline]
     pub(super) const fn offset_delta(&self) -> u32 {
-        self.parts.offset_delta
+        self.raw.offset_delta
     }
 
-    /// Its timestamp: the producer's, or when the log appended it.
+    /// Returns the create time or the log append time, depending on the batch's [`TimestampType`], or `None` if the
+    /// record has no timestamp.
     #[inline]
     #[must_use]
     pub const fn timestamp(&self) -> Option<Timestamp> {
         Timestamp::from_i64(self.timestamp)
     }
 
-    /// Its number among the records that its idempotent producer sent to the partition.
+    /// Returns the per-partition sequence number, if an idempotent producer wrote the record.
     #[inline]
     #[must_use]
     pub const fn sequence(&self) -> Option<Sequence> {
-        if self.base_sequence < 0 { None } else { Some(Sequence(self.base_sequence).plus(self.parts.offset_delta)) }
+        if self.base_sequence < 0 { None } else { Some(Sequence(self.base_sequence).plus(self.raw.offset_delta)) }
     }
 
-    /// The key. An empty one is not the same as none.
+    /// Returns the key, or `None` if it is null. An empty key is distinct from a null key.
     #[inline]
     #[must_use]
     pub const fn key(&self) -> Option<&'a [u8]> {
-        self.parts.key
+        self.raw.key
     }
 
-    /// The value; `None` is a tombstone.
+    /// Returns the value, or `None` for a tombstone.
     #[inline]
     #[must_use]
     pub const fn value(&self) -> Option<&'a [u8]> {
-        self.parts.value
+        self.raw.value
     }
 
-    /// The value as text; `None` where it is none, or not UTF-8.
+    /// Returns the value as a string, or `None` if it is null or not valid UTF-8.
     #[must_use]
     pub fn value_str(&self) -> Option<&'a str> {
-        self.parts.value.and_then(|value| std::str::from_utf8(value).ok())
+        self.raw.value.and_then(|value| std::str::from_utf8(value).ok())
     }
 
-    /// The headers, in the order in which they were added, duplicates included.
+    /// Returns the headers in insertion order, including duplicates.
     #[inline]
     #[must_use]
     pub const fn headers(&self) -> Headers<'a> {
-        Headers { rest: self.parts.headers, remaining: self.parts.header_count }
+        Headers { rest: self.raw.headers, remaining: self.raw.header_count }
     }
 }
 
@@ -184,7 +182,7 @@ impl fmt::Debug for RecordView<'_> {
     }
 }
 
-/// The headers of a record.
+/// An iterator over the headers of a record.
 #[derive(Clone)]
 pub struct Headers<'a> {
     rest: &'a [u8],
@@ -197,7 +195,7 @@ impl<'a> Iterator for Headers<'a> {
     #[inline]
     fn next(&mut self) -> Option<Header<'a>> {
         self.remaining = self.remaining.checked_sub(1)?;
-        if let Ok(header) = Header::take(&mut self.rest) {
+        if let Ok(header) = Header::read(&mut self.rest) {
             return Some(header);
         }
         self.remaining = 0;
@@ -220,7 +218,7 @@ impl fmt::Debug for Headers<'_> {
     }
 }
 
-/// One header of a record: a name and a value.
+/// A record header: a name and an optional value.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct Header<'a> {
     name: &'a [u8],
@@ -233,14 +231,14 @@ impl<'a> Header<'a> {
         Self { name, value }
     }
 
-    /// The name. Writers make it UTF-8; that is not checked.
+    /// Returns the name. Producers write it as UTF-8, but this is not validated.
     #[inline]
     #[must_use]
     pub const fn name(&self) -> &'a [u8] {
         self.name
     }
 
-    /// The name as text; `None` where it is not UTF-8.
+    /// Returns the name as a string, or `None` if it is not valid UTF-8.
     #[must_use]
     pub const fn name_str(&self) -> Option<&'a str> {
         match std::str::from_utf8(self.name) {
@@ -249,16 +247,16 @@ impl<'a> Header<'a> {
         }
     }
 
-    /// The value.
+    /// Returns the value, or `None` if it is null.
     #[inline]
     #[must_use]
     pub const fn value(&self) -> Option<&'a [u8]> {
         self.value
     }
 
-    fn take(rest: &mut &'a [u8]) -> Result<Self, &'static str> {
-        let name = take_bytes(rest, "a header's name is cut off")?.ok_or("a header's name is null")?;
-        let value = take_bytes(rest, "a header's value is cut off")?;
+    fn read(rest: &mut &'a [u8]) -> Result<Self, &'static str> {
+        let name = read_nullable_bytes(rest, "truncated header name")?.ok_or("null header name")?;
+        let value = read_nullable_bytes(rest, "truncated header value")?;
         Ok(Self { name, value })
     }
 }
@@ -270,9 +268,9 @@ impl fmt::Debug for Header<'_> {
     }
 }
 
-/// The fields of one record as they lie in the bytes; the headers are one piece still.
+/// The encoded fields of one record, with the headers left unparsed.
 #[derive(Clone, Copy)]
-struct Parts<'a> {
+struct RawRecord<'a> {
     key: Option<&'a [u8]>,
     value: Option<&'a [u8]>,
     headers: &'a [u8],
@@ -281,31 +279,31 @@ struct Parts<'a> {
     timestamp_delta: i64,
 }
 
-impl<'a> Parts<'a> {
-    /// Takes one record off the front of `rest`. The error is what is wrong with it.
-    #[expect(clippy::inline_always, reason = "a call per record, and its result through memory, take as long again")]
+impl<'a> RawRecord<'a> {
+    /// Reads one record and advances `rest`, or returns the reason that the record is malformed.
+    #[expect(clippy::inline_always, reason = "a call per record would double the decoding time")]
     #[inline(always)]
-    fn take(rest: &mut &'a [u8]) -> Result<Self, &'static str> {
-        let body = take_body(rest)?;
-        match Self::of_common(body) {
-            Some(parts) => Ok(parts),
-            None => Self::of_any(body),
+    fn read(rest: &mut &'a [u8]) -> Result<Self, &'static str> {
+        let body = read_body(rest)?;
+        match Self::parse_fast(body) {
+            Some(raw) => Ok(raw),
+            None => Self::parse_slow(body),
         }
     }
 
-    /// The record whose fields take at most two bytes each, which nearly every one is; `None` for any other.
-    /// The bytes of the first three fields are looked at in a register.
-    #[expect(clippy::inline_always, reason = "see take")]
+    /// Parses the common case in which every varint is at most two bytes long, and returns `None` otherwise. The first
+    /// three varints are decoded from a single 64-bit load.
+    #[expect(clippy::inline_always, reason = "part of the per-record hot path")]
     #[inline(always)]
-    fn of_common(body: &'a [u8]) -> Option<Self> {
-        let window = u64::from_le_bytes(*body.first_chunk()?) >> 8; // without the attributes
-        let (timestamp, timestamp_bits) = varint::short(window)?;
-        let (offset, offset_bits) = varint::short(window >> timestamp_bits)?;
+    fn parse_fast(body: &'a [u8]) -> Option<Self> {
+        let window = u64::from_le_bytes(*body.first_chunk()?) >> 8; // Skip the attributes byte.
+        let (timestamp, timestamp_bits) = varint::decode_short(window)?;
+        let (offset, offset_bits) = varint::decode_short(window >> timestamp_bits)?;
         let bits = timestamp_bits + offset_bits;
-        let (key_length, key_bits) = varint::short(window >> bits)?;
+        let (key_length, key_bits) = varint::decode_short(window >> bits)?;
         let rest = body.get(1 + (bits + key_bits) as usize / 8..)?;
         let (key, rest) = split_nullable(rest, key_length)?;
-        let (value_length, value_bits) = varint::short(u64::from(u16::from_le_bytes(*rest.first_chunk()?)))?;
+        let (value_length, value_bits) = varint::decode_short(u64::from(u16::from_le_bytes(*rest.first_chunk()?)))?;
         let (value, rest) = split_nullable(rest.get(value_bits as usize / 8..)?, value_length)?;
         let (&header_count, headers) = rest.split_first()?;
         if offset & 1 != 0 || header_count & 0x81 != 0 || (header_count == 0 && !headers.is_empty()) {
@@ -317,93 +315,96 @@ impl<'a> Parts<'a> {
     }
 
     #[inline(never)]
-    fn of_any(body: &'a [u8]) -> Result<Self, &'static str> {
-        let [_attributes, rest @ ..] = body else { return Err("it is empty") };
+    fn parse_slow(body: &'a [u8]) -> Result<Self, &'static str> {
+        let [_attributes, rest @ ..] = body else { return Err("record length is zero") };
         let mut rest = rest;
-        let timestamp_delta = take_i64(&mut rest).ok_or("its timestamp is cut off")?;
-        let offset_delta = take_i32(&mut rest).ok_or("its offset is cut off")?;
-        let key = take_bytes(&mut rest, "its key is cut off")?;
-        let value = take_bytes(&mut rest, "its value is cut off")?;
-        let header_count = take_i32(&mut rest).ok_or("its number of headers is cut off")?;
-        let offset_delta = u32::try_from(offset_delta).map_err(|_| "its offset is below the batch's")?;
-        let header_count = u32::try_from(header_count).map_err(|_| "its number of headers is negative")?;
+        let timestamp_delta = read_i64(&mut rest).ok_or("truncated timestamp delta")?;
+        let offset_delta = read_i32(&mut rest).ok_or("truncated offset delta")?;
+        let key = read_nullable_bytes(&mut rest, "truncated key")?;
+        let value = read_nullable_bytes(&mut rest, "truncated value")?;
+        let header_count = read_i32(&mut rest).ok_or("truncated header count")?;
+        let offset_delta = u32::try_from(offset_delta).map_err(|_| "negative offset delta")?;
+        let header_count = u32::try_from(header_count).map_err(|_| "negative header count")?;
         if header_count == 0 && !rest.is_empty() {
-            return Err("bytes are left behind it");
+            return Err("trailing bytes after the header count");
         }
         Ok(Self { key, value, headers: rest, header_count, offset_delta, timestamp_delta })
     }
 }
 
-/// Takes a record's length and the record off the front of `rest`. Where the next record begins hangs on this, so
-/// it is what an iteration waits for: one load, and few steps to the length.
-#[expect(clippy::inline_always, reason = "see take")]
+/// Reads a length-prefixed record body and advances `rest`. The position of the next record depends on this length, so
+/// the fast path decodes it with one load and few instructions.
+#[expect(clippy::inline_always, reason = "part of the per-record hot path")]
 #[inline(always)]
-fn take_body<'a>(rest: &mut &'a [u8]) -> Result<&'a [u8], &'static str> {
-    if let Some(front) = rest.first_chunk()
-        && let Some((length, bits)) = varint::short(u64::from(u16::from_le_bytes(*front)))
+fn read_body<'a>(rest: &mut &'a [u8]) -> Result<&'a [u8], &'static str> {
+    if let Some(prefix) = rest.first_chunk()
+        && let Some((length, bits)) = varint::decode_short(u64::from(u16::from_le_bytes(*prefix)))
         && length & 1 == 0
-        && let Some((body, after)) = rest[bits as usize / 8..].split_at_checked((length >> 1) as usize)
+        && let Some((body, tail)) = rest[bits as usize / 8..].split_at_checked((length >> 1) as usize)
     {
-        *rest = after;
+        *rest = tail;
         return Ok(body);
     }
-    take_bytes(rest, "it is cut off")?.ok_or("its length is negative")
+    read_nullable_bytes(rest, "truncated record")?.ok_or("negative record length")
 }
 
-/// Splits off as many bytes as a zig-zagged length says; a negative length is null.
+/// Splits off a field with the given zigzag-encoded length. A negative length means null.
 #[inline]
 fn split_nullable(bytes: &[u8], zigzagged: u32) -> Option<(Option<&[u8]>, &[u8])> {
     if zigzagged & 1 != 0 {
         return Some((None, bytes));
     }
-    let (taken, rest) = bytes.split_at_checked((zigzagged >> 1) as usize)?;
-    Some((Some(taken), rest))
+    let (field, rest) = bytes.split_at_checked((zigzagged >> 1) as usize)?;
+    Some((Some(field), rest))
 }
 
-/// Takes a length and as many bytes off the front of `rest`; a negative length is null.
+/// Reads a length-prefixed field and advances `rest`. A negative length means null.
 #[inline]
-fn take_bytes<'a>(rest: &mut &'a [u8], cut_off: &'static str) -> Result<Option<&'a [u8]>, &'static str> {
-    let length = take_i32(rest).ok_or(cut_off)?;
+fn read_nullable_bytes<'a>(
+    rest: &mut &'a [u8],
+    truncated_reason: &'static str,
+) -> Result<Option<&'a [u8]>, &'static str> {
+    let length = read_i32(rest).ok_or(truncated_reason)?;
     let Ok(length) = usize::try_from(length) else { return Ok(None) };
-    let (bytes, after) = rest.split_at_checked(length).ok_or(cut_off)?;
-    *rest = after;
+    let (bytes, tail) = rest.split_at_checked(length).ok_or(truncated_reason)?;
+    *rest = tail;
     Ok(Some(bytes))
 }
 
-/// Checks the framing of all records of a batch; `records` is all that it holds, uncompressed.
-pub(super) fn check(header: &BatchHeader, records: &[u8]) -> Result<(), Corruption> {
+/// Validates the framing of every record in a batch. `records` is the entire decompressed payload.
+pub(super) fn validate(header: &BatchHeader, records: &[u8]) -> Result<(), Corruption> {
     let mut rest = records;
-    let mut next_delta = 0;
+    let mut min_delta = 0;
     for index in 0..header.record_count {
-        let checked = Parts::take(&mut rest).and_then(|parts| check_parts(header, &parts, next_delta));
-        match checked {
-            Ok(delta) => next_delta = delta + 1,
+        let result = RawRecord::read(&mut rest).and_then(|raw| validate_record(header, &raw, min_delta));
+        match result {
+            Ok(delta) => min_delta = delta + 1,
             Err(reason) => return Err(Corruption::Record { index, reason }),
         }
     }
     if rest.is_empty() {
         return Ok(());
     }
-    Err(Corruption::Record { index: header.record_count, reason: "bytes are left behind the last record" })
+    Err(Corruption::Record { index: header.record_count, reason: "trailing bytes after the last record" })
 }
 
-/// What the shape of a record does not say; returns its offset delta.
+/// Validates the headers and offset delta of a parsed record, and returns the offset delta.
 #[inline]
-fn check_parts(header: &BatchHeader, parts: &Parts<'_>, next_delta: u32) -> Result<u32, &'static str> {
-    if parts.header_count != 0 {
-        check_headers(parts)?;
+fn validate_record(header: &BatchHeader, raw: &RawRecord<'_>, min_delta: u32) -> Result<u32, &'static str> {
+    if raw.header_count != 0 {
+        validate_headers(raw)?;
     }
-    match parts.offset_delta {
-        delta if delta < next_delta => Err("its offset does not rise"),
-        delta if delta > header.last_offset_delta => Err("its offset is above the batch's"),
+    match raw.offset_delta {
+        delta if delta < min_delta => Err("offset is not greater than the previous record's"),
+        delta if delta > header.last_offset_delta => Err("offset exceeds the last offset of the batch"),
         delta => Ok(delta),
     }
 }
 
-fn check_headers(parts: &Parts<'_>) -> Result<(), &'static str> {
-    let mut rest = parts.headers;
-    for _ in 0..parts.header_count {
-        Header::take(&mut rest)?;
+fn validate_headers(raw: &RawRecord<'_>) -> Result<(), &'static str> {
+    let mut rest = raw.headers;
+    for _ in 0..raw.header_count {
+        Header::read(&mut rest)?;
     }
-    if rest.is_empty() { Ok(()) } else { Err("bytes are left behind its headers") }
+    if rest.is_empty() { Ok(()) } else { Err("trailing bytes after the last header") }
 }

@@ -1,35 +1,36 @@
-//! The bytes of one batch in the making: room for the header, then the records, then the seal.
+//! Low-level batch encoding.
 //!
 //! ```text
-//!   plain    ┌─header─┬─records, as they are pushed──┬─slack─┐     the batch, where nothing is compressed
-//!   packed   ┌─header─┬─compressed records─┐                      the batch, where something is; it belongs to the press
+//!   uncompressed   | header | records ............ | slack |
+//!   compressed     | header | compressed records |              only used with a codec
 //! ```
 //!
-//! [`BatchBuilder`](super::builder::BatchBuilder) and [`Rewriter`](super::rewrite::Rewriter) say what the header
-//! holds; here are the bytes.
+//! Records are written after the space reserved for the header. Sealing compresses them if needed and fills in the
+//! header, whose fields come from [`BatchBuilder`](super::builder::BatchBuilder) or
+//! [`BatchRewriter`](super::rewrite::BatchRewriter).
 //!
-//! Invariants: `plain` is initialised beyond `used` by at least [`SLACK_BYTES`], so that the small fields of a
-//! record are written as one copy of fixed size; both buffers only grow, so that zeroing them happens once.
-//! What a failed push may have left behind `used` is overwritten by the next.
+//! The uncompressed buffer has at least [`SLACK_BYTES`] initialized bytes after `used`, so a record's varints can be
+//! written with one fixed-size copy. The next push overwrites anything left there. Neither buffer shrinks, so each byte
+//! is zeroed only once.
 
 use std::fmt;
 
 use crate::error::{Error, Result};
-use crate::record::Rejection;
-use crate::record::batch::{BATCH_BYTES_MAX, BatchHeader, CHECKED_FROM, HEADER_BYTES, LENGTH_END, crc32c};
+use crate::record::BatchError;
 use crate::record::compression::Compressor;
 use crate::record::decode::Header;
+use crate::record::header::{BatchHeader, CRC_DATA_START, HEADER_BYTES, LOG_OVERHEAD, MAX_BATCH_BYTES, crc32c};
 use crate::record::varint;
 use crate::types::Compression;
 
-/// What the fields of a record before its key, its value or its headers may take: length 5, attributes 1,
-/// timestamp 10, offset 5, key length 5 bytes.
+/// Enough for the longest run of fields between payloads: length (5 bytes), attributes (1), timestamp delta (10),
+/// offset delta (5) and key length (5).
 const SLACK_BYTES: usize = 32;
 
-/// The largest batch with its slack.
-const LEN_MAX: usize = i32::MAX as usize + SLACK_BYTES;
+/// The maximum batch size plus slack.
+const MAX_BUFFER_BYTES: usize = i32::MAX as usize + SLACK_BYTES;
 
-/// One record, but for its headers.
+/// The fields of a record, excluding its headers.
 #[derive(Clone, Copy)]
 pub(super) struct RecordParts<'a> {
     pub(super) timestamp_delta: i64,
@@ -38,183 +39,199 @@ pub(super) struct RecordParts<'a> {
     pub(super) value: Option<&'a [u8]>,
 }
 
-/// The bytes that a record takes, its length field included.
+/// Returns the encoded size of a record, including its length prefix.
 pub(super) fn record_size<'h>(record: &RecordParts<'_>, headers: impl ExactSizeIterator<Item = Header<'h>>) -> u64 {
-    Fields::of(record, headers).size()
+    RecordLayout::new(record, headers).size()
 }
 
-/// The buffers of one batch.
+/// Encodes one batch at a time into reusable buffers.
 pub(super) struct BatchEncoder {
-    plain: Vec<u8>,
-    /// Where the records in `plain` end, or will begin.
+    uncompressed: Vec<u8>,
+    /// End position of the records in `uncompressed`.
     used: usize,
-    press: Press,
-    /// Where the batch in `packed` ends, and the codec that made it, while it is of the records in `plain`.
-    packed_end: Option<(Compression, usize)>,
+    compression_buffer: CompressionBuffer,
+    /// Codec and end position of the compressed batch, if it is up to date with `uncompressed`.
+    compressed_end: Option<(Compression, usize)>,
     sealed: Option<BatchHeader>,
 }
 
-/// What compressing takes: room for the batch, and what the codec keeps. Another encoder may go on with it.
+/// The output buffer and codec state used for compression. It can be moved between encoders for reuse.
 #[derive(Default)]
-pub(crate) struct Press {
-    packed: Vec<u8>,
+pub(crate) struct CompressionBuffer {
+    compressed: Vec<u8>,
     compressor: Compressor,
 }
 
-impl Press {
-    /// Whether it has compressed anything, and so holds memory.
-    pub(crate) fn is_used(&self) -> bool {
-        !self.packed.is_empty()
+impl CompressionBuffer {
+    /// Returns `true` if the buffer has been used and therefore holds memory.
+    pub(crate) fn is_allocated(&self) -> bool {
+        !self.compressed.is_empty()
     }
 }
 
-impl fmt::Debug for Press {
+impl fmt::Debug for CompressionBuffer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Press").field("packed", &self.packed.len()).finish_non_exhaustive()
+        f.debug_struct("CompressionBuffer").field("compressed", &self.compressed.len()).finish_non_exhaustive()
     }
 }
 
 impl Default for BatchEncoder {
     fn default() -> Self {
-        Self { plain: Vec::new(), used: HEADER_BYTES, press: Press::default(), packed_end: None, sealed: None }
+        Self {
+            uncompressed: Vec::new(),
+            used: HEADER_BYTES,
+            compression_buffer: CompressionBuffer::default(),
+            compressed_end: None,
+            sealed: None,
+        }
     }
 }
 
 impl BatchEncoder {
-    /// The room is zeros that nobody writes: of what the allocator has fresh from the system, pages are taken only as
-    /// records reach them.
+    /// Creates an encoder with a zeroed allocation, so that fresh pages from the OS become resident only when records
+    /// are written to them.
     pub(super) fn with_capacity(bytes: usize) -> Self {
-        Self { plain: vec![0; bytes.max(HEADER_BYTES).saturating_add(SLACK_BYTES).min(LEN_MAX)], ..Self::default() }
+        Self {
+            uncompressed: vec![0; bytes.max(HEADER_BYTES).saturating_add(SLACK_BYTES).min(MAX_BUFFER_BYTES)],
+            ..Self::default()
+        }
     }
 
-    /// Puts in another press, and answers the one that was there. What was sealed is to be sealed again.
-    pub(super) fn exchange_press(&mut self, press: Press) -> Press {
-        self.unpack();
-        std::mem::replace(&mut self.press, press)
+    /// Replaces the compression buffer and returns the old one. This unseals the batch.
+    pub(super) fn replace_compression_buffer(&mut self, buffer: CompressionBuffer) -> CompressionBuffer {
+        self.invalidate();
+        std::mem::replace(&mut self.compression_buffer, buffer)
     }
 
-    /// Forgets the records and keeps the buffers.
+    /// Removes all records and keeps the buffers.
     #[inline]
     pub(super) fn clear(&mut self) {
         self.used = HEADER_BYTES;
-        self.unpack();
+        self.invalidate();
     }
 
-    /// The bytes of header and uncompressed records.
+    /// Returns the size of the header and the uncompressed records.
     #[inline]
     pub(super) fn size_bytes(&self) -> usize {
         self.used
     }
 
-    /// Writes one record behind the others. On an error nothing has changed.
+    /// Appends a record. The encoder is unchanged on error.
     #[inline]
     pub(super) fn push<'h, H>(&mut self, record: RecordParts<'_>, headers: H) -> Result<()>
     where
         H: ExactSizeIterator<Item = Header<'h>> + Clone,
     {
-        let common = if headers.len() == 0 { Common::of(&record) } else { None };
-        let Some(common) = common else { return self.push_any(record, headers) };
-        let room = self.plain.len().saturating_sub(self.used);
-        if room < common.size + SLACK_BYTES {
-            self.reserve(common.size as u64)?;
+        let layout = if headers.len() == 0 { SmallRecordLayout::new(&record) } else { None };
+        let Some(layout) = layout else { return self.push_slow(record, headers) };
+        let available = self.uncompressed.len().saturating_sub(self.used);
+        if available < layout.size + SLACK_BYTES {
+            self.reserve(layout.size as u64)?;
         }
-        self.used += common.write(&mut self.plain[self.used..], &record);
-        self.unpack();
+        self.used += layout.write(&mut self.uncompressed[self.used..], &record);
+        self.invalidate();
         Ok(())
     }
 
-    /// By value, so that the record of the usual way stays in registers.
+    /// Appends a record of any shape. Takes `record` by value so that the fast path can keep it in registers.
     #[inline(never)]
-    fn push_any<'h, H>(&mut self, record: RecordParts<'_>, headers: H) -> Result<()>
+    fn push_slow<'h, H>(&mut self, record: RecordParts<'_>, headers: H) -> Result<()>
     where
         H: ExactSizeIterator<Item = Header<'h>> + Clone,
     {
-        let fields = Fields::of(&record, headers.clone());
-        self.reserve(fields.size())?;
-        self.used += fields.write(&mut self.plain[self.used..], &record, headers);
-        self.unpack();
+        let layout = RecordLayout::new(&record, headers.clone());
+        self.reserve(layout.size())?;
+        self.used += layout.write(&mut self.uncompressed[self.used..], &record, headers);
+        self.invalidate();
         Ok(())
     }
 
-    /// Forgets what was made of the records before they changed.
+    /// Discards the cached compressed output and sealed header.
     #[inline]
-    fn unpack(&mut self) {
-        self.packed_end = None;
+    fn invalidate(&mut self) {
+        self.compressed_end = None;
         self.sealed = None;
     }
 
-    /// Makes room for `size` bytes and the slack behind the records.
+    /// Reserves `size` more bytes, plus slack.
     #[cold]
     #[inline(never)]
     fn reserve(&mut self, size: u64) -> Result<()> {
-        let limit = BATCH_BYTES_MAX - self.used as u64;
+        let limit = MAX_BATCH_BYTES - self.used as u64;
         if size > limit {
             return Err(Error::RecordTooLarge { size, limit });
         }
-        grow(&mut self.plain, self.used + usize::try_from(size).unwrap_or(usize::MAX));
+        grow(&mut self.uncompressed, self.used + usize::try_from(size).unwrap_or(usize::MAX));
         Ok(())
     }
 
-    /// Compresses the records as the attributes of `header` say, fills in its length and checksum, and writes it
-    /// in front of them. On an error the encoder is as before.
+    /// Compresses the records with the codec in `header`, fills in the length and checksum, and writes the header. The
+    /// encoder is unchanged on error.
     pub(super) fn seal(&mut self, header: BatchHeader) -> Result<&BatchHeader> {
         let codec = header.compression();
         let batch = if codec == Compression::None {
-            grow(&mut self.plain, self.used);
-            &mut self.plain[..self.used]
+            grow(&mut self.uncompressed, self.used);
+            &mut self.uncompressed[..self.used]
         } else {
-            let end = self.pack(codec)?;
-            &mut self.press.packed[..end]
+            let end = self.compress(codec)?;
+            &mut self.compression_buffer.compressed[..end]
         };
-        if batch.len() as u64 > BATCH_BYTES_MAX {
-            return Err(Error::RecordTooLarge { size: batch.len() as u64, limit: BATCH_BYTES_MAX });
+        if batch.len() as u64 > MAX_BATCH_BYTES {
+            return Err(Error::RecordTooLarge { size: batch.len() as u64, limit: MAX_BATCH_BYTES });
         }
         Ok(self.sealed.insert(write_header(batch, header)))
     }
 
-    /// The header, where it is sealed.
     #[inline]
     pub(super) fn sealed_header(&self) -> Option<&BatchHeader> {
         self.sealed.as_ref()
     }
 
-    /// The bytes of the sealed batch, to be patched outside their checksum; empty where nothing is sealed.
+    /// Returns the encoded batch, or an empty slice if it is not sealed. Callers may only modify fields that the
+    /// checksum does not cover.
     #[inline]
-    pub(super) fn sealed_mut(&mut self) -> &mut [u8] {
+    pub(super) fn sealed_bytes_mut(&mut self) -> &mut [u8] {
         let Some(header) = &self.sealed else { return &mut [] };
         let size = usize::try_from(header.size()).unwrap_or(usize::MAX);
-        let bytes = if header.compression() == Compression::None { &mut self.plain } else { &mut self.press.packed };
+        let bytes = if header.compression() == Compression::None {
+            &mut self.uncompressed
+        } else {
+            &mut self.compression_buffer.compressed
+        };
         bytes.get_mut(..size).unwrap_or_default()
     }
 
-    /// Has the next seal write the header anew.
+    /// Discards the sealed header but keeps the compressed output.
     #[inline]
     pub(super) fn unseal(&mut self) {
         self.sealed = None;
     }
 
-    /// The bytes of the sealed batch.
     pub(super) fn into_bytes(mut self) -> Vec<u8> {
-        let size = self.sealed_mut().len();
-        let packed = self.packed_end.is_some();
-        let mut bytes = if packed { self.press.packed } else { self.plain };
+        let size = self.sealed_bytes_mut().len();
+        let is_compressed = self.compressed_end.is_some();
+        let mut bytes = if is_compressed { self.compression_buffer.compressed } else { self.uncompressed };
         bytes.truncate(size);
         bytes
     }
 
-    /// Compresses the records, unless they are already; returns where the batch in `packed` ends.
-    fn pack(&mut self, codec: Compression) -> Result<usize> {
-        if let Some((with, end)) = self.packed_end
-            && with == codec
+    /// Compresses the records unless the cached output is current. Returns the end position of the compressed batch.
+    fn compress(&mut self, codec: Compression) -> Result<usize> {
+        if let Some((cached_codec, end)) = self.compressed_end
+            && cached_codec == codec
         {
             return Ok(end);
         }
-        let records = self.plain.get(HEADER_BYTES..self.used).unwrap_or_default();
-        let packed = self.press.compressor.compress(codec, records, &mut self.press.packed, HEADER_BYTES);
-        let end = packed.map_err(|rejection: Rejection| {
-            rejection.into_error(|_| Error::InvalidRecord("the codec refuses to compress it"))
-        })?;
-        self.packed_end = Some((codec, end));
+        let records = self.uncompressed.get(HEADER_BYTES..self.used).unwrap_or_default();
+        let result = self.compression_buffer.compressor.compress(
+            codec,
+            records,
+            &mut self.compression_buffer.compressed,
+            HEADER_BYTES,
+        );
+        let end = result
+            .map_err(|rejection: BatchError| rejection.into_error(|_| Error::InvalidRecord("compression failed")))?;
+        self.compressed_end = Some((codec, end));
         Ok(end)
     }
 }
@@ -225,33 +242,33 @@ impl fmt::Debug for BatchEncoder {
     }
 }
 
-/// Fills in length and checksum and writes the header in front of the records.
+/// Fills in the length and checksum, and writes the header at the start of `batch`.
 #[inline]
 fn write_header(batch: &mut [u8], mut header: BatchHeader) -> BatchHeader {
-    header.length = u32::try_from(batch.len() - LENGTH_END).unwrap_or(u32::MAX);
-    if let Some(front) = batch.first_chunk_mut::<HEADER_BYTES>() {
-        header.write(front);
+    header.length = u32::try_from(batch.len() - LOG_OVERHEAD).unwrap_or(u32::MAX);
+    if let Some(header_bytes) = batch.first_chunk_mut::<HEADER_BYTES>() {
+        header.write(header_bytes);
     }
-    header.checksum = crc32c(&batch[CHECKED_FROM..]);
-    batch[17..CHECKED_FROM].copy_from_slice(&header.checksum.to_be_bytes());
+    header.checksum = crc32c(&batch[CRC_DATA_START..]);
+    batch[17..CRC_DATA_START].copy_from_slice(&header.checksum.to_be_bytes());
     header
 }
 
-/// Makes `buffer` hold `size` bytes and the slack, initialised, and at least twice what it held. What the largest batch
-/// needs it never exceeds, so that what is inside it is inside a batch's bounds.
+/// Grows `buffer`, at least doubling it, if it cannot hold `size` bytes plus slack. The length is capped at
+/// [`MAX_BUFFER_BYTES`], so a record that fits the buffer also fits the batch size limit.
 fn grow(buffer: &mut Vec<u8>, size: usize) {
-    let len_min = size.saturating_add(SLACK_BYTES).min(LEN_MAX);
-    if buffer.len() < len_min {
-        buffer.resize(buffer.len().saturating_mul(2).clamp(len_min, LEN_MAX), 0);
+    let min_len = size.saturating_add(SLACK_BYTES).min(MAX_BUFFER_BYTES);
+    if buffer.len() < min_len {
+        buffer.resize(buffer.len().saturating_mul(2).clamp(min_len, MAX_BUFFER_BYTES), 0);
     }
 }
 
-/// The small fields of a record without headers whose fields take at most two bytes each, which is nearly every
-/// one: they are put together in registers and written by three stores.
-struct Common {
-    /// Attributes, timestamp, offset and the key's length; the lowest byte comes first.
-    before_key: u64,
-    before_key_size: usize,
+/// Pre-encoded varints for the common case: a record without headers whose varints are at most two bytes each. They are
+/// assembled in registers and written with three stores.
+struct SmallRecordLayout {
+    /// Attributes, timestamp delta, offset delta and key length, in little-endian order.
+    prefix: u64,
+    prefix_size: usize,
     value_length: u64,
     value_length_size: usize,
     body_length: u64,
@@ -259,108 +276,108 @@ struct Common {
     size: usize,
 }
 
-impl Common {
+impl SmallRecordLayout {
     #[inline]
-    fn of(record: &RecordParts<'_>) -> Option<Self> {
-        let (timestamp, timestamp_bits) = varint::short_of(varint::zigzag64(record.timestamp_delta))?;
-        let (offset, offset_bits) = varint::short_of(u64::from(record.offset_delta) << 1)?;
-        let (key_length, key_bits) = varint::short_of(length_of(record.key))?;
-        let (value_length, value_bits) = varint::short_of(length_of(record.value))?;
-        let (offset_at, key_at) = (8 + timestamp_bits, 8 + timestamp_bits + offset_bits);
-        let before_key = timestamp << 8 | offset << offset_at | key_length << key_at;
-        let before_key_size = (key_at + key_bits) as usize / 8;
+    fn new(record: &RecordParts<'_>) -> Option<Self> {
+        let (timestamp, timestamp_bits) = varint::encode_short(varint::zigzag64(record.timestamp_delta))?;
+        let (offset, offset_bits) = varint::encode_short(u64::from(record.offset_delta) << 1)?;
+        let (key_length, key_bits) = varint::encode_short(zigzag_length(record.key))?;
+        let (value_length, value_bits) = varint::encode_short(zigzag_length(record.value))?;
+        let (offset_shift, key_shift) = (8 + timestamp_bits, 8 + timestamp_bits + offset_bits);
+        let prefix = timestamp << 8 | offset << offset_shift | key_length << key_shift;
+        let prefix_size = (key_shift + key_bits) as usize / 8;
         let value_length_size = value_bits as usize / 8;
         let key_and_value = record.key.map_or(0, <[u8]>::len) + record.value.map_or(0, <[u8]>::len);
-        let body_size = before_key_size + value_length_size + key_and_value + 1;
-        let (body_length, body_bits) = varint::short_of(zigzag_count(body_size))?;
+        let body_size = prefix_size + value_length_size + key_and_value + 1;
+        let (body_length, body_bits) = varint::encode_short(zigzag_count(body_size))?;
         let body_length_size = body_bits as usize / 8;
         let size = body_length_size + body_size;
-        Some(Self { before_key, before_key_size, value_length, value_length_size, body_length, body_length_size, size })
+        Some(Self { prefix, prefix_size, value_length, value_length_size, body_length, body_length_size, size })
     }
 
-    /// Writes the record at the front of `out`, which has room for it and the slack; returns where it ends.
+    /// Writes the record at the start of `out` and returns its size. `out` must fit the record plus slack.
     #[inline]
     fn write(&self, out: &mut [u8], record: &RecordParts<'_>) -> usize {
         put_short(out, 0, self.body_length);
-        let mut at = self.body_length_size;
-        out[at..at + 8].copy_from_slice(&self.before_key.to_le_bytes());
-        at = put_bytes(out, at + self.before_key_size, record.key);
-        put_short(out, at, self.value_length);
-        at = put_bytes(out, at + self.value_length_size, record.value);
-        out[at] = 0; // headers
-        at + 1
+        let mut position = self.body_length_size;
+        out[position..position + 8].copy_from_slice(&self.prefix.to_le_bytes());
+        position = put_bytes(out, position + self.prefix_size, record.key);
+        put_short(out, position, self.value_length);
+        position = put_bytes(out, position + self.value_length_size, record.value);
+        out[position] = 0; // Header count.
+        position + 1
     }
 }
 
-/// A record's small fields, encoded, and the sizes of the rest.
-struct Fields {
-    /// Attributes, timestamp, offset and the key's length.
-    before_key: [u8; SLACK_BYTES],
-    before_key_size: usize,
-    /// Zig-zagged: the value's length and the number of headers.
+/// Pre-encoded varints and sizes for a record of any shape.
+struct RecordLayout {
+    /// Attributes, timestamp delta, offset delta and key length.
+    prefix: [u8; SLACK_BYTES],
+    prefix_size: usize,
+    /// Zigzag-encoded, as is `header_count`.
     value_length: u64,
     header_count: u64,
-    /// What the record's length field says.
+    /// Size of the record without its length prefix.
     body_size: u64,
 }
 
-impl Fields {
-    fn of<'h>(record: &RecordParts<'_>, headers: impl ExactSizeIterator<Item = Header<'h>>) -> Self {
-        let mut before_key = [0; SLACK_BYTES];
-        let mut at = varint::put(&mut before_key, 1, varint::zigzag64(record.timestamp_delta));
-        at = varint::put(&mut before_key, at, u64::from(record.offset_delta) << 1);
-        at = varint::put(&mut before_key, at, length_of(record.key));
-        let value_length = length_of(record.value);
+impl RecordLayout {
+    fn new<'h>(record: &RecordParts<'_>, headers: impl ExactSizeIterator<Item = Header<'h>>) -> Self {
+        let mut prefix = [0; SLACK_BYTES];
+        let mut position = varint::put(&mut prefix, 1, varint::zigzag64(record.timestamp_delta));
+        position = varint::put(&mut prefix, position, u64::from(record.offset_delta) << 1);
+        position = varint::put(&mut prefix, position, zigzag_length(record.key));
+        let value_length = zigzag_length(record.value);
         let header_count = zigzag_count(headers.len());
         let key_and_value = record.key.map_or(0, <[u8]>::len) as u64 + record.value.map_or(0, <[u8]>::len) as u64;
-        let lengths = at + varint::size(value_length) + varint::size(header_count);
+        let lengths = position + varint::size(value_length) + varint::size(header_count);
         let headers_size = if header_count == 0 { 0 } else { headers.map(|header| header_size(&header)).sum() };
         let body_size = lengths as u64 + key_and_value + headers_size;
-        Self { before_key, before_key_size: at, value_length, header_count, body_size }
+        Self { prefix, prefix_size: position, value_length, header_count, body_size }
     }
 
-    /// The bytes that the record takes, its length field included.
+    /// Returns the encoded size of the record, including its length prefix.
     #[inline]
     fn size(&self) -> u64 {
         varint::size(self.body_size << 1) as u64 + self.body_size
     }
 
-    /// Writes the record at the front of `out`, which has room for it and the slack; returns where it ends.
+    /// Writes the record at the start of `out` and returns its size. `out` must fit the record plus slack.
     fn write<'h>(&self, out: &mut [u8], record: &RecordParts<'_>, headers: impl Iterator<Item = Header<'h>>) -> usize {
-        let mut at = varint::put(out, 0, self.body_size << 1);
-        out[at..at + SLACK_BYTES].copy_from_slice(&self.before_key);
-        at = put_bytes(out, at + self.before_key_size, record.key);
-        at = varint::put(out, at, self.value_length);
-        at = put_bytes(out, at, record.value);
-        at = varint::put(out, at, self.header_count);
+        let mut position = varint::put(out, 0, self.body_size << 1);
+        out[position..position + SLACK_BYTES].copy_from_slice(&self.prefix);
+        position = put_bytes(out, position + self.prefix_size, record.key);
+        position = varint::put(out, position, self.value_length);
+        position = put_bytes(out, position, record.value);
+        position = varint::put(out, position, self.header_count);
         for header in headers {
-            at = varint::put(out, at, zigzag_count(header.name().len()));
-            at = put_bytes(out, at, Some(header.name()));
-            at = varint::put(out, at, length_of(header.value()));
-            at = put_bytes(out, at, header.value());
+            position = varint::put(out, position, zigzag_count(header.name().len()));
+            position = put_bytes(out, position, Some(header.name()));
+            position = varint::put(out, position, zigzag_length(header.value()));
+            position = put_bytes(out, position, header.value());
         }
-        at
+        position
     }
 }
 
-/// Writes the two bytes of a short varint; the second is overwritten where it has but one.
+/// Writes a short varint as two bytes. For a one-byte varint, the next field overwrites the second byte.
 #[inline]
-fn put_short(out: &mut [u8], at: usize, bytes: u64) {
+fn put_short(out: &mut [u8], position: usize, bytes: u64) {
     let [first, second, ..] = bytes.to_le_bytes();
-    out[at..at + 2].copy_from_slice(&[first, second]);
+    out[position..position + 2].copy_from_slice(&[first, second]);
 }
 
 #[inline]
-fn put_bytes(out: &mut [u8], at: usize, bytes: Option<&[u8]>) -> usize {
-    let Some(bytes) = bytes else { return at };
-    let end = at + bytes.len();
-    out[at..end].copy_from_slice(bytes);
+fn put_bytes(out: &mut [u8], position: usize, bytes: Option<&[u8]>) -> usize {
+    let Some(bytes) = bytes else { return position };
+    let end = position + bytes.len();
+    out[position..end].copy_from_slice(bytes);
     end
 }
 
-/// The zig-zagged length of bytes that may be null: −1 is 1.
+/// Returns the zigzag-encoded length of a nullable field. Null has length −1, which encodes as 1.
 #[inline]
-fn length_of(bytes: Option<&[u8]>) -> u64 {
+fn zigzag_length(bytes: Option<&[u8]>) -> u64 {
     bytes.map_or(1, |bytes| zigzag_count(bytes.len()))
 }
 
@@ -372,6 +389,6 @@ fn zigzag_count(count: usize) -> u64 {
 fn header_size(header: &Header<'_>) -> u64 {
     let name = header.name().len();
     let value = header.value().map_or(0, <[u8]>::len);
-    let lengths = varint::size(zigzag_count(name)) + varint::size(length_of(header.value()));
+    let lengths = varint::size(zigzag_count(name)) + varint::size(zigzag_length(header.value()));
     (name as u64) + (value as u64) + (lengths as u64)
 }

@@ -1,58 +1,59 @@
-//! Messages of the magics 0 and 1, which Kafka wrote before version 0.11. They are recognised, not read.
+//! Detects messages in the v0 and v1 formats, which Kafka used before 0.11. Reading them is not supported.
 //!
 //! ```text
 //! offset i64, size i32, crc u32, magic i8, attributes i8, [timestamp i64 if magic 1],
 //! key length i32 (−1 null), key, value length i32 (−1 null), value
 //! ```
 //!
-//! The CRC is the IEEE one, over everything from the magic on. Its being right is what tells a message of an old
-//! log from damage to a batch of today.
+//! The checksum is a CRC-32 (IEEE) of the bytes from the magic to the end. A valid checksum distinguishes a legacy
+//! message from a corrupt v2 batch.
 
 use crate::error::Corruption;
 
-/// Offset and size field.
+/// Size of the offset and size fields.
 const PREFIX_BYTES: usize = 12;
-const MAGIC_AT: usize = 16;
-/// CRC, magic, attributes, both lengths.
-const SIZE_MIN: i32 = 14;
-/// With the timestamp.
-const SIZE_MIN_MAGIC_1: i32 = 22;
+const MAGIC_POSITION: usize = 16;
+/// CRC, magic, attributes, key length and value length.
+const MIN_SIZE_V0: i32 = 14;
+/// The v0 fields plus the timestamp.
+const MIN_SIZE_V1: i32 = 22;
 
-/// Checks framing and checksum of the message at the front of `bytes`; returns the bytes that it takes.
+/// Validates the framing and checksum of the message at the start of `bytes`, and returns its size in bytes.
 ///
 /// # Errors
-/// [`Corruption::Magic`] where it is neither 0 nor 1, [`Corruption::Length`], [`Corruption::Truncated`],
-/// [`Corruption::Checksum`] and [`Corruption::Header`] where it is no whole message.
-pub(crate) fn check(bytes: &[u8]) -> Result<u64, Corruption> {
-    let truncated = |needed: u64| Corruption::Truncated { needed, present: bytes.len() as u64 };
-    let Some((front, _)) = bytes.split_first_chunk::<{ MAGIC_AT + 1 }>() else {
-        return Err(truncated(MAGIC_AT as u64 + 1));
+///
+/// Returns [`Corruption::Magic`] if the magic byte is not 0 or 1, and another [`Corruption`] if the message is
+/// incomplete or invalid.
+pub(crate) fn validate(bytes: &[u8]) -> Result<u64, Corruption> {
+    let truncated = |needed: u64| Corruption::Truncated { needed, available: bytes.len() as u64 };
+    let Some((prefix, _)) = bytes.split_first_chunk::<{ MAGIC_POSITION + 1 }>() else {
+        return Err(truncated(MAGIC_POSITION as u64 + 1));
     };
-    let size = i32::from_be_bytes([front[8], front[9], front[10], front[11]]);
-    let stored = u32::from_be_bytes([front[12], front[13], front[14], front[15]]);
-    let size_min = match front[MAGIC_AT].cast_signed() {
-        0 => SIZE_MIN,
-        1 => SIZE_MIN_MAGIC_1,
+    let size = i32::from_be_bytes([prefix[8], prefix[9], prefix[10], prefix[11]]);
+    let stored = u32::from_be_bytes([prefix[12], prefix[13], prefix[14], prefix[15]]);
+    let min_size = match prefix[MAGIC_POSITION].cast_signed() {
+        0 => MIN_SIZE_V0,
+        1 => MIN_SIZE_V1,
         other => return Err(Corruption::Magic(other)),
     };
-    let payload_size = usize::try_from(size).ok().filter(|_| size >= size_min).ok_or(Corruption::Length(size))?;
+    let payload_size = usize::try_from(size).ok().filter(|_| size >= min_size).ok_or(Corruption::Length(size))?;
     let total = PREFIX_BYTES as u64 + payload_size as u64;
     let Some(message) = bytes[PREFIX_BYTES..].get(..payload_size) else { return Err(truncated(total)) };
     let computed = crc32fast::hash(&message[4..]);
     if computed != stored {
         return Err(Corruption::Checksum { stored, computed });
     }
-    let fields = &message[usize::try_from(size_min).unwrap_or(usize::MAX) - 8..];
-    check_field(fields, "key").and_then(|rest| check_field(rest, "value")).and_then(|rest| match rest.len() {
+    let fields = &message[usize::try_from(min_size).unwrap_or(usize::MAX) - 8..];
+    skip_field(fields, "key").and_then(|rest| skip_field(rest, "value")).and_then(|rest| match rest.len() {
         0 => Ok(total),
-        left => Err(Corruption::Header { field: "size", value: i64::try_from(left).unwrap_or(i64::MAX) }),
+        trailing => Err(Corruption::Header { field: "size", value: i64::try_from(trailing).unwrap_or(i64::MAX) }),
     })
 }
 
-/// A length and as many bytes; −1 is null.
-fn check_field<'a>(bytes: &'a [u8], field: &'static str) -> Result<&'a [u8], Corruption> {
+/// Skips a length-prefixed field and returns the remaining bytes. A length of −1 means null.
+fn skip_field<'a>(bytes: &'a [u8], field: &'static str) -> Result<&'a [u8], Corruption> {
     let Some((length, rest)) = bytes.split_first_chunk::<4>() else {
-        return Err(Corruption::Truncated { needed: 4, present: bytes.len() as u64 });
+        return Err(Corruption::Truncated { needed: 4, available: bytes.len() as u64 });
     };
     let length = i32::from_be_bytes(*length);
     let bytes = if length == -1 { Some(rest) } else { usize::try_from(length).ok().and_then(|n| rest.get(n..)) };
@@ -60,7 +61,7 @@ fn check_field<'a>(bytes: &'a [u8], field: &'static str) -> Result<&'a [u8], Cor
 }
 
 #[cfg(test)]
-#[expect(clippy::unwrap_used, reason = "in a test it is an assertion")]
+#[expect(clippy::unwrap_used, reason = "tests may panic")]
 mod tests {
     use super::*;
 
@@ -81,44 +82,44 @@ mod tests {
     }
 
     #[test]
-    fn messages_of_both_magics_are_recognised() {
+    fn recognizes_v0_and_v1_messages() {
         for magic in [0, 1] {
             for (key, value) in [(None, None), (Some(&b"k"[..]), Some(&b"value"[..])), (None, Some(&b""[..]))] {
                 let mut bytes = message(magic, key, value);
                 let size = bytes.len() as u64;
                 bytes.extend_from_slice(b"the next one");
-                assert_eq!(check(&bytes), Ok(size), "magic {magic}");
+                assert_eq!(validate(&bytes), Ok(size), "magic {magic}");
             }
         }
     }
 
     #[test]
-    fn a_flipped_bit_is_found_wherever_it_is_covered() {
+    fn detects_any_bit_flip_after_offset_field() {
         let bytes = message(1, Some(b"k"), Some(b"value"));
-        for at in 8..bytes.len() {
+        for position in 8..bytes.len() {
             for bit in 0..8 {
-                let mut damaged = bytes.clone();
-                damaged[at] ^= 1 << bit;
-                assert!(check(&damaged).is_err(), "bit {bit} of byte {at}");
+                let mut corrupted = bytes.clone();
+                corrupted[position] ^= 1 << bit;
+                assert!(validate(&corrupted).is_err(), "bit {bit} of byte {position}");
             }
         }
     }
 
     #[test]
-    fn cut_off_messages_and_zeros_are_errors() {
+    fn rejects_truncated_messages_and_zeros() {
         let bytes = message(0, Some(b"k"), Some(b"value"));
         for len in 0..bytes.len() {
-            assert!(matches!(check(&bytes[..len]), Err(Corruption::Truncated { .. })), "{len}");
+            assert!(matches!(validate(&bytes[..len]), Err(Corruption::Truncated { .. })), "{len}");
         }
-        assert_eq!(check(&[0; 64]), Err(Corruption::Length(0)));
+        assert_eq!(validate(&[0; 64]), Err(Corruption::Length(0)));
     }
 
     #[test]
-    fn a_field_beyond_the_message_is_an_error() {
+    fn rejects_field_longer_than_message() {
         let mut bytes = message(0, None, Some(b"value"));
         bytes[22..26].copy_from_slice(&1000_i32.to_be_bytes());
         let crc = crc32fast::hash(&bytes[16..]);
         bytes[12..16].copy_from_slice(&crc.to_be_bytes());
-        assert_eq!(check(&bytes), Err(Corruption::Header { field: "value", value: 1000 }));
+        assert_eq!(validate(&bytes), Err(Corruption::Header { field: "value", value: 1000 }));
     }
 }

@@ -1,62 +1,60 @@
-//! Kafka's record batches: parsing, checking, decoding, building.
+//! Encoding, validation and decoding of Kafka's record batches (format v2).
 //!
 //! ```text
 //!   bytes ──► BatchHeader::parse ──► Batches::push ──► Batch ──► Records ──► RecordView ──► Headers
-//!                (61 bytes)           CRC, framing,    lends     cannot fail
+//!                (61 bytes)           CRC, framing,    borrows   infallible
 //!                                     decompression
 //!
 //!   Record ──► BatchBuilder::push ──► encode ──► bytes
-//!               (the one copy)         codec, header, CRC
+//!               (the only copy)        codec, header, CRC
 //! ```
 //!
-//! Everything that can be wrong with bytes is found once, in [`Batches::push`](batches::Batches::push) and the
-//! header's parser; what they let through is read without an error path. Nothing is allocated by a number
-//! that the bytes declare, and nothing panics on them.
+//! All validation happens once, in the header parser and [`Batches::push`](batches::Batches::push), so later decoding
+//! has no error path. Untrusted input never causes a panic or an allocation of unchecked size.
 
-pub(crate) mod batch;
 pub(crate) mod batches;
 pub(crate) mod builder;
 pub(crate) mod compression;
 pub(crate) mod control;
 pub(crate) mod decode;
 pub(crate) mod encode;
+pub(crate) mod header;
 pub(crate) mod legacy;
 pub(crate) mod rewrite;
 pub(crate) mod varint;
 
 use crate::error::{Corruption, Error};
 
-/// Why a batch was not taken. Whoever knows where it stood makes an [`Error`] of it.
+/// The reason a batch was rejected. The caller adds the batch's location when converting it to an [`Error`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Rejection {
-    /// Its bytes are damaged.
+pub(crate) enum BatchError {
+    /// The batch is corrupt.
     Corrupt(Corruption),
-    /// It needs a codec that is compiled out.
+    /// The batch uses a codec whose Cargo feature is disabled.
     CodecDisabled {
-        /// The codec, and the name of the feature.
+        /// The name of the codec and of its feature.
         codec: &'static str,
     },
-    /// It would grow beyond the bound.
-    DecompressionBound {
-        /// The codec.
+    /// The decompressed batch exceeds the size limit.
+    DecompressedSizeExceeded {
         codec: &'static str,
-        /// The bound, in bytes.
+        /// The limit in bytes.
         limit: usize,
     },
 }
 
-impl Rejection {
-    /// The error for a caller; `locate` says where the damage is.
-    pub(crate) fn into_error(self, locate: impl FnOnce(Corruption) -> Error) -> Error {
+impl BatchError {
+    /// Converts to an [`Error`], using `with_location` to wrap a [`Corruption`].
+    pub(crate) fn into_error(self, with_location: impl FnOnce(Corruption) -> Error) -> Error {
         match self {
-            Self::Corrupt(reason) => locate(reason),
+            Self::Corrupt(reason) => with_location(reason),
             Self::CodecDisabled { codec } => Error::CodecDisabled { codec },
-            Self::DecompressionBound { codec, limit } => Error::DecompressionBound { codec, limit },
+            Self::DecompressedSizeExceeded { codec, limit } => Error::DecompressedSizeExceeded { codec, limit },
         }
     }
 }
 
-impl From<Corruption> for Rejection {
+impl From<Corruption> for BatchError {
     fn from(reason: Corruption) -> Self {
         Self::Corrupt(reason)
     }

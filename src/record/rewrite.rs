@@ -1,33 +1,32 @@
-//! Batches as compaction leaves them: some records gone, everything else of the header as it was.
+//! Rewrites a batch with a subset of its records, for compaction.
 //!
-//! What stays: base offset and last offset (so that nobody's position moves), producer id, epoch and sequences,
-//! leader epoch, the flags, the codec. What is made anew: the number of records, the base timestamp with the
-//! deltas against it, and the greatest timestamp unless it is the log's own.
+//! The base and last offsets are preserved, so consumer positions stay valid. The producer id, epoch and sequence
+//! numbers, leader epoch, flags and codec are also preserved. The record count, base timestamp and timestamp deltas are
+//! recomputed, as is the max timestamp unless the batch uses log append time.
 //!
-//! A delete horizon is set once, by the first compaction that met a tombstone or marker: it takes the place of the
-//! base timestamp, and the deltas count from it.
+//! The first compaction that encounters a tombstone or transaction marker sets the delete horizon (KIP-534). It
+//! replaces the base timestamp and never changes afterwards.
 //!
-//! A batch without any record left is its header alone: 61 bytes, no codec, no horizon, base timestamp −1, the
-//! greatest timestamp as it was. It is kept where its sequence or its last offset is still needed.
+//! A batch with no remaining records is just a 61-byte header, with no codec or delete horizon, base timestamp −1, and
+//! its original max timestamp. Compaction retains it if its sequence number or last offset is still needed.
 
 use crate::error::Result;
-use crate::record::batch::BatchHeader;
 use crate::record::decode::RecordView;
 use crate::record::encode::{BatchEncoder, RecordParts};
+use crate::record::header::BatchHeader;
 use crate::types::Timestamp;
 
-/// Writes a batch again with fewer records. Its buffers are kept from batch to batch.
+/// Re-encodes batches with fewer records, reusing its buffers.
 #[derive(Debug, Default)]
-pub(crate) struct Rewriter {
+pub(crate) struct BatchRewriter {
     encoder: BatchEncoder,
     header: Option<BatchHeader>,
-    /// The greatest timestamp of the records kept so far.
+    /// The largest timestamp of the records retained so far.
     max_timestamp: i64,
 }
 
-impl Rewriter {
-    /// Begins the batch that had `original` as its header, none of its records kept yet. `delete_horizon` is set
-    /// unless the batch has one.
+impl BatchRewriter {
+    /// Starts an empty batch based on `original`. Ignores `delete_horizon` if the batch already has one.
     pub(crate) fn begin(&mut self, original: &BatchHeader, delete_horizon: Option<Timestamp>) {
         let mut header = *original;
         header.record_count = 0;
@@ -40,11 +39,12 @@ impl Rewriter {
         self.header = Some(header);
     }
 
-    /// Keeps a record of the batch that was begun; they come in their order.
+    /// Retains a record of the current batch. Records must be pushed in offset order.
     ///
     /// # Errors
-    /// [`Error::RecordTooLarge`](crate::error::Error::RecordTooLarge) where the deltas of the new timestamps made
-    /// the batch pass 2^31 − 1 bytes.
+    ///
+    /// Returns [`Error::RecordTooLarge`](crate::error::Error::RecordTooLarge) if the new timestamp deltas make the
+    /// batch exceed 2^31 − 1 bytes.
     pub(crate) fn push(&mut self, record: &RecordView<'_>) -> Result<()> {
         let Some(header) = &mut self.header else { return Ok(()) };
         let timestamp = Timestamp::to_i64(record.timestamp());
@@ -63,10 +63,11 @@ impl Rewriter {
         Ok(())
     }
 
-    /// Seals what was kept and lends its bytes.
+    /// Seals the batch and returns its bytes.
     ///
     /// # Errors
-    /// [`Error::CodecDisabled`](crate::error::Error::CodecDisabled) where the codec is compiled out.
+    ///
+    /// Returns [`Error::CodecDisabled`](crate::error::Error::CodecDisabled) if the codec's Cargo feature is disabled.
     pub(crate) fn finish(&mut self) -> Result<&[u8]> {
         let Some(mut header) = self.header.take() else { return Ok(&[]) };
         if header.record_count == 0 {
@@ -75,10 +76,10 @@ impl Rewriter {
             header.max_timestamp = self.max_timestamp;
         }
         self.encoder.seal(header)?;
-        Ok(self.encoder.sealed_mut())
+        Ok(self.encoder.sealed_bytes_mut())
     }
 }
 
 #[cfg(test)]
-#[expect(clippy::unwrap_used, reason = "in a test it is an assertion")]
+#[expect(clippy::unwrap_used, reason = "tests may panic")]
 mod tests;

@@ -1,18 +1,17 @@
-//! Kafka's variable-length integers: zig-zag, then seven bits a byte, the least significant group first.
+//! Kafka's variable-length integers: zigzag-encoded, seven bits per byte, least significant group first.
 //!
 //! ```text
 //! value   0    −1    1    −2    63    −64    64      8191    8192
 //! bytes   00   01    02   03    7e    7f     80 01   fe 7f   80 80 01
 //! ```
 //!
-//! A varint (`i32`) has at most 5 bytes, a varlong (`i64`) at most 10; a continuation bit in the last of
-//! them is an error. Longer forms of a small value are read and never written.
+//! A varint (`i32`) has at most 5 bytes and a varlong (`i64`) at most 10. A continuation bit in the last allowed byte
+//! is an error. Overlong encodings are accepted but never written.
 //!
-//! Invariant: nothing here panics or reads beyond the slice, whatever the bytes are. Nearly all varints of a
-//! record have one or two bytes, so these two cases stand inline and the rest is out of the way.
+//! Decoding never panics or reads out of bounds. Almost all varints in a record have one or two bytes, so those cases
+//! are inlined and the rest use a cold path.
 
-/// The bytes that the longest varlong takes.
-pub(crate) const VARLONG_BYTES_MAX: usize = 10;
+pub(crate) const MAX_VARLONG_BYTES: usize = 10;
 
 #[inline]
 pub(crate) const fn zigzag64(value: i64) -> u64 {
@@ -29,17 +28,17 @@ const fn unzigzag64(value: u64) -> i64 {
     (value >> 1).cast_signed() ^ -((value & 1).cast_signed())
 }
 
-/// How many bytes `value`, already zig-zagged, takes.
+/// Returns the encoded size in bytes of a zigzag-encoded `value`.
 #[inline]
 pub(crate) const fn size(value: u64) -> usize {
     let bits = 64 - (value | 1).leading_zeros();
     ((bits * 9 + 64) / 64) as usize
 }
 
-/// A value, already zig-zagged, as a varint of one or two bytes: the bytes, the first one lowest, and how many bits
-/// they are; `None` where it takes more.
+/// Encodes a zigzag-encoded `value` in one or two bytes. Returns the bytes in little-endian order and their width in
+/// bits, or `None` if the value needs more.
 #[inline]
-pub(crate) const fn short_of(value: u64) -> Option<(u64, u32)> {
+pub(crate) const fn encode_short(value: u64) -> Option<(u64, u32)> {
     if value < 0x80 {
         Some((value, 8))
     } else if value < 0x4000 {
@@ -49,16 +48,16 @@ pub(crate) const fn short_of(value: u64) -> Option<(u64, u32)> {
     }
 }
 
-/// Writes `value`, already zig-zagged, at `at` and returns where it ends. `out` has room for it.
+/// Writes a zigzag-encoded `value` at `position` and returns the end position. `out` must be large enough.
 #[inline]
-pub(crate) fn put(out: &mut [u8], mut at: usize, mut value: u64) -> usize {
+pub(crate) fn put(out: &mut [u8], mut position: usize, mut value: u64) -> usize {
     while value >= 0x80 {
-        out[at] = low_byte(value) | 0x80;
+        out[position] = low_byte(value) | 0x80;
         value >>= 7;
-        at += 1;
+        position += 1;
     }
-    out[at] = low_byte(value);
-    at + 1
+    out[position] = low_byte(value);
+    position + 1
 }
 
 #[inline]
@@ -66,10 +65,10 @@ const fn low_byte(value: u64) -> u8 {
     value.to_le_bytes()[0]
 }
 
-/// A varint of one or two bytes at the low end of `window`: its bits, still zig-zagged, and how many bits of the
-/// window it takes; `None` for a longer one.
+/// Decodes a one- or two-byte varint from the low end of `window`. Returns the zigzag-encoded value and the number of
+/// bits consumed, or `None` if the varint is longer.
 #[inline]
-pub(crate) const fn short(window: u64) -> Option<(u32, u32)> {
+pub(crate) const fn decode_short(window: u64) -> Option<(u32, u32)> {
     let [a, b, ..] = window.to_le_bytes();
     if a < 0x80 {
         Some((a as u32, 8))
@@ -80,9 +79,9 @@ pub(crate) const fn short(window: u64) -> Option<(u32, u32)> {
     }
 }
 
-/// Takes a varint off the front of `bytes`; `None` where it is cut off or too long.
+/// Reads a varint and advances `bytes`. Returns `None` if it is truncated or too long.
 #[inline]
-pub(crate) fn take_i32(bytes: &mut &[u8]) -> Option<i32> {
+pub(crate) fn read_i32(bytes: &mut &[u8]) -> Option<i32> {
     match *bytes {
         [a, rest @ ..] if *a < 0x80 => {
             *bytes = rest;
@@ -93,16 +92,16 @@ pub(crate) fn take_i32(bytes: &mut &[u8]) -> Option<i32> {
             Some(unzigzag32(u32::from(*a & 0x7f) | u32::from(*b) << 7))
         }
         _ => {
-            let (value, rest) = take_long::<5>(bytes)?;
+            let (value, rest) = read_slow::<5>(bytes)?;
             *bytes = rest;
             Some(unzigzag32(low_u32(value)))
         }
     }
 }
 
-/// Takes a varlong off the front of `bytes`; `None` where it is cut off or too long.
+/// Reads a varlong and advances `bytes`. Returns `None` if it is truncated or too long.
 #[inline]
-pub(crate) fn take_i64(bytes: &mut &[u8]) -> Option<i64> {
+pub(crate) fn read_i64(bytes: &mut &[u8]) -> Option<i64> {
     match *bytes {
         [a, rest @ ..] if *a < 0x80 => {
             *bytes = rest;
@@ -113,25 +112,25 @@ pub(crate) fn take_i64(bytes: &mut &[u8]) -> Option<i64> {
             Some(unzigzag64(u64::from(*a & 0x7f) | u64::from(*b) << 7))
         }
         _ => {
-            let (value, rest) = take_long::<VARLONG_BYTES_MAX>(bytes)?;
+            let (value, rest) = read_slow::<MAX_VARLONG_BYTES>(bytes)?;
             *bytes = rest;
             Some(unzigzag64(value))
         }
     }
 }
 
-/// Bits beyond the type's width are dropped, as Kafka drops them.
+/// Discards the high bits, as Kafka does for an overflowing varint.
 const fn low_u32(value: u64) -> u32 {
     let [a, b, c, d, ..] = value.to_le_bytes();
     u32::from_le_bytes([a, b, c, d])
 }
 
-/// By value, so that the caller's slice can stay in registers.
+/// Reads a varint of any length. Takes the slice by value so that the caller can keep it in registers.
 #[cold]
 #[inline(never)]
-fn take_long<const BYTES_MAX: usize>(bytes: &[u8]) -> Option<(u64, &[u8])> {
+fn read_slow<const MAX_BYTES: usize>(bytes: &[u8]) -> Option<(u64, &[u8])> {
     let mut value = 0_u64;
-    for (index, byte) in bytes.iter().take(BYTES_MAX).enumerate() {
+    for (index, byte) in bytes.iter().take(MAX_BYTES).enumerate() {
         value |= u64::from(byte & 0x7f) << (7 * index);
         if *byte < 0x80 {
             return Some((value, bytes.get(index + 1..)?));
@@ -144,15 +143,15 @@ fn take_long<const BYTES_MAX: usize>(bytes: &[u8]) -> Option<(u64, &[u8])> {
 mod tests {
     use super::*;
 
-    fn written(value: u64) -> Vec<u8> {
-        let mut out = [0; VARLONG_BYTES_MAX];
+    fn encode(value: u64) -> Vec<u8> {
+        let mut out = [0; MAX_VARLONG_BYTES];
         let end = put(&mut out, 0, value);
         assert_eq!(end, size(value), "{value:x}");
         out[..end].to_vec()
     }
 
     #[test]
-    fn varints_are_kafkas() {
+    fn varints_match_kafka() {
         let vectors: [(i32, &[u8]); 12] = [
             (0, &[0]),
             (-1, &[1]),
@@ -168,45 +167,45 @@ mod tests {
             (i32::MIN, &[0xff, 0xff, 0xff, 0xff, 0x0f]),
         ];
         for (value, bytes) in vectors {
-            assert_eq!(written(zigzag64(i64::from(value))), bytes, "{value}");
+            assert_eq!(encode(zigzag64(i64::from(value))), bytes, "{value}");
             let mut rest = bytes;
-            assert_eq!(take_i32(&mut rest), Some(value));
+            assert_eq!(read_i32(&mut rest), Some(value));
             assert!(rest.is_empty());
         }
     }
 
     #[test]
-    fn varlongs_are_kafkas() {
+    fn varlongs_match_kafka() {
         let vectors: [(i64, &[u8]); 3] = [
             (i64::MAX, &[0xfe, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 1]),
             (i64::MIN, &[0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 1]),
             (1 << 40, &[0x80, 0x80, 0x80, 0x80, 0x80, 0x40]),
         ];
         for (value, bytes) in vectors {
-            assert_eq!(written(zigzag64(value)), bytes, "{value}");
+            assert_eq!(encode(zigzag64(value)), bytes, "{value}");
             let mut rest = bytes;
-            assert_eq!(take_i64(&mut rest), Some(value));
+            assert_eq!(read_i64(&mut rest), Some(value));
             assert!(rest.is_empty());
         }
     }
 
     #[test]
-    fn every_length_is_read_back() {
+    fn every_length_round_trips() {
         for shift in 0..64 {
             for value in [1_i64 << shift, (1_i64 << shift).wrapping_sub(1), -(1_i64 << (shift % 63))] {
-                let bytes = written(zigzag64(value));
+                let bytes = encode(zigzag64(value));
                 let mut rest = &bytes[..];
-                assert_eq!(take_i64(&mut rest), Some(value));
+                assert_eq!(read_i64(&mut rest), Some(value));
             }
         }
     }
 
     #[test]
-    fn longer_forms_are_read_and_endless_ones_refused() {
-        assert_eq!(take_i32(&mut &[0x82, 0x80, 0x00][..]), Some(1));
-        assert_eq!(take_i32(&mut &[0x80; 5][..]), None);
-        assert_eq!(take_i64(&mut &[0x80; 10][..]), None);
-        assert_eq!(take_i32(&mut &[][..]), None);
-        assert_eq!(take_i32(&mut &[0x80][..]), None);
+    fn accepts_overlong_and_rejects_unterminated_varints() {
+        assert_eq!(read_i32(&mut &[0x82, 0x80, 0x00][..]), Some(1));
+        assert_eq!(read_i32(&mut &[0x80; 5][..]), None);
+        assert_eq!(read_i64(&mut &[0x80; 10][..]), None);
+        assert_eq!(read_i32(&mut &[][..]), None);
+        assert_eq!(read_i32(&mut &[0x80][..]), None);
     }
 }

@@ -1,38 +1,37 @@
-//! The four files of a segment: their names, their handles, and their end.
+//! Names, handles and lifecycle of the four files of a segment.
 //!
-//! The `.log` is open from the start; the indexes are opened when they are first needed. A retired segment's
-//! files are renamed at once (`<name>.<serial>.deleted`) and removed when the last holder lets go.
+//! The `.log` is opened immediately and the indexes on first use. The files of a deleted segment are renamed
+//! immediately, and removed when the last reference is dropped.
 //!
 //! ```text
-//!   create ──────────────────────────────► Named ──► Retired     <name> ──► <name>.<serial>.deleted
-//!   create_cleaned ──► Cleaned ──► Swap ──► Named                <name>.cleaned ──► <name>.swap ──► <name>
+//!   new ─────────────────────────────────► Live ──► Deleted     <name> ──► <name>.<serial>.deleted
+//!   create_cleaned ──► Cleaned ──► Swap ──► Live                <name>.cleaned ──► <name>.swap ──► <name>
 //! ```
 //!
-//! A file that is opened late is opened under the name that the segment has at that moment: the lock of the stage is
-//! held over the opening, and over a renaming, so that another segment that takes the place is never mixed up with this.
+//! The `state` lock is held while opening or renaming an index. A lazy open therefore uses the segment's current name,
+//! and cannot open a file of the segment that replaced it.
 
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
 use crate::error::{Error, Result};
-use crate::record::batch::HEADER_BYTES;
+use crate::record::header::HEADER_BYTES;
 use crate::storage::{Storage, StorageFile};
 use crate::sync::Mutex;
 use crate::sync::atomic::{AtomicBool, Ordering};
 use crate::trace;
 use crate::types::Offset;
 
-/// Which of a segment's files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(super) enum FileKind {
     Log,
     OffsetIndex,
     TimeIndex,
     TxnIndex,
 }
 
-impl Kind {
+impl FileKind {
     const ALL: [Self; 4] = [Self::Log, Self::OffsetIndex, Self::TimeIndex, Self::TxnIndex];
 
     const fn extension(self) -> &'static str {
@@ -45,117 +44,114 @@ impl Kind {
     }
 }
 
-/// The files, shared by everything that reads or writes the segment.
+/// The files of a segment, shared by its writer and readers.
 #[derive(Debug)]
-pub(super) struct Files {
+pub(super) struct SegmentFiles {
     storage: Arc<dyn Storage>,
     directory: PathBuf,
-    base: Offset,
+    base_offset: Offset,
     log: Arc<dyn StorageFile>,
     indexes: [OnceLock<Arc<dyn StorageFile>>; 3],
-    index_bytes_max: u64,
-    /// The transaction index has entries that were not synced.
-    unsynced_transactions: AtomicBool,
-    stage: Mutex<Stage>,
+    max_index_bytes: u64,
+    txn_index_dirty: AtomicBool,
+    state: Mutex<FileState>,
 }
 
-/// What the files are called now.
+/// The lifecycle state of a segment's files, which determines their name suffix.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Stage {
-    Named,
-    /// Being written, to take the place of other segments.
+pub(super) enum FileState {
+    Live,
+    /// Compaction output that is still being written.
     Cleaned,
-    /// Complete, about to do so.
+    /// Complete compaction output that is about to replace the original segments.
     Swap,
-    /// It left the log, with a number of its own.
-    Retired(u64),
+    /// Removed from the log. The serial number makes the file names unique.
+    Deleted(u64),
 }
 
-/// The name of one of the files of the segment with this base (FORMATS 2).
-fn name(base: Offset, kind: Kind) -> String {
-    format!("{:020}.{}", base.0, kind.extension())
+/// Returns Kafka's name for a segment file: the base offset padded to 20 digits, and an extension.
+fn file_name(base_offset: Offset, kind: FileKind) -> String {
+    format!("{:020}.{}", base_offset.0, kind.extension())
 }
 
-/// Its name at a stage.
-fn name_at(base: Offset, kind: Kind, stage: Stage) -> String {
-    let name = name(base, kind);
-    match stage {
-        Stage::Named => name,
-        Stage::Cleaned => format!("{name}.cleaned"),
-        Stage::Swap => format!("{name}.swap"),
-        Stage::Retired(serial) => format!("{name}.{serial}.deleted"),
+fn file_name_in_state(base_offset: Offset, kind: FileKind, state: FileState) -> String {
+    let name = file_name(base_offset, kind);
+    match state {
+        FileState::Live => name,
+        FileState::Cleaned => format!("{name}.cleaned"),
+        FileState::Swap => format!("{name}.swap"),
+        FileState::Deleted(serial) => format!("{name}.{serial}.deleted"),
     }
 }
 
-/// The base offset in the name of a `.log` file.
-pub(super) fn base_of(log: &str) -> Option<Offset> {
-    let digits = log.strip_suffix(".log")?;
+/// Parses the base offset from the name of a `.log` file.
+pub(super) fn parse_base_offset(log_name: &str) -> Option<Offset> {
+    let digits = log_name.strip_suffix(".log")?;
     let numeric = digits.len() == 20 && digits.bytes().all(|byte| byte.is_ascii_digit());
-    digits.parse().ok().map(Offset).filter(|base| numeric && *base <= Offset::MAX)
+    digits.parse().ok().map(Offset).filter(|base_offset| numeric && *base_offset <= Offset::MAX)
 }
 
-impl Files {
-    /// Creates the `.log` of a new segment, or opens that of one that is there.
+impl SegmentFiles {
+    /// Creates the `.log` if `create` is set, and otherwise opens the existing file.
     pub(super) fn new(
         storage: &Arc<dyn Storage>,
         directory: &Path,
-        base: Offset,
+        base_offset: Offset,
         capacity: u64,
-        index_bytes_max: u64,
+        max_index_bytes: u64,
         create: bool,
     ) -> Result<Self> {
-        let stage = Stage::Named;
-        let path = directory.join(name_at(base, Kind::Log, stage));
+        let state = FileState::Live;
+        let path = directory.join(file_name_in_state(base_offset, FileKind::Log, state));
         let log = if create {
             storage.create(&path, capacity).map_err(|e| Error::io("create", path, e))?
         } else {
             storage.open(&path, capacity).map_err(|e| Error::io("open", path, e))?
         };
-        let mut files = Self::of(storage, directory, base, log, index_bytes_max, stage);
-        // Of what lies there it is not known whether the process before has synced it.
-        files.unsynced_transactions = AtomicBool::new(!create);
+        let mut files = Self::from_log(storage, directory, base_offset, log, max_index_bytes, state);
+        // The previous process may not have synced an existing transaction index.
+        files.txn_index_dirty = AtomicBool::new(!create);
         Ok(files)
     }
 
-    /// Creates the `.log` of a segment that is to take the place of others. What an earlier attempt has left under its
-    /// names goes.
+    /// Creates a `.log.cleaned` file, first removing any files left by an earlier compaction attempt.
     pub(super) fn create_cleaned(
         storage: &Arc<dyn Storage>,
         directory: &Path,
-        base: Offset,
+        base_offset: Offset,
         capacity: u64,
-        index_bytes_max: u64,
+        max_index_bytes: u64,
     ) -> Result<Self> {
-        let stage = Stage::Cleaned;
-        for kind in Kind::ALL {
-            let path = directory.join(name_at(base, kind, stage));
+        let state = FileState::Cleaned;
+        for kind in FileKind::ALL {
+            let path = directory.join(file_name_in_state(base_offset, kind, state));
             match storage.remove(&path) {
                 Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(Error::io("remove", path, e)),
                 _ => {}
             }
         }
-        let path = directory.join(name_at(base, Kind::Log, stage));
+        let path = directory.join(file_name_in_state(base_offset, FileKind::Log, state));
         let log = storage.create(&path, capacity).map_err(|e| Error::io("create", path, e))?;
-        Ok(Self::of(storage, directory, base, log, index_bytes_max, stage))
+        Ok(Self::from_log(storage, directory, base_offset, log, max_index_bytes, state))
     }
 
-    fn of(
+    fn from_log(
         storage: &Arc<dyn Storage>,
         directory: &Path,
-        base: Offset,
+        base_offset: Offset,
         log: Arc<dyn StorageFile>,
-        index_bytes_max: u64,
-        stage: Stage,
+        max_index_bytes: u64,
+        state: FileState,
     ) -> Self {
         Self {
             storage: Arc::clone(storage),
             directory: directory.to_owned(),
-            base,
+            base_offset,
             log,
             indexes: [const { OnceLock::new() }; 3],
-            index_bytes_max,
-            unsynced_transactions: AtomicBool::new(false),
-            stage: Mutex::new(stage),
+            max_index_bytes,
+            txn_index_dirty: AtomicBool::new(false),
+            state: Mutex::new(state),
         }
     }
 
@@ -171,33 +167,33 @@ impl Files {
         &self.directory
     }
 
-    /// How many entries an index of this segment can have: one for each batch, and a last one.
-    pub(super) fn entries_max(&self) -> io::Result<u64> {
-        /// Positions in a `.log` are such numbers.
-        const LOG_BYTES_MAX: u64 = i32::MAX.unsigned_abs() as u64;
-        Ok(self.log.len()?.min(LOG_BYTES_MAX) / HEADER_BYTES as u64 + 1)
+    /// Returns an upper bound on the number of entries in an index: one per batch, plus a final entry.
+    pub(super) fn max_index_entries(&self) -> io::Result<u64> {
+        /// Byte positions in a `.log` fit in an `i32`.
+        const MAX_LOG_BYTES: u64 = i32::MAX.unsigned_abs() as u64;
+        Ok(self.log.len()?.min(MAX_LOG_BYTES) / HEADER_BYTES as u64 + 1)
     }
 
-    /// The path that a file has now.
-    pub(super) fn path(&self, kind: Kind) -> PathBuf {
-        self.path_at(kind, *self.stage.lock())
+    /// Returns the current path of a file.
+    pub(super) fn path(&self, kind: FileKind) -> PathBuf {
+        self.path_in_state(kind, *self.state.lock())
     }
 
-    fn path_at(&self, kind: Kind, stage: Stage) -> PathBuf {
-        self.directory.join(name_at(self.base, kind, stage))
+    fn path_in_state(&self, kind: FileKind, state: FileState) -> PathBuf {
+        self.directory.join(file_name_in_state(self.base_offset, kind, state))
     }
 
-    /// Wraps an error of one of the files.
-    pub(super) fn error(&self, operation: &'static str, kind: Kind, error: io::Error) -> Error {
+    /// Adds the operation and the file's path to an I/O error.
+    pub(super) fn io_error(&self, operation: &'static str, kind: FileKind, error: io::Error) -> Error {
         Error::io(operation, self.path(kind), error)
     }
 
-    /// An index file that is there.
-    pub(super) fn index(&self, kind: Kind) -> io::Result<Option<&Arc<dyn StorageFile>>> {
-        let Some(slot) = self.slot(kind) else { return Ok(Some(&self.log)) };
+    /// Returns an index file, opening it on first use, or `None` if it does not exist.
+    pub(super) fn open_index(&self, kind: FileKind) -> io::Result<Option<&Arc<dyn StorageFile>>> {
+        let Some(slot) = self.index_slot(kind) else { return Ok(Some(&self.log)) };
         if slot.get().is_none() {
-            let stage = self.stage.lock();
-            match self.storage.open(&self.path_at(kind, *stage), self.index_bytes_max) {
+            let state = self.state.lock();
+            match self.storage.open(&self.path_in_state(kind, *state), self.max_index_bytes) {
                 Ok(file) => drop(slot.set(file)),
                 Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
                 Err(e) => return Err(e),
@@ -206,128 +202,126 @@ impl Files {
         Ok(slot.get())
     }
 
-    /// An index file, created where it is missing.
-    pub(super) fn index_for_writing(&self, kind: Kind) -> io::Result<&Arc<dyn StorageFile>> {
-        if let Some(file) = self.index(kind)? {
+    pub(super) fn open_or_create_index(&self, kind: FileKind) -> io::Result<&Arc<dyn StorageFile>> {
+        if let Some(file) = self.open_index(kind)? {
             return Ok(file);
         }
-        let stage = self.stage.lock();
-        let created = self.storage.create(&self.path_at(kind, *stage), self.index_bytes_max)?;
-        Ok(self.slot(kind).map_or(&self.log, |slot| slot.get_or_init(|| created)))
+        let state = self.state.lock();
+        let created = self.storage.create(&self.path_in_state(kind, *state), self.max_index_bytes)?;
+        Ok(self.index_slot(kind).map_or(&self.log, |slot| slot.get_or_init(|| created)))
     }
 
-    /// Makes the names of its files durable.
+    /// Makes the directory entries of the files durable.
     pub(super) fn sync_directory(&self) -> io::Result<()> {
         self.storage.sync_directory(&self.directory)
     }
 
-    /// Notes that the transaction index has to be synced.
-    pub(super) fn transactions_changed(&self) {
-        self.unsynced_transactions.store(true, Ordering::Release);
+    pub(super) fn mark_txn_index_dirty(&self) {
+        self.txn_index_dirty.store(true, Ordering::Release);
     }
 
-    /// Syncs the transaction index where that is due.
-    pub(super) fn sync_transactions(&self) -> io::Result<()> {
-        if !self.unsynced_transactions.swap(false, Ordering::AcqRel) {
+    /// Syncs the transaction index if it is dirty.
+    pub(super) fn sync_txn_index(&self) -> io::Result<()> {
+        if !self.txn_index_dirty.swap(false, Ordering::AcqRel) {
             return Ok(());
         }
-        let synced = self.index(Kind::TxnIndex).and_then(|file| file.map_or(Ok(()), |file| file.sync()));
-        if synced.is_err() {
-            self.transactions_changed();
+        let result = self.open_index(FileKind::TxnIndex).and_then(|file| file.map_or(Ok(()), |file| file.sync()));
+        if result.is_err() {
+            self.mark_txn_index_dirty();
         }
-        synced
+        result
     }
 
-    fn slot(&self, kind: Kind) -> Option<&OnceLock<Arc<dyn StorageFile>>> {
+    fn index_slot(&self, kind: FileKind) -> Option<&OnceLock<Arc<dyn StorageFile>>> {
         match kind {
-            Kind::Log => None,
-            Kind::OffsetIndex => self.indexes.first(),
-            Kind::TimeIndex => self.indexes.get(1),
-            Kind::TxnIndex => self.indexes.get(2),
+            FileKind::Log => None,
+            FileKind::OffsetIndex => self.indexes.first(),
+            FileKind::TimeIndex => self.indexes.get(1),
+            FileKind::TxnIndex => self.indexes.get(2),
         }
     }
 
-    /// Renames all files; the `.log` last, so that a half-done retirement leaves a segment without indexes.
-    pub(super) fn retire(&self, serial: u64) -> Result<()> {
-        let mut stage = self.stage.lock();
-        let to = Stage::Retired(serial);
-        for kind in Kind::ALL.into_iter().rev() {
-            // What another retirement of it has renamed is not there any more.
-            self.move_to(kind, Stage::Named, to)?;
+    /// Renames all files to `.deleted`. The `.log` is renamed last, so an interruption leaves a segment without indexes
+    /// rather than orphaned index files.
+    pub(super) fn mark_deleted(&self, serial: u64) -> Result<()> {
+        let mut state = self.state.lock();
+        let to = FileState::Deleted(serial);
+        for kind in FileKind::ALL.into_iter().rev() {
+            // An earlier attempt may already have renamed some files.
+            self.rename_if_exists(kind, FileState::Live, to)?;
         }
-        *stage = to;
+        *state = to;
         Ok(())
     }
 
-    pub(super) fn is_retired(&self) -> bool {
-        matches!(*self.stage.lock(), Stage::Retired(_))
+    pub(super) fn is_deleted(&self) -> bool {
+        matches!(*self.state.lock(), FileState::Deleted(_))
     }
 
-    /// It is complete: `.cleaned` becomes `.swap`, the `.log` first.
-    pub(super) fn to_swap(&self) -> Result<()> {
-        let mut stage = self.stage.lock();
-        for kind in Kind::ALL {
-            self.move_to(kind, Stage::Cleaned, Stage::Swap)?;
+    /// Renames the files from `.cleaned` to `.swap`, starting with the `.log`.
+    pub(super) fn rename_to_swap(&self) -> Result<()> {
+        let mut state = self.state.lock();
+        for kind in FileKind::ALL {
+            self.rename_if_exists(kind, FileState::Cleaned, FileState::Swap)?;
         }
-        *stage = Stage::Swap;
+        *state = FileState::Swap;
         Ok(())
     }
 
-    /// It is not to take the place for all that: a `.log` that is called `.swap` is called `.cleaned` again, so that
-    /// whoever finds the files takes none of them for complete.
-    pub(super) fn back_to_cleaned(&self) -> Result<()> {
-        let mut stage = self.stage.lock();
-        self.move_to(Kind::Log, Stage::Swap, Stage::Cleaned)?;
-        *stage = Stage::Cleaned;
+    /// Abandons the swap by renaming `.log.swap` back to `.log.cleaned`, so that recovery treats all of the files as
+    /// incomplete.
+    pub(super) fn revert_to_cleaned(&self) -> Result<()> {
+        let mut state = self.state.lock();
+        self.rename_if_exists(FileKind::Log, FileState::Swap, FileState::Cleaned)?;
+        *state = FileState::Cleaned;
         Ok(())
     }
 
-    /// The `.log` gets the name that it is to have. Once that is durable the others follow, by
-    /// [`Self::install_indexes`]: who finds `.log.swap` takes what has the indexes' names for those of the segment
-    /// that was replaced.
+    /// Gives the `.log` its final name. This must be durable before [`Self::install_indexes`] runs: if recovery finds a
+    /// `.log.swap`, it assumes that indexes without a suffix belong to the replaced segment.
     pub(super) fn install_log(&self) -> Result<()> {
-        self.move_to(Kind::Log, Stage::Swap, Stage::Named)
+        self.rename_if_exists(FileKind::Log, FileState::Swap, FileState::Live)
     }
 
-    /// The indexes get the names that they are to have.
+    /// Gives the index files their final names.
     pub(super) fn install_indexes(&self) -> Result<()> {
-        let mut stage = self.stage.lock();
-        for kind in Kind::ALL.into_iter().skip(1) {
-            self.move_to(kind, Stage::Swap, Stage::Named)?;
+        let mut state = self.state.lock();
+        for kind in FileKind::ALL.into_iter().skip(1) {
+            self.rename_if_exists(kind, FileState::Swap, FileState::Live)?;
         }
-        *stage = Stage::Named;
+        *state = FileState::Live;
         Ok(())
     }
 
-    /// Renames one file, where it is there.
-    fn move_to(&self, kind: Kind, from: Stage, to: Stage) -> Result<()> {
-        let (from, to) = (self.path_at(kind, from), self.path_at(kind, to));
+    fn rename_if_exists(&self, kind: FileKind, from: FileState, to: FileState) -> Result<()> {
+        let (from, to) = (self.path_in_state(kind, from), self.path_in_state(kind, to));
         match self.rename(kind, &from, &to) {
             Err(e) if e.kind() != io::ErrorKind::NotFound => Err(Error::io("rename", from, e)),
             _ => Ok(()),
         }
     }
 
-    fn rename(&self, kind: Kind, from: &Path, to: &Path) -> io::Result<()> {
-        match self.slot(kind).map(OnceLock::get) {
+    fn rename(&self, kind: FileKind, from: &Path, to: &Path) -> io::Result<()> {
+        match self.index_slot(kind).map(OnceLock::get) {
             None => self.log.rename(to),
             Some(Some(file)) => file.rename(to),
-            // A reader of an earlier open may hold the file still: what is open is renamed through a handle.
+            // A reader from before the partition was reopened may still hold this file, and open files must be renamed
+            // through a handle.
             Some(None) => self.storage.open(from, 0)?.rename(to),
         }
     }
 }
 
-impl Drop for Files {
+impl Drop for SegmentFiles {
     fn drop(&mut self) {
-        if !matches!(*self.stage.lock(), Stage::Retired(_) | Stage::Cleaned) {
+        if !matches!(*self.state.lock(), FileState::Deleted(_) | FileState::Cleaned) {
             return;
         }
-        for kind in Kind::ALL {
+        for kind in FileKind::ALL {
             let path = self.path(kind);
             match self.storage.remove(&path) {
                 Err(e) if e.kind() != io::ErrorKind::NotFound => {
-                    trace::warn(&path, || format!("is removed by the next open: {e}"));
+                    trace::warn(&path, || format!("cannot remove file, will retry on the next open: {e}"));
                 }
                 _ => {}
             }

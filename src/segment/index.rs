@@ -1,71 +1,70 @@
-//! What the offset index and the time index have in common: rising entries in a [`Table`], counted from the
-//! segment's base.
+//! Logic shared by the offset index and the time index.
 //!
-//! An entry lies in the file with its offset less the base; what it says is in offsets of the log. Invariant: each
-//! entry rises over the one before, so that a search may halve. One that would not is refused, and a file whose
-//! entries do not is not taken.
+//! Entries are kept in an [`IndexTable`] with offsets relative to the segment's base offset. Callers see absolute
+//! offsets. Entries must be strictly increasing to allow binary search, so out-of-order entries are rejected both on
+//! append and on load.
 
 use std::io;
 use std::sync::Arc;
 
-use super::files::{Files, Kind};
-use super::table::{Entry, Table};
+use super::files::{FileKind, SegmentFiles};
+use super::index_table::{IndexTable, TableEntry};
 use crate::error::Corruption;
 use crate::trace;
 use crate::types::Offset;
 
-/// An entry of one kind of index.
-pub(super) trait IndexedEntry: Entry {
-    /// What it says.
-    type Meaning;
-    /// The file it lies in.
-    const KIND: Kind;
-    /// What a message calls the index.
+/// The stored form of an index entry, whose offset is relative to the segment's base offset.
+pub(super) trait RelativeEntry: TableEntry {
+    /// The same entry with an absolute offset.
+    type Absolute;
+    /// The file that stores these entries.
+    const KIND: FileKind;
+    /// The name of the index in error messages.
     const NAME: &'static str;
-    /// The first entry rises over this one.
-    const LEAST: Self;
-    /// Whether it may stand behind `last`.
-    fn rises(&self, last: &Self) -> bool;
-    /// The entry that says this; `None` where its fields cannot.
-    fn saying(meaning: Self::Meaning, base: Offset) -> Option<Self>;
-    fn meaning(self, base: Offset) -> Self::Meaning;
+    /// A sentinel that the first entry must be able to follow.
+    const LOWER_BOUND: Self;
+    /// Returns `true` if this entry is correctly ordered after `previous`.
+    fn can_follow(&self, previous: &Self) -> bool;
+    /// Converts to the stored form, or returns `None` if a field is out of range.
+    fn from_absolute(absolute: Self::Absolute, base_offset: Offset) -> Option<Self>;
+    fn to_absolute(self, base_offset: Offset) -> Self::Absolute;
 }
 
-/// The entries, and the base that their offsets are counted from.
+/// A sorted index over one segment.
 #[derive(Debug)]
-pub(super) struct Index<E, const WORDS: usize> {
-    base: Offset,
-    table: Table<E, WORDS>,
+pub(super) struct SparseIndex<E, const WORDS: usize> {
+    base_offset: Offset,
+    table: IndexTable<E, WORDS>,
 }
 
-impl<E: IndexedEntry, const WORDS: usize> Index<E, WORDS> {
-    /// An empty index, in memory alone.
-    pub(super) fn new(base: Offset) -> Self {
-        Self { base, table: Table::new(None) }
+impl<E: RelativeEntry, const WORDS: usize> SparseIndex<E, WORDS> {
+    /// Creates an empty in-memory index.
+    pub(super) fn new(base_offset: Offset) -> Self {
+        Self { base_offset, table: IndexTable::new(None) }
     }
 
-    /// An empty index that is written out to its file.
-    pub(super) fn in_files(base: Offset, files: &Arc<Files>) -> Self {
-        Self { base, table: Table::new(Some((Arc::clone(files), E::KIND))) }
+    /// Creates an empty index that writes its entries to the segment's index file.
+    pub(super) fn file_backed(base_offset: Offset, files: &Arc<SegmentFiles>) -> Self {
+        Self { base_offset, table: IndexTable::new(Some((Arc::clone(files), E::KIND))) }
     }
 
-    /// Takes the file as it is; `None` where its form is wrong, or where it is missing.
-    pub(super) fn load(base: Offset, files: &Arc<Files>) -> io::Result<Option<Self>> {
-        let Some(file) = files.index(E::KIND)? else { return Ok(None) };
+    /// Loads the index file, or returns `None` if it is missing or malformed.
+    pub(super) fn load(base_offset: Offset, files: &Arc<SegmentFiles>) -> io::Result<Option<Self>> {
+        let Some(file) = files.open_index(E::KIND)? else { return Ok(None) };
         let len = file.len()?;
-        // Its length says nothing yet: a damaged one must not be allocated by.
-        if len > files.entries_max()? * E::BYTES as u64 {
+        // The file may be corrupt, so check its length before allocating.
+        if len > files.max_index_entries()? * E::BYTES as u64 {
             return Ok(None);
         }
         let bytes = file.read(0..len)?;
-        let Ok(entries) = check::<E>(&bytes) else { return Ok(None) };
-        Ok(Some(Self { base, table: Table::of_file(files, E::KIND, entries.len()) }))
+        let Ok(entries) = parse_entries::<E>(&bytes) else { return Ok(None) };
+        Ok(Some(Self { base_offset, table: IndexTable::from_file(files, E::KIND, entries.len()) }))
     }
 
-    /// The index that a file's bytes hold, in memory alone.
-    pub(super) fn from_bytes(base: Offset, bytes: &[u8]) -> Result<Self, Corruption> {
-        let index = Self::new(base);
-        check(bytes)?.for_each(|entry| index.table.push(entry));
+    /// Parses the contents of an index file into an in-memory index.
+    pub(super) fn from_bytes(base_offset: Offset, bytes: &[u8]) -> Result<Self, Corruption> {
+        let index = Self::new(base_offset);
+        parse_entries(bytes)?.for_each(|entry| index.table.push(entry));
         Ok(index)
     }
 
@@ -75,87 +74,88 @@ impl<E: IndexedEntry, const WORDS: usize> Index<E, WORDS> {
         bytes
     }
 
-    pub(super) fn base(&self) -> Offset {
-        self.base
+    pub(super) fn base_offset(&self) -> Offset {
+        self.base_offset
     }
 
     pub(super) fn len(&self) -> usize {
         self.table.len()
     }
 
-    /// The greatest entry for which `below` holds; `None` where there is none, or where the file cannot be read.
-    pub(super) fn last_where(&self, below: impl Fn(&E) -> bool) -> Option<E::Meaning> {
-        self.table.last_where(below).ok().flatten().map(|entry| entry.meaning(self.base))
+    /// Returns the last entry that satisfies `predicate`, or `None` if there is none or the file cannot be read.
+    pub(super) fn find_last(&self, predicate: impl Fn(&E) -> bool) -> Option<E::Absolute> {
+        self.table.find_last(predicate).ok().flatten().map(|entry| entry.to_absolute(self.base_offset))
     }
 
-    pub(super) fn first(&self) -> Option<E::Meaning> {
-        self.table.get(0).map(|entry| entry.meaning(self.base))
+    pub(super) fn first(&self) -> Option<E::Absolute> {
+        self.table.get(0).map(|entry| entry.to_absolute(self.base_offset))
     }
 
-    pub(super) fn last(&self) -> Option<E::Meaning> {
-        self.table.last().map(|entry| entry.meaning(self.base))
+    pub(super) fn last(&self) -> Option<E::Absolute> {
+        self.table.last().map(|entry| entry.to_absolute(self.base_offset))
     }
 
-    pub(super) fn entries(&self) -> Vec<E::Meaning> {
-        self.table.entries().into_iter().map(|entry| entry.meaning(self.base)).collect()
+    pub(super) fn entries(&self) -> Vec<E::Absolute> {
+        self.table.entries().into_iter().map(|entry| entry.to_absolute(self.base_offset)).collect()
     }
 
-    /// Adds an entry; one writer at a time. Says whether it was taken.
-    pub(super) fn push(&self, meaning: E::Meaning) -> bool {
-        let last = self.table.last().unwrap_or(E::LEAST);
-        let entry = E::saying(meaning, self.base).filter(|entry| entry.rises(&last));
+    /// Appends an entry, or returns `false` if it is out of order or out of range. Must not be called concurrently.
+    pub(super) fn push(&self, absolute: E::Absolute) -> bool {
+        let last = self.table.last().unwrap_or(E::LOWER_BOUND);
+        let entry = E::from_absolute(absolute, self.base_offset).filter(|entry| entry.can_follow(&last));
         entry.map(|entry| self.table.push(entry)).is_some()
     }
 
-    /// The front part of the entries for which `keep` holds.
-    pub(super) fn truncated(&self, keep: impl Fn(&E::Meaning) -> bool) -> Self {
-        Self { base: self.base, table: self.table.truncated(self.entries().partition_point(keep)) }
+    /// Returns an index with the leading entries that satisfy `keep`, and truncates the file to match.
+    pub(super) fn truncated(&self, keep: impl Fn(&E::Absolute) -> bool) -> Self {
+        Self { base_offset: self.base_offset, table: self.table.truncated(self.entries().partition_point(keep)) }
     }
 
-    /// Writes out what fills whole blocks.
-    pub(super) fn write_blocks(&self) {
-        self.table.write_blocks().unwrap_or_else(|error| self.stays_in_memory(&error));
+    pub(super) fn write_full_blocks(&self) {
+        self.table.write_full_blocks().unwrap_or_else(|error| self.warn_write_failed(&error));
     }
 
-    /// Writes everything out; answers the same index with everything in the file, where that worked.
-    pub(super) fn written(&self) -> Option<Self> {
+    /// Writes all entries to the file and returns an equivalent index that holds none in memory, or `None` on failure.
+    pub(super) fn spill(&self) -> Option<Self> {
         match self.table.write_all() {
-            Ok(()) => Some(Self { base: self.base, table: self.table.forgotten()? }),
+            Ok(()) => Some(Self { base_offset: self.base_offset, table: self.table.to_file_only()? }),
             Err(error) => {
-                self.stays_in_memory(&error);
+                self.warn_write_failed(&error);
                 None
             }
         }
     }
 
-    /// An index that cannot be written out costs memory now and a rebuild later, nothing else.
-    fn stays_in_memory(&self, error: &io::Error) {
+    /// Logs a failed write. This is not an error: the entries stay in memory, and the file is rebuilt later.
+    fn warn_write_failed(&self, error: &io::Error) {
         if let Some(path) = self.table.path() {
-            trace::warn(&path, || format!("could not be written ({error}): it is rebuilt when it is next opened"));
+            trace::warn(&path, || format!("cannot write index, will rebuild it on the next open: {error}"));
         }
     }
 }
 
-/// An offset as an entry holds it: less the base.
-pub(super) fn relative(offset: Offset, base: Offset) -> Option<i32> {
-    offset.0.checked_sub(base.0).and_then(|distance| i32::try_from(distance).ok())
+pub(super) fn relative_offset(offset: Offset, base_offset: Offset) -> Option<i32> {
+    offset.0.checked_sub(base_offset.0).and_then(|distance| i32::try_from(distance).ok())
 }
 
-/// [`relative`], undone.
-pub(super) fn absolute(relative: i32, base: Offset) -> Offset {
-    base.plus(u64::from(relative.cast_unsigned()))
+pub(super) fn absolute_offset(relative: i32, base_offset: Offset) -> Offset {
+    base_offset.plus(u64::from(relative.cast_unsigned()))
 }
 
-/// The entries of a file whose form is right.
-fn check<E: IndexedEntry>(bytes: &[u8]) -> Result<impl ExactSizeIterator<Item = E>, Corruption> {
+/// Parses an index file, checking that its entries are complete and in order.
+fn parse_entries<E: RelativeEntry>(bytes: &[u8]) -> Result<impl ExactSizeIterator<Item = E>, Corruption> {
     let entries = || bytes.chunks_exact(E::BYTES).map(E::parse);
     if !bytes.len().is_multiple_of(E::BYTES) {
-        return Err(Corruption::Form(format!("{} bytes are no whole entries of the {}", bytes.len(), E::NAME)));
+        return Err(Corruption::Malformed(format!(
+            "file size {} is not a multiple of the {} entry size",
+            bytes.len(),
+            E::NAME
+        )));
     }
-    let mut last = E::LEAST;
-    for (number, entry) in entries().enumerate() {
-        if !entry.rises(&last) {
-            return Err(Corruption::Form(format!("entry {number} of the {} does not rise", E::NAME)));
+    let mut last = E::LOWER_BOUND;
+    for (i, entry) in entries().enumerate() {
+        if !entry.can_follow(&last) {
+            return Err(Corruption::Malformed(format!("entry {i} of the {} is out of order", E::NAME)));
         }
         last = entry;
     }

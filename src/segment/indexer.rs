@@ -1,117 +1,117 @@
-//! The rule by which batches earn index entries, and the pass that builds indexes by it.
+//! Decides which batches get index entries, and builds indexes from a log file.
 //!
-//! A batch whose position lies more than the interval behind that of the last entry (0 without one) gets an entry
-//! in the offset index, and with it the greatest timestamp so far goes to the time index. A closed segment's time
-//! index ends with its greatest timestamp (FORMATS 8 and 9). Appending, rebuilding and recovering all go by this one
-//! rule, so that they make the same bytes.
+//! As in Kafka's `LogSegment`, a batch gets an offset index entry if it starts more than `index.interval.bytes` after
+//! the previous entry, or after the start of the file. The largest timestamp so far is added to the time index at the
+//! same time. The time index of a sealed segment ends with its largest timestamp.
+//!
+//! Appending, rebuilding and recovery all use [`Indexer`], so they produce identical files.
 
 use std::io;
 
 use super::offset_index::{IndexEntry, OffsetIndex};
-use super::rules::Rules;
-use super::scan::{CHECK_CHUNK_BYTES, Cursor, HEADER_CHUNK_BYTES, resync};
+use super::scan::{BatchCursor, HEADER_CHUNK_BYTES, VERIFY_CHUNK_BYTES, find_next_valid_batch};
 use super::time_index::{TimeIndex, TimeIndexEntry};
-use crate::record::batch::BatchHeader;
+use super::validator::BatchValidator;
+use crate::record::header::BatchHeader;
 use crate::storage::StorageFile;
 
-/// How far the indexes of a segment are.
+/// Tracks the state needed to add index entries for a segment.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Indexer {
-    pub(super) interval: u64,
-    /// The position of the last entry of the offset index.
+    pub(super) interval_bytes: u64,
+    /// Byte position of the last batch in the offset index.
     pub(super) last_position: u64,
-    /// The greatest timestamp so far, and the last offset of the earliest batch that has it.
-    pub(super) max: Option<TimeIndexEntry>,
+    /// The largest timestamp so far, with the last offset of the first batch that has it.
+    pub(super) max_time_entry: Option<TimeIndexEntry>,
 }
 
 impl Indexer {
     pub(super) fn new(interval: u32) -> Self {
-        Self { interval: interval.into(), last_position: 0, max: None }
+        Self { interval_bytes: interval.into(), last_position: 0, max_time_entry: None }
     }
 
-    /// Takes in a batch; true where it earned an entry.
-    pub(super) fn batch(
+    /// Processes the batch at `position`, and returns `true` if it was indexed.
+    pub(super) fn add_batch(
         &mut self,
         position: u64,
         header: &BatchHeader,
-        offsets: &OffsetIndex,
-        times: &TimeIndex,
+        offset_index: &OffsetIndex,
+        time_index: &TimeIndex,
     ) -> bool {
-        self.see(header);
-        let due = position.saturating_sub(self.last_position) > self.interval;
-        if due {
-            offsets.0.push(IndexEntry { offset: header.last_offset(), position });
-            self.finish(times);
+        self.update_max_timestamp(header);
+        let needs_entry = position.saturating_sub(self.last_position) > self.interval_bytes;
+        if needs_entry {
+            offset_index.0.push(IndexEntry { offset: header.last_offset(), position });
+            self.append_time_entry(time_index);
             self.last_position = position;
         }
-        due
+        needs_entry
     }
 
-    /// Takes in a batch's timestamp only.
-    pub(super) fn see(&mut self, header: &BatchHeader) {
+    pub(super) fn update_max_timestamp(&mut self, header: &BatchHeader) {
         if let Some(timestamp) = header.max_timestamp()
-            && self.max.is_none_or(|max| timestamp > max.timestamp)
+            && self.max_time_entry.is_none_or(|max| timestamp > max.timestamp)
         {
-            self.max = Some(TimeIndexEntry { timestamp, offset: header.last_offset() });
+            self.max_time_entry = Some(TimeIndexEntry { timestamp, offset: header.last_offset() });
         }
     }
 
-    /// The final entry of the time index.
-    pub(super) fn finish(&self, times: &TimeIndex) {
-        if let Some(max) = self.max {
-            times.0.push(max);
+    /// Appends the largest timestamp so far to the time index, unless it is already there.
+    pub(super) fn append_time_entry(&self, time_index: &TimeIndex) {
+        if let Some(max) = self.max_time_entry {
+            time_index.0.push(max);
         }
     }
 }
 
-/// Builds both indexes from the headers of the log up to `end`; where these are not right, from its checked
-/// batches, leaving out what is damaged.
-pub(super) fn index_log(
+/// Builds both indexes from the batch headers up to byte `end`. Returns `false` at the first invalid header, leaving
+/// the indexes incomplete.
+pub(super) fn build_from_headers(
     file: &dyn StorageFile,
     end: u64,
     interval: u32,
-    rules: &Rules<'_>,
-    offsets: &OffsetIndex,
-    times: &TimeIndex,
+    validator: &BatchValidator<'_>,
+    offset_index: &OffsetIndex,
+    time_index: &TimeIndex,
 ) -> io::Result<bool> {
     let mut indexer = Indexer::new(interval);
-    let mut cursor = Cursor::new(file, end, HEADER_CHUNK_BYTES);
-    let (mut at, mut due) = (0, rules.begin());
-    while at < end {
-        let Ok(header) = cursor.header(at, rules, due)? else { return Ok(false) };
-        indexer.batch(at, &header, offsets, times);
-        at += header.size();
-        due = rules.behind(&header);
+    let mut cursor = BatchCursor::new(file, end, HEADER_CHUNK_BYTES);
+    let (mut position, mut expected) = (0, validator.expected_at_start());
+    while position < end {
+        let Ok(header) = cursor.read_header(position, validator, expected)? else { return Ok(false) };
+        indexer.add_batch(position, &header, offset_index, time_index);
+        position += header.size();
+        expected = validator.expected_after(&header);
     }
-    indexer.finish(times);
+    indexer.append_time_entry(time_index);
     Ok(true)
 }
 
-/// [`index_log`] for a log that is damaged: every batch is checked.
-pub(super) fn index_damaged_log(
+/// Builds both indexes like [`build_from_headers`], but verifies every batch and skips the corrupt ones.
+pub(super) fn build_skipping_corruption(
     file: &dyn StorageFile,
     end: u64,
     interval: u32,
-    rules: &Rules<'_>,
-    offsets: &OffsetIndex,
-    times: &TimeIndex,
+    validator: &BatchValidator<'_>,
+    offset_index: &OffsetIndex,
+    time_index: &TimeIndex,
 ) -> io::Result<()> {
     let mut indexer = Indexer::new(interval);
-    let mut cursor = Cursor::new(file, end, CHECK_CHUNK_BYTES);
-    let (mut at, mut due) = (0, rules.begin());
-    while at < end {
-        if let Ok(header) = cursor.settled(at, rules, due)? {
-            indexer.batch(at, &header, offsets, times);
-            at += header.size();
-            due = rules.behind(&header);
+    let mut cursor = BatchCursor::new(file, end, VERIFY_CHUNK_BYTES);
+    let (mut position, mut expected) = (0, validator.expected_at_start());
+    while position < end {
+        if let Ok(header) = cursor.verify_with_lookahead(position, validator, expected)? {
+            indexer.add_batch(position, &header, offset_index, time_index);
+            position += header.size();
+            expected = validator.expected_after(&header);
         } else {
-            due.exact = false;
-            match resync(file, end, at, rules, due, |_| None)? {
-                Some(next) => at = next,
+            expected.exact = false;
+            match find_next_valid_batch(file, end, position, validator, expected, |_| None)? {
+                Some(next) => position = next,
                 None => break,
             }
         }
     }
-    indexer.finish(times);
+    indexer.append_time_entry(time_index);
     Ok(())
 }

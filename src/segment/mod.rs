@@ -1,72 +1,61 @@
-//! A segment: one `.log` file with its sparse indexes, as one writer and many readers have it.
+//! Log segments: a `.log` file and its indexes, with one writer and many concurrent readers.
 //!
-//! ```text
-//!  writer ........ Segment: append, window, roll, seal
-//!    cut ......... back to the start of a batch
-//!    transactions  aborted ones, to their index
-//!    recover ..... verify everything, build the indexes anew
-//!  reader ........ SegmentReader: what readers share, by Arc
-//!    read ........ checked batches; the careful way past damage
-//!    gather ...... the one pass of the usual way
-//!    search ...... timestamps
-//!    walk ........ what a partition asks besides
-//!  cleaned ....... what compaction asks, and the segment that it writes
-//!  scan, rules ... walking batches, stepping over damage; what is right in its place
-//!  indexer, check  which batch earns an entry; whether an index file fits its log
-//!  offset_index, time_index, txn_index
-//!    index ....... what the first two share: entries that rise, counted from the base
-//!    table, words  their entries, on disk and in memory
-//!  files ......... names, handles, retirement
-//! ```
+//! - [`Segment`] is the writer's handle. It appends, preallocates, seals, truncates and recovers.
+//! - [`SegmentReader`] is shared by readers. It reads batches and searches by offset or timestamp.
+//! - [`OffsetIndex`] and [`TimeIndex`] are sparse indexes that can be rebuilt from the `.log`.
+//! - [`TxnIndex`] lists aborted transactions.
 //!
-//! Invariants: the `.log` alone is the truth, and every use of an index is verified against the header that it leads
-//! to; whatever a reader is given has been checked; the file's length is not the log's while the segment is open.
+//! # Invariants
+//!
+//! - The `.log` is the source of truth. Index entries are verified against the batch headers that they point to.
+//! - Every batch returned by a read has been validated.
+//! - The file of an active segment can be longer than its data, because of preallocation.
 
-mod check;
-mod cleaned;
-mod cut;
+mod append_only_vec;
+mod compaction;
 mod files;
-mod gather;
 mod index;
+mod index_check;
+mod index_table;
 mod indexer;
+mod inspect;
 mod offset_index;
 mod read;
+mod read_batches;
 mod reader;
 mod recover;
 mod roll;
-mod rules;
 mod scan;
-mod search;
-mod table;
 mod time_index;
-mod transactions;
+mod timestamps;
+mod truncate;
 mod txn_index;
-mod walk;
-mod words;
+mod txn_index_writer;
+mod validator;
 mod writer;
 
 pub use offset_index::{IndexEntry, OffsetIndex};
 pub use read::{ReadBounds, SegmentBatches};
 pub use reader::SegmentReader;
-pub use recover::{Damage, RecoveryChecks, RecoveryMode, RecoveryOptions, SegmentRecovery, Stop};
-pub use roll::{Incoming, RollReason};
+pub use recover::{InvalidTail, RecoveryChecks, RecoveryMode, RecoveryOptions, SegmentCorruption, SegmentRecovery};
+pub use roll::{RollParams, RollReason};
 pub use time_index::{TimeIndex, TimeIndexEntry};
 pub use txn_index::{AbortedTransaction, TxnIndex};
 pub use writer::Segment;
 
 use crate::config::PartitionConfig;
 
-/// The settings that a segment needs: part of [`PartitionConfig`], whose defaults they have.
+/// The subset of [`PartitionConfig`] that applies to a segment, with the same defaults.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SegmentConfig {
-    /// Roll before the segment grows beyond this many bytes.
+    /// Maximum size of the segment in bytes before it rolls (Kafka: `segment.bytes`).
     pub segment_bytes: u32,
-    /// How many bytes of log lie between two index entries.
+    /// Number of log bytes between index entries (Kafka: `index.interval.bytes`).
     pub index_interval_bytes: u32,
-    /// Roll before an index grows beyond this many bytes.
-    pub index_bytes_max: u32,
-    /// The most bytes that one compressed batch may decompress to.
-    pub decompressed_bytes_max: usize,
+    /// Maximum size of an index in bytes before the segment rolls (Kafka: `segment.index.bytes`).
+    pub segment_index_bytes: u32,
+    /// Maximum decompressed size of one batch, in bytes.
+    pub max_decompressed_bytes: usize,
 }
 
 impl Default for SegmentConfig {
@@ -80,8 +69,8 @@ impl From<&PartitionConfig> for SegmentConfig {
         Self {
             segment_bytes: config.segment_bytes,
             index_interval_bytes: config.index_interval_bytes,
-            index_bytes_max: config.index_bytes_max,
-            decompressed_bytes_max: config.decompressed_bytes_max,
+            segment_index_bytes: config.segment_index_bytes,
+            max_decompressed_bytes: config.max_decompressed_bytes,
         }
     }
 }

@@ -1,28 +1,28 @@
-//! The offset index, `<base>.index`: from an offset to the byte position where its batch is looked for.
+//! The offset index (`<base>.index`), which maps offsets to byte positions in the `.log`.
 //!
 //! ```text
-//!  entry, 8 bytes, big-endian   0        4         8
+//!  entry, 8 bytes, big-endian   0        4          8
 //!                               | offset | position |
-//!  offset    i32   last offset of the batch at `position`, less the segment's base
+//!  offset    i32   last offset of the batch at `position`, relative to the segment's base offset
 //!  position  i32   first byte of that batch in the `.log`
 //! ```
 //!
-//! Entries rise in both. The file has no header, no checksum and no padding: it is a hint, checked where it is used
-//! and rebuilt from the `.log` where it is wrong (FORMATS 8). An entry of Kafka can stand for several batches that
-//! were appended at once; its offset is then the last of the last batch.
+//! Both fields are strictly increasing. The file has no header, checksum or padding. It is only a hint: entries are
+//! verified on use, and an invalid index is rebuilt from the `.log`. Kafka can write one entry for several batches that
+//! were appended together, using the last offset of the last batch.
 
-use super::files::Kind;
-use super::index::{Index, IndexedEntry, absolute, relative};
-use super::table::Entry;
+use super::files::FileKind;
+use super::index::{RelativeEntry, SparseIndex, absolute_offset, relative_offset};
+use super::index_table::TableEntry;
 use crate::error::Corruption;
 use crate::types::Offset;
 
-/// What an offset index says: the batch that ends at `offset` begins at `position`.
+/// An entry in an [`OffsetIndex`]: the batch that ends at `offset` starts at byte `position`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct IndexEntry {
-    /// The last offset of the batch, or of the batches that were appended at once.
+    /// The last offset of the batch, or of a run of batches that Kafka appended together.
     pub offset: Offset,
-    /// The byte position of its first byte in the `.log`.
+    /// The byte position of the batch in the `.log` file.
     pub position: u64,
 }
 
@@ -36,16 +36,16 @@ pub struct IndexEntry {
 /// assert_eq!(index.lookup(Offset(1009)), IndexEntry { offset: Offset(1000), position: 0 });
 /// ```
 #[derive(Debug)]
-pub struct OffsetIndex(pub(super) Index<Raw, 1>);
+pub struct OffsetIndex(pub(super) SparseIndex<RawEntry, 1>);
 
-/// An entry as it lies in the file.
+/// The on-disk form of an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Raw {
+pub(super) struct RawEntry {
     offset: i32,
     position: i32,
 }
 
-impl Entry for Raw {
+impl TableEntry for RawEntry {
     const BYTES: usize = 8;
 
     fn write(&self, out: &mut Vec<u8>) {
@@ -54,7 +54,8 @@ impl Entry for Raw {
     }
 
     fn parse(bytes: &[u8]) -> Self {
-        let field = |at: usize| i32::from_be_bytes(std::array::from_fn(|i| bytes.get(at + i).copied().unwrap_or(0)));
+        let field =
+            |start: usize| i32::from_be_bytes(std::array::from_fn(|i| bytes.get(start + i).copied().unwrap_or(0)));
         Self { offset: field(0), position: field(4) }
     }
 
@@ -62,107 +63,118 @@ impl Entry for Raw {
         [u64::from(self.offset.cast_unsigned()) << 32 | u64::from(self.position.cast_unsigned()), 0]
     }
 
-    #[expect(clippy::cast_possible_truncation, reason = "the two halves of the word are taken apart")]
+    #[expect(clippy::cast_possible_truncation, reason = "splits the word into its two halves")]
     fn from_words([word, _]: [u64; 2]) -> Self {
         Self { offset: ((word >> 32) as u32).cast_signed(), position: (word as u32).cast_signed() }
     }
 }
 
-impl IndexedEntry for Raw {
-    type Meaning = IndexEntry;
-    const KIND: Kind = Kind::OffsetIndex;
+impl RelativeEntry for RawEntry {
+    type Absolute = IndexEntry;
+    const KIND: FileKind = FileKind::OffsetIndex;
     const NAME: &'static str = "offset index";
-    const LEAST: Self = Self { offset: -1, position: -1 };
+    const LOWER_BOUND: Self = Self { offset: -1, position: -1 };
 
-    fn rises(&self, last: &Self) -> bool {
-        self.offset > last.offset && self.position > last.position
+    fn can_follow(&self, previous: &Self) -> bool {
+        self.offset > previous.offset && self.position > previous.position
     }
 
-    fn saying(entry: IndexEntry, base: Offset) -> Option<Self> {
-        Some(Self { offset: relative(entry.offset, base)?, position: i32::try_from(entry.position).ok()? })
+    fn from_absolute(entry: IndexEntry, base_offset: Offset) -> Option<Self> {
+        Some(Self {
+            offset: relative_offset(entry.offset, base_offset)?,
+            position: i32::try_from(entry.position).ok()?,
+        })
     }
 
-    fn meaning(self, base: Offset) -> IndexEntry {
-        IndexEntry { offset: absolute(self.offset, base), position: u64::from(self.position.cast_unsigned()) }
+    fn to_absolute(self, base_offset: Offset) -> IndexEntry {
+        IndexEntry {
+            offset: absolute_offset(self.offset, base_offset),
+            position: u64::from(self.position.cast_unsigned()),
+        }
     }
 }
 
 impl OffsetIndex {
-    /// An empty index in memory for a segment with this base.
+    /// Creates an empty in-memory index for the segment with the given base offset.
     #[must_use]
-    pub fn new(base: Offset) -> Self {
-        Self(Index::new(base))
+    pub fn new(base_offset: Offset) -> Self {
+        Self(SparseIndex::new(base_offset))
     }
 
-    /// Reads an index file.
+    /// Parses the contents of an `.index` file.
     ///
     /// # Errors
-    /// [`Corruption::Form`] where the bytes are no whole entries, or where these do not rise (zero padding does not).
-    pub fn from_bytes(base: Offset, bytes: &[u8]) -> Result<Self, Corruption> {
-        Index::from_bytes(base, bytes).map(Self)
+    ///
+    /// Returns [`Corruption::Malformed`] if an entry is incomplete or out of order. Zero padding counts as out of
+    /// order.
+    pub fn from_bytes(base_offset: Offset, bytes: &[u8]) -> Result<Self, Corruption> {
+        SparseIndex::from_bytes(base_offset, bytes).map(Self)
     }
 
-    /// The index file's bytes.
+    /// Encodes the index in the `.index` file format.
     #[must_use]
     pub fn to_bytes(&self) -> Vec<u8> {
         self.0.to_bytes()
     }
 
-    /// The greatest entry at or below `offset`; the segment's start where there is none, or where the index file
-    /// cannot be read: an index only says where to begin looking.
+    /// Returns the last entry whose offset is at or before `offset`.
+    ///
+    /// If there is none, or the index file cannot be read, returns the start of the segment. A scan can always start
+    /// there.
     #[must_use]
     pub fn lookup(&self, offset: Offset) -> IndexEntry {
-        let base = self.0.base();
-        let found = self.0.last_where(|entry| absolute(entry.offset, base) <= offset);
-        found.unwrap_or(IndexEntry { offset: base, position: 0 })
+        let base_offset = self.0.base_offset();
+        let entry = self.0.find_last(|entry| absolute_offset(entry.offset, base_offset) <= offset);
+        entry.unwrap_or(IndexEntry { offset: base_offset, position: 0 })
     }
 
-    /// The first entry whose position lies behind `position`.
-    pub(super) fn after(&self, position: u64) -> Option<IndexEntry> {
+    pub(super) fn first_after_position(&self, position: u64) -> Option<IndexEntry> {
         self.entries().into_iter().find(|entry| entry.position > position)
     }
 
-    /// The last entry whose position lies before `position`.
-    pub(super) fn before(&self, position: u64) -> Option<IndexEntry> {
-        self.0.last_where(|entry| u64::from(entry.position.cast_unsigned()) < position)
+    pub(super) fn last_before_position(&self, position: u64) -> Option<IndexEntry> {
+        self.0.find_last(|entry| u64::from(entry.position.cast_unsigned()) < position)
     }
 
-    /// Its last entry.
+    /// Returns the last entry, if any.
     #[must_use]
     pub fn last(&self) -> Option<IndexEntry> {
         self.0.last()
     }
 
-    /// Its first entry.
+    /// Returns the first entry, if any.
     #[must_use]
     pub fn first(&self) -> Option<IndexEntry> {
         self.0.first()
     }
 
-    /// All entries, in order.
+    /// Returns all entries in offset order.
     #[must_use]
     pub fn entries(&self) -> Vec<IndexEntry> {
         self.0.entries()
     }
 
-    /// How many entries it has.
+    /// Returns the number of entries.
     #[must_use]
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
-    /// Whether it has none.
+    /// Returns `true` if the index has no entries.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// Adds an entry. Says whether it was taken: it must lie behind the last one, and within 2^31 − 1 of the base.
+    /// Appends an entry and returns whether it was accepted.
+    ///
+    /// The offset and position must be greater than those of the last entry. The position, and the offset relative to
+    /// the base offset, must be between 0 and 2^31 − 1.
     pub fn append(&mut self, entry: IndexEntry) -> bool {
         self.0.push(entry)
     }
 
-    /// Drops the entries at and behind `offset`.
+    /// Removes all entries at or after `offset`.
     pub fn truncate(&mut self, offset: Offset) {
         self.0 = self.0.truncated(|entry| entry.offset < offset);
     }

@@ -1,242 +1,287 @@
-//! Reading checked batches.
+//! Reads validated batches by offset.
 //!
-//! The usual way ([`SegmentReader::read`]): the index says where to begin, one read takes the bytes, one pass over
-//! them skips what lies before the wanted offset, checks each further batch (its place, its CRC, its framing) and
-//! gathers it. Whatever is wrong ends the answer before it.
+//! The fast path of [`SegmentReader::read`] looks up a start position in the offset index and reads one chunk. It skips
+//! to the requested offset, then validates the offsets, CRC and record framing of each batch. The result ends before
+//! the first invalid batch.
 //!
-//! If that leaves nothing to answer with, the careful way (`locate`) finds out why: from the last index entry that
-//! holds, it checks the CRC of every batch, steps over what is damaged, and so knows which offsets cannot be read and
-//! where reading goes on. It answers [`Error::Corrupt`] only where the wanted offset is among them.
+//! If that leaves the result empty, the slow path (`locate`) scans from the last valid index entry, verifying every CRC
+//! and skipping corruption. This determines which offsets are unreadable and where reading can resume. It returns
+//! [`Error::Corrupt`] only if the requested offset is in that range.
 
 use std::io;
 
 use bytes::Bytes;
 
-use super::files::Kind;
-use super::gather::{Gathered, Wanted, gather};
+use super::files::FileKind;
 use super::offset_index::OffsetIndex;
+use super::read_batches::{ReadOutput, ReadRequest, read_batches};
 use super::reader::SegmentReader;
-use super::rules::{Due, Rules};
-use super::scan::{CHECK_CHUNK_BYTES, Cursor, resync};
+use super::scan::{BatchCursor, VERIFY_CHUNK_BYTES, find_next_valid_batch};
+use super::validator::{BatchValidator, ExpectedOffset};
 use crate::error::{Corruption, Error, Result};
-use crate::record::Rejection;
-use crate::record::batch::{BatchHeader, HEADER_BYTES};
+use crate::record::BatchError;
 use crate::record::batches::Batches;
+use crate::record::header::{BatchHeader, HEADER_BYTES};
 use crate::types::{LeaderEpoch, Offset};
 
-/// What the partition knows about a segment that is read, and how far a reader may go.
+/// The upper limit of a segment read, and the partition state used to validate its batches.
 ///
 /// ```
 /// use taffrail::{Offset, ReadBounds};
 /// let bounds = ReadBounds { up_to: Offset(100), ..ReadBounds::default() };
-/// assert_eq!(bounds.next_base, None);
+/// assert_eq!(bounds.next_base_offset, None);
 /// ```
 #[derive(Clone, Copy, Debug)]
 pub struct ReadBounds<'a> {
-    /// Batches that do not end below this offset are not handed out.
+    /// Exclusive upper limit. Only batches that are entirely below this offset are returned.
     pub up_to: Offset,
-    /// Where the log ends, where that is known: below it every offset is in a batch that ends there at the latest, or
-    /// in a gap before one.
-    pub end: Offset,
-    /// The base of the next segment; `None` for the last one.
-    pub next_base: Option<Offset>,
-    /// Which leader epoch began at which offset, ascending; `None` where that is not known. Batches must carry it.
-    pub epochs: Option<&'a [(LeaderEpoch, Offset)]>,
-    /// Whether every batch begins exactly where the one before ended: what was never compacted has no gaps.
+    /// The log end offset, or [`Offset::MAX`] if unknown. If the first batch of a read extends past both this and
+    /// `up_to`, it is treated as corrupt.
+    pub log_end_offset: Offset,
+    /// The base offset of the next segment, or `None` for the last segment.
+    pub next_base_offset: Option<Offset>,
+    /// The leader epochs and their start offsets in ascending order, if known. Each batch's epoch is checked against
+    /// them.
+    pub leader_epochs: Option<&'a [(LeaderEpoch, Offset)]>,
+    /// Whether each batch must start at the offset after the previous batch. This holds for a log that was never
+    /// compacted.
     pub contiguous: bool,
 }
 
 impl Default for ReadBounds<'_> {
-    /// Everything, in a segment of which nothing else is known.
+    /// Returns bounds with no read limit and no partition state.
     fn default() -> Self {
-        Self { up_to: Offset::MAX, end: Offset::MAX, next_base: None, epochs: None, contiguous: false }
+        Self {
+            up_to: Offset::MAX,
+            log_end_offset: Offset::MAX,
+            next_base_offset: None,
+            leader_epochs: None,
+            contiguous: false,
+        }
     }
 }
 
 impl ReadBounds<'_> {
-    /// Whether the segment ended before the next one begins, where there are no gaps.
-    fn has_hole_at(&self, found: &SegmentBatches) -> bool {
-        self.contiguous && found.end_of_segment && self.next_base.is_some_and(|next| found.next < next)
+    /// Returns `true` if a segment that should be contiguous ended before the next segment's base offset.
+    fn is_tail_missing(&self, fetched: &SegmentBatches) -> bool {
+        self.contiguous
+            && fetched.end_of_segment
+            && self.next_base_offset.is_some_and(|next| fetched.next_offset < next)
     }
 
-    /// The end of a segment is where the next one begins, as far as the reader may go, unless offsets are missing before
-    /// that: then the next read says so. Nothing is known yet of what will stand in a gap beyond.
-    fn complete(&self, mut found: SegmentBatches) -> SegmentBatches {
-        if self.has_hole_at(&found) {
-            found.end_of_segment = false;
-        } else if let Some(next) = self.next_base.filter(|_| found.end_of_segment) {
-            found.next = found.next.max(next.min(self.up_to));
+    /// Advances a read that reached the end of the segment to the next segment's base offset. It never advances past
+    /// `up_to`, because offsets beyond that limit may still be written.
+    ///
+    /// If the segment's tail is missing, clears `end_of_segment` instead, so that the next read reports the corruption.
+    fn adjust_for_segment_end(&self, mut fetched: SegmentBatches) -> SegmentBatches {
+        if self.is_tail_missing(&fetched) {
+            fetched.end_of_segment = false;
+        } else if let Some(next) = self.next_base_offset.filter(|_| fetched.end_of_segment) {
+            fetched.next_offset = fetched.next_offset.max(next.min(self.up_to));
         }
-        found
+        fetched
     }
 }
 
-/// What a read found.
+/// The result of [`SegmentReader::read`].
 #[derive(Clone, Debug, Default)]
 pub struct SegmentBatches {
-    /// Checked batches. The first one holds the wanted offset, or is the first behind it.
+    /// The validated batches, starting with the first whose last offset is at or after the requested offset.
     pub batches: Batches,
-    /// Where to go on.
-    pub next: Offset,
-    /// Whether this segment has nothing from `next` on.
+    /// The offset at which to continue reading.
+    pub next_offset: Offset,
+    /// Whether the read reached the end of the segment.
     pub end_of_segment: bool,
 }
 
-/// A batch that is readable, and what lay before it.
+/// The byte position and header of a valid batch.
 #[derive(Debug)]
-struct Located {
+struct BatchLocation {
     position: u64,
     header: BatchHeader,
 }
 
 impl SegmentReader {
-    /// Checked batches from the one that holds `from`, or the first behind it, on: whole batches that end at or below
-    /// `bounds.up_to`, `max_bytes` of them at most, but one even where that is larger.
+    /// Reads validated batches, starting with the first whose last offset is at or after `from`.
+    ///
+    /// Returns up to `max_bytes` of whole batches below `bounds.up_to`. The first batch is returned even if it exceeds
+    /// `max_bytes`. An unreadable batch after the first ends the result without an error.
     ///
     /// # Errors
-    /// [`Error::Corrupt`] where the batch that holds `from` is damaged: seek to the end of its range to go on.
-    /// [`Error::LegacyFormat`] where it is an undamaged message of Kafka's magic 0 or 1; [`Error::CodecDisabled`],
-    /// [`Error::DecompressionBound`], [`Error::Io`].
+    ///
+    /// - [`Error::Corrupt`] if `from` is in a corrupt range. Continue from the end of that range to skip it.
+    /// - [`Error::LegacyFormat`] if the data at `from` is a valid message in Kafka's v0 or v1 format.
+    /// - [`Error::CodecDisabled`] or [`Error::DecompressedSizeExceeded`] if the first batch cannot be decompressed.
+    /// - [`Error::Io`] if the `.log` file cannot be read.
     pub fn read(&self, from: Offset, max_bytes: usize, bounds: &ReadBounds<'_>) -> Result<SegmentBatches> {
-        let from = from.max(self.base);
+        let from = from.max(self.base_offset);
         if from >= bounds.up_to {
-            return Ok(SegmentBatches { next: from, ..SegmentBatches::default() });
+            return Ok(SegmentBatches { next_offset: from, ..SegmentBatches::default() });
         }
-        let rules = Rules::of(self.base, bounds);
-        let entry = self.offsets(&rules)?.lookup(from);
-        let (due, meets) = match entry.position {
-            0 => (rules.begin(), None),
-            _ => (rules.anywhere(), Some(entry.offset)),
+        let validator = BatchValidator::with_bounds(self.base_offset, bounds);
+        let entry = self.offset_index(&validator)?.lookup(from);
+        let (expected, indexed_offset) = match entry.position {
+            0 => (validator.expected_at_start(), None),
+            _ => (validator.expected_anywhere(), Some(entry.offset)),
         };
-        let wanted = Wanted { rules, from, max_bytes, up_to: bounds.up_to, log_end: bounds.end, end: self.size() };
-        let Gathered { found, trouble } = gather(self, &wanted, entry.position, due, meets)?;
-        match trouble {
-            _ if !found.batches.is_empty() => Ok(bounds.complete(found)),
-            None if !bounds.has_hole_at(&found) => Ok(bounds.complete(found)),
-            _ => self.read_carefully(&wanted, bounds),
+        let request = ReadRequest {
+            validator,
+            from,
+            max_bytes,
+            up_to: bounds.up_to,
+            log_end_offset: bounds.log_end_offset,
+            segment_size: self.size(),
+        };
+        let ReadOutput { fetched, rejected } = read_batches(self, &request, entry.position, expected, indexed_offset)?;
+        match rejected {
+            _ if !fetched.batches.is_empty() => Ok(bounds.adjust_for_segment_end(fetched)),
+            None if !bounds.is_tail_missing(&fetched) => Ok(bounds.adjust_for_segment_end(fetched)),
+            _ => self.read_slow(&request, bounds),
         }
     }
 
     #[cold]
-    fn read_carefully(&self, wanted: &Wanted<'_>, bounds: &ReadBounds<'_>) -> Result<SegmentBatches> {
-        let Some(located) = self.locate(wanted.from, bounds)? else {
-            let next = bounds.next_base.unwrap_or(wanted.from).min(bounds.up_to).max(wanted.from);
-            return Ok(SegmentBatches { next, end_of_segment: true, ..SegmentBatches::default() });
+    fn read_slow(&self, request: &ReadRequest<'_>, bounds: &ReadBounds<'_>) -> Result<SegmentBatches> {
+        let Some(location) = self.locate(request.from, bounds)? else {
+            let next_offset = bounds.next_base_offset.unwrap_or(request.from).min(bounds.up_to).max(request.from);
+            return Ok(SegmentBatches { next_offset, end_of_segment: true, ..SegmentBatches::default() });
         };
-        let due = Due { offset: located.header.base_offset(), exact: true };
-        let Gathered { found, trouble } = gather(self, wanted, located.position, due, None)?;
-        match trouble {
-            Some((position, rejection)) if found.batches.is_empty() => Err(rejection.into_error(|reason| {
-                let behind = located.header.next_offset().max(wanted.from.plus(1));
-                self.corrupt(position, wanted.from..behind, reason)
+        let expected = ExpectedOffset { offset: location.header.base_offset(), exact: true };
+        let ReadOutput { fetched, rejected } = read_batches(self, request, location.position, expected, None)?;
+        match rejected {
+            Some((position, error)) if fetched.batches.is_empty() => Err(error.into_error(|reason| {
+                let resume_offset = location.header.next_offset().max(request.from.plus(1));
+                self.corrupt_error(position, request.from..resume_offset, reason)
             })),
-            _ => Ok(bounds.complete(found)),
+            _ => Ok(bounds.adjust_for_segment_end(fetched)),
         }
     }
 
-    /// The byte position of the first batch whose last offset is `offset` or behind it; `None` where there is none.
+    /// Returns the byte position of the first batch whose last offset is at or after `offset`, if any.
     ///
     /// # Errors
-    /// As [`SegmentReader::read`].
+    ///
+    /// Returns [`Error::Corrupt`], [`Error::LegacyFormat`] or [`Error::Io`] under the same conditions as
+    /// [`SegmentReader::read`].
     pub fn position_of(&self, offset: Offset, bounds: &ReadBounds<'_>) -> Result<Option<u64>> {
-        Ok(self.locate(offset.max(self.base), bounds)?.map(|located| located.position))
+        Ok(self.locate(offset.max(self.base_offset), bounds)?.map(|location| location.position))
     }
 
-    /// The header of the first batch whose last offset is `offset` or behind it.
-    pub(crate) fn batch_at(&self, offset: Offset, bounds: &ReadBounds<'_>) -> Result<Option<BatchHeader>> {
-        Ok(self.locate(offset.max(self.base), bounds)?.map(|located| located.header))
+    /// Returns the header of the first batch whose last offset is at or after `offset`.
+    pub(crate) fn header_for_offset(&self, offset: Offset, bounds: &ReadBounds<'_>) -> Result<Option<BatchHeader>> {
+        Ok(self.locate(offset.max(self.base_offset), bounds)?.map(|location| location.header))
     }
 
-    /// The first readable batch whose last offset is `from` or behind it.
-    fn locate(&self, from: Offset, bounds: &ReadBounds<'_>) -> Result<Option<Located>> {
-        let rules = Rules::of(self.base, bounds);
-        let read = |e: io::Error| self.files.error("read", Kind::Log, e);
+    /// Finds the first valid batch whose last offset is at or after `from`. Fails if `from` is in a corrupt range.
+    fn locate(&self, from: Offset, bounds: &ReadBounds<'_>) -> Result<Option<BatchLocation>> {
+        let validator = BatchValidator::with_bounds(self.base_offset, bounds);
+        let read_error = |e: io::Error| self.files.io_error("read", FileKind::Log, e);
         let end = self.size();
-        let (offsets, mut at, mut due) = self.anchor(from, &rules, end)?;
-        let mut cursor = Cursor::new(self.files.log().as_ref(), end, CHECK_CHUNK_BYTES);
-        let mut damage: Option<(u64, Corruption)> = None;
-        while at < end {
-            match self.inspect(&mut cursor, at, &rules, due, from, bounds.end).map_err(read)? {
+        let (offset_index, mut position, mut expected) = self.find_scan_start(from, &validator, end)?;
+        let mut cursor = BatchCursor::new(self.files.log().as_ref(), end, VERIFY_CHUNK_BYTES);
+        let mut corruption: Option<(u64, Corruption)> = None;
+        while position < end {
+            match self
+                .validate_batch(&mut cursor, position, &validator, expected, from, bounds.log_end_offset)
+                .map_err(read_error)?
+            {
                 Ok(header) if header.last_offset() < from => {
-                    damage = None;
-                    due = rules.behind(&header);
-                    at += header.size();
+                    corruption = None;
+                    expected = validator.expected_after(&header);
+                    position += header.size();
                 }
                 Ok(header) => {
-                    return match damage {
-                        Some((position, reason)) if header.base_offset() > from => {
-                            Err(self.damaged(&mut cursor, position, from..header.base_offset(), reason))
+                    return match corruption {
+                        Some((start, reason)) if header.base_offset() > from => {
+                            Err(self.corrupt_or_legacy_error(&mut cursor, start, from..header.base_offset(), reason))
                         }
-                        _ => Ok(Some(Located { position: at, header })),
+                        _ => Ok(Some(BatchLocation { position, header })),
                     };
                 }
                 Err(reason) => {
-                    let anchor = |position| offsets.after(position).map(|entry| entry.position);
-                    let next = resync(self.files.log().as_ref(), end, at, &rules, due, anchor).map_err(read)?;
-                    damage.get_or_insert((at, reason));
-                    due.exact = false;
-                    at = next.unwrap_or(end);
+                    let next_indexed = |after| offset_index.first_after_position(after).map(|entry| entry.position);
+                    let next = find_next_valid_batch(
+                        self.files.log().as_ref(),
+                        end,
+                        position,
+                        &validator,
+                        expected,
+                        next_indexed,
+                    )
+                    .map_err(read_error)?;
+                    corruption.get_or_insert((position, reason));
+                    expected.exact = false;
+                    position = next.unwrap_or(end);
                 }
             }
         }
-        let behind = bounds.next_base.unwrap_or(bounds.up_to).max(from.plus(1));
-        match (damage, bounds.next_base) {
-            (Some((position, reason)), _) => Err(self.damaged(&mut cursor, position, from..behind, reason)),
-            (None, Some(next)) if bounds.contiguous && due.offset.max(from) < next => {
-                let missing = Corruption::Truncated { needed: end + HEADER_BYTES as u64, present: end };
-                Err(self.corrupt(end, from..behind, missing))
+        let resume_offset = bounds.next_base_offset.unwrap_or(bounds.up_to).max(from.plus(1));
+        match (corruption, bounds.next_base_offset) {
+            (Some((start, reason)), _) => {
+                Err(self.corrupt_or_legacy_error(&mut cursor, start, from..resume_offset, reason))
+            }
+            (None, Some(next)) if bounds.contiguous && expected.offset.max(from) < next => {
+                let missing = Corruption::Truncated { needed: end + HEADER_BYTES as u64, available: end };
+                Err(self.corrupt_error(end, from..resume_offset, missing))
             }
             _ => Ok(None),
         }
     }
 
-    /// Where to begin looking: an index entry whose batch is undamaged and ends where the entry says, or the start.
-    /// An index that leads astray is rebuilt once.
-    fn anchor(&self, from: Offset, rules: &Rules<'_>, end: u64) -> Result<(std::sync::Arc<OffsetIndex>, u64, Due)> {
-        let mut offsets = self.offsets(rules)?;
-        let mut cursor = self.headers(end);
+    /// Finds where to start scanning for `from`: at the nearest index entry that matches a valid batch, or at the start
+    /// of the segment. The first mismatch triggers an index rebuild.
+    fn find_scan_start(
+        &self,
+        from: Offset,
+        validator: &BatchValidator<'_>,
+        end: u64,
+    ) -> Result<(std::sync::Arc<OffsetIndex>, u64, ExpectedOffset)> {
+        let mut offset_index = self.offset_index(validator)?;
+        let mut cursor = self.header_cursor(end);
         let mut target = from;
         loop {
-            let entry = offsets.lookup(target);
+            let entry = offset_index.lookup(target);
             if entry.position == 0 {
-                return Ok((offsets, 0, rules.begin()));
+                return Ok((offset_index, 0, validator.expected_at_start()));
             }
-            let found = cursor.checked(entry.position, rules, rules.anywhere());
-            match found.map_err(|e| self.files.error("read", Kind::Log, e))? {
+            let result = cursor.verify_batch(entry.position, validator, validator.expected_anywhere());
+            match result.map_err(|e| self.files.io_error("read", FileKind::Log, e))? {
                 Ok(header) if header.last_offset() <= entry.offset => {
-                    let due = Due { offset: header.base_offset(), exact: true };
-                    if self.leads_to_entry(&mut cursor, entry.position, entry.offset, rules)? {
-                        return Ok((offsets, entry.position, due));
+                    let expected = ExpectedOffset { offset: header.base_offset(), exact: true };
+                    if self.reaches_offset(&mut cursor, entry.position, entry.offset, validator)? {
+                        return Ok((offset_index, entry.position, expected));
                     }
                 }
                 _ => {}
             }
-            if self.rebuild(rules)? {
-                offsets = self.offsets(rules)?;
+            if self.try_rebuild_indexes(validator)? {
+                offset_index = self.offset_index(validator)?;
                 target = from;
-            } else if let Some(before) = entry.offset.0.checked_sub(1) {
-                target = Offset(before);
+            } else if let Some(previous_offset) = entry.offset.0.checked_sub(1) {
+                target = Offset(previous_offset);
             } else {
-                return Ok((offsets, 0, rules.begin()));
+                return Ok((offset_index, 0, validator.expected_at_start()));
             }
         }
     }
 
-    /// Whether headers lead from `position` to the batch that ends at `offset`.
-    fn leads_to_entry(
+    /// Returns `true` if valid headers lead from byte `start` to a batch whose last offset is `offset`.
+    fn reaches_offset(
         &self,
-        cursor: &mut Cursor<'_>,
-        position: u64,
+        cursor: &mut BatchCursor<'_>,
+        start: u64,
         offset: Offset,
-        rules: &Rules<'_>,
+        validator: &BatchValidator<'_>,
     ) -> Result<bool> {
-        let (mut at, mut due) = (position, rules.anywhere());
+        let (mut position, mut expected) = (start, validator.expected_anywhere());
         loop {
-            let header = cursor.header(at, rules, due).map_err(|e| self.files.error("read", Kind::Log, e))?;
+            let header = cursor
+                .read_header(position, validator, expected)
+                .map_err(|e| self.files.io_error("read", FileKind::Log, e))?;
             match header {
                 Ok(header) if header.last_offset() < offset => {
-                    at += header.size();
-                    due = rules.behind(&header);
+                    position += header.size();
+                    expected = validator.expected_after(&header);
                 }
                 Ok(header) => return Ok(header.last_offset() == offset),
                 Err(_) => return Ok(false),
@@ -244,49 +289,50 @@ impl SegmentReader {
         }
     }
 
-    /// A batch that is right in its place; one that would be handed out is checked down to its records.
-    fn inspect(
+    /// Validates the batch at `position`. Its records are validated too if a read at `from` would return it.
+    fn validate_batch(
         &self,
-        cursor: &mut Cursor<'_>,
-        at: u64,
-        rules: &Rules<'_>,
-        due: Due,
+        cursor: &mut BatchCursor<'_>,
+        position: u64,
+        validator: &BatchValidator<'_>,
+        expected: ExpectedOffset,
         from: Offset,
-        log_end: Offset,
+        log_end_offset: Offset,
     ) -> io::Result<std::result::Result<BatchHeader, Corruption>> {
-        let header = match cursor.settled(at, rules, due)? {
+        let header = match cursor.verify_with_lookahead(position, validator, expected)? {
             Ok(header) => header,
             Err(reason) => return Ok(Err(reason)),
         };
         if header.last_offset() >= from {
-            if header.next_offset() > log_end {
+            if header.next_offset() > log_end_offset {
                 let found = header.base_offset().to_i64();
-                return Ok(Err(Corruption::Order { found, expected: due.offset }));
+                return Ok(Err(Corruption::UnexpectedBaseOffset { found, expected: expected.offset }));
             }
-            let bytes = Bytes::copy_from_slice(cursor.bytes(at, header.size())?);
-            let pushed = Batches::new(bytes).push(0, header, self.decompressed_bytes_max());
-            if let Err(Rejection::Corrupt(reason)) = pushed {
+            let bytes = Bytes::copy_from_slice(cursor.read_bytes(position, header.size())?);
+            let result = Batches::new(bytes).push(0, header, self.max_decompressed_bytes());
+            if let Err(BatchError::Corrupt(reason)) = result {
                 return Ok(Err(reason));
             }
         }
         Ok(Ok(header))
     }
 
-    /// The error for a damaged batch, unless it is a message of an older format.
-    pub(super) fn damaged(
+    /// Returns [`Error::LegacyFormat`] if there is a valid legacy message at `position`, and [`Error::Corrupt`]
+    /// otherwise.
+    pub(super) fn corrupt_or_legacy_error(
         &self,
-        cursor: &mut Cursor<'_>,
+        cursor: &mut BatchCursor<'_>,
         position: u64,
         offsets: std::ops::Range<Offset>,
         reason: Corruption,
     ) -> Error {
-        match cursor.legacy(position) {
+        match cursor.legacy_magic(position) {
             Ok(Some(magic)) => Error::LegacyFormat { path: self.path(), position, magic },
-            _ => self.corrupt(position, offsets, reason),
+            _ => self.corrupt_error(position, offsets, reason),
         }
     }
 
-    fn corrupt(&self, position: u64, offsets: std::ops::Range<Offset>, reason: Corruption) -> Error {
+    fn corrupt_error(&self, position: u64, offsets: std::ops::Range<Offset>, reason: Corruption) -> Error {
         Error::Corrupt { path: self.path(), position, offsets, reason }
     }
 }

@@ -1,282 +1,314 @@
-//! What the readers of a segment share.
+//! Segment state shared by all readers.
 //!
-//! Invariants: nothing here takes a lock that an append takes. The published size is one atomic, stored (`Release`)
-//! after the bytes it covers were written; the indexes of the segment that is appended to are lists that grow while
-//! they are read; whole indexes are exchanged by one pointer. The lock `loading` is for whoever opens or rebuilds
-//! indexes, and for the writer only before its first append.
+//! Readers and appends share no lock. The writer publishes the size with a `Release` store after writing the data. The
+//! indexes of the active segment are append-only and can be read while they grow, and whole indexes are replaced by a
+//! pointer swap. `load_lock` serializes loading, rebuilding and replacing indexes; only the first append takes it.
 //!
-//! A segment's indexes are opened when they are first needed, checked against the log's headers (`check.rs`), and
-//! rebuilt from the log where they are missing or wrong. An index that cannot be written stays in memory.
+//! Indexes are loaded on first use and checked against the batch headers (see `index_check.rs`). Missing or invalid
+//! ones are rebuilt from the log. An index that cannot be written stays in memory.
 
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use super::check;
-use super::files::{Files, Kind};
-use super::index::Index;
-use super::indexer::{index_damaged_log, index_log};
+use super::files::{FileKind, SegmentFiles};
+use super::index::SparseIndex;
+use super::index_check;
+use super::indexer::{build_from_headers, build_skipping_corruption};
 use super::offset_index::OffsetIndex;
-use super::rules::Rules;
 use super::time_index::TimeIndex;
 use super::txn_index::{AbortedTransaction, ENTRY_BYTES, TxnIndex};
+use super::validator::BatchValidator;
 use super::{SegmentConfig, scan};
 use crate::error::{Corruption, Error, Result};
 use crate::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use crate::sync::{Arc as SwapArc, Mutex, Swap};
+use crate::sync::{self, ArcCell, Mutex};
 use crate::types::{Offset, Timestamp};
 
-/// A transaction index of so many bytes is read whatever the log's length says of it.
-const TRANSACTIONS_BYTES_LEAST: u64 = 1 << 20;
+/// A transaction index up to this many bytes is always loaded, even if it is implausibly large for its `.log`.
+const MIN_TXN_INDEX_SIZE_LIMIT: u64 = 1 << 20;
 
-/// The indexes as they are now; `None` where they have not been opened.
+/// The current indexes of a segment. Each is `None` until it is loaded.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Picture {
-    pub(super) offsets: Option<Arc<OffsetIndex>>,
-    pub(super) times: Option<Arc<TimeIndex>>,
-    /// They were built from the log, so where they disagree with it the log is damaged.
-    pub(super) built: bool,
+pub(super) struct LoadedIndexes {
+    pub(super) offset_index: Option<Arc<OffsetIndex>>,
+    pub(super) time_index: Option<Arc<TimeIndex>>,
+    /// Whether the indexes were rebuilt from the log. If so, a mismatch means that the log is corrupt.
+    pub(super) rebuilt: bool,
 }
 
-/// The transaction index, and the copy of it that readers were given.
+/// The loaded transaction index, and the last snapshot of its entries returned to readers.
 #[derive(Clone, Debug, Default)]
-struct Transactions {
+struct TxnIndexCache {
     index: Option<Arc<TxnIndex>>,
-    listed: Arc<Vec<AbortedTransaction>>,
+    snapshot: Arc<Vec<AbortedTransaction>>,
 }
 
-/// One segment as readers see it: its published bytes and its indexes. It is shared by `Arc`, and stays readable when
-/// the segment is retired, and with its old size when it is cut.
+/// The read side of a [`Segment`](super::Segment), shared through an `Arc`.
+///
+/// A reader stays usable after the segment is marked as deleted. It keeps its old size if the segment is truncated.
 #[derive(Debug)]
 pub struct SegmentReader {
-    pub(super) files: Arc<Files>,
-    pub(super) base: Offset,
+    pub(super) files: Arc<SegmentFiles>,
+    pub(super) base_offset: Offset,
     pub(super) config: SegmentConfig,
-    /// In place of the one in `config`: it may change while the segment is open.
-    decompressed_bytes_max: AtomicUsize,
+    /// Overrides the value in `config`, because it can change while the segment is open.
+    max_decompressed_bytes: AtomicUsize,
     size: AtomicU64,
-    pictures: Swap<Picture>,
-    loading: Mutex<()>,
-    transactions: Swap<Transactions>,
-    /// The writer appends to the indexes, so nobody else replaces them.
-    live: AtomicBool,
+    indexes: ArcCell<LoadedIndexes>,
+    load_lock: Mutex<()>,
+    txn_cache: ArcCell<TxnIndexCache>,
+    /// Set while the writer appends to the indexes. Readers must not rebuild them during that time.
+    is_active: AtomicBool,
 }
 
 impl SegmentReader {
-    pub(super) fn new(files: Arc<Files>, base: Offset, config: SegmentConfig, size: u64, picture: Picture) -> Self {
+    pub(super) fn new(
+        files: Arc<SegmentFiles>,
+        base_offset: Offset,
+        config: SegmentConfig,
+        size: u64,
+        indexes: LoadedIndexes,
+    ) -> Self {
         Self {
             files,
-            base,
+            base_offset,
             config,
-            decompressed_bytes_max: AtomicUsize::new(config.decompressed_bytes_max),
+            max_decompressed_bytes: AtomicUsize::new(config.max_decompressed_bytes),
             size: AtomicU64::new(size),
-            pictures: Swap::new(SwapArc::new(picture)),
-            loading: Mutex::new(()),
-            transactions: Swap::new(SwapArc::new(Transactions::default())),
-            live: AtomicBool::new(false),
+            indexes: ArcCell::new(sync::Arc::new(indexes)),
+            load_lock: Mutex::new(()),
+            txn_cache: ArcCell::new(sync::Arc::new(TxnIndexCache::default())),
+            is_active: AtomicBool::new(false),
         }
     }
 
-    /// The offset in the file's name: no batch of the segment begins before it.
+    /// Returns the base offset, which names the segment's files and is a lower bound on its offsets.
     #[must_use]
     pub fn base_offset(&self) -> Offset {
-        self.base
+        self.base_offset
     }
 
-    /// The bytes of log that are published. The file may be longer.
+    /// Returns the size in bytes of the data visible to readers. The file may be longer.
     #[must_use]
     pub fn size(&self) -> u64 {
         self.size.load(Ordering::Acquire)
     }
 
-    /// What one compressed batch may decompress to, in bytes.
-    pub(super) fn decompressed_bytes_max(&self) -> usize {
-        self.decompressed_bytes_max.load(Ordering::Acquire)
+    pub(super) fn max_decompressed_bytes(&self) -> usize {
+        self.max_decompressed_bytes.load(Ordering::Acquire)
     }
 
-    /// Changes what one compressed batch may decompress to, in bytes.
-    pub(crate) fn set_decompressed_bytes_max(&self, bytes: usize) {
-        self.decompressed_bytes_max.store(bytes, Ordering::Release);
+    pub(crate) fn set_max_decompressed_bytes(&self, bytes: usize) {
+        self.max_decompressed_bytes.store(bytes, Ordering::Release);
     }
 
-    /// Publishes that the log has `size` bytes.
-    pub(super) fn publish(&self, size: u64) {
+    /// Makes the first `size` bytes visible to readers.
+    pub(super) fn publish_size(&self, size: u64) {
         self.size.store(size, Ordering::Release);
     }
 
-    /// The `.log` file under the name it has now.
+    /// Returns the current path of the `.log` file.
     #[must_use]
     pub fn path(&self) -> PathBuf {
-        self.files.path(Kind::Log)
+        self.files.path(FileKind::Log)
     }
 
-    /// When the `.log` was last written, in wall time: what retention goes by where no record has a timestamp.
-    pub fn modified(&self) -> Result<Timestamp> {
-        let path = self.path();
-        self.files.storage().modified(&path).map_err(|e| Error::io("look at", path, e))
-    }
-
-    /// Makes the published bytes of the `.log` durable, and the transaction index with them. It waits for nobody who
-    /// appends, and nobody who appends waits for it.
-    pub fn sync(&self) -> Result<()> {
-        self.files.sync_transactions().map_err(|e| self.files.error("sync", Kind::TxnIndex, e))?;
-        self.files.log().sync().map_err(|e| self.files.error("sync", Kind::Log, e))
-    }
-
-    /// Renames the segment's files to `<name>.<serial>.deleted`. They stay readable through this object, and are
-    /// removed when its last holder lets go.
-    pub fn retire(&self, serial: u64) -> Result<()> {
-        self.files.retire(serial)
-    }
-
-    /// Whether its files have left the log: another segment may have their names.
-    pub(crate) fn is_retired(&self) -> bool {
-        self.files.is_retired()
-    }
-
-    /// The aborted transactions whose marker lies in this segment, in the order of their markers.
+    /// Returns the modification time of the `.log` file. Retention uses it if no record has a timestamp.
     ///
     /// # Errors
-    /// [`Error::CorruptFile`] where the transaction index is damaged: it cannot be rebuilt from this segment alone.
-    pub fn aborted(&self) -> Result<Arc<Vec<AbortedTransaction>>> {
-        let index = self.transactions()?;
-        let known = self.transactions.load();
-        if known.listed.len() == index.len() {
-            return Ok(Arc::clone(&known.listed));
-        }
-        let listed = Arc::new(index.entries());
-        self.transactions.store(SwapArc::new(Transactions { index: Some(index), listed: Arc::clone(&listed) }));
-        Ok(listed)
+    ///
+    /// Returns [`Error::Io`] if the file's metadata cannot be read.
+    pub fn modified(&self) -> Result<Timestamp> {
+        let path = self.path();
+        self.files.storage().modified(&path).map_err(|e| Error::io("read the modification time of", path, e))
     }
 
-    /// The transaction index, opened where it is not.
-    pub(super) fn transactions(&self) -> Result<Arc<TxnIndex>> {
-        if let Some(index) = &self.transactions.load().index {
+    /// Syncs the `.log` file and the transaction index to disk. This can run concurrently with appends.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Io`] if either sync fails.
+    pub fn sync(&self) -> Result<()> {
+        self.files.sync_txn_index().map_err(|e| self.files.io_error("sync", FileKind::TxnIndex, e))?;
+        self.files.log().sync().map_err(|e| self.files.io_error("sync", FileKind::Log, e))
+    }
+
+    /// Renames the segment's files to `<name>.<serial>.deleted`. They remain readable, and are removed when the last
+    /// reference to the segment is dropped.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Io`] if a file cannot be renamed.
+    pub fn mark_deleted(&self, serial: u64) -> Result<()> {
+        self.files.mark_deleted(serial)
+    }
+
+    /// Returns `true` if the segment is marked as deleted. Another segment may then be using its original file names.
+    pub(crate) fn is_deleted(&self) -> bool {
+        self.files.is_deleted()
+    }
+
+    /// Returns the transactions whose abort marker is in this segment, ordered by marker offset.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Io`] if the transaction index cannot be read, or [`Error::CorruptFile`] if it is corrupt. It
+    /// cannot be rebuilt from this segment alone.
+    pub fn aborted_transactions(&self) -> Result<Arc<Vec<AbortedTransaction>>> {
+        let index = self.txn_index()?;
+        let cached = self.txn_cache.load();
+        if cached.snapshot.len() == index.len() {
+            return Ok(Arc::clone(&cached.snapshot));
+        }
+        let snapshot = Arc::new(index.entries());
+        self.txn_cache.store(sync::Arc::new(TxnIndexCache { index: Some(index), snapshot: Arc::clone(&snapshot) }));
+        Ok(snapshot)
+    }
+
+    /// Returns the transaction index, loading it on first use.
+    pub(super) fn txn_index(&self) -> Result<Arc<TxnIndex>> {
+        if let Some(index) = &self.txn_cache.load().index {
             return Ok(Arc::clone(index));
         }
-        let _guard = self.loading.lock();
-        if let Some(index) = &self.transactions.load().index {
+        let _guard = self.load_lock.lock();
+        if let Some(index) = &self.txn_cache.load().index {
             return Ok(Arc::clone(index));
         }
-        let damaged = |reason| Error::CorruptFile { path: self.files.path(Kind::TxnIndex), reason };
-        let bytes = self.files.index(Kind::TxnIndex).and_then(|file| {
+        let corrupt_error = |reason| Error::CorruptFile { path: self.files.path(FileKind::TxnIndex), reason };
+        let bytes = self.files.open_index(FileKind::TxnIndex).and_then(|file| {
             let Some(file) = file else { return Ok(Ok(bytes::Bytes::new())) };
-            let most = self.files.entries_max()?.saturating_mul(ENTRY_BYTES as u64).max(TRANSACTIONS_BYTES_LEAST);
+            let max_len =
+                self.files.max_index_entries()?.saturating_mul(ENTRY_BYTES as u64).max(MIN_TXN_INDEX_SIZE_LIMIT);
             let len = file.len()?;
-            if len > most {
-                return Ok(Err(Corruption::Form(format!("it has {len} bytes, beside this log at most {most}"))));
+            if len > max_len {
+                return Ok(Err(Corruption::Malformed(format!(
+                    "file size {len} exceeds the limit of {max_len} bytes for this segment"
+                ))));
             }
             file.read(0..len).map(Ok)
         });
-        let bytes = bytes.map_err(|e| self.files.error("read", Kind::TxnIndex, e))?.map_err(damaged)?;
-        let index = TxnIndex::from_bytes(self.base, &bytes).map_err(damaged)?;
+        let bytes = bytes.map_err(|e| self.files.io_error("read", FileKind::TxnIndex, e))?.map_err(corrupt_error)?;
+        let index = TxnIndex::from_bytes(self.base_offset, &bytes).map_err(corrupt_error)?;
         let index = Arc::new(index);
-        self.set_transactions(Some(Arc::clone(&index)));
+        self.set_txn_index(Some(Arc::clone(&index)));
         Ok(index)
     }
 
-    /// Replaces the transaction index; `None` has it opened again when it is needed.
-    pub(super) fn set_transactions(&self, index: Option<Arc<TxnIndex>>) {
-        self.transactions.store(SwapArc::new(Transactions { index, listed: Arc::default() }));
+    /// Replaces the transaction index. With `None`, it is reloaded on next use.
+    pub(super) fn set_txn_index(&self, index: Option<Arc<TxnIndex>>) {
+        self.txn_cache.store(sync::Arc::new(TxnIndexCache { index, snapshot: Arc::default() }));
     }
 
-    /// The offset index, opened, checked and if need be rebuilt.
-    pub(super) fn offsets(&self, rules: &Rules<'_>) -> Result<Arc<OffsetIndex>> {
-        if let Some(offsets) = &self.pictures.load().offsets {
-            return Ok(Arc::clone(offsets));
+    /// Returns the offset index, loading or rebuilding it on first use.
+    pub(super) fn offset_index(&self, validator: &BatchValidator<'_>) -> Result<Arc<OffsetIndex>> {
+        if let Some(offset_index) = &self.indexes.load().offset_index {
+            return Ok(Arc::clone(offset_index));
         }
-        let loaded = self.open_index(rules, |picture| {
-            if picture.offsets.is_none() {
-                let found = Index::load(self.base, &self.files)?.map(OffsetIndex);
-                picture.offsets = match found {
-                    Some(found) if check::offsets_agree(self, &found)? => Some(Arc::new(found)),
+        let loaded = self.load_or_build_indexes(validator, |indexes| {
+            if indexes.offset_index.is_none() {
+                let index = SparseIndex::load(self.base_offset, &self.files)?.map(OffsetIndex);
+                indexes.offset_index = match index {
+                    Some(index) if index_check::offset_index_matches_log(self, &index)? => Some(Arc::new(index)),
                     _ => None,
                 };
             }
-            Ok(picture.offsets.is_some())
+            Ok(indexes.offset_index.is_some())
         })?;
-        loaded.offsets.clone().map_or_else(|| Ok(Arc::new(OffsetIndex::new(self.base))), Ok)
+        loaded.offset_index.clone().map_or_else(|| Ok(Arc::new(OffsetIndex::new(self.base_offset))), Ok)
     }
 
-    /// The time index, opened, checked and if need be rebuilt.
-    pub(super) fn times(&self, rules: &Rules<'_>) -> Result<Arc<TimeIndex>> {
-        if let Some(times) = &self.pictures.load().times {
-            return Ok(Arc::clone(times));
+    /// Returns the time index, loading or rebuilding it on first use.
+    pub(super) fn time_index(&self, validator: &BatchValidator<'_>) -> Result<Arc<TimeIndex>> {
+        if let Some(time_index) = &self.indexes.load().time_index {
+            return Ok(Arc::clone(time_index));
         }
-        let offsets = self.offsets(rules)?;
-        let loaded = self.open_index(rules, |picture| {
-            if picture.times.is_none() {
-                let found = Index::load(self.base, &self.files)?.map(TimeIndex);
-                picture.times = match found {
-                    Some(found) if check::times_agree(self, &found, &offsets)? => Some(Arc::new(found)),
+        let offset_index = self.offset_index(validator)?;
+        let loaded = self.load_or_build_indexes(validator, |indexes| {
+            if indexes.time_index.is_none() {
+                let index = SparseIndex::load(self.base_offset, &self.files)?.map(TimeIndex);
+                indexes.time_index = match index {
+                    Some(index) if index_check::time_index_matches_log(self, &index, &offset_index)? => {
+                        Some(Arc::new(index))
+                    }
                     _ => None,
                 };
             }
-            Ok(picture.times.is_some())
+            Ok(indexes.time_index.is_some())
         })?;
-        loaded.times.clone().map_or_else(|| Ok(Arc::new(TimeIndex::new(self.base))), Ok)
+        loaded.time_index.clone().map_or_else(|| Ok(Arc::new(TimeIndex::new(self.base_offset))), Ok)
     }
 
-    /// Has `open` fill in the picture; where it cannot, both indexes are rebuilt.
-    fn open_index(
+    /// Runs `load` and publishes the result. Rebuilds both indexes if `load` fails or returns `false`.
+    fn load_or_build_indexes(
         &self,
-        rules: &Rules<'_>,
-        open: impl Fn(&mut Picture) -> io::Result<bool>,
-    ) -> Result<SwapArc<Picture>> {
-        let _guard = self.loading.lock();
-        let mut picture = Picture::clone(&self.pictures.load());
-        match open(&mut picture) {
+        validator: &BatchValidator<'_>,
+        load: impl Fn(&mut LoadedIndexes) -> io::Result<bool>,
+    ) -> Result<sync::Arc<LoadedIndexes>> {
+        let _guard = self.load_lock.lock();
+        let mut indexes = LoadedIndexes::clone(&self.indexes.load());
+        match load(&mut indexes) {
             Ok(true) => {}
-            Ok(false) | Err(_) => picture = self.build(rules)?,
+            Ok(false) | Err(_) => indexes = self.build_indexes(validator)?,
         }
-        self.pictures.store(SwapArc::new(picture));
-        Ok(self.pictures.load())
+        self.indexes.store(sync::Arc::new(indexes));
+        Ok(self.indexes.load())
     }
 
-    /// Builds the indexes anew because one of them led to a wrong place. Says whether that was done: not a second
-    /// time, and not under the writer's hands.
-    pub(super) fn rebuild(&self, rules: &Rules<'_>) -> Result<bool> {
-        let _guard = self.loading.lock();
-        if self.pictures.load().built || self.live.load(Ordering::Acquire) {
+    /// Rebuilds the indexes after an entry turned out to be wrong. Does nothing and returns `false` if they have
+    /// already been rebuilt or the writer is appending to them.
+    pub(super) fn try_rebuild_indexes(&self, validator: &BatchValidator<'_>) -> Result<bool> {
+        let _guard = self.load_lock.lock();
+        if self.indexes.load().rebuilt || self.is_active.load(Ordering::Acquire) {
             return Ok(false);
         }
-        let picture = self.build(rules)?;
-        self.pictures.store(SwapArc::new(picture));
+        let indexes = self.build_indexes(validator)?;
+        self.indexes.store(sync::Arc::new(indexes));
         Ok(true)
     }
 
-    /// Indexes built from the log, written out where that works.
-    fn build(&self, rules: &Rules<'_>) -> Result<Picture> {
+    /// Builds both indexes from the log, and writes them to disk if possible.
+    fn build_indexes(&self, validator: &BatchValidator<'_>) -> Result<LoadedIndexes> {
         let (log, end, interval) = (self.files.log(), self.size(), self.config.index_interval_bytes);
-        let read = |e| self.files.error("read", Kind::Log, e);
-        let empty = || {
-            let (offsets, times) = (Index::in_files(self.base, &self.files), Index::in_files(self.base, &self.files));
-            (OffsetIndex(offsets), TimeIndex(times))
+        let read_error = |e| self.files.io_error("read", FileKind::Log, e);
+        let empty_indexes = || {
+            let (offset_index, time_index) = (
+                SparseIndex::file_backed(self.base_offset, &self.files),
+                SparseIndex::file_backed(self.base_offset, &self.files),
+            );
+            (OffsetIndex(offset_index), TimeIndex(time_index))
         };
-        let (mut offsets, mut times) = empty();
-        if !index_log(log.as_ref(), end, interval, rules, &offsets, &times).map_err(read)? {
-            (offsets, times) = empty();
-            index_damaged_log(log.as_ref(), end, interval, rules, &offsets, &times).map_err(read)?;
+        let (mut offset_index, mut time_index) = empty_indexes();
+        if !build_from_headers(log.as_ref(), end, interval, validator, &offset_index, &time_index)
+            .map_err(read_error)?
+        {
+            (offset_index, time_index) = empty_indexes();
+            build_skipping_corruption(log.as_ref(), end, interval, validator, &offset_index, &time_index)
+                .map_err(read_error)?;
         }
-        Ok(written(Arc::new(offsets), Arc::new(times), true))
+        Ok(spill_indexes(Arc::new(offset_index), Arc::new(time_index), true))
     }
 
-    /// Publishes indexes that the writer has changed or replaced; `live` while it appends to them.
-    pub(super) fn set_picture(&self, picture: Picture, live: bool) {
-        let _guard = self.loading.lock();
-        self.live.store(live, Ordering::Release);
-        self.pictures.store(SwapArc::new(picture));
+    /// Publishes the writer's indexes. `is_active` must be set if the writer will append to them.
+    pub(super) fn set_indexes(&self, indexes: LoadedIndexes, is_active: bool) {
+        let _guard = self.load_lock.lock();
+        self.is_active.store(is_active, Ordering::Release);
+        self.indexes.store(sync::Arc::new(indexes));
     }
 
-    /// A cursor over the log's headers.
-    pub(super) fn headers(&self, end: u64) -> scan::Cursor<'_> {
-        scan::Cursor::new(self.files.log().as_ref(), end, scan::HEADER_CHUNK_BYTES)
+    /// Returns a cursor for scanning batch headers up to byte `end`.
+    pub(super) fn header_cursor(&self, end: u64) -> scan::BatchCursor<'_> {
+        scan::BatchCursor::new(self.files.log().as_ref(), end, scan::HEADER_CHUNK_BYTES)
     }
 }
 
-/// Writes indexes out and lets go of their memory; one that cannot be written stays in memory.
-pub(super) fn written(offsets: Arc<OffsetIndex>, times: Arc<TimeIndex>, built: bool) -> Picture {
-    let offsets = offsets.0.written().map_or(offsets, |index| Arc::new(OffsetIndex(index)));
-    let times = times.0.written().map_or(times, |index| Arc::new(TimeIndex(index)));
-    Picture { offsets: Some(offsets), times: Some(times), built }
+/// Writes the indexes to disk and releases their memory. An index that cannot be written stays in memory.
+pub(super) fn spill_indexes(
+    offset_index: Arc<OffsetIndex>,
+    time_index: Arc<TimeIndex>,
+    rebuilt: bool,
+) -> LoadedIndexes {
+    let offset_index = offset_index.0.spill().map_or(offset_index, |index| Arc::new(OffsetIndex(index)));
+    let time_index = time_index.0.spill().map_or(time_index, |index| Arc::new(TimeIndex(index)));
+    LoadedIndexes { offset_index: Some(offset_index), time_index: Some(time_index), rebuilt }
 }

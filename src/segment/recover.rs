@@ -1,14 +1,15 @@
-//! Recovery: every batch of a segment is verified, and its indexes are built anew in the same pass.
+//! Segment recovery: verifies every batch and rebuilds the indexes in one pass.
 //!
-//! The `.log` is not changed here: the result says where and why its valid part ends, and the partition decides what
-//! to cut (SEMANTICS 3). Verified are the CRC, the header's fields, the order and range of the offsets, and whatever
-//! [`RecoveryChecks`] adds; compressed records are not decompressed. All three indexes are rebuilt and written out; one
-//! that cannot be written stays in memory.
+//! Recovery does not modify the `.log`. It reports where the valid data ends and why, and the partition decides what to
+//! truncate. It checks the CRC, the header fields, and the order and range of offsets, then runs the caller's
+//! [`RecoveryChecks`]. It does not decompress records.
+//!
+//! All three indexes are rebuilt and written. An offset or time index that cannot be written stays in memory.
 //!
 //! ```text
-//!  Active   | valid ............ | first bad batch ... anything ... |       stop; what lies behind is looked at only
-//!           0               valid_bytes                                     to say whether it is zeros, or valid
-//!  Sealed   | valid .. | damage | valid ......... | damage | valid  |       all that is valid stays indexed
+//!  Active   | valid ............ | first invalid batch ... |         stops; the tail is only scanned for zeros
+//!           0               valid_bytes                              and for valid batches
+//!  Sealed   | valid | corrupt | valid | corrupt | valid    |         continues; all valid batches are indexed
 //! ```
 
 use std::io;
@@ -16,25 +17,30 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use super::AbortedTransaction;
-use super::files::Kind;
-use super::index::Index;
+use super::files::FileKind;
+use super::index::SparseIndex;
 use super::indexer::Indexer;
 use super::offset_index::OffsetIndex;
-use super::reader::written;
-use super::rules::{Due, Rules};
-use super::scan::{Cursor, RECOVERY_CHUNK_BYTES, resync};
+use super::reader::spill_indexes;
+use super::scan::{BatchCursor, RECOVERY_CHUNK_BYTES, find_next_valid_batch};
 use super::time_index::TimeIndex;
+use super::validator::{BatchValidator, ExpectedOffset};
 use super::writer::Segment;
 use crate::error::{Corruption, Result};
-use crate::record::batch::BatchHeader;
+use crate::record::header::BatchHeader;
 use crate::types::{Offset, Timestamp};
 
-/// What the partition checks and rebuilds while a segment is recovered.
+/// A hook for validating batches and rebuilding partition state during segment recovery.
 pub trait RecoveryChecks {
-    /// A batch whose CRC and offsets are right; `bytes` is the whole batch as it lies on disk. An error says that the
-    /// batch is damaged all the same (a wrong leader epoch). The abort marker of a transaction that had data answers
-    /// with the entry for the transaction index.
-    fn batch(
+    /// Checks a batch whose CRC and offsets are valid. `bytes` is the whole batch as stored at byte `position`.
+    ///
+    /// Returns an entry for the transaction index if the batch is the abort marker of a transaction that wrote data.
+    ///
+    /// # Errors
+    ///
+    /// Return a [`Corruption`] to make recovery treat the batch as corrupt, for example because its leader epoch is
+    /// wrong.
+    fn check_batch(
         &mut self,
         position: u64,
         header: &BatchHeader,
@@ -42,9 +48,9 @@ pub trait RecoveryChecks {
     ) -> std::result::Result<Option<AbortedTransaction>, Corruption>;
 }
 
-/// No further checks, and no transactions.
+/// Accepts every batch and reports no aborted transactions.
 impl RecoveryChecks for () {
-    fn batch(
+    fn check_batch(
         &mut self,
         _position: u64,
         _header: &BatchHeader,
@@ -54,89 +60,96 @@ impl RecoveryChecks for () {
     }
 }
 
-/// Whether a damaged batch ends a segment.
+/// Determines how recovery handles a corrupt batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RecoveryMode {
-    /// The last segment: what is valid ends before the first damaged batch.
+    /// Stops at the first corrupt batch. Used for the active segment, whose tail may be torn.
     Active,
-    /// A segment that is never cut: damage is listed, scanning goes on behind it.
+    /// Reports each corrupt range and continues after it. Used for segments that must not be truncated.
     Sealed,
 }
 
-/// How a segment is recovered.
+/// Options for [`Segment::recover`].
 #[derive(Clone, Copy, Debug)]
 pub struct RecoveryOptions {
-    /// What a damaged batch means.
+    /// Whether to stop or continue at a corrupt batch.
     pub mode: RecoveryMode,
-    /// The byte position of the batch to begin with; what lies before is indexed by its headers. Usually 0.
-    pub from: u64,
-    /// Whether every batch begins exactly where the one before ended.
+    /// The byte position of the first batch to verify, usually 0. Earlier batches are indexed from their headers only.
+    pub start_position: u64,
+    /// Whether each batch must start at the offset after the previous batch.
     pub contiguous: bool,
-    /// The base of the next segment; `None` for the last one.
-    pub next_base: Option<Offset>,
+    /// The base offset of the next segment, or `None` for the last segment.
+    pub next_base_offset: Option<Offset>,
 }
 
 impl RecoveryOptions {
-    /// Everything, in the last segment of a log that may have gaps.
+    /// Returns options for verifying the entire active segment. Offset gaps are allowed.
     #[must_use]
     pub const fn active() -> Self {
-        Self { mode: RecoveryMode::Active, from: 0, contiguous: false, next_base: None }
+        Self { mode: RecoveryMode::Active, start_position: 0, contiguous: false, next_base_offset: None }
     }
 
-    /// Everything, in a segment that is followed by one with the base `next_base`.
+    /// Returns options for verifying an entire sealed segment whose successor starts at `next_base_offset`. Offset gaps
+    /// are allowed.
     #[must_use]
-    pub const fn sealed(next_base: Offset) -> Self {
-        Self { mode: RecoveryMode::Sealed, from: 0, contiguous: false, next_base: Some(next_base) }
+    pub const fn sealed(next_base_offset: Offset) -> Self {
+        Self {
+            mode: RecoveryMode::Sealed,
+            start_position: 0,
+            contiguous: false,
+            next_base_offset: Some(next_base_offset),
+        }
     }
 }
 
-/// Why and where the valid part of a segment ends.
+/// The part of an active segment from its first invalid batch to the end of the file.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Stop {
-    /// The byte position of the first batch that is not valid.
+pub struct InvalidTail {
+    /// The byte position of the first invalid batch.
     pub position: u64,
-    /// What is wrong with it.
+    /// The reason the batch is invalid.
     pub reason: Corruption,
-    /// Whether every byte from there on is zero.
-    pub zeros: bool,
-    /// The position of a valid batch behind it.
-    pub valid_after: Option<u64>,
-    /// The magic, where it is a valid message of Kafka's magic 0 or 1.
-    pub legacy: Option<i8>,
+    /// Whether the tail contains only zeros, as left by preallocation.
+    pub all_zeros: bool,
+    /// The byte position of the next valid batch within the tail, if any.
+    pub next_valid_position: Option<u64>,
+    /// The magic byte, if the tail starts with a valid message in Kafka's v0 or v1 format.
+    pub legacy_magic: Option<i8>,
 }
 
-/// A damaged range of a segment that is kept.
+/// A corrupt range in a sealed segment.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Damage {
-    /// The byte position.
+pub struct SegmentCorruption {
+    /// The byte position at which the corruption starts.
     pub position: u64,
     /// The offsets that cannot be read.
     pub offsets: Range<Offset>,
-    /// What is wrong.
+    /// The kind of corruption.
     pub reason: Corruption,
 }
 
-/// What a recovery found.
+/// The result of [`Segment::recover`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SegmentRecovery {
-    /// The bytes from the segment's start that are valid ([`RecoveryMode::Active`]), or the file's length.
+    /// The size in bytes of the valid prefix, or of the whole file in [`RecoveryMode::Sealed`].
     pub valid_bytes: u64,
-    /// The offset behind the last valid batch; `None` without any.
+    /// The offset after the last valid batch, if any.
     pub next_offset: Option<Offset>,
-    /// The greatest timestamp of the valid batches.
+    /// The largest timestamp in the valid batches.
     pub max_timestamp: Option<Timestamp>,
-    /// The number of valid batches.
+    /// The number of batches that passed verification.
     pub batches: u64,
-    /// Where and why the valid part ends before the file does ([`RecoveryMode::Active`] only).
-    pub stop: Option<Stop>,
-    /// What is damaged ([`RecoveryMode::Sealed`] only).
-    pub damaged: Vec<Damage>,
+    /// The data after the valid prefix, if any. Only set in [`RecoveryMode::Active`].
+    pub invalid_tail: Option<InvalidTail>,
+    /// The corrupt ranges in file order. Only set in [`RecoveryMode::Sealed`].
+    pub corrupt_ranges: Vec<SegmentCorruption>,
 }
 
 impl Segment {
-    /// Verifies every batch from `options.from` to the file's end, and rebuilds the three indexes. The `.log` stays as
-    /// it is; in [`RecoveryMode::Active`] the caller cuts it to [`SegmentRecovery::valid_bytes`] with
-    /// [`Segment::cut`] before it appends.
+    /// Verifies the batches from `options.start_position` to the end of the file, and rebuilds all three indexes.
+    ///
+    /// The `.log` is not modified. In [`RecoveryMode::Active`], pass [`SegmentRecovery::valid_bytes`] to
+    /// [`Segment::truncate_bytes`] before appending.
     ///
     /// ```
     /// use std::path::Path;
@@ -147,154 +160,174 @@ impl Segment {
     /// let mut segment = Segment::load(&storage.shared(), Path::new("/"), Offset(0), 4, &SegmentConfig::default())?;
     /// let recovery = segment.recover(&RecoveryOptions::active(), &mut ())?;
     /// assert_eq!(recovery.valid_bytes, 0);
-    /// segment.cut(recovery.valid_bytes)?;
+    /// segment.truncate_bytes(recovery.valid_bytes)?;
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     ///
     /// # Errors
-    /// [`Error::Io`](crate::Error::Io) where the log cannot be read, or its transaction index not written.
+    ///
+    /// - [`Error::Io`](crate::Error::Io) if the log cannot be read or the transaction index cannot be updated.
+    /// - [`Error::CorruptFile`](crate::Error::CorruptFile) if `start_position` is not 0 and the existing transaction
+    ///   index is corrupt.
     pub fn recover(&mut self, options: &RecoveryOptions, checks: &mut dyn RecoveryChecks) -> Result<SegmentRecovery> {
-        let base = self.base_offset();
-        let rules = Rules { base, next_base: options.next_base, contiguous: options.contiguous, epochs: None };
-        let mut pass = Recovery {
-            cursor: Cursor::new(self.reader.files.log().as_ref(), self.size(), RECOVERY_CHUNK_BYTES),
+        let base_offset = self.base_offset();
+        let validator = BatchValidator {
+            base_offset,
+            next_base_offset: options.next_base_offset,
+            contiguous: options.contiguous,
+            leader_epochs: None,
+        };
+        let mut scan = RecoveryScan {
+            cursor: BatchCursor::new(self.reader.files.log().as_ref(), self.size(), RECOVERY_CHUNK_BYTES),
             end: self.size(),
-            rules,
+            validator,
             options: *options,
-            offsets: OffsetIndex(Index::in_files(base, &self.reader.files)),
-            times: TimeIndex(Index::in_files(base, &self.reader.files)),
+            offset_index: OffsetIndex(SparseIndex::file_backed(base_offset, &self.reader.files)),
+            time_index: TimeIndex(SparseIndex::file_backed(base_offset, &self.reader.files)),
             indexer: Indexer::new(self.config.index_interval_bytes),
             aborted: Vec::new(),
-            found: SegmentRecovery::default(),
+            report: SegmentRecovery::default(),
         };
-        pass.run(checks).map_err(|e| self.reader.files.error("read", Kind::Log, e))?;
-        let Recovery { offsets, times, aborted, mut found, indexer, .. } = pass;
-        indexer.finish(&times);
-        found.max_timestamp = indexer.max.map(|entry| entry.timestamp);
-        let picture = written(Arc::new(offsets), Arc::new(times), true);
-        self.live = None;
-        self.reader.set_picture(picture, false);
-        self.replace_transactions(options.from, &aborted)?;
-        Ok(found)
+        scan.run(checks).map_err(|e| self.reader.files.io_error("read", FileKind::Log, e))?;
+        let RecoveryScan { offset_index, time_index, aborted, mut report, indexer, .. } = scan;
+        indexer.append_time_entry(&time_index);
+        report.max_timestamp = indexer.max_time_entry.map(|entry| entry.timestamp);
+        let indexes = spill_indexes(Arc::new(offset_index), Arc::new(time_index), true);
+        self.append_state = None;
+        self.reader.set_indexes(indexes, false);
+        self.rebuild_txn_index(options.start_position, &aborted)?;
+        Ok(report)
     }
 }
 
-/// One pass over a segment.
-struct Recovery<'a> {
-    cursor: Cursor<'a>,
+struct RecoveryScan<'a> {
+    cursor: BatchCursor<'a>,
     end: u64,
-    rules: Rules<'a>,
+    validator: BatchValidator<'a>,
     options: RecoveryOptions,
-    offsets: OffsetIndex,
-    times: TimeIndex,
+    offset_index: OffsetIndex,
+    time_index: TimeIndex,
     indexer: Indexer,
     aborted: Vec<AbortedTransaction>,
-    found: SegmentRecovery,
+    report: SegmentRecovery,
 }
 
-impl Recovery<'_> {
+impl RecoveryScan<'_> {
     fn run(&mut self, checks: &mut dyn RecoveryChecks) -> io::Result<()> {
-        let (mut at, mut due) = self.pass_over()?;
-        while at < self.end {
-            match self.verify(at, due, checks)? {
+        let (mut position, mut expected) = self.index_trusted_prefix()?;
+        while position < self.end {
+            match self.verify(position, expected, checks)? {
                 Ok(header) => {
-                    self.indexer.batch(at, &header, &self.offsets, &self.times);
-                    due = self.rules.behind(&header);
-                    at += header.size();
-                    self.found.batches += 1;
-                    self.found.next_offset = Some(header.next_offset());
+                    self.indexer.add_batch(position, &header, &self.offset_index, &self.time_index);
+                    expected = self.validator.expected_after(&header);
+                    position += header.size();
+                    self.report.batches += 1;
+                    self.report.next_offset = Some(header.next_offset());
                 }
                 Err(reason) if self.options.mode == RecoveryMode::Active => {
-                    self.found.stop = Some(self.stop(at, due, reason)?);
+                    self.report.invalid_tail = Some(self.inspect_tail(position, expected, reason)?);
                     break;
                 }
                 Err(reason) => {
-                    due.exact = false;
-                    at = self.step_over(at, due, reason)?;
+                    expected.exact = false;
+                    position = self.skip_corruption(position, expected, reason)?;
                 }
             }
         }
-        self.found.valid_bytes = at;
-        self.note_missing_end(at, due);
+        self.report.valid_bytes = position;
+        self.check_missing_tail(position, expected);
         Ok(())
     }
 
-    /// Indexes what lies before the first batch to be verified by its headers; where the verifying begins.
-    fn pass_over(&mut self) -> io::Result<(u64, Due)> {
-        let (mut at, mut due) = (0, self.rules.begin());
-        while at < self.options.from {
-            let Ok(header) = self.cursor.header(at, &self.rules, due)? else { break };
-            self.indexer.batch(at, &header, &self.offsets, &self.times);
-            due = self.rules.behind(&header);
-            at += header.size();
-            self.found.next_offset = Some(header.next_offset());
+    /// Indexes the batches before `start_position` from their headers. Returns the position and expected offset at
+    /// which verification starts.
+    fn index_trusted_prefix(&mut self) -> io::Result<(u64, ExpectedOffset)> {
+        let (mut position, mut expected) = (0, self.validator.expected_at_start());
+        while position < self.options.start_position {
+            let Ok(header) = self.cursor.read_header(position, &self.validator, expected)? else { break };
+            self.indexer.add_batch(position, &header, &self.offset_index, &self.time_index);
+            expected = self.validator.expected_after(&header);
+            position += header.size();
+            self.report.next_offset = Some(header.next_offset());
         }
-        Ok((at, due))
+        Ok((position, expected))
     }
 
     fn verify(
         &mut self,
-        at: u64,
-        due: Due,
+        position: u64,
+        expected: ExpectedOffset,
         checks: &mut dyn RecoveryChecks,
     ) -> io::Result<std::result::Result<BatchHeader, Corruption>> {
-        let header = match self.cursor.settled(at, &self.rules, due)? {
+        let header = match self.cursor.verify_with_lookahead(position, &self.validator, expected)? {
             Ok(header) => header,
             Err(reason) => return Ok(Err(reason)),
         };
-        let bytes = self.cursor.bytes(at, header.size())?;
-        Ok(checks.batch(at, &header, bytes).map(|aborted| {
+        let bytes = self.cursor.read_bytes(position, header.size())?;
+        Ok(checks.check_batch(position, &header, bytes).map(|aborted| {
             self.aborted.extend(aborted);
             header
         }))
     }
 
-    /// What is to be said of the end of the valid part.
-    fn stop(&mut self, position: u64, due: Due, reason: Corruption) -> io::Result<Stop> {
-        let zeros = self.only_zeros(position)?;
-        let valid_after = if zeros { None } else { self.resync(position, due)? };
-        Ok(Stop { position, reason, zeros, valid_after, legacy: self.cursor.legacy(position)? })
+    fn inspect_tail(&mut self, position: u64, expected: ExpectedOffset, reason: Corruption) -> io::Result<InvalidTail> {
+        let all_zeros = self.is_zero_filled(position)?;
+        let next_valid_position = if all_zeros { None } else { self.find_next_valid_batch(position, expected)? };
+        Ok(InvalidTail {
+            position,
+            reason,
+            all_zeros,
+            next_valid_position,
+            legacy_magic: self.cursor.legacy_magic(position)?,
+        })
     }
 
-    fn only_zeros(&mut self, from: u64) -> io::Result<bool> {
-        let mut at = from;
-        while at < self.end {
-            let bytes = self.cursor.bytes(at, RECOVERY_CHUNK_BYTES)?;
+    fn is_zero_filled(&mut self, from: u64) -> io::Result<bool> {
+        let mut position = from;
+        while position < self.end {
+            let bytes = self.cursor.read_bytes(position, RECOVERY_CHUNK_BYTES)?;
             if bytes.is_empty() {
                 break;
             }
             if bytes.iter().any(|byte| *byte != 0) {
                 return Ok(false);
             }
-            at += bytes.len() as u64;
+            position += bytes.len() as u64;
         }
         Ok(true)
     }
 
-    fn resync(&self, at: u64, due: Due) -> io::Result<Option<u64>> {
-        resync(self.cursor.file(), self.end, at, &self.rules, due, |_| None)
+    fn find_next_valid_batch(&self, position: u64, expected: ExpectedOffset) -> io::Result<Option<u64>> {
+        find_next_valid_batch(self.cursor.file(), self.end, position, &self.validator, expected, |_| None)
     }
 
-    /// Notes the damage at `at`; where the next readable batch begins.
-    fn step_over(&mut self, at: u64, due: Due, reason: Corruption) -> io::Result<u64> {
-        let next = self.resync(at, due)?;
-        let behind = match next {
-            Some(next) => self.cursor.parse(next)?.ok().map(|header| header.base_offset()),
-            None => self.options.next_base,
+    /// Records the corruption at `position`. Returns the position of the next valid batch, or the end of the file.
+    fn skip_corruption(&mut self, position: u64, expected: ExpectedOffset, reason: Corruption) -> io::Result<u64> {
+        let next = self.find_next_valid_batch(position, expected)?;
+        let resume_offset = match next {
+            Some(next) => self.cursor.parse_header(next)?.ok().map(|header| header.base_offset()),
+            None => self.options.next_base_offset,
         };
-        let behind = behind.map_or(due.offset.plus(1), |behind| behind.max(due.offset));
-        self.found.damaged.push(Damage { position: at, offsets: due.offset..behind, reason });
+        let resume_offset =
+            resume_offset.map_or(expected.offset.plus(1), |resume_offset| resume_offset.max(expected.offset));
+        self.report.corrupt_ranges.push(SegmentCorruption {
+            position,
+            offsets: expected.offset..resume_offset,
+            reason,
+        });
         Ok(next.unwrap_or(self.end))
     }
 
-    /// A segment without gaps that ends before the next one begins has lost its end.
-    fn note_missing_end(&mut self, at: u64, due: Due) {
-        let Some(next) = self.options.next_base.filter(|next| self.options.contiguous && due.offset < *next) else {
+    /// Records corruption if a segment that should be contiguous ends before the next segment's base offset.
+    fn check_missing_tail(&mut self, position: u64, expected: ExpectedOffset) {
+        let Some(next) =
+            self.options.next_base_offset.filter(|next| self.options.contiguous && expected.offset < *next)
+        else {
             return;
         };
-        if self.options.mode == RecoveryMode::Sealed && due.exact {
-            let reason = Corruption::Truncated { needed: at + 1, present: at };
-            self.found.damaged.push(Damage { position: at, offsets: due.offset..next, reason });
+        if self.options.mode == RecoveryMode::Sealed && expected.exact {
+            let reason = Corruption::Truncated { needed: position + 1, available: position };
+            self.report.corrupt_ranges.push(SegmentCorruption { position, offsets: expected.offset..next, reason });
         }
     }
 }

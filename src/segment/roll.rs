@@ -1,135 +1,140 @@
-//! When a segment is closed and the next one begun (SEMANTICS 2).
+//! Decides when to roll a new segment, following Kafka's `LogSegment.shouldRoll`.
 
 use std::time::Duration;
 
 use super::SegmentConfig;
 use crate::types::{Offset, Timestamp};
 
-/// What is about to be appended.
+/// Describes a pending append, for deciding whether to roll the segment first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Incoming {
-    /// Its size in bytes.
+pub struct RollParams {
+    /// The size of the append in bytes.
     pub bytes: u64,
-    /// The greatest timestamp in it.
+    /// The largest timestamp in the append.
     pub max_timestamp: Option<Timestamp>,
-    /// The last offset in it.
+    /// The last offset in the append.
     pub last_offset: Offset,
 }
 
-/// Why a segment is closed and the next one begun.
+/// The reason for rolling a new segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum RollReason {
-    /// It would grow beyond `segment_bytes`.
+    /// The segment would exceed `segment_bytes` (Kafka: `segment.bytes`).
     Size,
-    /// Its first batch is older than the incoming one by more than `segment_age`.
+    /// The append is more than `max_segment_age` newer than the segment's first batch (Kafka: `segment.ms`).
     Age,
-    /// Its offset index is full.
+    /// The offset index is full.
     OffsetIndexFull,
-    /// Its time index is full, but for the entry that closing it may need.
+    /// The time index is full, except for the entry reserved for sealing the segment.
     TimeIndexFull,
-    /// The incoming offsets are too far from its base for an index entry.
+    /// The last offset of the append does not fit in an index entry, which stores 31 bits relative to the base offset.
     OffsetRange,
 }
 
-/// What a segment is like before an append.
+/// The state of the active segment before an append.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Fill {
-    pub(super) base: Offset,
+pub(super) struct SegmentState {
+    pub(super) base_offset: Offset,
     pub(super) size: u64,
-    /// The greatest timestamp of the first batch.
+    /// The max timestamp of the first batch.
     pub(super) first_timestamp: Option<Timestamp>,
     pub(super) created: Timestamp,
     pub(super) offset_entries: usize,
     pub(super) time_entries: usize,
 }
 
-/// Why the segment should be closed first, if it should.
+/// Returns the reason to roll before the append, if any.
 pub(super) fn roll_reason(
-    fill: &Fill,
-    incoming: &Incoming,
+    segment: &SegmentState,
+    params: &RollParams,
     config: &SegmentConfig,
-    segment_age: Option<Duration>,
+    max_age: Option<Duration>,
     now: Timestamp,
 ) -> Option<RollReason> {
-    let entries_max = |entry_bytes: u32| (config.index_bytes_max / entry_bytes) as usize;
-    let distance = incoming.last_offset.0.checked_sub(fill.base.0);
+    let max_entries = |entry_bytes: u32| (config.segment_index_bytes / entry_bytes) as usize;
+    let relative_offset = params.last_offset.0.checked_sub(segment.base_offset.0);
     match () {
-        () if fill.size > 0 && fill.size + incoming.bytes > config.segment_bytes.into() => Some(RollReason::Size),
-        () if fill.size > 0 && is_too_old(fill, incoming, segment_age, now) => Some(RollReason::Age),
-        () if fill.offset_entries >= entries_max(8) => Some(RollReason::OffsetIndexFull),
-        () if fill.time_entries >= entries_max(12).saturating_sub(1) => Some(RollReason::TimeIndexFull),
-        () if distance.is_none_or(|distance| distance > i32::MAX.unsigned_abs().into()) => {
+        () if segment.size > 0 && segment.size + params.bytes > config.segment_bytes.into() => Some(RollReason::Size),
+        () if segment.size > 0 && is_too_old(segment, params, max_age, now) => Some(RollReason::Age),
+        () if segment.offset_entries >= max_entries(8) => Some(RollReason::OffsetIndexFull),
+        () if segment.time_entries >= max_entries(12).saturating_sub(1) => Some(RollReason::TimeIndexFull),
+        () if relative_offset.is_none_or(|relative_offset| relative_offset > i32::MAX.unsigned_abs().into()) => {
             Some(RollReason::OffsetRange)
         }
         () => None,
     }
 }
 
-/// Age is counted in the records' time; in wall time where the first batch has none.
-fn is_too_old(fill: &Fill, incoming: &Incoming, segment_age: Option<Duration>, now: Timestamp) -> bool {
-    let Some(age) = segment_age else { return false };
-    let waited = match fill.first_timestamp {
-        Some(first) => Timestamp::to_i64(incoming.max_timestamp).saturating_sub(first.0),
-        None => now.0.saturating_sub(fill.created.0),
+/// Measures the age by record timestamps, or by the wall clock if the first batch has no timestamp.
+fn is_too_old(segment: &SegmentState, params: &RollParams, max_age: Option<Duration>, now: Timestamp) -> bool {
+    let Some(max_age) = max_age else { return false };
+    let age_ms = match segment.first_timestamp {
+        Some(first) => Timestamp::to_i64(params.max_timestamp).saturating_sub(first.0),
+        None => now.0.saturating_sub(segment.created.0),
     };
-    i128::from(waited) > i128::try_from(age.as_millis()).unwrap_or(i128::MAX)
+    i128::from(age_ms) > i128::try_from(max_age.as_millis()).unwrap_or(i128::MAX)
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{Duration, Fill, Incoming, Offset, RollReason, SegmentConfig, Timestamp, roll_reason};
+    use super::{Duration, Offset, RollParams, RollReason, SegmentConfig, SegmentState, Timestamp, roll_reason};
 
     const CONFIG: SegmentConfig = SegmentConfig {
         segment_bytes: 1000,
         index_interval_bytes: 4096,
-        index_bytes_max: 80,
-        decompressed_bytes_max: 1 << 20,
+        segment_index_bytes: 80,
+        max_decompressed_bytes: 1 << 20,
     };
-    const FILL: Fill = Fill {
-        base: Offset(10),
+    const SEGMENT: SegmentState = SegmentState {
+        base_offset: Offset(10),
         size: 900,
         first_timestamp: Some(Timestamp(1000)),
         created: Timestamp(5000),
         offset_entries: 0,
         time_entries: 0,
     };
-    const INCOMING: Incoming = Incoming { bytes: 100, max_timestamp: Some(Timestamp(1000)), last_offset: Offset(20) };
+    const PARAMS: RollParams = RollParams { bytes: 100, max_timestamp: Some(Timestamp(1000)), last_offset: Offset(20) };
 
-    fn reason(fill: Fill, incoming: Incoming, now: i64) -> Option<RollReason> {
-        roll_reason(&fill, &incoming, &CONFIG, Some(Duration::from_millis(10)), Timestamp(now))
-    }
-
-    /// SEMANTICS 14.5, value for value.
-    #[test]
-    fn by_size_and_by_the_records_time() {
-        assert_eq!(reason(FILL, Incoming { bytes: 101, ..INCOMING }, 0), Some(RollReason::Size));
-        assert_eq!(reason(FILL, INCOMING, 0), None);
-        let at = |timestamp| Incoming { max_timestamp: Some(Timestamp(timestamp)), ..INCOMING };
-        assert_eq!(reason(FILL, at(1010), i64::MAX), None);
-        assert_eq!(reason(FILL, at(1011), 0), Some(RollReason::Age));
-        assert_eq!(reason(FILL, at(500), 0), None);
-        let untimed = Fill { first_timestamp: None, ..FILL };
-        assert_eq!(reason(untimed, at(9000), 5010), None);
-        assert_eq!(reason(untimed, at(500), 5011), Some(RollReason::Age));
+    fn reason(segment: SegmentState, params: RollParams, now: i64) -> Option<RollReason> {
+        roll_reason(&segment, &params, &CONFIG, Some(Duration::from_millis(10)), Timestamp(now))
     }
 
     #[test]
-    fn an_empty_segment_takes_what_fits_its_offsets() {
-        let empty = Fill { size: 0, first_timestamp: None, ..FILL };
-        assert_eq!(reason(empty, Incoming { bytes: 5000, ..INCOMING }, i64::MAX), None);
-        let far = |last| Incoming { last_offset: Offset(last), ..INCOMING };
-        assert_eq!(reason(empty, far(10 + u64::from(i32::MAX.unsigned_abs())), 0), None);
-        assert_eq!(reason(empty, far(11 + u64::from(i32::MAX.unsigned_abs())), 0), Some(RollReason::OffsetRange));
-        assert_eq!(reason(FILL, far(9), 0), Some(RollReason::OffsetRange));
+    fn rolls_by_size_and_record_time() {
+        assert_eq!(reason(SEGMENT, RollParams { bytes: 101, ..PARAMS }, 0), Some(RollReason::Size));
+        assert_eq!(reason(SEGMENT, PARAMS, 0), None);
+        let with_timestamp = |timestamp| RollParams { max_timestamp: Some(Timestamp(timestamp)), ..PARAMS };
+        assert_eq!(reason(SEGMENT, with_timestamp(1010), i64::MAX), None);
+        assert_eq!(reason(SEGMENT, with_timestamp(1011), 0), Some(RollReason::Age));
+        assert_eq!(reason(SEGMENT, with_timestamp(500), 0), None);
+        let no_timestamp = SegmentState { first_timestamp: None, ..SEGMENT };
+        assert_eq!(reason(no_timestamp, with_timestamp(9000), 5010), None);
+        assert_eq!(reason(no_timestamp, with_timestamp(500), 5011), Some(RollReason::Age));
     }
 
-    /// 80 bytes hold 10 offset entries, and 6 time entries, one of which is kept for closing.
     #[test]
-    fn by_full_indexes() {
-        assert_eq!(reason(Fill { offset_entries: 9, ..FILL }, INCOMING, 0), None);
-        assert_eq!(reason(Fill { offset_entries: 10, ..FILL }, INCOMING, 0), Some(RollReason::OffsetIndexFull));
-        assert_eq!(reason(Fill { time_entries: 4, ..FILL }, INCOMING, 0), None);
-        assert_eq!(reason(Fill { time_entries: 5, ..FILL }, INCOMING, 0), Some(RollReason::TimeIndexFull));
+    fn empty_segment_rolls_only_on_offset_overflow() {
+        let empty = SegmentState { size: 0, first_timestamp: None, ..SEGMENT };
+        assert_eq!(reason(empty, RollParams { bytes: 5000, ..PARAMS }, i64::MAX), None);
+        let with_last_offset = |last| RollParams { last_offset: Offset(last), ..PARAMS };
+        assert_eq!(reason(empty, with_last_offset(10 + u64::from(i32::MAX.unsigned_abs())), 0), None);
+        assert_eq!(
+            reason(empty, with_last_offset(11 + u64::from(i32::MAX.unsigned_abs())), 0),
+            Some(RollReason::OffsetRange)
+        );
+        assert_eq!(reason(SEGMENT, with_last_offset(9), 0), Some(RollReason::OffsetRange));
+    }
+
+    /// An 80-byte index holds 10 offset entries or 6 time entries. One time entry is reserved for sealing.
+    #[test]
+    fn rolls_when_index_is_full() {
+        assert_eq!(reason(SegmentState { offset_entries: 9, ..SEGMENT }, PARAMS, 0), None);
+        assert_eq!(
+            reason(SegmentState { offset_entries: 10, ..SEGMENT }, PARAMS, 0),
+            Some(RollReason::OffsetIndexFull)
+        );
+        assert_eq!(reason(SegmentState { time_entries: 4, ..SEGMENT }, PARAMS, 0), None);
+        assert_eq!(reason(SegmentState { time_entries: 5, ..SEGMENT }, PARAMS, 0), Some(RollReason::TimeIndexFull));
     }
 }

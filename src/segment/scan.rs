@@ -1,263 +1,287 @@
-//! Walking over batches from a position on, and finding the next one where the walk was broken off.
+//! Scans batches sequentially, and finds the next valid batch after corruption.
 //!
-//! No length is trusted: a header is read only as far as the published bytes reach, and a batch only if it ends
-//! within them. Bytes are read in chunks of bounded size, or of one batch where that is larger.
+//! Length fields are not trusted: a header or batch is read only if it is within the published size. The file is read
+//! in bounded chunks, or one batch at a time if a batch is larger.
 //!
-//! Behind a damaged batch ([`resync`]) the next readable one is looked for, in this order:
+//! After a corrupt batch, [`find_next_valid_batch`] tries these positions in order:
 //!
-//! ```text
-//!  1  where the damaged batch says it ends         (its header is right, its content is not), unless batches that
-//!                                                  it seems to contain lead exactly there (its length is not right)
-//!  2  at each byte up to the next anchor           (its length is not right either)
-//!  3  at the next anchor
-//! ```
+//! 1. The declared end of the corrupt batch, assuming that only its payload is corrupt. If a chain of valid batches
+//!    inside it leads exactly to that end, its length is corrupt and the start of the chain is used instead.
+//! 2. Every byte up to the next anchor, which is a position from the offset index or the end of the segment.
+//! 3. The anchor itself.
 //!
-//! An anchor is a position of the index, or the end. A batch is found where its checksum is right and its offsets
-//! fit. The base offset lies outside of the checksum, and may be torn where nothing before it says what is due: what was
-//! damaged had an offset at least, so the next batch begins behind the one that was due there. Of those at arbitrary bytes the first counts from which headers lead exactly to the anchor, since a record
-//! can contain the bytes of a whole batch.
+//! A candidate needs a valid checksum and plausible offsets. The checksum does not cover the base offset, which may be
+//! torn, and there is no valid predecessor to compare it with. However, the corrupt batch held at least one offset, so
+//! a candidate must start after the offset that was expected there.
+//!
+//! A record value can contain an entire encoded batch. The byte-wise search therefore picks the first candidate whose
+//! chain of headers leads exactly to the anchor.
 
 use std::io;
 
 use bytes::Bytes;
 
-use super::rules::{Due, Rules};
+use super::validator::{BatchValidator, ExpectedOffset};
 use crate::error::Corruption;
-use crate::record::batch::{BatchHeader, HEADER_BYTES, verify_checksum};
+use crate::record::header::{BatchHeader, HEADER_BYTES, verify_checksum};
 use crate::record::legacy;
 use crate::storage::StorageFile;
 
-/// The chunk of a walk over headers.
+/// Read size for scans that need only the headers.
 pub(super) const HEADER_CHUNK_BYTES: u64 = 16 << 10;
-/// The chunk of a walk that checks every byte.
-pub(super) const CHECK_CHUNK_BYTES: u64 = 1 << 20;
-/// The chunk of a recovery, which reads everything.
+/// Read size for scans that verify checksums.
+pub(super) const VERIFY_CHUNK_BYTES: u64 = 1 << 20;
+/// Read size for recovery, which reads the whole segment.
 pub(super) const RECOVERY_CHUNK_BYTES: u64 = 4 << 20;
-/// As many headers in a row are no accident.
-const CHAIN_MAX: usize = 1024;
+/// A chain of this many valid headers is accepted without following it to its end.
+const MAX_CHAIN_LENGTH: usize = 1024;
 
-/// A place in a log file, with the bytes around it.
+/// A buffered reader for the batches in a `.log` file.
 #[derive(Debug)]
-pub(super) struct Cursor<'a> {
+pub(super) struct BatchCursor<'a> {
     file: &'a dyn StorageFile,
     end: u64,
     chunk: Bytes,
-    start: u64,
+    chunk_start: u64,
     chunk_bytes: u64,
 }
 
-impl<'a> Cursor<'a> {
-    /// Reads `file` up to `end`.
+impl<'a> BatchCursor<'a> {
+    /// Creates a cursor over the first `end` bytes of `file`.
     pub(super) fn new(file: &'a dyn StorageFile, end: u64, chunk_bytes: u64) -> Self {
-        Self { file, end, chunk: Bytes::new(), start: 0, chunk_bytes }
+        Self { file, end, chunk: Bytes::new(), chunk_start: 0, chunk_bytes }
     }
 
     pub(super) fn file(&self) -> &'a dyn StorageFile {
         self.file
     }
 
-    /// Up to `len` bytes from `at` on: fewer where the file, or what may be read of it, ends.
+    /// Returns `len` bytes from `position`, or fewer if the file or the cursor's range ends first.
     #[inline]
-    pub(super) fn bytes(&mut self, at: u64, len: u64) -> io::Result<&[u8]> {
-        let len = len.min(self.end.saturating_sub(at));
-        let ends = self.start + self.chunk.len() as u64;
-        if at < self.start || at + len > ends {
-            let wanted = len.max(self.chunk_bytes.min(self.end.saturating_sub(at)));
-            self.chunk = self.file.read(at..at + wanted)?;
-            self.start = at;
+    pub(super) fn read_bytes(&mut self, position: u64, len: u64) -> io::Result<&[u8]> {
+        let len = len.min(self.end.saturating_sub(position));
+        let chunk_end = self.chunk_start + self.chunk.len() as u64;
+        if position < self.chunk_start || position + len > chunk_end {
+            let read_size = len.max(self.chunk_bytes.min(self.end.saturating_sub(position)));
+            self.chunk = self.file.read(position..position + read_size)?;
+            self.chunk_start = position;
         }
-        let from = usize::try_from(at - self.start).unwrap_or(usize::MAX).min(self.chunk.len());
+        let from = usize::try_from(position - self.chunk_start).unwrap_or(usize::MAX).min(self.chunk.len());
         let len = usize::try_from(len).unwrap_or(usize::MAX).min(self.chunk.len() - from);
         Ok(&self.chunk[from..from + len])
     }
 
-    /// The header at `at`, by itself, of a batch that ends within what may be read.
+    /// Parses the header at `position`, and checks that the batch ends within the cursor's range.
     #[inline]
-    pub(super) fn parse(&mut self, at: u64) -> io::Result<Result<BatchHeader, Corruption>> {
-        let present = self.end.saturating_sub(at);
-        let parsed = BatchHeader::parse(self.bytes(at, HEADER_BYTES as u64)?);
+    pub(super) fn parse_header(&mut self, position: u64) -> io::Result<Result<BatchHeader, Corruption>> {
+        let available = self.end.saturating_sub(position);
+        let parsed = BatchHeader::parse(self.read_bytes(position, HEADER_BYTES as u64)?);
         Ok(parsed.and_then(|header| match header.size() {
-            needed if needed > present => Err(Corruption::Truncated { needed, present }),
+            needed if needed > available => Err(Corruption::Truncated { needed, available }),
             _ => Ok(header),
         }))
     }
 
-    /// The header at `at`, right in its place.
+    /// Parses the header at `position`, and validates its offsets and leader epoch.
     #[inline]
-    pub(super) fn header(
+    pub(super) fn read_header(
         &mut self,
-        at: u64,
-        rules: &Rules<'_>,
-        due: Due,
+        position: u64,
+        validator: &BatchValidator<'_>,
+        expected: ExpectedOffset,
     ) -> io::Result<Result<BatchHeader, Corruption>> {
-        let parsed = self.parse(at)?;
-        let bytes = self.bytes(at, HEADER_BYTES as u64)?;
-        Ok(parsed.and_then(|header| rules.check(&header, bytes, due).map(|()| header)))
+        let parsed = self.parse_header(position)?;
+        let bytes = self.read_bytes(position, HEADER_BYTES as u64)?;
+        Ok(parsed.and_then(|header| validator.validate(&header, bytes, expected).map(|()| header)))
     }
 
-    /// The header at `at`, right in its place, of a batch whose checksum is right.
-    pub(super) fn checked(
+    /// Reads the header like [`Self::read_header`], and also verifies the batch's checksum.
+    pub(super) fn verify_batch(
         &mut self,
-        at: u64,
-        rules: &Rules<'_>,
-        due: Due,
+        position: u64,
+        validator: &BatchValidator<'_>,
+        expected: ExpectedOffset,
     ) -> io::Result<Result<BatchHeader, Corruption>> {
-        let header = match self.header(at, rules, due)? {
+        let header = match self.read_header(position, validator, expected)? {
             Ok(header) => header,
             Err(reason) => return Ok(Err(reason)),
         };
-        Ok(verify_checksum(self.bytes(at, header.size())?, &header).map(|()| header))
+        Ok(verify_checksum(self.read_bytes(position, header.size())?, &header).map(|()| header))
     }
 
-    /// [`Cursor::checked`], and not contradicted by the batches behind it.
-    pub(super) fn settled(
+    /// Verifies the batch like [`Self::verify_batch`], and also checks its base offset against the following batches.
+    pub(super) fn verify_with_lookahead(
         &mut self,
-        at: u64,
-        rules: &Rules<'_>,
-        due: Due,
+        position: u64,
+        validator: &BatchValidator<'_>,
+        expected: ExpectedOffset,
     ) -> io::Result<Result<BatchHeader, Corruption>> {
-        match self.checked(at, rules, due)? {
-            Ok(header) if overruled(self, at, &header, rules, due)? => {
-                Ok(Err(Corruption::Order { found: header.base_offset().to_i64(), expected: due.offset }))
+        match self.verify_batch(position, validator, expected)? {
+            Ok(header) if conflicts_with_successors(self, position, &header, validator, expected)? => {
+                Ok(Err(Corruption::UnexpectedBaseOffset {
+                    found: header.base_offset().to_i64(),
+                    expected: expected.offset,
+                }))
             }
-            found => Ok(found),
+            result => Ok(result),
         }
     }
 
-    /// The magic of a message of Kafka's older formats at `at`, if one lies there undamaged.
-    pub(super) fn legacy(&mut self, at: u64) -> io::Result<Option<i8>> {
-        let front = self.bytes(at, 17)?;
-        let Some(magic @ (0 | 1)) = front.get(16) else { return Ok(None) };
+    /// Returns the magic byte if there is a valid v0 or v1 message at `position`.
+    pub(super) fn legacy_magic(&mut self, position: u64) -> io::Result<Option<i8>> {
+        let prefix = self.read_bytes(position, 17)?;
+        let Some(magic @ (0 | 1)) = prefix.get(16) else { return Ok(None) };
         let magic = magic.cast_signed();
-        let length = front.get(8..12).map_or(0, |b| u32::from_be_bytes(std::array::from_fn(|i| b[i])));
-        Ok(legacy::check(self.bytes(at, 12 + u64::from(length))?).is_ok().then_some(magic))
+        let length = prefix.get(8..12).map_or(0, |b| u32::from_be_bytes(std::array::from_fn(|i| b[i])));
+        Ok(legacy::validate(self.read_bytes(position, 12 + u64::from(length))?).is_ok().then_some(magic))
     }
 }
 
-/// Whether the batch at `at`, which is right by itself, is contradicted by the ones behind it. Where the batch before
-/// does not say exactly what is due (there may be gaps, or there was damage), a wrong base offset shows only there.
-pub(super) fn overruled(
-    cursor: &mut Cursor<'_>,
-    at: u64,
+/// Returns `true` if the following batches show that the otherwise valid batch at `position` has a wrong base offset.
+///
+/// This is the only way to detect a wrong base offset when `expected` is not exact, that is, in a log with gaps or
+/// after corruption.
+pub(super) fn conflicts_with_successors(
+    cursor: &mut BatchCursor<'_>,
+    position: u64,
     header: &BatchHeader,
-    rules: &Rules<'_>,
-    due: Due,
+    validator: &BatchValidator<'_>,
+    expected: ExpectedOffset,
 ) -> io::Result<bool> {
-    let second_at = at + header.size();
-    if due.exact || second_at >= cursor.end {
+    let second_position = position + header.size();
+    if expected.exact || second_position >= cursor.end {
         return Ok(false);
     }
-    let Ok(second) = cursor.parse(second_at)? else { return Ok(false) };
-    if rules.follows(header, &second) || cursor.checked(second_at, rules, Due { exact: false, ..due })?.is_err() {
+    let Ok(second) = cursor.parse_header(second_position)? else { return Ok(false) };
+    if validator.is_valid_successor(header, &second)
+        || cursor.verify_batch(second_position, validator, ExpectedOffset { exact: false, ..expected })?.is_err()
+    {
         return Ok(false);
     }
-    // The second is the odd one out where the offsets behind it fit this one, as if it began where it should.
-    let third = cursor.parse(second_at + second.size())?.ok().map(|third| third.base_offset()).or(rules.next_base);
-    let fitting = header.next_offset().plus(second.next_offset().0 - second.base_offset().0);
+    // The two batches conflict. If the third is consistent with the first, the second is the corrupt one.
+    let third = cursor
+        .parse_header(second_position + second.size())?
+        .ok()
+        .map(|third| third.base_offset())
+        .or(validator.next_base_offset);
+    let expected_third = header.next_offset().plus(second.next_offset().0 - second.base_offset().0);
     let Some(third) = third else {
-        // Two that say otherwise: who comes right behind what is before them stays, and who lies before that goes. The last
-        // one may be half written.
-        return Ok(header.base_offset() != due.offset && second.base_offset() >= due.offset);
+        // There is no third batch to break the tie, and the second may be torn. Trust the first if it starts exactly at
+        // the expected offset, or if the second starts before that offset.
+        return Ok(header.base_offset() != expected.offset && second.base_offset() >= expected.offset);
     };
-    Ok(if rules.contiguous { third != fitting } else { third < header.next_offset() })
+    Ok(if validator.contiguous { third != expected_third } else { third < header.next_offset() })
 }
 
-/// The next readable batch behind the damaged one at `at`; `None` where there is none up to `end`.
-/// `anchor` gives the first position of the index behind a position.
-pub(super) fn resync(
+/// Returns the position of the next valid batch after the corrupt one at `position`, or `None` if there is none before
+/// `end`.
+///
+/// `next_anchor` returns the first indexed position after a given position.
+pub(super) fn find_next_valid_batch(
     file: &dyn StorageFile,
     end: u64,
-    at: u64,
-    rules: &Rules<'_>,
-    due: Due,
-    anchor: impl Fn(u64) -> Option<u64>,
+    position: u64,
+    validator: &BatchValidator<'_>,
+    expected: ExpectedOffset,
+    next_anchor: impl Fn(u64) -> Option<u64>,
 ) -> io::Result<Option<u64>> {
-    let due = Due { offset: due.offset.plus(1), exact: false };
-    let mut probe = Cursor::new(file, end, HEADER_CHUNK_BYTES);
-    if let Ok(header) = probe.parse(at)? {
-        let behind = at + header.size();
-        if behind == end || probe.checked(behind, rules, due)?.is_ok() {
-            let inside = search(&mut probe, at + 1..behind, rules, due, true)?;
-            return Ok(inside.or((behind < end).then_some(behind)));
+    let expected = ExpectedOffset { offset: expected.offset.plus(1), exact: false };
+    let mut probe = BatchCursor::new(file, end, HEADER_CHUNK_BYTES);
+    if let Ok(header) = probe.parse_header(position)? {
+        let declared_end = position + header.size();
+        if declared_end == end || probe.verify_batch(declared_end, validator, expected)?.is_ok() {
+            let nested = search_range(&mut probe, position + 1..declared_end, validator, expected, true)?;
+            return Ok(nested.or((declared_end < end).then_some(declared_end)));
         }
     }
-    let mut from = at + 1;
+    let mut from = position + 1;
     loop {
-        let anchored = anchor(from - 1).filter(|anchor| (from..end).contains(anchor));
-        let to = anchored.unwrap_or(end);
-        if let Some(found) = search(&mut probe, from..to, rules, due, anchored.is_some())? {
-            return Ok(Some(found));
+        let anchor = next_anchor(from - 1).filter(|anchor| (from..end).contains(anchor));
+        let to = anchor.unwrap_or(end);
+        if let Some(batch_position) = search_range(&mut probe, from..to, validator, expected, anchor.is_some())? {
+            return Ok(Some(batch_position));
         }
-        match anchored {
+        match anchor {
             None => return Ok(None),
-            Some(anchor) if probe.checked(anchor, rules, due)?.is_ok() => return Ok(Some(anchor)),
+            Some(anchor) if probe.verify_batch(anchor, validator, expected)?.is_ok() => return Ok(Some(anchor)),
             Some(anchor) => from = anchor + 1,
         }
     }
 }
 
-/// Looks at each byte of `range` for a batch that leads to the range's end; with no anchor there, the first batch
-/// that is right by itself will do.
-fn search(
-    probe: &mut Cursor<'_>,
+/// Searches `range` byte by byte for a valid batch whose chain of headers leads to the end of the range. Unless
+/// `ends_at_anchor` is set, falls back to the first batch that is valid on its own.
+fn search_range(
+    probe: &mut BatchCursor<'_>,
     range: std::ops::Range<u64>,
-    rules: &Rules<'_>,
-    due: Due,
-    anchored: bool,
+    validator: &BatchValidator<'_>,
+    expected: ExpectedOffset,
+    ends_at_anchor: bool,
 ) -> io::Result<Option<u64>> {
     let end = probe.end;
-    let mut near = Cursor::new(probe.file, end, CHECK_CHUNK_BYTES);
-    let mut alone = None;
-    let mut budget = (range.end - range.start).saturating_mul(8).saturating_add(CHECK_CHUNK_BYTES);
-    let mut at = range.start;
-    while at < range.end && budget > 0 {
-        let window = near.bytes(at, CHECK_CHUNK_BYTES)?;
+    let mut scanner = BatchCursor::new(probe.file, end, VERIFY_CHUNK_BYTES);
+    let mut fallback = None;
+    let mut budget = (range.end - range.start).saturating_mul(8).saturating_add(VERIFY_CHUNK_BYTES);
+    let mut position = range.start;
+    while position < range.end && budget > 0 {
+        let window = scanner.read_bytes(position, VERIFY_CHUNK_BYTES)?;
         if window.len() < HEADER_BYTES {
             break;
         }
         let last = window.len() - HEADER_BYTES;
-        let Some(skip) = (0..=last).find(|i| window[i + 16] == 2 && could_begin(&window[*i..], end - at, rules, due))
+        let Some(skip) = (0..=last)
+            .find(|i| window[i + 16] == 2 && could_start_batch(&window[*i..], end - position, validator, expected))
         else {
-            at += last as u64 + 1;
+            position += last as u64 + 1;
             continue;
         };
-        at += skip as u64;
-        if at >= range.end {
+        position += skip as u64;
+        if position >= range.end {
             break;
         }
-        if let Ok(header) = probe.header(at, rules, due)? {
+        if let Ok(header) = probe.read_header(position, validator, expected)? {
             budget = budget.saturating_sub(header.size());
-            if verify_checksum(probe.bytes(at, header.size())?, &header).is_ok() {
-                if leads_to(probe, at, range.end, rules, &mut budget)? {
-                    return Ok(Some(at));
+            if verify_checksum(probe.read_bytes(position, header.size())?, &header).is_ok() {
+                if chain_reaches(probe, position, range.end, validator, &mut budget)? {
+                    return Ok(Some(position));
                 }
-                alone = alone.or(Some(at));
+                fallback = fallback.or(Some(position));
             }
         }
-        at += 1;
+        position += 1;
     }
-    Ok(alone.filter(|_| !anchored))
+    Ok(fallback.filter(|_| !ends_at_anchor))
 }
 
-/// The cheap part of the question whether a batch begins here.
-fn could_begin(bytes: &[u8], present: u64, rules: &Rules<'_>, due: Due) -> bool {
-    let word = |at: usize| u64::from_be_bytes(std::array::from_fn(|i| bytes.get(at + i).copied().unwrap_or(u8::MAX)));
-    let (base, length) = (word(0), word(8) >> 32);
-    let far = rules.next_base.map_or(rules.base.0.saturating_add(i32::MAX.unsigned_abs().into()), |next| next.0);
-    (due.offset.0..=far).contains(&base) && length >= 49 && length < present
+/// Filters candidate positions cheaply, using only the base offset and length.
+fn could_start_batch(bytes: &[u8], present: u64, validator: &BatchValidator<'_>, expected: ExpectedOffset) -> bool {
+    let word = |position: usize| {
+        u64::from_be_bytes(std::array::from_fn(|i| bytes.get(position + i).copied().unwrap_or(u8::MAX)))
+    };
+    let (base_offset, length) = (word(0), word(8) >> 32);
+    let max_base_offset = validator
+        .next_base_offset
+        .map_or(validator.base_offset.0.saturating_add(i32::MAX.unsigned_abs().into()), |next| next.0);
+    (expected.offset.0..=max_base_offset).contains(&base_offset) && length >= 49 && length < present
 }
 
-/// Whether headers lead from the batch at `at` exactly to `to`.
-fn leads_to(probe: &mut Cursor<'_>, at: u64, to: u64, rules: &Rules<'_>, budget: &mut u64) -> io::Result<bool> {
-    let (mut at, mut due) = (at, rules.anywhere());
-    for _ in 0..CHAIN_MAX {
-        if at >= to {
-            return Ok(at == to);
+/// Returns `true` if valid headers lead from `position` exactly to `target`.
+fn chain_reaches(
+    probe: &mut BatchCursor<'_>,
+    position: u64,
+    target: u64,
+    validator: &BatchValidator<'_>,
+    budget: &mut u64,
+) -> io::Result<bool> {
+    let (mut position, mut expected) = (position, validator.expected_anywhere());
+    for _ in 0..MAX_CHAIN_LENGTH {
+        if position >= target {
+            return Ok(position == target);
         }
         *budget = budget.saturating_sub(HEADER_BYTES as u64);
-        let Ok(header) = probe.header(at, rules, due)? else { return Ok(false) };
-        at += header.size();
-        due = rules.behind(&header);
+        let Ok(header) = probe.read_header(position, validator, expected)? else { return Ok(false) };
+        position += header.size();
+        expected = validator.expected_after(&header);
     }
     Ok(true)
 }

@@ -1,28 +1,28 @@
-//! The time index, `<base>.timeindex`: how far the log must be read to have seen a timestamp.
+//! The time index (`<base>.timeindex`), which maps timestamps to offsets.
 //!
 //! ```text
 //!  entry, 12 bytes, big-endian   0           8        12
 //!                                | timestamp | offset |
-//!  timestamp  i64   the greatest timestamp of the segment up to and including the batch that ends at `offset`
-//!  offset     i32   last offset of the earliest batch that carries it, less the segment's base
+//!  timestamp  i64   largest timestamp in the segment, up to and including the batch that ends at `offset`
+//!  offset     i32   last offset of the first batch with that timestamp, relative to the segment's base offset
 //! ```
 //!
-//! So every record with a later timestamp has a greater offset. Both fields rise; a timestamp that is no greater
-//! than the last entry's is not entered. A closed segment's last entry holds its greatest timestamp. The file is a
-//! hint like the offset index (FORMATS 9).
+//! Any record with a larger timestamp than an entry therefore has a larger offset. Timestamps are strictly increasing,
+//! and offsets never decrease. The last entry of a sealed segment holds its largest timestamp. Like the offset index,
+//! the file is only a hint and can be rebuilt.
 
-use super::files::Kind;
-use super::index::{Index, IndexedEntry, absolute, relative};
-use super::table::Entry;
+use super::files::FileKind;
+use super::index::{RelativeEntry, SparseIndex, absolute_offset, relative_offset};
+use super::index_table::TableEntry;
 use crate::error::Corruption;
 use crate::types::{Offset, Timestamp};
 
-/// What a time index says: up to the batch that ends at `offset`, no timestamp is later than `timestamp`.
+/// An entry in a [`TimeIndex`]: no record up to `offset` has a timestamp after `timestamp`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TimeIndexEntry {
-    /// The greatest timestamp so far.
+    /// The largest timestamp in the segment up to `offset`.
     pub timestamp: Timestamp,
-    /// The last offset of the earliest batch that carries it.
+    /// The last offset of the first batch with that timestamp.
     pub offset: Offset,
 }
 
@@ -38,16 +38,16 @@ pub struct TimeIndexEntry {
 /// assert_eq!(index.lookup(Timestamp(49)), None);
 /// ```
 #[derive(Debug)]
-pub struct TimeIndex(pub(super) Index<Raw, 2>);
+pub struct TimeIndex(pub(super) SparseIndex<RawEntry, 2>);
 
-/// An entry as it lies in the file.
+/// The on-disk form of an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Raw {
+pub(super) struct RawEntry {
     timestamp: i64,
     offset: i32,
 }
 
-impl Entry for Raw {
+impl TableEntry for RawEntry {
     const BYTES: usize = 12;
 
     fn write(&self, out: &mut Vec<u8>) {
@@ -56,7 +56,7 @@ impl Entry for Raw {
     }
 
     fn parse(bytes: &[u8]) -> Self {
-        let byte = |at: usize| bytes.get(at).copied().unwrap_or(0);
+        let byte = |position: usize| bytes.get(position).copied().unwrap_or(0);
         Self {
             timestamp: i64::from_be_bytes(std::array::from_fn(byte)),
             offset: i32::from_be_bytes(std::array::from_fn(|i| byte(8 + i))),
@@ -67,96 +67,102 @@ impl Entry for Raw {
         [self.timestamp.cast_unsigned(), u64::from(self.offset.cast_unsigned())]
     }
 
-    #[expect(clippy::cast_possible_truncation, reason = "the word was made from an i32")]
+    #[expect(clippy::cast_possible_truncation, reason = "the word holds an i32")]
     fn from_words([timestamp, offset]: [u64; 2]) -> Self {
         Self { timestamp: timestamp.cast_signed(), offset: (offset as u32).cast_signed() }
     }
 }
 
-impl IndexedEntry for Raw {
-    type Meaning = TimeIndexEntry;
-    const KIND: Kind = Kind::TimeIndex;
+impl RelativeEntry for RawEntry {
+    type Absolute = TimeIndexEntry;
+    const KIND: FileKind = FileKind::TimeIndex;
     const NAME: &'static str = "time index";
-    const LEAST: Self = Self { timestamp: -1, offset: 0 };
+    const LOWER_BOUND: Self = Self { timestamp: -1, offset: 0 };
 
-    fn rises(&self, last: &Self) -> bool {
-        self.timestamp > last.timestamp && self.offset >= last.offset
+    fn can_follow(&self, previous: &Self) -> bool {
+        self.timestamp > previous.timestamp && self.offset >= previous.offset
     }
 
-    fn saying(entry: TimeIndexEntry, base: Offset) -> Option<Self> {
-        Some(Self { timestamp: entry.timestamp.0, offset: relative(entry.offset, base)? })
+    fn from_absolute(entry: TimeIndexEntry, base_offset: Offset) -> Option<Self> {
+        Some(Self { timestamp: entry.timestamp.0, offset: relative_offset(entry.offset, base_offset)? })
     }
 
-    fn meaning(self, base: Offset) -> TimeIndexEntry {
-        TimeIndexEntry { timestamp: Timestamp(self.timestamp), offset: absolute(self.offset, base) }
+    fn to_absolute(self, base_offset: Offset) -> TimeIndexEntry {
+        TimeIndexEntry { timestamp: Timestamp(self.timestamp), offset: absolute_offset(self.offset, base_offset) }
     }
 }
 
 impl TimeIndex {
-    /// An empty index in memory for a segment with this base.
+    /// Creates an empty in-memory index for the segment with the given base offset.
     #[must_use]
-    pub fn new(base: Offset) -> Self {
-        Self(Index::new(base))
+    pub fn new(base_offset: Offset) -> Self {
+        Self(SparseIndex::new(base_offset))
     }
 
-    /// Reads an index file.
+    /// Parses the contents of a `.timeindex` file.
     ///
     /// # Errors
-    /// [`Corruption::Form`] where the bytes are no whole entries, or where these do not rise (zero padding does not).
-    pub fn from_bytes(base: Offset, bytes: &[u8]) -> Result<Self, Corruption> {
-        Index::from_bytes(base, bytes).map(Self)
+    ///
+    /// Returns [`Corruption::Malformed`] if an entry is incomplete or out of order. Zero padding counts as out of
+    /// order.
+    pub fn from_bytes(base_offset: Offset, bytes: &[u8]) -> Result<Self, Corruption> {
+        SparseIndex::from_bytes(base_offset, bytes).map(Self)
     }
 
-    /// The index file's bytes.
+    /// Encodes the index in the `.timeindex` file format.
     #[must_use]
     pub fn to_bytes(&self) -> Vec<u8> {
         self.0.to_bytes()
     }
 
-    /// The last entry whose timestamp is at or before `timestamp`; `None` where there is none, or where the index
-    /// file cannot be read: then the search begins at the segment's start.
+    /// Returns the last entry whose timestamp is at or before `timestamp`.
+    ///
+    /// Returns `None` if there is none or the index file cannot be read. The caller should then search from the start
+    /// of the segment.
     #[must_use]
     pub fn lookup(&self, timestamp: Timestamp) -> Option<TimeIndexEntry> {
-        self.0.last_where(|entry| entry.timestamp <= timestamp.0)
+        self.0.find_last(|entry| entry.timestamp <= timestamp.0)
     }
 
-    /// Its last entry.
+    /// Returns the last entry, if any.
     #[must_use]
     pub fn last(&self) -> Option<TimeIndexEntry> {
         self.0.last()
     }
 
-    /// Its first entry.
+    /// Returns the first entry, if any.
     #[must_use]
     pub fn first(&self) -> Option<TimeIndexEntry> {
         self.0.first()
     }
 
-    /// All entries, in order.
+    /// Returns all entries in timestamp order.
     #[must_use]
     pub fn entries(&self) -> Vec<TimeIndexEntry> {
         self.0.entries()
     }
 
-    /// How many entries it has.
+    /// Returns the number of entries.
     #[must_use]
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
-    /// Whether it has none.
+    /// Returns `true` if the index has no entries.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// Adds an entry. Says whether it was taken: its timestamp must be later than the last entry's, its offset no
-    /// less, and within 2^31 − 1 of the base.
+    /// Appends an entry and returns whether it was accepted.
+    ///
+    /// The timestamp must be greater than the last entry's. The offset must be at least the last entry's, and at most
+    /// 2^31 − 1 above the base offset.
     pub fn append(&mut self, entry: TimeIndexEntry) -> bool {
         self.0.push(entry)
     }
 
-    /// Drops the entries at and behind `offset`.
+    /// Removes all entries at or after `offset`.
     pub fn truncate(&mut self, offset: Offset) {
         self.0 = self.0.truncated(|entry| entry.offset < offset);
     }

@@ -1,4 +1,4 @@
-//! The transaction index, `<base>.txnindex`: the aborted transactions whose marker lies in the segment.
+//! The transaction index (`<base>.txnindex`), which lists the transactions whose abort marker is in the segment.
 //!
 //! ```text
 //!  entry, 34 bytes, big-endian   0         2             10             18            26                34
@@ -9,35 +9,38 @@
 //!  last stable offset  i64   after this abort
 //! ```
 //!
-//! Last offsets rise. The file exists only where there was an abort. It is no hint: it can be rebuilt only by replaying
-//! batches with the producers' state (FORMATS 10), so it is synced with the `.log`, and damage in it is an error. Kafka's
-//! form has no checksum: a partition keeps one beside it (`partition/aborted.rs`), for what stands in it when a segment is
-//! sealed, or closed.
+//! Last offsets are strictly increasing. The file is created by the first abort. Rebuilding it requires replaying
+//! batches against the producer state, so it is synced with the `.log`, and corruption is an error.
+//!
+//! Kafka's format has no checksum. The partition stores one separately (`TxnIndexChecksums`) when the segment is sealed
+//! or closed.
 
-use super::words::Words;
+use super::append_only_vec::AppendOnlyVec;
 use crate::error::{Corruption, Error, Result};
 use crate::types::{Offset, ProducerId};
 
 /// The size of an entry in the file.
 pub(super) const ENTRY_BYTES: usize = 34;
 
-/// An aborted transaction that had records in the partition.
+/// An aborted transaction that wrote records to the partition (Kafka: `AbortedTxn`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AbortedTransaction {
-    /// Whose transaction it was.
+    /// The producer that owned the transaction.
     pub producer_id: ProducerId,
-    /// The offset of its first record in this partition.
+    /// The offset of the transaction's first record in this partition.
     pub first_offset: Offset,
-    /// The offset of its abort marker. Where damage has taken that, of the next records of its producer, which are not its
-    /// own, or of the next marker.
+    /// The offset of the abort marker.
+    ///
+    /// If the marker was lost to corruption, this is the offset of the next marker, or of the producer's next records
+    /// that are not part of the transaction.
     pub last_offset: Offset,
-    /// The last stable offset after the abort: the first offset of the next transaction that was still open, else the
-    /// offset behind the marker.
+    /// The last stable offset after the abort: the first offset of the earliest transaction that was still open, or
+    /// otherwise the offset after the marker.
     pub last_stable_offset: Offset,
 }
 
 impl AbortedTransaction {
-    fn words(&self) -> [u64; 4] {
+    fn as_words(&self) -> [u64; 4] {
         [self.producer_id.0.cast_unsigned(), self.first_offset.0, self.last_offset.0, self.last_stable_offset.0]
     }
 
@@ -50,7 +53,7 @@ impl AbortedTransaction {
         }
     }
 
-    /// The CRC-32 (IEEE) of entries, as they lie in a file.
+    /// Computes the CRC-32 (IEEE) of `entries` in their on-disk encoding.
     pub(crate) fn checksum(entries: &[Self]) -> u32 {
         let mut hasher = crc32fast::Hasher::new();
         for entry in entries {
@@ -61,14 +64,14 @@ impl AbortedTransaction {
 
     pub(super) fn to_bytes(self) -> [u8; ENTRY_BYTES] {
         let mut bytes = [0; ENTRY_BYTES];
-        for (field, word) in bytes[2..].chunks_exact_mut(8).zip(self.words()) {
+        for (field, word) in bytes[2..].chunks_exact_mut(8).zip(self.as_words()) {
             field.copy_from_slice(&word.to_be_bytes());
         }
         bytes
     }
 }
 
-/// The aborted transactions of a segment, in the order of their markers (Kafka: `TransactionIndex`).
+/// The aborted transactions of a segment, ordered by marker offset (Kafka: `TransactionIndex`).
 ///
 /// ```
 /// use taffrail::{AbortedTransaction, Offset, ProducerId, TxnIndex};
@@ -85,117 +88,127 @@ impl AbortedTransaction {
 /// ```
 #[derive(Debug)]
 pub struct TxnIndex {
-    base: Offset,
-    entries: Words<4>,
+    base_offset: Offset,
+    entries: AppendOnlyVec<4>,
 }
 
 impl TxnIndex {
-    /// An empty index for a segment with this base.
+    /// Creates an empty index for the segment with the given base offset.
     #[must_use]
-    pub fn new(base: Offset) -> Self {
-        Self { base, entries: Words::new() }
+    pub fn new(base_offset: Offset) -> Self {
+        Self { base_offset, entries: AppendOnlyVec::new() }
     }
 
-    /// Reads an index file.
+    /// Parses the contents of a `.txnindex` file.
     ///
     /// # Errors
-    /// [`Corruption::Form`] where the bytes are no whole entries of version 0, or where these do not rise.
-    pub fn from_bytes(base: Offset, bytes: &[u8]) -> std::result::Result<Self, Corruption> {
-        let wrong = |what: String| Err(Corruption::Form(what));
+    ///
+    /// Returns [`Corruption::Malformed`] if an entry is incomplete, has a version other than 0, or has offsets that
+    /// [`TxnIndex::append`] would reject.
+    pub fn from_bytes(base_offset: Offset, bytes: &[u8]) -> std::result::Result<Self, Corruption> {
+        let malformed = |reason: String| Err(Corruption::Malformed(reason));
         if !bytes.len().is_multiple_of(ENTRY_BYTES) {
-            return wrong(format!("{} bytes are no whole entries of a transaction index", bytes.len()));
+            return malformed(format!(
+                "file size {} is not a multiple of the transaction index entry size",
+                bytes.len()
+            ));
         }
-        let index = Self::new(base);
-        for (number, entry) in bytes.chunks_exact(ENTRY_BYTES).enumerate() {
-            let byte = |at: usize| entry.get(at).copied().unwrap_or(0);
+        let index = Self::new(base_offset);
+        for (entry_index, entry) in bytes.chunks_exact(ENTRY_BYTES).enumerate() {
+            let byte = |position: usize| entry.get(position).copied().unwrap_or(0);
             let version = i16::from_be_bytes([byte(0), byte(1)]);
             if version != 0 {
-                return wrong(format!("entry {number} of the transaction index has version {version}, 0 is known"));
+                return malformed(format!(
+                    "entry {entry_index} of the transaction index has version {version}, expected 0"
+                ));
             }
             let word = |word: usize| u64::from_be_bytes(std::array::from_fn(|i| byte(2 + word * 8 + i)));
             if !index.push(AbortedTransaction::from_words(std::array::from_fn(word))) {
-                return wrong(format!("entry {number} of the transaction index is out of order"));
+                return malformed(format!("entry {entry_index} of the transaction index is out of order"));
             }
         }
         Ok(index)
     }
 
-    /// The index file's bytes.
+    /// Encodes the index in the `.txnindex` file format.
     #[must_use]
     pub fn to_bytes(&self) -> Vec<u8> {
         self.entries().iter().flat_map(|entry| entry.to_bytes()).collect()
     }
 
-    /// All entries, in order.
+    /// Returns all entries, ordered by marker offset.
     #[must_use]
     pub fn entries(&self) -> Vec<AbortedTransaction> {
         (0..self.len()).filter_map(|i| self.get(i)).collect()
     }
 
-    /// Its last entry.
+    /// Returns the last entry, if any.
     #[must_use]
     pub fn last(&self) -> Option<AbortedTransaction> {
         self.get(self.len().checked_sub(1)?)
     }
 
-    /// How many entries it has.
+    /// Returns the number of entries.
     #[must_use]
     pub fn len(&self) -> usize {
         self.entries.len()
     }
 
-    /// Whether it has none.
+    /// Returns `true` if the index has no entries.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// The transactions with records or marker in `from..up_to`: what a reader of committed records must leave out.
+    /// Returns the aborted transactions that overlap `from..up_to`. A `read_committed` consumer must skip their
+    /// records.
     #[must_use]
     pub fn overlapping(&self, from: Offset, up_to: Offset) -> Vec<AbortedTransaction> {
-        let mut found = Vec::new();
-        for entry in (self.first_at(from)..self.len()).filter_map(|i| self.get(i)) {
+        let mut overlapping = Vec::new();
+        for entry in (self.count_before(from)..self.len()).filter_map(|i| self.get(i)) {
             if entry.first_offset < up_to {
-                found.push(entry);
+                overlapping.push(entry);
             }
             if entry.last_stable_offset >= up_to {
                 break;
             }
         }
-        found
+        overlapping
     }
 
-    /// Adds an entry. Says whether it was taken: its marker must lie behind the last one's, at or behind the base, and
-    /// not before its first record.
+    /// Appends an entry and returns whether it was accepted.
+    ///
+    /// Its last offset must be greater than that of the previous entry, and not less than its first offset or the
+    /// segment's base offset.
     pub fn append(&mut self, entry: AbortedTransaction) -> bool {
         self.push(entry)
     }
 
-    /// [`TxnIndex::append`] for the one writer of an index that readers share.
+    /// Appends like [`TxnIndex::append`] while readers share the index. There must be only one writer.
     pub(super) fn push(&self, entry: AbortedTransaction) -> bool {
         let offsets = [entry.first_offset, entry.last_offset, entry.last_stable_offset];
-        let rises = self.last().is_none_or(|last| last.last_offset < entry.last_offset);
-        let fits = entry.last_offset >= self.base && entry.first_offset <= entry.last_offset;
-        let taken = rises && fits && offsets.iter().all(|offset| *offset <= Offset::MAX);
-        if taken {
-            self.entries.push(entry.words());
+        let in_order = self.last().is_none_or(|last| last.last_offset < entry.last_offset);
+        let in_range = entry.last_offset >= self.base_offset && entry.first_offset <= entry.last_offset;
+        let is_valid = in_order && in_range && offsets.iter().all(|offset| *offset <= Offset::MAX);
+        if is_valid {
+            self.entries.push(entry.as_words());
         }
-        taken
+        is_valid
     }
 
-    /// Drops the transactions whose marker lies at or behind `offset`.
+    /// Removes the transactions whose marker is at or after `offset`.
     pub fn truncate(&mut self, offset: Offset) {
         *self = self.truncated(offset);
     }
 
     pub(super) fn truncated(&self, offset: Offset) -> Self {
-        let next = Self::new(self.base);
-        (0..self.first_at(offset)).filter_map(|i| self.entries.get(i)).for_each(|words| next.entries.push(words));
-        next
+        let index = Self::new(self.base_offset);
+        (0..self.count_before(offset)).filter_map(|i| self.entries.get(i)).for_each(|words| index.entries.push(words));
+        index
     }
 
-    /// The number of entries whose marker lies below `offset`.
-    fn first_at(&self, offset: Offset) -> usize {
+    /// Returns the number of entries whose marker is before `offset`.
+    fn count_before(&self, offset: Offset) -> usize {
         let (mut low, mut high) = (0, self.len());
         while low < high {
             let middle = usize::midpoint(low, high);
@@ -212,7 +225,6 @@ impl TxnIndex {
     }
 }
 
-/// What a caller hears whose entry does not fit.
-pub(super) fn refused() -> Result<()> {
-    Err(Error::InvalidRecord("the aborted transaction does not lie behind those that are indexed"))
+pub(super) fn out_of_order_error() -> Result<()> {
+    Err(Error::InvalidRecord("aborted transaction is out of order in the transaction index"))
 }

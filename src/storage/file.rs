@@ -1,17 +1,16 @@
-//! The operating system's files, as a [`Storage`].
+//! A [`Storage`] backed by the operating system's file system.
 //!
-//! Four things are added to what the system offers: reads that lend bytes of the mapped file (the rules stand
-//! in `storage/map.rs` and `storage/lend.rs`), one bound on the files that are open (`file/pool.rs`),
-//! handles that stay good over that (`file/handle.rs`), and relative paths that lead to the same place for good
-//! (`file/base.rs`).
+//! On top of plain files it provides zero-copy reads through memory maps, a limit on open descriptors ([`pool`]),
+//! handles that reopen their files transparently ([`handle`]), and relative paths that are unaffected by changes of the
+//! working directory ([`base_dir`]).
 //!
-//! Linux and macOS. Not Windows, where a mapped file can be neither cut nor renamed.
+//! Linux and macOS are supported. Windows is not, because it can neither truncate nor rename a mapped file.
 
-mod base;
+mod base_dir;
 mod handle;
-mod host;
 mod lock;
 mod pool;
+mod system;
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -21,40 +20,45 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
-use super::map::ForkMark;
-use super::{BootId, Entry, LockMode, Storage, StorageFile, StorageLock};
+use super::mmap::ForkDetector;
+use super::{BootId, DirEntry, LockMode, Storage, StorageFile, StorageLock};
 use crate::sync::Mutex;
 use crate::types::Timestamp;
-use base::Base;
-use handle::Handle;
-use pool::Pool;
+use base_dir::BaseDir;
+use handle::FileHandle;
+use pool::DescriptorPool;
 
-/// How files are read.
+/// Selects memory-mapped or buffered reads for a [`FileStorage`].
 ///
-/// A mapped read copies nothing, and has two weaknesses: an I/O error while a page is loaded, or somebody else
-/// who cuts the file (another process, or a second handle of this one), ends the process with `SIGBUS`
-/// instead of returning an error; and bytes that were verified are not verified again when their page is loaded
-/// again later. Buffered reads have neither. A program that must outlive a bad sector chooses those.
+/// Mapped reads avoid a copy but have two drawbacks:
+///
+/// - An I/O error during a page fault, or truncation by another process or handle, terminates the process with `SIGBUS`
+///   instead of returning an error.
+/// - Bytes that were already verified are not verified again if their page is evicted and reloaded.
+///
+/// Use [`Buffered`](Self::Buffered) if the application must survive a bad sector.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum Reads {
-    /// Mapped where the file lies on a file system that is known as a local one (told on Linux only), else
-    /// buffered.
+pub enum ReadMode {
+    /// Uses mapped reads on known local file systems (detected only on Linux), and buffered reads otherwise. This is
+    /// the default.
     #[default]
     Auto,
-    /// Lends bytes of the mapped file.
+    /// Returns slices of a memory map. Small files, and files that cannot be mapped, are still copied.
     Mapped,
-    /// Reads into memory of its own.
+    /// Copies every read into a new buffer.
     Buffered,
 }
 
-/// Files and directories of the operating system.
+/// A [`Storage`] backed by the operating system's file system.
 ///
-/// A file that was opened here is changed only through its handle, and has one handle at a time; a second one
-/// sees the length that the file had when it was opened.
+/// An open file must be modified only through its handle, and should have one handle at a time. A second handle sees
+/// the length that the file had when that handle was opened.
 ///
-/// Relative paths are meant from the working directory that the process had when the storage was made: a program that
-/// changes it later finds its files where they were. (Where the system does not say which it is, they stay relative.)
+/// Relative paths are resolved against the working directory at the time the storage was created. If that directory
+/// cannot be determined, they are passed to the operating system unchanged.
+///
+/// # Examples
 ///
 /// ```
 /// use std::io::IoSlice;
@@ -62,22 +66,22 @@ pub enum Reads {
 ///
 /// # let directory = tempfile::tempdir()?;
 /// let path = directory.path().join("notes");
-/// let storage = FileStorage::new().open_files(64);
+/// let storage = FileStorage::new().max_open_files(64);
 /// let file = storage.create(&path, 1 << 20)?;
-/// file.write(0, &[IoSlice::new(b"cast off")])?;
+/// file.write(0, &[IoSlice::new(b"hello world")])?;
 /// file.sync()?;
 /// storage.sync_directory(directory.path())?;
-/// assert_eq!(&file.read(5..100)?[..], b"off");
+/// assert_eq!(&file.read(6..100)?[..], b"world");
 /// # Ok::<(), std::io::Error>(())
 /// ```
 #[derive(Debug)]
 pub struct FileStorage {
-    reads: Reads,
-    pool: Arc<Pool>,
-    base: Base,
-    /// Whether a device is known as local.
-    local: Mutex<BTreeMap<u64, bool>>,
-    mark: Arc<ForkMark>,
+    read_mode: ReadMode,
+    pool: Arc<DescriptorPool>,
+    base_dir: BaseDir,
+    /// Caches, by device id, whether the file system is known to be local.
+    local_devices: Mutex<BTreeMap<u64, bool>>,
+    fork_detector: Arc<ForkDetector>,
 }
 
 impl Default for FileStorage {
@@ -87,120 +91,120 @@ impl Default for FileStorage {
 }
 
 impl FileStorage {
-    /// Reads as [`Reads::Auto`] says, and keeps at most half of the process's soft limit of files open.
+    /// Creates a storage with [`ReadMode::Auto`] and the default [`max_open_files`](Self::max_open_files).
     #[must_use]
     pub fn new() -> Self {
         Self {
-            reads: Reads::Auto,
-            pool: Arc::new(Pool::new(host::default_open_files())),
-            base: Base::now(),
-            local: Mutex::new(BTreeMap::new()),
-            mark: Arc::new(ForkMark::new()),
+            read_mode: ReadMode::Auto,
+            pool: Arc::new(DescriptorPool::new(system::default_max_open_files())),
+            base_dir: BaseDir::current(),
+            local_devices: Mutex::new(BTreeMap::new()),
+            fork_detector: Arc::new(ForkDetector::new()),
         }
     }
 
-    /// Sets how files are read.
+    /// Sets how files are read. The default is [`ReadMode::Auto`].
     #[must_use]
-    pub fn reads(mut self, reads: Reads) -> Self {
-        self.reads = reads;
+    pub fn read_mode(mut self, mode: ReadMode) -> Self {
+        self.read_mode = mode;
         self
     }
 
-    /// Sets how many files are kept open at a time, at least 1. The default is half of the process's soft limit
-    /// (at most 16,384), or 512 where that cannot be told.
+    /// Sets the maximum number of open file descriptors. A value of 0 is treated as 1.
     ///
-    /// Any number of files can be in use: those used least recently are closed, and opened again when needed.
-    /// One with unsynced bytes is closed last, and synced before. With calls on several threads the bound can
-    /// be passed for a moment, by one file for each of them.
+    /// The default is half of the process's soft limit, clamped to between 8 and 16,384, or 512 if that limit is
+    /// unknown.
+    ///
+    /// Any number of files can be in use: the least recently used ones are closed, and reopened on demand. Files with
+    /// unsynced writes are closed last, after being synced. Concurrent calls can briefly exceed the limit by one file
+    /// per thread.
     #[must_use]
-    pub fn open_files(mut self, count: usize) -> Self {
-        self.pool = Arc::new(Pool::new(count));
+    pub fn max_open_files(mut self, count: usize) -> Self {
+        self.pool = Arc::new(DescriptorPool::new(count));
         self
     }
 
-    fn is_mapped(&self, path: &Path, device: u64) -> bool {
-        match self.reads {
-            Reads::Mapped => true,
-            Reads::Buffered => false,
-            Reads::Auto => *self.local.lock().entry(device).or_insert_with(|| host::is_local(path)),
+    fn should_map(&self, path: &Path, device: u64) -> bool {
+        match self.read_mode {
+            ReadMode::Mapped => true,
+            ReadMode::Buffered => false,
+            ReadMode::Auto => *self.local_devices.lock().entry(device).or_insert_with(|| system::is_local(path)),
         }
     }
 
-    fn handle(&self, path: &Path, capacity: u64, opened: Opened) -> Arc<dyn StorageFile> {
-        let mapped = self.is_mapped(path, opened.metadata.dev());
-        Handle::new(&self.pool, &self.base, path, opened, capacity, mapped)
+    fn new_handle(&self, path: &Path, capacity: u64, opened: OpenedFile) -> Arc<dyn StorageFile> {
+        let use_mmap = self.should_map(path, opened.metadata.dev());
+        FileHandle::new(&self.pool, &self.base_dir, path, opened, capacity, use_mmap)
     }
 }
 
 impl Storage for FileStorage {
     fn open(&self, path: &Path, capacity: u64) -> io::Result<Arc<dyn StorageFile>> {
-        self.pool.make_room();
-        let path = self.base.resolve(path);
-        let opened = open_retrying(&self.pool, &path)?;
-        Ok(self.handle(&path, capacity, opened))
+        self.pool.evict_if_full();
+        let path = self.base_dir.resolve(path);
+        let opened = open_with_eviction(&self.pool, &path)?;
+        Ok(self.new_handle(&path, capacity, opened))
     }
 
     fn create(&self, path: &Path, capacity: u64) -> io::Result<Arc<dyn StorageFile>> {
-        self.pool.make_room();
-        let path = self.base.resolve(path);
-        let file = retrying(&self.pool, || fs::File::create_new(&path))?;
+        self.pool.evict_if_full();
+        let path = self.base_dir.resolve(path);
+        let file = retry_with_eviction(&self.pool, || fs::File::create_new(&path))?;
         let metadata = file.metadata()?;
-        Ok(self.handle(&path, capacity, Opened { file, metadata, is_writable: true }))
+        Ok(self.new_handle(&path, capacity, OpenedFile { file, metadata, is_writable: true }))
     }
 
     fn create_directory(&self, path: &Path) -> io::Result<()> {
-        let path = self.base.resolve(path);
+        let path = self.base_dir.resolve(path);
         match fs::create_dir(&path) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists && path.is_dir() => Ok(()),
-            outcome => outcome,
+            result => result,
         }
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
-        fs::remove_file(self.base.resolve(path))
+        fs::remove_file(self.base_dir.resolve(path))
     }
 
     fn remove_directory(&self, path: &Path) -> io::Result<()> {
-        fs::remove_dir(self.base.resolve(path))
+        fs::remove_dir(self.base_dir.resolve(path))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        fs::rename(self.base.resolve(from), self.base.resolve(to))
+        fs::rename(self.base_dir.resolve(from), self.base_dir.resolve(to))
     }
 
     fn link(&self, from: &Path, to: &Path) -> io::Result<()> {
-        // Of a symbolic link the file that it leads to is meant: a second name of the link itself would show whatever
-        // stands under the first name later.
-        fs::hard_link(fs::canonicalize(self.base.resolve(from))?, self.base.resolve(to))
+        // Resolve symlinks first. A hard link to the symlink itself would follow later replacements of its target.
+        fs::hard_link(fs::canonicalize(self.base_dir.resolve(from))?, self.base_dir.resolve(to))
     }
 
-    fn list(&self, directory: &Path) -> io::Result<Vec<Entry>> {
+    fn list(&self, directory: &Path) -> io::Result<Vec<DirEntry>> {
         let mut entries = Vec::new();
-        for entry in fs::read_dir(self.base.resolve(directory))? {
+        for entry in fs::read_dir(self.base_dir.resolve(directory))? {
             let entry = entry?;
             let (is_directory, len) = match fs::metadata(entry.path()) {
                 Ok(metadata) if metadata.is_dir() => (true, 0),
                 Ok(metadata) => (false, metadata.len()),
-                // What cannot be looked at (a link that leads nowhere, or to where this process may not go) is there
-                // all the same: whoever needs it opens it, and is told then. To leave it out would be to say that a
-                // segment on a disk that is not mounted does not exist.
+                // List dangling and inaccessible symlinks too, so that opening them reports the error. Omitting them
+                // would make a segment on an unmounted disk appear not to exist.
                 Err(_) if fs::symlink_metadata(entry.path()).is_ok() => (false, 0),
-                Err(error) if error.kind() == io::ErrorKind::NotFound => continue, // removed meanwhile
+                Err(error) if error.kind() == io::ErrorKind::NotFound => continue, // removed concurrently
                 Err(_) => (false, 0),
             };
-            entries.push(Entry { name: entry.file_name().to_string_lossy().into_owned(), len, is_directory });
+            entries.push(DirEntry { name: entry.file_name().to_string_lossy().into_owned(), len, is_directory });
         }
         entries.sort_by(|a, b| a.name.cmp(&b.name));
         Ok(entries)
     }
 
     fn modified(&self, path: &Path) -> io::Result<Timestamp> {
-        let metadata = fs::metadata(self.base.resolve(path))?;
+        let metadata = fs::metadata(self.base_dir.resolve(path))?;
         Ok(Timestamp(metadata.mtime().saturating_mul(1000).saturating_add(metadata.mtime_nsec() / 1_000_000)))
     }
 
     fn set_modified(&self, path: &Path, time: Timestamp) -> io::Result<()> {
-        let file = retrying(&self.pool, || fs::OpenOptions::new().append(true).open(path))?;
+        let file = retry_with_eviction(&self.pool, || fs::OpenOptions::new().append(true).open(path))?;
         let from_epoch = Duration::from_millis(time.0.unsigned_abs());
         let epoch = UNIX_EPOCH;
         let time = if time.0 < 0 { epoch.checked_sub(from_epoch) } else { epoch.checked_add(from_epoch) };
@@ -208,134 +212,132 @@ impl Storage for FileStorage {
     }
 
     fn sync_directory(&self, path: &Path) -> io::Result<()> {
-        let path = self.base.resolve(path);
-        retrying(&self.pool, || fs::File::open(&path))?.sync_all()
+        let path = self.base_dir.resolve(path);
+        retry_with_eviction(&self.pool, || fs::File::open(&path))?.sync_all()
     }
 
     fn lock(&self, path: &Path, mode: LockMode) -> io::Result<Box<dyn StorageLock>> {
-        Ok(Box::new(lock::FileLock::take(&self.base.resolve(path), mode, &self.mark)?))
+        Ok(Box::new(lock::FileLock::acquire(&self.base_dir.resolve(path), mode, &self.fork_detector)?))
     }
 
-    fn boot(&self) -> Option<BootId> {
-        host::boot().map(BootId)
+    fn boot_id(&self) -> Option<BootId> {
+        system::boot_id().map(BootId)
     }
 
-    fn open_files(&self) -> Option<usize> {
-        Some(self.pool.open())
+    fn open_file_count(&self) -> Option<usize> {
+        Some(self.pool.open_count())
     }
 
     fn is_forked(&self) -> bool {
-        self.mark.is_forked()
+        self.fork_detector.is_forked()
     }
 }
 
-/// An open file, and what is known of it.
-struct Opened {
+struct OpenedFile {
     file: fs::File,
     metadata: fs::Metadata,
     is_writable: bool,
 }
 
-/// Opens a file for reading and writing, or where only reading is allowed, for that.
-fn open_file(path: &Path) -> io::Result<Opened> {
+/// Opens a file for reading and writing, falling back to read-only if writing is not permitted.
+fn open_file(path: &Path) -> io::Result<OpenedFile> {
     let (file, is_writable) = match fs::File::options().read(true).write(true).open(path) {
         Err(error) if matches!(error.kind(), io::ErrorKind::PermissionDenied | io::ErrorKind::ReadOnlyFilesystem) => {
             (fs::File::open(path)?, false)
         }
-        outcome => (outcome?, true),
+        result => (result?, true),
     };
     let metadata = file.metadata()?;
-    Ok(Opened { file, metadata, is_writable })
+    Ok(OpenedFile { file, metadata, is_writable })
 }
 
-fn open_retrying(pool: &Pool, path: &Path) -> io::Result<Opened> {
-    retrying(pool, || open_file(path))
+fn open_with_eviction(pool: &DescriptorPool, path: &Path) -> io::Result<OpenedFile> {
+    retry_with_eviction(pool, || open_file(path))
 }
 
-/// Closes a file of the pool, and tries again, where the process or the system has no descriptor left.
-fn retrying<T>(pool: &Pool, mut open: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+/// Calls `open`, closing a pooled file and retrying whenever the process or system is out of descriptors.
+fn retry_with_eviction<T>(pool: &DescriptorPool, mut open: impl FnMut() -> io::Result<T>) -> io::Result<T> {
     const ENFILE: i32 = 23;
     const EMFILE: i32 = 24;
     loop {
         match open() {
-            Err(error) if matches!(error.raw_os_error(), Some(ENFILE | EMFILE)) && pool.close_one() => {}
-            outcome => return outcome,
+            Err(error) if matches!(error.raw_os_error(), Some(ENFILE | EMFILE)) && pool.evict_one() => {}
+            result => return result,
         }
     }
 }
 
-/// Writes the slices one behind the other and returns where they end.
+/// Writes the slices consecutively and returns the end position.
 fn write_slices(file: &fs::File, position: u64, slices: &[IoSlice<'_>]) -> io::Result<u64> {
     match slices {
         [] => Ok(position),
         [slice] => file.write_all_at(slice, position).map(|()| position + slice.len() as u64),
-        _ => write_several(file, position, slices),
+        _ => write_coalesced(file, position, slices),
     }
 }
 
-/// Small slices are gathered, so that one call writes them: a copy costs less than a call.
-fn write_several(file: &fs::File, mut position: u64, slices: &[IoSlice<'_>]) -> io::Result<u64> {
-    const GATHERED_BYTES_MAX: usize = 64 << 10;
-    let mut gathered = Vec::new();
-    let flush = |gathered: &mut Vec<u8>, position: &mut u64| {
-        let outcome = file.write_all_at(gathered, *position);
-        *position += gathered.len() as u64;
-        gathered.clear();
-        outcome
+/// Coalesces small slices into one write, because a copy is cheaper than a system call.
+fn write_coalesced(file: &fs::File, mut position: u64, slices: &[IoSlice<'_>]) -> io::Result<u64> {
+    const MAX_COALESCED_BYTES: usize = 64 << 10;
+    let mut buffer = Vec::new();
+    let flush = |buffer: &mut Vec<u8>, position: &mut u64| {
+        let result = file.write_all_at(buffer, *position);
+        *position += buffer.len() as u64;
+        buffer.clear();
+        result
     };
     for slice in slices {
-        if gathered.len() + slice.len() > GATHERED_BYTES_MAX && !gathered.is_empty() {
-            flush(&mut gathered, &mut position)?;
+        if buffer.len() + slice.len() > MAX_COALESCED_BYTES && !buffer.is_empty() {
+            flush(&mut buffer, &mut position)?;
         }
-        if slice.len() > GATHERED_BYTES_MAX {
+        if slice.len() > MAX_COALESCED_BYTES {
             file.write_all_at(slice, position)?;
             position += slice.len() as u64;
         } else {
-            gathered.extend_from_slice(slice);
+            buffer.extend_from_slice(slice);
         }
     }
-    flush(&mut gathered, &mut position)?;
+    flush(&mut buffer, &mut position)?;
     Ok(position)
 }
 
-/// Puts a synced copy of the first `keep` bytes of `file` under `path`, which is the name of `file`.
-fn copy_front(file: &fs::File, path: &Path, keep: u64) -> io::Result<(fs::File, fs::Metadata)> {
-    let copy_path = suffixed(path, ".copy.deleted");
-    let outcome = copy_to(file, &copy_path, keep).and_then(|copy| {
+/// Replaces `file`, located at `path`, with a synced copy of its first `len` bytes.
+fn replace_with_prefix_copy(file: &fs::File, path: &Path, len: u64) -> io::Result<(fs::File, fs::Metadata)> {
+    let copy_path = with_suffix(path, ".copy.deleted");
+    let result = copy_prefix(file, &copy_path, len).and_then(|copy| {
         fs::rename(&copy_path, path)?;
         Ok(copy)
     });
-    if outcome.is_err() {
-        let _ = fs::remove_file(&copy_path); // the error that counts is the first
+    if result.is_err() {
+        let _ = fs::remove_file(&copy_path); // report the original error
     }
-    outcome
+    result
 }
 
-fn copy_to(file: &fs::File, copy_path: &Path, keep: u64) -> io::Result<(fs::File, fs::Metadata)> {
+fn copy_prefix(file: &fs::File, copy_path: &Path, len: u64) -> io::Result<(fs::File, fs::Metadata)> {
     const BLOCK_BYTES: u64 = 256 << 10;
     let copy = fs::File::options().read(true).write(true).create(true).truncate(true).open(copy_path)?;
     copy.set_permissions(file.metadata()?.permissions())?;
     let mut block = Vec::new();
-    let mut at = 0;
-    while at < keep {
-        block.resize(usize::try_from((keep - at).min(BLOCK_BYTES)).expect("a block fits"), 0);
-        file.read_exact_at(&mut block, at)?;
-        copy.write_all_at(&block, at)?;
-        at += block.len() as u64;
+    let mut position = 0;
+    while position < len {
+        block.resize(usize::try_from((len - position).min(BLOCK_BYTES)).expect("the block size fits in usize"), 0);
+        file.read_exact_at(&mut block, position)?;
+        copy.write_all_at(&block, position)?;
+        position += block.len() as u64;
     }
     copy.sync_all()?;
     let metadata = copy.metadata()?;
     Ok((copy, metadata))
 }
 
-fn suffixed(path: &Path, suffix: &str) -> PathBuf {
+fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(suffix);
     PathBuf::from(name)
 }
 
-/// Syncs the directory that a file is in.
-fn sync_directory_of(path: &Path) -> io::Result<()> {
+fn sync_parent_directory(path: &Path) -> io::Result<()> {
     let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty());
     fs::File::open(parent.unwrap_or(Path::new(".")))?.sync_all()
 }

@@ -1,35 +1,27 @@
-//! A storage in memory that crashes, tears and fails on demand: what the crash tests and the simulator stand on.
+//! An in-memory storage that simulates crashes, torn writes and I/O errors.
 //!
-//! It keeps exactly to the numbered assumptions about the disk (`storage/mod.rs`) and promises nothing
-//! beyond them:
+//! It implements the [disk model](super) exactly and guarantees nothing more:
 //!
-//! 1. What a completed sync covered survives [`MemoryStorage::crash`], and so does the file's length then.
-//! 2. Each change of bytes or length since then is kept, lost or torn at any byte, each by itself. Where the
-//!    length survives and the bytes do not, zeros are read.
-//! 3. Each change of names since its directory was synced happened or not, as far as that is consistent: a
-//!    change needs the earlier ones that touch a name of its own, and a rename is never half done. Syncing a
-//!    file does not make its name durable. A rename from one directory to another needs both synced.
-//! 4. When a sync fails, its unsynced bytes stay readable; some of them may be on the disk, and no later sync
-//!    puts the others there unless they are written again. Lengths and names are no bytes: a later sync that
-//!    completes makes them durable.
-//! 5. What was written is read back at once, by the next process too ([`MemoryStorage::kill`]).
+//! 1. The bytes and file length covered by a completed sync survive [`MemoryStorage::crash`].
+//! 2. Each later change is independently kept, lost, or torn at any byte. If the length survives but the bytes do not,
+//!    they read as zeros.
+//! 3. Each directory change since the last directory sync may be lost. It survives only if all earlier changes to the
+//!    same paths do, and renames are atomic. Syncing a file does not make its directory entry durable. A rename across
+//!    directories requires syncing both.
+//! 4. After a failed sync, the unsynced bytes stay readable. Some may have reached the disk, and no later sync persists
+//!    the rest unless they are rewritten. A later successful sync does persist lengths and directory entries.
+//! 5. Writes are visible immediately, including to the next process ([`MemoryStorage::kill`]).
 //!
-//! The same seeds and the same operations, in the same order, give the same bytes. Copies share what they have
-//! in common, so that a crash costs little more than the bytes that it tears.
-//!
-//! ```text
-//!  faults   which operation fails          machine   one lock: names, inodes, handles, locks
-//!  fates    kept, torn, lost               names     paths: now, for certain, unsynced
-//!  file     handles                        inode     bytes: now, for certain, unsynced  --  content   pages
-//! ```
+//! The same seeds and sequence of operations always produce the same bytes. State is copy-on-write, so a crash costs
+//! little more than the bytes it tears.
 
 mod content;
-mod fates;
+mod crash_outcomes;
 mod faults;
 mod file;
 mod inode;
 mod machine;
-mod names;
+mod namespace;
 mod operations;
 
 use std::fmt;
@@ -40,19 +32,21 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use self::faults::Rule;
+use self::faults::FaultRule;
 pub use self::faults::{Fault, Operation, OperationKind};
 use self::file::{MemoryFile, MemoryLock};
 use self::inode::Inode;
-use self::machine::Machine;
-use super::{BootId, Entry, LockMode, Storage, StorageFile, StorageLock};
+use self::machine::SimulatedMachine;
+use super::{BootId, DirEntry, LockMode, Storage, StorageFile, StorageLock};
 use crate::sync::Mutex;
 use crate::types::Timestamp;
 
-/// A machine's files in memory, for tests and simulation: it can lose power, be killed, and fail.
+/// An in-memory [`Storage`] for tests that simulates power loss, process kills and I/O errors.
 ///
-/// Clones are handles of the same machine. There are two directories to begin with, `/` and the one that
-/// relative paths start from; in each path, `.` means nothing.
+/// Clones share the same simulated machine. Initially two directories exist: `/` and a separate root for relative
+/// paths. Paths must be UTF-8 and must not contain `..`; `.` components are ignored.
+///
+/// # Examples
 ///
 /// ```
 /// use std::io::IoSlice;
@@ -67,195 +61,208 @@ use crate::types::Timestamp;
 /// file.sync()?;
 /// file.write(7, &[IoSlice::new(b"or not")])?;
 ///
-/// let after = storage.crash(1).bytes_of("/log").expect("its name was synced");
-/// assert!(after.starts_with(b"synced ") && after.len() <= 13);
+/// let recovered = storage.crash(1).contents("/log").expect("the directory was synced");
+/// assert!(recovered.starts_with(b"synced ") && recovered.len() <= 13);
 /// assert!(file.len().is_err());
 /// # Ok(())
 /// # }
 /// ```
 #[derive(Clone)]
 pub struct MemoryStorage {
-    machine: Arc<Mutex<Machine>>,
+    machine: Arc<Mutex<SimulatedMachine>>,
 }
 
-/// Its ends.
+/// Construction, crashes and restarts.
 impl MemoryStorage {
-    /// An empty disk. `seed` decides what failing writes and syncs leave.
+    /// Creates an empty storage. `seed` determines which bytes failed writes and syncs leave on disk.
     #[must_use]
     pub fn new(seed: u64) -> Self {
-        Self::of(Machine::new(seed))
+        Self::from_machine(SimulatedMachine::new(seed))
     }
 
-    /// The same machine as the trait object that `open` functions take.
+    /// Returns a handle to the same storage as a trait object.
     #[must_use]
     pub fn shared(&self) -> Arc<dyn Storage> {
         Arc::new(self.clone())
     }
 
-    /// Takes the power away, and answers what the machine finds when it starts again: another boot, no locks,
-    /// no faults, operations counted from 0. On this storage and its files every operation is an error from now
-    /// on. Nothing else changes here, so that further seeds can be asked for further outcomes of the same end.
-    #[must_use = "it is what is left"]
+    /// Simulates a power loss and returns the storage as found after the reboot.
+    ///
+    /// The returned storage has a new boot id, no locks, no faults and an operation count of 0. All later operations on
+    /// `self` and its files fail. `seed` determines which unsynced changes survive; call this again with other seeds to
+    /// explore other outcomes of the same crash.
+    #[must_use = "only the returned storage remains usable"]
     pub fn crash(&self, seed: u64) -> Self {
-        Self::of(self.machine.lock().crash(seed))
+        Self::from_machine(self.machine.lock().crash(seed))
     }
 
-    /// Kills the process, and answers what the next one finds: everything that was written, synced or not, the
-    /// same boot, no locks, no faults, operations counted from 0. On this storage and its files every operation
-    /// is an error from now on. A machine that has lost power stays without it.
-    #[must_use = "it is what is left"]
+    /// Simulates killing the process and returns the storage as the next process finds it.
+    ///
+    /// The returned storage has all written data, synced or not, the same boot id, no locks, no faults and an operation
+    /// count of 0. All later operations on `self` and its files fail. This does not restore power after a crash.
+    #[must_use = "only the returned storage remains usable"]
     pub fn kill(&self) -> Self {
-        Self::of(self.machine.lock().kill())
+        Self::from_machine(self.machine.lock().kill())
     }
 
-    /// A copy of the machine as it is: what [`Self::kill`] would answer, without ending this one.
+    /// Returns the same independent copy as [`Self::kill`], but leaves `self` usable.
     #[must_use]
     pub fn snapshot(&self) -> Self {
-        Self::of(self.machine.lock().next_process())
+        Self::from_machine(self.machine.lock().next_process())
     }
 
-    /// Whether the power is gone: by [`Self::crash_at`] or [`Self::crash`].
+    /// Returns whether power was lost through [`Self::crash_at`] or [`Self::crash`].
     #[must_use]
     pub fn has_lost_power(&self) -> bool {
         self.machine.lock().has_lost_power()
     }
 
-    fn of(machine: Machine) -> Self {
+    fn from_machine(machine: SimulatedMachine) -> Self {
         Self { machine: Arc::new(Mutex::new(machine)) }
     }
 }
 
-/// Faults. Operations are the calls of [`Storage`] and [`StorageFile`] that answer a result, numbered from 0.
+/// Fault injection. An *operation* is a call to a fallible method of [`Storage`] or [`StorageFile`]. Operations are
+/// numbered from 0.
 impl MemoryStorage {
-    /// How many operations were begun, which is the number of the next.
+    /// Returns the number of operations started so far, which is also the number of the next one.
     #[must_use]
-    pub fn operations(&self) -> u64 {
-        self.machine.lock().faults.operations
+    pub fn operation_count(&self) -> u64 {
+        self.machine.lock().faults.operation_count
     }
 
-    /// Keeps the operations from now on, for [`Self::history`].
+    /// Starts recording operations for [`Self::history`].
     pub fn record_history(&self) {
         self.machine.lock().faults.history.get_or_insert_default();
     }
 
-    /// The operations since [`Self::record_history`], in order; the failed ones too.
+    /// Returns the operations since [`Self::record_history`] in order, including failed ones.
     #[must_use]
     pub fn history(&self) -> Vec<Operation> {
         self.machine.lock().faults.history.clone().unwrap_or_default()
     }
 
-    /// Operation `number` fails. Where it is none that can fail so (a short write of a sync), nothing happens.
+    /// Makes operation `number` fail. Has no effect if the fault cannot apply, such as a short write on a sync.
     pub fn fail_at(&self, number: u64, fault: Fault) {
-        self.add(Rule::At(number, fault));
+        self.add_rule(FaultRule::At(number, fault));
     }
 
-    /// From operation `number` on everything fails that `fault` is meant for, until [`Self::clear_faults`].
+    /// Makes all matching operations from `number` onwards fail, until [`Self::clear_faults`] is called.
     ///
-    /// [`Fault::NoSpace`] is meant for what takes space, [`Fault::Denied`] for what
-    /// [changes](OperationKind::changes) something, [`Fault::SyncFails`] for syncs, [`Fault::ShortWrite`] for
-    /// writes and extensions, [`Fault::Io`] for everything.
+    /// - [`Fault::NoSpace`] matches operations that need disk space.
+    /// - [`Fault::PermissionDenied`] matches [mutating](OperationKind::is_mutating) operations.
+    /// - [`Fault::SyncFailure`] matches file and directory syncs.
+    /// - [`Fault::ShortWrite`] matches `write` and `extend`.
+    /// - [`Fault::Io`] matches all operations.
     pub fn fail_from(&self, number: u64, fault: Fault) {
         self.fail_between(number..u64::MAX, fault);
     }
 
-    /// Like [`Self::fail_from`], for a range of operations.
+    /// Makes the matching operations in a range fail. See [`Self::fail_from`] for which operations match.
     pub fn fail_between(&self, numbers: Range<u64>, fault: Fault) {
-        self.add(Rule::During(numbers, fault));
+        self.add_rule(FaultRule::During(numbers, fault));
     }
 
-    /// Every operation for which `rule` has a fault fails. `rule` must not call the storage.
+    /// Makes every operation fail for which `rule` returns an applicable fault. `rule` must not call the storage, which
+    /// would deadlock.
     pub fn fail_when(&self, rule: impl Fn(&Operation) -> Option<Fault> + Send + Sync + 'static) {
-        self.add(Rule::When(Arc::new(rule)));
+        self.add_rule(FaultRule::Custom(Arc::new(rule)));
     }
 
-    /// The power goes at operation `number`: it and every later one answer an error. If it is a write or an
-    /// extension, any part of it may be on the disk; anything else does not happen.
+    /// Schedules a power loss at operation `number`, so that it and all later operations fail.
+    ///
+    /// An interrupted `write` or `extend` may partly reach the disk. Any other interrupted operation has no effect.
     pub fn crash_at(&self, number: u64) {
-        self.machine.lock().faults.power_goes_at = Some(number);
+        self.machine.lock().faults.crash_at = Some(number);
     }
 
-    /// The disk is full until [`Self::free`]: what makes a file longer or needs a new name fails. Bytes that a
-    /// file has already can be written.
-    pub fn fill_up(&self) {
-        self.machine.lock().faults.full = true;
+    /// Simulates a full disk until [`Self::clear_disk_full`] is called.
+    ///
+    /// Growing a file or creating a directory entry fails. Overwriting existing bytes still succeeds.
+    pub fn set_disk_full(&self) {
+        self.machine.lock().faults.is_disk_full = true;
     }
 
-    /// Ends [`Self::fill_up`].
-    pub fn free(&self) {
-        self.machine.lock().faults.full = false;
+    /// Undoes [`Self::set_disk_full`].
+    pub fn clear_disk_full(&self) {
+        self.machine.lock().faults.is_disk_full = false;
     }
 
-    /// Forgets every rule, the full disk and the crash to come.
+    /// Clears all fault rules, the full-disk condition and any scheduled crash.
     pub fn clear_faults(&self) {
         let faults = &mut self.machine.lock().faults;
         faults.rules.clear();
-        faults.power_goes_at = None;
-        faults.full = false;
+        faults.crash_at = None;
+        faults.is_disk_full = false;
     }
 
-    fn add(&self, rule: Rule) {
+    fn add_rule(&self, rule: FaultRule) {
         self.machine.lock().faults.rules.push(rule);
     }
 }
 
-/// What is on the disk, behind the back of whoever uses it. None of this counts as an operation, and all of it
-/// works on a machine that has ended.
+/// Direct access to the simulated disk. These methods do not count as operations, and also work after a crash or kill.
 impl MemoryStorage {
-    /// The path of every file, sorted.
+    /// Returns the paths of all files, sorted.
     #[must_use]
     pub fn paths(&self) -> Vec<PathBuf> {
-        self.machine.lock().names.now().files().map(|(path, _)| PathBuf::from(path)).collect()
+        self.machine.lock().namespace.current().files().map(|(path, _)| PathBuf::from(path)).collect()
     }
 
-    /// The bytes of a file as they are read now; `None` where there is no such file.
+    /// Returns a file's current contents, or `None` if it does not exist.
     #[must_use]
-    pub fn bytes_of(&self, path: impl AsRef<Path>) -> Option<Bytes> {
+    pub fn contents(&self, path: impl AsRef<Path>) -> Option<Bytes> {
         let machine = self.machine.lock();
-        let inode = machine.file(&key(path.as_ref()).ok()?).ok()?;
+        let inode = machine.lookup_file(&normalize_path(path.as_ref()).ok()?).ok()?;
         Some(machine.inode(inode)?.content().read(0..u64::MAX))
     }
 
-    /// The bytes of a file if everything unsynced were lost; `None` where its name is not durable.
+    /// Returns a file's contents without its unsynced changes, or `None` if its path is not durable.
     #[must_use]
-    pub fn durable_bytes_of(&self, path: impl AsRef<Path>) -> Option<Bytes> {
+    pub fn durable_contents(&self, path: impl AsRef<Path>) -> Option<Bytes> {
         let machine = self.machine.lock();
-        let inode = machine.names.durable().reach(&key(path.as_ref()).ok()?)?.file()?;
+        let inode = machine.namespace.durable().resolve(&normalize_path(path.as_ref()).ok()?)?.inode()?;
         Some(machine.inode(inode)?.durable().read(0..u64::MAX))
     }
 
-    /// Gives a file these bytes, durably, creating it and the directories above it where they are missing.
+    /// Durably sets a file's contents, creating the file and its parent directories if necessary.
     ///
     /// # Errors
-    /// Where a directory has that name, a file the name of a directory above it, or the path is not UTF-8.
-    pub fn set_bytes(&self, path: impl AsRef<Path>, bytes: &[u8]) -> io::Result<()> {
-        self.machine.lock().settle(&Arc::from(key(path.as_ref())?), bytes)
+    ///
+    /// Fails if `path` is a directory, has a file as an ancestor, is not UTF-8, or contains `..`.
+    pub fn set_contents(&self, path: impl AsRef<Path>, bytes: &[u8]) -> io::Result<()> {
+        self.machine.lock().set_durable_contents(&Arc::from(normalize_path(path.as_ref())?), bytes)
     }
 
-    /// Flips one bit (0 is the lowest) of the byte at `position`, in what is read and in what is durable.
+    /// Flips a bit of the byte at `position`, in both the visible and the durable contents.
+    ///
+    /// Bit 0 is the least significant. Has no effect if `position` is past the end of the file.
     ///
     /// # Errors
-    /// Where there is no such file.
+    ///
+    /// Fails if `path` is not an existing file.
     pub fn flip_bit(&self, path: impl AsRef<Path>, position: u64, bit: u8) -> io::Result<()> {
-        self.on(path.as_ref(), |inode| inode.flip(position, bit))
+        self.update_inode(path.as_ref(), |inode| inode.flip_bit(position, bit))
     }
 
-    /// The wall time at which files are written from now on; 0 to begin with.
+    /// Sets the modification time that later writes record. The initial value is 0.
     pub fn set_time(&self, time: Timestamp) {
         self.machine.lock().time = time;
     }
 
-    /// When a file was last written, as [`Storage::modified`] answers.
+    /// Sets a file's modification time, as returned by [`Storage::modified`].
     ///
     /// # Errors
-    /// Where there is no such file.
+    ///
+    /// Fails if `path` is not an existing file.
     pub fn set_modified(&self, path: impl AsRef<Path>, time: Timestamp) -> io::Result<()> {
-        self.on(path.as_ref(), |inode| inode.modified = time)
+        self.update_inode(path.as_ref(), |inode| inode.modified = time)
     }
 
-    fn on(&self, path: &Path, change: impl FnOnce(&mut Inode)) -> io::Result<()> {
+    fn update_inode(&self, path: &Path, update: impl FnOnce(&mut Inode)) -> io::Result<()> {
         let mut machine = self.machine.lock();
-        let inode = machine.file(&key(path)?)?;
-        change(machine.inode_mut(inode));
+        let inode = machine.lookup_file(&normalize_path(path)?)?;
+        update(machine.inode_mut(inode));
         Ok(())
     }
 }
@@ -264,73 +271,78 @@ impl fmt::Debug for MemoryStorage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let machine = self.machine.lock();
         f.debug_struct("MemoryStorage")
-            .field("boot", &machine.boot().0)
-            .field("operations", &machine.faults.operations)
+            .field("boot", &machine.boot_id().0)
+            .field("operations", &machine.faults.operation_count)
             .finish_non_exhaustive()
     }
 }
 
 impl Storage for MemoryStorage {
     fn open(&self, path: &Path, _capacity: u64) -> io::Result<Arc<dyn StorageFile>> {
-        let handle = self.machine.lock().open(&key(path)?)?;
+        let handle = self.machine.lock().open(&normalize_path(path)?)?;
         Ok(Arc::new(MemoryFile::new(&self.machine, handle)))
     }
 
     fn create(&self, path: &Path, _capacity: u64) -> io::Result<Arc<dyn StorageFile>> {
-        let handle = self.machine.lock().create(&key(path)?)?;
+        let handle = self.machine.lock().create(&normalize_path(path)?)?;
         Ok(Arc::new(MemoryFile::new(&self.machine, handle)))
     }
 
     fn create_directory(&self, path: &Path) -> io::Result<()> {
-        self.machine.lock().create_directory(&key(path)?)
+        self.machine.lock().create_directory(&normalize_path(path)?)
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
-        self.machine.lock().remove(&key(path)?)
+        self.machine.lock().remove(&normalize_path(path)?)
     }
 
     fn remove_directory(&self, path: &Path) -> io::Result<()> {
-        self.machine.lock().remove_directory(&key(path)?)
+        self.machine.lock().remove_directory(&normalize_path(path)?)
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        self.machine.lock().rename(&key(from)?, &key(to)?)
+        self.machine.lock().rename(&normalize_path(from)?, &normalize_path(to)?)
     }
 
     fn link(&self, from: &Path, to: &Path) -> io::Result<()> {
-        self.machine.lock().link(&key(from)?, &key(to)?)
+        self.machine.lock().link(&normalize_path(from)?, &normalize_path(to)?)
     }
 
-    fn list(&self, directory: &Path) -> io::Result<Vec<Entry>> {
-        self.machine.lock().list(&key(directory)?)
+    fn list(&self, directory: &Path) -> io::Result<Vec<DirEntry>> {
+        self.machine.lock().list(&normalize_path(directory)?)
     }
 
     fn modified(&self, path: &Path) -> io::Result<Timestamp> {
-        self.machine.lock().modified(&key(path)?)
+        self.machine.lock().modified(&normalize_path(path)?)
     }
 
     fn set_modified(&self, path: &Path, time: Timestamp) -> io::Result<()> {
-        self.machine.lock().set_modified(&key(path)?, time)
+        self.machine.lock().set_modified(&normalize_path(path)?, time)
     }
 
     fn sync_directory(&self, path: &Path) -> io::Result<()> {
-        self.machine.lock().sync_directory(&key(path)?)
+        self.machine.lock().sync_directory(&normalize_path(path)?)
     }
 
     fn lock(&self, path: &Path, mode: LockMode) -> io::Result<Box<dyn StorageLock>> {
-        let inode = self.machine.lock().lock(&key(path)?, mode)?;
+        let inode = self.machine.lock().lock(&normalize_path(path)?, mode)?;
         Ok(Box::new(MemoryLock::new(&self.machine, inode)))
     }
 
-    fn boot(&self) -> Option<BootId> {
-        Some(self.machine.lock().boot())
+    fn boot_id(&self) -> Option<BootId> {
+        Some(self.machine.lock().boot_id())
     }
 }
 
-/// A path as names are kept: parts joined by slashes, without `.` and a slash at the end.
-fn key(path: &Path) -> io::Result<String> {
-    let invalid = || io::Error::new(io::ErrorKind::InvalidInput, format!("{} is no path here", path.display()));
-    let mut key = String::new();
+/// Joins the path's components with slashes, dropping `.` components and any trailing slash.
+fn normalize_path(path: &Path) -> io::Result<String> {
+    let invalid = || {
+        io::Error::new(
+            io::ErrorKind::InvalidInput,
+            format!("unsupported path {}: must be UTF-8 without `..`", path.display()),
+        )
+    };
+    let mut normalized = String::new();
     for component in path.components() {
         let part = match component {
             Component::RootDir => "/",
@@ -338,10 +350,10 @@ fn key(path: &Path) -> io::Result<String> {
             Component::Normal(part) => part.to_str().ok_or_else(invalid)?,
             Component::ParentDir | Component::Prefix(_) => return Err(invalid()),
         };
-        if !key.is_empty() && !key.ends_with('/') {
-            key.push('/');
+        if !normalized.is_empty() && !normalized.ends_with('/') {
+            normalized.push('/');
         }
-        key.push_str(part);
+        normalized.push_str(part);
     }
-    Ok(key)
+    Ok(normalized)
 }

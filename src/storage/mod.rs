@@ -1,26 +1,28 @@
-//! The door to bytes that last: directories and files behind two small traits.
+//! File system abstraction.
 //!
-//! [`FileStorage`] is the operating system, [`MemoryStorage`] keeps everything in memory and can crash and
-//! fail on demand. A host can bring its own; the suite in `taffrail::testkit` (feature `testkit`) says
-//! whether it keeps the contract.
+//! [`FileStorage`] uses the operating system. [`MemoryStorage`] keeps files in memory and simulates crashes and I/O
+//! errors. An application can implement [`Storage`] and [`StorageFile`] itself, and verify the result with the
+//! conformance suite in `taffrail::testkit` (feature `testkit`).
 //!
-//! What the disk is assumed to do:
+//! # Disk model
 //!
-//! 1. Bytes covered by a completed [`StorageFile::sync`] survive a loss of power, and so does the length
-//!    of the file that they need.
-//! 2. Bytes that were written and not synced may be lost, kept or torn, in any order, at any granularity.
-//! 3. Creating, renaming and removing a name is atomic, and durable once its directory was synced with
-//!    [`Storage::sync_directory`]. Before that each of them may or may not have happened.
-//! 4. After a failed sync nothing is known of the bytes that were not synced, and reading them back proves
-//!    nothing: they must be written again, and synced, to be safe.
-//! 5. What was written is read back by the same process at once, synced or not.
+//! The log relies on these assumptions:
+//!
+//! 1. Bytes covered by a completed [`StorageFile::sync`] survive a power loss, as does the file length needed to read
+//!    them.
+//! 2. Unsynced writes may be kept, lost or torn, in any order and at any granularity.
+//! 3. Creating, renaming and removing a directory entry are atomic, and durable after [`Storage::sync_directory`].
+//!    Until then, each may be lost.
+//! 4. After a failed sync, the state of the unsynced bytes is unknown, even if they read back correctly. They must be
+//!    rewritten and synced to become durable.
+//! 5. Writes are immediately visible to the same process, synced or not.
 
 pub(crate) mod checkpoint;
 pub(crate) mod directory;
 mod file;
-mod lend;
-mod map;
+mod lease;
 mod memory;
+mod mmap;
 
 use std::fmt;
 use std::io::{self, IoSlice};
@@ -30,146 +32,240 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-pub use self::file::{FileStorage, Reads};
+pub use self::file::{FileStorage, ReadMode};
 pub use self::memory::{Fault, MemoryStorage, Operation, OperationKind};
 use crate::types::Timestamp;
 
-/// One entry of a directory.
+/// A directory entry, returned by [`Storage::list`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Entry {
-    /// Its name, without the directory.
+pub struct DirEntry {
+    /// The file name, without the directory.
     pub name: String,
-    /// Its length in bytes; 0 for a directory.
+    /// The length in bytes, or 0 for a directory.
     pub len: u64,
-    /// Whether it is a directory.
+    /// Whether the entry is a directory.
     pub is_directory: bool,
 }
 
-/// Which boot of the machine this is: two equal values are one boot.
+/// Identifies one boot of the operating system. Equal values mean that there was no reboot in between.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct BootId(pub String);
 
-/// How a directory's lock file is taken.
+/// The kind of lock to acquire with [`Storage::lock`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum LockMode {
-    /// Nobody else may hold it.
+    /// Excludes all other holders.
     Exclusive,
-    /// Others may hold it shared.
+    /// Allows other shared holders.
     Shared,
 }
 
 /// A lock that is held until it is dropped.
 pub trait StorageLock: Send + Sync + fmt::Debug {}
 
-/// Directories, and the files in them. Paths are relative to nothing: they are passed on as the host gave them.
+/// A file system that stores the log's directories and files.
 ///
-/// Every method may be called from any thread. What is not there is [`io::ErrorKind::NotFound`].
+/// Paths are passed through as the application supplied them, and may be relative. Every method can be called from any
+/// thread. A missing file or directory must be reported as [`io::ErrorKind::NotFound`]. Besides the errors listed, any
+/// fallible method may return other I/O errors.
 ///
-/// A file is changed through one handle at a time. A second handle of the same file sees at least the bytes
-/// that were there when it was opened, as long as the first does not cut them off.
+/// A file is modified through one handle at a time. A second handle sees at least the bytes that existed when it was
+/// opened, unless the first handle truncates them.
 pub trait Storage: Send + Sync + fmt::Debug + 'static {
-    /// Opens a file that is there. `capacity` says up to how many bytes it may grow: reads may be prepared
-    /// for that many, and nothing is allocated for them.
+    /// Opens an existing file.
+    ///
+    /// `capacity` is the size in bytes that the file is expected to reach. An implementation may use it to prepare for
+    /// reads, for example to size a memory map, but allocates no space for it.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`io::ErrorKind::NotFound`] if the file does not exist.
     fn open(&self, path: &Path, capacity: u64) -> io::Result<Arc<dyn StorageFile>>;
 
-    /// Creates an empty file; one that is there under this name is an error ([`io::ErrorKind::AlreadyExists`]).
+    /// Creates and opens an empty file. See [`open`](Self::open) for `capacity`.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`io::ErrorKind::AlreadyExists`] if `path` exists, or [`io::ErrorKind::NotFound`] if its parent does
+    /// not.
     fn create(&self, path: &Path, capacity: u64) -> io::Result<Arc<dyn StorageFile>>;
 
-    /// Creates a directory whose parent is there; one that is there already is left as it is.
+    /// Creates a directory, unless it already exists.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`io::ErrorKind::NotFound`] if the parent does not exist, or [`io::ErrorKind::AlreadyExists`] if `path`
+    /// is a file.
     fn create_directory(&self, path: &Path) -> io::Result<()>;
 
-    /// Removes a file. Who has it open can still drop the handle; reading through it may go on, or answer
+    /// Removes a file.
+    ///
+    /// Open handles can still be dropped safely. Reads through them may either succeed or return
     /// [`io::ErrorKind::NotFound`].
+    ///
+    /// # Errors
+    ///
+    /// Returns [`io::ErrorKind::NotFound`] if the file does not exist.
     fn remove(&self, path: &Path) -> io::Result<()>;
 
-    /// Removes a directory; one that is not empty is an error ([`io::ErrorKind::DirectoryNotEmpty`]).
+    /// Removes an empty directory.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`io::ErrorKind::DirectoryNotEmpty`] if it has entries, or [`io::ErrorKind::NotFound`] if it does not
+    /// exist.
     fn remove_directory(&self, path: &Path) -> io::Result<()>;
 
-    /// Gives a file that nobody has open another name, replacing what has that name. Files that are open are
-    /// renamed through [`StorageFile::rename`].
+    /// Renames a file that is not open, replacing any file at `to`. Use [`StorageFile::rename`] for an open file.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`io::ErrorKind::NotFound`] if `from` or the parent of `to` does not exist.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
 
-    /// Gives a file a second name in the same file system; a name that is taken is an error
-    /// ([`io::ErrorKind::AlreadyExists`]). Bytes written later show under both names. A file that is cut keeps
-    /// its bytes under its other name, and the two are different files from then on.
+    /// Creates `to` as a hard link to `from`, on the same file system.
+    ///
+    /// Later writes are visible through both paths. Truncating through one path breaks the link, and the other path
+    /// keeps the full contents.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`io::ErrorKind::AlreadyExists`] if `to` exists, or [`io::ErrorKind::NotFound`] if `from` does not.
     fn link(&self, from: &Path, to: &Path) -> io::Result<()>;
 
-    /// Lists a directory, sorted by name.
-    fn list(&self, directory: &Path) -> io::Result<Vec<Entry>>;
+    /// Returns the entries of a directory, sorted by name.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`io::ErrorKind::NotFound`] if the directory does not exist.
+    fn list(&self, directory: &Path) -> io::Result<Vec<DirEntry>>;
 
-    /// When a file was last written, in wall time.
+    /// Returns a file's modification time, in milliseconds since the Unix epoch.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`io::ErrorKind::NotFound`] if the file does not exist.
     fn modified(&self, path: &Path) -> io::Result<Timestamp>;
 
-    /// Has a file have been written last at `time`. It is a hint that a loss of power may take.
+    /// Sets a file's modification time. The change need not survive a power loss.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`io::ErrorKind::NotFound`] if the file does not exist.
     fn set_modified(&self, path: &Path, time: Timestamp) -> io::Result<()>;
 
-    /// Makes the names in a directory durable (assumption 3).
+    /// Makes earlier creations, renames and removals in a directory durable.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the directory cannot be opened or synced. The changes may then not be durable.
     fn sync_directory(&self, path: &Path) -> io::Result<()>;
 
-    /// Takes the lock file at `path` without waiting, creating it where it is missing. Exclusive holders write
-    /// their process id into it, in decimal. A lock that is held elsewhere, by another process or by this one, is
-    /// [`io::ErrorKind::WouldBlock`]. Removing the file ends nobody's lock, but the next one is taken on a new file.
+    /// Locks the file at `path` without blocking, creating it if necessary.
+    ///
+    /// An exclusive holder writes its process id to the file in decimal. Removing the file does not release existing
+    /// locks, but the next call locks a new file.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`io::ErrorKind::WouldBlock`] if this or another process holds a conflicting lock.
     fn lock(&self, path: &Path, mode: LockMode) -> io::Result<Box<dyn StorageLock>>;
 
-    /// Which boot of the machine this is; `None` where that cannot be told.
-    fn boot(&self) -> Option<BootId>;
+    /// Returns the id of the current boot, or `None` if it is unknown.
+    fn boot_id(&self) -> Option<BootId>;
 
-    /// How many files it has open; `None` where that is not known.
-    fn open_files(&self) -> Option<usize> {
+    /// Returns the number of open files, or `None` (the default) if it is unknown.
+    fn open_file_count(&self) -> Option<usize> {
         None
     }
 
-    /// Whether this process is a fork of the one that made this storage, whose files and locks are not its own.
+    /// Returns whether the current process is a fork of the one that created this storage. A forked child does not own
+    /// the files and locks. The default is `false`.
     fn is_forked(&self) -> bool {
         false
     }
 }
 
-/// An open file. Positions are bytes from its start.
+/// An open file. Positions are in bytes from the start of the file.
 ///
-/// Every method may be called from any thread; writes, truncation and renaming come from one writer at a time.
-/// What `read` returned never changes: not by a later write, truncation, rename or removal. A read does not wait
-/// for a write; of bytes that are being written at that moment it may see any part.
+/// Every method can be called from any thread, but only one thread at a time writes, truncates or renames. Bytes
+/// returned by [`read`](Self::read) never change, even after a later write, truncation, rename or removal. Reads do not
+/// wait for writes, and may observe any part of a concurrent write.
 ///
-/// Bytes that are read again and again without being copied lie below the end of what was written: zeros that
-/// [`extend`](StorageFile::extend) put there, and bytes that are written over, may be copied by each read.
+/// Zero-copy reads can be expected only below the end of the written data. Zeros added by [`extend`](Self::extend), and
+/// bytes being overwritten, may be copied on every read.
 pub trait StorageFile: Send + Sync + fmt::Debug {
-    /// Writes the slices one behind the other, all of them, beginning at `position`. One beyond the length is an
-    /// error ([`io::ErrorKind::InvalidInput`]) and changes nothing. On any other error any part of the slices may
-    /// have been written, and the file may have grown by it.
+    /// Writes all of `slices` consecutively, starting at `position`.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`io::ErrorKind::InvalidInput`], without changing the file, if `position` is past its end. After any
+    /// other error, any part of the data may have been written and the file may have grown.
     fn write(&self, position: u64, slices: &[IoSlice<'_>]) -> io::Result<()>;
 
-    /// Makes the file `len` bytes long by writing zeros behind its end, so that writes below `len` need no room
-    /// any more; a file that is longer is left as it is. After an error some of them may be there.
+    /// Extends the file to `len` bytes by writing zeros, so that later writes below `len` need no free space. Has no
+    /// effect on a longer file.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the zeros cannot be written, for example on a full disk. The file may then be partly extended.
     fn extend(&self, len: u64) -> io::Result<()>;
 
-    /// Reads the bytes of `range` that are there: fewer where the file ends before the range does, none where it
-    /// ends before the range begins.
+    /// Reads the part of `range` that lies within the file. The result is short or empty if the file ends early.
+    ///
+    /// # Errors
+    ///
+    /// Fails on an I/O error. May return [`io::ErrorKind::NotFound`] if the file was removed.
     fn read(&self, range: Range<u64>) -> io::Result<Bytes>;
 
-    /// Cuts the file to `len` bytes; a shorter file is left as it is. After an error it has its old length, or,
-    /// where a copy took its place and only the directory could not be synced, the new one.
+    /// Truncates the file to `len` bytes. Has no effect on a shorter file.
+    ///
+    /// # Errors
+    ///
+    /// Fails on an I/O error. The file then has its old length, unless it was replaced by a truncated copy and only the
+    /// directory sync failed.
     fn truncate(&self, len: u64) -> io::Result<()>;
 
-    /// Makes the file's bytes its own: where a second name ([`Storage::link`]) shows them too, the handle goes on with a
-    /// copy, durably, and the other name keeps what it has. Call it before changing a file that was not created by
-    /// this handle.
+    /// Detaches the file from its other hard links ([`Storage::link`]), if any, by durably replacing it with a copy.
+    ///
+    /// The other links keep their contents. Call this before modifying a file that this handle did not create.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the file cannot be inspected, or the copy cannot be written and synced.
     fn unshare(&self) -> io::Result<()>;
 
-    /// Gives the file another name in the same directory, replacing what has that name. A name in another
-    /// directory is an error ([`io::ErrorKind::InvalidInput`]), and so it is if the file does not stand under its
-    /// name any more; then nothing is renamed.
+    /// Renames the file within its directory, replacing any file at `to`.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`io::ErrorKind::InvalidInput`] if `to` is in another directory. Also fails if the handle's path no
+    /// longer refers to this file. Nothing is renamed in either case.
     fn rename(&self, to: &Path) -> io::Result<()>;
 
-    /// Makes what was written, extended and cut before the call durable, by whatever handle (assumption 1). An
-    /// error of writing bytes back that the system found earlier, on its own, is this call's to return.
+    /// Makes all earlier writes, extensions and truncations of the file durable, including those made through other
+    /// handles.
+    ///
+    /// # Errors
+    ///
+    /// Fails if this sync or an earlier background writeback failed. The unsynced bytes must then be rewritten before
+    /// another sync can make them durable.
     fn sync(&self) -> io::Result<()>;
 
-    /// The length of the file in bytes. This is never the length of the log in it.
+    /// Returns the file length in bytes. This includes preallocated zeros, so it does not indicate where the log data
+    /// ends.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the length cannot be determined.
     fn len(&self) -> io::Result<u64>;
 
-    /// Whether the file has no bytes.
+    /// Returns whether the file length is 0.
+    ///
+    /// # Errors
+    ///
+    /// Returns any error from [`len`](Self::len).
     fn is_empty(&self) -> io::Result<bool> {
         Ok(self.len()? == 0)
     }

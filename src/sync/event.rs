@@ -1,16 +1,16 @@
-//! Waiting until something that others publish through atomics has come true.
+//! Blocks threads until a condition on atomically published state holds.
 //!
-//! Publishing is cheap while nobody waits: one exchange and one load. The protocol: a waiter counts itself, takes
-//! a turn, then looks; a publisher changes, takes a turn, then looks for waiters. Turns are counted in one place,
-//! so one of the two comes later and sees what the other did before its own: no wake-up is missed. (A turn costs
-//! less than a full fence does.)
+//! Without waiters, a notification costs one read-modify-write and one load. A waiter increments `waiters`, increments
+//! `sequence`, and then checks the state. A publisher changes the state, increments `sequence`, and then checks
+//! `waiters`. The two increments of `sequence` are ordered, so the later thread sees the earlier thread's write and no
+//! wake-up is lost. This is cheaper than a full fence.
 //!
-//! A publisher that holds a lock can ask for waiters under it ([`Event::has_waiters`]), without a turn of its own: then
-//! a waiter has to have held that lock once after it was counted, and look after that. It only tries to take it: while
-//! the publisher holds it over slow work, the waiter naps and tries again, and its own time-out is kept.
+//! A publisher can avoid the increment by calling [`Event::has_waiters`] under its own lock. A waiter must then perform
+//! a *handshake*: it acquires that lock once after registering, and checks the state afterwards. It uses `try_lock`
+//! with a short backoff, so its timeout is honoured even if the publisher holds the lock during slow I/O.
 //!
-//! Who waits for any of several events listens to each with one [`Signal`], looks at what they publish, and sleeps
-//! on the signal. A listener counts as a waiter: it costs the publisher the same.
+//! To wait for several events, register one [`Signal`] with each, check the state, and wait on the signal. A listener
+//! costs the publisher as much as a waiter.
 
 use std::fmt;
 use std::time::Duration;
@@ -18,14 +18,14 @@ use std::time::Duration;
 use super::atomic::{AtomicUsize, Ordering};
 use super::{Arc, Condvar, Mutex, MutexGuard, wait_for};
 
-/// How long a waiter sleeps before it tries again to take the publisher's lock.
-const NAP: Duration = Duration::from_millis(1);
+/// The delay between attempts to acquire the publisher's lock.
+const HANDSHAKE_BACKOFF: Duration = Duration::from_millis(1);
 
-/// A flag that one thread sleeps on and any may raise.
+/// An auto-resetting flag that one thread waits on and any thread can raise.
 pub(crate) struct Signal {
     raised: Mutex<bool>,
-    /// Tries to hold the lock of a publisher once, of listeners that have not done so yet: see [`Event::listen`].
-    beginnings: Mutex<Vec<Box<dyn Fn() -> bool + Send + Sync>>>,
+    /// The handshakes from [`Event::listen`] that have not succeeded yet.
+    pending_handshakes: Mutex<Vec<Box<dyn Fn() -> bool + Send + Sync>>>,
     changed: Condvar,
 }
 
@@ -37,26 +37,26 @@ impl fmt::Debug for Signal {
 
 impl Signal {
     pub(crate) fn new() -> Self {
-        Self { raised: Mutex::new(false), beginnings: Mutex::new(Vec::new()), changed: Condvar::new() }
+        Self { raised: Mutex::new(false), pending_handshakes: Mutex::new(Vec::new()), changed: Condvar::new() }
     }
 
-    /// Wakes who sleeps on it, or who sleeps next.
+    /// Wakes the waiting thread, or makes its next wait return immediately.
     pub(crate) fn raise(&self) {
         *self.raised.lock() = true;
         self.changed.notify_all();
     }
 
-    /// Sleeps until it is raised, or for `timeout`; says whether it was raised, and takes it down. It may say so for
-    /// nothing.
+    /// Blocks until the signal is raised or `timeout` passes, and resets it. Returns `true` if it was raised, and may
+    /// also do so spuriously.
     pub(crate) fn wait(&self, timeout: Duration) -> bool {
-        let (had_to_begin, all_begun) = self.begin();
+        let (had_pending, all_done) = self.retry_handshakes();
         let mut raised = self.raised.lock();
-        if had_to_begin {
-            if !*raised && !all_begun && !timeout.is_zero() {
-                nap(&self.changed, &mut raised, timeout.min(NAP));
+        if had_pending {
+            if !*raised && !all_done && !timeout.is_zero() {
+                back_off(&self.changed, &mut raised, timeout.min(HANDSHAKE_BACKOFF));
             }
             *raised = false;
-            return true; // to look once more, now that the lock was held, or to come back soon
+            return true; // The caller must check the state again after a handshake attempt.
         }
         if !*raised && !timeout.is_zero() {
             wait_for(&self.changed, &mut raised, timeout);
@@ -64,22 +64,22 @@ impl Signal {
         std::mem::take(&mut *raised)
     }
 
-    /// Whether listeners had to begin, and whether all of them have by now.
-    fn begin(&self) -> (bool, bool) {
-        let mut beginnings = self.beginnings.lock();
-        let had_to_begin = !beginnings.is_empty();
-        beginnings.retain(|begin| !begin());
-        (had_to_begin, beginnings.is_empty())
+    /// Retries the pending handshakes. Returns whether there were any, and whether all have now succeeded.
+    fn retry_handshakes(&self) -> (bool, bool) {
+        let mut handshakes = self.pending_handshakes.lock();
+        let had_pending = !handshakes.is_empty();
+        handshakes.retain(|try_handshake| !try_handshake());
+        (had_pending, handshakes.is_empty())
     }
 }
 
-/// A condition over published state.
+/// A condition variable for state that is published through atomics.
 #[derive(Debug)]
 pub(crate) struct Event {
     waiters: AtomicUsize,
-    turns: AtomicUsize,
-    /// Who listens.
-    gate: Mutex<Vec<Arc<Signal>>>,
+    sequence: AtomicUsize,
+    /// The registered signals. This is also the mutex for `changed`.
+    listeners: Mutex<Vec<Arc<Signal>>>,
     changed: Condvar,
 }
 
@@ -87,104 +87,108 @@ impl Event {
     pub(crate) fn new() -> Self {
         Self {
             waiters: AtomicUsize::new(0),
-            turns: AtomicUsize::new(0),
-            gate: Mutex::new(Vec::new()),
+            sequence: AtomicUsize::new(0),
+            listeners: Mutex::new(Vec::new()),
             changed: Condvar::new(),
         }
     }
 
-    /// Wakes whoever waits. Call it after the change was published, with no lock that a `ready` takes.
+    /// Wakes all waiters and listeners. Call this after publishing a change, without holding any lock that a `ready`
+    /// callback takes.
     pub(crate) fn notify(&self) {
-        self.turns.fetch_add(1, Ordering::AcqRel);
+        self.sequence.fetch_add(1, Ordering::AcqRel);
         if self.waiters.load(Ordering::Relaxed) > 0 {
-            self.gate.lock().iter().for_each(|signal| signal.raise());
+            self.listeners.lock().iter().for_each(|signal| signal.raise());
             self.changed.notify_all();
         }
     }
 
-    /// Whether somebody waits, for a publisher that holds the lock that waiters try (see [`Self::wait_until`]): whoever
-    /// it does not see yet holds the lock later, looks after that, and sees what it has published.
+    /// Returns `true` if there are waiters or listeners. The caller must hold the handshake lock: a waiter that it
+    /// misses acquires that lock later, and so sees the change.
     pub(crate) fn has_waiters(&self) -> bool {
         self.waiters.load(Ordering::Relaxed) > 0
     }
 
-    /// Has `signal` raised by every change from now on, until [`Self::unlisten`]. Look at what is published after this:
-    /// what was published before it raises nothing. `begin` says whether it has held the lock that
-    /// [`Self::wait_until`] speaks of. Until it has, whoever sleeps on the signal sleeps for moments.
-    pub(crate) fn listen(&self, begin: impl Fn() -> bool + Send + Sync + 'static, signal: &Arc<Signal>) {
+    /// Raises `signal` on every notification until [`Self::unlisten`]. Check the state after this call, because earlier
+    /// changes are not signalled.
+    ///
+    /// `try_handshake` returns `true` if it acquired the publisher's lock. Until it does, [`Signal::wait`] retries it
+    /// and blocks only briefly.
+    pub(crate) fn listen(&self, try_handshake: impl Fn() -> bool + Send + Sync + 'static, signal: &Arc<Signal>) {
         self.waiters.fetch_add(1, Ordering::Relaxed);
-        self.turns.fetch_add(1, Ordering::AcqRel);
-        self.gate.lock().push(Arc::clone(signal));
-        if !begin() {
-            signal.beginnings.lock().push(Box::new(begin));
+        self.sequence.fetch_add(1, Ordering::AcqRel);
+        self.listeners.lock().push(Arc::clone(signal));
+        if !try_handshake() {
+            signal.pending_handshakes.lock().push(Box::new(try_handshake));
         }
     }
 
-    /// Ends one [`Self::listen`] of this signal.
+    /// Removes one registration of `signal`.
     pub(crate) fn unlisten(&self, signal: &Arc<Signal>) {
-        let mut listeners = self.gate.lock();
-        if let Some(at) = listeners.iter().position(|other| Arc::ptr_eq(other, signal)) {
-            listeners.swap_remove(at);
+        let mut listeners = self.listeners.lock();
+        if let Some(index) = listeners.iter().position(|other| Arc::ptr_eq(other, signal)) {
+            listeners.swap_remove(index);
             self.waiters.fetch_sub(1, Ordering::Relaxed);
         }
     }
 
-    /// Waits until `ready` or until `remaining` says that time is up; `ready` is asked at least once.
+    /// Blocks until `ready` returns `true` or `remaining` returns `None`. Returns the last result of `ready`, which is
+    /// called at least once.
     ///
-    /// `remaining` is asked before each wait: `None` ends it. Returns what `ready` said last. Both are called
-    /// under the gate that [`Self::notify`] takes: they must take no lock that anyone holds over a `notify`.
+    /// `remaining` supplies the timeout before each wait. Both callbacks run under the mutex that [`Self::notify`]
+    /// takes, so they must not take a lock that is held during `notify`.
     ///
-    /// `begin` tries to take the lock under which publishers ask [`Self::has_waiters`], and does not wait for it; it is
-    /// called until it has it. Where no publisher asks so, it answers `Some` of anything.
+    /// `try_handshake` tries, without blocking, to acquire the lock under which publishers call [`Self::has_waiters`].
+    /// It is retried until it succeeds. Pass `|| Some(())` if no publisher uses that method.
     pub(crate) fn wait_until<G>(
         &self,
-        mut begin: impl FnMut() -> Option<G>,
+        mut try_handshake: impl FnMut() -> Option<G>,
         mut ready: impl FnMut() -> bool,
         mut remaining: impl FnMut() -> Option<Duration>,
     ) -> bool {
         if ready() {
             return true;
         }
-        let _counted = Counted::new(self);
-        let mut has_begun = false;
-        let mut gate = self.gate.lock();
+        let _waiter = WaiterGuard::new(self);
+        let mut handshake_done = false;
+        let mut guard = self.listeners.lock();
         loop {
-            has_begun = has_begun || begin().is_some();
+            handshake_done = handshake_done || try_handshake().is_some();
             if ready() {
                 return true;
             }
             match remaining() {
-                Some(left) if has_begun => wait_for(&self.changed, &mut gate, left),
-                Some(left) => nap(&self.changed, &mut gate, left.min(NAP)),
+                Some(timeout) if handshake_done => wait_for(&self.changed, &mut guard, timeout),
+                Some(timeout) => back_off(&self.changed, &mut guard, timeout.min(HANDSHAKE_BACKOFF)),
                 None => return false,
             }
         }
     }
 }
 
-/// Sleeps for a moment, also where nobody notifies.
-fn nap<T>(changed: &Condvar, gate: &mut MutexGuard<'_, T>, time: Duration) {
+/// Waits for at most `duration`, even without a notification.
+fn back_off<T>(changed: &Condvar, guard: &mut MutexGuard<'_, T>, duration: Duration) {
     #[cfg(not(loom))]
-    wait_for(changed, gate, time);
-    #[cfg(loom)] // where time does not pass: whoever holds the lock goes on instead
+    wait_for(changed, guard, duration);
+    #[cfg(loom)] // Loom does not model time, so yield to the lock holder.
     {
-        let _ = (changed, gate, time);
+        let _ = (changed, guard, duration);
         loom::thread::yield_now();
     }
 }
 
-/// A waiter, counted for as long as it waits: also where asking whether it is ready panics.
-struct Counted<'a>(&'a AtomicUsize);
+/// Counts a waiter until dropped, so that the count stays correct if a callback panics.
+struct WaiterGuard<'a>(&'a AtomicUsize);
 
-impl<'a> Counted<'a> {
+impl<'a> WaiterGuard<'a> {
     fn new(event: &'a Event) -> Self {
         event.waiters.fetch_add(1, Ordering::Relaxed);
-        event.turns.fetch_add(1, Ordering::AcqRel);
+        event.sequence.fetch_add(1, Ordering::AcqRel);
         Self(&event.waiters)
     }
 }
 
-impl Drop for Counted<'_> {
+impl Drop for WaiterGuard<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }
@@ -198,56 +202,55 @@ mod loom_tests {
     use super::super::{Arc, Mutex};
     use super::{Event, Signal};
 
-    /// A publisher that asks for waiters under the lock under which they begin misses none.
+    /// The publisher notifies only if it sees a waiter while holding its lock.
     #[test]
-    fn loom_waiters_that_begin_under_a_lock_are_seen_under_it() {
+    fn loom_waiter_handshake_prevents_lost_wakeup() {
         loom::model(|| {
             let shared = Arc::new((Event::new(), AtomicU64::new(0), Mutex::new(())));
             let publisher = Arc::clone(&shared);
             let thread = loom::thread::spawn(move || {
                 let lock = publisher.2.lock();
                 publisher.1.store(1, Ordering::Release);
-                let somebody_waits = publisher.0.has_waiters();
+                let has_waiters = publisher.0.has_waiters();
                 drop(lock);
-                if somebody_waits {
+                if has_waiters {
                     publisher.0.notify();
                 }
             });
             let ready = || shared.1.load(Ordering::Acquire) == 1;
             assert!(shared.0.wait_until(|| shared.2.try_lock(), ready, || Some(Duration::MAX)));
-            thread.join().expect("the publisher does not panic");
+            thread.join().unwrap();
         });
     }
 
-    /// A listener that did not get the publisher's lock at once misses nothing either.
+    /// Covers a listener whose first handshake attempt fails.
     #[test]
-    fn loom_listeners_that_begin_under_a_lock_are_seen_under_it() {
+    fn loom_listener_handshake_prevents_lost_wakeup() {
         loom::model(|| {
             let shared = Arc::new((Event::new(), AtomicU64::new(0), Mutex::new(())));
             let publisher = Arc::clone(&shared);
             let thread = loom::thread::spawn(move || {
                 let lock = publisher.2.lock();
                 publisher.1.store(1, Ordering::Release);
-                let somebody_waits = publisher.0.has_waiters();
+                let has_waiters = publisher.0.has_waiters();
                 drop(lock);
-                if somebody_waits {
+                if has_waiters {
                     publisher.0.notify();
                 }
             });
             let signal = Arc::new(Signal::new());
-            let publishers = Arc::clone(&shared);
-            shared.0.listen(move || publishers.2.try_lock().is_some(), &signal);
+            let listener = Arc::clone(&shared);
+            shared.0.listen(move || listener.2.try_lock().is_some(), &signal);
             while shared.1.load(Ordering::Acquire) == 0 {
                 signal.wait(Duration::MAX);
             }
             shared.0.unlisten(&signal);
-            thread.join().expect("the publisher does not panic");
+            thread.join().unwrap();
         });
     }
 
-    /// Who listens to two events with one signal sleeps through a change of neither.
     #[test]
-    fn loom_a_listener_misses_no_change() {
+    fn loom_listener_on_two_events_is_woken() {
         loom::model(|| {
             let shared = Arc::new((Event::new(), Event::new(), AtomicU64::new(0)));
             let publisher = Arc::clone(&shared);
@@ -263,14 +266,14 @@ mod loom_tests {
             }
             shared.0.unlisten(&signal);
             shared.1.unlisten(&signal);
-            thread.join().expect("the publisher does not panic");
+            thread.join().unwrap();
             assert_eq!(shared.1.waiters.load(Ordering::SeqCst), 0);
         });
     }
 
-    /// A waiter that looked before the change was published is woken by it.
+    /// A waiter that checked the state just before the change is still woken.
     #[test]
-    fn loom_no_wake_up_is_missed() {
+    fn loom_no_wakeup_is_lost() {
         loom::model(|| {
             let shared = Arc::new((Event::new(), AtomicU64::new(0)));
             let publisher = Arc::clone(&shared);
@@ -278,15 +281,14 @@ mod loom_tests {
                 publisher.1.store(1, Ordering::Release);
                 publisher.0.notify();
             });
-            let came =
+            let is_ready =
                 shared.0.wait_until(|| Some(()), || shared.1.load(Ordering::Acquire) == 1, || Some(Duration::MAX));
-            assert!(came);
-            thread.join().expect("the publisher does not panic");
+            assert!(is_ready);
+            thread.join().unwrap();
             assert_eq!(shared.0.waiters.load(Ordering::SeqCst), 0);
         });
     }
 
-    /// One change wakes everyone who waits for it.
     #[test]
     fn loom_every_waiter_is_woken() {
         loom::model(|| {
@@ -301,14 +303,14 @@ mod loom_tests {
                 publisher.0.notify();
             });
             assert!(wait(&shared));
-            assert!(waiter.join().expect("the other waiter does not panic"));
-            thread.join().expect("the publisher does not panic");
+            assert!(waiter.join().unwrap());
+            thread.join().unwrap();
         });
     }
 
-    /// A waiter that goes on waiting after one change is woken by the next.
+    /// The waiter's condition is still false after the first notification.
     #[test]
-    fn loom_the_second_change_wakes_too() {
+    fn loom_second_notification_wakes_waiter() {
         loom::model(|| {
             let shared = Arc::new((Event::new(), AtomicU64::new(0)));
             let publisher = Arc::clone(&shared);
@@ -319,13 +321,13 @@ mod loom_tests {
                 }
             });
             assert!(shared.0.wait_until(|| Some(()), || shared.1.load(Ordering::Acquire) == 2, || Some(Duration::MAX)));
-            thread.join().expect("the publisher does not panic");
+            thread.join().unwrap();
         });
     }
 
-    /// Time runs out: the answer is what was seen last, and nobody is counted any more.
+    /// A wait that times out also returns the last result of `ready`.
     #[test]
-    fn loom_a_waiter_whose_time_is_up_leaves() {
+    fn loom_timed_out_waiter_is_unregistered() {
         loom::model(|| {
             let shared = Arc::new((Event::new(), AtomicU64::new(0)));
             let publisher = Arc::clone(&shared);
@@ -339,7 +341,7 @@ mod loom_tests {
                 last
             };
             assert_eq!(shared.0.wait_until(|| Some(()), ready, || None), last);
-            thread.join().expect("the publisher does not panic");
+            thread.join().unwrap();
             assert_eq!(shared.0.waiters.load(Ordering::SeqCst), 0);
         });
     }
@@ -353,9 +355,9 @@ mod tests {
     use crate::sync::atomic::Ordering;
 
     #[test]
-    fn a_waiter_that_panics_is_not_counted_for_ever() {
+    fn panicking_waiter_is_unregistered() {
         let event = Event::new();
-        let panics = || event.wait_until(|| Some(()), || false, || panic!("no time"));
+        let panics = || event.wait_until(|| Some(()), || false, || panic!("injected panic"));
         assert!(catch_unwind(AssertUnwindSafe(panics)).is_err());
         assert_eq!(event.waiters.load(Ordering::SeqCst), 0);
         event.notify();

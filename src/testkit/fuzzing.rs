@@ -1,4 +1,4 @@
-//! Parsers that are not public, for the fuzz targets. No part of the interface.
+//! Entry points that expose internal parsers to the fuzz targets. Not part of the public API.
 
 mod groups;
 
@@ -6,19 +6,19 @@ use bytes::Bytes;
 
 pub use groups::group_state;
 
-use crate::clock::Now;
-use crate::controller::Controller;
-use crate::machine::{Applied, Journaled, Machine, Recorded};
-use crate::quorum::journal::Replay;
-use crate::quorum::record::{Record, seal};
-use crate::record::batch::BatchHeader;
+use crate::clock::ClockReading;
+use crate::controller::MetadataImage;
+use crate::machine::{CoordinatorShard, EventContext, RaftStateMachine, StateMachine};
+use crate::quorum::raft_log::RaftLogLoader;
+use crate::quorum::record::{RaftRecord, write_checksum};
 use crate::record::batches::Batches;
-use crate::record::control::{ControlRecord, Marker, Outcome, marker_batch};
-use crate::storage::checkpoint::{OffsetCheckpoint, own, parse_epochs, partition_metadata, render_epochs};
-use crate::txn::{Action, Command, Coordinator};
+use crate::record::control::{ControlRecord, EndTxnMarker, TransactionResult, marker_batch};
+use crate::record::header::BatchHeader;
+use crate::storage::checkpoint::{OffsetCheckpoint, framed, parse_epochs, partition_metadata, render_epochs};
+use crate::txn::{Action, Command, TransactionCoordinatorShard};
 use crate::types::{Offset, ProducerEpoch, ProducerId, Timestamp};
 
-/// Parses the bytes as each of the small files. What is taken must be written as something that reads the same.
+/// Parses `bytes` as each checkpoint and metadata file format, and checks that accepted input round-trips.
 pub fn small_files(bytes: &[u8]) {
     if let Ok(offsets) = OffsetCheckpoint::parse(bytes) {
         assert_eq!(OffsetCheckpoint::parse(OffsetCheckpoint::render(&offsets).as_bytes()), Ok(offsets));
@@ -26,118 +26,123 @@ pub fn small_files(bytes: &[u8]) {
     if let Ok(epochs) = parse_epochs(bytes) {
         assert_eq!(parse_epochs(render_epochs(&epochs).as_bytes()), Ok(epochs));
     }
-    if let Ok(topic) = partition_metadata::parse(bytes) {
-        assert_eq!(partition_metadata::parse(partition_metadata::render(&topic).as_bytes()), Ok(topic));
+    if let Ok(topic_id) = partition_metadata::parse(bytes) {
+        assert_eq!(partition_metadata::parse(partition_metadata::render(&topic_id).as_bytes()), Ok(topic_id));
     }
-    if let Ok(content) = own::unframe(&Bytes::copy_from_slice(bytes), 0) {
-        assert_eq!(own::frame(0, &content), bytes);
+    if let Ok(content) = framed::unframe(&Bytes::copy_from_slice(bytes), 0) {
+        assert_eq!(framed::frame(0, &content), bytes);
     }
 }
 
-/// Parses the bytes as a snapshot of the producers of a partition.
+/// Parses `bytes` as a producer state snapshot.
 pub fn producer_snapshot(bytes: &[u8]) {
     crate::partition::fuzz_snapshot(bytes);
 }
 
-/// Takes the bytes as a record of the journal, an event and a snapshot of the controller, as they are and behind a right
-/// checksum, and as a journal of records with their lengths before them.
-pub fn catalogue(bytes: &[u8]) {
-    let sealed = sealed(bytes);
-    for record in [bytes, &sealed] {
-        if let Ok(known) = Record::decode(record) {
-            assert_eq!(known.encode(), record);
+/// Parses `bytes` as a metadata log record, a controller event, a controller snapshot and a sequence of length-prefixed
+/// records. Records and snapshots are also tried with a valid checksum added.
+pub fn cluster_metadata(bytes: &[u8]) {
+    let checksummed = with_checksum(bytes);
+    for record in [bytes, &checksummed] {
+        if let Ok(decoded) = RaftRecord::decode(record) {
+            assert_eq!(decoded.encode(), record);
         }
     }
-    event(bytes);
-    snapshot(bytes);
-    snapshot(&own::frame(0, bytes));
-    snapshot(&own::frame(1, bytes));
-    journal(bytes);
+    check_event(bytes);
+    check_snapshot(bytes);
+    check_snapshot(&framed::frame(0, bytes));
+    check_snapshot(&framed::frame(1, bytes));
+    check_raft_log(bytes);
 }
 
-/// Behind a checksum that is right.
-fn sealed(behind: &[u8]) -> Vec<u8> {
+/// Prefixes `payload` with a valid checksum.
+fn with_checksum(payload: &[u8]) -> Vec<u8> {
     let mut record = vec![0; 4];
-    record.extend_from_slice(behind);
-    seal(&mut record);
+    record.extend_from_slice(payload);
+    write_checksum(&mut record);
     record
 }
 
-fn event(bytes: &[u8]) {
-    let Ok(event) = Controller::decode(bytes) else { return };
-    let mut again = Vec::new();
-    Controller::encode(&event, &mut again);
-    assert_eq!(Controller::decode(&again), Ok(event));
+fn check_event(bytes: &[u8]) {
+    let Ok(event) = MetadataImage::decode(bytes) else { return };
+    let mut encoded = Vec::new();
+    MetadataImage::encode(&event, &mut encoded);
+    assert_eq!(MetadataImage::decode(&encoded), Ok(event));
 }
 
-fn snapshot(bytes: &[u8]) {
-    let Ok(state) = Controller::restore(bytes) else { return };
-    assert_eq!(Controller::restore(&state.snapshot()), Ok(state));
+fn check_snapshot(bytes: &[u8]) {
+    let Ok(state) = MetadataImage::restore(bytes) else { return };
+    assert_eq!(MetadataImage::restore(&state.snapshot()), Ok(state));
 }
 
-/// Records that are refused are left out, so that the rest is reached. A journal that is whole reads the same again.
-fn journal(mut bytes: &[u8]) {
-    let mut replay = Replay::default();
+/// Replays records and checks that the resulting log round-trips. Skips rejected records so that later ones are
+/// reached.
+fn check_raft_log(mut bytes: &[u8]) {
+    let mut replay = RaftLogLoader::default();
     while let Some((length, rest)) = bytes.split_first() {
-        let (behind, rest) = rest.split_at(rest.len().min(usize::from(*length)));
-        drop(replay.take(&sealed(behind)));
+        let (payload, rest) = rest.split_at(rest.len().min(usize::from(*length)));
+        drop(replay.replay_record(&with_checksum(payload)));
         bytes = rest;
     }
-    let Ok(journal) = replay.finish() else { return };
-    let mut again = Replay::default();
-    for record in journal.records() {
-        assert_eq!(again.take(&record.encode()), Ok(()));
+    let Ok(raft_log) = replay.finish() else { return };
+    let mut second_replay = RaftLogLoader::default();
+    for record in raft_log.records() {
+        assert_eq!(second_replay.replay_record(&record.encode()), Ok(()));
     }
-    assert_eq!(again.finish(), Ok(journal));
+    assert_eq!(second_replay.finish(), Ok(raft_log));
 }
 
-/// Takes the bytes as records of a coordinator of transactions, each with the lengths of its key and value before it. What
-/// is taken reads the same once it was written again, and a machine of them, whatever they say, answers.
+/// Parses `bytes` as transaction coordinator records, each prefixed with its key and value lengths.
+///
+/// Checks that accepted records round-trip, and that a coordinator loaded from them can run its pending actions.
 pub fn transaction_state(mut bytes: &[u8]) {
-    let mut machine = Coordinator::default();
+    let mut coordinator = TransactionCoordinatorShard::default();
     while let Some((lengths, rest)) = bytes.split_first_chunk::<2>() {
-        let [key, value] = lengths.map(usize::from);
-        let (key, rest) = rest.split_at(rest.len().min(key));
-        let (value, rest) = rest.split_at(rest.len().min(value));
+        let [key_len, value_len] = lengths.map(usize::from);
+        let (key, rest) = rest.split_at(rest.len().min(key_len));
+        let (value, rest) = rest.split_at(rest.len().min(value_len));
         bytes = rest;
         let value = (!value.is_empty()).then_some(value);
-        let Ok(Some(event)) = Coordinator::decode(key, value) else { continue };
-        let again = Coordinator::encode(&event);
-        assert_eq!(Coordinator::decode(&again.key, again.value.as_deref()), Ok(Some(event.clone())));
-        machine.apply(Applied { offset: Offset::ZERO, timestamp: None, producer: None }, &event);
+        let Ok(Some(event)) = TransactionCoordinatorShard::decode(key, value) else { continue };
+        let encoded = TransactionCoordinatorShard::encode(&event);
+        assert_eq!(
+            TransactionCoordinatorShard::decode(&encoded.key, encoded.value.as_deref()),
+            Ok(Some(event.clone()))
+        );
+        coordinator.apply(EventContext { offset: Offset::ZERO, timestamp: None, producer: None }, &event);
     }
-    machine.loaded(Now::default());
-    for action in machine.actions(Now::default()) {
+    coordinator.on_loaded(ClockReading::default());
+    for action in coordinator.actions(ClockReading::default()) {
         let command = match action {
             Action::WriteMarkers { id, producer, .. } => Command::Complete { id, producer },
-            Action::TimeOut { id, producer } => Command::TimeOut { id, producer },
+            Action::AbortTimedOut { id, producer } => Command::AbortTimedOut { id, producer },
             Action::Expire { ids } => Command::Expire { ids },
         };
-        assert!(machine.decide(Now::default(), command).reply.is_ok());
+        assert!(coordinator.decide(ClockReading::default(), command).reply.is_ok());
     }
 }
 
-/// Takes the bytes as the key and the value of a control record, the key's length before it. A marker is written again
-/// as one that says the same.
+/// Parses `bytes` as the length-prefixed key and the value of a control record, and checks that transaction markers
+/// round-trip.
 pub fn control(bytes: &[u8]) {
     let Some((length, rest)) = bytes.split_first() else { return };
     let (key, value) = rest.split_at(rest.len().min(usize::from(*length)));
-    let outcome = match ControlRecord::parse(Some(key), Some(value)) {
-        Ok(ControlRecord::Commit { coordinator_epoch }) => (Outcome::Committed, coordinator_epoch),
-        Ok(ControlRecord::Abort { coordinator_epoch }) => (Outcome::Aborted, coordinator_epoch),
+    let parsed = match ControlRecord::parse(Some(key), Some(value)) {
+        Ok(ControlRecord::Commit { coordinator_epoch }) => (TransactionResult::Committed, coordinator_epoch),
+        Ok(ControlRecord::Abort { coordinator_epoch }) => (TransactionResult::Aborted, coordinator_epoch),
         _ => return,
     };
-    let marker = Marker {
-        outcome: outcome.0,
+    let marker = EndTxnMarker {
+        result: parsed.0,
         producer_id: ProducerId(1),
         producer_epoch: ProducerEpoch(0),
-        coordinator_epoch: outcome.1,
+        coordinator_epoch: parsed.1,
         timestamp: Timestamp(0),
     };
     let batch = marker_batch(&marker);
-    let header = BatchHeader::parse(&batch).expect("it is a batch");
+    let header = BatchHeader::parse(&batch).expect("a marker batch should have a valid header");
     let mut batches = Batches::new(batch.into());
     assert!(batches.push(0, header, 0).is_ok());
-    let read = batches.iter().next().and_then(|batch| batch.control());
-    assert_eq!(read, ControlRecord::parse(Some(key), Some(value)).ok());
+    let decoded = batches.iter().next().and_then(|batch| batch.control());
+    assert_eq!(decoded, ControlRecord::parse(Some(key), Some(value)).ok());
 }

@@ -1,38 +1,40 @@
-//! Conformance suites for the traits that a host can implement (feature `testkit`).
+//! Conformance suites for the traits that an application can implement. Requires the `testkit` feature.
 //!
-//! A host that brings a [`Storage`](crate::Storage) of its own runs [`storage_suite`] against it, in a test:
+//! To test a custom [`Storage`](crate::Storage), run [`storage_suite`]:
 //!
 //! ```
 //! use std::sync::Arc;
 //! use taffrail::{FileStorage, testkit};
 //!
-//! let home = tempfile::tempdir()?;
+//! let root = tempfile::tempdir()?;
 //! let count = std::cell::Cell::new(0);
 //! testkit::storage_suite(&|| {
 //!     count.set(count.get() + 1);
-//!     let directory = home.path().join(count.get().to_string());
-//!     std::fs::create_dir(&directory).expect("a directory");
+//!     let directory = root.path().join(count.get().to_string());
+//!     std::fs::create_dir(&directory).expect("failed to create the test directory");
 //!     (Arc::new(FileStorage::new()), directory)
 //! });
 //! # Ok::<(), std::io::Error>(())
 //! ```
 //!
-//! One that brings a consensus runs [`quorum_suite`] against its [`MetadataQuorum`](crate::quorum::MetadataQuorum):
+//! To test a custom [`MetadataQuorum`](crate::quorum::MetadataQuorum), run [`quorum_suite`]:
 //!
 //! ```
-//! use taffrail::quorum::Solo;
+//! use taffrail::quorum::SingleNodeQuorum;
 //! use taffrail::{NodeId, testkit};
 //!
-//! testkit::quorum_suite(0..10, &|journal, _seed| Box::new(Solo::restore(NodeId(0), journal).expect("an epoch is left")));
+//! testkit::quorum_suite(0..10, &|raft_log, _seed| {
+//!     Box::new(SingleNodeQuorum::restore(NodeId(0), raft_log).expect("failed to restore the quorum"))
+//! });
 //! ```
 
 mod quorum;
 mod storage;
 
 #[doc(hidden)]
-pub mod crowd;
-#[doc(hidden)]
 pub mod fuzzing;
+#[doc(hidden)]
+pub mod group_bench;
 
 pub use quorum::quorum_suite;
 pub use storage::storage_suite;

@@ -1,115 +1,118 @@
-//! The contract of [`MetadataQuorum`], as far as one node shows it: a seeded node that writes, syncs, crashes, fails and
-//! restarts around an engine, and checks every output.
+//! Single-node conformance suite for [`MetadataQuorum`].
 //!
-//! ```text
-//!  given ──written, in order──► disk ──reported──► known
-//!    │ a crash keeps a prefix      │ a crash before the report keeps it
-//! ```
+//! A seeded harness drives the engine through writes, syncs, crashes, storage faults and restarts, and checks every
+//! output. Each write passes through three stages:
 //!
-//! `known` is what the engine may rely on; `history` is what was ever committed, over all restarts.
+//! 1. `pending_writes`: requested by the engine. A crash keeps only a prefix of these.
+//! 2. `disk`: durable, even if the node crashes before notifying the engine.
+//! 3. `synced_log`: reported to the engine as synced. The engine may rely only on these.
+//!
+//! The numbers in failure messages refer to the rules documented on [`MetadataQuorum`].
 
 use std::collections::VecDeque;
 use std::ops::Range;
 
 use bytes::Bytes;
 
-use crate::clock::Moment;
+use crate::clock::MonotonicTime;
 use crate::error::Error;
-use crate::quorum::journal::Replay;
-use crate::quorum::record::Record;
-use crate::quorum::{Entry, EntryId, Journal, MetadataQuorum, Output, Persist, PersistSeq, Role};
+use crate::quorum::raft_log::RaftLogLoader;
+use crate::quorum::record::RaftRecord;
+use crate::quorum::{Entry, EntryId, MetadataQuorum, Output, Persist, PersistSeq, RaftLog, Role};
 use crate::random::Random;
 use crate::types::{LeaderEpoch, NodeId, Offset};
 
-/// Makes the engine that goes on from a journal; the number seeds its random choices.
-type Restore<'a> = &'a dyn Fn(&Journal, u64) -> Box<dyn MetadataQuorum>;
+/// Creates an engine from a recovered log and a random seed.
+type RestoreFn<'a> = &'a dyn Fn(&RaftLog, u64) -> Box<dyn MetadataQuorum>;
 
 const STEPS: u64 = 120;
-/// By then an engine that nothing disturbs leads.
-const ROUNDS_MAX: u32 = 10_000;
+/// Without faults, the engine must make progress within this many rounds.
+const MAX_ROUNDS: u32 = 10_000;
 
-/// Checks that an engine with a single voter keeps the contract of [`MetadataQuorum`].
+/// Checks that a single-voter engine satisfies the [`MetadataQuorum`] contract.
 ///
-/// Each seed is one run: proposals, syncs that end late or twice, crashes before and after them, snapshots, storage
-/// faults, resignations, and nonsense from peers. `restore` makes the engine from what its journal holds.
+/// Each seed runs a random sequence of proposals, late and duplicate sync notifications, crashes, snapshots, storage
+/// faults, resignations and malformed peer messages. `restore` creates the engine from a recovered log and a seed for
+/// its own randomness.
 ///
 /// # Panics
-/// At the first rule that is not kept; says which, and the seed.
-pub fn quorum_suite(seeds: Range<u64>, restore: &dyn Fn(&Journal, u64) -> Box<dyn MetadataQuorum>) {
+///
+/// Panics at the first violation, naming the rule and the seed.
+pub fn quorum_suite(seeds: Range<u64>, restore: &dyn Fn(&RaftLog, u64) -> Box<dyn MetadataQuorum>) {
     for seed in seeds {
-        let mut host = Host::new(seed, restore);
+        let mut harness = Harness::new(seed, restore);
         for _ in 0..STEPS {
-            host.random_step();
-            host.check_view();
+            harness.random_step();
+            harness.check_status();
         }
-        host.settle();
+        harness.check_liveness();
     }
 }
 
-struct Host<'a> {
-    restore: Restore<'a>,
+struct Harness<'a> {
+    restore: RestoreFn<'a>,
     seed: u64,
     random: Random,
-    now: Moment,
+    now: MonotonicTime,
     engine: Box<dyn MetadataQuorum>,
     node: NodeId,
-    /// The records that survive.
+    /// Encoded records that survive a crash.
     disk: Vec<Vec<u8>>,
-    /// Given out, not on the disk yet.
-    given: VecDeque<Persist>,
-    /// What was reported as synced.
-    known: Journal,
-    /// What will be, once all that was given out is.
-    written: Journal,
+    /// Writes that the engine has requested but that are not yet on disk.
+    pending_writes: VecDeque<Persist>,
+    /// The log as far as it has been reported as synced.
+    synced_log: RaftLog,
+    /// The log including all pending writes.
+    requested_log: RaftLog,
     seq: PersistSeq,
-    /// Proposals that no persist had yet.
+    /// Accepted proposals that have not yet appeared in a write.
     proposed: VecDeque<Entry>,
-    proposals: u64,
-    /// The next index to be committed in this incarnation.
-    next: Offset,
-    /// Up to where entries were there at the restart.
-    recovered: Offset,
-    /// What was ever committed, from index 0.
-    history: Vec<Entry>,
-    leading: Option<LeaderEpoch>,
-    /// The latest epoch that this node led in, over all restarts.
-    led: Option<LeaderEpoch>,
+    proposal_count: u64,
+    /// The next index to be committed since the last restart.
+    next_commit: Offset,
+    /// The end of the log at the last restart.
+    recovered_end: Offset,
+    /// Every entry committed so far, across restarts, from index 0.
+    committed: Vec<Entry>,
+    leader_epoch: Option<LeaderEpoch>,
+    /// The latest epoch in which this node was leader, across restarts.
+    last_led_epoch: Option<LeaderEpoch>,
     announced: Option<(LeaderEpoch, Option<NodeId>)>,
-    epoch_seen: LeaderEpoch,
+    max_epoch_seen: LeaderEpoch,
 }
 
-impl<'a> Host<'a> {
-    fn new(seed: u64, restore: Restore<'a>) -> Self {
-        let engine = restore(&Journal::default(), seed);
-        let node = engine.view().voters.first().copied().unwrap_or_default();
-        let host = Self {
+impl<'a> Harness<'a> {
+    fn new(seed: u64, restore: RestoreFn<'a>) -> Self {
+        let engine = restore(&RaftLog::default(), seed);
+        let node = engine.status().voters.first().copied().unwrap_or_default();
+        let harness = Self {
             restore,
             seed,
             random: Random::seeded(seed),
-            now: Moment::default(),
+            now: MonotonicTime::default(),
             engine,
             node,
             disk: Vec::new(),
-            given: VecDeque::new(),
-            known: Journal::default(),
-            written: Journal::default(),
+            pending_writes: VecDeque::new(),
+            synced_log: RaftLog::default(),
+            requested_log: RaftLog::default(),
             seq: PersistSeq::default(),
             proposed: VecDeque::new(),
-            proposals: 0,
-            next: Offset::ZERO,
-            recovered: Offset::ZERO,
-            history: Vec::new(),
-            leading: None,
-            led: None,
+            proposal_count: 0,
+            next_commit: Offset::ZERO,
+            recovered_end: Offset::ZERO,
+            committed: Vec::new(),
+            leader_epoch: None,
+            last_led_epoch: None,
             announced: None,
-            epoch_seen: LeaderEpoch::default(),
+            max_epoch_seen: LeaderEpoch::default(),
         };
-        host.check(host.engine.view().voters == [node], "the suite is for an engine with a single voter");
-        host
+        harness.check(harness.engine.status().voters == [node], "this suite requires an engine with a single voter");
+        harness
     }
 
-    fn check(&self, holds: bool, rule: &str) {
-        assert!(holds, "seed {}: {rule}; it is at {:?}", self.seed, self.engine.view());
+    fn check(&self, condition: bool, rule: &str) {
+        assert!(condition, "seed {}: {rule}; quorum status: {:?}", self.seed, self.engine.status());
     }
 
     fn random_step(&mut self) {
@@ -117,8 +120,8 @@ impl<'a> Host<'a> {
             0..=4 => self.propose(),
             5..=7 => self.drain(),
             8..=10 => self.sync(),
-            11 => self.report_late(),
-            12 => self.disturb(),
+            11 => self.report_stale_sync(),
+            12 => self.send_garbage(),
             13 => self.snapshot(),
             14 => self.resign_or_fail(),
             _ => self.crash(),
@@ -126,25 +129,26 @@ impl<'a> Host<'a> {
     }
 
     fn propose(&mut self) {
-        self.proposals += 1;
-        let payload = Bytes::from(format!("proposal {}", self.proposals));
-        let Some(epoch) = self.leading else { return self.propose_in(LeaderEpoch(i32::MAX)) };
+        self.proposal_count += 1;
+        let payload = Bytes::from(format!("proposal {}", self.proposal_count));
+        let Some(epoch) = self.leader_epoch else { return self.check_proposal_rejected(LeaderEpoch(i32::MAX)) };
         match self.engine.propose(epoch, payload.clone()) {
             Ok(index) => {
-                let due = self.proposed.back().map_or(self.written.end(), |last| last.index.plus(1));
-                self.check(index == due, "7: a proposal gets the next index");
+                let expected_index =
+                    self.proposed.back().map_or(self.requested_log.end_index(), |last| last.index.plus(1));
+                self.check(index == expected_index, "7: a proposal must get the next index");
                 self.proposed.push_back(Entry { index, epoch, payload });
             }
-            Err(_) => self.check(false, "7: a leader takes proposals of its epoch"),
+            Err(_) => self.check(false, "7: a leader must accept proposals for its epoch"),
         }
-        self.propose_in(LeaderEpoch(epoch.0 - 1));
-        self.propose_in(LeaderEpoch(epoch.0 + 1));
+        self.check_proposal_rejected(LeaderEpoch(epoch.0 - 1));
+        self.check_proposal_rejected(LeaderEpoch(epoch.0 + 1));
     }
 
-    /// In an epoch that this node does not lead in.
-    fn propose_in(&mut self, epoch: LeaderEpoch) {
-        let refused = self.engine.propose(epoch, Bytes::from_static(b"of another epoch")).is_err();
-        self.check(refused, "4: a proposal of an epoch in which this node does not lead is refused");
+    /// Proposes in an epoch in which this node is not the leader.
+    fn check_proposal_rejected(&mut self, epoch: LeaderEpoch) {
+        let rejected = self.engine.propose(epoch, Bytes::from_static(b"of another epoch")).is_err();
+        self.check(rejected, "4: a proposal must be rejected unless this node leads its epoch");
     }
 
     fn drain(&mut self) {
@@ -153,210 +157,236 @@ impl<'a> Host<'a> {
                 Output::Persist(persist) => self.on_persist(persist),
                 Output::Committed(range) => self.on_committed(range),
                 Output::Leadership { epoch, leader } => self.on_leadership(epoch, leader),
-                other => panic!("seed {}: a single voter has nobody for {other:?}", self.seed),
+                other => panic!("seed {}: unexpected output from a single voter: {other:?}", self.seed),
             }
         }
     }
 
     fn on_persist(&mut self, persist: Persist) {
-        self.check(persist.seq.0 == self.seq.0 + 1, "a persist is numbered one above the one before");
+        self.check(persist.seq.0 == self.seq.0 + 1, "persist sequence numbers must be consecutive");
         self.seq = persist.seq;
         for entry in persist.entries.iter().filter(|entry| !entry.payload.is_empty()) {
             let proposed = self.proposed.pop_front();
-            self.check(proposed.as_ref() == Some(entry), "7: what is kept is what was proposed, whole and in order");
+            self.check(proposed.as_ref() == Some(entry), "7: proposals must be persisted unchanged and in order");
         }
-        let taken = self.written.persist(&persist);
-        self.check(taken.is_ok(), &format!("a persist fits the journal: {taken:?}"));
-        self.given.push_back(persist);
+        let result = self.requested_log.persist(&persist);
+        self.check(result.is_ok(), &format!("a write must be consistent with the log: {result:?}"));
+        self.pending_writes.push_back(persist);
     }
 
     fn on_committed(&mut self, range: Range<Offset>) {
-        self.check(range.start == self.next && range.start < range.end, "2: commits are gapless, each index once");
-        self.check(range.end <= self.known.end(), "1: nothing is committed before it was reported as synced");
-        self.next = range.end;
+        self.check(
+            range.start == self.next_commit && range.start < range.end,
+            "2: commits are gapless and report each index once",
+        );
+        self.check(range.end <= self.synced_log.end_index(), "1: an entry must be synced before it is committed");
+        self.next_commit = range.end;
         for index in (range.start.0..range.end.0).map(Offset) {
-            let entry = self.known.entry(index).cloned();
-            let before = usize::try_from(index.0).ok().and_then(|at| self.history.get(at)).cloned();
-            self.check(before.is_none() || before == entry, "2: what was committed once stays what it was");
-            self.history.extend(entry.filter(|_| before.is_none()));
+            let entry = self.synced_log.entry(index).cloned();
+            let previous = usize::try_from(index.0).ok().and_then(|i| self.committed.get(i)).cloned();
+            self.check(previous.is_none() || previous == entry, "2: a committed entry must never change");
+            self.committed.extend(entry.filter(|_| previous.is_none()));
         }
     }
 
     fn on_leadership(&mut self, epoch: LeaderEpoch, leader: Option<NodeId>) {
-        let newer = self.announced.is_none_or(|(known, of)| epoch > known || (epoch == known && of.is_none()));
+        let newer = self.announced.is_none_or(|(last_epoch, last_leader)| {
+            epoch > last_epoch || (epoch == last_epoch && last_leader.is_none())
+        });
         self.check(
             newer && self.announced != Some((epoch, leader)),
-            "3: an epoch is announced once, and with its leader",
+            "3: an epoch is announced once, and again only to name its leader",
         );
         self.announced = Some((epoch, leader));
-        self.leading = (leader == Some(self.node)).then_some(epoch);
-        if self.leading.is_some() {
-            self.check(self.led.is_none_or(|led| led < epoch), "3: an epoch is led by one incarnation");
-            self.check(self.known.hard_state().epoch >= epoch, "1: an epoch is led after it was reported as synced");
-            let earlier = self.recovered.max(Offset(self.history.len() as u64));
-            self.check(self.next >= earlier, "4: leadership is announced after every earlier commit");
-            self.led = self.leading;
+        self.leader_epoch = (leader == Some(self.node)).then_some(epoch);
+        if self.leader_epoch.is_some() {
+            self.check(
+                self.last_led_epoch.is_none_or(|last_led| last_led < epoch),
+                "3: an epoch is never led twice, even across restarts",
+            );
+            self.check(
+                self.synced_log.hard_state().epoch >= epoch,
+                "1: an epoch must be synced before the node leads it",
+            );
+            let required_commit = self.recovered_end.max(Offset(self.committed.len() as u64));
+            self.check(self.next_commit >= required_commit, "4: leadership is announced after every earlier commit");
+            self.last_led_epoch = self.leader_epoch;
         }
     }
 
-    /// The disk takes some of what was given out; sometimes the node crashes before it tells the engine.
+    /// Writes some pending writes to disk, and sometimes crashes before notifying the engine.
     fn sync(&mut self) {
-        let count = self.random.below(self.given.len() as u64 + 1);
+        let count = self.random.below(self.pending_writes.len() as u64 + 1);
         let crashes = self.random.one_in(8);
         for _ in 0..count {
-            let Some(persist) = self.given.pop_front() else { break };
-            self.store(&persist);
+            let Some(persist) = self.pending_writes.pop_front() else { break };
+            self.write_to_disk(&persist);
             if !crashes {
-                let taken = self.known.persist(&persist);
-                self.check(taken.is_ok(), "a persist fits the journal");
+                let result = self.synced_log.persist(&persist);
+                self.check(result.is_ok(), "a write must be consistent with the log");
             }
         }
         if crashes {
             self.restart();
         } else {
-            self.report();
+            self.report_synced();
         }
     }
 
-    fn store(&mut self, persist: &Persist) {
-        self.disk.extend(Record::of(persist).map(|record| record.encode()));
+    fn write_to_disk(&mut self, persist: &Persist) {
+        self.disk.extend(RaftRecord::from_persist(persist).map(|record| record.encode()));
     }
 
-    /// Tells the engine everything that is synced, be it for the second time.
-    fn report(&mut self) {
-        let open = self.given.front().map_or(self.seq.0 + 1, |persist| persist.seq.0);
-        self.engine.synced(PersistSeq(open - 1));
+    /// Reports the latest synced write, even if it has already been reported.
+    fn report_synced(&mut self) {
+        let first_unsynced = self.pending_writes.front().map_or(self.seq.0 + 1, |persist| persist.seq.0);
+        self.engine.on_synced(PersistSeq(first_unsynced - 1));
     }
 
-    /// An earlier report comes late.
-    fn report_late(&mut self) {
-        let open = self.given.front().map_or(self.seq.0 + 1, |persist| persist.seq.0);
-        let earlier = self.random.below(open);
-        self.engine.synced(PersistSeq(earlier));
+    /// Delivers an earlier sync notification out of order.
+    fn report_stale_sync(&mut self) {
+        let first_unsynced = self.pending_writes.front().map_or(self.seq.0 + 1, |persist| persist.seq.0);
+        let stale_seq = self.random.below(first_unsynced);
+        self.engine.on_synced(PersistSeq(stale_seq));
         self.drain();
     }
 
-    fn disturb(&mut self) {
+    fn send_garbage(&mut self) {
         let length = self.random.below(40);
         let message: Vec<u8> = (0..length).map(|_| self.random.below(256).to_le_bytes()[0]).collect();
-        let before = format!("{:?}", self.engine.view());
-        // A stranger's message is refused, or taken for a late one; either way it changes nothing.
+        let before = format!("{:?}", self.engine.status());
+        // The engine may reject a message from an unknown node or ignore it as stale, but its state must not change.
         drop(self.engine.step(NodeId(self.node.0.wrapping_add(1)), &message));
-        self.check(before == format!("{:?}", self.engine.view()), "6: nonsense from a peer changes nothing");
+        self.check(
+            before == format!("{:?}", self.engine.status()),
+            "6: a malformed peer message must not change the state",
+        );
         self.tick();
     }
 
     fn tick(&mut self) {
-        let due = self.engine.deadline().unwrap_or_default();
-        self.now = Moment(self.now.0.max(due.0) + self.random.below(1_000_000));
+        let deadline = self.engine.deadline().unwrap_or_default();
+        self.now = MonotonicTime(self.now.0.max(deadline.0) + self.random.below(1_000_000));
         self.engine.tick(self.now);
     }
 
     fn snapshot(&mut self) {
-        let committed = self.next.0.saturating_sub(self.known.start().0);
-        let index = Offset(self.known.start().0 + self.random.below(committed));
-        let Some(at) = self.known.entry(index).filter(|_| committed > 0).map(Entry::id) else { return };
-        self.mark(at);
-        if self.given.is_empty() && self.random.one_in(2) {
-            self.disk = self.known.records().map(|record| record.encode()).collect();
+        let committed = self.next_commit.0.saturating_sub(self.synced_log.start_index().0);
+        let index = Offset(self.synced_log.start_index().0 + self.random.below(committed));
+        let Some(entry_id) = self.synced_log.entry(index).filter(|_| committed > 0).map(Entry::id) else { return };
+        self.record_snapshot(entry_id);
+        if self.pending_writes.is_empty() && self.random.one_in(2) {
+            self.disk = self.synced_log.records().map(|record| record.encode()).collect();
         }
-        self.engine.compacted(at);
+        self.engine.on_snapshot_created(entry_id);
     }
 
-    fn mark(&mut self, at: EntryId) {
-        let record = Record::Snapshot(at);
+    fn record_snapshot(&mut self, entry_id: EntryId) {
+        let record = RaftRecord::Snapshot(entry_id);
         self.disk.push(record.encode());
-        for journal in [&mut self.known, &mut self.written] {
-            journal.apply(record.clone()).expect("a committed entry stays what it is");
+        for raft_log in [&mut self.synced_log, &mut self.requested_log] {
+            raft_log.apply(record.clone()).expect("a committed entry should still be in the log");
         }
     }
 
     fn resign_or_fail(&mut self) {
         if self.random.one_in(3) {
-            return self.fail();
+            return self.inject_storage_fault();
         }
-        if let Some(epoch) = self.leading {
+        if let Some(epoch) = self.leader_epoch {
             self.engine.resign(LeaderEpoch(epoch.0 - 1), None);
-            self.check(self.engine.view().role == Role::Leader, "an old epoch is not resigned");
+            self.check(self.engine.status().role == Role::Leader, "resigning a stale epoch must have no effect");
             self.engine.resign(epoch, None);
-            self.leading = None;
-            self.propose_in(epoch);
+            self.leader_epoch = None;
+            self.check_proposal_rejected(epoch);
         }
     }
 
-    fn fail(&mut self) {
-        self.engine.failed(Error::TimedOut);
-        self.engine.synced(self.seq);
+    fn inject_storage_fault(&mut self) {
+        self.engine.on_storage_error(Error::TimedOut);
+        self.engine.on_synced(self.seq);
         self.now = self.now.after(std::time::Duration::from_secs(3_600));
         self.engine.tick(self.now);
         let silent = self.engine.poll().is_none();
-        self.check(silent, "6: after a storage fault nothing comes out");
-        self.propose_in(self.leading.unwrap_or_default());
-        let view = self.engine.view();
-        self.check(view.fault.is_some() && view.role == Role::Stopped, "6: a storage fault can be seen");
+        self.check(silent, "6: there must be no output after a storage fault");
+        self.check_proposal_rejected(self.leader_epoch.unwrap_or_default());
+        let status = self.engine.status();
+        self.check(status.error.is_some() && status.role == Role::Stopped, "6: the status must report a storage fault");
         self.crash();
     }
 
-    /// Some of what was given out reached the disk.
+    /// Restarts after a random prefix of the pending writes has reached the disk.
     fn crash(&mut self) {
-        let kept = self.random.below(self.given.len() as u64 + 1);
-        for _ in 0..kept {
-            let Some(persist) = self.given.pop_front() else { break };
-            self.store(&persist);
+        let surviving = self.random.below(self.pending_writes.len() as u64 + 1);
+        for _ in 0..surviving {
+            let Some(persist) = self.pending_writes.pop_front() else { break };
+            self.write_to_disk(&persist);
         }
         self.restart();
     }
 
     fn restart(&mut self) {
-        let mut replay = Replay::default();
-        let taken = self.disk.iter().try_for_each(|record| replay.take(record));
-        let journal = taken.and_then(|()| replay.finish());
-        self.check(journal.is_ok(), &format!("what an engine wrote can be read back: {journal:?}"));
-        self.known = journal.unwrap_or_default();
-        self.check(self.known.end().0 >= self.history.len() as u64, "1: what was committed is on the disk");
-        self.written = self.known.clone();
-        self.given.clear();
+        let mut replay = RaftLogLoader::default();
+        let result = self.disk.iter().try_for_each(|record| replay.replay_record(record));
+        let raft_log = result.and_then(|()| replay.finish());
+        self.check(raft_log.is_ok(), &format!("the engine's writes must be replayable: {raft_log:?}"));
+        self.synced_log = raft_log.unwrap_or_default();
+        self.check(
+            self.synced_log.end_index().0 >= self.committed.len() as u64,
+            "1: committed entries must survive a restart",
+        );
+        self.requested_log = self.synced_log.clone();
+        self.pending_writes.clear();
         self.proposed.clear();
         self.seq = PersistSeq::default();
-        self.next = self.known.start();
-        self.recovered = self.known.end();
-        self.leading = None;
+        self.next_commit = self.synced_log.start_index();
+        self.recovered_end = self.synced_log.end_index();
+        self.leader_epoch = None;
         self.announced = None;
-        self.engine = (self.restore)(&self.known, self.random.below(u64::MAX));
+        self.engine = (self.restore)(&self.synced_log, self.random.below(u64::MAX));
     }
 
-    fn check_view(&mut self) {
-        let view = self.engine.view();
-        self.check(view.epoch >= self.epoch_seen, "3: epochs do not go back");
-        self.check(view.epoch <= self.known.hard_state().epoch, "1: an epoch is shown after it was reported as synced");
-        self.check(view.commit >= self.next, "2: what is given out is committed");
-        self.check(view.fault.is_none(), "6: without a storage fault none is shown");
-        self.epoch_seen = view.epoch;
+    fn check_status(&mut self) {
+        let status = self.engine.status();
+        self.check(status.epoch >= self.max_epoch_seen, "3: the epoch must not decrease");
+        self.check(
+            status.epoch <= self.synced_log.hard_state().epoch,
+            "1: an epoch must be synced before the status reports it",
+        );
+        self.check(
+            status.high_watermark >= self.next_commit,
+            "2: the commit index must cover all entries reported as committed",
+        );
+        self.check(status.error.is_none(), "6: the status must not report a fault unless storage failed");
+        self.max_epoch_seen = status.epoch;
     }
 
-    /// Nothing goes wrong any more: the node leads, and commits everything that it was given.
-    fn settle(&mut self) {
-        self.settle_until(|host| host.leading.is_some(), "undisturbed, a single node leads");
+    /// Stops injecting faults, and checks that the node becomes leader and commits every proposal.
+    fn check_liveness(&mut self) {
+        self.run_until(
+            |harness| harness.leader_epoch.is_some(),
+            "a single voter must become leader when there are no faults",
+        );
         self.propose();
         let end = self.proposed.back().map_or(Offset::ZERO, |last| last.index.plus(1));
-        self.settle_until(|host| host.next >= end, "7: undisturbed, what a leader was given is committed");
-        self.check(self.proposed.is_empty(), "7: undisturbed, what a leader was given is kept");
+        self.run_until(|harness| harness.next_commit >= end, "7: proposals must be committed when there are no faults");
+        self.check(self.proposed.is_empty(), "7: proposals must be persisted when there are no faults");
     }
 
-    fn settle_until(&mut self, reached: impl Fn(&Self) -> bool, rule: &str) {
-        for _ in 0..ROUNDS_MAX {
-            if reached(self) {
+    fn run_until(&mut self, is_done: impl Fn(&Self) -> bool, rule: &str) {
+        for _ in 0..MAX_ROUNDS {
+            if is_done(self) {
                 return;
             }
             self.drain();
-            while let Some(persist) = self.given.pop_front() {
-                self.store(&persist);
-                let taken = self.known.persist(&persist);
-                self.check(taken.is_ok(), "a persist fits the journal");
+            while let Some(persist) = self.pending_writes.pop_front() {
+                self.write_to_disk(&persist);
+                let result = self.synced_log.persist(&persist);
+                self.check(result.is_ok(), "a write must be consistent with the log");
             }
-            self.report();
+            self.report_synced();
             self.drain();
-            self.check_view();
+            self.check_status();
             self.tick();
         }
         self.check(false, rule);

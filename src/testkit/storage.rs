@@ -1,7 +1,7 @@
-//! The contract of [`Storage`] and [`StorageFile`], sentence by sentence.
+//! Conformance suite for [`Storage`] and [`StorageFile`].
 //!
-//! One check per behaviour, each in a directory of its own. What can be seen without a crash is checked here;
-//! what a crash leaves is checked where crashes can be made.
+//! Each check covers one behaviour and runs in its own directory. Crash behaviour is not covered, because the traits
+//! offer no way to simulate a crash.
 
 use std::collections::VecDeque;
 use std::io::{self, ErrorKind, IoSlice};
@@ -15,397 +15,448 @@ use bytes::Bytes;
 use crate::storage::{LockMode, Storage, StorageFile};
 use crate::types::Timestamp;
 
-/// Enough for an implementation that maps files to map them.
+/// Large enough that an implementation with memory mapping maps the file.
 const CAPACITY: u64 = 1 << 20;
 
 type Check = fn(&dyn Storage, &Path);
 
-/// Checks that a storage keeps the contract of [`Storage`] and [`StorageFile`].
+/// Checks that an implementation satisfies the [`Storage`] and [`StorageFile`] contracts.
 ///
-/// `make` returns a storage and an empty directory in it, another one at each call.
+/// Each call to `setup` must return a storage and a new, empty directory in it.
 ///
 /// # Panics
-/// At the first sentence of the contract that is not kept, and says which.
-pub fn storage_suite(make: &dyn Fn() -> (Arc<dyn Storage>, PathBuf)) {
+///
+/// Panics at the first violation, with a message that describes it.
+pub fn storage_suite(setup: &dyn Fn() -> (Arc<dyn Storage>, PathBuf)) {
     const CHECKS: &[Check] = &[
         create_and_open,
         directories,
         list_and_modified,
         remove_and_rename_by_name,
-        remove_a_directory,
-        second_names,
+        remove_directory,
+        hard_links,
         locks,
         boot_and_fork,
         write_and_read_back,
-        many_slices,
-        write_over,
+        vectored_write,
+        overwrite,
         extend,
         truncate,
-        rename_through_the_handle,
+        rename_open_file,
         removed_while_open,
-        what_was_read_never_changes,
-        many_files_at_once,
-        handles_follow_each_other,
-        readers_beside_the_writer,
-        writers_beside_each_other,
+        returned_bytes_are_immutable,
+        many_open_files,
+        reopen_file,
+        concurrent_readers_and_writer,
+        concurrent_writers,
     ];
     for check in CHECKS {
-        let (storage, directory) = make();
+        let (storage, directory) = setup();
         check(storage.as_ref(), &directory);
     }
 }
 
 fn create(storage: &dyn Storage, path: &Path, content: &[u8]) -> Arc<dyn StorageFile> {
-    let file = storage.create(path, CAPACITY).expect("a file is created");
+    let file = storage.create(path, CAPACITY).expect("create failed");
     write(&*file, 0, content);
     file
 }
 
 fn write(file: &dyn StorageFile, position: u64, content: &[u8]) {
-    file.write(position, &[IoSlice::new(content)]).expect("a write succeeds");
+    file.write(position, &[IoSlice::new(content)]).expect("write failed");
 }
 
 fn read(file: &dyn StorageFile) -> Bytes {
-    file.read(0..u64::MAX).expect("a read succeeds")
+    file.read(0..u64::MAX).expect("read failed")
 }
 
-fn fails<T>(outcome: io::Result<T>, kind: ErrorKind, what: &str) {
-    match outcome {
-        Ok(_) => panic!("{what}: it succeeded, {kind:?} is due"),
-        Err(error) => assert_eq!(error.kind(), kind, "{what}: {error}"),
+fn assert_fails<T>(result: io::Result<T>, kind: ErrorKind, operation: &str) {
+    match result {
+        Ok(_) => panic!("{operation}: expected {kind:?}, but it succeeded"),
+        Err(error) => assert_eq!(error.kind(), kind, "{operation}: {error}"),
     }
 }
 
-fn names(storage: &dyn Storage, directory: &Path) -> Vec<String> {
-    storage.list(directory).expect("a directory is listed").into_iter().map(|entry| entry.name).collect()
+fn list_names(storage: &dyn Storage, directory: &Path) -> Vec<String> {
+    storage.list(directory).expect("list failed").into_iter().map(|entry| entry.name).collect()
 }
 
 fn create_and_open(storage: &dyn Storage, directory: &Path) {
     let path = directory.join("file");
-    fails(storage.open(&path, CAPACITY), ErrorKind::NotFound, "opening what is not there");
-    let created = storage.create(&path, CAPACITY).expect("a file is created");
-    assert_eq!(created.len().expect("a length"), 0, "a created file is empty");
-    assert!(created.is_empty().expect("a length"));
+    assert_fails(storage.open(&path, CAPACITY), ErrorKind::NotFound, "opening a missing file");
+    let created = storage.create(&path, CAPACITY).expect("create failed");
+    assert_eq!(created.len().expect("reading the file length failed"), 0, "a new file should be empty");
+    assert!(created.is_empty().expect("reading the file length failed"));
     write(&*created, 0, b"content");
-    assert!(!created.is_empty().expect("a length"));
-    fails(storage.create(&path, CAPACITY), ErrorKind::AlreadyExists, "creating what is there");
-    assert_eq!(read(&*created), "content", "a creation that failed changes nothing");
+    assert!(!created.is_empty().expect("reading the file length failed"));
+    assert_fails(storage.create(&path, CAPACITY), ErrorKind::AlreadyExists, "creating an existing file");
+    assert_eq!(read(&*created), "content", "a failed create should not modify the file");
     drop(created);
-    let opened = storage.open(&path, 0).expect("a file is opened, whatever capacity is said");
-    assert_eq!(read(&*opened), "content", "what was written is read back, synced or not");
-    fails(storage.create(&directory.join("none/file"), 0), ErrorKind::NotFound, "creating in a missing directory");
+    let opened = storage.open(&path, 0).expect("open should accept any capacity");
+    assert_eq!(read(&*opened), "content", "unsynced writes should be readable after reopening");
+    assert_fails(
+        storage.create(&directory.join("none/file"), 0),
+        ErrorKind::NotFound,
+        "creating in a missing directory",
+    );
 }
 
 fn directories(storage: &dyn Storage, directory: &Path) {
     let inner = directory.join("inner");
-    storage.create_directory(&inner).expect("a directory is created");
+    storage.create_directory(&inner).expect("create_directory failed");
     drop(create(storage, &inner.join("file"), b"1"));
-    storage.create_directory(&inner).expect("a directory that is there is no error");
-    assert_eq!(names(storage, &inner), ["file"], "and is left as it is");
-    fails(storage.create_directory(&directory.join("a/b")), ErrorKind::NotFound, "a directory without its parent");
-    assert!(storage.create_directory(&inner.join("file")).is_err(), "a file has that name");
-    storage.sync_directory(&inner).expect("a directory is synced");
-    fails(storage.sync_directory(&directory.join("none")), ErrorKind::NotFound, "syncing a missing directory");
+    storage.create_directory(&inner).expect("creating an existing directory should succeed");
+    assert_eq!(list_names(storage, &inner), ["file"], "creating an existing directory should keep its contents");
+    assert_fails(
+        storage.create_directory(&directory.join("a/b")),
+        ErrorKind::NotFound,
+        "creating a directory with a missing parent",
+    );
+    assert!(storage.create_directory(&inner.join("file")).is_err(), "creating a directory over a file should fail");
+    storage.sync_directory(&inner).expect("sync_directory failed");
+    assert_fails(storage.sync_directory(&directory.join("none")), ErrorKind::NotFound, "syncing a missing directory");
 }
 
 fn list_and_modified(storage: &dyn Storage, directory: &Path) {
-    assert_eq!(storage.list(directory).expect("listed"), [], "the suite begins in an empty directory");
+    assert_eq!(storage.list(directory).expect("list failed"), [], "the test directory should start empty");
     let file = create(storage, &directory.join("b"), b"12345");
     drop(create(storage, &directory.join("a.c"), b""));
-    storage.create_directory(&directory.join("a")).expect("created");
+    storage.create_directory(&directory.join("a")).expect("create failed");
     drop(create(storage, &directory.join("a/inner"), b"1"));
-    let entries = storage.list(directory).expect("listed");
-    let seen: Vec<_> = entries.iter().map(|e| (e.name.as_str(), e.len, e.is_directory)).collect();
-    assert_eq!(seen, [("a", 0, true), ("a.c", 0, false), ("b", 5, false)], "sorted by name, not recursive");
-    fails(storage.list(&directory.join("none")), ErrorKind::NotFound, "listing what is not there");
+    let entries = storage.list(directory).expect("list failed");
+    let listing: Vec<_> = entries.iter().map(|e| (e.name.as_str(), e.len, e.is_directory)).collect();
+    assert_eq!(
+        listing,
+        [("a", 0, true), ("a.c", 0, false), ("b", 5, false)],
+        "list should be sorted by name and not recursive"
+    );
+    assert_fails(storage.list(&directory.join("none")), ErrorKind::NotFound, "listing a missing directory");
 
-    let before = storage.modified(&directory.join("b")).expect("a time");
+    let before = storage.modified(&directory.join("b")).expect("reading the modification time failed");
     write(&*file, 5, b"6");
-    assert!(storage.modified(&directory.join("b")).expect("a time") >= before);
-    fails(storage.modified(&directory.join("none")), ErrorKind::NotFound, "the time of what is not there");
-    storage.set_modified(&directory.join("b"), Timestamp(1_234)).expect("the time is set");
-    assert_eq!(storage.modified(&directory.join("b")).expect("a time"), Timestamp(1_234), "the time that was set");
-    let none = storage.set_modified(&directory.join("none"), Timestamp(1_234));
-    fails(none, ErrorKind::NotFound, "setting the time of what is not there");
+    assert!(storage.modified(&directory.join("b")).expect("reading the modification time failed") >= before);
+    assert_fails(
+        storage.modified(&directory.join("none")),
+        ErrorKind::NotFound,
+        "reading the modification time of a missing file",
+    );
+    storage.set_modified(&directory.join("b"), Timestamp(1_234)).expect("set_modified failed");
+    assert_eq!(
+        storage.modified(&directory.join("b")).expect("reading the modification time failed"),
+        Timestamp(1_234),
+        "set_modified should take effect"
+    );
+    let result = storage.set_modified(&directory.join("none"), Timestamp(1_234));
+    assert_fails(result, ErrorKind::NotFound, "setting the modification time of a missing file");
 }
 
-fn remove_a_directory(storage: &dyn Storage, directory: &Path) {
+fn remove_directory(storage: &dyn Storage, directory: &Path) {
     let (inner, file) = (directory.join("inner"), directory.join("inner/file"));
-    storage.create_directory(&inner).expect("created");
-    drop(storage.create(&file, 0).expect("created"));
-    fails(storage.remove_directory(&inner), ErrorKind::DirectoryNotEmpty, "removing a directory that is not empty");
-    storage.remove(&file).expect("removed");
-    storage.remove_directory(&inner).expect("removed");
-    fails(storage.remove_directory(&inner), ErrorKind::NotFound, "removing what is not there");
-    storage.create_directory(&inner).expect("its name is free");
-    assert!(storage.list(&inner).expect("listed").is_empty());
+    storage.create_directory(&inner).expect("create failed");
+    drop(storage.create(&file, 0).expect("create failed"));
+    assert_fails(
+        storage.remove_directory(&inner),
+        ErrorKind::DirectoryNotEmpty,
+        "removing a directory that is not empty",
+    );
+    storage.remove(&file).expect("remove failed");
+    storage.remove_directory(&inner).expect("remove failed");
+    assert_fails(storage.remove_directory(&inner), ErrorKind::NotFound, "removing a missing directory");
+    storage.create_directory(&inner).expect("recreating a removed directory failed");
+    assert!(storage.list(&inner).expect("list failed").is_empty());
 }
 
 fn remove_and_rename_by_name(storage: &dyn Storage, directory: &Path) {
     let [from, to] = ["from", "to"].map(|name| directory.join(name));
     drop(create(storage, &from, b"new"));
     drop(create(storage, &to, b"old content"));
-    storage.rename(&from, &to).expect("renamed");
-    assert_eq!(names(storage, directory), ["to"], "a rename replaces what has the name");
-    assert_eq!(read(&*storage.open(&to, 0).expect("opened")), "new");
-    fails(storage.rename(&from, &to), ErrorKind::NotFound, "renaming what is not there");
-    storage.remove(&to).expect("removed");
-    assert_eq!(names(storage, directory), [""; 0]);
-    fails(storage.remove(&to), ErrorKind::NotFound, "removing what is not there");
+    storage.rename(&from, &to).expect("rename failed");
+    assert_eq!(list_names(storage, directory), ["to"], "rename should replace the destination");
+    assert_eq!(read(&*storage.open(&to, 0).expect("open failed")), "new");
+    assert_fails(storage.rename(&from, &to), ErrorKind::NotFound, "renaming a missing file");
+    storage.remove(&to).expect("remove failed");
+    assert_eq!(list_names(storage, directory), [""; 0]);
+    assert_fails(storage.remove(&to), ErrorKind::NotFound, "removing a missing file");
     drop(create(storage, &to, b"again"));
 }
 
-fn second_names(storage: &dyn Storage, directory: &Path) {
+fn hard_links(storage: &dyn Storage, directory: &Path) {
     let inner = directory.join("inner");
-    storage.create_directory(&inner).expect("created");
+    storage.create_directory(&inner).expect("create failed");
     let (path, second) = (directory.join("file"), inner.join("second"));
     let file = create(storage, &path, b"0123456789");
-    storage.link(&path, &second).expect("linked");
-    fails(storage.link(&path, &second), ErrorKind::AlreadyExists, "linking to a name that is taken");
-    fails(storage.link(&directory.join("none"), &inner.join("x")), ErrorKind::NotFound, "linking what is not there");
-    let content = || read(&*storage.open(&second, CAPACITY).expect("opened"));
+    storage.link(&path, &second).expect("link failed");
+    assert_fails(storage.link(&path, &second), ErrorKind::AlreadyExists, "linking to an existing path");
+    assert_fails(
+        storage.link(&directory.join("none"), &inner.join("x")),
+        ErrorKind::NotFound,
+        "linking a missing file",
+    );
+    let content = || read(&*storage.open(&second, CAPACITY).expect("open failed"));
     assert_eq!(content(), "0123456789");
-    file.truncate(4).expect("cut");
+    file.truncate(4).expect("truncate failed");
     write(&*file, 4, b"XYZ");
     assert_eq!(read(&*file), "0123XYZ");
-    assert_eq!(content(), "0123456789", "a cut leaves the bytes to the other name");
-    storage.remove(&path).expect("removed");
-    assert_eq!(content(), "0123456789", "each name is removed by itself");
+    assert_eq!(content(), "0123456789", "truncate should not affect other links");
+    storage.remove(&path).expect("remove failed");
+    assert_eq!(content(), "0123456789", "remove should not affect other links");
 
-    let file = storage.open(&second, CAPACITY).expect("opened");
+    let file = storage.open(&second, CAPACITY).expect("open failed");
     let third = inner.join("third");
-    storage.link(&second, &third).expect("linked");
-    let lent = file.read(0..10).expect("read");
-    file.unshare().expect("unshared");
-    file.unshare().expect("a file of its own is left as it is");
+    storage.link(&second, &third).expect("link failed");
+    let borrowed = file.read(0..10).expect("read failed");
+    file.unshare().expect("unshare failed");
+    file.unshare().expect("unsharing a file without other links should succeed");
     write(&*file, 10, b"more");
     assert_eq!(read(&*file), "0123456789more");
     assert_eq!(
-        read(&*storage.open(&third, CAPACITY).expect("opened")),
+        read(&*storage.open(&third, CAPACITY).expect("open failed")),
         "0123456789",
-        "the other name keeps what it has"
+        "a write after unshare should not affect other links"
     );
-    assert_eq!(&lent[..], b"0123456789", "what was read does not change");
+    assert_eq!(&borrowed[..], b"0123456789", "unshare changed previously returned bytes");
 }
 
 fn locks(storage: &dyn Storage, directory: &Path) {
     let path = directory.join(".lock");
     let lock = |mode| storage.lock(&path, mode);
-    let exclusive = lock(LockMode::Exclusive).expect("a free lock is taken, and its file made");
-    let holder = read(&*storage.open(&path, 0).expect("the lock's file is opened"));
-    assert_eq!(holder, std::process::id().to_string(), "the holder writes its process id");
-    fails(lock(LockMode::Exclusive), ErrorKind::WouldBlock, "a second exclusive lock");
-    fails(lock(LockMode::Shared), ErrorKind::WouldBlock, "a shared lock beside an exclusive one");
+    let exclusive = lock(LockMode::Exclusive).expect("lock should create the lock file and succeed");
+    let holder = read(&*storage.open(&path, 0).expect("opening the lock file failed"));
+    assert_eq!(holder, std::process::id().to_string(), "the lock file should contain the holder's process id");
+    assert_fails(lock(LockMode::Exclusive), ErrorKind::WouldBlock, "taking a second exclusive lock");
+    assert_fails(lock(LockMode::Shared), ErrorKind::WouldBlock, "taking a shared lock while an exclusive lock is held");
     drop(exclusive);
-    let shared = [LockMode::Shared, LockMode::Shared].map(|mode| lock(mode).expect("shared locks are shared"));
-    fails(lock(LockMode::Exclusive), ErrorKind::WouldBlock, "an exclusive lock beside shared ones");
+    let shared = [LockMode::Shared, LockMode::Shared].map(|mode| lock(mode).expect("shared locks should not conflict"));
+    assert_fails(
+        lock(LockMode::Exclusive),
+        ErrorKind::WouldBlock,
+        "taking an exclusive lock while shared locks are held",
+    );
     drop(shared);
-    let removed = lock(LockMode::Exclusive).expect("a lock that was dropped is free");
-    storage.remove(&path).expect("the file of a held lock is removed");
-    let anew = lock(LockMode::Exclusive).expect("the next lock is on a new file");
-    drop(removed);
-    fails(lock(LockMode::Exclusive), ErrorKind::WouldBlock, "the old lock is given back, not the new one");
-    drop(anew);
-    let elsewhere = storage.lock(&directory.join("none/.lock"), LockMode::Exclusive);
-    fails(elsewhere, ErrorKind::NotFound, "a lock in a missing directory");
+    let old_lock = lock(LockMode::Exclusive).expect("dropping a lock should release it");
+    storage.remove(&path).expect("removing a held lock file failed");
+    let new_lock = lock(LockMode::Exclusive).expect("lock should recreate a removed lock file");
+    drop(old_lock);
+    assert_fails(
+        lock(LockMode::Exclusive),
+        ErrorKind::WouldBlock,
+        "locking after only the removed file's lock was released",
+    );
+    drop(new_lock);
+    let result = storage.lock(&directory.join("none/.lock"), LockMode::Exclusive);
+    assert_fails(result, ErrorKind::NotFound, "locking in a missing directory");
 }
 
 fn boot_and_fork(storage: &dyn Storage, _directory: &Path) {
-    assert_eq!(storage.boot(), storage.boot(), "the boot does not change while we run");
-    assert!(!storage.is_forked(), "the process that made a storage is no fork");
+    assert_eq!(storage.boot_id(), storage.boot_id(), "the boot id should be stable");
+    assert!(!storage.is_forked(), "is_forked should be false in the process that created the storage");
 }
 
 fn write_and_read_back(storage: &dyn Storage, directory: &Path) {
     let file = create(storage, &directory.join("file"), b"");
     write(&*file, 0, b"0123");
     write(&*file, 4, b"456789");
-    assert_eq!(file.len().expect("a length"), 10);
-    let part = |range| file.read(range).expect("a read succeeds");
-    assert_eq!(part(0..10), "0123456789");
-    assert_eq!(part(3..5), "34");
-    assert_eq!(part(8..u64::MAX), "89", "fewer where the file ends");
-    assert_eq!(part(10..20), "", "none behind the end");
-    assert_eq!(part(u64::MAX - 1..u64::MAX), "");
-    assert_eq!(part(5..5), "");
-    file.write(10, &[]).expect("nothing is written");
-    fails(file.write(11, &[IoSlice::new(b"x")]), ErrorKind::InvalidInput, "a write that leaves a hole");
-    assert_eq!(part(0..u64::MAX), "0123456789");
-    file.sync().expect("synced");
-    file.sync().expect("synced again");
-    assert_eq!(part(0..u64::MAX), "0123456789");
+    assert_eq!(file.len().expect("reading the file length failed"), 10);
+    let read_range = |range| file.read(range).expect("read failed");
+    assert_eq!(read_range(0..10), "0123456789");
+    assert_eq!(read_range(3..5), "34");
+    assert_eq!(read_range(8..u64::MAX), "89", "a read should stop at the end of the file");
+    assert_eq!(read_range(10..20), "", "a read past the end should be empty");
+    assert_eq!(read_range(u64::MAX - 1..u64::MAX), "");
+    assert_eq!(read_range(5..5), "");
+    file.write(10, &[]).expect("an empty write should succeed");
+    assert_fails(file.write(11, &[IoSlice::new(b"x")]), ErrorKind::InvalidInput, "a write that leaves a hole");
+    assert_eq!(read_range(0..u64::MAX), "0123456789");
+    file.sync().expect("sync failed");
+    file.sync().expect("repeated sync failed");
+    assert_eq!(read_range(0..u64::MAX), "0123456789");
 }
 
-fn many_slices(storage: &dyn Storage, directory: &Path) {
+fn vectored_write(storage: &dyn Storage, directory: &Path) {
     let file = create(storage, &directory.join("file"), b">");
     let pieces: Vec<Vec<u8>> =
         [3, 0, 70_000, 1, 40_000, 40_000, 9].iter().zip(b'a'..).map(|(n, b)| vec![b; *n]).collect();
     let slices: Vec<_> = pieces.iter().map(|piece| IoSlice::new(piece)).collect();
-    file.write(1, &slices).expect("all slices are written");
-    assert!(read(&*file)[1..] == pieces.concat()[..], "the slices stand one behind the other");
+    file.write(1, &slices).expect("vectored write failed");
+    assert!(read(&*file)[1..] == pieces.concat()[..], "slices should be written contiguously and in order");
 }
 
-fn write_over(storage: &dyn Storage, directory: &Path) {
+fn overwrite(storage: &dyn Storage, directory: &Path) {
     let path = directory.join("file");
     let file = create(storage, &path, b"0123456789");
-    let held = read(&*file);
+    let earlier_read = read(&*file);
     write(&*file, 2, b"23");
     write(&*file, 4, b"XY");
     write(&*file, 9, b"Zz");
     assert_eq!(read(&*file), "0123XY678Zz");
-    assert_eq!(held, "0123456789", "what was read does not change with what is written over it");
-    drop((file, held));
-    assert_eq!(read(&*storage.open(&path, CAPACITY).expect("opened")), "0123XY678Zz");
-    assert_eq!(names(storage, directory), ["file"], "nothing is left beside it");
+    assert_eq!(earlier_read, "0123456789", "overwriting changed previously returned bytes");
+    drop((file, earlier_read));
+    assert_eq!(read(&*storage.open(&path, CAPACITY).expect("open failed")), "0123XY678Zz");
+    assert_eq!(list_names(storage, directory), ["file"], "no temporary files should remain");
 }
 
 fn extend(storage: &dyn Storage, directory: &Path) {
     let file = create(storage, &directory.join("file"), b"ab");
-    file.extend(200_000).expect("extended");
-    assert_eq!(file.len().expect("a length"), 200_000);
-    let window = read(&*file);
-    assert!(window[..2] == b"ab"[..] && window[2..].iter().all(|byte| *byte == 0), "zeros stand behind the end");
-    file.extend(10).expect("a longer file is left as it is");
-    assert_eq!(file.len().expect("a length"), 200_000);
+    file.extend(200_000).expect("extend failed");
+    assert_eq!(file.len().expect("reading the file length failed"), 200_000);
+    let extended = read(&*file);
+    assert!(extended[..2] == b"ab"[..] && extended[2..].iter().all(|byte| *byte == 0), "extend should append zeros");
+    file.extend(10).expect("extending to a smaller length should be a no-op");
+    assert_eq!(file.len().expect("reading the file length failed"), 200_000);
     write(&*file, 2, b"cd");
     write(&*file, 1000, b"ef");
-    assert!(window[2..].iter().all(|byte| *byte == 0), "zeros that were read stay zeros");
-    assert_eq!(file.read(0..6).expect("read"), "abcd\0\0".as_bytes());
-    assert_eq!(file.read(999..1003).expect("read"), "\0ef\0".as_bytes());
-    assert_eq!(file.len().expect("a length"), 200_000, "a write into the window does not make the file longer");
-    file.sync().expect("synced");
-    file.truncate(4).expect("the window is cut off");
+    assert!(extended[2..].iter().all(|byte| *byte == 0), "a write changed previously returned zeros");
+    assert_eq!(file.read(0..6).expect("read failed"), "abcd\0\0".as_bytes());
+    assert_eq!(file.read(999..1003).expect("read failed"), "\0ef\0".as_bytes());
+    assert_eq!(
+        file.len().expect("reading the file length failed"),
+        200_000,
+        "a write into preallocated space should not grow the file"
+    );
+    file.sync().expect("sync failed");
+    file.truncate(4).expect("truncating preallocated space failed");
     assert_eq!(read(&*file), "abcd");
-    file.extend(8).expect("extended");
-    assert_eq!(read(&*file), "abcd\0\0\0\0".as_bytes(), "what was cut off does not come back");
+    file.extend(8).expect("extend failed");
+    assert_eq!(read(&*file), "abcd\0\0\0\0".as_bytes(), "truncated data reappeared after extend");
 }
 
 fn truncate(storage: &dyn Storage, directory: &Path) {
     let path = directory.join("file");
     let file = create(storage, &path, &vec![7; 100_000]);
-    file.truncate(200_000).expect("a shorter file is left as it is");
-    assert_eq!(file.len().expect("a length"), 100_000);
-    let held = file.read(50_000..100_000).expect("read");
-    file.truncate(10).expect("cut");
-    assert_eq!((file.len().expect("a length"), read(&*file)), (10, Bytes::from_static(&[7; 10])));
-    assert!(held.len() == 50_000 && held.iter().all(|byte| *byte == 7), "what was read is still there");
-    fails(file.write(11, &[IoSlice::new(b"x")]), ErrorKind::InvalidInput, "a write behind the cut");
+    file.truncate(200_000).expect("truncating to a larger length should be a no-op");
+    assert_eq!(file.len().expect("reading the file length failed"), 100_000);
+    let earlier_read = file.read(50_000..100_000).expect("read failed");
+    file.truncate(10).expect("truncate failed");
+    assert_eq!((file.len().expect("reading the file length failed"), read(&*file)), (10, Bytes::from_static(&[7; 10])));
+    assert!(
+        earlier_read.len() == 50_000 && earlier_read.iter().all(|byte| *byte == 7),
+        "truncate changed previously returned bytes"
+    );
+    assert_fails(file.write(11, &[IoSlice::new(b"x")]), ErrorKind::InvalidInput, "writing past the truncated end");
     write(&*file, 10, &vec![8; 90_000]);
-    assert!(held.iter().all(|byte| *byte == 7), "and does not change with what is written there");
-    let again = read(&*file);
-    assert!(again[..10] == [7; 10] && again[10..].iter().all(|byte| *byte == 8) && again.len() == 90_010);
-    file.truncate(0).expect("cut to nothing");
-    assert!(file.is_empty().expect("a length") && read(&*file).is_empty());
-    file.sync().expect("synced");
-    drop((file, held, again));
-    assert_eq!(storage.open(&path, CAPACITY).expect("opened").len().expect("a length"), 0);
-    assert_eq!(names(storage, directory), ["file"], "nothing is left beside it");
+    assert!(earlier_read.iter().all(|byte| *byte == 7), "a write after truncate changed previously returned bytes");
+    let reread = read(&*file);
+    assert!(reread[..10] == [7; 10] && reread[10..].iter().all(|byte| *byte == 8) && reread.len() == 90_010);
+    file.truncate(0).expect("truncating to zero failed");
+    assert!(file.is_empty().expect("reading the file length failed") && read(&*file).is_empty());
+    file.sync().expect("sync failed");
+    drop((file, earlier_read, reread));
+    assert_eq!(storage.open(&path, CAPACITY).expect("open failed").len().expect("reading the file length failed"), 0);
+    assert_eq!(list_names(storage, directory), ["file"], "no temporary files should remain");
 }
 
-fn rename_through_the_handle(storage: &dyn Storage, directory: &Path) {
+fn rename_open_file(storage: &dyn Storage, directory: &Path) {
     let [first, second, third] = ["1", "2", "3"].map(|name| directory.join(name));
     let file = create(storage, &first, b"content");
-    let held = read(&*file);
-    file.rename(&second).expect("renamed");
-    assert_eq!(names(storage, directory), ["2"]);
+    let earlier_read = read(&*file);
+    file.rename(&second).expect("rename failed");
+    assert_eq!(list_names(storage, directory), ["2"]);
     write(&*file, 7, b"!");
     drop(create(storage, &third, b"in the way"));
-    file.rename(&third).expect("renamed over what has the name");
-    assert_eq!(names(storage, directory), ["3"]);
-    assert_eq!((held, read(&*file)), (Bytes::from("content"), Bytes::from("content!")));
-    file.truncate(1).expect("cut under its new name");
-    file.sync().expect("synced");
-    assert_eq!(names(storage, directory), ["3"]);
-    assert_eq!(read(&*storage.open(&third, 0).expect("opened")), "c");
+    file.rename(&third).expect("renaming over an existing file failed");
+    assert_eq!(list_names(storage, directory), ["3"]);
+    assert_eq!((earlier_read, read(&*file)), (Bytes::from("content"), Bytes::from("content!")));
+    file.truncate(1).expect("truncate after rename failed");
+    file.sync().expect("sync failed");
+    assert_eq!(list_names(storage, directory), ["3"]);
+    assert_eq!(read(&*storage.open(&third, 0).expect("open failed")), "c");
 
-    storage.create_directory(&directory.join("inner")).expect("created");
-    fails(file.rename(&directory.join("inner/3")), ErrorKind::InvalidInput, "renaming into another directory");
-    assert_eq!(names(storage, directory), ["3", "inner"]);
+    storage.create_directory(&directory.join("inner")).expect("create failed");
+    assert_fails(file.rename(&directory.join("inner/3")), ErrorKind::InvalidInput, "renaming into another directory");
+    assert_eq!(list_names(storage, directory), ["3", "inner"]);
 
-    storage.remove(&third).expect("removed");
-    fails(file.rename(&first), ErrorKind::NotFound, "renaming a file that is gone");
+    storage.remove(&third).expect("remove failed");
+    assert_fails(file.rename(&first), ErrorKind::NotFound, "renaming a removed file");
     drop(create(storage, &third, b"another"));
-    assert!(file.rename(&first).is_err(), "another file under its name is not renamed");
-    assert_eq!(names(storage, directory), ["3", "inner"]);
+    assert!(file.rename(&first).is_err(), "a stale handle should not rename a new file at the same path");
+    assert_eq!(list_names(storage, directory), ["3", "inner"]);
 }
 
 fn removed_while_open(storage: &dyn Storage, directory: &Path) {
     let path = directory.join("file");
     let file = create(storage, &path, b"content");
-    let held = read(&*file);
-    storage.remove(&path).expect("removed");
-    assert_eq!(names(storage, directory), [""; 0]);
+    let earlier_read = read(&*file);
+    storage.remove(&path).expect("remove failed");
+    assert_eq!(list_names(storage, directory), [""; 0]);
     match file.read(0..7) {
         Ok(bytes) => assert_eq!(bytes, "content"),
         Err(error) => assert_eq!(error.kind(), ErrorKind::NotFound),
     }
     let other = create(storage, &path, b"another file");
     drop(file);
-    assert_eq!(held, "content", "what was read outlives the file");
+    assert_eq!(earlier_read, "content", "returned bytes should outlive the file");
     assert_eq!(read(&*other), "another file");
 }
 
-fn what_was_read_never_changes(storage: &dyn Storage, directory: &Path) {
+fn returned_bytes_are_immutable(storage: &dyn Storage, directory: &Path) {
     let file = create(storage, &directory.join("file"), b"");
-    let mut held: Vec<(Bytes, Vec<u8>)> = Vec::new();
+    let mut earlier_reads: Vec<(Bytes, Vec<u8>)> = Vec::new();
     for round in 0..40_u8 {
-        let len = file.len().expect("a length");
+        let len = file.len().expect("reading the file length failed");
         match round % 5 {
             0 | 1 => write(&*file, len, &vec![round; 5000]),
-            2 => file.extend(len + 3000).expect("extended"),
-            3 => file.truncate(len - 2000).expect("cut"),
+            2 => file.extend(len + 3000).expect("extend failed"),
+            3 => file.truncate(len - 2000).expect("truncate failed"),
             _ => write(&*file, len / 2, &vec![round; 1000]),
         }
         let bytes = read(&*file);
-        held.push((bytes.clone(), bytes.to_vec()));
-        held.push((bytes.slice(bytes.len() / 3..), bytes[bytes.len() / 3..].to_vec()));
+        earlier_reads.push((bytes.clone(), bytes.to_vec()));
+        earlier_reads.push((bytes.slice(bytes.len() / 3..), bytes[bytes.len() / 3..].to_vec()));
         if round % 7 == 0 {
-            file.sync().expect("synced");
-            held.remove(0);
+            file.sync().expect("sync failed");
+            earlier_reads.remove(0);
         }
-        assert!(held.iter().all(|(lent, copy)| lent == copy), "what was read has changed in round {round}");
+        assert!(
+            earlier_reads.iter().all(|(borrowed, copy)| borrowed == copy),
+            "previously returned bytes changed in round {round}"
+        );
     }
 }
 
-fn many_files_at_once(storage: &dyn Storage, directory: &Path) {
+fn many_open_files(storage: &dyn Storage, directory: &Path) {
     let path = |index: u8| directory.join(format!("{index:02}"));
     let files: Vec<_> = (0..20).map(|index| create(storage, &path(index), &[index; 100])).collect();
-    let held: Vec<_> = files.iter().map(|file| read(&**file)).collect();
+    let earlier_reads: Vec<_> = files.iter().map(|file| read(&**file)).collect();
     for (file, index) in files.iter().zip(0_u8..) {
         write(&**file, 100, &vec![index; 70_000]);
         if index % 2 == 0 {
-            file.sync().expect("synced");
+            file.sync().expect("sync failed");
         }
         if index % 3 == 0 {
-            file.rename(&directory.join(format!("{index:02}.renamed"))).expect("renamed");
+            file.rename(&directory.join(format!("{index:02}.renamed"))).expect("rename failed");
         }
     }
     for (file, index) in files.iter().zip(0..20_u8).rev() {
         let bytes = read(&**file);
         assert!(bytes.len() == 70_100 && bytes.iter().all(|byte| *byte == index), "file {index}");
-        file.truncate(50).expect("cut");
+        file.truncate(50).expect("truncate failed");
         assert_eq!(read(&**file), vec![index; 50]);
     }
-    for (bytes, index) in held.iter().zip(0_u8..) {
+    for (bytes, index) in earlier_reads.iter().zip(0_u8..) {
         assert_eq!(bytes, &[index; 100][..]);
     }
 }
 
-fn handles_follow_each_other(storage: &dyn Storage, directory: &Path) {
+fn reopen_file(storage: &dyn Storage, directory: &Path) {
     let path = directory.join("file");
     let file = create(storage, &path, b"first");
-    file.extend(1000).expect("extended");
-    let held = read(&*file);
+    file.extend(1000).expect("extend failed");
+    let earlier_read = read(&*file);
     drop(file);
-    let file = storage.open(&path, CAPACITY).expect("opened");
-    assert_eq!(file.len().expect("a length"), 1000, "zeros behind the end are part of the file");
-    file.truncate(5).expect("cut");
-    file.sync().expect("what an earlier handle wrote is synced too");
+    let file = storage.open(&path, CAPACITY).expect("open failed");
+    assert_eq!(
+        file.len().expect("reading the file length failed"),
+        1000,
+        "the length should include preallocated space"
+    );
+    file.truncate(5).expect("truncate failed");
+    file.sync().expect("syncing the writes of an earlier handle failed");
     write(&*file, 5, b" second");
     assert_eq!(read(&*file), "first second");
-    assert_eq!(held.len(), 1000);
+    assert_eq!(earlier_read.len(), 1000);
 }
 
-/// One record of the concurrent check: it says eight times where it stands and in which round it was written.
+/// Size of a record in the concurrency check. A record is eight copies of a word that encodes its position and round.
 const RECORD_BYTES: u64 = 64;
 
 fn record(position: u64, round: u64) -> [u8; 64] {
@@ -418,119 +469,119 @@ fn record(position: u64, round: u64) -> [u8; 64] {
 fn check_records(bytes: &[u8]) {
     for (index, record) in bytes.chunks(64).enumerate() {
         assert!(record.chunks(8).all(|word| word == &record[..8]), "record {index} is torn");
-        let word = u64::from_be_bytes(record[..8].try_into().expect("eight bytes"));
-        assert_eq!(word & 0xff_ffff_fffe, index as u64 * RECORD_BYTES, "a record stands elsewhere");
+        let word = u64::from_be_bytes(record[..8].try_into().expect("the slice is 8 bytes long"));
+        assert_eq!(word & 0xff_ffff_fffe, index as u64 * RECORD_BYTES, "record is at the wrong position");
     }
 }
 
-/// What the writer tells the readers.
+/// Progress that the writer thread publishes to the readers.
 #[derive(Default)]
-struct Told {
+struct WriterProgress {
     end: AtomicU64,
-    cuts: AtomicU64,
+    truncations: AtomicU64,
     done: AtomicBool,
 }
 
-fn readers_beside_the_writer(storage: &dyn Storage, directory: &Path) {
+fn concurrent_readers_and_writer(storage: &dyn Storage, directory: &Path) {
     let path = directory.join("0.log");
     let file = create(storage, &path, b"");
-    let told = Told::default();
+    let progress = WriterProgress::default();
     let reads = AtomicU64::new(0);
     thread::scope(|scope| {
         for seed in 0..3 {
-            let (file, told, reads) = (&*file, &told, &reads);
-            scope.spawn(move || reader(file, told, reads, seed));
+            let (file, progress, reads) = (&*file, &progress, &reads);
+            scope.spawn(move || run_reader(file, progress, reads, seed));
         }
-        let writer = scope.spawn(|| writer(&*file, directory, &told));
-        let outcome = writer.join();
-        told.done.store(true, Ordering::Release);
-        outcome.expect("the writer does not panic");
+        let writer = scope.spawn(|| run_writer(&*file, directory, &progress));
+        let result = writer.join();
+        progress.done.store(true, Ordering::Release);
+        result.expect("the writer thread panicked");
     });
-    assert!(reads.load(Ordering::Relaxed) > 0, "nobody read while the writer wrote");
+    assert!(reads.load(Ordering::Relaxed) > 0, "the reader threads made no reads");
 }
 
-fn writer(file: &dyn StorageFile, directory: &Path, told: &Told) {
+fn run_writer(file: &dyn StorageFile, directory: &Path, progress: &WriterProgress) {
     let mut end = 0;
     for round in 0..40_u64 {
         for _ in 0..4 {
             let records: Vec<u8> = (0..512).flat_map(|i| record(end + i * RECORD_BYTES, round)).collect();
             write(file, end, &records);
             end += records.len() as u64;
-            told.end.store(end, Ordering::Release);
+            progress.end.store(end, Ordering::Release);
         }
         if round % 3 == 0 {
-            file.extend(end + 30_000).expect("extended");
+            file.extend(end + 30_000).expect("extend failed");
         }
         if round % 5 == 1 {
-            file.sync().expect("synced");
-            file.rename(&directory.join(format!("{round}.log"))).expect("renamed");
+            file.sync().expect("sync failed");
+            file.rename(&directory.join(format!("{round}.log"))).expect("rename failed");
         }
         if round % 4 == 3 {
             end = end / 2 / RECORD_BYTES * RECORD_BYTES;
-            told.cuts.fetch_add(1, Ordering::SeqCst);
-            told.end.store(end, Ordering::SeqCst);
-            file.truncate(end).expect("cut");
+            progress.truncations.fetch_add(1, Ordering::SeqCst);
+            progress.end.store(end, Ordering::SeqCst);
+            file.truncate(end).expect("truncate failed");
         }
     }
 }
 
-fn reader(file: &dyn StorageFile, told: &Told, reads: &AtomicU64, seed: u64) {
-    let mut held: VecDeque<(Bytes, Vec<u8>)> = VecDeque::new();
+fn run_reader(file: &dyn StorageFile, progress: &WriterProgress, reads: &AtomicU64, seed: u64) {
+    let mut earlier_reads: VecDeque<(Bytes, Vec<u8>)> = VecDeque::new();
     let mut count = 0_u64;
-    while !told.done.load(Ordering::Acquire) || count == 0 {
+    while !progress.done.load(Ordering::Acquire) || count == 0 {
         count += 1;
-        let cuts = told.cuts.load(Ordering::SeqCst);
-        let end = told.end.load(Ordering::SeqCst);
-        // Now all that was told, now what is being written behind it.
-        let asked = if (count + seed).is_multiple_of(3) { 0..u64::MAX } else { end..u64::MAX };
-        let bytes = file.read(asked.clone()).expect("a read succeeds");
-        if asked.start == 0 && told.cuts.load(Ordering::SeqCst) == cuts {
-            assert!(bytes.len() as u64 >= end, "bytes that were written are not there");
-            check_records(&bytes[..usize::try_from(end).expect("a small file")]);
+        let truncations = progress.truncations.load(Ordering::SeqCst);
+        let end = progress.end.load(Ordering::SeqCst);
+        // Read either the whole file or only the unpublished tail that is being written.
+        let range = if (count + seed).is_multiple_of(3) { 0..u64::MAX } else { end..u64::MAX };
+        let bytes = file.read(range.clone()).expect("read failed");
+        if range.start == 0 && progress.truncations.load(Ordering::SeqCst) == truncations {
+            assert!(bytes.len() as u64 >= end, "read is missing published bytes");
+            check_records(&bytes[..usize::try_from(end).expect("the file size fits in usize")]);
         }
         let copy = bytes.to_vec();
-        held.push_back((bytes, copy));
-        if held.len() > 4 {
-            let (lent, copy) = held.pop_front().expect("there are more than four");
-            assert!(lent == copy, "what was read has changed");
+        earlier_reads.push_back((bytes, copy));
+        if earlier_reads.len() > 4 {
+            let (borrowed, copy) = earlier_reads.pop_front().expect("the queue is not empty");
+            assert!(borrowed == copy, "previously returned bytes changed");
         }
     }
-    assert!(held.iter().all(|(lent, copy)| lent == copy), "what was read has changed");
+    assert!(earlier_reads.iter().all(|(borrowed, copy)| borrowed == copy), "previously returned bytes changed");
     reads.fetch_add(count, Ordering::Relaxed);
 }
 
-/// Each of three threads writes two files of its own and reads those of the others, so that an implementation
-/// that closes files closes them under each other's hands.
-fn writers_beside_each_other(storage: &dyn Storage, directory: &Path) {
-    const PIECE: usize = 5_000;
+/// Runs three threads that each write two files and read the others' files. An implementation that limits open
+/// descriptors then has to close files that other threads are using.
+fn concurrent_writers(storage: &dyn Storage, directory: &Path) {
+    const CHUNK_BYTES: usize = 5_000;
     let files: Vec<_> = (0..6).map(|index| create(storage, &directory.join(format!("{index}.0")), b"")).collect();
     let ends: Vec<AtomicU64> = files.iter().map(|_| AtomicU64::new(0)).collect();
     thread::scope(|scope| {
-        for own in 0..3 {
+        for thread_index in 0..3 {
             let (files, ends) = (&files, &ends);
             scope.spawn(move || {
                 for round in 0..60 {
-                    let index = own + 3 * (round % 2);
-                    let (file, byte) = (&*files[index], u8::try_from(index).expect("a few files"));
+                    let index = thread_index + 3 * (round % 2);
+                    let (file, byte) = (&*files[index], u8::try_from(index).expect("the file index fits in u8"));
                     let end = ends[index].load(Ordering::Relaxed);
-                    write(file, end, &[byte; PIECE]);
-                    ends[index].store(end + PIECE as u64, Ordering::Release);
+                    write(file, end, &[byte; CHUNK_BYTES]);
+                    ends[index].store(end + CHUNK_BYTES as u64, Ordering::Release);
                     if round % 5 == 0 {
-                        file.sync().expect("synced");
+                        file.sync().expect("sync failed");
                     }
                     if round % 7 == 0 {
-                        file.rename(&directory.join(format!("{index}.{round}"))).expect("renamed");
+                        file.rename(&directory.join(format!("{index}.{round}"))).expect("rename failed");
                     }
-                    let other = (own + round) % files.len();
+                    let other = (thread_index + round) % files.len();
                     let end = ends[other].load(Ordering::Acquire);
-                    let bytes = files[other].read(end / 2..end).expect("a read succeeds");
+                    let bytes = files[other].read(end / 2..end).expect("read failed");
                     assert_eq!(bytes.len() as u64, end - end / 2);
-                    assert!(bytes.iter().all(|byte| usize::from(*byte) == other), "the bytes of another file");
+                    assert!(bytes.iter().all(|byte| usize::from(*byte) == other), "read returned another file's data");
                 }
             });
         }
     });
     for (file, end) in files.iter().zip(&ends) {
-        assert_eq!(file.len().expect("a length"), end.load(Ordering::Relaxed));
+        assert_eq!(file.len().expect("reading the file length failed"), end.load(Ordering::Relaxed));
     }
 }

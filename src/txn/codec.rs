@@ -1,186 +1,195 @@
-//! The records of `__transaction_state`, as Kafka writes them (its generated messages are drawn in `machine/message.rs`).
+//! Encodes and decodes `__transaction_state` records (Kafka: `TransactionLogKey`, `TransactionLogValue`).
 //!
 //! ```text
 //!  key       2  version: 0
-//!            .. text transactional id (plain form)
+//!            .. transactional id (non-compact string)
 //!
-//!  value     2  version: 0 (plain) and 1 (flexible) are read, 1 is written; no value: the id is forgotten
+//!  value     2  version: reads 0 and 1 (flexible), writes 1
 //!            8  producer id
 //!            2  producer epoch
-//!            4  time-out in milliseconds
-//!            1  status: 0 Empty  1 Ongoing  2 PrepareCommit  3 PrepareAbort  4 CompleteCommit  5 CompleteAbort
-//!            .. array of topics, none in Empty: text name, array of 4-byte numbers, (tags of a topic)
-//!            8  when it changed last
-//!            8  when it began, -1 where it has not
-//!            .. version 1, tags:  0  8 previous producer id    1  8 next producer id    2  2 version of the protocol
+//!            4  timeout in milliseconds
+//!            1  state: 0 Empty  1 Ongoing  2 PrepareCommit  3 PrepareAbort  4 CompleteCommit  5 CompleteAbort
+//!            .. topic array, null if Empty: name, array of 4-byte partition indexes, tagged fields
+//!            8  last update timestamp
+//!            8  start timestamp, or -1
+//!            .. tagged fields (version 1):
+//!                 tag 0   8  previous producer id
+//!                 tag 1   8  next producer id
+//!                 tag 2   2  client transaction version
 //! ```
 //!
-//! A key of another version is of a kind that this release does not know: such a record is passed over. A tag that has
-//! its default (-1, -1, 0) is left out.
+//! A tombstone removes the transactional id. Records with an unknown key version are skipped. Tagged fields with their
+//! default value (-1, -1 and 0) are omitted.
 //!
-//! Invariants: ids, epochs, the time-out and the numbers of partitions that are read are not negative; a topic that is
-//! named twice has the numbers of both; a state that has no partitions (`Empty`, `Complete`) is read without any.
+//! Decoding rejects negative ids, epochs, timeouts and partition indexes. It merges the partitions of a topic that is
+//! listed twice, and discards partitions in the `Empty` and `Complete` states.
 
-use super::state::{Kept, Partitions, Status};
-use super::{Bump, Event};
-use crate::machine::KeyValue;
-use crate::machine::message::{FlexibleWriter, Form, MessageReader, put_plain_text};
-use crate::record::control::Outcome;
+use super::state::{PartitionsByTopic, TransactionMetadata, TransactionState};
+use super::{BumpReason, Event};
+use crate::machine::CoordinatorRecord;
+use crate::machine::kafka_codec::{Encoding, FlexibleWriter, MessageReader, put_non_flexible_string};
+use crate::record::control::TransactionResult;
 use crate::types::{ProducerEpoch, ProducerId, Timestamp};
 
-type Parsed<T> = Result<T, String>;
+type DecodeResult<T> = Result<T, String>;
 
 const KEY_VERSION: i16 = 0;
-const PLAIN_VERSION: i16 = 0;
-const VERSION: i16 = 1;
-const PREVIOUS_PRODUCER_ID: u32 = 0;
-const NEXT_PRODUCER_ID: u32 = 1;
-const PROTOCOL_VERSION: u32 = 2;
+const LEGACY_VALUE_VERSION: i16 = 0;
+const VALUE_VERSION: i16 = 1;
+const TAG_PREVIOUS_PRODUCER_ID: u32 = 0;
+const TAG_NEXT_PRODUCER_ID: u32 = 1;
+const TAG_TRANSACTION_VERSION: u32 = 2;
 
-pub(super) fn encode(event: &Event) -> KeyValue {
+pub(super) fn encode(event: &Event) -> CoordinatorRecord {
     let (id, value) = match event {
-        Event::Changed { id, kept, .. } => (id, Some(value_of(kept))),
-        Event::Forgotten { id } => (id, None),
+        Event::Updated { id, metadata, .. } => (id, Some(encode_value(metadata))),
+        Event::Removed { id } => (id, None),
     };
     let mut key = KEY_VERSION.to_be_bytes().to_vec();
-    put_plain_text(id, &mut key);
-    KeyValue { key, value }
+    put_non_flexible_string(id, &mut key);
+    CoordinatorRecord { key, value }
 }
 
-pub(super) fn decode(key: &[u8], value: Option<&[u8]>) -> Parsed<Option<Event>> {
-    let mut reader = MessageReader::new(key, Form::Plain);
-    if reader.i16("the version of the key")? != KEY_VERSION {
+pub(super) fn decode(key: &[u8], value: Option<&[u8]>) -> DecodeResult<Option<Event>> {
+    let mut reader = MessageReader::new(key, Encoding::NonFlexible);
+    if reader.i16("key version")? != KEY_VERSION {
         return Ok(None);
     }
-    let id = reader.text("the transactional id")?.to_owned();
-    reader.end()?;
-    let Some(value) = value else { return Ok(Some(Event::Forgotten { id })) };
-    let kept = kept_of(value)?;
-    Ok(Some(Event::Changed { id, kept, bump: Some(Bump::Unknown) }))
+    let id = reader.string("transactional id")?.to_owned();
+    reader.finish()?;
+    let Some(value) = value else { return Ok(Some(Event::Removed { id })) };
+    let metadata = decode_value(value)?;
+    Ok(Some(Event::Updated { id, metadata, bump: Some(BumpReason::Unknown) }))
 }
 
-fn value_of(kept: &Kept) -> Vec<u8> {
+fn encode_value(metadata: &TransactionMetadata) -> Vec<u8> {
     let mut writer = FlexibleWriter::default();
-    writer.put(&VERSION.to_be_bytes());
-    writer.put(&kept.producer_id.0.to_be_bytes());
-    writer.put(&kept.producer_epoch.0.to_be_bytes());
-    writer.put(&kept.timeout_ms.to_be_bytes());
-    writer.put(&[number_of(kept.status)]);
-    put_partitions(kept, &mut writer);
-    writer.put(&kept.updated.0.to_be_bytes());
-    writer.put(&Timestamp::to_i64(kept.started).to_be_bytes());
-    let previous = kept.previous_producer_id.map(|id| id.0.to_be_bytes());
-    let next = kept.next_producer_id.map(|id| id.0.to_be_bytes());
-    let version = kept.version.to_be_bytes();
-    let ids = [(PREVIOUS_PRODUCER_ID, &previous), (NEXT_PRODUCER_ID, &next)];
+    writer.put(&VALUE_VERSION.to_be_bytes());
+    writer.put(&metadata.producer_id.0.to_be_bytes());
+    writer.put(&metadata.producer_epoch.0.to_be_bytes());
+    writer.put(&metadata.timeout_ms.to_be_bytes());
+    writer.put(&[encode_state(metadata.state)]);
+    encode_partitions(metadata, &mut writer);
+    writer.put(&metadata.updated_at.0.to_be_bytes());
+    writer.put(&Timestamp::to_i64(metadata.started_at).to_be_bytes());
+    let previous = metadata.previous_producer_id.map(|id| id.0.to_be_bytes());
+    let next = metadata.next_producer_id.map(|id| id.0.to_be_bytes());
+    let version = metadata.version.to_be_bytes();
+    let ids = [(TAG_PREVIOUS_PRODUCER_ID, &previous), (TAG_NEXT_PRODUCER_ID, &next)];
     let mut tags: Vec<(u32, &[u8])> = Vec::new();
     tags.extend(ids.iter().filter_map(|(tag, id)| Some((*tag, id.as_ref()?.as_slice()))));
-    tags.extend((kept.version != 0).then_some((PROTOCOL_VERSION, version.as_slice())));
-    writer.tagged(&tags);
+    tags.extend((metadata.version != 0).then_some((TAG_TRANSACTION_VERSION, version.as_slice())));
+    writer.tagged_fields(&tags);
     writer.into_bytes()
 }
 
-fn put_partitions(kept: &Kept, writer: &mut FlexibleWriter) {
-    if kept.status == Status::Empty {
-        return writer.count(None);
+fn encode_partitions(metadata: &TransactionMetadata, writer: &mut FlexibleWriter) {
+    if metadata.state == TransactionState::Empty {
+        return writer.array_len(None);
     }
-    writer.count(Some(kept.partitions.len()));
-    for (topic, numbers) in &kept.partitions {
-        writer.text(topic);
-        writer.count(Some(numbers.len()));
-        for number in numbers {
-            writer.put(&number.to_be_bytes());
+    writer.array_len(Some(metadata.partitions.len()));
+    for (topic, indexes) in &metadata.partitions {
+        writer.string(topic);
+        writer.array_len(Some(indexes.len()));
+        for index in indexes {
+            writer.put(&index.to_be_bytes());
         }
-        writer.tagged(&[]);
+        writer.tagged_fields(&[]);
     }
 }
 
-fn kept_of(value: &[u8]) -> Parsed<Kept> {
-    let mut reader = MessageReader::new(value, Form::Plain);
-    let form = match reader.i16("the version")? {
-        PLAIN_VERSION => Form::Plain,
-        VERSION => Form::Flexible,
+fn decode_value(value: &[u8]) -> DecodeResult<TransactionMetadata> {
+    let mut reader = MessageReader::new(value, Encoding::NonFlexible);
+    let encoding = match reader.i16("value version")? {
+        LEGACY_VALUE_VERSION => Encoding::NonFlexible,
+        VALUE_VERSION => Encoding::Flexible,
         other => {
-            return Err(format!("the record is of version {other}, this release reads {PLAIN_VERSION} and {VERSION}"));
+            return Err(format!(
+                "unsupported record version {other}, expected {LEGACY_VALUE_VERSION} or {VALUE_VERSION}"
+            ));
         }
     };
-    let mut reader = MessageReader::new(value.get(2..).unwrap_or_default(), form);
-    let mut kept = Kept {
-        producer_id: id_of(reader.i64("the producer id")?)?,
-        producer_epoch: epoch_of(reader.i16("the producer epoch")?)?,
+    let mut reader = MessageReader::new(value.get(2..).unwrap_or_default(), encoding);
+    let mut metadata = TransactionMetadata {
+        producer_id: decode_producer_id(reader.i64("producer id")?)?,
+        producer_epoch: decode_epoch(reader.i16("producer epoch")?)?,
         previous_producer_id: None,
         next_producer_id: None,
-        timeout_ms: number(reader.i32("the time-out")?, "the time-out")?,
-        status: status_of(reader.i8("the status")?)?,
-        partitions: take_partitions(&mut reader)?,
-        updated: Timestamp(reader.i64("when it changed")?),
-        started: Timestamp::from_i64(reader.i64("when it began")?),
+        timeout_ms: non_negative(reader.i32("transaction timeout")?, "transaction timeout")?,
+        state: decode_state(reader.i8("transaction state")?)?,
+        partitions: decode_partitions(&mut reader)?,
+        updated_at: Timestamp(reader.i64("last update timestamp")?),
+        started_at: Timestamp::from_i64(reader.i64("start timestamp")?),
         version: 0,
     };
-    reader.tagged(|tag, field| {
+    reader.tagged_fields(|tag, field| {
         match tag {
-            PREVIOUS_PRODUCER_ID => kept.previous_producer_id = tagged_id(field.i64("the previous producer id")?)?,
-            NEXT_PRODUCER_ID => kept.next_producer_id = tagged_id(field.i64("the next producer id")?)?,
-            PROTOCOL_VERSION => kept.version = field.i16("the protocol's version")?,
+            TAG_PREVIOUS_PRODUCER_ID => {
+                metadata.previous_producer_id = decode_optional_producer_id(field.i64("previous producer id")?)?
+            }
+            TAG_NEXT_PRODUCER_ID => {
+                metadata.next_producer_id = decode_optional_producer_id(field.i64("next producer id")?)?
+            }
+            TAG_TRANSACTION_VERSION => metadata.version = field.i16("transaction version")?,
             _ => return Ok(false),
         }
         Ok(true)
     })?;
-    reader.end()?;
-    if matches!(kept.status, Status::Empty | Status::Complete(_)) {
-        kept.partitions.clear();
+    reader.finish()?;
+    if matches!(metadata.state, TransactionState::Empty | TransactionState::Complete(_)) {
+        metadata.partitions.clear();
     }
-    Ok(kept)
+    Ok(metadata)
 }
 
-fn take_partitions(reader: &mut MessageReader<'_>) -> Parsed<Partitions> {
-    let mut partitions = Partitions::new();
-    for _ in 0..reader.count("the number of topics")?.unwrap_or(0) {
-        let numbers = partitions.entry(reader.text("a topic's name")?.to_owned()).or_default();
-        for _ in 0..reader.count("the number of partitions")?.unwrap_or(0) {
-            numbers.insert(number(reader.i32("a partition's number")?, "a partition's number")?);
+fn decode_partitions(reader: &mut MessageReader<'_>) -> DecodeResult<PartitionsByTopic> {
+    let mut partitions = PartitionsByTopic::new();
+    for _ in 0..reader.array_len("topic count")?.unwrap_or(0) {
+        let indexes = partitions.entry(reader.string("topic name")?.to_owned()).or_default();
+        for _ in 0..reader.array_len("partition count")?.unwrap_or(0) {
+            indexes.insert(non_negative(reader.i32("partition index")?, "partition index")?);
         }
-        reader.tagged(|_, _| Ok(false))?;
+        reader.tagged_fields(|_, _| Ok(false))?;
     }
     Ok(partitions)
 }
 
-const fn number_of(status: Status) -> u8 {
-    match status {
-        Status::Empty => 0,
-        Status::Ongoing => 1,
-        Status::Prepared(Outcome::Committed) => 2,
-        Status::Prepared(Outcome::Aborted) => 3,
-        Status::Complete(Outcome::Committed) => 4,
-        Status::Complete(Outcome::Aborted) => 5,
+const fn encode_state(state: TransactionState) -> u8 {
+    match state {
+        TransactionState::Empty => 0,
+        TransactionState::Ongoing => 1,
+        TransactionState::Prepared(TransactionResult::Committed) => 2,
+        TransactionState::Prepared(TransactionResult::Aborted) => 3,
+        TransactionState::Complete(TransactionResult::Committed) => 4,
+        TransactionState::Complete(TransactionResult::Aborted) => 5,
     }
 }
 
-fn status_of(number: i8) -> Parsed<Status> {
-    match number {
-        0 => Ok(Status::Empty),
-        1 => Ok(Status::Ongoing),
-        2 => Ok(Status::Prepared(Outcome::Committed)),
-        3 => Ok(Status::Prepared(Outcome::Aborted)),
-        4 => Ok(Status::Complete(Outcome::Committed)),
-        5 => Ok(Status::Complete(Outcome::Aborted)),
-        other => Err(format!("the status {other} is none that is stored")),
+fn decode_state(code: i8) -> DecodeResult<TransactionState> {
+    match code {
+        0 => Ok(TransactionState::Empty),
+        1 => Ok(TransactionState::Ongoing),
+        2 => Ok(TransactionState::Prepared(TransactionResult::Committed)),
+        3 => Ok(TransactionState::Prepared(TransactionResult::Aborted)),
+        4 => Ok(TransactionState::Complete(TransactionResult::Committed)),
+        5 => Ok(TransactionState::Complete(TransactionResult::Aborted)),
+        other => Err(format!("invalid transaction state {other}")),
     }
 }
 
-fn id_of(id: i64) -> Parsed<ProducerId> {
-    if id < 0 { Err(format!("the producer id is {id}")) } else { Ok(ProducerId(id)) }
+fn decode_producer_id(id: i64) -> DecodeResult<ProducerId> {
+    if id < 0 { Err(format!("invalid producer id {id}")) } else { Ok(ProducerId(id)) }
 }
 
-/// -1 is Kafka's word for none.
-fn tagged_id(id: i64) -> Parsed<Option<ProducerId>> {
-    if id == -1 { Ok(None) } else { id_of(id).map(Some) }
+/// Kafka encodes a missing producer id as -1.
+fn decode_optional_producer_id(id: i64) -> DecodeResult<Option<ProducerId>> {
+    if id == -1 { Ok(None) } else { decode_producer_id(id).map(Some) }
 }
 
-fn epoch_of(epoch: i16) -> Parsed<ProducerEpoch> {
-    if epoch < 0 { Err(format!("the producer epoch is {epoch}")) } else { Ok(ProducerEpoch(epoch)) }
+fn decode_epoch(epoch: i16) -> DecodeResult<ProducerEpoch> {
+    if epoch < 0 { Err(format!("invalid producer epoch {epoch}")) } else { Ok(ProducerEpoch(epoch)) }
 }
 
-fn number(value: i32, field: &str) -> Parsed<u32> {
-    u32::try_from(value).map_err(|_| format!("{field} is {value}"))
+fn non_negative(value: i32, field: &str) -> DecodeResult<u32> {
+    u32::try_from(value).map_err(|_| format!("invalid {field} {value}"))
 }

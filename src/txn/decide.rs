@@ -1,374 +1,434 @@
-//! What follows from a command: records and a reply, or a refusal. Of the state only deadlines are moved here.
+//! Command handlers of the transaction coordinator. Each returns events and a reply, or an error. The only state that
+//! they modify is deadlines.
 
 use std::time::Duration;
 
-use super::state::{Bump, Coordinator, Kept, Partitions, Status, Transaction, VERSION};
-use super::{Action, Command, EXPIRY_INTERVAL, Event, ID_EXPIRATION, Reply, TIMEOUT_MAX};
-use crate::clock::{Moment, Now};
+use super::state::{
+    BumpReason, PartitionsByTopic, TRANSACTION_VERSION, TransactionCoordinatorShard, TransactionEntry,
+    TransactionMetadata, TransactionState,
+};
+use super::{Action, Command, EXPIRY_INTERVAL, Event, ID_EXPIRATION, MAX_TRANSACTION_TIMEOUT, Reply};
+use crate::clock::{ClockReading, MonotonicTime};
 use crate::error::{Error, Result};
 use crate::machine::ProducerIdentity;
-use crate::record::control::Outcome;
+use crate::record::control::TransactionResult;
 use crate::types::{ProducerEpoch, ProducerId, Timestamp, TopicPartition};
 
-type Decided = Result<(Vec<Event>, Reply)>;
+type CommandResult = Result<(Vec<Event>, Reply)>;
 
-/// So many ids are forgotten by one batch.
-const EXPIRED_MAX: usize = 1000;
-/// What a text of Kafka's plain messages holds.
-const ID_BYTES_MAX: usize = i16::MAX as usize;
+const MAX_EXPIRED_PER_BATCH: usize = 1000;
+/// The maximum length of a string in Kafka's non-flexible encoding.
+const MAX_ID_BYTES: usize = i16::MAX as usize;
 
-pub(super) fn decide(state: &mut Coordinator, now: Now, command: Command) -> Decided {
+pub(super) fn decide(shard: &mut TransactionCoordinatorShard, now: ClockReading, command: Command) -> CommandResult {
     match command {
-        Command::Init { id, timeout, expected, fresh } => init(state, now, id, timeout, expected, fresh),
-        Command::Add { id, producer, partitions } => add(state, now, id, producer, &partitions),
-        Command::End { id, producer, outcome, fresh } => end(state, now, id, producer, outcome, fresh),
-        Command::Complete { id, producer } => Ok((complete(state, now, id, producer), Reply::Done)),
-        Command::TimeOut { id, producer } => Ok((time_out(state, now, id, producer), Reply::Done)),
-        Command::Expire { ids } => Ok((expire(state, now, ids), Reply::Done)),
+        Command::InitProducerId { id, timeout, expected, new_producer_id } => {
+            init_producer_id(shard, now, id, timeout, expected, new_producer_id)
+        }
+        Command::AddPartitions { id, producer, partitions } => add_partitions(shard, now, id, producer, &partitions),
+        Command::EndTxn { id, producer, outcome, new_producer_id } => {
+            end_txn(shard, now, id, producer, outcome, new_producer_id)
+        }
+        Command::Complete { id, producer } => Ok((complete(shard, now, id, producer), Reply::Done)),
+        Command::AbortTimedOut { id, producer } => Ok((abort_timed_out(shard, now, id, producer), Reply::Done)),
+        Command::Expire { ids } => Ok((expire(shard, now, ids), Reply::Done)),
     }
 }
 
-fn init(
-    state: &Coordinator,
-    now: Now,
+fn init_producer_id(
+    shard: &TransactionCoordinatorShard,
+    now: ClockReading,
     id: String,
     timeout: Duration,
     expected: Option<ProducerIdentity>,
-    fresh: Option<ProducerId>,
-) -> Decided {
-    check_id(&id)?;
-    let timeout_ms = check_timeout(timeout)?;
-    let Some(transaction) = state.transaction(&id) else {
-        let Some(producer_id) = fresh else { return Ok(NEEDS_PRODUCER_ID) };
-        let kept = Kept { timeout_ms, ..empty(producer_id, ProducerEpoch(0), now.wall) };
-        return Ok(identified(id, kept, Bump::Unknown));
+    new_producer_id: Option<ProducerId>,
+) -> CommandResult {
+    validate_id(&id)?;
+    let timeout_ms = validate_timeout(timeout)?;
+    let Some(transaction) = shard.transaction(&id) else {
+        let Some(producer_id) = new_producer_id else { return Ok(NEEDS_PRODUCER_ID) };
+        let metadata = TransactionMetadata { timeout_ms, ..empty_metadata(producer_id, ProducerEpoch(0), now.wall) };
+        return Ok(reply_with_identity(id, metadata, BumpReason::Unknown));
     };
-    let kept = &transaction.kept;
-    match kept.status {
-        Status::Prepared(_) => Err(Error::ConcurrentTransactions),
-        Status::Ongoing => {
+    let metadata = &transaction.metadata;
+    match metadata.state {
+        TransactionState::Prepared(_) => Err(Error::ConcurrentTransactions),
+        TransactionState::Ongoing => {
             let bump = match expected {
-                None => Bump::ByOther,
-                Some(expected) if expected == identity(kept) => Bump::ByOwner(expected.epoch),
-                Some(expected) => return Err(fenced(kept, expected)),
+                None => BumpReason::Takeover,
+                Some(expected) if expected == identity(metadata) => BumpReason::OwnerRequest(expected.epoch),
+                Some(expected) => return Err(fenced_error(metadata, expected)),
             };
-            Ok((vec![changed(id, prepared(kept, now, Outcome::Aborted, None), Some(bump))], Reply::Aborting))
+            Ok((
+                vec![update_event(id, prepare_end(metadata, now, TransactionResult::Aborted, None), Some(bump))],
+                Reply::Aborting,
+            ))
         }
-        Status::Empty | Status::Complete(_) => {
+        TransactionState::Empty | TransactionState::Complete(_) => {
             let bump = match expected {
-                None => Bump::ByOther,
-                Some(expected) if expected == identity(kept) => Bump::ByOwner(expected.epoch),
-                Some(expected) if has_bumped(transaction, expected) && !kept.is_coordinators() => {
-                    return Ok((Vec::new(), Reply::Identity(identity(kept))));
+                None => BumpReason::Takeover,
+                Some(expected) if expected == identity(metadata) => BumpReason::OwnerRequest(expected.epoch),
+                Some(expected) if caused_last_bump(transaction, expected) && !metadata.is_epoch_reserved() => {
+                    return Ok((Vec::new(), Reply::Identity(identity(metadata))));
                 }
-                Some(expected) if has_bumped(transaction, expected) => Bump::ByOwner(expected.epoch),
-                Some(expected) => return Err(fenced(kept, expected)),
+                Some(expected) if caused_last_bump(transaction, expected) => BumpReason::OwnerRequest(expected.epoch),
+                Some(expected) => return Err(fenced_error(metadata, expected)),
             };
-            let Some(next) = following(kept, now, fresh) else { return Ok(NEEDS_PRODUCER_ID) };
-            Ok(identified(id, Kept { timeout_ms, ..next }, bump))
+            let Some(next) = next_producer_metadata(metadata, now, new_producer_id) else {
+                return Ok(NEEDS_PRODUCER_ID);
+            };
+            Ok(reply_with_identity(id, TransactionMetadata { timeout_ms, ..next }, bump))
         }
     }
 }
 
-/// Whether the epoch that is in force came from this very producer's last request, or from a transaction of its that
-/// took too long: nobody else has it.
-fn has_bumped(transaction: &Transaction, asker: ProducerIdentity) -> bool {
-    let Transaction { kept, bump } = transaction;
-    let is_same = kept.producer_id == asker.id || kept.previous_producer_id == Some(asker.id);
+/// Returns `true` if the current epoch resulted from this producer's last request or from the timeout of its
+/// transaction. No other producer holds the epoch in that case.
+fn caused_last_bump(transaction: &TransactionEntry, producer: ProducerIdentity) -> bool {
+    let TransactionEntry { metadata, bump } = transaction;
+    let is_same_id = metadata.producer_id == producer.id || metadata.previous_producer_id == Some(producer.id);
     match bump {
-        Bump::ByOwner(epoch) | Bump::ByTime(epoch) => is_same && *epoch == asker.epoch,
-        Bump::ByOther => false,
-        Bump::Unknown => has_ended(kept, asker),
+        BumpReason::OwnerRequest(epoch) | BumpReason::Timeout(epoch) => is_same_id && *epoch == producer.epoch,
+        BumpReason::Takeover => false,
+        BumpReason::Unknown => owns_last_ended_txn(metadata, producer),
     }
 }
 
-/// Whether the transaction of this very producer is the last one that has ended, as far as the records say: where another
-/// has taken the id since, it stands at `Empty`, or has begun one of its own.
-fn has_ended(kept: &Kept, asker: ProducerIdentity) -> bool {
-    let is_ended = matches!(kept.status, Status::Prepared(_) | Status::Complete(_));
-    is_ended && kept.follows(asker)
+/// Returns `true` if the persisted state shows that the last ended transaction was this producer's. Had another
+/// producer acquired the id since, the state would be `Empty` or reflect that producer's transaction.
+fn owns_last_ended_txn(metadata: &TransactionMetadata, producer: ProducerIdentity) -> bool {
+    let is_ended = matches!(metadata.state, TransactionState::Prepared(_) | TransactionState::Complete(_));
+    is_ended && metadata.is_successor_of(producer)
 }
 
-/// The state in which the next instance has the id; `None` where it needs another producer id.
-fn following(kept: &Kept, now: Now, fresh: Option<ProducerId>) -> Option<Kept> {
-    if !kept.is_exhausted() {
-        return Some(empty(kept.producer_id, kept.next_epoch(), now.wall));
+/// Returns the metadata for the id's next producer instance, or `None` if a new producer id is needed but was not
+/// supplied.
+fn next_producer_metadata(
+    metadata: &TransactionMetadata,
+    now: ClockReading,
+    new_producer_id: Option<ProducerId>,
+) -> Option<TransactionMetadata> {
+    if !metadata.is_epoch_exhausted() {
+        return Some(empty_metadata(metadata.producer_id, metadata.next_epoch(), now.wall));
     }
-    let previous_producer_id = Some(kept.producer_id);
-    Some(Kept { previous_producer_id, ..empty(fresh?, ProducerEpoch(0), now.wall) })
+    let previous_producer_id = Some(metadata.producer_id);
+    Some(TransactionMetadata { previous_producer_id, ..empty_metadata(new_producer_id?, ProducerEpoch(0), now.wall) })
 }
 
-fn add(
-    state: &mut Coordinator,
-    now: Now,
+fn add_partitions(
+    shard: &mut TransactionCoordinatorShard,
+    now: ClockReading,
     id: String,
     producer: ProducerIdentity,
     partitions: &[TopicPartition],
-) -> Decided {
-    let transaction = known(state, &id)?;
+) -> CommandResult {
+    let transaction = find_transaction(shard, &id)?;
     check_owner(&id, transaction, producer)?;
-    let kept = &transaction.kept;
-    let is_begun = match kept.status {
-        Status::Prepared(_) => return Err(Error::ConcurrentTransactions),
-        status => status == Status::Ongoing,
+    let metadata = &transaction.metadata;
+    let is_ongoing = match metadata.state {
+        TransactionState::Prepared(_) => return Err(Error::ConcurrentTransactions),
+        state => state == TransactionState::Ongoing,
     };
-    if partitions.iter().all(|partition| is_begun && kept.contains(partition)) {
+    if partitions.iter().all(|partition| is_ongoing && metadata.contains(partition)) {
         return Ok((Vec::new(), Reply::Done));
     }
-    let mut all = if is_begun { kept.partitions.clone() } else { Partitions::new() };
+    let mut merged = if is_ongoing { metadata.partitions.clone() } else { PartitionsByTopic::new() };
     for TopicPartition { topic, partition } in partitions {
-        all.entry(topic.clone()).or_default().insert(*partition);
+        merged.entry(topic.clone()).or_default().insert(*partition);
     }
-    let started = if is_begun { kept.started } else { Some(now.wall) };
-    let next = Kept { status: Status::Ongoing, partitions: all, started, ..moved(kept, now) };
-    if !is_begun {
-        let too_late = now.monotonic.after(next.timeout());
-        state.timeouts.insert(id.clone(), too_late);
+    let started_at = if is_ongoing { metadata.started_at } else { Some(now.wall) };
+    let next = TransactionMetadata {
+        state: TransactionState::Ongoing,
+        partitions: merged,
+        started_at,
+        ..prepare_update(metadata, now)
+    };
+    if !is_ongoing {
+        let deadline = now.monotonic.after(next.timeout());
+        shard.deadlines.insert(id.clone(), deadline);
     }
-    Ok((vec![changed(id, next, None)], Reply::Done))
+    Ok((vec![update_event(id, next, None)], Reply::Done))
 }
 
-fn end(
-    state: &Coordinator,
-    now: Now,
+fn end_txn(
+    shard: &TransactionCoordinatorShard,
+    now: ClockReading,
     id: String,
     producer: ProducerIdentity,
-    outcome: Outcome,
-    fresh: Option<ProducerId>,
-) -> Decided {
-    let transaction = known(state, &id)?;
-    let kept = &transaction.kept;
-    if is_repeated_end(transaction, producer) {
-        return repeated_end(&id, transaction, producer, outcome);
+    outcome: TransactionResult,
+    new_producer_id: Option<ProducerId>,
+) -> CommandResult {
+    let transaction = find_transaction(shard, &id)?;
+    let metadata = &transaction.metadata;
+    if is_end_retry(transaction, producer) {
+        return handle_end_retry(&id, transaction, producer, outcome);
     }
     check_owner(&id, transaction, producer)?;
-    match (kept.status, outcome) {
-        (Status::Prepared(_), _) => return Err(Error::ConcurrentTransactions),
-        (Status::Empty | Status::Complete(_), Outcome::Committed) => {
-            return Err(Error::InvalidTransactionState("nothing was begun that could be committed"));
+    match (metadata.state, outcome) {
+        (TransactionState::Prepared(_), _) => return Err(Error::ConcurrentTransactions),
+        (TransactionState::Empty | TransactionState::Complete(_), TransactionResult::Committed) => {
+            return Err(Error::InvalidTransactionState("there is no ongoing transaction to commit"));
         }
-        (Status::Ongoing, _) | (Status::Empty | Status::Complete(_), Outcome::Aborted) => {}
+        (TransactionState::Ongoing, _)
+        | (TransactionState::Empty | TransactionState::Complete(_), TransactionResult::Aborted) => {}
     }
-    if kept.is_exhausted() && fresh.is_none() {
+    if metadata.is_epoch_exhausted() && new_producer_id.is_none() {
         return Ok(NEEDS_PRODUCER_ID);
     }
-    let next = prepared(kept, now, outcome, fresh.filter(|_| kept.is_exhausted()));
-    let follows = match next.next_producer_id {
+    let next = prepare_end(metadata, now, outcome, new_producer_id.filter(|_| metadata.is_epoch_exhausted()));
+    let next_identity = match next.next_producer_id {
         Some(id) => ProducerIdentity { id, epoch: ProducerEpoch(0) },
         None => identity(&next),
     };
-    Ok((vec![changed(id, next, Some(Bump::ByOwner(producer.epoch)))], Reply::Identity(follows)))
+    Ok((vec![update_event(id, next, Some(BumpReason::OwnerRequest(producer.epoch)))], Reply::Identity(next_identity)))
 }
 
-/// Whether the end that `producer` asks for is that of the transaction that was prepared last: the epoch has risen by
-/// one since, or the id has followed.
-fn is_repeated_end(transaction: &Transaction, producer: ProducerIdentity) -> bool {
-    has_ended(&transaction.kept, producer) && transaction.bump != Bump::ByOther
+/// Returns `true` if `producer` is asking to end the transaction that was most recently prepared.
+fn is_end_retry(transaction: &TransactionEntry, producer: ProducerIdentity) -> bool {
+    owns_last_ended_txn(&transaction.metadata, producer) && transaction.bump != BumpReason::Takeover
 }
 
-fn repeated_end(id: &str, transaction: &Transaction, producer: ProducerIdentity, outcome: Outcome) -> Decided {
-    let kept = &transaction.kept;
-    match kept.status {
-        // It is aborted, as is asked for; else the asker is to know why.
-        _ if outcome == Outcome::Committed && is_timed_out(transaction, producer) => Err(timed_out(id, kept)),
-        Status::Prepared(decided) if decided == outcome => Err(Error::ConcurrentTransactions),
-        // The last epoch of an id is nobody's: the asker has to begin again.
-        Status::Complete(_) if kept.is_coordinators() && is_timed_out(transaction, producer) => {
-            Err(timed_out(id, kept))
+fn handle_end_retry(
+    id: &str,
+    transaction: &TransactionEntry,
+    producer: ProducerIdentity,
+    outcome: TransactionResult,
+) -> CommandResult {
+    let metadata = &transaction.metadata;
+    match metadata.state {
+        // After a timeout, a commit reports the timeout. An abort continues below, since it matches the result.
+        _ if outcome == TransactionResult::Committed && is_timed_out(transaction, producer) => {
+            Err(timed_out_error(id, metadata))
         }
-        Status::Prepared(Outcome::Aborted) | Status::Complete(Outcome::Aborted) if outcome == Outcome::Committed => {
+        TransactionState::Prepared(decided) if decided == outcome => Err(Error::ConcurrentTransactions),
+        // The maximum epoch is never given to a producer, so the caller must reinitialize.
+        TransactionState::Complete(_) if metadata.is_epoch_reserved() && is_timed_out(transaction, producer) => {
+            Err(timed_out_error(id, metadata))
+        }
+        TransactionState::Prepared(TransactionResult::Aborted)
+        | TransactionState::Complete(TransactionResult::Aborted)
+            if outcome == TransactionResult::Committed =>
+        {
             Err(Error::TransactionAborted)
         }
-        Status::Complete(_) if kept.is_coordinators() && transaction.bump == Bump::Unknown => {
+        TransactionState::Complete(_) if metadata.is_epoch_reserved() && transaction.bump == BumpReason::Unknown => {
             Err(Error::TransactionAborted)
         }
-        Status::Complete(_) if kept.is_coordinators() => Err(fenced(kept, producer)),
-        Status::Complete(decided) if decided == outcome => Ok((Vec::new(), Reply::Identity(identity(kept)))),
-        _ => Err(Error::InvalidTransactionState("the transaction has ended the other way")),
+        TransactionState::Complete(_) if metadata.is_epoch_reserved() => Err(fenced_error(metadata, producer)),
+        TransactionState::Complete(decided) if decided == outcome => {
+            Ok((Vec::new(), Reply::Identity(identity(metadata))))
+        }
+        _ => Err(Error::InvalidTransactionState("the transaction has already ended with the opposite result")),
     }
 }
 
-fn complete(state: &Coordinator, now: Now, id: String, producer: ProducerIdentity) -> Vec<Event> {
-    let Some(kept) = state.transaction(&id).map(|transaction| &transaction.kept) else { return Vec::new() };
-    let Status::Prepared(outcome) = kept.status else { return Vec::new() };
-    if identity(kept) != producer {
+fn complete(
+    shard: &TransactionCoordinatorShard,
+    now: ClockReading,
+    id: String,
+    producer: ProducerIdentity,
+) -> Vec<Event> {
+    let Some(metadata) = shard.transaction(&id).map(|transaction| &transaction.metadata) else { return Vec::new() };
+    let TransactionState::Prepared(outcome) = metadata.state else { return Vec::new() };
+    if identity(metadata) != producer {
         return Vec::new();
     }
-    let mut next = Kept { status: Status::Complete(outcome), partitions: Partitions::new(), ..moved(kept, now) };
-    if let Some(follows) = kept.next_producer_id {
-        next.producer_id = follows;
+    let mut next = TransactionMetadata {
+        state: TransactionState::Complete(outcome),
+        partitions: PartitionsByTopic::new(),
+        ..prepare_update(metadata, now)
+    };
+    if let Some(next_id) = metadata.next_producer_id {
+        next.producer_id = next_id;
         next.producer_epoch = ProducerEpoch(0);
-        next.previous_producer_id = Some(kept.producer_id);
+        next.previous_producer_id = Some(metadata.producer_id);
     }
-    vec![changed(id, next, None)]
+    vec![update_event(id, next, None)]
 }
 
-fn time_out(state: &Coordinator, now: Now, id: String, producer: ProducerIdentity) -> Vec<Event> {
-    let is_due = state.timeouts.get(&id).is_some_and(|due| *due <= now.monotonic);
-    let Some(kept) = state.transaction(&id).map(|transaction| &transaction.kept).filter(|_| is_due) else {
+fn abort_timed_out(
+    shard: &TransactionCoordinatorShard,
+    now: ClockReading,
+    id: String,
+    producer: ProducerIdentity,
+) -> Vec<Event> {
+    let is_past_deadline = shard.deadlines.get(&id).is_some_and(|deadline| *deadline <= now.monotonic);
+    let Some(metadata) = shard.transaction(&id).map(|transaction| &transaction.metadata).filter(|_| is_past_deadline)
+    else {
         return Vec::new();
     };
-    if kept.status != Status::Ongoing || identity(kept) != producer {
+    if metadata.state != TransactionState::Ongoing || identity(metadata) != producer {
         return Vec::new();
     }
-    let next = prepared(kept, now, Outcome::Aborted, None);
-    vec![changed(id, next, Some(Bump::ByTime(producer.epoch)))]
+    let next = prepare_end(metadata, now, TransactionResult::Aborted, None);
+    vec![update_event(id, next, Some(BumpReason::Timeout(producer.epoch)))]
 }
 
-fn expire(state: &mut Coordinator, now: Now, ids: Vec<String>) -> Vec<Event> {
-    if ids.len() < EXPIRED_MAX {
-        state.next_expiry = now.monotonic.after(EXPIRY_INTERVAL);
+fn expire(shard: &mut TransactionCoordinatorShard, now: ClockReading, ids: Vec<String>) -> Vec<Event> {
+    if ids.len() < MAX_EXPIRED_PER_BATCH {
+        shard.next_expiry = now.monotonic.after(EXPIRY_INTERVAL);
     }
-    let is_unused = |id: &String| state.transaction(id).is_some_and(|one| is_unused(&one.kept, now.wall));
-    ids.into_iter().filter(is_unused).map(|id| Event::Forgotten { id }).collect()
+    let is_id_expired = |id: &String| shard.transaction(id).is_some_and(|entry| is_expired(&entry.metadata, now.wall));
+    ids.into_iter().filter(is_id_expired).map(|id| Event::Removed { id }).collect()
 }
 
-fn is_unused(kept: &Kept, wall: Timestamp) -> bool {
-    let unused = i64::try_from(ID_EXPIRATION.as_millis()).unwrap_or(i64::MAX);
-    let is_idle = matches!(kept.status, Status::Empty | Status::Complete(_));
-    is_idle && kept.updated.0.saturating_add(unused) <= wall.0
+fn is_expired(metadata: &TransactionMetadata, wall: Timestamp) -> bool {
+    let expiration_ms = i64::try_from(ID_EXPIRATION.as_millis()).unwrap_or(i64::MAX);
+    let is_idle = matches!(metadata.state, TransactionState::Empty | TransactionState::Complete(_));
+    is_idle && metadata.updated_at.0.saturating_add(expiration_ms) <= wall.0
 }
 
-impl Coordinator {
-    /// What is to be done at `now`.
-    pub(super) fn due(&self, now: Now) -> Vec<Action> {
-        let markers = self.prepared().filter_map(|(id, one)| write_markers(id, &one.kept));
-        let late = self.timeouts.iter().filter(|(_, due)| **due <= now.monotonic);
-        let late = late.filter_map(|(id, _)| {
-            let producer = identity(&self.transaction(id)?.kept);
-            Some(Action::TimeOut { id: id.clone(), producer })
+impl TransactionCoordinatorShard {
+    /// Returns the marker writes, timeouts and expirations that are due at `now`.
+    pub(super) fn pending_actions(&self, now: ClockReading) -> Vec<Action> {
+        let markers = self.prepared().filter_map(|(id, entry)| write_markers_action(id, &entry.metadata));
+        let timed_out = self.deadlines.iter().filter(|(_, deadline)| **deadline <= now.monotonic);
+        let timed_out = timed_out.filter_map(|(id, _)| {
+            let producer = identity(&self.transaction(id)?.metadata);
+            Some(Action::AbortTimedOut { id: id.clone(), producer })
         });
-        let has_any = self.transactions().next().is_some();
-        let expiry = (has_any && self.next_expiry <= now.monotonic).then(|| {
-            let unused = self.transactions().filter(|(_, one)| is_unused(&one.kept, now.wall));
-            Action::Expire { ids: unused.map(|(id, _)| id.clone()).take(EXPIRED_MAX).collect() }
+        let has_ids = self.transactions().next().is_some();
+        let expiry = (has_ids && self.next_expiry <= now.monotonic).then(|| {
+            let expired = self.transactions().filter(|(_, entry)| is_expired(&entry.metadata, now.wall));
+            Action::Expire { ids: expired.map(|(id, _)| id.clone()).take(MAX_EXPIRED_PER_BATCH).collect() }
         });
-        markers.chain(late).chain(expiry).collect()
+        markers.chain(timed_out).chain(expiry).collect()
     }
 
-    /// A transaction that was begun by the wall's clock so long ago has so much less time; one that seems to begin later
-    /// than now has all of it.
-    pub(super) fn start_deadlines(&mut self, now: Now) {
-        let ongoing = self.transactions().filter(|(_, one)| one.kept.status == Status::Ongoing);
-        let due = ongoing.map(|(id, one)| (id.clone(), late_at(&one.kept, now))).collect();
-        self.timeouts = due;
+    /// Rebuilds the deadlines after loading. Elapsed wall-clock time is deducted from each timeout. A transaction whose
+    /// start time is in the future gets its full timeout.
+    pub(super) fn restore_deadlines(&mut self, now: ClockReading) {
+        let ongoing = self.transactions().filter(|(_, entry)| entry.metadata.state == TransactionState::Ongoing);
+        let deadlines = ongoing.map(|(id, entry)| (id.clone(), timeout_deadline(&entry.metadata, now))).collect();
+        self.deadlines = deadlines;
         self.next_expiry = now.monotonic;
     }
 }
 
-fn late_at(kept: &Kept, now: Now) -> Moment {
-    let begun = kept.started.unwrap_or(now.wall);
-    let passed = u64::try_from(now.wall.0.saturating_sub(begun.0)).unwrap_or(0);
-    now.monotonic.after(kept.timeout().saturating_sub(Duration::from_millis(passed)))
+fn timeout_deadline(metadata: &TransactionMetadata, now: ClockReading) -> MonotonicTime {
+    let started = metadata.started_at.unwrap_or(now.wall);
+    let elapsed_ms = u64::try_from(now.wall.0.saturating_sub(started.0)).unwrap_or(0);
+    now.monotonic.after(metadata.timeout().saturating_sub(Duration::from_millis(elapsed_ms)))
 }
 
-fn write_markers(id: &str, kept: &Kept) -> Option<Action> {
-    let Status::Prepared(outcome) = kept.status else { return None };
+fn write_markers_action(id: &str, metadata: &TransactionMetadata) -> Option<Action> {
+    let TransactionState::Prepared(outcome) = metadata.state else { return None };
     Some(Action::WriteMarkers {
         id: id.to_owned(),
-        producer: identity(kept),
+        producer: identity(metadata),
         outcome,
-        partitions: kept.each_partition().collect(),
-        bumped: kept.version >= VERSION,
+        partitions: metadata.topic_partitions().collect(),
+        is_epoch_bumped: metadata.version >= TRANSACTION_VERSION,
     })
 }
 
-/// The transaction is decided: its markers get the epoch above that of its records.
-fn prepared(kept: &Kept, now: Now, outcome: Outcome, next_producer_id: Option<ProducerId>) -> Kept {
-    Kept {
-        status: Status::Prepared(outcome),
-        producer_epoch: kept.next_epoch(),
+/// Returns the metadata for the `Prepared` state. The epoch is bumped so that the markers fence late records (KIP-890).
+fn prepare_end(
+    metadata: &TransactionMetadata,
+    now: ClockReading,
+    outcome: TransactionResult,
+    next_producer_id: Option<ProducerId>,
+) -> TransactionMetadata {
+    TransactionMetadata {
+        state: TransactionState::Prepared(outcome),
+        producer_epoch: metadata.next_epoch(),
         next_producer_id,
-        started: kept.started.filter(|_| kept.status == Status::Ongoing).or(Some(now.wall)),
-        ..moved(kept, now)
+        started_at: metadata.started_at.filter(|_| metadata.state == TransactionState::Ongoing).or(Some(now.wall)),
+        ..prepare_update(metadata, now)
     }
 }
 
-/// The same, changed now.
-fn moved(kept: &Kept, now: Now) -> Kept {
-    Kept { previous_producer_id: None, next_producer_id: None, updated: now.wall, version: VERSION, ..kept.clone() }
+/// Returns a copy of `metadata` with a new update timestamp, as the base for a transition.
+fn prepare_update(metadata: &TransactionMetadata, now: ClockReading) -> TransactionMetadata {
+    TransactionMetadata {
+        previous_producer_id: None,
+        next_producer_id: None,
+        updated_at: now.wall,
+        version: TRANSACTION_VERSION,
+        ..metadata.clone()
+    }
 }
 
-fn empty(producer_id: ProducerId, producer_epoch: ProducerEpoch, wall: Timestamp) -> Kept {
-    Kept {
+fn empty_metadata(producer_id: ProducerId, producer_epoch: ProducerEpoch, wall: Timestamp) -> TransactionMetadata {
+    TransactionMetadata {
         producer_id,
         producer_epoch,
         previous_producer_id: None,
         next_producer_id: None,
         timeout_ms: 0,
-        status: Status::Empty,
-        partitions: Partitions::new(),
-        updated: wall,
-        started: None,
-        version: VERSION,
+        state: TransactionState::Empty,
+        partitions: PartitionsByTopic::new(),
+        updated_at: wall,
+        started_at: None,
+        version: TRANSACTION_VERSION,
     }
 }
 
-fn changed(id: String, kept: Kept, bump: Option<Bump>) -> Event {
-    Event::Changed { id, kept, bump }
+fn update_event(id: String, metadata: TransactionMetadata, bump: Option<BumpReason>) -> Event {
+    Event::Updated { id, metadata, bump }
 }
 
-fn identified(id: String, kept: Kept, bump: Bump) -> (Vec<Event>, Reply) {
-    let reply = Reply::Identity(identity(&kept));
-    (vec![changed(id, kept, Some(bump))], reply)
+fn reply_with_identity(id: String, metadata: TransactionMetadata, bump: BumpReason) -> (Vec<Event>, Reply) {
+    let reply = Reply::Identity(identity(&metadata));
+    (vec![update_event(id, metadata, Some(bump))], reply)
 }
 
 const NEEDS_PRODUCER_ID: (Vec<Event>, Reply) = (Vec::new(), Reply::NeedsProducerId);
 
-const fn identity(kept: &Kept) -> ProducerIdentity {
-    ProducerIdentity { id: kept.producer_id, epoch: kept.producer_epoch }
+const fn identity(metadata: &TransactionMetadata) -> ProducerIdentity {
+    ProducerIdentity { id: metadata.producer_id, epoch: metadata.producer_epoch }
 }
 
-fn known<'a>(state: &'a Coordinator, id: &str) -> Result<&'a Transaction> {
-    state.transaction(id).ok_or_else(|| Error::UnknownTransactionalId { id: id.to_owned() })
+fn find_transaction<'a>(shard: &'a TransactionCoordinatorShard, id: &str) -> Result<&'a TransactionEntry> {
+    shard.transaction(id).ok_or_else(|| Error::InvalidProducerIdMapping { id: id.to_owned() })
 }
 
-fn check_owner(id: &str, transaction: &Transaction, producer: ProducerIdentity) -> Result<()> {
-    let kept = &transaction.kept;
-    if identity(kept) == producer {
+fn check_owner(id: &str, transaction: &TransactionEntry, producer: ProducerIdentity) -> Result<()> {
+    let metadata = &transaction.metadata;
+    if identity(metadata) == producer {
         return Ok(());
     }
     if is_timed_out(transaction, producer) {
-        return Err(timed_out(id, kept));
+        return Err(timed_out_error(id, metadata));
     }
-    // Nobody has taken the id, as far as is known: the coordinator has ended the transaction, which was not its owner's.
-    if transaction.bump == Bump::Unknown && has_ended(kept, producer) {
+    // No takeover is known, so assume that the coordinator aborted the transaction.
+    if transaction.bump == BumpReason::Unknown && owns_last_ended_txn(metadata, producer) {
         return Err(Error::TransactionAborted);
     }
-    let follows = ProducerIdentity { epoch: ProducerEpoch(0), ..producer };
-    if kept.next_producer_id == Some(producer.id) && follows == producer {
+    let next_identity = ProducerIdentity { epoch: ProducerEpoch(0), ..producer };
+    if metadata.next_producer_id == Some(producer.id) && next_identity == producer {
         return Err(Error::ConcurrentTransactions);
     }
-    if kept.producer_id == producer.id {
-        return Err(fenced(kept, producer));
+    if metadata.producer_id == producer.id {
+        return Err(fenced_error(metadata, producer));
     }
-    Err(Error::UnknownTransactionalId { id: id.to_owned() })
+    Err(Error::InvalidProducerIdMapping { id: id.to_owned() })
 }
 
-fn is_timed_out(transaction: &Transaction, producer: ProducerIdentity) -> bool {
-    transaction.kept.producer_id == producer.id && transaction.bump == Bump::ByTime(producer.epoch)
+fn is_timed_out(transaction: &TransactionEntry, producer: ProducerIdentity) -> bool {
+    transaction.metadata.producer_id == producer.id && transaction.bump == BumpReason::Timeout(producer.epoch)
 }
 
-fn timed_out(id: &str, kept: &Kept) -> Error {
-    Error::TransactionTimedOut { id: id.to_owned(), timeout: kept.timeout() }
+fn timed_out_error(id: &str, metadata: &TransactionMetadata) -> Error {
+    Error::TransactionTimedOut { id: id.to_owned(), timeout: metadata.timeout() }
 }
 
-const fn fenced(kept: &Kept, producer: ProducerIdentity) -> Error {
-    Error::ProducerFenced { producer_id: producer.id, epoch: producer.epoch, current: kept.producer_epoch }
+const fn fenced_error(metadata: &TransactionMetadata, producer: ProducerIdentity) -> Error {
+    Error::ProducerFenced { producer_id: producer.id, epoch: producer.epoch, current: metadata.producer_epoch }
 }
 
-fn check_id(id: &str) -> Result<()> {
+fn validate_id(id: &str) -> Result<()> {
     let invalid = |reason| Err(Error::InvalidName { name: id.to_owned(), reason });
     match id.len() {
-        0 => invalid("a transactional id is not empty"),
-        length if length > ID_BYTES_MAX => invalid("a transactional id has at most 32,767 bytes"),
+        0 => invalid("transactional id must not be empty"),
+        length if length > MAX_ID_BYTES => invalid("transactional id must be at most 32,767 bytes long"),
         _ => Ok(()),
     }
 }
 
-fn check_timeout(timeout: Duration) -> Result<u32> {
-    let reason = || format!("{timeout:?} is outside of 1 ms to {TIMEOUT_MAX:?}");
-    let refused = || Error::InvalidConfig { setting: "transaction_timeout", reason: reason() };
+fn validate_timeout(timeout: Duration) -> Result<u32> {
+    let reason = || format!("must be between 1 ms and {MAX_TRANSACTION_TIMEOUT:?}, got {timeout:?}");
+    let invalid = || Error::InvalidConfig { setting: "transaction_timeout", reason: reason() };
     let millis = u32::try_from(timeout.as_millis()).ok().filter(|millis| *millis > 0);
-    millis.filter(|_| timeout <= TIMEOUT_MAX).ok_or_else(refused)
+    millis.filter(|_| timeout <= MAX_TRANSACTION_TIMEOUT).ok_or_else(invalid)
 }

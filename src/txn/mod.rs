@@ -1,33 +1,35 @@
-//! Transactions: who has a transactional id, what a transaction has written to, and how it ended.
+//! The transaction coordinator. It tracks the producer, partitions and state of each transactional id.
 //!
 //! ```text
-//!                       Add                        End                            Complete
-//!  Init ──► Empty ──────────────► Ongoing ────────────────► Prepared(outcome) ─────────────► Complete(outcome)
-//!            ▲                     │  ▲  │ Init of another,      │  ▲  action WriteMarkers,       │
-//!            │                     └──┘  └─── time-out: abort ───┘  └─ repeated until Complete    │
-//!            └────────────────────────────────── Init ────────────────────────────────────────────┘
-//!                      Empty, Complete ── nobody uses it for 7 days ──► forgotten
+//!  (new id), Empty, Complete  ── InitProducerId ───────────►  Empty
+//!  Empty, Ongoing, Complete   ── AddPartitions ────────────►  Ongoing
+//!  Ongoing                    ── EndTxn ───────────────────►  Prepared(commit or abort)
+//!  Ongoing                    ── InitProducerId, timeout ──►  Prepared(abort)
+//!  Empty, Complete            ── EndTxn(abort) ────────────►  Prepared(abort)
+//!  Prepared                   ── markers are durable ──────►  Complete
+//!  Empty, Complete            ── unused for 7 days ────────►  (removed)
 //! ```
 //!
-//! The coordinator is a [`Machine`] over one partition of `__transaction_state`, of all ids that hash to it
-//! ([`partition_of`](crate::machine::home::partition_of)): commands are decided against the state (`decide`), what happens is a record of Kafka's (`codec`
-//! draws its bytes), and records alone change the state (`state`).
+//! Each shard is a [`StateMachine`] over one partition of `__transaction_state`, and owns the ids that hash to it.
+//! `decide` turns commands into events, `codec` stores events as Kafka records, and `state` applies them.
 //!
-//! **Epochs.** Each instance that takes an id over gets a higher epoch than the one before, and so does each
-//! transaction (KIP-890, Kafka's transaction version 2): the markers that end a transaction carry the epoch above that
-//! of its records, and whoever began it goes on with that one. So whatever is late, a record, an end or a marker of an
-//! earlier transaction, meets a higher epoch and is refused. Where the epochs of a producer id are used up, a new id
-//! follows, which the asker brings along ([`Reply::NeedsProducerId`] asks for it).
+//! **Epochs.** The epoch is bumped for each new producer instance and for each transaction (KIP-890, transaction
+//! version 2). Markers carry an epoch one above that of the transaction's records, and the producer continues with that
+//! epoch. Late records, requests and markers from an earlier transaction are therefore fenced. When the epochs of a
+//! producer id are exhausted, [`Reply::NeedsProducerId`] asks the caller to supply a new id.
 //!
-//! **Ends.** What is prepared is decided: the asker may be answered, and markers are written to all partitions until
-//! [`Command::Complete`] says that they are stored. They are idempotent, so that they are written again after a crash.
-//! A transaction that is to be taken over, or takes too long, is aborted the same way, with the epoch raised.
+//! **Completion.** The result of a prepared transaction is final, so the caller gets its reply before the markers are
+//! written. Marker writes are idempotent. They are repeated, also after a crash, until [`Command::Complete`] confirms
+//! that they are durable. A takeover or a timeout aborts a transaction in the same way.
 //!
-//! Consumers' positions in a transaction will be records of partitions of the groups' topic, which are added to the
-//! transaction as any other and get its markers: nothing here knows them apart.
+//! Transactional offset commits need no special handling. The group's offsets partition is added to the transaction and
+//! receives a marker like any other.
 //!
-//! Invariants: an id has one producer id and one epoch at a time, and (id, epoch) pairs never come again; a prepared
-//! transaction ends as it was prepared; what is refused changes nothing.
+//! Invariants:
+//!
+//! - A transactional id has one producer id and epoch at a time, and no such pair is ever reused.
+//! - A prepared transaction completes with the prepared result.
+//! - A rejected command changes nothing.
 
 mod codec;
 mod decide;
@@ -35,143 +37,144 @@ mod state;
 
 use std::time::Duration;
 
-use crate::clock::{Moment, Now};
+use crate::clock::{ClockReading, MonotonicTime};
 use crate::error::Result;
-use crate::machine::{Applied, Decision, KeyValue, Machine, ProducerIdentity, Recorded};
-use crate::record::control::Outcome;
+use crate::machine::{CoordinatorRecord, CoordinatorShard, Decision, EventContext, ProducerIdentity, StateMachine};
+use crate::record::control::TransactionResult;
 use crate::types::{ProducerId, TopicPartition};
 
-pub(crate) use state::{Bump, Coordinator, Kept};
+pub(crate) use state::{BumpReason, TransactionCoordinatorShard, TransactionMetadata};
 #[cfg(test)]
-use state::{Partitions, Status};
+use state::{PartitionsByTopic, TransactionState};
 
-/// The topic whose partitions the coordinators keep their records in.
+/// The internal topic that stores transaction state.
 pub(crate) const STATE_TOPIC: &str = "__transaction_state";
 
-/// How many partitions it is made with, as in Kafka (`transaction.state.log.num.partitions`).
+/// The partition count of [`STATE_TOPIC`] (Kafka: `transaction.state.log.num.partitions`).
 pub(crate) const STATE_PARTITIONS: u32 = 50;
 
-/// The longest time-out that a transaction may have, as in Kafka (`transaction.max.timeout.ms`).
-pub(crate) const TIMEOUT_MAX: Duration = Duration::from_secs(15 * 60);
+/// Kafka's default for `transaction.max.timeout.ms`.
+pub(crate) const MAX_TRANSACTION_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 
-/// An id that nobody has used for so long is forgotten, as in Kafka (`transactional.id.expiration.ms`).
+/// The time after which an unused id is removed (Kafka: `transactional.id.expiration.ms`).
 const ID_EXPIRATION: Duration = Duration::from_secs(7 * 24 * 3600);
 
-/// How often they are looked for (Kafka: `transaction.remove.expired.transaction.cleanup.interval.ms`).
+/// The interval between scans for expired ids (Kafka: `transaction.remove.expired.transaction.cleanup.interval.ms`).
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(3600);
 
-/// What is asked of a coordinator.
+/// A request to the transaction coordinator.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Command {
-    /// An instance takes the id, and fences the one before.
-    Init {
+    /// Acquires the transactional id and fences its previous producer.
+    InitProducerId {
         id: String,
         timeout: Duration,
-        /// Who the asker is already: it goes on, unless another has the id meanwhile.
+        /// The caller's current identity, if it is reinitializing (KIP-360). The request then fails if another producer
+        /// has acquired the id.
         expected: Option<ProducerIdentity>,
-        /// A producer id that nobody has, where the last reply asked for one.
-        fresh: Option<ProducerId>,
+        /// An unused producer id, supplied after [`Reply::NeedsProducerId`].
+        new_producer_id: Option<ProducerId>,
     },
-    /// Records are about to be written to these partitions; the first ones begin the transaction.
-    Add { id: String, producer: ProducerIdentity, partitions: Vec<TopicPartition> },
-    /// The transaction ends.
-    End {
+    /// Adds partitions to the transaction before they are written to. The first partition starts the transaction.
+    AddPartitions { id: String, producer: ProducerIdentity, partitions: Vec<TopicPartition> },
+    /// Commits or aborts the transaction.
+    EndTxn {
         id: String,
         producer: ProducerIdentity,
-        outcome: Outcome,
-        /// As in `Init`.
-        fresh: Option<ProducerId>,
+        outcome: TransactionResult,
+        /// An unused producer id, supplied after [`Reply::NeedsProducerId`].
+        new_producer_id: Option<ProducerId>,
     },
-    /// The markers of an action are stored in all partitions.
+    /// Reports that the transaction's markers are durable in all its partitions.
     Complete { id: String, producer: ProducerIdentity },
-    /// The transaction takes too long.
-    TimeOut { id: String, producer: ProducerIdentity },
-    /// Ids that nobody uses are forgotten.
+    /// Aborts the transaction if it has exceeded its timeout.
+    AbortTimedOut { id: String, producer: ProducerIdentity },
+    /// Removes these ids if they have expired.
     Expire { ids: Vec<String> },
 }
 
-/// What the asker is told.
+/// The response to a [`Command`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Reply {
-    /// The id is the asker's, under this identity; with it the next transaction is written.
+    /// The producer id and epoch for the caller's next transaction.
     Identity(ProducerIdentity),
-    /// A transaction of the instance before is being aborted: ask again.
+    /// The previous producer's transaction is being aborted. Retry the command.
     Aborting,
-    /// Ask again with a fresh producer id.
+    /// Retry the command with a new producer id.
     NeedsProducerId,
-    /// It is as was asked for.
+    /// The command succeeded.
     Done,
 }
 
-/// What happened.
+/// A state change, persisted as one record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Event {
-    /// This is what there is to say of an id now.
-    Changed {
+    /// Replaces the metadata of a transactional id.
+    Updated {
         id: String,
-        kept: Kept,
-        /// Why the epoch rose, where it did. It is not in the record.
-        bump: Option<Bump>,
+        metadata: TransactionMetadata,
+        /// The reason for the epoch bump, if there was one. Not persisted.
+        bump: Option<BumpReason>,
     },
-    /// Nobody has the id any more.
-    Forgotten { id: String },
+    /// Removes an expired transactional id.
+    Removed { id: String },
 }
 
-/// Work for a node.
+/// Work that the node performs for the coordinator.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Action {
-    /// Write a marker to each of the partitions that is there still; then [`Command::Complete`].
+    /// Write a marker to each partition that still exists, then submit [`Command::Complete`].
     WriteMarkers {
         id: String,
         producer: ProducerIdentity,
-        outcome: Outcome,
+        outcome: TransactionResult,
         partitions: Vec<TopicPartition>,
-        /// Whether the epoch is above that of the records, as since transaction version 2.
-        bumped: bool,
+        /// Whether the marker's epoch is above that of the records (transaction version 2 and later).
+        is_epoch_bumped: bool,
     },
-    /// [`Command::TimeOut`].
-    TimeOut { id: String, producer: ProducerIdentity },
-    /// [`Command::Expire`].
+    /// Submit [`Command::AbortTimedOut`].
+    AbortTimedOut { id: String, producer: ProducerIdentity },
+    /// Submit [`Command::Expire`].
     Expire { ids: Vec<String> },
 }
 
-impl Machine for Coordinator {
+impl StateMachine for TransactionCoordinatorShard {
     type Command = Command;
     type Event = Event;
     type Reply = Result<Reply>;
     type Action = Action;
 
-    fn decide(&mut self, now: Now, command: Command) -> Decision<Event, Result<Reply>> {
+    fn decide(&mut self, now: ClockReading, command: Command) -> Decision<Event, Result<Reply>> {
         match decide::decide(self, now, command) {
             Ok((events, reply)) => {
-                debug_assert!(events.iter().all(|event| self.is_legal(event)), "{events:?}");
+                debug_assert!(events.iter().all(|event| self.is_valid_transition(event)), "{events:?}");
                 Decision::events(events, Ok(reply))
             }
-            Err(refusal) => Decision::reply(Err(refusal)),
+            Err(error) => Decision::reply(Err(error)),
         }
     }
 
-    fn apply(&mut self, _at: Applied, event: &Event) {
-        self.take(event);
+    fn apply(&mut self, _context: EventContext, event: &Event) {
+        self.apply_event(event);
     }
 
-    fn loaded(&mut self, now: Now) {
-        self.start_deadlines(now);
+    fn on_loaded(&mut self, now: ClockReading) {
+        self.restore_deadlines(now);
     }
 
-    fn actions(&self, now: Now) -> Vec<Action> {
-        self.due(now)
+    fn actions(&self, now: ClockReading) -> Vec<Action> {
+        self.pending_actions(now)
     }
 
-    fn deadline(&self) -> Option<Moment> {
-        // The ids that ask for nothing are looked at seldom, and only where there are any.
+    fn deadline(&self) -> Option<MonotonicTime> {
+        // Schedule an expiration scan only if there are any ids.
         let expiry = self.transactions().next().map(|_| self.next_expiry);
-        self.timeouts.values().copied().chain(expiry).min()
+        self.deadlines.values().copied().chain(expiry).min()
     }
 }
 
-impl Recorded for Coordinator {
-    fn encode(event: &Event) -> KeyValue {
+impl CoordinatorShard for TransactionCoordinatorShard {
+    fn encode(event: &Event) -> CoordinatorRecord {
         codec::encode(event)
     }
 
@@ -181,5 +184,5 @@ impl Recorded for Coordinator {
 }
 
 #[cfg(test)]
-#[expect(clippy::unwrap_used, reason = "in a test it is an assertion")]
+#[expect(clippy::unwrap_used, reason = "`unwrap` is an assertion in tests")]
 mod tests;

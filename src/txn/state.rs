@@ -1,36 +1,36 @@
-//! What a transaction coordinator knows of each transactional id, and the one place where it changes.
+//! The transaction coordinator's state, and the code that applies events to it.
 //!
-//! What is in [`Transaction::kept`] follows from the latest record of the id. Beside it stands what only this run of
-//! the machine has seen ([`Bump`]): it tells a fenced producer why, and a replay does not bring it back.
+//! [`TransactionMetadata`] mirrors the latest record for an id. [`BumpReason`] is used to tell a producer why it was
+//! fenced. It is not persisted, so it is lost on reload.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::Event;
-use crate::clock::Moment;
+use crate::clock::MonotonicTime;
 use crate::machine::ProducerIdentity;
-use crate::record::control::Outcome;
+use crate::record::control::TransactionResult;
 use crate::types::{ProducerEpoch, ProducerId, Timestamp, TopicPartition};
 
-/// Where a transactional id stands.
+/// The state of a transactional id (Kafka: `TransactionState`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Status {
-    /// A producer has the id and has begun nothing.
+pub(crate) enum TransactionState {
+    /// The producer is initialized but has not started a transaction.
     Empty,
-    /// Partitions have been added.
+    /// At least one partition has been added.
     Ongoing,
-    /// It is decided, for good: markers are being written.
-    Prepared(Outcome),
-    /// Every marker is written.
-    Complete(Outcome),
+    /// The result is final, and markers are being written.
+    Prepared(TransactionResult),
+    /// All markers have been written.
+    Complete(TransactionResult),
 }
 
-impl Status {
-    /// Whether an id that stands at `self` can go to `next`.
+impl TransactionState {
+    /// Returns `true` if `next` is a valid successor of this state.
     ///
-    /// An abort follows on `Empty` and `Complete` too: of a transaction that has no partition.
-    pub(super) fn leads_to(self, next: Self) -> bool {
-        use Outcome::{Aborted, Committed};
+    /// An abort is also valid in `Empty` and `Complete`, for a transaction without partitions.
+    pub(super) fn can_transition_to(self, next: Self) -> bool {
+        use TransactionResult::{Aborted, Committed};
         match next {
             Self::Empty | Self::Prepared(Aborted) if matches!(self, Self::Empty | Self::Complete(_)) => true,
             Self::Ongoing => matches!(self, Self::Empty | Self::Ongoing | Self::Complete(_)),
@@ -41,173 +41,177 @@ impl Status {
     }
 }
 
-/// The partitions of a transaction: numbers by topic.
-pub(crate) type Partitions = BTreeMap<String, BTreeSet<u32>>;
+/// Partition indexes, keyed by topic name.
+pub(crate) type PartitionsByTopic = BTreeMap<String, BTreeSet<u32>>;
 
-/// What a record says of a transactional id.
+/// The persisted state of a transactional id.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Kept {
+pub(crate) struct TransactionMetadata {
     pub(crate) producer_id: ProducerId,
-    /// In `Prepared` it is the one that the markers carry: with [`VERSION`] one above that of the records.
+    /// In `Prepared`, this is the epoch of the markers. Under [`TRANSACTION_VERSION`], it is one above that of the
+    /// records.
     pub(crate) producer_epoch: ProducerEpoch,
-    /// The id before, where its epochs were used up.
+    /// The producer id that was just replaced because its epochs were exhausted.
     pub(crate) previous_producer_id: Option<ProducerId>,
-    /// In `Prepared`: the id that follows, where the epochs of this one are used up.
+    /// In `Prepared`, the producer id to switch to if the current one's epochs are exhausted.
     pub(crate) next_producer_id: Option<ProducerId>,
-    /// In milliseconds.
     pub(crate) timeout_ms: u32,
-    pub(crate) status: Status,
+    pub(crate) state: TransactionState,
     /// Empty unless `Ongoing` or `Prepared`.
-    pub(crate) partitions: Partitions,
-    pub(crate) updated: Timestamp,
-    pub(crate) started: Option<Timestamp>,
-    /// The version of the transactional protocol that the producer speaks.
+    pub(crate) partitions: PartitionsByTopic,
+    pub(crate) updated_at: Timestamp,
+    pub(crate) started_at: Option<Timestamp>,
+    /// The transaction protocol version that the producer uses.
     pub(crate) version: i16,
 }
 
-/// The version that taffrail speaks: the epoch rises with each transaction (KIP-890).
-pub(super) const VERSION: i16 = 2;
+/// The protocol version that taffrail uses, in which every transaction bumps the epoch (KIP-890).
+pub(super) const TRANSACTION_VERSION: i16 = 2;
 
-/// A transactional id.
+/// The in-memory state of a transactional id.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Transaction {
-    pub(crate) kept: Kept,
-    /// Why the epoch rose last.
-    pub(super) bump: Bump,
+pub(crate) struct TransactionEntry {
+    pub(crate) metadata: TransactionMetadata,
+    /// The reason for the latest epoch bump.
+    pub(super) bump: BumpReason,
 }
 
-/// Why an epoch rose.
+/// The reason why a producer epoch was bumped.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Bump {
-    /// It is not known: it rose before the records were read.
+pub(crate) enum BumpReason {
+    /// The bump happened before the coordinator was loaded.
     #[default]
     Unknown,
-    /// Its producer asked for it, with this epoch.
-    ByOwner(ProducerEpoch),
-    /// Another producer took the id over.
-    ByOther,
-    /// The transaction of this epoch took too long.
-    ByTime(ProducerEpoch),
+    /// The producer with this epoch ended its transaction or reinitialized.
+    OwnerRequest(ProducerEpoch),
+    /// Another producer acquired the transactional id.
+    Takeover,
+    /// The transaction with this epoch timed out.
+    Timeout(ProducerEpoch),
 }
 
-/// The transactional ids of one partition of the coordinator's topic, as its records say.
+/// The state of all transactional ids in one partition of `__transaction_state`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Coordinator {
-    transactions: BTreeMap<String, Transaction>,
-    /// Those that are decided and have markers to be written.
+pub(crate) struct TransactionCoordinatorShard {
+    transactions: BTreeMap<String, TransactionEntry>,
+    /// The ids in the `Prepared` state, whose markers are pending.
     prepared: BTreeSet<String>,
-    /// When each ongoing transaction has taken too long.
-    pub(super) timeouts: BTreeMap<String, Moment>,
-    /// When ids that nobody uses are looked for next.
-    pub(super) next_expiry: Moment,
+    /// The time at which each ongoing transaction times out.
+    pub(super) deadlines: BTreeMap<String, MonotonicTime>,
+    /// The time of the next scan for expired ids.
+    pub(super) next_expiry: MonotonicTime,
 }
 
-impl Coordinator {
-    pub(crate) fn transaction(&self, id: &str) -> Option<&Transaction> {
+impl TransactionCoordinatorShard {
+    pub(crate) fn transaction(&self, id: &str) -> Option<&TransactionEntry> {
         self.transactions.get(id)
     }
 
-    /// All of them, by id.
-    pub(crate) fn transactions(&self) -> impl Iterator<Item = (&String, &Transaction)> {
+    pub(crate) fn transactions(&self) -> impl Iterator<Item = (&String, &TransactionEntry)> {
         self.transactions.iter()
     }
 
-    /// Those that have markers to be written.
-    pub(super) fn prepared(&self) -> impl Iterator<Item = (&String, &Transaction)> {
+    /// Returns the transactions whose markers are pending.
+    pub(super) fn prepared(&self) -> impl Iterator<Item = (&String, &TransactionEntry)> {
         self.prepared.iter().filter_map(|id| self.transactions.get_key_value(id))
     }
 
-    /// Whether an event takes its id to a state that may follow.
-    pub(super) fn is_legal(&self, event: &Event) -> bool {
+    pub(super) fn is_valid_transition(&self, event: &Event) -> bool {
         match event {
-            Event::Changed { id, kept, .. } => {
-                let before = self.transactions.get(id).map_or(Status::Empty, |before| before.kept.status);
-                before.leads_to(kept.status)
+            Event::Updated { id, metadata, .. } => {
+                let previous =
+                    self.transactions.get(id).map_or(TransactionState::Empty, |previous| previous.metadata.state);
+                previous.can_transition_to(metadata.state)
             }
-            Event::Forgotten { .. } => true,
+            Event::Removed { .. } => true,
         }
     }
 
-    /// Takes an event in.
-    pub(super) fn take(&mut self, event: &Event) {
+    pub(super) fn apply_event(&mut self, event: &Event) {
         match event {
-            Event::Changed { id, kept, bump } => {
-                if matches!(kept.status, Status::Prepared(_)) {
+            Event::Updated { id, metadata, bump } => {
+                if matches!(metadata.state, TransactionState::Prepared(_)) {
                     self.prepared.insert(id.clone());
                 } else {
                     self.prepared.remove(id);
                 }
-                if kept.status != Status::Ongoing {
-                    self.timeouts.remove(id);
+                if metadata.state != TransactionState::Ongoing {
+                    self.deadlines.remove(id);
                 }
-                let before = self.transactions.get(id).map_or(Bump::Unknown, |before| before.bump);
-                let bump = bump.unwrap_or(before);
-                self.transactions.insert(id.clone(), Transaction { kept: kept.clone(), bump });
+                let previous = self.transactions.get(id).map_or(BumpReason::Unknown, |previous| previous.bump);
+                let bump = bump.unwrap_or(previous);
+                self.transactions.insert(id.clone(), TransactionEntry { metadata: metadata.clone(), bump });
             }
-            Event::Forgotten { id } => {
+            Event::Removed { id } => {
                 self.transactions.remove(id);
                 self.prepared.remove(id);
-                self.timeouts.remove(id);
+                self.deadlines.remove(id);
             }
         }
     }
 }
 
-impl Kept {
+impl TransactionMetadata {
     pub(super) fn timeout(&self) -> Duration {
         Duration::from_millis(u64::from(self.timeout_ms))
     }
 
-    /// Whether no epoch is left for another transaction: the last one is for the coordinator, to fence with.
-    pub(super) const fn is_exhausted(&self) -> bool {
+    /// Returns `true` if no epoch is left for another transaction. The maximum epoch is reserved for fencing.
+    pub(super) const fn is_epoch_exhausted(&self) -> bool {
         self.producer_epoch.0 >= i16::MAX - 1
     }
 
-    /// Whether the epoch is the one that no producer gets.
-    pub(super) const fn is_coordinators(&self) -> bool {
+    /// Returns `true` at the maximum epoch, which is never given to a producer.
+    pub(super) const fn is_epoch_reserved(&self) -> bool {
         self.producer_epoch.0 == i16::MAX
     }
 
-    /// The epoch above.
     pub(super) const fn next_epoch(&self) -> ProducerEpoch {
         ProducerEpoch(self.producer_epoch.0.saturating_add(1))
     }
 
-    /// The partitions, one by one.
-    pub(crate) fn each_partition(&self) -> impl Iterator<Item = TopicPartition> {
-        let of = |(topic, numbers): (&String, &BTreeSet<u32>)| {
+    pub(crate) fn topic_partitions(&self) -> impl Iterator<Item = TopicPartition> {
+        let expand_topic = |(topic, indexes): (&String, &BTreeSet<u32>)| {
             let topic = topic.clone();
-            let one = move |number: &u32| TopicPartition { topic: topic.clone(), partition: *number };
-            numbers.iter().map(one).collect::<Vec<_>>()
+            let to_topic_partition = move |index: &u32| TopicPartition { topic: topic.clone(), partition: *index };
+            indexes.iter().map(to_topic_partition).collect::<Vec<_>>()
         };
-        self.partitions.iter().flat_map(of)
+        self.partitions.iter().flat_map(expand_topic)
     }
 
-    /// Whether it goes on behind a transaction of this very producer: its epoch has risen by one since, or its id has
-    /// followed one whose epochs were used up.
-    pub(super) fn follows(&self, producer: ProducerIdentity) -> bool {
-        let by_epoch =
+    /// Returns `true` if the current identity directly follows `producer`, by one epoch bump or by replacing its
+    /// exhausted producer id.
+    pub(super) fn is_successor_of(&self, producer: ProducerIdentity) -> bool {
+        let is_next_epoch =
             self.producer_id == producer.id && i32::from(producer.epoch.0) + 1 == i32::from(self.producer_epoch.0);
-        let by_id = self.previous_producer_id == Some(producer.id)
+        let is_rotated_id = self.previous_producer_id == Some(producer.id)
             && producer.epoch.0 >= i16::MAX - 1
             && self.producer_epoch == ProducerEpoch(0);
-        by_epoch || by_id
+        is_next_epoch || is_rotated_id
     }
 
-    /// How a transaction of this producer is to be ended that is open in a partition; `None` where its coordinator does
-    /// that, or will.
-    pub(crate) fn outcome_of(&self, producer: ProducerIdentity, partition: &TopicPartition) -> Option<Outcome> {
-        let has_it = self.producer_id == producer.id && self.contains(partition);
-        match self.status {
-            Status::Ongoing if has_it && self.producer_epoch == producer.epoch => None,
-            // By the earlier protocol markers have the epoch of the records.
-            Status::Prepared(_) if has_it && (self.follows(producer) || self.producer_epoch == producer.epoch) => None,
-            Status::Complete(outcome) if self.follows(producer) => Some(outcome),
-            _ => Some(Outcome::Aborted),
+    /// Returns the marker to write for a transaction of `producer` that is open in `partition`. Returns `None` if the
+    /// coordinator still tracks the transaction and will end it.
+    pub(crate) fn resolve_hanging_txn(
+        &self,
+        producer: ProducerIdentity,
+        partition: &TopicPartition,
+    ) -> Option<TransactionResult> {
+        let is_tracked = self.producer_id == producer.id && self.contains(partition);
+        match self.state {
+            TransactionState::Ongoing if is_tracked && self.producer_epoch == producer.epoch => None,
+            // Before transaction version 2, markers have the same epoch as the records.
+            TransactionState::Prepared(_)
+                if is_tracked && (self.is_successor_of(producer) || self.producer_epoch == producer.epoch) =>
+            {
+                None
+            }
+            TransactionState::Complete(outcome) if self.is_successor_of(producer) => Some(outcome),
+            _ => Some(TransactionResult::Aborted),
         }
     }
 
     pub(super) fn contains(&self, partition: &TopicPartition) -> bool {
-        self.partitions.get(&partition.topic).is_some_and(|numbers| numbers.contains(&partition.partition))
+        self.partitions.get(&partition.topic).is_some_and(|indexes| indexes.contains(&partition.partition))
     }
 }

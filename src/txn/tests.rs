@@ -1,4 +1,4 @@
-//! What the coordinator decides, that its state follows from records, and that records are Kafka's.
+//! Tests of the transaction coordinator's command handling.
 
 use std::collections::BTreeMap;
 
@@ -6,55 +6,59 @@ use super::*;
 use crate::error::Error;
 use crate::types::{Offset, ProducerEpoch, Timestamp};
 
-mod bytes;
-mod legal;
+mod encoding;
 mod model;
+mod transitions;
 
 const MINUTE: Duration = Duration::from_secs(60);
 
-/// A coordinator, and a clock.
-struct Desk {
-    coordinator: Coordinator,
-    now: Now,
-    /// Producer ids that were handed out.
-    ids: i64,
+/// A coordinator with a manual clock.
+struct Fixture {
+    coordinator: TransactionCoordinatorShard,
+    now: ClockReading,
+    last_producer_id: i64,
 }
 
-impl Desk {
+impl Fixture {
     fn new() -> Self {
-        let now = Now { wall: Timestamp(1_000_000), monotonic: Moment(0) };
-        Self { coordinator: Coordinator::default(), now, ids: 0 }
+        let now = ClockReading { wall: Timestamp(1_000_000), monotonic: MonotonicTime(0) };
+        Self { coordinator: TransactionCoordinatorShard::default(), now, last_producer_id: 0 }
     }
 
-    /// Decides, and applies what was decided. Whatever changes is legal.
+    /// Runs a command, then validates and applies its events.
     fn run(&mut self, command: Command) -> Result<Reply> {
         let decision = self.coordinator.decide(self.now, command);
-        assert!(decision.reply.is_ok() || decision.events.is_empty(), "a refusal has no events");
+        assert!(decision.reply.is_ok() || decision.events.is_empty(), "a rejected command must not emit events");
         assert_eq!(decision.producer, None);
         for event in &decision.events {
-            legal::check(&self.coordinator, event);
+            transitions::assert_valid(&self.coordinator, event);
             self.apply(event);
         }
         decision.reply
     }
 
     fn apply(&mut self, event: &Event) {
-        self.coordinator.apply(Applied { offset: Offset::ZERO, timestamp: None, producer: None }, event);
+        self.coordinator.apply(EventContext { offset: Offset::ZERO, timestamp: None, producer: None }, event);
     }
 
-    /// As `run`; hands out a producer id where one is needed.
-    fn run_fresh(&mut self, command: impl Fn(Option<ProducerId>) -> Command) -> Result<Reply> {
+    /// Runs a command, and retries with a new producer id if the coordinator needs one.
+    fn run_with_producer_id(&mut self, command: impl Fn(Option<ProducerId>) -> Command) -> Result<Reply> {
         match self.run(command(None))? {
             Reply::NeedsProducerId => {
-                self.ids += 1;
-                self.run(command(Some(ProducerId(self.ids))))
+                self.last_producer_id += 1;
+                self.run(command(Some(ProducerId(self.last_producer_id))))
             }
             other => Ok(other),
         }
     }
 
     fn try_init(&mut self, expected: Option<ProducerIdentity>) -> Result<Reply> {
-        self.run_fresh(|fresh| Command::Init { id: "tx".to_owned(), timeout: MINUTE, expected, fresh })
+        self.run_with_producer_id(|new_producer_id| Command::InitProducerId {
+            id: "tx".to_owned(),
+            timeout: MINUTE,
+            expected,
+            new_producer_id,
+        })
     }
 
     fn init(&mut self) -> ProducerIdentity {
@@ -63,15 +67,20 @@ impl Desk {
 
     fn add(&mut self, producer: ProducerIdentity, topic: &str, partition: u32) -> Result<Reply> {
         let partitions = vec![TopicPartition { topic: topic.to_owned(), partition }];
-        self.run(Command::Add { id: "tx".to_owned(), producer, partitions })
+        self.run(Command::AddPartitions { id: "tx".to_owned(), producer, partitions })
     }
 
-    fn end(&mut self, producer: ProducerIdentity, outcome: Outcome) -> Result<Reply> {
-        self.run_fresh(|fresh| Command::End { id: "tx".to_owned(), producer, outcome, fresh })
+    fn end(&mut self, producer: ProducerIdentity, outcome: TransactionResult) -> Result<Reply> {
+        self.run_with_producer_id(|new_producer_id| Command::EndTxn {
+            id: "tx".to_owned(),
+            producer,
+            outcome,
+            new_producer_id,
+        })
     }
 
-    /// Does what is to be done, until nothing is; answers the markers.
-    fn work(&mut self) -> Vec<(ProducerIdentity, Outcome, usize)> {
+    /// Runs actions until none are left. Returns the producer, result and partition count of each marker write.
+    fn run_actions(&mut self) -> Vec<(ProducerIdentity, TransactionResult, usize)> {
         let mut markers = Vec::new();
         loop {
             let actions = self.coordinator.actions(self.now);
@@ -84,7 +93,7 @@ impl Desk {
                         markers.push((producer, outcome, partitions.len()));
                         Command::Complete { id, producer }
                     }
-                    Action::TimeOut { id, producer } => Command::TimeOut { id, producer },
+                    Action::AbortTimedOut { id, producer } => Command::AbortTimedOut { id, producer },
                     Action::Expire { ids } => Command::Expire { ids },
                 };
                 assert_eq!(self.run(command).unwrap(), Reply::Done);
@@ -92,21 +101,21 @@ impl Desk {
         }
     }
 
-    fn pass(&mut self, time: Duration) {
-        self.now.monotonic = self.now.monotonic.after(time);
-        self.now.wall.0 += i64::try_from(time.as_millis()).unwrap();
+    fn advance(&mut self, duration: Duration) {
+        self.now.monotonic = self.now.monotonic.after(duration);
+        self.now.wall.0 += i64::try_from(duration.as_millis()).unwrap();
     }
 
-    fn status(&self) -> Status {
-        self.coordinator.transaction("tx").unwrap().kept.status
+    fn state(&self) -> TransactionState {
+        self.coordinator.transaction("tx").unwrap().metadata.state
     }
 
-    /// Makes `tx` stand at this epoch, and nothing begun.
-    fn at_epoch(&mut self, epoch: i16) -> ProducerIdentity {
+    /// Puts `tx` in the `Empty` state at the given epoch.
+    fn init_at_epoch(&mut self, epoch: i16) -> ProducerIdentity {
         let ProducerIdentity { id, .. } = self.init();
-        let mut kept = self.coordinator.transaction("tx").unwrap().kept.clone();
-        kept.producer_epoch = ProducerEpoch(epoch);
-        self.apply(&Event::Changed { id: "tx".to_owned(), kept, bump: Some(Bump::Unknown) });
+        let mut metadata = self.coordinator.transaction("tx").unwrap().metadata.clone();
+        metadata.producer_epoch = ProducerEpoch(epoch);
+        self.apply(&Event::Updated { id: "tx".to_owned(), metadata, bump: Some(BumpReason::Unknown) });
         ProducerIdentity { id, epoch: ProducerEpoch(epoch) }
     }
 }
@@ -122,263 +131,298 @@ fn producer(id: i64, epoch: i16) -> ProducerIdentity {
     ProducerIdentity { id: ProducerId(id), epoch: ProducerEpoch(epoch) }
 }
 
-/// What the records say of each id.
-fn kept(coordinator: &Coordinator) -> BTreeMap<String, Kept> {
-    coordinator.transactions().map(|(id, transaction)| (id.clone(), transaction.kept.clone())).collect()
+fn persisted_state(coordinator: &TransactionCoordinatorShard) -> BTreeMap<String, TransactionMetadata> {
+    coordinator.transactions().map(|(id, transaction)| (id.clone(), transaction.metadata.clone())).collect()
 }
 
 #[test]
-fn each_transaction_has_an_epoch_of_its_own() {
-    let mut desk = Desk::new();
-    let first = desk.init();
+fn each_transaction_bumps_epoch() {
+    let mut fixture = Fixture::new();
+    let first = fixture.init();
     assert_eq!(first, producer(1, 0));
-    assert_eq!(desk.add(first, "orders", 0).unwrap(), Reply::Done);
-    assert_eq!(desk.add(first, "orders", 3).unwrap(), Reply::Done);
-    let second = identity(desk.end(first, Outcome::Committed));
-    assert_eq!((second, desk.status()), (producer(1, 1), Status::Prepared(Outcome::Committed)));
-    // Until the markers are there, neither the next transaction nor another instance comes in.
-    assert!(matches!(desk.add(second, "orders", 0), Err(Error::ConcurrentTransactions)));
-    assert!(matches!(desk.try_init(None), Err(Error::ConcurrentTransactions)));
-    assert_eq!(desk.work(), [(producer(1, 1), Outcome::Committed, 2)]);
-    assert_eq!(desk.status(), Status::Complete(Outcome::Committed));
-    desk.add(second, "orders", 0).unwrap();
-    let third = identity(desk.end(second, Outcome::Aborted));
-    assert_eq!((third, desk.work()), (producer(1, 2), vec![(producer(1, 2), Outcome::Aborted, 1)]));
+    assert_eq!(fixture.add(first, "orders", 0).unwrap(), Reply::Done);
+    assert_eq!(fixture.add(first, "orders", 3).unwrap(), Reply::Done);
+    let second = identity(fixture.end(first, TransactionResult::Committed));
+    assert_eq!((second, fixture.state()), (producer(1, 1), TransactionState::Prepared(TransactionResult::Committed)));
+    // New transactions and new producers are rejected until the markers are written.
+    assert!(matches!(fixture.add(second, "orders", 0), Err(Error::ConcurrentTransactions)));
+    assert!(matches!(fixture.try_init(None), Err(Error::ConcurrentTransactions)));
+    assert_eq!(fixture.run_actions(), [(producer(1, 1), TransactionResult::Committed, 2)]);
+    assert_eq!(fixture.state(), TransactionState::Complete(TransactionResult::Committed));
+    fixture.add(second, "orders", 0).unwrap();
+    let third = identity(fixture.end(second, TransactionResult::Aborted));
+    assert_eq!((third, fixture.run_actions()), (producer(1, 2), vec![(producer(1, 2), TransactionResult::Aborted, 1)]));
 }
 
 #[test]
-fn a_partition_that_is_in_the_transaction_is_not_written_again() {
-    let mut desk = Desk::new();
-    let producer = desk.init();
-    desk.add(producer, "orders", 0).unwrap();
-    let before = desk.coordinator.clone();
-    desk.pass(Duration::from_secs(1));
-    desk.add(producer, "orders", 0).unwrap();
-    assert_eq!(desk.coordinator, before);
+fn adding_partition_twice_is_a_no_op() {
+    let mut fixture = Fixture::new();
+    let producer = fixture.init();
+    fixture.add(producer, "orders", 0).unwrap();
+    let before = fixture.coordinator.clone();
+    fixture.advance(Duration::from_secs(1));
+    fixture.add(producer, "orders", 0).unwrap();
+    assert_eq!(fixture.coordinator, before);
 }
 
 #[test]
-fn a_new_instance_fences_the_one_before() {
-    let mut desk = Desk::new();
-    let old = desk.init();
-    let new = desk.init();
+fn init_fences_previous_producer() {
+    let mut fixture = Fixture::new();
+    let old = fixture.init();
+    let new = fixture.init();
     assert_eq!(new, producer(1, 1));
-    let fenced = |outcome: Result<Reply>| match outcome {
+    let fenced = |result: Result<Reply>| match result {
         Err(Error::ProducerFenced { producer_id, epoch, current }) => (producer_id.0, epoch.0, current.0),
         other => panic!("{other:?}"),
     };
-    assert_eq!(fenced(desk.add(old, "orders", 0)), (1, 0, 1));
-    assert_eq!(fenced(desk.end(old, Outcome::Committed)), (1, 0, 1));
-    assert_eq!(fenced(desk.try_init(Some(old))), (1, 0, 1));
-    desk.add(new, "orders", 0).unwrap();
+    assert_eq!(fenced(fixture.add(old, "orders", 0)), (1, 0, 1));
+    assert_eq!(fenced(fixture.end(old, TransactionResult::Committed)), (1, 0, 1));
+    assert_eq!(fenced(fixture.try_init(Some(old))), (1, 0, 1));
+    fixture.add(new, "orders", 0).unwrap();
 }
 
 #[test]
-fn what_the_instance_before_has_begun_is_aborted_first() {
-    let mut desk = Desk::new();
-    let old = desk.init();
-    desk.add(old, "orders", 0).unwrap();
-    assert_eq!(desk.try_init(None).unwrap(), Reply::Aborting);
-    assert!(matches!(desk.try_init(None), Err(Error::ConcurrentTransactions)));
-    // Its end is refused for what it is, and not taken for one that was asked for before.
-    for outcome in [Outcome::Aborted, Outcome::Committed] {
-        assert!(matches!(desk.end(old, outcome), Err(Error::ProducerFenced { .. })));
+fn init_aborts_ongoing_transaction() {
+    let mut fixture = Fixture::new();
+    let old = fixture.init();
+    fixture.add(old, "orders", 0).unwrap();
+    assert_eq!(fixture.try_init(None).unwrap(), Reply::Aborting);
+    assert!(matches!(fixture.try_init(None), Err(Error::ConcurrentTransactions)));
+    // The old producer's request must be fenced, not mistaken for a retry.
+    for outcome in [TransactionResult::Aborted, TransactionResult::Committed] {
+        assert!(matches!(fixture.end(old, outcome), Err(Error::ProducerFenced { .. })));
     }
-    assert_eq!(desk.work(), [(producer(1, 1), Outcome::Aborted, 1)]);
-    assert_eq!(desk.init(), producer(1, 2));
-    assert!(matches!(desk.end(old, Outcome::Committed), Err(Error::ProducerFenced { .. })));
+    assert_eq!(fixture.run_actions(), [(producer(1, 1), TransactionResult::Aborted, 1)]);
+    assert_eq!(fixture.init(), producer(1, 2));
+    assert!(matches!(fixture.end(old, TransactionResult::Committed), Err(Error::ProducerFenced { .. })));
 }
 
 #[test]
-fn whoever_knows_its_epoch_goes_on_unless_another_came() {
-    let mut desk = Desk::new();
-    let first = desk.init();
-    let second = identity(desk.try_init(Some(first)));
+fn reinit_succeeds_unless_fenced() {
+    let mut fixture = Fixture::new();
+    let first = fixture.init();
+    let second = identity(fixture.try_init(Some(first)));
     assert_eq!(second, producer(1, 1));
-    let before = desk.coordinator.clone();
-    assert_eq!(identity(desk.try_init(Some(first))), second, "it is the same request again");
-    assert_eq!(desk.coordinator, before);
-    desk.init();
+    let before = fixture.coordinator.clone();
+    assert_eq!(identity(fixture.try_init(Some(first))), second, "a retry should return the same identity");
+    assert_eq!(fixture.coordinator, before);
+    fixture.init();
     for old in [first, second] {
-        assert!(matches!(desk.try_init(Some(old)), Err(Error::ProducerFenced { .. })));
+        assert!(matches!(fixture.try_init(Some(old)), Err(Error::ProducerFenced { .. })));
     }
-    assert!(matches!(desk.try_init(Some(producer(9, 0))), Err(Error::ProducerFenced { .. })));
+    assert!(matches!(fixture.try_init(Some(producer(9, 0))), Err(Error::ProducerFenced { .. })));
 }
 
 #[test]
-fn an_owner_that_begins_again_within_a_transaction_goes_on_behind_its_abort() {
-    let mut desk = Desk::new();
-    let first = desk.init();
-    desk.add(first, "orders", 0).unwrap();
-    assert_eq!(desk.try_init(Some(first)).unwrap(), Reply::Aborting);
-    desk.work();
-    assert_eq!(identity(desk.try_init(Some(first))), producer(1, 1));
+fn reinit_during_transaction_succeeds_after_abort() {
+    let mut fixture = Fixture::new();
+    let first = fixture.init();
+    fixture.add(first, "orders", 0).unwrap();
+    assert_eq!(fixture.try_init(Some(first)).unwrap(), Reply::Aborting);
+    fixture.run_actions();
+    assert_eq!(identity(fixture.try_init(Some(first))), producer(1, 1));
 }
 
 #[test]
-fn an_end_that_is_asked_for_again_is_recognised() {
-    let mut desk = Desk::new();
-    let first = desk.init();
-    desk.add(first, "orders", 0).unwrap();
-    let second = identity(desk.end(first, Outcome::Committed));
-    assert!(matches!(desk.end(first, Outcome::Committed), Err(Error::ConcurrentTransactions)));
-    assert!(matches!(desk.end(first, Outcome::Aborted), Err(Error::InvalidTransactionState(_))));
-    desk.work();
-    let before = desk.coordinator.clone();
-    assert_eq!(identity(desk.end(first, Outcome::Committed)), second);
-    assert!(matches!(desk.end(first, Outcome::Aborted), Err(Error::InvalidTransactionState(_))));
-    assert_eq!(desk.coordinator, before);
-    desk.add(second, "orders", 0).unwrap();
-    assert!(matches!(desk.end(first, Outcome::Committed), Err(Error::ProducerFenced { .. })));
+fn end_txn_retry_is_idempotent() {
+    let mut fixture = Fixture::new();
+    let first = fixture.init();
+    fixture.add(first, "orders", 0).unwrap();
+    let second = identity(fixture.end(first, TransactionResult::Committed));
+    assert!(matches!(fixture.end(first, TransactionResult::Committed), Err(Error::ConcurrentTransactions)));
+    assert!(matches!(fixture.end(first, TransactionResult::Aborted), Err(Error::InvalidTransactionState(_))));
+    fixture.run_actions();
+    let before = fixture.coordinator.clone();
+    assert_eq!(identity(fixture.end(first, TransactionResult::Committed)), second);
+    assert!(matches!(fixture.end(first, TransactionResult::Aborted), Err(Error::InvalidTransactionState(_))));
+    assert_eq!(fixture.coordinator, before);
+    fixture.add(second, "orders", 0).unwrap();
+    assert!(matches!(fixture.end(first, TransactionResult::Committed), Err(Error::ProducerFenced { .. })));
 }
 
 #[test]
-fn nothing_cannot_be_committed_and_can_be_aborted() {
-    let mut desk = Desk::new();
-    let first = desk.init();
-    assert!(matches!(desk.end(first, Outcome::Committed), Err(Error::InvalidTransactionState(_))));
-    let second = identity(desk.end(first, Outcome::Aborted));
-    assert_eq!((second, desk.work()), (producer(1, 1), vec![(producer(1, 1), Outcome::Aborted, 0)]));
-    assert!(matches!(desk.end(second, Outcome::Committed), Err(Error::InvalidTransactionState(_))));
+fn empty_transaction_can_abort_but_not_commit() {
+    let mut fixture = Fixture::new();
+    let first = fixture.init();
+    assert!(matches!(fixture.end(first, TransactionResult::Committed), Err(Error::InvalidTransactionState(_))));
+    let second = identity(fixture.end(first, TransactionResult::Aborted));
+    assert_eq!(
+        (second, fixture.run_actions()),
+        (producer(1, 1), vec![(producer(1, 1), TransactionResult::Aborted, 0)])
+    );
+    assert!(matches!(fixture.end(second, TransactionResult::Committed), Err(Error::InvalidTransactionState(_))));
 }
 
 #[test]
-fn used_up_epochs_lead_to_another_producer_id() {
-    let mut desk = Desk::new();
-    let last = desk.at_epoch(i16::MAX - 1);
-    desk.add(last, "orders", 0).unwrap();
-    let command = |fresh| Command::End { id: "tx".to_owned(), producer: last, outcome: Outcome::Committed, fresh };
-    assert_eq!(desk.run(command(None)).unwrap(), Reply::NeedsProducerId);
-    let next = identity(desk.run(command(Some(ProducerId(77)))));
+fn epoch_exhaustion_rotates_producer_id() {
+    let mut fixture = Fixture::new();
+    let last = fixture.init_at_epoch(i16::MAX - 1);
+    fixture.add(last, "orders", 0).unwrap();
+    let command = |new_producer_id| Command::EndTxn {
+        id: "tx".to_owned(),
+        producer: last,
+        outcome: TransactionResult::Committed,
+        new_producer_id,
+    };
+    assert_eq!(fixture.run(command(None)).unwrap(), Reply::NeedsProducerId);
+    let next = identity(fixture.run(command(Some(ProducerId(77)))));
     assert_eq!(next, producer(77, 0));
-    assert!(matches!(desk.add(next, "orders", 0), Err(Error::ConcurrentTransactions)));
-    assert_eq!(desk.work(), [(producer(1, i16::MAX), Outcome::Committed, 1)]);
-    assert_eq!(identity(desk.end(last, Outcome::Committed)), next, "it is the same request again");
-    desk.add(next, "orders", 0).unwrap();
-    assert!(matches!(desk.end(last, Outcome::Committed), Err(Error::UnknownTransactionalId { .. })));
+    assert!(matches!(fixture.add(next, "orders", 0), Err(Error::ConcurrentTransactions)));
+    assert_eq!(fixture.run_actions(), [(producer(1, i16::MAX), TransactionResult::Committed, 1)]);
+    assert_eq!(
+        identity(fixture.end(last, TransactionResult::Committed)),
+        next,
+        "a retry should return the same identity"
+    );
+    fixture.add(next, "orders", 0).unwrap();
+    assert!(matches!(fixture.end(last, TransactionResult::Committed), Err(Error::InvalidProducerIdMapping { .. })));
 
-    let mut desk = Desk::new();
-    let last = desk.at_epoch(i16::MAX - 1);
-    let next = identity(desk.try_init(Some(last)));
+    let mut fixture = Fixture::new();
+    let last = fixture.init_at_epoch(i16::MAX - 1);
+    let next = identity(fixture.try_init(Some(last)));
     assert_eq!(next, producer(2, 0));
-    assert_eq!(identity(desk.try_init(Some(last))), next, "it is the same request again");
-    assert_eq!(desk.init(), producer(2, 1));
-    assert!(matches!(desk.try_init(Some(last)), Err(Error::ProducerFenced { .. })));
+    assert_eq!(identity(fixture.try_init(Some(last))), next, "a retry should return the same identity");
+    assert_eq!(fixture.init(), producer(2, 1));
+    assert!(matches!(fixture.try_init(Some(last)), Err(Error::ProducerFenced { .. })));
 }
 
 #[test]
-fn a_transaction_that_takes_too_long_is_aborted_and_says_so() {
-    let mut desk = Desk::new();
-    let first = desk.init();
-    desk.add(first, "orders", 0).unwrap();
-    desk.pass(Duration::from_millis(59_999));
-    desk.add(first, "orders", 1).unwrap();
-    desk.work();
-    assert_eq!((desk.status(), desk.coordinator.deadline().unwrap().0), (Status::Ongoing, 60_000_000_000));
-    desk.pass(Duration::from_millis(1));
-    assert_eq!(desk.work(), [(producer(1, 1), Outcome::Aborted, 2)]);
-    let timed_out = |outcome: Result<Reply>| matches!(outcome, Err(Error::TransactionTimedOut { .. }));
-    assert!(timed_out(desk.add(first, "orders", 0)));
-    assert!(timed_out(desk.end(first, Outcome::Committed)));
-    assert_eq!(identity(desk.end(first, Outcome::Aborted)), producer(1, 1), "it is aborted");
-    assert_eq!(identity(desk.try_init(Some(first))), producer(1, 1));
-    // Unless another came.
-    desk.init();
-    assert!(matches!(desk.add(first, "orders", 0), Err(Error::ProducerFenced { .. })));
+fn timeout_aborts_transaction_and_is_reported() {
+    let mut fixture = Fixture::new();
+    let first = fixture.init();
+    fixture.add(first, "orders", 0).unwrap();
+    fixture.advance(Duration::from_millis(59_999));
+    fixture.add(first, "orders", 1).unwrap();
+    fixture.run_actions();
+    assert_eq!(
+        (fixture.state(), fixture.coordinator.deadline().unwrap().0),
+        (TransactionState::Ongoing, 60_000_000_000)
+    );
+    fixture.advance(Duration::from_millis(1));
+    assert_eq!(fixture.run_actions(), [(producer(1, 1), TransactionResult::Aborted, 2)]);
+    let timed_out = |result: Result<Reply>| matches!(result, Err(Error::TransactionTimedOut { .. }));
+    assert!(timed_out(fixture.add(first, "orders", 0)));
+    assert!(timed_out(fixture.end(first, TransactionResult::Committed)));
+    assert_eq!(identity(fixture.end(first, TransactionResult::Aborted)), producer(1, 1), "the abort should succeed");
+    assert_eq!(identity(fixture.try_init(Some(first))), producer(1, 1));
+    // After a takeover, the producer is fenced instead.
+    fixture.init();
+    assert!(matches!(fixture.add(first, "orders", 0), Err(Error::ProducerFenced { .. })));
 }
 
-/// Why an epoch rose is in no record. The owner of a transaction that took too long was told that it had ended the other
-/// way, again and again, once the records had been read anew.
+/// The bump reason is not persisted. Guards against the owner of a timed-out transaction getting
+/// `InvalidTransactionState` forever after a reload.
 #[test]
-fn what_was_decided_for_a_transaction_is_known_after_a_reload() {
+fn timeout_is_reported_as_abort_after_reload() {
     for is_last_epoch in [false, true] {
-        let mut desk = Desk::new();
-        let first = if is_last_epoch { desk.at_epoch(i16::MAX - 1) } else { desk.init() };
-        desk.add(first, "orders", 0).unwrap();
-        desk.pass(MINUTE);
-        desk.work();
-        let kept = desk.coordinator.transaction("tx").unwrap().kept.clone();
-        desk.apply(&Event::Changed { id: "tx".to_owned(), kept, bump: Some(Bump::Unknown) });
-        let is_aborted = |outcome: Result<Reply>| matches!(outcome, Err(Error::TransactionAborted));
-        assert!(is_aborted(desk.add(first, "orders", 0)));
-        assert!(is_aborted(desk.end(first, Outcome::Committed)));
+        let mut fixture = Fixture::new();
+        let first = if is_last_epoch { fixture.init_at_epoch(i16::MAX - 1) } else { fixture.init() };
+        fixture.add(first, "orders", 0).unwrap();
+        fixture.advance(MINUTE);
+        fixture.run_actions();
+        let metadata = fixture.coordinator.transaction("tx").unwrap().metadata.clone();
+        fixture.apply(&Event::Updated { id: "tx".to_owned(), metadata, bump: Some(BumpReason::Unknown) });
+        let is_aborted = |result: Result<Reply>| matches!(result, Err(Error::TransactionAborted));
+        assert!(is_aborted(fixture.add(first, "orders", 0)));
+        assert!(is_aborted(fixture.end(first, TransactionResult::Committed)));
         if is_last_epoch {
-            assert!(is_aborted(desk.end(first, Outcome::Aborted)), "it has to begin again");
-            assert_eq!(identity(desk.try_init(Some(first))).epoch, ProducerEpoch(0));
+            assert!(
+                is_aborted(fixture.end(first, TransactionResult::Aborted)),
+                "the producer should have to reinitialize"
+            );
+            assert_eq!(identity(fixture.try_init(Some(first))).epoch, ProducerEpoch(0));
             continue;
         }
-        assert_eq!(identity(desk.end(first, Outcome::Aborted)), producer(1, 1), "it is aborted");
-        assert_eq!(identity(desk.try_init(Some(first))), producer(1, 1));
-        // Unless another came.
-        desk.init();
-        for refused in [desk.add(first, "orders", 0), desk.end(first, Outcome::Committed), desk.try_init(Some(first))] {
-            assert!(matches!(refused, Err(Error::ProducerFenced { .. })), "{refused:?}");
+        assert_eq!(
+            identity(fixture.end(first, TransactionResult::Aborted)),
+            producer(1, 1),
+            "the abort should succeed"
+        );
+        assert_eq!(identity(fixture.try_init(Some(first))), producer(1, 1));
+        // After a takeover, the producer is fenced instead.
+        fixture.init();
+        for result in [
+            fixture.add(first, "orders", 0),
+            fixture.end(first, TransactionResult::Committed),
+            fixture.try_init(Some(first)),
+        ] {
+            assert!(matches!(result, Err(Error::ProducerFenced { .. })), "{result:?}");
         }
     }
 }
 
 #[test]
-fn a_time_out_that_comes_late_takes_nothing_back() {
-    let mut desk = Desk::new();
-    let first = desk.init();
-    desk.add(first, "orders", 0).unwrap();
-    let early = Command::TimeOut { id: "tx".to_owned(), producer: first };
-    desk.run(early.clone()).unwrap();
-    assert_eq!(desk.status(), Status::Ongoing);
-    let second = identity(desk.end(first, Outcome::Committed));
-    desk.pass(2 * MINUTE);
-    desk.run(early).unwrap();
-    assert_eq!(desk.work(), [(second, Outcome::Committed, 1)]);
-    // Nor does a completion of an earlier transaction end a later one.
-    desk.add(second, "orders", 0).unwrap();
-    identity(desk.end(second, Outcome::Aborted));
-    desk.run(Command::Complete { id: "tx".to_owned(), producer: second }).unwrap();
-    assert_eq!(desk.status(), Status::Prepared(Outcome::Aborted));
+fn stale_timeout_and_completion_are_ignored() {
+    let mut fixture = Fixture::new();
+    let first = fixture.init();
+    fixture.add(first, "orders", 0).unwrap();
+    let timeout = Command::AbortTimedOut { id: "tx".to_owned(), producer: first };
+    fixture.run(timeout.clone()).unwrap();
+    assert_eq!(fixture.state(), TransactionState::Ongoing);
+    let second = identity(fixture.end(first, TransactionResult::Committed));
+    fixture.advance(2 * MINUTE);
+    fixture.run(timeout).unwrap();
+    assert_eq!(fixture.run_actions(), [(second, TransactionResult::Committed, 1)]);
+    // The completion of an earlier transaction must not complete a later one.
+    fixture.add(second, "orders", 0).unwrap();
+    identity(fixture.end(second, TransactionResult::Aborted));
+    fixture.run(Command::Complete { id: "tx".to_owned(), producer: second }).unwrap();
+    assert_eq!(fixture.state(), TransactionState::Prepared(TransactionResult::Aborted));
 }
 
 #[test]
-fn the_clock_of_the_wall_cannot_lengthen_a_time_out() {
-    let mut desk = Desk::new();
-    let first = desk.init();
-    desk.add(first, "orders", 0).unwrap();
-    let loaded = |wall: i64| {
-        let mut coordinator = desk.coordinator.clone();
-        coordinator.loaded(Now { wall: Timestamp(wall), monotonic: Moment(0) });
-        coordinator.timeouts["tx"].0 / 1_000_000
+fn wall_clock_jump_cannot_extend_timeout() {
+    let mut fixture = Fixture::new();
+    let first = fixture.init();
+    fixture.add(first, "orders", 0).unwrap();
+    let remaining_ms = |wall: i64| {
+        let mut coordinator = fixture.coordinator.clone();
+        coordinator.on_loaded(ClockReading { wall: Timestamp(wall), monotonic: MonotonicTime(0) });
+        coordinator.deadlines["tx"].0 / 1_000_000
     };
-    let began = desk.now.wall.0;
-    assert_eq!([loaded(began), loaded(began + 20_000), loaded(began + 90_000)], [60_000, 40_000, 0]);
-    assert_eq!(loaded(began - 1_000_000), 60_000);
+    let started = fixture.now.wall.0;
+    assert_eq!(
+        [remaining_ms(started), remaining_ms(started + 20_000), remaining_ms(started + 90_000)],
+        [60_000, 40_000, 0]
+    );
+    assert_eq!(remaining_ms(started - 1_000_000), 60_000);
 }
 
 #[test]
-fn ids_that_nobody_uses_are_forgotten() {
-    let mut desk = Desk::new();
-    let first = desk.init();
-    desk.add(first, "orders", 0).unwrap();
-    let second = identity(desk.end(first, Outcome::Committed));
-    desk.work();
-    desk.pass(ID_EXPIRATION.saturating_sub(Duration::from_secs(1)));
-    desk.work();
-    assert_eq!(desk.status(), Status::Complete(Outcome::Committed));
-    desk.pass(EXPIRY_INTERVAL);
-    desk.work();
-    assert_eq!((desk.coordinator.transaction("tx"), desk.coordinator.deadline()), (None, None));
-    assert!(matches!(desk.add(second, "orders", 0), Err(Error::UnknownTransactionalId { .. })));
-    assert_eq!(desk.init(), producer(2, 0), "its producer id is given to nobody else");
+fn unused_ids_expire() {
+    let mut fixture = Fixture::new();
+    let first = fixture.init();
+    fixture.add(first, "orders", 0).unwrap();
+    let second = identity(fixture.end(first, TransactionResult::Committed));
+    fixture.run_actions();
+    fixture.advance(ID_EXPIRATION.saturating_sub(Duration::from_secs(1)));
+    fixture.run_actions();
+    assert_eq!(fixture.state(), TransactionState::Complete(TransactionResult::Committed));
+    fixture.advance(EXPIRY_INTERVAL);
+    fixture.run_actions();
+    assert_eq!((fixture.coordinator.transaction("tx"), fixture.coordinator.deadline()), (None, None));
+    assert!(matches!(fixture.add(second, "orders", 0), Err(Error::InvalidProducerIdMapping { .. })));
+    assert_eq!(fixture.init(), producer(2, 0), "the expired producer id must not be reused");
 }
 
 #[test]
-fn what_no_producer_can_be_is_refused() {
-    let mut desk = Desk::new();
+fn rejects_invalid_id_and_timeout() {
+    let mut fixture = Fixture::new();
     let mut init = |id: &str, timeout| {
-        desk.run(Command::Init { id: id.to_owned(), timeout, expected: None, fresh: Some(ProducerId(1)) })
+        fixture.run(Command::InitProducerId {
+            id: id.to_owned(),
+            timeout,
+            expected: None,
+            new_producer_id: Some(ProducerId(1)),
+        })
     };
     assert!(matches!(init("", MINUTE), Err(Error::InvalidName { .. })));
     assert!(matches!(init(&"n".repeat(32_768), MINUTE), Err(Error::InvalidName { .. })));
-    for timeout in [Duration::ZERO, Duration::from_micros(900), TIMEOUT_MAX + Duration::from_millis(1), Duration::MAX] {
+    for timeout in
+        [Duration::ZERO, Duration::from_micros(900), MAX_TRANSACTION_TIMEOUT + Duration::from_millis(1), Duration::MAX]
+    {
         assert!(matches!(init("tx", timeout), Err(Error::InvalidConfig { setting: "transaction_timeout", .. })));
     }
-    init(&"n".repeat(32_767), TIMEOUT_MAX).unwrap();
-    assert!(matches!(desk.add(producer(1, 0), "orders", 0), Err(Error::UnknownTransactionalId { .. })));
+    init(&"n".repeat(32_767), MAX_TRANSACTION_TIMEOUT).unwrap();
+    assert!(matches!(fixture.add(producer(1, 0), "orders", 0), Err(Error::InvalidProducerIdMapping { .. })));
 }

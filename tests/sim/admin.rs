@@ -1,161 +1,175 @@
-//! Whoever makes, changes and deletes topics.
+//! Simulated admin operations: creating, altering and deleting topics.
 
 use taffrail::{Error, TopicConfig};
 
-use super::plan::topic_config;
+use super::plan::random_topic_config;
 use super::world::World;
 
 impl World {
-    pub(super) fn administer(&mut self) {
-        let name = self.a_name();
-        let config = topic_config(&mut self.choice, &self.plan);
-        let now = self.describe(name).map(|topic| topic.config);
-        match (self.choice.below(10), now) {
-            (0..=3, None) | (0, Some(_)) => self.create(name, &config),
-            (4.., None) | (1, Some(_)) => self.ensure(name, &config),
+    pub(super) fn step_admin(&mut self) {
+        let name = self.random_topic_name();
+        let config = random_topic_config(&mut self.rng, &self.plan);
+        let current = self.observe_topic(name).map(|topic| topic.config);
+        match (self.rng.below(10), current) {
+            (0..=3, None) | (0, Some(_)) => self.create_topic(name, &config),
+            (4.., None) | (1, Some(_)) => self.ensure_topic(name, &config),
             (2 | 3, Some(_)) => {
-                self.delete(name);
-                if !self.groups.is_empty() && self.choice.one_in(3) {
-                    self.make_again(name, &config);
+                self.delete_topic(name);
+                if !self.groups.is_empty() && self.rng.one_in(3) {
+                    self.recreate_topic(name, &config);
                 }
             }
-            (4 | 5, Some(now)) => self.add_partitions(name, &now),
-            (_, Some(now)) => self.configure(name, &config.partitions(now.partitions)),
+            (4 | 5, Some(current)) => self.add_partitions(name, &current),
+            (_, Some(current)) => self.set_topic_config(name, &config.partitions(current.partitions)),
         }
     }
 
-    /// At once, before anybody has heard that it was deleted; and the process may end before they hear of the new one.
-    fn make_again(&mut self, name: &str, config: &TopicConfig) {
-        self.create(name, config);
-        if self.choice.one_in(2) && !self.is_over() {
+    /// Recreates a topic before any client notices the deletion, and sometimes restarts before they notice the new
+    /// topic.
+    fn recreate_topic(&mut self, name: &str, config: &TopicConfig) {
+        self.create_topic(name, config);
+        if self.rng.one_in(2) && !self.has_crashed() {
             self.restart();
         }
     }
 
-    pub(super) fn create(&mut self, name: &str, config: &TopicConfig) {
-        let outcome = self.log().create_topic(name, config.clone());
-        self.trace.note(format_args!("creates {name}: {outcome:?}, {:?}", config.settings()));
+    pub(super) fn create_topic(&mut self, name: &str, config: &TopicConfig) {
+        let result = self.log().create_topic(name, config.clone());
+        self.trace.log(format_args!("creates {name}: {result:?}, {:?}", config.settings()));
         let topic = self.model.topic(name);
-        match outcome {
+        match result {
             Ok(id) => {
-                assert!(topic.may_be_absent, "{name} was made, and was there");
-                topic.went();
-                topic.has(config);
-                topic.appeared(name, id);
-                self.settle(name);
+                assert!(topic.may_be_absent, "{name} was created although it already existed");
+                topic.mark_deleted();
+                topic.set_config(config);
+                topic.mark_created(name, id);
+                self.resolve_topic(name);
             }
-            Err(Error::TopicExists { .. }) => assert!(!topic.is_certainly_absent(), "{name} is there, they say"),
-            Err(error) => self.may_be_new(name, config, &error),
+            Err(Error::TopicExists { .. }) => {
+                assert!(!topic.is_certainly_absent(), "{name} is reported to exist, but should not")
+            }
+            Err(error) => self.on_create_error(name, config, &error),
         }
     }
 
-    pub(super) fn ensure(&mut self, name: &str, config: &TopicConfig) {
-        let outcome = self.log().ensure_topic(name, config.clone());
-        self.trace.note(format_args!("ensures {name}: {outcome:?}, {:?}", config.settings()));
+    pub(super) fn ensure_topic(&mut self, name: &str, config: &TopicConfig) {
+        let result = self.log().ensure_topic(name, config.clone());
+        self.trace.log(format_args!("ensures {name}: {result:?}, {:?}", config.settings()));
         let topic = self.model.topic(name);
-        match outcome {
+        match result {
             Ok(ensured) if ensured.created => {
-                assert!(topic.may_be_absent, "{name} was made, and was there");
-                topic.went();
-                topic.has(config);
+                assert!(topic.may_be_absent, "{name} was created although it already existed");
+                topic.mark_deleted();
+                topic.set_config(config);
                 topic.may_be_new = true;
-                self.settle(name);
+                self.resolve_topic(name);
             }
-            Ok(_) => self.settle(name),
-            Err(Error::PartitionCount { .. }) => assert!(!topic.is_certainly_absent(), "{name} is there, they say"),
-            Err(error) => self.may_be_new(name, config, &error),
+            Ok(_) => self.resolve_topic(name),
+            Err(Error::InvalidPartitions { .. }) => {
+                assert!(!topic.is_certainly_absent(), "{name} is reported to exist, but should not")
+            }
+            Err(error) => self.on_create_error(name, config, &error),
         }
     }
 
-    fn may_be_new(&mut self, name: &str, config: &TopicConfig, error: &Error) {
-        self.excuse(error, "a topic cannot be made");
+    fn on_create_error(&mut self, name: &str, config: &TopicConfig, error: &Error) {
+        self.assert_error_allowed(error, "failed to create topic");
         let topic = self.model.topic(name);
         if topic.may_be_absent {
             topic.may_be_new = true;
-            topic.may_have(config);
+            topic.add_possible_config(config);
         }
     }
 
-    fn delete(&mut self, name: &str) {
-        let outcome = self.log().delete_topic(name);
-        self.trace.note(format_args!("deletes {name}: {outcome:?}"));
+    fn delete_topic(&mut self, name: &str) {
+        let result = self.log().delete_topic(name);
+        self.trace.log(format_args!("deletes {name}: {result:?}"));
         let topic = self.model.topic(name);
-        match outcome {
+        match result {
             Ok(()) => {
-                assert!(!topic.is_certainly_absent(), "{name} was deleted, and was not there");
-                topic.went();
-                self.settle(name);
+                assert!(!topic.is_certainly_absent(), "{name} was deleted although it did not exist");
+                topic.mark_deleted();
+                self.resolve_topic(name);
                 self.trace.count("topics deleted");
             }
-            Err(Error::UnknownTopic { .. }) => assert!(topic.may_be_absent, "{name} is not there, they say"),
+            Err(Error::UnknownTopic { .. }) => {
+                assert!(topic.may_be_absent, "{name} is reported as unknown, but should exist")
+            }
             Err(error) => {
                 topic.may_be_absent = true;
-                self.excuse(&error, "a topic cannot be deleted");
+                self.assert_error_allowed(&error, "failed to delete topic");
             }
         }
     }
 
-    fn add_partitions(&mut self, name: &str, now: &TopicConfig) {
-        let total = now.partitions + u32::try_from(self.choice.below(3)).unwrap_or(0);
+    fn add_partitions(&mut self, name: &str, current: &TopicConfig) {
+        let total = current.partitions + u32::try_from(self.rng.below(3)).unwrap_or(0);
         if total > 6 {
             return;
         }
-        let outcome = self.log().add_partitions(name, total);
-        self.trace.note(format_args!("gives {name} {total} partitions: {outcome:?}"));
-        match outcome {
+        let result = self.log().add_partitions(name, total);
+        self.trace.log(format_args!("grows {name} to {total} partitions: {result:?}"));
+        match result {
             Ok(added) => {
-                // Those of an attempt that failed were given to nobody, or have come to light since.
-                let is_right = added.before == now.partitions || self.excused;
-                assert!(is_right && added.after == total, "{now:?} became {added:?}");
+                // Partitions from an earlier failed attempt may or may not have become visible since.
+                let is_valid = added.previous_count == current.partitions || self.errors_allowed;
+                assert!(is_valid && added.new_count == total, "unexpected result {added:?} for {current:?}");
                 self.trace.count("partitions added");
             }
-            Err(Error::PartitionCount { .. }) if total == now.partitions || self.excused => return,
-            // Where its partitions are not open yet.
-            Err(Error::UnknownTopic { .. }) if !self.model.topic(name).is_certain() || self.excused => return,
-            Err(ref error) => self.excuse(error, "partitions cannot be added"),
+            Err(Error::InvalidPartitions { .. }) if total == current.partitions || self.errors_allowed => return,
+            // The topic's partitions may not be open yet.
+            Err(Error::UnknownTopic { .. })
+                if !self.model.topic(name).is_certainly_present() || self.errors_allowed =>
+            {
+                return;
+            }
+            Err(ref error) => self.assert_error_allowed(error, "failed to add partitions"),
         }
-        // Other settings that may be in force are so with these partitions, too.
+        // The new partition count can be combined with any config that may be in effect.
         for config in self.model.topic(name).configs.clone() {
-            self.model.topic(name).may_have(&config.partitions(total));
+            self.model.topic(name).add_possible_config(&config.partitions(total));
         }
-        self.changed(name, &now.clone().partitions(total), outcome.is_ok());
+        self.on_config_change(name, &current.clone().partitions(total), result.is_ok());
     }
 
-    fn configure(&mut self, name: &str, config: &TopicConfig) {
-        let outcome = self.log().set_topic_config(name, config.clone());
-        self.trace.note(format_args!("sets {name}: {outcome:?}, {:?}", config.settings()));
-        match outcome {
-            Ok(()) => self.changed(name, config, true),
-            Err(Error::PartitionCount { .. }) => self.excuse(&Error::TimedOut, "the number of partitions is another"),
+    fn set_topic_config(&mut self, name: &str, config: &TopicConfig) {
+        let result = self.log().set_topic_config(name, config.clone());
+        self.trace.log(format_args!("reconfigures {name}: {result:?}, {:?}", config.settings()));
+        match result {
+            Ok(()) => self.on_config_change(name, config, true),
+            Err(Error::InvalidPartitions { .. }) => {
+                self.assert_error_allowed(&Error::TimedOut, "partition count mismatch")
+            }
             Err(Error::UnknownTopic { .. }) => {
-                assert!(self.model.topic(name).may_be_absent, "{name} is not there, they say");
+                assert!(self.model.topic(name).may_be_absent, "{name} is reported as unknown, but should exist");
             }
             Err(error) => {
-                self.excuse(&error, "a topic cannot be set");
-                self.changed(name, config, false);
+                self.assert_error_allowed(&error, "failed to set topic config");
+                self.on_config_change(name, config, false);
             }
         }
     }
 
-    /// A topic has other settings, or may have.
-    fn changed(&mut self, name: &str, config: &TopicConfig, surely: bool) {
+    /// Records a config change that was applied, or that may have been if `is_certain` is false.
+    fn on_config_change(&mut self, name: &str, config: &TopicConfig, is_certain: bool) {
         let topic = self.model.topic(name);
         let was_synced = topic.is_synced();
-        topic.may_have(config);
-        if !surely {
+        topic.add_possible_config(config);
+        if !is_certain {
             return;
         }
-        self.settle(name);
+        self.resolve_topic(name);
         let topic = self.model.topic(name);
-        if let Some(id) = topic.live.filter(|_| !was_synced && topic.is_synced()) {
-            // What becomes synced has synced all it had; it may have been synced all the time, and have more to sync.
-            self.model.shown_is_synced(id);
+        if let Some(id) = topic.id.filter(|_| !was_synced && topic.is_synced()) {
+            // Switching to synced durability fsyncs all existing records. The topic may have been synced all along with
+            // an fsync still pending, so only records below the high watermark are known to be durable.
+            self.model.mark_committed_durable(id);
         }
     }
 
-    /// A call about the topic was done: it is now as the log says.
-    pub(super) fn settle(&mut self, name: &str) {
-        let found = self.ask(name);
-        self.model.topic(name).settle(name, found.as_ref());
+    /// Resolves the model's uncertainty about a topic from the log's description, after a successful operation.
+    pub(super) fn resolve_topic(&mut self, name: &str) {
+        let description = self.describe_topic(name);
+        self.model.topic(name).resolve(name, description.as_ref());
     }
 }

@@ -1,268 +1,314 @@
-//! What the consumers of groups commit, and what becomes of it.
+//! Simulated offset commits by group members, and checks on their results.
 
 use taffrail::{Clock, Error, Offset, TopicPartition};
 
-use super::members::{At, Commit, GivenUp, Habit, Replaced};
-use super::model::Slot;
-use super::positions::{Mark, Outcome, Sending};
-use super::told::News;
+use super::group_model::{CommitOutcome, CommitRequest, OffsetValue};
+use super::listener::MemberEvent;
+use super::members::{Commit, CommitMode, ExpectedPosition, InstanceFenced, RevokedUncommitted};
+use super::model::PartitionId;
 use super::world::World;
 
 impl World {
-    /// Where it is in each partition that is there still: what is stored by a commit, and what may be.
-    fn marks(&self, index: usize, at: usize, all: bool) -> [Vec<(TopicPartition, Option<Mark>)>; 2] {
-        let (mut sure, mut maybe) = (Vec::new(), Vec::new());
-        for ((topic, partition), owned) in &self.groups[index].members[at].owned {
-            if self.ask(topic).is_none_or(|found| found.id != owned.topic) {
+    /// Returns the offsets that a commit would definitely include, and those it might include. Skips deleted topics.
+    fn offsets_to_commit(
+        &self,
+        group_index: usize,
+        member_index: usize,
+        include_unchanged: bool,
+    ) -> [Vec<(TopicPartition, Option<OffsetValue>)>; 2] {
+        let (mut definite, mut optional) = (Vec::new(), Vec::new());
+        for ((topic, partition), assigned) in &self.groups[group_index].members[member_index].assignment {
+            if self.describe_topic(topic).is_none_or(|description| description.id != assigned.topic) {
                 continue;
             }
-            let power = self.model.survives((owned.topic, *partition));
-            let mark = |offset| Some(Mark { topic: owned.topic, offset, power, doubtful: owned.doubtful });
-            let name = TopicPartition { topic: topic.clone(), partition: *partition };
-            match owned.at {
-                At::Offset(offset) if all || owned.committed != Some(offset) => sure.push((name, mark(offset))),
-                At::First(offset) => maybe.push((name, mark(offset))),
-                At::Offset(_) | At::Unknown => {}
+            let durable = self.model.survives_power_loss((assigned.topic, *partition));
+            let value = |offset| {
+                Some(OffsetValue {
+                    topic: assigned.topic,
+                    offset,
+                    durable,
+                    may_be_truncated: assigned.may_be_truncated,
+                })
+            };
+            let topic_partition = TopicPartition { topic: topic.clone(), partition: *partition };
+            match assigned.position {
+                ExpectedPosition::Offset(offset) if include_unchanged || assigned.committed != Some(offset) => {
+                    definite.push((topic_partition, value(offset)))
+                }
+                ExpectedPosition::LogStart(offset) => optional.push((topic_partition, value(offset))),
+                ExpectedPosition::Offset(_) | ExpectedPosition::Unknown => {}
             }
         }
-        [sure, maybe]
+        [definite, optional]
     }
 
-    /// What it has read is about to be stored: everything, or what the group does not have.
-    pub(super) fn begin_commit(&mut self, index: usize, at: usize, all: bool) -> Commit {
-        let [sure, maybe] = self.marks(index, at, all);
-        let maybe = self.model.send_positions(index, maybe);
-        let sure = self.model.send_positions(index, sure);
-        self.groups[index].members[at].owned.values_mut().for_each(|owned| owned.unsaid = false);
-        Commit { sure, maybe }
+    /// Registers an in-flight commit of the member's positions in the model.
+    pub(super) fn begin_commit(&mut self, group_index: usize, member_index: usize, include_unchanged: bool) -> Commit {
+        let [definite, optional] = self.offsets_to_commit(group_index, member_index, include_unchanged);
+        let optional = self.model.begin_offset_commit(group_index, optional);
+        let definite = self.model.begin_offset_commit(group_index, definite);
+        self.groups[group_index].members[member_index]
+            .assignment
+            .values_mut()
+            .for_each(|assigned| assigned.consumed_since_commit = false);
+        Commit { definite, optional }
     }
 
-    pub(super) fn end_commit(&mut self, index: usize, commit: &Commit, outcome: Outcome) {
-        self.model.positions_sent(index, &commit.sure, outcome);
-        let maybe = if outcome == Outcome::Stored { Outcome::Unknown } else { outcome };
-        self.model.positions_sent(index, &commit.maybe, maybe);
+    pub(super) fn end_commit(&mut self, group_index: usize, commit: &Commit, outcome: CommitOutcome) {
+        self.model.end_offset_commit(group_index, &commit.definite, outcome);
+        let optional = if outcome == CommitOutcome::Committed { CommitOutcome::Unknown } else { outcome };
+        self.model.end_offset_commit(group_index, &commit.optional, optional);
     }
 
-    /// It takes these for the group's positions, or knows that they are not.
-    fn note_committed(&mut self, index: usize, at: usize, commit: &Commit, is_stored: bool) {
-        for (name, mark) in &commit.sure.marks {
-            let owned = self.groups[index].members[at].owned.get_mut(&(name.topic.clone(), name.partition));
-            if let Some((owned, mark)) = owned.zip(*mark).filter(|(owned, mark)| owned.topic == mark.topic) {
-                owned.committed = is_stored.then_some(mark.offset);
+    /// Updates the offsets that the member believes to be committed, or clears them if the commit failed.
+    fn update_cached_commits(&mut self, group_index: usize, member_index: usize, commit: &Commit, is_committed: bool) {
+        for (topic_partition, value) in &commit.definite.offsets {
+            let assigned = self.groups[group_index].members[member_index]
+                .assignment
+                .get_mut(&(topic_partition.topic.clone(), topic_partition.partition));
+            if let Some((assigned, value)) =
+                assigned.zip(*value).filter(|(assigned, value)| assigned.topic == value.topic)
+            {
+                assigned.committed = is_committed.then_some(value.offset);
             }
         }
     }
 
-    pub(super) fn commit_by_habit(&mut self, index: usize, at: usize) {
-        self.look_at_positions(index, at);
-        match self.groups[index].members[at].habit {
-            Habit::DoesNotWait if !self.choice.one_in(5) => self.commit_later(index, at),
-            Habit::InTransactions => self.commit_in_transaction(index, at),
-            Habit::Automatic(..) => drop(self.poll_member(index, at)),
-            _ if self.choice.one_in(12) => self.commit_back(index, at),
-            _ => drop(self.commit_now(index, at)),
+    pub(super) fn commit_member(&mut self, group_index: usize, member_index: usize) {
+        self.check_member_positions(group_index, member_index);
+        match self.groups[group_index].members[member_index].commit_mode {
+            CommitMode::Async if !self.rng.one_in(5) => self.commit_async(group_index, member_index),
+            CommitMode::Transactional => self.commit_in_transaction(group_index, member_index),
+            CommitMode::Auto(..) => drop(self.poll_member(group_index, member_index)),
+            _ if self.rng.one_in(12) => self.commit_earlier_offset(group_index, member_index),
+            _ => drop(self.commit_sync(group_index, member_index)),
         }
     }
 
-    /// Says whether it was stored.
-    pub(super) fn commit_now(&mut self, index: usize, at: usize) -> bool {
-        // Whoever commits by itself may have done so before.
-        let is_automatic = matches!(self.groups[index].members[at].habit, Habit::Automatic(..));
-        let is_something = !is_automatic && !self.marks(index, at, false)[0].is_empty();
-        let commit = self.begin_commit(index, at, true);
-        let member = &mut self.groups[index].members[at];
+    /// Commits the member's positions and returns whether that succeeded.
+    pub(super) fn commit_sync(&mut self, group_index: usize, member_index: usize) -> bool {
+        // Auto-commit may have committed these offsets already.
+        let is_automatic = matches!(self.groups[group_index].members[member_index].commit_mode, CommitMode::Auto(..));
+        let has_offsets = !is_automatic && !self.offsets_to_commit(group_index, member_index, false)[0].is_empty();
+        let commit = self.begin_commit(group_index, member_index, true);
+        let member = &mut self.groups[group_index].members[member_index];
         let outcome = member.consumer().commit();
-        let line = format!("{member} commits {}: {outcome:?}", say(&commit));
-        self.trace.note(line);
-        // Those that it has not waited for come before.
-        self.take_news(index, at);
-        self.committed(index, at, &commit, &outcome, is_something);
+        let line = format!("{member} commits {}: {outcome:?}", format_commit(&commit));
+        self.trace.log(line);
+        // Earlier asynchronous commits complete before this one.
+        self.process_member_events(group_index, member_index);
+        self.on_commit_result(group_index, member_index, &commit, &outcome, has_offsets);
         if outcome.is_ok() {
-            self.groups[index].members[at].given_up = GivenUp::default();
+            self.groups[group_index].members[member_index].revoked_uncommitted = RevokedUncommitted::default();
         }
         outcome.is_ok()
     }
 
-    /// Stores an earlier position in one partition.
-    pub(super) fn commit_back(&mut self, index: usize, at: usize) {
-        let mut marks: Vec<_> = self.marks(index, at, true)[0].clone();
-        let Some(which) = (!marks.is_empty()).then(|| self.choice.index(marks.len())) else { return };
-        let (name, mark) = marks.swap_remove(which);
-        let Some(mark) = mark else { return };
-        let offset = mark.offset.saturating_sub(self.choice.below(5));
-        let sure = self.model.send_positions(index, vec![(name.clone(), Some(Mark { offset, ..mark }))]);
-        let commit = Commit { sure, maybe: Sending::default() };
-        let member = &mut self.groups[index].members[at];
-        let outcome = member.consumer().commit_offsets([(name, Offset(offset))]);
-        let line = format!("{member} commits {} by hand: {outcome:?}", say(&commit));
-        self.trace.note(line);
-        self.take_news(index, at);
-        self.committed(index, at, &commit, &outcome, true);
+    /// Commits an explicit offset at or shortly before the position in one random partition.
+    pub(super) fn commit_earlier_offset(&mut self, group_index: usize, member_index: usize) {
+        let mut offsets: Vec<_> = self.offsets_to_commit(group_index, member_index, true)[0].clone();
+        let Some(index) = (!offsets.is_empty()).then(|| self.rng.index(offsets.len())) else { return };
+        let (topic_partition, value) = offsets.swap_remove(index);
+        let Some(value) = value else { return };
+        let offset = value.offset.saturating_sub(self.rng.below(5));
+        let definite = self
+            .model
+            .begin_offset_commit(group_index, vec![(topic_partition.clone(), Some(OffsetValue { offset, ..value }))]);
+        let commit = Commit { definite, optional: CommitRequest::default() };
+        let member = &mut self.groups[group_index].members[member_index];
+        let outcome = member.consumer().commit_offsets([(topic_partition, Offset(offset))]);
+        let line = format!("{member} commits {} explicitly: {outcome:?}", format_commit(&commit));
+        self.trace.log(line);
+        self.process_member_events(group_index, member_index);
+        self.on_commit_result(group_index, member_index, &commit, &outcome, true);
     }
 
-    fn commit_later(&mut self, index: usize, at: usize) {
-        let commit = self.begin_commit(index, at, false);
-        let number = commit.sure.number;
-        let member = &mut self.groups[index].members[at];
-        let told = member.told.clone();
-        member.consumer().commit_async(move |outcome| told.tell(News::Committed(number, outcome)));
-        let line = format!("{member} commits {}, and does not wait: {number}", say(&commit));
-        self.trace.note(line);
-        self.trace.count("commits that nobody waits for");
-        // Earlier ones are answered first.
-        let earlier = self.groups[index].members[at].told.take();
-        for news in earlier {
-            self.take_one(index, at, news);
+    fn commit_async(&mut self, group_index: usize, member_index: usize) {
+        let commit = self.begin_commit(group_index, member_index, false);
+        let commit_id = commit.definite.commit_id;
+        let member = &mut self.groups[group_index].members[member_index];
+        let listener = member.listener.clone();
+        member.consumer().commit_async(move |outcome| listener.push(MemberEvent::Committed(commit_id, outcome)));
+        let line = format!("{member} commits {} asynchronously as commit {commit_id}", format_commit(&commit));
+        self.trace.log(line);
+        self.trace.count("async commits");
+        // Handle the results of earlier commits first.
+        let earlier_events = self.groups[group_index].members[member_index].listener.take_events();
+        for event in earlier_events {
+            self.process_member_event(group_index, member_index, event);
         }
-        self.note_committed(index, at, &commit, true);
-        self.groups[index].members[at].pending.push(commit);
+        self.update_cached_commits(group_index, member_index, &commit, true);
+        self.groups[group_index].members[member_index].pending_commits.push(commit);
     }
 
-    /// A commit that was not waited for was answered.
-    pub(super) fn answered_later(&mut self, index: usize, at: usize, number: u64, outcome: &taffrail::Result<()>) {
-        let pending = &mut self.groups[index].members[at].pending;
-        let Some(which) = pending.iter().position(|commit| commit.sure.number == number) else {
-            panic!("the commit {number} is answered, which was not sent");
+    pub(super) fn on_async_commit_result(
+        &mut self,
+        group_index: usize,
+        member_index: usize,
+        commit_id: u64,
+        outcome: &taffrail::Result<()>,
+    ) {
+        let pending = &mut self.groups[group_index].members[member_index].pending_commits;
+        let Some(index) = pending.iter().position(|commit| commit.definite.commit_id == commit_id) else {
+            panic!("got a result for unknown commit {commit_id}");
         };
-        assert_eq!(which, 0, "the commit {number} is answered before an earlier one");
-        let commit = pending.remove(which);
-        let line = format!("{} hears of {number}: {outcome:?}", self.groups[index].members[at]);
-        self.trace.note(line);
-        self.note_committed(index, at, &commit, outcome.is_ok());
-        let became = match outcome {
-            _ if self.storage.has_lost_power() => Outcome::Unknown,
-            Ok(()) => Outcome::Stored,
-            Err(error) if is_refusal(error) => Outcome::Refused,
+        assert_eq!(index, 0, "commit {commit_id} completed before an earlier commit");
+        let commit = pending.remove(index);
+        let line = format!(
+            "{} gets the result of commit {commit_id}: {outcome:?}",
+            self.groups[group_index].members[member_index]
+        );
+        self.trace.log(line);
+        self.update_cached_commits(group_index, member_index, &commit, outcome.is_ok());
+        let outcome = match outcome {
+            _ if self.storage.has_lost_power() => CommitOutcome::Unknown,
+            Ok(()) => CommitOutcome::Committed,
+            Err(error) if is_rejection(error) => CommitOutcome::Rejected,
             Err(error) => {
-                self.excuse(error, "a position is not committed");
-                Outcome::Unknown
+                self.assert_error_allowed(error, "failed to commit offsets");
+                CommitOutcome::Unknown
             }
         };
-        self.end_commit(index, &commit, became);
+        self.end_commit(group_index, &commit, outcome);
     }
 
-    /// What became of a commit.
-    pub(super) fn committed(
+    /// Checks the result of a synchronous commit and records it in the model.
+    pub(super) fn on_commit_result(
         &mut self,
-        index: usize,
-        at: usize,
+        group_index: usize,
+        member_index: usize,
         commit: &Commit,
         outcome: &taffrail::Result<()>,
-        is_something: bool,
+        has_offsets: bool,
     ) {
-        self.note_committed(index, at, commit, outcome.is_ok());
-        let became = match outcome {
-            _ if self.storage.has_lost_power() => Outcome::Unknown,
+        self.update_cached_commits(group_index, member_index, commit, outcome.is_ok());
+        let outcome = match outcome {
+            _ if self.storage.has_lost_power() => CommitOutcome::Unknown,
             Ok(()) => {
-                if is_something {
-                    self.check_committed_by(index, at, commit);
+                if has_offsets {
+                    self.check_commit_ownership(group_index, member_index, commit);
                 }
-                self.trace.count("positions committed");
-                Outcome::Stored
+                self.trace.count("offset commits");
+                CommitOutcome::Committed
             }
-            Err(error) => self.check_commit_error(index, at, error),
+            Err(error) => self.check_commit_error(group_index, member_index, error),
         };
-        self.end_commit(index, commit, became);
+        self.end_commit(group_index, commit, outcome);
     }
 
-    /// Only whoever owns partitions commits their positions.
-    fn check_committed_by(&self, index: usize, at: usize, commit: &Commit) {
-        let member = &self.groups[index].members[at];
-        let group = &self.model.groups[index];
-        if group.is_damaged {
+    /// Checks that the member is not fenced and that no other member owns the committed partitions.
+    fn check_commit_ownership(&self, group_index: usize, member_index: usize, commit: &Commit) {
+        let member = &self.groups[group_index].members[member_index];
+        let group = &self.model.groups[group_index];
+        if group.is_corrupt {
             return;
         }
-        for (name, mark) in &commit.sure.marks {
-            let slot = mark.map(|mark| (mark.topic, name.partition));
-            let owner = slot.and_then(|slot: Slot| group.owners.get(&slot)).copied();
-            let is_own = owner.is_none_or(|owner| owner == member.number);
-            assert!(is_own, "{member} has committed {name}, which is {owner:?}'s");
+        for (topic_partition, value) in &commit.definite.offsets {
+            let partition_id = value.map(|value| (value.topic, topic_partition.partition));
+            let owner = partition_id.and_then(|partition_id: PartitionId| group.owners.get(&partition_id)).copied();
+            let is_owner = owner.is_none_or(|owner| owner == member.id);
+            assert!(is_owner, "{member} committed {topic_partition}, which is owned by {owner:?}");
         }
-        let is_replaced = member.replaced == Replaced::Yes && commit.sure.number > member.replaced_at;
-        assert!(!is_replaced, "{member} has committed, and another has its instance id");
+        let is_fenced = member.fenced == InstanceFenced::Yes && commit.definite.commit_id > member.fenced_after_commit;
+        assert!(!is_fenced, "{member} committed after its instance id was fenced");
     }
 
-    /// Whether the error says that nothing was stored.
-    pub(super) fn check_commit_error(&mut self, index: usize, at: usize, error: &Error) -> Outcome {
+    /// Checks that a commit error is legitimate, and classifies the commit as rejected or unknown.
+    pub(super) fn check_commit_error(
+        &mut self,
+        group_index: usize,
+        member_index: usize,
+        error: &Error,
+    ) -> CommitOutcome {
         match error {
-            error if is_refusal(error) => {
+            error if is_rejection(error) => {
                 let now = self.clock.monotonic();
-                let member = &self.groups[index].members[at];
-                let is_in = !member.owned.is_empty() && !member.may_be_out(now) && member.replaced == Replaced::No;
-                let is_sound = !self.excused && !self.model.groups[index].is_damaged;
-                assert!(!is_in || !is_sound, "{member} polls, and may not commit: {error}");
-                self.trace.count("refused commits");
-                Outcome::Refused
+                let member = &self.groups[group_index].members[member_index];
+                let is_active = !member.assignment.is_empty()
+                    && !member.may_have_timed_out(now)
+                    && member.fenced == InstanceFenced::No;
+                let is_fault_free = !self.errors_allowed && !self.model.groups[group_index].is_corrupt;
+                assert!(!is_active || !is_fault_free, "{member} is active, but its commit was rejected: {error}");
+                self.trace.count("rejected commits");
+                CommitOutcome::Rejected
             }
             error => {
-                self.excuse(error, "a position is not committed");
+                self.assert_error_allowed(error, "failed to commit offsets");
                 self.trace.count("failed commits");
-                Outcome::Unknown
+                CommitOutcome::Unknown
             }
         }
     }
 
-    /// What it has read counts with a transaction, or not at all.
-    fn commit_in_transaction(&mut self, index: usize, at: usize) {
-        let progress = self.groups[index].members[at].consumer().progress();
-        let commit = self.begin_commit(index, at, false);
-        let begun = self.progress_in(progress, !commit.sure.marks.is_empty());
-        let line = format!("{} commits {} in a transaction: {begun:?}", self.groups[index].members[at], say(&commit));
-        self.trace.note(line);
-        if let Some((_, taken)) = &begun {
-            self.check_given_up(index, at, taken);
+    /// Sends the member's positions to a transaction.
+    fn commit_in_transaction(&mut self, group_index: usize, member_index: usize) {
+        let offsets = self.groups[group_index].members[member_index].consumer().transaction_offsets();
+        let commit = self.begin_commit(group_index, member_index, false);
+        let attempt = self.send_offsets_to_txn(offsets, !commit.definite.offsets.is_empty());
+        let line = format!(
+            "{} commits {} in a transaction: {attempt:?}",
+            self.groups[group_index].members[member_index],
+            format_commit(&commit)
+        );
+        self.trace.log(line);
+        if let Some((_, result)) = &attempt {
+            self.check_revoked_before_commit(group_index, member_index, result);
         }
-        let outcome = match begun {
-            Some((number, Ok(()))) => {
-                // Nobody is asked where there is nothing to store.
-                if !commit.sure.marks.is_empty() {
-                    self.check_committed_by(index, at, &commit);
+        let outcome = match attempt {
+            Some((txn_index, Ok(()))) => {
+                // An empty commit never reaches the coordinator, so it is not validated.
+                if !commit.definite.offsets.is_empty() {
+                    self.check_commit_ownership(group_index, member_index, &commit);
                 }
-                self.trace.count("positions in transactions");
-                Outcome::Of(number)
+                self.trace.count("transactional offset commits");
+                CommitOutcome::InTxn(txn_index)
             }
-            Some((_, Err(_))) | None => Outcome::Refused,
+            Some((_, Err(_))) | None => CommitOutcome::Rejected,
         };
-        self.model.positions_sent(index, &commit.sure, outcome);
-        let maybe = if let Outcome::Of(number) = outcome { Outcome::Perhaps(number) } else { outcome };
-        self.model.positions_sent(index, &commit.maybe, maybe);
+        self.model.end_offset_commit(group_index, &commit.definite, outcome);
+        let optional =
+            if let CommitOutcome::InTxn(txn_index) = outcome { CommitOutcome::MaybeInTxn(txn_index) } else { outcome };
+        self.model.end_offset_commit(group_index, &commit.optional, optional);
     }
 
-    /// A transaction takes no progress of a consumer that has given up what it had read, and not said; and is told of none
-    /// that has not.
-    fn check_given_up(&mut self, index: usize, at: usize, taken: &taffrail::Result<()>) {
-        let member = &mut self.groups[index].members[at];
-        let given_up = std::mem::take(&mut member.given_up);
-        match taken {
-            Ok(()) => assert!(!given_up.surely, "{member} had given up what it had read, and its progress counts"),
-            Err(Error::GivenUp { partition, .. }) => {
+    /// Checks that a transaction rejects a member's offsets if, and only if, the member lost a partition with consumed
+    /// but uncommitted records.
+    fn check_revoked_before_commit(&mut self, group_index: usize, member_index: usize, result: &taffrail::Result<()>) {
+        let member = &mut self.groups[group_index].members[member_index];
+        let revoked = std::mem::take(&mut member.revoked_uncommitted);
+        match result {
+            Ok(()) => assert!(
+                !revoked.definitely,
+                "{member} lost a partition with uncommitted records, but the transaction accepted its offsets"
+            ),
+            Err(Error::RevokedBeforeCommit { partition, .. }) => {
                 assert!(
-                    given_up.perhaps,
-                    "{member} is said to have given up {partition}, of which it had read nothing"
+                    revoked.possibly,
+                    "{member} got RevokedBeforeCommit for {partition} without having consumed from it"
                 );
-                self.trace.count("progress of what was given up");
+                self.trace.count("revoked-before-commit errors");
             }
             Err(_) => {}
         }
     }
 }
 
-fn is_refusal(error: &Error) -> bool {
+fn is_rejection(error: &Error) -> bool {
     matches!(
         error,
-        Error::UnknownMember { .. }
-            | Error::FencedMember { .. }
-            | Error::StaleMember { .. }
-            | Error::FencedInstance { .. }
+        Error::UnknownMemberId { .. }
+            | Error::FencedMemberEpoch { .. }
+            | Error::StaleMemberEpoch { .. }
+            | Error::FencedInstanceId { .. }
             | Error::UnknownTopic { .. }
     )
 }
 
-fn say(commit: &Commit) -> String {
-    let one = |(name, mark): &(TopicPartition, Option<Mark>)| {
-        let offset = mark.map(|mark| mark.offset);
-        format!("{name}@{}", offset.map_or_else(|| "none".to_owned(), |offset| offset.to_string()))
+fn format_commit(commit: &Commit) -> String {
+    let format_offset = |(topic_partition, value): &(TopicPartition, Option<OffsetValue>)| {
+        let offset = value.map(|value| value.offset);
+        format!("{topic_partition}@{}", offset.map_or_else(|| "none".to_owned(), |offset| offset.to_string()))
     };
-    let all: Vec<_> = commit.sure.marks.iter().map(one).collect();
-    if all.is_empty() { "nothing".to_owned() } else { all.join(" ") }
+    let offsets: Vec<_> = commit.definite.offsets.iter().map(format_offset).collect();
+    if offsets.is_empty() { "nothing".to_owned() } else { offsets.join(" ") }
 }

@@ -1,258 +1,313 @@
-//! Compacted topics: offsets stay, of each key the last record does, and a deleted key goes when its time is over.
+//! Simulated compaction and its invariants: offsets are preserved, the latest record of each key survives, and
+//! tombstones are removed only after `delete.retention.ms`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use taffrail::{CleanerConfig, CompactionEnd, Error, Moment, Partition};
+use taffrail::{CleanerConfig, CompactionStopReason, Error, MonotonicTime, Partition};
 
-use super::model::{Known, Model, PartitionModel, Slot};
-use super::plan::DELETE_RETENTION_MAX;
-use super::record::Sent;
-use super::scan::Picture;
+use super::model::{KnownRecord, Model, PartitionId, PartitionModel};
+use super::plan::MAX_DELETE_RETENTION;
+use super::record::SentRecord;
+use super::scan::PartitionSnapshot;
 use super::world::World;
 
 impl World {
-    /// What compaction may use, which is little.
-    pub(super) fn cleaner(&mut self) -> CleanerConfig {
+    /// Returns a cleaner config, usually with tiny buffers.
+    pub(super) fn random_cleaner_config(&mut self) -> CleanerConfig {
         CleanerConfig::new()
-            .map_bytes_max(self.choice.pick(&[96, 200, 1 << 20]))
-            .read_bytes(self.choice.pick(&[1, 300, 4_000]))
-            .bytes_per_second(self.choice.pick(&[None, None, Some(1_000)]))
-            .backoff(Duration::from_millis(self.choice.pick(&[100, 1_000, 15_000])))
+            .dedupe_buffer_size(self.rng.pick(&[96, 200, 1 << 20]))
+            .io_buffer_size(self.rng.pick(&[1, 300, 4_000]))
+            .max_io_bytes_per_second(self.rng.pick(&[None, None, Some(1_000)]))
+            .backoff(Duration::from_millis(self.rng.pick(&[100, 1_000, 15_000])))
     }
 
-    /// One turn of whoever has a partition compacted.
-    pub(super) fn compact(&mut self) {
-        let Some((name, slot, partition)) = self.a_partition() else { return };
-        if self.choice.one_in(3) {
-            self.roll(name, slot, &partition);
+    /// Compacts a random partition, sometimes rolling it first.
+    pub(super) fn step_compaction(&mut self) {
+        let Some((name, partition_id, partition)) = self.random_partition() else { return };
+        if self.rng.one_in(3) {
+            self.roll(name, partition_id, &partition);
         }
-        let outcome = self.log().compact(name, slot.1);
-        self.trace.note(format_args!("compacts {name}-{}: {outcome:?}", slot.1));
-        match outcome {
-            Ok(done) => {
-                assert!(self.model.compacts(slot.0), "{name} is compacted, which it was not to be");
-                if done.records_dropped > 0 {
+        let result = self.log().compact(name, partition_id.1);
+        self.trace.log(format_args!("compacts {name}-{}: {result:?}", partition_id.1));
+        match result {
+            Ok(report) => {
+                assert!(self.model.is_compacted(partition_id.0), "{name} was compacted despite its cleanup policy");
+                if report.records_dropped > 0 {
                     self.trace.count("compactions");
                 }
-                if matches!(done.end, CompactionEnd::DiskFull { .. }) {
-                    self.excuse(&Error::TimedOut, "the disk is full for a compaction");
+                if matches!(report.stop_reason, CompactionStopReason::DiskFull { .. }) {
+                    self.assert_error_allowed(&Error::TimedOut, "compaction ran out of disk space");
                 }
             }
-            Err(Error::Policy(_)) => {}
-            Err(Error::Corrupt { .. }) if self.model.partition(slot).may_be_damaged() => {}
-            Err(error) => self.excuse(&error, "it cannot be compacted"),
+            Err(Error::PolicyViolation(_)) => {}
+            Err(Error::Corrupt { .. }) if self.model.partition(partition_id).may_be_corrupt() => {}
+            Err(error) => self.assert_error_allowed(&error, "failed to compact"),
         }
     }
 
-    fn roll(&mut self, name: &str, slot: Slot, partition: &Partition) {
-        let outcome = partition.roll();
-        self.trace.note(format_args!("rolls {name}-{}: {outcome:?}", slot.1));
-        if let Err(error) = outcome {
-            self.excuse(&error, "it cannot be rolled");
+    fn roll(&mut self, name: &str, partition_id: PartitionId, partition: &Partition) {
+        let result = partition.roll();
+        self.trace.log(format_args!("rolls {name}-{}: {result:?}", partition_id.1));
+        if let Err(error) = result {
+            self.assert_error_allowed(&error, "failed to roll");
         }
     }
 
-    /// The faults are over: what is compacted to the end has of each key the last record, and no deleted key any more.
-    pub(super) fn compact_for_good(&mut self) {
-        let found: Vec<_> = self.names().iter().filter_map(|name| self.ask(name)).collect();
-        let compacted: Vec<_> = found.into_iter().filter(|topic| topic.config.partition.cleanup.compacts()).collect();
+    /// Fully compacts all compacted topics after faults stop. Only the latest record of each key may remain, and no
+    /// tombstones.
+    pub(super) fn run_final_compaction(&mut self) {
+        let topics: Vec<_> = self.topic_names().iter().filter_map(|name| self.describe_topic(name)).collect();
+        let compacted: Vec<_> =
+            topics.into_iter().filter(|topic| topic.config.partition.cleanup_policy.compacts()).collect();
         if compacted.is_empty() {
             return;
         }
-        // What is held is not compacted.
-        self.holds.clear();
+        // Pinned records are not compacted.
+        self.pins.clear();
         for round in 0..3 {
-            // Those that were deleted before have the time that was set then.
-            self.advance(DELETE_RETENTION_MAX + Duration::from_secs(60));
+            // Older tombstones keep the delete horizon from an earlier config, so wait for the longest possible one.
+            self.advance_clock(MAX_DELETE_RETENTION + Duration::from_secs(60));
             for topic in &compacted {
-                for number in (0..).take(topic.partitions.len()) {
-                    self.compact_wholly(&topic.name, (topic.id, number), round);
+                for index in (0..).take(topic.partitions.len()) {
+                    self.compact_fully(&topic.name, (topic.id, index), round);
                 }
             }
         }
     }
 
-    fn compact_wholly(&mut self, name: &str, slot: Slot, round: u32) {
-        let Some(partition) = self.partition(name, slot.0, slot.1) else { return };
-        let is_damaged = self.model.partition(slot).may_be_damaged();
+    fn compact_fully(&mut self, name: &str, partition_id: PartitionId, round: u32) {
+        let Some(partition) = self.partition(name, partition_id.0, partition_id.1) else { return };
+        let is_corrupt = self.model.partition(partition_id).may_be_corrupt();
         if round == 0 {
-            self.roll(name, slot, &partition);
+            self.roll(name, partition_id, &partition);
         }
-        let done = match self.log().compact(name, slot.1) {
+        let report = match self.log().compact(name, partition_id.1) {
             Err(error) => {
-                assert!(is_damaged, "{name}-{} cannot be compacted: {error}", slot.1);
+                assert!(is_corrupt, "failed to compact {name}-{}: {error}", partition_id.1);
                 return;
             }
-            Ok(done) => done,
+            Ok(report) => report,
         };
-        self.trace.note(format_args!("compacts {name}-{} for good: {done}", slot.1));
-        assert!(matches!(done.end, CompactionEnd::Complete), "{name}-{} is not compacted to its end: {done}", slot.1);
-        let Some(picture) = self.look(slot, &partition) else { return };
-        let cleaned = done.cleaned_to.0;
-        self.model.check_compacted(slot, &picture, cleaned, round >= 2);
+        self.trace.log(format_args!("fully compacts {name}-{}: {report}", partition_id.1));
+        assert!(
+            matches!(report.stop_reason, CompactionStopReason::Complete),
+            "compaction of {name}-{} is incomplete: {report}",
+            partition_id.1
+        );
+        let Some(snapshot) = self.read_and_check(partition_id, &partition) else { return };
+        let cleaned_offset = report.cleaned_offset.0;
+        self.model.check_compacted(partition_id, &snapshot, cleaned_offset, round >= 2);
     }
 }
 
-/// What compaction has taken.
+/// Records that compaction has removed since the previous scan.
 #[derive(Default)]
-struct Went {
-    gone: Vec<u64>,
-    /// For the sake of later records: by key, the offset.
-    replaced: Vec<(String, u64)>,
-    /// Deletions whose time was over.
-    deleted: Vec<(String, u64)>,
-    /// Records of transactions that must have been aborted.
+struct RemovedRecords {
+    offsets: Vec<u64>,
+    /// The keys and offsets of records removed in favour of a later record.
+    superseded: Vec<(String, u64)>,
+    /// The keys and offsets of tombstones removed after their retention period.
+    expired_tombstones: Vec<(String, u64)>,
+    /// The serial numbers of records whose transactions must have been aborted.
     aborted: Vec<u64>,
 }
 
 impl Model {
-    /// Whether records of this topic ever went by key.
-    pub(super) fn compacts(&self, topic: taffrail::TopicId) -> bool {
-        self.topic_of(topic).is_some_and(|topic| topic.compacts)
+    /// Returns whether compaction may ever have been enabled for the topic.
+    pub(super) fn is_compacted(&self, topic: taffrail::TopicId) -> bool {
+        self.topic_by_id(topic).is_some_and(|topic| topic.is_compacted)
     }
 
-    /// Those of these records that are the last of their keys.
-    pub(super) fn last_of_keys(&self, slot: Slot, of: Vec<(u64, Known)>) -> Vec<(u64, Known)> {
-        let Some(partition) = self.partitions.get(&slot) else { return of };
-        let is_last = |(offset, known): &(u64, Known)| {
-            let key = self.key(known.serial);
-            let later = |later: &Known| self.key(later.serial) == key;
-            let counts = !self.is_aborted(known.serial) && key.is_some() && !self.is_tombstone(known.serial);
-            let is_replaced = partition.known.range(offset + 1..).any(|(_, known)| later(known));
-            counts && !is_replaced && key.is_none_or(|key| self.unseen_of(slot, key).next().is_none())
+    /// Returns those `records` that compaction must keep because they hold the latest value of their key.
+    pub(super) fn filter_latest_per_key(
+        &self,
+        partition_id: PartitionId,
+        records: Vec<(u64, KnownRecord)>,
+    ) -> Vec<(u64, KnownRecord)> {
+        let Some(partition) = self.partitions.get(&partition_id) else { return records };
+        let is_last = |(offset, record): &(u64, KnownRecord)| {
+            let key = self.key(record.serial);
+            let later = |later: &KnownRecord| self.key(later.serial) == key;
+            let is_live = !self.is_aborted(record.serial) && key.is_some() && !self.is_tombstone(record.serial);
+            let is_superseded = partition.records.range(offset + 1..).any(|(_, record)| later(record));
+            is_live
+                && !is_superseded
+                && key.is_none_or(|key| self.unobserved_records(partition_id, key).next().is_none())
         };
-        of.into_iter().filter(is_last).collect()
+        records.into_iter().filter(is_last).collect()
     }
 
     fn key(&self, serial: u64) -> Option<&str> {
-        self.sent[usize::try_from(serial).expect("it was sent")].key.as_deref()
+        self.sent[usize::try_from(serial).unwrap()].key.as_deref()
     }
 
     fn is_tombstone(&self, serial: u64) -> bool {
-        self.sent[usize::try_from(serial).expect("it was sent")].bytes.is_none()
+        self.sent[usize::try_from(serial).unwrap()].value_len.is_none()
     }
 
-    /// What was there and is not any more went for a reason.
-    ///
-    /// # Panics
-    /// Where it did not.
-    pub(super) fn check_gone(&mut self, slot: Slot, picture: &Picture, held: Option<u64>, now: Moment) {
-        let present: BTreeSet<u64> = picture.records().map(|(offset, _)| offset).collect();
-        let compacts = self.compacts(slot.0);
-        let horizon = self.topic_of(slot.0).map_or(Duration::ZERO, |topic| topic.delete_retention_least);
-        let Some(partition) = self.partitions.get(&slot) else { return };
-        let mut went = Went::default();
-        // Of each key the last record that counts, below where it is decided what does.
-        let mut last: BTreeMap<&str, u64> = BTreeMap::new();
-        for (offset, known) in partition.known.range(picture.start..).rev() {
-            let is_there = present.contains(offset);
-            if !is_there {
-                assert!(compacts, "{slot:?} has lost {known:?} at {offset}, of {picture:?}");
-                let is_held = held.is_some_and(|held| *offset >= held);
-                assert!(!is_held, "{slot:?} is held from {held:?} on, and {known:?} at {offset} went");
-                let is_decided = *offset < picture.last_stable;
-                assert!(is_decided, "{slot:?}: {known:?} at {offset} went, which is not decided");
-                went.gone.push(*offset);
+    /// Asserts that compaction was allowed to remove every known record that is missing from `snapshot`.
+    pub(super) fn check_removed_records(
+        &mut self,
+        partition_id: PartitionId,
+        snapshot: &PartitionSnapshot,
+        pinned_offset: Option<u64>,
+        now: MonotonicTime,
+    ) {
+        let present: BTreeSet<u64> = snapshot.records().map(|(offset, _)| offset).collect();
+        let is_compacted = self.is_compacted(partition_id.0);
+        let delete_retention =
+            self.topic_by_id(partition_id.0).map_or(Duration::ZERO, |topic| topic.min_delete_retention);
+        let Some(partition) = self.partitions.get(&partition_id) else { return };
+        let mut removed = RemovedRecords::default();
+        // The latest non-aborted offset of each key below the last stable offset.
+        let mut latest: BTreeMap<&str, u64> = BTreeMap::new();
+        for (offset, record) in partition.records.range(snapshot.start..).rev() {
+            let is_present = present.contains(offset);
+            if !is_present {
+                assert!(is_compacted, "{partition_id:?} lost {record:?} at {offset}: {snapshot:?}");
+                let is_pinned = pinned_offset.is_some_and(|pinned_offset| *offset >= pinned_offset);
+                assert!(
+                    !is_pinned,
+                    "{partition_id:?} is pinned at {pinned_offset:?}, but {record:?} at {offset} was removed"
+                );
+                let is_stable = *offset < snapshot.last_stable_offset;
+                assert!(
+                    is_stable,
+                    "{partition_id:?}: {record:?} at {offset} was removed at or above the last stable offset"
+                );
+                removed.offsets.push(*offset);
             }
-            let counts = *offset < picture.last_stable && !self.is_aborted(known.serial);
-            let Some(key) = self.key(known.serial).filter(|_| counts) else { continue };
-            if is_there {
-                last.entry(key).or_insert(*offset);
-            } else if last.contains_key(key) {
-                went.replaced.push((key.to_owned(), *offset));
-            } else if !self.is_decided(known.serial) {
-                // It had been aborted, and nobody has looked at it since.
-                went.aborted.push(known.serial);
-            } else if self.is_tombstone(known.serial) && now.since(self.at(known.serial)) >= horizon {
-                last.insert(key, *offset);
-                went.deleted.push((key.to_owned(), *offset));
-            } else if self.may_have_lost_its_marker(slot, known.serial) {
-                // The power took its marker.
-                went.aborted.push(known.serial);
+            let is_live = *offset < snapshot.last_stable_offset && !self.is_aborted(record.serial);
+            let Some(key) = self.key(record.serial).filter(|_| is_live) else { continue };
+            if is_present {
+                latest.entry(key).or_insert(*offset);
+            } else if latest.contains_key(key) {
+                removed.superseded.push((key.to_owned(), *offset));
+            } else if !self.is_decided(record.serial) {
+                // The transaction was aborted, but the model has not observed that yet.
+                removed.aborted.push(record.serial);
+            } else if self.is_tombstone(record.serial) && now.since(self.sent_at(record.serial)) >= delete_retention {
+                latest.insert(key, *offset);
+                removed.expired_tombstones.push((key.to_owned(), *offset));
+            } else if self.may_have_lost_marker(partition_id, record.serial) {
+                // A power loss dropped the transaction marker.
+                removed.aborted.push(record.serial);
             } else {
-                let may_be = self.may_be_deleted(slot, key, horizon, now);
-                assert!(may_be, "{slot:?} has lost the last record of {key}, {known:?} at {offset}, after {horizon:?}");
+                let may_be_deleted = self.may_have_expired_tombstone(partition_id, key, delete_retention, now);
+                assert!(
+                    may_be_deleted,
+                    "{partition_id:?} lost the latest record of {key}, {record:?} at {offset} (delete retention \
+                     {delete_retention:?})"
+                );
             }
         }
-        let last: BTreeMap<String, u64> = last.into_iter().map(|(key, offset)| (key.to_owned(), offset)).collect();
-        went.aborted.iter().for_each(|serial| self.hidden(slot, *serial, now));
-        let partition = self.partition(slot);
-        partition.went(went);
-        partition.looked_up_to(picture.last_stable);
-        for (key, offset) in self.partition(slot).replaced_by_nothing(&last, picture.start) {
-            let may_be_deleted = self.may_be_deleted(slot, &key, horizon, now);
-            let known = &self.partition(slot).known;
-            let story =
-                format!("{slot:?} has lost {key} at {offset}, and what came in its place: {known:?}, {picture:?}");
-            assert!(may_be_deleted, "{story}");
+        let latest: BTreeMap<String, u64> = latest.into_iter().map(|(key, offset)| (key.to_owned(), offset)).collect();
+        removed.aborted.iter().for_each(|serial| self.observe_aborted(partition_id, *serial, now));
+        let partition = self.partition(partition_id);
+        partition.apply_removals(removed);
+        partition.mark_scanned(snapshot.last_stable_offset);
+        for (key, offset) in self.partition(partition_id).superseded_without_successor(&latest, snapshot.start) {
+            let may_be_deleted = self.may_have_expired_tombstone(partition_id, &key, delete_retention, now);
+            let records = &self.partition(partition_id).records;
+            let message = format!(
+                "{partition_id:?} lost both {key} at {offset} and the record that superseded it: \
+                     {records:?}, {snapshot:?}"
+            );
+            assert!(may_be_deleted, "{message}");
         }
     }
 
-    fn at(&self, serial: u64) -> Moment {
-        self.sent[usize::try_from(serial).expect("it was sent")].at
+    fn sent_at(&self, serial: u64) -> MonotonicTime {
+        self.sent[usize::try_from(serial).unwrap()].sent_at
     }
 
-    /// Records of the key of which nobody was told whether they are there.
-    fn unseen_of<'m>(&'m self, slot: Slot, key: &'m str) -> impl Iterator<Item = &'m Sent> {
-        let known = self.partitions.get(&slot).map(|partition| &partition.known);
+    /// Returns the accepted records with `key` that are not known to be in the log.
+    fn unobserved_records<'m>(
+        &'m self,
+        partition_id: PartitionId,
+        key: &'m str,
+    ) -> impl Iterator<Item = &'m SentRecord> {
+        let records = self.partitions.get(&partition_id).map(|partition| &partition.records);
         self.sent.iter().filter(move |sent| {
-            let is_there = sent.offset.is_some_and(|offset| known.is_some_and(|known| known.contains_key(&offset)));
-            (sent.topic, sent.partition) == slot && !sent.refused && !is_there && sent.key.as_deref() == Some(key)
+            let is_present =
+                sent.offset.is_some_and(|offset| records.is_some_and(|records| records.contains_key(&offset)));
+            (sent.topic, sent.partition) == partition_id
+                && !sent.rejected
+                && !is_present
+                && sent.key.as_deref() == Some(key)
         })
     }
 
-    /// Whether a deletion of the key that nobody was told of may have come and gone.
-    fn may_be_deleted(&self, slot: Slot, key: &str, horizon: Duration, now: Moment) -> bool {
-        self.unseen_of(slot, key).any(|sent| sent.bytes.is_none() && now.since(sent.at) >= horizon)
+    /// Returns whether an unobserved tombstone for `key` may have been written and then removed.
+    fn may_have_expired_tombstone(
+        &self,
+        partition_id: PartitionId,
+        key: &str,
+        delete_retention: Duration,
+        now: MonotonicTime,
+    ) -> bool {
+        self.unobserved_records(partition_id, key)
+            .any(|sent| sent.value_len.is_none() && now.since(sent.sent_at) >= delete_retention)
     }
 
-    /// Of what was compacted each key has its last record left, and that is no deletion where these are over.
-    fn check_compacted(&self, slot: Slot, picture: &Picture, cleaned: u64, is_over: bool) {
-        let mut seen: BTreeSet<&str> = BTreeSet::new();
-        for (offset, serial) in picture.records().filter(|(offset, _)| *offset < cleaned) {
-            let key = self.key(serial).unwrap_or_else(|| panic!("{slot:?} has a record without a key at {offset}"));
-            assert!(seen.insert(key), "{slot:?} has {key} twice below {cleaned}, also at {offset}: {picture:?}");
-            assert!(!self.is_aborted(serial), "{slot:?} has the aborted record {serial} at {offset} still");
-            let stays = !is_over || !self.is_tombstone(serial);
-            assert!(stays, "{slot:?} has the deleted {key} at {offset}, whose time is over");
+    /// Checks that keys are unique below `cleaned_offset`, and that no aborted records or expired tombstones remain
+    /// there.
+    fn check_compacted(
+        &self,
+        partition_id: PartitionId,
+        snapshot: &PartitionSnapshot,
+        cleaned_offset: u64,
+        tombstones_expired: bool,
+    ) {
+        let mut seen_keys: BTreeSet<&str> = BTreeSet::new();
+        for (offset, serial) in snapshot.records().filter(|(offset, _)| *offset < cleaned_offset) {
+            let key =
+                self.key(serial).unwrap_or_else(|| panic!("{partition_id:?} has a record without a key at {offset}"));
+            assert!(
+                seen_keys.insert(key),
+                "{partition_id:?} has {key} twice below {cleaned_offset}, also at {offset}: {snapshot:?}"
+            );
+            assert!(!self.is_aborted(serial), "{partition_id:?} still has aborted record {serial} at {offset}");
+            let may_remain = !tombstones_expired || !self.is_tombstone(serial);
+            assert!(may_remain, "{partition_id:?} still has an expired tombstone for {key} at {offset}");
         }
     }
 }
 
 impl PartitionModel {
-    fn may_be_damaged(&self) -> bool {
-        self.may_be_torn || !self.damaged.is_empty()
+    fn may_be_corrupt(&self) -> bool {
+        self.may_be_torn || !self.corrupt_ranges.is_empty()
     }
 
-    /// Everything below `end` was looked at: what is not known was not there.
-    fn looked_up_to(&mut self, end: u64) {
-        self.looked_up_to = self.looked_up_to.max(end);
+    /// Records that everything below `end` was scanned, so unknown offsets in that range hold no record.
+    fn mark_scanned(&mut self, end: u64) {
+        self.scanned_up_to = self.scanned_up_to.max(end);
     }
 
-    fn went(&mut self, went: Went) {
-        let Went { gone, replaced, deleted, .. } = went;
-        for offset in gone {
-            self.known.remove(&offset);
-            self.gone.insert(offset);
+    fn apply_removals(&mut self, removed: RemovedRecords) {
+        let RemovedRecords { offsets, superseded, expired_tombstones, .. } = removed;
+        for offset in offsets {
+            self.records.remove(&offset);
+            self.compacted_offsets.insert(offset);
         }
-        for (key, offset) in replaced {
-            let last = self.replaced.entry(key).or_default();
-            *last = (*last).max(offset);
+        for (key, offset) in superseded {
+            let latest = self.superseded.entry(key).or_default();
+            *latest = (*latest).max(offset);
         }
-        for (key, offset) in deleted {
-            let last = self.deleted.entry(key).or_default();
-            *last = (*last).max(offset);
+        for (key, offset) in expired_tombstones {
+            let latest = self.expired_tombstones.entry(key).or_default();
+            *latest = (*latest).max(offset);
         }
     }
 
-    /// What went for the sake of a later record that is not there, by key. What lies below the start went by itself.
-    fn replaced_by_nothing(&mut self, last: &BTreeMap<String, u64>, start: u64) -> Vec<(String, u64)> {
-        self.replaced.retain(|_, offset| *offset >= start);
+    /// Returns the superseded records whose successor is missing too. Ignores those below the log start offset.
+    fn superseded_without_successor(&mut self, latest: &BTreeMap<String, u64>, start: u64) -> Vec<(String, u64)> {
+        self.superseded.retain(|_, offset| *offset >= start);
         let is_lost = |(key, offset): &(&String, &u64)| {
-            let later = last.get(*key).into_iter().chain(self.deleted.get(*key));
+            let later = latest.get(*key).into_iter().chain(self.expired_tombstones.get(*key));
             later.max().is_none_or(|later| later <= offset)
         };
-        self.replaced.iter().filter(is_lost).map(|(key, offset)| (key.clone(), *offset)).collect()
+        self.superseded.iter().filter(is_lost).map(|(key, offset)| (key.clone(), *offset)).collect()
     }
 }

@@ -1,115 +1,117 @@
-//! What the disk does: operations fail, one by one or for a while; it is full; bits of it flip; and at some operation
-//! the process or the power ends.
+//! Fault injection: I/O errors, a full disk, bit flips, and crashes at a chosen storage operation.
 
 use std::path::{Path, PathBuf};
 
 use taffrail::{BatchHeader, Fault, HEADER_BYTES};
 
-use super::model::Slot;
+use super::model::PartitionId;
 use super::world::{DIRECTORY, World};
 
-/// An end that is to come.
+/// A crash that will happen at a future storage operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Doom {
-    /// The power goes at an operation.
-    Power,
-    /// The process is killed at this operation.
+pub(super) enum ScheduledCrash {
+    /// Power is lost. The storage tracks the operation number.
+    PowerLoss,
+    /// The process is killed at this operation number.
     Kill(u64),
 }
 
-const FAULTS: &[Fault] = &[Fault::NoSpace, Fault::Io, Fault::Io, Fault::SyncFails, Fault::SyncFails, Fault::Denied];
+const FAULTS: &[Fault] =
+    &[Fault::NoSpace, Fault::Io, Fault::Io, Fault::SyncFailure, Fault::SyncFailure, Fault::PermissionDenied];
 
 impl World {
-    /// One turn of whoever breaks things, or mends them.
-    pub(super) fn arm(&mut self) {
-        match self.choice.below(8) {
-            0 | 1 if self.armed => self.heal(),
-            2 if self.plan.flips && !self.groups.is_empty() && self.choice.one_in(2) => self.flip_positions(),
-            2 if self.plan.flips => self.flip(),
+    /// Injects a random fault or clears the active ones.
+    pub(super) fn step_faults(&mut self) {
+        match self.rng.below(8) {
+            0 | 1 if self.faults_active => self.clear_faults(),
+            2 if self.plan.bit_flips && !self.groups.is_empty() && self.rng.one_in(2) => self.corrupt_offsets_topic(),
+            2 if self.plan.bit_flips => self.corrupt_segment(),
             3 => {
-                self.storage.fill_up();
-                self.armed("the disk is full".to_owned());
+                self.storage.set_disk_full();
+                self.on_fault_injected("the disk is full".to_owned());
             }
-            4 if self.plan.power_losses => self.doom(Doom::Power),
-            5 if self.plan.kills => self.doom(Doom::Kill(0)),
-            6 | 7 => self.heal(),
-            _ => self.break_operations(),
+            4 if self.plan.power_losses => self.schedule_crash(ScheduledCrash::PowerLoss),
+            5 if self.plan.kills => self.schedule_crash(ScheduledCrash::Kill(0)),
+            6 | 7 => self.clear_faults(),
+            _ => self.inject_io_errors(),
         }
     }
 
-    fn armed(&mut self, line: String) {
-        self.trace.note(line);
+    fn on_fault_injected(&mut self, line: String) {
+        self.trace.log(line);
         self.trace.count("faults");
-        (self.armed, self.excused) = (true, true);
+        (self.faults_active, self.errors_allowed) = (true, true);
     }
 
-    /// Some of the next operations fail.
-    pub(super) fn break_operations(&mut self) {
-        let first = self.storage.operations() + self.choice.below(60);
-        let fault = match self.choice.below(6) {
-            0 => Fault::ShortWrite(self.choice.below(200)),
-            _ => self.choice.pick(FAULTS),
+    /// Makes a range of upcoming storage operations fail.
+    pub(super) fn inject_io_errors(&mut self) {
+        let first = self.storage.operation_count() + self.rng.below(60);
+        let fault = match self.rng.below(6) {
+            0 => Fault::ShortWrite(self.rng.below(200)),
+            _ => self.rng.pick(FAULTS),
         };
-        let last = first + self.choice.pick(&[1, 1, 1, 5, 40, 400]);
+        let last = first + self.rng.pick(&[1, 1, 1, 5, 40, 400]);
         self.storage.fail_between(first..last, fault);
-        self.armed(format!("operations {first} to {last} fail: {fault:?}"));
+        self.on_fault_injected(format!("operations {first} to {last} fail: {fault:?}"));
     }
 
-    /// The disk is sound again; what it has fenced is recovered.
-    fn heal(&mut self) {
-        self.trace.note("the disk is sound");
+    /// Clears all faults and reopens poisoned partitions.
+    fn clear_faults(&mut self) {
+        self.trace.log("faults cleared");
         self.storage.clear_faults();
-        (self.armed, self.doom) = (false, None);
-        for name in self.names() {
-            let count = self.describe(name).map_or(0, |topic| topic.partitions.len());
-            for number in (0..).take(count) {
-                let is_fenced = self.log().partition(name, number).is_ok_and(|partition| partition.sync().is_err());
-                if is_fenced {
-                    self.reopen(name, number);
+        (self.faults_active, self.scheduled_crash) = (false, None);
+        for name in self.topic_names() {
+            let count = self.observe_topic(name).map_or(0, |topic| topic.partitions.len());
+            for index in (0..).take(count) {
+                let is_poisoned = self.log().partition(name, index).is_ok_and(|partition| partition.sync().is_err());
+                if is_poisoned {
+                    self.reopen_partition(name, index);
                 }
             }
         }
     }
 
-    /// Recovers one partition anew.
-    pub(super) fn reopen(&mut self, name: &str, number: u32) {
-        self.reopened = true;
-        let outcome = self.log().reopen(name, number);
-        self.trace.note(format_args!("reopens {name}-{number}: {outcome:?}"));
-        match outcome {
+    pub(super) fn reopen_partition(&mut self, name: &str, index: u32) {
+        self.partition_reopened = true;
+        let result = self.log().reopen_partition(name, index);
+        self.trace.log(format_args!("reopens {name}-{index}: {result:?}"));
+        match result {
             Ok(()) => self.trace.count("reopened partitions"),
-            Err(error) => assert!(self.armed, "{name}-{number} cannot be reopened on a sound disk: {error}"),
+            Err(error) => {
+                assert!(self.faults_active, "failed to reopen {name}-{index} without an active fault: {error}")
+            }
         }
     }
 
-    fn doom(&mut self, doom: Doom) {
-        if self.doom.is_some() {
+    fn schedule_crash(&mut self, crash: ScheduledCrash) {
+        if self.scheduled_crash.is_some() {
             return;
         }
-        let at = self.storage.operations() + self.choice.below(80);
-        match doom {
-            Doom::Power => self.storage.crash_at(at),
-            Doom::Kill(_) => self.storage.fail_from(at, Fault::Io),
+        let operation = self.storage.operation_count() + self.rng.below(80);
+        match crash {
+            ScheduledCrash::PowerLoss => self.storage.crash_at(operation),
+            ScheduledCrash::Kill(_) => self.storage.fail_from(operation, Fault::Io),
         }
-        self.doom = Some(if doom == Doom::Power { doom } else { Doom::Kill(at) });
-        self.armed(format!("{:?} at operation {at}", self.doom));
+        self.scheduled_crash =
+            Some(if crash == ScheduledCrash::PowerLoss { crash } else { ScheduledCrash::Kill(operation) });
+        self.on_fault_injected(format!("{:?} at operation {operation}", self.scheduled_crash));
     }
 
-    /// Whether the end has come.
-    pub(super) fn is_over(&self) -> bool {
-        match self.doom {
-            Some(Doom::Kill(at)) => self.storage.operations() > at,
+    /// Returns whether the scheduled crash has happened.
+    pub(super) fn has_crashed(&self) -> bool {
+        match self.scheduled_crash {
+            Some(ScheduledCrash::Kill(operation)) => self.storage.operation_count() > operation,
             _ => self.storage.has_lost_power(),
         }
     }
 
-    /// Flips a bit of the records in a sealed segment of a synced topic.
-    fn flip(&mut self) {
-        let Some((name, slot, partition)) = self.a_partition() else { return };
-        if !self.model.survives(slot) || !self.model.topic(name).is_certain() {
+    /// Flips a bit in the records of a sealed segment of a synced topic.
+    fn corrupt_segment(&mut self) {
+        let Some((name, partition_id, partition)) = self.random_partition() else { return };
+        if !self.model.survives_power_loss(partition_id) || !self.model.topic(name).is_certainly_present() {
             return;
         }
-        let directory = PathBuf::from(DIRECTORY).join(format!("{name}-{}", slot.1));
+        let directory = PathBuf::from(DIRECTORY).join(format!("{name}-{}", partition_id.1));
         let is_log = |path: &PathBuf| path.parent() == Some(&directory) && path.extension().is_some_and(|e| e == "log");
         let mut logs: Vec<_> = self.storage.paths().into_iter().filter(is_log).collect();
         logs.sort();
@@ -117,70 +119,71 @@ impl World {
         if logs.is_empty() {
             return;
         }
-        let path = self.choice.pick(&logs);
-        let start = partition.start().0;
-        let Some((position, header)) = self.a_batch(&path).filter(|(_, header)| header.base_offset().0 >= start) else {
+        let path = self.rng.pick(&logs);
+        let start = partition.log_start_offset().0;
+        let Some((position, header)) = self.random_batch(&path).filter(|(_, header)| header.base_offset().0 >= start)
+        else {
             return;
         };
-        if self.flip_in(&path, position, &header) {
-            self.damaged(slot, header.base_offset().0..header.next_offset().0);
+        if self.corrupt_batch(&path, position, &header) {
+            self.record_corruption(partition_id, header.base_offset().0..header.next_offset().0);
         }
     }
 
-    /// Flips a bit of what the coordinators of groups have written.
-    fn flip_positions(&mut self) {
+    /// Flips a bit in a batch of `__consumer_offsets`.
+    fn corrupt_offsets_topic(&mut self) {
         let is_log = |path: &PathBuf| {
             let directory = path.parent().and_then(Path::file_name).and_then(|name| name.to_str()).unwrap_or_default();
             directory.starts_with("__consumer_offsets-") && path.extension().is_some_and(|e| e == "log")
         };
-        // Most of them are empty, or a window of zeros.
-        let is_used = |path: &PathBuf| {
-            let bytes = self.storage.bytes_of(path).unwrap_or_default();
+        // Most of these segments are empty or contain only preallocated zeros.
+        let has_batches = |path: &PathBuf| {
+            let bytes = self.storage.contents(path).unwrap_or_default();
             bytes.get(8..12).is_some_and(|length| length != [0; 4])
         };
-        let mut logs: Vec<_> = self.storage.paths().into_iter().filter(is_log).filter(is_used).collect();
+        let mut logs: Vec<_> = self.storage.paths().into_iter().filter(is_log).filter(has_batches).collect();
         logs.sort();
         if logs.is_empty() {
             return;
         }
-        let path = self.choice.pick(&logs);
-        let Some((position, header)) = self.a_batch(&path) else { return };
-        let bytes = self.storage.bytes_of(&path).unwrap_or_default();
-        if !self.flip_in(&path, position, &header) {
+        let path = self.rng.pick(&logs);
+        let Some((position, header)) = self.random_batch(&path) else { return };
+        let bytes = self.storage.contents(&path).unwrap_or_default();
+        if !self.corrupt_batch(&path, position, &header) {
             return;
         }
-        self.trace.count("damaged positions");
+        self.trace.count("offsets topic bit flips");
         for (group, model) in self.groups.iter().zip(&mut self.model.groups) {
             let name = group.name.as_bytes();
-            model.is_damaged |= bytes.windows(name.len()).any(|window| window == name);
+            model.is_corrupt |= bytes.windows(name.len()).any(|window| window == name);
         }
     }
 
-    /// Flips a bit of a batch's records, if it has any.
-    fn flip_in(&mut self, path: &Path, position: u64, header: &BatchHeader) -> bool {
-        let body = header.size() - HEADER_BYTES as u64;
-        if body == 0 {
+    /// Flips a bit in the batch's records. Returns `false` if it has none.
+    fn corrupt_batch(&mut self, path: &Path, position: u64, header: &BatchHeader) -> bool {
+        let body_len = header.size() - HEADER_BYTES as u64;
+        if body_len == 0 {
             return false;
         }
-        let at = position + HEADER_BYTES as u64 + self.choice.below(body);
-        let bit = self.choice.below(8) as u8;
-        self.storage.flip_bit(path, at, bit).expect("the file is there");
-        self.trace.note(format_args!("flips bit {bit} of byte {at} in {}, {header:?}", path.display()));
+        let byte_position = position + HEADER_BYTES as u64 + self.rng.below(body_len);
+        let bit = self.rng.below(8) as u8;
+        self.storage.flip_bit(path, byte_position, bit).unwrap();
+        self.trace.log(format_args!("flips bit {bit} of byte {byte_position} in {}, {header:?}", path.display()));
         true
     }
 
-    fn damaged(&mut self, slot: Slot, offsets: std::ops::Range<u64>) {
-        self.model.partition(slot).damaged.push(offsets);
+    fn record_corruption(&mut self, partition_id: PartitionId, offsets: std::ops::Range<u64>) {
+        self.model.partition(partition_id).corrupt_ranges.push(offsets);
     }
 
-    /// A batch of a segment's file, and where it begins.
-    fn a_batch(&mut self, path: &PathBuf) -> Option<(u64, BatchHeader)> {
-        let bytes = self.storage.bytes_of(path)?;
-        let (mut position, mut found) = (0, Vec::new());
+    /// Returns the position and header of a random batch in a segment file.
+    fn random_batch(&mut self, path: &PathBuf) -> Option<(u64, BatchHeader)> {
+        let bytes = self.storage.contents(path)?;
+        let (mut position, mut batches) = (0, Vec::new());
         while let Some(header) = bytes.get(position..).and_then(|rest| BatchHeader::parse(rest).ok()) {
-            found.push((position as u64, header));
+            batches.push((position as u64, header));
             position += usize::try_from(header.size()).ok()?;
         }
-        (!found.is_empty()).then(|| self.choice.pick(&found))
+        (!batches.is_empty()).then(|| self.rng.pick(&batches))
     }
 }

@@ -1,360 +1,397 @@
-//! Groups: who comes and goes, who polls and who does not, and what an operator does to a group.
+//! Simulated consumer groups: scheduling of member actions, admin operations, and checks on committed offsets.
 
 use std::time::Duration;
 
 use taffrail::{
-    Clock, Error, GroupConfig, Isolation, Offset, OutOfRange, ResetTo, StartAt, Timestamp, TopicPartition, Which,
+    Clock, Error, GroupConfig, IsolationLevel, Offset, OffsetResetPolicy, OffsetResetTarget, PartitionSelector,
+    StartOffset, Timestamp, TopicPartition,
 };
 
-use super::choice::Choice;
+use super::group_model::{CommitOutcome, OffsetQuery, OffsetValue};
 use super::members::MemberActor;
 use super::plan::Plan;
-use super::positions::{Look, Mark, Outcome};
+use super::rng::Rng;
 use super::world::World;
 
-/// One group, over every opening of the log.
+/// A simulated consumer group. Persists across restarts.
 pub(super) struct GroupActor {
     pub(super) name: &'static str,
-    pub(super) wish: Wish,
-    pub(super) isolation: Isolation,
-    pub(super) start_at: StartAt,
-    pub(super) policy: OutOfRange,
+    pub(super) subscription: Subscription,
+    pub(super) isolation: IsolationLevel,
+    pub(super) start_offset: StartOffset,
+    pub(super) reset_policy: OffsetResetPolicy,
     pub(super) max_bytes: usize,
-    pub(super) seats: usize,
+    pub(super) max_consumers: usize,
     pub(super) members: Vec<MemberActor>,
 }
 
-/// What a group reads.
 #[derive(Clone, Debug)]
-pub(super) enum Wish {
+pub(super) enum Subscription {
     Topics(Vec<&'static str>),
     Pattern(&'static str),
 }
 
-const NAMES: [&str; 2] = ["readings", "mail"];
+const GROUP_NAMES: [&str; 2] = ["readings", "mail"];
 
 impl GroupActor {
-    pub(super) fn new(index: usize, plan: &Plan, names: &[&'static str], choice: &mut Choice) -> Self {
-        let wish = match choice.below(4) {
-            0 => Wish::Pattern(choice.pick(&["t[01]", "t.", "t[0-2]"])),
-            1 => Wish::Topics(vec![choice.pick(names)]),
-            _ => Wish::Topics(names.to_vec()),
+    pub(super) fn new(group_index: usize, plan: &Plan, topics: &[&'static str], rng: &mut Rng) -> Self {
+        let subscription = match rng.below(4) {
+            0 => Subscription::Pattern(rng.pick(&["t[01]", "t.", "t[0-2]"])),
+            1 => Subscription::Topics(vec![rng.pick(topics)]),
+            _ => Subscription::Topics(topics.to_vec()),
         };
         Self {
-            name: NAMES[index],
-            wish,
-            isolation: choice.pick(&[Isolation::Committed, Isolation::Committed, Isolation::Uncommitted]),
-            start_at: choice.pick(&[StartAt::Earliest, StartAt::Earliest, StartAt::Earliest, StartAt::Latest]),
-            policy: choice.pick(&[OutOfRange::Error, OutOfRange::Error, OutOfRange::Earliest]),
-            max_bytes: choice.pick(&[1, 300, 2_000, 256 << 10]),
-            seats: if plan.groups == 1 { choice.between(1, 4) } else { choice.between(1, 3) } as usize,
+            name: GROUP_NAMES[group_index],
+            subscription,
+            isolation: rng.pick(&[
+                IsolationLevel::ReadCommitted,
+                IsolationLevel::ReadCommitted,
+                IsolationLevel::ReadUncommitted,
+            ]),
+            start_offset: rng.pick(&[
+                StartOffset::Earliest,
+                StartOffset::Earliest,
+                StartOffset::Earliest,
+                StartOffset::Latest,
+            ]),
+            reset_policy: rng.pick(&[OffsetResetPolicy::Error, OffsetResetPolicy::Error, OffsetResetPolicy::Earliest]),
+            max_bytes: rng.pick(&[1, 300, 2_000, 256 << 10]),
+            max_consumers: if plan.groups == 1 { rng.between(1, 4) } else { rng.between(1, 3) } as usize,
             members: Vec::new(),
         }
     }
 
-    /// Whether it reads a topic.
-    pub(super) fn wants(&self, name: &str) -> bool {
-        match &self.wish {
-            Wish::Topics(names) => names.contains(&name),
-            Wish::Pattern("t[01]") => ["t0", "t1"].contains(&name),
-            Wish::Pattern("t[0-2]") => name != "t3",
-            Wish::Pattern(_) => true,
+    pub(super) fn subscribes_to(&self, name: &str) -> bool {
+        match &self.subscription {
+            Subscription::Topics(topics) => topics.contains(&name),
+            Subscription::Pattern("t[01]") => ["t0", "t1"].contains(&name),
+            Subscription::Pattern("t[0-2]") => name != "t3",
+            Subscription::Pattern(_) => true,
         }
     }
 }
 
-/// What holds for all groups of a run.
+/// Returns the config shared by all groups of a run.
 pub(super) fn group_config(plan: &Plan) -> GroupConfig {
-    let config = GroupConfig::new().session_timeout(plan.session).heartbeat_interval(plan.session / 4);
-    config.members_max(plan.members_max).offsets_retention(plan.positions_kept)
+    let config = GroupConfig::new().session_timeout(plan.session_timeout).heartbeat_interval(plan.session_timeout / 4);
+    config.max_members(plan.max_members).offsets_retention(plan.offsets_retention)
 }
 
 impl World {
-    /// One turn of one group.
-    pub(super) fn assemble(&mut self) {
+    /// Performs a random action on a random group.
+    pub(super) fn step_group(&mut self) {
         if self.groups.is_empty() {
-            return self.read();
+            return self.step_reader();
         }
-        let index = self.choice.index(self.groups.len());
-        let count = self.groups[index].members.len();
+        let group_index = self.rng.index(self.groups.len());
+        let count = self.groups[group_index].members.len();
         if count == 0 {
-            return if self.choice.one_in(5) { self.operate(index) } else { self.open_member(index) };
+            return if self.rng.one_in(5) { self.step_group_admin(group_index) } else { self.open_member(group_index) };
         }
-        self.replaced_commits(index);
-        let at = self.choice.index(count);
-        match self.choice.below(32) {
-            0..=2 if count < self.groups[index].seats => self.open_member(index),
-            3 => self.close_member(index, at),
-            4 => self.drop_member(index, at),
+        self.maybe_commit_as_zombie(group_index);
+        let member_index = self.rng.index(count);
+        match self.rng.below(32) {
+            0..=2 if count < self.groups[group_index].max_consumers => self.open_member(group_index),
+            3 => self.close_member(group_index, member_index),
+            4 => self.drop_member(group_index, member_index),
             5 => {
-                let member = &mut self.groups[index].members[at];
-                member.is_silent = !member.is_silent;
-                let line = format!("{member} {}", if member.is_silent { "polls no more" } else { "polls again" });
-                self.trace.note(line);
+                let member = &mut self.groups[group_index].members[member_index];
+                member.is_stalled = !member.is_stalled;
+                let line = format!("{member} {}", if member.is_stalled { "stops polling" } else { "resumes polling" });
+                self.trace.log(line);
             }
-            6 => self.seek_member(index, at),
-            7 => self.pause_member(index, at),
-            8 => self.observe_group(index),
-            9 => self.operate(index),
-            10..=16 => self.pass(index),
-            17..=21 => self.commit_by_habit(index, at),
+            6 => self.seek_member(group_index, member_index),
+            7 => self.pause_member(group_index, member_index),
+            8 => self.observe_group(group_index),
+            9 => self.step_group_admin(group_index),
+            10..=16 => self.advance_while_polling(group_index),
+            17..=21 => self.commit_member(group_index, member_index),
             _ => {
-                for _ in 0..self.choice.between(1, 3) {
-                    self.poll_member(index, at);
+                for _ in 0..self.rng.between(1, 3) {
+                    self.poll_member(group_index, member_index);
                 }
             }
         }
     }
 
-    /// Whoever was replaced and has not heard of it tries to commit.
-    pub(super) fn replaced_commits(&mut self, index: usize) {
-        let is_unaware = |member: &MemberActor| member.is_replaced() && !member.owned.is_empty();
-        let replaced = self.groups[index].members.iter().position(is_unaware);
-        if let Some(at) = replaced.filter(|_| self.choice.one_in(2)) {
-            self.look_at_positions(index, at);
-            if self.choice.one_in(2) {
-                self.commit_back(index, at);
+    /// Sometimes attempts a commit from a static member that has been fenced but has not noticed.
+    pub(super) fn maybe_commit_as_zombie(&mut self, group_index: usize) {
+        let is_zombie = |member: &MemberActor| member.may_be_fenced() && !member.assignment.is_empty();
+        let zombie = self.groups[group_index].members.iter().position(is_zombie);
+        if let Some(member_index) = zombie.filter(|_| self.rng.one_in(2)) {
+            self.check_member_positions(group_index, member_index);
+            if self.rng.one_in(2) {
+                self.commit_earlier_offset(group_index, member_index);
             } else {
-                self.commit_now(index, at);
+                self.commit_sync(group_index, member_index);
             }
         }
     }
 
-    /// Some time passes, in which all of them poll.
-    fn pass(&mut self, index: usize) {
-        let millis = self.choice.pick(&[5, 100, 600, 600]);
-        for _ in 0..self.choice.between(1, 5) {
-            self.advance(Duration::from_millis(millis));
+    /// Advances time in a few steps, polling the members after each.
+    fn advance_while_polling(&mut self, group_index: usize) {
+        let millis = self.rng.pick(&[5, 100, 600, 600]);
+        for _ in 0..self.rng.between(1, 5) {
+            self.advance_clock(Duration::from_millis(millis));
             self.log().tick();
-            self.poll_all(index);
-            if self.is_over() {
+            self.poll_all_members(group_index);
+            if self.has_crashed() {
                 return;
             }
         }
-        self.trace.note(format_args!("  {millis} ms each pass"));
+        self.trace.log(format_args!("  clock advanced in steps of {millis} ms"));
     }
 
-    /// Everybody who polls does so once.
-    pub(super) fn poll_all(&mut self, index: usize) -> bool {
+    /// Polls each member that is not stalled. Returns whether more records may be available.
+    pub(super) fn poll_all_members(&mut self, group_index: usize) -> bool {
         let mut has_more = false;
-        for at in 0..self.groups[index].members.len() {
-            if !self.groups[index].members[at].is_silent && !self.is_over() {
-                has_more |= self.poll_member(index, at);
+        for member_index in 0..self.groups[group_index].members.len() {
+            if !self.groups[group_index].members[member_index].is_stalled && !self.has_crashed() {
+                has_more |= self.poll_member(group_index, member_index);
             }
         }
         has_more
     }
 
-    /// How a position is looked at now.
-    pub(super) fn look_now(&self, name: &str, is_stable: bool) -> Look {
-        let topic = self.ask(name).map(|topic| topic.id);
-        Look { topic, is_stable, now: self.clock.monotonic() }
+    /// Returns the context for reading a committed offset of the topic `name` now.
+    pub(super) fn offset_query(&self, name: &str, require_stable: bool) -> OffsetQuery {
+        let topic = self.describe_topic(name).map(|topic| topic.id);
+        OffsetQuery { topic, require_stable, now: self.clock.monotonic() }
     }
 
-    /// What the log says of a group is what may be.
-    pub(super) fn observe_group(&mut self, index: usize) {
-        let name = self.groups[index].name;
-        let described = match self.log().describe_group(name) {
-            Ok(described) => described,
-            Err(Error::UnknownGroup { .. }) => return self.observe_positions(index, &[]),
-            Err(error) => return self.excuse(&error, "a group cannot be described"),
+    /// Checks the result of `describe_group` against the model.
+    pub(super) fn observe_group(&mut self, group_index: usize) {
+        let name = self.groups[group_index].name;
+        let description = match self.log().describe_group(name) {
+            Ok(description) => description,
+            Err(Error::UnknownGroup { .. }) => return self.observe_group_offsets(group_index, &[]),
+            Err(error) => return self.assert_error_allowed(&error, "failed to describe group"),
         };
-        let is_damaged = self.model.groups[index].is_damaged;
+        let is_corrupt = self.model.groups[group_index].is_corrupt;
         let mut owned: Vec<_> =
-            described.members.iter().flat_map(|one| one.assigned.iter().chain(&one.revoking)).collect();
+            description.members.iter().flat_map(|member| member.assigned.iter().chain(&member.revoking)).collect();
         owned.sort();
-        let twice = owned.windows(2).find(|pair| pair[0] == pair[1]);
-        assert!(twice.is_none() || is_damaged, "{name}: {twice:?} is owned twice: {described:?}");
-        // Of those with an instance id some may have been replaced, and be in still.
-        let count = described.members.iter().filter(|one| one.instance_id.is_none()).count();
-        assert!(count <= self.plan.members_max || is_damaged, "{name} is full, and has {count} members");
-        let found: Vec<_> =
-            described.positions.iter().map(|one| (one.partition.clone(), one.committed.offset.0)).collect();
-        self.trace.note(format_args!("{name} is {:?}, at {found:?}", described.state));
-        self.observe_positions(index, &found);
+        let duplicate = owned.windows(2).find(|pair| pair[0] == pair[1]);
+        assert!(duplicate.is_none() || is_corrupt, "{name}: {duplicate:?} has two owners: {description:?}");
+        // Fenced static members may still be listed, so count only dynamic members.
+        let count = description.members.iter().filter(|member| member.instance_id.is_none()).count();
+        assert!(count <= self.plan.max_members || is_corrupt, "{name} exceeds its size limit with {count} members");
+        let offsets: Vec<_> =
+            description.offsets.iter().map(|entry| (entry.partition.clone(), entry.committed.offset.0)).collect();
+        self.trace.log(format_args!("{name} is {:?} with offsets {offsets:?}", description.state));
+        self.observe_group_offsets(group_index, &offsets);
     }
 
-    fn observe_positions(&mut self, index: usize, found: &[(TopicPartition, u64)]) {
+    fn observe_group_offsets(&mut self, group_index: usize, offsets: &[(TopicPartition, u64)]) {
         if self.storage.has_lost_power() {
             return;
         }
-        let mut names = self.model.placed(index);
-        names.extend(found.iter().map(|(name, _)| name.clone()));
-        names.sort();
-        names.dedup();
-        for name in names {
-            let at = found.iter().find(|(one, _)| *one == name).map(|(_, at)| *at);
-            self.found_at(index, &name, at, false);
+        let mut partitions = self.model.partitions_with_offsets(group_index);
+        partitions.extend(offsets.iter().map(|(topic_partition, _)| topic_partition.clone()));
+        partitions.sort();
+        partitions.dedup();
+        for topic_partition in partitions {
+            let offset = offsets.iter().find(|(partition, _)| *partition == topic_partition).map(|(_, offset)| *offset);
+            self.observe_group_offset(group_index, &topic_partition, offset, false);
         }
     }
 
-    /// A group was found at a position.
-    pub(super) fn found_at(
+    /// Checks an observed committed offset against the model and returns the matching value.
+    pub(super) fn observe_group_offset(
         &mut self,
-        index: usize,
-        name: &TopicPartition,
-        at: Option<u64>,
-        is_stable: bool,
-    ) -> Option<Mark> {
-        let look = self.look_now(&name.topic, is_stable);
-        if look.topic.is_none() && at.is_some() && self.excused {
-            // Its topic is gone, and the disk does not let go of it yet.
+        group_index: usize,
+        topic_partition: &TopicPartition,
+        offset: Option<u64>,
+        require_stable: bool,
+    ) -> Option<OffsetValue> {
+        let query = self.offset_query(&topic_partition.topic, require_stable);
+        if query.topic.is_none() && offset.is_some() && self.errors_allowed {
+            // The topic was deleted, but a fault has delayed deleting its offsets.
             return None;
         }
-        if at.is_none() && self.may_have_expired(index, name) {
-            self.expired(index, name, look);
+        if offset.is_none() && self.may_have_expired(group_index, topic_partition) {
+            self.on_offset_missing(group_index, topic_partition, query);
         }
-        if self.model.groups[index].is_damaged && !self.model.may_be_found(index, name, look, at) {
-            let is_named = self.model.was_named || self.names_damaged_positions();
-            assert!(is_named, "{name} is at {at:?}, and nothing is damaged, they say");
+        if self.model.groups[group_index].is_corrupt
+            && !self.model.is_possible_offset(group_index, topic_partition, query, offset)
+        {
+            let is_reported = self.model.group_corruption_reported || self.reports_group_corruption();
+            assert!(
+                is_reported,
+                "{topic_partition} has unexpected committed offset {offset:?}, but the log reports no corruption"
+            );
         }
-        self.model.position_found(index, name, look, at)
+        self.model.observe_offset(group_index, topic_partition, query, offset)
     }
 
-    /// Whether the log says that something of its groups is damaged, or was cut off.
-    pub(super) fn names_damaged_positions(&self) -> bool {
-        let is_cut = self.log().damaged().iter().any(|(one, _)| one.topic == "__consumer_offsets");
-        is_cut || !self.log().damaged_groups().is_empty()
+    /// Returns whether the log reports corruption or truncation of its group state.
+    pub(super) fn reports_group_corruption(&self) -> bool {
+        let is_truncated =
+            self.log().recovery_problems().iter().any(|(partition, _)| partition.topic == "__consumer_offsets");
+        is_truncated || !self.log().group_load_errors().is_empty()
     }
 
-    /// Whether it is so long ago that somebody stored the group's position, or was there who reads it, that it may be
-    /// forgotten.
-    pub(super) fn may_have_expired(&self, index: usize, name: &TopicPartition) -> bool {
-        let group = &self.model.groups[index];
-        let Some(sent) = group.sent_since(name) else { return false };
-        let is_used = self.groups[index].wants(&name.topic);
-        let used = if is_used { group.inhabited.max(sent) } else { sent };
-        self.is_long_ago(used) || is_used && sent <= group.lapsed
+    /// Returns whether the committed offset may have expired, given its commit time and the last activity of a
+    /// subscribed member.
+    pub(super) fn may_have_expired(&self, group_index: usize, topic_partition: &TopicPartition) -> bool {
+        let group = &self.model.groups[group_index];
+        let Some(committed_at) = group.earliest_commit_time(topic_partition) else { return false };
+        let is_subscribed = self.groups[group_index].subscribes_to(&topic_partition.topic);
+        let last_used = if is_subscribed { group.last_active.max(committed_at) } else { committed_at };
+        self.exceeds_offsets_retention(last_used) || is_subscribed && committed_at <= group.expiry_cutoff
     }
 
-    /// The wall may be set back, and a member that is not heard of may be out before it knows.
-    fn is_long_ago(&self, used: Timestamp) -> bool {
-        self.latest.0 - used.0 >= self.kept_at_least()
+    /// Errs towards `true`, because the wall clock can go backwards and a member can be removed before it notices.
+    fn exceeds_offsets_retention(&self, last_used: Timestamp) -> bool {
+        self.max_wall_time.0 - last_used.0 >= self.min_offsets_retention_ms()
     }
 
-    fn kept_at_least(&self) -> i64 {
-        self.plan.positions_kept.saturating_sub(Duration::from_secs(120)).as_millis() as i64
+    fn min_offsets_retention_ms(&self) -> i64 {
+        self.plan.offsets_retention.saturating_sub(Duration::from_secs(120)).as_millis() as i64
     }
 
-    /// The group was found to have no position there: it was forgotten, or never was.
-    fn expired(&mut self, index: usize, name: &TopicPartition, look: Look) {
-        if !self.model.may_be_found(index, name, look, None) {
-            self.trace.note(format_args!("{} has forgotten {name}", self.groups[index].name));
-            self.trace.count("positions expired");
-            self.model.position_expired(index, name);
+    /// Treats a missing committed offset as expired, unless it may never have been committed.
+    fn on_offset_missing(&mut self, group_index: usize, topic_partition: &TopicPartition, query: OffsetQuery) {
+        if !self.model.is_possible_offset(group_index, topic_partition, query, None) {
+            self.trace.log(format_args!(
+                "the committed offset of {} for {topic_partition} expired",
+                self.groups[group_index].name
+            ));
+            self.trace.count("offsets expired");
+            self.model.expire_offset(group_index, topic_partition);
         }
     }
 
-    /// Somebody is in a group, whose positions do not expire.
-    pub(super) fn note_inhabited(&mut self) {
+    /// Records which groups have an active member, which keeps their offsets from expiring.
+    pub(super) fn track_group_activity(&mut self) {
         let now = self.clock.monotonic();
-        let (latest, kept) = (self.latest.max(self.clock.wall()), self.kept_at_least());
-        self.latest = latest;
+        let (latest, retention_ms) = (self.max_wall_time.max(self.clock.wall()), self.min_offsets_retention_ms());
+        self.max_wall_time = latest;
         for (group, model) in self.groups.iter().zip(&mut self.model.groups) {
-            let is_in =
-                group.members.iter().any(|one| !one.owned.is_empty() && !one.may_be_out(now) && !one.is_replaced());
-            if latest.0 - model.inhabited.0 >= kept {
-                model.lapsed = Timestamp(latest.0 - kept);
+            let is_active = group.members.iter().any(|member| {
+                !member.assignment.is_empty() && !member.may_have_timed_out(now) && !member.may_be_fenced()
+            });
+            if latest.0 - model.last_active.0 >= retention_ms {
+                model.expiry_cutoff = Timestamp(latest.0 - retention_ms);
             }
-            if is_in {
-                model.inhabited = self.clock.wall().max(model.inhabited);
+            if is_active {
+                model.last_active = self.clock.wall().max(model.last_active);
             }
         }
     }
 
-    /// An operator sends a group elsewhere, or forgets it.
-    fn operate(&mut self, index: usize) {
-        match self.choice.below(4) {
-            0 => self.delete_group(index),
-            1 | 2 => self.reset_group(index),
-            _ => self.observe_group(index),
+    /// Deletes, resets or describes a group.
+    fn step_group_admin(&mut self, group_index: usize) {
+        match self.rng.below(4) {
+            0 => self.delete_group(group_index),
+            1 | 2 => self.reset_group_offsets(group_index),
+            _ => self.observe_group(group_index),
         }
     }
 
-    fn reset_group(&mut self, index: usize) {
-        let (group, topic) = (self.groups[index].name, self.a_name());
-        let to = match self.choice.below(4) {
-            0 => ResetTo::Earliest,
-            1 => ResetTo::Latest,
-            // Where that is cannot be said of an attempt that fails.
-            2 if !self.excused => ResetTo::Shift(-3),
-            _ => ResetTo::Offset(Offset(self.choice.below(40))),
+    fn reset_group_offsets(&mut self, group_index: usize) {
+        let (group, topic) = (self.groups[group_index].name, self.random_topic_name());
+        let target = match self.rng.below(4) {
+            0 => OffsetResetTarget::Earliest,
+            1 => OffsetResetTarget::Latest,
+            // The model cannot predict the offsets that a failed shift may have written.
+            2 if !self.errors_allowed => OffsetResetTarget::Shift(-3),
+            _ => OffsetResetTarget::Offset(Offset(self.rng.below(40))),
         };
-        let Some(found) = self.describe(topic) else { return };
-        let mut due = Vec::new();
-        for number in (0..).take(found.partitions.len()) {
-            let Some(partition) = self.partition(topic, found.id, number) else { return };
-            let (start, end) = (partition.start(), partition.last_stable().max(partition.start()));
-            let offset = match to {
-                ResetTo::Latest => end,
-                ResetTo::Offset(offset) => offset.clamp(start, end),
+        let Some(description) = self.observe_topic(topic) else { return };
+        let mut expected = Vec::new();
+        for index in (0..).take(description.partitions.len()) {
+            let Some(partition) = self.partition(topic, description.id, index) else { return };
+            let (start, end) =
+                (partition.log_start_offset(), partition.last_stable_offset().max(partition.log_start_offset()));
+            let offset = match target {
+                OffsetResetTarget::Latest => end,
+                OffsetResetTarget::Offset(offset) => offset.clamp(start, end),
                 _ => start,
             };
-            due.push((TopicPartition { topic: topic.to_owned(), partition: number }, offset));
+            expected.push((TopicPartition { topic: topic.to_owned(), partition: index }, offset));
         }
-        let outcome = self.log().reset_group(group, Which::Topic(topic), to);
-        self.trace.note(format_args!("sends {group} to {to:?} of {topic}: {outcome:?}"));
-        let moved = match &outcome {
-            Ok(moved) => moved.clone(),
-            Err(Error::GroupNotEmpty { .. } | Error::NoPosition { .. }) => return,
+        let result = self.log().reset_group_offsets(group, PartitionSelector::Topic(topic), target);
+        self.trace.log(format_args!("resets {group} to {target:?} in {topic}: {result:?}"));
+        let new_offsets = match &result {
+            Ok(new_offsets) => new_offsets.clone(),
+            Err(Error::GroupNotEmpty { .. } | Error::NoCommittedOffset { .. }) => return,
             Err(error) => {
-                self.excuse(error, "a group cannot be sent elsewhere");
-                due
+                self.assert_error_allowed(error, "failed to reset group offsets");
+                expected
             }
         };
-        let mut marks = Vec::new();
-        for (name, offset) in moved {
-            let slot = (found.id, name.partition);
-            self.model.groups[index].leaves_out(slot, offset.0);
-            let power = self.model.survives(slot);
-            marks.push((name, Some(Mark { topic: found.id, offset: offset.0, power, doubtful: false })));
+        let mut offsets = Vec::new();
+        for (topic_partition, offset) in new_offsets {
+            let partition_id = (description.id, topic_partition.partition);
+            self.model.groups[group_index].allow_skip_below(partition_id, offset.0);
+            let durable = self.model.survives_power_loss(partition_id);
+            offsets.push((
+                topic_partition,
+                Some(OffsetValue { topic: description.id, offset: offset.0, durable, may_be_truncated: false }),
+            ));
         }
-        self.was_set(index, marks, outcome.is_ok(), "groups sent elsewhere");
+        self.on_admin_offset_change(group_index, offsets, result.is_ok(), "group offset resets");
     }
 
-    fn delete_group(&mut self, index: usize) {
-        let group = self.groups[index].name;
-        let outcome = self.log().delete_group(group);
-        self.trace.note(format_args!("forgets {group}: {outcome:?}"));
-        match &outcome {
+    fn delete_group(&mut self, group_index: usize) {
+        let group = self.groups[group_index].name;
+        let result = self.log().delete_group(group);
+        self.trace.log(format_args!("deletes group {group}: {result:?}"));
+        match &result {
             Ok(()) => {}
-            Err(Error::GroupNotEmpty { .. } | Error::UnknownGroup { .. } | Error::UnstableOffset { .. }) => return,
-            Err(error) => self.excuse(error, "a group cannot be forgotten"),
+            Err(Error::GroupNotEmpty { .. } | Error::UnknownGroup { .. } | Error::UnstableOffsetCommit { .. }) => {
+                return;
+            }
+            Err(error) => self.assert_error_allowed(error, "failed to delete group"),
         }
-        let marks = self.model.placed(index).into_iter().map(|name| (name, None)).collect();
-        self.was_set(index, marks, outcome.is_ok(), "groups forgotten");
+        let offsets = self
+            .model
+            .partitions_with_offsets(group_index)
+            .into_iter()
+            .map(|topic_partition| (topic_partition, None))
+            .collect();
+        self.on_admin_offset_change(group_index, offsets, result.is_ok(), "groups deleted");
     }
 
-    /// An operator has set the positions of a group without members.
-    fn was_set(&mut self, index: usize, marks: Vec<(TopicPartition, Option<Mark>)>, is_done: bool, what: &'static str) {
-        let sending = self.model.send_positions(index, marks);
-        if is_done && !self.storage.has_lost_power() {
-            self.check_empty(index);
-            self.model.positions_sent(index, &sending, Outcome::Stored);
-            self.trace.count(what);
+    /// Records an offset reset or a group deletion. Either may succeed only if the group is empty.
+    fn on_admin_offset_change(
+        &mut self,
+        group_index: usize,
+        offsets: Vec<(TopicPartition, Option<OffsetValue>)>,
+        succeeded: bool,
+        counter: &'static str,
+    ) {
+        let request = self.model.begin_offset_commit(group_index, offsets);
+        if succeeded && !self.storage.has_lost_power() {
+            self.check_group_empty(group_index);
+            self.model.end_offset_commit(group_index, &request, CommitOutcome::Committed);
+            self.trace.count(counter);
         } else {
-            self.model.positions_sent(index, &sending, Outcome::Unknown);
+            self.model.end_offset_commit(group_index, &request, CommitOutcome::Unknown);
         }
     }
 
-    /// Nobody is in the group who has polled within its time.
-    fn check_empty(&mut self, index: usize) {
+    /// Checks that no active member owns a partition.
+    fn check_group_empty(&mut self, group_index: usize) {
         let now = self.clock.monotonic();
-        let is_damaged = self.model.groups[index].is_damaged || self.excused;
-        let members = &self.groups[index].members;
-        let alive = members.iter().find(|one| !one.owned.is_empty() && !one.may_be_out(now) && !one.is_replaced());
+        let is_corrupt = self.model.groups[group_index].is_corrupt || self.errors_allowed;
+        let members = &self.groups[group_index].members;
+        let active_member = members
+            .iter()
+            .find(|member| !member.assignment.is_empty() && !member.may_have_timed_out(now) && !member.may_be_fenced());
         assert!(
-            alive.is_none() || is_damaged,
-            "it is empty, they say, and {} owns something",
-            alive.expect("as was seen")
+            active_member.is_none() || is_corrupt,
+            "the group was treated as empty, but {} owns partitions",
+            active_member.unwrap()
         );
     }
 
-    /// The log has ended, and all members with it.
-    pub(super) fn end_groups(&mut self, lost_power: bool) {
+    /// Drops all members after the log has stopped.
+    pub(super) fn stop_groups(&mut self, lost_power: bool) {
         for group in &mut self.groups {
             group.members.clear();
         }
-        self.model.end_positions(lost_power);
+        self.model.abandon_in_flight_commits(lost_power);
     }
 }

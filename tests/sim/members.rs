@@ -1,313 +1,320 @@
-//! A consumer of a group: how it comes and goes.
+//! The state and lifecycle of a simulated group member.
 
 use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
-use taffrail::{Clock, Consumer, Moment, TopicId};
+use taffrail::{Clock, Consumer, MonotonicTime, TopicId};
 
-use super::groups::Wish;
-use super::model::Slot;
-use super::positions::{Outcome, Sending};
-use super::told::Told;
+use super::group_model::{CommitOutcome, CommitRequest};
+use super::groups::Subscription;
+use super::listener::RecordingListener;
+use super::model::PartitionId;
 use super::world::World;
 
-/// One consumer.
+/// A consumer in a group, with the state that the model expects it to have.
 pub(super) struct MemberActor {
-    /// No other has ever had it.
-    pub(super) number: u64,
+    /// Unique within a run.
+    pub(super) id: u64,
     group: &'static str,
-    /// None only while it closes.
+    /// `None` only while the consumer is being closed or dropped.
     consumer: Option<Consumer>,
-    instance: Option<&'static str>,
-    pub(super) habit: Habit,
-    pub(super) max_poll: Duration,
-    /// When it has polled last.
-    pub(super) polled: Moment,
-    /// It had not polled within its time then.
-    pub(super) has_lapsed: bool,
-    /// It is kept, and does not poll.
-    pub(super) is_silent: bool,
-    /// By which it was in the group when it polled last.
-    id: Option<String>,
-    /// In which poll of all it was known to have joined as that, and which was its last.
-    joined: u64,
-    turn: u64,
-    pub(super) replaced: Replaced,
-    /// Commits behind this one were made when it was.
-    pub(super) replaced_at: u64,
-    pub(super) told: Told,
-    pub(super) owned: BTreeMap<(String, u32), Owned>,
-    /// How many partitions each topic had when it came.
-    there: BTreeMap<TopicId, u32>,
-    pub(super) given_up: GivenUp,
-    /// Commits that nobody has waited for.
-    pub(super) pending: Vec<Commit>,
+    instance_id: Option<&'static str>,
+    pub(super) commit_mode: CommitMode,
+    pub(super) max_poll_interval: Duration,
+    pub(super) last_poll_time: MonotonicTime,
+    /// Whether the last poll came after `max_poll_interval` had elapsed.
+    pub(super) last_poll_was_late: bool,
+    /// Whether the consumer is open but has stopped polling regularly.
+    pub(super) is_stalled: bool,
+    /// The most recent member id observed after a poll.
+    member_id: Option<String>,
+    /// The run-wide sequence number of the poll that first observed `member_id`.
+    joined_poll_seq: u64,
+    last_poll_seq: u64,
+    pub(super) fenced: InstanceFenced,
+    /// Commits with a greater id were made after the member was fenced.
+    pub(super) fenced_after_commit: u64,
+    pub(super) listener: RecordingListener,
+    pub(super) assignment: BTreeMap<(String, u32), AssignedPartition>,
+    /// The partition count of each topic when the consumer was opened.
+    initial_partition_counts: BTreeMap<TopicId, u32>,
+    pub(super) revoked_uncommitted: RevokedUncommitted,
+    /// Asynchronous commits that have not completed, oldest first.
+    pub(super) pending_commits: Vec<Commit>,
 }
 
-/// A commit.
+/// An in-flight offset commit.
 #[derive(Debug)]
 pub(super) struct Commit {
-    /// What is stored, if it is.
-    pub(super) sure: Sending,
-    /// What may be stored then, too: a first offset counts as a position once it was looked there.
-    pub(super) maybe: Sending,
+    /// Offsets that are committed if the commit succeeds.
+    pub(super) definite: CommitRequest,
+    /// Offsets that may be included too: a position at the log start is committed only once a fetch has resolved it.
+    pub(super) optional: CommitRequest,
 }
 
-/// How it commits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Habit {
-    Waits,
-    DoesNotWait,
-    /// By itself, so often, and next then.
-    Automatic(Duration, Moment),
-    InTransactions,
+pub(super) enum CommitMode {
+    Sync,
+    Async,
+    /// Auto-commit, with its interval and next deadline.
+    Auto(Duration, MonotonicTime),
+    Transactional,
 }
 
-/// Whether another has joined with its instance id.
+/// Whether another member has joined with the same `group.instance.id`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Replaced {
+pub(super) enum InstanceFenced {
     No,
     Maybe,
     Yes,
 }
 
-/// A partition that it reads.
+/// A member's expected state for one assigned partition.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Owned {
+pub(super) struct AssignedPartition {
     pub(super) topic: TopicId,
-    pub(super) at: At,
-    /// What it takes the group's position for.
+    pub(super) position: ExpectedPosition,
+    /// The offset that the consumer believes to be committed.
     pub(super) committed: Option<u64>,
-    /// What was read before it may be lost.
-    pub(super) doubtful: bool,
-    /// Records of it were handed out since it was sent to where it goes on from; and since it said how far it is.
-    pub(super) handed_out: bool,
-    pub(super) unsaid: bool,
+    /// Whether records before the position may have been lost.
+    pub(super) may_be_truncated: bool,
+    /// Whether a poll has returned records since the last seek or assignment.
+    pub(super) consumed_since_seek: bool,
+    pub(super) consumed_since_commit: bool,
 }
 
-/// Whether a consumer has given up what it had read, and not said.
+/// Whether a member lost a partition from which it had consumed records without committing them.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct GivenUp {
-    pub(super) perhaps: bool,
-    pub(super) surely: bool,
+pub(super) struct RevokedUncommitted {
+    pub(super) possibly: bool,
+    pub(super) definitely: bool,
 }
 
-/// Where it goes on.
+/// The fetch position that the model expects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum At {
-    /// It is not known yet.
+pub(super) enum ExpectedPosition {
     Unknown,
-    /// At whatever is first then; it was this.
-    First(u64),
+    /// The log start offset at the time of the next fetch. Holds the last observed value.
+    LogStart(u64),
     Offset(u64),
 }
 
 impl fmt::Display for MemberActor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", self.group, self.number)
+        write!(f, "{}/{}", self.group, self.id)
     }
 }
 
 impl MemberActor {
-    /// Whether it has not polled for so long that the group may be without it.
-    pub(super) fn may_be_out(&self, now: Moment) -> bool {
-        now.since(self.polled) > self.max_poll
+    /// Returns whether the member has exceeded its poll interval and may have been removed from the group.
+    pub(super) fn may_have_timed_out(&self, now: MonotonicTime) -> bool {
+        now.since(self.last_poll_time) > self.max_poll_interval
     }
 
-    pub(super) fn is_replaced(&self) -> bool {
-        self.replaced != Replaced::No
+    pub(super) fn may_be_fenced(&self) -> bool {
+        self.fenced != InstanceFenced::No
     }
 
-    /// Whether the partition has come since it has.
-    pub(super) fn is_older_than(&self, (topic, number): Slot) -> bool {
-        self.there.get(&topic).is_none_or(|count| *count <= number)
+    /// Returns whether the consumer was opened before the partition was created.
+    pub(super) fn predates(&self, (topic, partition): PartitionId) -> bool {
+        self.initial_partition_counts.get(&topic).is_none_or(|count| *count <= partition)
     }
 
     pub(super) fn consumer(&mut self) -> &mut Consumer {
-        self.consumer.as_mut().expect("it is there until it closes")
+        self.consumer.as_mut().unwrap()
     }
 }
 
-/// Coming and going.
 impl World {
-    pub(super) fn open_member(&mut self, index: usize) {
-        let habit = self.a_habit();
-        let instance = self.choice.one_in(2).then(|| self.choice.pick(&["one", "two"]));
-        let max_poll = Duration::from_secs(self.choice.pick(&[2, 5, 5, 30]));
-        let commits = self.choice.one_in(2) && matches!(habit, Habit::Waits | Habit::DoesNotWait);
-        let is_successor =
-            instance.is_some() && self.groups[index].members.iter().any(|member| member.instance == instance);
-        self.open_member_as(index, habit, instance, max_poll, commits);
+    pub(super) fn open_member(&mut self, group_index: usize) {
+        let commit_mode = self.random_commit_mode();
+        let instance_id = self.rng.one_in(2).then(|| self.rng.pick(&["one", "two"]));
+        let max_poll_interval = Duration::from_secs(self.rng.pick(&[2, 5, 5, 30]));
+        let commit_on_revoke = self.rng.one_in(2) && matches!(commit_mode, CommitMode::Sync | CommitMode::Async);
+        let is_successor = instance_id.is_some()
+            && self.groups[group_index].members.iter().any(|member| member.instance_id == instance_id);
+        self.open_member_with(group_index, commit_mode, instance_id, max_poll_interval, commit_on_revoke);
         if is_successor {
-            self.succeed(index);
+            self.take_over_instance_id(group_index);
         }
     }
 
-    /// The newest comes in, and whoever had its instance id before has not heard of it.
-    fn succeed(&mut self, index: usize) {
-        let at = self.groups[index].members.len() - 1;
+    /// Polls only the newest member, so that it joins without the previous holder of its instance id noticing.
+    fn take_over_instance_id(&mut self, group_index: usize) {
+        let member_index = self.groups[group_index].members.len() - 1;
         for _ in 0..3 {
-            self.advance(Duration::from_millis(10));
+            self.advance_clock(Duration::from_millis(10));
             self.log().tick();
-            if self.is_over() {
+            if self.has_crashed() {
                 return;
             }
-            self.poll_member(index, at);
+            self.poll_member(group_index, member_index);
         }
-        self.replaced_commits(index);
+        self.maybe_commit_as_zombie(group_index);
     }
 
-    fn a_habit(&mut self) -> Habit {
-        let interval = Duration::from_millis(self.choice.pick(&[1, 500, 5_000]));
-        let transacts = self.plan.transactors > 0;
-        match self.choice.below(8) {
-            0..=2 => Habit::Waits,
-            3 | 4 => Habit::DoesNotWait,
-            5 | 6 if transacts => Habit::InTransactions,
-            _ => Habit::Automatic(interval, self.clock.monotonic().after(interval)),
+    fn random_commit_mode(&mut self) -> CommitMode {
+        let interval = Duration::from_millis(self.rng.pick(&[1, 500, 5_000]));
+        let has_transactions = self.plan.txn_producers > 0;
+        match self.rng.below(8) {
+            0..=2 => CommitMode::Sync,
+            3 | 4 => CommitMode::Async,
+            5 | 6 if has_transactions => CommitMode::Transactional,
+            _ => CommitMode::Auto(interval, self.clock.monotonic().after(interval)),
         }
     }
 
-    pub(super) fn open_member_as(
+    pub(super) fn open_member_with(
         &mut self,
-        index: usize,
-        habit: Habit,
-        instance: Option<&'static str>,
-        max_poll: Duration,
-        commits: bool,
+        group_index: usize,
+        commit_mode: CommitMode,
+        instance_id: Option<&'static str>,
+        max_poll_interval: Duration,
+        commit_on_revoke: bool,
     ) {
-        let there = self.names().iter().filter_map(|name| self.ask(name));
-        let there = there.map(|topic| (topic.id, topic.partitions.len() as u32)).collect();
-        let group = &self.groups[index];
-        let told = Told::new(commits);
-        let builder = self.log().consumer(group.name).isolation(group.isolation).start_at(group.start_at);
-        let builder = builder.out_of_range(group.policy).max_bytes(group.max_bytes).max_poll_interval(max_poll);
-        let mut builder = match &group.wish {
-            Wish::Topics(names) => builder.subscribe(names.iter().copied()),
-            Wish::Pattern(pattern) => builder.subscribe_pattern(*pattern),
+        let topics = self.topic_names().iter().filter_map(|name| self.describe_topic(name));
+        let initial_partition_counts = topics.map(|topic| (topic.id, topic.partitions.len() as u32)).collect();
+        let group = &self.groups[group_index];
+        let listener = RecordingListener::new(commit_on_revoke);
+        let builder = self.log().consumer(group.name).isolation_level(group.isolation).start_offset(group.start_offset);
+        let builder = builder
+            .offset_reset_policy(group.reset_policy)
+            .max_bytes(group.max_bytes)
+            .max_poll_interval(max_poll_interval);
+        let mut builder = match &group.subscription {
+            Subscription::Topics(names) => builder.subscribe(names.iter().copied()),
+            Subscription::Pattern(pattern) => builder.subscribe_pattern(*pattern),
         };
-        if let Some(instance) = instance {
-            builder = builder.instance_id(instance);
+        if let Some(instance_id) = instance_id {
+            builder = builder.instance_id(instance_id);
         }
-        if let Habit::Automatic(interval, _) = habit {
+        if let CommitMode::Auto(interval, _) = commit_mode {
             builder = builder.auto_commit(interval);
         }
-        let consumer = builder.on_rebalance(told.clone()).open();
-        let consumer = Some(consumer.unwrap_or_else(|error| panic!("a consumer does not open: {error}")));
+        let consumer = builder.rebalance_listener(listener.clone()).open();
+        let consumer = Some(consumer.unwrap_or_else(|error| panic!("failed to open consumer: {error}")));
         let group = group.name;
-        self.consumers += 1;
-        let (number, polled, is_silent) = (self.consumers, self.clock.monotonic(), false);
-        let (replaced, owned, pending) = (Replaced::No, BTreeMap::new(), Vec::new());
+        self.consumer_count += 1;
+        let (id, last_poll_time, is_stalled) = (self.consumer_count, self.clock.monotonic(), false);
+        let (fenced, assignment, pending_commits) = (InstanceFenced::No, BTreeMap::new(), Vec::new());
         let member = MemberActor {
-            number,
+            id,
             group,
             consumer,
-            instance,
-            habit,
-            max_poll,
-            polled,
-            has_lapsed: false,
-            is_silent,
-            replaced,
-            id: None,
-            joined: 0,
-            turn: self.polls,
-            replaced_at: 0,
-            told,
-            owned,
-            there,
-            given_up: GivenUp::default(),
-            pending,
+            instance_id,
+            commit_mode,
+            max_poll_interval,
+            last_poll_time,
+            last_poll_was_late: false,
+            is_stalled,
+            fenced,
+            member_id: None,
+            joined_poll_seq: 0,
+            last_poll_seq: self.poll_count,
+            fenced_after_commit: 0,
+            listener,
+            assignment,
+            initial_partition_counts,
+            revoked_uncommitted: RevokedUncommitted::default(),
+            pending_commits,
         };
-        self.trace.note(format_args!("{member} comes as {instance:?}, {habit:?}, {max_poll:?}"));
-        self.groups[index].members.push(member);
-        let at = self.groups[index].members.len() - 1;
-        self.poll_member(index, at);
-        self.shrink("__consumer_offsets", 8_000);
+        self.trace.log(format_args!(
+            "{member} opens with instance id {instance_id:?}, {commit_mode:?}, {max_poll_interval:?}"
+        ));
+        self.groups[group_index].members.push(member);
+        let member_index = self.groups[group_index].members.len() - 1;
+        self.poll_member(group_index, member_index);
+        self.shrink_internal_segments("__consumer_offsets", 8_000);
     }
 
-    /// It has polled. Where it has joined since the last time, whoever had its instance id is replaced.
-    pub(super) fn note_joined(&mut self, index: usize, at: usize) {
-        self.polls += 1;
-        let (polls, sendings) = (self.polls, self.model.sendings);
-        let member = &mut self.groups[index].members[at];
-        let (before, id) = (member.turn, member.consumer.as_ref().and_then(Consumer::member_id));
-        member.turn = polls;
-        if id.is_some() && id == member.id {
+    /// Updates membership after a poll. A member that has joined since its previous poll fences others with its
+    /// instance id.
+    pub(super) fn track_membership(&mut self, group_index: usize, member_index: usize) {
+        self.poll_count += 1;
+        let (poll_seq, last_commit_id) = (self.poll_count, self.model.last_commit_id);
+        let member = &mut self.groups[group_index].members[member_index];
+        let (previous_poll_seq, member_id) =
+            (member.last_poll_seq, member.consumer.as_ref().and_then(Consumer::member_id));
+        member.last_poll_seq = poll_seq;
+        if member_id.is_some() && member_id == member.member_id {
             return;
         }
-        // Who is out, or joins, has not heard yet that another has its instance id.
-        let (number, instance, has_joined) = (member.number, member.instance, id.is_some());
+        // A member that is outside the group or still joining does not know yet that its instance id is taken.
+        let (id, instance_id, has_joined) = (member.id, member.instance_id, member_id.is_some());
         if has_joined {
-            (member.id, member.joined) = (id, polls);
-            // It may have joined after the other, or before.
-            member.replaced = if member.replaced == Replaced::No { Replaced::No } else { Replaced::Maybe };
+            (member.member_id, member.joined_poll_seq) = (member_id, poll_seq);
+            // The order in which the two members joined is unknown.
+            member.fenced =
+                if member.fenced == InstanceFenced::No { InstanceFenced::No } else { InstanceFenced::Maybe };
         }
         let mut is_contested = false;
-        for other in &mut self.groups[index].members {
-            let is_other = instance.is_some() && other.instance == instance && other.number != number;
-            if !is_other {
+        for other in &mut self.groups[group_index].members {
+            let shares_instance_id = instance_id.is_some() && other.instance_id == instance_id && other.id != id;
+            if !shares_instance_id {
                 continue;
             }
-            // Who joins meanwhile may come before, or after.
+            // A member that is joining concurrently may be ordered before or after this one.
             is_contested |= other.consumer.as_ref().and_then(Consumer::member_id).is_none();
-            if other.replaced == Replaced::Yes {
+            if other.fenced == InstanceFenced::Yes {
                 continue;
             }
-            let stays = other.id.is_some() && other.consumer.as_ref().and_then(Consumer::member_id) == other.id;
-            let is_before = stays && other.joined <= before;
-            other.replaced = if has_joined && is_before { Replaced::Yes } else { Replaced::Maybe };
-            other.replaced_at = sendings;
+            let has_same_member_id =
+                other.member_id.is_some() && other.consumer.as_ref().and_then(Consumer::member_id) == other.member_id;
+            let joined_earlier = has_same_member_id && other.joined_poll_seq <= previous_poll_seq;
+            other.fenced = if has_joined && joined_earlier { InstanceFenced::Yes } else { InstanceFenced::Maybe };
+            other.fenced_after_commit = last_commit_id;
         }
-        let member = &mut self.groups[index].members[at];
-        if is_contested && member.replaced == Replaced::No {
-            (member.replaced, member.replaced_at) = (Replaced::Maybe, sendings);
+        let member = &mut self.groups[group_index].members[member_index];
+        if is_contested && member.fenced == InstanceFenced::No {
+            (member.fenced, member.fenced_after_commit) = (InstanceFenced::Maybe, last_commit_id);
         }
     }
 
-    /// Nothing is its own any more, and nobody hears what became of its commits.
-    fn part(&mut self, index: usize, at: usize) {
-        self.take_news(index, at);
-        let gone = self.groups[index].members.remove(at);
-        for commit in gone.pending {
-            self.model.positions_sent(index, &commit.sure, Outcome::Unknown);
-            self.model.positions_sent(index, &commit.maybe, Outcome::Unknown);
+    /// Removes a member, releases its partitions, and marks the outcome of its pending commits as unknown.
+    fn remove_member(&mut self, group_index: usize, member_index: usize) {
+        self.process_member_events(group_index, member_index);
+        let member = self.groups[group_index].members.remove(member_index);
+        for commit in member.pending_commits {
+            self.model.end_offset_commit(group_index, &commit.definite, CommitOutcome::Unknown);
+            self.model.end_offset_commit(group_index, &commit.optional, CommitOutcome::Unknown);
         }
-        self.model.groups[index].owners.retain(|_, owner| *owner != gone.number);
+        self.model.groups[group_index].owners.retain(|_, owner| *owner != member.id);
     }
 
-    pub(super) fn drop_member(&mut self, index: usize, at: usize) {
-        self.trace.note(format_args!("{} is dropped", self.groups[index].members[at]));
-        self.groups[index].members[at].consumer = None;
-        self.part(index, at);
+    pub(super) fn drop_member(&mut self, group_index: usize, member_index: usize) {
+        self.trace.log(format_args!("{} is dropped", self.groups[group_index].members[member_index]));
+        self.groups[group_index].members[member_index].consumer = None;
+        self.remove_member(group_index, member_index);
         self.trace.count("consumers dropped");
     }
 
-    pub(super) fn close_member(&mut self, index: usize, at: usize) {
-        self.look_at_positions(index, at);
-        let commit = self.begin_commit(index, at, true);
-        let member = &mut self.groups[index].members[at];
-        let consumer = member.consumer.take().expect("it is there");
-        let closed = consumer.close();
-        let line = format!("{member} closes: {closed:?}");
-        let is_automatic = matches!(member.habit, Habit::Automatic(..));
-        self.trace.note(line);
-        let outcome = match &closed {
-            _ if !is_automatic => Outcome::Refused,
-            Ok(()) if !self.storage.has_lost_power() && !self.was_lost(index, at) => Outcome::Stored,
-            _ => Outcome::Unknown,
+    pub(super) fn close_member(&mut self, group_index: usize, member_index: usize) {
+        self.check_member_positions(group_index, member_index);
+        let commit = self.begin_commit(group_index, member_index, true);
+        let member = &mut self.groups[group_index].members[member_index];
+        let consumer = member.consumer.take().unwrap();
+        let result = consumer.close();
+        let line = format!("{member} closes: {result:?}");
+        let is_automatic = matches!(member.commit_mode, CommitMode::Auto(..));
+        self.trace.log(line);
+        let outcome = match &result {
+            _ if !is_automatic => CommitOutcome::Rejected,
+            Ok(()) if !self.storage.has_lost_power() && !self.has_lost_partitions(group_index, member_index) => {
+                CommitOutcome::Committed
+            }
+            _ => CommitOutcome::Unknown,
         };
-        self.end_commit(index, &commit, outcome);
-        if let Err(error) = &closed {
-            self.check_commit_error(index, at, error);
+        self.end_commit(group_index, &commit, outcome);
+        if let Err(error) = &result {
+            self.check_commit_error(group_index, member_index, error);
         }
-        self.part(index, at);
+        self.remove_member(group_index, member_index);
         self.trace.count("consumers closed");
     }
 
-    /// Whether it is told that something was lost.
-    fn was_lost(&self, index: usize, at: usize) -> bool {
-        self.groups[index].members[at].told.has_lost()
+    /// Returns whether an unprocessed event reports lost partitions.
+    fn has_lost_partitions(&self, group_index: usize, member_index: usize) -> bool {
+        self.groups[group_index].members[member_index].listener.has_lost_partitions()
     }
 }

@@ -1,73 +1,71 @@
-//! The simulator.
+//! The single-node simulator.
 //!
-//! ```text
-//!   world.rs      what there is, and one step of it              plan.rs      what a seed is about
-//!   producers.rs  readers.rs  admin.rs  holds.rs                 choice.rs    the one source of chance
-//!   transactions.rs   instance.rs  one transaction, open         trace.rs     every step, in words
-//!   groups.rs  members.rs  polls.rs  owning.rs  told.rs          model.rs     what must be true
-//!   commits.rs  progress.rs  by itself, in transactions          topics.rs    the same, of topics
-//!   compaction.rs     what of it goes, and what stays            fates.rs     the same, of transactions
-//!   faults.rs     what the disk does                             positions.rs the same, of how far groups are
-//!   restart.rs    power loss, kill, close, open                  record.rs    what was sent
-//!   checks.rs     after every step    scan.rs  of everything
-//!   ending.rs  settling.rs  faults are over: all is available again
-//! ```
+//! [`World`] runs the main loop. At each step it picks an actor, which calls the real log and checks the result against
+//! a model of the allowed outcomes.
+//!
+//! - Actors: `producers`, `transactions`, `readers`, `groups`, `admin`, `retention` and `compaction`.
+//! - Group members: `members`, `polls`, `commits`, `txn_offsets`, `assignment` and `listener`.
+//! - Faults: `faults` and `restart`.
+//! - Models: `model`, `topic_model`, `txn_model` and `group_model`.
+//! - Checks: `invariants` after every step, `scan` on whole partitions, and `liveness` and `group_liveness` after
+//!   faults stop.
 
-#![expect(clippy::cast_possible_truncation, clippy::cast_possible_wrap, reason = "the numbers of a run are small")]
+#![expect(clippy::cast_possible_truncation, clippy::cast_possible_wrap, reason = "simulated values are small")]
 
 mod admin;
-mod checks;
-mod choice;
+mod assignment;
 mod commits;
 mod compaction;
-mod ending;
-mod fates;
 mod faults;
+mod group_liveness;
+mod group_model;
 mod groups;
-mod holds;
-mod instance;
+mod invariants;
+mod listener;
+mod liveness;
 mod members;
 mod model;
-mod owning;
 mod plan;
 mod polls;
-mod positions;
 mod producers;
-mod progress;
 mod readers;
 mod record;
 mod restart;
+mod retention;
+mod rng;
 mod scan;
-mod settling;
-mod told;
-mod topics;
+mod topic_model;
 mod trace;
 mod transactions;
+mod txn_driver;
+mod txn_model;
+mod txn_offsets;
 mod world;
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 
-pub(crate) use trace::{SEEDS, Tally};
+pub(crate) use trace::{Counters, MIN_SEEDS_FOR_COMMON_EVENTS};
 use world::World;
 
-/// How a seed went.
-pub(crate) struct Ran {
-    /// Every step, and a digest of every file at the end.
+/// The result of a successful run.
+pub(crate) struct RunReport {
+    /// The trace of every step, followed by a hash of every file.
     pub(crate) lines: Vec<String>,
-    pub(crate) tally: Tally,
+    pub(crate) counters: Counters,
 }
 
-/// Runs one seed.
+/// Runs the simulation for one seed.
 ///
 /// # Panics
-/// Where a promise is broken.
-pub(crate) fn run(seed: u64) -> Ran {
+///
+/// Panics if an invariant is violated.
+pub(crate) fn run(seed: u64) -> RunReport {
     let mut world = World::new(seed);
-    let outcome = catch_unwind(AssertUnwindSafe(|| world.run()));
-    if let Err(panic) = outcome {
-        eprintln!("{}", world.trace.story(seed));
+    let result = catch_unwind(AssertUnwindSafe(|| world.run()));
+    if let Err(panic) = result {
+        eprintln!("{}", world.trace.failure_report(seed));
         std::mem::forget(world);
         resume_unwind(panic);
     }
-    world.ran()
+    world.take_report()
 }

@@ -1,133 +1,133 @@
-//! What must be true: where which record is, and what it survives.
+//! The reference model: which record is at which offset, and which failures it must survive.
 //!
-//! An offset that somebody was told of, or has read, belongs to one record for ever, unless something took the record
-//! that it was not promised to survive: a loss of power, where it was acknowledged or shown before it was synced.
+//! Once an offset has been acknowledged or read, it identifies the same record forever. The only exception is a power
+//! loss before the record was fsynced.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use taffrail::{RecordView, Timestamp, TopicConfig, TopicId};
 
-use super::fates::TransactionModel;
-use super::positions::GroupModel;
-use super::record::{Sent, serial};
-use super::topics::TopicModel;
+use super::group_model::GroupModel;
+use super::record::{SentRecord, parse_serial};
+use super::topic_model::TopicModel;
+use super::txn_model::TransactionModel;
 
-/// A partition of a topic that is, or was, there.
-pub(super) type Slot = (TopicId, u32);
+/// Identifies a partition of an existing or deleted topic.
+pub(super) type PartitionId = (TopicId, u32);
 
-/// All that is known.
+/// Everything that the simulator knows about the expected state of the log.
 #[derive(Debug, Default)]
 pub(super) struct Model {
-    pub(super) sent: Vec<Sent>,
+    pub(super) sent: Vec<SentRecord>,
     pub(super) topics: BTreeMap<String, TopicModel>,
-    pub(super) partitions: BTreeMap<Slot, PartitionModel>,
+    pub(super) partitions: BTreeMap<PartitionId, PartitionModel>,
     pub(super) transactions: Vec<TransactionModel>,
     pub(super) groups: Vec<GroupModel>,
-    /// Damage to positions was named by a log that was left since, or may have been by one that did not open.
-    pub(super) was_named: bool,
-    /// What the wall says.
-    pub(super) wall: Timestamp,
-    /// How often positions of groups were sent.
-    pub(super) sendings: u64,
-    /// Where a loss of power may have taken markers: of transactions with a record below this number.
-    pub(super) shaken: BTreeMap<Slot, u64>,
-    /// Where records of a key go, by topic, key and number of partitions.
-    key_homes: BTreeMap<(TopicId, String, u32), u32>,
+    /// Whether an earlier process reported corrupt group state, or a failed open may have truncated it.
+    pub(super) group_corruption_reported: bool,
+    pub(super) wall_time: Timestamp,
+    /// The id of the latest offset commit, across all groups.
+    pub(super) last_commit_id: u64,
+    /// Per partition, a power loss may have dropped the transaction markers of records with a lower serial number than
+    /// this.
+    pub(super) power_loss_serials: BTreeMap<PartitionId, u64>,
+    /// The partition chosen for each topic, key and partition count.
+    key_partitions: BTreeMap<(TopicId, String, u32), u32>,
 }
 
-/// What somebody knows of an offset.
+/// A record whose offset is known from an acknowledgement or a read.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Known {
+pub(super) struct KnownRecord {
     pub(super) serial: u64,
     pub(super) timestamp: Timestamp,
-    /// It survives a loss of power; else the end of the process.
-    pub(super) power: bool,
+    /// Whether the record must survive a power loss. Otherwise it need only survive a process crash.
+    pub(super) durable: bool,
 }
 
-/// What must be true of a partition.
+/// The expected state of a partition.
 #[derive(Debug, Default)]
 pub(super) struct PartitionModel {
-    pub(super) known: BTreeMap<u64, Known>,
-    /// The greatest start that was seen.
-    pub(super) start: u64,
-    /// Up to where somebody has asked for records to go.
-    pub(super) asked_to_go: u64,
-    /// The settings that it had when it failed: a removal that they asked for may take effect when it is reopened.
-    pub(super) configs_at_failure: Vec<TopicConfig>,
-    /// The greatest high watermark that was seen.
+    pub(super) records: BTreeMap<u64, KnownRecord>,
+    /// The highest log start offset observed.
+    pub(super) log_start_offset: u64,
+    /// The highest offset below which deletion was explicitly requested.
+    pub(super) requested_start_offset: u64,
+    /// The configs in effect when the partition was poisoned. A deletion under them may complete when it is reopened.
+    pub(super) configs_when_poisoned: Vec<TopicConfig>,
+    /// The highest high watermark observed.
     pub(super) high_watermark: u64,
-    /// The same, while a loss of power could not take it back.
-    pub(super) high_watermark_power: u64,
-    /// The same of the last stable offset.
-    pub(super) last_stable: u64,
-    pub(super) last_stable_power: u64,
-    /// Of a compacted topic: everything below is known, or is gone.
-    pub(super) looked_up_to: u64,
-    /// What compaction has taken.
-    pub(super) gone: BTreeSet<u64>,
-    /// By key, the last offset that it has taken for the sake of a later one,
-    pub(super) replaced: BTreeMap<String, u64>,
-    /// and that of the last deletion that went since its time was over.
-    pub(super) deleted: BTreeMap<String, u64>,
-    /// Offsets that cannot be read: their bytes were flipped on the disk, or lost with the power.
-    pub(super) damaged: Vec<Range<u64>>,
-    /// A loss of power may have taken bytes from the middle.
+    /// The highest observed high watermark that must survive a power loss.
+    pub(super) durable_high_watermark: u64,
+    /// The highest last stable offset observed.
+    pub(super) last_stable_offset: u64,
+    pub(super) durable_last_stable_offset: u64,
+    /// In a compacted topic, every record below this offset is either known or removed.
+    pub(super) scanned_up_to: u64,
+    /// The offsets that compaction has removed.
+    pub(super) compacted_offsets: BTreeSet<u64>,
+    /// Per key, the highest offset removed in favour of a later record.
+    pub(super) superseded: BTreeMap<String, u64>,
+    /// Per key, the offset of the latest tombstone removed after its retention period.
+    pub(super) expired_tombstones: BTreeMap<String, u64>,
+    /// Offsets made unreadable by a bit flip or a power loss.
+    pub(super) corrupt_ranges: Vec<Range<u64>>,
+    /// Whether a power loss may have dropped bytes from the middle of the log.
     pub(super) may_be_torn: bool,
-    /// Since the last look a loss of power may have taken records that others had gone for.
-    pub(super) may_be_short: bool,
-    /// A process has ended with syncs that may have failed on a disk that did not even take a note of it, and the next one
-    /// found the topic unsynced: it does not write again what it finds, so that later syncs need not cover it, even if
-    /// the topic becomes synced. Until power is lost.
+    /// Whether a power loss since the last check may have dropped records that justified deleting older ones.
+    pub(super) may_be_truncated: bool,
+    /// Whether later fsyncs may fail to cover existing records.
+    ///
+    /// This happens if an fsync may have failed, the process exited without persisting that failure, and the topic was
+    /// unsynced. The next process then does not rewrite the data, even if the topic later becomes synced. A power loss
+    /// clears the flag.
     tainted: bool,
 }
 
 impl PartitionModel {
-    /// These offsets cannot be read; some of them `stay`, whatever compaction takes.
-    ///
-    /// # Panics
-    /// Where they have to be there.
-    fn is_corrupt(&mut self, offsets: &Range<u64>, compacts: bool, stay: &BTreeSet<u64>) {
-        // Damaged batches that lie side by side are answered as one range, and what compaction has left out between them.
-        let is_damaged = |offset: u64| self.damaged.iter().any(|range| range.contains(&offset));
-        let is_gap = |offset: u64| compacts && !stay.contains(&offset);
-        if offsets.clone().any(is_damaged) && offsets.clone().all(|offset| is_damaged(offset) || is_gap(offset)) {
+    /// Asserts that an injected fault explains why `offsets` is unreadable. `must_remain` holds the offsets that
+    /// compaction cannot have removed.
+    fn observe_corruption(&mut self, offsets: &Range<u64>, is_compacted: bool, must_remain: &BTreeSet<u64>) {
+        // Adjacent corrupt batches are reported as one range, including any compaction gaps between them.
+        let is_corrupt = |offset: u64| self.corrupt_ranges.iter().any(|range| range.contains(&offset));
+        let is_gap = |offset: u64| is_compacted && !must_remain.contains(&offset);
+        if offsets.clone().any(is_corrupt) && offsets.clone().all(|offset| is_corrupt(offset) || is_gap(offset)) {
             return;
         }
-        let lost = self.known.range(offsets.clone()).next();
-        assert!(self.may_be_torn && lost.is_none(), "{offsets:?} is damaged, and nothing was done to it: {lost:?}");
-        self.damaged.push(offsets.clone());
+        let lost = self.records.range(offsets.clone()).next();
+        assert!(self.may_be_torn && lost.is_none(), "{offsets:?} is corrupt without an injected fault: {lost:?}");
+        self.corrupt_ranges.push(offsets.clone());
     }
 
-    /// Forgets what lies below the start.
-    pub(super) fn started_at(&mut self, start: u64) {
-        self.start = self.start.max(start);
-        self.known = self.known.split_off(&self.start);
+    /// Advances the log start offset and discards the records below it.
+    pub(super) fn advance_log_start_offset(&mut self, start: u64) {
+        self.log_start_offset = self.log_start_offset.max(start);
+        self.records = self.records.split_off(&self.log_start_offset);
     }
 
-    fn lost_power(&mut self, is_synced: bool) {
-        self.known.retain(|_, known| known.power);
-        self.may_be_short = !is_synced || self.tainted;
-        if self.may_be_short {
-            self.looked_up_to = 0;
+    fn on_power_loss(&mut self, is_synced: bool) {
+        self.records.retain(|_, record| record.durable);
+        self.may_be_truncated = !is_synced || self.tainted;
+        if self.may_be_truncated {
+            self.scanned_up_to = 0;
         }
-        self.may_be_torn |= self.may_be_short;
+        self.may_be_torn |= self.may_be_truncated;
         if self.tainted {
-            self.replaced.clear();
+            self.superseded.clear();
         }
         self.tainted = false;
-        self.high_watermark = self.high_watermark_power;
-        self.last_stable = self.last_stable_power;
+        self.high_watermark = self.durable_high_watermark;
+        self.last_stable_offset = self.durable_last_stable_offset;
     }
 
-    /// All that is here, below `end`, was synced.
-    fn synced(&mut self, end: u64) {
+    /// Marks all known records below `end` as fsynced.
+    fn mark_durable(&mut self, end: u64) {
         if self.tainted {
             return;
         }
-        self.known.range_mut(..end).for_each(|(_, known)| known.power = true);
-        self.high_watermark_power = self.high_watermark;
-        self.last_stable_power = self.last_stable;
+        self.records.range_mut(..end).for_each(|(_, record)| record.durable = true);
+        self.durable_high_watermark = self.high_watermark;
+        self.durable_last_stable_offset = self.last_stable_offset;
     }
 }
 
@@ -136,171 +136,201 @@ impl Model {
         self.topics.entry(name.to_owned()).or_insert_with(TopicModel::absent)
     }
 
-    pub(super) fn partition(&mut self, slot: Slot) -> &mut PartitionModel {
-        self.partitions.entry(slot).or_default()
+    pub(super) fn partition(&mut self, partition_id: PartitionId) -> &mut PartitionModel {
+        self.partitions.entry(partition_id).or_default()
     }
 
-    /// Somebody was told, or has read, that the record `serial` is at `offset`.
-    ///
-    /// # Panics
-    /// Where that cannot be.
-    pub(super) fn found(&mut self, slot: Slot, offset: u64, serial: u64, timestamp: Timestamp, power: bool) {
+    /// Records that record `serial` was acknowledged or read at `offset`. Panics if that contradicts the model.
+    pub(super) fn observe_record(
+        &mut self,
+        partition_id: PartitionId,
+        offset: u64,
+        serial: u64,
+        timestamp: Timestamp,
+        durable: bool,
+    ) {
         let sent = usize::try_from(serial).ok().and_then(|index| self.sent.get_mut(index));
-        let sent = sent.unwrap_or_else(|| panic!("offset {offset} of {slot:?} has record {serial}, never sent"));
-        assert!(!sent.refused, "offset {offset} of {slot:?} has record {serial}, which was refused");
-        assert_eq!((sent.topic, sent.partition), slot, "record {serial} is in another partition, at offset {offset}");
-        let before = *sent.offset.get_or_insert(offset);
-        assert_eq!(before, offset, "record {serial} of {slot:?} is at two offsets");
-        let partition = self.partitions.entry(slot).or_default();
-        if offset < partition.start || partition.gone.contains(&offset) {
+        let sent = sent
+            .unwrap_or_else(|| panic!("offset {offset} of {partition_id:?} has record {serial}, which was never sent"));
+        assert!(!sent.rejected, "offset {offset} of {partition_id:?} has record {serial}, which was rejected");
+        assert_eq!(
+            (sent.topic, sent.partition),
+            partition_id,
+            "record {serial} is in the wrong partition, at offset {offset}"
+        );
+        let previous = *sent.offset.get_or_insert(offset);
+        assert_eq!(previous, offset, "record {serial} of {partition_id:?} is at two offsets");
+        let partition = self.partitions.entry(partition_id).or_default();
+        if offset < partition.log_start_offset || partition.compacted_offsets.contains(&offset) {
             return;
         }
-        let known = partition.known.entry(offset).or_insert(Known { serial, timestamp, power });
-        let same = (known.serial, known.timestamp) == (serial, timestamp);
-        assert!(same, "offset {offset} of {slot:?} was {known:?}, now it is record {serial} of {timestamp}");
-        known.power |= power;
+        let record = partition.records.entry(offset).or_insert(KnownRecord { serial, timestamp, durable });
+        let is_unchanged = (record.serial, record.timestamp) == (serial, timestamp);
+        assert!(
+            is_unchanged,
+            "offset {offset} of {partition_id:?} changed from {record:?} to record {serial} with timestamp \
+             {timestamp}"
+        );
+        record.durable |= durable;
     }
 
-    /// Somebody was told, maybe long after, that the record `serial` went to `offset`.
-    ///
-    /// # Panics
-    /// Where that cannot be.
-    pub(super) fn told(&mut self, slot: Slot, offset: u64, serial: u64, timestamp: Timestamp, power: bool) {
-        let compacts = self.compacts(slot.0);
-        let partition = self.partition(slot);
-        if compacts && offset < partition.looked_up_to && !partition.known.contains_key(&offset) {
-            partition.gone.insert(offset);
+    /// Records an acknowledgement, which may be observed after compaction has removed the record. Panics if it
+    /// contradicts the model.
+    pub(super) fn observe_ack(
+        &mut self,
+        partition_id: PartitionId,
+        offset: u64,
+        serial: u64,
+        timestamp: Timestamp,
+        durable: bool,
+    ) {
+        let is_compacted = self.is_compacted(partition_id.0);
+        let partition = self.partition(partition_id);
+        if is_compacted && offset < partition.scanned_up_to && !partition.records.contains_key(&offset) {
+            partition.compacted_offsets.insert(offset);
         }
-        self.found(slot, offset, serial, timestamp, power);
+        self.observe_record(partition_id, offset, serial, timestamp, durable);
     }
 
-    /// Somebody has read a record.
-    ///
-    /// # Panics
-    /// Where it is not what was sent.
-    pub(super) fn read(&mut self, slot: Slot, record: &RecordView<'_>, power: bool, stamps: bool) -> u64 {
+    /// Asserts that a fetched record matches the one sent, and returns its serial number.
+    pub(super) fn observe_read(
+        &mut self,
+        partition_id: PartitionId,
+        record: &RecordView<'_>,
+        durable: bool,
+        may_use_append_time: bool,
+    ) -> u64 {
         let offset = record.offset().0;
-        let serial =
-            serial(record).unwrap_or_else(|| panic!("offset {offset} of {slot:?} is none of ours: {record:?}"));
+        let serial = parse_serial(record)
+            .unwrap_or_else(|| panic!("offset {offset} of {partition_id:?} has no serial number: {record:?}"));
         let timestamp = record.timestamp().unwrap_or_default();
-        let is_back = self.partition(slot).gone.contains(&offset);
-        assert!(!is_back, "record {serial} at offset {offset} of {slot:?} was compacted, and is back");
-        self.found(slot, offset, serial, timestamp, power);
-        let sent = &self.sent[usize::try_from(serial).expect("it was sent")];
-        if let Some(difference) = sent.difference(serial, record) {
-            panic!("record {serial} at offset {offset} of {slot:?} has changed: {difference}");
+        let reappeared = self.partition(partition_id).compacted_offsets.contains(&offset);
+        assert!(!reappeared, "record {serial} at offset {offset} of {partition_id:?} reappeared after compaction");
+        self.observe_record(partition_id, offset, serial, timestamp, durable);
+        let sent = &self.sent[usize::try_from(serial).unwrap()];
+        if let Some(difference) = sent.find_mismatch(serial, record) {
+            panic!("record {serial} at offset {offset} of {partition_id:?} has changed: {difference}");
         }
-        assert!(stamps || sent.timestamp == timestamp, "record {serial} was of {}, now of {timestamp}", sent.timestamp);
+        assert!(
+            may_use_append_time || sent.timestamp == timestamp,
+            "the timestamp of record {serial} changed from {} to {timestamp}",
+            sent.timestamp
+        );
         serial
     }
 
-    /// Records of a key go to one partition as long as there are as many.
-    ///
-    /// # Panics
-    /// Where they do not.
-    pub(super) fn key_went(&mut self, topic: TopicId, key: &str, partitions: u32, to: u32) {
-        let home = *self.key_homes.entry((topic, key.to_owned(), partitions)).or_insert(to);
-        assert_eq!(home, to, "the key {key} of {topic} has moved, with {partitions} partitions all the time");
+    /// Asserts that a key maps to the same partition as long as the partition count is unchanged.
+    pub(super) fn check_key_partition(&mut self, topic: TopicId, key: &str, partitions: u32, partition: u32) {
+        let expected = *self.key_partitions.entry((topic, key.to_owned(), partitions)).or_insert(partition);
+        assert_eq!(
+            expected, partition,
+            "key {key} of {topic} changed partition while the partition count stayed {partitions}"
+        );
     }
 
-    /// Records of one producer stand in the order of its `send` calls, in each partition.
-    ///
-    /// # Panics
-    /// Where they do not.
-    pub(super) fn check_order(&self, slot: Slot) {
-        let Some(partition) = self.partitions.get(&slot) else { return };
-        let mut last: BTreeMap<usize, u64> = BTreeMap::new();
-        for (offset, known) in &partition.known {
-            let producer = self.sent[usize::try_from(known.serial).expect("it was sent")].producer;
-            let before = last.insert(producer, known.serial);
-            let rises = before.is_none_or(|before| before < known.serial);
-            assert!(rises, "{slot:?}: record {} at offset {offset} was sent before {before:?}", known.serial);
+    /// Asserts that each producer's records appear in the partition in send order.
+    pub(super) fn check_order(&self, partition_id: PartitionId) {
+        let Some(partition) = self.partitions.get(&partition_id) else { return };
+        let mut last_serials: BTreeMap<usize, u64> = BTreeMap::new();
+        for (offset, record) in &partition.records {
+            let producer = self.sent[usize::try_from(record.serial).unwrap()].producer;
+            let previous = last_serials.insert(producer, record.serial);
+            let is_ordered = previous.is_none_or(|previous| previous < record.serial);
+            assert!(
+                is_ordered,
+                "{partition_id:?}: record {} at offset {offset} was sent before {previous:?}",
+                record.serial
+            );
         }
     }
 
-    /// The power went: what was not synced may be gone.
-    pub(super) fn lost_power(&mut self) {
-        let synced: BTreeSet<_> = self.live().into_iter().filter(|topic| self.is_synced(*topic)).collect();
-        for (slot, partition) in &mut self.partitions {
-            partition.lost_power(synced.contains(&slot.0));
-            if partition.may_be_short {
-                self.shaken.insert(*slot, self.sent.len() as u64);
+    /// Discards all expectations about data that was not fsynced.
+    pub(super) fn on_power_loss(&mut self) {
+        let synced: BTreeSet<_> = self.live_topic_ids().into_iter().filter(|topic| self.is_synced(*topic)).collect();
+        for (partition_id, partition) in &mut self.partitions {
+            partition.on_power_loss(synced.contains(&partition_id.0));
+            if partition.may_be_truncated {
+                self.power_loss_serials.insert(*partition_id, self.sent.len() as u64);
             }
         }
     }
 
-    /// Everything in these topics is on the disk now.
-    pub(super) fn synced(&mut self, topics: &BTreeSet<TopicId>) {
-        let of = self.partitions.iter_mut().filter(|((topic, _), _)| topics.contains(topic));
-        of.for_each(|(_, partition)| partition.synced(u64::MAX));
+    /// Marks all known records of `topics` as fsynced.
+    pub(super) fn mark_durable(&mut self, topics: &BTreeSet<TopicId>) {
+        let partitions = self.partitions.iter_mut().filter(|((topic, _), _)| topics.contains(topic));
+        partitions.for_each(|(_, partition)| partition.mark_durable(u64::MAX));
     }
 
-    /// Everything that readers see of this topic is on the disk now.
-    pub(super) fn shown_is_synced(&mut self, id: TopicId) {
-        let of = self.partitions.iter_mut().filter(|((topic, _), _)| *topic == id);
-        of.for_each(|(_, partition)| partition.synced(partition.high_watermark));
+    /// Marks the topic's records below the high watermark as fsynced.
+    pub(super) fn mark_committed_durable(&mut self, id: TopicId) {
+        let partitions = self.partitions.iter_mut().filter(|((topic, _), _)| *topic == id);
+        partitions.for_each(|(_, partition)| partition.mark_durable(partition.high_watermark));
     }
 
-    /// The ids of the topics that are there.
-    pub(super) fn live(&self) -> BTreeSet<TopicId> {
-        self.topics.values().filter_map(|topic| topic.live).collect()
+    pub(super) fn live_topic_ids(&self) -> BTreeSet<TopicId> {
+        self.topics.values().filter_map(|topic| topic.id).collect()
     }
 
-    /// What is known of a topic that is there under this id.
-    pub(super) fn topic_of(&self, id: TopicId) -> Option<&TopicModel> {
-        self.topics.values().find(|topic| topic.live == Some(id))
+    pub(super) fn topic_by_id(&self, id: TopicId) -> Option<&TopicModel> {
+        self.topics.values().find(|topic| topic.id == Some(id))
     }
 
-    /// The settings that a topic may have.
+    /// Returns every config that may be in effect for the topic.
     pub(super) fn configs(&self, id: TopicId) -> &[TopicConfig] {
-        self.topic_of(id).map_or(&[], |topic| &topic.configs)
+        self.topic_by_id(id).map_or(&[], |topic| &topic.configs)
     }
 
-    /// The settings that a partition had when it failed.
-    pub(super) fn configs_at_failure(&self, slot: Slot) -> &[TopicConfig] {
-        self.partitions.get(&slot).map_or(&[], |partition| &partition.configs_at_failure)
+    pub(super) fn configs_when_poisoned(&self, partition_id: PartitionId) -> &[TopicConfig] {
+        self.partitions.get(&partition_id).map_or(&[], |partition| &partition.configs_when_poisoned)
     }
 
-    /// Whether what is acknowledged or read here survives a loss of power.
-    pub(super) fn survives(&self, slot: Slot) -> bool {
-        let tainted = self.partitions.get(&slot).is_some_and(|partition| partition.tainted);
-        self.is_synced(slot.0) && !tainted
+    /// Returns whether records acknowledged by or read from the partition must survive a power loss.
+    pub(super) fn survives_power_loss(&self, partition_id: PartitionId) -> bool {
+        let tainted = self.partitions.get(&partition_id).is_some_and(|partition| partition.tainted);
+        self.is_synced(partition_id.0) && !tainted
     }
 
-    /// These offsets cannot be read.
-    ///
-    /// # Panics
-    /// Where they have to be there.
-    pub(super) fn is_corrupt(&mut self, slot: Slot, offsets: &Range<u64>) {
-        let compacts = self.compacts(slot.0);
-        let known = self.partition(slot).known.range(offsets.clone()).map(|(at, known)| (*at, *known)).collect();
-        let stay = self.last_of_keys(slot, known).into_iter().map(|(offset, _)| offset).collect();
-        self.partition(slot).is_corrupt(offsets, compacts, &stay);
+    /// Asserts that an injected fault explains why `offsets` is unreadable.
+    pub(super) fn observe_corruption(&mut self, partition_id: PartitionId, offsets: &Range<u64>) {
+        let is_compacted = self.is_compacted(partition_id.0);
+        let known = self
+            .partition(partition_id)
+            .records
+            .range(offsets.clone())
+            .map(|(offset, known)| (*offset, *known))
+            .collect();
+        let must_remain =
+            self.filter_latest_per_key(partition_id, known).into_iter().map(|(offset, _)| offset).collect();
+        self.partition(partition_id).observe_corruption(offsets, is_compacted, &must_remain);
     }
 
-    /// Whether what is shown here was synced.
+    /// Returns whether the topic fsyncs records before exposing them.
     pub(super) fn is_synced(&self, id: TopicId) -> bool {
-        self.topic_of(id).is_some_and(TopicModel::is_synced)
+        self.topic_by_id(id).is_some_and(TopicModel::is_synced)
     }
 
-    /// A process has ended on a disk that may have failed; `is_noted` says in which partitions, by topic and number, it
-    /// could note that.
-    pub(super) fn ended_badly(&mut self, is_noted: impl Fn(&str, u32) -> bool) {
-        let synced: BTreeSet<_> = self.live().into_iter().filter(|topic| self.is_synced(*topic)).collect();
+    /// Records that the process exited after an fsync may have failed. `has_sync_failed_file` returns whether a
+    /// partition persisted that failure.
+    pub(super) fn on_unclean_exit(&mut self, has_sync_failed_file: impl Fn(&str, u32) -> bool) {
+        let synced: BTreeSet<_> = self.live_topic_ids().into_iter().filter(|topic| self.is_synced(*topic)).collect();
         let topics = &self.topics;
-        let name_of = |id| topics.iter().find(|(_, topic)| topic.live == Some(id)).map(|(name, _)| name);
-        for ((topic, number), partition) in &mut self.partitions {
-            let is_noted = name_of(*topic).is_some_and(|name| is_noted(name, *number));
-            partition.tainted |= !synced.contains(topic) && !is_noted;
+        let name_of = |id| topics.iter().find(|(_, topic)| topic.id == Some(id)).map(|(name, _)| name);
+        for ((topic, index), partition) in &mut self.partitions {
+            let has_sync_failed_file = name_of(*topic).is_some_and(|name| has_sync_failed_file(name, *index));
+            partition.tainted |= !synced.contains(topic) && !has_sync_failed_file;
         }
     }
 
-    /// Where a clean close does not say that all is on the disk.
-    pub(super) fn doubtful(&self) -> BTreeSet<Slot> {
-        self.partitions.iter().filter(|(_, partition)| partition.tainted).map(|(slot, _)| *slot).collect()
+    /// Returns the partitions for which a clean close does not guarantee durability.
+    pub(super) fn tainted_partitions(&self) -> BTreeSet<PartitionId> {
+        self.partitions
+            .iter()
+            .filter(|(_, partition)| partition.tainted)
+            .map(|(partition_id, _)| *partition_id)
+            .collect()
     }
 
-    pub(super) fn stamps(&self, id: TopicId) -> bool {
-        self.topic_of(id).is_none_or(|topic| topic.stamps)
+    pub(super) fn may_use_append_time(&self, id: TopicId) -> bool {
+        self.topic_by_id(id).is_none_or(|topic| topic.may_use_append_time)
     }
 }

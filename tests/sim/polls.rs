@@ -1,310 +1,429 @@
-//! What the polls of a group's consumers hand out: of each partition what its owner is to see, in order, and of nobody
-//! else's.
+//! Simulated polls, seeks and pauses of group members. A poll must return exactly the visible records, in order, and
+//! only from partitions that the member owns.
 
 use std::ops::Range;
 use std::path::Path;
 
-use taffrail::{Clock, Error, Moment, Offset, OutOfRange, Polled, TopicPartition, Which};
+use taffrail::{
+    Clock, ConsumerRecords, Error, MonotonicTime, Offset, OffsetResetPolicy, PartitionSelector, TopicPartition,
+};
 
-use super::members::{At, Habit, Owned};
-use super::model::Slot;
-use super::positions::Outcome;
+use super::group_model::CommitOutcome;
+use super::members::{AssignedPartition, CommitMode, ExpectedPosition};
+use super::model::PartitionId;
 use super::world::World;
 
-/// A partition of a consumer, as a poll has found it.
-pub(super) struct Before {
-    pub(super) name: TopicPartition,
-    slot: Slot,
-    at: u64,
+/// A member's expected position in a partition before a poll, with the partition's offset range.
+pub(super) struct FetchState {
+    pub(super) topic_partition: TopicPartition,
+    partition_id: PartitionId,
+    position: u64,
     start: u64,
     end: u64,
 }
 
 impl World {
-    /// One poll; says whether there may be more.
-    pub(super) fn poll_member(&mut self, index: usize, at: usize) -> bool {
-        self.look_at_positions(index, at);
+    /// Polls once and checks the result. Returns whether more records may be available.
+    pub(super) fn poll_member(&mut self, group_index: usize, member_index: usize) -> bool {
+        self.check_member_positions(group_index, member_index);
         let now = self.clock.monotonic();
-        let automatic = match self.groups[index].members[at].habit {
-            Habit::Automatic(interval, due) => Some((interval, due)),
+        let auto_commit = match self.groups[group_index].members[member_index].commit_mode {
+            CommitMode::Auto(interval, deadline) => Some((interval, deadline)),
             _ => None,
         };
-        let commit = automatic.map(|_| self.begin_commit(index, at, true));
-        let member = &mut self.groups[index].members[at];
-        let polled = member.consumer().try_poll();
-        member.has_lapsed = member.may_be_out(now);
-        member.polled = now;
-        self.note_joined(index, at);
-        let is_lost = self.groups[index].members[at].told.has_lost();
-        self.take_news(index, at);
-        if let Some((commit, (interval, due))) = commit.zip(automatic) {
-            let is_stored = polled.is_ok() && due <= now && !is_lost && !self.storage.has_lost_power();
-            self.end_commit(index, &commit, if is_stored { Outcome::Stored } else { Outcome::Unknown });
-            // Where what came with this poll begins may be stored, too.
-            let fresh = self.begin_commit(index, at, true);
-            self.end_commit(index, &fresh, Outcome::Unknown);
-            if due <= now {
-                // Whether it came so far before it failed is not known.
-                let next = if polled.is_ok() { now.after(interval) } else { Moment(u64::MAX) };
-                self.groups[index].members[at].habit = Habit::Automatic(interval, next);
+        let commit = auto_commit.map(|_| self.begin_commit(group_index, member_index, true));
+        let member = &mut self.groups[group_index].members[member_index];
+        let result = member.consumer().try_poll();
+        member.last_poll_was_late = member.may_have_timed_out(now);
+        member.last_poll_time = now;
+        self.track_membership(group_index, member_index);
+        let is_lost = self.groups[group_index].members[member_index].listener.has_lost_partitions();
+        self.process_member_events(group_index, member_index);
+        if let Some((commit, (interval, deadline))) = commit.zip(auto_commit) {
+            let is_committed = result.is_ok() && deadline <= now && !is_lost && !self.storage.has_lost_power();
+            self.end_commit(
+                group_index,
+                &commit,
+                if is_committed { CommitOutcome::Committed } else { CommitOutcome::Unknown },
+            );
+            // The commit may also include the initial positions of partitions assigned during this poll.
+            let new_commit = self.begin_commit(group_index, member_index, true);
+            self.end_commit(group_index, &new_commit, CommitOutcome::Unknown);
+            if deadline <= now {
+                // A failed poll may or may not have reached the auto-commit, so the next deadline is unknown.
+                let next = if result.is_ok() { now.after(interval) } else { MonotonicTime(u64::MAX) };
+                self.groups[group_index].members[member_index].commit_mode = CommitMode::Auto(interval, next);
                 self.trace.count("automatic commits");
             }
-            self.forget_committed(index, at);
+            self.clear_cached_commits(group_index, member_index);
         }
-        self.check_assignment(index, at);
-        let before = self.as_found(index, at);
-        match polled {
-            Ok(polled) if polled.is_empty() => {
-                self.trace.note(format_args!("{} finds nothing", self.groups[index].members[at]));
-                self.passed_over(index, at, &before, None);
+        self.check_assignment(group_index, member_index);
+        let states = self.member_fetch_states(group_index, member_index);
+        match result {
+            Ok(records) if records.is_empty() => {
+                self.trace.log(format_args!("{} polls no records", self.groups[group_index].members[member_index]));
+                self.check_member_skips(group_index, member_index, &states, None);
                 false
             }
-            Ok(polled) => {
-                self.passed_over(index, at, &before, Some((polled.topic(), polled.partition())));
-                self.handed_out(index, at, &polled);
+            Ok(records) => {
+                self.check_member_skips(
+                    group_index,
+                    member_index,
+                    &states,
+                    Some((records.topic(), records.partition())),
+                );
+                self.on_member_records(group_index, member_index, &records);
                 true
             }
             Err(error) => {
-                self.trace.note(format_args!("{} is told: {error}", self.groups[index].members[at]));
-                self.passed_over(index, at, &before, None);
-                self.not_handed_out(index, at, &before, &error)
+                self.trace
+                    .log(format_args!("{} fails to poll: {error}", self.groups[group_index].members[member_index]));
+                self.check_member_skips(group_index, member_index, &states, None);
+                self.on_member_poll_error(group_index, member_index, &states, &error)
             }
         }
     }
 
-    /// Whoever commits by itself may have committed or not: what it takes for the group's position is not known.
-    fn forget_committed(&mut self, index: usize, at: usize) {
-        self.groups[index].members[at].owned.values_mut().for_each(|owned| owned.committed = None);
+    /// Clears the offsets that the member believes to be committed, since an auto-commit may have changed them.
+    fn clear_cached_commits(&mut self, group_index: usize, member_index: usize) {
+        self.groups[group_index].members[member_index]
+            .assignment
+            .values_mut()
+            .for_each(|assigned| assigned.committed = None);
     }
 
-    /// What it reads, and where, in partitions that are there.
-    pub(super) fn as_found(&self, index: usize, at: usize) -> Vec<Before> {
-        let mut all = Vec::new();
-        for ((topic, number), owned) in &self.groups[index].members[at].owned {
-            let (At::Offset(offset) | At::First(offset)) = owned.at else { continue };
-            let slot = (owned.topic, *number);
-            let Some(partition) = self.partition(topic, slot.0, slot.1) else { continue };
-            let (start, end) = (partition.start().0, partition.end().0);
-            let name = TopicPartition { topic: topic.clone(), partition: *number };
-            all.push(Before { name, slot, at: offset, start, end });
+    /// Returns the state of each assigned partition that still exists and has a known position.
+    pub(super) fn member_fetch_states(&self, group_index: usize, member_index: usize) -> Vec<FetchState> {
+        let mut states = Vec::new();
+        for ((topic, index), assigned) in &self.groups[group_index].members[member_index].assignment {
+            let (ExpectedPosition::Offset(offset) | ExpectedPosition::LogStart(offset)) = assigned.position else {
+                continue;
+            };
+            let partition_id = (assigned.topic, *index);
+            let Some(partition) = self.partition(topic, partition_id.0, partition_id.1) else { continue };
+            let (start, end) = (partition.log_start_offset().0, partition.log_end_offset().0);
+            let topic_partition = TopicPartition { topic: topic.clone(), partition: *index };
+            states.push(FetchState { topic_partition, partition_id, position: offset, start, end });
         }
-        all
+        states
     }
 
-    fn handed_out(&mut self, index: usize, at: usize, polled: &Polled) {
-        let name = TopicPartition { topic: polled.topic().to_owned(), partition: polled.partition() };
-        let owned = self.owned(index, at, &name);
-        let slot = (owned.topic, name.partition);
-        let (number, owners) = (self.groups[index].members[at].number, &self.model.groups[index].owners);
-        let holder = owners.get(&slot).copied();
-        let is_damaged = self.model.groups[index].is_damaged;
-        assert!(holder == Some(number) || is_damaged, "{name} is read by {number}, and is {holder:?}'s");
-        let (from, shown) = self.take_records(index, at, &name, owned, polled);
-        let next = polled.next_offset().0;
-        self.check_seen(index, at, &name, slot, from..next, &shown);
-        self.trace.note(format_args!("{} reads {name} from {from} to {next}", self.groups[index].members[at]));
-        self.set_at(index, at, &name, At::Offset(next));
-        if let Some(owned) = self.groups[index].members[at].owned.get_mut(&(name.topic, name.partition)) {
-            (owned.handed_out, owned.unsaid) = (true, true);
+    fn on_member_records(&mut self, group_index: usize, member_index: usize, records: &ConsumerRecords) {
+        let topic_partition = TopicPartition { topic: records.topic().to_owned(), partition: records.partition() };
+        let assigned = self.assigned_partition(group_index, member_index, &topic_partition);
+        let partition_id = (assigned.topic, topic_partition.partition);
+        let (id, owners) = (self.groups[group_index].members[member_index].id, &self.model.groups[group_index].owners);
+        let owner = owners.get(&partition_id).copied();
+        let is_corrupt = self.model.groups[group_index].is_corrupt;
+        assert!(
+            owner == Some(id) || is_corrupt,
+            "{topic_partition} was read by member {id}, but is owned by {owner:?}"
+        );
+        let (from, delivered) =
+            self.check_member_records(group_index, member_index, &topic_partition, assigned, records);
+        let next = records.next_offset().0;
+        self.check_member_visibility(group_index, member_index, &topic_partition, partition_id, from..next, &delivered);
+        self.trace.log(format_args!(
+            "{} reads {topic_partition} from {from} to {next}",
+            self.groups[group_index].members[member_index]
+        ));
+        self.set_expected_position(group_index, member_index, &topic_partition, ExpectedPosition::Offset(next));
+        if let Some(assigned) = self.groups[group_index].members[member_index]
+            .assignment
+            .get_mut(&(topic_partition.topic, topic_partition.partition))
+        {
+            (assigned.consumed_since_seek, assigned.consumed_since_commit) = (true, true);
         }
     }
 
-    /// The records of a poll, and where they begin.
-    fn take_records(
+    /// Checks the order and contents of polled records. Returns the offset at which the fetch started and the record
+    /// offsets.
+    fn check_member_records(
         &mut self,
-        index: usize,
-        at: usize,
-        name: &TopicPartition,
-        owned: Owned,
-        polled: &Polled,
+        group_index: usize,
+        member_index: usize,
+        topic_partition: &TopicPartition,
+        assigned: AssignedPartition,
+        records: &ConsumerRecords,
     ) -> (u64, Vec<u64>) {
-        let slot = (owned.topic, name.partition);
-        let start = self.partition(&name.topic, slot.0, slot.1).map_or(0, |partition| partition.start().0);
-        let first = polled.records().next().map_or(0, |record| record.offset().0);
-        let from = match owned.at {
-            At::Offset(offset) if self.groups[index].policy == OutOfRange::Earliest && offset < start => start,
-            // What was cut off is read anew.
-            At::Offset(offset) if owned.doubtful && offset > first => start,
-            At::Offset(offset) | At::First(offset) => offset.max(if owned.at == At::First(offset) { start } else { 0 }),
-            At::Unknown => first,
+        let partition_id = (assigned.topic, topic_partition.partition);
+        let start = self
+            .partition(&topic_partition.topic, partition_id.0, partition_id.1)
+            .map_or(0, |partition| partition.log_start_offset().0);
+        let first = records.records().next().map_or(0, |record| record.offset().0);
+        let from = match assigned.position {
+            ExpectedPosition::Offset(offset)
+                if self.groups[group_index].reset_policy == OffsetResetPolicy::Earliest && offset < start =>
+            {
+                start
+            }
+            // After truncation, the consumer resets to the log start offset.
+            ExpectedPosition::Offset(offset) if assigned.may_be_truncated && offset > first => start,
+            ExpectedPosition::Offset(offset) | ExpectedPosition::LogStart(offset) => {
+                offset.max(if assigned.position == ExpectedPosition::LogStart(offset) { start } else { 0 })
+            }
+            ExpectedPosition::Unknown => first,
         };
-        let (power, stamps) = (self.model.survives(slot), self.model.stamps(slot.0));
-        let next = polled.next_offset().0;
-        let mut shown = Vec::new();
-        for record in polled {
+        let (durable, may_use_append_time) =
+            (self.model.survives_power_loss(partition_id), self.model.may_use_append_time(partition_id.0));
+        let next = records.next_offset().0;
+        let mut delivered = Vec::new();
+        for record in records {
             let offset = record.offset().0;
-            let follows = (from..next).contains(&offset) && shown.last().is_none_or(|last| *last < offset);
-            let member = &self.groups[index].members[at];
-            assert!(follows, "{member} goes back in {name}, or on elsewhere: {offset}, not {from}");
-            let serial = self.model.read(slot, &record, power, stamps);
-            self.model.groups[index].handed.insert(serial);
-            shown.push(offset);
+            let is_ordered = (from..next).contains(&offset) && delivered.last().is_none_or(|last| *last < offset);
+            let member = &self.groups[group_index].members[member_index];
+            assert!(is_ordered, "{member} got offset {offset} of {topic_partition} out of order, fetching from {from}");
+            let serial = self.model.observe_read(partition_id, &record, durable, may_use_append_time);
+            self.model.groups[group_index].delivered.insert(serial);
+            delivered.push(offset);
             self.trace.count("records read in groups");
         }
-        (from, shown)
+        (from, delivered)
     }
 
-    /// What it was shown of what it has passed is what it is to see.
-    pub(super) fn check_seen(
+    /// Checks that `delivered` holds exactly the records in `range` that the member should see.
+    pub(super) fn check_member_visibility(
         &mut self,
-        index: usize,
-        at: usize,
-        name: &TopicPartition,
-        slot: Slot,
+        group_index: usize,
+        member_index: usize,
+        topic_partition: &TopicPartition,
+        partition_id: PartitionId,
         range: Range<u64>,
-        shown: &[u64],
+        delivered: &[u64],
     ) {
-        let group = &self.groups[index];
-        let (who, isolation) = (group.members[at].to_string(), group.isolation);
-        self.check_shown_to(&who, isolation, (&name.topic, slot), range, shown);
+        let group = &self.groups[group_index];
+        let (client, isolation) = (group.members[member_index].to_string(), group.isolation);
+        self.check_visibility(&client, isolation, (&topic_partition.topic, partition_id), range, delivered);
     }
 
-    /// Where nothing was handed out it may have passed what it is not to see.
-    fn passed_over(&mut self, index: usize, at: usize, before: &[Before], but: Option<(&str, u32)>) {
-        for one in before.iter().filter(|one| but != Some((one.name.topic.as_str(), one.name.partition))) {
-            let consumer = self.groups[index].members[at].consumer();
-            if let Ok(position) = consumer.position(&one.name.topic, one.name.partition) {
-                self.passed_to(index, at, one, position.offset.0);
+    /// Checks the partitions that returned no records. Their positions may have advanced past invisible records.
+    fn check_member_skips(
+        &mut self,
+        group_index: usize,
+        member_index: usize,
+        states: &[FetchState],
+        except: Option<(&str, u32)>,
+    ) {
+        for state in states
+            .iter()
+            .filter(|state| except != Some((state.topic_partition.topic.as_str(), state.topic_partition.partition)))
+        {
+            let consumer = self.groups[group_index].members[member_index].consumer();
+            if let Ok(position) = consumer.position(&state.topic_partition.topic, state.topic_partition.partition) {
+                self.check_member_skip(group_index, member_index, state, position.offset.0);
             }
         }
     }
 
-    /// It is there now, and was handed out nothing on the way.
-    pub(super) fn passed_to(&mut self, index: usize, at: usize, one: &Before, next: u64) {
-        let (name, from) = (&one.name, one.at);
-        let owned = self.owned(index, at, name);
-        let is_sent = self.groups[index].policy == OutOfRange::Earliest && (from < one.start || owned.doubtful);
-        if is_sent && next != from {
-            let to = if next == one.start { At::First(next) } else { At::Offset(next) };
-            return self.set_at(index, at, name, to);
+    /// Checks a position that moved to `next` without returning any records.
+    pub(super) fn check_member_skip(&mut self, group_index: usize, member_index: usize, state: &FetchState, next: u64) {
+        let (topic_partition, from) = (&state.topic_partition, state.position);
+        let assigned = self.assigned_partition(group_index, member_index, topic_partition);
+        let was_reset = self.groups[group_index].reset_policy == OffsetResetPolicy::Earliest
+            && (from < state.start || assigned.may_be_truncated);
+        if was_reset && next != from {
+            let target =
+                if next == state.start { ExpectedPosition::LogStart(next) } else { ExpectedPosition::Offset(next) };
+            return self.set_expected_position(group_index, member_index, topic_partition, target);
         }
-        assert!(from <= next, "{} goes back in {name}", self.groups[index].members[at]);
+        assert!(
+            from <= next,
+            "the position of {} in {topic_partition} moved backwards",
+            self.groups[group_index].members[member_index]
+        );
         if from < next {
-            self.check_seen(index, at, name, one.slot, from..next, &[]);
-            self.set_at(index, at, name, At::Offset(next));
+            self.check_member_visibility(
+                group_index,
+                member_index,
+                topic_partition,
+                state.partition_id,
+                from..next,
+                &[],
+            );
+            self.set_expected_position(group_index, member_index, topic_partition, ExpectedPosition::Offset(next));
         }
     }
 
-    /// An error, and what a host does about it; says whether there may be more.
-    fn not_handed_out(&mut self, index: usize, at: usize, before: &[Before], error: &Error) -> bool {
+    /// Checks a poll error and handles it as an application would. Returns whether more records may be available.
+    fn on_member_poll_error(
+        &mut self,
+        group_index: usize,
+        member_index: usize,
+        states: &[FetchState],
+        error: &Error,
+    ) -> bool {
         match error {
-            Error::OffsetOutOfRange { partition, requested, start, end } => {
-                let found = self.failed_of(index, at, before, partition);
-                let told = found.map(|found| (found.at, found.start, found.end));
-                assert_eq!(told, Some((requested.0, start.0, end.0)), "{error}");
-                let owned = self.owned(index, at, partition);
-                let is_right = requested < start || requested > end && owned.doubtful;
-                assert!(is_right, "{}: {error}, and nothing was lost", self.groups[index].members[at]);
-                self.trace.count("groups out of range");
-                self.seek_to_first(index, at, partition);
+            Error::OffsetOutOfRange { partition, requested, log_start_offset, log_end_offset } => {
+                let state = self.member_error_state(group_index, member_index, states, partition);
+                let expected = state.map(|state| (state.position, state.start, state.end));
+                assert_eq!(expected, Some((requested.0, log_start_offset.0, log_end_offset.0)), "{error}");
+                let assigned = self.assigned_partition(group_index, member_index, partition);
+                let is_valid = requested < log_start_offset || requested > log_end_offset && assigned.may_be_truncated;
+                assert!(
+                    is_valid,
+                    "{}: unexpected error without data loss: {error}",
+                    self.groups[group_index].members[member_index]
+                );
+                self.trace.count("consumer out-of-range errors");
+                self.seek_member_to_beginning(group_index, member_index, partition);
             }
-            Error::Truncated { partition, end, .. } => {
-                let owned = self.owned(index, at, partition);
-                assert!(owned.doubtful, "{}: {error}, and nothing was lost", self.groups[index].members[at]);
-                self.trace.count("groups cut off");
-                self.seek_member_to(index, at, partition, end.0);
+            Error::LogTruncation { partition, divergent_offset, .. } => {
+                let assigned = self.assigned_partition(group_index, member_index, partition);
+                assert!(
+                    assigned.may_be_truncated,
+                    "{}: unexpected error without data loss: {error}",
+                    self.groups[group_index].members[member_index]
+                );
+                self.trace.count("consumer log truncation errors");
+                self.seek_member_to(group_index, member_index, partition, divergent_offset.0);
             }
             Error::Corrupt { path, offsets, .. } => {
-                self.corrupt_in_group(index, at, path, offsets.start.0..offsets.end.0);
+                self.on_member_corruption(group_index, member_index, path, offsets.start.0..offsets.end.0);
             }
-            Error::FencedInstance { .. } => {
-                let member = &self.groups[index].members[at];
-                assert!(member.is_replaced() || self.model.groups[index].is_damaged, "{member}: {error}");
-                self.trace.count("replaced consumers told so");
-                self.groups[index].members[at].is_silent = true;
+            Error::FencedInstanceId { .. } => {
+                let member = &self.groups[group_index].members[member_index];
+                assert!(member.may_be_fenced() || self.model.groups[group_index].is_corrupt, "{member}: {error}");
+                self.trace.count("fenced instance id errors");
+                self.groups[group_index].members[member_index].is_stalled = true;
                 return false;
             }
-            Error::GroupFull { limit, .. } => {
-                assert_eq!(*limit, self.plan.members_max, "{error}");
-                self.trace.count("consumers that found a group full");
-                self.groups[index].members[at].is_silent = true;
+            Error::GroupMaxSizeReached { limit, .. } => {
+                assert_eq!(*limit, self.plan.max_members, "{error}");
+                self.trace.count("group size limit errors");
+                self.groups[group_index].members[member_index].is_stalled = true;
                 return false;
             }
             error => {
-                // What an automatic commit answers.
-                let _ = self.check_commit_error(index, at, error);
+                // Any other error comes from an auto-commit.
+                let _ = self.check_commit_error(group_index, member_index, error);
                 return false;
             }
         }
         true
     }
 
-    fn failed_of<'b>(
+    fn member_error_state<'b>(
         &mut self,
-        index: usize,
-        at: usize,
-        before: &'b [Before],
-        named: &TopicPartition,
-    ) -> Option<&'b Before> {
-        let member = &mut self.groups[index].members[at];
-        assert_eq!(member.consumer().failed(), Some(named), "two partitions are named");
-        before.iter().find(|before| before.name == *named)
+        group_index: usize,
+        member_index: usize,
+        states: &'b [FetchState],
+        topic_partition: &TopicPartition,
+    ) -> Option<&'b FetchState> {
+        let member = &mut self.groups[group_index].members[member_index];
+        assert_eq!(
+            member.consumer().last_error_partition(),
+            Some(topic_partition),
+            "last_error_partition does not match the error"
+        );
+        states.iter().find(|state| state.topic_partition == *topic_partition)
     }
 
-    fn corrupt_in_group(&mut self, index: usize, at: usize, path: &Path, offsets: Range<u64>) {
-        let directory = path.parent().and_then(Path::file_name).and_then(|name| name.to_str()).unwrap_or_default();
-        let name = TopicPartition::from_directory_name(directory).expect("a partition's directory");
-        let owned = self.owned(index, at, &name);
-        self.model.is_corrupt((owned.topic, name.partition), &offsets);
-        self.trace.count("damaged batches met");
-        self.seek_member_to(index, at, &name, offsets.end);
+    fn on_member_corruption(&mut self, group_index: usize, member_index: usize, path: &Path, offsets: Range<u64>) {
+        let directory = path
+            .parent()
+            .and_then(Path::file_name)
+            .and_then(|topic_partition| topic_partition.to_str())
+            .unwrap_or_default();
+        let topic_partition = TopicPartition::from_directory_name(directory).unwrap();
+        let assigned = self.assigned_partition(group_index, member_index, &topic_partition);
+        self.model.observe_corruption((assigned.topic, topic_partition.partition), &offsets);
+        self.trace.count("corrupt batch errors");
+        self.seek_member_to(group_index, member_index, &topic_partition, offsets.end);
     }
 
-    pub(super) fn seek_to_first(&mut self, index: usize, at: usize, name: &TopicPartition) {
-        let outcome = self.groups[index].members[at].consumer().seek_to_beginning(name);
-        self.trace.note(format_args!("{} goes to the first of {name}: {outcome:?}", self.groups[index].members[at]));
-        if outcome.is_ok() {
-            self.set_at(index, at, name, At::First(0));
-            self.sought(index, at, name);
+    pub(super) fn seek_member_to_beginning(
+        &mut self,
+        group_index: usize,
+        member_index: usize,
+        topic_partition: &TopicPartition,
+    ) {
+        let result = self.groups[group_index].members[member_index].consumer().seek_to_beginning(topic_partition);
+        self.trace.log(format_args!(
+            "{} seeks to the beginning of {topic_partition}: {result:?}",
+            self.groups[group_index].members[member_index]
+        ));
+        if result.is_ok() {
+            self.set_expected_position(group_index, member_index, topic_partition, ExpectedPosition::LogStart(0));
+            self.on_member_seek(group_index, member_index, topic_partition);
         }
     }
 
-    pub(super) fn seek_member_to(&mut self, index: usize, at: usize, name: &TopicPartition, to: u64) {
-        let outcome = self.groups[index].members[at].consumer().seek(&name.topic, name.partition, Offset(to));
-        self.trace.note(format_args!("{} goes to {to} of {name}: {outcome:?}", self.groups[index].members[at]));
-        if outcome.is_ok() {
-            let owned = self.owned(index, at, name);
-            if !matches!(owned.at, At::Offset(at) if to <= at) {
-                self.model.groups[index].leaves_out((owned.topic, name.partition), to);
+    pub(super) fn seek_member_to(
+        &mut self,
+        group_index: usize,
+        member_index: usize,
+        topic_partition: &TopicPartition,
+        target: u64,
+    ) {
+        let result = self.groups[group_index].members[member_index].consumer().seek(
+            &topic_partition.topic,
+            topic_partition.partition,
+            Offset(target),
+        );
+        self.trace.log(format_args!(
+            "{} seeks to {target} in {topic_partition}: {result:?}",
+            self.groups[group_index].members[member_index]
+        ));
+        if result.is_ok() {
+            let assigned = self.assigned_partition(group_index, member_index, topic_partition);
+            if !matches!(assigned.position, ExpectedPosition::Offset(current) if target <= current) {
+                self.model.groups[group_index].allow_skip_below((assigned.topic, topic_partition.partition), target);
             }
-            self.set_at(index, at, name, At::Offset(to));
-            self.sought(index, at, name);
+            self.set_expected_position(group_index, member_index, topic_partition, ExpectedPosition::Offset(target));
+            self.on_member_seek(group_index, member_index, topic_partition);
         }
     }
 
-    /// What it had read before does not matter any more.
-    fn sought(&mut self, index: usize, at: usize, name: &TopicPartition) {
-        if let Some(owned) = self.groups[index].members[at].owned.get_mut(&(name.topic.clone(), name.partition)) {
-            (owned.doubtful, owned.handed_out, owned.unsaid) = (false, false, false);
+    /// Clears the state that describes records consumed before the seek.
+    fn on_member_seek(&mut self, group_index: usize, member_index: usize, topic_partition: &TopicPartition) {
+        if let Some(assigned) = self.groups[group_index].members[member_index]
+            .assignment
+            .get_mut(&(topic_partition.topic.clone(), topic_partition.partition))
+        {
+            (assigned.may_be_truncated, assigned.consumed_since_seek, assigned.consumed_since_commit) =
+                (false, false, false);
         }
     }
 
-    fn a_partition_of(&mut self, index: usize, at: usize) -> Option<(TopicPartition, Slot)> {
-        let owned: Vec<_> =
-            self.groups[index].members[at].owned.iter().map(|(key, owned)| (key.clone(), *owned)).collect();
-        if owned.is_empty() {
+    fn random_assigned_partition(
+        &mut self,
+        group_index: usize,
+        member_index: usize,
+    ) -> Option<(TopicPartition, PartitionId)> {
+        let assigned: Vec<_> = self.groups[group_index].members[member_index]
+            .assignment
+            .iter()
+            .map(|(key, assigned)| (key.clone(), *assigned))
+            .collect();
+        if assigned.is_empty() {
             return None;
         }
-        let ((topic, partition), owned) = self.choice.pick(&owned);
-        Some((TopicPartition { topic, partition }, (owned.topic, partition)))
+        let ((topic, partition), assigned) = self.rng.pick(&assigned);
+        Some((TopicPartition { topic, partition }, (assigned.topic, partition)))
     }
 
-    pub(super) fn seek_member(&mut self, index: usize, at: usize) {
-        let Some((name, slot)) = self.a_partition_of(index, at) else { return };
-        let Some(partition) = self.partition(&name.topic, slot.0, slot.1) else { return };
-        if self.choice.one_in(2) {
-            return self.seek_to_first(index, at, &name);
+    pub(super) fn seek_member(&mut self, group_index: usize, member_index: usize) {
+        let Some((topic_partition, partition_id)) = self.random_assigned_partition(group_index, member_index) else {
+            return;
+        };
+        let Some(partition) = self.partition(&topic_partition.topic, partition_id.0, partition_id.1) else { return };
+        if self.rng.one_in(2) {
+            return self.seek_member_to_beginning(group_index, member_index, &topic_partition);
         }
-        let to = self.choice.between(partition.start().0, partition.last_stable().0);
-        self.seek_member_to(index, at, &name, to);
+        let target = self.rng.between(partition.log_start_offset().0, partition.last_stable_offset().0);
+        self.seek_member_to(group_index, member_index, &topic_partition, target);
     }
 
-    pub(super) fn pause_member(&mut self, index: usize, at: usize) {
-        let Some((name, _)) = self.a_partition_of(index, at) else { return };
-        let resumes = self.choice.one_in(2);
-        let consumer = self.groups[index].members[at].consumer();
-        let outcome = if resumes { consumer.resume(Which::All) } else { consumer.pause(&name) };
-        let what = if resumes { "reads all again" } else { "does not read" };
-        self.trace.note(format_args!("{} {what} {name}: {outcome:?}", self.groups[index].members[at]));
+    pub(super) fn pause_member(&mut self, group_index: usize, member_index: usize) {
+        let Some((topic_partition, _)) = self.random_assigned_partition(group_index, member_index) else { return };
+        let should_resume = self.rng.one_in(2);
+        let consumer = self.groups[group_index].members[member_index].consumer();
+        let result =
+            if should_resume { consumer.resume(PartitionSelector::All) } else { consumer.pause(&topic_partition) };
+        let action = if should_resume { "resumes all partitions, including" } else { "pauses" };
+        self.trace.log(format_args!(
+            "{} {action} {topic_partition}: {result:?}",
+            self.groups[group_index].members[member_index]
+        ));
     }
 }

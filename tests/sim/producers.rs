@@ -1,308 +1,329 @@
-//! Producers: what they send, and what becomes of it.
+//! Simulated producers, and checks on their delivery results.
 
 use std::time::Duration;
 
-use taffrail::{Acks, Clock, Compression, Delivery, Error, Producer, Stored, Timestamp, TopicId, WhenFull};
+use taffrail::{
+    Acks, BufferFullPolicy, Clock, Compression, Delivery, Error, Producer, RecordMetadata, Timestamp, TopicId,
+};
 
-use super::choice::Choice;
-use super::plan::{acks, compression};
-use super::record::{Outgoing, Sent};
+use super::plan::{random_acks, random_compression};
+use super::record::{OutgoingRecord, SentRecord};
+use super::rng::Rng;
 use super::world::World;
 
-/// One producer, over every opening of the log.
+/// A simulated producer. Persists across restarts.
 pub(super) struct ProducerActor {
-    number: usize,
+    id: usize,
     acks: Acks,
     linger: Duration,
-    batch_bytes: usize,
-    memory_bytes: usize,
+    batch_size: usize,
+    buffer_memory: usize,
     compression: Option<Compression>,
     producer: Option<Producer>,
-    /// How many producers there were before this one.
-    before: u64,
-    pending: Vec<Pending>,
+    /// Incremented whenever `producer` is dropped.
+    generation: u64,
+    pending: Vec<PendingDelivery>,
 }
 
-/// A record of which it is not known yet what became of it.
-struct Pending {
+/// A sent record whose result has not been observed yet.
+struct PendingDelivery {
     serial: u64,
-    /// How many producers there were before the one that sent it.
-    before: u64,
+    /// The generation of the producer that sent the record.
+    generation: u64,
     delivery: Delivery,
 }
 
-/// What the ends of deliveries are worth.
+/// The state of the log when delivery results are collected, which determines what they guarantee.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Answers {
+pub(super) enum LogState {
     /// The log is open.
     Open,
-    /// It is closed or killed: every delivery ends.
+    /// The log was closed or the process was killed. Every delivery must be complete.
     Closed,
-    /// The power went before anybody could hear them.
-    Unheard,
+    /// Power was lost. Acknowledgements are ignored, since no application could have seen them.
+    PowerLost,
 }
 
 impl ProducerActor {
-    pub(super) fn new(number: usize, choice: &mut Choice) -> Self {
-        let batch_bytes = choice.pick(&[100, 200, 500, 16 << 10]);
+    pub(super) fn new(id: usize, rng: &mut Rng) -> Self {
+        let batch_size = rng.pick(&[100, 200, 500, 16 << 10]);
         Self {
-            number,
-            acks: acks(choice),
-            linger: Duration::from_millis(choice.pick(&[0, 0, 5, 1_000])),
-            batch_bytes,
-            memory_bytes: choice.pick(&[4 * batch_bytes, 32 << 20]),
-            compression: choice.one_in(3).then(|| compression(choice)),
+            id,
+            acks: random_acks(rng),
+            linger: Duration::from_millis(rng.pick(&[0, 0, 5, 1_000])),
+            batch_size,
+            buffer_memory: rng.pick(&[4 * batch_size, 32 << 20]),
+            compression: rng.one_in(3).then(|| random_compression(rng)),
             producer: None,
-            before: 0,
+            generation: 0,
             pending: Vec::new(),
         }
     }
 }
 
 impl ProducerActor {
-    /// One without anything odd.
-    pub(super) fn of(number: usize, acks: Acks) -> Self {
-        let (linger, batch_bytes, memory_bytes) = (Duration::ZERO, 16 << 10, 32 << 20);
-        let (compression, producer, before, pending) = (None, None, 0, Vec::new());
-        Self { number, acks, linger, batch_bytes, memory_bytes, compression, producer, before, pending }
+    /// Creates an actor with ordinary, non-random settings.
+    pub(super) fn with_acks(id: usize, acks: Acks) -> Self {
+        let (linger, batch_size, buffer_memory) = (Duration::ZERO, 16 << 10, 32 << 20);
+        let (compression, producer, generation, pending) = (None, None, 0, Vec::new());
+        Self { id, acks, linger, batch_size, buffer_memory, compression, producer, generation, pending }
     }
 }
 
 impl World {
-    pub(super) fn produce(&mut self) {
-        let index = self.choice.index(self.producers.len());
+    pub(super) fn step_producer(&mut self) {
+        let index = self.rng.index(self.producers.len());
         if !self.open_producer(index) {
             return;
         }
-        match self.choice.below(20) {
-            0 => self.flush(index),
-            1 => self.wait(index),
-            2 if self.choice.one_in(3) => {
-                self.trace.note(format_args!("producer {index} ends"));
-                self.end_producer(index);
+        match self.rng.below(20) {
+            0 => self.flush_producer(index),
+            1 => self.wait_for_delivery(index),
+            2 if self.rng.one_in(3) => {
+                self.trace.log(format_args!("producer {index} is dropped"));
+                self.drop_producer(index);
             }
             3..=5 => {}
             _ => {
-                for _ in 0..self.choice.between(1, 6) {
-                    self.send(index);
+                for _ in 0..self.rng.between(1, 6) {
+                    self.send_random_record(index);
                 }
             }
         }
-        self.poll(index, Answers::Open);
+        self.poll_deliveries(index, LogState::Open);
     }
 
-    fn end_producer(&mut self, index: usize) {
+    fn drop_producer(&mut self, index: usize) {
         self.producers[index].producer = None;
-        self.producers[index].before += 1;
+        self.producers[index].generation += 1;
     }
 
-    /// Says whether there is one now: its id takes the disk.
+    /// Opens the producer if necessary and returns whether it is open. Allocating a producer id needs I/O and can fail.
     pub(super) fn open_producer(&mut self, index: usize) -> bool {
         if self.producers[index].producer.is_some() {
             return true;
         }
         let actor = &self.producers[index];
-        let mut builder = self.log().producer().acks(actor.acks).linger(actor.linger).when_full(WhenFull::Fail);
-        builder = builder.batch_bytes(actor.batch_bytes).memory_bytes(actor.memory_bytes);
+        let mut builder =
+            self.log().producer().acks(actor.acks).linger(actor.linger).buffer_full_policy(BufferFullPolicy::Fail);
+        builder = builder.batch_size(actor.batch_size).buffer_memory(actor.buffer_memory);
         if let Some(compression) = actor.compression {
             builder = builder.compression(compression);
         }
         match builder.open() {
-            Ok(opened) => self.producers[index].producer = Some(opened),
-            Err(error) => self.excuse(&error, "a producer does not open"),
+            Ok(producer) => self.producers[index].producer = Some(producer),
+            Err(error) => self.assert_error_allowed(&error, "failed to open producer"),
         }
         self.producers[index].producer.is_some()
     }
 
-    fn send(&mut self, index: usize) {
-        let name = self.a_name();
-        let (sent, partition, timestamp) = self.any_record(self.producers[index].number);
-        self.send_as(index, name, sent, partition, timestamp);
+    fn send_random_record(&mut self, index: usize) {
+        let name = self.random_topic_name();
+        let (sent, partition, timestamp) = self.random_record(self.producers[index].id);
+        self.send_record(index, name, sent, partition, timestamp);
     }
 
-    /// A record of a producer, and where and of when it is to be where that is said.
-    pub(super) fn any_record(&mut self, producer: usize) -> (Sent, Option<u32>, Option<i64>) {
-        let bytes = self.choice.pick(&[0, 20, 60, 60, 150, 400]);
-        let bytes = self.choice.below(bytes + 1) as usize;
-        let key = (!self.choice.one_in(if self.plan.compacts { 6 } else { 3 })).then(|| self.choice.below(6));
+    /// Generates a record, with an optional explicit partition and timestamp.
+    pub(super) fn random_record(&mut self, producer: usize) -> (SentRecord, Option<u32>, Option<i64>) {
+        let value_len = self.rng.pick(&[0, 20, 60, 60, 150, 400]);
+        let value_len = self.rng.below(value_len + 1) as usize;
+        let key = (!self.rng.one_in(if self.plan.compaction { 6 } else { 3 })).then(|| self.rng.below(6));
         let key = key.map(|key| format!("key-{key}"));
-        let is_deletion = key.is_some() && self.choice.one_in(6);
-        let partition = self.choice.one_in(8).then(|| u32::try_from(self.choice.below(3)).unwrap_or(0));
-        let timestamp = self.choice.one_in(6).then(|| self.clock.wall().0 - self.choice.below(90_000) as i64);
+        let is_tombstone = key.is_some() && self.rng.one_in(6);
+        let partition = self.rng.one_in(8).then(|| u32::try_from(self.rng.below(3)).unwrap_or(0));
+        let timestamp = self.rng.one_in(6).then(|| self.clock.wall().0 - self.rng.below(90_000) as i64);
         let timestamp_or_now = timestamp.map_or(self.clock.wall(), Timestamp);
-        let sent = Sent {
+        let sent = SentRecord {
             producer,
             topic: TopicId([0; 16]),
             partition: 0,
             key,
-            bytes: (!is_deletion).then_some(bytes),
+            value_len: (!is_tombstone).then_some(value_len),
             timestamp: timestamp_or_now,
-            at: self.clock.monotonic(),
+            sent_at: self.clock.monotonic(),
             offset: None,
-            refused: true,
+            rejected: true,
             transaction: None,
         };
         (sent, partition, timestamp)
     }
 
-    /// Sends a record, and notes what is said of it.
-    pub(super) fn send_as(
+    /// Sends a record and adds it to the model.
+    pub(super) fn send_record(
         &mut self,
         index: usize,
         name: &'static str,
-        mut sent: Sent,
+        mut sent: SentRecord,
         partition: Option<u32>,
         timestamp: Option<i64>,
     ) {
-        let described = self.describe(name);
+        let description = self.observe_topic(name);
         let serial = self.model.sent.len() as u64;
-        let outgoing = Outgoing::new(name, serial, &sent, partition, timestamp);
-        let producer = self.producers[index].producer.as_ref().expect("it was opened");
-        let outcome = producer.try_send(name, outgoing.record());
-        match outcome {
+        let outgoing = OutgoingRecord::new(name, serial, &sent, partition, timestamp);
+        let producer = self.producers[index].producer.as_ref().unwrap();
+        let result = producer.try_send(name, outgoing.record());
+        match result {
             Ok(delivery) => {
-                let Some(topic) = described else {
-                    // Its deletion was answered with an error, and has come to light since.
-                    self.excuse(&Error::TimedOut, "a topic that is not there takes records");
+                let Some(topic) = description else {
+                    // A deletion of the topic returned an error, but has since taken effect.
+                    self.assert_error_allowed(&Error::TimedOut, "a nonexistent topic accepted a record");
                     self.model.sent.push(sent);
                     return;
                 };
-                (sent.topic, sent.partition, sent.refused) = (topic.id, delivery.partition(), false);
+                (sent.topic, sent.partition, sent.rejected) = (topic.id, delivery.partition(), false);
                 if let Some(key) = sent.key.as_ref().filter(|_| partition.is_none()) {
                     let count = u32::try_from(topic.partitions.len()).unwrap_or(0);
-                    self.model.key_went(topic.id, key, count, sent.partition);
+                    self.model.check_key_partition(topic.id, key, count, sent.partition);
                 }
                 self.trace
-                    .note(format_args!("producer {index} sends {serial} to {name}-{}, {:?}", sent.partition, sent.key));
-                let before = self.producers[index].before;
-                self.producers[index].pending.push(Pending { serial, before, delivery });
+                    .log(format_args!("producer {index} sends {serial} to {name}-{}, {:?}", sent.partition, sent.key));
+                let generation = self.producers[index].generation;
+                self.producers[index].pending.push(PendingDelivery { serial, generation, delivery });
             }
             Err(error) => {
-                self.trace.note(format_args!("producer {index} may not send {serial} to {name}: {error}"));
-                self.check_refusal(name, partition, &error);
+                self.trace.log(format_args!("producer {index} fails to send {serial} to {name}: {error}"));
+                self.check_send_error(name, partition, &error);
             }
         }
         self.model.sent.push(sent);
     }
 
-    fn check_refusal(&mut self, name: &str, partition: Option<u32>, error: &Error) {
+    fn check_send_error(&mut self, name: &str, partition: Option<u32>, error: &Error) {
         let topic = self.model.topic(name);
         match error {
-            Error::UnknownTopic { .. } => assert!(!topic.is_certain() || self.excused, "{name} is there: {error}"),
-            Error::UnknownPartition { .. } => assert!(partition.is_some(), "it was not chosen by hand: {error}"),
-            Error::NullKey { .. } => assert!(topic.compacts, "{name} asks for keys: {error}"),
-            Error::MemoryFull { .. } | Error::BatchTooLarge { .. } | Error::RecordTooLarge { .. } => {}
-            error => panic!("a record is refused: {error}"),
+            Error::UnknownTopic { .. } => {
+                assert!(!topic.is_certainly_present() || self.errors_allowed, "{name} should exist: {error}")
+            }
+            Error::UnknownPartition { .. } => {
+                assert!(partition.is_some(), "the partitioner chose an unknown partition: {error}")
+            }
+            Error::NullKey { .. } => assert!(topic.is_compacted, "{name} requires keys, but is not compacted: {error}"),
+            Error::BufferExhausted { .. } | Error::BatchTooLarge { .. } | Error::RecordTooLarge { .. } => {}
+            error => panic!("unexpected send error: {error}"),
         }
     }
 
-    fn flush(&mut self, index: usize) {
-        let producer = self.producers[index].producer.as_ref().expect("it was opened");
-        let outcome = producer.flush();
-        self.trace.note(format_args!("producer {index} flushes: {outcome:?}"));
+    fn flush_producer(&mut self, index: usize) {
+        let producer = self.producers[index].producer.as_ref().unwrap();
+        let result = producer.flush();
+        self.trace.log(format_args!("producer {index} flushes: {result:?}"));
         let actor = &self.producers[index];
-        let mut own = actor.pending.iter().filter(|pending| pending.before == actor.before);
-        let open = own.find(|pending| pending.delivery.try_wait().is_none());
-        // What a full disk keeps from being synced, and nothing else is wrong with, is synced later.
-        let may_be_open = outcome.is_err() && self.excused;
-        assert!(open.is_none() || may_be_open, "record {:?} is open after a flush", open.map(|pending| pending.serial));
+        let mut current = actor.pending.iter().filter(|pending| pending.generation == actor.generation);
+        let incomplete = current.find(|pending| pending.delivery.try_wait().is_none());
+        // If only a full disk prevents the sync, the delivery stays pending until a later one.
+        let may_be_incomplete = result.is_err() && self.errors_allowed;
+        assert!(
+            incomplete.is_none() || may_be_incomplete,
+            "record {:?} is still pending after a flush",
+            incomplete.map(|pending| pending.serial)
+        );
     }
 
-    /// Flushes, and everything is stored.
-    pub(super) fn flush_well(&mut self, index: usize) {
-        let producer = self.producers[index].producer.as_ref().expect("it was opened");
-        producer.flush().unwrap_or_else(|error| panic!("a flush fails on a sound disk: {error}"));
-        self.poll(index, Answers::Open);
+    pub(super) fn flush_expecting_success(&mut self, index: usize) {
+        let producer = self.producers[index].producer.as_ref().unwrap();
+        producer.flush().unwrap_or_else(|error| panic!("flush failed without an injected fault: {error}"));
+        self.poll_deliveries(index, LogState::Open);
     }
 
-    /// Waits for one of the records, which takes no other thread.
-    fn wait(&mut self, index: usize) {
+    /// Blocks on a random pending delivery, which must complete without a background thread.
+    fn wait_for_delivery(&mut self, index: usize) {
         let count = self.producers[index].pending.len();
         if count == 0 {
             return;
         }
-        let at = self.choice.index(count);
-        let Pending { serial, delivery, .. } = self.producers[index].pending.remove(at);
-        let answer = delivery.wait();
-        self.answered(self.producers[index].acks, serial, answer, Answers::Open);
+        let pending_index = self.rng.index(count);
+        let PendingDelivery { serial, delivery, .. } = self.producers[index].pending.remove(pending_index);
+        let result = delivery.wait();
+        self.on_delivery_result(self.producers[index].acks, serial, result, LogState::Open);
     }
 
-    /// Looks what became of the records of a producer.
-    pub(super) fn poll(&mut self, index: usize, answers: Answers) {
+    /// Processes the producer's completed deliveries.
+    pub(super) fn poll_deliveries(&mut self, index: usize, log_state: LogState) {
         let pending = std::mem::take(&mut self.producers[index].pending);
-        for Pending { serial, before, delivery } in pending {
-            if let Some(answer) = delivery.try_wait() {
-                self.answered(self.producers[index].acks, serial, answer, answers);
+        for PendingDelivery { serial, generation, delivery } in pending {
+            if let Some(result) = delivery.try_wait() {
+                self.on_delivery_result(self.producers[index].acks, serial, result, log_state);
                 continue;
             }
-            assert!(answers == Answers::Open, "record {serial} has no end after the log's");
-            self.producers[index].pending.push(Pending { serial, before, delivery });
+            assert!(log_state == LogState::Open, "record {serial} is still pending after the log stopped");
+            self.producers[index].pending.push(PendingDelivery { serial, generation, delivery });
         }
     }
 
-    pub(super) fn answered(&mut self, acks: Acks, serial: u64, answer: taffrail::Result<Stored>, answers: Answers) {
-        let sent = &self.model.sent[usize::try_from(serial).expect("it was sent")];
-        let slot = (sent.topic, sent.partition);
-        match answer {
-            Ok(_) if answers == Answers::Unheard => {}
-            Ok(stored) => {
-                let power = acks == Acks::All && self.model.survives(slot);
-                let power = power && answers == Answers::Open;
-                assert_eq!(stored.partition, slot.1, "record {serial} was sent to another partition");
-                self.trace.note(format_args!("record {serial} is stored at {}, power {power}", stored.offset));
-                self.trace.count(if power { "acknowledged, power" } else { "acknowledged, process" });
-                self.model.told(slot, stored.offset.0, serial, stored.timestamp, power);
+    pub(super) fn on_delivery_result(
+        &mut self,
+        acks: Acks,
+        serial: u64,
+        result: taffrail::Result<RecordMetadata>,
+        log_state: LogState,
+    ) {
+        let sent = &self.model.sent[usize::try_from(serial).unwrap()];
+        let partition_id = (sent.topic, sent.partition);
+        match result {
+            Ok(_) if log_state == LogState::PowerLost => {}
+            Ok(metadata) => {
+                let durable = acks == Acks::All && self.model.survives_power_loss(partition_id);
+                let durable = durable && log_state == LogState::Open;
+                assert_eq!(
+                    metadata.partition, partition_id.1,
+                    "record {serial} was acknowledged for the wrong partition"
+                );
+                self.trace
+                    .log(format_args!("record {serial} is acknowledged at {}, durable: {durable}", metadata.offset));
+                self.trace.count(if durable { "durable acks" } else { "non-durable acks" });
+                self.model.observe_ack(partition_id, metadata.offset.0, serial, metadata.timestamp, durable);
             }
             Err(error) => {
-                self.trace.note(format_args!("record {serial} fails: {error}"));
+                self.trace.log(format_args!("record {serial} fails: {error}"));
                 self.trace.count("failed deliveries");
-                if answers == Answers::Open {
-                    let transaction = self.model.sent[usize::try_from(serial).expect("it was sent")].transaction;
-                    self.check_failure(slot.0, &error, transaction.is_some());
+                if log_state == LogState::Open {
+                    let transaction = self.model.sent[usize::try_from(serial).unwrap()].transaction;
+                    self.check_delivery_error(partition_id.0, &error, transaction.is_some());
                 }
             }
         }
     }
 
-    fn check_failure(&self, id: TopicId, error: &Error, is_in_transaction: bool) {
+    fn check_delivery_error(&self, id: TopicId, error: &Error, is_in_transaction: bool) {
         match error {
             Error::TransactionAborted
-            | Error::TransactionFailed { .. }
+            | Error::TransactionAbortable { .. }
             | Error::TransactionTimedOut { .. }
             | Error::ProducerFenced { .. }
-            | Error::UnknownTransactionalId { .. }
+            | Error::InvalidProducerIdMapping { .. }
                 if is_in_transaction => {}
-            Error::NullKey { .. } if self.model.compacts(id) || self.model.topic_of(id).is_none() => {}
+            Error::NullKey { .. } if self.model.is_compacted(id) || self.model.topic_by_id(id).is_none() => {}
             Error::UnknownTopic { .. } => {
-                let there = self.model.topic_of(id).is_some_and(super::topics::TopicModel::is_certain);
-                assert!(!there || self.excused, "the topic is there: {error}");
+                let exists =
+                    self.model.topic_by_id(id).is_some_and(super::topic_model::TopicModel::is_certainly_present);
+                assert!(!exists || self.errors_allowed, "the topic should exist: {error}");
             }
-            Error::Superseded { .. } => assert!(self.reopened, "nothing was reopened: {error}"),
+            Error::LogChanged { .. } => assert!(self.partition_reopened, "no partition was reopened: {error}"),
             Error::BatchTooLarge { .. } => {}
-            error => self.excuse(error, "a record is not stored"),
+            error => self.assert_error_allowed(error, "delivery failed"),
         }
     }
 
-    /// The log has ended: every delivery has, and producers go.
-    pub(super) fn end_producers(&mut self, answers: Answers) {
-        let first = self.choice.one_in(2);
+    /// Drops all producers after the log has stopped, and checks that every delivery is complete.
+    pub(super) fn stop_producers(&mut self, log_state: LogState) {
+        let drop_before_polling = self.rng.one_in(2);
         for index in 0..self.producers.len() {
-            if first {
-                self.end_producer(index);
+            if drop_before_polling {
+                self.drop_producer(index);
             }
-            self.poll(index, answers);
-            self.end_producer(index);
+            self.poll_deliveries(index, log_state);
+            self.drop_producer(index);
         }
     }
 
-    /// Flushes every producer, and sees every delivery end.
-    pub(super) fn settle_producers(&mut self) {
+    /// Flushes all producers and checks that every delivery completes.
+    pub(super) fn drain_producers(&mut self) {
         for index in 0..self.producers.len() {
-            assert!(self.open_producer(index), "producer {index} does not open");
-            self.flush(index);
-            self.poll(index, Answers::Open);
-            let open = self.producers[index].pending.len();
-            assert_eq!(open, 0, "{open} deliveries of producer {index} have no end");
+            assert!(self.open_producer(index), "failed to open producer {index}");
+            self.flush_producer(index);
+            self.poll_deliveries(index, LogState::Open);
+            let incomplete = self.producers[index].pending.len();
+            assert_eq!(incomplete, 0, "{incomplete} deliveries of producer {index} never completed");
         }
     }
 }

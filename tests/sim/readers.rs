@@ -1,60 +1,60 @@
-//! Readers: each record once, in order, from where a host that keeps its positions left off.
+//! Simulated readers whose application saves its own positions. Each must see every visible record once, in order.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::Path;
 
 use taffrail::{
-    Clock, Error, Isolation, Offset, Polled, Position, Reader, StartAt, Timestamp, TopicId, TopicPartition,
+    Clock, ConsumerRecords, Error, IsolationLevel, Offset, Position, Reader, StartOffset, Timestamp, TopicId,
+    TopicPartition,
 };
 
-use super::choice::Choice;
-use super::model::Slot;
+use super::model::PartitionId;
+use super::rng::Rng;
 use super::world::World;
 
-/// One reader, over every opening of the log.
+/// A simulated reader. Persists across restarts.
 pub(super) struct ReaderActor {
     reader: Option<Reader>,
     max_bytes: usize,
-    isolation: Isolation,
-    /// Where it has to go on, by topic and number; none where it begins at whatever is first then.
-    next: BTreeMap<(String, u32), u64>,
-    /// What the host keeps.
-    kept: BTreeMap<Slot, Kept>,
+    isolation: IsolationLevel,
+    /// The expected position by topic and partition. A partition without an entry starts at its log start offset.
+    expected_offsets: BTreeMap<(String, u32), u64>,
+    saved_positions: BTreeMap<PartitionId, SavedPosition>,
 }
 
-/// A position that a host has kept.
+/// A position that the application has stored outside the log.
 #[derive(Clone, Copy, Debug)]
-struct Kept {
+struct SavedPosition {
     position: Position,
-    /// What was read before it cannot be lost with the power.
-    power: bool,
-    /// Something was lost since that it may be behind.
-    doubtful: bool,
+    /// Whether the records before the position must survive a power loss.
+    durable: bool,
+    /// Whether records before the position may have been lost since.
+    may_be_truncated: bool,
 }
 
 impl ReaderActor {
-    pub(super) fn new(choice: &mut Choice) -> Self {
-        let max_bytes = choice.pick(&[1, 300, 2_000, 256 << 10]);
-        let isolation = choice.pick(&[Isolation::Committed, Isolation::Uncommitted]);
-        Self { reader: None, max_bytes, isolation, next: BTreeMap::new(), kept: BTreeMap::new() }
+    pub(super) fn new(rng: &mut Rng) -> Self {
+        let max_bytes = rng.pick(&[1, 300, 2_000, 256 << 10]);
+        let isolation = rng.pick(&[IsolationLevel::ReadCommitted, IsolationLevel::ReadUncommitted]);
+        Self { reader: None, max_bytes, isolation, expected_offsets: BTreeMap::new(), saved_positions: BTreeMap::new() }
     }
 
-    /// The log has ended; the host has its positions.
-    pub(super) fn end(&mut self) {
+    /// Drops the reader, keeping the saved positions.
+    pub(super) fn close(&mut self) {
         self.reader = None;
-        self.next.clear();
+        self.expected_offsets.clear();
     }
 
-    pub(super) fn lost_power(&mut self) {
-        self.kept.values_mut().for_each(|kept| kept.doubtful |= !kept.power);
+    pub(super) fn on_power_loss(&mut self) {
+        self.saved_positions.values_mut().for_each(|saved| saved.may_be_truncated |= !saved.durable);
     }
 }
 
-/// What a reader reads, where it is before a poll.
-struct Before {
-    name: String,
-    slot: Slot,
+/// A reader's position and the partition's offsets before a poll.
+struct FetchState {
+    topic: String,
+    partition_id: PartitionId,
     position: Position,
     start: u64,
     end: u64,
@@ -62,294 +62,360 @@ struct Before {
 }
 
 impl World {
-    pub(super) fn read(&mut self) {
-        let index = self.choice.index(self.readers.len());
+    pub(super) fn step_reader(&mut self) {
+        let index = self.rng.index(self.readers.len());
         if self.readers[index].reader.is_none() && !self.open_reader(index) {
             return;
         }
-        match self.choice.below(24) {
-            0 => self.seek(index),
-            1 => self.pause(index),
-            2 if self.choice.one_in(3) => {
-                self.trace.note(format_args!("reader {index} ends"));
-                self.readers[index].end();
+        match self.rng.below(24) {
+            0 => self.seek_reader(index),
+            1 => self.pause_or_resume_reader(index),
+            2 if self.rng.one_in(3) => {
+                self.trace.log(format_args!("reader {index} closes"));
+                self.readers[index].close();
             }
             _ => {
-                for _ in 0..self.choice.between(1, 3) {
+                for _ in 0..self.rng.between(1, 3) {
                     self.poll_reader(index);
                 }
             }
         }
     }
 
-    /// Opens a reader of what there is, and goes on where the host left off.
+    /// Opens a reader on all open topics and seeks to the saved positions. Returns `false` if no topic is open.
     fn open_reader(&mut self, index: usize) -> bool {
-        let names: Vec<_> = self.names().iter().filter(|name| self.is_open(name)).copied().collect();
+        let names: Vec<_> = self.topic_names().iter().filter(|name| self.is_topic_open(name)).copied().collect();
         if names.is_empty() {
             return false;
         }
         let builder = self.log().reader().topics(names.iter().copied()).max_bytes(self.readers[index].max_bytes);
         let reader = builder
-            .isolation(self.readers[index].isolation)
+            .isolation_level(self.readers[index].isolation)
             .open()
-            .unwrap_or_else(|error| panic!("a reader does not open: {error}"));
-        self.trace.note(format_args!("reader {index} reads {names:?}"));
-        self.readers[index].end();
+            .unwrap_or_else(|error| panic!("failed to open reader: {error}"));
+        self.trace.log(format_args!("reader {index} reads {names:?}"));
+        self.readers[index].close();
         self.readers[index].reader = Some(reader);
-        for one in self.assigned(index) {
-            let Some(slot) = self.slot(&one) else { continue };
-            let Some(kept) = self.readers[index].kept.get(&slot).copied() else { continue };
-            self.seek_to(index, &one, kept.position);
+        for topic_partition in self.reader_assignment(index) {
+            let Some(partition_id) = self.partition_id(&topic_partition) else { continue };
+            let Some(saved) = self.readers[index].saved_positions.get(&partition_id).copied() else { continue };
+            self.seek_reader_to(index, &topic_partition, saved.position);
         }
         true
     }
 
-    fn is_open(&self, name: &str) -> bool {
-        self.ask(name).is_some_and(|topic| topic.partitions.len() == topic.config.partitions as usize)
+    fn is_topic_open(&self, name: &str) -> bool {
+        self.describe_topic(name).is_some_and(|topic| topic.partitions.len() == topic.config.partitions as usize)
     }
 
     fn reader(&mut self, index: usize) -> &mut Reader {
-        self.readers[index].reader.as_mut().expect("it was opened")
+        self.readers[index].reader.as_mut().unwrap()
     }
 
-    fn assigned(&mut self, index: usize) -> Vec<TopicPartition> {
+    fn reader_assignment(&mut self, index: usize) -> Vec<TopicPartition> {
         self.reader(index).assignment()
     }
 
-    /// The partition as it is open now.
-    fn slot(&mut self, one: &TopicPartition) -> Option<Slot> {
-        let topic = self.describe(&one.topic)?;
-        (topic.partitions.len() > one.partition as usize).then_some((topic.id, one.partition))
+    /// Returns the partition's current id, or `None` if it is not open.
+    fn partition_id(&mut self, topic_partition: &TopicPartition) -> Option<PartitionId> {
+        let topic = self.observe_topic(&topic_partition.topic)?;
+        (topic.partitions.len() > topic_partition.partition as usize).then_some((topic.id, topic_partition.partition))
     }
 
-    fn seek_to(&mut self, index: usize, one: &TopicPartition, position: Position) {
-        let outcome = self.reader(index).seek(&one.topic, one.partition, position);
-        self.trace.note(format_args!("reader {index} goes to {position:?} of {one}: {outcome:?}"));
-        if outcome.is_ok() {
-            self.readers[index].next.insert((one.topic.clone(), one.partition), position.offset.0);
+    fn seek_reader_to(&mut self, index: usize, topic_partition: &TopicPartition, position: Position) {
+        let result = self.reader(index).seek(&topic_partition.topic, topic_partition.partition, position);
+        self.trace.log(format_args!("reader {index} seeks to {position:?} in {topic_partition}: {result:?}"));
+        if result.is_ok() {
+            self.readers[index]
+                .expected_offsets
+                .insert((topic_partition.topic.clone(), topic_partition.partition), position.offset.0);
         }
     }
 
-    fn seek(&mut self, index: usize) {
-        let assigned = self.assigned(index);
-        let one = self.choice.pick(&assigned);
-        let Some(slot) = self.slot(&one) else { return };
-        let Some(partition) = self.partition(&one.topic, slot.0, slot.1) else { return };
-        let (start, high_watermark) = (partition.start().0, partition.high_watermark().0);
-        match self.choice.below(4) {
-            0 => self.seek_by(index, &one, StartAt::Earliest),
-            1 => self.seek_by(index, &one, StartAt::Latest),
+    fn seek_reader(&mut self, index: usize) {
+        let assigned = self.reader_assignment(index);
+        let topic_partition = self.rng.pick(&assigned);
+        let Some(partition_id) = self.partition_id(&topic_partition) else { return };
+        let Some(partition) = self.partition(&topic_partition.topic, partition_id.0, partition_id.1) else { return };
+        let (start, high_watermark) = (partition.log_start_offset().0, partition.high_watermark().0);
+        match self.rng.below(4) {
+            0 => self.reset_reader(index, &topic_partition, StartOffset::Earliest),
+            1 => self.reset_reader(index, &topic_partition, StartOffset::Latest),
             2 => {
-                let known: Vec<_> = self.model.partition(slot).known.values().map(|known| known.timestamp).collect();
-                let timestamp = if known.is_empty() { Timestamp(0) } else { self.choice.pick(&known) };
-                self.seek_by(index, &one, StartAt::Time(timestamp));
+                let known: Vec<_> =
+                    self.model.partition(partition_id).records.values().map(|known| known.timestamp).collect();
+                let timestamp = if known.is_empty() { Timestamp(0) } else { self.rng.pick(&known) };
+                self.reset_reader(index, &topic_partition, StartOffset::Time(timestamp));
             }
             _ => {
-                let offset = Offset(self.choice.between(start, high_watermark));
-                self.seek_to(index, &one, offset.into());
+                let offset = Offset(self.rng.between(start, high_watermark));
+                self.seek_reader_to(index, &topic_partition, offset.into());
             }
         }
     }
 
-    fn seek_by(&mut self, index: usize, one: &TopicPartition, to: StartAt) {
-        let which = (one.topic.as_str(), one.partition);
+    fn reset_reader(&mut self, index: usize, topic_partition: &TopicPartition, target: StartOffset) {
+        let selector = (topic_partition.topic.as_str(), topic_partition.partition);
         let reader = self.reader(index);
-        let outcome = match to {
-            StartAt::Latest => reader.seek_to_end(which),
-            StartAt::Time(timestamp) => reader.seek_to_time(which, timestamp),
-            _ => reader.seek_to_beginning(which),
+        let result = match target {
+            StartOffset::Latest => reader.seek_to_end(selector),
+            StartOffset::Time(timestamp) => reader.seek_to_time(selector, timestamp),
+            _ => reader.seek_to_beginning(selector),
         };
-        self.trace.note(format_args!("reader {index} goes to {to:?} of {one}: {outcome:?}"));
-        match outcome {
+        self.trace.log(format_args!("reader {index} seeks to {target:?} in {topic_partition}: {result:?}"));
+        match result {
             Ok(()) => {}
-            Err(Error::UnknownTopic { .. }) if self.model.topic(&one.topic).has_gone() => {
-                self.readers[index].end();
+            Err(Error::UnknownTopic { .. }) if self.model.topic(&topic_partition.topic).was_ever_deleted() => {
+                self.readers[index].close();
                 return;
             }
             Err(error) => return self.check_read_error(&error),
         }
-        let key = (one.topic.clone(), one.partition);
-        if to == StartAt::Earliest {
-            self.readers[index].next.remove(&key);
+        let key = (topic_partition.topic.clone(), topic_partition.partition);
+        if target == StartOffset::Earliest {
+            self.readers[index].expected_offsets.remove(&key);
             return;
         }
-        let Ok(position) = self.reader(index).position(&one.topic, one.partition) else { return };
-        self.readers[index].next.insert(key, position.offset.0);
-        if let (StartAt::Time(timestamp), Some(slot)) = (to, self.slot(one)) {
-            let shown = self.partition(&one.topic, slot.0, slot.1).map_or(0, |partition| partition.last_stable().0);
-            self.check_time(slot, timestamp, position.offset.0, shown);
+        let Ok(position) = self.reader(index).position(&topic_partition.topic, topic_partition.partition) else {
+            return;
+        };
+        self.readers[index].expected_offsets.insert(key, position.offset.0);
+        if let (StartOffset::Time(timestamp), Some(partition_id)) = (target, self.partition_id(topic_partition)) {
+            let last_stable = self
+                .partition(&topic_partition.topic, partition_id.0, partition_id.1)
+                .map_or(0, |partition| partition.last_stable_offset().0);
+            self.check_timestamp_lookup(partition_id, timestamp, position.offset.0, last_stable);
         }
     }
 
-    /// A search by time finds the first record that is not earlier.
-    fn check_time(&mut self, slot: Slot, timestamp: Timestamp, found: u64, shown: u64) {
-        let compacts = self.model.compacts(slot.0);
-        let partition = self.model.partition(slot);
-        let early = partition.known.range(..found).find(|(_, known)| known.timestamp >= timestamp);
-        let is_damaged = !partition.damaged.is_empty() || compacts;
-        assert!(early.is_none() || is_damaged, "{timestamp} is at {early:?}, and offset {found} was found");
-        let late = partition.known.get(&found).filter(|known| found < shown && known.timestamp < timestamp);
-        assert!(late.is_none(), "{timestamp} was sought, and {late:?} was found");
+    /// Checks that a lookup returned the first record at or after `timestamp`.
+    fn check_timestamp_lookup(
+        &mut self,
+        partition_id: PartitionId,
+        timestamp: Timestamp,
+        offset: u64,
+        last_stable: u64,
+    ) {
+        let is_compacted = self.model.is_compacted(partition_id.0);
+        let partition = self.model.partition(partition_id);
+        let missed = partition.records.range(..offset).find(|(_, record)| record.timestamp >= timestamp);
+        let may_have_gaps = !partition.corrupt_ranges.is_empty() || is_compacted;
+        assert!(
+            missed.is_none() || may_have_gaps,
+            "lookup of {timestamp} returned offset {offset}, skipping {missed:?}"
+        );
+        let too_old =
+            partition.records.get(&offset).filter(|record| offset < last_stable && record.timestamp < timestamp);
+        assert!(too_old.is_none(), "lookup of {timestamp} returned the older record {too_old:?}");
     }
 
-    fn pause(&mut self, index: usize) {
-        let assigned = self.assigned(index);
-        let one = self.choice.pick(&assigned);
-        let resumes = self.choice.one_in(2);
-        let which = (one.topic.as_str(), one.partition);
-        let reader = self.readers[index].reader.as_mut().expect("it was opened");
-        let outcome = if resumes { reader.resume(which) } else { reader.pause(which) };
-        self.trace
-            .note(format_args!("reader {index} {} {one}: {outcome:?}", if resumes { "resumes" } else { "pauses" }));
+    fn pause_or_resume_reader(&mut self, index: usize) {
+        let assigned = self.reader_assignment(index);
+        let topic_partition = self.rng.pick(&assigned);
+        let should_resume = self.rng.one_in(2);
+        let selector = (topic_partition.topic.as_str(), topic_partition.partition);
+        let reader = self.readers[index].reader.as_mut().unwrap();
+        let result = if should_resume { reader.resume(selector) } else { reader.pause(selector) };
+        self.trace.log(format_args!(
+            "reader {index} {} {topic_partition}: {result:?}",
+            if should_resume { "resumes" } else { "pauses" }
+        ));
     }
 
-    /// One poll; says whether anything came.
+    /// Polls once and checks the result. Returns whether more records may be available.
     pub(super) fn poll_reader(&mut self, index: usize) -> bool {
         if self.readers[index].reader.is_none() && !self.open_reader(index) {
             return false;
         }
-        let before = self.before(index);
+        let states = self.reader_fetch_states(index);
         match self.reader(index).try_poll() {
-            Ok(polled) if polled.is_empty() => {
-                self.trace.note(format_args!("reader {index} finds nothing"));
-                self.moved(index, &before, None);
+            Ok(records) if records.is_empty() => {
+                self.trace.log(format_args!("reader {index} polls no records"));
+                self.check_reader_skips(index, &states, None);
                 false
             }
-            Ok(polled) => {
-                self.moved(index, &before, Some((polled.topic(), polled.partition())));
-                self.polled(index, &before, &polled);
+            Ok(records) => {
+                self.check_reader_skips(index, &states, Some((records.topic(), records.partition())));
+                self.on_reader_records(index, &states, &records);
                 true
             }
             Err(error) => {
-                self.trace.note(format_args!("reader {index} is told: {error}"));
-                // One whose topic is gone is where it was, and another may have the name.
+                self.trace.log(format_args!("reader {index} fails to poll: {error}"));
+                // Positions in a deleted topic do not move, and its name may now refer to a new topic.
                 if !matches!(error, Error::UnknownTopic { .. }) {
-                    self.moved(index, &before, None);
+                    self.check_reader_skips(index, &states, None);
                 }
-                self.not_polled(index, &before, &error)
+                self.on_reader_poll_error(index, &states, &error)
             }
         }
     }
 
-    fn before(&mut self, index: usize) -> Vec<Before> {
-        let mut all = Vec::new();
-        for one in self.assigned(index) {
-            let Ok(position) = self.reader(index).position(&one.topic, one.partition) else { continue };
-            let Some(slot) = self.slot(&one) else { continue };
-            let Some(partition) = self.partition(&one.topic, slot.0, slot.1) else { continue };
-            let (start, end) = (partition.start().0, partition.end().0);
+    fn reader_fetch_states(&mut self, index: usize) -> Vec<FetchState> {
+        let mut states = Vec::new();
+        for topic_partition in self.reader_assignment(index) {
+            let Ok(position) = self.reader(index).position(&topic_partition.topic, topic_partition.partition) else {
+                continue;
+            };
+            let Some(partition_id) = self.partition_id(&topic_partition) else { continue };
+            let Some(partition) = self.partition(&topic_partition.topic, partition_id.0, partition_id.1) else {
+                continue;
+            };
+            let (start, end) = (partition.log_start_offset().0, partition.log_end_offset().0);
             let high_watermark = partition.high_watermark().0;
-            let due = self.readers[index].next.get(&(one.topic.clone(), one.partition)).copied();
-            let stands = due.is_none_or(|due| due == position.offset.0);
-            assert!(stands, "reader {index} is at {position:?} of {one}, and has read up to {due:?}");
-            all.push(Before { name: one.topic, slot, position, start, end, high_watermark });
+            let expected = self.readers[index]
+                .expected_offsets
+                .get(&(topic_partition.topic.clone(), topic_partition.partition))
+                .copied();
+            let is_expected = expected.is_none_or(|expected| expected == position.offset.0);
+            assert!(is_expected, "reader {index} is at {position:?} in {topic_partition}, expected {expected:?}");
+            states.push(FetchState {
+                topic: topic_partition.topic,
+                partition_id,
+                position,
+                start,
+                end,
+                high_watermark,
+            });
         }
-        all
+        states
     }
 
-    fn polled(&mut self, index: usize, before: &[Before], polled: &Polled) {
-        let (name, number) = (polled.topic(), polled.partition());
-        let found = before.iter().find(|before| before.name == name && before.slot.1 == number);
-        let (slot, from) = match found {
-            Some(before) => (before.slot, before.position.offset.0),
-            None => self.joined(name, number),
+    fn on_reader_records(&mut self, index: usize, states: &[FetchState], records: &ConsumerRecords) {
+        let (name, partition_index) = (records.topic(), records.partition());
+        let state = states.iter().find(|state| state.topic == name && state.partition_id.1 == partition_index);
+        let (partition_id, from) = match state {
+            Some(state) => (state.partition_id, state.position.offset.0),
+            None => self.new_partition_start(name, partition_index),
         };
-        let (power, stamps) = (self.model.survives(slot), self.model.stamps(slot.0));
-        let next = polled.next_offset().0;
-        let mut shown = Vec::new();
-        for record in polled {
+        let (durable, may_use_append_time) =
+            (self.model.survives_power_loss(partition_id), self.model.may_use_append_time(partition_id.0));
+        let next = records.next_offset().0;
+        let mut delivered = Vec::new();
+        for record in records {
             let offset = record.offset().0;
-            let follows = (from..next).contains(&offset) && shown.last().is_none_or(|last| *last < offset);
-            assert!(follows, "reader {index} of {name}-{number} goes back, or on elsewhere: {offset}");
-            self.model.read(slot, &record, power, stamps);
-            shown.push(offset);
+            let is_ordered = (from..next).contains(&offset) && delivered.last().is_none_or(|last| *last < offset);
+            assert!(is_ordered, "reader {index} got offset {offset} of {name}-{partition_index} out of order");
+            self.model.observe_read(partition_id, &record, durable, may_use_append_time);
+            delivered.push(offset);
             self.trace.count("records read");
         }
-        self.check_passed(index, name, slot, from..next, &shown);
-        assert!(next <= polled.high_watermark().0, "reader {index} of {name}-{number} reads above the high watermark");
-        self.trace.note(format_args!("reader {index} reads {name}-{number} from {from} to {next}"));
-        self.readers[index].next.insert((name.to_owned(), number), next);
-        if self.choice.one_in(2) {
-            let position = self.reader(index).position(name, number).expect("it is read");
-            self.readers[index].kept.insert(slot, Kept { position, power, doubtful: false });
+        self.check_reader_visibility(index, name, partition_id, from..next, &delivered);
+        assert!(
+            next <= records.high_watermark().0,
+            "reader {index} of {name}-{partition_index} reads above the high watermark"
+        );
+        self.trace.log(format_args!("reader {index} reads {name}-{partition_index} from {from} to {next}"));
+        self.readers[index].expected_offsets.insert((name.to_owned(), partition_index), next);
+        if self.rng.one_in(2) {
+            let position = self.reader(index).position(name, partition_index).unwrap();
+            self.readers[index]
+                .saved_positions
+                .insert(partition_id, SavedPosition { position, durable, may_be_truncated: false });
         }
     }
 
-    fn check_passed(&mut self, index: usize, name: &str, slot: Slot, range: Range<u64>, shown: &[u64]) {
-        let (who, isolation) = (format!("reader {index}"), self.readers[index].isolation);
-        self.check_shown_to(&who, isolation, (name, slot), range, shown);
-    }
-
-    /// What somebody was shown of what they have passed is what they are to see.
-    pub(super) fn check_shown_to(
+    fn check_reader_visibility(
         &mut self,
-        who: &str,
-        isolation: Isolation,
-        (name, slot): (&str, Slot),
+        index: usize,
+        name: &str,
+        partition_id: PartitionId,
         range: Range<u64>,
-        shown: &[u64],
+        delivered: &[u64],
     ) {
-        let Some(partition) = self.partition(name, slot.0, slot.1) else { return };
-        let is_committed = isolation == Isolation::Committed;
-        let stable = partition.last_stable().0;
-        assert!(!is_committed || range.end <= stable, "{who} has passed {stable} of {name}-{}: {range:?}", slot.1);
-        let range = range.start.max(partition.start().0)..range.end;
-        let Some(there) = self.passed(slot, &partition, range) else { return };
-        if is_committed {
-            self.model.check_shown(slot, shown, there.into_iter(), self.clock.monotonic());
+        let (client, isolation) = (format!("reader {index}"), self.readers[index].isolation);
+        self.check_visibility(&client, isolation, (name, partition_id), range, delivered);
+    }
+
+    /// Checks that `delivered` holds exactly the records in `range` that are visible at the isolation level.
+    pub(super) fn check_visibility(
+        &mut self,
+        client: &str,
+        isolation: IsolationLevel,
+        (name, partition_id): (&str, PartitionId),
+        range: Range<u64>,
+        delivered: &[u64],
+    ) {
+        let Some(partition) = self.partition(name, partition_id.0, partition_id.1) else { return };
+        let is_read_committed = isolation == IsolationLevel::ReadCommitted;
+        let last_stable = partition.last_stable_offset().0;
+        assert!(
+            !is_read_committed || range.end <= last_stable,
+            "{client} read past last stable offset {last_stable} of {name}-{}: {range:?}",
+            partition_id.1
+        );
+        let range = range.start.max(partition.log_start_offset().0)..range.end;
+        let Some(in_log) = self.records_in_range(partition_id, &partition, range) else { return };
+        if is_read_committed {
+            self.model.check_committed_records(partition_id, delivered, in_log.into_iter(), self.clock.monotonic());
         } else {
-            let there: Vec<_> = there.into_iter().map(|(offset, _)| offset).collect();
-            assert_eq!(shown, there, "{who} has not seen everything of {name}-{}", slot.1);
+            let in_log: Vec<_> = in_log.into_iter().map(|(offset, _)| offset).collect();
+            assert_eq!(delivered, in_log, "{client} missed records of {name}-{}", partition_id.1);
         }
     }
 
-    /// A reader that was shown nothing may have passed what it is not to see.
-    fn moved(&mut self, index: usize, before: &[Before], but: Option<(&str, u32)>) {
-        for one in before.iter().filter(|one| but != Some((&one.name, one.slot.1))) {
-            let Ok(position) = self.reader(index).position(&one.name, one.slot.1) else { continue };
-            if self.ask(&one.name).is_none_or(|topic| topic.id != one.slot.0) {
+    /// Checks the partitions that returned no records. Their positions may have advanced past invisible records.
+    fn check_reader_skips(&mut self, index: usize, states: &[FetchState], except: Option<(&str, u32)>) {
+        for state in states.iter().filter(|state| except != Some((&state.topic, state.partition_id.1))) {
+            let Ok(position) = self.reader(index).position(&state.topic, state.partition_id.1) else { continue };
+            if self.describe_topic(&state.topic).is_none_or(|topic| topic.id != state.partition_id.0) {
                 continue;
             }
-            let (from, next) = (one.position.offset.0, position.offset.0);
-            assert!(from <= next, "reader {index} of {}-{} goes back", one.name, one.slot.1);
+            let (from, next) = (state.position.offset.0, position.offset.0);
+            assert!(
+                from <= next,
+                "the position of reader {index} in {}-{} moved backwards",
+                state.topic,
+                state.partition_id.1
+            );
             if from < next {
-                self.check_passed(index, &one.name, one.slot, from..next, &[]);
-                self.readers[index].next.insert((one.name.clone(), one.slot.1), next);
+                self.check_reader_visibility(index, &state.topic, state.partition_id, from..next, &[]);
+                self.readers[index].expected_offsets.insert((state.topic.clone(), state.partition_id.1), next);
             }
         }
     }
 
-    /// A partition that is read since this poll, and where it begins.
-    fn joined(&mut self, name: &str, number: u32) -> (Slot, u64) {
-        let one = TopicPartition { topic: name.to_owned(), partition: number };
-        let slot = self.slot(&one).unwrap_or_else(|| panic!("{one} is read, which is not open"));
-        let partition = self.log().partition(name, number).expect("it is open");
-        (slot, partition.start().0)
+    /// Returns the id and log start offset of a partition that the reader discovered during this poll.
+    fn new_partition_start(&mut self, name: &str, partition_index: u32) -> (PartitionId, u64) {
+        let topic_partition = TopicPartition { topic: name.to_owned(), partition: partition_index };
+        let partition_id = self
+            .partition_id(&topic_partition)
+            .unwrap_or_else(|| panic!("{topic_partition} returned records, but is not open"));
+        let partition = self.log().partition(name, partition_index).unwrap();
+        (partition_id, partition.log_start_offset().0)
     }
 
-    /// An error, and what a host does about it; says whether there may be more.
-    fn not_polled(&mut self, index: usize, before: &[Before], error: &Error) -> bool {
+    /// Checks a poll error and handles it as an application would. Returns whether more records may be available.
+    fn on_reader_poll_error(&mut self, index: usize, states: &[FetchState], error: &Error) -> bool {
         match error {
-            Error::OffsetOutOfRange { partition, requested, start, end } => {
-                let found = self.failed_at(index, before, partition);
-                let told = found.map(|found| (found.position.offset, found.start, found.end));
-                assert_eq!(told, Some((*requested, start.0, end.0)), "reader {index}: {error}");
-                self.out_of_range(index, found, error);
+            Error::OffsetOutOfRange { partition, requested, log_start_offset, log_end_offset } => {
+                let state = self.reader_error_state(index, states, partition);
+                let expected = state.map(|state| (state.position.offset, state.start, state.end));
+                assert_eq!(
+                    expected,
+                    Some((*requested, log_start_offset.0, log_end_offset.0)),
+                    "reader {index}: {error}"
+                );
+                self.on_reader_out_of_range(index, state, error);
             }
-            Error::Truncated { partition, position, end, .. } => {
-                let found = self.failed_at(index, before, partition);
-                let lost = found.filter(|found| found.position.offset == *position && self.is_doubtful(index, found));
-                let lost = lost.unwrap_or_else(|| panic!("reader {index}: {error}, and nothing was lost"));
-                self.readers[index].kept.remove(&lost.slot);
-                self.seek_to(index, partition, (*end).into());
+            Error::LogTruncation { partition, position, divergent_offset, .. } => {
+                let state = self.reader_error_state(index, states, partition);
+                let lost = state.filter(|state| {
+                    state.position.offset == *position && self.saved_position_may_be_truncated(index, state)
+                });
+                let lost =
+                    lost.unwrap_or_else(|| panic!("reader {index}: unexpected error without data loss: {error}"));
+                self.readers[index].saved_positions.remove(&lost.partition_id);
+                self.seek_reader_to(index, partition, (*divergent_offset).into());
             }
             Error::UnknownTopic { name } => {
-                let known = &self.model.topics[name];
-                let may_be_gone = !known.is_certain() || known.has_gone();
-                assert!(may_be_gone, "reader {index}: {error}, and it was there all the time");
-                self.readers[index].end();
+                let topic = &self.model.topics[name];
+                let may_be_deleted = !topic.is_certainly_present() || topic.was_ever_deleted();
+                assert!(may_be_deleted, "reader {index}: {error}, but the topic was never deleted");
+                self.readers[index].close();
             }
-            Error::Corrupt { path, offsets, .. } => self.corrupt(index, before, path, offsets.start.0..offsets.end.0),
+            Error::Corrupt { path, offsets, .. } => {
+                self.on_reader_corruption(index, states, path, offsets.start.0..offsets.end.0)
+            }
             error => {
                 self.check_read_error(error);
                 return false;
@@ -358,79 +424,93 @@ impl World {
         true
     }
 
-    /// The partition that the error names.
-    fn failed_at<'b>(&mut self, index: usize, before: &'b [Before], named: &TopicPartition) -> Option<&'b Before> {
-        assert_eq!(self.reader(index).failed(), Some(named), "reader {index} names two partitions");
-        before.iter().find(|before| before.name == named.topic && before.slot.1 == named.partition)
+    /// Returns the state of the partition that an error refers to.
+    fn reader_error_state<'b>(
+        &mut self,
+        index: usize,
+        states: &'b [FetchState],
+        topic_partition: &TopicPartition,
+    ) -> Option<&'b FetchState> {
+        assert_eq!(
+            self.reader(index).last_error_partition(),
+            Some(topic_partition),
+            "reader {index}: last_error_partition does not match the error"
+        );
+        states
+            .iter()
+            .find(|state| state.topic == topic_partition.topic && state.partition_id.1 == topic_partition.partition)
     }
 
-    fn out_of_range(&mut self, index: usize, found: Option<&Before>, error: &Error) {
-        let found = found.unwrap_or_else(|| panic!("reader {index} is nowhere where that is so: {error}"));
-        let one = TopicPartition { topic: found.name.clone(), partition: found.slot.1 };
-        let at = found.position.offset.0;
-        if at < found.start {
-            self.trace.count("out of range");
+    fn on_reader_out_of_range(&mut self, index: usize, state: Option<&FetchState>, error: &Error) {
+        let state = state.unwrap_or_else(|| panic!("reader {index} has no position in the failed partition: {error}"));
+        let topic_partition = TopicPartition { topic: state.topic.clone(), partition: state.partition_id.1 };
+        let offset = state.position.offset.0;
+        if offset < state.start {
+            self.trace.count("reader out-of-range errors");
         } else {
-            let lost = at > found.end && self.is_doubtful(index, found);
-            assert!(lost, "reader {index} of {one}: {error}, and nothing was lost");
+            let lost = offset > state.end && self.saved_position_may_be_truncated(index, state);
+            assert!(lost, "reader {index} of {topic_partition}: unexpected error without data loss: {error}");
         }
-        self.readers[index].kept.remove(&found.slot);
-        self.seek_by(index, &one, StartAt::Earliest);
+        self.readers[index].saved_positions.remove(&state.partition_id);
+        self.reset_reader(index, &topic_partition, StartOffset::Earliest);
     }
 
-    fn is_doubtful(&self, index: usize, found: &Before) -> bool {
-        self.readers[index].kept.get(&found.slot).is_some_and(|kept| kept.doubtful)
+    fn saved_position_may_be_truncated(&self, index: usize, state: &FetchState) -> bool {
+        self.readers[index].saved_positions.get(&state.partition_id).is_some_and(|saved| saved.may_be_truncated)
     }
 
-    fn corrupt(&mut self, index: usize, before: &[Before], path: &Path, offsets: Range<u64>) {
+    fn on_reader_corruption(&mut self, index: usize, states: &[FetchState], path: &Path, offsets: Range<u64>) {
         let directory = path.parent().and_then(Path::file_name).and_then(|name| name.to_str()).unwrap_or_default();
-        let one = TopicPartition::from_directory_name(directory).expect("a partition's directory");
-        let found = before.iter().find(|before| before.name == one.topic && before.slot.1 == one.partition);
-        let slot = found.map_or_else(|| panic!("{one} is not read"), |found| found.slot);
-        self.model.is_corrupt(slot, &offsets);
-        self.trace.count("damaged batches met");
-        self.seek_to(index, &one, Offset(offsets.end).into());
+        let topic_partition = TopicPartition::from_directory_name(directory).unwrap();
+        let state = states
+            .iter()
+            .find(|state| state.topic == topic_partition.topic && state.partition_id.1 == topic_partition.partition);
+        let partition_id =
+            state.map_or_else(|| panic!("{topic_partition} is not assigned to the reader"), |state| state.partition_id);
+        self.model.observe_corruption(partition_id, &offsets);
+        self.trace.count("corrupt batch errors");
+        self.seek_reader_to(index, &topic_partition, Offset(offsets.end).into());
     }
 
     fn check_read_error(&self, error: &Error) {
         if !matches!(error, Error::Corrupt { .. }) {
-            self.excuse(error, "it cannot be read");
+            self.assert_error_allowed(error, "read failed");
         }
     }
 
-    /// Reads until nothing comes, and sees that this is the end of everything.
-    pub(super) fn drain(&mut self, index: usize) {
+    /// Polls until no records remain, then checks that every position is at the high watermark.
+    pub(super) fn drain_reader(&mut self, index: usize) {
         if self.readers[index].reader.is_none() && !self.open_reader(index) {
             return;
         }
-        self.reader(index).resume(taffrail::Which::All).expect("it is open");
-        let most = 1_000 + 2 * self.model.sent.len();
-        let polls = (0..most).take_while(|_| self.poll_reader(index)).count();
-        assert!(polls < most, "reader {index} never comes to an end");
-        for before in self.before(index) {
-            let at = before.position.offset.0;
-            let (name, number) = (&before.name, before.slot.1);
+        self.reader(index).resume(taffrail::PartitionSelector::All).unwrap();
+        let max_polls = 1_000 + 2 * self.model.sent.len();
+        let polls = (0..max_polls).take_while(|_| self.poll_reader(index)).count();
+        assert!(polls < max_polls, "reader {index} never reached the end of the log");
+        for state in self.reader_fetch_states(index) {
+            let offset = state.position.offset.0;
+            let (name, partition_index) = (&state.topic, state.partition_id.1);
             assert_eq!(
-                at, before.high_watermark,
-                "reader {index} finds nothing, and is not at the end of {name}-{number}"
+                offset, state.high_watermark,
+                "reader {index} stopped before the end of {name}-{partition_index}"
             );
         }
     }
 
-    /// What the readers knew ends with the log; their hosts keep what they keep.
-    pub(super) fn end_readers(&mut self, lost_power: bool) {
+    /// Closes all readers after the log has stopped.
+    pub(super) fn stop_readers(&mut self, lost_power: bool) {
         for reader in &mut self.readers {
-            reader.end();
+            reader.close();
             if lost_power {
-                reader.lost_power();
+                reader.on_power_loss();
             }
         }
     }
 
-    /// Forgets what hosts keep of topics that are gone.
-    pub(super) fn forget_kept(&mut self, live: &std::collections::BTreeSet<TopicId>) {
+    /// Discards the saved positions of deleted topics.
+    pub(super) fn prune_saved_positions(&mut self, live_topics: &std::collections::BTreeSet<TopicId>) {
         for reader in &mut self.readers {
-            reader.kept.retain(|(topic, _), _| live.contains(topic));
+            reader.saved_positions.retain(|(topic, _), _| live_topics.contains(topic));
         }
     }
 }

@@ -1,44 +1,43 @@
-//! What was sent: every record has a serial number of its own, from which its bytes follow.
+//! Test records. Each has a unique serial number from which its contents are derived.
 
-use taffrail::{Moment, Record, RecordView, Timestamp, TopicId};
+use taffrail::{MonotonicTime, Record, RecordView, Timestamp, TopicId};
 
-/// One record that was sent.
+/// The model's entry for a record passed to `send`.
 #[derive(Clone, Debug)]
-pub(super) struct Sent {
+pub(super) struct SentRecord {
     pub(super) producer: usize,
     pub(super) topic: TopicId,
     pub(super) partition: u32,
     pub(super) key: Option<String>,
-    /// About how long the value is; `None` where there is none.
-    pub(super) bytes: Option<usize>,
+    /// The approximate value length in bytes, or `None` for a tombstone.
+    pub(super) value_len: Option<usize>,
     pub(super) timestamp: Timestamp,
-    /// When it was sent.
-    pub(super) at: Moment,
-    /// Where it was found, once it was.
+    pub(super) sent_at: MonotonicTime,
+    /// The record's offset, once observed.
     pub(super) offset: Option<u64>,
-    /// `send` has refused it.
-    pub(super) refused: bool,
-    /// The transaction that it belongs to, by number.
+    /// Whether `send` rejected the record.
+    pub(super) rejected: bool,
+    /// The index of the record's transaction in the model.
     pub(super) transaction: Option<usize>,
 }
 
-/// A record on its way.
+/// Owns the data that a [`Record`] borrows.
 #[derive(Debug)]
-pub(super) struct Outgoing {
+pub(super) struct OutgoingRecord {
     pub(super) topic: &'static str,
     serial: String,
     key: Option<String>,
     value: Option<Vec<u8>>,
     partition: Option<u32>,
     timestamp: Option<Timestamp>,
-    is_marked: bool,
+    has_extra_header: bool,
 }
 
-impl Outgoing {
+impl OutgoingRecord {
     pub(super) fn new(
         topic: &'static str,
         serial: u64,
-        sent: &Sent,
+        sent: &SentRecord,
         partition: Option<u32>,
         timestamp: Option<i64>,
     ) -> Self {
@@ -46,17 +45,17 @@ impl Outgoing {
             topic,
             serial: serial.to_string(),
             key: sent.key.clone(),
-            value: sent.bytes.map(|bytes| value(serial, bytes)),
+            value: sent.value_len.map(|len| generate_value(serial, len)),
             partition,
             timestamp: timestamp.map(Timestamp),
-            is_marked: is_marked(serial),
+            has_extra_header: has_extra_header(serial),
         }
     }
 
     pub(super) fn record(&self) -> Record<'_> {
         let mut record = match &self.value {
             Some(value) => Record::new(value),
-            None => Record::null().header(SERIAL, &self.serial),
+            None => Record::null().header(SERIAL_HEADER, &self.serial),
         };
         if let Some(key) = &self.key {
             record = record.key(key);
@@ -67,24 +66,23 @@ impl Outgoing {
         if let Some(timestamp) = self.timestamp {
             record = record.timestamp(timestamp);
         }
-        if self.is_marked { record.header("of", "sim") } else { record }
+        if self.has_extra_header { record.header("of", "sim") } else { record }
     }
 }
 
-/// The header that a record without a value has its serial number in.
-const SERIAL: &str = "serial";
+/// The header that carries a tombstone's serial number.
+const SERIAL_HEADER: &str = "serial";
 
-/// Whether a record has a header.
-const fn is_marked(serial: u64) -> bool {
+const fn has_extra_header(serial: u64) -> bool {
     serial.is_multiple_of(5)
 }
 
-/// The value of the record `serial`, in about so many bytes.
-pub(super) fn value(serial: u64, bytes: usize) -> Vec<u8> {
+/// Returns the value of record `serial`: the serial number, padded to `len` bytes.
+pub(super) fn generate_value(serial: u64, len: usize) -> Vec<u8> {
     let mut value = format!("{serial}:").into_bytes();
     let mut state = serial.wrapping_mul(0x2545_f491_4f6c_dd1d) | 1;
-    while value.len() < bytes {
-        // Half of it compresses.
+    while value.len() < len {
+        // Every other byte is constant, so that the value is compressible.
         state ^= state << 13;
         state ^= state >> 7;
         state ^= state << 17;
@@ -94,18 +92,18 @@ pub(super) fn value(serial: u64, bytes: usize) -> Vec<u8> {
     value
 }
 
-/// The serial number in a record that was read.
-pub(super) fn serial(record: &RecordView<'_>) -> Option<u64> {
-    let in_header = || record.headers().find(|header| header.name_str() == Some(SERIAL)).and_then(|one| one.value());
+pub(super) fn parse_serial(record: &RecordView<'_>) -> Option<u64> {
+    let in_header =
+        || record.headers().find(|header| header.name_str() == Some(SERIAL_HEADER)).and_then(|header| header.value());
     let text = record.value().or_else(in_header)?;
     let digits = text.split(|byte| *byte == b':').next()?;
     std::str::from_utf8(digits).ok()?.parse().ok()
 }
 
-impl Sent {
-    /// What is other in what was read than in what was sent.
-    pub(super) fn difference(&self, serial: u64, record: &RecordView<'_>) -> Option<String> {
-        if record.value() != self.bytes.map(|bytes| value(serial, bytes)).as_deref() {
+impl SentRecord {
+    /// Describes the first difference between `record` and the record that was sent, if any.
+    pub(super) fn find_mismatch(&self, serial: u64, record: &RecordView<'_>) -> Option<String> {
+        if record.value() != self.value_len.map(|len| generate_value(serial, len)).as_deref() {
             return Some(format!("its value is {:?}", record.value_str()));
         }
         if record.key() != self.key.as_deref().map(str::as_bytes) {
@@ -114,10 +112,10 @@ impl Sent {
         let headers: Vec<_> = record.headers().map(|header| (header.name_str(), header.value())).collect();
         let text = serial.to_string();
         let mut expected = Vec::new();
-        if self.bytes.is_none() {
-            expected.push((Some(SERIAL), Some(text.as_bytes())));
+        if self.value_len.is_none() {
+            expected.push((Some(SERIAL_HEADER), Some(text.as_bytes())));
         }
-        if is_marked(serial) {
+        if has_extra_header(serial) {
             expected.push((Some("of"), Some(&b"sim"[..])));
         }
         (headers != expected).then(|| format!("its headers are {headers:?}"))

@@ -1,179 +1,179 @@
-//! The end of a process, by a loss of power, a kill or a close, and the next one.
+//! Simulated restarts after a power loss, a process kill or a clean shutdown.
 
 use taffrail::Log;
 
-use super::faults::Doom;
+use super::faults::ScheduledCrash;
 use super::groups::group_config;
-use super::producers::Answers;
+use super::producers::LogState;
 use super::world::{DIRECTORY, World};
 
-/// How a process ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum End {
-    Power,
+enum ShutdownKind {
+    PowerLoss,
     Kill,
     Close,
 }
 
 impl World {
-    /// Ends the process somehow, and begins another.
+    /// Stops the process in a random way and reopens the log.
     pub(super) fn restart(&mut self) {
-        let mut ends = vec![End::Close];
-        ends.extend(self.plan.power_losses.then_some(End::Power));
-        ends.extend(self.plan.kills.then_some(End::Kill));
-        match self.choice.pick(&ends) {
-            End::Close => drop(self.close()),
-            End::Power => self.lose_power(),
-            End::Kill => self.kill(),
+        let mut kinds = vec![ShutdownKind::Close];
+        kinds.extend(self.plan.power_losses.then_some(ShutdownKind::PowerLoss));
+        kinds.extend(self.plan.kills.then_some(ShutdownKind::Kill));
+        match self.rng.pick(&kinds) {
+            ShutdownKind::Close => drop(self.close_log()),
+            ShutdownKind::PowerLoss => self.lose_power(),
+            ShutdownKind::Kill => self.kill(),
         }
-        self.open();
+        self.open_log();
     }
 
-    /// Ends the process where the end that was to come has come.
-    pub(super) fn meet_doom(&mut self) {
-        if !self.is_over() {
+    pub(super) fn restart_if_crashed(&mut self) {
+        if !self.has_crashed() {
             return;
         }
-        match self.doom {
-            Some(Doom::Kill(_)) => self.kill(),
+        match self.scheduled_crash {
+            Some(ScheduledCrash::Kill(_)) => self.kill(),
             _ => self.lose_power(),
         }
-        self.open();
+        self.open_log();
     }
 
     pub(super) fn lose_power(&mut self) {
-        self.trace.note("the power goes");
+        self.trace.log("power loss");
         self.trace.count("power losses");
-        let next = self.storage.crash(self.choice.seed());
-        self.leave(Answers::Unheard);
-        self.storage = next;
-        self.model.lost_power();
-        self.end_readers(true);
-        self.end_groups(true);
+        let next_storage = self.storage.crash(self.rng.next_seed());
+        self.abandon_log(LogState::PowerLost);
+        self.storage = next_storage;
+        self.model.on_power_loss();
+        self.stop_readers(true);
+        self.stop_groups(true);
     }
 
     fn kill(&mut self) {
-        self.trace.note("the process is killed");
+        self.trace.log("the process is killed");
         self.trace.count("kills");
-        let next = self.storage.kill();
-        self.leave(Answers::Closed);
-        self.storage = next;
-        self.end_readers(false);
-        self.end_groups(false);
-        if self.excused {
-            self.ended_badly();
+        let next_storage = self.storage.kill();
+        self.abandon_log(LogState::Closed);
+        self.storage = next_storage;
+        self.stop_readers(false);
+        self.stop_groups(false);
+        if self.errors_allowed {
+            self.on_unclean_exit();
         }
     }
 
-    fn ended_badly(&mut self) {
+    fn on_unclean_exit(&mut self) {
         let paths: std::collections::BTreeSet<_> = self.storage.paths().into_iter().collect();
-        let note = |name: &str, number| format!("{DIRECTORY}/{name}-{number}/sync-failed.taffrail");
-        self.model.ended_badly(|name, number| paths.contains(std::path::Path::new(&note(name, number))));
+        let sync_failed_path = |name: &str, partition| format!("{DIRECTORY}/{name}-{partition}/sync-failed.taffrail");
+        self.model.on_unclean_exit(|name, partition| {
+            paths.contains(std::path::Path::new(&sync_failed_path(name, partition)))
+        });
     }
 
-    /// Lets go of a log whose disk does not answer any more.
-    fn leave(&mut self, answers: Answers) {
-        self.model.was_named |= self.log.is_some() && self.names_damaged_positions();
-        let outcome = self.log.take().map(Log::close);
-        self.trace.note(format_args!("left: {outcome:?}"));
-        self.holds.clear();
-        self.end_producers(answers);
-        self.end_transactors(answers);
+    /// Discards a log whose storage has crashed.
+    fn abandon_log(&mut self, log_state: LogState) {
+        self.model.group_corruption_reported |= self.log.is_some() && self.reports_group_corruption();
+        let result = self.log.take().map(Log::close);
+        self.trace.log(format_args!("abandons the log: {result:?}"));
+        self.pins.clear();
+        self.stop_producers(log_state);
+        self.stop_txn_producers(log_state);
     }
 
-    /// Closes the log; says whether that went well, in which case everything in it is on the disk.
-    pub(super) fn close(&mut self) -> bool {
+    /// Closes the log. Returns whether that succeeded, in which case all records are durable.
+    pub(super) fn close_log(&mut self) -> bool {
         self.trace.count("closes");
-        self.holds.clear();
-        self.model.was_named |= self.names_damaged_positions();
-        let outcome = self.log.take().expect("it is open").close();
-        self.trace.note(format_args!("closes: {outcome:?}"));
+        self.pins.clear();
+        self.model.group_corruption_reported |= self.reports_group_corruption();
+        let result = self.log.take().unwrap().close();
+        self.trace.log(format_args!("closes: {result:?}"));
         if self.storage.has_lost_power() {
-            self.end_producers(Answers::Unheard);
-            self.end_transactors(Answers::Unheard);
-            self.storage = self.storage.crash(self.choice.seed());
-            self.model.lost_power();
-            self.end_readers(true);
-            self.end_groups(true);
+            self.stop_producers(LogState::PowerLost);
+            self.stop_txn_producers(LogState::PowerLost);
+            self.storage = self.storage.crash(self.rng.next_seed());
+            self.model.on_power_loss();
+            self.stop_readers(true);
+            self.stop_groups(true);
             return false;
         }
-        self.end_producers(Answers::Closed);
-        self.end_transactors(Answers::Closed);
-        self.end_readers(false);
-        self.end_groups(false);
-        match &outcome {
-            Ok(()) => self.model.synced(&self.model.live()),
+        self.stop_producers(LogState::Closed);
+        self.stop_txn_producers(LogState::Closed);
+        self.stop_readers(false);
+        self.stop_groups(false);
+        match &result {
+            Ok(()) => self.model.mark_durable(&self.model.live_topic_ids()),
             Err(error) => {
-                self.excuse(error, "the log cannot be closed");
-                self.ended_badly();
+                self.assert_error_allowed(error, "failed to close the log");
+                self.on_unclean_exit();
             }
         }
-        outcome.is_ok()
+        result.is_ok()
     }
 
-    /// Opens the log, at last on a sound disk.
-    pub(super) fn open(&mut self) {
+    /// Opens the log, retrying after injected faults, and checks the recovered state.
+    pub(super) fn open_log(&mut self) {
         let mut attempt = 0;
         self.storage.clear_faults();
         self.log = loop {
-            self.break_open(attempt);
-            let opened = self.try_open();
+            self.inject_open_fault(attempt);
+            let log = self.try_open_log();
             if self.storage.has_lost_power() {
-                drop(opened);
-                self.trace.note("the power goes while it opens");
-                self.storage = self.storage.crash(self.choice.seed());
-                self.model.lost_power();
-                self.end_readers(true);
-                self.end_groups(true);
-            } else if opened.is_some() {
-                break opened;
+                drop(log);
+                self.trace.log("power loss during open");
+                self.storage = self.storage.crash(self.rng.next_seed());
+                self.model.on_power_loss();
+                self.stop_readers(true);
+                self.stop_groups(true);
+            } else if log.is_some() {
+                break log;
             } else {
-                self.ended_badly();
-                self.storage = if self.choice.one_in(2) { self.storage.kill() } else { self.storage.clone() };
+                self.on_unclean_exit();
+                self.storage = if self.rng.one_in(2) { self.storage.kill() } else { self.storage.clone() };
             }
             attempt += 1;
         };
         self.storage.clear_faults();
-        (self.armed, self.doom, self.reopened) = (false, None, false);
-        for name in self.names() {
-            self.settle(name);
+        (self.faults_active, self.scheduled_crash, self.partition_reopened) = (false, None, false);
+        for name in self.topic_names() {
+            self.resolve_topic(name);
         }
-        self.forget_kept(&self.model.live());
+        self.prune_saved_positions(&self.model.live_topic_ids());
         self.scan_all();
         (0..self.groups.len()).for_each(|index| self.observe_group(index));
     }
 
-    /// Something goes wrong with the next open, unless there were enough of those.
-    fn break_open(&mut self, attempt: u64) {
+    /// May inject a fault into the next open, except after four attempts or in the final phase.
+    fn inject_open_fault(&mut self, attempt: u64) {
         self.storage.clear_faults();
-        (self.armed, self.excused) = (false, false);
+        (self.faults_active, self.errors_allowed) = (false, false);
         if attempt > 3 || self.trace.step > self.plan.steps {
             return;
         }
-        if self.plan.one_fault_in > 0 && self.choice.one_in(4) {
-            self.break_operations();
-        } else if self.plan.power_losses && self.choice.one_in(6) {
-            self.storage.crash_at(self.storage.operations() + self.choice.below(150));
-            (self.armed, self.excused) = (true, true);
+        if self.plan.one_fault_in > 0 && self.rng.one_in(4) {
+            self.inject_io_errors();
+        } else if self.plan.power_losses && self.rng.one_in(6) {
+            self.storage.crash_at(self.storage.operation_count() + self.rng.below(150));
+            (self.faults_active, self.errors_allowed) = (true, true);
         }
     }
 
-    fn try_open(&mut self) -> Option<Log> {
-        let cleaner = self.cleaner();
+    fn try_open_log(&mut self) -> Option<Log> {
+        let cleaner = self.random_cleaner_config();
         let builder = Log::builder(DIRECTORY).cleaner(cleaner).storage(self.storage.shared()).clock(self.clock.clone());
         let builder = builder.groups(group_config(&self.plan));
-        let opened = builder.background(false).seed(self.choice.seed()).open();
-        match opened {
+        let result = builder.background_threads(false).seed(self.rng.next_seed()).open();
+        match result {
             Ok(log) => {
-                self.trace.note("opens");
+                self.trace.log("opens");
                 Some(log)
             }
             Err(error) => {
-                self.trace.note(format_args!("does not open: {error}"));
-                // It may have cut something off before that.
-                self.model.was_named = true;
+                self.trace.log(format_args!("fails to open: {error}"));
+                // Recovery may have truncated corrupt data before the open failed.
+                self.model.group_corruption_reported = true;
                 self.trace.count("failed opens");
-                self.excuse(&error, "the log does not open");
+                self.assert_error_allowed(&error, "failed to open the log");
                 None
             }
         }

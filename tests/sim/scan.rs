@@ -1,32 +1,35 @@
-//! Reads everything, and compares it with what is known: nothing is lost, nothing has changed, nothing stands twice; and
-//! readers of committed records see those of committed transactions, and those of none.
+//! Reads whole partitions and compares them with the model.
+//!
+//! No record may be lost, changed or duplicated. A `read_committed` read must return exactly the committed and
+//! non-transactional records.
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::ops::Range;
 
 use taffrail::{
-    Batch, Clock, ControlRecord, Error, Isolation, Moment, Partition, ProducerEpoch, ProducerId, ReadOptions, UpTo,
+    Batch, Clock, ControlRecord, Error, IsolationLevel, MonotonicTime, Partition, ProducerEpoch, ProducerId, ReadLimit,
+    ReadOptions,
 };
 
-use super::model::{Model, Slot};
+use super::model::{Model, PartitionId};
 use super::world::World;
 
-/// A partition as it lies there.
+/// The contents of a partition at the time of a scan.
 #[derive(Debug)]
-pub(super) struct Picture {
+pub(super) struct PartitionSnapshot {
     pub(super) start: u64,
     high_watermark: u64,
-    pub(super) last_stable: u64,
+    pub(super) last_stable_offset: u64,
     entries: Vec<(u64, Entry)>,
-    /// Nothing of it is damaged.
-    is_whole: bool,
+    /// Whether the scan found no corruption.
+    is_intact: bool,
 }
 
-/// What stands at an offset.
+/// The record or transaction marker at an offset.
 #[derive(Clone, Copy, Debug)]
 enum Entry {
-    /// A record, and the producer whose transaction it is in.
+    /// A data record. `producer` is set if it is transactional.
     Record {
         serial: u64,
         producer: Option<(ProducerId, ProducerEpoch)>,
@@ -34,19 +37,19 @@ enum Entry {
     Marker {
         producer: ProducerId,
         epoch: ProducerEpoch,
-        commits: bool,
+        is_commit: bool,
     },
 }
 
-/// A transaction that is open at some offset.
-struct Open {
-    first: u64,
+/// A transaction whose marker the scan has not reached yet.
+struct OpenTxn {
+    first_offset: u64,
     epoch: ProducerEpoch,
     records: Vec<u64>,
 }
 
-impl Picture {
-    /// The records, with their offsets.
+impl PartitionSnapshot {
+    /// Returns the offset and serial number of each data record.
     pub(super) fn records(&self) -> impl Iterator<Item = (u64, u64)> {
         self.entries.iter().filter_map(|(offset, entry)| match entry {
             Entry::Record { serial, .. } => Some((*offset, *serial)),
@@ -56,249 +59,305 @@ impl Picture {
 }
 
 impl World {
-    /// Reads every partition.
     pub(super) fn scan_all(&mut self) {
-        for name in self.names() {
-            let Some(topic) = self.describe(name) else { continue };
-            for number in (0..).take(topic.partitions.len()) {
-                if let Some(partition) = self.partition(name, topic.id, number) {
-                    self.scan((topic.id, number), &partition);
+        for name in self.topic_names() {
+            let Some(topic) = self.observe_topic(name) else { continue };
+            for index in (0..).take(topic.partitions.len()) {
+                if let Some(partition) = self.partition(name, topic.id, index) {
+                    self.scan((topic.id, index), &partition);
                 }
             }
         }
     }
 
-    /// Reads any one.
-    pub(super) fn scan_one(&mut self) {
-        if let Some((_, slot, partition)) = self.a_partition() {
-            self.scan(slot, &partition);
+    pub(super) fn scan_random_partition(&mut self) {
+        if let Some((_, partition_id, partition)) = self.random_partition() {
+            self.scan(partition_id, &partition);
         }
     }
 
-    /// Says whether all of it could be read.
-    pub(super) fn scan(&mut self, slot: Slot, partition: &Partition) -> bool {
-        let picture = self.look(slot, partition);
-        if picture.is_some() {
-            self.model.check_order(slot);
-            let (start, high_watermark, end) = (partition.start(), partition.high_watermark(), partition.end());
+    /// Checks a partition against the model. Returns whether all of it was readable.
+    pub(super) fn scan(&mut self, partition_id: PartitionId, partition: &Partition) -> bool {
+        let snapshot = self.read_and_check(partition_id, partition);
+        if snapshot.is_some() {
+            self.model.check_order(partition_id);
+            let (start, high_watermark, end) =
+                (partition.log_start_offset(), partition.high_watermark(), partition.log_end_offset());
             let mut digest = DefaultHasher::new();
-            let known = &self.model.partition(slot).known;
-            for (offset, known) in known {
-                (offset, known.serial, known.power).hash(&mut digest);
+            let records = &self.model.partition(partition_id).records;
+            for (offset, record) in records {
+                (offset, record.serial, record.durable).hash(&mut digest);
             }
             let digest = digest.finish();
-            self.trace.note(format_args!("  {}-{} has {start}, {high_watermark}, {end}: {digest:x}", slot.0, slot.1));
+            self.trace.log(format_args!(
+                "  {}-{} has {start}, {high_watermark}, {end}: {digest:x}",
+                partition_id.0, partition_id.1
+            ));
         }
-        picture.is_some_and(|picture| picture.is_whole)
+        snapshot.is_some_and(|snapshot| snapshot.is_intact)
     }
 
-    /// Reads it to its end, and checks what is there.
-    pub(super) fn look(&mut self, slot: Slot, partition: &Partition) -> Option<Picture> {
-        let (start, end, high_watermark) = (partition.start().0, partition.end().0, partition.high_watermark().0);
-        let last_stable = partition.last_stable().0;
-        let (entries, is_whole) = (Vec::new(), true);
-        let mut picture = Picture { start, high_watermark, last_stable, entries, is_whole };
-        let is_read = self.look_at(slot, partition, start..high_watermark, UpTo::HighWatermark, &mut picture)
-            && self.look_at(slot, partition, high_watermark..end, UpTo::LogEnd, &mut picture);
-        if !is_read {
+    /// Reads and checks a partition up to its log end offset. Returns `None` if an injected fault interrupts the read.
+    pub(super) fn read_and_check(
+        &mut self,
+        partition_id: PartitionId,
+        partition: &Partition,
+    ) -> Option<PartitionSnapshot> {
+        let (start, end, high_watermark) =
+            (partition.log_start_offset().0, partition.log_end_offset().0, partition.high_watermark().0);
+        let last_stable_offset = partition.last_stable_offset().0;
+        let (entries, is_intact) = (Vec::new(), true);
+        let mut snapshot = PartitionSnapshot { start, high_watermark, last_stable_offset, entries, is_intact };
+        let succeeded =
+            self.scan_range(partition_id, partition, start..high_watermark, ReadLimit::HighWatermark, &mut snapshot)
+                && self.scan_range(partition_id, partition, high_watermark..end, ReadLimit::LogEnd, &mut snapshot);
+        if !succeeded {
             return None;
         }
-        if picture.is_whole {
+        if snapshot.is_intact {
             let now = self.clock.monotonic();
-            self.check_marked(slot, &picture);
-            if !self.check_committed(slot, partition, &picture) {
+            self.check_txn_markers(partition_id, &snapshot);
+            if !self.check_read_committed(partition_id, partition, &snapshot) {
                 return None;
             }
-            let held = self.holds.iter().filter(|held| held.slot == slot && held.was_looked_at);
-            let held = held.map(|held| held.hold.offset().0).min();
-            self.model.check_gone(slot, &picture, held, now);
-            self.model.check_whole(slot);
+            let pinned = self.pins.iter().filter(|pinned| pinned.partition_id == partition_id && pinned.was_scanned);
+            let pinned = pinned.map(|pinned| pinned.pin.offset().0).min();
+            self.model.check_removed_records(partition_id, &snapshot, pinned, now);
+            self.model.check_transactions_complete(partition_id);
         }
-        Some(picture)
+        Some(snapshot)
     }
 
-    /// Reads a range as it lies there. Says whether it came to its end.
-    fn look_at(
+    /// Adds all entries in `range` to `snapshot`, skipping corrupt batches. Returns `false` if a read fails otherwise.
+    fn scan_range(
         &mut self,
-        slot: Slot,
+        partition_id: PartitionId,
         partition: &Partition,
         range: Range<u64>,
-        up_to: UpTo,
-        picture: &mut Picture,
+        limit: ReadLimit,
+        snapshot: &mut PartitionSnapshot,
     ) -> bool {
-        let options = ReadOptions::new().up_to(up_to).isolation(Isolation::Uncommitted).max_bytes(2_000);
-        let power = up_to == UpTo::HighWatermark && self.model.survives(slot);
+        let options = ReadOptions::new().up_to(limit).isolation_level(IsolationLevel::ReadUncommitted).max_bytes(2_000);
+        let durable = limit == ReadLimit::HighWatermark && self.model.survives_power_loss(partition_id);
         let mut next = range.start;
         while next < range.end {
             let fetched = match partition.try_read(taffrail::Offset(next), options) {
                 Ok(fetched) => fetched,
                 Err(Error::Corrupt { offsets, .. }) => {
-                    self.model.is_corrupt(slot, &(offsets.start.0..offsets.end.0));
-                    assert!(offsets.end.0 > next, "{slot:?} cannot be read behind offset {next}");
+                    self.model.observe_corruption(partition_id, &(offsets.start.0..offsets.end.0));
+                    assert!(
+                        offsets.end.0 > next,
+                        "{partition_id:?}: the corrupt range does not extend past offset {next}"
+                    );
                     next = offsets.end.0;
-                    picture.is_whole = false;
+                    snapshot.is_intact = false;
                     continue;
                 }
                 Err(error) => {
-                    self.trace.note(format_args!("  {slot:?} cannot be read at {next}: {error}"));
-                    self.excuse(&error, "it cannot be read");
-                    assert!(self.armed || self.doom.is_some(), "{slot:?} at {next}: {error}, and the disk is sound");
+                    self.trace.log(format_args!("  {partition_id:?} cannot be read at {next}: {error}"));
+                    self.assert_error_allowed(&error, "read failed");
+                    assert!(
+                        self.faults_active || self.scheduled_crash.is_some(),
+                        "{partition_id:?}: read at {next} failed without an active fault: {error}"
+                    );
                     return false;
                 }
             };
             for batch in fetched.batches() {
-                self.look_at_batch(slot, &batch, next, power, picture);
+                self.scan_batch(partition_id, &batch, next, durable, snapshot);
             }
-            // Behind the last batch there may be a gap that compaction has left.
-            let (stopped, marks) =
-                (fetched.next_offset().0 <= next, (partition.start(), partition.high_watermark(), partition.end()));
-            assert!(!stopped, "{slot:?} has nothing at offset {next} of {range:?}, {marks:?}");
+            // The read must advance even if compaction left a gap after the last batch.
+            let (is_stuck, log_offsets) = (
+                fetched.next_offset().0 <= next,
+                (partition.log_start_offset(), partition.high_watermark(), partition.log_end_offset()),
+            );
+            assert!(
+                !is_stuck,
+                "{partition_id:?}: read made no progress at offset {next} of {range:?}, {log_offsets:?}"
+            );
             next = fetched.next_offset().0;
         }
         true
     }
 
-    /// Takes a batch in, from `from` on, where the one before it ended.
-    fn look_at_batch(&mut self, slot: Slot, batch: &Batch<'_>, from: u64, power: bool, picture: &mut Picture) {
+    /// Checks a batch and adds its entries at or after `from` to `snapshot`.
+    fn scan_batch(
+        &mut self,
+        partition_id: PartitionId,
+        batch: &Batch<'_>,
+        from: u64,
+        durable: bool,
+        snapshot: &mut PartitionSnapshot,
+    ) {
         let header = batch.header();
         let (first, next) = (header.base_offset().0, header.next_offset().0);
-        let is_full = self.model.compacts(slot.0) || u64::from(header.record_count()) == next - first;
-        assert!(is_full, "{slot:?} has a hole in {header:?}");
-        let before = picture.entries.last().map_or(picture.start, |(offset, _)| offset + 1);
-        let follows = first <= before.max(from) || self.model.compacts(slot.0) || !picture.is_whole;
-        assert!(follows, "{slot:?} has a hole before {header:?}, from {before} on");
+        let has_no_gaps = self.model.is_compacted(partition_id.0) || u64::from(header.record_count()) == next - first;
+        assert!(has_no_gaps, "{partition_id:?} has an offset gap in {header:?}");
+        let previous_end = snapshot.entries.last().map_or(snapshot.start, |(offset, _)| offset + 1);
+        let is_contiguous =
+            first <= previous_end.max(from) || self.model.is_compacted(partition_id.0) || !snapshot.is_intact;
+        assert!(is_contiguous, "{partition_id:?} has an offset gap between {previous_end} and {header:?}");
         let producer = header.producer_id().filter(|_| header.is_transactional());
         if let (true, Some(producer), Some(epoch)) = (header.is_control(), producer, header.producer_epoch()) {
-            let commits = match batch.control() {
+            let is_commit = match batch.control() {
                 Some(ControlRecord::Commit { .. }) => true,
                 Some(ControlRecord::Abort { .. }) => false,
-                // Compaction has left its header alone.
-                None if self.model.compacts(slot.0) => return,
-                other => panic!("{slot:?} has {other:?} at {first}"),
+                // Compaction removed the marker and kept only the batch header.
+                None if self.model.is_compacted(partition_id.0) => return,
+                other => panic!("{partition_id:?} has unexpected control record {other:?} at {first}"),
             };
             if first >= from {
-                picture.entries.push((first, Entry::Marker { producer, epoch, commits }));
+                snapshot.entries.push((first, Entry::Marker { producer, epoch, is_commit }));
             }
             return;
         }
-        let stamps = self.model.stamps(slot.0);
+        let may_use_append_time = self.model.may_use_append_time(partition_id.0);
         let producer = producer.zip(header.producer_epoch());
         for record in batch.records().filter(|record| record.offset().0 >= from) {
-            let serial = self.model.read(slot, &record, power, stamps);
-            self.model.check_identity(slot, serial, producer);
-            picture.entries.push((record.offset().0, Entry::Record { serial, producer }));
+            let serial = self.model.observe_read(partition_id, &record, durable, may_use_append_time);
+            self.model.check_producer_identity(partition_id, serial, producer);
+            snapshot.entries.push((record.offset().0, Entry::Record { serial, producer }));
         }
     }
 
-    /// The markers end what the transactions' fates say, and the last stable offset stands before what is open.
-    fn check_marked(&mut self, slot: Slot, picture: &Picture) {
-        let mut open: BTreeMap<ProducerId, Open> = BTreeMap::new();
-        let mut unstable = picture.high_watermark;
-        for (offset, entry) in &picture.entries {
+    /// Checks that the markers match the modelled transaction outcomes, and that the last stable offset is at the first
+    /// open transaction.
+    fn check_txn_markers(&mut self, partition_id: PartitionId, snapshot: &PartitionSnapshot) {
+        let mut open_txns: BTreeMap<ProducerId, OpenTxn> = BTreeMap::new();
+        let mut first_unstable = snapshot.high_watermark;
+        for (offset, entry) in &snapshot.entries {
             let ended = match *entry {
                 Entry::Record { producer: None, .. } => continue,
                 Entry::Record { serial, producer: Some((producer, epoch)) } => {
-                    // What was open in an earlier epoch has lost its marker.
-                    let left = open.get(&producer).is_some_and(|one| one.epoch < epoch);
-                    let ended = if left { open.remove(&producer) } else { None };
-                    let one = open.entry(producer).or_insert(Open { first: *offset, epoch, records: Vec::new() });
-                    one.records.push(serial);
-                    ended.map(|one| (one, offset - 1, false))
+                    // A transaction still open from an earlier epoch has lost its marker.
+                    let is_abandoned = open_txns.get(&producer).is_some_and(|txn| txn.epoch < epoch);
+                    let ended = if is_abandoned { open_txns.remove(&producer) } else { None };
+                    let txn = open_txns.entry(producer).or_insert(OpenTxn {
+                        first_offset: *offset,
+                        epoch,
+                        records: Vec::new(),
+                    });
+                    txn.records.push(serial);
+                    ended.map(|txn| (txn, offset - 1, false))
                 }
-                Entry::Marker { producer, epoch, commits } => {
-                    let one = open.remove(&producer);
-                    one.map(|one| {
-                        let is_its = epoch.0 <= one.epoch.0 + 1;
-                        (one, *offset, commits && is_its)
+                Entry::Marker { producer, epoch, is_commit } => {
+                    let txn = open_txns.remove(&producer);
+                    txn.map(|txn| {
+                        let epoch_matches = epoch.0 <= txn.epoch.0 + 1;
+                        (txn, *offset, is_commit && epoch_matches)
                     })
                 }
             };
-            let Some((one, offset, commits)) = ended else { continue };
-            if offset >= picture.high_watermark {
-                unstable = unstable.min(one.first);
+            let Some((txn, offset, is_commit)) = ended else { continue };
+            if offset >= snapshot.high_watermark {
+                first_unstable = first_unstable.min(txn.first_offset);
             }
-            self.ends(slot, &one, offset, commits);
+            self.observe_txn_end(partition_id, &txn, offset, is_commit);
         }
-        let unstable = open.values().map(|one| one.first).fold(unstable, u64::min);
-        let stable = picture.last_stable;
-        // What began before the start keeps it there.
-        let is_clamped = stable <= picture.start && picture.start > 0;
-        let is_right = stable == unstable || stable < unstable && is_clamped;
-        assert!(is_right, "{slot:?} is stable up to {stable}, not {unstable}: {picture:?}");
+        let first_unstable = open_txns.values().map(|txn| txn.first_offset).fold(first_unstable, u64::min);
+        let last_stable = snapshot.last_stable_offset;
+        // A transaction that began before the log start offset holds the last stable offset there.
+        let is_clamped = last_stable <= snapshot.start && snapshot.start > 0;
+        let is_valid = last_stable == first_unstable || last_stable < first_unstable && is_clamped;
+        assert!(
+            is_valid,
+            "{partition_id:?} has last stable offset {last_stable}, expected {first_unstable}: {snapshot:?}"
+        );
     }
 
-    fn ends(&mut self, slot: Slot, one: &Open, offset: u64, commits: bool) {
+    fn observe_txn_end(&mut self, partition_id: PartitionId, txn: &OpenTxn, offset: u64, is_commit: bool) {
         let now = self.clock.monotonic();
-        self.trace.note(format_args!("  at {offset} a transaction ends, {commits}: {:?}", one.records));
-        for serial in &one.records {
-            if commits {
-                self.model.shown(slot, *serial);
+        self.trace
+            .log(format_args!("  transaction ends at {offset}, committed: {is_commit}, records {:?}", txn.records));
+        for serial in &txn.records {
+            if is_commit {
+                self.model.observe_committed(partition_id, *serial);
             } else {
-                self.model.hidden(slot, *serial, now);
+                self.model.observe_aborted(partition_id, *serial, now);
             }
         }
     }
 
-    /// Readers of committed records see what counts, below the last stable offset. Says whether it could be read.
-    fn check_committed(&mut self, slot: Slot, partition: &Partition, picture: &Picture) -> bool {
-        let options = ReadOptions::new().max_bytes(self.choice.pick(&[1, 500, 2_000]));
-        let mut next = picture.start;
-        let mut shown = Vec::new();
-        while next < picture.last_stable {
+    /// Checks a `read_committed` read up to the last stable offset. Returns `false` if an injected fault interrupts it.
+    fn check_read_committed(
+        &mut self,
+        partition_id: PartitionId,
+        partition: &Partition,
+        snapshot: &PartitionSnapshot,
+    ) -> bool {
+        let options = ReadOptions::new().max_bytes(self.rng.pick(&[1, 500, 2_000]));
+        let mut next = snapshot.start;
+        let mut delivered = Vec::new();
+        while next < snapshot.last_stable_offset {
             match partition.try_read(taffrail::Offset(next), options) {
                 Ok(fetched) => {
-                    shown.extend(fetched.records().map(|record| record.offset().0));
-                    let stands = fetched.next_offset().0 <= next;
-                    assert!(!stands, "{slot:?} has nothing committed at {next}, {picture:?}");
+                    delivered.extend(fetched.records().map(|record| record.offset().0));
+                    let is_stuck = fetched.next_offset().0 <= next;
+                    assert!(
+                        !is_stuck,
+                        "{partition_id:?}: read_committed read made no progress at {next}, {snapshot:?}"
+                    );
                     next = fetched.next_offset().0;
                 }
                 Err(error) => {
-                    self.excuse(&error, "it cannot be read");
+                    self.assert_error_allowed(&error, "read failed");
                     return false;
                 }
             }
         }
-        let due = picture.records().filter(|(offset, _)| *offset < picture.last_stable);
-        self.model.check_shown(slot, &shown, due, self.clock.monotonic());
+        let stable_records = snapshot.records().filter(|(offset, _)| *offset < snapshot.last_stable_offset);
+        self.model.check_committed_records(partition_id, &delivered, stable_records, self.clock.monotonic());
         true
     }
 }
 
-/// What a reader has passed, as it lies there.
 impl World {
-    /// The records from one offset up to another, with their offsets; none where they cannot be read now.
-    pub(super) fn passed(&mut self, slot: Slot, partition: &Partition, range: Range<u64>) -> Option<Vec<(u64, u64)>> {
+    /// Returns the offset and serial number of each record in `range`, or `None` if any part is unreadable.
+    pub(super) fn records_in_range(
+        &mut self,
+        partition_id: PartitionId,
+        partition: &Partition,
+        range: Range<u64>,
+    ) -> Option<Vec<(u64, u64)>> {
         let (start, end, entries) = (range.start, range.end, Vec::new());
-        let mut picture = Picture { start, high_watermark: end, last_stable: end, entries, is_whole: true };
-        let is_read = self.look_at(slot, partition, range.clone(), UpTo::HighWatermark, &mut picture);
-        (is_read && picture.is_whole).then(|| picture.records().filter(|(offset, _)| range.contains(offset)).collect())
+        let mut snapshot =
+            PartitionSnapshot { start, high_watermark: end, last_stable_offset: end, entries, is_intact: true };
+        let succeeded =
+            self.scan_range(partition_id, partition, range.clone(), ReadLimit::HighWatermark, &mut snapshot);
+        (succeeded && snapshot.is_intact)
+            .then(|| snapshot.records().filter(|(offset, _)| range.contains(offset)).collect())
     }
 }
 
 impl Model {
-    /// A record carries the identity of its transaction, or none.
-    fn check_identity(&self, slot: Slot, serial: u64, found: Option<(ProducerId, ProducerEpoch)>) {
-        let sent = &self.sent[usize::try_from(serial).expect("it was sent")];
-        let due = sent.transaction.map(|number| self.transactions[number].identity);
-        assert_eq!(found, due, "record {serial} of {slot:?} is of another transaction");
+    /// Checks that a record carries the producer id and epoch of its transaction, if it has one.
+    fn check_producer_identity(
+        &self,
+        partition_id: PartitionId,
+        serial: u64,
+        actual: Option<(ProducerId, ProducerEpoch)>,
+    ) {
+        let sent = &self.sent[usize::try_from(serial).unwrap()];
+        let expected = sent.transaction.map(|txn_index| self.transactions[txn_index].identity);
+        assert_eq!(actual, expected, "record {serial} of {partition_id:?} has the wrong producer id or epoch");
     }
 
-    /// What a reader of committed records was shown is what counts of the records that are there.
-    pub(super) fn check_shown(
+    /// Checks that `delivered` holds exactly the non-aborted records of `in_log`.
+    pub(super) fn check_committed_records(
         &mut self,
-        slot: Slot,
-        shown: &[u64],
-        there: impl Iterator<Item = (u64, u64)>,
-        now: Moment,
+        partition_id: PartitionId,
+        delivered: &[u64],
+        in_log: impl Iterator<Item = (u64, u64)>,
+        now: MonotonicTime,
     ) {
-        let mut shown = shown.iter().peekable();
-        for (offset, serial) in there {
-            if shown.next_if(|next| **next == offset).is_some() {
-                self.shown(slot, serial);
+        let mut delivered = delivered.iter().peekable();
+        for (offset, serial) in in_log {
+            if delivered.next_if(|next| **next == offset).is_some() {
+                self.observe_committed(partition_id, serial);
             } else {
-                self.hidden(slot, serial, now);
+                self.observe_aborted(partition_id, serial, now);
             }
         }
-        assert_eq!(shown.next(), None, "{slot:?} shows what is not there, or in another order");
+        assert_eq!(delivered.next(), None, "{partition_id:?} returned a nonexistent or out-of-order record");
     }
 }

@@ -1,131 +1,134 @@
-//! What happened, line by line, and how often.
+//! The event trace and coverage counters of a run.
 
 use std::collections::BTreeMap;
 use std::fmt;
 
-/// So many lines are told of a failure.
-const TOLD: usize = 40;
+/// The number of trace lines printed on failure.
+const FAILURE_CONTEXT_LINES: usize = 40;
 
-/// Every step of a run.
+/// A record of every step of a run.
 #[derive(Debug, Default)]
 pub(super) struct Trace {
     pub(super) lines: Vec<String>,
     pub(super) step: u64,
-    pub(super) tally: Tally,
-    /// Every line is told at once (`SIM_TRACE` is set).
-    is_told: bool,
+    pub(super) counters: Counters,
+    /// Whether to print each line immediately. Enabled by `SIM_TRACE`.
+    verbose: bool,
 }
 
 impl Trace {
     pub(super) fn new() -> Self {
-        Self { is_told: std::env::var_os("SIM_TRACE").is_some(), ..Self::default() }
+        Self { verbose: std::env::var_os("SIM_TRACE").is_some(), ..Self::default() }
     }
 
-    /// Notes something, under the number of the step.
-    pub(super) fn note(&mut self, line: impl fmt::Display) {
+    /// Appends a line, prefixed with the step number.
+    pub(super) fn log(&mut self, line: impl fmt::Display) {
         let line = format!("{:>4} {line}", self.step);
-        if self.is_told {
+        if self.verbose {
             eprintln!("{line}");
         }
         self.lines.push(line);
     }
 
-    /// Counts something that a good run has seen.
-    pub(super) fn count(&mut self, what: &'static str) {
-        *self.tally.0.entry(what).or_default() += 1;
+    /// Increments the coverage counter for `event`.
+    pub(super) fn count(&mut self, event: &'static str) {
+        *self.counters.0.entry(event).or_default() += 1;
     }
 
-    /// What is told of a failure.
-    pub(super) fn story(&self, seed: u64) -> String {
-        let told = &self.lines[self.lines.len().saturating_sub(TOLD)..];
+    /// Returns the end of the trace and the command that reproduces the failure.
+    pub(super) fn failure_report(&self, seed: u64) -> String {
+        let recent = &self.lines[self.lines.len().saturating_sub(FAILURE_CONTEXT_LINES)..];
         format!(
-            "\n{}\n\nseed {seed} fails at step {}; again: SIM_SEED={seed} cargo test --release --test sim",
-            told.join("\n"),
+            "\n{}\n\nseed {seed} fails at step {}; reproduce with: SIM_SEED={seed} cargo test --release \
+                 --test sim",
+            recent.join("\n"),
             self.step
         )
     }
 }
 
-/// How often what happened.
+/// The number of occurrences of each event.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Tally(BTreeMap<&'static str, u64>);
+pub(crate) struct Counters(BTreeMap<&'static str, u64>);
 
-impl Tally {
-    pub(crate) fn add(&mut self, other: &Self) {
-        for (what, times) in &other.0 {
-            *self.0.entry(what).or_default() += times;
+impl Counters {
+    pub(crate) fn merge(&mut self, other: &Self) {
+        for (event, count) in &other.0 {
+            *self.0.entry(event).or_default() += count;
         }
     }
 
-    /// A simulator in which nothing happens finds nothing. In so many seeds it has to.
-    pub(crate) fn assert_busy(&self, seeds: u64) {
-        let due = [(SEEDS, BUSY), (SEEDS_OF_RARE, RARE)].into_iter().filter(|(least, _)| seeds >= *least);
-        for what in due.flat_map(|(_, due)| due) {
-            assert!(self.0.contains_key(what), "no run has seen: {what}\n{self}");
+    /// Asserts that every event expected for this many seeds occurred, so that the simulation cannot pass vacuously.
+    pub(crate) fn assert_coverage(&self, seeds: u64) {
+        let required = [(MIN_SEEDS_FOR_COMMON_EVENTS, COMMON_EVENTS), (MIN_SEEDS_FOR_RARE_EVENTS, RARE_EVENTS)]
+            .into_iter()
+            .filter(|(min_seeds, _)| seeds >= *min_seeds);
+        for event in required.flat_map(|(_, events)| events) {
+            assert!(self.0.contains_key(event), "no run covered the event: {event}\n{self}");
         }
     }
 }
 
-/// How many seeds see everything that is not rare.
-pub(crate) const SEEDS: u64 = 100;
-const SEEDS_OF_RARE: u64 = 1_000;
+/// The number of seeds that must cover all of [`COMMON_EVENTS`].
+pub(crate) const MIN_SEEDS_FOR_COMMON_EVENTS: u64 = 100;
+const MIN_SEEDS_FOR_RARE_EVENTS: u64 = 1_000;
 
-const RARE: &[&str] = &[
-    "commits without an answer",
-    "replaced consumers told so",
-    "groups sent elsewhere",
-    "groups forgotten",
-    "groups cut off",
-    "damaged positions",
-    "positions expired",
-    "consumers that found a group full",
+const RARE_EVENTS: &[&str] = &[
+    "in-doubt transaction commits",
+    "fenced instance id errors",
+    "group offset resets",
+    "groups deleted",
+    "consumer log truncation errors",
+    "offsets topic bit flips",
+    "offsets expired",
+    "group size limit errors",
 ];
 
-const BUSY: &[&str] = &[
+const COMMON_EVENTS: &[&str] = &[
     "power losses",
     "kills",
     "closes",
     "failed opens",
     "faults",
-    "acknowledged, power",
-    "acknowledged, process",
+    "durable acks",
+    "non-durable acks",
     "failed deliveries",
     "records read",
-    "out of range",
+    "reader out-of-range errors",
     "topics deleted",
     "partitions added",
-    "retention moved a start",
-    "records deleted by hand",
-    "holds in the way",
+    "retention deletions",
+    "explicit record deletions",
+    "deletions blocked by a pin",
     "reopened partitions",
-    "damaged batches met",
-    "ids taken",
+    "corrupt batch errors",
+    "transactional producers opened",
     "transactions committed",
     "transactions aborted",
     "transactions timed out",
-    "fenced instances told so",
+    "producer fenced errors",
     "compactions",
     "partitions assigned",
-    "partitions given back",
+    "partitions revoked",
     "partitions lost",
     "records read in groups",
-    "positions committed",
-    "commits that nobody waits for",
+    "offset commits",
+    "async commits",
     "automatic commits",
-    "positions in transactions",
-    "refused commits",
-    "progress of what was given up",
+    "transactional offset commits",
+    "rejected commits",
+    "revoked-before-commit errors",
     "failed commits",
     "consumers dropped",
     "consumers closed",
-    "groups out of range",
-    "beginnings before what has come",
+    "consumer out-of-range errors",
+    "new partitions read from the start",
 ];
 
-impl fmt::Display for Tally {
+impl fmt::Display for Counters {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (what, times) in &self.0 {
-            writeln!(f, "{times:>10} {what}")?;
+        for (event, count) in &self.0 {
+            writeln!(f, "{count:>10} {event}")?;
         }
         Ok(())
     }

@@ -1,504 +1,537 @@
-//! Transactional producers: what they send in transactions, how these end, and who has an id.
+//! Simulated transactional producers.
 //!
-//! An id has any number of instances at a time, of which the last one that was opened has it: the others are told so, and
-//! nothing that they do counts. A transaction stays open from step to step, over time, faults and whatever others do.
+//! Several producer instances can share a transactional id. The newest fences the others, which must get errors and
+//! must not commit anything. Transactions stay open across steps, so they interleave with faults, clock ticks and other
+//! actors.
 
 use std::time::Duration;
 
-use taffrail::{Acks, Clock, Compression, Delivery, Error, WhenFull};
+use taffrail::{Acks, BufferFullPolicy, Clock, Compression, Delivery, Error};
 
-use super::choice::Choice;
-use super::fates::{Fate, TransactionModel};
-use super::instance::{Answer, Call, Instance};
-use super::plan::compression;
-use super::producers::Answers;
-use super::record::Outgoing;
+use super::plan::random_compression;
+use super::producers::LogState;
+use super::record::OutgoingRecord;
+use super::rng::Rng;
+use super::txn_driver::{Request, Response, TxnDriver};
+use super::txn_model::{TransactionModel, TxnState};
 use super::world::World;
 
-/// Whoever uses a transactional id, over every opening of the log.
-pub(super) struct TransactionActor {
-    /// Its number among all producers.
-    number: usize,
-    id: &'static str,
+/// The producers that share one transactional id. Persists across restarts.
+pub(super) struct TxnProducerActor {
+    /// Identifies this actor in the model. Unrelated to the producer id that the log assigns.
+    producer_id: usize,
+    transactional_id: &'static str,
     timeout: Duration,
-    batch_bytes: usize,
-    memory_bytes: usize,
+    batch_size: usize,
+    buffer_memory: usize,
     compression: Option<Compression>,
-    /// The newest last.
-    pub(super) instances: Vec<InstanceActor>,
+    /// Oldest first.
+    pub(super) instances: Vec<ProducerInstance>,
 }
 
-pub(super) struct InstanceActor {
-    pub(super) instance: Instance,
-    /// The open transaction, by number.
-    pub(super) open: Option<usize>,
-    /// The last one, where it is not known how it ended.
-    asked: Option<usize>,
+pub(super) struct ProducerInstance {
+    pub(super) driver: TxnDriver,
+    /// The index of the open transaction in the model.
+    pub(super) open_txn: Option<usize>,
+    /// The index of the previous transaction, if its outcome is unknown.
+    in_doubt_txn: Option<usize>,
     pending: Vec<(u64, Delivery)>,
     pub(super) fenced: Fenced,
-    /// So often in a row it could not begin.
-    refusals: u32,
+    /// The number of consecutive failures to begin a transaction.
+    begin_failures: u32,
 }
 
-/// Whether another has the id.
+/// Whether a newer instance has taken the transactional id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Fenced {
     No,
-    /// Another has tried to take it.
+    /// A newer instance tried to open, with an unknown outcome.
     Maybe,
     Yes,
 }
 
-const IDS: [&str; 3] = ["billing", "shipping", "audit"];
-/// Their numbers begin behind those of all others.
-const FIRST: usize = 100;
-const INSTANCES_MAX: usize = 3;
+const TRANSACTIONAL_IDS: [&str; 3] = ["billing", "shipping", "audit"];
+/// Higher than the id of any non-transactional producer actor.
+const FIRST_PRODUCER_ID: usize = 100;
+const MAX_INSTANCES: usize = 3;
 
-impl TransactionActor {
-    pub(super) fn new(index: usize, choice: &mut Choice) -> Self {
-        let batch_bytes = choice.pick(&[100, 200, 500, 16 << 10]);
+impl TxnProducerActor {
+    pub(super) fn new(actor_index: usize, rng: &mut Rng) -> Self {
+        let batch_size = rng.pick(&[100, 200, 500, 16 << 10]);
         Self {
-            number: FIRST + index,
-            id: IDS[index],
-            timeout: Duration::from_millis(choice.pick(&[500, 5_000, 60_000, 60_000, 900_000])),
-            batch_bytes,
-            memory_bytes: choice.pick(&[8 * batch_bytes, 32 << 20]),
-            compression: choice.one_in(3).then(|| compression(choice)),
+            producer_id: FIRST_PRODUCER_ID + actor_index,
+            transactional_id: TRANSACTIONAL_IDS[actor_index],
+            timeout: Duration::from_millis(rng.pick(&[500, 5_000, 60_000, 60_000, 900_000])),
+            batch_size,
+            buffer_memory: rng.pick(&[8 * batch_size, 32 << 20]),
+            compression: rng.one_in(3).then(|| random_compression(rng)),
             instances: Vec::new(),
         }
     }
 }
 
 impl World {
-    /// One turn of one of them.
-    pub(super) fn transact(&mut self) {
-        if self.transactors.is_empty() {
-            return self.produce();
+    /// Performs a random action on a random transactional producer.
+    pub(super) fn step_txn_producer(&mut self) {
+        if self.txn_producers.is_empty() {
+            return self.step_producer();
         }
-        let index = self.choice.index(self.transactors.len());
-        let count = self.transactors[index].instances.len();
-        if count == 0 || count < INSTANCES_MAX && self.choice.one_in(25) {
-            self.open_instance(index);
+        let actor_index = self.rng.index(self.txn_producers.len());
+        let count = self.txn_producers[actor_index].instances.len();
+        if count == 0 || count < MAX_INSTANCES && self.rng.one_in(25) {
+            self.open_instance(actor_index);
             return;
         }
-        let at = if self.choice.one_in(4) { self.choice.index(count) } else { count - 1 };
-        match self.choice.below(40) {
-            0 => self.drop_instance(index, at),
-            1 => self.wait_in(index, at),
-            _ if self.transactors[index].instances[at].open.is_none() => {
-                if self.begin(index, at) {
-                    self.send_some_in(index, at);
+        let instance_index = if self.rng.one_in(4) { self.rng.index(count) } else { count - 1 };
+        match self.rng.below(40) {
+            0 => self.drop_instance(actor_index, instance_index),
+            1 => self.wait_for_txn_delivery(actor_index, instance_index),
+            _ if self.txn_producers[actor_index].instances[instance_index].open_txn.is_none() => {
+                if self.begin_txn(actor_index, instance_index) {
+                    self.send_txn_records(actor_index, instance_index);
                 }
             }
-            2..=25 => self.send_some_in(index, at),
-            26..=34 => self.commit(index, at),
-            35..=37 => self.abort(index, at, Call::Abort),
-            _ => self.abort(index, at, Call::Drop),
+            2..=25 => self.send_txn_records(actor_index, instance_index),
+            26..=34 => self.commit_txn(actor_index, instance_index),
+            35..=37 => self.abort_txn(actor_index, instance_index, Request::Abort),
+            _ => self.abort_txn(actor_index, instance_index, Request::Drop),
         }
-        self.poll_transactor(index, Answers::Open);
+        self.poll_txn_deliveries(actor_index, LogState::Open);
     }
 
-    /// Opens another instance, which takes the id; says whether it has.
-    pub(super) fn open_instance(&mut self, index: usize) -> bool {
-        let actor = &self.transactors[index];
-        let mut builder = self.log().transactional_producer(actor.id).transaction_timeout(actor.timeout);
-        builder = builder.batch_bytes(actor.batch_bytes).memory_bytes(actor.memory_bytes).when_full(WhenFull::Fail);
+    /// Opens a new instance, which fences the older ones. Returns whether it opened.
+    pub(super) fn open_instance(&mut self, actor_index: usize) -> bool {
+        let actor = &self.txn_producers[actor_index];
+        let mut builder = self.log().transactional_producer(actor.transactional_id).transaction_timeout(actor.timeout);
+        builder = builder
+            .batch_size(actor.batch_size)
+            .buffer_memory(actor.buffer_memory)
+            .buffer_full_policy(BufferFullPolicy::Fail);
         if let Some(compression) = actor.compression {
             builder = builder.compression(compression);
         }
-        let opened = builder.open();
-        let id = actor.id;
-        let is_open = opened.is_ok();
-        match &opened {
+        let result = builder.open();
+        let id = actor.transactional_id;
+        let is_open = result.is_ok();
+        match &result {
             Ok(producer) => {
                 let identity = (producer.producer_id(), producer.epoch());
-                self.trace.note(format_args!("{id} has another instance, {identity:?}"));
-                self.trace.count("ids taken");
+                self.trace.log(format_args!("{id} opens a new instance, {identity:?}"));
+                self.trace.count("transactional producers opened");
             }
             Err(error) => {
-                self.trace.note(format_args!("{id} does not open: {error}"));
-                self.excuse(error, "a transactional producer does not open");
+                self.trace.log(format_args!("{id} fails to open: {error}"));
+                self.assert_error_allowed(error, "failed to open transactional producer");
             }
         }
-        let is_heard = !self.storage.has_lost_power();
-        for at in 0..self.transactors[index].instances.len() {
-            self.fence(index, at, is_open && is_heard);
+        let has_power = !self.storage.has_lost_power();
+        for instance_index in 0..self.txn_producers[actor_index].instances.len() {
+            self.mark_fenced(actor_index, instance_index, is_open && has_power);
         }
-        if let Ok(producer) = opened {
-            let instance = Instance::new(producer);
+        if let Ok(producer) = result {
+            let driver = TxnDriver::new(producer);
             let (pending, fenced) = (Vec::new(), Fenced::No);
-            let newest = InstanceActor { instance, open: None, asked: None, pending, fenced, refusals: 0 };
-            self.transactors[index].instances.push(newest);
-            self.shrink("__transaction_state", 400);
+            let newest =
+                ProducerInstance { driver, open_txn: None, in_doubt_txn: None, pending, fenced, begin_failures: 0 };
+            self.txn_producers[actor_index].instances.push(newest);
+            self.shrink_internal_segments("__transaction_state", 400);
         }
         is_open
     }
 
-    /// Has the coordinators' own topic roll and be compacted soon, where that is the plan.
-    pub(super) fn shrink(&mut self, topic: &str, segment_bytes: u32) {
-        if !self.plan.small_state {
+    /// Configures a coordinator topic to roll and compact early, if the plan enables that.
+    pub(super) fn shrink_internal_segments(&mut self, topic: &str, segment_bytes: u32) {
+        if !self.plan.small_internal_segments {
             return;
         }
-        let Ok(found) = self.log().describe_topic(topic) else { return };
-        let config = found.config.clone().segment_bytes(segment_bytes).min_dirty_ratio(taffrail::Ratio::new(0.1));
+        let Ok(description) = self.log().describe_topic(topic) else { return };
+        let config = description
+            .config
+            .clone()
+            .segment_bytes(segment_bytes)
+            .min_cleanable_dirty_ratio(taffrail::Ratio::new(0.1));
         let config = config.delete_retention(Duration::from_secs(1));
-        if config != found.config {
-            let outcome = self.log().set_topic_config(topic, config);
-            self.trace.note(format_args!("makes the segments of {topic} small: {outcome:?}"));
+        if config != description.config {
+            let result = self.log().set_topic_config(topic, config);
+            self.trace.log(format_args!("reduces the segment size of {topic}: {result:?}"));
         }
     }
 
-    /// Another instance has taken the id, or may have.
-    fn fence(&mut self, index: usize, at: usize, surely: bool) {
-        let instance = &mut self.transactors[index].instances[at];
-        instance.fenced = if surely { Fenced::Yes } else { instance.fenced.max_with(Fenced::Maybe) };
-        let Some(number) = instance.open else { return };
-        let transaction = &mut self.model.transactions[number];
+    /// Records that the instance was fenced, or may have been if `is_certain` is false.
+    fn mark_fenced(&mut self, actor_index: usize, instance_index: usize, is_certain: bool) {
+        let instance = &mut self.txn_producers[actor_index].instances[instance_index];
+        instance.fenced = if is_certain { Fenced::Yes } else { instance.fenced.escalate(Fenced::Maybe) };
+        let Some(txn_index) = instance.open_txn else { return };
+        let transaction = &mut self.model.transactions[txn_index];
         transaction.may_be_fenced = true;
-        if surely && transaction.fate == Fate::Open && transaction.counts() {
-            transaction.fate = Fate::Aborted;
+        if is_certain && transaction.state == TxnState::Open && transaction.has_writes() {
+            transaction.state = TxnState::Aborted;
         }
     }
 
-    pub(super) fn begin(&mut self, index: usize, at: usize) -> bool {
-        let (id, timeout) = (self.transactors[index].id, self.transactors[index].timeout);
+    pub(super) fn begin_txn(&mut self, actor_index: usize, instance_index: usize) -> bool {
+        let (id, timeout) = (self.txn_producers[actor_index].transactional_id, self.txn_producers[actor_index].timeout);
         let now = self.clock.monotonic();
-        let instance = &mut self.transactors[index].instances[at];
-        let Answer::Begun(begun) = instance.instance.ask(Call::Begin) else { panic!("it was to begin") };
-        let asked = instance.asked;
+        let instance = &mut self.txn_producers[actor_index].instances[instance_index];
+        let Response::Begin(result) = instance.driver.call(Request::Begin) else { panic!("expected a Begin response") };
+        let in_doubt = instance.in_doubt_txn;
         let fenced = instance.fenced;
-        self.trace.note(format_args!("{id}/{at} begins: {begun:?}"));
-        match begun {
+        self.trace.log(format_args!("{id}/{instance_index} begins: {result:?}"));
+        match result {
             Ok(identity) => {
-                instance.asked = None;
-                instance.refusals = 0;
-                instance.open = Some(self.model.transactions.len());
+                instance.in_doubt_txn = None;
+                instance.begin_failures = 0;
+                instance.open_txn = Some(self.model.transactions.len());
                 self.model.transactions.push(TransactionModel::new(identity, now, timeout));
                 self.trace.count("transactions begun");
-                if let Some(asked) = asked {
-                    self.ended_as(asked, Fate::Committed);
+                if let Some(in_doubt) = in_doubt {
+                    self.resolve_txn(in_doubt, TxnState::Committed);
                 }
                 true
             }
             Err(error) => {
-                instance.refusals += 1;
-                let refusals = instance.refusals;
-                match (&error, asked) {
-                    (Error::TransactionTimedOut { .. } | Error::TransactionAborted, Some(asked)) => {
-                        self.transactors[index].instances[at].asked = None;
-                        self.ended_as(asked, Fate::Aborted);
+                instance.begin_failures += 1;
+                let failures = instance.begin_failures;
+                match (&error, in_doubt) {
+                    (Error::TransactionTimedOut { .. } | Error::TransactionAborted, Some(in_doubt)) => {
+                        self.txn_producers[actor_index].instances[instance_index].in_doubt_txn = None;
+                        self.resolve_txn(in_doubt, TxnState::Aborted);
                     }
-                    (Error::ProducerFenced { .. } | Error::UnknownTransactionalId { .. }, _) => {
-                        assert!(fenced != Fenced::No || self.excused, "{id}/{at}: {error}, and it has the id");
-                        self.trace.count("fenced instances told so");
+                    (Error::ProducerFenced { .. } | Error::InvalidProducerIdMapping { .. }, _) => {
+                        assert!(
+                            fenced != Fenced::No || self.errors_allowed,
+                            "{id}/{instance_index} should not be fenced: {error}"
+                        );
+                        self.trace.count("producer fenced errors");
                     }
-                    _ => self.excuse(&error, "a transaction does not begin"),
+                    _ => self.assert_error_allowed(&error, "failed to begin transaction"),
                 }
-                let is_sound = !self.armed && self.doom.is_none();
-                let is_stuck = fenced == Fenced::No && refusals > 20 && is_sound;
-                let is_told = matches!(error, Error::ProducerFenced { .. } | Error::UnknownTransactionalId { .. });
-                assert!(!is_stuck || is_told, "{id}/{at} never begins again: {error}");
+                let is_fault_free = !self.faults_active && self.scheduled_crash.is_none();
+                let is_stuck = fenced == Fenced::No && failures > 20 && is_fault_free;
+                let is_fencing_error =
+                    matches!(error, Error::ProducerFenced { .. } | Error::InvalidProducerIdMapping { .. });
+                assert!(
+                    !is_stuck || is_fencing_error,
+                    "{id}/{instance_index} keeps failing to begin a transaction: {error}"
+                );
                 false
             }
         }
     }
 
-    /// A transaction of which it was not known has ended like this.
-    fn ended_as(&mut self, number: usize, fate: Fate) {
-        let transaction = &mut self.model.transactions[number];
-        let known = transaction.fate;
-        assert!(known == Fate::Asked || known == fate, "transaction {number} is {fate:?}: {transaction:?}");
-        transaction.fate = fate;
+    /// Records the outcome of an in-doubt transaction.
+    fn resolve_txn(&mut self, txn_index: usize, state: TxnState) {
+        let transaction = &mut self.model.transactions[txn_index];
+        let previous = transaction.state;
+        assert!(
+            previous == TxnState::InDoubt || previous == state,
+            "transaction {txn_index} unexpectedly ended as {state:?}: {transaction:?}"
+        );
+        transaction.state = state;
     }
 
-    fn send_some_in(&mut self, index: usize, at: usize) {
-        for _ in 0..self.choice.between(1, 4) {
-            self.send_in(index, at, None);
+    fn send_txn_records(&mut self, actor_index: usize, instance_index: usize) {
+        for _ in 0..self.rng.between(1, 4) {
+            self.send_txn_record(actor_index, instance_index, None);
         }
     }
 
-    /// Sends a record of the open transaction.
-    fn send_in(&mut self, index: usize, at: usize, to: Option<(&'static str, u32)>) {
-        let name = to.map_or_else(|| self.a_name(), |(name, _)| name);
-        let (mut sent, mut partition, timestamp) = self.any_record(self.transactors[index].number);
-        partition = to.map_or(partition, |(_, number)| Some(number));
-        let described = self.describe(name);
+    /// Sends a record in the open transaction, to `target` or to a random topic.
+    fn send_txn_record(&mut self, actor_index: usize, instance_index: usize, target: Option<(&'static str, u32)>) {
+        let name = target.map_or_else(|| self.random_topic_name(), |(name, _)| name);
+        let (mut sent, mut partition, timestamp) = self.random_record(self.txn_producers[actor_index].producer_id);
+        partition = target.map_or(partition, |(_, partition)| Some(partition));
+        let description = self.observe_topic(name);
         let serial = self.model.sent.len() as u64;
-        let number = self.transactors[index].instances[at].open.expect("it is open");
-        sent.transaction = Some(number);
-        let outgoing = Outgoing::new(name, serial, &sent, partition, timestamp);
-        let id = self.transactors[index].id;
-        let instance = &mut self.transactors[index].instances[at];
-        let Answer::Sent(answer) = instance.instance.ask(Call::Send(outgoing)) else { panic!("it was to send") };
-        match answer {
+        let txn_index = self.txn_producers[actor_index].instances[instance_index].open_txn.unwrap();
+        sent.transaction = Some(txn_index);
+        let outgoing = OutgoingRecord::new(name, serial, &sent, partition, timestamp);
+        let id = self.txn_producers[actor_index].transactional_id;
+        let instance = &mut self.txn_producers[actor_index].instances[instance_index];
+        let Response::Send(result) = instance.driver.call(Request::Send(outgoing)) else {
+            panic!("expected a Send response")
+        };
+        match result {
             Ok(delivery) => {
-                let topic = described.unwrap_or_else(|| panic!("{name} takes records, and is not there"));
-                (sent.topic, sent.partition, sent.refused) = (topic.id, delivery.partition(), false);
-                self.trace.note(format_args!(
-                    "{id}/{at} sends {serial} to {name}-{}, {:?}, in transaction {number}",
+                let topic = description.unwrap_or_else(|| panic!("nonexistent topic {name} accepted a record"));
+                (sent.topic, sent.partition, sent.rejected) = (topic.id, delivery.partition(), false);
+                self.trace.log(format_args!(
+                    "{id}/{instance_index} sends {serial} to {name}-{}, {:?}, in transaction {txn_index}",
                     sent.partition, sent.key
                 ));
                 instance.pending.push((serial, delivery));
-                self.model.transactions[number].records.push(serial);
+                self.model.transactions[txn_index].records.push(serial);
             }
             Err(error) => {
-                self.trace.note(format_args!("{id}/{at} may not send {serial} to {name}: {error}"));
-                self.model.transactions[number].has_failed = true;
+                self.trace.log(format_args!("{id}/{instance_index} fails to send {serial} to {name}: {error}"));
+                self.model.transactions[txn_index].has_failed = true;
                 let cause = match &error {
-                    Error::TransactionFailed { cause } => (**cause).clone(),
+                    Error::TransactionAbortable { cause } => (**cause).clone(),
                     other => other.clone(),
                 };
-                self.check_refusal_in(index, at, name, partition, &cause);
+                self.check_txn_send_error(actor_index, instance_index, name, partition, &cause);
             }
         }
         self.model.sent.push(sent);
     }
 
-    pub(super) fn check_refusal_in(
+    pub(super) fn check_txn_send_error(
         &mut self,
-        index: usize,
-        at: usize,
+        actor_index: usize,
+        instance_index: usize,
         name: &str,
         partition: Option<u32>,
         error: &Error,
     ) {
-        let fenced = self.transactors[index].instances[at].fenced;
+        let fenced = self.txn_producers[actor_index].instances[instance_index].fenced;
         match error {
-            Error::ProducerFenced { .. } | Error::UnknownTransactionalId { .. } => {
-                let number = self.transactors[index].instances[at].open.expect("it is open");
-                let may_be_late = self.model.transactions[number].may_be_late(self.clock.monotonic());
-                assert!(fenced != Fenced::No || may_be_late || self.excused, "it has the id: {error}");
+            Error::ProducerFenced { .. } | Error::InvalidProducerIdMapping { .. } => {
+                let txn_index = self.txn_producers[actor_index].instances[instance_index].open_txn.unwrap();
+                let may_have_timed_out = self.model.transactions[txn_index].may_have_timed_out(self.clock.monotonic());
+                assert!(fenced != Fenced::No || may_have_timed_out || self.errors_allowed, "the producer should not be fenced: {error}");
             }
             Error::TransactionTimedOut { .. }
             | Error::OutOfOrderSequence { .. }
-            // What failed before was another record's, or a group's position.
-            | Error::UnknownMember { .. }
-            | Error::FencedMember { .. }
-            | Error::FencedInstance { .. }
-            | Error::StaleMember { .. }
-            | Error::GivenUp { .. }
+            // These may come from an earlier record or offset commit in the transaction.
+            | Error::UnknownMemberId { .. }
+            | Error::FencedMemberEpoch { .. }
+            | Error::FencedInstanceId { .. }
+            | Error::StaleMemberEpoch { .. }
+            | Error::RevokedBeforeCommit { .. }
             | Error::UnknownTopic { .. }
             | Error::UnknownPartition { .. }
             | Error::NullKey { .. }
-            | Error::MemoryFull { .. }
+            | Error::BufferExhausted { .. }
             | Error::BatchTooLarge { .. }
             | Error::RecordTooLarge { .. } => {}
-            Error::InvalidTransactionState(_) | Error::Superseded { .. } if self.excused || self.reopened => {}
+            Error::InvalidTransactionState(_) | Error::LogChanged { .. } if self.errors_allowed || self.partition_reopened => {}
             error => {
                 let _ = (name, partition);
-                self.excuse(error, "a record of a transaction is refused");
+                self.assert_error_allowed(error, "transactional send failed");
             }
         }
     }
 
-    fn commit(&mut self, index: usize, at: usize) {
-        let id = self.transactors[index].id;
-        let instance = &mut self.transactors[index].instances[at];
-        let number = instance.open.take().expect("it is open");
+    fn commit_txn(&mut self, actor_index: usize, instance_index: usize) {
+        let id = self.txn_producers[actor_index].transactional_id;
+        let instance = &mut self.txn_producers[actor_index].instances[instance_index];
+        let txn_index = instance.open_txn.take().unwrap();
         let fenced = instance.fenced;
-        self.model.is_to_be_committed(number);
-        let Answer::Ended(outcome) = instance.instance.ask(Call::Commit) else { panic!("it was to end") };
-        self.trace.note(format_args!("{id}/{at} commits {number}: {outcome:?}"));
-        // After the power went nobody hears anything.
-        let is_heard = !self.storage.has_lost_power();
+        self.model.prepare_commit(txn_index);
+        let Response::End(result) = instance.driver.call(Request::Commit) else { panic!("expected an End response") };
+        self.trace.log(format_args!("{id}/{instance_index} commits {txn_index}: {result:?}"));
+        // No application could have seen a result returned after a power loss.
+        let has_power = !self.storage.has_lost_power();
         let now = self.clock.monotonic();
-        let excused = self.excused;
-        let transaction = &mut self.model.transactions[number];
-        match &outcome {
-            Ok(()) if is_heard => {
-                let counts = transaction.counts();
-                assert!(!counts || fenced != Fenced::Yes, "{id}/{at} is fenced, and has committed: {transaction:?}");
-                assert!(!transaction.has_failed, "a send has failed, and was committed: {transaction:?}");
-                let may_be = !counts || matches!(transaction.fate, Fate::Open | Fate::Committed);
-                assert!(may_be, "it is committed, they say: {transaction:?}");
-                transaction.fate = Fate::Committed;
+        let errors_allowed = self.errors_allowed;
+        let transaction = &mut self.model.transactions[txn_index];
+        match &result {
+            Ok(()) if has_power => {
+                let has_writes = transaction.has_writes();
+                assert!(
+                    !has_writes || fenced != Fenced::Yes,
+                    "{id}/{instance_index} committed while fenced: {transaction:?}"
+                );
+                assert!(!transaction.has_failed, "commit succeeded after a failed send: {transaction:?}");
+                let is_allowed = !has_writes || matches!(transaction.state, TxnState::Open | TxnState::Committed);
+                assert!(is_allowed, "commit succeeded for an aborted transaction: {transaction:?}");
+                transaction.state = TxnState::Committed;
                 self.trace.count("transactions committed");
             }
             Err(
-                Error::TransactionFailed { .. }
+                Error::TransactionAbortable { .. }
                 | Error::TransactionTimedOut { .. }
                 | Error::TransactionAborted
                 | Error::ProducerFenced { .. }
-                | Error::UnknownTransactionalId { .. },
+                | Error::InvalidProducerIdMapping { .. },
             ) => {
-                let may_be = transaction.fate != Fate::Committed;
-                assert!(may_be, "it is not committed, they say, and was: {transaction:?}");
-                let is_late = transaction.may_be_late(now);
-                match outcome.as_ref().expect_err("as was seen") {
+                let is_allowed = transaction.state != TxnState::Committed;
+                assert!(is_allowed, "commit was rejected for a committed transaction: {transaction:?}");
+                let may_have_timed_out = transaction.may_have_timed_out(now);
+                match result.as_ref().unwrap_err() {
                     error @ Error::TransactionTimedOut { .. } => {
-                        assert!(is_late, "{error}: {transaction:?}");
+                        assert!(may_have_timed_out, "{error}: {transaction:?}");
                         self.trace.count("transactions timed out");
                     }
-                    // Its coordinator was made anew since, and has not kept why.
+                    // The coordinator has reloaded and no longer knows the reason for the abort.
                     error @ Error::TransactionAborted => {
-                        assert!(is_late || fenced != Fenced::No, "{error}: {transaction:?}");
+                        assert!(may_have_timed_out || fenced != Fenced::No, "{error}: {transaction:?}");
                     }
-                    error @ (Error::ProducerFenced { .. } | Error::UnknownTransactionalId { .. }) => {
-                        let may_be = fenced != Fenced::No || is_late && excused;
-                        assert!(may_be, "{id}/{at} has the id: {error}");
-                        self.trace.count("fenced instances told so");
+                    error @ (Error::ProducerFenced { .. } | Error::InvalidProducerIdMapping { .. }) => {
+                        let is_allowed = fenced != Fenced::No || may_have_timed_out && errors_allowed;
+                        assert!(is_allowed, "{id}/{instance_index} should not be fenced: {error}");
+                        self.trace.count("producer fenced errors");
                     }
                     _ => {}
                 }
-                transaction.fate = Fate::Aborted;
+                transaction.state = TxnState::Aborted;
             }
             _ => {
-                if transaction.fate == Fate::Open {
-                    transaction.fate = Fate::Asked;
+                if transaction.state == TxnState::Open {
+                    transaction.state = TxnState::InDoubt;
                 }
-                self.transactors[index].instances[at].asked = Some(number);
-                if let Err(error) = &outcome {
-                    self.excuse(error, "a transaction is not committed");
+                self.txn_producers[actor_index].instances[instance_index].in_doubt_txn = Some(txn_index);
+                if let Err(error) = &result {
+                    self.assert_error_allowed(error, "failed to commit transaction");
                 }
-                self.trace.count("commits without an answer");
+                self.trace.count("in-doubt transaction commits");
             }
         }
-        // What is committed was stored.
-        self.poll_instance(index, at, if is_heard { Answers::Open } else { Answers::Unheard });
-        if outcome.is_ok() && is_heard {
+        // After a successful commit, every record must have been acknowledged.
+        self.poll_instance_deliveries(
+            actor_index,
+            instance_index,
+            if has_power { LogState::Open } else { LogState::PowerLost },
+        );
+        if result.is_ok() && has_power {
             let sent = &self.model.sent;
-            let lost = self.model.transactions[number].records.iter().find(|serial| {
-                let sent = &sent[usize::try_from(**serial).expect("it was sent")];
+            let lost = self.model.transactions[txn_index].records.iter().find(|serial| {
+                let sent = &sent[usize::try_from(**serial).unwrap()];
                 sent.offset.is_none()
             });
-            assert!(lost.is_none(), "transaction {number} is committed, and record {lost:?} was not stored");
+            assert!(lost.is_none(), "transaction {txn_index} committed, but record {lost:?} was not acknowledged");
         }
     }
 
-    fn abort(&mut self, index: usize, at: usize, how: Call) {
-        let id = self.transactors[index].id;
-        let what = format!("{how:?}");
-        let instance = &mut self.transactors[index].instances[at];
-        let number = instance.open.take().expect("it is open");
-        let Answer::Ended(outcome) = instance.instance.ask(how) else { panic!("it was to end") };
-        self.trace.note(format_args!("{id}/{at}, {what} of {number}: {outcome:?}"));
+    fn abort_txn(&mut self, actor_index: usize, instance_index: usize, request: Request) {
+        let id = self.txn_producers[actor_index].transactional_id;
+        let action = format!("{request:?}");
+        let instance = &mut self.txn_producers[actor_index].instances[instance_index];
+        let txn_index = instance.open_txn.take().unwrap();
+        let Response::End(result) = instance.driver.call(request) else { panic!("expected an End response") };
+        self.trace.log(format_args!("{id}/{instance_index} ends {txn_index} with {action}: {result:?}"));
         self.trace.count("transactions aborted");
-        let transaction = &mut self.model.transactions[number];
-        assert!(transaction.fate != Fate::Committed, "it was aborted, and was committed: {transaction:?}");
-        transaction.fate = Fate::Aborted;
-        if let Err(error) = &outcome {
-            self.excuse(error, "a transaction is not aborted");
+        let transaction = &mut self.model.transactions[txn_index];
+        assert!(
+            transaction.state != TxnState::Committed,
+            "an aborted transaction was observed as committed: {transaction:?}"
+        );
+        transaction.state = TxnState::Aborted;
+        if let Err(error) = &result {
+            self.assert_error_allowed(error, "failed to abort transaction");
         }
     }
 
-    /// The producer goes, and its open transaction before it.
-    fn drop_instance(&mut self, index: usize, at: usize) {
-        self.trace.note(format_args!("{}/{at} goes", self.transactors[index].id));
-        let gone = self.transactors[index].instances.remove(at);
-        drop(gone.instance);
-        if let Some(number) = gone.open {
-            self.model.transactions[number].fate = Fate::Aborted;
+    /// Drops an instance, which aborts its open transaction.
+    fn drop_instance(&mut self, actor_index: usize, instance_index: usize) {
+        self.trace
+            .log(format_args!("{}/{instance_index} is dropped", self.txn_producers[actor_index].transactional_id));
+        let instance = self.txn_producers[actor_index].instances.remove(instance_index);
+        drop(instance.driver);
+        if let Some(txn_index) = instance.open_txn {
+            self.model.transactions[txn_index].state = TxnState::Aborted;
         }
-        for (serial, delivery) in gone.pending {
-            if let Some(answer) = delivery.try_wait() {
-                self.answered(Acks::All, serial, answer, Answers::Open);
+        for (serial, delivery) in instance.pending {
+            if let Some(result) = delivery.try_wait() {
+                self.on_delivery_result(Acks::All, serial, result, LogState::Open);
             }
         }
     }
 
-    /// Waits for one of the records, which writes it.
-    fn wait_in(&mut self, index: usize, at: usize) {
-        let count = self.transactors[index].instances[at].pending.len();
+    /// Blocks on a random pending delivery, which flushes its batch.
+    fn wait_for_txn_delivery(&mut self, actor_index: usize, instance_index: usize) {
+        let count = self.txn_producers[actor_index].instances[instance_index].pending.len();
         if count == 0 {
             return;
         }
-        let which = self.choice.index(count);
-        let (serial, delivery) = self.transactors[index].instances[at].pending.remove(which);
-        let answer = delivery.wait();
-        self.answered(Acks::All, serial, answer, Answers::Open);
+        let pending_index = self.rng.index(count);
+        let (serial, delivery) =
+            self.txn_producers[actor_index].instances[instance_index].pending.remove(pending_index);
+        let result = delivery.wait();
+        self.on_delivery_result(Acks::All, serial, result, LogState::Open);
     }
 
-    fn poll_transactor(&mut self, index: usize, answers: Answers) {
-        for at in 0..self.transactors[index].instances.len() {
-            self.poll_instance(index, at, answers);
+    fn poll_txn_deliveries(&mut self, actor_index: usize, log_state: LogState) {
+        for instance_index in 0..self.txn_producers[actor_index].instances.len() {
+            self.poll_instance_deliveries(actor_index, instance_index, log_state);
         }
     }
 
-    fn poll_instance(&mut self, index: usize, at: usize, answers: Answers) {
-        let pending = std::mem::take(&mut self.transactors[index].instances[at].pending);
+    fn poll_instance_deliveries(&mut self, actor_index: usize, instance_index: usize, log_state: LogState) {
+        let pending = std::mem::take(&mut self.txn_producers[actor_index].instances[instance_index].pending);
         for (serial, delivery) in pending {
             match delivery.try_wait() {
-                Some(answer) => self.answered(Acks::All, serial, answer, answers),
-                None => self.transactors[index].instances[at].pending.push((serial, delivery)),
+                Some(result) => self.on_delivery_result(Acks::All, serial, result, log_state),
+                None => self.txn_producers[actor_index].instances[instance_index].pending.push((serial, delivery)),
             }
         }
     }
 
-    /// The log has ended, and all instances with it.
-    pub(super) fn end_transactors(&mut self, answers: Answers) {
-        for index in 0..self.transactors.len() {
-            self.poll_transactor(index, answers);
-            self.transactors[index].instances.clear();
+    /// Drops all instances after the log has stopped.
+    pub(super) fn stop_txn_producers(&mut self, log_state: LogState) {
+        for actor_index in 0..self.txn_producers.len() {
+            self.poll_txn_deliveries(actor_index, log_state);
+            self.txn_producers[actor_index].instances.clear();
         }
-        self.model.end_transactions();
+        self.model.abort_open_transactions();
     }
 
-    /// The faults are over: what is open ends one way or the other, or is left until its time is up.
-    pub(super) fn settle_transactors(&mut self) {
-        for index in 0..self.transactors.len() {
-            for at in 0..self.transactors[index].instances.len() {
-                if self.transactors[index].instances[at].open.is_some() {
-                    match self.choice.below(4) {
-                        0 => self.commit(index, at),
-                        1 => self.abort(index, at, Call::Abort),
-                        2 => self.abort(index, at, Call::Drop),
+    /// Commits, aborts, drops or times out every open transaction after faults stop.
+    pub(super) fn finish_open_txns(&mut self) {
+        for actor_index in 0..self.txn_producers.len() {
+            for instance_index in 0..self.txn_producers[actor_index].instances.len() {
+                if self.txn_producers[actor_index].instances[instance_index].open_txn.is_some() {
+                    match self.rng.below(4) {
+                        0 => self.commit_txn(actor_index, instance_index),
+                        1 => self.abort_txn(actor_index, instance_index, Request::Abort),
+                        2 => self.abort_txn(actor_index, instance_index, Request::Drop),
                         _ => {}
                     }
                 }
             }
         }
-        let longest = self.transactors.iter().map(|actor| actor.timeout).max().unwrap_or_default();
-        if longest.is_zero() {
+        let max_timeout = self.txn_producers.iter().map(|actor| actor.timeout).max().unwrap_or_default();
+        if max_timeout.is_zero() {
             return;
         }
-        self.trace.note("every transaction has its time");
-        self.advance(longest);
-        for _ in 0..MENDING {
-            self.advance(Duration::from_millis(250));
+        self.trace.log("waits for open transactions to time out");
+        self.advance_clock(max_timeout);
+        for _ in 0..MAX_ABORT_TICKS {
+            self.advance_clock(Duration::from_millis(250));
             self.log().tick();
         }
-        self.assert_decided();
+        self.assert_no_open_txns();
     }
 
-    /// Nothing is open any more, and everything is read.
-    pub(super) fn assert_decided(&mut self) {
-        for name in self.names() {
-            let Some(topic) = self.describe(name) else { continue };
-            for number in (0..).take(topic.partitions.len()) {
-                let partition = self.partition(name, topic.id, number).expect("it is open");
-                let (stable, high_watermark) = (partition.last_stable(), partition.high_watermark());
-                assert_eq!(stable, high_watermark, "{name}-{number} has an open transaction for ever");
+    /// Asserts that every partition's last stable offset has reached its high watermark.
+    pub(super) fn assert_no_open_txns(&mut self) {
+        for name in self.topic_names() {
+            let Some(topic) = self.observe_topic(name) else { continue };
+            for index in (0..).take(topic.partitions.len()) {
+                let partition = self.partition(name, topic.id, index).unwrap();
+                let (last_stable, high_watermark) = (partition.last_stable_offset(), partition.high_watermark());
+                assert_eq!(last_stable, high_watermark, "{name}-{index} has a hanging transaction");
             }
         }
     }
 
-    /// Every id is taken once more, and commits a transaction in every partition.
-    pub(super) fn commit_to_each(&mut self) {
-        for index in 0..self.transactors.len() {
-            assert!(self.open_instance(index), "a transactional producer does not open");
-            let at = self.transactors[index].instances.len() - 1;
-            self.transactors[index].memory_bytes = 32 << 20;
-            assert!(self.begin(index, at), "a transaction does not begin");
-            for name in self.names() {
-                let topic = self.describe(name).expect("it was made");
-                for number in (0..).take(topic.partitions.len()) {
-                    self.send_in(index, at, Some((name, number)));
+    /// Checks that a new instance of each transactional id can commit a transaction that spans all partitions.
+    pub(super) fn commit_to_all_partitions(&mut self) {
+        for actor_index in 0..self.txn_producers.len() {
+            assert!(self.open_instance(actor_index), "failed to open transactional producer");
+            let instance_index = self.txn_producers[actor_index].instances.len() - 1;
+            self.txn_producers[actor_index].buffer_memory = 32 << 20;
+            assert!(self.begin_txn(actor_index, instance_index), "failed to begin transaction");
+            for name in self.topic_names() {
+                let topic = self.observe_topic(name).unwrap();
+                for partition in (0..).take(topic.partitions.len()) {
+                    self.send_txn_record(actor_index, instance_index, Some((name, partition)));
                 }
             }
-            let number = self.transactors[index].instances[at].open.expect("it is open");
-            self.commit(index, at);
-            let transaction = &self.model.transactions[number];
-            let is_right = transaction.has_failed || transaction.fate == Fate::Committed;
-            assert!(is_right, "it is not committed on a sound disk: {transaction:?}");
+            let txn_index = self.txn_producers[actor_index].instances[instance_index].open_txn.unwrap();
+            self.commit_txn(actor_index, instance_index);
+            let transaction = &self.model.transactions[txn_index];
+            let is_valid = transaction.has_failed || transaction.state == TxnState::Committed;
+            assert!(is_valid, "commit failed without an injected fault: {transaction:?}");
         }
     }
 }
 
-/// For so many quarters of a second what has had its time may take to end.
-const MENDING: u32 = 40;
+/// The number of 250 ms ticks within which a timed-out transaction must be aborted.
+const MAX_ABORT_TICKS: u32 = 40;
 
 impl Fenced {
-    fn max_with(self, other: Self) -> Self {
+    fn escalate(self, other: Self) -> Self {
         if self == Self::Yes { self } else { other }
     }
 }

@@ -1,4 +1,4 @@
-//! What there is, and one step of it.
+//! The simulation state and main loop.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
@@ -6,63 +6,62 @@ use std::time::Duration;
 
 use taffrail::{Clock, Error, Log, ManualClock, MemoryStorage, Partition, Timestamp, TopicDescription, TopicId};
 
-use super::Ran;
-use super::choice::Choice;
-use super::faults::Doom;
+use super::RunReport;
+use super::faults::ScheduledCrash;
+use super::group_model::GroupModel;
 use super::groups::GroupActor;
-use super::holds::Held;
-use super::model::{Model, Slot};
+use super::model::{Model, PartitionId};
 use super::plan::Plan;
-use super::positions::GroupModel;
 use super::producers::ProducerActor;
 use super::readers::ReaderActor;
+use super::retention::ActivePin;
+use super::rng::Rng;
 use super::trace::Trace;
-use super::transactions::TransactionActor;
+use super::transactions::TxnProducerActor;
 
 pub(super) const DIRECTORY: &str = "data";
-const NAMES: [&str; 4] = ["t0", "t1", "t2", "t3"];
+const TOPIC_NAMES: [&str; 4] = ["t0", "t1", "t2", "t3"];
 
-/// A run.
+/// The state of one run: the log under test, its environment, the actors and the model.
 pub(super) struct World {
-    pub(super) choice: Choice,
+    pub(super) rng: Rng,
     pub(super) trace: Trace,
     pub(super) plan: Plan,
     pub(super) model: Model,
     pub(super) storage: MemoryStorage,
     pub(super) clock: Arc<ManualClock>,
-    /// None only while it is opened.
+    /// `None` only before the first open and during a restart.
     pub(super) log: Option<Log>,
     pub(super) producers: Vec<ProducerActor>,
-    pub(super) transactors: Vec<TransactionActor>,
+    pub(super) txn_producers: Vec<TxnProducerActor>,
     pub(super) readers: Vec<ReaderActor>,
     pub(super) groups: Vec<GroupActor>,
-    /// How many consumers of groups there have been.
-    pub(super) consumers: u64,
-    /// And how often they have polled.
-    pub(super) polls: u64,
-    /// The latest that the wall has said.
-    pub(super) latest: Timestamp,
-    pub(super) holds: Vec<Held>,
-    /// The end that comes at an operation on the disk.
-    pub(super) doom: Option<Doom>,
-    /// A fault was armed since the log was opened: calls may answer errors.
-    pub(super) excused: bool,
-    /// Faults are armed now.
-    pub(super) armed: bool,
-    /// A partition was recovered anew since the log was opened.
-    pub(super) reopened: bool,
+    /// The number of group consumers opened so far.
+    pub(super) consumer_count: u64,
+    /// The total number of polls by group consumers.
+    pub(super) poll_count: u64,
+    /// The highest wall-clock time so far. The wall clock can go backwards.
+    pub(super) max_wall_time: Timestamp,
+    pub(super) pins: Vec<ActivePin>,
+    pub(super) scheduled_crash: Option<ScheduledCrash>,
+    /// Whether a fault has been injected since the log was opened, so that operations may fail.
+    pub(super) errors_allowed: bool,
+    /// Whether any injected fault has yet to be cleared.
+    pub(super) faults_active: bool,
+    /// Whether a partition has been reopened since the log was opened.
+    pub(super) partition_reopened: bool,
 }
 
 #[derive(Clone, Copy)]
-enum Turn {
+enum Action {
     Produce,
-    Transact,
+    Transaction,
     Compact,
     Read,
-    Assemble,
+    Group,
     Tick,
-    Administer,
-    Hold,
+    Admin,
+    Retention,
     Fault,
     Restart,
     Scan,
@@ -70,20 +69,20 @@ enum Turn {
 
 impl World {
     pub(super) fn new(seed: u64) -> Self {
-        let mut choice = Choice::seeded(seed);
-        let plan = Plan::new(&mut choice);
-        let producers = (0..plan.producers).map(|number| ProducerActor::new(number, &mut choice)).collect();
-        let transactors = (0..plan.transactors).map(|index| TransactionActor::new(index, &mut choice)).collect();
-        let readers = (0..plan.readers).map(|_| ReaderActor::new(&mut choice)).collect();
-        let groups = |index| GroupActor::new(index, &plan, &NAMES[..plan.topics], &mut choice);
-        let groups: Vec<_> = (0..plan.groups).map(groups).collect();
+        let mut rng = Rng::seeded(seed);
+        let plan = Plan::new(&mut rng);
+        let producers = (0..plan.producers).map(|index| ProducerActor::new(index, &mut rng)).collect();
+        let txn_producers = (0..plan.txn_producers).map(|index| TxnProducerActor::new(index, &mut rng)).collect();
+        let readers = (0..plan.readers).map(|_| ReaderActor::new(&mut rng)).collect();
+        let new_group = |index| GroupActor::new(index, &plan, &TOPIC_NAMES[..plan.topics], &mut rng);
+        let groups: Vec<_> = (0..plan.groups).map(new_group).collect();
         let mut model = Model::default();
         model.groups.extend(groups.iter().map(|_| GroupModel::default()));
-        let storage = MemoryStorage::new(choice.seed());
+        let storage = MemoryStorage::new(rng.next_seed());
         let mut trace = Trace::new();
-        trace.note(format_args!("{plan:?}"));
+        trace.log(format_args!("{plan:?}"));
         Self {
-            choice,
+            rng,
             trace,
             plan,
             model,
@@ -91,142 +90,142 @@ impl World {
             clock: Arc::new(ManualClock::at(Timestamp(1_700_000_000_000))),
             log: None,
             producers,
-            transactors,
+            txn_producers,
             readers,
             groups,
-            consumers: 0,
-            polls: 0,
-            latest: Timestamp(0),
-            holds: Vec::new(),
-            doom: None,
-            excused: false,
-            armed: false,
-            reopened: false,
+            consumer_count: 0,
+            poll_count: 0,
+            max_wall_time: Timestamp(0),
+            pins: Vec::new(),
+            scheduled_crash: None,
+            errors_allowed: false,
+            faults_active: false,
+            partition_reopened: false,
         }
     }
 
-    /// The whole run.
+    /// Runs all planned steps, then the final phase.
     pub(super) fn run(&mut self) {
-        self.advance(Duration::from_secs(1));
-        self.open();
+        self.advance_clock(Duration::from_secs(1));
+        self.open_log();
         for step in 1..=self.plan.steps {
             self.trace.step = step;
             self.step();
-            self.meet_doom();
-            self.check();
-            // Looking at the log takes operations, too.
-            self.meet_doom();
+            self.restart_if_crashed();
+            self.check_invariants();
+            // The checks perform storage operations too, so they can trigger the crash.
+            self.restart_if_crashed();
         }
         self.trace.step += 1;
-        self.end();
+        self.run_final_phase();
     }
 
     fn step(&mut self) {
-        let (transacts, groups) = (self.plan.transactors > 0, self.plan.groups > 0);
-        let turns = [
-            (if transacts { 22 } else { 45 }, Turn::Produce),
-            (if transacts { 33 } else { 0 }, Turn::Transact),
-            (if self.plan.compacts { 4 } else { 0 }, Turn::Compact),
-            (if groups { 12 } else { 25 }, Turn::Read),
-            (if groups { 35 } else { 0 }, Turn::Assemble),
-            (18, Turn::Tick),
-            (3, Turn::Administer),
-            (4, Turn::Hold),
-            (1, Turn::Scan),
+        let (has_transactions, has_groups) = (self.plan.txn_producers > 0, self.plan.groups > 0);
+        let actions = [
+            (if has_transactions { 22 } else { 45 }, Action::Produce),
+            (if has_transactions { 33 } else { 0 }, Action::Transaction),
+            (if self.plan.compaction { 4 } else { 0 }, Action::Compact),
+            (if has_groups { 12 } else { 25 }, Action::Read),
+            (if has_groups { 35 } else { 0 }, Action::Group),
+            (18, Action::Tick),
+            (3, Action::Admin),
+            (4, Action::Retention),
+            (1, Action::Scan),
         ];
-        let turn = match (self.plan.one_fault_in, self.plan.one_restart_in) {
-            (faults, _) if faults > 0 && self.choice.one_in(faults) => Turn::Fault,
-            (_, restarts) if self.choice.one_in(restarts) => Turn::Restart,
-            _ => self.choice.weighted(&turns),
+        let action = match (self.plan.one_fault_in, self.plan.one_restart_in) {
+            (faults, _) if faults > 0 && self.rng.one_in(faults) => Action::Fault,
+            (_, restarts) if self.rng.one_in(restarts) => Action::Restart,
+            _ => self.rng.weighted(&actions),
         };
-        match turn {
-            Turn::Produce => self.produce(),
-            Turn::Transact => self.transact(),
-            Turn::Compact => self.compact(),
-            Turn::Read => self.read(),
-            Turn::Assemble => self.assemble(),
-            Turn::Tick => self.tick(),
-            Turn::Administer => self.administer(),
-            Turn::Hold => self.hold(),
-            Turn::Fault => self.arm(),
-            Turn::Restart => self.restart(),
-            Turn::Scan => self.scan_all(),
+        match action {
+            Action::Produce => self.step_producer(),
+            Action::Transaction => self.step_txn_producer(),
+            Action::Compact => self.step_compaction(),
+            Action::Read => self.step_reader(),
+            Action::Group => self.step_group(),
+            Action::Tick => self.tick(),
+            Action::Admin => self.step_admin(),
+            Action::Retention => self.step_retention(),
+            Action::Fault => self.step_faults(),
+            Action::Restart => self.restart(),
+            Action::Scan => self.scan_all(),
         }
     }
 
     fn tick(&mut self) {
-        let millis = self.choice.pick(&[0, 0, 1, 5, 5, 20, 100, 1_000, 1_000, 6_000, 11_000, 120_000, 5_400_000]);
-        self.advance(Duration::from_millis(millis));
-        if self.choice.one_in(40) {
-            let back = i64::try_from(self.choice.below(5_000)).unwrap_or(0);
-            self.clock.set_wall(Timestamp(self.clock.wall().0 - back));
-            self.model.wall = self.clock.wall();
+        let millis = self.rng.pick(&[0, 0, 1, 5, 5, 20, 100, 1_000, 1_000, 6_000, 11_000, 120_000, 5_400_000]);
+        self.advance_clock(Duration::from_millis(millis));
+        if self.rng.one_in(40) {
+            let rewind_ms = i64::try_from(self.rng.below(5_000)).unwrap_or(0);
+            self.clock.set_wall(Timestamp(self.clock.wall().0 - rewind_ms));
+            self.model.wall_time = self.clock.wall();
         }
-        self.trace.note(format_args!("{millis} ms pass, tick"));
+        self.trace.log(format_args!("clock advances {millis} ms, tick"));
         self.log().tick();
     }
 
-    pub(super) fn advance(&mut self, time: Duration) {
-        self.note_inhabited();
-        self.clock.advance(time);
-        self.model.wall = self.clock.wall();
-        self.latest = self.latest.max(self.model.wall);
+    pub(super) fn advance_clock(&mut self, duration: Duration) {
+        self.track_group_activity();
+        self.clock.advance(duration);
+        self.model.wall_time = self.clock.wall();
+        self.max_wall_time = self.max_wall_time.max(self.model.wall_time);
         self.storage.set_time(self.clock.wall());
     }
 
     pub(super) fn log(&self) -> &Log {
-        self.log.as_ref().expect("it is open but while it is opened")
+        self.log.as_ref().expect("the log is open except during a restart")
     }
 
-    pub(super) fn names(&self) -> &'static [&'static str] {
-        &NAMES[..self.plan.topics]
+    pub(super) fn topic_names(&self) -> &'static [&'static str] {
+        &TOPIC_NAMES[..self.plan.topics]
     }
 
-    pub(super) fn a_name(&mut self) -> &'static str {
-        self.choice.pick(&NAMES[..self.plan.topics])
+    pub(super) fn random_topic_name(&mut self) -> &'static str {
+        self.rng.pick(&TOPIC_NAMES[..self.plan.topics])
     }
 
-    /// The topic as the log says it is, which it may be.
-    pub(super) fn describe(&mut self, name: &str) -> Option<TopicDescription> {
-        let found = self.ask(name);
-        self.model.topic(name).look(name, found.as_ref());
-        found
+    /// Describes a topic and checks the description against the model.
+    pub(super) fn observe_topic(&mut self, name: &str) -> Option<TopicDescription> {
+        let description = self.describe_topic(name);
+        self.model.topic(name).observe(name, description.as_ref());
+        description
     }
 
-    pub(super) fn ask(&self, name: &str) -> Option<TopicDescription> {
+    pub(super) fn describe_topic(&self, name: &str) -> Option<TopicDescription> {
         match self.log().describe_topic(name) {
-            Ok(found) => Some(found),
+            Ok(description) => Some(description),
             Err(Error::UnknownTopic { .. }) => None,
-            Err(error) => panic!("{name} cannot be described: {error}"),
+            Err(error) => panic!("failed to describe {name}: {error}"),
         }
     }
 
-    /// A partition that is open, and the topic's name.
-    pub(super) fn a_partition(&mut self) -> Option<(&'static str, Slot, Partition)> {
-        let name = self.a_name();
-        let topic = self.describe(name)?;
-        let number = u32::try_from(self.choice.index(topic.partitions.len())).ok()?;
-        self.partition(name, topic.id, number).map(|partition| (name, (topic.id, number), partition))
+    /// Returns the topic name, id and handle of a random partition, or `None` if the one picked is not open.
+    pub(super) fn random_partition(&mut self) -> Option<(&'static str, PartitionId, Partition)> {
+        let name = self.random_topic_name();
+        let topic = self.observe_topic(name)?;
+        let index = u32::try_from(self.rng.index(topic.partitions.len())).ok()?;
+        self.partition(name, topic.id, index).map(|partition| (name, (topic.id, index), partition))
     }
 
-    /// The open partition of a topic, if that is still the one of this id.
-    pub(super) fn partition(&self, name: &str, id: TopicId, number: u32) -> Option<Partition> {
-        let open = self.ask(name).filter(|topic| topic.id == id && topic.partitions.len() > number as usize);
-        open.and_then(|_| self.log().partition(name, number).ok())
+    /// Returns a partition if it is open and its topic still has the given `id`.
+    pub(super) fn partition(&self, name: &str, id: TopicId, index: u32) -> Option<Partition> {
+        let topic = self.describe_topic(name).filter(|topic| topic.id == id && topic.partitions.len() > index as usize);
+        topic.and_then(|_| self.log().partition(name, index).ok())
     }
 
-    /// What an error may be, where nothing is wrong with the log.
-    pub(super) fn excuse(&self, error: &Error, what: &str) {
-        assert!(self.excused, "{what}: {error}, and the disk is sound");
-        assert!(!matches!(error, Error::Closed), "{what}: {error}, and the log is open");
+    /// Asserts that an injected fault can explain `error`.
+    pub(super) fn assert_error_allowed(&self, error: &Error, context: &str) {
+        assert!(self.errors_allowed, "{context}: {error} (no fault was injected)");
+        assert!(!matches!(error, Error::Closed), "{context}: {error} (the log is open)");
     }
 
-    pub(super) fn ran(&mut self) -> Ran {
+    pub(super) fn take_report(&mut self) -> RunReport {
         for path in self.storage.paths() {
             let mut digest = DefaultHasher::new();
-            self.storage.bytes_of(&path).hash(&mut digest);
-            self.trace.note(format_args!("{} {:x}", path.display(), digest.finish()));
+            self.storage.contents(&path).hash(&mut digest);
+            self.trace.log(format_args!("{} {:x}", path.display(), digest.finish()));
         }
-        Ran { lines: std::mem::take(&mut self.trace.lines), tally: self.trace.tally.clone() }
+        RunReport { lines: std::mem::take(&mut self.trace.lines), counters: self.trace.counters.clone() }
     }
 }

@@ -1,21 +1,24 @@
-//! Partitions that are compacted, as tests make and read them. Batches are appended as a copy of a log has them, so that
-//! producers, sequences and markers are whatever the test wants.
-#![allow(dead_code, unreachable_pub, reason = "each file in tests/ is a program of its own that uses a part of this")]
+//! Helpers that build and read compacted partitions.
+//!
+//! Batches go through the follower append path, so tests can choose any producer id, sequence number or transaction
+//! marker.
+#![allow(dead_code, unreachable_pub, reason = "each test binary uses only some of these helpers")]
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use taffrail::{
-    BatchBuilder, BatchHeader, Batches, Cleanup, Clock, Isolation, LeaderEpoch, ManualClock, Marker, MemoryStorage,
-    Now, Offset, Outcome, Partition, PartitionBuilder, PartitionConfig, ProducerEpoch, ProducerId, ReadOptions, Record,
-    Sequence, Timestamp, UpTo, marker_batch, set_base_offset, set_leader_epoch,
+    BatchBuilder, BatchHeader, Batches, CleanupPolicy, Clock, ClockReading, EndTxnMarker, IsolationLevel, LeaderEpoch,
+    ManualClock, MemoryStorage, Offset, Partition, PartitionBuilder, PartitionConfig, ProducerEpoch, ProducerId,
+    ReadLimit, ReadOptions, Record, Sequence, Timestamp, TransactionResult, marker_batch, set_base_offset,
+    set_leader_epoch,
 };
 
 pub const PATH: &str = "data/kept-0";
 
 pub fn config() -> PartitionConfig {
-    PartitionConfig::new().cleanup(Cleanup::Compact).index_interval_bytes(100)
+    PartitionConfig::new().cleanup_policy(CleanupPolicy::Compact).index_interval_bytes(100)
 }
 
 pub fn builder(storage: &MemoryStorage, clock: &Arc<ManualClock>, config: PartitionConfig) -> PartitionBuilder {
@@ -23,42 +26,42 @@ pub fn builder(storage: &MemoryStorage, clock: &Arc<ManualClock>, config: Partit
     Partition::builder(PATH).config(config).storage(storage.shared()).clock(clock)
 }
 
-/// A new partition on a disk of its own, at time 1000.
-pub fn fresh(config: PartitionConfig) -> (Partition, MemoryStorage, Arc<ManualClock>) {
+/// Creates an empty partition on new in-memory storage, with the clock at 1000 ms.
+pub fn new_partition(config: PartitionConfig) -> (Partition, MemoryStorage, Arc<ManualClock>) {
     let (storage, clock) = (MemoryStorage::new(3), Arc::new(ManualClock::at(Timestamp(1000))));
-    let partition = builder(&storage, &clock, config).open().expect("a new partition opens");
+    let partition = builder(&storage, &clock, config).open().unwrap();
     (partition, storage, clock)
 }
 
-/// A record of a test: key, value, time.
+/// A record to append: key, value and timestamp.
 pub type Row<'a> = (Option<&'a str>, Option<&'a str>, i64);
 
-pub fn push(batch: &mut BatchBuilder, (key, value, time): Row<'_>) {
-    let record = match (key, value) {
-        (Some(key), Some(value)) => batch.push(&Record::new(value).key(key).timestamp(Timestamp(time))),
-        (Some(key), None) => batch.push(&Record::tombstone(key).timestamp(Timestamp(time))),
-        (None, value) => batch.push(&Record::new(value.unwrap_or("")).timestamp(Timestamp(time))),
+pub fn push(batch: &mut BatchBuilder, (key, value, millis): Row<'_>) {
+    let result = match (key, value) {
+        (Some(key), Some(value)) => batch.push(&Record::new(value).key(key).timestamp(Timestamp(millis))),
+        (Some(key), None) => batch.push(&Record::tombstone(key).timestamp(Timestamp(millis))),
+        (None, value) => batch.push(&Record::new(value.unwrap_or("")).timestamp(Timestamp(millis))),
     };
-    record.expect("a record of a test is small");
+    result.unwrap();
 }
 
-/// Appends a batch as it is, at the end; answers where.
+/// Appends `batch` at the log end offset and returns its base offset.
 pub fn append(partition: &Partition, batch: &mut BatchBuilder) -> Offset {
-    let bytes = batch.encode().expect("it is not empty").to_vec();
+    let bytes = batch.encode().unwrap().to_vec();
     batch.clear();
     append_bytes(partition, bytes)
 }
 
 pub fn append_bytes(partition: &Partition, mut bytes: Vec<u8>) -> Offset {
-    let (end, epoch) = (partition.end(), partition.leader_epoch());
+    let (end, epoch) = (partition.log_end_offset(), partition.leader_epoch());
     set_base_offset(&mut bytes, end);
     set_leader_epoch(&mut bytes, epoch);
-    let appended = partition.append_replica(&bytes, LeaderEpoch(i32::MAX)).expect("it follows");
-    appended.wait().expect("it is stored");
+    let appended = partition.append_as_follower(&bytes, LeaderEpoch(i32::MAX)).unwrap();
+    appended.wait().unwrap();
     end
 }
 
-/// Appends records in one batch.
+/// Appends `rows` as one batch.
 pub fn put(partition: &Partition, rows: &[Row<'_>]) -> Offset {
     let mut batch = BatchBuilder::new();
     for row in rows {
@@ -67,8 +70,14 @@ pub fn put(partition: &Partition, rows: &[Row<'_>]) -> Offset {
     append(partition, &mut batch)
 }
 
-/// Appends records of a producer in one batch.
-pub fn put_of(partition: &Partition, id: i64, sequence: i32, transactional: bool, rows: &[Row<'_>]) -> Offset {
+/// Appends `rows` as one batch from the given producer.
+pub fn put_from_producer(
+    partition: &Partition,
+    id: i64,
+    sequence: i32,
+    transactional: bool,
+    rows: &[Row<'_>],
+) -> Offset {
     let mut batch = BatchBuilder::new();
     for row in rows {
         push(&mut batch, *row);
@@ -78,76 +87,75 @@ pub fn put_of(partition: &Partition, id: i64, sequence: i32, transactional: bool
     append(partition, &mut batch)
 }
 
-/// Ends a transaction.
-pub fn mark(partition: &Partition, id: i64, outcome: Outcome, time: i64) -> Offset {
+/// Appends a transaction marker for the given producer.
+pub fn append_marker(partition: &Partition, id: i64, result: TransactionResult, millis: i64) -> Offset {
     let (producer_id, producer_epoch) = (ProducerId(id), ProducerEpoch(0));
-    let timestamp = Timestamp(time);
+    let timestamp = Timestamp(millis);
     append_bytes(
         partition,
-        marker_batch(&Marker { outcome, producer_id, producer_epoch, coordinator_epoch: 1, timestamp }),
+        marker_batch(&EndTxnMarker { result, producer_id, producer_epoch, coordinator_epoch: 1, timestamp }),
     )
 }
 
-pub fn at(millis: i64) -> Now {
+pub fn at_millis(millis: i64) -> ClockReading {
     let now = ManualClock::at(Timestamp(millis)).now();
-    Now { wall: Timestamp(millis), ..now }
+    ClockReading { wall: Timestamp(millis), ..now }
 }
 
-/// Every batch of the log, to its end.
+/// Returns every batch up to the log end offset.
 pub fn batches(partition: &Partition) -> Vec<Bytes> {
-    let options = ReadOptions::new().isolation(Isolation::Uncommitted).up_to(UpTo::LogEnd);
-    let mut found = Vec::new();
-    let mut next = partition.start();
-    while next < partition.end() {
-        let fetched = partition.try_read(next, options).expect("it is readable");
-        assert!(fetched.next_offset() > next, "a read at {next} gets nowhere");
+    let options = ReadOptions::new().isolation_level(IsolationLevel::ReadUncommitted).up_to(ReadLimit::LogEnd);
+    let mut batches = Vec::new();
+    let mut next = partition.log_start_offset();
+    while next < partition.log_end_offset() {
+        let fetched = partition.try_read(next, options).unwrap();
+        assert!(fetched.next_offset() > next, "read at offset {next} made no progress");
         next = fetched.next_offset();
-        found.extend(fetched.batches().iter().map(|batch| Bytes::copy_from_slice(batch.bytes())));
+        batches.extend(fetched.batches().iter().map(|batch| Bytes::copy_from_slice(batch.bytes())));
     }
-    found
+    batches
 }
 
 pub fn headers(partition: &Partition) -> Vec<BatchHeader> {
-    batches(partition).iter().map(|bytes| BatchHeader::parse(bytes).expect("it was read")).collect()
+    batches(partition).iter().map(|bytes| BatchHeader::parse(bytes).unwrap()).collect()
 }
 
-/// The offsets of each batch, first and last, and its number of records.
-pub fn shape(partition: &Partition) -> Vec<(u64, u64, u32)> {
+/// Returns the base offset, last offset and record count of each batch.
+pub fn batch_layout(partition: &Partition) -> Vec<(u64, u64, u32)> {
     headers(partition).iter().map(|h| (h.base_offset().0, h.last_offset().0, h.record_count())).collect()
 }
 
-/// A record as it was read: offset, key, value.
-pub type Seen = (u64, Option<String>, Option<String>);
+/// A fetched record: offset, key and value.
+pub type FetchedRecord = (u64, Option<String>, Option<String>);
 
-/// Every record that a reader is given.
-pub fn read(partition: &Partition, isolation: Isolation) -> Vec<Seen> {
-    read_from(partition, partition.start(), isolation)
+/// Returns every record that is visible at the given isolation level.
+pub fn read(partition: &Partition, isolation: IsolationLevel) -> Vec<FetchedRecord> {
+    read_from(partition, partition.log_start_offset(), isolation)
 }
 
-pub fn read_from(partition: &Partition, from: Offset, isolation: Isolation) -> Vec<Seen> {
-    let options = ReadOptions::new().isolation(isolation);
+pub fn read_from(partition: &Partition, from: Offset, isolation: IsolationLevel) -> Vec<FetchedRecord> {
+    let options = ReadOptions::new().isolation_level(isolation);
     let text = |bytes: Option<&[u8]>| bytes.map(|bytes| String::from_utf8_lossy(bytes).into_owned());
-    let (mut found, mut next) = (Vec::new(), from);
+    let (mut records, mut next) = (Vec::new(), from);
     loop {
-        let fetched = partition.try_read(next, options).expect("it is readable");
-        found.extend(fetched.records().map(|r| (r.offset().0, text(r.key()), text(r.value()))));
+        let fetched = partition.try_read(next, options).unwrap();
+        records.extend(fetched.records().map(|r| (r.offset().0, text(r.key()), text(r.value()))));
         if fetched.next_offset() <= next {
-            return found;
+            return records;
         }
         next = fetched.next_offset();
     }
 }
 
-/// The same, short: `offset key value`, `-` for none.
-pub fn lines(partition: &Partition) -> Vec<String> {
-    let or = |text: &Option<String>| text.clone().unwrap_or_else(|| "-".to_owned());
-    let line = |(offset, key, value): &Seen| format!("{offset} {} {}", or(key), or(value));
-    read(partition, Isolation::Committed).iter().map(line).collect()
+/// Formats each committed record as `offset key value`, with `-` for null.
+pub fn record_lines(partition: &Partition) -> Vec<String> {
+    let or_dash = |text: &Option<String>| text.clone().unwrap_or_else(|| "-".to_owned());
+    let line = |(offset, key, value): &FetchedRecord| format!("{offset} {} {}", or_dash(key), or_dash(value));
+    read(partition, IsolationLevel::ReadCommitted).iter().map(line).collect()
 }
 
-/// Records of one batch.
-pub fn records_of(bytes: &Bytes) -> Batches {
-    Batches::parse(bytes.clone(), 1 << 20).expect("it was read")
+pub fn parse_batches(bytes: &Bytes) -> Batches {
+    Batches::parse(bytes.clone(), 1 << 20).unwrap()
 }
 
 pub const MILLI: Duration = Duration::from_millis(1);

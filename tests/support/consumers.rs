@@ -1,40 +1,39 @@
-//! A log in memory whose time a test moves, and consumers that poll meanwhile.
-#![allow(dead_code, reason = "each file in tests/ is a program of its own that uses a part of this")]
-#![allow(clippy::unwrap_used, reason = "in a test it is an assertion")]
+//! Helpers for consumer tests: an in-memory log with a manual clock, and a recording rebalance listener.
+#![allow(dead_code, reason = "each test binary uses only some of these helpers")]
+#![allow(clippy::unwrap_used, reason = "unwrap acts as an assertion in tests")]
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use taffrail::{
-    Consumer, ConsumerBuilder, Durability, Error, Log, ManualClock, MemoryStorage, Rebalance, RebalanceListener,
+    Consumer, ConsumerBuilder, Durability, Error, Log, ManualClock, MemoryStorage, RebalanceContext, RebalanceListener,
     Record, Result, Timestamp, TopicConfig, TopicPartition,
 };
 
-pub(crate) struct Place {
+pub(crate) struct ConsumerFixture {
     pub(crate) log: Log,
     pub(crate) clock: Arc<ManualClock>,
     pub(crate) storage: MemoryStorage,
 }
 
-/// What a consumer was handed: topic and partition, and the offset.
-pub(crate) type Seen = (String, u64);
+/// The partition name (such as `orders-0`) and offset of a consumed record.
+pub(crate) type ConsumedRecord = (String, u64);
 
-impl Place {
-    /// A log with one topic.
-    pub(crate) fn with(topic: &str, partitions: u32) -> Self {
-        let place = Self::at(MemoryStorage::new(5));
-        place.topic(topic, partitions);
-        place
+impl ConsumerFixture {
+    pub(crate) fn with_topic(topic: &str, partitions: u32) -> Self {
+        let fixture = Self::open(MemoryStorage::new(5));
+        fixture.create_topic(topic, partitions);
+        fixture
     }
 
-    pub(crate) fn at(storage: MemoryStorage) -> Self {
+    pub(crate) fn open(storage: MemoryStorage) -> Self {
         let clock = Arc::new(ManualClock::at(Timestamp(1_000_000)));
         let builder = Log::builder("data").storage(storage.shared()).clock(Arc::clone(&clock) as _).seed(7);
-        Self { log: builder.background(false).open().unwrap(), clock, storage }
+        Self { log: builder.background_threads(false).open().unwrap(), clock, storage }
     }
 
-    pub(crate) fn topic(&self, name: &str, partitions: u32) {
+    pub(crate) fn create_topic(&self, name: &str, partitions: u32) {
         let config = TopicConfig::new().partitions(partitions).durability(Durability::Sync);
         self.log.create_topic(name, config).unwrap();
     }
@@ -42,106 +41,118 @@ impl Place {
     pub(crate) fn send(&self, topic: &str, partition: u32, count: usize) {
         let producer = self.log.producer().open().unwrap();
         for _ in 0..count {
-            let sent = producer.send(topic, Record::new("v").partition(partition)).unwrap();
-            sent.wait().unwrap();
+            let delivery = producer.send(topic, Record::new("v").partition(partition)).unwrap();
+            delivery.wait().unwrap();
         }
     }
 
-    /// A member of the group `g`.
+    /// Returns a builder for a member of group `g` that subscribes to `topic`.
     pub(crate) fn member(&self, topic: &str) -> ConsumerBuilder {
         self.log.consumer("g").subscribe([topic])
     }
 
-    /// Time passes, and all of them poll twice a second; no partition is two's. What each was handed.
-    pub(crate) fn pass(&self, consumers: &mut [&mut Consumer], seconds: u64) -> Vec<Vec<Seen>> {
-        let mut seen = vec![Vec::new(); consumers.len()];
+    /// Advances the clock by `seconds`, polling every 500 ms, and returns each consumer's records. Asserts that no
+    /// partition has two owners.
+    pub(crate) fn poll_for(&self, consumers: &mut [&mut Consumer], seconds: u64) -> Vec<Vec<ConsumedRecord>> {
+        let mut consumed = vec![Vec::new(); consumers.len()];
         for _ in 0..seconds * 2 {
             self.clock.advance(Duration::from_millis(500));
             self.log.tick();
-            for (consumer, seen) in consumers.iter_mut().zip(&mut seen) {
-                seen.extend(drain(consumer));
+            for (consumer, consumed) in consumers.iter_mut().zip(&mut consumed) {
+                consumed.extend(drain(consumer));
             }
-            let all: Vec<_> = consumers.iter().flat_map(|consumer| consumer.assignment()).collect();
-            assert_eq!(all.iter().collect::<BTreeSet<_>>().len(), all.len(), "owned twice: {all:?}");
+            let assigned: Vec<_> = consumers.iter().flat_map(|consumer| consumer.assignment()).collect();
+            assert_eq!(
+                assigned.iter().collect::<BTreeSet<_>>().len(),
+                assigned.len(),
+                "a partition has two owners: {assigned:?}"
+            );
         }
-        seen
+        consumed
     }
 }
 
-/// Everything that polls give until nothing comes.
-pub(crate) fn drain(consumer: &mut Consumer) -> Vec<Seen> {
-    let mut seen = Vec::new();
+/// Polls until no records are left.
+pub(crate) fn drain(consumer: &mut Consumer) -> Vec<ConsumedRecord> {
+    let mut consumed = Vec::new();
     loop {
-        let polled = consumer.try_poll().unwrap();
-        if polled.is_empty() {
-            return seen;
+        let records = consumer.try_poll().unwrap();
+        if records.is_empty() {
+            return consumed;
         }
-        let name = format!("{}-{}", polled.topic(), polled.partition());
-        seen.extend(polled.records().map(|record| (name.clone(), record.offset().0)));
+        let name = format!("{}-{}", records.topic(), records.partition());
+        consumed.extend(records.records().map(|record| (name.clone(), record.offset().0)));
     }
 }
 
-/// What the first poll gives, and those that follow.
-pub(crate) fn arrive(consumer: &mut Consumer) -> Vec<Seen> {
-    let polled = consumer.poll(Duration::ZERO).unwrap();
-    let name = format!("{}-{}", polled.topic(), polled.partition());
-    let mut seen: Vec<_> = polled.records().map(|record| (name.clone(), record.offset().0)).collect();
-    seen.extend(drain(consumer));
-    seen
+/// Waits for the initial assignment, then polls until no records are left.
+pub(crate) fn join_and_drain(consumer: &mut Consumer) -> Vec<ConsumedRecord> {
+    let records = consumer.poll(Duration::ZERO).unwrap();
+    let name = format!("{}-{}", records.topic(), records.partition());
+    let mut consumed: Vec<_> = records.records().map(|record| (name.clone(), record.offset().0)).collect();
+    consumed.extend(drain(consumer));
+    consumed
 }
 
-pub(crate) fn names(consumer: &Consumer) -> Vec<String> {
+pub(crate) fn assigned_names(consumer: &Consumer) -> Vec<String> {
     consumer.assignment().iter().map(ToString::to_string).collect()
 }
 
-/// The group's position in a partition.
-pub(crate) fn committed(consumer: &Consumer, topic: &str, partition: u32) -> Option<u64> {
-    let found = consumer.committed([(topic, partition)]).unwrap();
-    found.values().next().map(|committed| committed.offset.0)
+pub(crate) fn committed_offset(consumer: &Consumer, topic: &str, partition: u32) -> Option<u64> {
+    let offsets = consumer.committed([(topic, partition)]).unwrap();
+    offsets.values().next().map(|committed| committed.offset.0)
 }
 
-/// Notes what it is told, and may commit when something is to be given back.
+/// A listener that records its callbacks, and optionally commits when partitions are revoked or lost.
 #[derive(Clone, Default)]
-pub(crate) struct Told {
-    pub(crate) news: Arc<Mutex<Vec<String>>>,
-    pub(crate) commits: bool,
+pub(crate) struct RecordingListener {
+    pub(crate) events: Arc<Mutex<Vec<String>>>,
+    pub(crate) should_commit: bool,
 }
 
-impl Told {
-    pub(crate) fn take(&self) -> Vec<String> {
-        std::mem::take(&mut self.news.lock().unwrap())
+impl RecordingListener {
+    pub(crate) fn take_events(&self) -> Vec<String> {
+        std::mem::take(&mut self.events.lock().unwrap())
     }
 
-    fn note(&self, what: &str, partitions: &[TopicPartition]) {
+    fn record(&self, event: &str, partitions: &[TopicPartition]) {
         let names: Vec<_> = partitions.iter().map(ToString::to_string).collect();
-        self.news.lock().unwrap().push(format!("{what} {}", names.join(" ")));
+        self.events.lock().unwrap().push(format!("{event} {}", names.join(" ")));
     }
 }
 
-impl RebalanceListener for Told {
-    fn assigned(&mut self, rebalance: &mut Rebalance<'_>, partitions: &[TopicPartition]) -> Result<()> {
-        self.note("assigned", partitions);
-        check_here(rebalance, partitions);
+impl RebalanceListener for RecordingListener {
+    fn on_partitions_assigned(
+        &mut self,
+        context: &mut RebalanceContext<'_>,
+        partitions: &[TopicPartition],
+    ) -> Result<()> {
+        self.record("assigned", partitions);
+        assert_assigned(context, partitions);
         Ok(())
     }
 
-    fn revoked(&mut self, rebalance: &mut Rebalance<'_>, partitions: &[TopicPartition]) -> Result<()> {
-        self.note("revoked", partitions);
-        check_here(rebalance, partitions);
-        if self.commits { rebalance.commit() } else { Ok(()) }
+    fn on_partitions_revoked(
+        &mut self,
+        context: &mut RebalanceContext<'_>,
+        partitions: &[TopicPartition],
+    ) -> Result<()> {
+        self.record("revoked", partitions);
+        assert_assigned(context, partitions);
+        if self.should_commit { context.commit() } else { Ok(()) }
     }
 
-    fn lost(&mut self, rebalance: &mut Rebalance<'_>, partitions: &[TopicPartition]) -> Result<()> {
-        self.note("lost", partitions);
-        check_here(rebalance, partitions);
-        if self.commits { rebalance.commit() } else { Ok(()) }
+    fn on_partitions_lost(&mut self, context: &mut RebalanceContext<'_>, partitions: &[TopicPartition]) -> Result<()> {
+        self.record("lost", partitions);
+        assert_assigned(context, partitions);
+        if self.should_commit { context.commit() } else { Ok(()) }
     }
 }
 
-/// They are assigned while it is told of them.
-fn check_here(rebalance: &mut Rebalance<'_>, partitions: &[TopicPartition]) {
+/// Asserts that `partitions` are assigned while the callback runs.
+fn assert_assigned(context: &mut RebalanceContext<'_>, partitions: &[TopicPartition]) {
     for TopicPartition { topic, partition } in partitions {
-        let position = rebalance.position(topic, *partition);
+        let position = context.position(topic, *partition);
         assert!(matches!(position, Ok(_) | Err(Error::UnknownTopic { .. })), "{position:?}");
     }
 }

@@ -1,97 +1,94 @@
-//! The partition directory that a Kafka broker left, and what Kafka's own classes say of it.
+//! Helpers for the partition fixture that Kafka wrote.
 //!
-//! `tests/data/kafka-partition-a/expected.json` was written by Kafka's own log classes beside the directory.
+//! Kafka's own log classes generated the expected results in `tests/data/kafka-partition-a/expected.json`.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use serde_json::Value;
-use taffrail::{Isolation, LeaderEpoch, Offset, Partition, ReadOptions, Timestamp};
+use taffrail::{IsolationLevel, LeaderEpoch, Offset, Partition, ReadOptions, Timestamp};
 
-pub(crate) fn fixture() -> PathBuf {
+pub(crate) fn fixture_path() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data/kafka-partition-a")
 }
 
 fn expected() -> Value {
-    let text = fs::read_to_string(fixture().join("expected.json")).expect("it is there");
-    serde_json::from_str(&text).expect("it is JSON")
+    let text = fs::read_to_string(fixture_path().join("expected.json")).unwrap();
+    serde_json::from_str(&text).unwrap()
 }
 
-/// Copies the partition's directory alone, or with what lies beside it.
-pub(crate) fn copy(to: &Path, with_parent: bool) -> PathBuf {
+/// Copies the fixture partition into `to` and returns its path. If `with_parent` is set, also copies the files in its
+/// parent log directory.
+pub(crate) fn copy_fixture(to: &Path, with_parent: bool) -> PathBuf {
     let partition = to.join("orders-0");
-    fs::create_dir(&partition).expect("a fresh directory");
-    for entry in fs::read_dir(fixture().join("orders-0")).expect("it is there") {
-        let entry = entry.expect("readable");
-        fs::copy(entry.path(), partition.join(entry.file_name())).expect("copied");
+    fs::create_dir(&partition).unwrap();
+    for entry in fs::read_dir(fixture_path().join("orders-0")).unwrap() {
+        let entry = entry.unwrap();
+        fs::copy(entry.path(), partition.join(entry.file_name())).unwrap();
     }
     if with_parent {
-        for entry in fs::read_dir(fixture()).expect("it is there") {
-            let entry = entry.expect("readable");
+        for entry in fs::read_dir(fixture_path()).unwrap() {
+            let entry = entry.unwrap();
             if entry.path().is_file() {
-                fs::copy(entry.path(), to.join(entry.file_name())).expect("copied");
+                fs::copy(entry.path(), to.join(entry.file_name())).unwrap();
             }
         }
     }
     partition
 }
 
-pub(crate) fn read_all(partition: &Partition, isolation: Isolation, max_bytes: usize) -> Vec<u64> {
+pub(crate) fn read_all(partition: &Partition, isolation: IsolationLevel, max_bytes: usize) -> Vec<u64> {
     let mut offsets = Vec::new();
-    let mut at = partition.start();
+    let mut offset = partition.log_start_offset();
     loop {
-        let options = ReadOptions::new().isolation(isolation).max_bytes(max_bytes);
-        let fetched = partition.read(at, options).expect("Kafka's log reads");
+        let options = ReadOptions::new().isolation_level(isolation).max_bytes(max_bytes);
+        let fetched = partition.read(offset, options).unwrap();
         offsets.extend(fetched.records().map(|record| record.offset().0));
-        if fetched.next_offset() == at {
+        if fetched.next_offset() == offset {
             return offsets;
         }
-        at = fetched.next_offset();
+        offset = fetched.next_offset();
     }
 }
 
-fn number(value: &Value) -> i64 {
-    value.as_i64().unwrap_or_else(|| panic!("{value} is no number"))
+fn as_i64(value: &Value) -> i64 {
+    value.as_i64().unwrap_or_else(|| panic!("{value} is not an integer"))
 }
 
 pub(crate) fn check_content(partition: &Partition) {
     let expected = expected();
-    assert_eq!(partition.start(), Offset(0));
-    assert_eq!(partition.end(), Offset(354));
-    assert_eq!(partition.last_stable(), Offset(354));
-    let committed: Vec<u64> = expected["read_committed_offsets"]
-        .as_array()
-        .expect("a list")
-        .iter()
-        .map(|v| v.as_u64().expect("offset"))
-        .collect();
+    assert_eq!(partition.log_start_offset(), Offset(0));
+    assert_eq!(partition.log_end_offset(), Offset(354));
+    assert_eq!(partition.last_stable_offset(), Offset(354));
+    let committed: Vec<u64> =
+        expected["read_committed_offsets"].as_array().unwrap().iter().map(|v| v.as_u64().unwrap()).collect();
     for max_bytes in [1, 700, 1 << 20] {
-        assert_eq!(read_all(partition, Isolation::Committed, max_bytes), committed, "in pieces of {max_bytes}");
+        assert_eq!(read_all(partition, IsolationLevel::ReadCommitted, max_bytes), committed, "max_bytes = {max_bytes}");
     }
-    let batches = expected["batches"].as_array().expect("a list");
+    let batches = expected["batches"].as_array().unwrap();
     let data: Vec<u64> = batches
         .iter()
-        .filter(|batch| !batch["control"].as_bool().expect("bool"))
-        .flat_map(|batch| batch["records"].as_array().expect("a list"))
-        .map(|record| record["offset"].as_u64().expect("offset"))
+        .filter(|batch| !batch["control"].as_bool().unwrap())
+        .flat_map(|batch| batch["records"].as_array().unwrap())
+        .map(|record| record["offset"].as_u64().unwrap())
         .collect();
-    assert_eq!(read_all(partition, Isolation::Uncommitted, 1 << 20), data);
+    assert_eq!(read_all(partition, IsolationLevel::ReadUncommitted, 1 << 20), data);
 }
 
 pub(crate) fn check_timestamps(partition: &Partition) {
-    for lookup in expected()["timestamp_lookups"].as_array().expect("a list") {
-        let asked = Timestamp(number(&lookup["timestamp"]));
-        let found = partition.find_timestamp(asked).expect("Kafka's log is searched");
-        let answer = &lookup["found"];
-        match found {
-            None => assert!(answer.is_null(), "at {asked}: {answer}"),
-            Some(found) => {
-                assert_eq!(found.timestamp.0, number(&answer["timestamp"]), "at {asked}");
-                assert_eq!(found.offset.0, answer["offset"].as_u64().expect("offset"), "at {asked}");
+    for lookup in expected()["timestamp_lookups"].as_array().unwrap() {
+        let target = Timestamp(as_i64(&lookup["timestamp"]));
+        let actual = partition.offset_for_timestamp(target).unwrap();
+        let expected_result = &lookup["found"];
+        match actual {
+            None => assert!(expected_result.is_null(), "at {target}: {expected_result}"),
+            Some(actual) => {
+                assert_eq!(actual.timestamp.0, as_i64(&expected_result["timestamp"]), "at {target}");
+                assert_eq!(actual.offset.0, expected_result["offset"].as_u64().unwrap(), "at {target}");
                 assert_eq!(
-                    i64::from(found.leader_epoch.expect("known").0),
-                    number(&answer["leader_epoch"]),
-                    "at {asked}"
+                    i64::from(actual.leader_epoch.unwrap().0),
+                    as_i64(&expected_result["leader_epoch"]),
+                    "at {target}"
                 );
             }
         }
@@ -99,9 +96,11 @@ pub(crate) fn check_timestamps(partition: &Partition) {
 }
 
 pub(crate) fn check_epochs(partition: &Partition) {
-    for query in expected()["leader_epoch_end_offsets"].as_array().expect("a list") {
-        let requested = LeaderEpoch(i32::try_from(number(&query["requested"])).expect("small"));
-        let found = partition.epoch_end(requested).map_or((-1, -1), |(epoch, end)| (i64::from(epoch.0), end.to_i64()));
-        assert_eq!(found, (number(&query["epoch"]), number(&query["end_offset"])), "epoch {requested}");
+    for query in expected()["leader_epoch_end_offsets"].as_array().unwrap() {
+        let requested = LeaderEpoch(i32::try_from(as_i64(&query["requested"])).unwrap());
+        let actual = partition
+            .end_offset_for_epoch(requested)
+            .map_or((-1, -1), |(epoch, end)| (i64::from(epoch.0), end.to_i64()));
+        assert_eq!(actual, (as_i64(&query["epoch"]), as_i64(&query["end_offset"])), "epoch {requested}");
     }
 }

@@ -1,4 +1,4 @@
-//! Pictures of all that lies in a directory, to be compared byte by byte.
+//! Snapshots of directory trees, for byte-for-byte comparison.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -6,45 +6,45 @@ use std::path::{Path, PathBuf};
 
 use taffrail::MemoryStorage;
 
-/// Every file with its bytes, every directory with none.
+/// Maps each path to the file's contents, or to `None` for a directory.
 pub(crate) type Tree = BTreeMap<PathBuf, Option<Vec<u8>>>;
 
-/// What lies in a directory of the operating system.
-pub(crate) fn tree(directory: &Path) -> Tree {
+/// Returns a snapshot of a directory on the real file system.
+pub(crate) fn snapshot_directory(directory: &Path) -> Tree {
     let mut tree = Tree::new();
-    take(directory, &mut tree);
+    collect_entries(directory, &mut tree);
     tree
 }
 
-fn take(directory: &Path, tree: &mut Tree) {
-    for entry in fs::read_dir(directory).expect("it is there") {
-        let path = entry.expect("readable").path();
+fn collect_entries(directory: &Path, tree: &mut Tree) {
+    for entry in fs::read_dir(directory).unwrap() {
+        let path = entry.unwrap().path();
         if path.is_dir() {
-            take(&path, tree);
+            collect_entries(&path, tree);
             tree.insert(path, None);
         } else {
-            let bytes = fs::read(&path).expect("readable");
+            let bytes = fs::read(&path).unwrap();
             tree.insert(path, Some(bytes));
         }
     }
 }
 
-/// Every file in memory.
-pub(crate) fn files(storage: &MemoryStorage) -> Tree {
-    let bytes = |path: &PathBuf| storage.bytes_of(path).map(|bytes| bytes.to_vec());
+/// Returns a snapshot of every file in `storage`.
+pub(crate) fn snapshot_storage(storage: &MemoryStorage) -> Tree {
+    let bytes = |path: &PathBuf| storage.contents(path).map(|bytes| bytes.to_vec());
     storage.paths().into_iter().map(|path| (path.clone(), bytes(&path))).collect()
 }
 
-/// Copies a directory with all that is in it.
+/// Copies a directory recursively.
 pub(crate) fn copy_tree(from: &Path, to: &Path) {
-    fs::create_dir_all(to).expect("created");
-    for entry in fs::read_dir(from).expect("it is there") {
-        let path = entry.expect("readable").path();
-        let target = to.join(path.file_name().expect("named"));
+    fs::create_dir_all(to).unwrap();
+    for entry in fs::read_dir(from).unwrap() {
+        let path = entry.unwrap().path();
+        let target = to.join(path.file_name().unwrap());
         if path.is_dir() {
             copy_tree(&path, &target);
         } else {
-            fs::copy(&path, &target).expect("copied");
+            fs::copy(&path, &target).unwrap();
         }
     }
 }

@@ -1,11 +1,11 @@
-//! A small partition in memory: what the tests of a partition's behaviour begin with.
-#![allow(dead_code, unreachable_pub, reason = "each file in tests/ is a program of its own that uses a part of this")]
+//! Helpers for tests that use a small standalone partition on in-memory storage.
+#![allow(dead_code, unreachable_pub, reason = "each test binary uses only some of these helpers")]
 
 use std::sync::Arc;
 
 use taffrail::{
-    BatchBuilder, Isolation, LeaderEpoch, ManualClock, MemoryStorage, Moment, Now, Offset, Partition, PartitionConfig,
-    ReadOptions, Record, Result, Timestamp, UpTo,
+    BatchBuilder, ClockReading, IsolationLevel, LeaderEpoch, ManualClock, MemoryStorage, MonotonicTime, Offset,
+    Partition, PartitionConfig, ReadLimit, ReadOptions, Record, Result, Timestamp,
 };
 
 pub const DIRECTORY: &str = "data/wal-0";
@@ -20,70 +20,70 @@ pub fn try_open(storage: &MemoryStorage, directory: &str, config: PartitionConfi
 }
 
 pub fn open(storage: &MemoryStorage, config: PartitionConfig) -> Partition {
-    try_open(storage, DIRECTORY, config).expect("it opens")
+    try_open(storage, DIRECTORY, config).unwrap()
 }
 
-/// A time at which everything is due.
-pub fn late() -> Now {
-    Now { monotonic: Moment(u64::MAX / 2), ..Default::default() }
+/// Returns a clock reading that is past every maintenance deadline.
+pub fn far_future() -> ClockReading {
+    ClockReading { monotonic: MonotonicTime(u64::MAX / 2), ..Default::default() }
 }
 
 pub fn batch(records: u64, value: &str) -> BatchBuilder {
     let mut batch = BatchBuilder::new();
     for _ in 0..records {
-        batch.push(&Record::new(value).key("k").timestamp(Timestamp(1))).expect("small");
+        batch.push(&Record::new(value).key("k").timestamp(Timestamp(1))).unwrap();
     }
     batch
 }
 
-/// Appends a batch and waits until it is stored; answers where it begins.
+/// Appends a batch, waits until it is durable and returns its base offset.
 pub fn append(partition: &Partition, records: u64, value: &str) -> Offset {
     let mut batch = batch(records, value);
-    let appended = partition.append(&mut batch).expect("appended");
+    let appended = partition.append(&mut batch).unwrap();
     let start = appended.offsets.start;
-    appended.wait().expect("stored");
+    appended.wait().unwrap();
     start
 }
 
-/// Appends a batch that nobody waits for.
+/// Appends a batch without waiting for it to become durable.
 pub fn append_unsynced(partition: &Partition, records: u64, value: &str) {
-    drop(partition.append(&mut batch(records, value)).expect("appended"));
+    drop(partition.append(&mut batch(records, value)).unwrap());
 }
 
-/// A batch of one record as another copy has it.
-pub fn replica(base: u64, value: &str, epoch: i32) -> Vec<u8> {
+/// Encodes a one-record batch as a leader would send it to a follower.
+pub fn leader_batch(base: u64, value: &str, epoch: i32) -> Vec<u8> {
     let mut batch = batch(1, value);
     batch.base_offset(Offset(base));
     batch.leader_epoch(LeaderEpoch(epoch));
-    batch.encode().expect("encoded").to_vec()
+    batch.encode().unwrap().to_vec()
 }
 
-/// Appends what another copy has, and waits until it is stored.
-pub fn append_replica(partition: &Partition, bytes: &[u8]) -> Result<()> {
-    partition.append_replica(bytes, LeaderEpoch(i32::MAX))?.wait()
+/// Appends a leader's batches and waits until they are durable.
+pub fn append_as_follower(partition: &Partition, bytes: &[u8]) -> Result<()> {
+    partition.append_as_follower(bytes, LeaderEpoch(i32::MAX))?.wait()
 }
 
-/// The records that a reader is given from `from` on, and where he stands then.
-pub fn read_from(partition: &Partition, from: Offset, up_to: UpTo) -> Result<(Vec<(u64, String)>, Offset)> {
-    let options = ReadOptions::new().isolation(Isolation::Uncommitted).up_to(up_to);
-    let (mut records, mut at) = (Vec::new(), from);
+/// Reads from `from` to the limit. Returns the records and the next fetch offset.
+pub fn read_from(partition: &Partition, from: Offset, limit: ReadLimit) -> Result<(Vec<(u64, String)>, Offset)> {
+    let options = ReadOptions::new().isolation_level(IsolationLevel::ReadUncommitted).up_to(limit);
+    let (mut records, mut offset) = (Vec::new(), from);
     loop {
-        let fetched = partition.try_read(at, options)?;
-        let text = |value: Option<&str>| value.expect("it is text").to_owned();
+        let fetched = partition.try_read(offset, options)?;
+        let text = |value: Option<&str>| value.unwrap().to_owned();
         records.extend(fetched.records().map(|record| (record.offset().0, text(record.value_str()))));
-        if fetched.next_offset() == at {
-            return Ok((records, at));
+        if fetched.next_offset() == offset {
+            return Ok((records, offset));
         }
-        at = fetched.next_offset();
+        offset = fetched.next_offset();
     }
 }
 
-/// Every record up to the log's end; there may be gaps.
-pub fn everything(partition: &Partition) -> Result<Vec<(u64, String)>> {
-    Ok(read_from(partition, partition.start(), UpTo::LogEnd)?.0)
+/// Returns every record up to the log end offset. Offsets may have gaps.
+pub fn read_all(partition: &Partition) -> Result<Vec<(u64, String)>> {
+    Ok(read_from(partition, partition.log_start_offset(), ReadLimit::LogEnd)?.0)
 }
 
-/// The offsets of every record up to the log's end.
+/// Returns the offset of every record up to the log end offset.
 pub fn offsets(partition: &Partition) -> Result<Vec<u64>> {
-    Ok(everything(partition)?.into_iter().map(|(offset, _)| offset).collect())
+    Ok(read_all(partition)?.into_iter().map(|(offset, _)| offset).collect())
 }

@@ -1,8 +1,8 @@
-//! A day in the life of one stream and the four groups that read it.
+//! Simulates one payment stream and four consumer groups in virtual time.
 
+mod group;
 mod payments;
 pub(crate) mod table;
-mod team;
 
 use std::path::Path;
 use std::sync::Arc;
@@ -10,108 +10,112 @@ use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
 
 use taffrail::{
-    Clock, Durability, GroupConfig, Log, ManualClock, Monitor, Producer, Retention, Timestamp, TopicConfig,
+    Clock, Durability, GroupConfig, LagMonitor, Log, ManualClock, Producer, Retention, Timestamp, TopicConfig,
 };
 
-use crate::program::Outcome;
-use payments::Payments;
-use team::Team;
+use crate::program::AppResult;
+use group::Group;
+use payments::PaymentGenerator;
 
 pub(crate) const TOPIC: &str = "payments";
 const PARTITIONS: u32 = 8;
-/// What passes with each step.
+/// Virtual time per step.
 const STEP: Duration = Duration::from_secs(120);
-/// How many payments are published in a step: one a second.
+/// One payment per second.
 const PAYMENTS_PER_STEP: u64 = 120;
-/// How much faster than the stream the loader is.
-const SPEED: u64 = 6;
+/// The loader's throughput as a multiple of the produce rate.
+const LOADER_SPEEDUP: u64 = 6;
 const OUTAGE: Duration = Duration::from_secs(24 * 3600);
-/// Before the outage, and behind the catch-up.
-const CALM: Duration = Duration::from_secs(3600);
-/// The loader comes back six hours before the edge.
+/// Period of normal operation before the outage and after the catch-up.
+const STEADY_PERIOD: Duration = Duration::from_secs(3600);
+/// Leaves a margin of six hours when the loader restarts.
 const RETENTION: Duration = Duration::from_secs(30 * 3600);
 const STEPS_PER_FRAME: u64 = 5;
 const LOADER: &str = "warehouse-loader";
 
-/// The log, who publishes, and who reads.
-pub(crate) struct Day {
+/// The log with its producer and consumer groups.
+pub(crate) struct Simulation {
     log: Log,
     clock: Arc<ManualClock>,
     producer: Producer,
-    payments: Payments,
-    teams: Vec<Team>,
+    payments: PaymentGenerator,
+    groups: Vec<Group>,
     steps: u64,
     alerts: Receiver<String>,
-    /// The figures of the tables need samples: this takes them.
-    _monitor: Monitor,
-    /// What part of its outage each catch-up took.
-    caught_up: Vec<f64>,
+    /// Takes the samples from which the lag table's rates are calculated.
+    _monitor: LagMonitor,
+    /// The duration of each catch-up as a fraction of the outage.
+    catch_up_ratios: Vec<f64>,
 }
 
-impl Day {
-    pub(crate) fn begin(directory: &Path) -> Outcome<Self> {
+impl Simulation {
+    pub(crate) fn start(directory: &Path) -> AppResult<Self> {
         let clock = Arc::new(ManualClock::at(Timestamp(1_700_000_000_000)));
-        let log = Log::builder(directory).clock(clock.clone()).background(false).groups(GroupConfig::new()).open()?;
-        // A power failure is not what this is about.
+        let log =
+            Log::builder(directory).clock(clock.clone()).background_threads(false).groups(GroupConfig::new()).open()?;
+        // Skip fsyncs, since this example does not need to survive power loss.
         let config = TopicConfig::new().partitions(PARTITIONS).durability(Durability::Os);
-        let config = config.retention(Retention::forever().age(RETENTION)).segment_age(Some(Duration::from_secs(3600)));
+        let config =
+            config.retention(Retention::forever().age(RETENTION)).max_segment_age(Some(Duration::from_secs(3600)));
         log.create_topic(TOPIC, config)?;
-        let (alert, alerts) = channel();
-        let monitor = log.monitor().window(Duration::from_secs(1200)).on_alert(move |said| {
-            drop(alert.send(said.to_string()));
+        let (sender, alerts) = channel();
+        let monitor = log.monitor().window(Duration::from_secs(1200)).on_alert(move |alert| {
+            drop(sender.send(alert.to_string()));
         });
         let monitor = monitor.start()?;
         let producer = log.producer().open()?;
-        let teams = [("fraud-check", 2, None), ("ledger", 1, None), (LOADER, 2, Some(SPEED)), ("dashboard", 1, None)];
-        let teams = teams.map(|(name, members, speed)| Team::new(name, members, speed.map(|s| s * PAYMENTS_PER_STEP)));
-        let (payments, steps) = (Payments::new(), 0);
-        let mut day = Self {
+        let groups =
+            [("fraud-check", 2, None), ("ledger", 1, None), (LOADER, 2, Some(LOADER_SPEEDUP)), ("dashboard", 1, None)];
+        let groups = groups
+            .map(|(name, members, speed)| Group::new(name, members, speed.map(|speed| speed * PAYMENTS_PER_STEP)));
+        let (payments, steps) = (PaymentGenerator::new(), 0);
+        let mut simulation = Self {
             log,
             clock,
             producer,
             payments,
-            teams: teams.into(),
+            groups: groups.into(),
             steps,
             alerts,
             _monitor: monitor,
-            caught_up: Vec::new(),
+            catch_up_ratios: Vec::new(),
         };
-        for team in &mut day.teams {
-            team.come(&day.log)?;
+        for group in &mut simulation.groups {
+            group.start(&simulation.log)?;
         }
-        Ok(day)
+        Ok(simulation)
     }
 
-    /// An hour of calm, a day without the loader, and however long it takes to catch up.
-    pub(crate) fn outage(&mut self, mut show: impl FnMut(&Self) -> Outcome<()>) -> Outcome<()> {
-        self.pass(CALM, &mut show)?;
-        self.loader().leave()?;
-        self.pass(OUTAGE, &mut show)?;
+    /// Stops the loader for a day, then runs until it has caught up.
+    pub(crate) fn run_outage(&mut self, mut render: impl FnMut(&Self) -> AppResult<()>) -> AppResult<()> {
+        self.run_for(STEADY_PERIOD, &mut render)?;
+        self.loader().stop()?;
+        self.run_for(OUTAGE, &mut render)?;
         let log = self.log.clone();
-        self.loader().come(&log)?;
-        let came_back = self.clock.monotonic();
-        while self.loader().count() < self.payments.count() {
-            self.pass(STEP, &mut show)?;
-            if self.clock.monotonic().since(came_back) > OUTAGE {
-                return Err("the loader does not catch up".into());
+        self.loader().start(&log)?;
+        let restarted_at = self.clock.monotonic();
+        while self.loader().consumed_count() < self.payments.count() {
+            self.run_for(STEP, &mut render)?;
+            if self.clock.monotonic().since(restarted_at) > OUTAGE {
+                return Err("the loader failed to catch up".into());
             }
         }
-        self.caught_up.push(self.clock.monotonic().since(came_back).as_secs_f64() / OUTAGE.as_secs_f64());
-        self.pass(CALM, &mut show)
+        self.catch_up_ratios.push(self.clock.monotonic().since(restarted_at).as_secs_f64() / OUTAGE.as_secs_f64());
+        self.run_for(STEADY_PERIOD, &mut render)
     }
 
-    fn pass(&mut self, time: Duration, show: &mut impl FnMut(&Self) -> Outcome<()>) -> Outcome<()> {
-        for _ in 0..time.as_secs() / STEP.as_secs() {
+    fn run_for(&mut self, duration: Duration, render: &mut impl FnMut(&Self) -> AppResult<()>) -> AppResult<()> {
+        for _ in 0..duration.as_secs() / STEP.as_secs() {
             self.step()?;
             if self.steps.is_multiple_of(STEPS_PER_FRAME) {
-                show(self)?;
+                render(self)?;
             }
         }
         Ok(())
     }
 
-    /// Two minutes.
-    fn step(&mut self) -> Outcome<()> {
+    /// Advances the clock by [`STEP`], produces payments and lets every group consume.
+    fn step(&mut self) -> AppResult<()> {
         self.steps += 1;
         self.clock.advance(STEP);
         for _ in 0..PAYMENTS_PER_STEP {
@@ -120,47 +124,47 @@ impl Day {
         }
         self.producer.flush()?;
         self.log.tick();
-        for team in &mut self.teams {
-            team.work()?;
+        for group in &mut self.groups {
+            group.consume()?;
         }
         Ok(())
     }
 
-    /// Whether a team that is there has more to read than what has just come.
+    /// Returns whether a running group lags by more than the loader can consume in one step.
     fn is_catching_up(&self) -> bool {
-        self.teams
-            .iter()
-            .any(|team| team.is_there() && team.count() + SPEED * PAYMENTS_PER_STEP < self.payments.count())
+        self.groups.iter().any(|group| {
+            group.is_running() && group.consumed_count() + LOADER_SPEEDUP * PAYMENTS_PER_STEP < self.payments.count()
+        })
     }
 
-    fn loader(&mut self) -> &mut Team {
-        self.teams.iter_mut().find(|team| team.name() == LOADER).expect("it was made")
+    fn loader(&mut self) -> &mut Group {
+        self.groups.iter_mut().find(|group| group.name() == LOADER).expect("the loader group is created at startup")
     }
 
-    /// What holds in the end.
-    pub(crate) fn prove(mut self) -> Outcome<String> {
-        for team in &mut self.teams {
-            team.work()?;
-            team.leave()?;
-            team.check(&self.payments)?;
+    /// Checks the delivered payments, catch-up times and committed offsets. Returns a summary line.
+    pub(crate) fn verify(mut self) -> AppResult<String> {
+        for group in &mut self.groups {
+            group.consume()?;
+            group.stop()?;
+            group.verify(&self.payments)?;
         }
-        if let Some(wrong) = self.caught_up.iter().find(|part| (*part - 0.2).abs() > 0.2 * 0.05) {
-            return Err(format!("a catch-up took {wrong:.3} of the outage, not a fifth").into());
+        if let Some(ratio) = self.catch_up_ratios.iter().find(|ratio| (*ratio - 0.2).abs() > 0.2 * 0.05) {
+            return Err(format!("catching up took {ratio:.3} of the outage, expected 0.2").into());
         }
-        for team in &self.teams {
-            let lag = self.log.lag(team.name())?.total;
+        for group in &self.groups {
+            let lag = self.log.lag(group.name())?.total;
             if lag.records != 0 {
-                return Err(format!("{} has committed all but {} payments", team.name(), lag.records).into());
+                return Err(format!("{} still has a lag of {} payments", group.name(), lag.records).into());
             }
         }
         self.log.close()?;
-        let parts: Vec<_> = self.caught_up.iter().map(|part| format!("{part:.3}")).collect();
+        let ratios: Vec<_> = self.catch_up_ratios.iter().map(|ratio| format!("{ratio:.3}")).collect();
         Ok(format!(
-            "proved: {} payments to {} groups, none lost, none doubled, each account in order; 24 h behind were caught up \
-             in {} of the outage",
+            "verified: {} payments delivered to {} groups, none lost or duplicated, in order per account; \
+                 catching up took {} of the 24 h outage",
             self.payments.count(),
-            self.teams.len(),
-            parts.join(", ")
+            self.groups.len(),
+            ratios.join(", ")
         ))
     }
 }

@@ -1,49 +1,49 @@
-//! Who is behind, how fast they catch up, and when they would lose data: a table that is drawn over where somebody
-//! watches, and printed now and then where nobody does.
+//! Renders each group's lag, rates, time to catch up and time until data loss.
+//!
+//! The table is redrawn in place on a terminal, and printed periodically otherwise.
 
 use std::io::{self, IsTerminal, Write};
 use std::time::Duration;
 
 use taffrail::{Clock, TotalLag};
 
-use super::Day;
-use super::team::Team;
-use crate::program::Outcome;
+use super::Simulation;
+use super::group::Group;
+use crate::program::AppResult;
 
-/// Where nobody watches, one table in so many is printed: every six hours, and every hour while somebody catches up.
+/// Without a terminal, print every six simulated hours, or hourly during a catch-up.
 const FRAMES_PER_PRINT: u64 = 36;
-const FRAMES_PER_PRINT_BEHIND: u64 = 6;
-const BAR: usize = 24;
+const FRAMES_PER_PRINT_CATCHING_UP: u64 = 6;
+const BAR_WIDTH: usize = 24;
 
-/// Where the tables go.
-pub(crate) struct Screen {
-    draws_over: bool,
-    prints_all: bool,
+pub(crate) struct LagTable {
+    is_terminal: bool,
+    print_every_frame: bool,
     frames: u64,
-    /// How many lines the table has that is to be drawn over.
-    lines: usize,
+    /// Height of the previous table, which the next one overwrites.
+    previous_height: usize,
 }
 
-impl Screen {
-    pub(crate) fn new(prints_all: bool) -> Self {
-        Self { draws_over: io::stdout().is_terminal(), prints_all, frames: 0, lines: 0 }
+impl LagTable {
+    pub(crate) fn new(print_every_frame: bool) -> Self {
+        Self { is_terminal: io::stdout().is_terminal(), print_every_frame, frames: 0, previous_height: 0 }
     }
 
-    pub(crate) fn show(&mut self, day: &Day, out: &mut impl Write) -> Outcome<()> {
-        for alert in day.alerts.try_iter() {
+    pub(crate) fn render(&mut self, simulation: &Simulation, out: &mut impl Write) -> AppResult<()> {
+        for alert in simulation.alerts.try_iter() {
             writeln!(out, "  ALERT  {alert}")?;
-            self.lines = 0;
+            self.previous_height = 0;
         }
         self.frames += 1;
-        let frames = if day.is_catching_up() { FRAMES_PER_PRINT_BEHIND } else { FRAMES_PER_PRINT };
-        if !(self.draws_over || self.prints_all || self.frames % frames == 1) {
+        let interval = if simulation.is_catching_up() { FRAMES_PER_PRINT_CATCHING_UP } else { FRAMES_PER_PRINT };
+        if !(self.is_terminal || self.print_every_frame || self.frames % interval == 1) {
             return Ok(());
         }
-        let lines = lines(day);
-        if self.draws_over && self.lines > 0 {
-            write!(out, "\x1b[{}A\x1b[0J", self.lines)?;
+        let lines = format_table(simulation);
+        if self.is_terminal && self.previous_height > 0 {
+            write!(out, "\x1b[{}A\x1b[0J", self.previous_height)?;
         }
-        self.lines = lines.len();
+        self.previous_height = lines.len();
         for line in lines {
             writeln!(out, "{line}")?;
         }
@@ -51,52 +51,54 @@ impl Screen {
     }
 }
 
-fn lines(day: &Day) -> Vec<String> {
-    let passed = day.clock.monotonic().since(taffrail::Moment::default());
+fn format_table(simulation: &Simulation) -> Vec<String> {
+    let elapsed = simulation.clock.monotonic().since(taffrail::MonotonicTime::default());
     let mut lines = vec![format!(
         "{:>9}  {:<17}{:>8}{:>10}{:>8}{:>8}{:>11}{:>10}  read",
-        time(Some(passed)),
+        format_duration(Some(elapsed)),
         "group",
         "lag",
-        "behind",
+        "time lag",
         "in/s",
         "out/s",
-        "caught up",
-        "the edge"
+        "catch-up",
+        "loss in"
     )];
-    for team in &day.teams {
-        let lag = day.log.lag(team.name()).map(|lag| lag.total);
-        let line = lag.map_or_else(|error| format!("{:>11}{:<17}{error}", "", team.name()), |lag| row(day, team, &lag));
+    for group in &simulation.groups {
+        let lag = simulation.log.lag(group.name()).map(|lag| lag.total);
+        let line = lag.map_or_else(
+            |error| format!("{:>11}{:<17}{error}", "", group.name()),
+            |lag| format_row(simulation, group, &lag),
+        );
         lines.push(line);
     }
     lines
 }
 
-fn row(day: &Day, team: &Team, lag: &TotalLag) -> String {
+fn format_row(simulation: &Simulation, group: &Group, lag: &TotalLag) -> String {
     let rate = |rate: Option<taffrail::Rate>| rate.map_or("-".to_owned(), |rate| format!("{:.1}", rate.records));
     format!(
         "{:>11}{:<17}{:>8}{:>10}{:>8}{:>8}{:>11}{:>10}  {}{}",
         "",
-        team.name(),
+        group.name(),
         lag.records,
-        time(lag.time),
-        rate(lag.rate_in),
-        rate(lag.rate_out),
-        time(lag.catch_up),
-        time(lag.left),
-        bar(team.count(), day.payments.count()),
-        if team.is_there() { "" } else { "  stopped" }
+        format_duration(lag.time),
+        rate(lag.produce_rate),
+        rate(lag.consume_rate),
+        format_duration(lag.time_to_catch_up),
+        format_duration(lag.time_to_deletion),
+        progress_bar(group.consumed_count(), simulation.payments.count()),
+        if group.is_running() { "" } else { "  stopped" }
     )
 }
 
-fn bar(done: u64, all: u64) -> String {
-    let filled = usize::try_from(done * BAR as u64 / all.max(1)).unwrap_or(BAR).min(BAR);
-    format!("[{}{}]", "#".repeat(filled), ".".repeat(BAR - filled))
+fn progress_bar(done: u64, total: u64) -> String {
+    let filled = usize::try_from(done * BAR_WIDTH as u64 / total.max(1)).unwrap_or(BAR_WIDTH).min(BAR_WIDTH);
+    format!("[{}{}]", "#".repeat(filled), ".".repeat(BAR_WIDTH - filled))
 }
 
-/// Hours and minutes.
-fn time(time: Option<Duration>) -> String {
-    match time.map(|time| time.as_secs()) {
+fn format_duration(duration: Option<Duration>) -> String {
+    match duration.map(|duration| duration.as_secs()) {
         None => "-".to_owned(),
         Some(seconds) if seconds < 60 => format!("{seconds} s"),
         Some(seconds) if seconds < 3600 => format!("{} min", seconds / 60),

@@ -1,5 +1,5 @@
-//! What does not fit together: batches with each other and with their place, indexes with the log, epochs with
-//! their checkpoint.
+//! Consistency checks: batch order and offset ranges, indexes against the log, and leader epochs against their
+//! checkpoint.
 
 use std::ops::Range;
 use std::path::Path;
@@ -10,173 +10,188 @@ use taffrail::{
 };
 
 use super::Event;
-use super::directory::{Contents, SegmentFile, read};
+use super::directory::{PartitionFiles, SegmentFile, read_file};
 
-/// Where the segment before ended.
+/// The next offset and the leader epoch after the batches checked so far.
 #[derive(Clone, Copy)]
-pub(super) struct End {
-    next: Offset,
+pub(super) struct LogEnd {
+    next_offset: Offset,
     epoch: Option<LeaderEpoch>,
 }
 
-/// What the indexes are held against: one of these per batch.
-struct Seen {
+/// The properties of a batch that index entries are checked against.
+struct BatchSummary {
     position: u64,
     last_offset: Offset,
     max_timestamp: Option<Timestamp>,
-    /// Of a marker that aborts a transaction: whose.
-    aborts: Option<ProducerId>,
+    /// The producer id, if this batch is an abort marker.
+    aborted_producer: Option<ProducerId>,
 }
 
-/// Checks one segment as it comes by.
-pub(super) struct SegmentCheck<'c> {
+/// Checks one segment, batch by batch.
+pub(super) struct SegmentChecker<'c> {
     segment: &'c SegmentFile,
     next_base: Option<Offset>,
-    contents: &'c Contents,
-    end: Option<End>,
-    seen: Vec<Seen>,
-    has_damage: bool,
-    pub(super) wrong: Vec<String>,
+    contents: &'c PartitionFiles,
+    end: Option<LogEnd>,
+    batches: Vec<BatchSummary>,
+    is_corrupt: bool,
+    pub(super) problems: Vec<String>,
 }
 
-impl<'c> SegmentCheck<'c> {
+impl<'c> SegmentChecker<'c> {
     pub(super) fn new(
         segment: &'c SegmentFile,
         next_base: Option<Offset>,
-        contents: &'c Contents,
-        end: Option<End>,
+        contents: &'c PartitionFiles,
+        end: Option<LogEnd>,
     ) -> Self {
-        Self { segment, next_base, contents, end, seen: Vec::new(), has_damage: false, wrong: Vec::new() }
+        Self { segment, next_base, contents, end, batches: Vec::new(), is_corrupt: false, problems: Vec::new() }
     }
 
-    /// Where this segment ended.
-    pub(super) fn end(self) -> End {
-        self.end.unwrap_or(End { next: self.segment.base, epoch: None })
+    /// Returns the state from which to check the next segment.
+    pub(super) fn finish(self) -> LogEnd {
+        self.end.unwrap_or(LogEnd { next_offset: self.segment.base, epoch: None })
     }
 
-    pub(super) fn wrong(&mut self, position: u64, what: &str) {
-        self.wrong.push(format!("{} at byte {position}: {what}", self.segment.name));
+    pub(super) fn report(&mut self, position: u64, message: &str) {
+        self.problems.push(format!("{} at byte {position}: {message}", self.segment.name));
     }
 
-    pub(super) fn damage(&mut self, bytes: &Range<u64>, reason: &str) {
-        self.has_damage = true;
-        self.wrong(bytes.start, &format!("{} bytes are no batch: {reason}", bytes.end - bytes.start));
+    pub(super) fn report_corruption(&mut self, bytes: &Range<u64>, reason: &str) {
+        self.is_corrupt = true;
+        self.report(bytes.start, &format!("{} bytes are corrupt: {reason}", bytes.end - bytes.start));
     }
 
-    /// Only the last segment has a window, and only until it is closed.
-    pub(super) fn window(&mut self, bytes: &Range<u64>) {
+    /// Checks trailing zeros. Only the active segment of an unclosed partition may have them.
+    pub(super) fn check_preallocation(&mut self, bytes: &Range<u64>) {
         if self.next_base.is_some() || self.contents.is_clean {
-            self.wrong(bytes.start, &format!("{} zeros at the end of a closed segment", bytes.end - bytes.start));
+            self.report(bytes.start, &format!("{} zeros at the end of a closed segment", bytes.end - bytes.start));
         }
     }
 
-    pub(super) fn batch(&mut self, position: u64, batch: &Batch<'_>) {
-        self.header(position, batch.header());
-        if let (Some(ControlRecord::Abort { .. }), Some(seen)) = (batch.control(), self.seen.last_mut()) {
-            seen.aborts = batch.header().producer_id();
+    pub(super) fn check_batch(&mut self, position: u64, batch: &Batch<'_>) {
+        self.check_header(position, batch.header());
+        if let (Some(ControlRecord::Abort { .. }), Some(summary)) = (batch.control(), self.batches.last_mut()) {
+            summary.aborted_producer = batch.header().producer_id();
         }
     }
 
-    pub(super) fn header(&mut self, position: u64, header: &BatchHeader) {
+    pub(super) fn check_header(&mut self, position: u64, header: &BatchHeader) {
         let (base, epoch) = (header.base_offset(), header.leader_epoch());
         if base < self.segment.base || self.next_base.is_some_and(|next| header.last_offset() >= next) {
-            self.wrong(position, &format!("offsets {base} to {} are not of this segment", header.last_offset()));
+            self.report(
+                position,
+                &format!("offsets {base} to {} are outside this segment's range", header.last_offset()),
+            );
         }
         if let Some(end) = self.end {
-            if base < end.next {
-                self.wrong(position, &format!("offset {base} comes after {}", end.next));
+            if base < end.next_offset {
+                self.report(position, &format!("offset {base} is out of order, expected at least {}", end.next_offset));
             }
             if epoch < end.epoch {
-                self.wrong(position, &format!("leader epoch {epoch:?} comes after {:?}", end.epoch));
+                self.report(
+                    position,
+                    &format!("leader epoch {epoch:?} is lower than the previous epoch {:?}", end.epoch),
+                );
             }
         }
-        let expected = self.contents.epochs.at(base);
+        let expected = self.contents.epochs.epoch_for_offset(base);
         if expected.is_some() && epoch.is_some() && epoch != expected {
-            self.wrong(position, &format!("leader epoch {epoch:?}, the checkpoint says {expected:?}"));
+            self.report(position, &format!("leader epoch is {epoch:?}, but the checkpoint has {expected:?}"));
         }
-        self.end = Some(End { next: header.next_offset(), epoch });
+        self.end = Some(LogEnd { next_offset: header.next_offset(), epoch });
         let (last_offset, max_timestamp) = (header.last_offset(), header.max_timestamp());
-        self.seen.push(Seen { position, last_offset, max_timestamp, aborts: None });
+        self.batches.push(BatchSummary { position, last_offset, max_timestamp, aborted_producer: None });
     }
 
-    /// Reads the segment's indexes and holds them against the batches that came by.
-    pub(super) fn indexes(&mut self, directory: &Path) -> Result<Event<'static>> {
+    /// Reads the segment's indexes and checks them against its batches.
+    pub(super) fn check_indexes(&mut self, directory: &Path) -> Result<Event<'static>> {
         let base = self.segment.base;
-        let offsets = self.index(directory, "index", |bytes| OffsetIndex::from_bytes(base, bytes))?;
-        let times = self.index(directory, "timeindex", |bytes| TimeIndex::from_bytes(base, bytes))?;
-        let aborted = self.index(directory, "txnindex", |bytes| TxnIndex::from_bytes(base, bytes))?;
+        let offsets = self.read_index(directory, "index", |bytes| OffsetIndex::from_bytes(base, bytes))?;
+        let times = self.read_index(directory, "timeindex", |bytes| TimeIndex::from_bytes(base, bytes))?;
+        let aborted = self.read_index(directory, "txnindex", |bytes| TxnIndex::from_bytes(base, bytes))?;
         let offsets = offsets.map(|index| index.entries()).unwrap_or_default();
         let times = times.map(|index| index.entries()).unwrap_or_default();
         let aborted = aborted.map(|index| index.entries()).unwrap_or_default();
-        if !self.has_damage {
+        if !self.is_corrupt {
             for entry in &offsets {
-                self.offset_entry(*entry);
+                self.check_offset_entry(*entry);
             }
             for entry in &times {
-                self.time_entry(*entry);
+                self.check_time_entry(*entry);
             }
             for entry in &aborted {
-                self.aborted_entry(*entry);
+                self.check_txn_entry(*entry);
             }
         }
         Ok(Event::Indexes { offsets, times, aborted })
     }
 
-    /// Reads an index; a missing one is wrong where the segment is closed. (A transaction index is there only if
-    /// needed.)
-    fn index<I>(
+    /// Reads an index file. A closed segment must have its offset and time indexes; the transaction index is optional.
+    fn read_index<I>(
         &mut self,
         directory: &Path,
-        kind: &str,
+        extension: &str,
         parse: impl FnOnce(&[u8]) -> std::result::Result<I, taffrail::Corruption>,
     ) -> Result<Option<I>> {
-        let name = Path::new(&self.segment.name).with_extension(kind);
+        let name = Path::new(&self.segment.name).with_extension(extension);
         let path = directory.join(&name);
         let is_closed = self.next_base.is_some() || self.contents.is_clean;
         if !path.exists() {
-            if is_closed && kind != "txnindex" {
-                self.wrong.push(format!("{} is missing", name.display()));
+            if is_closed && extension != "txnindex" {
+                self.problems.push(format!("{} is missing", name.display()));
             }
             return Ok(None);
         }
-        match parse(&read(&path)?) {
+        match parse(&read_file(&path)?) {
             Ok(index) => Ok(Some(index)),
             Err(reason) => {
-                self.wrong.push(format!("{}: {reason}", name.display()));
+                self.problems.push(format!("{}: {reason}", name.display()));
                 Ok(None)
             }
         }
     }
 
-    fn index_entry_is_wrong(&mut self, kind: &str, what: &str) {
-        self.wrong.push(format!("{}: {what}", Path::new(&self.segment.name).with_extension(kind).display()));
+    fn report_index_problem(&mut self, extension: &str, message: &str) {
+        self.problems.push(format!("{}: {message}", Path::new(&self.segment.name).with_extension(extension).display()));
     }
 
-    /// A batch begins at the position, and the offset is the last one of it or of one written together with it.
-    fn offset_entry(&mut self, entry: IndexEntry) {
-        let at = self.seen.partition_point(|seen| seen.position < entry.position);
-        let leads = self.seen.get(at).is_some_and(|s| s.position == entry.position && s.last_offset <= entry.offset);
-        if !leads || self.seen.binary_search_by_key(&entry.offset, |seen| seen.last_offset).is_err() {
-            self.index_entry_is_wrong("index", &format!("no batch fits {} at byte {}", entry.offset, entry.position));
+    /// Checks that a batch starts at the entry's position, and that the entry's offset ends that batch or a later one.
+    /// One entry can cover several batches that were appended together.
+    fn check_offset_entry(&mut self, entry: IndexEntry) {
+        let index = self.batches.partition_point(|batch| batch.position < entry.position);
+        let points_to_batch = self
+            .batches
+            .get(index)
+            .is_some_and(|batch| batch.position == entry.position && batch.last_offset <= entry.offset);
+        if !points_to_batch || self.batches.binary_search_by_key(&entry.offset, |batch| batch.last_offset).is_err() {
+            self.report_index_problem(
+                "index",
+                &format!("no batch matches offset {} at byte {}", entry.offset, entry.position),
+            );
         }
     }
 
-    /// The timestamp is the greatest up to the offset.
-    fn time_entry(&mut self, entry: TimeIndexEntry) {
-        let below = self.seen.partition_point(|seen| seen.last_offset <= entry.offset);
-        let greatest = self.seen[..below].iter().filter_map(|seen| seen.max_timestamp).max();
-        if greatest != Some(entry.timestamp) {
-            let what = format!("up to offset {} it has {}, the log {greatest:?}", entry.offset, entry.timestamp);
-            self.index_entry_is_wrong("timeindex", &what);
+    /// Checks that the entry's timestamp is the maximum up to its offset.
+    fn check_time_entry(&mut self, entry: TimeIndexEntry) {
+        let count = self.batches.partition_point(|batch| batch.last_offset <= entry.offset);
+        let max_timestamp = self.batches[..count].iter().filter_map(|batch| batch.max_timestamp).max();
+        if max_timestamp != Some(entry.timestamp) {
+            let message = format!(
+                "max timestamp up to offset {} is {} in the index, but {max_timestamp:?} in the log",
+                entry.offset, entry.timestamp
+            );
+            self.report_index_problem("timeindex", &message);
         }
     }
 
-    /// The offset is that of a marker that aborts a transaction of this producer.
-    fn aborted_entry(&mut self, entry: AbortedTransaction) {
-        let marker = self.seen.binary_search_by_key(&entry.last_offset, |seen| seen.last_offset);
-        if !marker.is_ok_and(|at| self.seen[at].aborts == Some(entry.producer_id)) {
-            let what = format!("no marker at {} aborts a transaction of {:?}", entry.last_offset, entry.producer_id);
-            self.index_entry_is_wrong("txnindex", &what);
+    /// Checks that the entry's last offset holds an abort marker for its producer.
+    fn check_txn_entry(&mut self, entry: AbortedTransaction) {
+        let marker = self.batches.binary_search_by_key(&entry.last_offset, |batch| batch.last_offset);
+        if !marker.is_ok_and(|index| self.batches[index].aborted_producer == Some(entry.producer_id)) {
+            let message = format!("no abort marker at offset {} for {:?}", entry.last_offset, entry.producer_id);
+            self.report_index_problem("txnindex", &message);
         }
     }
 }

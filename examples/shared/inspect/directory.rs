@@ -1,70 +1,70 @@
-//! Which files a partition's directory holds, and what the small ones say.
+//! Lists a partition directory and parses its metadata files.
 //!
-//! ```text
-//!  <base>.log .index .timeindex .txnindex    segments        leader-epoch-checkpoint   which epoch began where
-//!  <offset>.snapshot                         producers       partition.metadata        the topic's id
-//!                                                                     history.taffrail          what records do not tell
-//!  recovery-point-, replication-, log-start-, cleaner-offset-checkpoint, .kafka_cleanshutdown: here, where the
-//!  partition is used alone, else one directory above
-//! ```
+//! - `<base>.log`, `.index`, `.timeindex` and `.txnindex` make up a segment.
+//! - `<offset>.snapshot` holds producer state.
+//! - `leader-epoch-checkpoint` holds the start offset of each leader epoch.
+//! - `partition.metadata` holds the topic id.
+//! - `history.taffrail` holds state that cannot be derived from the records.
+//!
+//! The offset checkpoints and `.kafka_cleanshutdown` are in the partition directory if the partition is standalone, and
+//! in its parent otherwise.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use taffrail::{Epochs, LeaderEpoch, Offset, Result, TopicId, TopicPartition};
+use taffrail::{LeaderEpoch, LeaderEpochCache, Offset, Result, TopicId, TopicPartition};
 
-use super::io;
+use super::io_error;
 
-/// A segment, by its `.log`.
+/// A segment's `.log` file.
 #[derive(Clone, Debug)]
 pub(crate) struct SegmentFile {
     pub(crate) name: String,
     pub(crate) path: PathBuf,
     pub(crate) base: Offset,
-    /// The length of the file, which is not that of the log in it.
+    /// File size in bytes, including any preallocation.
     pub(crate) len: u64,
 }
 
 /// A producer's entry in a snapshot.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Producer {
+pub(crate) struct ProducerEntry {
     pub(crate) id: i64,
     pub(crate) epoch: i16,
     pub(crate) last_sequence: i32,
     pub(crate) last_offset: i64,
-    pub(crate) open_since: Option<Offset>,
+    pub(crate) txn_first_offset: Option<Offset>,
 }
 
-/// A `.snapshot` that is sound.
+/// A valid producer snapshot file.
 #[derive(Debug)]
 pub(crate) struct Snapshot {
     pub(crate) name: String,
-    pub(crate) producers: Vec<Producer>,
+    pub(crate) producers: Vec<ProducerEntry>,
 }
 
-/// An offset that a checkpoint has for the partition, and whether the file lies in the partition's own directory.
+/// The partition's entry in an offset checkpoint file.
 #[derive(Debug)]
 pub(crate) struct Checkpoint {
-    pub(crate) meaning: &'static str,
+    pub(crate) label: &'static str,
     pub(crate) offset: Offset,
-    pub(crate) is_inner: bool,
+    pub(crate) in_partition_dir: bool,
 }
 
-/// Everything but the segments' insides.
+/// Everything in a partition directory except the contents of its segments.
 #[derive(Debug)]
-pub(crate) struct Contents {
+pub(crate) struct PartitionFiles {
     pub(crate) path: PathBuf,
     pub(crate) name: TopicPartition,
-    /// By their base.
+    /// Sorted by base offset.
     pub(crate) segments: Vec<SegmentFile>,
     pub(crate) snapshots: Vec<Snapshot>,
     pub(crate) checkpoints: Vec<Checkpoint>,
-    pub(crate) epochs: Epochs,
+    pub(crate) epochs: LeaderEpochCache,
     pub(crate) topic_id: Option<TopicId>,
     pub(crate) is_clean: bool,
-    /// Names that mean nothing here.
-    pub(crate) others: Vec<String>,
-    pub(crate) wrong: Vec<String>,
+    pub(crate) unknown_files: Vec<String>,
+    pub(crate) problems: Vec<String>,
 }
 
 const CHECKPOINTS: [(&str, &str); 4] = [
@@ -73,92 +73,96 @@ const CHECKPOINTS: [(&str, &str); 4] = [
     ("log-start-offset-checkpoint", "log start"),
     ("cleaner-offset-checkpoint", "cleaned up to"),
 ];
-const EPOCHS: &str = "leader-epoch-checkpoint";
-const METADATA: &str = "partition.metadata";
-const MARKER: &str = ".kafka_cleanshutdown";
-const UNFINISHED: &str = "export-unfinished.taffrail";
-const HISTORY: &str = "history.taffrail";
-const KNOWN: [&str; 2] = [MARKER, ".lock"];
+const LEADER_EPOCH_FILE: &str = "leader-epoch-checkpoint";
+const METADATA_FILE: &str = "partition.metadata";
+const CLEAN_SHUTDOWN_FILE: &str = ".kafka_cleanshutdown";
+const UNFINISHED_EXPORT_FILE: &str = "export-unfinished.taffrail";
+const HISTORY_FILE: &str = "history.taffrail";
+const IGNORED_FILES: [&str; 2] = [CLEAN_SHUTDOWN_FILE, ".lock"];
 
-impl Contents {
-    /// Reads the directory. A small file that is damaged is listed as wrong and counts as missing.
+impl PartitionFiles {
+    /// Reads the directory. A corrupt metadata file is reported as a problem and treated as missing.
     pub(super) fn read(directory: &Path) -> Result<Self> {
-        let path = fs::canonicalize(directory).map_err(|error| io("open", directory, error))?;
-        let own_name = path.file_name().unwrap_or_default().to_string_lossy();
-        let name = TopicPartition::from_directory_name(&own_name)?;
+        let path = fs::canonicalize(directory).map_err(|error| io_error("open", directory, error))?;
+        let directory_name = path.file_name().unwrap_or_default().to_string_lossy();
+        let name = TopicPartition::from_directory_name(&directory_name)?;
         let mut contents = Self {
             path,
             name,
             segments: Vec::new(),
             snapshots: Vec::new(),
             checkpoints: Vec::new(),
-            epochs: Epochs::new(),
+            epochs: LeaderEpochCache::new(),
             topic_id: None,
             is_clean: false,
-            others: Vec::new(),
-            wrong: Vec::new(),
+            unknown_files: Vec::new(),
+            problems: Vec::new(),
         };
-        for name in names(&contents.path)? {
-            contents.take(&name)?;
+        for name in list_files(&contents.path)? {
+            contents.add_file(&name)?;
         }
         contents.read_checkpoints()?;
         contents.is_clean = contents.is_clean();
         Ok(contents)
     }
 
-    fn take(&mut self, name: &str) -> Result<()> {
+    fn add_file(&mut self, name: &str) -> Result<()> {
         let path = self.path.join(name);
-        match name.split_once('.').and_then(|(number, kind)| Some((offset_of(number)?, kind))) {
+        match name.split_once('.').and_then(|(stem, extension)| Some((parse_offset(stem)?, extension))) {
             Some((base, "log")) => {
-                let len = fs::metadata(&path).map_err(|error| io("measure", &path, error))?.len();
+                let len = fs::metadata(&path).map_err(|error| io_error("stat", &path, error))?.len();
                 self.segments.push(SegmentFile { name: name.to_owned(), path, base, len });
             }
-            Some((_, "snapshot")) => match snapshot(&read(&path)?) {
+            Some((_, "snapshot")) => match parse_snapshot(&read_file(&path)?) {
                 Ok(producers) => self.snapshots.push(Snapshot { name: name.to_owned(), producers }),
-                Err(reason) => self.wrong.push(format!("{name}: {reason}")),
+                Err(reason) => self.problems.push(format!("{name}: {reason}")),
             },
-            Some((_, "index" | "timeindex" | "txnindex")) => self.note_orphan(name),
-            _ if name == EPOCHS => self.take_epochs(&path)?,
-            _ if name == METADATA => match topic_id(&read(&path)?) {
+            Some((_, "index" | "timeindex" | "txnindex")) => self.check_orphaned_index(name),
+            _ if name == LEADER_EPOCH_FILE => self.read_leader_epochs(&path)?,
+            _ if name == METADATA_FILE => match parse_topic_id(&read_file(&path)?) {
                 Ok(id) => self.topic_id = Some(id),
-                Err(reason) => self.wrong.push(format!("{name}: {reason}")),
+                Err(reason) => self.problems.push(format!("{name}: {reason}")),
             },
-            _ if name == HISTORY => self.wrong.extend(flaw_of(&read(&path)?).map(|flaw| format!("{name}: {flaw}"))),
-            _ if name == UNFINISHED => {
-                self.wrong.push(format!("{name}: an export into this directory was not finished"));
+            _ if name == HISTORY_FILE => self
+                .problems
+                .extend(check_taffrail_file(&read_file(&path)?).map(|problem| format!("{name}: {problem}"))),
+            _ if name == UNFINISHED_EXPORT_FILE => {
+                self.problems.push(format!("{name}: an export into this directory was not finished"));
             }
-            _ if KNOWN.contains(&name) || CHECKPOINTS.iter().any(|(file, _)| *file == name) => {}
-            _ => self.others.push(name.to_owned()),
+            _ if IGNORED_FILES.contains(&name) || CHECKPOINTS.iter().any(|(file, _)| *file == name) => {}
+            _ => self.unknown_files.push(name.to_owned()),
         }
         Ok(())
     }
 
-    /// An index whose `.log` is missing.
-    fn note_orphan(&mut self, name: &str) {
+    /// Reports an index file whose `.log` file is missing.
+    fn check_orphaned_index(&mut self, name: &str) {
         let log = Path::new(name).with_extension("log");
         if !self.path.join(log).exists() {
-            self.wrong.push(format!("{name}: its .log is missing"));
+            self.problems.push(format!("{name}: the corresponding .log file is missing"));
         }
     }
 
-    fn take_epochs(&mut self, path: &Path) -> Result<()> {
+    fn read_leader_epochs(&mut self, path: &Path) -> Result<()> {
         let parse = |fields: &[&str]| match fields {
             [epoch, start] => Some((LeaderEpoch(epoch.parse().ok()?), Offset(start.parse().ok()?))),
             _ => None,
         };
-        let entries = checkpoint(&read(path)?, parse).and_then(|e| Epochs::from_entries(e).map_err(|e| e.to_string()));
+        let entries = parse_checkpoint(&read_file(path)?, parse)
+            .and_then(|e| LeaderEpochCache::from_entries(e).map_err(|e| e.to_string()));
         match entries {
             Ok(epochs) => self.epochs = epochs,
-            Err(reason) => self.wrong.push(format!("{EPOCHS}: {reason}")),
+            Err(reason) => self.problems.push(format!("{LEADER_EPOCH_FILE}: {reason}")),
         }
         Ok(())
     }
 
-    /// Of each checkpoint the file in the directory itself counts, else the one above it.
+    /// Reads each offset checkpoint from the partition directory, falling back to its parent.
     fn read_checkpoints(&mut self) -> Result<()> {
-        for (file, meaning) in CHECKPOINTS {
-            let inner = self.path.join(file);
-            let (path, is_inner) = if inner.exists() { (inner, true) } else { (self.above(file), false) };
+        for (file, label) in CHECKPOINTS {
+            let local_path = self.path.join(file);
+            let (path, in_partition_dir) =
+                if local_path.exists() { (local_path, true) } else { (self.path_in_parent(file), false) };
             if !path.exists() {
                 continue;
             }
@@ -166,36 +170,38 @@ impl Contents {
                 [topic, partition, offset] => Some((format!("{topic}-{partition}"), Offset(offset.parse().ok()?))),
                 _ => None,
             };
-            match checkpoint(&read(&path)?, parse) {
+            match parse_checkpoint(&read_file(&path)?, parse) {
                 Ok(entries) => {
-                    let own = entries.into_iter().find(|(name, _)| *name == self.name.to_string());
-                    self.checkpoints.extend(own.map(|(_, offset)| Checkpoint { meaning, offset, is_inner }));
+                    let entry = entries.into_iter().find(|(name, _)| *name == self.name.to_string());
+                    self.checkpoints.extend(entry.map(|(_, offset)| Checkpoint { label, offset, in_partition_dir }));
                 }
-                Err(reason) => self.wrong.push(format!("{file}: {reason}")),
+                Err(reason) => self.problems.push(format!("{file}: {reason}")),
             }
         }
         Ok(())
     }
 
-    /// Where an inner lock file lies, only the inner marker counts.
+    /// Returns whether the clean-shutdown file exists. A standalone partition, which has its own lock file, ignores the
+    /// one in the parent directory.
     fn is_clean(&self) -> bool {
-        let alone = self.path.join(".lock").exists();
-        self.path.join(MARKER).exists() || (!alone && self.above(MARKER).exists())
+        let is_standalone = self.path.join(".lock").exists();
+        self.path.join(CLEAN_SHUTDOWN_FILE).exists()
+            || (!is_standalone && self.path_in_parent(CLEAN_SHUTDOWN_FILE).exists())
     }
 
-    fn above(&self, file: &str) -> PathBuf {
+    fn path_in_parent(&self, file: &str) -> PathBuf {
         self.path.parent().unwrap_or(&self.path).join(file)
     }
 
-    /// Where the log begins, if a checkpoint says so.
+    /// Returns the checkpointed log start offset, if any.
     pub(crate) fn log_start(&self) -> Option<Offset> {
-        self.checkpoints.iter().find(|checkpoint| checkpoint.meaning == "log start").map(|checkpoint| checkpoint.offset)
+        self.checkpoints.iter().find(|checkpoint| checkpoint.label == "log start").map(|checkpoint| checkpoint.offset)
     }
 }
 
-/// The names in a directory, sorted.
-fn names(directory: &Path) -> Result<Vec<String>> {
-    let wrap = |error| io("list", directory, error);
+/// Returns the sorted file names in `directory`.
+fn list_files(directory: &Path) -> Result<Vec<String>> {
+    let wrap = |error| io_error("list", directory, error);
     let mut names = Vec::new();
     for entry in fs::read_dir(directory).map_err(wrap)? {
         names.push(entry.map_err(wrap)?.file_name().to_string_lossy().into_owned());
@@ -204,94 +210,95 @@ fn names(directory: &Path) -> Result<Vec<String>> {
     Ok(names)
 }
 
-/// The bytes of a small file.
-pub(super) fn read(path: &Path) -> Result<Vec<u8>> {
-    fs::read(path).map_err(|error| io("read", path, error))
+pub(super) fn read_file(path: &Path) -> Result<Vec<u8>> {
+    fs::read(path).map_err(|error| io_error("read", path, error))
 }
 
-/// The 20 digits before the first dot of a segment's file.
-fn offset_of(digits: &str) -> Option<Offset> {
+/// Parses the 20-digit offset in a segment or snapshot file name.
+fn parse_offset(digits: &str) -> Option<Offset> {
     let well_formed = digits.len() == 20 && digits.bytes().all(|byte| byte.is_ascii_digit());
     digits.parse().ok().filter(|_| well_formed).and_then(Offset::from_i64)
 }
 
-/// The topic's id: a line with the version, from 0 on, and one with the id, whatever follows. Anything else is refused
-/// when the partition is opened.
-fn topic_id(bytes: &[u8]) -> std::result::Result<TopicId, String> {
+/// Parses `partition.metadata` by the same rules as opening a partition: a line with a non-negative version, then a
+/// line with the topic id. Further lines are ignored.
+fn parse_topic_id(bytes: &[u8]) -> std::result::Result<TopicId, String> {
     let text = std::str::from_utf8(bytes).map_err(|error| error.to_string())?;
     let mut lines = text.lines();
     let mut field = |name: &str| {
         let value = lines.next().and_then(|line| line.strip_prefix(name)?.strip_prefix(':'));
         let value = value.filter(|value| value.starts_with(|first: char| first.is_ascii_whitespace()));
-        value.map(str::trim).ok_or_else(|| format!("a line `{name}: ...` is due"))
+        value.map(str::trim).ok_or_else(|| format!("expected a line `{name}: ...`"))
     };
     let version = field("version")?;
     if !version.parse::<i32>().is_ok_and(|version| version >= 0) {
-        return Err(format!("the version is {version:?}"));
+        return Err(format!("invalid version {version:?}"));
     }
     let id = field("topic_id")?;
-    let sound = id.parse().ok().filter(|id| *id != TopicId([0; 16]));
-    sound.ok_or_else(|| format!("{id:?} is no topic's id: 16 bytes in base64url, not all zero"))
+    let parsed = id.parse().ok().filter(|id| *id != TopicId([0; 16]));
+    parsed.ok_or_else(|| format!("invalid topic id {id:?}: expected 16 bytes in base64url, not all zero"))
 }
 
-/// What is wrong with a file of taffrail's own: "TAFF", the CRC-32 of what is behind that, a version, the content.
-fn flaw_of(bytes: &[u8]) -> Option<String> {
+/// Validates a `.taffrail` file and returns the problem, if any. The layout is the magic `TAFF`, a CRC-32 of the
+/// remaining bytes, a version and the payload.
+fn check_taffrail_file(bytes: &[u8]) -> Option<String> {
     let Some((header, rest)) = bytes.split_first_chunk::<8>() else {
-        return Some("it is shorter than a header".into());
+        return Some("the header is truncated".into());
     };
     let [m0, m1, m2, m3, c0, c1, c2, c3] = *header;
     let (stored, computed) = (u32::from_be_bytes([c0, c1, c2, c3]), crc32fast::hash(rest));
     match rest {
-        _ if [m0, m1, m2, m3] != *b"TAFF" => Some("it does not begin with TAFF".to_owned()),
-        _ if stored != computed => Some(format!("the CRC-32 is {computed:08x}, the file says {stored:08x}")),
+        _ if [m0, m1, m2, m3] != *b"TAFF" => Some("the TAFF magic is missing".to_owned()),
+        _ if stored != computed => Some(format!("CRC-32 mismatch: computed {computed:08x}, stored {stored:08x}")),
         [0, 1, ..] => None,
-        _ => Some("the version is not 1".to_owned()),
+        _ => Some("unsupported version, expected 1".to_owned()),
     }
 }
 
-/// A text of version 0: a count, then a line per entry.
-fn checkpoint<T>(bytes: &[u8], parse: impl Fn(&[&str]) -> Option<T>) -> std::result::Result<Vec<T>, String> {
+/// Parses a checkpoint file: the version (0), the entry count, then one line per entry.
+fn parse_checkpoint<T>(bytes: &[u8], parse: impl Fn(&[&str]) -> Option<T>) -> std::result::Result<Vec<T>, String> {
     let text = std::str::from_utf8(bytes).map_err(|error| error.to_string())?;
     let mut lines = text.lines();
     let (Some(version), Some(count)) = (lines.next(), lines.next()) else { return Ok(Vec::new()) };
     if version != "0" {
-        return Err(format!("the version is {version:?}, not 0"));
+        return Err(format!("unsupported version {version:?}, expected 0"));
     }
-    let entry =
-        |line: &str| parse(&line.split_whitespace().collect::<Vec<_>>()).ok_or_else(|| format!("{line:?} is no entry"));
+    let entry = |line: &str| {
+        parse(&line.split_whitespace().collect::<Vec<_>>()).ok_or_else(|| format!("invalid entry {line:?}"))
+    };
     let entries = lines.map(entry).collect::<std::result::Result<Vec<T>, _>>()?;
-    let says = count.parse() == Ok(entries.len());
-    if says { Ok(entries) } else { Err(format!("it says {count} entries and has {}", entries.len())) }
+    let count_matches = count.parse() == Ok(entries.len());
+    if count_matches { Ok(entries) } else { Err(format!("expected {count} entries, found {}", entries.len())) }
 }
 
-/// A producer snapshot: version, CRC-32C, count, then 46 bytes per producer.
-fn snapshot(bytes: &[u8]) -> std::result::Result<Vec<Producer>, String> {
-    let fixed = bytes.first_chunk::<10>().ok_or("it is shorter than a header")?;
-    let [v0, v1, c0, c1, c2, c3, n0, n1, n2, n3] = *fixed;
+/// Parses a producer snapshot: version, CRC-32C, entry count, then 46 bytes per producer.
+fn parse_snapshot(bytes: &[u8]) -> std::result::Result<Vec<ProducerEntry>, String> {
+    let header = bytes.first_chunk::<10>().ok_or("the header is truncated")?;
+    let [v0, v1, c0, c1, c2, c3, n0, n1, n2, n3] = *header;
     let version = i16::from_be_bytes([v0, v1]);
     if version != 1 {
-        return Err(format!("the version is {version}, not 1"));
+        return Err(format!("unsupported version {version}, expected 1"));
     }
     let (stored, computed) = (u32::from_be_bytes([c0, c1, c2, c3]), crc_fast::crc32_iscsi(&bytes[6..]));
     if stored != computed {
-        return Err(format!("the CRC-32C is {computed:08x}, the file says {stored:08x}"));
+        return Err(format!("CRC-32C mismatch: computed {computed:08x}, stored {stored:08x}"));
     }
     let (entries, rest) = bytes[10..].as_chunks::<46>();
     if !rest.is_empty() || usize::try_from(i32::from_be_bytes([n0, n1, n2, n3])) != Ok(entries.len()) {
-        return Err("it does not hold as many producers as it says".to_owned());
+        return Err("the producer count does not match the file size".to_owned());
     }
-    Ok(entries.iter().map(producer).collect())
+    Ok(entries.iter().map(parse_producer_entry).collect())
 }
 
-fn producer(entry: &[u8; 46]) -> Producer {
-    fn field<const N: usize>(entry: &[u8; 46], at: usize) -> [u8; N] {
-        std::array::from_fn(|byte| entry[at + byte])
+fn parse_producer_entry(entry: &[u8; 46]) -> ProducerEntry {
+    fn field<const N: usize>(entry: &[u8; 46], position: usize) -> [u8; N] {
+        std::array::from_fn(|byte| entry[position + byte])
     }
-    Producer {
+    ProducerEntry {
         id: i64::from_be_bytes(field(entry, 0)),
         epoch: i16::from_be_bytes(field(entry, 8)),
         last_sequence: i32::from_be_bytes(field(entry, 10)),
         last_offset: i64::from_be_bytes(field(entry, 14)),
-        open_since: Offset::from_i64(i64::from_be_bytes(field(entry, 38))),
+        txn_first_offset: Offset::from_i64(i64::from_be_bytes(field(entry, 38))),
     }
 }

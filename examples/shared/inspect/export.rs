@@ -1,100 +1,101 @@
-//! A copy of a partition for a broker to take over.
+//! Exports a partition to a Kafka broker's log directory.
 //!
-//! What is copied is what a broker keeps in a partition's directory: segments (without the zeros behind their end),
-//! their indexes, producer snapshots, the leader epochs. What is ours alone stays: the lock, the marker, the
-//! checkpoints. Into a broker's directory of a topic that was just made the segments go in the place of the empty
-//! one; its `partition.metadata` stays, and the marker of a clean shutdown above it goes, so that the broker checks
-//! what it was given when it starts.
+//! The export contains the segments (without preallocation), their indexes, the producer snapshots and the leader epoch
+//! checkpoint. It omits the lock file, the clean-shutdown file and the offset checkpoints.
+//!
+//! If the target belongs to a newly created topic, its empty segment is replaced and its `partition.metadata` is kept.
+//! The broker's clean-shutdown file is removed, so that the broker runs recovery on startup.
 
 use std::error::Error;
 use std::fs::{self, File};
 use std::io::{self, Read as _};
 use std::path::Path;
 
-use super::directory::{Contents, SegmentFile};
-use super::walk::{LogFile, Piece};
+use super::directory::{PartitionFiles, SegmentFile};
+use super::log_file::{LogFile, Region};
 
-/// What was done besides copying, a sentence each.
+/// Messages for the operator about the export.
 pub(crate) type Notes = Vec<String>;
 
-const EPOCHS: &str = "leader-epoch-checkpoint";
-const METADATA: &str = "partition.metadata";
-const MARKER: &str = ".kafka_cleanshutdown";
+const LEADER_EPOCH_FILE: &str = "leader-epoch-checkpoint";
+const METADATA_FILE: &str = "partition.metadata";
+const CLEAN_SHUTDOWN_FILE: &str = ".kafka_cleanshutdown";
 
-/// Copies the partition in `source` into `target`, which is made if it is missing.
+/// Copies the partition in `source` to `target`, creating the directory if necessary.
 ///
 /// # Errors
-/// Where the target holds records already, or where a segment is damaged before its end: a broker would cut it
-/// there and drop everything behind.
+///
+/// Fails on an I/O error, if `target` is `source` or already contains records, or if there is corruption before the
+/// tail of the log. A broker would truncate the log at that corruption.
 pub(crate) fn export(source: &Path, target: &Path) -> Result<Notes, Box<dyn Error + Send + Sync>> {
-    let contents = Contents::read(source)?;
+    let contents = PartitionFiles::read(source)?;
     let mut notes = Notes::new();
-    let ends = sound_ends(&contents, &mut notes)?;
+    let lengths = valid_lengths(&contents, &mut notes)?;
     fs::create_dir_all(target)?;
     let target = fs::canonicalize(target)?;
     if target == contents.path {
-        return Err("the copy cannot lie where the partition lies".into());
+        return Err("source and target are the same directory".into());
     }
-    clear(&target)?;
-    for (segment, end) in contents.segments.iter().zip(ends) {
-        copy_segment(&contents, segment, end, &target)?;
+    clear_target(&target)?;
+    for (segment, length) in contents.segments.iter().zip(lengths) {
+        copy_segment(&contents, segment, length, &target)?;
     }
     for snapshot in &contents.snapshots {
-        copy(&contents.path.join(&snapshot.name), &target, u64::MAX)?;
+        copy_file(&contents.path.join(&snapshot.name), &target, u64::MAX)?;
     }
-    if contents.path.join(EPOCHS).exists() {
-        copy(&contents.path.join(EPOCHS), &target, u64::MAX)?;
+    if contents.path.join(LEADER_EPOCH_FILE).exists() {
+        copy_file(&contents.path.join(LEADER_EPOCH_FILE), &target, u64::MAX)?;
     }
-    note_metadata(&target, &mut notes);
-    remove_marker(&target, &mut notes)?;
-    note_log_start(&contents, &mut notes);
+    report_metadata_file(&target, &mut notes);
+    remove_clean_shutdown_file(&target, &mut notes)?;
+    report_log_start(&contents, &mut notes);
     File::open(&target)?.sync_all()?;
     Ok(notes)
 }
 
-/// Up to where each segment is sound.
-fn sound_ends(contents: &Contents, notes: &mut Notes) -> Result<Vec<u64>, Box<dyn Error + Send + Sync>> {
-    let mut ends = Vec::new();
-    for (number, segment) in contents.segments.iter().enumerate() {
-        let (mut end, mut damage) = (0, None);
-        for piece in LogFile::open(&segment.path)?.pieces() {
-            let sound = match piece? {
-                Piece::Batch { position, batches } => position + batches.size_bytes() as u64,
-                Piece::Sealed { position, header, .. } => position + header.size(),
-                Piece::Damage { bytes, reason } => {
-                    damage = Some(format!("{} is damaged at byte {}: {reason}", segment.name, bytes.start));
+/// Returns the number of valid bytes in each segment.
+fn valid_lengths(contents: &PartitionFiles, notes: &mut Notes) -> Result<Vec<u64>, Box<dyn Error + Send + Sync>> {
+    let mut lengths = Vec::new();
+    for (index, segment) in contents.segments.iter().enumerate() {
+        let (mut length, mut corruption) = (0, None);
+        for region in LogFile::open(&segment.path)?.regions() {
+            let batch_end = match region? {
+                Region::Batch { position, batches } => position + batches.size_bytes() as u64,
+                Region::Undecodable { position, header, .. } => position + header.size(),
+                Region::Corrupt { bytes, reason } => {
+                    corruption = Some(format!("{} is corrupt at byte {}: {reason}", segment.name, bytes.start));
                     continue;
                 }
-                Piece::Window { .. } => continue,
+                Region::Preallocated { .. } => continue,
             };
-            if let Some(damage) = damage {
-                return Err(format!("{damage}; a broker would drop what lies behind").into());
+            if let Some(corruption) = corruption {
+                return Err(format!("{corruption}; a broker would drop the later batches").into());
             }
-            end = sound;
+            length = batch_end;
         }
-        let is_last = number + 1 == contents.segments.len();
-        match damage {
-            Some(damage) if is_last => notes.push(format!("{damage}; the copy ends there")),
-            Some(damage) => return Err(format!("{damage}; a broker would drop the later segments").into()),
+        let is_last = index + 1 == contents.segments.len();
+        match corruption {
+            Some(corruption) if is_last => notes.push(format!("{corruption}; the export is truncated there")),
+            Some(corruption) => return Err(format!("{corruption}; a broker would drop the later segments").into()),
             None => {}
         }
-        ends.push(end);
+        lengths.push(length);
     }
-    Ok(ends)
+    Ok(lengths)
 }
 
-/// Takes an empty partition's files out of the target. One with records is left as it is.
-fn clear(target: &Path) -> Result<(), Box<dyn Error + Send + Sync>> {
+/// Deletes an empty partition's files from `target`. Fails without deleting anything if it contains records.
+fn clear_target(target: &Path) -> Result<(), Box<dyn Error + Send + Sync>> {
     let mut files = Vec::new();
     for entry in fs::read_dir(target)? {
         let entry = entry?;
         let path = entry.path();
-        let kind = path.extension().and_then(|kind| kind.to_str()).unwrap_or_default().to_owned();
-        if kind == "log" && entry.metadata()?.len() > 0 {
-            return Err(format!("{} holds records already", path.display()).into());
+        let extension = path.extension().and_then(|extension| extension.to_str()).unwrap_or_default().to_owned();
+        if extension == "log" && entry.metadata()?.len() > 0 {
+            return Err(format!("{} already contains records", path.display()).into());
         }
-        let goes = ["log", "index", "timeindex", "txnindex", "snapshot"].contains(&kind.as_str());
-        files.extend((goes || path.ends_with(EPOCHS)).then_some(path));
+        let should_delete = ["log", "index", "timeindex", "txnindex", "snapshot"].contains(&extension.as_str());
+        files.extend((should_delete || path.ends_with(LEADER_EPOCH_FILE)).then_some(path));
     }
     for file in files {
         fs::remove_file(file)?;
@@ -102,49 +103,49 @@ fn clear(target: &Path) -> Result<(), Box<dyn Error + Send + Sync>> {
     Ok(())
 }
 
-/// Copies a segment. The indexes of one that was not closed may be behind its log: a broker makes them anew.
-fn copy_segment(contents: &Contents, segment: &SegmentFile, end: u64, target: &Path) -> io::Result<()> {
-    copy(&segment.path, target, end)?;
+/// Copies a segment. The indexes of an unclosed segment may be stale, so they are left for the broker to rebuild.
+fn copy_segment(contents: &PartitionFiles, segment: &SegmentFile, length: u64, target: &Path) -> io::Result<()> {
+    copy_file(&segment.path, target, length)?;
     let is_last = contents.segments.last().is_some_and(|last| last.base == segment.base);
-    for kind in ["index", "timeindex", "txnindex"] {
-        let index = segment.path.with_extension(kind);
+    for extension in ["index", "timeindex", "txnindex"] {
+        let index = segment.path.with_extension(extension);
         if index.exists() && (contents.is_clean || !is_last) {
-            copy(&index, target, u64::MAX)?;
+            copy_file(&index, target, u64::MAX)?;
         }
     }
     Ok(())
 }
 
-/// Copies the front of a file, and syncs the copy.
-fn copy(file: &Path, target: &Path, bytes: u64) -> io::Result<()> {
-    let copy = target.join(file.file_name().unwrap_or_default());
-    let mut copy = File::create_new(copy)?;
-    io::copy(&mut File::open(file)?.take(bytes), &mut copy)?;
-    copy.sync_all()
+/// Copies up to `max_bytes` of `file` into the directory `target` and fsyncs the copy.
+fn copy_file(file: &Path, target: &Path, max_bytes: u64) -> io::Result<()> {
+    let destination = target.join(file.file_name().unwrap_or_default());
+    let mut destination = File::create_new(destination)?;
+    io::copy(&mut File::open(file)?.take(max_bytes), &mut destination)?;
+    destination.sync_all()
 }
 
-fn note_metadata(target: &Path, notes: &mut Notes) {
-    let note = if target.join(METADATA).exists() {
-        format!("kept the broker's {METADATA}")
+fn report_metadata_file(target: &Path, notes: &mut Notes) {
+    let note = if target.join(METADATA_FILE).exists() {
+        format!("kept the broker's {METADATA_FILE}")
     } else {
-        format!("the broker's {METADATA} of the topic has to lie in {} before it starts", target.display())
+        format!("put the broker's {METADATA_FILE} for this topic in {} before starting the broker", target.display())
     };
     notes.push(note);
 }
 
-/// With the marker of a clean shutdown a broker would trust its old checkpoints.
-fn remove_marker(target: &Path, notes: &mut Notes) -> io::Result<()> {
-    let marker = target.parent().unwrap_or(target).join(MARKER);
-    if marker.exists() {
-        fs::remove_file(&marker)?;
-        notes.push(format!("removed {}: the broker has to check what it was given", marker.display()));
+/// Removes the clean-shutdown file, which would make the broker trust its stale checkpoints.
+fn remove_clean_shutdown_file(target: &Path, notes: &mut Notes) -> io::Result<()> {
+    let path = target.parent().unwrap_or(target).join(CLEAN_SHUTDOWN_FILE);
+    if path.exists() {
+        fs::remove_file(&path)?;
+        notes.push(format!("removed {} so that the broker runs recovery", path.display()));
     }
     Ok(())
 }
 
-fn note_log_start(contents: &Contents, notes: &mut Notes) {
+fn report_log_start(contents: &PartitionFiles, notes: &mut Notes) {
     let first = contents.segments.first().map(|segment| segment.base);
     if let Some(start) = contents.log_start().filter(|start| first.is_some_and(|first| *start > first)) {
-        notes.push(format!("records below offset {start} were trimmed and lie in the first segment still"));
+        notes.push(format!("the first segment still contains deleted records below log start offset {start}"));
     }
 }

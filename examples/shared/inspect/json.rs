@@ -1,8 +1,10 @@
-//! A batch as one line of JSON, for programs.
+//! Formats a batch as one line of JSON.
 //!
-//! Offsets are absolute, positions and sizes are bytes, timestamps milliseconds; keys, values and header values are
-//! hex, in full, and null for null; headers are a list of name and value; −1 stands for no leader epoch, timestamp,
-//! producer or sequence; the checksum is hex. `control_record` is there for control batches that hold a record.
+//! - Offsets are absolute, positions and sizes are in bytes, and timestamps are in milliseconds.
+//! - Keys, values and header values are complete hex strings, or null. The checksum is also in hex.
+//! - Headers are `[name, value]` pairs.
+//! - An absent leader epoch, timestamp, producer or sequence is -1.
+//! - `control_record` is present only for non-empty control batches.
 
 use std::fmt::Write as _;
 
@@ -10,7 +12,7 @@ use taffrail::{Batch, ControlRecord, Header, RecordView, Timestamp, TimestampTyp
 
 use super::SegmentFile;
 
-/// The line, without its end.
+/// Formats `batch` without a trailing newline.
 pub(crate) fn batch_as_json(segment: &SegmentFile, position: u64, batch: &Batch<'_>) -> String {
     let header = batch.header();
     let timestamp_type = match header.timestamp_type() {
@@ -18,15 +20,15 @@ pub(crate) fn batch_as_json(segment: &SegmentFile, position: u64, batch: &Batch<
         _ => "CreateTime",
     };
     let mut fields = vec![
-        ("segment", text(&segment.name)),
+        ("segment", string(&segment.name)),
         ("position", position.to_string()),
         ("size", header.size().to_string()),
         ("base_offset", header.base_offset().to_string()),
         ("last_offset", header.last_offset().to_string()),
         ("leader_epoch", header.leader_epoch().map_or(-1, |epoch| epoch.0).to_string()),
-        ("crc", text(&format!("{:08x}", header.checksum()))),
-        ("codec", text(header.compression().name())),
-        ("timestamp_type", text(timestamp_type)),
+        ("crc", string(&format!("{:08x}", header.checksum()))),
+        ("codec", string(header.compression().name())),
+        ("timestamp_type", string(timestamp_type)),
         ("max_timestamp", Timestamp::to_i64(header.max_timestamp()).to_string()),
         ("delete_horizon_ms", header.delete_horizon().map_or("null".to_owned(), |horizon| horizon.to_string())),
         ("producer_id", header.producer_id().map_or(-1, |id| id.0).to_string()),
@@ -38,7 +40,7 @@ pub(crate) fn batch_as_json(segment: &SegmentFile, position: u64, batch: &Batch<
         ("record_count", header.record_count().to_string()),
     ];
     fields.extend(batch.control().map(|control| ("control_record", control_record(control))));
-    fields.push(("records", list(batch.records().map(|record| record_as_json(&record)))));
+    fields.push(("records", array(batch.records().map(|record| record_as_json(&record)))));
     object(&fields)
 }
 
@@ -49,12 +51,12 @@ fn record_as_json(record: &RecordView<'_>) -> String {
         ("sequence", record.sequence().map_or(-1, |sequence| sequence.0).to_string()),
         ("key", hex_or_null(record.key())),
         ("value", hex_or_null(record.value())),
-        ("headers", list(record.headers().map(|header| header_as_json(&header)))),
+        ("headers", array(record.headers().map(|header| header_as_json(&header)))),
     ])
 }
 
 fn header_as_json(header: &Header<'_>) -> String {
-    list([text(&String::from_utf8_lossy(header.name())), hex_or_null(header.value())])
+    array([string(&String::from_utf8_lossy(header.name())), hex_or_null(header.value())])
 }
 
 fn control_record(control: ControlRecord) -> String {
@@ -68,7 +70,7 @@ fn control_record(control: ControlRecord) -> String {
         ControlRecord::KraftVoters => ("KRAFT_VOTERS", None),
         _ => ("UNKNOWN", None),
     };
-    let mut fields = vec![("type", text(name))];
+    let mut fields = vec![("type", string(name))];
     fields.extend(coordinator_epoch.map(|epoch| ("coordinator_epoch", epoch.to_string())));
     object(&fields)
 }
@@ -82,15 +84,15 @@ fn hex_or_null(bytes: Option<&[u8]>) -> String {
     format!("\"{hex}\"")
 }
 
-fn text(text: &str) -> String {
+fn string(text: &str) -> String {
     serde_json::Value::from(text).to_string()
 }
 
-fn list(items: impl IntoIterator<Item = String>) -> String {
+fn array(items: impl IntoIterator<Item = String>) -> String {
     format!("[{}]", items.into_iter().collect::<Vec<_>>().join(","))
 }
 
-/// An object whose fields stand in this order; the values are JSON already.
+/// Formats an object, preserving field order. The values must already be JSON.
 fn object(fields: &[(&str, String)]) -> String {
     let fields: Vec<String> = fields.iter().map(|(name, value)| format!("\"{name}\":{value}")).collect();
     format!("{{{}}}", fields.join(","))

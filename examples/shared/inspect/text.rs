@@ -1,50 +1,52 @@
-//! What is there, as a person wants to read it: a table of batches per segment, with its indexes below.
+//! Human-readable output: a table of batches for each segment, followed by its index entries.
 
 use std::io::{self, Write};
 
 use taffrail::{Batch, BatchHeader, ControlRecord, LeaderEpoch, Timestamp};
 
-use super::directory::Contents;
+use super::directory::PartitionFiles;
 use super::{Event, Summary};
 
-/// Prints events as they come by. An error of the output is kept until the end.
+/// Prints events. The first write error is saved and returned by `finish`.
 pub(crate) struct Printer<W> {
     out: W,
-    outcome: io::Result<()>,
+    result: io::Result<()>,
 }
 
 impl<W: Write> Printer<W> {
     pub(crate) fn new(out: W) -> Self {
-        Self { out, outcome: Ok(()) }
+        Self { out, result: Ok(()) }
     }
 
-    pub(crate) fn event(&mut self, event: &Event<'_>) {
-        if self.outcome.is_ok() {
-            self.outcome = self.print(event);
+    pub(crate) fn print_event(&mut self, event: &Event<'_>) {
+        if self.result.is_ok() {
+            self.result = self.write_event(event);
         }
     }
 
-    /// The last lines: what there was, and what is wrong.
-    pub(crate) fn summary(mut self, summary: &Summary) -> io::Result<()> {
-        self.outcome?;
+    /// Prints the totals and all problems, then flushes the output.
+    pub(crate) fn finish(mut self, summary: &Summary) -> io::Result<()> {
+        self.result?;
         let Summary { segments, batches, records, .. } = summary;
-        let offsets =
-            summary.offsets.as_ref().map_or("no offsets".to_owned(), |o| format!("offsets {} to {}", o.start, o.end));
+        let offsets = summary
+            .offsets
+            .as_ref()
+            .map_or("no offsets".to_owned(), |range| format!("offsets {} to {}", range.start, range.end));
         writeln!(self.out, "\n{segments} segments, {batches} batches, {records} records, {offsets}")?;
-        for wrong in &summary.wrong {
-            writeln!(self.out, "wrong: {wrong}")?;
+        for problem in &summary.problems {
+            writeln!(self.out, "problem: {problem}")?;
         }
-        match summary.wrong.len() {
-            0 => writeln!(self.out, "nothing is wrong")?,
-            count => writeln!(self.out, "{count} things are wrong")?,
+        match summary.problems.len() {
+            0 => writeln!(self.out, "no problems found")?,
+            count => writeln!(self.out, "problems found: {count}")?,
         }
         self.out.flush()
     }
 
-    fn print(&mut self, event: &Event<'_>) -> io::Result<()> {
+    fn write_event(&mut self, event: &Event<'_>) -> io::Result<()> {
         let out = &mut self.out;
         match event {
-            Event::Directory(contents) => directory(out, contents),
+            Event::Directory(contents) => write_directory(out, contents),
             Event::Segment(segment) => {
                 writeln!(out, "\n{}  base offset {}, {} bytes", segment.name, segment.base, segment.len)?;
                 let (position, size, offsets) = ("position", "size", "offsets");
@@ -55,15 +57,15 @@ impl<W: Write> Printer<W> {
                 )
             }
             Event::Batch { position, batch, .. } => {
-                line(out, *position, batch.header(), &notes(batch.header(), Some(batch)))
+                write_batch_row(out, *position, batch.header(), &describe_attributes(batch.header(), Some(batch)))
             }
-            Event::Sealed { position, header, reason } => line(out, *position, header, reason),
-            Event::Damage { bytes, reason } => {
-                writeln!(out, "  {:>10} {:>9}  DAMAGED: {reason}", bytes.start, bytes.end - bytes.start)
+            Event::Undecodable { position, header, reason } => write_batch_row(out, *position, header, reason),
+            Event::Corrupt { bytes, reason } => {
+                writeln!(out, "  {:>10} {:>9}  CORRUPT: {reason}", bytes.start, bytes.end - bytes.start)
             }
-            Event::Window { bytes } => {
-                let what = "zeros: the window into which a partition that syncs writes next";
-                writeln!(out, "  {:>10} {:>9}  {what}", bytes.start, bytes.end - bytes.start)
+            Event::Preallocated { bytes } => {
+                let label = "zeros: preallocated space";
+                writeln!(out, "  {:>10} {:>9}  {label}", bytes.start, bytes.end - bytes.start)
             }
             Event::Indexes { offsets, times, aborted } => {
                 for entry in offsets {
@@ -82,7 +84,7 @@ impl<W: Write> Printer<W> {
     }
 }
 
-fn directory(out: &mut impl Write, contents: &Contents) -> io::Result<()> {
+fn write_directory(out: &mut impl Write, contents: &PartitionFiles) -> io::Result<()> {
     writeln!(out, "{}", contents.path.display())?;
     let closed = if contents.is_clean { "closed cleanly" } else { "open, or not closed cleanly" };
     writeln!(out, "topic {}, partition {}, {closed}", contents.name.topic, contents.name.partition)?;
@@ -90,8 +92,8 @@ fn directory(out: &mut impl Write, contents: &Contents) -> io::Result<()> {
         writeln!(out, "topic id {id}")?;
     }
     for checkpoint in &contents.checkpoints {
-        let place = if checkpoint.is_inner { "" } else { " (the directory above says)" };
-        writeln!(out, "{} {}{place}", checkpoint.meaning, checkpoint.offset)?;
+        let source = if checkpoint.in_partition_dir { "" } else { " (from the parent directory)" };
+        writeln!(out, "{} {}{source}", checkpoint.label, checkpoint.offset)?;
     }
     for (epoch, start) in contents.epochs.entries() {
         writeln!(out, "leader epoch {epoch} from offset {start}")?;
@@ -99,19 +101,21 @@ fn directory(out: &mut impl Write, contents: &Contents) -> io::Result<()> {
     for snapshot in &contents.snapshots {
         writeln!(out, "{}  {} producers", snapshot.name, snapshot.producers.len())?;
         for producer in &snapshot.producers {
-            let open = producer.open_since.map_or(String::new(), |first| format!(", a transaction open since {first}"));
+            let open = producer
+                .txn_first_offset
+                .map_or(String::new(), |first| format!(", open transaction from offset {first}"));
             let (id, epoch) = (producer.id, producer.epoch);
             let (sequence, offset) = (producer.last_sequence, producer.last_offset);
             writeln!(out, "  producer {id} epoch {epoch}, last sequence {sequence} at offset {offset}{open}")?;
         }
     }
-    for other in &contents.others {
-        writeln!(out, "{other}: left over, or not of a partition")?;
+    for name in &contents.unknown_files {
+        writeln!(out, "{name}: leftover or unrecognized file")?;
     }
     Ok(())
 }
 
-fn line(out: &mut impl Write, position: u64, header: &BatchHeader, notes: &str) -> io::Result<()> {
+fn write_batch_row(out: &mut impl Write, position: u64, header: &BatchHeader, notes: &str) -> io::Result<()> {
     let offsets = format!("{} to {}", header.base_offset(), header.last_offset());
     let (size, codec, records) = (header.size(), header.compression().name(), header.record_count());
     let epoch = header.leader_epoch().map_or("-".to_owned(), |LeaderEpoch(epoch)| epoch.to_string());
@@ -122,8 +126,8 @@ fn line(out: &mut impl Write, position: u64, header: &BatchHeader, notes: &str) 
     writeln!(out, "{}", text.trim_end())
 }
 
-/// What is particular about a batch.
-fn notes(header: &BatchHeader, batch: Option<&Batch<'_>>) -> String {
+/// Describes a batch's producer, transaction and timestamp attributes.
+fn describe_attributes(header: &BatchHeader, batch: Option<&Batch<'_>>) -> String {
     let mut notes = Vec::new();
     if let Some(id) = header.producer_id() {
         let sequence = header.base_sequence().map_or(String::new(), |sequence| format!(" sequence {}", sequence.0));
@@ -131,10 +135,10 @@ fn notes(header: &BatchHeader, batch: Option<&Batch<'_>>) -> String {
     }
     match batch.and_then(Batch::control) {
         Some(ControlRecord::Abort { coordinator_epoch }) => {
-            notes.push(format!("ABORT by coordinator {coordinator_epoch}"));
+            notes.push(format!("ABORT, coordinator epoch {coordinator_epoch}"));
         }
         Some(ControlRecord::Commit { coordinator_epoch }) => {
-            notes.push(format!("COMMIT by coordinator {coordinator_epoch}"));
+            notes.push(format!("COMMIT, coordinator epoch {coordinator_epoch}"));
         }
         Some(other) => notes.push(format!("{other:?}")),
         None if header.is_control() => notes.push("control".to_owned()),
@@ -145,7 +149,7 @@ fn notes(header: &BatchHeader, batch: Option<&Batch<'_>>) -> String {
         notes.push("append time".to_owned());
     }
     if let Some(horizon) = header.delete_horizon() {
-        notes.push(format!("tombstones go at {horizon}"));
+        notes.push(format!("delete horizon {horizon}"));
     }
     notes.join(", ")
 }

@@ -1,6 +1,6 @@
-//! The pool: who works in it, and what becomes of the jobs.
+//! Starts and stops workers while publishing jobs.
 
-mod board;
+mod tracker;
 mod worker;
 
 use std::io::Write;
@@ -11,137 +11,145 @@ use std::time::{Duration, Instant};
 
 use taffrail::{Durability, GroupConfig, Log, Producer, Record, TopicConfig};
 
-use crate::program::Outcome;
-use board::Board;
-use worker::Contract;
+use crate::program::AppResult;
+use tracker::Tracker;
+use worker::StopSignal;
 
 pub(crate) const TOPIC: &str = "jobs";
 pub(crate) const GROUP: &str = "workers";
 const PARTITIONS: u32 = 16;
 const CUSTOMERS: u64 = 100;
-/// So many jobs come in each scene.
-const JOBS_PER_SCENE: u64 = 4_000;
-/// How long a worker may be silent before the others take over; minutes, in a pool that does real work.
-pub(crate) const PATIENCE: Duration = Duration::from_millis(500);
-/// Far longer than it takes the others to take over.
-const TOO_LONG: Duration = Duration::from_secs(20);
+const JOBS_PER_SCENARIO: u64 = 4_000;
+/// The session timeout and maximum poll interval. A production pool would allow minutes.
+pub(crate) const WORKER_TIMEOUT: Duration = Duration::from_millis(500);
+/// Time limit for completing all published jobs. Much longer than a rebalance takes.
+const COMPLETION_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// What happens next.
+/// A change in the pool's membership.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Scene {
-    /// A worker comes.
-    Hire,
-    /// The one that was there first leaves: its partitions are free at once.
-    Goodbye,
-    /// It leaves without having committed what it did last: that is done again.
-    WalkOut,
-    /// It does not poll any more: the others take over when its time is up.
-    Sleep,
+pub(crate) enum Scenario {
+    /// A new worker joins the group.
+    Join,
+    /// The oldest worker commits and leaves. Its partitions are reassigned immediately.
+    Leave,
+    /// The oldest worker leaves without committing. Its last jobs are processed again.
+    Crash,
+    /// The oldest worker stops polling. Its partitions are reassigned after [`WORKER_TIMEOUT`].
+    Hang,
 }
 
-/// Whoever is hired.
+/// A handle to a worker thread.
 struct Worker {
-    number: usize,
-    contract: Arc<Contract>,
+    id: usize,
+    stop_signal: Arc<StopSignal>,
     thread: JoinHandle<taffrail::Result<()>>,
 }
 
-/// The pool.
 pub(crate) struct Pool {
     log: Log,
     producer: Producer,
-    board: Arc<Board>,
-    /// The first hired first.
+    tracker: Arc<Tracker>,
+    /// Oldest first.
     workers: Vec<Worker>,
-    hired: usize,
-    jobs: u64,
+    workers_started: usize,
+    jobs_published: u64,
 }
 
 impl Pool {
-    pub(crate) fn open(directory: &Path) -> Outcome<Self> {
-        let groups = GroupConfig::new().session_timeout(PATIENCE).heartbeat_interval(PATIENCE / 10);
+    pub(crate) fn open(directory: &Path) -> AppResult<Self> {
+        let groups = GroupConfig::new().session_timeout(WORKER_TIMEOUT).heartbeat_interval(WORKER_TIMEOUT / 10);
         let log = Log::builder(directory).groups(groups).open()?;
         log.create_topic(TOPIC, TopicConfig::new().partitions(PARTITIONS).durability(Durability::Os))?;
-        let (producer, board) = (log.producer().open()?, Arc::new(Board::default()));
-        Ok(Self { log, producer, board, workers: Vec::new(), hired: 0, jobs: 0 })
+        let (producer, tracker) = (log.producer().open()?, Arc::new(Tracker::default()));
+        Ok(Self { log, producer, tracker, workers: Vec::new(), workers_started: 0, jobs_published: 0 })
     }
 
-    /// Something happens while jobs come in; it ends when they are done.
-    pub(crate) fn play(&mut self, scene: Scene, out: &mut impl Write) -> Outcome<()> {
-        let begun = Instant::now();
-        self.publish(JOBS_PER_SCENE / 2)?;
-        let who = match scene {
-            Scene::Hire => self.hire(),
-            Scene::Goodbye | Scene::WalkOut | Scene::Sleep => self.dismiss(scene)?,
+    /// Applies `scenario` while publishing jobs, then waits until all jobs are complete.
+    pub(crate) fn run_scenario(&mut self, scenario: Scenario, out: &mut impl Write) -> AppResult<()> {
+        let start = Instant::now();
+        self.publish(JOBS_PER_SCENARIO / 2)?;
+        let worker_id = match scenario {
+            Scenario::Join => self.start_worker(),
+            Scenario::Leave | Scenario::Crash | Scenario::Hang => self.stop_oldest_worker(scenario)?,
         };
-        self.publish(JOBS_PER_SCENE / 2)?;
+        self.publish(JOBS_PER_SCENARIO / 2)?;
         self.wait_until_done()?;
-        let what = match scene {
-            Scene::Hire => "is hired",
-            Scene::Goodbye => "says goodbye",
-            Scene::WalkOut => "walks out",
-            Scene::Sleep => "falls asleep",
+        let action = match scenario {
+            Scenario::Join => "joins",
+            Scenario::Leave => "leaves",
+            Scenario::Crash => "crashes",
+            Scenario::Hang => "hangs",
         };
-        let shares: Vec<_> = self.board.shares().iter().map(|(who, count)| format!("#{who}: {count}")).collect();
-        let time = begun.elapsed().as_secs_f64();
-        Ok(writeln!(out, "worker #{who} {what:<13} all jobs done after {time:>5.2} s   {}", shares.join("  "))?)
+        let job_counts: Vec<_> =
+            self.tracker.take_job_counts().iter().map(|(worker_id, count)| format!("#{worker_id}: {count}")).collect();
+        let seconds = start.elapsed().as_secs_f64();
+        Ok(writeln!(
+            out,
+            "worker #{worker_id} {action:<13} all jobs done after {seconds:>5.2} s   {}",
+            job_counts.join("  ")
+        )?)
     }
 
-    fn publish(&mut self, count: u64) -> Outcome<()> {
+    fn publish(&mut self, count: u64) -> AppResult<()> {
         for _ in 0..count {
-            let (customer, job) = (self.jobs * 31 % CUSTOMERS, self.jobs / CUSTOMERS);
+            let (customer, job) = (self.jobs_published * 31 % CUSTOMERS, self.jobs_published / CUSTOMERS);
             let value = format!("{customer}:{job}");
             self.producer.send(TOPIC, Record::new(&value).key(&format!("customer-{customer}")))?;
-            self.jobs += 1;
+            self.jobs_published += 1;
         }
         Ok(self.producer.flush()?)
     }
 
-    fn hire(&mut self) -> usize {
-        self.hired += 1;
-        let (me, contract) = (self.hired, Arc::new(Contract::default()));
-        let (log, board, mine) = (self.log.clone(), Arc::clone(&self.board), Arc::clone(&contract));
-        let thread = std::thread::spawn(move || worker::work(&log, &board, me, &mine));
-        self.workers.push(Worker { number: me, contract, thread });
-        me
+    fn start_worker(&mut self) -> usize {
+        self.workers_started += 1;
+        let (worker_id, stop_signal) = (self.workers_started, Arc::new(StopSignal::default()));
+        let (log, tracker, worker_signal) = (self.log.clone(), Arc::clone(&self.tracker), Arc::clone(&stop_signal));
+        let thread = std::thread::spawn(move || worker::run(&log, &tracker, worker_id, &worker_signal));
+        self.workers.push(Worker { id: worker_id, stop_signal, thread });
+        worker_id
     }
 
-    fn dismiss(&mut self, how: Scene) -> Outcome<usize> {
-        let Worker { number: who, contract, thread } = self.workers.remove(0);
-        contract.end(how);
-        thread.join().map_err(|_| format!("worker {who} has panicked"))??;
-        Ok(who)
+    fn stop_oldest_worker(&mut self, scenario: Scenario) -> AppResult<usize> {
+        let Worker { id: worker_id, stop_signal, thread } = self.workers.remove(0);
+        stop_signal.set(scenario);
+        thread.join().map_err(|_| format!("worker {worker_id} panicked"))??;
+        Ok(worker_id)
     }
 
-    fn wait_until_done(&self) -> Outcome<()> {
-        let begun = Instant::now();
-        while self.board.done() < self.jobs {
-            if begun.elapsed() > TOO_LONG {
-                return Err(format!("{} of {} jobs are done, and nobody goes on", self.board.done(), self.jobs).into());
+    fn wait_until_done(&self) -> AppResult<()> {
+        let start = Instant::now();
+        while self.tracker.completed_count() < self.jobs_published {
+            if start.elapsed() > COMPLETION_TIMEOUT {
+                return Err(format!(
+                    "timed out with {} of {} jobs complete",
+                    self.tracker.completed_count(),
+                    self.jobs_published
+                )
+                .into());
             }
             std::thread::sleep(Duration::from_millis(1));
         }
         Ok(())
     }
 
-    /// What holds in the end.
-    pub(crate) fn prove(mut self) -> Outcome<String> {
+    /// Stops all workers and checks for violations and uncommitted jobs. Returns a summary line.
+    pub(crate) fn verify(mut self) -> AppResult<String> {
         while !self.workers.is_empty() {
-            self.dismiss(Scene::Goodbye)?;
+            self.stop_oldest_worker(Scenario::Leave)?;
         }
-        if let Some(wrong) = self.board.complaint() {
-            return Err(wrong.into());
+        if let Some(violation) = self.tracker.first_violation() {
+            return Err(violation.into());
         }
         let lag = self.log.lag(GROUP)?.total.records;
         if lag > 0 {
-            return Err(format!("{lag} jobs are done, and not committed").into());
+            return Err(format!("{lag} jobs were processed but not committed").into());
         }
-        let again = self.board.again();
+        let duplicates = self.tracker.duplicate_count();
         self.log.close()?;
         Ok(format!(
-            "proved: {} jobs by {} workers that came and went, each done at least once, {again} of them again, those of a \
-             customer in order, none by two at once",
-            self.jobs, self.hired
+            "verified: {} jobs processed at least once by {} workers ({duplicates} duplicates), in order per \
+                 customer, with one owner per partition",
+            self.jobs_published, self.workers_started
         ))
     }
 }

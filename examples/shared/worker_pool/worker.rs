@@ -1,75 +1,79 @@
-//! One worker: polls, does the jobs, commits, until its contract ends.
+//! The worker loop: poll, process and commit until signalled to stop.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use taffrail::{Error, Log, Rebalance, RebalanceListener, Result, TopicPartition};
+use taffrail::{Error, Log, RebalanceContext, RebalanceListener, Result, TopicPartition};
 
-use super::board::Board;
-use super::{GROUP, PATIENCE, Scene, TOPIC};
+use super::tracker::Tracker;
+use super::{GROUP, Scenario, TOPIC, WORKER_TIMEOUT};
 
-/// How a worker is to end, once it is.
+/// Tells a worker when and how to stop.
 #[derive(Default)]
-pub(crate) struct Contract(Mutex<Option<Scene>>);
+pub(crate) struct StopSignal(Mutex<Option<Scenario>>);
 
-impl Contract {
-    pub(crate) fn end(&self, how: Scene) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(how);
+impl StopSignal {
+    pub(crate) fn set(&self, scenario: Scenario) {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(scenario);
     }
 
-    fn ends(&self) -> Option<Scene> {
+    fn get(&self) -> Option<Scenario> {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// Reports what it owns.
-struct Reporter {
-    board: Arc<Board>,
-    me: usize,
+/// Reports assignment changes to the [`Tracker`].
+struct AssignmentListener {
+    tracker: Arc<Tracker>,
+    worker_id: usize,
 }
 
-impl RebalanceListener for Reporter {
-    fn assigned(&mut self, _: &mut Rebalance<'_>, partitions: &[TopicPartition]) -> Result<()> {
-        for one in partitions {
-            self.board.owns(self.me, one.partition);
+impl RebalanceListener for AssignmentListener {
+    fn on_partitions_assigned(&mut self, _: &mut RebalanceContext<'_>, partitions: &[TopicPartition]) -> Result<()> {
+        for topic_partition in partitions {
+            self.tracker.record_assignment(self.worker_id, topic_partition.partition);
         }
         Ok(())
     }
 
-    fn revoked(&mut self, _: &mut Rebalance<'_>, partitions: &[TopicPartition]) -> Result<()> {
-        for one in partitions {
-            self.board.gives_back(self.me, one.partition);
+    fn on_partitions_revoked(&mut self, _: &mut RebalanceContext<'_>, partitions: &[TopicPartition]) -> Result<()> {
+        for topic_partition in partitions {
+            self.tracker.record_revocation(self.worker_id, topic_partition.partition);
         }
         Ok(())
     }
 }
 
-pub(crate) fn work(log: &Log, board: &Arc<Board>, me: usize, contract: &Contract) -> Result<()> {
-    let reporter = Reporter { board: Arc::clone(board), me };
-    let builder = log.consumer(GROUP).subscribe([TOPIC]).client_id(format!("worker-{me}")).max_bytes(2_000);
-    let mut consumer = builder.max_poll_interval(PATIENCE).session_timeout(PATIENCE).on_rebalance(reporter).open()?;
+pub(crate) fn run(log: &Log, tracker: &Arc<Tracker>, worker_id: usize, stop_signal: &StopSignal) -> Result<()> {
+    let listener = AssignmentListener { tracker: Arc::clone(tracker), worker_id };
+    let builder = log.consumer(GROUP).subscribe([TOPIC]).client_id(format!("worker-{worker_id}")).max_bytes(2_000);
+    let mut consumer = builder
+        .max_poll_interval(WORKER_TIMEOUT)
+        .session_timeout(WORKER_TIMEOUT)
+        .rebalance_listener(listener)
+        .open()?;
     loop {
-        board.polls(me);
+        tracker.record_poll(worker_id);
         let jobs = consumer.poll(Duration::from_millis(20))?;
         for job in &jobs {
-            let numbers = job.value_str().and_then(|text| text.split_once(':'));
-            let numbers = numbers.and_then(|(customer, job)| Some((customer.parse().ok()?, job.parse().ok()?)));
-            let (customer, job) = numbers.unwrap_or_default();
-            board.does(me, jobs.partition(), customer, job);
+            let ids = job.value_str().and_then(|text| text.split_once(':'));
+            let ids = ids.and_then(|(customer, job)| Some((customer.parse().ok()?, job.parse().ok()?)));
+            let (customer, job) = ids.unwrap_or_default();
+            tracker.record_job(worker_id, jobs.partition(), customer, job);
         }
-        match contract.ends() {
-            None => commit(consumer.commit())?,
-            Some(Scene::Goodbye | Scene::Hire) => {
-                commit(consumer.commit())?;
-                board.goes(me);
+        match stop_signal.get() {
+            None => ignore_fenced(consumer.commit())?,
+            Some(Scenario::Leave | Scenario::Join) => {
+                ignore_fenced(consumer.commit())?;
+                tracker.record_exit(worker_id);
                 return consumer.close();
             }
-            Some(Scene::WalkOut) => {
-                board.goes(me);
+            Some(Scenario::Crash) => {
+                tracker.record_exit(worker_id);
                 return Ok(());
             }
-            Some(Scene::Sleep) => {
-                // It is neither polled nor dropped as long as the program runs.
+            Some(Scenario::Hang) => {
+                // Leak the consumer so that it neither polls nor leaves the group.
                 std::mem::forget(consumer);
                 return Ok(());
             }
@@ -77,10 +81,11 @@ pub(crate) fn work(log: &Log, board: &Arc<Board>, me: usize, contract: &Contract
     }
 }
 
-/// A worker that was out for too long, on a busy machine, commits nothing: its jobs are done again.
-fn commit(outcome: Result<()>) -> Result<()> {
-    match outcome {
-        Err(Error::UnknownMember { .. } | Error::FencedMember { .. } | Error::StaleMember { .. }) => Ok(()),
+/// Ignores a commit that was rejected because the worker timed out, as can happen on a busy machine. Its jobs are
+/// processed again.
+fn ignore_fenced(result: Result<()>) -> Result<()> {
+    match result {
+        Err(Error::UnknownMemberId { .. } | Error::FencedMemberEpoch { .. } | Error::StaleMemberEpoch { .. }) => Ok(()),
         other => other,
     }
 }

@@ -1,4 +1,4 @@
-//! What a consumer does beside the coordinators of its log: positions that are not settled, progress, and large commits.
+//! Tests a consumer against real coordinators: unstable offsets, transactional offsets and large commits.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -7,220 +7,229 @@ use std::time::Duration;
 use super::append;
 use crate::clock::ManualClock;
 use crate::config::{Durability, TopicConfig};
-use crate::consumer::{Consumer, ConsumerBuilder, Rebalance, RebalanceListener, StartAt};
-use crate::controller::Command as Administration;
+use crate::consumer::{Consumer, ConsumerBuilder, RebalanceContext, RebalanceListener, StartOffset};
+use crate::controller::Command as ControllerCommand;
 use crate::error::{Error, Result};
-use crate::group::{Command as Group, Details, Heartbeat, Intent, Reply, Report};
-use crate::group::{OFFSETS_PARTITIONS, OFFSETS_TOPIC, Position};
+use crate::group::{Command as GroupCommand, HeartbeatIntent, HeartbeatRequest, MemberDetails, MemberReport, Reply};
+use crate::group::{OFFSETS_PARTITIONS, OFFSETS_TOPIC, OffsetAndMetadata};
 use crate::machine::ProducerIdentity;
-use crate::machine::home::partition_of;
+use crate::machine::partition_for::partition_for;
 use crate::node::Node;
-use crate::record::control::Outcome;
+use crate::record::control::TransactionResult;
 use crate::storage::MemoryStorage;
 use crate::sync::Mutex;
-use crate::txn::{Command, Reply as Transactions};
+use crate::txn::{Command, Reply as TxnResponse};
 use crate::types::{LeaderEpoch, Offset, Timestamp, TopicPartition};
 
-/// A log with a topic of two partitions, of ten records each.
-pub(super) struct Place {
+/// A node with topic `t`, which has two partitions of ten records each.
+pub(super) struct GroupFixture {
     pub(super) node: Arc<Node>,
     pub(super) clock: Arc<ManualClock>,
 }
 
-impl Place {
+impl GroupFixture {
     pub(super) fn new() -> Self {
         let clock = Arc::new(ManualClock::at(Timestamp(1_000_000)));
-        let place = Self { node: Node::on(&MemoryStorage::new(1), Arc::clone(&clock) as _), clock };
-        place.topic("t", 2);
-        for number in 0..2 {
-            append(place.node.topic("t").expect("made").partition(number).expect("made"), 10);
+        let fixture = Self { node: Node::with_storage(&MemoryStorage::new(1), Arc::clone(&clock) as _), clock };
+        fixture.create_topic("t", 2);
+        for partition in 0..2 {
+            append(fixture.node.topic("t").unwrap().partition(partition).unwrap(), 10);
         }
-        place
+        fixture
     }
 
-    pub(super) fn topic(&self, name: &str, partitions: u32) {
+    pub(super) fn create_topic(&self, name: &str, partitions: u32) {
         let config = TopicConfig::new().partitions(partitions).durability(Durability::Os);
         let id = self.node.new_topic_id();
-        self.node.administer(name, Administration::Create { name: name.to_owned(), id, config }).expect("made");
+        self.node.execute_admin(name, ControllerCommand::CreateTopic { name: name.to_owned(), id, config }).unwrap();
     }
 
     pub(super) fn consumer(&self) -> ConsumerBuilder {
         ConsumerBuilder::new(Arc::clone(&self.node), "g".to_owned()).subscribe(["t"])
     }
 
-    /// Begins a transaction that is to move the group's position in `t-0`.
-    fn begin(&self, offset: u64) -> ProducerIdentity {
+    /// Begins a transaction with a pending offset commit for `t-0`.
+    fn begin_offset_transaction(&self, offset: u64) -> ProducerIdentity {
         let timeout = Duration::from_secs(60);
-        let init = |fresh| Command::Init { id: "x".to_owned(), timeout, expected: None, fresh };
-        let Transactions::Identity(producer) = self.node.transact("x", init).expect("taken") else {
-            panic!("no identity")
+        let init =
+            |new_producer_id| Command::InitProducerId { id: "x".to_owned(), timeout, expected: None, new_producer_id };
+        let TxnResponse::Identity(producer) = self.node.call_txn_coordinator("x", init).unwrap() else {
+            panic!("expected a producer identity")
         };
-        let number = partition_of("g", OFFSETS_PARTITIONS);
-        let partitions = vec![TopicPartition::from((OFFSETS_TOPIC, number))];
-        let add = |_| Command::Add { id: "x".to_owned(), producer, partitions: partitions.clone() };
-        self.node.ensure_groups().expect("made");
-        self.node.transact("x", add).expect("added");
+        let partition = partition_for("g", OFFSETS_PARTITIONS);
+        let partitions = vec![TopicPartition::from((OFFSETS_TOPIC, partition))];
+        let add = |_| Command::AddPartitions { id: "x".to_owned(), producer, partitions: partitions.clone() };
+        self.node.ensure_offsets_topic().unwrap();
+        self.node.call_txn_coordinator("x", add).unwrap();
         self.commit(offset, Some(producer));
         producer
     }
 
     fn commit(&self, offset: u64, producer: Option<ProducerIdentity>) {
-        let position = Position { offset: Offset(offset), leader_epoch: Some(LeaderEpoch(0)), metadata: String::new() };
-        self.node.commit_positions("g", None, (vec![(("t", 0).into(), position)], &[]), producer).expect("stored");
+        let position =
+            OffsetAndMetadata { offset: Offset(offset), leader_epoch: Some(LeaderEpoch(0)), metadata: String::new() };
+        self.node.commit_offsets("g", None, (vec![(("t", 0).into(), position)], &[]), producer).unwrap();
     }
 
-    /// The group has this member no more, which does not know.
-    pub(super) fn remove(&self, member: String) {
-        let (group, intent) = ("g".to_owned(), Intent::Leave);
-        let leave = Heartbeat { group, member, intent, details: Details::default(), report: Report::default() };
-        self.node.ask_group("g", Group::Heartbeat(Box::new(leave))).expect("left");
+    /// Removes a member from the group without notifying its consumer.
+    pub(super) fn remove_member(&self, member_id: String) {
+        let (group, intent) = ("g".to_owned(), HeartbeatIntent::Leave);
+        let leave = HeartbeatRequest {
+            group,
+            member_id,
+            intent,
+            details: MemberDetails::default(),
+            report: MemberReport::default(),
+        };
+        self.node.call_group("g", GroupCommand::Heartbeat(Box::new(leave))).unwrap();
     }
 
-    pub(super) fn describe(&self) -> Reply {
-        self.node.ask_group("g", Group::Describe { group: "g".to_owned() }).expect("there is one")
+    pub(super) fn describe_group(&self) -> Reply {
+        self.node.call_group("g", GroupCommand::Describe { group: "g".to_owned() }).unwrap()
     }
 
-    fn end(&self, producer: ProducerIdentity, outcome: Outcome) {
-        let end = |fresh| Command::End { id: "x".to_owned(), producer, outcome, fresh };
-        self.node.transact("x", end).expect("ended");
-        self.node.settle("x").expect("settled");
+    fn end_transaction(&self, producer: ProducerIdentity, outcome: TransactionResult) {
+        let end = |new_producer_id| Command::EndTxn { id: "x".to_owned(), producer, outcome, new_producer_id };
+        self.node.call_txn_coordinator("x", end).unwrap();
+        self.node.wait_for_txn_markers("x").unwrap();
     }
 }
 
-/// Polls until nothing comes: the first offset that each partition gives.
-fn firsts(consumer: &mut Consumer) -> Vec<(u32, u64)> {
-    let mut firsts = Vec::new();
-    let mut polled = consumer.poll(Duration::ZERO).expect("readable");
-    while !polled.is_empty() {
-        let first = polled.records().next().expect("not empty").offset().0;
-        firsts.push((polled.partition(), first));
-        polled = consumer.try_poll().expect("readable");
+/// Polls until idle and returns the partition and first offset of each poll, sorted.
+fn first_offsets(consumer: &mut Consumer) -> Vec<(u32, u64)> {
+    let mut offsets = Vec::new();
+    let mut records = consumer.poll(Duration::ZERO).unwrap();
+    while !records.is_empty() {
+        let first = records.records().next().unwrap().offset().0;
+        offsets.push((records.partition(), first));
+        records = consumer.try_poll().unwrap();
     }
-    firsts.sort_unstable();
-    firsts
+    offsets.sort_unstable();
+    offsets
 }
 
-/// Where a transaction is about to move the group's position, nothing is read before it has ended; all else is.
+/// A partition with a pending transactional commit is not read until the transaction ends. Other partitions are.
 #[test]
-fn a_position_that_is_not_settled_is_waited_for() {
-    for (outcome, first) in [(Outcome::Committed, 6), (Outcome::Aborted, 4)] {
-        let place = Place::new();
-        place.commit(4, None);
-        let producer = place.begin(6);
-        let mut consumer = place.consumer().start_at(StartAt::Earliest).open().expect("opened");
-        assert_eq!(firsts(&mut consumer), [(1, 0)]);
+fn waits_for_unstable_offset() {
+    for (outcome, first) in [(TransactionResult::Committed, 6), (TransactionResult::Aborted, 4)] {
+        let fixture = GroupFixture::new();
+        fixture.commit(4, None);
+        let producer = fixture.begin_offset_transaction(6);
+        let mut consumer = fixture.consumer().start_offset(StartOffset::Earliest).open().unwrap();
+        assert_eq!(first_offsets(&mut consumer), [(1, 0)]);
         assert_eq!(consumer.assignment().len(), 2);
-        let unstable = consumer.position("t", 0).expect_err("not known");
-        assert!(matches!(&unstable, Error::UnstableOffset { partition, .. } if partition.partition == 0), "{unstable}");
-        // It is not committed at, or told as progress, from anywhere else.
-        let moved: Vec<_> = consumer.progress().positions.into_iter().map(|(name, _)| name.partition).collect();
-        assert_eq!(moved, [1]);
-        place.end(producer, outcome);
-        assert_eq!(firsts(&mut consumer), [], "it is asked for again after a while");
-        place.clock.advance(Duration::from_millis(100));
-        assert_eq!(firsts(&mut consumer), [(0, first)]);
+        let error = consumer.position("t", 0).unwrap_err();
+        assert!(matches!(&error, Error::UnstableOffsetCommit { partition, .. } if partition.partition == 0), "{error}");
+        // An uninitialized position is never committed.
+        let partitions: Vec<_> =
+            consumer.transaction_offsets().offsets.into_iter().map(|(partition, _)| partition.partition).collect();
+        assert_eq!(partitions, [1]);
+        fixture.end_transaction(producer, outcome);
+        assert_eq!(first_offsets(&mut consumer), [], "the lookup is retried only after the backoff");
+        fixture.clock.advance(Duration::from_millis(100));
+        assert_eq!(first_offsets(&mut consumer), [(0, first)]);
     }
 }
 
 #[test]
-fn a_seek_need_not_wait_for_a_position() {
-    let place = Place::new();
-    let producer = place.begin(6);
-    let mut consumer = place.consumer().open().expect("opened");
-    assert_eq!(firsts(&mut consumer), [(1, 0)]);
-    consumer.seek("t", 0, Offset(2)).expect("assigned");
-    assert_eq!(firsts(&mut consumer), [(0, 2)]);
-    place.end(producer, Outcome::Committed);
-    place.clock.advance(Duration::from_secs(1));
-    assert_eq!(firsts(&mut consumer), []);
+fn seek_overrides_unstable_offset() {
+    let fixture = GroupFixture::new();
+    let producer = fixture.begin_offset_transaction(6);
+    let mut consumer = fixture.consumer().open().unwrap();
+    assert_eq!(first_offsets(&mut consumer), [(1, 0)]);
+    consumer.seek("t", 0, Offset(2)).unwrap();
+    assert_eq!(first_offsets(&mut consumer), [(0, 2)]);
+    fixture.end_transaction(producer, TransactionResult::Committed);
+    fixture.clock.advance(Duration::from_secs(1));
+    assert_eq!(first_offsets(&mut consumer), []);
 }
 
 #[test]
-fn progress_says_who_has_come_how_far() {
-    let place = Place::new();
-    let mut consumer = place.consumer().auto_commit(Duration::from_secs(60)).open().expect("opened");
-    assert!(consumer.progress().commits_itself);
-    let refused = |progress: crate::group::Progress| {
-        place
-            .node
-            .commit_positions(&progress.group, progress.member, (progress.positions, &progress.topics), None)
-            .err()
+fn transaction_offsets_carry_member_and_positions() {
+    let fixture = GroupFixture::new();
+    let mut consumer = fixture.consumer().auto_commit(Duration::from_secs(60)).open().unwrap();
+    assert!(consumer.transaction_offsets().auto_commit);
+    let commit_error = |offsets: crate::group::TransactionOffsets| {
+        fixture.node.commit_offsets(&offsets.group, offsets.member, (offsets.offsets, &offsets.topic_ids), None).err()
     };
-    // Not joined yet, it is nobody, also where there are no members.
-    let early = refused(consumer.progress());
-    assert!(matches!(early, Some(Error::UnknownMember { .. })), "{early:?}");
-    assert_eq!(firsts(&mut consumer).len(), 2);
-    let progress = consumer.progress();
-    assert_eq!(progress.member.as_ref().map(|claim| claim.member.clone()), consumer.member_id());
-    let ends: Vec<_> = progress.positions.iter().map(|(one, at)| (one.partition, at.offset, at.leader_epoch)).collect();
-    assert_eq!(ends, [(0, Offset(10), Some(LeaderEpoch(0))), (1, Offset(10), Some(LeaderEpoch(0)))]);
-    assert!(refused(progress).is_none());
-    let late = consumer.progress();
-    consumer.close().expect("left");
-    assert!(matches!(refused(late), Some(Error::UnknownMember { .. })));
+    // A consumer that has not joined is rejected, even if the group is empty.
+    let before_join = commit_error(consumer.transaction_offsets());
+    assert!(matches!(before_join, Some(Error::UnknownMemberId { .. })), "{before_join:?}");
+    assert_eq!(first_offsets(&mut consumer).len(), 2);
+    let offsets = consumer.transaction_offsets();
+    assert_eq!(offsets.member.as_ref().map(|identity| identity.member_id.clone()), consumer.member_id());
+    let positions: Vec<_> = offsets
+        .offsets
+        .iter()
+        .map(|(partition, committed)| (partition.partition, committed.offset, committed.leader_epoch))
+        .collect();
+    assert_eq!(positions, [(0, Offset(10), Some(LeaderEpoch(0))), (1, Offset(10), Some(LeaderEpoch(0)))]);
+    assert!(commit_error(offsets).is_none());
+    let before_close = consumer.transaction_offsets();
+    consumer.close().unwrap();
+    assert!(matches!(commit_error(before_close), Some(Error::UnknownMemberId { .. })));
 }
 
-/// How many partitions are lost, and what a commit of them is answered.
-type Refusals = Vec<(usize, Option<Error>)>;
+/// The number of lost partitions and the resulting error, for each commit attempt.
+type CommitAttempts = Vec<(usize, Option<Error>)>;
 
-/// Notes what is lost.
+/// A listener that tries to commit when partitions are lost.
 #[derive(Clone, Default)]
-struct Lost(Arc<Mutex<Refusals>>);
+struct CommitOnLost(Arc<Mutex<CommitAttempts>>);
 
-impl RebalanceListener for Lost {
-    fn lost(&mut self, rebalance: &mut Rebalance<'_>, partitions: &[TopicPartition]) -> Result<()> {
-        let answers = [rebalance.commit(), rebalance.commit_offsets([(("t", 0), Offset(1))])];
-        self.0.lock().extend(answers.map(|answer| (partitions.len(), answer.err())));
+impl RebalanceListener for CommitOnLost {
+    fn on_partitions_lost(&mut self, context: &mut RebalanceContext<'_>, partitions: &[TopicPartition]) -> Result<()> {
+        let results = [context.commit(), context.commit_offsets([(("t", 0), Offset(1))])];
+        self.0.lock().extend(results.map(|result| (partitions.len(), result.err())));
         Ok(())
     }
 }
 
-/// The group has removed it, and the node's thread has joined anew, before it polls: it is a member, and owns nothing of what
-/// it had.
+/// The member is removed and rejoins in the background before it polls again. It no longer owns its old partitions.
 #[test]
-fn whoever_was_removed_and_is_a_member_again_commits_nothing_of_before() {
-    let place = Place::new();
-    let lost = Lost::default();
-    let mut consumer = place.consumer().max_bytes(1).on_rebalance(lost.clone()).open().expect("opened");
-    assert!(!consumer.poll(Duration::ZERO).expect("readable").is_empty());
-    let member = consumer.member_id().expect("joined");
-    place.remove(member);
+fn rejoined_member_cannot_commit_lost_partitions() {
+    let fixture = GroupFixture::new();
+    let listener = CommitOnLost::default();
+    let mut consumer = fixture.consumer().max_bytes(1).rebalance_listener(listener.clone()).open().unwrap();
+    assert!(!consumer.poll(Duration::ZERO).unwrap().is_empty());
+    let member = consumer.member_id().unwrap();
+    fixture.remove_member(member);
     for _ in 0..20 {
-        place.clock.advance(Duration::from_millis(500));
-        place.node.tick();
+        fixture.clock.advance(Duration::from_millis(500));
+        fixture.node.tick();
     }
-    let Reply::Described(described) = place.describe() else { panic!("no description") };
-    assert_eq!(described.members.len(), 1, "it has come again by itself");
-    let refused = consumer.commit().expect_err("it is another's");
-    assert!(matches!(refused, Error::UnknownMember { .. }), "{refused}");
-    let progress = consumer.progress();
-    let refused = place.node.commit_positions("g", progress.member, (progress.positions, &progress.topics), None);
-    assert!(matches!(refused, Err(Error::UnknownMember { .. })), "{refused:?}");
-    let first = consumer.try_poll().expect("readable");
-    let told = std::mem::take(&mut *lost.0.lock());
-    assert_eq!(told.iter().map(|(count, _)| *count).collect::<Vec<_>>(), [2, 2]);
-    assert!(told.iter().all(|(_, error)| matches!(error, Some(Error::UnknownMember { .. }))), "{told:?}");
+    let Reply::Description(description) = fixture.describe_group() else { panic!("expected a group description") };
+    assert_eq!(description.members.len(), 1, "the member should have rejoined in the background");
+    let error = consumer.commit().unwrap_err();
+    assert!(matches!(error, Error::UnknownMemberId { .. }), "{error}");
+    let offsets = consumer.transaction_offsets();
+    let result = fixture.node.commit_offsets("g", offsets.member, (offsets.offsets, &offsets.topic_ids), None);
+    assert!(matches!(result, Err(Error::UnknownMemberId { .. })), "{result:?}");
+    let first = consumer.try_poll().unwrap();
+    let attempts = std::mem::take(&mut *listener.0.lock());
+    assert_eq!(attempts.iter().map(|(count, _)| *count).collect::<Vec<_>>(), [2, 2]);
+    assert!(attempts.iter().all(|(_, error)| matches!(error, Some(Error::UnknownMemberId { .. }))), "{attempts:?}");
     assert_eq!(first.records().next().map(|record| record.offset()), Some(Offset(0)), "nothing was committed");
-    consumer.commit().expect("a member again");
-    // A close is answered when it has left.
-    consumer.close().expect("left");
-    let Reply::Described(described) = place.describe() else { panic!("no description") };
-    assert_eq!(described.members.len(), 0);
+    consumer.commit().unwrap();
+    // `close` returns only after the member has left.
+    consumer.close().unwrap();
+    let Reply::Description(description) = fixture.describe_group() else { panic!("expected a group description") };
+    assert_eq!(description.members.len(), 0);
 }
 
-/// More positions than a coordinator takes at once.
+/// The commit exceeds the coordinator's request size limit.
 #[test]
-fn a_commit_of_thousands_of_partitions_is_stored_whole() {
-    let place = Place::new();
+fn oversized_commit_stores_all_offsets() {
+    let fixture = GroupFixture::new();
     let name = "n".repeat(249);
-    place.topic(&name, 1_000);
-    let builder = ConsumerBuilder::new(Arc::clone(&place.node), "g".repeat(2_000)).subscribe(["t"]);
-    let mut consumer = builder.open().expect("opened");
-    consumer.poll(Duration::ZERO).expect("joined");
-    let all: BTreeSet<u32> = (0..1_000).collect();
-    let note = |number: &u32| ((name.as_str(), *number), Offset(u64::from(*number)));
-    consumer.commit_offsets(all.iter().map(note)).expect("stored");
-    let found = consumer.committed(all.iter().map(|number| (name.as_str(), *number))).expect("known");
-    assert_eq!(found.len(), 1_000);
-    assert!(found.iter().all(|(one, at)| at.offset == Offset(u64::from(one.partition))));
+    fixture.create_topic(&name, 1_000);
+    let builder = ConsumerBuilder::new(Arc::clone(&fixture.node), "g".repeat(2_000)).subscribe(["t"]);
+    let mut consumer = builder.open().unwrap();
+    consumer.poll(Duration::ZERO).unwrap();
+    let partitions: BTreeSet<u32> = (0..1_000).collect();
+    let to_entry = |partition: &u32| ((name.as_str(), *partition), Offset(u64::from(*partition)));
+    consumer.commit_offsets(partitions.iter().map(to_entry)).unwrap();
+    let offsets = consumer.committed(partitions.iter().map(|partition| (name.as_str(), *partition))).unwrap();
+    assert_eq!(offsets.len(), 1_000);
+    assert!(offsets.iter().all(|(partition, committed)| committed.offset == Offset(u64::from(partition.partition))));
 }

@@ -1,27 +1,26 @@
-//! A reader against a plain list of what was written: random appends, transactions, removals, growth, seeks and polls.
+//! Model-based test of the reader with random appends, transactions, deletions, new partitions, seeks and polls.
 //!
-//! The model knows of each partition what stands at each offset and where the reader must be. Of each poll it checks
-//! that exactly those records came out that are to be shown between the position before and the one after; and where
-//! nothing came, that nothing was there.
+//! The model tracks the entry at every offset and the expected position. Each poll must return exactly the visible
+//! records between the old and new position, and may be empty only if none are left.
 
 use std::collections::BTreeMap;
 
 use proptest::prelude::*;
 
-use super::{Rig, append_at, append_transactional, end_transaction, is_out_of_range};
-use crate::consumer::{Reader, Which};
+use super::{Fixture, append_at, append_transactional, end_transaction, is_out_of_range};
+use crate::consumer::{PartitionSelector, Reader};
 use crate::error::Error;
 use crate::partition::Partition;
-use crate::record::control::Outcome;
-use crate::types::{Isolation, Offset, Timestamp};
+use crate::record::control::TransactionResult;
+use crate::types::{IsolationLevel, Offset, Timestamp};
 
 #[derive(Clone, Debug)]
 enum Step {
     Append { partition: u8, records: u8 },
-    Begin { partition: u8, records: u8 },
-    End { partition: u8, commits: bool },
-    Trim { partition: u8, to: u16 },
-    Grow,
+    BeginTransaction { partition: u8, records: u8 },
+    EndTransaction { partition: u8, commits: bool },
+    AdvanceLogStart { partition: u8, to: u16 },
+    AddPartition,
     Seek { partition: u8, to: u16 },
     SeekToBeginning { partition: Option<u8> },
     SeekToEnd { partition: Option<u8> },
@@ -32,82 +31,81 @@ enum Step {
 }
 
 fn step() -> impl Strategy<Value = Step> {
-    let number = any::<u8>();
+    let index = any::<u8>();
     prop_oneof![
-        8 => (number, 1..6_u8).prop_map(|(partition, records)| Step::Append { partition, records }),
-        3 => (number, 1..4_u8).prop_map(|(partition, records)| Step::Begin { partition, records }),
-        3 => (number, any::<bool>()).prop_map(|(partition, commits)| Step::End { partition, commits }),
-        2 => (number, any::<u16>()).prop_map(|(partition, to)| Step::Trim { partition, to }),
-        1 => Just(Step::Grow),
-        2 => (number, any::<u16>()).prop_map(|(partition, to)| Step::Seek { partition, to }),
-        1 => proptest::option::of(number).prop_map(|partition| Step::SeekToBeginning { partition }),
-        1 => proptest::option::of(number).prop_map(|partition| Step::SeekToEnd { partition }),
-        1 => (number, any::<u16>()).prop_map(|(partition, to)| Step::SeekToTime { partition, to }),
-        1 => number.prop_map(|partition| Step::Pause { partition }),
-        2 => proptest::option::of(number).prop_map(|partition| Step::Resume { partition }),
+        8 => (index, 1..6_u8).prop_map(|(partition, records)| Step::Append { partition, records }),
+        3 => (index, 1..4_u8).prop_map(|(partition, records)| Step::BeginTransaction { partition, records }),
+        3 => (index, any::<bool>()).prop_map(|(partition, commits)| Step::EndTransaction { partition, commits }),
+        2 => (index, any::<u16>()).prop_map(|(partition, to)| Step::AdvanceLogStart { partition, to }),
+        1 => Just(Step::AddPartition),
+        2 => (index, any::<u16>()).prop_map(|(partition, to)| Step::Seek { partition, to }),
+        1 => proptest::option::of(index).prop_map(|partition| Step::SeekToBeginning { partition }),
+        1 => proptest::option::of(index).prop_map(|partition| Step::SeekToEnd { partition }),
+        1 => (index, any::<u16>()).prop_map(|(partition, to)| Step::SeekToTime { partition, to }),
+        1 => index.prop_map(|partition| Step::Pause { partition }),
+        2 => proptest::option::of(index).prop_map(|partition| Step::Resume { partition }),
         9 => (1..5_u8).prop_map(|times| Step::Poll { times }),
     ]
 }
 
-/// What stands at an offset.
+/// The content of one offset.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Entry {
     Record {
         timestamp: u16,
     },
-    /// Of the transaction that this producer has open.
-    Undecided {
+    /// A record in an open transaction.
+    Pending {
         producer: i64,
         timestamp: u16,
     },
-    /// Of an aborted transaction.
+    /// A record in an aborted transaction.
     Aborted {
         timestamp: u16,
     },
     Marker,
 }
 
-/// The timestamp of every marker.
-const MARKED_AT: u16 = 1;
+const MARKER_TIMESTAMP: u16 = 1;
 
-/// Where the reader must be.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Place {
+enum ExpectedPosition {
     Earliest,
     At(u64),
 }
 
-/// What is known of one partition.
 #[derive(Debug)]
-struct Known {
+struct PartitionModel {
     topic: &'static str,
-    number: u32,
+    index: u32,
     partition: Partition,
     entries: Vec<Entry>,
     start: u64,
-    place: Place,
+    position: ExpectedPosition,
     paused: bool,
-    /// Producers whose transactions are open, with the first offset of each.
-    open: BTreeMap<i64, u64>,
+    /// The first offset of each open transaction, by producer id.
+    open_transactions: BTreeMap<i64, u64>,
 }
 
-impl Known {
+impl PartitionModel {
     fn end(&self) -> u64 {
         self.entries.len() as u64
     }
 
-    /// Up to where a reader of this isolation gets.
-    fn bound(&self, isolation: Isolation) -> u64 {
+    /// Returns the end of the log as seen at `isolation`.
+    fn visible_end(&self, isolation: IsolationLevel) -> u64 {
         match isolation {
-            Isolation::Committed => self.open.values().min().map_or(self.end(), |first| (*first).max(self.start)),
-            Isolation::Uncommitted => self.end(),
+            IsolationLevel::ReadCommitted => {
+                self.open_transactions.values().min().map_or(self.end(), |first| (*first).max(self.start))
+            }
+            IsolationLevel::ReadUncommitted => self.end(),
         }
     }
 
     fn position(&self) -> u64 {
-        match self.place {
-            Place::Earliest => self.start,
-            Place::At(offset) => offset,
+        match self.position {
+            ExpectedPosition::Earliest => self.start,
+            ExpectedPosition::At(offset) => offset,
         }
     }
 
@@ -115,86 +113,97 @@ impl Known {
         self.position() < self.start || self.position() > self.end()
     }
 
-    fn is_shown(&self, offset: u64, isolation: Isolation) -> bool {
-        match self.entries.get(usize::try_from(offset).expect("small")) {
+    fn is_visible(&self, offset: u64, isolation: IsolationLevel) -> bool {
+        match self.entries.get(usize::try_from(offset).unwrap()) {
             None | Some(Entry::Marker) => false,
             Some(Entry::Record { .. }) => true,
-            Some(Entry::Aborted { .. } | Entry::Undecided { .. }) => isolation == Isolation::Uncommitted,
+            Some(Entry::Aborted { .. } | Entry::Pending { .. }) => isolation == IsolationLevel::ReadUncommitted,
         }
     }
 
-    /// What is to be shown from one offset up to another.
-    fn shown(&self, from: u64, to: u64, isolation: Isolation) -> Vec<u64> {
-        let to = to.min(self.bound(isolation));
-        (from.max(self.start)..to).filter(|offset| self.is_shown(*offset, isolation)).collect()
+    /// Returns the visible offsets in `from..to`.
+    fn visible_offsets(&self, from: u64, to: u64, isolation: IsolationLevel) -> Vec<u64> {
+        let to = to.min(self.visible_end(isolation));
+        (from.max(self.start)..to).filter(|offset| self.is_visible(*offset, isolation)).collect()
     }
 
-    /// Where the search by time ends: it finds aborted records and markers too, but goes no further than decided.
-    fn found(&self, wanted: u16) -> u64 {
-        let bound = self.bound(Isolation::Committed);
-        let reaches = |offset: &u64| match self.entries[usize::try_from(*offset).expect("small")] {
-            Entry::Record { timestamp } | Entry::Aborted { timestamp } | Entry::Undecided { timestamp, .. } => {
-                timestamp >= wanted
+    /// Models the timestamp search, which also matches aborted records and markers but stops at the last stable offset.
+    fn offset_for_timestamp(&self, target: u16) -> u64 {
+        let end = self.visible_end(IsolationLevel::ReadCommitted);
+        let is_match = |offset: &u64| match self.entries[usize::try_from(*offset).unwrap()] {
+            Entry::Record { timestamp } | Entry::Aborted { timestamp } | Entry::Pending { timestamp, .. } => {
+                timestamp >= target
             }
-            Entry::Marker => MARKED_AT >= wanted,
+            Entry::Marker => MARKER_TIMESTAMP >= target,
         };
-        (self.start..bound).find(reaches).unwrap_or(bound)
+        (self.start..end).find(is_match).unwrap_or(end)
     }
 
-    fn decide(&mut self, ended: i64, commits: bool) {
+    fn end_transaction(&mut self, ended_producer: i64, commits: bool) {
         for entry in &mut self.entries {
-            if let Entry::Undecided { producer, timestamp } = *entry {
+            if let Entry::Pending { producer, timestamp } = *entry {
                 let decided = if commits { Entry::Record { timestamp } } else { Entry::Aborted { timestamp } };
-                *entry = if producer == ended { decided } else { *entry };
+                *entry = if producer == ended_producer { decided } else { *entry };
             }
         }
         self.entries.push(Entry::Marker);
-        self.open.remove(&ended);
+        self.open_transactions.remove(&ended_producer);
     }
 }
 
 struct Model {
-    rig: Rig,
+    fixture: Fixture,
     reader: Reader,
-    isolation: Isolation,
-    known: Vec<Known>,
-    /// Rises with every batch: the timestamps in a log rise, so a time divides it.
+    isolation: IsolationLevel,
+    partitions: Vec<PartitionModel>,
+    /// Incremented for every batch, so that record timestamps are monotonic.
     time: u16,
     producer: i64,
 }
 
 impl Model {
-    fn new(isolation: Isolation, max_bytes: usize) -> Self {
-        let rig = Rig::new();
-        rig.topic("a", 1, 2);
-        rig.topic("b", 2, 1);
-        let builder = rig.reader().topics(["a"]).partitions([("b", 0)]);
-        let reader = builder.isolation(isolation).max_bytes(max_bytes).open().expect("opened");
-        let mut model = Self { rig, reader, isolation, known: Vec::new(), time: 0, producer: 0 };
-        for (topic, number) in [("a", 0), ("a", 1), ("b", 0)] {
-            model.add(topic, number);
+    fn new(isolation: IsolationLevel, max_bytes: usize) -> Self {
+        let fixture = Fixture::new();
+        fixture.ensure_topic("a", 1, 2);
+        fixture.ensure_topic("b", 2, 1);
+        let builder = fixture.reader().topics(["a"]).partitions([("b", 0)]);
+        let reader = builder.isolation_level(isolation).max_bytes(max_bytes).open().unwrap();
+        let mut model = Self { fixture, reader, isolation, partitions: Vec::new(), time: 0, producer: 0 };
+        for (topic, index) in [("a", 0), ("a", 1), ("b", 0)] {
+            model.add_partition(topic, index);
         }
         model
     }
 
-    fn add(&mut self, topic: &'static str, number: u32) {
-        let partition = self.rig.partition(topic, number);
-        let (entries, open, place) = (Vec::new(), BTreeMap::new(), Place::Earliest);
-        self.known.push(Known { topic, number, partition, entries, start: 0, place, paused: false, open });
+    fn add_partition(&mut self, topic: &'static str, index: u32) {
+        let partition = self.fixture.partition(topic, index);
+        let (entries, open_transactions, position) = (Vec::new(), BTreeMap::new(), ExpectedPosition::Earliest);
+        self.partitions.push(PartitionModel {
+            topic,
+            index,
+            partition,
+            entries,
+            start: 0,
+            position,
+            paused: false,
+            open_transactions,
+        });
     }
 
     fn pick(&self, partition: u8) -> usize {
-        usize::from(partition) % self.known.len()
+        usize::from(partition) % self.partitions.len()
     }
 
-    fn which(&self, partition: Option<u8>) -> (Which<'static>, Vec<usize>) {
+    fn select(&self, partition: Option<u8>) -> (PartitionSelector<'static>, Vec<usize>) {
         match partition.map(|partition| self.pick(partition)) {
-            Some(index) => (Which::Partition(self.known[index].topic, self.known[index].number), vec![index]),
-            None => (Which::All, (0..self.known.len()).collect()),
+            Some(index) => {
+                (PartitionSelector::Partition(self.partitions[index].topic, self.partitions[index].index), vec![index])
+            }
+            None => (PartitionSelector::All, (0..self.partitions.len()).collect()),
         }
     }
 
-    fn timestamp(&mut self) -> (u16, Timestamp) {
+    fn next_timestamp(&mut self) -> (u16, Timestamp) {
         self.time += 1;
         (self.time, Timestamp(self.time.into()))
     }
@@ -202,14 +211,14 @@ impl Model {
     fn apply(&mut self, step: &Step) {
         match *step {
             Step::Append { partition, records } => self.append(partition, records),
-            Step::Begin { partition, records } => self.begin(partition, records),
-            Step::End { partition, commits } => self.end(partition, commits),
-            Step::Trim { partition, to } => self.trim(partition, to),
-            Step::Grow => {
-                let partitions = self.known.iter().filter(|known| known.topic == "a").count();
+            Step::BeginTransaction { partition, records } => self.begin_transaction(partition, records),
+            Step::EndTransaction { partition, commits } => self.end_transaction(partition, commits),
+            Step::AdvanceLogStart { partition, to } => self.advance_log_start(partition, to),
+            Step::AddPartition => {
+                let partitions = self.partitions.iter().filter(|model| model.topic == "a").count();
                 if partitions < 4 {
-                    self.rig.topic("a", 1, partitions + 1);
-                    self.add("a", u32::try_from(partitions).expect("small"));
+                    self.fixture.ensure_topic("a", 1, partitions + 1);
+                    self.add_partition("a", u32::try_from(partitions).unwrap());
                 }
             }
             Step::Seek { .. } | Step::SeekToBeginning { .. } | Step::SeekToEnd { .. } | Step::SeekToTime { .. } => {
@@ -226,40 +235,42 @@ impl Model {
     }
 
     fn append(&mut self, partition: u8, records: u8) {
-        let (index, (time, timestamp)) = (self.pick(partition), self.timestamp());
-        append_at(&self.known[index].partition, records.into(), timestamp);
-        self.known[index].entries.extend((0..records).map(|_| Entry::Record { timestamp: time }));
+        let (index, (time, timestamp)) = (self.pick(partition), self.next_timestamp());
+        append_at(&self.partitions[index].partition, records.into(), timestamp);
+        self.partitions[index].entries.extend((0..records).map(|_| Entry::Record { timestamp: time }));
     }
 
-    fn begin(&mut self, partition: u8, records: u8) {
-        let (index, (time, timestamp)) = (self.pick(partition), self.timestamp());
+    fn begin_transaction(&mut self, partition: u8, records: u8) {
+        let (index, (time, timestamp)) = (self.pick(partition), self.next_timestamp());
         self.producer += 1;
-        let (producer, known) = (self.producer, &mut self.known[index]);
-        append_transactional(&known.partition, producer, records.into(), timestamp);
-        known.open.insert(producer, known.end());
-        known.entries.extend((0..records).map(|_| Entry::Undecided { producer, timestamp: time }));
+        let (producer, model) = (self.producer, &mut self.partitions[index]);
+        append_transactional(&model.partition, producer, records.into(), timestamp);
+        model.open_transactions.insert(producer, model.end());
+        model.entries.extend((0..records).map(|_| Entry::Pending { producer, timestamp: time }));
     }
 
-    fn end(&mut self, partition: u8, commits: bool) {
+    fn end_transaction(&mut self, partition: u8, commits: bool) {
         let index = self.pick(partition);
-        let known = &mut self.known[index];
-        if let Some(producer) = known.open.keys().next().copied() {
-            let outcome = if commits { Outcome::Committed } else { Outcome::Aborted };
-            end_transaction(&known.partition, producer, outcome);
-            known.decide(producer, commits);
+        let model = &mut self.partitions[index];
+        if let Some(producer) = model.open_transactions.keys().next().copied() {
+            let outcome = if commits { TransactionResult::Committed } else { TransactionResult::Aborted };
+            end_transaction(&model.partition, producer, outcome);
+            model.end_transaction(producer, commits);
         }
     }
 
-    fn trim(&mut self, partition: u8, to: u16) {
+    fn advance_log_start(&mut self, partition: u8, to: u16) {
         let index = self.pick(partition);
-        let known = &mut self.known[index];
-        let to = known.start + u64::from(to) % (known.end() - known.start + 1);
-        known.start = known.partition.trim_before(Offset(to)).expect("trimmed").0;
-        // A read may have fixed where the earliest was; of a partition that is new the reader may not know yet.
-        match self.reader.position(known.topic, known.number) {
-            Ok(at) if at.offset.0 < known.start => known.place = Place::At(at.offset.0),
+        let model = &mut self.partitions[index];
+        let to = model.start + u64::from(to) % (model.end() - model.start + 1);
+        model.start = model.partition.advance_log_start_offset(Offset(to)).unwrap().0;
+        // A fetch may have resolved `Earliest` already. The reader may not know about a new partition yet.
+        match self.reader.position(model.topic, model.index) {
+            Ok(position) if position.offset.0 < model.start => model.position = ExpectedPosition::At(position.offset.0),
             Ok(_) => {}
-            Err(error) => assert!(matches!(error, Error::NotAssigned { .. }) && known.place == Place::Earliest),
+            Err(error) => {
+                assert!(matches!(error, Error::NotAssigned { .. }) && model.position == ExpectedPosition::Earliest)
+            }
         }
     }
 
@@ -267,123 +278,134 @@ impl Model {
         let (selected, isolation) = match *step {
             Step::Seek { partition, to } => {
                 let index = self.pick(partition);
-                let known = &mut self.known[index];
-                let to = u64::from(to) % (known.end() + 3);
-                self.reader.seek(known.topic, known.number, Offset(to)).expect("assigned");
-                known.place = Place::At(to);
+                let model = &mut self.partitions[index];
+                let to = u64::from(to) % (model.end() + 3);
+                self.reader.seek(model.topic, model.index, Offset(to)).unwrap();
+                model.position = ExpectedPosition::At(to);
                 return;
             }
             Step::SeekToTime { partition, to } => {
-                let (which, selected) = self.which(Some(partition));
+                let (selector, selected) = self.select(Some(partition));
                 let to = to % (self.time + 2);
-                self.reader.seek_to_time(which, Timestamp(to.into())).expect("assigned");
+                self.reader.seek_to_time(selector, Timestamp(to.into())).unwrap();
                 for index in selected {
-                    self.known[index].place = Place::At(self.known[index].found(to));
+                    self.partitions[index].position =
+                        ExpectedPosition::At(self.partitions[index].offset_for_timestamp(to));
                 }
                 return;
             }
             Step::SeekToEnd { partition } => {
-                let (which, selected) = self.which(partition);
-                self.reader.seek_to_end(which).expect("assigned");
+                let (selector, selected) = self.select(partition);
+                self.reader.seek_to_end(selector).unwrap();
                 (selected, Some(self.isolation))
             }
             Step::SeekToBeginning { partition } => {
-                let (which, selected) = self.which(partition);
-                self.reader.seek_to_beginning(which).expect("assigned");
+                let (selector, selected) = self.select(partition);
+                self.reader.seek_to_beginning(selector).unwrap();
                 (selected, None)
             }
             _ => unreachable!("not a seek"),
         };
         for index in selected {
-            let known = &mut self.known[index];
-            known.place = isolation.map_or(Place::Earliest, |isolation| Place::At(known.bound(isolation)));
+            let model = &mut self.partitions[index];
+            model.position = isolation
+                .map_or(ExpectedPosition::Earliest, |isolation| ExpectedPosition::At(model.visible_end(isolation)));
         }
     }
 
     fn pause(&mut self, partition: Option<u8>, paused: bool) {
-        let (which, selected) = self.which(partition);
-        let done = if paused { self.reader.pause(which) } else { self.reader.resume(which) };
-        done.expect("assigned");
+        let (selector, selected) = self.select(partition);
+        let result = if paused { self.reader.pause(selector) } else { self.reader.resume(selector) };
+        result.unwrap();
         for index in selected {
-            self.known[index].paused = paused;
+            self.partitions[index].paused = paused;
         }
     }
 
-    /// One poll. Says whether something came: records, or an error.
+    /// Polls once and checks the result. Returns `false` if the reader was idle.
     fn poll(&mut self) -> bool {
-        let answer = self.reader.try_poll();
-        let something = match &answer {
-            Ok(polled) if polled.is_empty() => {
-                self.check_nothing_is_there();
+        let result = self.reader.try_poll();
+        let made_progress = match &result {
+            Ok(records) if records.is_empty() => {
+                self.assert_drained();
                 false
             }
-            Ok(polled) => {
-                let offsets: Vec<_> = polled.records().map(|record| record.offset().0).collect();
-                let known = self
-                    .known
+            Ok(records) => {
+                let offsets: Vec<_> = records.records().map(|record| record.offset().0).collect();
+                let model = self
+                    .partitions
                     .iter_mut()
-                    .find(|known| known.topic == polled.topic() && known.number == polled.partition());
-                let known = known.expect("it is assigned");
-                let next = polled.next_offset().0;
-                assert!(!known.paused && !known.is_out_of_range());
-                assert_eq!(offsets, known.shown(known.position(), next, self.isolation), "{known:?}");
-                assert_eq!(polled.high_watermark().0, known.end());
-                known.place = Place::At(next);
+                    .find(|model| model.topic == records.topic() && model.index == records.partition());
+                let model = model.unwrap();
+                let next = records.next_offset().0;
+                assert!(!model.paused && !model.is_out_of_range());
+                assert_eq!(offsets, model.visible_offsets(model.position(), next, self.isolation), "{model:?}");
+                assert_eq!(records.high_watermark().0, model.end());
+                model.position = ExpectedPosition::At(next);
                 true
             }
-            Err(Error::OffsetOutOfRange { partition, requested, start, end }) => {
-                let says_so = |known: &&Known| {
-                    let (position, error) = (known.position(), answer.as_ref().expect_err("it is one"));
-                    known.is_out_of_range() && is_out_of_range(error, position, known.start, known.end())
+            Err(Error::OffsetOutOfRange { partition, requested, log_start_offset, log_end_offset }) => {
+                let expects_error = |model: &&PartitionModel| {
+                    let (position, error) = (model.position(), result.as_ref().unwrap_err());
+                    model.is_out_of_range() && is_out_of_range(error, position, model.start, model.end())
                 };
-                let is_it = |known: &&Known| known.topic == partition.topic && known.number == partition.partition;
-                assert_eq!(self.reader.failed(), Some(partition));
-                let known = self.known.iter().filter(|known| !known.paused).filter(is_it).find(says_so);
-                assert!(known.is_some(), "{requested} is outside of {start} to {end}, says nobody else");
+                let is_failed_partition =
+                    |model: &&PartitionModel| model.topic == partition.topic && model.index == partition.partition;
+                assert_eq!(self.reader.last_error_partition(), Some(partition));
+                let model = self
+                    .partitions
+                    .iter()
+                    .filter(|model| !model.paused)
+                    .filter(is_failed_partition)
+                    .find(expects_error);
+                assert!(
+                    model.is_some(),
+                    "model did not expect offset {requested} to be outside {log_start_offset}..{log_end_offset}"
+                );
                 true
             }
             Err(other) => panic!("{other}"),
         };
-        self.follow_positions();
-        something
+        self.sync_positions();
+        made_progress
     }
 
-    fn check_nothing_is_there(&self) {
-        for known in self.known.iter().filter(|known| !known.paused) {
-            assert!(!known.is_out_of_range(), "{known:?}");
-            assert_eq!(known.shown(known.position(), known.end(), self.isolation), [0; 0], "{known:?}");
+    fn assert_drained(&self) {
+        for model in self.partitions.iter().filter(|model| !model.paused) {
+            assert!(!model.is_out_of_range(), "{model:?}");
+            assert_eq!(model.visible_offsets(model.position(), model.end(), self.isolation), [0; 0], "{model:?}");
         }
     }
 
-    /// A position moves past what is not shown, and past nothing else.
-    fn follow_positions(&mut self) {
-        for known in &mut self.known {
-            let at = self.reader.position(known.topic, known.number).expect("assigned").offset.0;
-            let before = known.position();
-            assert!(at >= before, "{at}: {known:?}");
-            assert_eq!(known.shown(before, at, self.isolation), [0; 0], "{at}: {known:?}");
-            if at > before {
-                known.place = Place::At(at);
+    /// Updates the expected positions, asserting that only invisible offsets were skipped.
+    fn sync_positions(&mut self) {
+        for model in &mut self.partitions {
+            let position = self.reader.position(model.topic, model.index).unwrap().offset.0;
+            let previous = model.position();
+            assert!(position >= previous, "{position}: {model:?}");
+            assert_eq!(model.visible_offsets(previous, position, self.isolation), [0; 0], "{position}: {model:?}");
+            if position > previous {
+                model.position = ExpectedPosition::At(position);
             }
         }
     }
 
-    /// In the end everything comes out, or says why not.
+    /// Resumes and drains all partitions, resetting positions that are out of range.
     fn finish(&mut self) {
         self.pause(None, false);
         for _ in 0..10_000 {
             if !self.poll() {
                 return;
             }
-            for index in 0..self.known.len() {
-                if self.known[index].is_out_of_range() {
-                    let known = &mut self.known[index];
-                    self.reader.seek_to_beginning((known.topic, known.number)).expect("assigned");
-                    known.place = Place::Earliest;
+            for index in 0..self.partitions.len() {
+                if self.partitions[index].is_out_of_range() {
+                    let model = &mut self.partitions[index];
+                    self.reader.seek_to_beginning((model.topic, model.index)).unwrap();
+                    model.position = ExpectedPosition::Earliest;
                 }
             }
         }
-        panic!("it does not end");
+        panic!("reader never became idle");
     }
 }
 
@@ -391,12 +413,12 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 1_000, failure_persistence: None, max_shrink_iters: 2_000, ..ProptestConfig::default() })]
 
     #[test]
-    fn what_comes_out_is_what_is_to_be_shown(
+    fn reader_matches_model(
         steps in proptest::collection::vec(step(), 1..80),
-        committed in any::<bool>(),
+        read_committed in any::<bool>(),
         max_bytes in prop_oneof![Just(1_usize), Just(400), Just(1 << 20)],
     ) {
-        let isolation = if committed { Isolation::Committed } else { Isolation::Uncommitted };
+        let isolation = if read_committed { IsolationLevel::ReadCommitted } else { IsolationLevel::ReadUncommitted };
         let mut model = Model::new(isolation, max_bytes);
         for step in &steps {
             model.apply(step);

@@ -1,4 +1,4 @@
-//! A poll sleeps while there is nothing, wakes for whatever it waits for, and returns in time.
+//! Tests that an idle poll blocks, never misses a wake-up and respects its timeout.
 
 use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -6,38 +6,38 @@ use std::sync::{Arc, mpsc};
 use std::thread;
 use std::time::Duration;
 
-use super::{Rig, append, put};
-use crate::clock::{Clock, Moment, SystemClock};
-use crate::consumer::{Polled, Reader, Which};
+use super::{Fixture, append, insert_topic};
+use crate::clock::{Clock, MonotonicTime, SystemClock};
+use crate::consumer::{ConsumerRecords, PartitionSelector, Reader};
 use crate::error::{Error, Result};
 use crate::node::{Node, Topics};
 use crate::sync::Mutex;
 use crate::types::Timestamp;
 
-/// Longer than any poll takes that is woken.
-const LONG: Duration = Duration::from_secs(10);
+/// A poll reaches this timeout only if it misses its wake-up.
+const LONG_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How often each test with threads gives a wake-up the chance to be missed.
+/// Iterations per multi-threaded test, to make a lost wake-up likely to show.
 const ROUNDS: u64 = 50;
 
-fn rig() -> Rig {
-    Rig::with_clock(Arc::new(SystemClock))
+fn system_clock_fixture() -> Fixture {
+    Fixture::with_clock(Arc::new(SystemClock))
 }
 
-/// What happens when a clock is read for the nth time.
-type Happening = Box<dyn Fn(u64) + Send + Sync>;
+/// Called on each clock read with the number of reads so far.
+type ClockHook = Box<dyn Fn(u64) + Send + Sync>;
 
-/// Counts how often it is read, and has something happen meanwhile: so a test comes between any two steps of a poll.
+/// A clock that runs a hook on every read, so that tests can inject events between the steps of a poll.
 #[derive(Default)]
 struct HookedClock {
     reads: AtomicU64,
-    happening: Mutex<Option<Happening>>,
+    hook: Mutex<Option<ClockHook>>,
 }
 
 impl HookedClock {
-    fn set(&self, happening: impl Fn(u64) + Send + Sync + 'static) {
+    fn set_hook(&self, hook: impl Fn(u64) + Send + Sync + 'static) {
         self.reads.store(0, Ordering::Relaxed);
-        *self.happening.lock() = Some(Box::new(happening));
+        *self.hook.lock() = Some(Box::new(hook));
     }
 }
 
@@ -52,261 +52,260 @@ impl Clock for HookedClock {
         SystemClock.wall()
     }
 
-    fn monotonic(&self) -> Moment {
-        let read = self.reads.fetch_add(1, Ordering::Relaxed) + 1;
-        if let Some(happening) = &*self.happening.lock() {
-            happening(read);
+    fn monotonic(&self) -> MonotonicTime {
+        let read_count = self.reads.fetch_add(1, Ordering::Relaxed) + 1;
+        if let Some(hook) = &*self.hook.lock() {
+            hook(read_count);
         }
         SystemClock.monotonic()
     }
 }
 
-/// A topic of three partitions on a node whose clock is hooked, and a reader of it.
-fn hooked() -> (Arc<HookedClock>, Arc<Rig>, Reader) {
+/// Returns a hooked clock, a fixture with a three-partition topic, and a reader for it.
+fn hooked_fixture() -> (Arc<HookedClock>, Arc<Fixture>, Reader) {
     let clock = Arc::new(HookedClock::default());
-    let rig = Arc::new(Rig { node: Node::new(Arc::clone(&clock) as Arc<dyn Clock>), ..rig() });
-    rig.topic("t", 1, 3);
-    let reader = rig.reader().topics(["t"]).open().expect("opened");
-    (clock, rig, reader)
+    let fixture = Arc::new(Fixture { node: Node::new(Arc::clone(&clock) as Arc<dyn Clock>), ..system_clock_fixture() });
+    fixture.ensure_topic("t", 1, 3);
+    let reader = fixture.reader().topics(["t"]).open().unwrap();
+    (clock, fixture, reader)
 }
 
-/// A poll that has to be woken: it looks once more when its time is up, which is too late here.
-fn poll_woken(reader: &mut Reader) -> Result<Polled> {
-    let began = SystemClock.monotonic();
-    let answer = reader.poll(LONG);
-    assert!(SystemClock.monotonic().since(began) < LONG, "nothing woke it");
-    answer
+/// Polls and asserts an early return. The final fetch at the timeout would otherwise hide a lost wake-up.
+fn poll_expecting_wakeup(reader: &mut Reader) -> Result<ConsumerRecords> {
+    let start = SystemClock.monotonic();
+    let result = reader.poll(LONG_TIMEOUT);
+    assert!(SystemClock.monotonic().since(start) < LONG_TIMEOUT, "poll missed its wake-up");
+    result
 }
 
-/// When something happens in the tests below: the clock is read as the poll begins, before it listens, and before it
-/// sleeps.
-const WHENEVER: std::ops::RangeInclusive<u64> = 1..=3;
+/// The clock reads of an idle poll: at its start, before it registers listeners, and before it blocks.
+const INJECTION_POINTS: std::ops::RangeInclusive<u64> = 1..=3;
 
 #[test]
-fn an_append_to_any_partition_is_noticed_whenever_it_comes() {
-    for number in 0..3 {
-        for when in WHENEVER {
-            let (clock, rig, mut reader) = hooked();
-            let partition = rig.partition("t", number);
-            clock.set(move |read| {
-                if read == when {
+fn append_wakes_poll_at_any_point() {
+    for index in 0..3 {
+        for inject_at in INJECTION_POINTS {
+            let (clock, fixture, mut reader) = hooked_fixture();
+            let partition = fixture.partition("t", index);
+            clock.set_hook(move |read_count| {
+                if read_count == inject_at {
                     append(&partition, 1);
                 }
             });
-            let polled = poll_woken(&mut reader).expect("readable");
-            assert_eq!((polled.is_empty(), polled.partition()), (false, number), "{when}");
-            assert_eq!(reader.listeners(), 0);
+            let records = poll_expecting_wakeup(&mut reader).unwrap();
+            assert_eq!((records.is_empty(), records.partition()), (false, index), "{inject_at}");
+            assert_eq!(reader.listener_count(), 0);
         }
     }
 }
 
 #[test]
-fn a_change_of_the_topics_is_noticed_whenever_it_comes() {
-    for when in WHENEVER {
-        let (clock, rig, mut reader) = hooked();
-        clock.set(move |read| {
-            if read == when {
-                let (storage, id) = (&rig.storage, 1);
-                let mut partitions = rig.node.topic("t").expect("it is there").partitions.clone();
-                partitions.push(rig.open(storage, id, "t", 3));
+fn topic_change_wakes_poll_at_any_point() {
+    for inject_at in INJECTION_POINTS {
+        let (clock, fixture, mut reader) = hooked_fixture();
+        clock.set_hook(move |read_count| {
+            if read_count == inject_at {
+                let (storage, id) = (&fixture.storage, 1);
+                let mut partitions = fixture.node.topic("t").unwrap().partitions.clone();
+                partitions.push(fixture.open_partition(storage, id, "t", 3));
                 append(&partitions[3], 1);
-                let mut topics = Topics::clone(&rig.node.topics());
-                put(&mut topics, "t", id, partitions);
-                rig.node.publish(topics);
+                let mut topics = Topics::clone(&fixture.node.topics());
+                insert_topic(&mut topics, "t", id, partitions);
+                fixture.node.publish_topics(topics);
             }
         });
-        assert_eq!(poll_woken(&mut reader).expect("readable").partition(), 3, "{when}");
+        assert_eq!(poll_expecting_wakeup(&mut reader).unwrap().partition(), 3, "{inject_at}");
 
-        let (clock, rig, mut reader) = hooked();
-        clock.set(move |read| {
-            if read == when {
-                rig.delete("t");
+        let (clock, fixture, mut reader) = hooked_fixture();
+        clock.set_hook(move |read_count| {
+            if read_count == inject_at {
+                fixture.delete_topic("t");
             }
         });
-        let answer = poll_woken(&mut reader).map(drop);
-        assert!(matches!(answer, Err(Error::UnknownTopic { .. })), "{when}: {answer:?}");
+        let result = poll_expecting_wakeup(&mut reader).map(drop);
+        assert!(matches!(result, Err(Error::UnknownTopic { .. })), "{inject_at}: {result:?}");
     }
 }
 
-/// Nothing wakes but the partition that came while the reader slept.
+/// Only the partition added during the poll receives a record.
 #[test]
-fn partitions_that_come_meanwhile_are_listened_to() {
-    let (clock, rig, mut reader) = hooked();
-    clock.set(move |read| match read {
-        3 => rig.topic("t", 1, 4),
-        5.. => append(&rig.partition("t", 3), 1),
+fn partition_added_during_poll_wakes_it() {
+    let (clock, fixture, mut reader) = hooked_fixture();
+    clock.set_hook(move |read_count| match read_count {
+        3 => fixture.ensure_topic("t", 1, 4),
+        5.. => append(&fixture.partition("t", 3), 1),
         _ => {}
     });
-    assert_eq!(poll_woken(&mut reader).expect("readable").partition(), 3);
+    assert_eq!(poll_expecting_wakeup(&mut reader).unwrap().partition(), 3);
 }
 
 #[test]
-fn the_close_is_noticed_whenever_it_comes_and_whatever_is_paused() {
-    for when in WHENEVER {
+fn close_wakes_poll_even_when_paused() {
+    for inject_at in INJECTION_POINTS {
         for paused in [false, true] {
-            let (clock, rig, mut reader) = hooked();
+            let (clock, fixture, mut reader) = hooked_fixture();
             if paused {
-                reader.pause(Which::All).expect("assigned");
+                reader.pause(PartitionSelector::All).unwrap();
             }
-            clock.set(move |read| {
-                if read == when {
-                    rig.node.refuse();
+            clock.set_hook(move |read_count| {
+                if read_count == inject_at {
+                    fixture.node.mark_closed();
                 }
             });
-            let answer = poll_woken(&mut reader).map(drop);
-            assert!(matches!(answer, Err(Error::Closed)), "{when}, {paused}: {answer:?}");
+            let result = poll_expecting_wakeup(&mut reader).map(drop);
+            assert!(matches!(result, Err(Error::Closed)), "{inject_at}, {paused}: {result:?}");
         }
     }
 }
 
 #[test]
-fn a_waker_ends_one_poll_whenever_it_comes_and_whatever_is_paused() {
-    for when in WHENEVER {
+fn waker_interrupts_one_poll_even_when_paused() {
+    for inject_at in INJECTION_POINTS {
         for paused in [false, true] {
-            let (clock, rig, mut reader) = hooked();
+            let (clock, fixture, mut reader) = hooked_fixture();
             if paused {
-                reader.pause(Which::All).expect("assigned");
+                reader.pause(PartitionSelector::All).unwrap();
             }
             let waker = reader.waker();
-            clock.set(move |read| {
-                if read == when {
+            clock.set_hook(move |read_count| {
+                if read_count == inject_at {
                     waker.wake();
                 }
             });
-            assert!(poll_woken(&mut reader).expect("readable").is_empty(), "{when}, {paused}");
-            // What is there comes first, and the next poll that would wait is ended then; no further one.
-            reader.resume(Which::All).expect("assigned");
+            assert!(poll_expecting_wakeup(&mut reader).unwrap().is_empty(), "{inject_at}, {paused}");
+            // Available records are returned first. The two wake-ups then interrupt exactly one poll.
+            reader.resume(PartitionSelector::All).unwrap();
             let waker = reader.waker();
             waker.wake();
             waker.clone().wake();
-            rig.append("t", 1, 1);
-            assert!(!poll_woken(&mut reader).expect("readable").is_empty());
-            assert!(poll_woken(&mut reader).expect("readable").is_empty());
-            let began = SystemClock.monotonic();
-            assert!(reader.poll(Duration::from_millis(5)).expect("readable").is_empty());
-            assert!(SystemClock.monotonic().since(began) >= Duration::from_millis(5));
+            fixture.append("t", 1, 1);
+            assert!(!poll_expecting_wakeup(&mut reader).unwrap().is_empty());
+            assert!(poll_expecting_wakeup(&mut reader).unwrap().is_empty());
+            let start = SystemClock.monotonic();
+            assert!(reader.poll(Duration::from_millis(5)).unwrap().is_empty());
+            assert!(SystemClock.monotonic().since(start) >= Duration::from_millis(5));
         }
     }
 }
 
-/// Has a poll begin in a thread of its own, and `cause` be done here once the thread runs.
-fn woken(reader: &mut Reader, cause: impl FnOnce()) -> Result<Vec<u64>> {
+/// Polls on a new thread, and calls `trigger` once that thread is running.
+fn poll_concurrently(reader: &mut Reader, trigger: impl FnOnce()) -> Result<Vec<u64>> {
     thread::scope(|scope| {
-        let (begun, begins) = mpsc::channel();
-        let sleeper = scope.spawn(move || {
-            begun.send(()).expect("somebody waits for it");
-            let polled = poll_woken(reader)?;
-            Ok(polled.records().map(|record| record.offset().0).collect())
+        let (started_tx, started_rx) = mpsc::channel();
+        let poller = scope.spawn(move || {
+            started_tx.send(()).unwrap();
+            let records = poll_expecting_wakeup(reader)?;
+            Ok(records.records().map(|record| record.offset().0).collect())
         });
-        begins.recv().expect("it begins");
-        cause();
-        sleeper.join().expect("it does not panic")
+        started_rx.recv().unwrap();
+        trigger();
+        poller.join().unwrap()
     })
 }
 
 #[test]
-fn an_append_to_any_partition_wakes() {
-    let rig = rig();
-    rig.topic("t", 1, 3);
-    let mut reader = rig.reader().topics(["t"]).open().expect("opened");
+fn concurrent_append_wakes_poll() {
+    let fixture = system_clock_fixture();
+    fixture.ensure_topic("t", 1, 3);
+    let mut reader = fixture.reader().topics(["t"]).open().unwrap();
     for round in 0..ROUNDS {
-        let number = u32::try_from(round % 3).expect("small");
-        let offsets = woken(&mut reader, || rig.append("t", number, 1));
-        assert_eq!(offsets.expect("readable"), [round / 3], "round {round}");
+        let index = u32::try_from(round % 3).unwrap();
+        let offsets = poll_concurrently(&mut reader, || fixture.append("t", index, 1));
+        assert_eq!(offsets.unwrap(), [round / 3], "round {round}");
     }
 }
 
 #[test]
-fn a_waker_wakes() {
-    let rig = rig();
-    rig.topic("t", 1, 3);
-    let mut reader = rig.reader().topics(["t"]).open().expect("opened");
+fn waker_interrupts_poll_from_another_thread() {
+    let fixture = system_clock_fixture();
+    fixture.ensure_topic("t", 1, 3);
+    let mut reader = fixture.reader().topics(["t"]).open().unwrap();
     let waker = reader.waker();
     for round in 0..ROUNDS {
-        assert!(woken(&mut reader, || waker.wake()).expect("readable").is_empty(), "round {round}");
+        assert!(poll_concurrently(&mut reader, || waker.wake()).unwrap().is_empty(), "round {round}");
     }
 }
 
-/// The other thread appends only once the record before has come, so the reader sleeps nearly every time.
+/// Each record is appended only after the previous one was received, so nearly every poll blocks.
 #[test]
-fn records_come_one_by_one_to_a_reader_that_sleeps() {
-    let rig = rig();
-    rig.topic("t", 1, 2);
-    let mut reader = rig.reader().topics(["t"]).open().expect("opened");
+fn blocked_reader_receives_each_record() {
+    let fixture = system_clock_fixture();
+    fixture.ensure_topic("t", 1, 2);
+    let mut reader = fixture.reader().topics(["t"]).open().unwrap();
     thread::scope(|scope| {
-        let (came, comes) = mpsc::channel();
-        let rig = &rig;
+        let (request_tx, request_rx) = mpsc::channel();
+        let fixture = &fixture;
         scope.spawn(move || {
-            for next in comes {
-                rig.append("t", next, 1);
+            for partition in request_rx {
+                fixture.append("t", partition, 1);
             }
         });
         for round in 0..ROUNDS * 5 {
-            let number = u32::try_from(round % 2).expect("small");
-            came.send(number).expect("the other thread runs");
-            let polled = poll_woken(&mut reader).expect("readable");
-            assert!(!polled.is_empty(), "round {round}: nothing came");
-            assert_eq!(polled.partition(), number);
+            let index = u32::try_from(round % 2).unwrap();
+            request_tx.send(index).unwrap();
+            let records = poll_expecting_wakeup(&mut reader).unwrap();
+            assert!(!records.is_empty(), "round {round}: poll returned no records");
+            assert_eq!(records.partition(), index);
         }
-        drop(came);
+        drop(request_tx);
     });
 }
 
 #[test]
-fn the_deletion_of_a_topic_wakes() {
+fn concurrent_topic_deletion_wakes_poll() {
     for round in 0..ROUNDS {
-        let rig = rig();
-        rig.topic("t", 1, 1);
-        let mut reader = rig.reader().topics(["t"]).open().expect("opened");
-        let partition = rig.partition("t", 0);
-        let answer = woken(&mut reader, || {
-            rig.delete("t");
-            partition.close().expect("closed");
+        let fixture = system_clock_fixture();
+        fixture.ensure_topic("t", 1, 1);
+        let mut reader = fixture.reader().topics(["t"]).open().unwrap();
+        let partition = fixture.partition("t", 0);
+        let result = poll_concurrently(&mut reader, || {
+            fixture.delete_topic("t");
+            partition.close().unwrap();
         });
-        assert!(matches!(answer, Err(Error::UnknownTopic { .. })), "round {round}: {answer:?}");
+        assert!(matches!(result, Err(Error::UnknownTopic { .. })), "round {round}: {result:?}");
     }
 }
 
 #[test]
-fn a_poll_without_end_is_woken_too() {
-    let (clock, rig, mut reader) = hooked();
-    let partition = rig.partition("t", 0);
-    clock.set(move |read| {
-        if read == 3 {
+fn append_wakes_poll_with_infinite_timeout() {
+    let (clock, fixture, mut reader) = hooked_fixture();
+    let partition = fixture.partition("t", 0);
+    clock.set_hook(move |read_count| {
+        if read_count == 3 {
             append(&partition, 1);
         }
     });
-    assert!(!reader.poll(Duration::MAX).expect("readable").is_empty());
+    assert!(!reader.poll(Duration::MAX).unwrap().is_empty());
 }
 
 #[test]
-fn an_idle_poll_returns_in_time_and_does_not_spin() {
-    let (clock, rig, mut reader) = hooked();
-    rig.append("t", 1, 1);
-    assert!(!poll_woken(&mut reader).expect("readable").is_empty());
-    let (read, began) = (clock.reads.load(Ordering::Relaxed), SystemClock.monotonic());
-    assert!(reader.poll(Duration::from_millis(50)).expect("readable").is_empty());
-    let slept = SystemClock.monotonic().since(began);
-    assert!(slept >= Duration::from_millis(50) && slept < LONG, "{slept:?}");
-    let looks = clock.reads.load(Ordering::Relaxed) - read;
-    assert!(looks < 20, "it looked at the clock {looks} times");
+fn idle_poll_times_out_without_spinning() {
+    let (clock, fixture, mut reader) = hooked_fixture();
+    fixture.append("t", 1, 1);
+    assert!(!poll_expecting_wakeup(&mut reader).unwrap().is_empty());
+    let (reads_before, start) = (clock.reads.load(Ordering::Relaxed), SystemClock.monotonic());
+    assert!(reader.poll(Duration::from_millis(50)).unwrap().is_empty());
+    let elapsed = SystemClock.monotonic().since(start);
+    assert!(elapsed >= Duration::from_millis(50) && elapsed < LONG_TIMEOUT, "{elapsed:?}");
+    let clock_reads = clock.reads.load(Ordering::Relaxed) - reads_before;
+    assert!(clock_reads < 20, "poll read the clock {clock_reads} times");
 }
 
 #[test]
-fn it_listens_only_while_it_sleeps() {
-    let rig = rig();
-    rig.topic("t", 1, 3);
-    let mut reader = rig.reader().topics(["t"]).open().expect("opened");
-    assert!(reader.poll(Duration::from_millis(1)).expect("readable").is_empty());
-    assert_eq!(reader.listeners(), 0);
+fn listeners_are_removed_after_poll() {
+    let fixture = system_clock_fixture();
+    fixture.ensure_topic("t", 1, 3);
+    let mut reader = fixture.reader().topics(["t"]).open().unwrap();
+    assert!(reader.poll(Duration::from_millis(1)).unwrap().is_empty());
+    assert_eq!(reader.listener_count(), 0);
 }
 
 #[test]
-fn without_time_it_does_not_wait() {
-    let rig = Rig::new(); // its clock stands still
-    rig.topic("t", 1, 1);
-    let mut reader = rig.reader().topics(["t"]).open().expect("opened");
-    assert!(reader.poll(Duration::ZERO).expect("readable").is_empty());
-    rig.append("t", 0, 1);
-    assert!(!reader.poll(Duration::ZERO).expect("readable").is_empty());
+fn zero_timeout_does_not_block() {
+    let fixture = Fixture::new(); // The manual clock never advances.
+    fixture.ensure_topic("t", 1, 1);
+    let mut reader = fixture.reader().topics(["t"]).open().unwrap();
+    assert!(reader.poll(Duration::ZERO).unwrap().is_empty());
+    fixture.append("t", 0, 1);
+    assert!(!reader.poll(Duration::ZERO).unwrap().is_empty());
 }

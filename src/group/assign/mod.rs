@@ -1,48 +1,50 @@
-//! Which member is to have which partition: pure functions of what members wish for, what was meant for them before, and
-//! the topics that there are.
+//! Server-side assignors: pure functions of the subscriptions, the previous target assignment and the topic metadata.
 //!
-//! Invariants: each partition of a topic that somebody subscribes to is meant for exactly one who does; what was computed
-//! is computed again from itself.
+//! Every partition of a subscribed topic is assigned to exactly one subscriber. Running an assignor on its own output
+//! changes nothing.
 
 mod range;
 mod uniform;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::partitions::Partitions;
+use super::partition_set::PartitionSet;
 use super::protocol::Assignor;
-use super::topics::{Catalogue, Topic};
+use super::topics::{AssignableTopic, TopicResolver};
 use crate::types::TopicId;
 
-/// A member, as an assignor sees it.
+/// The assignor's input for one member.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Wish {
-    pub(super) member: String,
-    pub(super) instance: Option<String>,
+pub(super) struct MemberSubscription {
+    pub(super) member_id: String,
+    pub(super) instance_id: Option<String>,
     pub(super) rack: Option<String>,
     pub(super) topics: BTreeSet<TopicId>,
-    /// What was meant for it before.
-    pub(super) owned: Partitions,
+    /// The member's previous target assignment.
+    pub(super) previous_target: PartitionSet,
 }
 
-/// The topics that there are.
-pub(super) type Supply<'a> = BTreeMap<TopicId, &'a Topic>;
+/// Metadata of the existing topics that have at least one subscriber.
+pub(super) type SubscribedTopics<'a> = BTreeMap<TopicId, &'a AssignableTopic>;
 
-/// What is meant for each, in their order.
-pub(super) fn assign(assignor: Assignor, wishes: &[Wish], catalogue: &Catalogue) -> Vec<Partitions> {
-    let supply = supply(wishes, catalogue);
+/// Computes each member's target assignment, in the order of `subscriptions`.
+pub(super) fn assign(
+    assignor: Assignor,
+    subscriptions: &[MemberSubscription],
+    resolver: &TopicResolver,
+) -> Vec<PartitionSet> {
+    let topics = subscribed_topics(subscriptions, resolver);
     match assignor {
-        Assignor::Uniform => uniform::assign(wishes, &supply),
-        Assignor::Range => range::assign(wishes, &supply),
+        Assignor::Uniform => uniform::assign(subscriptions, &topics),
+        Assignor::Range => range::assign(subscriptions, &topics),
     }
 }
 
-/// The topics that somebody subscribes to.
-fn supply<'a>(wishes: &[Wish], catalogue: &'a Catalogue) -> Supply<'a> {
-    let ids: BTreeSet<_> = wishes.iter().flat_map(|wish| &wish.topics).collect();
-    ids.into_iter().filter_map(|id| Some((*id, catalogue.topic(*id)?))).collect()
+fn subscribed_topics<'a>(subscriptions: &[MemberSubscription], resolver: &'a TopicResolver) -> SubscribedTopics<'a> {
+    let ids: BTreeSet<_> = subscriptions.iter().flat_map(|subscription| &subscription.topics).collect();
+    ids.into_iter().filter_map(|id| Some((*id, resolver.topic(*id)?))).collect()
 }
 
 #[cfg(test)]
-#[expect(clippy::unwrap_used, reason = "in a test it is an assertion")]
+#[expect(clippy::unwrap_used, reason = "unwrap is an assertion in tests")]
 pub(super) mod tests;

@@ -1,57 +1,63 @@
-//! Topic by topic, in ranges, as Kafka's assignor of that name did it at the server up to 3.9: what members have stays.
-//! (From 4.0 on it computes each target from nothing, and moves partitions that need not move.)
+//! The sticky range assignor, matching Kafka's server-side `RangeAssignor` up to 3.9. (Kafka 4.0 computes each target
+//! from scratch, which moves more partitions than necessary.)
 //!
-//! With `n` partitions and `m` members that subscribe, each has `n / m` of them, and `n mod m` members one more. Each keeps
-//! of what it had the lowest numbers, as many as that; those who have more keep one more, in their order, while there are
-//! such. What is left goes to the others in their order, ascending, in ranges. So topics of as many partitions and the same
-//! members have the same numbers with each, as long as they have had the same members and numbers of partitions before.
+//! Each topic is assigned separately. With `n` partitions and `m` subscribers, the quota is `n / m`, and `n mod m`
+//! members get one extra partition. Each member retains its lowest partitions up to the quota. Members above the quota
+//! get the extra slots first, in member order. The remaining partitions go to the other members in ascending ranges.
+//! Topics with the same history of subscribers and partition counts are therefore co-partitioned.
 //!
-//! Members are in the order of their instance ids, and behind them those without one in the order of their member ids.
+//! Static members are ordered first, by instance id, followed by dynamic members by member id.
 
-use super::super::partitions::Partitions;
-use super::{Supply, Wish};
+use super::super::partition_set::PartitionSet;
+use super::{MemberSubscription, SubscribedTopics};
 use crate::types::TopicId;
 
-pub(super) fn assign(wishes: &[Wish], supply: &Supply<'_>) -> Vec<Partitions> {
-    let mut order: Vec<usize> = (0..wishes.len()).collect();
-    order.sort_by_key(|at| {
-        let Wish { member, instance, .. } = &wishes[*at];
-        (instance.is_none(), instance.as_ref().unwrap_or(member))
+pub(super) fn assign(subscriptions: &[MemberSubscription], topics: &SubscribedTopics<'_>) -> Vec<PartitionSet> {
+    let mut order: Vec<usize> = (0..subscriptions.len()).collect();
+    order.sort_by_key(|index| {
+        let MemberSubscription { member_id, instance_id, .. } = &subscriptions[*index];
+        (instance_id.is_none(), instance_id.as_ref().unwrap_or(member_id))
     });
-    let mut targets = vec![Partitions::default(); wishes.len()];
-    for (id, topic) in supply {
-        let members: Vec<_> = order.iter().copied().filter(|at| wishes[*at].topics.contains(id)).collect();
-        of_topic(*id, topic.partitions, wishes, &members, &mut targets);
+    let mut targets = vec![PartitionSet::default(); subscriptions.len()];
+    for (id, topic) in topics {
+        let members: Vec<_> = order.iter().copied().filter(|index| subscriptions[*index].topics.contains(id)).collect();
+        assign_topic(*id, topic.partitions, subscriptions, &members, &mut targets);
     }
     targets
 }
 
-fn of_topic(id: TopicId, partitions: u32, wishes: &[Wish], members: &[usize], targets: &mut [Partitions]) {
-    let count = u32::try_from(members.len()).unwrap_or(u32::MAX).max(1);
-    let (least, mut extra) = (partitions / count, partitions % count);
-    let mut is_taken = vec![false; partitions as usize];
-    let mut short = Vec::new();
+fn assign_topic(
+    id: TopicId,
+    partitions: u32,
+    subscriptions: &[MemberSubscription],
+    members: &[usize],
+    targets: &mut [PartitionSet],
+) {
+    let member_count = u32::try_from(members.len()).unwrap_or(u32::MAX).max(1);
+    let (quota, mut extra) = (partitions / member_count, partitions % member_count);
+    let mut is_assigned = vec![false; partitions as usize];
+    let mut unfilled = Vec::new();
     for member in members {
-        let owned = wishes[*member].owned.of(id).filter(|number| *number < partitions);
-        let owned: Vec<_> = owned.filter(|number| !is_taken[*number as usize]).collect();
-        let mut kept = u32::try_from(owned.len()).unwrap_or(u32::MAX).min(least);
-        if owned.len() > least as usize && extra > 0 {
+        let owned = subscriptions[*member].previous_target.for_topic(id).filter(|partition| *partition < partitions);
+        let owned: Vec<_> = owned.filter(|partition| !is_assigned[*partition as usize]).collect();
+        let mut retained = u32::try_from(owned.len()).unwrap_or(u32::MAX).min(quota);
+        if owned.len() > quota as usize && extra > 0 {
             extra -= 1;
-            kept += 1;
+            retained += 1;
         } else {
-            short.push((*member, least - kept));
+            unfilled.push((*member, quota - retained));
         }
-        for number in owned.into_iter().take(kept as usize) {
-            is_taken[number as usize] = true;
-            targets[*member].insert(id, number);
+        for partition in owned.into_iter().take(retained as usize) {
+            is_assigned[partition as usize] = true;
+            targets[*member].insert(id, partition);
         }
     }
-    let mut free = (0..partitions).filter(|number| !is_taken[*number as usize]);
-    for (member, lacking) in short {
-        let more = u32::from(extra > 0);
-        extra -= more;
-        for number in free.by_ref().take((lacking + more) as usize) {
-            targets[member].insert(id, number);
+    let mut unassigned = (0..partitions).filter(|partition| !is_assigned[*partition as usize]);
+    for (member, missing) in unfilled {
+        let extra_share = u32::from(extra > 0);
+        extra -= extra_share;
+        for partition in unassigned.by_ref().take((missing + extra_share) as usize) {
+            targets[member].insert(id, partition);
         }
     }
 }

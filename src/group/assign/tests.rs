@@ -1,107 +1,109 @@
-//! Assignments: balanced, moved no more than must be, and the same when they are computed again.
+//! Shared fixtures for testing that assignments are balanced, sticky and idempotent.
 
 use std::sync::Arc;
 
-use super::super::topics::Topics;
+use super::super::topics::TopicsSnapshot;
 use super::*;
 use crate::random::Random;
 
 mod range;
 mod uniform;
 
-/// A group that is made up.
+/// The topics and subscriptions of a synthetic group.
 #[derive(Clone, Debug)]
-struct Case {
-    topics: BTreeMap<TopicId, Topic>,
-    wishes: Vec<Wish>,
+struct TestGroup {
+    topics: BTreeMap<TopicId, AssignableTopic>,
+    members: Vec<MemberSubscription>,
 }
 
-fn id(number: usize) -> TopicId {
-    TopicId([u8::try_from(number).unwrap() + 1; 16])
+fn id(index: usize) -> TopicId {
+    TopicId([u8::try_from(index).unwrap() + 1; 16])
 }
 
-fn topic(number: usize, partitions: u32) -> Topic {
-    Topic { id: id(number), partitions, racks: Vec::new(), is_internal: false }
+fn topic(index: usize, partitions: u32) -> AssignableTopic {
+    AssignableTopic { id: id(index), partitions, racks: Vec::new(), is_internal: false }
 }
 
-fn wish(member: usize, topics: impl IntoIterator<Item = usize>) -> Wish {
-    Wish {
-        member: format!("m{member:05}"),
-        instance: None,
+fn subscriber(member: usize, topics: impl IntoIterator<Item = usize>) -> MemberSubscription {
+    MemberSubscription {
+        member_id: format!("m{member:05}"),
+        instance_id: None,
         rack: None,
         topics: topics.into_iter().map(id).collect(),
-        owned: Partitions::default(),
+        previous_target: PartitionSet::default(),
     }
 }
 
-impl Case {
-    /// Topics with these numbers of partitions, and members that subscribe to all of them.
-    fn equal(partitions: &[u32], members: usize) -> Self {
-        let topics = partitions.iter().enumerate().map(|(at, count)| (id(at), topic(at, *count))).collect();
-        Self { topics, wishes: (0..members).map(|member| wish(member, 0..partitions.len())).collect() }
+impl TestGroup {
+    /// Creates topics with the given partition counts, and members that subscribe to all of them.
+    fn homogeneous(partitions: &[u32], members: usize) -> Self {
+        let topics = partitions.iter().enumerate().map(|(index, count)| (id(index), topic(index, *count))).collect();
+        Self { topics, members: (0..members).map(|member| subscriber(member, 0..partitions.len())).collect() }
     }
 
     fn random(random: &mut Random) -> Self {
         let mut below = |bound: u64| usize::try_from(random.below(bound)).unwrap();
         let counts: Vec<_> = (0..=below(5)).map(|_| u32::try_from(below(9)).unwrap()).collect();
-        let mut case = Self::equal(&counts, 1 + below(7));
+        let mut group = Self::homogeneous(&counts, 1 + below(7));
         if below(3) > 0 {
-            for wish in &mut case.wishes {
-                wish.topics.retain(|_| below(2) == 0);
+            for member in &mut group.members {
+                member.topics.retain(|_| below(2) == 0);
             }
         }
-        for (at, wish) in case.wishes.iter_mut().enumerate() {
-            wish.instance = (below(3) == 0).then(|| format!("i{}", 9 - at));
+        for (index, member) in group.members.iter_mut().enumerate() {
+            member.instance_id = (below(3) == 0).then(|| format!("i{}", 9 - index));
         }
-        case
+        group
     }
 
-    fn assign(&mut self, assignor: Assignor) -> Vec<Partitions> {
+    fn assign(&mut self, assignor: Assignor) -> Vec<PartitionSet> {
         let named = self.topics.values().map(|topic| (topic.id.to_string(), topic.clone()));
-        let catalogue = Catalogue::new(Arc::new(Topics(named.collect())));
-        let targets = assign(assignor, &self.wishes, &catalogue);
-        self.check(&targets);
-        for (wish, target) in self.wishes.iter_mut().zip(&targets) {
-            wish.owned = target.clone();
+        let resolver = TopicResolver::new(Arc::new(TopicsSnapshot(named.collect())));
+        let targets = assign(assignor, &self.members, &resolver);
+        self.assert_valid(&targets);
+        for (member, target) in self.members.iter_mut().zip(&targets) {
+            member.previous_target = target.clone();
         }
-        assert_eq!(assign(assignor, &self.wishes, &catalogue), targets, "it is the same again");
+        assert_eq!(assign(assignor, &self.members, &resolver), targets, "assignment is not idempotent");
         targets
     }
 
-    /// Each partition that somebody subscribes to is one's who does.
-    fn check(&self, targets: &[Partitions]) {
+    /// Asserts that every subscribed partition is assigned to exactly one subscriber.
+    fn assert_valid(&self, targets: &[PartitionSet]) {
         let mut seen = BTreeSet::new();
-        for (wish, target) in self.wishes.iter().zip(targets) {
-            for (topic, number) in target.iter() {
-                assert!(wish.topics.contains(&topic) && number < self.topics[&topic].partitions);
-                assert!(seen.insert((topic, number)), "{topic}-{number} is two members'");
+        for (member, target) in self.members.iter().zip(targets) {
+            for (topic, index) in target.iter() {
+                assert!(member.topics.contains(&topic) && index < self.topics[&topic].partitions);
+                assert!(seen.insert((topic, index)), "{topic}-{index} is assigned twice");
             }
         }
-        let wanted: BTreeSet<_> = self.wishes.iter().flat_map(|wish| &wish.topics).collect();
-        let all = wanted.iter().map(|topic| self.topics[topic].partitions as usize).sum::<usize>();
-        assert_eq!(seen.len(), all);
+        let subscribed: BTreeSet<_> = self.members.iter().flat_map(|member| &member.topics).collect();
+        let total = subscribed.iter().map(|topic| self.topics[topic].partitions as usize).sum::<usize>();
+        assert_eq!(seen.len(), total);
     }
 }
 
-fn seeds() -> u64 {
+fn seed_count() -> u64 {
     std::env::var("TAFFRAIL_SEEDS").ok().and_then(|seeds| seeds.parse().ok()).unwrap_or(300)
 }
 
-fn loads(targets: &[Partitions]) -> Vec<usize> {
-    targets.iter().map(Partitions::count).collect()
+fn loads(targets: &[PartitionSet]) -> Vec<usize> {
+    targets.iter().map(PartitionSet::count).collect()
 }
 
-fn spread(targets: &[Partitions]) -> usize {
+fn spread(targets: &[PartitionSet]) -> usize {
     let loads = loads(targets);
     loads.iter().max().unwrap_or(&0) - loads.iter().min().unwrap_or(&0)
 }
 
-/// How many partitions are another's than before.
-fn moved(before: &BTreeMap<(TopicId, u32), String>, after: &BTreeMap<(TopicId, u32), String>) -> usize {
-    after.iter().filter(|(one, member)| before.get(one).is_some_and(|owner| owner != *member)).count()
+/// Counts the partitions whose owner changed.
+fn count_moves(before: &BTreeMap<(TopicId, u32), String>, after: &BTreeMap<(TopicId, u32), String>) -> usize {
+    after.iter().filter(|(partition, member)| before.get(partition).is_some_and(|owner| owner != *member)).count()
 }
 
-fn owners(wishes: &[Wish]) -> BTreeMap<(TopicId, u32), String> {
-    let each = |wish: &Wish| wish.owned.iter().map(|one| (one, wish.member.clone())).collect::<Vec<_>>();
-    wishes.iter().flat_map(each).collect()
+fn owners(members: &[MemberSubscription]) -> BTreeMap<(TopicId, u32), String> {
+    let owned_by = |member: &MemberSubscription| {
+        member.previous_target.iter().map(|partition| (partition, member.member_id.clone())).collect::<Vec<_>>()
+    };
+    members.iter().flat_map(owned_by).collect()
 }

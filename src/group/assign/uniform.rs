@@ -1,163 +1,172 @@
-//! As many to each as can be, and moved as little as can be.
+//! The uniform assignor, which balances partitions across members with as few moves as possible.
 //!
-//! 1. Everybody keeps what it had and may still have.
-//! 2. What is nobody's goes to whoever has least of those who subscribe.
-//! 3. While somebody has two or more than another and a way leads there, one partition is handed on along each step of the
-//!    shortest such way: from a member to one that subscribes to a topic of its. Where no way is left, no assignment has
-//!    them closer together, neither the members with most nor those with least.
-//! 4. What has changed hands on such ways, and need not have, goes back ([`give_back`]).
-//! 5. Of what has changed hands, two are exchanged where that brings more of them to a member in a rack that has a copy.
+//! 1. Each member retains its previous partitions, if it still subscribes to them.
+//! 2. Each unassigned partition goes to the least loaded subscriber.
+//! 3. While a transfer path leads from a member to one with at least two partitions fewer, one partition moves along
+//!    each edge of the shortest such path. An edge leads from a member to a subscriber of one of its assigned topics.
+//!    When no path is left, neither the maximum nor the minimum load can be improved.
+//! 4. Unnecessary moves are undone ([`minimize_moves`]).
+//! 5. Pairs of moved partitions are swapped if that places more of them in a rack that has a replica.
 //!
-//! Topics with the same subscribers are one class, and a member is visited once for each way: a group whose members all
-//! subscribe to the same needs a look at each member for each partition that moves.
+//! Topics with the same subscribers form a *class*. A path search visits each member once, so a group with identical
+//! subscriptions costs O(members) per moved partition.
 
-mod give_back;
+mod minimize_moves;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::super::partitions::Partitions;
-use super::{Supply, Wish};
+use super::super::partition_set::PartitionSet;
+use super::{MemberSubscription, SubscribedTopics};
 use crate::types::TopicId;
 
-pub(super) fn assign(wishes: &[Wish], supply: &Supply<'_>) -> Vec<Partitions> {
-    let mut plan = Plan::new(wishes, supply);
-    plan.fill();
+pub(super) fn assign(subscriptions: &[MemberSubscription], topics: &SubscribedTopics<'_>) -> Vec<PartitionSet> {
+    let mut plan = Plan::new(subscriptions, topics);
+    plan.assign_unowned();
     plan.balance();
-    plan.give_back();
-    plan.align();
+    plan.minimize_moves();
+    plan.align_racks();
     plan.targets()
 }
 
-/// A partition to be assigned.
+/// A partition with its previous and planned owner.
 #[derive(Clone, Debug)]
-struct Piece {
+struct PlannedPartition {
     topic: TopicId,
-    number: u32,
+    index: u32,
     class: usize,
-    /// The racks that have a copy, as numbers of [`Plan::racks`].
+    /// The racks that have a replica, numbered as in [`Plan::racks`].
     racks: Vec<usize>,
-    before: Option<usize>,
+    previous_owner: Option<usize>,
     owner: Option<usize>,
 }
 
-/// Members and partitions by their indexes.
+/// An assignment under construction. Members, partitions, classes and racks are identified by index.
 #[derive(Debug)]
 pub(super) struct Plan {
-    pieces: Vec<Piece>,
-    /// Who subscribes to the topics of each class.
+    partitions: Vec<PlannedPartition>,
+    /// The sorted subscribers of each topic class.
     classes: Vec<Vec<usize>>,
-    /// Which pieces of each class each member has.
-    held: Vec<BTreeMap<usize, BTreeSet<usize>>>,
+    /// The partitions assigned to each member, by topic class.
+    assigned: Vec<BTreeMap<usize, BTreeSet<usize>>>,
     load: Vec<usize>,
     /// The rack of each member.
     racks: Vec<Option<usize>>,
-    /// Looks that were taken at a member or a piece, to see that they are not too many.
-    pub(super) looks: usize,
+    /// Counts visits to members and partitions, so that tests can bound the complexity.
+    pub(super) visits: usize,
 }
 
-/// How a member was come to: from whom, with a piece of which class.
-type Step = (usize, usize);
+/// The member and topic class through which the path search reached a member.
+type Predecessor = (usize, usize);
 
 impl Plan {
-    pub(super) fn new(wishes: &[Wish], supply: &Supply<'_>) -> Self {
-        let mut names: BTreeMap<&str, usize> = BTreeMap::new();
-        for rack in wishes.iter().filter_map(|wish| wish.rack.as_deref()) {
-            let next = names.len();
-            names.entry(rack).or_insert(next);
+    pub(super) fn new(subscriptions: &[MemberSubscription], topics: &SubscribedTopics<'_>) -> Self {
+        let mut rack_indexes: BTreeMap<&str, usize> = BTreeMap::new();
+        for rack in subscriptions.iter().filter_map(|subscription| subscription.rack.as_deref()) {
+            let next = rack_indexes.len();
+            rack_indexes.entry(rack).or_insert(next);
         }
-        let racks = wishes.iter().map(|wish| names.get(wish.rack.as_deref()?).copied()).collect();
+        let racks =
+            subscriptions.iter().map(|subscription| rack_indexes.get(subscription.rack.as_deref()?).copied()).collect();
         let mut subscribers: BTreeMap<TopicId, Vec<usize>> = BTreeMap::new();
-        for (at, wish) in wishes.iter().enumerate() {
-            for topic in wish.topics.iter().filter(|topic| supply.contains_key(topic)) {
-                subscribers.entry(*topic).or_default().push(at);
+        for (index, subscription) in subscriptions.iter().enumerate() {
+            for topic in subscription.topics.iter().filter(|topic| topics.contains_key(topic)) {
+                subscribers.entry(*topic).or_default().push(index);
             }
         }
-        let mut known: BTreeMap<Vec<usize>, usize> = BTreeMap::new();
-        let mut pieces = Vec::new();
-        let mut first: BTreeMap<TopicId, usize> = BTreeMap::new();
+        let mut class_by_subscribers: BTreeMap<Vec<usize>, usize> = BTreeMap::new();
+        let mut partitions = Vec::new();
+        let mut first_index: BTreeMap<TopicId, usize> = BTreeMap::new();
         for (topic, members) in subscribers {
-            let next = known.len();
-            let class = *known.entry(members).or_insert(next);
-            first.insert(topic, pieces.len());
-            for number in 0..supply[&topic].partitions {
-                let copies = supply[&topic].racks.get(number as usize).into_iter().flatten();
-                let racks = copies.filter_map(|rack| names.get(rack.as_str()).copied()).collect();
-                pieces.push(Piece { topic, number, class, racks, before: None, owner: None });
+            let next = class_by_subscribers.len();
+            let class = *class_by_subscribers.entry(members).or_insert(next);
+            first_index.insert(topic, partitions.len());
+            for index in 0..topics[&topic].partitions {
+                let replica_racks = topics[&topic].racks.get(index as usize).into_iter().flatten();
+                let racks = replica_racks.filter_map(|rack| rack_indexes.get(rack.as_str()).copied()).collect();
+                partitions.push(PlannedPartition { topic, index, class, racks, previous_owner: None, owner: None });
             }
         }
-        let mut classes = vec![Vec::new(); known.len()];
-        for (members, class) in known {
+        let mut classes = vec![Vec::new(); class_by_subscribers.len()];
+        for (members, class) in class_by_subscribers {
             classes[class] = members;
         }
-        let (held, load) = (vec![BTreeMap::new(); wishes.len()], vec![0; wishes.len()]);
-        let mut plan = Self { pieces, classes, held, load, racks, looks: 0 };
-        for (member, wish) in wishes.iter().enumerate() {
-            for (topic, number) in wish.owned.iter().filter(|(topic, _)| wish.topics.contains(topic)) {
-                let piece = first.get(&topic).map(|first| first + number as usize);
-                plan.keep(member, piece.filter(|_| number < supply[&topic].partitions));
+        let (assigned, load) = (vec![BTreeMap::new(); subscriptions.len()], vec![0; subscriptions.len()]);
+        let mut plan = Self { partitions, classes, assigned, load, racks, visits: 0 };
+        for (member, subscription) in subscriptions.iter().enumerate() {
+            for (topic, index) in
+                subscription.previous_target.iter().filter(|(topic, _)| subscription.topics.contains(topic))
+            {
+                let partition = first_index.get(&topic).map(|first_index| first_index + index as usize);
+                plan.retain(member, partition.filter(|_| index < topics[&topic].partitions));
             }
         }
         plan
     }
 
-    fn keep(&mut self, member: usize, piece: Option<usize>) {
-        if let Some(piece) = piece.filter(|piece| self.pieces[*piece].owner.is_none()) {
-            self.pieces[piece].before = Some(member);
-            self.give(piece, member);
+    fn retain(&mut self, member: usize, partition: Option<usize>) {
+        if let Some(partition) = partition.filter(|partition| self.partitions[*partition].owner.is_none()) {
+            self.partitions[partition].previous_owner = Some(member);
+            self.set_owner(partition, member);
         }
     }
 
-    pub(super) fn fill(&mut self) {
-        let mut free: Vec<Vec<usize>> = vec![Vec::new(); self.classes.len()];
-        for (at, piece) in self.pieces.iter().enumerate().filter(|(_, piece)| piece.owner.is_none()) {
-            free[piece.class].push(at);
+    pub(super) fn assign_unowned(&mut self) {
+        let mut unassigned: Vec<Vec<usize>> = vec![Vec::new(); self.classes.len()];
+        for (index, partition) in self.partitions.iter().enumerate().filter(|(_, partition)| partition.owner.is_none())
+        {
+            unassigned[partition.class].push(index);
         }
-        for (class, free) in free.into_iter().enumerate().filter(|(_, free)| !free.is_empty()) {
+        for (class, unassigned) in unassigned.into_iter().enumerate().filter(|(_, unassigned)| !unassigned.is_empty()) {
             let mut by_load: BTreeSet<_> =
                 self.classes[class].iter().map(|member| (self.load[*member], *member)).collect();
-            self.looks += by_load.len() + free.len();
-            for piece in free {
+            self.visits += by_load.len() + unassigned.len();
+            for partition in unassigned {
                 let Some((load, member)) = by_load.pop_first() else { continue };
-                self.give(piece, member);
+                self.set_owner(partition, member);
                 by_load.insert((load + 1, member));
             }
         }
     }
 
     pub(super) fn balance(&mut self) {
-        // Whoever nobody with less can be come to from, and all who can be come to from there.
-        let mut is_closed = vec![false; self.load.len()];
+        // Marks members that have no path to a less loaded member, and all members reachable from them.
+        let mut is_settled = vec![false; self.load.len()];
         loop {
-            let open = || (0..self.load.len()).filter(|member| !is_closed[*member]);
-            let Some(from) = open().max_by_key(|member| (self.load[*member], usize::MAX - member)) else { return };
-            let least = open().map(|member| self.load[member]).min().unwrap_or(0);
-            self.looks += self.load.len();
-            if self.load[from] < least + 2 {
+            let unsettled = || (0..self.load.len()).filter(|member| !is_settled[*member]);
+            let Some(from) = unsettled().max_by_key(|member| (self.load[*member], usize::MAX - member)) else { return };
+            let min_load = unsettled().map(|member| self.load[member]).min().unwrap_or(0);
+            self.visits += self.load.len();
+            if self.load[from] < min_load + 2 {
                 return;
             }
-            match self.way_from(from, &is_closed) {
-                Ok(way) => way.into_iter().for_each(|(from, class, to)| self.hand_on(from, class, to)),
-                Err(seen) => seen.into_iter().for_each(|member| is_closed[member] = true),
+            match self.find_transfer_path(from, &is_settled) {
+                Ok(path) => path.into_iter().for_each(|(from, class, to)| self.transfer(from, class, to)),
+                Err(visited) => visited.into_iter().for_each(|member| is_settled[member] = true),
             }
         }
     }
 
-    /// The shortest way to somebody who has two less, in steps to be taken one after the other; else all who were seen.
-    fn way_from(&mut self, from: usize, is_closed: &[bool]) -> Result<Vec<(usize, usize, usize)>, Vec<usize>> {
-        let mut came: Vec<Option<Step>> = vec![None; self.load.len()];
-        let mut is_seen = is_closed.to_vec();
-        let mut seen = vec![from];
-        is_seen[from] = true;
-        let mut classes_seen = BTreeSet::new();
+    /// Finds the shortest path to a member with at least two partitions fewer, as `(from, class, to)` transfers in
+    /// execution order. If there is none, returns the visited members as the error.
+    fn find_transfer_path(
+        &mut self,
+        from: usize,
+        is_settled: &[bool],
+    ) -> Result<Vec<(usize, usize, usize)>, Vec<usize>> {
+        let mut predecessors: Vec<Option<Predecessor>> = vec![None; self.load.len()];
+        let mut is_visited = is_settled.to_vec();
+        let mut visited = vec![from];
+        is_visited[from] = true;
+        let mut visited_classes = BTreeSet::new();
         let mut level = vec![from];
         while !level.is_empty() {
             let mut next = Vec::new();
             for member in level {
-                for class in self.held[member].keys().copied().filter(|class| classes_seen.insert(*class)) {
-                    self.looks += self.classes[class].len();
+                for class in self.assigned[member].keys().copied().filter(|class| visited_classes.insert(*class)) {
+                    self.visits += self.classes[class].len();
                     for other in self.classes[class].iter().copied() {
-                        if !std::mem::replace(&mut is_seen[other], true) {
-                            came[other] = Some((member, class));
+                        if !std::mem::replace(&mut is_visited[other], true) {
+                            predecessors[other] = Some((member, class));
                             next.push(other);
                         }
                     }
@@ -165,106 +174,113 @@ impl Plan {
             }
             let lighter = next.iter().copied().filter(|other| self.load[*other] + 2 <= self.load[from]);
             if let Some(end) = lighter.min_by_key(|other| (self.load[*other], *other)) {
-                return Ok(way_to(end, &came));
+                return Ok(trace_path(end, &predecessors));
             }
-            seen.extend(&next);
+            visited.extend(&next);
             level = next;
         }
-        Err(seen)
+        Err(visited)
     }
 
-    fn hand_on(&mut self, from: usize, class: usize, to: usize) {
-        self.looks += self.held[from].get(&class).map_or(0, BTreeSet::len);
-        if let Some(piece) = self.best_to_hand_on(from, class, to) {
-            self.give(piece, to);
+    fn transfer(&mut self, from: usize, class: usize, to: usize) {
+        self.visits += self.assigned[from].get(&class).map_or(0, BTreeSet::len);
+        if let Some(partition) = self.pick_for_transfer(from, class, to) {
+            self.set_owner(partition, to);
         }
     }
 
-    /// One that has changed hands already, best one that was the other's, is handed on before others.
-    fn best_to_hand_on(&self, from: usize, class: usize, to: usize) -> Option<usize> {
-        let rank = |piece: &usize| {
-            let Piece { before, racks, .. } = &self.pieces[*piece];
-            let is_apart = self.racks[from].is_none_or(|rack| !racks.contains(&rack));
-            (*before == Some(to), *before != Some(from), is_apart, *piece)
+    /// Prefers a partition that `to` owned previously, then one that has already moved, then one with no replica in the
+    /// rack of `from`.
+    fn pick_for_transfer(&self, from: usize, class: usize, to: usize) -> Option<usize> {
+        let rank = |partition: &usize| {
+            let PlannedPartition { previous_owner, racks, .. } = &self.partitions[*partition];
+            let is_remote = self.racks[from].is_none_or(|rack| !racks.contains(&rack));
+            (*previous_owner == Some(to), *previous_owner != Some(from), is_remote, *partition)
         };
-        let pieces = self.held[from].get(&class).into_iter().flatten().copied();
-        pieces.max_by_key(rank)
+        let partitions = self.assigned[from].get(&class).into_iter().flatten().copied();
+        partitions.max_by_key(rank)
     }
 
-    pub(super) fn align(&mut self) {
-        let has_moved = |piece: &Piece| piece.owner != piece.before;
-        let moved: Vec<_> = (0..self.pieces.len()).filter(|piece| has_moved(&self.pieces[*piece])).collect();
-        let apart: Vec<_> = moved.iter().copied().filter(|piece| self.is_apart(*piece)).collect();
-        for piece in apart {
-            if !self.is_apart(piece) {
+    pub(super) fn align_racks(&mut self) {
+        let has_moved = |partition: &PlannedPartition| partition.owner != partition.previous_owner;
+        let moved: Vec<_> =
+            (0..self.partitions.len()).filter(|partition| has_moved(&self.partitions[*partition])).collect();
+        let mismatched: Vec<_> =
+            moved.iter().copied().filter(|partition| self.is_rack_mismatched(*partition)).collect();
+        for partition in mismatched {
+            if !self.is_rack_mismatched(partition) {
                 continue;
             }
-            self.looks += moved.len();
-            if let Some(other) = moved.iter().copied().find(|other| self.is_better_exchanged(piece, *other)) {
-                let (owner, others) = (self.pieces[piece].owner, self.pieces[other].owner);
-                if let (Some(owner), Some(others)) = (owner, others) {
-                    self.give(piece, others);
-                    self.give(other, owner);
+            self.visits += moved.len();
+            if let Some(other) = moved.iter().copied().find(|other| self.should_swap(partition, *other)) {
+                let (owner, other_owner) = (self.partitions[partition].owner, self.partitions[other].owner);
+                if let (Some(owner), Some(other_owner)) = (owner, other_owner) {
+                    self.set_owner(partition, other_owner);
+                    self.set_owner(other, owner);
                 }
             }
         }
     }
 
-    /// Whether the piece has copies in racks of members, and its owner is in another.
-    fn is_apart(&self, piece: usize) -> bool {
-        !self.pieces[piece].racks.is_empty() && self.near(piece, self.pieces[piece].owner) == 0
+    /// Returns whether the partition has a replica in some member's rack, but not in its owner's.
+    fn is_rack_mismatched(&self, partition: usize) -> bool {
+        !self.partitions[partition].racks.is_empty()
+            && self.rack_score(partition, self.partitions[partition].owner) == 0
     }
 
-    /// 1 where the member is in a rack that has a copy.
-    fn near(&self, piece: usize, member: Option<usize>) -> usize {
+    /// Returns 1 if the member's rack has a replica of the partition, and 0 otherwise.
+    fn rack_score(&self, partition: usize, member: Option<usize>) -> usize {
         let rack = member.and_then(|member| self.racks[member]);
-        usize::from(rack.is_some_and(|rack| self.pieces[piece].racks.contains(&rack)))
+        usize::from(rack.is_some_and(|rack| self.partitions[partition].racks.contains(&rack)))
     }
 
-    /// Whether the piece comes to a rack that has a copy by an exchange, and not at the cost of the other.
-    fn is_better_exchanged(&self, piece: usize, other: usize) -> bool {
-        let (owner, others) = (self.pieces[piece].owner, self.pieces[other].owner);
-        let gains = self.near(piece, others) + self.near(other, owner);
-        let has = self.near(piece, owner) + self.near(other, others);
-        gains > has && self.near(piece, others) > 0 && self.may_have(others, piece) && self.may_have(owner, other)
+    /// Returns whether the owners can be swapped so that `partition` becomes rack-local and overall locality improves.
+    fn should_swap(&self, partition: usize, other: usize) -> bool {
+        let (owner, other_owner) = (self.partitions[partition].owner, self.partitions[other].owner);
+        let swapped_score = self.rack_score(partition, other_owner) + self.rack_score(other, owner);
+        let current_score = self.rack_score(partition, owner) + self.rack_score(other, other_owner);
+        swapped_score > current_score
+            && self.rack_score(partition, other_owner) > 0
+            && self.is_subscribed(other_owner, partition)
+            && self.is_subscribed(owner, other)
     }
 
-    fn may_have(&self, member: Option<usize>, piece: usize) -> bool {
-        let members = &self.classes[self.pieces[piece].class];
+    fn is_subscribed(&self, member: Option<usize>, partition: usize) -> bool {
+        let members = &self.classes[self.partitions[partition].class];
         member.is_some_and(|member| members.binary_search(&member).is_ok())
     }
 
-    fn give(&mut self, piece: usize, member: usize) {
-        let class = self.pieces[piece].class;
-        if let Some(owner) = self.pieces[piece].owner.replace(member) {
+    fn set_owner(&mut self, partition: usize, member: usize) {
+        let class = self.partitions[partition].class;
+        if let Some(owner) = self.partitions[partition].owner.replace(member) {
             self.load[owner] -= 1;
-            if let Some(pieces) = self.held[owner].get_mut(&class) {
-                pieces.remove(&piece);
-                if pieces.is_empty() {
-                    self.held[owner].remove(&class);
+            if let Some(partitions) = self.assigned[owner].get_mut(&class) {
+                partitions.remove(&partition);
+                if partitions.is_empty() {
+                    self.assigned[owner].remove(&class);
                 }
             }
         }
         self.load[member] += 1;
-        self.held[member].entry(class).or_default().insert(piece);
+        self.assigned[member].entry(class).or_default().insert(partition);
     }
 
-    pub(super) fn targets(&self) -> Vec<Partitions> {
-        let of = |pieces: &BTreeMap<usize, BTreeSet<usize>>| {
-            let pieces = pieces.values().flatten().map(|piece| &self.pieces[*piece]);
-            pieces.map(|piece| (piece.topic, piece.number)).collect()
+    pub(super) fn targets(&self) -> Vec<PartitionSet> {
+        let to_target = |partitions: &BTreeMap<usize, BTreeSet<usize>>| {
+            let partitions = partitions.values().flatten().map(|partition| &self.partitions[*partition]);
+            partitions.map(|partition| (partition.topic, partition.index)).collect()
         };
-        self.held.iter().map(of).collect()
+        self.assigned.iter().map(to_target).collect()
     }
 }
 
-/// The steps to `end`, the last one first: each has room for what the one before it brings.
-fn way_to(end: usize, came: &[Option<Step>]) -> Vec<(usize, usize, usize)> {
-    let mut way = Vec::new();
+/// Returns the transfers leading to `end`, last first, so that each member releases a partition before it receives one.
+fn trace_path(end: usize, predecessors: &[Option<Predecessor>]) -> Vec<(usize, usize, usize)> {
+    let mut path = Vec::new();
     let mut to = end;
-    while let Some((from, class)) = came[to] {
-        way.push((from, class, to));
+    while let Some((from, class)) = predecessors[to] {
+        path.push((from, class, to));
         to = from;
     }
-    way
+    path
 }

@@ -1,120 +1,120 @@
-//! Members that come, go, die, pause and are cut off, a network that loses, doubles, delays and reorders, topics that
-//! change, and a coordinator that is made anew at any moment: whatever happens, nobody reads what is another's, and when it
-//! is over everything is read again in time.
+//! Randomized simulation of a consumer group.
+//!
+//! Members join, leave, crash, pause and disconnect. The network drops, duplicates, delays and reorders packets. Topics
+//! change, and the coordinator restarts at arbitrary times. No partition may ever have two readers, and every
+//! subscribed partition must have one within a bounded time after the faults stop.
 
 mod changes;
 mod checks;
-mod hosts;
+mod clients;
 mod network;
 
 use super::*;
 use crate::random::Random;
 
-const NAMES: [&str; 4] = ["orders", "bills", "parcels", "returns"];
-const HEARTBEATS: Duration = Duration::from_secs(5);
-/// What polls, the network, the log and the steps of the clock take besides, where nothing is slow.
-const UNDERWAY: Duration = Duration::from_secs(2);
+const TOPIC_NAMES: [&str; 4] = ["orders", "bills", "parcels", "returns"];
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
+/// Allowance for poll, network, commit and clock-step latency in the absence of faults.
+const LATENCY_ALLOWANCE: Duration = Duration::from_secs(2);
 
-/// What is on its way.
+/// A message on the simulated network.
 #[derive(Clone, Debug)]
 enum Packet {
-    /// From a host, as the membership of which number.
-    Beat(usize, Heartbeat),
-    /// To a host: the answer to a heartbeat of that member id.
-    Answer {
-        host: usize,
-        member: String,
-        number: u64,
-        answer: Result<Answer>,
+    /// A heartbeat from the client with this index.
+    Heartbeat(usize, HeartbeatRequest),
+    /// The response to a heartbeat that the client sent as `member_id`.
+    Response {
+        client: usize,
+        member_id: String,
+        sequence: u64,
+        response: Result<HeartbeatResponse>,
     },
-    Commit(Claim, u64),
+    Commit(MemberIdentity, u64),
 }
 
-/// A process with a consumer.
-struct Host {
-    member: Option<Member>,
-    /// What its consumer has been told to own.
-    consumer: Partitions,
-    /// The id under which it owns that.
-    id: Option<String>,
-    instance: Option<String>,
-    next_poll: Moment,
-    /// Nothing runs in it until then.
-    frozen: Moment,
-    /// Nothing reaches it, and it reaches nobody, until then.
-    cut_off: Moment,
-    /// It stays frozen, cut off, or without a poll, for good.
-    is_gone: bool,
-    /// The epoch that it was answered last, and under which id.
-    epoch: Option<(String, Epoch)>,
-    /// Claims of earlier memberships.
-    claims: Vec<Claim>,
+/// A simulated process with one consumer.
+struct Client {
+    member: Option<MemberStateMachine>,
+    /// The partitions that the consumer owns, according to its polls.
+    owned: PartitionSet,
+    /// The member id as of the last poll.
+    member_id: Option<String>,
+    instance_id: Option<String>,
+    next_poll: MonotonicTime,
+    paused_until: MonotonicTime,
+    disconnected_until: MonotonicTime,
+    /// Whether the client is permanently paused, disconnected or not polling.
+    has_failed: bool,
+    /// The member id and epoch from the last response.
+    last_epoch: Option<(String, Epoch)>,
+    /// Identities from earlier memberships, used to send zombie commits.
+    old_identities: Vec<MemberIdentity>,
 }
 
-struct World {
-    desk: Desk,
+struct Simulation {
+    harness: Harness,
     random: Random,
-    hosts: Vec<Host>,
-    network: Vec<(Moment, u64, Packet)>,
-    sent: u64,
-    /// Everything below is committed.
-    committed: usize,
-    /// Where each decision ends.
-    boundaries: BTreeSet<usize>,
-    /// Answers that wait for what they rest on.
-    held: Vec<(usize, Packet)>,
-    commits_at: Moment,
-    topics: BTreeMap<String, Topic>,
-    made: u8,
-    settings: GroupConfig,
-    max_poll: Duration,
-    is_calm: bool,
-    /// The group's epoch, as far as it is committed.
-    greatest: Epoch,
-    /// Whether records with a producer are written.
+    clients: Vec<Client>,
+    network: Vec<(MonotonicTime, u64, Packet)>,
+    packets_sent: u64,
+    /// Log entries below this index are committed.
+    high_watermark: usize,
+    /// The log index at which each decision's records end.
+    batch_boundaries: BTreeSet<usize>,
+    /// Responses waiting for their records to commit.
+    deferred_responses: Vec<(usize, Packet)>,
+    next_commit: MonotonicTime,
+    topics: BTreeMap<String, AssignableTopic>,
+    topics_created: u8,
+    config: GroupConfig,
+    max_poll_interval: Duration,
+    faults_stopped: bool,
+    /// The latest committed group epoch.
+    committed_epoch: Epoch,
+    /// Whether this run includes transactional commits.
     has_transactions: bool,
     /// The producers whose transactions are open.
-    open: BTreeSet<i64>,
-    /// What all subscribe to, if they do.
-    common: Option<Subscription>,
-    /// The coordinator has been made anew, and has not been told the topics.
-    is_untold: bool,
-    /// How often what has happened.
-    seen: Census,
+    open_transactions: BTreeSet<i64>,
+    /// If set, all members use this subscription.
+    shared_subscription: Option<Subscription>,
+    /// Whether the coordinator has restarted and not yet received topic metadata.
+    needs_topics: bool,
+    /// The number of times that each scenario occurred.
+    coverage: Coverage,
 }
 
-type Census = BTreeMap<&'static str, u64>;
+type Coverage = BTreeMap<&'static str, u64>;
 
-impl World {
+impl Simulation {
     fn new(seed: u64) -> Self {
         let mut random = Random::seeded(seed);
         let session_timeout = Duration::from_secs([10, 20, 45][below(&mut random, 3)]);
-        let max_poll = Duration::from_secs([15, 30, 60][below(&mut random, 3)]);
-        let settings = GroupConfig::new().session_timeout(session_timeout).heartbeat_interval(HEARTBEATS);
-        let mut desk = Desk::new(&[]);
-        desk.run(Command::Settings(settings)).unwrap();
-        let common = random.one_in(3).then(|| hosts::some_subscription(&mut random));
+        let max_poll_interval = Duration::from_secs([15, 30, 60][below(&mut random, 3)]);
+        let config = GroupConfig::new().session_timeout(session_timeout).heartbeat_interval(HEARTBEAT_INTERVAL);
+        let mut harness = Harness::new(&[]);
+        harness.run(Command::Configure(config)).unwrap();
+        let shared_subscription = random.one_in(3).then(|| clients::random_subscription(&mut random));
         Self {
-            desk,
+            harness,
             random,
-            common,
-            is_untold: false,
-            seen: Census::new(),
-            hosts: Vec::new(),
+            shared_subscription,
+            needs_topics: false,
+            coverage: Coverage::new(),
+            clients: Vec::new(),
             network: Vec::new(),
-            sent: 0,
-            committed: 0,
-            boundaries: BTreeSet::from([0]),
-            held: Vec::new(),
-            commits_at: Moment(0),
+            packets_sent: 0,
+            high_watermark: 0,
+            batch_boundaries: BTreeSet::from([0]),
+            deferred_responses: Vec::new(),
+            next_commit: MonotonicTime(0),
             topics: BTreeMap::new(),
-            made: 0,
-            settings,
-            max_poll,
-            is_calm: false,
-            greatest: Epoch(0),
+            topics_created: 0,
+            config,
+            max_poll_interval,
+            faults_stopped: false,
+            committed_epoch: Epoch(0),
             has_transactions: seed.is_multiple_of(2),
-            open: BTreeSet::new(),
+            open_transactions: BTreeSet::new(),
         }
     }
 
@@ -126,58 +126,64 @@ impl World {
         self.random.one_in(chances)
     }
 
-    fn now(&self) -> Moment {
-        self.desk.now.monotonic
+    fn now(&self) -> MonotonicTime {
+        self.harness.now.monotonic
     }
 
-    fn millis(&mut self, bound: usize) -> Duration {
+    fn random_delay(&mut self, bound: usize) -> Duration {
         Duration::from_millis(self.below(bound) as u64)
     }
 
-    fn saw(&mut self, what: &'static str) {
-        *self.seen.entry(what).or_default() += 1;
+    fn cover(&mut self, scenario: &'static str) {
+        *self.coverage.entry(scenario).or_default() += 1;
     }
 
-    /// As a ledger does: what is decided is applied, and answered when it is committed.
+    /// Runs a command and applies its events immediately, like `StateMachineRunner`. The caller defers the response
+    /// until they commit.
     fn submit(&mut self, command: Command) -> Result<Reply> {
-        let before = checks::holdings(&self.desk.coordinator);
-        let pulses = match &command {
-            Command::Tick => self.desk.coordinator.soft.pulses.get(GROUP).cloned(),
+        let before = checks::held_partitions(&self.harness.coordinator);
+        let timers = match &command {
+            Command::Tick => self.harness.coordinator.transient.timers.get(GROUP).cloned(),
             _ => None,
         };
-        let reply = self.desk.run(command);
-        self.note_removed(&pulses.unwrap_or_default());
-        self.boundaries.insert(self.desk.log.len());
-        self.check_given_back(&before);
-        self.note_outcome(&reply);
-        let roster = self.desk.coordinator.group(GROUP).map(|group| &group.roster);
-        if roster.is_some_and(|roster| roster.seats().any(|(member, _)| roster.is_replaced(member))) {
-            self.saw("a member is replaced");
+        let reply = self.harness.run(command);
+        self.cover_timeouts(&timers.unwrap_or_default());
+        self.batch_boundaries.insert(self.harness.log.len());
+        self.check_released(&before);
+        self.cover_errors(&reply);
+        let consumer_group = self.harness.coordinator.group(GROUP).map(|group| &group.consumer_group);
+        if consumer_group.is_some_and(|consumer_group| {
+            consumer_group.members().any(|(member, _)| consumer_group.is_replaced(member))
+        }) {
+            self.cover("static member replaced");
         }
         reply
     }
 
-    fn step(&mut self, longest: usize) {
-        let mut next = self.now().after(Duration::from_millis(1) + self.millis(longest));
-        let members =
-            self.hosts.iter().filter(|host| host.frozen <= self.now()).filter_map(|host| host.member.as_ref());
-        for due in members.filter_map(Member::deadline).chain(self.desk.coordinator.deadline()) {
-            next = next.min(due.max(self.now().after(Duration::from_millis(1))));
+    fn step(&mut self, max_millis: usize) {
+        let mut next = self.now().after(Duration::from_millis(1) + self.random_delay(max_millis));
+        let members = self
+            .clients
+            .iter()
+            .filter(|client| client.paused_until <= self.now())
+            .filter_map(|client| client.member.as_ref());
+        for deadline in members.filter_map(MemberStateMachine::deadline).chain(self.harness.coordinator.deadline()) {
+            next = next.min(deadline.max(self.now().after(Duration::from_millis(1))));
         }
-        let time = next.since(self.now());
-        self.desk.skip(time);
-        self.settle_step();
+        let duration = next.since(self.now());
+        self.harness.advance_clock(duration);
+        self.run_due_work();
     }
 
-    fn settle_step(&mut self) {
-        if self.is_untold && self.one_in(3) {
-            self.tell_topics();
+    fn run_due_work(&mut self) {
+        if self.needs_topics && self.one_in(3) {
+            self.publish_topics();
         }
         self.deliver();
-        self.run_hosts();
-        let is_settled = self.committed == self.desk.log.len();
-        if is_settled {
-            for action in self.desk.coordinator.actions(self.desk.now) {
+        self.run_clients();
+        let is_committed = self.high_watermark == self.harness.log.len();
+        if is_committed {
+            for action in self.harness.coordinator.actions(self.harness.now) {
                 let command = match action {
                     Action::Tick => Command::Tick,
                     Action::Expire => Command::Expire,
@@ -185,39 +191,39 @@ impl World {
                 assert_eq!(self.submit(command).unwrap(), Reply::Done);
             }
         }
-        if self.commits_at <= self.now() {
+        if self.next_commit <= self.now() {
             self.commit_log();
-            let pause = self.millis(if self.is_calm { 5 } else { 100 });
-            self.commits_at = self.now().after(pause);
+            let pause = self.random_delay(if self.faults_stopped { 5 } else { 100 });
+            self.next_commit = self.now().after(pause);
         }
-        self.check_readers();
+        self.check_exclusive_readers();
     }
 
-    /// Nothing changes any more.
-    fn calm(&mut self) {
-        self.is_calm = true;
+    /// Stops injecting faults and waits for the group to converge.
+    fn stop_faults(&mut self) {
+        self.faults_stopped = true;
         self.end_transactions();
         self.network.clear();
-        if self.is_untold {
-            self.tell_topics();
+        if self.needs_topics {
+            self.publish_topics();
         }
         let now = self.now();
-        for host in self.hosts.iter_mut().filter(|host| !host.is_gone) {
-            host.frozen = now;
-            host.cut_off = now;
-            host.next_poll = now;
+        for client in self.clients.iter_mut().filter(|client| !client.has_failed) {
+            client.paused_until = now;
+            client.disconnected_until = now;
+            client.next_poll = now;
         }
-        self.wait_for_all();
+        self.wait_for_convergence();
     }
 
-    /// As long as it may take until everything is read again.
-    fn wait_for_all(&mut self) {
-        let longest = self.settings.session_timeout.max(self.max_poll);
-        self.wait(longest + 2 * HEARTBEATS + UNDERWAY);
+    /// Runs for the longest time that convergence is allowed to take.
+    fn wait_for_convergence(&mut self) {
+        let max_timeout = self.config.session_timeout.max(self.max_poll_interval);
+        self.run_for(max_timeout + 2 * HEARTBEAT_INTERVAL + LATENCY_ALLOWANCE);
     }
 
-    fn wait(&mut self, time: Duration) {
-        let end = self.now().after(time);
+    fn run_for(&mut self, duration: Duration) {
+        let end = self.now().after(duration);
         while self.now() < end {
             self.step(200);
         }
@@ -228,52 +234,52 @@ fn below(random: &mut Random, bound: usize) -> usize {
     usize::try_from(random.below(bound as u64)).unwrap()
 }
 
-fn run(seed: u64) -> Census {
-    let mut world = World::new(seed);
+fn run(seed: u64) -> Coverage {
+    let mut simulation = Simulation::new(seed);
     for _ in 0..3 {
-        world.change_topics();
+        simulation.change_topics();
     }
     for _ in 0..2 {
-        world.start_host();
+        simulation.start_random_client();
     }
-    let changes = 10 + world.below(30);
+    let changes = 10 + simulation.below(30);
     for _ in 0..changes {
-        let steps = 1 + world.below(40);
+        let steps = 1 + simulation.below(40);
         for _ in 0..steps {
-            world.step(700);
+            simulation.step(700);
         }
-        world.change();
+        simulation.inject_change();
     }
-    world.lose_host();
-    world.calm();
-    world.check_all_is_read();
-    world.check_quiet();
-    world.check_fixpoint();
-    world.check_one_change();
-    assert!(replayed(&world.desk.log).is_like(&world.desk.coordinator));
-    world.seen
+    simulation.fail_client_permanently();
+    simulation.stop_faults();
+    simulation.check_converged();
+    simulation.check_quiescent();
+    simulation.check_fixpoint();
+    simulation.check_stickiness();
+    assert!(replay(&simulation.harness.log).has_same_groups(&simulation.harness.coordinator));
+    simulation.coverage
 }
 
-/// `TAFFRAIL_GROUP_SEEDS` says how many seeds are tried, `TAFFRAIL_GROUP_FIRST` which is the first.
+/// `TAFFRAIL_GROUP_SEEDS` sets the number of seeds, and `TAFFRAIL_GROUP_FIRST` the first seed.
 #[test]
-fn nobody_reads_what_is_anothers_and_all_is_read_in_the_end() {
+fn ownership_stays_exclusive_and_group_converges() {
     let number = |name: &str| std::env::var(name).ok().and_then(|number| number.parse::<u64>().ok());
     let first = number("TAFFRAIL_GROUP_FIRST").unwrap_or(0);
     let seeds = number("TAFFRAIL_GROUP_SEEDS").unwrap_or(300);
-    let mut seen = Census::new();
+    let mut coverage = Coverage::new();
     for seed in first..first + seeds {
-        let again =
+        let command =
             format!("TAFFRAIL_GROUP_FIRST={seed} TAFFRAIL_GROUP_SEEDS=1 cargo test --lib group::tests::simulation");
-        let Ok(of_seed) = std::panic::catch_unwind(|| run(seed)) else {
-            panic!("seed {seed} fails; it is repeated by: {again}");
+        let Ok(seed_coverage) = std::panic::catch_unwind(|| run(seed)) else {
+            panic!("seed {seed} failed; reproduce with: {command}");
         };
-        for (what, times) in of_seed {
-            *seen.entry(what).or_default() += times;
+        for (scenario, count) in seed_coverage {
+            *coverage.entry(scenario).or_default() += count;
         }
     }
     if seeds >= 100 {
-        for what in checks::EXPECTED {
-            assert!(seen.contains_key(what), "{what}: that never happens; what does is {seen:?}");
+        for scenario in checks::REQUIRED_SCENARIOS {
+            assert!(coverage.contains_key(scenario), "scenario never occurred: {scenario}; coverage: {coverage:?}");
         }
     }
 }

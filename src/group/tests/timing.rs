@@ -1,4 +1,4 @@
-//! Time: sessions, the time for giving back, and processes that are suspended.
+//! Tests session timeouts, rebalance timeouts and process suspension.
 
 use super::*;
 use crate::random::Random;
@@ -6,216 +6,228 @@ use crate::random::Random;
 const ORDERS: &[(&str, u32)] = &[("orders", 4)];
 
 #[test]
-fn whoever_is_silent_for_its_session_is_removed() {
-    let mut desk = Desk::new(ORDERS);
-    let mut a = Peer::join(&mut desk, "a", details(&["orders"]));
-    let short = Details { session_timeout: Some(10 * SECOND), ..details(&["orders"]) };
-    let mut b = Peer::join(&mut desk, "b", short);
-    let long = Details { session_timeout: Some(100 * SECOND), ..details(&["orders"]) };
-    let mut c = Peer::join(&mut desk, "c", long);
-    assert_eq!(c.stay(&mut desk).unwrap().session_timeout, SESSION, "a member may ask for less, not for more");
-    assert_eq!(b.stay(&mut desk).unwrap().heartbeat_interval, 10 * SECOND / 3, "it is to be in time");
-    let members = |desk: &mut Desk| desk.describe().members.into_iter().map(|one| one.member).collect::<Vec<_>>();
-    desk.pass(9 * SECOND);
-    assert_eq!(members(&mut desk), ["a", "b", "c"]);
-    let epoch = desk.describe().epoch;
-    desk.pass(2 * SECOND);
-    assert_eq!((members(&mut desk), desk.describe().epoch), (vec!["a".to_owned(), "c".to_owned()], epoch.next()));
-    desk.pass(30 * SECOND);
-    a.stay(&mut desk).unwrap();
-    desk.pass(5 * SECOND);
-    assert_eq!(members(&mut desk), ["a"], "c was heard of 46 s ago");
-    // A machine that is made anew has heard of nobody.
-    desk.restart();
-    desk.pass(44 * SECOND);
-    assert_eq!(members(&mut desk), ["a"]);
-    desk.pass(2 * SECOND);
-    assert_eq!(members(&mut desk), Vec::<String>::new());
+fn removes_member_after_session_timeout() {
+    let mut harness = Harness::new(ORDERS);
+    let mut a = TestMember::join(&mut harness, "a", details(&["orders"]));
+    let short = MemberDetails { session_timeout: Some(10 * SECOND), ..details(&["orders"]) };
+    let mut b = TestMember::join(&mut harness, "b", short);
+    let long = MemberDetails { session_timeout: Some(100 * SECOND), ..details(&["orders"]) };
+    let mut c = TestMember::join(&mut harness, "c", long);
+    assert_eq!(
+        c.heartbeat(&mut harness).unwrap().session_timeout,
+        SESSION_TIMEOUT,
+        "the session timeout should be capped"
+    );
+    assert_eq!(
+        b.heartbeat(&mut harness).unwrap().heartbeat_interval,
+        10 * SECOND / 3,
+        "the interval should be a third of the session timeout"
+    );
+    let members = |harness: &mut Harness| {
+        harness.describe().members.into_iter().map(|member| member.member_id).collect::<Vec<_>>()
+    };
+    harness.run_for(9 * SECOND);
+    assert_eq!(members(&mut harness), ["a", "b", "c"]);
+    let epoch = harness.describe().epoch;
+    harness.run_for(2 * SECOND);
+    assert_eq!((members(&mut harness), harness.describe().epoch), (vec!["a".to_owned(), "c".to_owned()], epoch.next()));
+    harness.run_for(30 * SECOND);
+    a.heartbeat(&mut harness).unwrap();
+    harness.run_for(5 * SECOND);
+    assert_eq!(members(&mut harness), ["a"], "the last heartbeat of c was 46 s ago");
+    // A reloaded coordinator restarts all sessions.
+    harness.restart();
+    harness.run_for(44 * SECOND);
+    assert_eq!(members(&mut harness), ["a"]);
+    harness.run_for(2 * SECOND);
+    assert_eq!(members(&mut harness), Vec::<String>::new());
 }
 
 #[test]
-fn whoever_does_not_give_back_in_time_is_removed() {
+fn removes_member_after_rebalance_timeout() {
     for (timeout, removed_after) in [(60, 60), (5, 45)] {
-        let mut desk = Desk::new(ORDERS);
-        let slow = Details { rebalance_timeout: timeout * SECOND, ..details(&["orders"]) };
-        let mut a = Peer::join(&mut desk, "a", slow);
-        a.follow(&mut desk);
-        let mut b = Peer::join(&mut desk, "b", details(&["orders"]));
-        a.stay(&mut desk).unwrap();
-        // Never before it has ceased to read what it was not told to give back.
-        assert_eq!(a.within, Some(removed_after * SECOND));
+        let mut harness = Harness::new(ORDERS);
+        let slow = MemberDetails { rebalance_timeout: timeout * SECOND, ..details(&["orders"]) };
+        let mut a = TestMember::join(&mut harness, "a", slow);
+        a.reconcile(&mut harness);
+        let mut b = TestMember::join(&mut harness, "b", details(&["orders"]));
+        a.heartbeat(&mut harness).unwrap();
+        // The deadline is never before the end of the lease, since the member may have missed the revocation.
+        assert_eq!(a.revocation_timeout, Some(removed_after * SECOND));
         for second in 0..removed_after {
-            assert_eq!(a.within, Some((removed_after - second) * SECOND));
-            desk.pass(SECOND);
+            assert_eq!(a.revocation_timeout, Some((removed_after - second) * SECOND));
+            harness.run_for(SECOND);
             if second < removed_after - 1 {
-                a.stay(&mut desk).unwrap();
-                b.stay(&mut desk).unwrap();
+                a.heartbeat(&mut harness).unwrap();
+                b.heartbeat(&mut harness).unwrap();
             }
         }
-        desk.pass(SECOND);
-        assert!(matches!(a.stay(&mut desk), Err(Error::UnknownMember { .. })));
-        b.follow(&mut desk);
+        harness.run_for(SECOND);
+        assert!(matches!(a.heartbeat(&mut harness), Err(Error::UnknownMemberId { .. })));
+        b.reconcile(&mut harness);
         assert_eq!(b.owned.count(), 4);
     }
 }
 
 #[test]
-fn the_time_for_giving_back_begins_with_each_step() {
-    let mut desk = Desk::new(&[("orders", 6)]);
-    let mut a = Peer::join(&mut desk, "a", details(&["orders"]));
-    a.follow(&mut desk);
-    let mut b = Peer::join(&mut desk, "b", details(&["orders"]));
-    a.stay(&mut desk).unwrap();
-    desk.pass(30 * SECOND);
-    b.stay(&mut desk).unwrap();
-    let mut c = Peer::join(&mut desk, "c", details(&["orders"]));
+fn each_revocation_restarts_rebalance_timeout() {
+    let mut harness = Harness::new(&[("orders", 6)]);
+    let mut a = TestMember::join(&mut harness, "a", details(&["orders"]));
+    a.reconcile(&mut harness);
+    let mut b = TestMember::join(&mut harness, "b", details(&["orders"]));
+    a.heartbeat(&mut harness).unwrap();
+    harness.run_for(30 * SECOND);
+    b.heartbeat(&mut harness).unwrap();
+    let mut c = TestMember::join(&mut harness, "c", details(&["orders"]));
     a.owned = a.assigned.clone();
-    a.stay(&mut desk).unwrap();
-    assert_eq!((a.assigned.count(), a.within), (2, Some(POLLS)));
+    a.heartbeat(&mut harness).unwrap();
+    assert_eq!((a.assigned.count(), a.revocation_timeout), (2, Some(POLL_TIMEOUT)));
     a.owned = a.assigned.clone();
-    a.stay(&mut desk).unwrap();
-    assert_eq!(a.within, None);
-    settle(&mut desk, &mut [&mut a, &mut b, &mut c]);
+    a.heartbeat(&mut harness).unwrap();
+    assert_eq!(a.revocation_timeout, None);
+    reconcile_all(&mut harness, &mut [&mut a, &mut b, &mut c]);
     assert_eq!((a.owned.count(), b.owned.count(), c.owned.count()), (2, 2, 2));
 }
 
 #[test]
-fn a_suspended_process_has_waited_for_a_second() {
-    let mut desk = Desk::new(ORDERS);
-    let mut a = Peer::join(&mut desk, "a", details(&["orders"]));
-    a.follow(&mut desk);
+fn suspension_counts_as_one_second() {
+    let mut harness = Harness::new(ORDERS);
+    let mut a = TestMember::join(&mut harness, "a", details(&["orders"]));
+    a.reconcile(&mut harness);
     for _ in 0..40 {
-        desk.skip(3600 * SECOND);
-        desk.work();
+        harness.advance_clock(3600 * SECOND);
+        harness.run_due_actions();
     }
-    assert!(desk.member("a").is_some());
-    a.stay(&mut desk).unwrap();
+    assert!(harness.member("a").is_some());
+    a.heartbeat(&mut harness).unwrap();
     assert_eq!(a.epoch, Epoch(1));
 }
 
-/// Nothing expires by anything but a tick, which comes behind what has arrived.
+/// Only a tick expires members, and it runs after the commands that have already arrived.
 #[test]
-fn what_has_arrived_is_taken_in_before_anything_expires() {
-    let mut desk = Desk::new(ORDERS);
-    let mut a = Peer::join(&mut desk, "a", details(&["orders"]));
-    desk.pass(44 * SECOND + SECOND / 2);
+fn members_expire_only_on_tick() {
+    let mut harness = Harness::new(ORDERS);
+    let mut a = TestMember::join(&mut harness, "a", details(&["orders"]));
+    harness.run_for(44 * SECOND + SECOND / 2);
     for _ in 0..9 {
-        desk.skip(SECOND);
-        Peer::join(&mut desk, "b", details(&["orders"])).leave(&mut desk, Intent::Leave);
-        desk.coordinator.soft.gone.clear();
+        harness.advance_clock(SECOND);
+        TestMember::join(&mut harness, "b", details(&["orders"])).leave(&mut harness, HeartbeatIntent::Leave);
+        harness.coordinator.transient.departed.clear();
     }
-    a.stay(&mut desk).unwrap();
-    desk.work();
-    assert!(desk.member("a").is_some());
+    a.heartbeat(&mut harness).unwrap();
+    harness.run_due_actions();
+    assert!(harness.member("a").is_some());
 }
 
 #[test]
-fn there_is_something_to_do_when_it_says_so() {
-    let mut desk = Desk::new(ORDERS);
-    desk.work();
-    assert_eq!(desk.coordinator.deadline(), None, "there is nobody");
-    Peer::join(&mut desk, "a", details(&["orders"]));
-    desk.work();
+fn actions_become_due_exactly_at_deadline() {
+    let mut harness = Harness::new(ORDERS);
+    harness.run_due_actions();
+    assert_eq!(harness.coordinator.deadline(), None, "a coordinator without groups has no deadline");
+    TestMember::join(&mut harness, "a", details(&["orders"]));
+    harness.run_due_actions();
     for _ in 0..200 {
-        let due = desk.coordinator.deadline().unwrap();
-        assert!(due > desk.now.monotonic && due.since(desk.now.monotonic) <= SECOND);
-        desk.now.monotonic = Moment(due.0 - 1);
-        assert_eq!(desk.coordinator.actions(desk.now), []);
-        desk.now.monotonic = due;
-        assert_ne!(desk.coordinator.actions(desk.now), []);
-        desk.work();
-        if desk.describe().members.is_empty() {
+        let deadline = harness.coordinator.deadline().unwrap();
+        assert!(deadline > harness.now.monotonic && deadline.since(harness.now.monotonic) <= SECOND);
+        harness.now.monotonic = MonotonicTime(deadline.0 - 1);
+        assert_eq!(harness.coordinator.actions(harness.now), []);
+        harness.now.monotonic = deadline;
+        assert_ne!(harness.coordinator.actions(harness.now), []);
+        harness.run_due_actions();
+        if harness.describe().members.is_empty() {
             return;
         }
     }
-    panic!("nobody is removed");
+    panic!("the member never expired");
 }
 
-/// Hundreds are removed at once, some by each step.
+/// Hundreds of members expire at once, and their removal is spread over several ticks.
 #[test]
-fn a_step_writes_so_many_records() {
-    let mut desk = Desk::new(&[]);
-    for number in 0..400 {
-        let id: &'static str = Box::leak(format!("m{number}").into_boxed_str());
-        Peer::join(&mut desk, id, details(&["orders"]));
+fn records_per_tick_are_bounded() {
+    let mut harness = Harness::new(&[]);
+    for index in 0..400 {
+        let id: &'static str = Box::leak(format!("m{index}").into_boxed_str());
+        TestMember::join(&mut harness, id, details(&["orders"]));
     }
-    desk.pass(44 * SECOND);
+    harness.run_for(44 * SECOND);
     let mut steps = 0;
     for _ in 0..60 {
-        desk.skip(SECOND / 4);
-        let before = desk.log.len();
-        desk.work();
-        let records = desk.log.len() - before;
-        assert!(records <= RECORDS_MAX + 10, "{records}");
+        harness.advance_clock(SECOND / 4);
+        let before = harness.log.len();
+        harness.run_due_actions();
+        let records = harness.log.len() - before;
+        assert!(records <= MAX_RECORDS_PER_COMMAND + 10, "{records}");
         steps += usize::from(records > 0);
     }
-    assert_eq!((desk.describe().members.len(), steps), (0, 2));
+    assert_eq!((harness.describe().members.len(), steps), (0, 2));
 }
 
-/// The whole process stands still, members and coordinator: the group goes on as if nothing had been.
+/// Members and coordinator are suspended together, and resume without a rebalance.
 #[test]
-fn a_suspended_process_finds_its_groups_alive() {
-    let mut desk = Desk::new(ORDERS);
+fn group_survives_process_suspension() {
+    let mut harness = Harness::new(ORDERS);
     let mut members: Vec<_> = (0..3)
         .map(|seed| {
-            let details = Details { subscription: named(&["orders"]), ..Details::default() };
-            let settings = MemberSettings { group: GROUP.to_owned(), details, max_poll_interval: POLLS };
-            Member::new(desk.now.monotonic, settings, Random::seeded(seed))
+            let details = MemberDetails { subscription: subscription_to(&["orders"]), ..MemberDetails::default() };
+            let config = MemberConfig { group: GROUP.to_owned(), details, max_poll_interval: POLL_TIMEOUT };
+            MemberStateMachine::new(harness.now.monotonic, config, Random::seeded(seed))
         })
         .collect();
-    let run = |desk: &mut Desk, members: &mut Vec<Member>| {
+    let run = |harness: &mut Harness, members: &mut Vec<MemberStateMachine>| {
         let mut moved = 0;
         for member in &mut *members {
-            let now = desk.now.monotonic;
-            while let Some(beat) = member.heartbeat(now) {
-                let number = beat.report.number;
-                match desk.run(Command::Heartbeat(Box::new(beat))) {
-                    Ok(Reply::Answer(answer)) => member.answered(now, number, Ok(answer)),
+            let now = harness.now.monotonic;
+            while let Some(request) = member.poll_heartbeat(now) {
+                let sequence = request.report.sequence;
+                match harness.run(Command::Heartbeat(Box::new(request))) {
+                    Ok(Reply::Heartbeat(response)) => member.handle_response(now, sequence, Ok(response)),
                     Ok(_) => {}
-                    Err(error) => member.answered(now, number, Err(error)),
+                    Err(error) => member.handle_response(now, sequence, Err(error)),
                 }
             }
-            let changes = member.polled(now).unwrap();
+            let changes = member.on_poll_all_prepared(now).unwrap();
             moved += changes.lost.count() + changes.revoked.count() + changes.assigned.count();
         }
-        desk.work();
+        harness.run_due_actions();
         moved
     };
     for _ in 0..300 {
-        run(&mut desk, &mut members);
-        desk.skip(SECOND / 10);
+        run(&mut harness, &mut members);
+        harness.advance_clock(SECOND / 10);
     }
-    let owned = |desk: &Desk, members: &[Member]| {
-        members.iter().map(|one| one.readable(desk.now.monotonic).cloned()).collect::<Vec<_>>()
+    let owned = |harness: &Harness, members: &[MemberStateMachine]| {
+        members.iter().map(|member| member.readable(harness.now.monotonic).cloned()).collect::<Vec<_>>()
     };
-    let before = owned(&desk, &members);
-    assert_eq!(before.iter().flatten().map(Partitions::count).sum::<usize>(), 4);
-    desk.skip(3600 * SECOND);
-    assert!(owned(&desk, &members).iter().all(Option::is_none), "until it is told that nobody else has it");
-    let records = desk.log.len();
+    let before = owned(&harness, &members);
+    assert_eq!(before.iter().flatten().map(PartitionSet::count).sum::<usize>(), 4);
+    harness.advance_clock(3600 * SECOND);
+    assert!(
+        owned(&harness, &members).iter().all(Option::is_none),
+        "leases should stay expired until the next response"
+    );
+    let records = harness.log.len();
     for _ in 0..100 {
-        assert_eq!(run(&mut desk, &mut members), 0);
-        desk.skip(SECOND / 10);
+        assert_eq!(run(&mut harness, &mut members), 0);
+        harness.advance_clock(SECOND / 10);
     }
-    assert_eq!((desk.log.len(), owned(&desk, &members)), (records, before));
+    assert_eq!((harness.log.len(), owned(&harness, &members)), (records, before));
 }
 
-/// A session that became shorter was over while the member went by an earlier, longer one: its partition was read by two.
-/// (Found by the simulation.)
+/// The member may still rely on an earlier, longer lease. Expiring it early would give its partitions two readers.
 #[test]
-fn a_session_is_not_over_before_what_was_promised_is() {
-    let mut desk = Desk::new(ORDERS);
-    let mut a = Peer::join(&mut desk, "a", details(&["orders"]));
-    a.follow(&mut desk);
-    let mut b = Peer::join(&mut desk, "b", details(&["orders"]));
-    desk.pass(SECOND);
+fn shorter_session_timeout_honors_earlier_lease() {
+    let mut harness = Harness::new(ORDERS);
+    let mut a = TestMember::join(&mut harness, "a", details(&["orders"]));
+    a.reconcile(&mut harness);
+    let mut b = TestMember::join(&mut harness, "b", details(&["orders"]));
+    harness.run_for(SECOND);
     a.details.session_timeout = Some(10 * SECOND);
     a.details.rebalance_timeout = 5 * SECOND;
-    let answer = a.stay(&mut desk).unwrap();
-    assert_eq!((answer.session_timeout, answer.revoke_within), (10 * SECOND, Some(44 * SECOND)));
-    desk.pass(43 * SECOND);
-    b.stay(&mut desk).unwrap();
-    assert!(desk.member("a").is_some());
-    desk.pass(2 * SECOND);
-    assert!(desk.member("a").is_none());
+    let response = a.heartbeat(&mut harness).unwrap();
+    assert_eq!((response.session_timeout, response.revocation_timeout), (10 * SECOND, Some(44 * SECOND)));
+    harness.run_for(43 * SECOND);
+    b.heartbeat(&mut harness).unwrap();
+    assert!(harness.member("a").is_some());
+    harness.run_for(2 * SECOND);
+    assert!(harness.member("a").is_none());
 }

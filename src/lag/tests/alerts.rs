@@ -1,268 +1,291 @@
-//! What a monitor says, and exactly when.
+//! Tests which alerts a monitor raises, and when.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{MILLI, Rig, SECOND, SEGMENT, age, name};
+use super::{Fixture, MILLISECOND, SECOND, SEGMENT_BYTES, retention_secs, topic_partition};
 use crate::config::{Ratio, Retention};
 use crate::error::Error;
-use crate::lag::{Alert, Astray, Margin, Monitor};
+use crate::lag::{InvalidOffset, LagAlert, LagMonitor, RetentionMargin};
 use crate::metrics;
-use crate::partition::Force;
+use crate::partition::TruncateMode;
 use crate::sync::Mutex;
 use crate::types::Offset;
 
-/// A record is kept for 100 s; the margin is a quarter, so the alert is due when the record is 75 s old.
+/// With 100 s of retention and a 25% margin, the alert fires when the record is 75 s old.
 #[test]
-fn the_alert_comes_at_the_margin_and_not_a_millisecond_before() {
-    let rig = Rig::new();
-    rig.topic("t", 1, age(100));
-    rig.append("t", 0, 3);
-    rig.commit("billing", "t", 0, 1);
-    let _monitor = rig.builder().interval(MILLI).start().unwrap();
-    rig.pass(Duration::from_secs(74), SECOND);
-    rig.pass(Duration::from_millis(999), MILLI);
-    assert_eq!(rig.said(), [""; 0]);
-    rig.pass(MILLI, MILLI);
-    let said = rig.said.lock().clone();
-    let [Alert::NearEdge { group, partition, left, lag }] = &said[..] else { panic!("{said:?}") };
-    assert_eq!((group.as_str(), partition, *left), ("billing", &name("t", 0), Duration::from_secs(25)));
-    assert_eq!((lag.committed, lag.records, lag.time), (Some(Offset(1)), 2, Some(Duration::from_secs(75))));
-    assert_eq!(rig.said().len(), 1);
-    rig.pass(10 * SECOND, SECOND);
-    assert_eq!(rig.said(), [""; 0], "once");
-}
-
-#[test]
-fn a_margin_of_time_and_the_interval_hold() {
-    let rig = Rig::new();
-    rig.topic("t", 1, age(100));
-    rig.append("t", 0, 1);
-    rig.commit("billing", "t", 0, 0);
-    let _monitor = rig.builder().margin(Margin::Duration(30 * SECOND)).interval(20 * SECOND).start().unwrap();
-    rig.pass(79 * SECOND, SECOND);
-    assert_eq!(rig.said(), [""; 0], "it looks at 61 s and at 81 s");
-    rig.pass(2 * SECOND, SECOND);
-    assert_eq!(rig.said(), ["near_edge t-0"]);
-}
-
-#[test]
-fn it_is_said_again_after_the_group_has_caught_up_and_when_it_is_overtaken() {
-    let rig = Rig::new();
-    rig.topic("t", 2, age(100));
-    rig.append("t", 0, 2);
-    rig.commit("billing", "t", 0, 0);
-    rig.commit("audit", "t", 0, 2);
-    let _monitor = rig.monitor();
-    rig.pass(80 * SECOND, SECOND);
-    assert_eq!(rig.said(), ["near_edge t-0"]);
-    rig.append("t", 0, 1);
-    rig.commit("billing", "t", 0, 2);
-    rig.pass(SECOND, SECOND);
-    // The records that were read go; the third is at the margin at 155 s, and goes at 180 s.
-    rig.pass(73 * SECOND, SECOND);
-    assert_eq!((rig.partition("t", 0).start(), rig.said()), (Offset(2), vec![]));
-    rig.pass(2 * SECOND, SECOND);
-    for alert in &*rig.said.lock() {
-        let Alert::NearEdge { lag, .. } = alert else { panic!("{alert:?}") };
-        assert_eq!(lag.time, Some(75 * SECOND), "of the record that is next now");
-    }
-    assert_eq!(rig.said(), ["near_edge t-0", "near_edge t-0"], "billing and audit");
-    rig.commit("audit", "t", 0, 3);
-    rig.pass(30 * SECOND, SECOND);
-    let said = rig.said.lock().clone();
-    let (group, lost) = ("billing".to_owned(), Offset(2)..Offset(3));
-    assert_eq!(said, [Alert::Overtaken { group, partition: name("t", 0), lost: lost.clone() }]);
-    let lag = rig.lag("billing").unwrap();
-    assert_eq!((lag.partitions[0].lost.clone(), lag.total.lost, lag.total.left), (Some(lost), 1, Some(Duration::ZERO)));
-    rig.said();
-    rig.pass(30 * SECOND, SECOND);
-    assert_eq!(rig.said(), [""; 0]);
-    rig.commit("billing", "t", 0, 3);
-    rig.append("t", 0, 1);
-    rig.pass(110 * SECOND, SECOND);
-    assert_eq!(rig.said(), ["near_edge t-0", "near_edge t-0", "overtaken t-0", "overtaken t-0"]);
-}
-
-/// The log is cut below one group's position, and never was as long as another's says.
-#[test]
-fn it_is_said_of_a_group_that_stands_where_nothing_can_be_read() {
-    let rig = Rig::new();
-    rig.topic("t", 1, Retention::forever());
-    rig.append("t", 0, 10);
-    let epoch = rig.partition("t", 0).leader_epoch();
-    rig.commit_read("billing", "t", 0, 10, epoch);
-    rig.commit_read("mail", "t", 0, 6, epoch);
-    let _monitor = rig.monitor();
-    rig.pass(2 * SECOND, SECOND);
-    rig.commit("audit", "t", 0, 1_000);
-    rig.pass(2 * SECOND, SECOND);
-    let beyond = Astray::BeyondEnd { end: Offset(10) };
-    let said = |group: &str, position, astray| Alert::Astray {
-        group: group.to_owned(),
-        partition: name("t", 0),
-        position: Offset(position),
-        astray,
+fn alert_fires_exactly_at_margin() {
+    let fixture = Fixture::new();
+    fixture.create_topic("t", 1, retention_secs(100));
+    fixture.append("t", 0, 3);
+    fixture.commit("billing", "t", 0, 1);
+    let _monitor = fixture.monitor_builder().interval(MILLISECOND).start().unwrap();
+    fixture.advance(Duration::from_secs(74), SECOND);
+    fixture.advance(Duration::from_millis(999), MILLISECOND);
+    assert_eq!(fixture.take_alerts(), [""; 0]);
+    fixture.advance(MILLISECOND, MILLISECOND);
+    let alerts = fixture.alerts.lock().clone();
+    let [LagAlert::NearRetentionLimit { group, partition, time_to_deletion, lag }] = &alerts[..] else {
+        panic!("{alerts:?}")
     };
-    assert_eq!(std::mem::take(&mut *rig.said.lock()), [said("audit", 1_000, beyond)]);
-    rig.partition("t", 0).truncate_from(Offset(6), Force::Yes).unwrap();
-    rig.pass(SECOND, SECOND);
-    let cut = Astray::Cut { end: Offset(6) };
-    assert_eq!(std::mem::take(&mut *rig.said.lock()), [said("billing", 10, cut)]);
-    // It has grown again, beyond the position: what stands below it is not what was read.
-    rig.append("t", 0, 8);
-    rig.pass(5 * SECOND, SECOND);
-    assert_eq!(rig.said(), [""; 0]);
-    let lag = rig.lag("billing").unwrap();
-    let [one] = &lag.partitions[..] else { panic!("{lag:?}") };
-    assert_eq!((one.astray, one.records, one.bytes, one.catch_up), (Some(cut), 8, 8 * SEGMENT, None));
-    assert_eq!((one.lost.clone(), one.time, lag.total.astray), (None, Some(5 * SECOND), 1));
-    let lag = rig.lag("audit").unwrap();
-    let beyond = Astray::BeyondEnd { end: Offset(14) };
-    assert_eq!((lag.partitions[0].astray, lag.total.records, lag.total.catch_up), (Some(beyond), 0, None));
-    assert_eq!(rig.lag("mail").unwrap().total.astray, 0, "it was cut behind it");
-    // Who goes on from the cut is well, and is told again next time.
-    rig.commit("billing", "t", 0, 6);
-    rig.pass(SECOND, SECOND);
-    rig.commit("billing", "t", 0, 15);
-    rig.pass(2 * SECOND, SECOND);
-    assert_eq!(*rig.said.lock(), [said("billing", 15, beyond)]);
+    assert_eq!(
+        (group.as_str(), partition, *time_to_deletion),
+        ("billing", &topic_partition("t", 0), Duration::from_secs(25))
+    );
+    assert_eq!((lag.committed, lag.records, lag.time), (Some(Offset(1)), 2, Some(Duration::from_secs(75))));
+    assert_eq!(fixture.take_alerts().len(), 1);
+    fixture.advance(10 * SECOND, SECOND);
+    assert_eq!(fixture.take_alerts(), [""; 0], "the alert should not repeat");
 }
 
 #[test]
-fn only_the_groups_that_are_named_are_watched() {
-    let rig = Rig::new();
-    rig.topic("t", 1, age(100));
-    rig.append("t", 0, 1);
-    rig.commit("billing", "t", 0, 0);
-    let monitor = rig.builder().groups(["audit"]).start().unwrap();
-    rig.pass(80 * SECOND, SECOND);
-    assert_eq!(rig.said(), [""; 0]);
-    rig.commit("audit", "t", 0, 0);
-    rig.pass(SECOND, SECOND);
-    assert_eq!(rig.said(), ["near_edge t-0"]);
+fn duration_margin_is_checked_at_configured_interval() {
+    let fixture = Fixture::new();
+    fixture.create_topic("t", 1, retention_secs(100));
+    fixture.append("t", 0, 1);
+    fixture.commit("billing", "t", 0, 0);
+    let _monitor =
+        fixture.monitor_builder().margin(RetentionMargin::Duration(30 * SECOND)).interval(20 * SECOND).start().unwrap();
+    fixture.advance(79 * SECOND, SECOND);
+    assert_eq!(fixture.take_alerts(), [""; 0], "checks run at 61 s and 81 s");
+    fixture.advance(2 * SECOND, SECOND);
+    assert_eq!(fixture.take_alerts(), ["near_edge t-0"]);
+}
+
+#[test]
+fn alerts_again_after_recovery_and_on_deletion() {
+    let fixture = Fixture::new();
+    fixture.create_topic("t", 2, retention_secs(100));
+    fixture.append("t", 0, 2);
+    fixture.commit("billing", "t", 0, 0);
+    fixture.commit("audit", "t", 0, 2);
+    let _monitor = fixture.start_monitor();
+    fixture.advance(80 * SECOND, SECOND);
+    assert_eq!(fixture.take_alerts(), ["near_edge t-0"]);
+    fixture.append("t", 0, 1);
+    fixture.commit("billing", "t", 0, 2);
+    fixture.advance(SECOND, SECOND);
+    // The consumed records expire. The third record enters the margin at 155 s and expires at 180 s.
+    fixture.advance(73 * SECOND, SECOND);
+    assert_eq!((fixture.partition("t", 0).log_start_offset(), fixture.take_alerts()), (Offset(2), vec![]));
+    fixture.advance(2 * SECOND, SECOND);
+    for alert in &*fixture.alerts.lock() {
+        let LagAlert::NearRetentionLimit { lag, .. } = alert else { panic!("{alert:?}") };
+        assert_eq!(lag.time, Some(75 * SECOND), "expected the age of the current next record");
+    }
+    assert_eq!(fixture.take_alerts(), ["near_edge t-0", "near_edge t-0"], "billing and audit");
+    fixture.commit("audit", "t", 0, 3);
+    fixture.advance(30 * SECOND, SECOND);
+    let alerts = fixture.alerts.lock().clone();
+    let (group, lost) = ("billing".to_owned(), Offset(2)..Offset(3));
+    assert_eq!(
+        alerts,
+        [LagAlert::UnreadRecordsDeleted { group, partition: topic_partition("t", 0), lost: lost.clone() }]
+    );
+    let lag = fixture.lag("billing").unwrap();
+    assert_eq!(
+        (lag.partitions[0].lost.clone(), lag.total.lost, lag.total.time_to_deletion),
+        (Some(lost), 1, Some(Duration::ZERO))
+    );
+    fixture.take_alerts();
+    fixture.advance(30 * SECOND, SECOND);
+    assert_eq!(fixture.take_alerts(), [""; 0]);
+    fixture.commit("billing", "t", 0, 3);
+    fixture.append("t", 0, 1);
+    fixture.advance(110 * SECOND, SECOND);
+    assert_eq!(fixture.take_alerts(), ["near_edge t-0", "near_edge t-0", "overtaken t-0", "overtaken t-0"]);
+}
+
+/// One group's offset is truncated away, and another's is beyond the log end offset.
+#[test]
+fn invalid_committed_offset_raises_alert() {
+    let fixture = Fixture::new();
+    fixture.create_topic("t", 1, Retention::forever());
+    fixture.append("t", 0, 10);
+    let epoch = fixture.partition("t", 0).leader_epoch();
+    fixture.commit_with_epoch("billing", "t", 0, 10, epoch);
+    fixture.commit_with_epoch("mail", "t", 0, 6, epoch);
+    let _monitor = fixture.start_monitor();
+    fixture.advance(2 * SECOND, SECOND);
+    fixture.commit("audit", "t", 0, 1_000);
+    fixture.advance(2 * SECOND, SECOND);
+    let beyond_end = InvalidOffset::BeyondLogEnd { end: Offset(10) };
+    let invalid_offset_alert = |group: &str, position, reason| LagAlert::InvalidOffset {
+        group: group.to_owned(),
+        partition: topic_partition("t", 0),
+        committed: Offset(position),
+        reason,
+    };
+    assert_eq!(std::mem::take(&mut *fixture.alerts.lock()), [invalid_offset_alert("audit", 1_000, beyond_end)]);
+    fixture.partition("t", 0).truncate_to(Offset(6), TruncateMode::Force).unwrap();
+    fixture.advance(SECOND, SECOND);
+    let truncated = InvalidOffset::Truncated { end: Offset(6) };
+    assert_eq!(std::mem::take(&mut *fixture.alerts.lock()), [invalid_offset_alert("billing", 10, truncated)]);
+    // The offset stays invalid after the log grows past it, because the records below it have changed.
+    fixture.append("t", 0, 8);
+    fixture.advance(5 * SECOND, SECOND);
+    assert_eq!(fixture.take_alerts(), [""; 0]);
+    let lag = fixture.lag("billing").unwrap();
+    let [partition_lag] = &lag.partitions[..] else { panic!("{lag:?}") };
+    assert_eq!(
+        (partition_lag.invalid_offset, partition_lag.records, partition_lag.bytes, partition_lag.time_to_catch_up),
+        (Some(truncated), 8, 8 * SEGMENT_BYTES, None)
+    );
+    assert_eq!(
+        (partition_lag.lost.clone(), partition_lag.time, lag.total.invalid_offsets),
+        (None, Some(5 * SECOND), 1)
+    );
+    let lag = fixture.lag("audit").unwrap();
+    let beyond_end = InvalidOffset::BeyondLogEnd { end: Offset(14) };
+    assert_eq!(
+        (lag.partitions[0].invalid_offset, lag.total.records, lag.total.time_to_catch_up),
+        (Some(beyond_end), 0, None)
+    );
+    assert_eq!(fixture.lag("mail").unwrap().total.invalid_offsets, 0, "the log was not truncated below this offset");
+    // Committing the truncation point clears the alert, so it can fire again.
+    fixture.commit("billing", "t", 0, 6);
+    fixture.advance(SECOND, SECOND);
+    fixture.commit("billing", "t", 0, 15);
+    fixture.advance(2 * SECOND, SECOND);
+    assert_eq!(*fixture.alerts.lock(), [invalid_offset_alert("billing", 15, beyond_end)]);
+}
+
+#[test]
+fn monitors_only_configured_groups() {
+    let fixture = Fixture::new();
+    fixture.create_topic("t", 1, retention_secs(100));
+    fixture.append("t", 0, 1);
+    fixture.commit("billing", "t", 0, 0);
+    let monitor = fixture.monitor_builder().groups(["audit"]).start().unwrap();
+    fixture.advance(80 * SECOND, SECOND);
+    assert_eq!(fixture.take_alerts(), [""; 0]);
+    fixture.commit("audit", "t", 0, 0);
+    fixture.advance(SECOND, SECOND);
+    assert_eq!(fixture.take_alerts(), ["near_edge t-0"]);
     drop(monitor);
-    rig.pass(30 * SECOND, SECOND);
-    assert_eq!(rig.said(), [""; 0], "it watches no more");
+    fixture.advance(30 * SECOND, SECOND);
+    assert_eq!(fixture.take_alerts(), [""; 0], "a dropped monitor should not alert");
 }
 
-/// Behind the position's segment there may be three segments: what is appended fills the fourth.
 #[test]
-fn the_edge_by_size_moves_with_what_is_appended() {
-    let rig = Rig::new();
-    rig.topic("t", 1, Retention::forever().bytes(10 * SEGMENT));
-    rig.append("t", 0, 1);
-    assert_eq!(rig.partition("t", 0).stats().bytes, SEGMENT);
-    rig.commit("billing", "t", 0, 0);
-    let _monitor = rig.monitor();
-    rig.node.tick();
-    // One segment every 10 s: at 80 s there are 8 behind the position, so that 2 of 10 are left, which is within a quarter.
+fn size_headroom_shrinks_with_appends() {
+    let fixture = Fixture::new();
+    fixture.create_topic("t", 1, Retention::forever().bytes(10 * SEGMENT_BYTES));
+    fixture.append("t", 0, 1);
+    assert_eq!(fixture.partition("t", 0).stats().bytes, SEGMENT_BYTES);
+    fixture.commit("billing", "t", 0, 0);
+    let _monitor = fixture.start_monitor();
+    fixture.node.tick();
+    // One segment every 10 s. At 80 s, 8 of the 10 allowed segments are used, which is within the 25% margin.
     for records in 1..=8 {
-        rig.pass(9 * SECOND, SECOND);
-        rig.append("t", 0, 1);
-        rig.pass(SECOND, SECOND);
-        let lag = rig.lag("billing").unwrap().partitions.remove(0);
-        let bytes_in = lag.rate_in.unwrap().bytes;
-        let left = lag.left.unwrap().as_secs_f64();
-        let expected = f64::from(10 - records) * metrics::number(SEGMENT) / bytes_in;
-        assert!((left - expected).abs() < 1e-6, "{left} {expected}");
-        assert_eq!(rig.said().len(), usize::from(records == 8), "{records}");
+        fixture.advance(9 * SECOND, SECOND);
+        fixture.append("t", 0, 1);
+        fixture.advance(SECOND, SECOND);
+        let lag = fixture.lag("billing").unwrap().partitions.remove(0);
+        let byte_rate = lag.produce_rate.unwrap().bytes;
+        let remaining = lag.time_to_deletion.unwrap().as_secs_f64();
+        let expected = f64::from(10 - records) * metrics::to_f64(SEGMENT_BYTES) / byte_rate;
+        assert!((remaining - expected).abs() < 1e-6, "{remaining} {expected}");
+        assert_eq!(fixture.take_alerts().len(), usize::from(records == 8), "{records}");
     }
 }
 
 #[test]
-fn a_hot_partition_is_said_with_its_share() {
-    let rig = Rig::new();
-    rig.make("t", crate::config::TopicConfig::new().partitions(4));
-    let _monitor = rig.builder().hot_key(2.0).window(10 * SECOND).start().unwrap();
-    rig.node.tick();
-    let mut first = None;
+fn hot_partition_alert_includes_shares() {
+    let fixture = Fixture::new();
+    fixture.create_topic_with("t", crate::config::TopicConfig::new().partitions(4));
+    let _monitor = fixture.monitor_builder().hot_partition_threshold(2.0).window(10 * SECOND).start().unwrap();
+    fixture.node.tick();
+    let mut first_alert_second = None;
     for second in 1..=40 {
-        rig.pass(SECOND, SECOND);
-        (0..4).for_each(|number| rig.append("t", number, if number == 2 { 14 } else { 2 }));
-        if first.is_none() && !rig.said.lock().is_empty() {
-            first = Some(second);
+        fixture.advance(SECOND, SECOND);
+        (0..4).for_each(|partition| fixture.append("t", partition, if partition == 2 { 14 } else { 2 }));
+        if first_alert_second.is_none() && !fixture.alerts.lock().is_empty() {
+            first_alert_second = Some(second);
         }
     }
-    let said = rig.said.lock().clone();
-    let [Alert::HotPartition { partition, rate, share, shares }] = &said[..] else { panic!("{said:?}") };
-    assert_eq!((partition, shares.len()), (&name("t", 2), 4));
+    let alerts = fixture.alerts.lock().clone();
+    let [LagAlert::HotPartition { partition, rate, share, shares }] = &alerts[..] else { panic!("{alerts:?}") };
+    assert_eq!((partition, shares.len()), (&topic_partition("t", 2), 4));
     assert!((share - 0.7).abs() < 1e-9 && (rate.records - 14.0).abs() < 1e-9, "{share} {rate:?}");
     assert!((shares.iter().sum::<f64>() - 1.0).abs() < 1e-9);
-    assert!(first.is_some_and(|first| (11..=13).contains(&first)), "after a window: {first:?}");
+    assert!(
+        first_alert_second.is_some_and(|first_alert_second| (11..=13).contains(&first_alert_second)),
+        "expected the alert after one window: {first_alert_second:?}"
+    );
 }
 
 #[test]
-fn without_being_asked_nothing_is_hot() {
-    let rig = Rig::new();
-    rig.make("t", crate::config::TopicConfig::new().partitions(4));
-    let _monitor = rig.builder().window(5 * SECOND).start().unwrap();
+fn hot_partition_detection_is_off_by_default() {
+    let fixture = Fixture::new();
+    fixture.create_topic_with("t", crate::config::TopicConfig::new().partitions(4));
+    let _monitor = fixture.monitor_builder().window(5 * SECOND).start().unwrap();
     for _ in 0..20 {
-        rig.pass(SECOND, SECOND);
-        rig.append("t", 2, 20);
+        fixture.advance(SECOND, SECOND);
+        fixture.append("t", 2, 20);
     }
-    assert_eq!(rig.said(), [""; 0]);
+    assert_eq!(fixture.take_alerts(), [""; 0]);
 }
 
 #[test]
-fn a_callback_may_use_the_log_and_one_that_panics_ends() {
-    let rig = Rig::new();
-    rig.topic("t", 2, age(100));
-    rig.append("t", 0, 1);
-    rig.append("t", 1, 1);
-    rig.commit("billing", "t", 0, 0);
-    rig.commit("billing", "t", 1, 0);
-    let (node, clock, said) = (rig.node.clone(), rig.clock.clone(), rig.said.clone());
-    let builder = rig.builder().on_alert(move |alert| {
-        // Under no lock of the node's, and not within itself.
-        // (The first tick removes records, and a round within this one would say so at the second.)
+fn callback_can_use_log_and_is_disabled_after_panic() {
+    let fixture = Fixture::new();
+    fixture.create_topic("t", 2, retention_secs(100));
+    fixture.append("t", 0, 1);
+    fixture.append("t", 1, 1);
+    fixture.commit("billing", "t", 0, 0);
+    fixture.commit("billing", "t", 1, 0);
+    let (node, clock, alerts) = (fixture.node.clone(), fixture.clock.clone(), fixture.alerts.clone());
+    let builder = fixture.monitor_builder().on_alert(move |alert| {
+        // The callback holds no node lock, and checks do not nest. The first tick deletes records, which a nested check
+        // would report on the second.
         for _ in 0..2 {
             clock.advance(30 * SECOND);
             node.tick();
         }
-        assert!(!node.positions_of("billing").unwrap().is_empty());
-        said.lock().push(alert.clone());
-        panic!("once is enough");
+        assert!(!node.committed_offsets("billing").unwrap().is_empty());
+        alerts.lock().push(alert.clone());
+        panic!("intentional panic in alert callback");
     });
     let _monitor = builder.start().unwrap();
-    rig.pass(80 * SECOND, SECOND);
-    assert_eq!(rig.said(), ["near_edge t-0"]);
+    fixture.advance(80 * SECOND, SECOND);
+    assert_eq!(fixture.take_alerts(), ["near_edge t-0"]);
 }
 
 #[test]
-fn a_monitor_that_is_dropped_by_its_callback_says_no_more() {
-    let rig = Rig::new();
-    rig.topic("t", 2, age(100));
-    for number in 0..2 {
-        rig.append("t", number, 1);
-        rig.commit("billing", "t", number, 0);
+fn dropping_monitor_in_callback_stops_alerts() {
+    let fixture = Fixture::new();
+    fixture.create_topic("t", 2, retention_secs(100));
+    for partition in 0..2 {
+        fixture.append("t", partition, 1);
+        fixture.commit("billing", "t", partition, 0);
     }
-    let slot: Arc<Mutex<Option<Monitor>>> = Arc::default();
-    let (held, said) = (Arc::clone(&slot), rig.said.clone());
-    let builder = rig.builder().on_alert(move |alert| {
-        drop(held.lock().take());
-        said.lock().push(alert.clone());
+    let monitor: Arc<Mutex<Option<LagMonitor>>> = Arc::default();
+    let (shared_monitor, alerts) = (Arc::clone(&monitor), fixture.alerts.clone());
+    let builder = fixture.monitor_builder().on_alert(move |alert| {
+        drop(shared_monitor.lock().take());
+        alerts.lock().push(alert.clone());
     });
-    *slot.lock() = Some(builder.start().unwrap());
-    rig.pass(80 * SECOND, SECOND);
-    assert_eq!(rig.said(), ["near_edge t-0"]);
+    *monitor.lock() = Some(builder.start().unwrap());
+    fixture.advance(80 * SECOND, SECOND);
+    assert_eq!(fixture.take_alerts(), ["near_edge t-0"]);
 }
 
 #[test]
-fn settings_that_cannot_work_are_refused() {
-    let rig = Rig::new();
-    let refused = [
-        (rig.builder().interval(Duration::ZERO), "interval"),
-        (rig.builder().window(MILLI), "window"),
-        (rig.builder().hot_key(0.5), "hot_key"),
-        (rig.builder().hot_key(f64::NAN), "hot_key"),
-        (rig.builder().margin(Margin::Fraction(Ratio::new(2.0))), "margin"),
+fn rejects_invalid_settings() {
+    let fixture = Fixture::new();
+    let cases = [
+        (fixture.monitor_builder().interval(Duration::ZERO), "interval"),
+        (fixture.monitor_builder().window(MILLISECOND), "window"),
+        (fixture.monitor_builder().hot_partition_threshold(0.5), "hot_partition_threshold"),
+        (fixture.monitor_builder().hot_partition_threshold(f64::NAN), "hot_partition_threshold"),
+        (fixture.monitor_builder().margin(RetentionMargin::Fraction(Ratio::new(2.0))), "margin"),
     ];
-    for (builder, name) in refused {
+    for (builder, name) in cases {
         assert!(matches!(builder.start(), Err(Error::InvalidConfig { setting, .. }) if setting == name), "{name}");
     }
-    let monitor = rig.monitor();
-    rig.node.close().unwrap();
-    assert!(matches!(rig.builder().start(), Err(Error::Closed)));
+    let monitor = fixture.start_monitor();
+    fixture.node.close().unwrap();
+    assert!(matches!(fixture.monitor_builder().start(), Err(Error::Closed)));
     drop(monitor);
 }

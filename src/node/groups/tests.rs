@@ -1,4 +1,4 @@
-//! The coordinators of groups on a node: members, positions, transactions, crashes.
+//! Tests for the group coordinator on a node: membership, offset commits, transactions and crashes.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -7,547 +7,641 @@ use std::time::Duration;
 use super::*;
 use crate::clock::{Clock, ManualClock};
 use crate::config::{Durability, TopicConfig};
-use crate::controller::Command as Administration;
-use crate::group::{Details, MemberSettings, OFFSETS_PARTITIONS, Partitions, Subscription};
-use crate::machine::home::partition_of;
-use crate::node::Membership;
+use crate::controller::Command as AdminCommand;
+use crate::group::{MemberConfig, MemberDetails, OFFSETS_PARTITIONS, PartitionSet, Subscription};
+use crate::machine::partition_for::partition_for;
+use crate::node::MembershipManager;
 use crate::record::builder::{BatchBuilder, Record};
-use crate::record::control::Outcome;
+use crate::record::control::TransactionResult;
 use crate::storage::{Fault, MemoryStorage, Operation, OperationKind};
-use crate::sync::{Arc as Pointer, Signal};
+use crate::sync::{self, Signal};
 use crate::txn::{Command as TransactionCommand, Reply as TransactionReply};
 use crate::types::{LeaderEpoch, Timestamp};
 
-struct Place {
+struct Fixture {
     node: Arc<Node>,
     clock: Arc<ManualClock>,
     storage: MemoryStorage,
 }
 
-impl Place {
+impl Fixture {
     fn new() -> Self {
-        Self::at(MemoryStorage::new(1))
+        Self::open(MemoryStorage::new(1))
     }
 
-    fn at(storage: MemoryStorage) -> Self {
+    fn open(storage: MemoryStorage) -> Self {
         let clock = Arc::new(ManualClock::at(Timestamp(1_000_000)));
-        Self { node: Node::on(&storage, Arc::clone(&clock) as _), clock, storage }
+        Self { node: Node::with_storage(&storage, Arc::clone(&clock) as _), clock, storage }
     }
 
-    fn topic(&self, name: &str, partitions: u32) {
+    fn create_topic(&self, name: &str, partitions: u32) {
         let config = TopicConfig::new().partitions(partitions);
         let id = self.node.new_topic_id();
-        self.node.administer(name, Administration::Create { name: name.to_owned(), id, config }).unwrap();
+        self.node.execute_admin(name, AdminCommand::CreateTopic { name: name.to_owned(), id, config }).unwrap();
     }
 
-    fn member(&self, group: &str, topic: &str, instance: Option<&str>) -> Arc<Membership> {
+    fn join(&self, group: &str, topic: &str, instance: Option<&str>) -> Arc<MembershipManager> {
         let subscription = Subscription { topics: BTreeSet::from([topic.to_owned()]), pattern: None };
-        let instance = instance.map(str::to_owned);
-        let details = Details { instance, subscription, ..Details::default() };
-        let settings = MemberSettings::new(group.to_owned(), details);
-        Membership::join(&self.node, settings, &Pointer::new(Signal::new())).unwrap()
+        let instance_id = instance.map(str::to_owned);
+        let details = MemberDetails { instance_id, subscription, ..MemberDetails::default() };
+        let settings = MemberConfig::new(group.to_owned(), details);
+        MembershipManager::join(&self.node, settings, &sync::Arc::new(Signal::new())).unwrap()
     }
 
-    /// Time passes, and everybody polls; nobody owns what another does.
-    fn pass(&self, members: &mut [Owner], time: Duration) {
+    /// Advances the clock while polling all members, and checks that no partition has two owners.
+    fn run_for(&self, members: &mut [TestMember], duration: Duration) {
         let step = Duration::from_millis(500);
-        for _ in 0..time.as_millis().div_ceil(step.as_millis()) {
+        for _ in 0..duration.as_millis().div_ceil(step.as_millis()) {
             self.clock.advance(step);
             self.node.tick();
-            members.iter_mut().for_each(Owner::poll);
+            members.iter_mut().for_each(TestMember::poll);
             let owned = members.iter().map(|member| member.owned.len()).sum::<usize>();
-            let all: BTreeSet<_> = members.iter().flat_map(|member| &member.owned).collect();
-            assert_eq!(all.len(), owned, "owned twice");
+            let distinct: BTreeSet<_> = members.iter().flat_map(|member| &member.owned).collect();
+            assert_eq!(distinct.len(), owned, "a partition has two owners");
         }
     }
 
-    fn partition_of(&self, group: &str) -> Partition {
+    fn offsets_partition(&self, group: &str) -> Partition {
         let topic = self.node.topic(OFFSETS_TOPIC).unwrap();
-        topic.partitions[partition_of(group, OFFSETS_PARTITIONS) as usize].clone()
+        topic.partitions[partition_for(group, OFFSETS_PARTITIONS) as usize].clone()
     }
 }
 
-struct Owner {
-    membership: Arc<Membership>,
+struct TestMember {
+    membership: Arc<MembershipManager>,
     owned: BTreeSet<u32>,
 }
 
-impl Owner {
-    fn of(membership: Arc<Membership>) -> Self {
+impl TestMember {
+    fn new(membership: Arc<MembershipManager>) -> Self {
         Self { membership, owned: BTreeSet::new() }
     }
 
     fn poll(&mut self) {
-        self.membership.settle();
-        let upcoming = self.membership.upcoming();
-        let changes = self.membership.polled(&upcoming.revoked).unwrap();
-        for (_, number) in changes.lost.iter().chain(changes.revoked.iter()) {
-            assert!(self.owned.remove(&number));
+        self.membership.wait_for_responses();
+        let upcoming = self.membership.pending_changes();
+        let changes = self.membership.on_poll(&upcoming.revoked).unwrap();
+        for (_, index) in changes.lost.iter().chain(changes.revoked.iter()) {
+            assert!(self.owned.remove(&index));
         }
-        self.owned.extend(changes.assigned.iter().map(|(_, number)| number));
-        self.membership.settle();
+        self.owned.extend(changes.assigned.iter().map(|(_, index)| index));
+        self.membership.wait_for_responses();
     }
 }
 
-fn at(topic: &str, partition: u32) -> TopicPartition {
+fn topic_partition(topic: &str, partition: u32) -> TopicPartition {
     TopicPartition { topic: topic.to_owned(), partition }
 }
 
-fn position(offset: u64) -> Position {
-    Position { offset: Offset(offset), leader_epoch: Some(LeaderEpoch(0)), metadata: "here".to_owned() }
+fn offset_entry(offset: u64) -> OffsetAndMetadata {
+    OffsetAndMetadata { offset: Offset(offset), leader_epoch: Some(LeaderEpoch(0)), metadata: "here".to_owned() }
 }
 
 #[test]
-fn members_share_and_take_over() {
-    let place = Place::new();
-    place.topic("orders", 6);
-    let mut members = vec![Owner::of(place.member("g", "orders", None))];
+fn partitions_are_rebalanced_as_members_change() {
+    let fixture = Fixture::new();
+    fixture.create_topic("orders", 6);
+    let mut members = vec![TestMember::new(fixture.join("g", "orders", None))];
     members[0].poll();
-    assert_eq!(members[0].owned.len(), 6, "the first poll gets everything");
-    members.push(Owner::of(place.member("g", "orders", None)));
-    place.pass(&mut members, Duration::from_secs(15));
+    assert_eq!(members[0].owned.len(), 6, "the first poll should assign all partitions");
+    members.push(TestMember::new(fixture.join("g", "orders", None)));
+    fixture.run_for(&mut members, Duration::from_secs(15));
     assert_eq!([members[0].owned.len(), members[1].owned.len()], [3, 3]);
-    // Dropped, it leaves; the other one hears of it with its next heartbeat.
+    // A dropped member leaves, and the other takes over with its next heartbeat.
     drop(members.pop());
-    place.pass(&mut members, Duration::from_secs(6));
+    fixture.run_for(&mut members, Duration::from_secs(6));
     assert_eq!(members[0].owned.len(), 6);
-    // One that is not polled any more is out after its time, and nobody is before it.
-    members.push(Owner::of(place.member("g", "orders", None)));
-    place.pass(&mut members, Duration::from_secs(15));
-    let lost = members.pop().unwrap();
-    place.pass(&mut members, Duration::from_secs(270));
+    // A member that stops polling is removed after the poll timeout, but not earlier.
+    members.push(TestMember::new(fixture.join("g", "orders", None)));
+    fixture.run_for(&mut members, Duration::from_secs(15));
+    let stalled = members.pop().unwrap();
+    fixture.run_for(&mut members, Duration::from_secs(270));
     assert_eq!(members[0].owned.len(), 3);
-    place.pass(&mut members, Duration::from_secs(40));
+    fixture.run_for(&mut members, Duration::from_secs(40));
     assert_eq!(members[0].owned.len(), 6);
-    drop(lost);
-    place.topic("more", 1);
-    place.node.administer("orders", Administration::AddPartitions { name: "orders".to_owned(), total: 9 }).unwrap();
-    place.pass(&mut members, Duration::from_secs(6));
+    drop(stalled);
+    fixture.create_topic("more", 1);
+    fixture.node.execute_admin("orders", AdminCommand::AddPartitions { name: "orders".to_owned(), total: 9 }).unwrap();
+    fixture.run_for(&mut members, Duration::from_secs(6));
     assert_eq!(members[0].owned.len(), 9);
 }
 
 #[test]
-fn after_a_crash_nobody_waits_for_the_members_of_before() {
-    let place = Place::new();
-    place.topic("orders", 6);
-    let mut members = vec![Owner::of(place.member("g", "orders", None))];
-    place.pass(&mut members, Duration::from_secs(1));
-    let place = Place::at(place.storage.crash(3));
-    let mut member = Owner::of(place.member("g", "orders", None));
+fn restart_evicts_previous_members() {
+    let fixture = Fixture::new();
+    fixture.create_topic("orders", 6);
+    let mut members = vec![TestMember::new(fixture.join("g", "orders", None))];
+    fixture.run_for(&mut members, Duration::from_secs(1));
+    let fixture = Fixture::open(fixture.storage.crash(3));
+    let mut member = TestMember::new(fixture.join("g", "orders", None));
     member.poll();
     assert_eq!(member.owned.len(), 6);
-    // One with an instance id has its partitions again, and nobody else has them meanwhile.
-    let mut fixed = Owner::of(place.member("h", "orders", Some("a")));
-    let other = Owner::of(place.member("h", "orders", None));
-    fixed.poll();
-    let mut both = [fixed, other];
-    place.pass(&mut both, Duration::from_secs(15));
-    let kept = both[0].owned.clone();
-    assert_eq!(kept.len(), 3);
-    let place = Place::at(place.storage.crash(5));
-    let mut other = Owner::of(place.member("h", "orders", None));
+    // A static member's partitions stay reserved for it across a crash.
+    let mut static_member = TestMember::new(fixture.join("h", "orders", Some("a")));
+    let other = TestMember::new(fixture.join("h", "orders", None));
+    static_member.poll();
+    let mut both = [static_member, other];
+    fixture.run_for(&mut both, Duration::from_secs(15));
+    let static_partitions = both[0].owned.clone();
+    assert_eq!(static_partitions.len(), 3);
+    let fixture = Fixture::open(fixture.storage.crash(5));
+    let mut other = TestMember::new(fixture.join("h", "orders", None));
     other.poll();
-    assert!(other.owned.is_disjoint(&kept), "{:?}", other.owned);
-    let mut fixed = Owner::of(place.member("h", "orders", Some("a")));
-    fixed.poll();
-    assert_eq!(fixed.owned, kept);
+    assert!(other.owned.is_disjoint(&static_partitions), "{:?}", other.owned);
+    let mut static_member = TestMember::new(fixture.join("h", "orders", Some("a")));
+    static_member.poll();
+    assert_eq!(static_member.owned, static_partitions);
 }
 
 #[test]
-fn a_closed_log_leaves_no_members() {
-    let place = Place::new();
-    place.topic("orders", 6);
-    let mut member = Owner::of(place.member("g", "orders", None));
+fn close_removes_all_members() {
+    let fixture = Fixture::new();
+    fixture.create_topic("orders", 6);
+    let mut member = TestMember::new(fixture.join("g", "orders", None));
     member.poll();
-    place.node.close().unwrap();
-    assert!(matches!(member.membership.polled(&Partitions::default()), Err(Error::Closed)));
-    let place = Place::at(place.storage.crash(1));
-    let described = place.node.ask_group("g", Command::Describe { group: "g".to_owned() }).unwrap();
-    let Reply::Described(described) = described else { panic!() };
-    assert_eq!(described.members, []);
+    fixture.node.close().unwrap();
+    assert!(matches!(member.membership.on_poll(&PartitionSet::default()), Err(Error::Closed)));
+    let fixture = Fixture::open(fixture.storage.crash(1));
+    let description = fixture.node.call_group("g", Command::Describe { group: "g".to_owned() }).unwrap();
+    let Reply::Description(description) = description else { panic!() };
+    assert_eq!(description.members, []);
 }
 
 #[test]
-fn what_is_committed_is_there_after_a_crash() {
-    let place = Place::new();
-    place.topic("orders", 2);
+fn committed_offsets_survive_crash() {
+    let fixture = Fixture::new();
+    fixture.create_topic("orders", 2);
     for offset in 1..=20 {
-        place.node.commit_positions("g", None, (vec![(at("orders", 0), position(offset))], &[]), None).unwrap();
+        fixture
+            .node
+            .commit_offsets("g", None, (vec![(topic_partition("orders", 0), offset_entry(offset))], &[]), None)
+            .unwrap();
     }
-    place.node.commit_positions("g", None, (vec![(at("orders", 1), position(5))], &[]), None).unwrap();
-    let begun = place.node.begin_commit("g", None, (vec![(at("orders", 1), position(6))], &[])).unwrap();
-    assert!(begun.try_take().is_none(), "it is not synced yet");
-    let place = Place::at(place.storage.crash(1));
-    let found = place.node.committed("g", None, true).unwrap();
-    let found: Vec<_> = found.into_iter().map(|(one, committed)| (one.partition, committed.position)).collect();
-    let last = &found[1].1.offset;
-    assert_eq!(found[0], (0, position(20)));
+    fixture.node.commit_offsets("g", None, (vec![(topic_partition("orders", 1), offset_entry(5))], &[]), None).unwrap();
+    let pending = fixture
+        .node
+        .commit_offsets_async("g", None, (vec![(topic_partition("orders", 1), offset_entry(6))], &[]))
+        .unwrap();
+    assert!(pending.try_take().is_none(), "the commit must not complete before the sync");
+    let fixture = Fixture::open(fixture.storage.crash(1));
+    let offsets = fixture.node.fetch_offsets("g", None, true).unwrap();
+    let offsets: Vec<_> =
+        offsets.into_iter().map(|(partition, committed)| (partition.partition, committed.value)).collect();
+    let last = &offsets[1].1.offset;
+    assert_eq!(offsets[0], (0, offset_entry(20)));
     assert!([Offset(5), Offset(6)].contains(last), "{last:?}");
-    assert_eq!(place.node.positions_of("nobody").unwrap(), BTreeMap::new());
+    assert_eq!(fixture.node.committed_offsets("nobody").unwrap(), BTreeMap::new());
 }
 
 #[test]
-fn a_commit_that_nobody_waits_for_is_stored_by_ticks() {
-    let place = Place::new();
-    place.topic("orders", 2);
-    let begun = place.node.begin_commit("g", None, (vec![(at("orders", 1), position(6))], &[])).unwrap();
+fn ticks_complete_async_commit() {
+    let fixture = Fixture::new();
+    fixture.create_topic("orders", 2);
+    let pending = fixture
+        .node
+        .commit_offsets_async("g", None, (vec![(topic_partition("orders", 1), offset_entry(6))], &[]))
+        .unwrap();
     for _ in 0..3 {
-        place.clock.advance(Duration::from_millis(6));
-        place.node.tick();
+        fixture.clock.advance(Duration::from_millis(6));
+        fixture.node.tick();
     }
-    assert!(matches!(begun.try_take(), Some(Ok(()))));
-    let begun = place.node.begin_commit("g", None, (vec![(at("orders", 1), position(7))], &[])).unwrap();
-    begun.wait().unwrap();
+    assert!(matches!(pending.try_take(), Some(Ok(()))));
+    let pending = fixture
+        .node
+        .commit_offsets_async("g", None, (vec![(topic_partition("orders", 1), offset_entry(7))], &[]))
+        .unwrap();
+    pending.wait().unwrap();
 }
 
-/// Members hear of what has changed in their group long before they would report by themselves.
 #[test]
-fn partitions_change_hands_at_once() {
-    let place = Place::new();
-    place.topic("orders", 6);
-    let mut members = vec![Owner::of(place.member("g", "orders", None))];
+fn rebalance_does_not_wait_for_heartbeat_interval() {
+    let fixture = Fixture::new();
+    fixture.create_topic("orders", 6);
+    let mut members = vec![TestMember::new(fixture.join("g", "orders", None))];
     members[0].poll();
-    let pass = |members: &mut [Owner]| {
+    let run_briefly = |members: &mut [TestMember]| {
         for _ in 0..10 {
-            place.clock.advance(Duration::from_millis(50));
-            place.node.tick();
-            members.iter_mut().for_each(Owner::poll);
+            fixture.clock.advance(Duration::from_millis(50));
+            fixture.node.tick();
+            members.iter_mut().for_each(TestMember::poll);
         }
         members.iter().map(|member| member.owned.len()).collect::<Vec<_>>()
     };
-    members.push(Owner::of(place.member("g", "orders", None)));
-    assert_eq!(pass(&mut members), [3, 3], "another came");
-    place.node.administer("orders", Administration::AddPartitions { name: "orders".to_owned(), total: 8 }).unwrap();
-    assert_eq!(pass(&mut members), [4, 4], "partitions came");
+    members.push(TestMember::new(fixture.join("g", "orders", None)));
+    assert_eq!(run_briefly(&mut members), [3, 3], "after a member joined");
+    fixture.node.execute_admin("orders", AdminCommand::AddPartitions { name: "orders".to_owned(), total: 8 }).unwrap();
+    assert_eq!(run_briefly(&mut members), [4, 4], "after partitions were added");
     drop(members.pop());
-    assert_eq!(pass(&mut members), [8], "the other went");
-    // Then it is quiet.
-    let end = place.partition_of("g").end();
-    pass(&mut members);
-    assert_eq!(place.partition_of("g").end(), end);
+    assert_eq!(run_briefly(&mut members), [8], "after a member left");
+    // A stable group writes no records.
+    let end_offset = fixture.offsets_partition("g").log_end_offset();
+    run_briefly(&mut members);
+    assert_eq!(fixture.offsets_partition("g").log_end_offset(), end_offset);
 }
 
-/// A transactional producer, by hand.
-fn identity(place: &Place, id: &str) -> ProducerIdentity {
+/// Initializes a transactional producer directly through the coordinator.
+fn init_producer(fixture: &Fixture, id: &str) -> ProducerIdentity {
     let timeout = Duration::from_secs(60);
-    let init = |fresh| TransactionCommand::Init { id: id.to_owned(), timeout, expected: None, fresh };
+    let init = |new_producer_id| TransactionCommand::InitProducerId {
+        id: id.to_owned(),
+        timeout,
+        expected: None,
+        new_producer_id,
+    };
     loop {
-        match place.node.transact(id, init).unwrap() {
+        match fixture.node.call_txn_coordinator(id, init).unwrap() {
             TransactionReply::Identity(identity) => return identity,
-            _ => place.node.settle(id).unwrap(),
+            _ => fixture.node.wait_for_txn_markers(id).unwrap(),
         }
     }
 }
 
-fn commit_in_transaction(place: &Place, id: &str, producer: ProducerIdentity, group: &str, offset: u64) {
-    let number = partition_of(group, OFFSETS_PARTITIONS);
-    let partitions = vec![at(OFFSETS_TOPIC, number)];
-    place
+fn commit_in_transaction(fixture: &Fixture, id: &str, producer: ProducerIdentity, group: &str, offset: u64) {
+    let index = partition_for(group, OFFSETS_PARTITIONS);
+    let partitions = vec![topic_partition(OFFSETS_TOPIC, index)];
+    fixture
         .node
-        .transact(id, |_| TransactionCommand::Add { id: id.to_owned(), producer, partitions: partitions.clone() })
+        .call_txn_coordinator(id, |_| TransactionCommand::AddPartitions {
+            id: id.to_owned(),
+            producer,
+            partitions: partitions.clone(),
+        })
         .unwrap();
-    place.node.commit_positions(group, None, (vec![(at("orders", 0), position(offset))], &[]), Some(producer)).unwrap();
+    fixture
+        .node
+        .commit_offsets(group, None, (vec![(topic_partition("orders", 0), offset_entry(offset))], &[]), Some(producer))
+        .unwrap();
 }
 
-fn end(place: &Place, id: &str, producer: ProducerIdentity, outcome: Outcome) -> ProducerIdentity {
-    let end = |fresh| TransactionCommand::End { id: id.to_owned(), producer, outcome, fresh };
-    let TransactionReply::Identity(next) = place.node.transact(id, end).unwrap() else { panic!() };
-    place.node.settle(id).unwrap();
+fn end_transaction(
+    fixture: &Fixture,
+    id: &str,
+    producer: ProducerIdentity,
+    outcome: TransactionResult,
+) -> ProducerIdentity {
+    let command =
+        |new_producer_id| TransactionCommand::EndTxn { id: id.to_owned(), producer, outcome, new_producer_id };
+    let TransactionReply::Identity(next) = fixture.node.call_txn_coordinator(id, command).unwrap() else { panic!() };
+    fixture.node.wait_for_txn_markers(id).unwrap();
     next
 }
 
-fn offset_of(place: &Place, group: &str) -> Option<u64> {
-    let found = place.node.committed(group, None, false).unwrap();
-    found.first().map(|(_, committed)| committed.position.offset.0)
+fn committed_offset(fixture: &Fixture, group: &str) -> Option<u64> {
+    let offsets = fixture.node.fetch_offsets(group, None, false).unwrap();
+    offsets.first().map(|(_, committed)| committed.value.offset.0)
 }
 
 #[test]
-fn positions_of_a_transaction_count_when_it_is_committed() {
-    let place = Place::new();
-    place.topic("orders", 1);
-    place.node.ensure_groups().unwrap();
-    place.node.commit_positions("g", None, (vec![(at("orders", 0), position(1))], &[]), None).unwrap();
-    let producer = identity(&place, "t");
-    commit_in_transaction(&place, "t", producer, "g", 10);
-    assert_eq!(offset_of(&place, "g"), Some(1));
-    let unstable = place.node.committed("g", None, true).unwrap_err();
-    assert!(matches!(unstable, Error::UnstableOffset { .. }), "{unstable:?}");
-    // Also over another coordinator, which reads it anew.
-    let place = Place::at(place.storage.kill());
-    let unstable = place.node.committed("g", None, true).unwrap_err();
-    assert!(matches!(unstable, Error::UnstableOffset { .. }), "{unstable:?}");
-    let producer = end(&place, "t", producer, Outcome::Committed);
-    assert_eq!(offset_of(&place, "g"), Some(10));
-    commit_in_transaction(&place, "t", producer, "g", 20);
-    let producer = end(&place, "t", producer, Outcome::Aborted);
-    assert_eq!(offset_of(&place, "g"), Some(10));
-    // Commands and markers in turns: the offsets that the machine goes by are those of the log.
+fn transactional_offsets_apply_on_commit() {
+    let fixture = Fixture::new();
+    fixture.create_topic("orders", 1);
+    fixture.node.ensure_offsets_topic().unwrap();
+    fixture.node.commit_offsets("g", None, (vec![(topic_partition("orders", 0), offset_entry(1))], &[]), None).unwrap();
+    let producer = init_producer(&fixture, "t");
+    commit_in_transaction(&fixture, "t", producer, "g", 10);
+    assert_eq!(committed_offset(&fixture, "g"), Some(1));
+    let unstable = fixture.node.fetch_offsets("g", None, true).unwrap_err();
+    assert!(matches!(unstable, Error::UnstableOffsetCommit { .. }), "{unstable:?}");
+    // The commit is still pending after the coordinator reloads.
+    let fixture = Fixture::open(fixture.storage.kill());
+    let unstable = fixture.node.fetch_offsets("g", None, true).unwrap_err();
+    assert!(matches!(unstable, Error::UnstableOffsetCommit { .. }), "{unstable:?}");
+    let producer = end_transaction(&fixture, "t", producer, TransactionResult::Committed);
+    assert_eq!(committed_offset(&fixture, "g"), Some(10));
+    commit_in_transaction(&fixture, "t", producer, "g", 20);
+    let producer = end_transaction(&fixture, "t", producer, TransactionResult::Aborted);
+    assert_eq!(committed_offset(&fixture, "g"), Some(10));
+    // Interleave commits and markers to check that the shard's record offsets match the log's.
     let mut producer = producer;
     for offset in 30..60 {
-        commit_in_transaction(&place, "t", producer, "g", offset);
-        let begun: Vec<_> = (0..3)
-            .map(|_| place.node.begin_commit("h", None, (vec![(at("orders", 0), position(offset))], &[])).unwrap())
+        commit_in_transaction(&fixture, "t", producer, "g", offset);
+        let pending: Vec<_> = (0..3)
+            .map(|_| {
+                fixture
+                    .node
+                    .commit_offsets_async("h", None, (vec![(topic_partition("orders", 0), offset_entry(offset))], &[]))
+                    .unwrap()
+            })
             .collect();
-        producer = end(&place, "t", producer, Outcome::Committed);
-        assert_eq!(offset_of(&place, "g"), Some(offset));
-        for begun in begun {
-            begun.wait().unwrap();
+        producer = end_transaction(&fixture, "t", producer, TransactionResult::Committed);
+        assert_eq!(committed_offset(&fixture, "g"), Some(offset));
+        for pending in pending {
+            pending.wait().unwrap();
         }
-        place.node.commit_positions("g", None, (vec![(at("orders", 0), position(offset - 1))], &[]), None).unwrap();
-        assert_eq!(offset_of(&place, "g"), Some(offset - 1));
+        fixture
+            .node
+            .commit_offsets("g", None, (vec![(topic_partition("orders", 0), offset_entry(offset - 1))], &[]), None)
+            .unwrap();
+        assert_eq!(committed_offset(&fixture, "g"), Some(offset - 1));
     }
-    commit_in_transaction(&place, "t", producer, "i", 7);
-    end(&place, "t", producer, Outcome::Committed);
-    let place = Place::at(place.storage.crash(9));
-    assert_eq!(offset_of(&place, "g"), Some(58));
-    assert_eq!(offset_of(&place, "h"), Some(59));
-    assert_eq!(offset_of(&place, "i"), Some(7));
-    let stable = place.node.committed("i", None, true).unwrap();
-    assert_eq!(stable.len(), 1, "no transaction is open");
+    commit_in_transaction(&fixture, "t", producer, "i", 7);
+    end_transaction(&fixture, "t", producer, TransactionResult::Committed);
+    let fixture = Fixture::open(fixture.storage.crash(9));
+    assert_eq!(committed_offset(&fixture, "g"), Some(58));
+    assert_eq!(committed_offset(&fixture, "h"), Some(59));
+    assert_eq!(committed_offset(&fixture, "i"), Some(7));
+    let stable = fixture.node.fetch_offsets("i", None, true).unwrap();
+    assert_eq!(stable.len(), 1, "no offset commit should be pending");
 }
 
-/// A marker that comes while a commit waits for the one before it: what is answered then is stored.
+/// The marker arrives while one commit is in flight and a second is waiting for it.
 #[test]
-fn what_is_answered_beside_a_marker_is_stored() {
+fn commit_acknowledged_during_marker_write_is_durable() {
     for seed in 0..20 {
-        let place = Place::new();
-        place.topic("orders", 3);
-        place.node.ensure_groups().unwrap();
-        let producer = identity(&place, "t");
-        commit_in_transaction(&place, "t", producer, "g", 10);
-        let begun = [1, 2].map(|number| {
-            place.node.begin_commit("g", None, (vec![(at("orders", number), position(5))], &[])).unwrap()
+        let fixture = Fixture::new();
+        fixture.create_topic("orders", 3);
+        fixture.node.ensure_offsets_topic().unwrap();
+        let producer = init_producer(&fixture, "t");
+        commit_in_transaction(&fixture, "t", producer, "g", 10);
+        let pending = [1, 2].map(|index| {
+            fixture
+                .node
+                .commit_offsets_async("g", None, (vec![(topic_partition("orders", index), offset_entry(5))], &[]))
+                .unwrap()
         });
-        end(&place, "t", producer, Outcome::Committed);
-        let [first, second] = begun;
+        end_transaction(&fixture, "t", producer, TransactionResult::Committed);
+        let [first, second] = pending;
         first.wait().unwrap();
-        let is_answered = matches!(second.try_take(), Some(Ok(())));
-        let place = Place::at(place.storage.crash(seed));
-        let found = place.node.positions_of("g").unwrap();
-        assert!(found.contains_key(&at("orders", 1)));
-        assert!(!is_answered || found.contains_key(&at("orders", 2)), "it was answered, and is lost");
+        let is_acknowledged = matches!(second.try_take(), Some(Ok(())));
+        let fixture = Fixture::open(fixture.storage.crash(seed));
+        let offsets = fixture.node.committed_offsets("g").unwrap();
+        assert!(offsets.contains_key(&topic_partition("orders", 1)));
+        assert!(
+            !is_acknowledged || offsets.contains_key(&topic_partition("orders", 2)),
+            "an acknowledged commit was lost"
+        );
     }
 }
 
-/// The seat of an instance that has left for now is kept for a session, and not for longer.
+/// The partitions of a static member that left are reserved for one session timeout.
 #[test]
-fn a_session_ends_also_where_nobody_reports() {
-    let place = Place::new();
-    place.topic("orders", 4);
-    let fixed = Owner::of(place.member("g", "orders", Some("a")));
-    let mut members = vec![fixed, Owner::of(place.member("g", "orders", None))];
-    place.pass(&mut members, Duration::from_secs(15));
-    let fixed = members.remove(0);
-    fixed.membership.close().unwrap();
-    place.pass(&mut members, Duration::from_secs(40));
+fn departed_static_member_expires() {
+    let fixture = Fixture::new();
+    fixture.create_topic("orders", 4);
+    let static_member = TestMember::new(fixture.join("g", "orders", Some("a")));
+    let mut members = vec![static_member, TestMember::new(fixture.join("g", "orders", None))];
+    fixture.run_for(&mut members, Duration::from_secs(15));
+    let static_member = members.remove(0);
+    static_member.membership.close().unwrap();
+    fixture.run_for(&mut members, Duration::from_secs(40));
     assert_eq!(members[0].owned.len(), 2);
-    place.pass(&mut members, Duration::from_secs(15));
+    fixture.run_for(&mut members, Duration::from_secs(15));
     assert_eq!(members[0].owned.len(), 4);
 }
 
 #[test]
-fn a_producer_that_is_fenced_changes_no_position_and_fails_nobody_else() {
-    let place = Place::new();
-    place.topic("orders", 1);
-    place.node.ensure_groups().unwrap();
-    let producer = identity(&place, "t");
-    commit_in_transaction(&place, "t", producer, "g", 10);
-    let later = identity(&place, "t");
-    let begun = place.node.begin_commit("g", None, (vec![(at("orders", 0), position(3))], &[])).unwrap();
-    let late = place.node.commit_positions("g", None, (vec![(at("orders", 0), position(11))], &[]), Some(producer));
-    assert!(matches!(late, Err(Error::ProducerFenced { .. })), "{late:?}");
-    begun.wait().unwrap();
-    assert_eq!(offset_of(&place, "g"), Some(3));
-    commit_in_transaction(&place, "t", later, "g", 12);
-    end(&place, "t", later, Outcome::Committed);
-    assert_eq!(offset_of(&place, "g"), Some(12));
+fn fenced_producer_commit_fails_without_affecting_others() {
+    let fixture = Fixture::new();
+    fixture.create_topic("orders", 1);
+    fixture.node.ensure_offsets_topic().unwrap();
+    let producer = init_producer(&fixture, "t");
+    commit_in_transaction(&fixture, "t", producer, "g", 10);
+    let successor = init_producer(&fixture, "t");
+    let pending = fixture
+        .node
+        .commit_offsets_async("g", None, (vec![(topic_partition("orders", 0), offset_entry(3))], &[]))
+        .unwrap();
+    let stale_commit = fixture.node.commit_offsets(
+        "g",
+        None,
+        (vec![(topic_partition("orders", 0), offset_entry(11))], &[]),
+        Some(producer),
+    );
+    assert!(matches!(stale_commit, Err(Error::ProducerFenced { .. })), "{stale_commit:?}");
+    pending.wait().unwrap();
+    assert_eq!(committed_offset(&fixture, "g"), Some(3));
+    commit_in_transaction(&fixture, "t", successor, "g", 12);
+    end_transaction(&fixture, "t", successor, TransactionResult::Committed);
+    assert_eq!(committed_offset(&fixture, "g"), Some(12));
 }
 
 #[test]
-fn a_damaged_record_is_named_and_the_rest_is_read() {
-    let place = Place::new();
-    place.topic("orders", 3);
-    for number in 0..3 {
-        place.node.commit_positions("g", None, (vec![(at("orders", number), position(7))], &[]), None).unwrap();
+fn load_skips_and_reports_corrupt_records() {
+    let fixture = Fixture::new();
+    fixture.create_topic("orders", 3);
+    for index in 0..3 {
+        fixture
+            .node
+            .commit_offsets("g", None, (vec![(topic_partition("orders", index), offset_entry(7))], &[]), None)
+            .unwrap();
     }
-    let partition = place.partition_of("g");
-    // One that says of itself that it is a position, and is none.
+    let partition = fixture.offsets_partition("g");
+    // Append a record with a valid offset commit key and a malformed value.
     let mut batch = BatchBuilder::new();
     batch.push(&Record::new(b"no position").key(b"\0\x01\0\x01g\0\x06orders\0\0\0\x09")).unwrap();
-    let damaged = partition.append_coordinator(&mut batch).unwrap().offsets.start;
-    place.node.close().unwrap();
-    let log = partition.path().join("00000000000000000000.log");
-    // And a flipped bit in the second batch.
-    let second = starts(&place.storage.bytes_of(&log).unwrap())[1];
-    place.storage.flip_bit(&log, second as u64 + 70, 3).unwrap();
-    let place = Place::at(place.storage.kill());
-    let found = place.node.positions_of("g").unwrap();
-    assert_eq!(found.keys().map(|one| one.partition).collect::<Vec<_>>(), [0, 2]);
-    let damage = place.node.group_damage();
-    let names = |error: &Error| match error {
+    let corrupt_offset = partition.append_as_coordinator(&mut batch).unwrap().offsets.start;
+    fixture.node.close().unwrap();
+    let segment_path = partition.path().join("00000000000000000000.log");
+    // Also flip a bit in the second batch.
+    let second = batch_positions(&fixture.storage.contents(&segment_path).unwrap())[1];
+    fixture.storage.flip_bit(&segment_path, second as u64 + 70, 3).unwrap();
+    let fixture = Fixture::open(fixture.storage.kill());
+    let offsets = fixture.node.committed_offsets("g").unwrap();
+    assert_eq!(offsets.keys().map(|partition| partition.partition).collect::<Vec<_>>(), [0, 2]);
+    let errors = fixture.node.group_load_errors();
+    let error_offset = |error: &Error| match error {
         Error::Corrupt { offsets, .. } => Some(offsets.start),
-        Error::CorruptState { offset, .. } => Some(*offset),
+        Error::CorruptCoordinatorState { offset, .. } => Some(*offset),
         _ => None,
     };
-    assert_eq!(damage.iter().map(names).collect::<Vec<_>>(), [Some(Offset(1)), Some(damaged)]);
-    place.node.commit_positions("g", None, (vec![(at("orders", 1), position(8))], &[]), None).unwrap();
+    assert_eq!(errors.iter().map(error_offset).collect::<Vec<_>>(), [Some(Offset(1)), Some(corrupt_offset)]);
+    fixture.node.commit_offsets("g", None, (vec![(topic_partition("orders", 1), offset_entry(8))], &[]), None).unwrap();
 }
 
-/// Where in a file the batches begin.
-fn starts(bytes: &[u8]) -> Vec<usize> {
-    let length = |at: usize| u32::from_be_bytes(bytes[at + 8..at + 12].try_into().unwrap()) as usize;
-    let (mut starts, mut at) = (Vec::new(), 0);
-    while at + 12 < bytes.len() && length(at) > 0 {
-        starts.push(at);
-        at += 12 + length(at);
+/// Returns the byte position of each batch in a segment.
+fn batch_positions(bytes: &[u8]) -> Vec<usize> {
+    let length = |position: usize| u32::from_be_bytes(bytes[position + 8..position + 12].try_into().unwrap()) as usize;
+    let (mut positions, mut position) = (Vec::new(), 0);
+    while position + 12 < bytes.len() && length(position) > 0 {
+        positions.push(position);
+        position += 12 + length(position);
     }
-    starts
+    positions
 }
 
-/// Nobody waits for the transaction, nobody reads on from where it was to go, and no later one takes it along.
+/// The transaction's offsets must not stay pending, take effect, or be committed by a later transaction's marker.
 #[test]
-fn a_transaction_whose_marker_is_damaged_counts_as_aborted() {
-    use Outcome::{Aborted, Committed};
-    // Whether its producer has another transaction behind it, and whether the position in that is damaged, too.
+fn corrupt_marker_aborts_transaction() {
+    use TransactionResult::{Aborted, Committed};
+    // Each case: the result, whether another transaction follows, and whether its offset commit is also corrupt.
     let cases = [(Aborted, true, false), (Committed, true, false), (Committed, true, true), (Committed, false, false)];
-    for (outcome, goes_on, also_damaged) in cases {
-        let place = Place::new();
-        place.topic("orders", 2);
-        place.node.ensure_groups().unwrap();
-        place.node.commit_positions("g", None, (vec![(at("orders", 0), position(3))], &[]), None).unwrap();
-        let producer = identity(&place, "t");
-        commit_in_transaction(&place, "t", producer, "g", 10);
-        let next = end(&place, "t", producer, outcome);
-        let partition = place.partition_of("g");
-        let log = partition.path().join("00000000000000000000.log");
-        let marker = starts(&place.storage.bytes_of(&log).unwrap()).pop().unwrap();
-        if goes_on {
-            let positions = (vec![(at("orders", 1), position(7))], &[][..]);
-            let partitions = vec![at(OFFSETS_TOPIC, partition_of("g", OFFSETS_PARTITIONS))];
-            let add =
-                |_| TransactionCommand::Add { id: "t".to_owned(), producer: next, partitions: partitions.clone() };
-            place.node.transact("t", add).unwrap();
-            place.node.commit_positions("g", None, positions, Some(next)).unwrap();
-            end(&place, "t", next, Outcome::Committed);
+    for (outcome, has_next_txn, corrupt_next_batch) in cases {
+        let fixture = Fixture::new();
+        fixture.create_topic("orders", 2);
+        fixture.node.ensure_offsets_topic().unwrap();
+        fixture
+            .node
+            .commit_offsets("g", None, (vec![(topic_partition("orders", 0), offset_entry(3))], &[]), None)
+            .unwrap();
+        let producer = init_producer(&fixture, "t");
+        commit_in_transaction(&fixture, "t", producer, "g", 10);
+        let next = end_transaction(&fixture, "t", producer, outcome);
+        let partition = fixture.offsets_partition("g");
+        let segment_path = partition.path().join("00000000000000000000.log");
+        let marker = batch_positions(&fixture.storage.contents(&segment_path).unwrap()).pop().unwrap();
+        if has_next_txn {
+            let offsets = (vec![(topic_partition("orders", 1), offset_entry(7))], &[][..]);
+            let partitions = vec![topic_partition(OFFSETS_TOPIC, partition_for("g", OFFSETS_PARTITIONS))];
+            let add = |_| TransactionCommand::AddPartitions {
+                id: "t".to_owned(),
+                producer: next,
+                partitions: partitions.clone(),
+            };
+            fixture.node.call_txn_coordinator("t", add).unwrap();
+            fixture.node.commit_offsets("g", None, offsets, Some(next)).unwrap();
+            end_transaction(&fixture, "t", next, TransactionResult::Committed);
         } else {
-            // What is last would be cut.
-            place.node.commit_positions("h", None, (vec![(at("orders", 0), position(1))], &[]), None).unwrap();
-            place.node.commit_positions("g", None, (vec![(at("orders", 1), position(7))], &[]), None).unwrap();
+            // Append more records, because recovery would truncate a corrupt last batch.
+            fixture
+                .node
+                .commit_offsets("h", None, (vec![(topic_partition("orders", 0), offset_entry(1))], &[]), None)
+                .unwrap();
+            fixture
+                .node
+                .commit_offsets("g", None, (vec![(topic_partition("orders", 1), offset_entry(7))], &[]), None)
+                .unwrap();
         }
-        place.node.close().unwrap();
-        place.storage.flip_bit(&log, marker as u64 + 70, 3).unwrap();
-        if also_damaged {
-            let behind = starts(&place.storage.bytes_of(&log).unwrap()).into_iter().find(|at| *at > marker).unwrap();
-            place.storage.flip_bit(&log, behind as u64 + 70, 3).unwrap();
+        fixture.node.close().unwrap();
+        fixture.storage.flip_bit(&segment_path, marker as u64 + 70, 3).unwrap();
+        if corrupt_next_batch {
+            let next_batch = batch_positions(&fixture.storage.contents(&segment_path).unwrap())
+                .into_iter()
+                .find(|position| *position > marker)
+                .unwrap();
+            fixture.storage.flip_bit(&segment_path, next_batch as u64 + 70, 3).unwrap();
         }
-        let place = Place::at(place.storage.kill());
-        assert_eq!(place.node.group_damage().len(), 1, "{outcome:?}");
-        let found = place.node.committed("g", None, true).unwrap();
-        let found: Vec<_> = found.into_iter().map(|(one, found)| (one.partition, found.position.offset.0)).collect();
+        let fixture = Fixture::open(fixture.storage.kill());
+        assert_eq!(fixture.node.group_load_errors().len(), 1, "{outcome:?}");
+        let offsets = fixture.node.fetch_offsets("g", None, true).unwrap();
+        let offsets: Vec<_> =
+            offsets.into_iter().map(|(partition, offsets)| (partition.partition, offsets.value.offset.0)).collect();
         let expected = [(0, 3), (1, 7)];
-        assert_eq!(found, expected[..2 - usize::from(also_damaged)], "{outcome:?} {goes_on} {also_damaged}");
+        assert_eq!(
+            offsets,
+            expected[..2 - usize::from(corrupt_next_batch)],
+            "{outcome:?} {has_next_txn} {corrupt_next_batch}"
+        );
     }
 }
 
 #[test]
-fn a_failed_sync_fails_who_waits_and_the_next_goes_on() {
-    let place = Place::new();
-    place.topic("orders", 1);
-    let mut members = vec![Owner::of(place.member("g", "orders", None))];
-    place.pass(&mut members, Duration::from_secs(1));
-    let claim = members[0].membership.claim();
-    let path = place.partition_of("g").path().to_owned();
-    let fails = move |operation: &Operation| {
-        let is_meant = operation.kind == OperationKind::Sync && operation.path.starts_with(&path);
-        is_meant.then_some(Fault::Io)
+fn coordinator_reloads_after_failed_sync() {
+    let fixture = Fixture::new();
+    fixture.create_topic("orders", 1);
+    let mut members = vec![TestMember::new(fixture.join("g", "orders", None))];
+    fixture.run_for(&mut members, Duration::from_secs(1));
+    let identity = members[0].membership.identity();
+    let path = fixture.offsets_partition("g").path().to_owned();
+    let fail_sync = move |operation: &Operation| {
+        let is_target = operation.kind == OperationKind::Sync && operation.path.starts_with(&path);
+        is_target.then_some(Fault::Io)
     };
-    place.storage.fail_when(fails);
-    let failed = place.node.commit_positions("g", claim.clone(), (vec![(at("orders", 0), position(9))], &[]), None);
-    assert!(matches!(failed, Err(Error::Io { .. } | Error::Poisoned { .. } | Error::Superseded { .. })), "{failed:?}");
-    place.storage.clear_faults();
-    // Nothing is owned by two, nobody is thrown out, and the next commit counts.
-    place.pass(&mut members, Duration::from_secs(10));
+    fixture.storage.fail_when(fail_sync);
+    let result = fixture.node.commit_offsets(
+        "g",
+        identity.clone(),
+        (vec![(topic_partition("orders", 0), offset_entry(9))], &[]),
+        None,
+    );
+    assert!(matches!(result, Err(Error::Io { .. } | Error::Poisoned { .. } | Error::LogChanged { .. })), "{result:?}");
+    fixture.storage.clear_faults();
+    // The member keeps its assignment and the next commit succeeds.
+    fixture.run_for(&mut members, Duration::from_secs(10));
     assert_eq!(members[0].owned.len(), 1);
-    let claim = members[0].membership.claim();
-    place.node.commit_positions("g", claim, (vec![(at("orders", 0), position(10))], &[]), None).unwrap();
-    // The machine that was made anew has been told of the topics: it takes heartbeats.
-    place.pass(&mut members, Duration::from_secs(60));
-    assert!(members[0].membership.may_read());
-    assert_eq!(offset_of(&place, "g"), Some(10));
+    let identity = members[0].membership.identity();
+    fixture
+        .node
+        .commit_offsets("g", identity, (vec![(topic_partition("orders", 0), offset_entry(10))], &[]), None)
+        .unwrap();
+    // The reloaded shard has the topic metadata, so it accepts heartbeats.
+    fixture.run_for(&mut members, Duration::from_secs(60));
+    assert!(members[0].membership.can_fetch());
+    assert_eq!(committed_offset(&fixture, "g"), Some(10));
 }
 
 #[test]
-fn durability_of_the_positions_can_be_set() {
-    let place = Place::new();
-    place.topic("orders", 1);
-    place.node.ensure_groups().unwrap();
-    let config = place.node.topic(OFFSETS_TOPIC).unwrap().config.clone().durability(Durability::Os);
-    place.node.administer(OFFSETS_TOPIC, Administration::Configure { name: OFFSETS_TOPIC.to_owned(), config }).unwrap();
-    let begun = place.node.begin_commit("g", None, (vec![(at("orders", 0), position(6))], &[])).unwrap();
-    assert!(matches!(begun.try_take(), Some(Ok(()))), "what is written is stored");
+fn offsets_topic_durability_is_configurable() {
+    let fixture = Fixture::new();
+    fixture.create_topic("orders", 1);
+    fixture.node.ensure_offsets_topic().unwrap();
+    let config = fixture.node.topic(OFFSETS_TOPIC).unwrap().config.clone().durability(Durability::Os);
+    fixture
+        .node
+        .execute_admin(OFFSETS_TOPIC, AdminCommand::SetTopicConfig { name: OFFSETS_TOPIC.to_owned(), config })
+        .unwrap();
+    let pending = fixture
+        .node
+        .commit_offsets_async("g", None, (vec![(topic_partition("orders", 0), offset_entry(6))], &[]))
+        .unwrap();
+    assert!(matches!(pending.try_take(), Some(Ok(()))), "the commit should complete without a sync");
 }
 
-/// Whoever has its answer goes, and wakes another of those that wait: without a thread in the background nobody else would.
+/// Without background threads, a missed wake-up would block the second caller forever.
 #[test]
-fn whoever_has_its_answer_wakes_the_next() {
-    let place = Place::new();
-    place.topic("orders", 2);
-    place.node.ensure_groups().unwrap();
-    place.node.commit_positions("g", None, (vec![(at("orders", 0), position(1))], &[]), None).unwrap();
-    let (path, node) = (place.partition_of("g").path().to_owned(), Arc::clone(&place.node));
+fn finished_caller_wakes_next_waiter() {
+    let fixture = Fixture::new();
+    fixture.create_topic("orders", 2);
+    fixture.node.ensure_offsets_topic().unwrap();
+    fixture.node.commit_offsets("g", None, (vec![(topic_partition("orders", 0), offset_entry(1))], &[]), None).unwrap();
+    let (path, node) = (fixture.offsets_partition("g").path().to_owned(), Arc::clone(&fixture.node));
     let is_first = std::sync::atomic::AtomicBool::new(true);
-    // The first sync ends when a second commit waits behind it.
-    place.storage.fail_when(move |operation| {
-        let is_meant = operation.kind == OperationKind::Sync && operation.path.starts_with(&path);
-        while is_meant && is_first.load(std::sync::atomic::Ordering::SeqCst) {
-            let desk = node.groups.desks.of("g").unwrap().lock();
-            if desk.desk.coordinator.waiting() == 2 {
+    // Block the first sync until the second commit is waiting.
+    fixture.storage.fail_when(move |operation| {
+        let is_target = operation.kind == OperationKind::Sync && operation.path.starts_with(&path);
+        while is_target && is_first.load(std::sync::atomic::Ordering::SeqCst) {
+            let context = node.group_coordinator.runtime.context_for("g").unwrap().lock();
+            if context.inner.driver.deferred_count() == 2 {
                 is_first.store(false, std::sync::atomic::Ordering::SeqCst);
             }
-            drop(desk);
+            drop(context);
             std::thread::yield_now();
         }
         None
     });
-    let (done, all) = std::sync::mpsc::channel();
-    for number in 0..2 {
-        let (node, done) = (Arc::clone(&place.node), done.clone());
+    let (sender, receiver) = std::sync::mpsc::channel();
+    for index in 0..2 {
+        let (node, sender) = (Arc::clone(&fixture.node), sender.clone());
         std::thread::spawn(move || {
-            node.commit_positions("g", None, (vec![(at("orders", number), position(2))], &[]), None).unwrap();
-            done.send(()).unwrap();
+            node.commit_offsets("g", None, (vec![(topic_partition("orders", index), offset_entry(2))], &[]), None)
+                .unwrap();
+            sender.send(()).unwrap();
         });
     }
     for _ in 0..2 {
-        all.recv_timeout(Duration::from_secs(60)).expect("nobody does what the second one waits for");
+        receiver.recv_timeout(Duration::from_secs(60)).expect("both commits should complete");
     }
-    place.storage.clear_faults();
+    fixture.storage.clear_faults();
 }
 
-/// A clock that goes on whenever somebody looks.
+/// A clock that advances on every read.
 #[derive(Debug, Default)]
-struct Restless(AtomicU64);
+struct AutoAdvancingClock(AtomicU64);
 
-impl Clock for Restless {
+impl Clock for AutoAdvancingClock {
     fn wall(&self) -> Timestamp {
         Timestamp(1_000_000)
     }
 
-    fn monotonic(&self) -> Moment {
-        Moment(self.0.fetch_add(1, Ordering::SeqCst))
+    fn monotonic(&self) -> MonotonicTime {
+        MonotonicTime(self.0.fetch_add(1, Ordering::SeqCst))
     }
 }
 
-/// The timed thread used to take what is to be done at once for later than its turn, and went round until something else
-/// was due.
+/// Guards against scheduling urgent work at the current time. That is always later than the timer thread's own clock
+/// reading, so the thread would spin without running it.
 #[test]
-fn the_leave_of_a_consumer_that_was_dropped_is_said_at_once_while_time_goes_on() {
+fn dropped_member_leaves_immediately_with_advancing_clock() {
     let storage = MemoryStorage::new(1);
-    let place = Place { node: Node::on(&storage, Arc::new(Restless::default())), clock: Arc::default(), storage };
-    place.topic("orders", 1);
-    let member = place.member("g", "orders", None);
-    (0..3).for_each(|_| place.node.tick());
-    assert!(!place.node.run_groups(place.node.now()), "nothing is due");
+    let fixture = Fixture {
+        node: Node::with_storage(&storage, Arc::new(AutoAdvancingClock::default())),
+        clock: Arc::default(),
+        storage,
+    };
+    fixture.create_topic("orders", 1);
+    let member = fixture.join("g", "orders", None);
+    (0..3).for_each(|_| fixture.node.tick());
+    assert!(!fixture.node.tick_groups(fixture.node.now()), "no work should be scheduled");
     drop(member);
-    assert!(place.node.run_groups(place.node.now()));
-    assert!(place.node.groups.leaving.lock().is_empty());
+    assert!(fixture.node.tick_groups(fixture.node.now()));
+    assert!(fixture.node.group_coordinator.pending_leaves.lock().is_empty());
 }

@@ -1,459 +1,501 @@
-//! Compaction: of each key the last record stays (SEMANTICS 5).
+//! Log compaction, which retains the latest record of each key, like Kafka's `LogCleaner`.
 //!
-//! ```text
-//!   select.rs    what is dirty, and what of it can be cleaned        plan.rs     one round, as it begins
-//!   mapping.rs   pass 1: dirty records ──► map.rs (key → last offset), tally.rs (whole batches that go, or stay)
-//!   copying.rs   pass 2: [log start, end of the map) is written again, group.rs by group; keep.rs says what stays
-//!   output.rs    the new segments        swap.rs     they take the place of the old ones
-//!   report.rs    what was done
-//! ```
+//! A round selects the cleanable range (`select`), captures its inputs (`plan`) and makes two passes. `map_pass` finds
+//! the latest offset of each dirty key. `copy_pass` rewrites the log up to the end of that map, applying
+//! `record_filter`, and replaces the old segments (`swap`).
 //!
-//! It is done in steps of bounded work, so that whoever drives it can stop between any two: a step reads and writes some
-//! pieces of log, or completes a group. Nobody who appends waits for more than an exchange: no lock of the writer is held
-//! while anything is read, written or synced but names. Readers see the old segments or the new ones.
+//! The work is split into bounded steps, and the caller can stop after any of them. Appends are only blocked during a
+//! swap: the writer lock is not held while segment data is read, written or synced. Readers see either the old segments
+//! or the new ones.
 //!
-//! Invariants:
-//! - Offsets never change, and neither do those of batches: first, last, sequence, leader epoch.
-//! - What is compacted is sealed, decided, readable by everybody, and synced: nothing goes for the sake of a record that a
-//!   loss of power, a truncation or an abort could take back.
-//! - Truncation, reopen and close come first, and so do a hold and another policy: a step that finds that its plan does not
-//!   stand any more ([`Plan::stands`]) gives the round up, and what it has written and not exchanged goes.
-//! - What fails and may pass is tried again, later each time, and not for ever. A partition whose compaction fails for a
-//!   reason that will not pass is left alone from then on, until it is reopened. Either is said by
-//!   [`Partition::compaction_error`].
+//! # Invariants
+//!
+//! - Record offsets never change, nor do a batch's offset range, sequence numbers and leader epoch.
+//! - Only sealed, synced segments below the last stable offset are compacted. A record is never removed in favour of
+//!   one that a power loss, truncation or abort could undo.
+//! - Truncation, reopening, closing, retention pins and config changes take priority. If they invalidate the plan
+//!   ([`CompactionPlan::is_valid`]), the round is abandoned and output that has not been swapped in is deleted.
+//! - Retriable failures are retried a limited number of times with increasing backoff. Other failures make the
+//!   partition uncleanable until it is reopened. [`Partition::compaction_error`] reports both.
 
-mod copying;
-mod group;
-mod keep;
-mod map;
-mod mapping;
-mod output;
+mod copy_pass;
+mod grouping;
+mod live_counts;
+mod map_pass;
+mod offset_map;
 mod plan;
+mod record_filter;
 mod report;
+mod segment_writer;
 mod select;
 mod swap;
-mod tally;
 
 use std::cell::RefCell;
 use std::io;
 use std::path::PathBuf;
 use std::sync::atomic::Ordering;
 
-pub use report::{Compacting, Compaction, CompactionEnd};
+pub use report::{CompactionReport, CompactionStatus, CompactionStopReason};
 
-use super::books::Mark;
+use super::offset_checkpoints::CheckpointKind;
 use super::{Inner, Partition};
-use crate::clock::{Moment, Now};
+use crate::clock::{ClockReading, MonotonicTime};
 use crate::config::CleanerConfig;
 use crate::error::{Error, ErrorKind, Result};
 use crate::random::Random;
 use crate::trace;
 use crate::types::Offset;
 
-use copying::{Copied, Copying};
-use mapping::{Counting, Mapped, Mapping};
-use plan::{Found, Look, Plan};
+use copy_pass::{CopyPass, CopyStatus};
+use map_pass::{MapPass, MapStatus, RecordCounter};
+use plan::{CompactionPlan, Planner, TimestampCache};
 
-/// A round that finds the log changed is begun anew, so often within one call.
-const ATTEMPTS: usize = 16;
-/// What one step of a call that goes to the end does.
+/// `compact_all` gives up after this many interrupted rounds.
+const MAX_INTERRUPTIONS: usize = 16;
+/// I/O budget per step for `compact_all` and standalone maintenance.
 const STEP_BYTES: u64 = 8 << 20;
-/// What may pass is tried again, so often in a row.
-const TRIES: u32 = 10;
+/// The partition becomes uncleanable after this many retriable failures in a row.
+const MAX_CONSECUTIVE_FAILURES: u32 = 10;
 
-/// The compaction of one partition: what is under way.
+/// Compaction state of one partition.
 #[derive(Debug)]
 pub(super) struct Cleaner {
     config: CleanerConfig,
     random: Random,
     round: Option<Round>,
-    /// Not before this, after something that may pass.
-    retry_at: Option<Moment>,
-    /// How many rounds were begun: the number of the last one.
-    begun: u64,
-    /// The last one that has compacted everything that was to be compacted when it began.
-    completed: u64,
-    /// What was found of segments.
-    found: RefCell<Found>,
+    /// End of the backoff after a retriable failure.
+    retry_at: Option<MonotonicTime>,
+    /// Id of the most recent round. Ids count up from 1.
+    last_started_round: u64,
+    /// Id of the last round that compacted its whole cleanable range.
+    last_completed_round: u64,
+    timestamp_cache: RefCell<TimestampCache>,
 }
 
-/// What a compaction has failed with.
+/// The most recent compaction failure.
 #[derive(Clone, Debug)]
-pub(super) struct Trouble {
+pub(super) struct CleanerFailure {
     error: Error,
-    /// How often in a row.
-    tries: u32,
-    /// It is not tried again.
-    is_final: bool,
+    /// Number of consecutive failed attempts.
+    attempts: u32,
+    /// Whether compaction is disabled until the partition is reopened.
+    is_permanent: bool,
 }
 
-/// When a call begins a round.
+/// The condition for starting a new round.
 #[derive(Clone, Copy, Debug)]
-enum Begin {
-    /// When one is due.
-    WhenDue,
-    /// At once, unless one is completed that has a greater number.
-    Behind(u64),
+enum RoundTrigger {
+    /// Start if the dirty ratio or the maximum compaction lag requires it.
+    IfNeeded,
+    /// Start unless a round with a higher id than this has completed.
+    ForceAfter(u64),
 }
 
-/// A round: the passes over one plan.
+/// One execution of a [`CompactionPlan`].
 #[derive(Debug)]
 struct Round {
-    number: u64,
-    plan: Plan,
+    id: u64,
+    plan: CompactionPlan,
     phase: Phase,
-    report: Compaction,
+    report: CompactionReport,
 }
 
 #[derive(Debug)]
 enum Phase {
-    Count(Counting),
-    Map(Mapping),
-    Copy(Box<Copying>),
+    Count(RecordCounter),
+    Map(MapPass),
+    Copy(Box<CopyPass>),
 }
 
-/// What a step of a round came to.
-enum Step {
-    Done { bytes: u64 },
-    Ended(CompactionEnd),
+/// Result of one step of a round.
+enum StepResult {
+    InProgress { bytes: u64 },
+    Finished(CompactionStopReason),
 }
 
 impl Round {
-    /// Whether the plan stands, as far as the group that is being written needs it.
-    fn stands(&self, inner: &Inner) -> bool {
+    /// Returns whether the plan is still valid up to the end of the group being written.
+    fn is_valid(&self, inner: &Inner) -> bool {
         let end = match &self.phase {
-            Phase::Copy(copying) => copying.end_of_group(&self.plan),
+            Phase::Copy(copy_pass) => copy_pass.group_end_offset(&self.plan),
             Phase::Count(_) | Phase::Map(_) => Offset::ZERO,
         };
-        self.plan.stands(inner, &inner.writer.lock(), end)
+        self.plan.is_valid(inner, &inner.writer.lock(), end)
     }
 }
 
 impl Cleaner {
     pub(super) fn new(config: CleanerConfig) -> Self {
-        let (random, found) = (Random::from_system(), RefCell::default());
-        Self { config, random, round: None, retry_at: None, begun: 0, completed: 0, found }
+        let (random, timestamp_cache) = (Random::from_system(), RefCell::default());
+        Self {
+            config,
+            random,
+            round: None,
+            retry_at: None,
+            last_started_round: 0,
+            last_completed_round: 0,
+            timestamp_cache,
+        }
     }
 
-    /// Gives up what is under way.
+    /// Abandons the current round and clears the backoff.
     pub(super) fn reset(&mut self) {
         self.round = None;
         self.retry_at = None;
     }
 }
 
-/// How much a partition is in need of compaction.
+/// The fraction of a partition that needs compaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Dirtiness {
-    /// Bytes that can be cleaned and were not.
+pub(crate) struct DirtyRatio {
+    /// Cleanable bytes that have not been compacted yet.
     pub(crate) dirty_bytes: u64,
-    /// These, and those that were cleaned.
-    pub(crate) bytes: u64,
+    /// Dirty bytes plus bytes that are already compacted.
+    pub(crate) total_bytes: u64,
 }
 
-impl Dirtiness {
-    /// Whether this one is dirtier than another.
+impl DirtyRatio {
+    /// Returns whether this ratio is greater than `other`.
     pub(crate) fn exceeds(self, other: Self) -> bool {
-        u128::from(self.dirty_bytes) * u128::from(other.bytes) > u128::from(other.dirty_bytes) * u128::from(self.bytes)
+        u128::from(self.dirty_bytes) * u128::from(other.total_bytes)
+            > u128::from(other.dirty_bytes) * u128::from(self.total_bytes)
     }
 }
 
 impl Partition {
-    /// Compacts a piece: reads and writes some `budget` bytes, and says how far that came. It begins where the dirty ratio
-    /// or the age of what is dirty says that it is time, and goes on with what an earlier call has begun. Calls of several
-    /// threads take turns.
+    /// Runs compaction for roughly `budget_bytes` of reads and writes.
     ///
-    /// The active segment is not compacted ([`Partition::roll`] closes it), nor is what a transaction, a [`Hold`](crate::Hold)
-    /// or `min_compaction_lag` needs as it is.
+    /// Continues the round in progress, or starts one if `min.cleanable.dirty.ratio` or `max.compaction.lag.ms` is
+    /// exceeded. Concurrent calls are serialized.
+    ///
+    /// The active segment is never compacted; use [`Partition::roll`] to seal it. Compaction also stops at the first
+    /// segment protected by an open transaction, a [`RetentionPin`](crate::RetentionPin) or `min.compaction.lag.ms`.
     ///
     /// # Errors
-    /// What the partition cannot be written for; what made the compaction fail ([`Partition::compaction_error`] says it
-    /// from then on). What may pass is tried again, after [`backoff`](crate::CleanerConfig::backoff) and later each time;
-    /// of what will not, or has failed ten times in a row, the partition is not compacted any more until it is reopened.
-    pub fn compact(&self, now: Now, budget: u64) -> Result<Compacting> {
-        self.inner.compact(now, budget, Begin::WhenDue)
+    ///
+    /// Returns [`Error::Poisoned`], [`Error::Closed`] or [`Error::Forked`] if the partition is not writable.
+    ///
+    /// Other errors, such as [`Error::Io`] and [`Error::Corrupt`], are also reported by
+    /// [`Partition::compaction_error`]. After a retriable error, compaction pauses for an increasing multiple of
+    /// [`backoff`](crate::CleanerConfig::backoff). After any other error, or ten failures in a row, it is disabled
+    /// until the partition is reopened.
+    pub fn compact(&self, now: ClockReading, budget_bytes: u64) -> Result<CompactionStatus> {
+        self.inner.compact(now, budget_bytes, RoundTrigger::IfNeeded)
     }
 
-    /// Compacts everything that can be when it is called, whatever the dirty ratio, and says what it did. What was compacted
-    /// before is gone through too, so that deleted keys whose time is over go. What an earlier call has begun is gone on
-    /// with first.
+    /// Compacts everything that is currently cleanable, regardless of the dirty ratio.
+    ///
+    /// Finishes any round in progress first. Segments that are already clean are rewritten too, which removes expired
+    /// tombstones.
     ///
     /// ```
-    /// use taffrail::{BatchBuilder, Cleanup, Clock, Partition, PartitionConfig, ReadOptions, Record, SystemClock};
+    /// use taffrail::{BatchBuilder, CleanupPolicy, Clock, Partition, PartitionConfig, ReadOptions, Record, SystemClock};
     /// # let directory = tempfile::tempdir()?;
-    /// # let path = directory.path().join("lights-0");
-    /// let partition = Partition::open(&path, PartitionConfig::new().cleanup(Cleanup::Compact))?;
-    /// for (who, light) in [("ana", "dark"), ("bo", "light"), ("ana", "light")] {
+    /// # let path = directory.path().join("themes-0");
+    /// let partition = Partition::open(&path, PartitionConfig::new().cleanup_policy(CleanupPolicy::Compact))?;
+    /// for (user, theme) in [("ana", "dark"), ("bo", "light"), ("ana", "light")] {
     ///     let mut batch = BatchBuilder::new();
-    ///     batch.push(&Record::new(light).key(who))?;
+    ///     batch.push(&Record::new(theme).key(user))?;
     ///     partition.append(&mut batch)?.wait()?;
     /// }
     /// partition.roll()?;
-    /// let done = partition.compact_all(SystemClock.now())?;
-    /// assert_eq!((done.records_kept, done.records_dropped), (2, 1));
-    /// let left = partition.read(partition.start(), ReadOptions::default())?;
-    /// assert_eq!(left.records().next().and_then(|record| record.value_str()), Some("light"));
+    /// let report = partition.compact_all(SystemClock.now())?;
+    /// assert_eq!((report.records_kept, report.records_dropped), (2, 1));
+    /// let data = partition.read(partition.log_start_offset(), ReadOptions::default())?;
+    /// assert_eq!(data.records().next().and_then(|record| record.value_str()), Some("light"));
     /// # partition.close()?;
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     ///
     /// # Errors
-    /// [`Error::Policy`] where the partition is not compacted, and as [`Partition::compact`]. A full disk is none: the
-    /// answer says so.
-    pub fn compact_all(&self, now: Now) -> Result<Compaction> {
+    ///
+    /// Returns [`Error::PolicyViolation`] if the cleanup policy does not include compaction. Otherwise fails like
+    /// [`Partition::compact`]. A full disk is reported as [`CompactionStopReason::DiskFull`] rather than as an error.
+    pub fn compact_all(&self, now: ClockReading) -> Result<CompactionReport> {
         let inner = &*self.inner;
         inner.check_writable()?;
-        if !inner.settings.compacts() {
-            return Err(Error::Policy("compact_all needs a cleanup that compacts"));
+        if !inner.settings.is_compacted() {
+            return Err(Error::PolicyViolation("compact_all requires a cleanup policy that includes compact"));
         }
-        let mut total = inner.nothing_done();
-        // A round that was begun before may not see what was sealed since.
-        let before = inner.cleaner.lock().begun;
-        let mut attempts = 0;
+        let mut total = inner.empty_compaction_report();
+        // A round that is already running may not cover segments sealed since it started.
+        let previous_round = inner.cleaner.lock().last_started_round;
+        let mut interruptions = 0;
         loop {
-            let ended = match inner.compact(now, STEP_BYTES, Begin::Behind(before))? {
-                Compacting::Idle => break,
-                Compacting::Working { .. } => continue,
-                Compacting::Ended(ended) => *ended,
+            let report = match inner.compact(now, STEP_BYTES, RoundTrigger::ForceAfter(previous_round))? {
+                CompactionStatus::Idle => break,
+                CompactionStatus::InProgress { .. } => continue,
+                CompactionStatus::Finished(report) => *report,
             };
-            attempts += usize::from(matches!(ended.end, CompactionEnd::Interrupted));
-            let goes_on = match ended.end {
-                CompactionEnd::MapFull | CompactionEnd::Complete => true,
-                CompactionEnd::Interrupted => attempts < ATTEMPTS,
-                CompactionEnd::DiskFull { .. } => false,
+            interruptions += usize::from(matches!(report.stop_reason, CompactionStopReason::Interrupted));
+            let should_continue = match report.stop_reason {
+                CompactionStopReason::MapFull | CompactionStopReason::Complete => true,
+                CompactionStopReason::Interrupted => interruptions < MAX_INTERRUPTIONS,
+                CompactionStopReason::DiskFull { .. } => false,
             };
-            total = total.and(ended);
-            if !goes_on {
+            total = total.merge(report);
+            if !should_continue {
                 return Ok(total);
             }
         }
-        let end = if inner.settings.compacts() { CompactionEnd::Complete } else { CompactionEnd::Interrupted };
-        Ok(Compaction { end, ..total })
+        let stop_reason = if inner.settings.is_compacted() {
+            CompactionStopReason::Complete
+        } else {
+            CompactionStopReason::Interrupted
+        };
+        Ok(CompactionReport { stop_reason, ..total })
     }
 
-    /// What the compaction of the partition has failed with; `None` where nothing is wrong with it. Where its
-    /// [kind](Error::kind) is [`ErrorKind::Retry`] it is tried again, and a round that ends well ends it, or it has failed
-    /// too often; else the partition is not compacted any more. A reopen ends either.
+    /// Returns the most recent compaction error, if any.
+    ///
+    /// If its [kind](Error::kind) is [`ErrorKind::Retriable`], compaction is attempted up to ten times, and a
+    /// successful round clears the error. Otherwise compaction is disabled. [`Partition::reopen`] clears the error in
+    /// either case.
     #[must_use]
     pub fn compaction_error(&self) -> Option<Error> {
-        self.inner.uncleanable.lock().as_ref().map(|trouble| trouble.error.clone())
+        self.inner.cleaner_failure.lock().as_ref().map(|failure| failure.error.clone())
     }
 
-    /// How much the partition is in need of compaction at `now`; `None` where nothing is due.
-    pub(crate) fn dirtiness(&self, now: Now) -> Result<Option<Dirtiness>> {
+    /// Returns the dirty ratio, or `None` if the partition should not be compacted at `now`.
+    pub(crate) fn dirty_ratio(&self, now: ClockReading) -> Result<Option<DirtyRatio>> {
         let inner = &*self.inner;
-        if !inner.settings.compacts() || inner.is_uncleanable() || !self.takes_writes() {
+        if !inner.settings.is_compacted() || inner.is_uncleanable() || !self.is_writable() {
             return Ok(None);
         }
         let Some(mut cleaner) = inner.cleaner.try_lock() else { return Ok(None) };
-        if cleaner.retry_at.is_some_and(|at| now.monotonic < at) {
+        if cleaner.retry_at.is_some_and(|retry_at| now.monotonic < retry_at) {
             return Ok(None);
         }
-        let selected = inner.survey().select(inner, &cleaner.found, now.wall);
-        // What cannot be looked at cannot be compacted either.
-        let selected = selected.inspect_err(|error| inner.note_trouble(&mut cleaner, now, error))?;
-        let selection = selected.filter(|selection| selection.is_due);
+        let selected = inner.planner().select(inner, &cleaner.timestamp_cache, now.wall);
+        // Compaction would hit the same error, so count it as a failure.
+        let selected = selected.inspect_err(|error| inner.record_cleaner_failure(&mut cleaner, now, error))?;
+        let selection = selected.filter(|selection| selection.needs_compaction);
         Ok(selection.map(|selection| {
-            let (dirty_bytes, bytes) = selection.dirtiness();
-            Dirtiness { dirty_bytes, bytes }
+            let (dirty_bytes, total_bytes) = selection.dirty_ratio();
+            DirtyRatio { dirty_bytes, total_bytes }
         }))
     }
 }
 
 impl Inner {
-    /// What a partition alone does of it in one call of its maintenance; what ended then. What fails is noted, and fails
-    /// nothing else.
-    pub(super) fn compact_alone(&self, now: Now) -> Option<Compaction> {
-        if !self.home.is_alone() || self.is_uncleanable() {
+    /// Runs one compaction step for a standalone partition, and returns the report if a round finished. Errors are
+    /// recorded rather than returned.
+    pub(super) fn compact_standalone(&self, now: ClockReading) -> Option<CompactionReport> {
+        if !self.dir.is_standalone() || self.is_uncleanable() {
             return None;
         }
-        // What the policy was changed under is given up.
-        let is_under_way = || self.cleaner.try_lock().is_some_and(|cleaner| cleaner.round.is_some());
-        if !self.settings.compacts() && !is_under_way() {
+        // If compaction was disabled mid-round, run once more to abandon that round.
+        let is_in_progress = || self.cleaner.try_lock().is_some_and(|cleaner| cleaner.round.is_some());
+        if !self.settings.is_compacted() && !is_in_progress() {
             return None;
         }
-        match self.compact(now, STEP_BYTES, Begin::WhenDue) {
-            Ok(Compacting::Ended(ended)) => Some(*ended),
-            Ok(Compacting::Idle | Compacting::Working { .. }) | Err(_) => None,
+        match self.compact(now, STEP_BYTES, RoundTrigger::IfNeeded) {
+            Ok(CompactionStatus::Finished(report)) => Some(*report),
+            Ok(CompactionStatus::Idle | CompactionStatus::InProgress { .. }) | Err(_) => None,
         }
     }
 
-    /// Whether it is left alone.
     fn is_uncleanable(&self) -> bool {
-        self.uncleanable.lock().as_ref().is_some_and(|trouble| trouble.is_final)
+        self.cleaner_failure.lock().as_ref().is_some_and(|failure| failure.is_permanent)
     }
 
-    /// The first offset that something holds.
-    fn least_held(&self) -> Option<Offset> {
-        self.holds.least()
+    fn min_pinned_offset(&self) -> Option<Offset> {
+        self.pins.min_offset()
     }
 
-    fn survey(&self) -> Look {
-        Look::new(self, &self.writer.lock())
+    fn planner(&self) -> Planner {
+        Planner::new(self, &self.writer.lock())
     }
 
-    /// A report of nothing.
-    fn nothing_done(&self) -> Compaction {
-        let cleaned_to = self.writer.lock().cleaned.unwrap_or(self.picture.view().log_start);
-        Compaction { cleaned_to, ..Compaction::default() }
+    fn empty_compaction_report(&self) -> CompactionReport {
+        let cleaned_offset = self.writer.lock().cleaned_offset.unwrap_or(self.published.view().log_start);
+        CompactionReport { cleaned_offset, ..CompactionReport::default() }
     }
 
-    /// As [`Partition::compact`]; `begin` says when a round is begun.
-    fn compact(&self, now: Now, budget: u64, begin: Begin) -> Result<Compacting> {
+    /// Implements [`Partition::compact`], with `trigger` deciding whether to start a round.
+    fn compact(&self, now: ClockReading, budget_bytes: u64, trigger: RoundTrigger) -> Result<CompactionStatus> {
         self.check_writable()?;
         let mut cleaner = self.cleaner.lock();
         self.check_writable()?;
-        if let Some(trouble) = self.uncleanable.lock().as_ref().filter(|trouble| trouble.is_final) {
-            return Err(trouble.error.clone());
+        if let Some(failure) = self.cleaner_failure.lock().as_ref().filter(|failure| failure.is_permanent) {
+            return Err(failure.error.clone());
         }
-        let outcome = self.run(&mut cleaner, now, budget, begin);
-        outcome.or_else(|error| self.failed(&mut cleaner, now, error))
+        let result = self.run_compaction(&mut cleaner, now, budget_bytes, trigger);
+        result.or_else(|error| self.handle_compaction_error(&mut cleaner, now, error))
     }
 
-    fn run(&self, cleaner: &mut Cleaner, now: Now, budget: u64, begin: Begin) -> Result<Compacting> {
+    fn run_compaction(
+        &self,
+        cleaner: &mut Cleaner,
+        now: ClockReading,
+        budget_bytes: u64,
+        trigger: RoundTrigger,
+    ) -> Result<CompactionStatus> {
         if cleaner.round.is_none() {
-            cleaner.round = self.begin_round(cleaner, now, begin)?;
+            cleaner.round = self.begin_round(cleaner, now, trigger)?;
         }
-        let Some(round) = &mut cleaner.round else { return Ok(Compacting::Idle) };
-        let mut done = 0;
-        while done < budget.max(1) {
-            if !round.stands(self) {
-                return Ok(self.end_round(cleaner, CompactionEnd::Interrupted));
+        let Some(round) = &mut cleaner.round else { return Ok(CompactionStatus::Idle) };
+        let mut processed_bytes = 0;
+        while processed_bytes < budget_bytes.max(1) {
+            if !round.is_valid(self) {
+                return Ok(self.end_round(cleaner, CompactionStopReason::Interrupted));
             }
-            let step = self.step(round, &cleaner.config, &mut cleaner.random);
-            // What a truncation has cut is not there to be read any more, or other records are: then it is no damage.
-            let was_cut = step.is_err() && !round.stands(self);
-            match if was_cut { Ok(Step::Ended(CompactionEnd::Interrupted)) } else { step }? {
-                Step::Done { bytes } => done += bytes.max(1),
-                Step::Ended(end) => return Ok(self.end_round(cleaner, end)),
+            let step = self.step_round(round, &cleaner.config, &mut cleaner.random);
+            // A concurrent truncation can remove or replace the bytes being read. That is not corruption.
+            let was_interrupted = step.is_err() && !round.is_valid(self);
+            match if was_interrupted { Ok(StepResult::Finished(CompactionStopReason::Interrupted)) } else { step }? {
+                StepResult::InProgress { bytes } => processed_bytes += bytes.max(1),
+                StepResult::Finished(stop_reason) => return Ok(self.end_round(cleaner, stop_reason)),
             }
         }
-        Ok(Compacting::Working { bytes: done })
+        Ok(CompactionStatus::InProgress { bytes: processed_bytes })
     }
 
-    fn end_round(&self, cleaner: &mut Cleaner, end: CompactionEnd) -> Compacting {
-        let Some(round) = cleaner.round.take() else { return Compacting::Idle };
+    fn end_round(&self, cleaner: &mut Cleaner, stop_reason: CompactionStopReason) -> CompactionStatus {
+        let Some(round) = cleaner.round.take() else { return CompactionStatus::Idle };
         cleaner.reset();
-        if end == CompactionEnd::Complete {
-            cleaner.completed = round.number;
+        if stop_reason == CompactionStopReason::Complete {
+            cleaner.last_completed_round = round.id;
         }
-        if matches!(end, CompactionEnd::Complete | CompactionEnd::MapFull) {
-            *self.uncleanable.lock() = None;
+        if matches!(stop_reason, CompactionStopReason::Complete | CompactionStopReason::MapFull) {
+            *self.cleaner_failure.lock() = None;
         }
-        Compacting::Ended(Box::new(self.ended(Compaction { end, ..round.report })))
+        CompactionStatus::Finished(Box::new(
+            self.log_compaction_report(CompactionReport { stop_reason, ..round.report }),
+        ))
     }
 
-    fn begin_round(&self, cleaner: &mut Cleaner, now: Now, begin: Begin) -> Result<Option<Round>> {
-        let is_forced = match begin {
-            Begin::Behind(before) if cleaner.completed > before => return Ok(None),
-            Begin::WhenDue if cleaner.retry_at.is_some_and(|at| now.monotonic < at) => return Ok(None),
-            Begin::Behind(_) => true,
-            Begin::WhenDue => false,
-        };
-        let look = self.survey();
-        let selected = look.select(self, &cleaner.found, now.wall)?;
-        let Some(selection) = selected.filter(|selection| selection.is_due || is_forced) else { return Ok(None) };
-        let Some(plan) = look.plan(self, selection, now.wall)? else { return Ok(None) };
-        cleaner.begun += 1;
-        let phase = Phase::Count(Counting::new(&plan));
-        let report = Compaction { rounds: 1, ..self.nothing_done() };
-        Ok(Some(Round { number: cleaner.begun, plan, phase, report }))
-    }
-
-    fn step(&self, round: &mut Round, config: &CleanerConfig, random: &mut Random) -> Result<Step> {
-        let Round { plan, phase, report, .. } = round;
-        let read_bytes = config.read_bytes as u64;
-        match phase {
-            Phase::Count(counting) => {
-                if let Some(bytes) = counting.step(plan)? {
-                    return Ok(Step::Done { bytes });
-                }
-                let mapping = counting.mapping(plan, config, random)?;
-                report.map_bytes = mapping.map.bytes();
-                *phase = Phase::Map(mapping);
-                Ok(Step::Done { bytes: 0 })
+    fn begin_round(&self, cleaner: &mut Cleaner, now: ClockReading, trigger: RoundTrigger) -> Result<Option<Round>> {
+        let is_forced = match trigger {
+            RoundTrigger::ForceAfter(previous_round) if cleaner.last_completed_round > previous_round => {
+                return Ok(None);
             }
-            Phase::Map(mapping) => match mapping.step(plan, read_bytes)? {
-                Mapped::Some { bytes } => Ok(Step::Done { bytes }),
-                Mapped::All | Mapped::Full => {
-                    // What goes next goes for the sake of what is mapped, which therefore has to last, and with it the
-                    // markers that commit it, which may lie in the active segment.
+            RoundTrigger::IfNeeded if cleaner.retry_at.is_some_and(|retry_at| now.monotonic < retry_at) => {
+                return Ok(None);
+            }
+            RoundTrigger::ForceAfter(_) => true,
+            RoundTrigger::IfNeeded => false,
+        };
+        let planner = self.planner();
+        let selected = planner.select(self, &cleaner.timestamp_cache, now.wall)?;
+        let Some(selection) = selected.filter(|selection| selection.needs_compaction || is_forced) else {
+            return Ok(None);
+        };
+        let Some(plan) = planner.plan(self, selection, now.wall)? else { return Ok(None) };
+        cleaner.last_started_round += 1;
+        let phase = Phase::Count(RecordCounter::new(&plan));
+        let report = CompactionReport { rounds: 1, ..self.empty_compaction_report() };
+        Ok(Some(Round { id: cleaner.last_started_round, plan, phase, report }))
+    }
+
+    fn step_round(&self, round: &mut Round, config: &CleanerConfig, random: &mut Random) -> Result<StepResult> {
+        let Round { plan, phase, report, .. } = round;
+        let io_buffer_size = config.io_buffer_size as u64;
+        match phase {
+            Phase::Count(counter) => {
+                if let Some(bytes) = counter.step(plan)? {
+                    return Ok(StepResult::InProgress { bytes });
+                }
+                let map_pass = counter.start_map_pass(plan, config, random)?;
+                report.map_bytes = map_pass.map.size_bytes();
+                *phase = Phase::Map(map_pass);
+                Ok(StepResult::InProgress { bytes: 0 })
+            }
+            Phase::Map(map_pass) => match map_pass.step(plan, io_buffer_size)? {
+                MapStatus::InProgress { bytes } => Ok(StepResult::InProgress { bytes }),
+                MapStatus::Complete | MapStatus::Full => {
+                    // The mapped records must be durable before the records they supersede are removed. So must their
+                    // commit markers, which may be in the active segment.
                     self.sync_sealed()?;
-                    if self.transactional.load(Ordering::Acquire) {
+                    if self.has_transactions.load(Ordering::Acquire) {
                         self.flush()?;
                     }
-                    report.keys = mapping.map.keys();
-                    let end = mapping.end;
-                    *phase = Phase::Copy(Box::new(Copying::new(mapping.take_map(), end, plan)));
-                    Ok(Step::Done { bytes: 0 })
+                    report.keys = map_pass.map.key_count();
+                    let end = map_pass.end;
+                    *phase = Phase::Copy(Box::new(CopyPass::new(map_pass.take_map(), end, plan)));
+                    Ok(StepResult::InProgress { bytes: 0 })
                 }
             },
-            Phase::Copy(copying) => match copying.step(self, plan, read_bytes, report)? {
-                Copied::Some { bytes } => Ok(Step::Done { bytes }),
-                Copied::Interrupted => Ok(Step::Ended(CompactionEnd::Interrupted)),
-                Copied::All => self.note_cleaned(plan, copying.end, report),
+            Phase::Copy(copy_pass) => match copy_pass.step(self, plan, io_buffer_size, report)? {
+                CopyStatus::InProgress { bytes } => Ok(StepResult::InProgress { bytes }),
+                CopyStatus::Interrupted => Ok(StepResult::Finished(CompactionStopReason::Interrupted)),
+                CopyStatus::Complete => self.checkpoint_cleaned_offset(plan, copy_pass.map_end, report),
             },
         }
     }
 
-    /// Everything below `end` is compacted.
-    fn note_cleaned(&self, plan: &Plan, end: Offset, report: &mut Compaction) -> Result<Step> {
+    /// Records that everything below `end` has been compacted.
+    fn checkpoint_cleaned_offset(
+        &self,
+        plan: &CompactionPlan,
+        end: Offset,
+        report: &mut CompactionReport,
+    ) -> Result<StepResult> {
         let mut writer = self.writer.lock();
         self.check_writable()?;
-        if !plan.stands(self, &writer, Offset::ZERO) {
-            return Ok(Step::Ended(CompactionEnd::Interrupted));
+        if !plan.is_valid(self, &writer, Offset::ZERO) {
+            return Ok(StepResult::Finished(CompactionStopReason::Interrupted));
         }
         let cleaned = end.max(plan.selection.first_dirty);
-        self.home.note(Mark::Cleaned, cleaned)?;
-        writer.cleaned = Some(cleaned);
-        report.cleaned_to = cleaned;
-        let is_all = end >= plan.selection.limit;
-        Ok(Step::Ended(if is_all { CompactionEnd::Complete } else { CompactionEnd::MapFull }))
+        self.dir.stage_checkpoint(CheckpointKind::Cleaner, cleaned)?;
+        writer.cleaned_offset = Some(cleaned);
+        report.cleaned_offset = cleaned;
+        let is_complete = end >= plan.selection.first_uncleanable;
+        Ok(StepResult::Finished(if is_complete {
+            CompactionStopReason::Complete
+        } else {
+            CompactionStopReason::MapFull
+        }))
     }
 
-    fn ended(&self, report: Compaction) -> Compaction {
-        trace::info(&self.home.directory, || format!("compacted: {report}"));
+    fn log_compaction_report(&self, report: CompactionReport) -> CompactionReport {
+        trace::info(&self.dir.path, || format!("compaction finished: {report}"));
         report
     }
 
-    /// What follows from a failure: it passes, or the partition is left alone from now on.
-    fn failed(&self, cleaner: &mut Cleaner, now: Now, error: Error) -> Result<Compacting> {
-        let report = cleaner.round.take().map_or_else(|| self.nothing_done(), |round| round.report);
+    /// Abandons the round. A full disk becomes a report; other errors are recorded and returned.
+    fn handle_compaction_error(
+        &self,
+        cleaner: &mut Cleaner,
+        now: ClockReading,
+        error: Error,
+    ) -> Result<CompactionStatus> {
+        let report = cleaner.round.take().map_or_else(|| self.empty_compaction_report(), |round| round.report);
         cleaner.reset();
-        if let Some(path) = full_disk(&error) {
+        if let Some(path) = disk_full_path(&error) {
             cleaner.retry_at = Some(now.monotonic.after(cleaner.config.backoff));
-            let report = Compaction { end: CompactionEnd::DiskFull { path }, ..report };
-            return Ok(Compacting::Ended(Box::new(self.ended(report))));
+            let report = CompactionReport { stop_reason: CompactionStopReason::DiskFull { path }, ..report };
+            return Ok(CompactionStatus::Finished(Box::new(self.log_compaction_report(report))));
         }
-        self.note_trouble(cleaner, now, &error);
+        self.record_cleaner_failure(cleaner, now, &error);
         Err(error)
     }
 
-    /// It is tried again later, or not at all.
-    fn note_trouble(&self, cleaner: &mut Cleaner, now: Now, error: &Error) {
-        // Of these the partition itself says what is to be done.
+    /// Schedules a retry, or marks the partition as uncleanable.
+    fn record_cleaner_failure(&self, cleaner: &mut Cleaner, now: ClockReading, error: &Error) {
+        // These errors concern the whole partition, which reports them itself.
         if matches!(error, Error::Poisoned { .. } | Error::Closed | Error::Forked) {
             return;
         }
-        let mut trouble = self.uncleanable.lock();
-        let tries = trouble.as_ref().map_or(0, |trouble| trouble.tries) + 1;
-        let is_final = error.kind() != ErrorKind::Retry || tries >= TRIES;
-        if is_final {
-            trace::warn(&self.home.directory, || format!("is not compacted any more until it is reopened: {error}"));
+        let mut failure = self.cleaner_failure.lock();
+        let attempts = failure.as_ref().map_or(0, |failure| failure.attempts) + 1;
+        let is_permanent = error.kind() != ErrorKind::Retriable || attempts >= MAX_CONSECUTIVE_FAILURES;
+        if is_permanent {
+            trace::warn(&self.dir.path, || format!("compaction disabled until the partition is reopened: {error}"));
         } else {
-            let pause = cleaner.config.backoff.saturating_mul(tries);
-            cleaner.retry_at = Some(now.monotonic.after(pause));
-            trace::warn(&self.home.directory, || format!("its compaction is tried again in {pause:?}: {error}"));
+            let backoff = cleaner.config.backoff.saturating_mul(attempts);
+            cleaner.retry_at = Some(now.monotonic.after(backoff));
+            trace::warn(&self.dir.path, || format!("compaction failed, retrying in {backoff:?}: {error}"));
         }
-        *trouble = Some(Trouble { error: error.clone(), tries, is_final });
+        *failure = Some(CleanerFailure { error: error.clone(), attempts, is_permanent });
     }
 }
 
-/// The file that there was no room for, where that is what failed.
-fn full_disk(error: &Error) -> Option<PathBuf> {
-    let full = [io::ErrorKind::StorageFull, io::ErrorKind::QuotaExceeded];
+/// Returns the affected file if `error` was caused by a full disk or an exceeded quota.
+fn disk_full_path(error: &Error) -> Option<PathBuf> {
+    let disk_full_kinds = [io::ErrorKind::StorageFull, io::ErrorKind::QuotaExceeded];
     match error {
-        Error::Io { source, path, .. } if full.contains(&source.kind()) => Some(path.clone()),
+        Error::Io { source, path, .. } if disk_full_kinds.contains(&source.kind()) => Some(path.clone()),
         _ => None,
     }
 }

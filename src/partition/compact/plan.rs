@@ -1,4 +1,4 @@
-//! What one round of a compaction goes by from its begin to its end, and how it is begun.
+//! Captures the inputs of a compaction round and detects when they become stale.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -6,152 +6,164 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use super::super::producers::LastRecord;
-use super::super::view::{Marks, View};
-use super::super::{Inner, Writer};
-use super::keep::Aborted;
-use super::select::{self, Piece, Policy, Selection, State, Times};
+use super::super::published::{LogOffsets, LogSegments};
+use super::super::{Inner, WriterState};
+use super::record_filter::AbortedTransactions;
+use super::select::{self, CleanableRange, CleanerOffsets, CompactionPolicy, SegmentSize, SegmentTimestamps};
 use crate::config::PartitionConfig;
 use crate::error::Result;
 use crate::segment::{ReadBounds, SegmentConfig, SegmentReader};
-use crate::sync::Arc as Pointer;
+use crate::sync;
 use crate::types::{LeaderEpoch, Offset, ProducerId, Timestamp};
 
-/// The log as it is at the begin of a round, and what is to be done with it.
+/// The inputs of a compaction round, fixed when it starts.
 #[derive(Debug)]
-pub(super) struct Plan {
-    /// The sealed segments below the limit.
+pub(super) struct CompactionPlan {
+    /// The sealed segments below the first uncleanable offset.
     pub(super) sources: Vec<Arc<SegmentReader>>,
-    /// Where the segment behind each of them begins.
-    pub(super) ends: Vec<Offset>,
-    pub(super) selection: Selection,
-    /// The truncations and reopens that the log had been through.
-    rewinds: u64,
-    /// What the settings said of the age of what is compacted, and of what is deleted.
-    lag_min: Duration,
+    /// For each source, the base offset of the next segment.
+    pub(super) end_offsets: Vec<Offset>,
+    pub(super) selection: CleanableRange,
+    /// Number of truncations and reopens at planning time.
+    rewind_count: u64,
+    /// `min.compaction.lag.ms` at planning time.
+    min_lag: Duration,
     delete_retention: Duration,
-    /// Where each leader epoch began.
+    /// Start offset of each leader epoch.
     epochs: Vec<(LeaderEpoch, Offset)>,
     pub(super) segment_config: SegmentConfig,
     pub(super) now: Timestamp,
-    /// What a delete horizon is set to.
-    pub(super) horizon: Timestamp,
-    pub(super) aborted: Aborted,
-    /// The last record of each producer that is known.
+    /// The delete horizon for batches that get one in this round.
+    pub(super) delete_horizon: Timestamp,
+    pub(super) aborted: AbortedTransactions,
+    /// The last record of each active producer.
     pub(super) producers: BTreeMap<ProducerId, LastRecord>,
 }
 
-/// What is looked at under the writer's lock.
-pub(super) struct Look {
-    view: Pointer<View>,
-    marks: Marks,
-    state: State,
+/// Plans a round from a snapshot of the partition taken under the writer lock.
+pub(super) struct Planner {
+    view: sync::Arc<LogSegments>,
+    offsets: LogOffsets,
+    state: CleanerOffsets,
     config: PartitionConfig,
     segment_config: SegmentConfig,
-    rewinds: u64,
+    rewind_count: u64,
 }
 
-/// What was found of sealed segments, so that each is looked at once: they do not change.
+/// Caches the timestamps of sealed segments, so that each is scanned only once.
 #[derive(Debug, Default)]
-pub(super) struct Found(BTreeMap<Offset, FoundOf>);
+pub(super) struct TimestampCache(BTreeMap<Offset, CachedTimestamps>);
 
 #[derive(Debug)]
-struct FoundOf {
-    /// Which segment it is, and how large: one that is cut, or grows again behind a cut, is another.
+struct CachedTimestamps {
+    /// Identifies the segment together with `size`, which detects truncation and later appends.
     segment: Weak<SegmentReader>,
     size: u64,
     largest: Option<Timestamp>,
     first: Option<Timestamp>,
 }
 
-impl Found {
-    /// What is known of a segment.
-    fn of(&mut self, segment: &Arc<SegmentReader>) -> &mut FoundOf {
-        let new = || FoundOf { segment: Arc::downgrade(segment), size: segment.size(), largest: None, first: None };
-        let found = self.0.entry(segment.base_offset()).or_insert_with(new);
-        if found.segment.as_ptr() != Arc::as_ptr(segment) || found.size != segment.size() {
-            *found = new();
+impl TimestampCache {
+    /// Returns the entry for `segment`, resetting it if the segment has changed.
+    fn entry(&mut self, segment: &Arc<SegmentReader>) -> &mut CachedTimestamps {
+        let new_entry =
+            || CachedTimestamps { segment: Arc::downgrade(segment), size: segment.size(), largest: None, first: None };
+        let cached = self.0.entry(segment.base_offset()).or_insert_with(new_entry);
+        if cached.segment.as_ptr() != Arc::as_ptr(segment) || cached.size != segment.size() {
+            *cached = new_entry();
         }
-        found
+        cached
     }
 
-    /// Forgets the segments that are no more.
-    fn tidy(&mut self) {
-        self.0.retain(|_, found| found.segment.strong_count() > 0);
+    /// Removes the entries of dropped segments.
+    fn prune(&mut self) {
+        self.0.retain(|_, cached| cached.segment.strong_count() > 0);
     }
 }
 
-/// The times of the segments of a view.
-struct ViewTimes<'a> {
+/// Looks up segment timestamps through a [`TimestampCache`].
+struct TimestampLookup<'a> {
     inner: &'a Inner,
-    view: &'a View,
-    found: &'a RefCell<Found>,
+    view: &'a LogSegments,
+    cache: &'a RefCell<TimestampCache>,
     now: Timestamp,
-    /// Who has a record that is younger need not be looked at closely.
-    oldest: Timestamp,
+    /// A segment with a timestamp at or after this is too recent to compact, so its exact maximum is not needed.
+    cutoff: Timestamp,
 }
 
-impl Times for ViewTimes<'_> {
+impl SegmentTimestamps for TimestampLookup<'_> {
     fn largest(&self, index: usize) -> Result<Timestamp> {
         let Some(segment) = self.view.segments.get(index) else { return Ok(self.now) };
-        let mut found = self.found.borrow_mut();
-        let found = found.of(segment);
-        if let Some(largest) = found.largest {
+        let mut cache = self.cache.borrow_mut();
+        let cached = cache.entry(segment);
+        if let Some(largest) = cached.largest {
             return Ok(largest);
         }
-        let largest = self.inner.largest_timestamp(self.view, index, self.oldest, self.now)?;
-        // What is younger may be what the index says, which tells nothing of the others.
-        found.largest = Some(largest).filter(|largest| *largest < self.oldest);
+        let largest = self.inner.largest_timestamp(self.view, index, self.cutoff, self.now)?;
+        // A value at or after the cutoff may come from the time index alone and be inexact, so it is not cached.
+        cached.largest = Some(largest).filter(|largest| *largest < self.cutoff);
         Ok(largest)
     }
 
     fn first(&self, index: usize) -> Result<Option<Timestamp>> {
         let Some(segment) = self.view.segments.get(index) else { return Ok(None) };
-        let mut found = self.found.borrow_mut();
-        let found = found.of(segment);
-        if found.first.is_none() {
+        let mut cache = self.cache.borrow_mut();
+        let cached = cache.entry(segment);
+        if cached.first.is_none() {
             let header = segment.header_at(0)?;
             if header.is_none() {
-                // Where there are bytes all the same this says what is wrong with them.
-                segment.batches_at(0, 1, segment.base_offset(), ReadBounds::default())?;
+                // If the segment is not empty, this read reports the corruption.
+                segment.read_batches_at(0, 1, segment.base_offset(), ReadBounds::default())?;
             }
-            found.first = header.and_then(|header| header.max_timestamp());
+            cached.first = header.and_then(|header| header.max_timestamp());
         }
-        Ok(found.first)
+        Ok(cached.first)
     }
 }
 
-impl Look {
-    pub(super) fn new(inner: &Inner, writer: &Writer) -> Self {
-        // The marks before the view: what they say is decided is in its transaction indexes.
-        let (view, marks) = inner.picture.load();
-        let state = State {
+impl Planner {
+    pub(super) fn new(inner: &Inner, writer: &WriterState) -> Self {
+        // The offsets are loaded before the view, so its transaction indexes contain every abort below them.
+        let (view, offsets) = inner.published.load();
+        let state = CleanerOffsets {
             log_start: view.log_start,
-            cleaned: writer.cleaned,
-            last_stable: marks.last_stable,
-            held: inner.least_held(),
+            cleaned_offset: writer.cleaned_offset,
+            last_stable: offsets.last_stable,
+            pinned: inner.min_pinned_offset(),
         };
         let config = writer.config.clone();
-        Self { view, marks, state, config, segment_config: writer.segment_config, rewinds: writer.rewinds }
+        Self { view, offsets, state, config, segment_config: writer.segment_config, rewind_count: writer.rewind_count }
     }
 
-    /// What can be cleaned at `now`, and whether it should be; `None` where the log is not compacted.
-    pub(super) fn select(&self, inner: &Inner, found: &RefCell<Found>, now: Timestamp) -> Result<Option<Selection>> {
-        if !self.config.cleanup.compacts() {
+    /// Returns the cleanable range at `now`, or `None` if the cleanup policy does not compact.
+    pub(super) fn select(
+        &self,
+        inner: &Inner,
+        cache: &RefCell<TimestampCache>,
+        now: Timestamp,
+    ) -> Result<Option<CleanableRange>> {
+        if !self.config.cleanup_policy.compacts() {
             return Ok(None);
         }
-        let piece = |segment: &Arc<SegmentReader>| Piece { base: segment.base_offset(), bytes: segment.size() };
-        let pieces: Vec<_> = self.view.segments.iter().map(piece).collect();
-        let policy = Policy::from(&self.config);
-        let lag = i64::try_from(policy.lag_min.as_millis()).unwrap_or(i64::MAX);
-        let oldest = Timestamp(now.0.saturating_sub(lag).saturating_add(1));
-        found.borrow_mut().tidy();
-        let times = ViewTimes { inner, view: &self.view, found, now, oldest };
-        select::select(&pieces, self.state, policy, now, &times).map(Some)
+        let size_of_segment =
+            |segment: &Arc<SegmentReader>| SegmentSize { base: segment.base_offset(), bytes: segment.size() };
+        let segments: Vec<_> = self.view.segments.iter().map(size_of_segment).collect();
+        let policy = CompactionPolicy::from(&self.config);
+        let min_lag_ms = i64::try_from(policy.min_lag.as_millis()).unwrap_or(i64::MAX);
+        let cutoff = Timestamp(now.0.saturating_sub(min_lag_ms).saturating_add(1));
+        cache.borrow_mut().prune();
+        let timestamps = TimestampLookup { inner, view: &self.view, cache, now, cutoff };
+        select::select(&segments, self.state, policy, now, &timestamps).map(Some)
     }
 
-    /// Begins a round; `None` where there is no segment to be compacted.
-    pub(super) fn plan(self, inner: &Inner, selection: Selection, now: Timestamp) -> Result<Option<Plan>> {
-        let count = self.view.segments.partition_point(|segment| segment.base_offset() < selection.limit);
+    /// Builds the plan for `selection`, or returns `None` if there is no data to compact.
+    pub(super) fn plan(
+        self,
+        inner: &Inner,
+        selection: CleanableRange,
+        now: Timestamp,
+    ) -> Result<Option<CompactionPlan>> {
+        let count = self.view.segments.partition_point(|segment| segment.base_offset() < selection.first_uncleanable);
         let count = count.min(self.view.segments.len().saturating_sub(1));
         let sources = self.view.segments.get(..count).unwrap_or_default().to_vec();
         if sources.iter().all(|segment| segment.size() == 0) {
@@ -160,46 +172,54 @@ impl Look {
         let mut entries = Vec::new();
         for segment in &self.view.segments {
             entries.extend(
-                segment.aborted()?.iter().copied().filter(|entry| entry.last_offset < self.marks.high_watermark),
+                segment
+                    .aborted_transactions()?
+                    .iter()
+                    .copied()
+                    .filter(|entry| entry.last_offset < self.offsets.high_watermark),
             );
         }
-        let delay = i64::try_from(self.config.delete_retention.as_millis()).unwrap_or(i64::MAX);
-        Ok(Some(Plan {
-            ends: (0..count).map(|index| self.view.next_base(index).unwrap_or(selection.limit)).collect(),
+        let delete_retention_ms = i64::try_from(self.config.delete_retention.as_millis()).unwrap_or(i64::MAX);
+        Ok(Some(CompactionPlan {
+            end_offsets: (0..count)
+                .map(|index| self.view.next_base(index).unwrap_or(selection.first_uncleanable))
+                .collect(),
             sources,
             selection,
-            rewinds: self.rewinds,
-            lag_min: self.config.min_compaction_lag,
+            rewind_count: self.rewind_count,
+            min_lag: self.config.min_compaction_lag,
             delete_retention: self.config.delete_retention,
             epochs: self.view.epochs.clone(),
             segment_config: self.segment_config,
             now,
-            horizon: Timestamp(now.0.saturating_add(delay)),
-            aborted: Aborted::new(entries),
+            delete_horizon: Timestamp(now.0.saturating_add(delete_retention_ms)),
+            aborted: AbortedTransactions::new(entries),
             producers: inner.active_producers(),
         }))
     }
 }
 
-impl Plan {
-    /// Whether what the round goes by is so still: the log was not rewound, its settings compact it, and leave no more of
-    /// it as it is than they did, and nothing holds what lies below `end`. Whatever follows from the plan asks for it first.
-    pub(super) fn stands(&self, inner: &Inner, writer: &Writer, end: Offset) -> bool {
+impl CompactionPlan {
+    /// Returns whether the plan still applies to the offsets below `end`. Must be checked before acting on it.
+    ///
+    /// A plan is invalidated by a truncation or reopen, a pin below `end`, or a config change that disables compaction
+    /// or retains more data.
+    pub(super) fn is_valid(&self, inner: &Inner, writer: &WriterState, end: Offset) -> bool {
         let config = &writer.config;
-        writer.rewinds == self.rewinds
-            && config.cleanup.compacts()
-            && config.min_compaction_lag <= self.lag_min
+        writer.rewind_count == self.rewind_count
+            && config.cleanup_policy.compacts()
+            && config.min_compaction_lag <= self.min_lag
             && config.delete_retention <= self.delete_retention
-            && inner.least_held().is_none_or(|held| held >= end)
+            && inner.min_pinned_offset().is_none_or(|pinned| pinned >= end)
     }
 
-    /// What the batches of a source have to keep to.
-    pub(super) fn bounds(&self, next_base: Option<Offset>) -> ReadBounds<'_> {
-        ReadBounds { next_base, epochs: Some(&self.epochs), ..ReadBounds::default() }
+    /// Returns the bounds for validating the batches of a source segment.
+    pub(super) fn read_bounds(&self, next_base_offset: Option<Offset>) -> ReadBounds<'_> {
+        ReadBounds { next_base_offset, leader_epochs: Some(&self.epochs), ..ReadBounds::default() }
     }
 
-    /// The number of the source that holds `offset`.
-    pub(super) fn source_of(&self, offset: Offset) -> usize {
+    /// Returns the index of the source segment that contains `offset`.
+    pub(super) fn source_index(&self, offset: Offset) -> usize {
         self.sources.partition_point(|source| source.base_offset() <= offset).saturating_sub(1)
     }
 }

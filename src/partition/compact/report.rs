@@ -1,63 +1,61 @@
-//! What a compaction did.
+//! Compaction progress and results.
 
 use std::fmt;
 use std::path::PathBuf;
 
 use crate::types::Offset;
 
-/// What a compaction did, and why it stopped.
+/// Statistics for one or more compaction rounds.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Compaction {
-    /// Segments that were written again.
+pub struct CompactionReport {
+    /// Number of segments that were replaced.
     pub segments_before: usize,
-    /// Segments that took their place.
+    /// Number of segments that replaced them.
     pub segments_after: usize,
-    /// Bytes of log that were in them.
+    /// Size of the replaced segments in bytes, excluding indexes.
     pub bytes_before: u64,
-    /// Bytes of log that are in them now.
+    /// Size of the new segments in bytes, excluding indexes.
     pub bytes_after: u64,
-    /// Records that stayed.
+    /// Number of records retained by the last round.
     pub records_kept: u64,
-    /// Records that went.
+    /// Number of records removed.
     pub records_dropped: u64,
-    /// Different keys that were seen.
+    /// Largest number of distinct keys mapped in one round.
     pub keys: u64,
-    /// The most bytes of memory that the map of keys took.
+    /// Peak size of the offset map in bytes.
     pub map_bytes: u64,
-    /// How often the log was gone through: more than once where the map had no room for all keys.
+    /// Number of rounds. Several are needed if the keys do not all fit in the offset map.
     pub rounds: usize,
-    /// Up to where the log is compacted now: below it, of each key its last record is left.
-    pub cleaned_to: Offset,
-    /// Why it stopped.
-    pub end: CompactionEnd,
+    /// The offset below which the log is compacted and has at most one record per key.
+    pub cleaned_offset: Offset,
+    /// The reason the last round stopped.
+    pub stop_reason: CompactionStopReason,
 }
 
-/// Why a compaction stopped.
+/// The reason a compaction round stopped.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum CompactionEnd {
-    /// Everything that can be compacted is.
+pub enum CompactionStopReason {
+    /// The whole cleanable range was compacted.
     #[default]
     Complete,
-    /// There was no room for more keys in the map; the next round goes on behind
-    /// [`cleaned_to`](Compaction::cleaned_to).
+    /// The offset map filled up. The next round continues from [`cleaned_offset`](CompactionReport::cleaned_offset).
     MapFull,
-    /// The segments changed meanwhile: the log was truncated or reopened, records were taken away from the front,
-    /// something holds them now, or the settings do not have them compacted any more. What was not exchanged yet is as it
-    /// was.
+    /// The round was interrupted by a truncation, reopen, segment deletion, retention pin or config change. Segments
+    /// that had not been replaced yet are unchanged.
     Interrupted,
-    /// The disk is full. What was not exchanged yet is as it was: no record is lost, and what was exchanged before stays
-    /// compacted.
+    /// The disk is full. No records are lost: segments that were already replaced stay compacted, and the rest are
+    /// unchanged.
     DiskFull {
-        /// The file that there was no room for.
+        /// The file that could not be written.
         path: PathBuf,
     },
 }
 
-impl Compaction {
-    /// This one, and `next` behind it.
-    pub(super) fn and(self, next: Self) -> Self {
+impl CompactionReport {
+    /// Combines this report with that of the following round.
+    pub(super) fn merge(self, next: Self) -> Self {
         Self {
             segments_before: self.segments_before + next.segments_before,
             segments_after: self.segments_after + next.segments_after,
@@ -68,32 +66,39 @@ impl Compaction {
             keys: self.keys.max(next.keys),
             map_bytes: self.map_bytes.max(next.map_bytes),
             rounds: self.rounds + next.rounds,
-            cleaned_to: next.cleaned_to,
-            end: next.end,
+            cleaned_offset: next.cleaned_offset,
+            stop_reason: next.stop_reason,
         }
     }
 }
 
-impl fmt::Display for Compaction {
+impl fmt::Display for CompactionReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { segments_before, segments_after, bytes_before, bytes_after, .. } = self;
-        write!(f, "{segments_before} segments of {bytes_before} bytes became {segments_after} of {bytes_after}, ")?;
-        let Self { records_kept, records_dropped, cleaned_to, end, .. } = self;
-        write!(f, "{records_kept} records stayed, {records_dropped} went, compacted up to {cleaned_to} ({end:?})")
+        write!(
+            f,
+            "{segments_before} segments ({bytes_before} bytes) rewritten as {segments_after} ({bytes_after} bytes), "
+        )?;
+        let Self { records_kept, records_dropped, cleaned_offset, stop_reason, .. } = self;
+        write!(
+            f,
+            "{records_kept} records kept, {records_dropped} dropped, compacted up to {cleaned_offset} \
+             ({stop_reason:?})"
+        )
     }
 }
 
-/// How far [`Partition::compact`](crate::Partition::compact) came.
+/// Result of a call to [`Partition::compact`](crate::Partition::compact).
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum Compacting {
-    /// Nothing is due.
+pub enum CompactionStatus {
+    /// There is nothing to do at the moment.
     Idle,
-    /// It has read and written so many bytes, and goes on with the next call.
-    Working {
-        /// Bytes of log that this call has read and written.
+    /// The budget is used up. The next call continues the round.
+    InProgress {
+        /// Number of bytes read and written by this call.
         bytes: u64,
     },
-    /// It has come to an end.
-    Ended(Box<Compaction>),
+    /// The round has ended.
+    Finished(Box<CompactionReport>),
 }

@@ -1,15 +1,13 @@
-//! What of a partition is to be compacted: pure functions from what is there and the policy to a range of offsets.
+//! Selects the range to compact, like Kafka's `LogCleanerManager.cleanableOffsets`.
 //!
 //! ```text
-//!   log start          first dirty                limit        active segment
-//!       | cleaned .........| dirty, can be cleaned ...| dirty, cannot |
-//!                                                     `- the base of the first segment that must stay as it is: the
-//!                                                        active one; one that holds the last stable offset, or the
-//!                                                        first offset that is held, or anything behind them; one whose
-//!                                                        newest record is too young
+//! log start      first dirty          first uncleanable        log end
+//!     |    clean     |   dirty, cleanable   |   dirty, uncleanable   |
 //! ```
 //!
-//! The rules are those of SEMANTICS 5. Beyond Kafka: what a hold holds is not compacted.
+//! The uncleanable range starts at the first segment that is active, extends past the last stable offset, or has a
+//! record newer than `min.compaction.lag.ms`. Retention pins, which Kafka does not have, limit the range in the same
+//! way as the last stable offset.
 
 use std::time::Duration;
 
@@ -17,231 +15,259 @@ use crate::config::{PartitionConfig, Ratio};
 use crate::error::Result;
 use crate::types::{Offset, Timestamp};
 
-/// A segment as the selection sees it.
+/// Base offset and size of a segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Piece {
+pub(super) struct SegmentSize {
     pub(super) base: Offset,
     pub(super) bytes: u64,
 }
 
-/// When the records of a segment are of. Asked only where a lag is set.
-pub(super) trait Times {
-    /// The greatest timestamp of segment number `index`.
+/// Provides segment timestamps. Only consulted if a compaction lag is configured.
+pub(super) trait SegmentTimestamps {
+    /// Returns the largest timestamp in the segment at `index`.
     fn largest(&self, index: usize) -> Result<Timestamp>;
-    /// The greatest timestamp of the first batch of segment number `index`, where it has one.
+    /// Returns the largest timestamp in the first batch of the segment at `index`, if any.
     fn first(&self, index: usize) -> Result<Option<Timestamp>>;
 }
 
-/// What the policy says.
+/// The settings that determine when to compact.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Policy {
-    pub(super) ratio: Ratio,
-    pub(super) lag_min: Duration,
-    pub(super) lag_max: Option<Duration>,
+pub(super) struct CompactionPolicy {
+    pub(super) min_dirty_ratio: Ratio,
+    pub(super) min_lag: Duration,
+    pub(super) max_lag: Option<Duration>,
 }
 
-impl From<&PartitionConfig> for Policy {
+impl From<&PartitionConfig> for CompactionPolicy {
     fn from(config: &PartitionConfig) -> Self {
-        Self { ratio: config.min_dirty_ratio, lag_min: config.min_compaction_lag, lag_max: config.max_compaction_lag }
+        Self {
+            min_dirty_ratio: config.min_cleanable_dirty_ratio,
+            min_lag: config.min_compaction_lag,
+            max_lag: config.max_compaction_lag,
+        }
     }
 }
 
-/// Where the log stands.
+/// The offsets that bound the cleanable range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct State {
+pub(super) struct CleanerOffsets {
     pub(super) log_start: Offset,
-    /// The end of what was cleaned, as the checkpoint has it.
-    pub(super) cleaned: Option<Offset>,
+    /// The cleaner checkpoint.
+    pub(super) cleaned_offset: Option<Offset>,
     pub(super) last_stable: Offset,
-    /// The first offset that something holds.
-    pub(super) held: Option<Offset>,
+    /// The lowest offset protected by a retention pin.
+    pub(super) pinned: Option<Offset>,
 }
 
-/// What can be cleaned, and whether it should be.
+/// The part of the log that can be compacted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Selection {
-    /// Where what was cleaned ends.
+pub(super) struct CleanableRange {
+    /// The first offset that has not been compacted.
     pub(super) first_dirty: Offset,
-    /// Up to where can be cleaned, where a segment begins. It lies before `first_dirty` where something holds, or needs,
-    /// what was cleaned.
-    pub(super) limit: Offset,
+    /// Base offset of the first segment that must not be compacted. Can be below `first_dirty`, for example if clean
+    /// records are pinned.
+    pub(super) first_uncleanable: Offset,
     pub(super) clean_bytes: u64,
-    /// Of the segments from the first dirty one up to the limit. One that is dirty in part counts on both sides, as in
-    /// Kafka.
+    /// Size of the cleanable dirty segments. As in Kafka, a partly dirty segment also counts towards `clean_bytes`.
     pub(super) dirty_bytes: u64,
-    /// The ratio, or the age of what is dirty, says that it is time.
-    pub(super) is_due: bool,
+    /// Whether the minimum dirty ratio or the maximum compaction lag is exceeded.
+    pub(super) needs_compaction: bool,
 }
 
-impl Selection {
-    /// Which part of what could be cleaned is dirty, to be compared: (dirty, both).
-    pub(super) fn dirtiness(&self) -> (u64, u64) {
+impl CleanableRange {
+    /// Returns the ratio as `(dirty bytes, total bytes)`.
+    pub(super) fn dirty_ratio(&self) -> (u64, u64) {
         (self.dirty_bytes, self.dirty_bytes + self.clean_bytes)
     }
 }
 
-/// Selects. `pieces` are all segments, the active one last.
+/// Computes the cleanable range. `segments` lists all segments, ending with the active one.
 pub(super) fn select(
-    pieces: &[Piece],
-    state: State,
-    policy: Policy,
+    segments: &[SegmentSize],
+    state: CleanerOffsets,
+    policy: CompactionPolicy,
     now: Timestamp,
-    times: &dyn Times,
-) -> Result<Selection> {
-    let Some((active, sealed)) = pieces.split_last() else { return Ok(Selection::nothing(state.log_start)) };
-    let first_dirty = state.cleaned.filter(|cleaned| (state.log_start..=active.base).contains(cleaned));
+    timestamps: &dyn SegmentTimestamps,
+) -> Result<CleanableRange> {
+    let Some((active, sealed)) = segments.split_last() else { return Ok(CleanableRange::empty(state.log_start)) };
+    let first_dirty = state.cleaned_offset.filter(|cleaned| (state.log_start..=active.base).contains(cleaned));
     let first_dirty = first_dirty.unwrap_or(state.log_start);
-    let first = pieces.partition_point(|piece| piece.base <= first_dirty).saturating_sub(1);
-    let stays = state.held.map_or(state.last_stable, |held| held.min(state.last_stable));
-    let last = last_of(sealed, active.base, first, stays, policy, now, times)?;
-    let limit = sealed.get(last).map_or(active.base, |piece| piece.base);
-    let clean = sealed.iter().take_while(|piece| piece.base < first_dirty);
-    let dirty = sealed.get(first..last).unwrap_or_default();
-    let mut selection = Selection {
+    let start_index = segments.partition_point(|segment| segment.base <= first_dirty).saturating_sub(1);
+    let first_protected = state.pinned.map_or(state.last_stable, |pinned| pinned.min(state.last_stable));
+    let end_index =
+        first_uncleanable_index(sealed, active.base, start_index, first_protected, policy, now, timestamps)?;
+    let first_uncleanable = sealed.get(end_index).map_or(active.base, |segment| segment.base);
+    let clean = sealed.iter().take_while(|segment| segment.base < first_dirty);
+    let dirty = sealed.get(start_index..end_index).unwrap_or_default();
+    let mut selection = CleanableRange {
         first_dirty,
-        limit,
-        clean_bytes: clean.map(|piece| piece.bytes).sum(),
-        dirty_bytes: dirty.iter().map(|piece| piece.bytes).sum(),
-        is_due: false,
+        first_uncleanable,
+        clean_bytes: clean.map(|segment| segment.bytes).sum(),
+        dirty_bytes: dirty.iter().map(|segment| segment.bytes).sum(),
+        needs_compaction: false,
     };
-    let (part, whole) = selection.dirtiness();
-    let overdue = || is_overdue(first..last, policy, now, times);
-    selection.is_due = limit > first_dirty && (policy.ratio.is_exceeded_by(part, whole) || overdue()?);
+    let (dirty_bytes, total_bytes) = selection.dirty_ratio();
+    let overdue = || exceeds_max_lag(start_index..end_index, policy, now, timestamps);
+    selection.needs_compaction = first_uncleanable > first_dirty
+        && (policy.min_dirty_ratio.is_exceeded_by(dirty_bytes, total_bytes) || overdue()?);
     Ok(selection)
 }
 
-impl Selection {
-    const fn nothing(at: Offset) -> Self {
-        Self { first_dirty: at, limit: at, clean_bytes: 0, dirty_bytes: 0, is_due: false }
+impl CleanableRange {
+    const fn empty(offset: Offset) -> Self {
+        Self { first_dirty: offset, first_uncleanable: offset, clean_bytes: 0, dirty_bytes: 0, needs_compaction: false }
     }
 }
 
-/// The number of the first sealed segment that has to stay as it is.
-fn last_of(
-    sealed: &[Piece],
-    active: Offset,
-    first: usize,
-    stays: Offset,
-    policy: Policy,
+/// Returns the index of the first segment that must not be compacted.
+fn first_uncleanable_index(
+    sealed: &[SegmentSize],
+    active_base: Offset,
+    start_index: usize,
+    first_protected: Offset,
+    policy: CompactionPolicy,
     now: Timestamp,
-    times: &dyn Times,
+    timestamps: &dyn SegmentTimestamps,
 ) -> Result<usize> {
-    let next = |index: usize| sealed.get(index + 1).map_or(active, |piece| piece.base);
-    let mut last = (0..sealed.len()).find(|index| next(*index) > stays).unwrap_or(sealed.len());
-    if !policy.lag_min.is_zero() {
-        let oldest = before(now, policy.lag_min);
-        for index in first..last {
-            if times.largest(index)? > oldest {
-                last = index;
+    let next_base = |index: usize| sealed.get(index + 1).map_or(active_base, |segment| segment.base);
+    let mut end_index = (0..sealed.len()).find(|index| next_base(*index) > first_protected).unwrap_or(sealed.len());
+    if !policy.min_lag.is_zero() {
+        let cutoff = lag_cutoff(now, policy.min_lag);
+        for index in start_index..end_index {
+            if timestamps.largest(index)? > cutoff {
+                end_index = index;
                 break;
             }
         }
     }
-    Ok(last)
+    Ok(end_index)
 }
 
-/// Whether anything dirty is older than it may be.
-fn is_overdue(dirty: std::ops::Range<usize>, policy: Policy, now: Timestamp, times: &dyn Times) -> Result<bool> {
-    let Some(lag) = policy.lag_max else { return Ok(false) };
+/// Returns whether a dirty segment's first batch is older than `max.compaction.lag.ms`.
+fn exceeds_max_lag(
+    dirty: std::ops::Range<usize>,
+    policy: CompactionPolicy,
+    now: Timestamp,
+    timestamps: &dyn SegmentTimestamps,
+) -> Result<bool> {
+    let Some(lag) = policy.max_lag else { return Ok(false) };
     for index in dirty {
-        if times.first(index)?.is_some_and(|first| first < before(now, lag)) {
+        if timestamps.first(index)?.is_some_and(|first| first < lag_cutoff(now, lag)) {
             return Ok(true);
         }
     }
     Ok(false)
 }
 
-fn before(now: Timestamp, time: Duration) -> Timestamp {
-    Timestamp(now.0.saturating_sub(i64::try_from(time.as_millis()).unwrap_or(i64::MAX)))
+fn lag_cutoff(now: Timestamp, lag: Duration) -> Timestamp {
+    Timestamp(now.0.saturating_sub(i64::try_from(lag.as_millis()).unwrap_or(i64::MAX)))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// Segment `n` has its records at 1000 n to 1000 n + 999.
-    struct Rising;
+    /// Segment `n` has timestamps from `1000 * n` to `1000 * n + 999`.
+    struct AscendingTimestamps;
 
-    impl Times for Rising {
+    impl SegmentTimestamps for AscendingTimestamps {
         fn largest(&self, index: usize) -> Result<Timestamp> {
-            Ok(Timestamp(1000 * i64::try_from(index).expect("small") + 999))
+            Ok(Timestamp(1000 * i64::try_from(index).unwrap() + 999))
         }
 
         fn first(&self, index: usize) -> Result<Option<Timestamp>> {
-            Ok(Some(Timestamp(1000 * i64::try_from(index).expect("small"))))
+            Ok(Some(Timestamp(1000 * i64::try_from(index).unwrap())))
         }
     }
 
-    const POLICY: Policy = Policy { ratio: Ratio::new(0.5), lag_min: Duration::ZERO, lag_max: None };
+    const POLICY: CompactionPolicy =
+        CompactionPolicy { min_dirty_ratio: Ratio::new(0.5), min_lag: Duration::ZERO, max_lag: None };
 
-    /// Five segments of 100 bytes and 10 offsets each; the last is the active one.
-    fn pieces() -> Vec<Piece> {
-        (0..5).map(|index| Piece { base: Offset(10 * index), bytes: 100 }).collect()
+    /// Returns five segments of 100 bytes and 10 offsets each. The last one is active.
+    fn segments() -> Vec<SegmentSize> {
+        (0..5).map(|index| SegmentSize { base: Offset(10 * index), bytes: 100 }).collect()
     }
 
-    fn state(cleaned: Option<u64>, last_stable: u64) -> State {
-        State { log_start: Offset(0), cleaned: cleaned.map(Offset), last_stable: Offset(last_stable), held: None }
+    fn state(cleaned: Option<u64>, last_stable: u64) -> CleanerOffsets {
+        CleanerOffsets {
+            log_start: Offset(0),
+            cleaned_offset: cleaned.map(Offset),
+            last_stable: Offset(last_stable),
+            pinned: None,
+        }
     }
 
-    fn at(state: State, policy: Policy, now: i64) -> (u64, u64, u64, u64, bool) {
-        let found = select(&pieces(), state, policy, Timestamp(now), &Rising).expect("pure");
-        (found.first_dirty.0, found.limit.0, found.clean_bytes, found.dirty_bytes, found.is_due)
-    }
-
-    #[test]
-    fn everything_but_the_active_segment_is_dirty_at_first() {
-        assert_eq!(at(state(None, 50), POLICY, 0), (0, 40, 0, 400, true));
-    }
-
-    #[test]
-    fn the_ratio_has_to_be_exceeded() {
-        assert_eq!(at(state(Some(20), 50), POLICY, 0), (20, 40, 200, 200, false), "exactly half");
-        assert_eq!(at(state(Some(10), 50), POLICY, 0), (10, 40, 100, 300, true));
-        let any = Policy { ratio: Ratio::new(0.0), ..POLICY };
-        assert_eq!(at(state(Some(30), 50), any, 0), (30, 40, 300, 100, true));
-        assert_eq!(at(state(Some(40), 50), any, 0), (40, 40, 400, 0, false), "nothing is dirty");
+    fn select_at(state: CleanerOffsets, policy: CompactionPolicy, now: i64) -> (u64, u64, u64, u64, bool) {
+        let range = select(&segments(), state, policy, Timestamp(now), &AscendingTimestamps).unwrap();
+        (range.first_dirty.0, range.first_uncleanable.0, range.clean_bytes, range.dirty_bytes, range.needs_compaction)
     }
 
     #[test]
-    fn the_segment_of_the_last_stable_offset_and_all_behind_stay() {
-        assert_eq!(at(state(None, 39), POLICY, 0).1, 30);
-        assert_eq!(at(state(None, 40), POLICY, 0).1, 40);
-        assert_eq!(at(state(None, 5), POLICY, 0), (0, 0, 0, 0, false));
-        let held = State { held: Some(Offset(25)), ..state(None, 50) };
-        assert_eq!(at(held, POLICY, 0).1, 20);
-        let trimmed = State { log_start: Offset(5), ..state(None, 7) };
-        assert_eq!(at(trimmed, POLICY, 0), (5, 0, 100, 0, false), "the segment of the start holds it too");
+    fn all_sealed_segments_start_dirty() {
+        assert_eq!(select_at(state(None, 50), POLICY, 0), (0, 40, 0, 400, true));
     }
 
     #[test]
-    fn what_is_too_young_stays_and_so_does_what_follows() {
-        let policy = Policy { lag_min: Duration::from_millis(500), ..POLICY };
-        assert_eq!(at(state(None, 50), policy, 2499).1, 20, "segment 1 is as old as it must be, 2 is not");
-        assert_eq!(at(state(None, 50), policy, 2498).1, 10);
-        assert_eq!(at(state(None, 50), policy, 0), (0, 0, 0, 0, false));
+    fn dirty_ratio_must_exceed_minimum() {
+        assert_eq!(select_at(state(Some(20), 50), POLICY, 0), (20, 40, 200, 200, false), "exactly half");
+        assert_eq!(select_at(state(Some(10), 50), POLICY, 0), (10, 40, 100, 300, true));
+        let zero_ratio = CompactionPolicy { min_dirty_ratio: Ratio::new(0.0), ..POLICY };
+        assert_eq!(select_at(state(Some(30), 50), zero_ratio, 0), (30, 40, 300, 100, true));
+        assert_eq!(select_at(state(Some(40), 50), zero_ratio, 0), (40, 40, 400, 0, false), "nothing is dirty");
     }
 
     #[test]
-    fn what_is_too_old_is_due_whatever_the_ratio() {
-        let policy = Policy { ratio: Ratio::new(1.0), lag_max: Some(Duration::from_secs(10)), ..POLICY };
+    fn last_stable_offset_and_pins_limit_range() {
+        assert_eq!(select_at(state(None, 39), POLICY, 0).1, 30);
+        assert_eq!(select_at(state(None, 40), POLICY, 0).1, 40);
+        assert_eq!(select_at(state(None, 5), POLICY, 0), (0, 0, 0, 0, false));
+        let pinned = CleanerOffsets { pinned: Some(Offset(25)), ..state(None, 50) };
+        assert_eq!(select_at(pinned, POLICY, 0).1, 20);
+        let advanced_start = CleanerOffsets { log_start: Offset(5), ..state(None, 7) };
+        assert_eq!(
+            select_at(advanced_start, POLICY, 0),
+            (5, 0, 100, 0, false),
+            "the first segment contains the last stable offset"
+        );
+    }
+
+    #[test]
+    fn min_lag_limits_range() {
+        let policy = CompactionPolicy { min_lag: Duration::from_millis(500), ..POLICY };
+        assert_eq!(select_at(state(None, 50), policy, 2499).1, 20, "segment 1 is just old enough, segment 2 is not");
+        assert_eq!(select_at(state(None, 50), policy, 2498).1, 10);
+        assert_eq!(select_at(state(None, 50), policy, 0), (0, 0, 0, 0, false));
+    }
+
+    #[test]
+    fn max_lag_overrides_dirty_ratio() {
+        let policy =
+            CompactionPolicy { min_dirty_ratio: Ratio::new(1.0), max_lag: Some(Duration::from_secs(10)), ..POLICY };
         assert!(
-            !at(state(Some(20), 50), policy, 12_000).4,
+            !select_at(state(Some(20), 50), policy, 12_000).4,
             "the first batch of segment 2 is exactly as old as allowed"
         );
-        assert!(at(state(Some(20), 50), policy, 12_001).4);
-        assert!(!at(state(Some(40), 50), policy, 1_000_000).4, "where nothing can be cleaned nothing is due");
+        assert!(select_at(state(Some(20), 50), policy, 12_001).4);
+        assert!(!select_at(state(Some(40), 50), policy, 1_000_000).4, "an empty range never needs compaction");
     }
 
     #[test]
-    fn a_checkpoint_outside_of_the_log_says_nothing() {
-        assert_eq!(at(state(Some(41), 50), POLICY, 0).0, 0);
-        let trimmed = State { log_start: Offset(15), ..state(Some(12), 50) };
-        assert_eq!(at(trimmed, POLICY, 0), (15, 40, 200, 300, true), "segment 1 is in part");
+    fn out_of_range_checkpoint_is_ignored() {
+        assert_eq!(select_at(state(Some(41), 50), POLICY, 0).0, 0);
+        let advanced_start = CleanerOffsets { log_start: Offset(15), ..state(Some(12), 50) };
+        assert_eq!(
+            select_at(advanced_start, POLICY, 0),
+            (15, 40, 200, 300, true),
+            "segment 1 counts as both clean and dirty"
+        );
     }
 
     #[test]
-    fn a_partial_cleaning_goes_on_inside_of_its_segment() {
-        assert_eq!(at(state(Some(25), 50), POLICY, 0), (25, 40, 300, 200, false));
-        assert_eq!(at(state(Some(35), 50), Policy { ratio: Ratio::new(0.1), ..POLICY }, 0), (35, 40, 400, 100, true));
+    fn partial_compaction_resumes_mid_segment() {
+        assert_eq!(select_at(state(Some(25), 50), POLICY, 0), (25, 40, 300, 200, false));
+        assert_eq!(
+            select_at(state(Some(35), 50), CompactionPolicy { min_dirty_ratio: Ratio::new(0.1), ..POLICY }, 0),
+            (35, 40, 400, 100, true)
+        );
     }
 }

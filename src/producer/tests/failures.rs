@@ -1,187 +1,190 @@
-//! What is refused at once, and what fails later: that and nothing else.
+//! Tests of rejected sends, and of how append failures are isolated and reported.
 
-use super::{HOUR, House, unsynced};
-use crate::config::{Cleanup, PartitionConfig};
+use super::{Fixture, HOUR, unsynced_config};
+use crate::config::{CleanupPolicy, PartitionConfig};
 use crate::error::Error;
-use crate::producer::{Choice, Delivery, Partitioner, Producer};
+use crate::producer::{Delivery, Partitioner, PartitionerContext, Producer};
 use crate::record::builder::Record;
 use crate::storage::{Fault, OperationKind};
 use crate::types::{Acks, Timestamp};
 
 fn send(producer: &Producer, value: &str) -> Delivery {
-    producer.send("orders", Record::new(value)).expect("it is sent")
+    producer.send("orders", Record::new(value)).unwrap()
 }
 
 #[track_caller]
-fn refused(producer: &Producer, record: &Record<'_>) -> Error {
-    let error = producer.send("orders", record).expect_err("it is refused");
+fn expect_rejected(producer: &Producer, record: &Record<'_>) -> Error {
+    let error = producer.send("orders", record).unwrap_err();
     assert_eq!(
         (producer.accumulator.open_batches(), producer.accumulator.memory_used()),
         (0, 0),
-        "nothing is left open"
+        "a rejected record should not leave an open batch"
     );
     error
 }
 
 #[derive(Debug)]
-struct Beyond;
+struct OutOfRangePartitioner;
 
-impl Partitioner for Beyond {
-    fn partition(&self, choice: &Choice<'_>) -> u32 {
-        choice.partitions
+impl Partitioner for OutOfRangePartitioner {
+    fn partition(&self, context: &PartitionerContext<'_>) -> u32 {
+        context.partitions
     }
 }
 
 #[test]
-fn what_no_batch_takes_is_refused_at_once() {
+fn send_rejects_invalid_records() {
     let minute = std::time::Duration::from_secs(60);
-    let house = House::new(2, &unsynced().cleanup(Cleanup::Compact).timestamp_after_max(Some(minute)));
-    let producer = house.lingering();
+    let fixture =
+        Fixture::new(2, &unsynced_config().cleanup_policy(CleanupPolicy::Compact).max_timestamp_after(Some(minute)));
+    let producer = fixture.lingering_producer();
     let record = || Record::new("a").key("k");
     assert!(matches!(producer.send("nobody", record()), Err(Error::UnknownTopic { name }) if name == "nobody"));
-    let unknown = |error| matches!(error, Error::UnknownPartition { partition: 2, partitions: 2, .. });
-    assert!(unknown(refused(&producer, &record().partition(2))));
-    assert!(unknown(refused(&house.builder().partitioner(Beyond).open().expect("it opens"), &record())));
-    assert!(matches!(refused(&producer, &Record::new("a")), Error::NullKey { index: 0 }));
+    let is_unknown_partition = |error| matches!(error, Error::UnknownPartition { partition: 2, partitions: 2, .. });
+    assert!(is_unknown_partition(expect_rejected(&producer, &record().partition(2))));
+    assert!(is_unknown_partition(expect_rejected(
+        &fixture.builder().partitioner(OutOfRangePartitioner).open().unwrap(),
+        &record()
+    )));
+    assert!(matches!(expect_rejected(&producer, &Record::new("a")), Error::NullKey { index: 0 }));
     for time in [-1, super::START.0 + 60_001] {
-        let error = refused(&producer, &record().timestamp(Timestamp(time)));
+        let error = expect_rejected(&producer, &record().timestamp(Timestamp(time)));
         assert!(matches!(error, Error::InvalidTimestamp { timestamp: Timestamp(found), .. } if found == time));
     }
-    producer.send("orders", record().timestamp(Timestamp(super::START.0 + 60_000))).expect("it is inside");
+    producer.send("orders", record().timestamp(Timestamp(super::START.0 + 60_000))).unwrap();
 }
 
 #[test]
-fn the_largest_record_that_fits_is_known_to_the_byte() {
+fn record_size_limit_is_exact() {
     let value = "v".repeat(500);
     let size = Record::new(&value).batch_size_bytes();
-    let limit = u32::try_from(size).expect("it is small");
-    let house = House::new(1, &unsynced().batch_bytes_max(limit));
-    let producer = house.lingering();
-    send(&producer, &value).wait().expect("it fits");
-    let more = format!("{value}v");
-    let error = refused(&producer, &Record::new(&more));
+    let limit = u32::try_from(size).unwrap();
+    let fixture = Fixture::new(1, &unsynced_config().max_message_bytes(limit));
+    let producer = fixture.lingering_producer();
+    send(&producer, &value).wait().unwrap();
+    let oversized = format!("{value}v");
+    let error = expect_rejected(&producer, &Record::new(&oversized));
     assert!(matches!(error, Error::BatchTooLarge { size: found, limit } if limit == size && found == size + 1));
     for _ in 0..20 {
         send(&producer, "v");
         send(&producer, &value);
     }
-    producer.flush().expect("batches are filled to what the topic takes");
+    producer.flush().unwrap();
 }
 
 #[test]
-fn a_batch_that_cannot_be_written_fails_alone() {
-    let house = House::unsynced(2);
-    let producer = house.lingering();
+fn write_failure_affects_only_its_batch() {
+    let fixture = Fixture::unsynced(2);
+    let producer = fixture.lingering_producer();
     let before = send(&producer, "before");
-    producer.flush().expect("it is stored");
-    let failed = ["a", "b"].map(|value| producer.send("orders", Record::new(value).partition(0)).expect("it is sent"));
-    let elsewhere = producer.send("orders", Record::new("c").partition(1)).expect("it is sent");
-    house.storage.fail_when(|operation| {
+    producer.flush().unwrap();
+    let failed = ["a", "b"].map(|value| producer.send("orders", Record::new(value).partition(0)).unwrap());
+    let other_partition = producer.send("orders", Record::new("c").partition(1)).unwrap();
+    fixture.storage.fail_when(|operation| {
         (operation.kind == OperationKind::Write && operation.path.ends_with("orders-0/00000000000000000000.log"))
             .then_some(Fault::NoSpace)
     });
-    let flushed = producer.flush();
-    assert!(matches!(flushed, Err(Error::Io { .. })), "{flushed:?}");
-    house.storage.clear_faults();
-    producer.flush().expect("it was told once");
-    let after = producer.send("orders", Record::new("d").partition(0)).expect("it is sent");
-    assert!(after.wait().is_ok() && elsewhere.wait().is_ok() && before.wait().is_ok());
+    let result = producer.flush();
+    assert!(matches!(result, Err(Error::Io { .. })), "{result:?}");
+    fixture.storage.clear_faults();
+    producer.flush().expect("the failure should be reported only once");
+    let after = producer.send("orders", Record::new("d").partition(0)).unwrap();
+    assert!(after.wait().is_ok() && other_partition.wait().is_ok() && before.wait().is_ok());
     for delivery in failed {
         assert!(matches!(delivery.try_wait(), Some(Err(Error::Io { .. }))));
         assert!(matches!(delivery.wait(), Err(Error::Io { .. })));
     }
-    let mut values = [house.values(0), house.values(1)].concat();
+    let mut values = [fixture.values(0), fixture.values(1)].concat();
     values.sort_unstable();
     assert_eq!(values, ["before", "c", "d"]);
     assert_eq!(producer.accumulator.memory_used(), 0);
 }
 
 #[test]
-fn what_a_full_batch_fails_with_is_not_the_next_records_error() {
-    let house = House::unsynced(1);
-    let producer = house.builder().batch_bytes(200).linger(HOUR).open().expect("it opens");
+fn full_batch_failure_does_not_fail_next_send() {
+    let fixture = Fixture::unsynced(1);
+    let producer = fixture.builder().batch_size(200).linger(HOUR).open().unwrap();
     let value = "v".repeat(100);
-    house.storage.fail_from(house.storage.operations(), Fault::NoSpace);
+    fixture.storage.fail_from(fixture.storage.operation_count(), Fault::NoSpace);
     let failed = send(&producer, &value);
     let next = send(&producer, &value);
     assert!(matches!(failed.try_wait(), Some(Err(Error::Io { .. }))));
-    house.storage.clear_faults();
-    assert_eq!(next.wait().expect("it is stored").offset.0, 0);
+    fixture.storage.clear_faults();
+    assert_eq!(next.wait().unwrap().offset.0, 0);
 }
 
 #[test]
-fn a_sync_that_fails_is_told_to_those_who_asked_for_it() {
+fn sync_failure_is_reported_only_with_acks_all() {
     for acks in [Acks::All, Acks::Leader, Acks::None] {
-        let house = House::new(1, &PartitionConfig::new());
-        let producer = house.builder().acks(acks).linger(HOUR).open().expect("it opens");
+        let fixture = Fixture::new(1, &PartitionConfig::new());
+        let producer = fixture.builder().acks(acks).linger(HOUR).open().unwrap();
         let delivery = send(&producer, "a");
-        house.storage.fail_when(|operation| (operation.kind == OperationKind::Sync).then_some(Fault::SyncFails));
-        let flushed = producer.flush();
-        assert_eq!(flushed.is_err(), acks == Acks::All, "{acks:?}: {flushed:?}");
-        assert_eq!(delivery.try_wait().expect("it is known").is_err(), acks == Acks::All);
+        fixture.storage.fail_when(|operation| (operation.kind == OperationKind::Sync).then_some(Fault::SyncFailure));
+        let result = producer.flush();
+        assert_eq!(result.is_err(), acks == Acks::All, "{acks:?}: {result:?}");
+        assert_eq!(delivery.try_wait().unwrap().is_err(), acks == Acks::All);
         assert_eq!(delivery.wait().is_err(), acks == Acks::All);
     }
 }
 
 #[test]
-fn without_acks_only_who_asks_for_the_record_hears_of_its_failure() {
-    let house = House::unsynced(1);
-    let producer = house.builder().acks(Acks::None).linger(HOUR).open().expect("it opens");
+fn acks_none_reports_failure_only_to_delivery() {
+    let fixture = Fixture::unsynced(1);
+    let producer = fixture.builder().acks(Acks::None).linger(HOUR).open().unwrap();
     let delivery = send(&producer, "a");
-    house.storage.fill_up();
-    producer.flush().expect("it tells of no failure");
-    assert!(matches!(delivery.wait(), Err(Error::Io { .. })), "there is no offset to answer");
-    producer.close().expect("nor does this");
+    fixture.storage.set_disk_full();
+    producer.flush().unwrap();
+    assert!(matches!(delivery.wait(), Err(Error::Io { .. })), "the delivery should report the failure");
+    producer.close().unwrap();
 }
 
-/// Two flushes at once: both hear of a batch that both waited for.
 #[test]
-fn a_failure_is_told_to_every_flush_that_began_before_it() {
-    let house = House::unsynced(1);
-    let producer = house.lingering();
-    let told = producer.accumulator.failures_told();
+fn failure_is_reported_to_all_concurrent_flushes() {
+    let fixture = Fixture::unsynced(1);
+    let producer = fixture.lingering_producer();
+    let already_reported = producer.accumulator.reported_failures();
     send(&producer, "a");
-    house.storage.fill_up();
+    fixture.storage.set_disk_full();
     assert!(producer.flush().is_err());
-    assert!(producer.accumulator.tell_failures(told).is_err());
+    assert!(producer.accumulator.report_failures(already_reported).is_err());
     assert!(producer.flush().is_ok());
 }
 
-/// What a reader may not take out of a compressed batch is not put in: batches stay small enough, or go uncompressed.
+/// A batch either stays within the decompression limit or is sent uncompressed.
 #[cfg(feature = "lz4")]
 #[test]
-fn no_batch_is_compressed_that_readers_would_not_decompress() {
-    let house = House::new(1, &unsynced().decompressed_bytes_max(1000).batch_bytes_max(3000));
-    let producer = house.builder().compression(crate::types::Compression::Lz4).linger(HOUR).open().expect("it opens");
+fn batches_respect_decompression_limit() {
+    let fixture = Fixture::new(1, &unsynced_config().max_decompressed_bytes(1000).max_message_bytes(3000));
+    let producer = fixture.builder().compression(crate::types::Compression::Lz4).linger(HOUR).open().unwrap();
     let values = [400, 400, 400, 400, 2900, 400].map(|length| "v".repeat(length));
     let deliveries = values.each_ref().map(|value| send(&producer, value));
-    producer.flush().expect("everything is stored");
+    producer.flush().unwrap();
     assert!(deliveries.iter().all(|delivery| matches!(delivery.try_wait(), Some(Ok(_)))));
-    assert_eq!(house.values(0), values);
-    let more = "v".repeat(3000);
-    let error = refused(&producer, &Record::new(&more));
-    assert!(matches!(error, Error::DecompressionBound { codec: "lz4", limit: 1000 }), "{error:?}");
-    assert_eq!(error.kind(), crate::error::ErrorKind::Fix);
-    let open = send(&producer, "v");
+    assert_eq!(fixture.values(0), values);
+    let oversized = "v".repeat(3000);
+    let error = expect_rejected(&producer, &Record::new(&oversized));
+    assert!(matches!(error, Error::DecompressedSizeExceeded { codec: "lz4", limit: 1000 }), "{error:?}");
+    assert_eq!(error.kind(), crate::error::ErrorKind::NonRetriable);
+    let pending = send(&producer, "v");
     assert!(
-        producer.send("orders", Record::new(&more)).is_err() && open.try_wait().is_none(),
-        "nothing is appended for it"
+        producer.send("orders", Record::new(&oversized)).is_err() && pending.try_wait().is_none(),
+        "a rejected record should not flush the open batch"
     );
 }
 
-/// Compression gets a record down, or it does not: then `send` has said so, and a flush has nothing to add.
+/// `send` returns the size error, so `flush` must not repeat it.
 #[cfg(feature = "gzip")]
 #[test]
-fn a_record_that_stays_too_large_is_told_once() {
-    let house = House::new(1, &unsynced().batch_bytes_max(1000));
-    let producer = house.builder().compression(crate::types::Compression::Gzip).linger(HOUR).open().expect("it opens");
+fn incompressible_oversized_record_is_reported_once() {
+    let fixture = Fixture::new(1, &unsynced_config().max_message_bytes(1000));
+    let producer = fixture.builder().compression(crate::types::Compression::Gzip).linger(HOUR).open().unwrap();
     let before = send(&producer, "before");
     let noise: String =
         (0..4000_u32).map(|n| char::from(33 + (n.wrapping_mul(2_654_435_761) >> 24) as u8 % 90)).collect();
-    let error = producer.send("orders", Record::new(&noise)).expect_err("it is refused");
+    let error = producer.send("orders", Record::new(&noise)).unwrap_err();
     assert!(matches!(error, Error::BatchTooLarge { limit: 1000, .. }), "{error:?}");
-    producer.flush().expect("it was told");
-    send(&producer, &"v".repeat(4000)).wait().expect("it is small enough");
-    before.wait().expect("it is stored");
+    producer.flush().unwrap();
+    send(&producer, &"v".repeat(4000)).wait().unwrap();
+    before.wait().unwrap();
     assert_eq!(producer.accumulator.memory_used(), 0);
 }

@@ -1,12 +1,12 @@
-//! A producer over partitions in memory, without a log: time stands still until a test moves it.
+//! Producer tests over in-memory partitions and a manual clock, without a `Log`.
 
 mod batches;
-mod ending;
+mod config;
 mod failures;
 mod idempotence;
 mod memory;
 mod order;
-mod settings;
+mod shutdown;
 mod topics;
 
 use std::sync::Arc;
@@ -20,60 +20,62 @@ use crate::partition::{Partition, ReadOptions};
 use crate::storage::MemoryStorage;
 use crate::types::{Offset, Timestamp, TopicId};
 
-/// When the clock of a test begins.
+/// The initial wall-clock time.
 const START: Timestamp = Timestamp(1_700_000_000_000);
 
-/// A node with topics, and what a test needs of it.
-struct House {
+/// A node with its clock, storage and topics.
+struct Fixture {
     node: Arc<Node>,
     clock: Arc<ManualClock>,
     storage: MemoryStorage,
     topics: Topics,
 }
 
-impl House {
-    /// With one topic, `orders`.
+impl Fixture {
+    /// Creates a fixture with one topic, `orders`.
     fn new(partitions: u32, config: &PartitionConfig) -> Self {
         let clock = Arc::new(ManualClock::at(START));
         let node = Node::new(Arc::clone(&clock) as _);
-        let mut house = Self { node, clock, storage: MemoryStorage::new(7), topics: Topics::new() };
-        house.create("orders", 1, partitions, config);
-        house
+        let mut fixture = Self { node, clock, storage: MemoryStorage::new(7), topics: Topics::new() };
+        fixture.create_topic("orders", 1, partitions, config);
+        fixture
     }
 
-    /// Where "stored" is "written", so that nothing has to be synced.
+    /// Creates a fixture whose topic uses `Durability::Os`.
     fn unsynced(partitions: u32) -> Self {
-        Self::new(partitions, &unsynced())
+        Self::new(partitions, &unsynced_config())
     }
 
-    /// Publishes a topic, in place of one of the same name; `id` tells them apart.
-    fn create(&mut self, name: &str, id: u8, partitions: u32, config: &PartitionConfig) {
-        let open = |number| self.open(name, id, number, config);
+    /// Publishes a topic with an id derived from `id`, replacing any topic of the same name.
+    fn create_topic(&mut self, name: &str, id: u8, partitions: u32, config: &PartitionConfig) {
+        let open = |index| self.open_partition(name, id, index, config);
         let partitions = (0..partitions).map(open).collect();
         self.publish(name, id, partitions);
     }
 
-    /// Publishes more partitions of the same topic.
-    fn grow(&mut self, name: &str, partitions: u32) {
+    /// Increases a topic's partition count to `partitions`.
+    fn grow_topic(&mut self, name: &str, partitions: u32) {
         let topic = Arc::clone(&self.topics[name]);
-        let mut all = topic.partitions.clone();
-        let from = u32::try_from(all.len()).expect("it is small");
-        all.extend((from..partitions).map(|number| self.open(name, topic.id.0[0], number, &unsynced())));
-        self.publish(name, topic.id.0[0], all);
+        let mut handles = topic.partitions.clone();
+        let old_count = u32::try_from(handles.len()).unwrap();
+        handles.extend(
+            (old_count..partitions).map(|index| self.open_partition(name, topic.id.0[0], index, &unsynced_config())),
+        );
+        self.publish(name, topic.id.0[0], handles);
     }
 
-    fn delete(&mut self, name: &str) {
+    fn delete_topic(&mut self, name: &str) {
         self.topics.remove(name);
-        self.node.publish(self.topics.clone());
+        self.node.publish_topics(self.topics.clone());
     }
 
-    fn open(&self, name: &str, id: u8, number: u32, config: &PartitionConfig) -> Partition {
-        Partition::builder(format!("{id}/{name}-{number}"))
+    fn open_partition(&self, name: &str, id: u8, index: u32, config: &PartitionConfig) -> Partition {
+        Partition::builder(format!("{id}/{name}-{index}"))
             .config(config.clone())
             .storage(self.storage.shared())
             .clock(Arc::clone(&self.clock) as _)
             .open()
-            .expect("it opens")
+            .unwrap()
     }
 
     fn publish(&mut self, name: &str, id: u8, partitions: Vec<Partition>) {
@@ -81,73 +83,72 @@ impl House {
         let topic =
             Topic { name: Arc::clone(&name), id: TopicId([id; 16]), config: TopicConfig::default(), partitions };
         self.topics.insert(name, Arc::new(topic));
-        self.node.publish(self.topics.clone());
+        self.node.publish_topics(self.topics.clone());
     }
 
     fn builder(&self) -> ProducerBuilder {
         ProducerBuilder::new(Arc::clone(&self.node)).seed(7)
     }
 
-    /// With the defaults.
     fn producer(&self) -> Producer {
-        self.builder().open().expect("it opens")
+        self.builder().open().unwrap()
     }
 
-    /// A producer whose batches stay open.
-    fn lingering(&self) -> Producer {
-        self.builder().linger(HOUR).open().expect("it opens")
+    /// Returns a producer whose batches stay open for an hour.
+    fn lingering_producer(&self) -> Producer {
+        self.builder().linger(HOUR).open().unwrap()
     }
 
-    fn partition(&self, number: usize) -> &Partition {
-        &self.topics["orders"].partitions[number]
+    fn partition(&self, index: usize) -> &Partition {
+        &self.topics["orders"].partitions[index]
     }
 
-    /// The keys and values of a partition of `orders`, in order.
-    fn records(&self, number: usize) -> Vec<(String, String)> {
-        read(self.partition(number))
+    /// Returns the keys and values in a partition of `orders`.
+    fn records(&self, index: usize) -> Vec<(String, String)> {
+        read_all(self.partition(index))
     }
 
-    /// The values of a partition of `orders`, in order.
-    fn values(&self, number: usize) -> Vec<String> {
-        self.records(number).into_iter().map(|(_, value)| value).collect()
+    /// Returns the values in a partition of `orders`.
+    fn values(&self, index: usize) -> Vec<String> {
+        self.records(index).into_iter().map(|(_, value)| value).collect()
     }
 
-    /// How many records each partition of `orders` has.
-    fn counts(&self) -> Vec<u64> {
-        self.topics["orders"].partitions.iter().map(|partition| partition.end().0).collect()
+    /// Returns the number of records in each partition of `orders`.
+    fn record_counts(&self) -> Vec<u64> {
+        self.topics["orders"].partitions.iter().map(|partition| partition.log_end_offset().0).collect()
     }
 }
 
 const HOUR: Duration = Duration::from_secs(3600);
 
-fn unsynced() -> PartitionConfig {
+fn unsynced_config() -> PartitionConfig {
     PartitionConfig::new().durability(Durability::Os)
 }
 
-/// Key and value of each record.
-fn read(partition: &Partition) -> Vec<(String, String)> {
+/// Returns the key and value of each committed record.
+fn read_all(partition: &Partition) -> Vec<(String, String)> {
     let text = |bytes: Option<&[u8]>| String::from_utf8_lossy(bytes.unwrap_or_default()).into_owned();
     let mut records = Vec::new();
-    let mut at = Offset::ZERO;
-    while at < partition.high_watermark() {
-        let fetched = partition.try_read(at, ReadOptions::default()).expect("it reads");
+    let mut offset = Offset::ZERO;
+    while offset < partition.high_watermark() {
+        let fetched = partition.try_read(offset, ReadOptions::default()).unwrap();
         for record in &fetched {
             records.push((text(record.key()), text(record.value())));
-            at = record.offset().plus(1);
+            offset = record.offset().plus(1);
         }
     }
     records
 }
 
-/// The sizes, in records, of the batches of a partition.
+/// Returns the record count of each batch.
 fn batch_sizes(partition: &Partition) -> Vec<u32> {
     let mut sizes = Vec::new();
-    let mut at = Offset::ZERO;
-    while at < partition.high_watermark() {
-        let fetched = partition.try_read(at, ReadOptions::default()).expect("it reads");
+    let mut offset = Offset::ZERO;
+    while offset < partition.high_watermark() {
+        let fetched = partition.try_read(offset, ReadOptions::default()).unwrap();
         for batch in fetched.batches() {
             sizes.push(batch.header().record_count());
-            at = batch.header().next_offset();
+            offset = batch.header().next_offset();
         }
     }
     sizes

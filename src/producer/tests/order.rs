@@ -1,6 +1,6 @@
-//! Order per key, whoever sends, fills and appends.
+//! Tests of per-key ordering with concurrent senders.
 
-use super::House;
+use super::Fixture;
 use crate::record::builder::Record;
 use crate::sync::Mutex;
 use crate::types::Compression;
@@ -10,60 +10,60 @@ const THREADS: usize = 4;
 const RECORDS: u64 = 1500;
 
 #[test]
-fn records_of_a_key_are_stored_in_the_order_in_which_send_returned() {
-    in_order(Compression::None);
+fn preserves_send_order_per_key() {
+    assert_send_order(Compression::None);
 }
 
-/// Sealing takes longer, and longer for some batches than for others.
+/// Compression makes sealing a batch slower and its duration more variable.
 #[cfg(feature = "gzip")]
 #[test]
-fn so_they_are_where_batches_are_compressed() {
-    in_order(Compression::Gzip);
+fn preserves_send_order_with_compression() {
+    assert_send_order(Compression::Gzip);
 }
 
-/// Threads take turns at each key, so that its `send` calls return in the order of their numbers.
-fn in_order(compression: Compression) {
-    let house = House::unsynced(3);
-    let producer = house.builder().batch_bytes(300).compression(compression).open().expect("it opens");
-    let next: Vec<Mutex<u64>> = (0..KEYS).map(|_| Mutex::new(0)).collect();
+/// Each key's counter is locked during `send`, so the calls return in counter order.
+fn assert_send_order(compression: Compression) {
+    let fixture = Fixture::unsynced(3);
+    let producer = fixture.builder().batch_size(300).compression(compression).open().unwrap();
+    let counters: Vec<Mutex<u64>> = (0..KEYS).map(|_| Mutex::new(0)).collect();
     std::thread::scope(|scope| {
         let senders: Vec<_> = (0..THREADS)
             .map(|thread| {
-                let (producer, next) = (&producer, &next);
+                let (producer, counters) = (&producer, &counters);
                 scope.spawn(move || {
-                    for turn in 0..RECORDS {
-                        send_next(producer, next, thread, turn);
+                    for round in 0..RECORDS {
+                        send_next(producer, counters, thread, round);
                     }
                 })
             })
             .collect();
         while senders.iter().any(|sender| !sender.is_finished()) {
-            house.node.tick();
+            fixture.node.tick();
         }
         for sender in senders {
-            sender.join().expect("no sender panics");
+            sender.join().unwrap();
         }
     });
-    producer.flush().expect("everything is stored");
-    let mut due = [0; KEYS];
-    for (key, value) in (0..3).flat_map(|number| house.records(number)) {
-        let key: usize = key.parse().expect("it is a number");
-        assert_eq!(value.parse(), Ok(due[key]), "of key {key}");
-        due[key] += 1;
+    producer.flush().unwrap();
+    let mut expected = [0; KEYS];
+    for (key, value) in (0..3).flat_map(|partition| fixture.records(partition)) {
+        let key: usize = key.parse().unwrap();
+        assert_eq!(value.parse(), Ok(expected[key]), "key {key}");
+        expected[key] += 1;
     }
-    assert_eq!(due.iter().sum::<u64>(), RECORDS * THREADS as u64);
+    assert_eq!(expected.iter().sum::<u64>(), RECORDS * THREADS as u64);
 }
 
-/// Sends the next number of one key; some wait, so that they append what is open.
-fn send_next(producer: &crate::producer::Producer, next: &[Mutex<u64>], thread: usize, turn: u64) {
-    let key = (thread + usize::try_from(turn).expect("it is small")) % KEYS;
+/// Sends the next counter value for one key. Some calls also wait, which flushes the open batch.
+fn send_next(producer: &crate::producer::Producer, counters: &[Mutex<u64>], thread: usize, round: u64) {
+    let key = (thread + usize::try_from(round).unwrap()) % KEYS;
     let delivery = {
-        let mut number = next[key].lock();
-        let (name, value) = (key.to_string(), number.to_string());
-        *number += 1;
-        producer.send("orders", Record::new(&value).key(&name)).expect("it is sent")
+        let mut counter = counters[key].lock();
+        let (name, value) = (key.to_string(), counter.to_string());
+        *counter += 1;
+        producer.send("orders", Record::new(&value).key(&name)).unwrap()
     };
-    if turn.is_multiple_of(7) {
-        delivery.wait().expect("it is stored");
+    if round.is_multiple_of(7) {
+        delivery.wait().unwrap();
     }
 }

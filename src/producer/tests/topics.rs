@@ -1,130 +1,139 @@
-//! Topics that change while a producer sends to them.
+//! Tests of topics that are grown, deleted or recreated while a producer uses them.
 
-use super::{House, read, unsynced};
+use super::{Fixture, read_all, unsynced_config};
 use crate::error::Error;
-use crate::producer::{Choice, Murmur2, Partitioner};
+use crate::producer::{DefaultPartitioner, Partitioner, PartitionerContext};
 use crate::record::builder::Record;
 
-fn own(key: &str, partitions: u32) -> u32 {
-    Murmur2.partition(&Choice { topic: "orders", key: Some(key.as_bytes()), value: None, partitions, sticky: 0 })
+fn default_partition(key: &str, partitions: u32) -> u32 {
+    DefaultPartitioner.partition(&PartitionerContext {
+        topic: "orders",
+        key: Some(key.as_bytes()),
+        value: None,
+        partitions,
+        sticky_partition: 0,
+    })
 }
 
 #[test]
-fn a_topic_that_grows_keeps_its_open_batches_and_gets_more() {
-    let mut house = House::unsynced(8);
-    let producer = house.lingering();
+fn adding_partitions_keeps_open_batches() {
+    let mut fixture = Fixture::unsynced(8);
+    let producer = fixture.lingering_producer();
     let find = |moves| {
-        let mut keys = (0..100).map(|number: u32| number.to_string());
-        keys.find(|key| (own(key, 8) != own(key, 10)) == moves).expect("there is one")
+        let mut keys = (0..100).map(|index: u32| index.to_string());
+        keys.find(|key| (default_partition(key, 8) != default_partition(key, 10)) == moves).unwrap()
     };
-    let [key, staying] = [true, false].map(find);
-    let send = |key: &str| producer.send("orders", Record::new("a").key(key)).expect("it is sent");
-    let before = [send(&key), send(&staying)];
-    house.grow("orders", 10);
-    let after = [send(&key), send(&staying)];
-    let [before, after] = [before, after].map(|both| both.map(|delivery| delivery.wait().expect("it is stored")));
-    assert_eq!([before[0].partition, after[0].partition], [own(&key, 8), own(&key, 10)]);
-    assert_eq!(after[1].offset, before[1].offset.plus(1), "one batch holds both");
-    let stored = producer.send("orders", Record::new("a").partition(9)).expect("it is there now").wait();
-    assert_eq!(stored.expect("it is stored").partition, 9);
-    assert_eq!(house.counts().iter().sum::<u64>(), 5);
+    let [key, stable_key] = [true, false].map(find);
+    let send = |key: &str| producer.send("orders", Record::new("a").key(key)).unwrap();
+    let before = [send(&key), send(&stable_key)];
+    fixture.grow_topic("orders", 10);
+    let after = [send(&key), send(&stable_key)];
+    let [before, after] = [before, after].map(|deliveries| deliveries.map(|delivery| delivery.wait().unwrap()));
+    assert_eq!([before[0].partition, after[0].partition], [default_partition(&key, 8), default_partition(&key, 10)]);
+    assert_eq!(after[1].offset, before[1].offset.plus(1), "both records should be in the same batch");
+    let result = producer.send("orders", Record::new("a").partition(9)).unwrap().wait();
+    assert_eq!(result.unwrap().partition, 9);
+    assert_eq!(fixture.record_counts().iter().sum::<u64>(), 5);
 }
 
 #[test]
-fn what_is_open_of_a_deleted_topic_fails() {
-    let mut house = House::unsynced(1);
-    let producer = house.lingering();
-    let [waited, flushed] = ["a", "b"].map(|value| producer.send("orders", Record::new(value)).expect("it is sent"));
-    let partition = house.partition(0).clone();
-    house.delete("orders");
-    let unknown = |error: &Error| matches!(error, Error::UnknownTopic { name } if name == "orders");
-    assert!(waited.wait().is_err_and(|error| unknown(&error)));
-    assert!(flushed.try_wait().expect("it has ended").is_err_and(|error| unknown(&error)));
-    assert!(producer.send("orders", Record::new("c")).is_err_and(|error| unknown(&error)));
-    assert_eq!((partition.end().0, producer.accumulator.memory_used()), (0, 0));
-    assert!(producer.flush().is_err_and(|error| unknown(&error)));
-    producer.flush().expect("it was told once");
+fn topic_deletion_fails_open_batches() {
+    let mut fixture = Fixture::unsynced(1);
+    let producer = fixture.lingering_producer();
+    let [first, second] = ["a", "b"].map(|value| producer.send("orders", Record::new(value)).unwrap());
+    let partition = fixture.partition(0).clone();
+    fixture.delete_topic("orders");
+    let is_unknown_topic = |error: &Error| matches!(error, Error::UnknownTopic { name } if name == "orders");
+    assert!(first.wait().is_err_and(|error| is_unknown_topic(&error)));
+    assert!(second.try_wait().unwrap().is_err_and(|error| is_unknown_topic(&error)));
+    assert!(producer.send("orders", Record::new("c")).is_err_and(|error| is_unknown_topic(&error)));
+    assert_eq!((partition.log_end_offset().0, producer.accumulator.memory_used()), (0, 0));
+    assert!(producer.flush().is_err_and(|error| is_unknown_topic(&error)));
+    producer.flush().unwrap();
 }
 
 #[test]
-fn a_send_to_a_deleted_topic_ends_what_was_open_of_it() {
-    let mut house = House::unsynced(1);
-    let producer = house.lingering();
-    let delivery = producer.send("orders", Record::new("a")).expect("it is sent");
-    house.delete("orders");
+fn send_to_deleted_topic_completes_pending_deliveries() {
+    let mut fixture = Fixture::unsynced(1);
+    let producer = fixture.lingering_producer();
+    let delivery = producer.send("orders", Record::new("a")).unwrap();
+    fixture.delete_topic("orders");
     assert!(producer.send("orders", Record::new("b")).is_err());
     assert!(matches!(delivery.try_wait(), Some(Err(Error::UnknownTopic { .. }))));
 }
 
 #[test]
-fn a_topic_that_was_created_again_gets_nothing_of_the_old_one() {
-    let mut house = House::unsynced(2);
-    let producer = house.lingering();
-    let old = producer.send("orders", Record::new("old").partition(0)).expect("it is sent");
-    let partition = house.partition(0).clone();
-    house.create("orders", 2, 1, &unsynced());
-    let new = producer.send("orders", Record::new("new").partition(0)).expect("it is sent");
+fn recreated_topic_does_not_receive_old_batches() {
+    let mut fixture = Fixture::unsynced(2);
+    let producer = fixture.lingering_producer();
+    let old = producer.send("orders", Record::new("old").partition(0)).unwrap();
+    let partition = fixture.partition(0).clone();
+    fixture.create_topic("orders", 2, 1, &unsynced_config());
+    let new = producer.send("orders", Record::new("new").partition(0)).unwrap();
     assert!(matches!(old.try_wait(), Some(Err(Error::UnknownTopic { .. }))));
-    assert_eq!(new.wait().expect("it is stored").offset.0, 0);
-    assert_eq!((partition.end().0, read(house.partition(0))), (0, vec![(String::new(), "new".to_owned())]));
-    let gone = producer.send("orders", Record::new("a").partition(1));
-    assert!(matches!(gone, Err(Error::UnknownPartition { partitions: 1, .. })), "{gone:?}");
+    assert_eq!(new.wait().unwrap().offset.0, 0);
+    assert_eq!(
+        (partition.log_end_offset().0, read_all(fixture.partition(0))),
+        (0, vec![(String::new(), "new".to_owned())])
+    );
+    let result = producer.send("orders", Record::new("a").partition(1));
+    assert!(matches!(result, Err(Error::UnknownPartition { partitions: 1, .. })), "{result:?}");
 }
 
-/// The partition is closed by the deletion before its sync was waited for.
+/// The deletion closes the partition before the record is synced.
 #[test]
-fn a_sync_that_a_deletion_overtakes_is_answered_by_the_deletion() {
-    let mut house = House::new(1, &crate::config::PartitionConfig::new());
-    let producer = house.producer();
-    let delivery = producer.send("orders", Record::new("a")).expect("it is sent");
-    house.node.tick();
-    let partition = house.partition(0).clone();
-    house.storage.fill_up();
-    house.storage.fail_when(|operation| {
+fn deletion_before_sync_returns_unknown_topic() {
+    let mut fixture = Fixture::new(1, &crate::config::PartitionConfig::new());
+    let producer = fixture.producer();
+    let delivery = producer.send("orders", Record::new("a")).unwrap();
+    fixture.node.tick();
+    let partition = fixture.partition(0).clone();
+    fixture.storage.set_disk_full();
+    fixture.storage.fail_when(|operation| {
         (operation.kind == crate::storage::OperationKind::Sync).then_some(crate::storage::Fault::Io)
     });
-    assert!(partition.close().is_err(), "nothing is synced by the close");
-    house.delete("orders");
+    assert!(partition.close().is_err(), "the close should fail to sync");
+    fixture.delete_topic("orders");
     assert!(matches!(delivery.try_wait(), Some(Err(Error::UnknownTopic { .. }))));
     assert!(matches!(delivery.wait(), Err(Error::UnknownTopic { .. })));
 }
 
-/// The files of a topic that is deleted stay open as long as somebody has its partitions.
+/// A deleted topic's files stay open as long as the producer holds its partitions.
 #[test]
-fn a_topic_that_is_gone_is_forgotten() {
-    type Look = fn(&House, &crate::producer::Producer);
-    let looks: [Look; 3] = [
-        |house, _| house.node.tick(),
+fn deleted_topic_is_evicted() {
+    type EvictionTrigger = fn(&Fixture, &crate::producer::Producer);
+    let triggers: [EvictionTrigger; 3] = [
+        |fixture, _| fixture.node.tick(),
         |_, producer| assert!(producer.flush().is_err_and(|error| matches!(error, Error::UnknownTopic { .. }))),
-        |_, producer| drop(producer.send("refunds", Record::new("a")).expect("it is sent")),
+        |_, producer| drop(producer.send("refunds", Record::new("a")).unwrap()),
     ];
-    for look in looks {
-        let mut house = House::unsynced(2);
-        house.create("refunds", 2, 1, &unsynced());
-        let producer = house.lingering();
-        let stored = producer.send("orders", Record::new("a").partition(0)).expect("it is sent").wait();
-        stored.expect("it is stored");
-        let open = producer.send("orders", Record::new("b").partition(1)).expect("it is sent");
-        drop(producer.send("refunds", Record::new("a")).expect("it is sent"));
-        let partitions = [0, 1].map(|number| house.partition(number).downgrade());
-        house.delete("orders");
-        look(&house, &producer);
-        assert!(matches!(open.try_wait(), Some(Err(Error::UnknownTopic { .. }))));
-        drop(open);
+    for trigger in triggers {
+        let mut fixture = Fixture::unsynced(2);
+        fixture.create_topic("refunds", 2, 1, &unsynced_config());
+        let producer = fixture.lingering_producer();
+        let result = producer.send("orders", Record::new("a").partition(0)).unwrap().wait();
+        result.unwrap();
+        let pending = producer.send("orders", Record::new("b").partition(1)).unwrap();
+        drop(producer.send("refunds", Record::new("a")).unwrap());
+        let partitions = [0, 1].map(|index| fixture.partition(index).downgrade());
+        fixture.delete_topic("orders");
+        trigger(&fixture, &producer);
+        assert!(matches!(pending.try_wait(), Some(Err(Error::UnknownTopic { .. }))));
+        drop(pending);
         assert!(partitions.iter().all(|partition| partition.upgrade().is_none()));
         drop(producer.flush());
-        assert_eq!(read(&house.topics["refunds"].partitions[0])[0].1, "a", "others are left alone");
+        assert_eq!(read_all(&fixture.topics["refunds"].partitions[0])[0].1, "a", "other topics should be unaffected");
     }
 }
 
-/// Without threads those who wait do what falls due, also what is due earlier than they were to look again.
+/// Without background threads, blocked callers run the scheduled tasks, so they must learn about an earlier deadline.
 #[test]
-fn who_waits_without_threads_hears_of_what_is_due() {
-    let house = House::unsynced(1);
-    let producer = house.lingering();
+fn earlier_deadline_wakes_waiters_without_background_threads() {
+    let fixture = Fixture::unsynced(1);
+    let producer = fixture.lingering_producer();
     let signal = crate::sync::Arc::new(crate::sync::Signal::new());
-    let _listening = house.node.listen(&signal);
+    let _listener = fixture.node.listen(&signal);
     assert!(!signal.wait(std::time::Duration::ZERO));
-    drop(producer.send("orders", Record::new("a")).expect("it is sent"));
+    drop(producer.send("orders", Record::new("a")).unwrap());
     assert!(signal.wait(std::time::Duration::ZERO));
 }

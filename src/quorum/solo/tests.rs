@@ -1,152 +1,155 @@
-//! The quorum of one node, call by call.
+//! Tests for the single-node quorum.
 
 use super::*;
-use crate::quorum::record::Record;
+use crate::quorum::record::RaftRecord;
 
 const BATCH: Bytes = Bytes::from_static(b"batch");
 
-fn journal(epoch: i32, entries: u64) -> Journal {
-    let mut journal = Journal::default();
+fn log_with(epoch: i32, entries: u64) -> RaftLog {
+    let mut raft_log = RaftLog::default();
     let state = HardState { epoch: LeaderEpoch(epoch), vote: Some(NodeId(0)) };
-    journal.apply(Record::HardState(state)).unwrap();
+    raft_log.apply(RaftRecord::HardState(state)).unwrap();
     for index in 0..entries {
         let entry = Entry { index: Offset(index), epoch: LeaderEpoch(epoch), payload: BATCH };
-        journal.apply(Record::Entry(entry)).unwrap();
+        raft_log.apply(RaftRecord::Entry(entry)).unwrap();
     }
-    journal
+    raft_log
 }
 
-fn ballot(solo: &mut Solo) -> Persist {
-    let Some(Output::Persist(persist)) = solo.poll() else { panic!("the new epoch is to be kept") };
+fn expect_vote(quorum: &mut SingleNodeQuorum) -> Persist {
+    let Some(Output::Persist(persist)) = quorum.poll() else { panic!("expected a Persist with the vote") };
     assert!(persist.hard_state.is_some());
     persist
 }
 
-fn leading(journal: &Journal) -> Solo {
-    let mut solo = Solo::restore(NodeId(0), journal).unwrap();
-    let seq = ballot(&mut solo).seq;
-    solo.synced(seq);
-    while solo.poll().is_some() {}
-    assert_eq!(solo.view().role, Role::Leader);
-    solo
+fn elected_leader(raft_log: &RaftLog) -> SingleNodeQuorum {
+    let mut quorum = SingleNodeQuorum::restore(NodeId(0), raft_log).unwrap();
+    let seq = expect_vote(&mut quorum).seq;
+    quorum.on_synced(seq);
+    while quorum.poll().is_some() {}
+    assert_eq!(quorum.status().role, Role::Leader);
+    quorum
 }
 
 #[test]
-fn what_was_there_is_given_out_before_it_leads() {
-    let mut solo = Solo::restore(NodeId(0), &journal(4, 3)).unwrap();
-    let persist = ballot(&mut solo);
+fn commits_restored_entries_before_leading() {
+    let mut quorum = SingleNodeQuorum::restore(NodeId(0), &log_with(4, 3)).unwrap();
+    let persist = expect_vote(&mut quorum);
     assert_eq!(persist.hard_state, Some(HardState { epoch: LeaderEpoch(5), vote: Some(NodeId(0)) }));
-    assert_eq!((solo.poll(), solo.view().epoch), (None, LeaderEpoch(4)));
-    assert_eq!(solo.propose(LeaderEpoch(5), BATCH), Err(NotLeader { epoch: LeaderEpoch(4), leader: None }));
-    solo.synced(persist.seq);
-    assert_eq!(solo.poll(), Some(Output::Committed(Offset(0)..Offset(3))));
-    assert_eq!(solo.poll(), Some(Output::Leadership { epoch: LeaderEpoch(5), leader: Some(NodeId(0)) }));
-    assert_eq!((solo.poll(), solo.view().commit), (None, Offset(3)));
+    assert_eq!((quorum.poll(), quorum.status().epoch), (None, LeaderEpoch(4)));
+    assert_eq!(quorum.propose(LeaderEpoch(5), BATCH), Err(NotLeader { epoch: LeaderEpoch(4), leader: None }));
+    quorum.on_synced(persist.seq);
+    assert_eq!(quorum.poll(), Some(Output::Committed(Offset(0)..Offset(3))));
+    assert_eq!(quorum.poll(), Some(Output::Leadership { epoch: LeaderEpoch(5), leader: Some(NodeId(0)) }));
+    assert_eq!((quorum.poll(), quorum.status().high_watermark), (None, Offset(3)));
 }
 
 #[test]
-fn it_begins_behind_the_snapshot() {
-    let mut journal = journal(1, 3);
-    let at = EntryId { index: Offset(1), epoch: LeaderEpoch(1) };
-    journal.apply(Record::Snapshot(at)).unwrap();
-    let mut solo = Solo::restore(NodeId(0), &journal).unwrap();
-    let seq = ballot(&mut solo).seq;
-    solo.synced(seq);
-    assert_eq!(solo.poll(), Some(Output::Committed(Offset(2)..Offset(3))));
+fn commits_start_after_snapshot() {
+    let mut raft_log = log_with(1, 3);
+    let last_included = EntryId { index: Offset(1), epoch: LeaderEpoch(1) };
+    raft_log.apply(RaftRecord::Snapshot(last_included)).unwrap();
+    let mut quorum = SingleNodeQuorum::restore(NodeId(0), &raft_log).unwrap();
+    let seq = expect_vote(&mut quorum).seq;
+    quorum.on_synced(seq);
+    assert_eq!(quorum.poll(), Some(Output::Committed(Offset(2)..Offset(3))));
 }
 
 #[test]
 fn proposals_between_two_polls_share_a_persist() {
-    let mut solo = leading(&journal(0, 0));
+    let mut quorum = elected_leader(&log_with(0, 0));
     for index in 0..3 {
-        assert_eq!(solo.propose(LeaderEpoch(1), BATCH), Ok(Offset(index)));
+        assert_eq!(quorum.propose(LeaderEpoch(1), BATCH), Ok(Offset(index)));
     }
-    let Some(Output::Persist(first)) = solo.poll() else { panic!("three entries are to be kept") };
+    let Some(Output::Persist(first)) = quorum.poll() else { panic!("expected a Persist with three entries") };
     assert_eq!((first.entries.len(), first.hard_state), (3, None));
-    assert_eq!(solo.propose(LeaderEpoch(1), BATCH), Ok(Offset(3)));
-    let Some(Output::Persist(second)) = solo.poll() else { panic!("a second is under way") };
-    assert_eq!((solo.poll(), second.seq.0), (None, first.seq.0 + 1));
-    solo.synced(first.seq);
-    assert_eq!((solo.poll(), solo.poll()), (Some(Output::Committed(Offset(0)..Offset(3))), None));
-    solo.synced(second.seq);
-    solo.synced(first.seq);
-    assert_eq!((solo.poll(), solo.poll()), (Some(Output::Committed(Offset(3)..Offset(4))), None));
+    assert_eq!(quorum.propose(LeaderEpoch(1), BATCH), Ok(Offset(3)));
+    let Some(Output::Persist(second)) = quorum.poll() else { panic!("expected a second Persist") };
+    assert_eq!((quorum.poll(), second.seq.0), (None, first.seq.0 + 1));
+    quorum.on_synced(first.seq);
+    assert_eq!((quorum.poll(), quorum.poll()), (Some(Output::Committed(Offset(0)..Offset(3))), None));
+    quorum.on_synced(second.seq);
+    quorum.on_synced(first.seq);
+    assert_eq!((quorum.poll(), quorum.poll()), (Some(Output::Committed(Offset(3)..Offset(4))), None));
 }
 
 #[test]
-fn a_report_of_what_was_not_given_out_releases_nothing() {
-    let mut solo = Solo::restore(NodeId(0), &journal(0, 0)).unwrap();
-    solo.synced(PersistSeq(u64::MAX));
-    let seq = ballot(&mut solo).seq;
-    assert_eq!(solo.poll(), None);
-    solo.synced(seq);
-    assert!(matches!(solo.poll(), Some(Output::Leadership { .. })));
-    assert_eq!(solo.propose(LeaderEpoch(1), BATCH), Ok(Offset(0)));
-    solo.synced(PersistSeq(u64::MAX));
-    assert!(matches!(solo.poll(), Some(Output::Persist(_))));
-    assert_eq!(solo.poll(), None);
+fn sync_report_does_not_cover_future_writes() {
+    let mut quorum = SingleNodeQuorum::restore(NodeId(0), &log_with(0, 0)).unwrap();
+    quorum.on_synced(PersistSeq(u64::MAX));
+    let seq = expect_vote(&mut quorum).seq;
+    assert_eq!(quorum.poll(), None);
+    quorum.on_synced(seq);
+    assert!(matches!(quorum.poll(), Some(Output::Leadership { .. })));
+    assert_eq!(quorum.propose(LeaderEpoch(1), BATCH), Ok(Offset(0)));
+    quorum.on_synced(PersistSeq(u64::MAX));
+    assert!(matches!(quorum.poll(), Some(Output::Persist(_))));
+    assert_eq!(quorum.poll(), None);
 }
 
 #[test]
-fn proposals_of_another_epoch_are_refused() {
-    let mut solo = leading(&journal(6, 0));
-    let refused = NotLeader { epoch: LeaderEpoch(7), leader: Some(NodeId(0)) };
+fn rejects_proposals_for_other_epochs() {
+    let mut quorum = elected_leader(&log_with(6, 0));
+    let not_leader = NotLeader { epoch: LeaderEpoch(7), leader: Some(NodeId(0)) };
     for epoch in [0, 6, 8] {
-        assert_eq!(solo.propose(LeaderEpoch(epoch), BATCH), Err(refused));
+        assert_eq!(quorum.propose(LeaderEpoch(epoch), BATCH), Err(not_leader));
     }
-    assert_eq!(refused.to_string(), "this node does not lead in that epoch; the latest is 7, led by node 0");
-    assert_eq!(solo.poll(), None);
+    assert_eq!(
+        not_leader.to_string(),
+        "this node is not the leader of the requested epoch; the current epoch is 7, led by node 0"
+    );
+    assert_eq!(quorum.poll(), None);
 }
 
 #[test]
-fn it_resigns_in_favour_of_itself() {
-    let mut solo = leading(&journal(0, 0));
-    assert_eq!(solo.propose(LeaderEpoch(1), BATCH), Ok(Offset(0)));
-    solo.resign(LeaderEpoch(0), None);
-    assert_eq!(solo.propose(LeaderEpoch(1), BATCH), Ok(Offset(1)));
-    solo.resign(LeaderEpoch(1), Some(NodeId(3)));
-    assert!(solo.propose(LeaderEpoch(1), BATCH).is_err());
-    let persist = ballot(&mut solo);
-    assert_eq!((persist.entries.len(), solo.poll()), (2, None));
-    let mut kept = journal(1, 0);
-    assert_eq!(kept.persist(&persist), Ok(()));
-    solo.synced(persist.seq);
-    assert_eq!(solo.poll(), Some(Output::Committed(Offset(0)..Offset(2))));
-    assert_eq!(solo.poll(), Some(Output::Leadership { epoch: LeaderEpoch(2), leader: Some(NodeId(0)) }));
-    assert_eq!(solo.propose(LeaderEpoch(2), BATCH), Ok(Offset(2)));
+fn is_reelected_after_resigning() {
+    let mut quorum = elected_leader(&log_with(0, 0));
+    assert_eq!(quorum.propose(LeaderEpoch(1), BATCH), Ok(Offset(0)));
+    quorum.resign(LeaderEpoch(0), None);
+    assert_eq!(quorum.propose(LeaderEpoch(1), BATCH), Ok(Offset(1)));
+    quorum.resign(LeaderEpoch(1), Some(NodeId(3)));
+    assert!(quorum.propose(LeaderEpoch(1), BATCH).is_err());
+    let persist = expect_vote(&mut quorum);
+    assert_eq!((persist.entries.len(), quorum.poll()), (2, None));
+    let mut raft_log = log_with(1, 0);
+    assert_eq!(raft_log.persist(&persist), Ok(()));
+    quorum.on_synced(persist.seq);
+    assert_eq!(quorum.poll(), Some(Output::Committed(Offset(0)..Offset(2))));
+    assert_eq!(quorum.poll(), Some(Output::Leadership { epoch: LeaderEpoch(2), leader: Some(NodeId(0)) }));
+    assert_eq!(quorum.propose(LeaderEpoch(2), BATCH), Ok(Offset(2)));
 }
 
 #[test]
-fn a_fault_stops_it_for_good() {
-    let mut solo = leading(&journal(0, 0));
-    assert_eq!(solo.propose(LeaderEpoch(1), BATCH), Ok(Offset(0)));
-    let Some(Output::Persist(persist)) = solo.poll() else { panic!("an entry is to be kept") };
-    solo.failed(Error::TimedOut);
-    solo.failed(Error::Closed);
-    solo.synced(persist.seq);
-    assert_eq!(solo.poll(), None);
-    assert_eq!(solo.propose(LeaderEpoch(1), BATCH), Err(NotLeader { epoch: LeaderEpoch(1), leader: None }));
-    let view = solo.view();
-    assert_eq!((view.role, view.leader), (Role::Stopped, None));
-    assert!(matches!(view.fault, Some(Error::TimedOut)));
+fn storage_error_is_permanent() {
+    let mut quorum = elected_leader(&log_with(0, 0));
+    assert_eq!(quorum.propose(LeaderEpoch(1), BATCH), Ok(Offset(0)));
+    let Some(Output::Persist(persist)) = quorum.poll() else { panic!("expected a Persist with one entry") };
+    quorum.on_storage_error(Error::TimedOut);
+    quorum.on_storage_error(Error::Closed);
+    quorum.on_synced(persist.seq);
+    assert_eq!(quorum.poll(), None);
+    assert_eq!(quorum.propose(LeaderEpoch(1), BATCH), Err(NotLeader { epoch: LeaderEpoch(1), leader: None }));
+    let status = quorum.status();
+    assert_eq!((status.role, status.leader), (Role::Stopped, None));
+    assert!(matches!(status.error, Some(Error::TimedOut)));
 }
 
 #[test]
-fn nobody_talks_to_it() {
-    let mut solo = leading(&journal(0, 0));
-    let fault = solo.step(NodeId(4), b"hello").unwrap_err();
-    assert_eq!(fault.to_string(), "a message from node 4 is none of this quorum: node 0 is alone in its quorum");
-    assert_eq!((solo.poll(), solo.deadline()), (None, None));
+fn rejects_peer_messages() {
+    let mut quorum = elected_leader(&log_with(0, 0));
+    let error = quorum.step(NodeId(4), b"hello").unwrap_err();
+    assert_eq!(error.to_string(), "invalid quorum message from node 4: node 0 is the only voter");
+    assert_eq!((quorum.poll(), quorum.deadline()), (None, None));
 }
 
 #[test]
-fn where_no_epoch_or_index_is_left_it_says_so() {
-    let reason = Solo::restore(NodeId(0), &journal(i32::MAX, 0)).unwrap_err();
-    assert_eq!(reason, "no epoch is left after 2147483647");
-    let mut full = journal(1, 0);
-    let at = EntryId { index: Offset(Offset::MAX.0 - 2), epoch: LeaderEpoch(1) };
-    full.apply(Record::Snapshot(at)).unwrap();
-    let mut solo = leading(&full);
-    assert_eq!(solo.propose(LeaderEpoch(2), BATCH), Ok(Offset(Offset::MAX.0 - 1)));
-    assert!(solo.propose(LeaderEpoch(2), BATCH).is_err());
+fn reports_epoch_and_index_exhaustion() {
+    let reason = SingleNodeQuorum::restore(NodeId(0), &log_with(i32::MAX, 0)).unwrap_err();
+    assert_eq!(reason, "cannot start a new epoch: 2147483647 is the maximum");
+    let mut full = log_with(1, 0);
+    let last_included = EntryId { index: Offset(Offset::MAX.0 - 2), epoch: LeaderEpoch(1) };
+    full.apply(RaftRecord::Snapshot(last_included)).unwrap();
+    let mut quorum = elected_leader(&full);
+    assert_eq!(quorum.propose(LeaderEpoch(2), BATCH), Ok(Offset(Offset::MAX.0 - 1)));
+    assert!(quorum.propose(LeaderEpoch(2), BATCH).is_err());
 }

@@ -1,78 +1,82 @@
-//! zstd. Written is one frame at level 3, read are frames one behind the other.
+//! The zstd codec. The encoder writes one frame at level 3, and the decoder accepts concatenated frames.
 //!
-//! Frames are decompressed in one step into a buffer that grows and starts again where it was too small, so that no
-//! window is allocated by what a frame's header declares. The buffer grows fourfold, so starting again costs a third
-//! at the most.
+//! Decompression is single-shot rather than streaming, so that an untrusted frame header cannot force a large window
+//! allocation. If the output buffer is too small, decompression restarts with one four times the size. Together, the
+//! discarded buffers add up to about a third of the final one.
 
 use std::cell::RefCell;
 
 use zstd::zstd_safe::zstd_sys::ZSTD_ErrorCode;
 use zstd::zstd_safe::{CCtx, CParameter, DCtx, compress_bound, get_error_name, get_frame_content_size, is_error_kind};
 
-use super::{Compression, room};
-use crate::record::Rejection;
+use super::{Compression, ensure_space};
+use crate::record::BatchError;
 
 const LEVEL: i32 = 3;
-/// The first guess at how much larger the output is.
-const EXPANSION_GUESS: usize = 4;
-/// Up to here a declared size is taken for the first guess: a constant, whatever is declared.
-const DECLARED_BYTES_MAX: usize = 1 << 20;
-const GROWTH: usize = 4;
+/// Assumed compression ratio for sizing the initial output buffer.
+const ESTIMATED_EXPANSION: usize = 4;
+/// Caps the frame's declared content size when it is used to size the initial output buffer.
+const MAX_SIZE_HINT: usize = 1 << 20;
+const GROWTH_FACTOR: usize = 4;
 
 thread_local! {
-    /// A context is some 100 KiB and takes longer to make than a small batch to decompress.
+    /// Cached because a context is about 100 KiB, and creating one takes longer than decompressing a small batch.
     static DECODER: RefCell<Option<DCtx<'static>>> = const { RefCell::new(None) };
 }
 
-/// A context, made at the first use.
+/// Lazily allocated compression context.
 #[derive(Default)]
 pub(super) struct Encoder(Option<CCtx<'static>>);
 
 impl Encoder {
-    pub(super) fn compress(&mut self, input: &[u8], out: &mut Vec<u8>, start: usize) -> Result<usize, Rejection> {
+    pub(super) fn compress(&mut self, input: &[u8], out: &mut Vec<u8>, start: usize) -> Result<usize, BatchError> {
         let context = match &mut self.0 {
             Some(context) => context,
             none => none.insert(new_context()?),
         };
-        let size = context.compress2(room(out, start, compress_bound(input.len())), input).map_err(failed)?;
+        let size =
+            context.compress2(ensure_space(out, start, compress_bound(input.len())), input).map_err(zstd_error)?;
         Ok(start + size)
     }
 }
 
-fn new_context() -> Result<CCtx<'static>, Rejection> {
-    let mut context = CCtx::try_create().ok_or_else(|| Compression::Zstd.corrupt("no memory for a context"))?;
-    context.set_parameter(CParameter::CompressionLevel(LEVEL)).map_err(failed)?;
+fn new_context() -> Result<CCtx<'static>, BatchError> {
+    let mut context =
+        CCtx::try_create().ok_or_else(|| Compression::Zstd.corrupt_error("cannot allocate a zstd context"))?;
+    context.set_parameter(CParameter::CompressionLevel(LEVEL)).map_err(zstd_error)?;
     Ok(context)
 }
 
-pub(super) fn decompress(input: &[u8], limit: usize) -> Result<Vec<u8>, Rejection> {
+pub(super) fn decompress(input: &[u8], limit: usize) -> Result<Vec<u8>, BatchError> {
     DECODER.with_borrow_mut(|slot| {
         let context = match slot {
             Some(context) => context,
-            none => {
-                none.insert(DCtx::try_create().ok_or_else(|| Compression::Zstd.corrupt("no memory for a context"))?)
-            }
+            none => none.insert(
+                DCtx::try_create().ok_or_else(|| Compression::Zstd.corrupt_error("cannot allocate a zstd context"))?,
+            ),
         };
         decompress_with(context, input, limit)
     })
 }
 
-fn decompress_with(context: &mut DCtx<'static>, input: &[u8], limit: usize) -> Result<Vec<u8>, Rejection> {
+fn decompress_with(context: &mut DCtx<'static>, input: &[u8], limit: usize) -> Result<Vec<u8>, BatchError> {
     let declared = get_frame_content_size(input).ok().flatten().and_then(|size| usize::try_from(size).ok());
-    let guess = declared.map_or(0, |size| size.min(DECLARED_BYTES_MAX));
-    let mut capacity = guess.max(input.len().saturating_mul(EXPANSION_GUESS)).min(limit);
+    let size_hint = declared.map_or(0, |size| size.min(MAX_SIZE_HINT));
+    let mut capacity = size_hint.max(input.len().saturating_mul(ESTIMATED_EXPANSION)).min(limit);
     loop {
         let mut out = Vec::with_capacity(capacity);
         match context.decompress(&mut out, input) {
-            Ok(_) if out.len() > limit => return Err(Compression::Zstd.beyond(limit)),
+            Ok(_) if out.len() > limit => return Err(Compression::Zstd.limit_error(limit)),
             Ok(_) => return Ok(out),
-            Err(code) if !is_error_kind(code, ZSTD_ErrorCode::ZSTD_error_dstSize_tooSmall) => return Err(failed(code)),
-            Err(_) if capacity >= limit => return Err(Compression::Zstd.beyond(limit)),
-            Err(_) => capacity = capacity.saturating_mul(GROWTH).clamp(1, limit),
+            Err(code) if !is_error_kind(code, ZSTD_ErrorCode::ZSTD_error_dstSize_tooSmall) => {
+                return Err(zstd_error(code));
+            }
+            Err(_) if capacity >= limit => return Err(Compression::Zstd.limit_error(limit)),
+            Err(_) => capacity = capacity.saturating_mul(GROWTH_FACTOR).clamp(1, limit),
         }
     }
 }
 
-fn failed(code: usize) -> Rejection {
-    Compression::Zstd.corrupt(get_error_name(code))
+fn zstd_error(code: usize) -> BatchError {
+    Compression::Zstd.corrupt_error(get_error_name(code))
 }

@@ -1,19 +1,19 @@
-//! One open file of [`FileStorage`](super::FileStorage).
+//! The file handle of [`FileStorage`](super::FileStorage).
 //!
-//! Its descriptor and its map are opened on demand and may be closed at any time in between by the
-//! [pool](super::pool); what stays is small. Its locks, in the order in which they are taken:
+//! The descriptor and memory map are opened on demand, and the [pool](super::pool) may close them between operations.
+//! Locks are acquired in this order:
 //!
-//! | lock | guards | held over |
+//! | Lock | Guards | Held during |
 //! |---|---|---|
-//! | `writer` | the writer's descriptor and extent | a write, an extension, a cut |
-//! | `name` | the name and the identity of the file | opening it, mapping it, renaming it, a cut |
-//! | `file`, the slot of [`Lending`] | pointers | a pointer |
+//! | `writer` | the writer's descriptor and extent | write, extend, truncate |
+//! | `location` | the file's path and identity | open, map, rename, truncate |
+//! | `file`, [`MmapSlot`] | pointers | a pointer clone or swap |
 //!
-//! So a reader whose file is open waits for nobody's I/O, and a write takes one lock that nobody contends for.
+//! A reader of an open file therefore never waits for another thread's I/O, and a write takes one uncontended lock.
 //!
-//! A closed file is opened again under the name it has now, and must be the file it was. Bytes may be lost to
-//! an error that the system reports once, to one descriptor: so a file with unsynced bytes is not closed,
-//! and a failed sync that the pool asked for is kept until the owner's own sync asks.
+//! A closed file is reopened at its current path and must have the same identity. The operating system may report a
+//! writeback error only once, to one descriptor. For that reason a file with unsynced writes is never closed, and an
+//! error from a sync by the pool is saved for the owner's next sync.
 
 use std::fmt;
 use std::fs;
@@ -27,47 +27,47 @@ use std::time::{Duration, UNIX_EPOCH};
 use bytes::Bytes;
 
 use super::super::StorageFile;
-use super::super::lend::{Extent, Lend, Lending, Mapped};
-use super::super::map::{Map, lent, maps_of};
-use super::base::Base;
-use super::pool::{Closing, Member, Pool};
-use super::{Opened, copy_front, open_retrying, sync_directory_of, write_slices};
+use super::super::lease::{Extent, LeaseResult, Mapping, MmapSlot};
+use super::super::mmap::{FileMap, lease_into_bytes, process_map_count};
+use super::base_dir::BaseDir;
+use super::pool::{CloseResult, DescriptorPool, PooledFile};
+use super::{OpenedFile, open_with_eviction, replace_with_prefix_copy, sync_parent_directory, write_slices};
 use crate::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use crate::sync::{self, Mutex, RwLock};
 
-/// Files that are smaller for good are read into memory: a map would cost more.
-const MAPPED_BYTES_MIN: u64 = 64 << 10;
+/// Files whose length and capacity are both below this size are cheaper to copy than to map.
+const MIN_MAPPED_BYTES: u64 = 64 << 10;
 
 /// Zeros are written in blocks of this size.
 static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
 
-/// A file that may be open.
-pub(super) struct Handle {
-    me: Weak<Handle>,
-    pool: Arc<Pool>,
-    base: Base,
+/// A handle to a file whose descriptor can be closed and reopened transparently.
+pub(super) struct FileHandle {
+    weak_self: Weak<FileHandle>,
+    pool: Arc<DescriptorPool>,
+    base_dir: BaseDir,
     capacity: u64,
-    mapped: bool,
-    /// Whether the system lets this process write to it, as of when it was opened last.
+    use_mmap: bool,
+    /// Whether the file was writable when it was last opened.
     is_writable: AtomicBool,
     /// The pool's tick at the last use.
-    used: AtomicU64,
-    /// How many changes were made to the file, and how many of them were synced.
+    last_used: AtomicU64,
+    /// Counts modifications. The file is dirty while this differs from `synced_changes`.
     changes: AtomicU64,
-    synced: AtomicU64,
-    /// The error of a sync for the pool that the owner was not told of. Held over such a sync, so that the
-    /// owner cannot look between the moment the system reported the error and the moment it is noted.
-    untold: Mutex<Option<i32>>,
-    name: Mutex<Name>,
+    synced_changes: AtomicU64,
+    /// The OS error code of a failed sync by the pool, not yet returned to the owner. The lock is held during that
+    /// sync, so the owner cannot check between the error being reported and being stored.
+    deferred_sync_error: Mutex<Option<i32>>,
+    location: Mutex<FileLocation>,
     file: RwLock<Option<Arc<fs::File>>>,
-    lending: Lending<Map>,
+    mmap_slot: MmapSlot<FileMap>,
     writer: Mutex<Writer>,
 }
 
-struct Name {
-    /// As the system is asked for it.
+struct FileLocation {
+    /// The resolved path, as passed to the operating system.
     path: PathBuf,
-    identity: Identity,
+    identity: FileIdentity,
 }
 
 struct Writer {
@@ -77,167 +77,167 @@ struct Writer {
 
 impl Writer {
     fn file(&self) -> &fs::File {
-        self.file.as_deref().expect("the writer opens the file first")
+        self.file.as_deref().expect("ensure_writer_open was called first")
     }
 }
 
-/// Which file this is. The number of a file that was removed is given to the next one, so its birth counts too.
-type Identity = (u64, u64, Option<Duration>);
+/// Device, inode and creation time. The creation time is needed because inode numbers are reused.
+type FileIdentity = (u64, u64, Option<Duration>);
 
-fn identity(metadata: &fs::Metadata) -> Identity {
-    let born = metadata.created().ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
-    (metadata.dev(), metadata.ino(), born)
+fn identity(metadata: &fs::Metadata) -> FileIdentity {
+    let created = metadata.created().ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
+    (metadata.dev(), metadata.ino(), created)
 }
 
-fn another_file() -> io::Error {
-    io::Error::other("another file stands under this name")
+fn file_replaced_error() -> io::Error {
+    io::Error::other("the file was replaced or modified externally")
 }
 
-impl fmt::Debug for Handle {
+impl fmt::Debug for FileHandle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("FileStorageFile").field("path", &self.name.lock().path).finish_non_exhaustive()
+        f.debug_struct("FileStorageFile").field("path", &self.location.lock().path).finish_non_exhaustive()
     }
 }
 
-impl Handle {
-    /// Takes over a file that was just opened.
+impl FileHandle {
+    /// Wraps a newly opened file and registers it with the pool.
     pub(super) fn new(
-        pool: &Arc<Pool>,
-        base: &Base,
+        pool: &Arc<DescriptorPool>,
+        base_dir: &BaseDir,
         path: &Path,
-        opened: Opened,
+        opened: OpenedFile,
         capacity: u64,
-        mapped: bool,
+        use_mmap: bool,
     ) -> Arc<Self> {
-        let Opened { file, metadata, is_writable } = opened;
+        let OpenedFile { file, metadata, is_writable } = opened;
         let length = metadata.len();
         let extent = sync::Arc::new(Extent::new(length, length));
         let file = Arc::new(file);
-        let handle = Arc::new_cyclic(|me| Self {
-            me: Weak::clone(me),
+        let handle = Arc::new_cyclic(|weak_self| Self {
+            weak_self: Weak::clone(weak_self),
             pool: Arc::clone(pool),
-            base: base.clone(),
+            base_dir: base_dir.clone(),
             capacity,
-            mapped: mapped && capacity.max(length) >= MAPPED_BYTES_MIN,
+            use_mmap: use_mmap && capacity.max(length) >= MIN_MAPPED_BYTES,
             is_writable: AtomicBool::new(is_writable),
-            used: AtomicU64::new(pool.tick()),
+            last_used: AtomicU64::new(pool.current_tick()),
             changes: AtomicU64::new(0),
-            synced: AtomicU64::new(0),
-            untold: Mutex::new(None),
-            name: Mutex::new(Name { path: path.to_path_buf(), identity: identity(&metadata) }),
+            synced_changes: AtomicU64::new(0),
+            deferred_sync_error: Mutex::new(None),
+            location: Mutex::new(FileLocation { path: path.to_path_buf(), identity: identity(&metadata) }),
             file: RwLock::new(Some(Arc::clone(&file))),
-            lending: Lending::new(sync::Arc::clone(&extent)),
+            mmap_slot: MmapSlot::new(sync::Arc::clone(&extent)),
             writer: Mutex::new(Writer { file: Some(file), extent }),
         });
-        pool.admit(handle.as_member());
+        pool.register(handle.as_pooled_file());
         handle
     }
 
-    fn as_member(&self) -> Weak<dyn Member> {
-        Weak::<Self>::clone(&self.me)
+    fn as_pooled_file(&self) -> Weak<dyn PooledFile> {
+        Weak::<Self>::clone(&self.weak_self)
     }
 
     fn touch(&self) {
-        self.used.store(self.pool.tick(), Ordering::Relaxed);
+        self.last_used.store(self.pool.current_tick(), Ordering::Relaxed);
     }
 
-    /// Notes a change that is not synced. Called with the writer's lock held, after the change.
-    fn changed(&self) {
+    /// Records an unsynced modification. Call after the modification, with the writer lock held.
+    fn mark_dirty(&self) {
         self.changes.store(self.changes.load(Ordering::Relaxed) + 1, Ordering::Release);
     }
 
-    fn is_unsynced(&self) -> bool {
-        self.changes.load(Ordering::Acquire) != self.synced.load(Ordering::Acquire)
+    fn is_dirty(&self) -> bool {
+        self.changes.load(Ordering::Acquire) != self.synced_changes.load(Ordering::Acquire)
     }
 
-    /// The open file, opened again where it was closed.
-    fn opened(&self) -> io::Result<Arc<fs::File>> {
-        let open = self.file.read().clone();
-        if let Some(file) = open {
+    /// Returns the descriptor, reopening the file if the pool closed it.
+    fn descriptor(&self) -> io::Result<Arc<fs::File>> {
+        let cached = self.file.read().clone();
+        if let Some(file) = cached {
             return Ok(file);
         }
-        self.pool.make_room();
-        self.opened_under(&self.name.lock())
+        self.pool.evict_if_full();
+        self.descriptor_locked(&self.location.lock())
     }
 
-    /// The same, with the lock on the name held.
-    fn opened_under(&self, name: &Name) -> io::Result<Arc<fs::File>> {
-        let open = self.file.read().clone();
-        if let Some(file) = open {
+    /// Like [`Self::descriptor`], for callers that hold the `location` lock.
+    fn descriptor_locked(&self, location: &FileLocation) -> io::Result<Arc<fs::File>> {
+        let cached = self.file.read().clone();
+        if let Some(file) = cached {
             return Ok(file);
         }
-        let Opened { file, metadata, is_writable } = open_retrying(&self.pool, &name.path)?;
-        if identity(&metadata) != name.identity {
-            return Err(another_file());
+        let OpenedFile { file, metadata, is_writable } = open_with_eviction(&self.pool, &location.path)?;
+        if identity(&metadata) != location.identity {
+            return Err(file_replaced_error());
         }
-        if metadata.len() < self.lending.length() {
-            return Err(io::Error::other("the file was cut by somebody else"));
+        if metadata.len() < self.mmap_slot.length() {
+            return Err(io::Error::other("the file was truncated externally"));
         }
         let file = Arc::new(file);
         self.is_writable.store(is_writable, Ordering::Release);
         *self.file.write() = Some(Arc::clone(&file));
-        self.pool.admit(self.as_member());
+        self.pool.register(self.as_pooled_file());
         Ok(file)
     }
 
-    /// Whether the file stands under its name still. The writer asks, so that it has the length we know.
-    fn check(&self, name: &Name) -> io::Result<()> {
-        let metadata = fs::metadata(&name.path)?;
-        let same = identity(&metadata) == name.identity;
-        let same_length = self.file.read().is_some() || metadata.len() == self.lending.length();
-        if same && same_length { Ok(()) } else { Err(another_file()) }
+    /// Checks that the path still refers to this file. Only the writer calls this, so the tracked length is current.
+    fn check_identity(&self, location: &FileLocation) -> io::Result<()> {
+        let metadata = fs::metadata(&location.path)?;
+        let same_identity = identity(&metadata) == location.identity;
+        let same_length = self.file.read().is_some() || metadata.len() == self.mmap_slot.length();
+        if same_identity && same_length { Ok(()) } else { Err(file_replaced_error()) }
     }
 
-    /// The map, made anew where there is none or where it `is_outgrown`. `None` where the file cannot be mapped.
-    fn map(&self, is_outgrown: bool) -> io::Result<Option<sync::Arc<Mapped<Map>>>> {
-        self.opened()?;
-        let name = self.name.lock();
-        if !is_outgrown && let Some(map) = self.lending.map() {
+    /// Returns the memory map, creating a new one if there is none or `remap` is set. Returns `None` if the file cannot
+    /// be mapped.
+    fn get_or_map(&self, remap: bool) -> io::Result<Option<sync::Arc<Mapping<FileMap>>>> {
+        self.descriptor()?;
+        let location = self.location.lock();
+        if !remap && let Some(map) = self.mmap_slot.map() {
             return Ok(Some(map));
         }
-        let file = self.opened_under(&name)?;
-        let length = self.lending.length();
-        // Linux lets a map reach past the end of the file and shows there what is written later.
+        let file = self.descriptor_locked(&location)?;
+        let length = self.mmap_slot.length();
+        // On Linux a map can extend past the end of the file and reflects later appends.
         let len = if cfg!(target_os = "linux") { self.capacity.max(length) } else { length };
-        let Ok(map) = Map::new(&file, len) else { return Ok(None) };
-        let map = self.lending.put(map, len);
+        let Ok(map) = FileMap::new(&file, len) else { return Ok(None) };
+        let map = self.mmap_slot.install(map, len);
         if self.file.read().is_none() {
-            self.lending.take(); // closed meanwhile: nobody would look for this map
+            self.mmap_slot.take(); // closed concurrently, so the pool would never release this map
         }
         Ok(Some(map))
     }
 
-    /// Lends the bytes of the range; `None` where they have to be copied.
-    fn lend(&self, range: &Range<u64>) -> io::Result<Option<Bytes>> {
-        let mut map = self.lending.map();
-        for is_outgrown in [false, true] {
+    /// Reads `range` without copying. Returns `None` if a buffered read is required.
+    fn read_mapped(&self, range: &Range<u64>) -> io::Result<Option<Bytes>> {
+        let mut map = self.mmap_slot.map();
+        for remap in [false, true] {
             let mapped = match map.take() {
                 Some(map) => map,
-                None => match self.map(is_outgrown)? {
+                None => match self.get_or_map(remap)? {
                     Some(map) => map,
                     None => return Ok(None),
                 },
             };
-            match Mapped::lend(mapped, range.clone()) {
-                Lend::Bytes(claim) => return Ok(Some(lent(claim))),
-                Lend::Unsettled => return Ok(None),
-                Lend::Outgrown => {}
+            match Mapping::lease(mapped, range.clone()) {
+                LeaseResult::Granted(lease) => return Ok(Some(lease_into_bytes(lease))),
+                LeaseResult::Unstable => return Ok(None),
+                LeaseResult::NeedsRemap => {}
             }
         }
         Ok(None)
     }
 
-    /// Copies the bytes of the range.
-    fn copy(&self, range: &Range<u64>) -> io::Result<Bytes> {
-        let file = self.opened()?;
-        let end = range.end.min(self.lending.length());
+    fn read_buffered(&self, range: &Range<u64>) -> io::Result<Bytes> {
+        let file = self.descriptor()?;
+        let end = range.end.min(self.mmap_slot.length());
         let Some(len) = end.checked_sub(range.start).filter(|len| *len > 0) else { return Ok(Bytes::new()) };
         let len = usize::try_from(len).map_err(|_| io::Error::from(io::ErrorKind::OutOfMemory))?;
         let mut bytes = vec![0; len];
         let mut filled = 0;
         while filled < len {
             match file.read_at(&mut bytes[filled..], range.start + filled as u64) {
-                Ok(0) => break, // cut meanwhile
+                Ok(0) => break, // truncated concurrently
                 Ok(count) => filled += count,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) => return Err(error),
@@ -247,238 +247,253 @@ impl Handle {
         Ok(Bytes::from(bytes))
     }
 
-    /// Makes sure that the writer has the open file.
-    fn ready(&self, writer: &mut Writer) -> io::Result<()> {
+    fn ensure_writer_open(&self, writer: &mut Writer) -> io::Result<()> {
         self.touch();
         if writer.file.is_none() {
-            writer.file = Some(self.opened()?);
+            writer.file = Some(self.descriptor()?);
         }
         Ok(())
     }
 
-    /// Why a change fails: a descriptor for reading would only say that it is a bad one.
+    /// Returns `PermissionDenied` for a read-only file, for which the OS would report only a bad descriptor.
     fn check_writable(&self) -> io::Result<()> {
         if self.is_writable.load(Ordering::Acquire) {
             return Ok(());
         }
-        Err(io::Error::new(io::ErrorKind::PermissionDenied, "this process may read the file, but not write to it"))
+        Err(io::Error::new(
+            io::ErrorKind::PermissionDenied,
+            "this process has read but not write permission for the file",
+        ))
     }
 
-    /// After a write that failed: any part of it may be there.
-    fn measure(writer: &Writer) {
+    /// Rereads the file length after a failed write, which may have been partial.
+    fn refresh_length(writer: &Writer) {
         if let Ok(metadata) = writer.file().metadata() {
             writer.extent.set_length(metadata.len());
         }
     }
 
-    /// Nothing behind `to` is lent from now on. Returns whether nobody holds what lies there: neither what this handle
-    /// has lent, nor what an earlier handle of the file has, whose maps may reach everywhere.
-    fn lower(&self, writer: &Writer, metadata: &fs::Metadata, to: u64) -> bool {
-        self.lending.lower(&writer.extent, to) && maps_of(metadata) <= writer.extent.maps()
+    /// Prevents new leases beyond `position`, and returns whether those bytes can be modified in place.
+    ///
+    /// They cannot if this handle has leased them, or if a map from an earlier handle is alive, since that may cover
+    /// any range.
+    fn try_reclaim_from(&self, writer: &Writer, metadata: &fs::Metadata, position: u64) -> bool {
+        self.mmap_slot.try_reclaim_from(&writer.extent, position)
+            && process_map_count(metadata) <= writer.extent.map_count()
     }
 
-    /// Before bytes that stand there are written over: stops lending them, and where they are held and would
-    /// change, moves to a copy of the file. Returns up to where the file is settled once that is written.
+    /// Stops leasing the bytes about to be overwritten. If they may be leased and would change, switches to a copy of
+    /// the file. Returns the stable end to restore after the write.
     #[cold]
-    fn before_overwriting(&self, writer: &mut Writer, position: u64, slices: &[IoSlice<'_>]) -> io::Result<u64> {
-        let (length, settled) = (writer.extent.length(), writer.extent.settled());
+    fn prepare_overwrite(&self, writer: &mut Writer, position: u64, slices: &[IoSlice<'_>]) -> io::Result<u64> {
+        let (length, stable_end) = (writer.extent.length(), writer.extent.stable_end());
         let metadata = writer.file().metadata()?;
-        if self.lower(writer, &metadata, position) {
-            return Ok(settled);
+        if self.try_reclaim_from(writer, &metadata, position) {
+            return Ok(stable_end);
         }
-        if !stands_there(writer.file(), position, settled, slices)? {
-            let mut name = self.name.lock();
-            self.move_to_copy(writer, &mut name, length, position)?;
+        if !contents_match(writer.file(), position, stable_end, slices)? {
+            let mut location = self.location.lock();
+            self.switch_to_copy(writer, &mut location, length, position)?;
         }
-        Ok(settled)
+        Ok(stable_end)
     }
 
-    /// Goes on with a copy of the first `keep` bytes of the file under its name, synced; who holds bytes of
-    /// the file keeps them.
-    fn move_to_copy(&self, writer: &mut Writer, name: &mut Name, keep: u64, settled: u64) -> io::Result<()> {
-        self.check(name)?;
-        let (copy, metadata) = copy_front(writer.file(), &name.path, keep)?;
+    /// Durably replaces the file with a copy of its first `len` bytes. Existing leases keep the old inode alive.
+    fn switch_to_copy(
+        &self,
+        writer: &mut Writer,
+        location: &mut FileLocation,
+        len: u64,
+        stable_end: u64,
+    ) -> io::Result<()> {
+        self.check_identity(location)?;
+        let (copy, metadata) = replace_with_prefix_copy(writer.file(), &location.path, len)?;
         let copy = Arc::new(copy);
-        let extent = sync::Arc::new(Extent::new(keep, settled));
-        name.identity = identity(&metadata);
+        let extent = sync::Arc::new(Extent::new(len, stable_end));
+        location.identity = identity(&metadata);
         self.is_writable.store(true, Ordering::Release);
         *self.file.write() = Some(Arc::clone(&copy));
-        self.lending.replace(sync::Arc::clone(&extent));
+        self.mmap_slot.replace(sync::Arc::clone(&extent));
         *writer = Writer { file: Some(copy), extent };
-        sync_directory_of(&name.path)
+        sync_parent_directory(&location.path)
     }
 }
 
-/// Whether the file holds, from `position` up to `end`, what the slices hold.
-fn stands_there(file: &fs::File, position: u64, end: u64, slices: &[IoSlice<'_>]) -> io::Result<bool> {
+/// Returns whether the file's bytes from `position` up to `end` already equal the slices.
+fn contents_match(file: &fs::File, position: u64, end: u64, slices: &[IoSlice<'_>]) -> io::Result<bool> {
     let mut block = vec![0; ZEROS.len()];
-    let mut at = position;
-    for piece in slices.iter().flat_map(|slice| slice.chunks(ZEROS.len())) {
-        let len = usize::try_from(end.saturating_sub(at)).map_or(piece.len(), |left| left.min(piece.len()));
-        file.read_exact_at(&mut block[..len], at)?;
-        if block[..len] != piece[..len] {
+    let mut cursor = position;
+    for chunk in slices.iter().flat_map(|slice| slice.chunks(ZEROS.len())) {
+        let len =
+            usize::try_from(end.saturating_sub(cursor)).map_or(chunk.len(), |remaining| remaining.min(chunk.len()));
+        file.read_exact_at(&mut block[..len], cursor)?;
+        if block[..len] != chunk[..len] {
             return Ok(false);
         }
-        at += piece.len() as u64;
+        cursor += chunk.len() as u64;
     }
     Ok(true)
 }
 
-impl StorageFile for Handle {
+impl StorageFile for FileHandle {
     fn write(&self, position: u64, slices: &[IoSlice<'_>]) -> io::Result<()> {
         let mut writer = self.writer.lock();
-        self.ready(&mut writer)?;
+        self.ensure_writer_open(&mut writer)?;
         if position > writer.extent.length() {
-            return Err(io::Error::new(io::ErrorKind::InvalidInput, "a write behind the end of the file"));
+            return Err(io::Error::new(io::ErrorKind::InvalidInput, "write position is past the end of the file"));
         }
-        let mut settled = 0;
-        if position < writer.extent.settled() {
-            settled = self.before_overwriting(&mut writer, position, slices)?;
+        let mut stable_end = 0;
+        if position < writer.extent.stable_end() {
+            stable_end = self.prepare_overwrite(&mut writer, position, slices)?;
         }
-        let outcome = write_slices(writer.file(), position, slices);
-        match outcome {
-            Ok(end) => writer.extent.settle(end.max(settled)),
-            Err(_) => Self::measure(&writer),
+        let result = write_slices(writer.file(), position, slices);
+        match result {
+            Ok(end) => writer.extent.advance_stable_end(end.max(stable_end)),
+            Err(_) => Self::refresh_length(&writer),
         }
-        self.changed();
-        outcome.map(|_| ()).or_else(|error| self.check_writable().and(Err(error)))
+        self.mark_dirty();
+        result.map(|_| ()).or_else(|error| self.check_writable().and(Err(error)))
     }
 
     fn extend(&self, len: u64) -> io::Result<()> {
         let mut writer = self.writer.lock();
-        self.ready(&mut writer)?;
-        let mut at = writer.extent.length();
-        if at < len {
+        self.ensure_writer_open(&mut writer)?;
+        let mut cursor = writer.extent.length();
+        if cursor < len {
             self.check_writable()?;
         }
-        while at < len {
-            let block = usize::try_from(len - at).map_or(ZEROS.len(), |left| left.min(ZEROS.len()));
-            let outcome = writer.file().write_all_at(&ZEROS[..block], at);
-            at += block as u64;
-            match outcome {
-                Ok(()) => writer.extent.set_length(at),
-                Err(_) => Self::measure(&writer),
+        while cursor < len {
+            let block = usize::try_from(len - cursor).map_or(ZEROS.len(), |remaining| remaining.min(ZEROS.len()));
+            let result = writer.file().write_all_at(&ZEROS[..block], cursor);
+            cursor += block as u64;
+            match result {
+                Ok(()) => writer.extent.set_length(cursor),
+                Err(_) => Self::refresh_length(&writer),
             }
-            self.changed();
-            outcome?;
+            self.mark_dirty();
+            result?;
         }
         Ok(())
     }
 
     fn read(&self, range: Range<u64>) -> io::Result<Bytes> {
         self.touch();
-        let lent = if self.mapped { self.lend(&range)? } else { None };
-        lent.map_or_else(|| self.copy(&range), Ok)
+        let mapped = if self.use_mmap { self.read_mapped(&range)? } else { None };
+        mapped.map_or_else(|| self.read_buffered(&range), Ok)
     }
 
     fn truncate(&self, len: u64) -> io::Result<()> {
         let mut writer = self.writer.lock();
-        self.ready(&mut writer)?;
+        self.ensure_writer_open(&mut writer)?;
         let metadata = writer.file().metadata()?;
         if metadata.len() <= len {
             return Ok(());
         }
         self.check_writable()?;
-        let mut name = self.name.lock();
+        let mut location = self.location.lock();
         let extent = sync::Arc::clone(&writer.extent);
-        let settled = extent.settled();
-        // A second name (a hard link) shows the same file, so that it must not be cut in place.
-        let in_place = self.lower(&writer, &metadata, len) && metadata.nlink() <= 1;
+        let stable_end = extent.stable_end();
+        // Truncating in place would also truncate any hard link.
+        let in_place = self.try_reclaim_from(&writer, &metadata, len) && metadata.nlink() <= 1;
         extent.set_length(len);
-        let outcome = if in_place {
+        let result = if in_place {
             writer.file().set_len(len)
         } else {
-            self.move_to_copy(&mut writer, &mut name, len, settled.min(len))
+            self.switch_to_copy(&mut writer, &mut location, len, stable_end.min(len))
         };
-        self.changed();
-        if outcome.is_err() && sync::Arc::ptr_eq(&extent, &writer.extent) {
-            extent.set_length(metadata.len()); // nothing was cut
-            extent.settle(settled);
+        self.mark_dirty();
+        if result.is_err() && sync::Arc::ptr_eq(&extent, &writer.extent) {
+            extent.set_length(metadata.len()); // nothing was truncated
+            extent.advance_stable_end(stable_end);
         }
-        outcome
+        result
     }
 
     fn unshare(&self) -> io::Result<()> {
         let mut writer = self.writer.lock();
-        self.ready(&mut writer)?;
+        self.ensure_writer_open(&mut writer)?;
         if writer.file().metadata()?.nlink() <= 1 {
             return Ok(());
         }
-        let mut name = self.name.lock();
-        let (length, settled) = (writer.extent.length(), writer.extent.settled());
-        let outcome = self.move_to_copy(&mut writer, &mut name, length, settled);
-        self.changed();
-        outcome
+        let mut location = self.location.lock();
+        let (length, stable_end) = (writer.extent.length(), writer.extent.stable_end());
+        let result = self.switch_to_copy(&mut writer, &mut location, length, stable_end);
+        self.mark_dirty();
+        result
     }
 
     fn rename(&self, to: &Path) -> io::Result<()> {
-        let to = self.base.resolve(to);
-        let mut name = self.name.lock();
-        if to.parent() != name.path.parent() {
-            return Err(io::Error::new(io::ErrorKind::InvalidInput, "the new name is in another directory"));
+        let to = self.base_dir.resolve(to);
+        let mut location = self.location.lock();
+        if to.parent() != location.path.parent() {
+            return Err(io::Error::new(
+                io::ErrorKind::InvalidInput,
+                "cannot rename an open file into another directory",
+            ));
         }
-        self.check(&name)?;
-        fs::rename(&name.path, &to)?;
-        name.path = to.into_owned();
+        self.check_identity(&location)?;
+        fs::rename(&location.path, &to)?;
+        location.path = to.into_owned();
         Ok(())
     }
 
     fn sync(&self) -> io::Result<()> {
         self.touch();
-        // Counted before the file is taken: if the writer moves to a copy in between, that was synced.
+        // Load the counter before the descriptor. If the writer switches to a copy in between, that copy is already
+        // synced.
         let changes = self.changes.load(Ordering::Acquire);
-        let outcome = self.opened()?.sync_data();
-        if let Some(code) = self.untold.lock().take() {
+        let result = self.descriptor()?.sync_data();
+        if let Some(code) = self.deferred_sync_error.lock().take() {
             return Err(io::Error::from_raw_os_error(code));
         }
-        outcome?;
-        self.synced.fetch_max(changes, Ordering::AcqRel);
+        result?;
+        self.synced_changes.fetch_max(changes, Ordering::AcqRel);
         Ok(())
     }
 
     fn len(&self) -> io::Result<u64> {
-        Ok(self.lending.length())
+        Ok(self.mmap_slot.length())
     }
 }
 
-impl Member for Handle {
-    fn used(&self) -> u64 {
-        self.used.load(Ordering::Relaxed)
+impl PooledFile for FileHandle {
+    fn last_used(&self) -> u64 {
+        self.last_used.load(Ordering::Relaxed)
     }
 
-    fn close(&self) -> Closing {
-        let Some(mut writer) = self.writer.try_lock() else { return Closing::Busy };
-        if self.is_unsynced() {
-            return Closing::Unsynced;
+    fn try_close(&self) -> CloseResult {
+        let Some(mut writer) = self.writer.try_lock() else { return CloseResult::Busy };
+        if self.is_dirty() {
+            return CloseResult::Dirty;
         }
         writer.file = None;
         let file = self.file.write().take();
-        let _map = self.lending.take();
-        if file.is_some() { Closing::Closed } else { Closing::WasClosed }
+        let _map = self.mmap_slot.take();
+        if file.is_some() { CloseResult::Closed } else { CloseResult::AlreadyClosed }
     }
 
-    fn sync_for_pool(&self) -> bool {
-        let mut untold = self.untold.lock();
+    fn sync_for_eviction(&self) -> bool {
+        let mut deferred_error = self.deferred_sync_error.lock();
         let changes = self.changes.load(Ordering::Acquire);
         let Some(file) = self.file.read().clone() else { return true };
         match file.sync_data() {
             Ok(()) => {
-                self.synced.fetch_max(changes, Ordering::AcqRel);
+                self.synced_changes.fetch_max(changes, Ordering::AcqRel);
                 true
             }
             Err(error) => {
                 const EIO: i32 = 5;
-                *untold = error.raw_os_error().or(Some(EIO));
+                *deferred_error = error.raw_os_error().or(Some(EIO));
                 false
             }
         }
     }
 }
 
-impl Drop for Handle {
+impl Drop for FileHandle {
     fn drop(&mut self) {
         if self.file.read().is_some() {
-            self.pool.dismiss();
+            self.pool.record_close();
         }
     }
 }
@@ -489,71 +504,70 @@ mod tests {
     use super::super::FileStorage;
     use super::*;
 
-    fn open(path: &Path) -> Arc<Handle> {
-        let file = fs::File::options().read(true).write(true).open(path).expect("opened");
-        let metadata = file.metadata().expect("metadata");
-        let opened = Opened { file, metadata, is_writable: true };
-        Handle::new(&Arc::new(Pool::new(1)), &Base::now(), path, opened, 0, false)
+    fn open(path: &Path) -> Arc<FileHandle> {
+        let file = fs::File::options().read(true).write(true).open(path).unwrap();
+        let metadata = file.metadata().unwrap();
+        let opened = OpenedFile { file, metadata, is_writable: true };
+        FileHandle::new(&Arc::new(DescriptorPool::new(1)), &BaseDir::current(), path, opened, 0, false)
     }
 
-    /// A file that may only be read once said of the first write that its descriptor is bad.
+    /// Guards against reporting an unhelpful "bad file descriptor" error.
     #[test]
-    fn a_file_that_may_only_be_read_says_so() {
-        let home = tempfile::tempdir().expect("a directory");
-        let path = home.path().join("file");
-        fs::write(&path, b"abc").expect("written");
-        let file = fs::File::open(&path).expect("opened");
-        let metadata = file.metadata().expect("metadata");
-        let opened = Opened { file, metadata, is_writable: false };
-        let file = Handle::new(&Arc::new(Pool::new(1)), &Base::now(), &path, opened, 0, false);
-        let denied = |outcome: io::Result<()>| {
-            let error = outcome.expect_err("nothing may be written");
+    fn modifying_read_only_file_is_permission_denied() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("file");
+        fs::write(&path, b"abc").unwrap();
+        let file = fs::File::open(&path).unwrap();
+        let metadata = file.metadata().unwrap();
+        let opened = OpenedFile { file, metadata, is_writable: false };
+        let file = FileHandle::new(&Arc::new(DescriptorPool::new(1)), &BaseDir::current(), &path, opened, 0, false);
+        let assert_denied = |result: io::Result<()>| {
+            let error = result.unwrap_err();
             assert_eq!(error.kind(), io::ErrorKind::PermissionDenied, "{error}");
             assert!(error.to_string().contains("not write"), "{error}");
         };
-        denied(file.write(3, &[IoSlice::new(b"d")]));
-        denied(file.extend(10));
-        denied(file.truncate(1));
-        file.truncate(3).expect("nothing to do");
-        file.extend(3).expect("nothing to do");
-        assert_eq!(&file.read(0..10).expect("read")[..], b"abc");
+        assert_denied(file.write(3, &[IoSlice::new(b"d")]));
+        assert_denied(file.extend(10));
+        assert_denied(file.truncate(1));
+        file.truncate(3).unwrap();
+        file.extend(3).unwrap();
+        assert_eq!(&file.read(0..10).unwrap()[..], b"abc");
     }
 
-    /// The system reports an error of writing back once to each descriptor. If the pool's sync gets it, the
-    /// owner's next sync must return it all the same: it would take the lost bytes for durable.
+    /// A writeback error is reported once per descriptor. If the pool's sync consumes it, the owner's next sync must
+    /// still fail, or the owner would consider lost bytes durable.
     #[test]
-    fn a_sync_that_failed_for_the_pool_fails_the_owners_next() {
+    fn failed_pool_sync_fails_next_owner_sync() {
         const EINVAL: i32 = 22;
-        let device = open(Path::new("/dev/null")); // takes every write, and cannot be synced
-        device.write(0, &[IoSlice::new(b"lost")]).expect("written");
-        assert!(!device.sync_for_pool());
-        assert_eq!((*device.untold.lock(), device.close()), (Some(EINVAL), Closing::Unsynced));
+        let device = open(Path::new("/dev/null")); // accepts writes but fails every sync
+        device.write(0, &[IoSlice::new(b"lost")]).unwrap();
+        assert!(!device.sync_for_eviction());
+        assert_eq!((*device.deferred_sync_error.lock(), device.try_close()), (Some(EINVAL), CloseResult::Dirty));
 
-        let home = tempfile::tempdir().expect("a directory");
-        let path = home.path().join("file");
-        drop(FileStorage::new().create(&path, 0).expect("created"));
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("file");
+        drop(FileStorage::new().create(&path, 0).unwrap());
         let file = open(&path);
-        file.write(0, &[IoSlice::new(b"lost")]).expect("written");
-        *file.untold.lock() = Some(EINVAL);
-        assert_eq!(file.sync().expect_err("the pool's").raw_os_error(), Some(EINVAL));
-        assert_eq!(file.close(), Closing::Unsynced, "the bytes do not count as synced by that");
-        file.sync().expect("synced");
-        assert_eq!(file.close(), Closing::Closed);
+        file.write(0, &[IoSlice::new(b"lost")]).unwrap();
+        *file.deferred_sync_error.lock() = Some(EINVAL);
+        assert_eq!(file.sync().unwrap_err().raw_os_error(), Some(EINVAL));
+        assert_eq!(file.try_close(), CloseResult::Dirty, "a failed sync must leave the file dirty");
+        file.sync().unwrap();
+        assert_eq!(file.try_close(), CloseResult::Closed);
     }
 
-    /// A sync covers the writes that were done when it began, not those that came while it ran.
     #[test]
-    fn only_what_was_written_before_a_sync_counts_as_synced() {
-        let home = tempfile::tempdir().expect("a directory");
-        let path = home.path().join("file");
-        drop(FileStorage::new().create(&path, 0).expect("created"));
+    fn length_changes_are_dirty_until_synced() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("file");
+        drop(FileStorage::new().create(&path, 0).unwrap());
         let file = open(&path);
-        assert!(!file.is_unsynced());
-        file.extend(10).expect("extended");
-        assert!(file.is_unsynced());
-        file.sync().expect("synced");
-        file.truncate(3).expect("cut");
-        assert!(file.is_unsynced(), "a new length is unsynced too");
-        assert!(file.sync_for_pool() && !file.is_unsynced());
+        assert!(!file.is_dirty());
+        file.extend(10).unwrap();
+        assert!(file.is_dirty());
+        file.sync().unwrap();
+        file.truncate(3).unwrap();
+        assert!(file.is_dirty(), "truncation should make the file dirty");
+        assert!(file.sync_for_eviction() && !file.is_dirty());
     }
 }

@@ -1,8 +1,8 @@
-//! The lock on a directory: an advisory lock (`flock`) on a file in it.
+//! Locks a directory with an advisory lock (`flock`) on a file inside it.
 //!
-//! It belongs to the opened file, not to the process: a second handle in the same process is refused too, and
-//! a forked child shares it. So only the process that took the lock gives it back explicitly; a child that drops
-//! its handle closes a descriptor and nothing more, and a child that keeps it does not keep the lock alive.
+//! The lock belongs to the open file description, not to the process. A second attempt in the same process therefore
+//! fails, and a forked child shares the lock. Only the process that acquired the lock unlocks it explicitly, so a child
+//! can neither release it by dropping its handle nor prolong it by keeping the handle.
 
 use std::fs;
 use std::io;
@@ -10,18 +10,18 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 use std::sync::Arc;
 
-use super::super::map::ForkMark;
+use super::super::mmap::ForkDetector;
 use super::super::{LockMode, StorageLock};
 
 /// A lock that is held until it is dropped.
 #[derive(Debug)]
 pub(super) struct FileLock {
     file: fs::File,
-    mark: Arc<ForkMark>,
+    fork_detector: Arc<ForkDetector>,
 }
 
 impl FileLock {
-    pub(super) fn take(path: &Path, mode: LockMode, mark: &Arc<ForkMark>) -> io::Result<Self> {
+    pub(super) fn acquire(path: &Path, mode: LockMode, fork_detector: &Arc<ForkDetector>) -> io::Result<Self> {
         loop {
             let file = fs::File::options().read(true).write(true).create(true).truncate(false).open(path)?;
             let locked = match mode {
@@ -32,24 +32,24 @@ impl FileLock {
                 fs::TryLockError::Error(error) => error,
                 fs::TryLockError::WouldBlock => io::ErrorKind::WouldBlock.into(),
             })?;
-            if !is_under(path, &file)? {
-                continue; // its last holder removed it while it was opened here: lock the one that counts
+            if !is_same_file(path, &file)? {
+                continue; // the previous holder removed the file after we opened it
             }
             if mode == LockMode::Exclusive {
-                let process = std::process::id().to_string();
+                let pid = std::process::id().to_string();
                 file.set_len(0)?;
-                file.write_all_at(process.as_bytes(), 0)?;
+                file.write_all_at(pid.as_bytes(), 0)?;
             }
-            return Ok(Self { file, mark: Arc::clone(mark) });
+            return Ok(Self { file, fork_detector: Arc::clone(fork_detector) });
         }
     }
 }
 
-/// Whether the name still leads to the opened file.
-fn is_under(path: &Path, file: &fs::File) -> io::Result<bool> {
+/// Returns whether `path` still refers to `file`.
+fn is_same_file(path: &Path, file: &fs::File) -> io::Result<bool> {
     let opened = file.metadata()?;
     match fs::metadata(path) {
-        Ok(named) => Ok((named.dev(), named.ino()) == (opened.dev(), opened.ino())),
+        Ok(current) => Ok((current.dev(), current.ino()) == (opened.dev(), opened.ino())),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
         Err(error) => Err(error),
     }
@@ -59,8 +59,8 @@ impl StorageLock for FileLock {}
 
 impl Drop for FileLock {
     fn drop(&mut self) {
-        if !self.mark.is_forked() {
-            let _ = self.file.unlock(); // closing the file does it too, where no child has it
+        if !self.fork_detector.is_forked() {
+            let _ = self.file.unlock(); // closing also unlocks, unless a child shares the descriptor
         }
     }
 }

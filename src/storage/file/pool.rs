@@ -1,15 +1,15 @@
-//! The bound on open files: one line of all that are open, the least recently used in front.
+//! Limits the number of open descriptors with an approximate LRU (second-chance) queue.
 //!
-//! A use costs one store: a file notes the tick at which it was used, and ticks pass when files are opened.
-//! The line is put in order only when somebody needs room: a file that was used since it was put into the
-//! line goes to its end, the first that was not is closed.
+//! Using a file costs one atomic store of the current tick, which advances whenever a file is opened. The queue is
+//! reordered only on eviction: files used since they were enqueued move to the back, and the first unused file is
+//! closed.
 //!
-//! A file with bytes that are not synced is not closed, because a later error of writing them back would
-//! find nobody to tell. Only where no other can be closed is the least recently used of them synced first.
+//! A dirty file is never closed, because a later writeback error could go unreported. If no clean file can be closed,
+//! the least recently used dirty file is synced first.
 //!
-//! Invariants: an open file stands in the line once, or is in the hands of a thread that took it out to
-//! close it; no lock of the pool is held while a file is closed, opened or synced. With threads opening
-//! files at the same moment the bound can be passed by one file for each of them.
+//! Every open file is either in the queue exactly once, or held by a thread that is trying to close it. The pool's lock
+//! is never held while a file is opened, synced or closed. Concurrent opens can exceed the limit by one file per
+//! thread.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -18,142 +18,142 @@ use std::sync::Weak;
 use crate::sync::Mutex;
 use crate::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
-/// What became of the attempt to close a file.
+/// The result of an attempt to close a pooled file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Closing {
-    /// It is closed, and its descriptor free.
+pub(super) enum CloseResult {
     Closed,
-    /// It was closed already.
-    WasClosed,
-    /// It is being written to.
+    AlreadyClosed,
+    /// The file is in use.
     Busy,
-    /// It has bytes that are not synced.
-    Unsynced,
+    /// The file has unsynced writes.
+    Dirty,
 }
 
 /// A file that the pool can close.
-pub(super) trait Member: Send + Sync {
-    /// The tick of its last use.
-    fn used(&self) -> u64;
-    /// Closes it, if nothing speaks against that.
-    fn close(&self) -> Closing;
-    /// Syncs it for the pool; a failure is kept for the owner's next sync. Returns whether it went well.
-    fn sync_for_pool(&self) -> bool;
+pub(super) trait PooledFile: Send + Sync {
+    /// Returns the tick of the file's last use.
+    fn last_used(&self) -> u64;
+    /// Closes the file unless it is busy or dirty.
+    fn try_close(&self) -> CloseResult;
+    /// Syncs the file and returns whether that succeeded. An error is saved for the owner's next sync.
+    fn sync_for_eviction(&self) -> bool;
 }
 
-struct Place {
-    member: Weak<dyn Member>,
-    /// The tick at which the member was put here.
-    since: u64,
+struct QueueEntry {
+    file: Weak<dyn PooledFile>,
+    /// The tick at which the file was enqueued.
+    enqueued_at: u64,
 }
 
-/// The files that are open.
-pub(super) struct Pool {
-    bound: usize,
-    open: AtomicUsize,
+/// Tracks open files and evicts them to stay within a limit.
+pub(super) struct DescriptorPool {
+    max_open: usize,
+    open_count: AtomicUsize,
     tick: AtomicU64,
-    line: Mutex<VecDeque<Place>>,
+    queue: Mutex<VecDeque<QueueEntry>>,
 }
 
-impl fmt::Debug for Pool {
+impl fmt::Debug for DescriptorPool {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Pool").field("bound", &self.bound).field("open", &self.open).finish_non_exhaustive()
+        f.debug_struct("DescriptorPool")
+            .field("max_open", &self.max_open)
+            .field("open_count", &self.open_count)
+            .finish_non_exhaustive()
     }
 }
 
-impl Pool {
-    pub(super) fn new(bound: usize) -> Self {
+impl DescriptorPool {
+    pub(super) fn new(max_open: usize) -> Self {
         Self {
-            bound: bound.max(1),
-            open: AtomicUsize::new(0),
+            max_open: max_open.max(1),
+            open_count: AtomicUsize::new(0),
             tick: AtomicU64::new(0),
-            line: Mutex::new(VecDeque::new()),
+            queue: Mutex::new(VecDeque::new()),
         }
     }
 
-    /// How many files are open.
-    pub(super) fn open(&self) -> usize {
-        self.open.load(Ordering::Relaxed)
+    pub(super) fn open_count(&self) -> usize {
+        self.open_count.load(Ordering::Relaxed)
     }
 
-    /// What a file notes when it is used.
-    pub(super) fn tick(&self) -> u64 {
+    /// Returns the logical time that files record as their last use.
+    pub(super) fn current_tick(&self) -> u64 {
         self.tick.load(Ordering::Relaxed)
     }
 
-    /// Takes an opened file into the line.
-    pub(super) fn admit(&self, member: Weak<dyn Member>) {
-        let open = self.open.fetch_add(1, Ordering::Relaxed) + 1;
-        let since = self.tick.fetch_add(1, Ordering::Relaxed) + 1;
-        let mut line = self.line.lock();
-        if line.len() > 2 * open + 64 {
-            line.retain(|place| place.member.strong_count() > 0);
+    /// Adds a newly opened file to the queue.
+    pub(super) fn register(&self, file: Weak<dyn PooledFile>) {
+        let open = self.open_count.fetch_add(1, Ordering::Relaxed) + 1;
+        let enqueued_at = self.tick.fetch_add(1, Ordering::Relaxed) + 1;
+        let mut queue = self.queue.lock();
+        if queue.len() > 2 * open + 64 {
+            queue.retain(|entry| entry.file.strong_count() > 0);
         }
-        line.push_back(Place { member, since });
+        queue.push_back(QueueEntry { file, enqueued_at });
     }
 
-    /// An open file is gone with its handle; its place in the line is found empty later.
-    pub(super) fn dismiss(&self) {
-        self.open.fetch_sub(1, Ordering::Relaxed);
+    /// Accounts for a closed descriptor. The queue entry of a dropped handle is removed lazily.
+    pub(super) fn record_close(&self) {
+        self.open_count.fetch_sub(1, Ordering::Relaxed);
     }
 
     /// Closes files until one more may be opened, or until none can be closed.
-    pub(super) fn make_room(&self) {
-        while self.open.load(Ordering::Relaxed) >= self.bound && self.close_one() {}
+    pub(super) fn evict_if_full(&self) {
+        while self.open_count.load(Ordering::Relaxed) >= self.max_open && self.evict_one() {}
     }
 
-    /// Closes the least recently used file that can be closed; false if there is none.
-    pub(super) fn close_one(&self) -> bool {
-        self.close_synced() || self.sync_and_close()
+    /// Closes the least recently used file that can be closed. Returns `false` if there is none.
+    pub(super) fn evict_one(&self) -> bool {
+        self.evict_clean() || self.sync_and_evict()
     }
 
-    fn close_synced(&self) -> bool {
-        // Twice around: a file that was used since it was put into the line has its second chance.
-        let places = 2 * self.line.lock().len();
-        for _ in 0..places {
-            let Some(mut place) = self.line.lock().pop_front() else { return false };
-            let Some(member) = place.member.upgrade() else { continue };
-            let used = member.used();
-            let closing = if used > place.since { Closing::Busy } else { member.close() };
-            match closing {
-                Closing::Closed => {
-                    self.dismiss();
+    fn evict_clean(&self) -> bool {
+        // Two passes, because the first may only use up each file's second chance.
+        let max_attempts = 2 * self.queue.lock().len();
+        for _ in 0..max_attempts {
+            let Some(mut entry) = self.queue.lock().pop_front() else { return false };
+            let Some(file) = entry.file.upgrade() else { continue };
+            let last_used = file.last_used();
+            let result = if last_used > entry.enqueued_at { CloseResult::Busy } else { file.try_close() };
+            match result {
+                CloseResult::Closed => {
+                    self.record_close();
                     return true;
                 }
-                Closing::WasClosed => {}
-                Closing::Busy | Closing::Unsynced => {
-                    place.since = place.since.max(used);
-                    self.line.lock().push_back(place);
+                CloseResult::AlreadyClosed => {}
+                CloseResult::Busy | CloseResult::Dirty => {
+                    entry.enqueued_at = entry.enqueued_at.max(last_used);
+                    self.queue.lock().push_back(entry);
                 }
             }
         }
         false
     }
 
-    fn sync_and_close(&self) -> bool {
-        let places = self.line.lock().len();
-        for _ in 0..places {
-            let Some(mut place) = self.take_oldest() else { return false };
-            let Some(member) = place.member.upgrade() else { continue };
-            match if member.sync_for_pool() { member.close() } else { Closing::Unsynced } {
-                Closing::Closed => {
-                    self.dismiss();
+    fn sync_and_evict(&self) -> bool {
+        let max_attempts = self.queue.lock().len();
+        for _ in 0..max_attempts {
+            let Some(mut entry) = self.take_oldest() else { return false };
+            let Some(file) = entry.file.upgrade() else { continue };
+            match if file.sync_for_eviction() { file.try_close() } else { CloseResult::Dirty } {
+                CloseResult::Closed => {
+                    self.record_close();
                     return true;
                 }
-                Closing::WasClosed => {}
-                Closing::Busy | Closing::Unsynced => {
-                    place.since = self.tick(); // so that the next one is tried first
-                    self.line.lock().push_back(place);
+                CloseResult::AlreadyClosed => {}
+                CloseResult::Busy | CloseResult::Dirty => {
+                    entry.enqueued_at = self.current_tick(); // try a different file next
+                    self.queue.lock().push_back(entry);
                 }
             }
         }
         false
     }
 
-    fn take_oldest(&self) -> Option<Place> {
-        let mut line = self.line.lock();
-        let (oldest, _) = line.iter().enumerate().min_by_key(|(_, place)| place.since)?;
-        line.remove(oldest)
+    fn take_oldest(&self) -> Option<QueueEntry> {
+        let mut queue = self.queue.lock();
+        let (oldest, _) = queue.iter().enumerate().min_by_key(|(_, entry)| entry.enqueued_at)?;
+        queue.remove(oldest)
     }
 }
 
@@ -164,79 +164,83 @@ mod tests {
     use super::*;
     use crate::sync::atomic::AtomicBool;
 
-    struct Fake {
-        used: AtomicU64,
+    struct FakeFile {
+        last_used: AtomicU64,
         open: AtomicBool,
-        unsynced: AtomicBool,
+        dirty: AtomicBool,
         syncs_fail: bool,
     }
 
-    impl Member for Fake {
-        fn used(&self) -> u64 {
-            self.used.load(Ordering::Relaxed)
+    impl PooledFile for FakeFile {
+        fn last_used(&self) -> u64 {
+            self.last_used.load(Ordering::Relaxed)
         }
 
-        fn close(&self) -> Closing {
-            if self.unsynced.load(Ordering::Relaxed) {
-                return Closing::Unsynced;
+        fn try_close(&self) -> CloseResult {
+            if self.dirty.load(Ordering::Relaxed) {
+                return CloseResult::Dirty;
             }
-            if self.open.swap(false, Ordering::Relaxed) { Closing::Closed } else { Closing::WasClosed }
+            if self.open.swap(false, Ordering::Relaxed) { CloseResult::Closed } else { CloseResult::AlreadyClosed }
         }
 
-        fn sync_for_pool(&self) -> bool {
-            self.unsynced.fetch_and(self.syncs_fail, Ordering::Relaxed);
+        fn sync_for_eviction(&self) -> bool {
+            self.dirty.fetch_and(self.syncs_fail, Ordering::Relaxed);
             !self.syncs_fail
         }
     }
 
-    /// Opens a file as handles do.
-    fn open(pool: &Pool, unsynced: bool, syncs_fail: bool) -> Arc<Fake> {
-        pool.make_room();
-        let fake = Arc::new(Fake {
-            used: AtomicU64::new(pool.tick()),
+    /// Opens a fake file with the same pool calls as a real handle.
+    fn open(pool: &DescriptorPool, dirty: bool, syncs_fail: bool) -> Arc<FakeFile> {
+        pool.evict_if_full();
+        let fake = Arc::new(FakeFile {
+            last_used: AtomicU64::new(pool.current_tick()),
             open: AtomicBool::new(true),
-            unsynced: AtomicBool::new(unsynced),
+            dirty: AtomicBool::new(dirty),
             syncs_fail,
         });
-        let member: Arc<dyn Member> = Arc::<Fake>::clone(&fake);
-        pool.admit(Arc::downgrade(&member));
+        let file: Arc<dyn PooledFile> = Arc::<FakeFile>::clone(&fake);
+        pool.register(Arc::downgrade(&file));
         fake
     }
 
-    fn are_open(files: &[Arc<Fake>]) -> Vec<bool> {
+    fn open_states(files: &[Arc<FakeFile>]) -> Vec<bool> {
         files.iter().map(|f| f.open.load(Ordering::Relaxed)).collect()
     }
 
     #[test]
-    fn the_least_recently_used_is_closed() {
-        let pool = Pool::new(3);
+    fn evicts_least_recently_used() {
+        let pool = DescriptorPool::new(3);
         let mut files: Vec<_> = (0..3).map(|_| open(&pool, false, false)).collect();
-        files[0].used.store(pool.tick(), Ordering::Relaxed);
+        files[0].last_used.store(pool.current_tick(), Ordering::Relaxed);
         files.push(open(&pool, false, false));
-        assert_eq!(are_open(&files), [true, false, true, true]);
+        assert_eq!(open_states(&files), [true, false, true, true]);
         files.push(open(&pool, false, false));
-        assert_eq!(are_open(&files), [true, false, false, true, true]);
+        assert_eq!(open_states(&files), [true, false, false, true, true]);
     }
 
     #[test]
-    fn unsynced_files_are_closed_only_where_there_is_no_other() {
-        let pool = Pool::new(3);
+    fn evicts_dirty_files_last() {
+        let pool = DescriptorPool::new(3);
         let mut files = vec![open(&pool, true, true), open(&pool, true, false), open(&pool, false, false)];
         files.push(open(&pool, true, false));
-        assert_eq!(are_open(&files), [true, true, false, true]);
+        assert_eq!(open_states(&files), [true, true, false, true]);
         files.push(open(&pool, false, false));
-        assert_eq!(are_open(&files), [true, false, false, true, true], "the first cannot be synced");
-        assert!(!files[1].unsynced.load(Ordering::Relaxed));
+        assert_eq!(
+            open_states(&files),
+            [true, false, false, true, true],
+            "the first file cannot be synced, so it must stay open"
+        );
+        assert!(!files[1].dirty.load(Ordering::Relaxed));
     }
 
     #[test]
-    fn the_line_does_not_grow_with_handles_that_are_gone() {
-        let pool = Pool::new(10);
+    fn dropped_handles_do_not_accumulate() {
+        let pool = DescriptorPool::new(10);
         for _ in 0..1000 {
             drop(open(&pool, false, false));
-            pool.dismiss();
+            pool.record_close();
         }
-        assert!(pool.line.lock().len() < 100);
-        assert_eq!(pool.open.load(Ordering::Relaxed), 0);
+        assert!(pool.queue.lock().len() < 100);
+        assert_eq!(pool.open_count.load(Ordering::Relaxed), 0);
     }
 }

@@ -1,7 +1,7 @@
-//! The bytes of a file in pages that are shared until they are written: cloning costs one pointer.
+//! File contents stored in copy-on-write pages, so that cloning is O(1).
 //!
-//! Invariants: a page that is missing is zeros; behind the length every byte of a page is zero, so that
-//! growing never brings back what was cut.
+//! A missing page reads as zeros. Bytes past the file length are always zero, so growing a file never restores
+//! truncated data.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -29,43 +29,43 @@ impl Content {
         self.len
     }
 
-    /// A copy of the bytes of `range` that are there.
+    /// Copies the part of `range` that lies within the file.
     pub(super) fn read(&self, range: Range<u64>) -> Bytes {
         let mut bytes = vec![0; to_usize(range.end.min(self.len).saturating_sub(range.start))];
-        for piece in pieces(range.start, bytes.len()) {
-            if let Some(Some(page)) = self.pages.get(piece.page) {
-                bytes[piece.bytes].copy_from_slice(&page[piece.within]);
+        for span in page_spans(range.start, bytes.len()) {
+            if let Some(Some(page)) = self.pages.get(span.page) {
+                bytes[span.buffer_range].copy_from_slice(&page[span.page_range]);
             }
         }
         Bytes::from(bytes)
     }
 
-    /// Writes at `position`, growing the file as far as it must; a gap is zeros.
+    /// Writes at `position`, growing the file if necessary. Any gap reads as zeros.
     pub(super) fn write(&mut self, position: u64, bytes: &[u8]) {
         if bytes.is_empty() {
             return;
         }
         self.len = self.len.max(position.saturating_add(to_u64(bytes.len())));
         let pages = Arc::make_mut(&mut self.pages);
-        for piece in pieces(position, bytes.len()) {
-            if pages.len() <= piece.page {
-                pages.resize(piece.page + 1, None);
+        for span in page_spans(position, bytes.len()) {
+            if pages.len() <= span.page {
+                pages.resize(span.page + 1, None);
             }
-            let page = pages[piece.page].get_or_insert_with(|| Arc::new([0; PAGE_BYTES]));
-            Arc::make_mut(page)[piece.within].copy_from_slice(&bytes[piece.bytes]);
+            let page = pages[span.page].get_or_insert_with(|| Arc::new([0; PAGE_BYTES]));
+            Arc::make_mut(page)[span.page_range].copy_from_slice(&bytes[span.buffer_range]);
         }
     }
 
-    /// Makes `range` zeros, growing the file as far as it must.
+    /// Zeroes `range`, growing the file if necessary.
     pub(super) fn zero(&mut self, range: Range<u64>) {
-        let backed = to_u64(self.pages.len() * PAGE_BYTES);
-        let present = to_usize(range.end.min(backed).saturating_sub(range.start));
-        if present > 0 {
+        let allocated_len = to_u64(self.pages.len() * PAGE_BYTES);
+        let overlap = to_usize(range.end.min(allocated_len).saturating_sub(range.start));
+        if overlap > 0 {
             let pages = Arc::make_mut(&mut self.pages);
-            for piece in pieces(range.start, present) {
-                match &mut pages[piece.page] {
-                    whole if piece.within.len() == PAGE_BYTES => *whole = None,
-                    Some(page) => Arc::make_mut(page)[piece.within].fill(0),
+            for span in page_spans(range.start, overlap) {
+                match &mut pages[span.page] {
+                    full_page if span.page_range.len() == PAGE_BYTES => *full_page = None,
+                    Some(page) => Arc::make_mut(page)[span.page_range].fill(0),
                     None => {}
                 }
             }
@@ -75,26 +75,26 @@ impl Content {
         }
     }
 
-    /// Cuts to `len`; what is shorter stays.
-    pub(super) fn cut(&mut self, len: u64) {
+    /// Truncates to `len`. Has no effect on a shorter file.
+    pub(super) fn truncate(&mut self, len: u64) {
         if len < self.len {
             self.zero(len..self.len);
             self.len = len;
-            let kept = to_usize(len.div_ceil(to_u64(PAGE_BYTES)));
-            if kept < self.pages.len() {
-                Arc::make_mut(&mut self.pages).truncate(kept);
+            let page_count = to_usize(len.div_ceil(to_u64(PAGE_BYTES)));
+            if page_count < self.pages.len() {
+                Arc::make_mut(&mut self.pages).truncate(page_count);
             }
         }
     }
 
-    /// Cuts, or grows with zeros.
+    /// Truncates or zero-extends to `len`.
     pub(super) fn set_len(&mut self, len: u64) {
-        self.cut(len);
+        self.truncate(len);
         self.zero(self.len..len);
     }
 
-    /// Flips bit `bit` of the byte at `position`; nothing where the file has no such byte.
-    pub(super) fn flip(&mut self, position: u64, bit: u8) {
+    /// Flips one bit. Has no effect if `position` is past the end.
+    pub(super) fn flip_bit(&mut self, position: u64, bit: u8) {
         let byte = self.read(position..position.saturating_add(1));
         if let [byte] = byte[..] {
             self.write(position, &[byte ^ (1 << (bit % 8))]);
@@ -102,23 +102,24 @@ impl Content {
     }
 }
 
-/// A part of a page, and the part of the caller's bytes that lies there.
-struct Piece {
+/// A range within one page and the corresponding range in the caller's buffer.
+struct PageSpan {
     page: usize,
-    within: Range<usize>,
-    bytes: Range<usize>,
+    page_range: Range<usize>,
+    buffer_range: Range<usize>,
 }
 
-/// Divides `len` bytes from `start` on by pages.
-fn pieces(start: u64, len: usize) -> impl Iterator<Item = Piece> {
+/// Splits the `len` bytes at `start` along page boundaries.
+fn page_spans(start: u64, len: usize) -> impl Iterator<Item = PageSpan> {
     let start = to_usize(start);
-    let mut done = 0;
+    let mut consumed = 0;
     std::iter::from_fn(move || {
-        let (page, at) = ((start + done) / PAGE_BYTES, (start + done) % PAGE_BYTES);
-        let taken = (PAGE_BYTES - at).min(len - done);
-        let piece = Piece { page, within: at..at + taken, bytes: done..done + taken };
-        done += taken;
-        (taken > 0).then_some(piece)
+        let (page, position) = ((start + consumed) / PAGE_BYTES, (start + consumed) % PAGE_BYTES);
+        let span_len = (PAGE_BYTES - position).min(len - consumed);
+        let span =
+            PageSpan { page, page_range: position..position + span_len, buffer_range: consumed..consumed + span_len };
+        consumed += span_len;
+        (span_len > 0).then_some(span)
     })
 }
 
@@ -137,27 +138,27 @@ mod tests {
     use super::Content;
 
     proptest! {
-        /// Pages behave as one vector of bytes, and a clone keeps what it was cloned from.
+        /// Also checks that clones are unaffected by later changes.
         #[test]
-        fn pages_are_a_vector(steps in prop::collection::vec((0_u8..4, 0_usize..20_000, 0_usize..9_000, any::<u8>()), 0..24)) {
+        fn behaves_like_byte_vector(steps in prop::collection::vec((0_u8..4, 0_usize..20_000, 0_usize..9_000, any::<u8>()), 0..24)) {
             let (mut content, mut model) = (Content::default(), Vec::<u8>::new());
             let mut snapshots = Vec::new();
-            for (kind, at, count, byte) in steps {
+            for (kind, position, count, byte) in steps {
                 snapshots.push((content.clone(), model.clone()));
-                let end = at + count;
+                let end = position + count;
                 match kind {
                     0 => {
-                        content.write(at as u64, &vec![byte; count]);
+                        content.write(position as u64, &vec![byte; count]);
                         if count > 0 && model.len() < end { model.resize(end, 0); }
-                        if count > 0 { model[at..end].fill(byte); }
+                        if count > 0 { model[position..end].fill(byte); }
                     }
                     1 => {
-                        content.zero(at as u64..end as u64);
+                        content.zero(position as u64..end as u64);
                         if count > 0 && model.len() < end { model.resize(end, 0); }
-                        if count > 0 { model[at..end].fill(0); }
+                        if count > 0 { model[position..end].fill(0); }
                     }
-                    2 => { content.cut(at as u64); model.truncate(at); }
-                    _ => { content.set_len(at as u64); model.resize(at, 0); }
+                    2 => { content.truncate(position as u64); model.truncate(position); }
+                    _ => { content.set_len(position as u64); model.resize(position, 0); }
                 }
                 prop_assert_eq!(content.len(), model.len() as u64);
             }

@@ -1,4 +1,4 @@
-//! Which operation fails, and how: operations are numbered, and rules speak of numbers, kinds and paths.
+//! Fault injection rules, which select operations by number, kind or path.
 
 use std::fmt;
 use std::io;
@@ -6,25 +6,24 @@ use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-/// What goes wrong with an operation of a [`MemoryStorage`](super::MemoryStorage).
+/// A failure to inject into an operation of a [`MemoryStorage`](super::MemoryStorage).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Fault {
-    /// The disk is full ([`io::ErrorKind::StorageFull`]). Some first part of a write was written.
+    /// The disk is full ([`io::ErrorKind::StorageFull`]). A prefix of a write may have been written.
     NoSpace,
-    /// The disk answers an error. Any part of a write may have been written.
+    /// The disk reports an I/O error. Any part of a write may have been written.
     Io,
-    /// This many bytes of a write (or of the zeros of an extension) were written, then it failed
-    /// ([`io::ErrorKind::WriteZero`]).
+    /// A `write` or `extend` fails with [`io::ErrorKind::WriteZero`] after writing this many bytes.
     ShortWrite(u64),
-    /// A sync fails: what was not synced may or may not be on the disk, and no later sync of the file puts
-    /// those bytes there unless they are written again.
-    SyncFails,
+    /// A sync fails. The unsynced bytes may or may not be on disk, and later syncs do not persist them unless they are
+    /// rewritten.
+    SyncFailure,
     /// Permission is denied ([`io::ErrorKind::PermissionDenied`]).
-    Denied,
+    PermissionDenied,
 }
 
-/// What an operation was asked to do.
+/// The storage method that an [`Operation`] called.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[non_exhaustive]
 pub enum OperationKind {
@@ -67,17 +66,18 @@ pub enum OperationKind {
 }
 
 impl OperationKind {
-    /// Whether it changes what is on the disk, now or for certain: all but opening, reading, listing and asking.
+    /// Returns whether the operation changes the visible or durable state of the disk. This is true for everything
+    /// except opening, reading, listing and metadata queries.
     #[must_use]
-    pub const fn changes(self) -> bool {
+    pub const fn is_mutating(self) -> bool {
         !matches!(self, Self::Open | Self::Read | Self::List | Self::Modified | Self::Length)
     }
 
-    const fn syncs(self) -> bool {
+    const fn is_sync(self) -> bool {
         matches!(self, Self::Sync | Self::SyncDirectory)
     }
 
-    const fn takes_space(self) -> bool {
+    const fn needs_space(self) -> bool {
         matches!(self, Self::Create | Self::CreateDirectory | Self::Link | Self::Write | Self::Extend)
     }
 
@@ -91,7 +91,7 @@ impl OperationKind {
             Self::Rename => "rename",
             Self::Link => "link",
             Self::List => "list",
-            Self::Modified => "ask the time of",
+            Self::Modified => "get the modification time of",
             Self::SyncDirectory => "sync directory",
             Self::Lock => "lock",
             Self::Write => "write",
@@ -100,188 +100,190 @@ impl OperationKind {
             Self::Truncate => "truncate",
             Self::Sync => "sync",
             Self::SetModified => "set the modification time of",
-            Self::Length => "ask the length of",
+            Self::Length => "get the length of",
         }
     }
 }
 
-/// One operation, as rules see it and as messages name it.
+/// A storage operation, as passed to fault rules and recorded in the history.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Operation {
-    /// Its number: the first operation of a storage has number 0.
+    /// The operation's sequence number, starting at 0.
     pub number: u64,
-    /// What it was asked to do.
+    /// The method that was called.
     pub kind: OperationKind,
-    /// To which file or directory, under the name it has then.
+    /// The path of the file or directory at the time of the operation.
     pub path: PathBuf,
-    /// The new name of a rename or link.
-    pub to: Option<PathBuf>,
-    /// The bytes it is about: what a write, an extension or a read covers; a truncation begins where it cuts.
-    pub bytes: Range<u64>,
+    /// The destination of a rename or link.
+    pub destination: Option<PathBuf>,
+    /// The byte range that is written, zero-filled, read or truncated away. Empty for other operations.
+    pub range: Range<u64>,
 }
 
 impl fmt::Display for Operation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "operation {}: {} {}", self.number, self.kind.verb(), self.path.display())?;
-        if let Some(to) = &self.to {
-            write!(f, " as {}", to.display())?;
+        if let Some(destination) = &self.destination {
+            write!(f, " as {}", destination.display())?;
         }
-        if self.bytes.is_empty() { Ok(()) } else { write!(f, ", bytes {} to {}", self.bytes.start, self.bytes.end) }
+        if self.range.is_empty() { Ok(()) } else { write!(f, ", bytes {} to {}", self.range.start, self.range.end) }
     }
 }
 
-/// An operation that is about to be done; borrowed, since most are never told of.
+/// An operation about to run. It borrows its paths, because most operations are never recorded or reported.
 #[derive(Clone, Debug)]
-pub(super) struct Attempt<'a> {
+pub(super) struct PendingOperation<'a> {
     pub(super) kind: OperationKind,
     pub(super) path: &'a str,
-    pub(super) to: Option<&'a str>,
-    pub(super) bytes: Range<u64>,
+    pub(super) destination: Option<&'a str>,
+    pub(super) range: Range<u64>,
 }
 
-impl<'a> Attempt<'a> {
+impl<'a> PendingOperation<'a> {
     pub(super) fn new(kind: OperationKind, path: &'a str) -> Self {
-        Self { kind, path, to: None, bytes: 0..0 }
+        Self { kind, path, destination: None, range: 0..0 }
     }
 
-    pub(super) fn to(self, to: &'a str) -> Self {
-        Self { to: Some(to), ..self }
+    pub(super) fn with_destination(self, destination: &'a str) -> Self {
+        Self { destination: Some(destination), ..self }
     }
 
-    pub(super) fn bytes(self, bytes: Range<u64>) -> Self {
-        Self { bytes, ..self }
+    pub(super) fn with_range(self, range: Range<u64>) -> Self {
+        Self { range, ..self }
     }
 
-    fn numbered(&self, number: u64) -> Operation {
+    fn to_operation(&self, number: u64) -> Operation {
         Operation {
             number,
             kind: self.kind,
             path: PathBuf::from(self.path),
-            to: self.to.map(PathBuf::from),
-            bytes: self.bytes.clone(),
+            destination: self.destination.map(PathBuf::from),
+            range: self.range.clone(),
         }
     }
 }
 
-/// What is to be done with an operation.
+/// The result of evaluating the fault rules for an operation.
 #[derive(Debug)]
-pub(super) enum Verdict {
-    Go,
-    Fail(Failure),
-    /// This operation is the one at which the power goes.
-    PowerGoes,
+pub(super) enum FaultDecision {
+    Proceed,
+    Fail(InjectedFailure),
+    /// Power is lost during this operation.
+    PowerLoss,
 }
 
-/// A fault and the operation it befell.
+/// A fault and the operation that it was injected into.
 #[derive(Debug)]
-pub(super) struct Failure {
+pub(super) struct InjectedFailure {
     pub(super) fault: Fault,
     operation: Operation,
 }
 
-impl Failure {
-    /// What the caller is told.
-    pub(super) fn error(&self) -> io::Error {
-        let (kind, what) = match self.fault {
-            Fault::NoSpace => (io::ErrorKind::StorageFull, "no space is left"),
-            Fault::Io => (io::ErrorKind::Other, "the disk answers an error"),
-            Fault::ShortWrite(_) => (io::ErrorKind::WriteZero, "not everything was written"),
-            Fault::SyncFails => (io::ErrorKind::Other, "the sync failed"),
-            Fault::Denied => (io::ErrorKind::PermissionDenied, "permission is denied"),
+impl InjectedFailure {
+    pub(super) fn to_io_error(&self) -> io::Error {
+        let (kind, message) = match self.fault {
+            Fault::NoSpace => (io::ErrorKind::StorageFull, "no space left on device"),
+            Fault::Io => (io::ErrorKind::Other, "simulated I/O error"),
+            Fault::ShortWrite(_) => (io::ErrorKind::WriteZero, "short write"),
+            Fault::SyncFailure => (io::ErrorKind::Other, "sync failed"),
+            Fault::PermissionDenied => (io::ErrorKind::PermissionDenied, "permission denied"),
         };
-        io::Error::new(kind, format!("{what} ({})", self.operation))
+        io::Error::new(kind, format!("{message} ({})", self.operation))
     }
 }
 
-type When = Arc<dyn Fn(&Operation) -> Option<Fault> + Send + Sync>;
+type FaultFn = Arc<dyn Fn(&Operation) -> Option<Fault> + Send + Sync>;
 
 #[derive(Clone)]
-pub(super) enum Rule {
-    /// Every operation in the range that the fault is meant for.
+pub(super) enum FaultRule {
+    /// Fails every operation in the range that the fault targets.
     During(Range<u64>, Fault),
     At(u64, Fault),
-    When(When),
+    Custom(FaultFn),
 }
 
-impl fmt::Debug for Rule {
+impl fmt::Debug for FaultRule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::During(numbers, fault) => write!(f, "{fault:?} during {numbers:?}"),
             Self::At(number, fault) => write!(f, "{fault:?} at {number}"),
-            Self::When(_) => f.write_str("a rule of the test"),
+            Self::Custom(_) => f.write_str("custom rule"),
         }
     }
 }
 
-/// The counter and the rules.
+/// Counts operations and applies the fault rules.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Faults {
-    pub(super) operations: u64,
-    pub(super) rules: Vec<Rule>,
-    pub(super) power_goes_at: Option<u64>,
-    pub(super) full: bool,
+pub(super) struct FaultInjector {
+    pub(super) operation_count: u64,
+    pub(super) rules: Vec<FaultRule>,
+    pub(super) crash_at: Option<u64>,
+    pub(super) is_disk_full: bool,
     pub(super) history: Option<Vec<Operation>>,
 }
 
-impl Faults {
-    /// Numbers the operation and says what is to be done with it.
-    pub(super) fn judge(&mut self, attempt: &Attempt<'_>) -> Verdict {
-        let number = self.operations;
-        self.operations += 1;
+impl FaultInjector {
+    /// Numbers and records the operation, then evaluates the rules.
+    pub(super) fn evaluate(&mut self, pending: &PendingOperation<'_>) -> FaultDecision {
+        let number = self.operation_count;
+        self.operation_count += 1;
         if let Some(history) = &mut self.history {
-            history.push(attempt.numbered(number));
+            history.push(pending.to_operation(number));
         }
-        if self.power_goes_at.is_some_and(|at| at <= number) {
-            return Verdict::PowerGoes;
+        if self.crash_at.is_some_and(|crash_at| crash_at <= number) {
+            return FaultDecision::PowerLoss;
         }
         if self.rules.is_empty() {
-            return Verdict::Go;
+            return FaultDecision::Proceed;
         }
-        let operation = attempt.numbered(number);
-        match self.rules.iter().find_map(|rule| rule.fault(&operation)) {
-            Some(fault) => Verdict::Fail(Failure { fault, operation }),
-            None => Verdict::Go,
+        let operation = pending.to_operation(number);
+        match self.rules.iter().find_map(|rule| rule.fault_for(&operation)) {
+            Some(fault) => FaultDecision::Fail(InjectedFailure { fault, operation }),
+            None => FaultDecision::Proceed,
         }
     }
 
-    /// The failure of an operation, just numbered, that finds no space.
-    pub(super) fn no_space(&self, attempt: &Attempt<'_>) -> Failure {
-        Failure { fault: Fault::NoSpace, operation: attempt.numbered(self.operations.saturating_sub(1)) }
+    /// Creates a disk-full failure for the most recently numbered operation.
+    pub(super) fn no_space(&self, pending: &PendingOperation<'_>) -> InjectedFailure {
+        InjectedFailure {
+            fault: Fault::NoSpace,
+            operation: pending.to_operation(self.operation_count.saturating_sub(1)),
+        }
     }
 }
 
-impl Rule {
-    fn fault(&self, operation: &Operation) -> Option<Fault> {
+impl FaultRule {
+    fn fault_for(&self, operation: &Operation) -> Option<Fault> {
         let fault = match self {
             Self::During(numbers, fault) if numbers.contains(&operation.number) => {
-                Some(*fault).filter(|fault| fault.is_meant_for(operation.kind))
+                Some(*fault).filter(|fault| fault.targets(operation.kind))
             }
             Self::At(number, fault) if *number == operation.number => Some(*fault),
-            Self::When(when) => when(operation),
+            Self::Custom(rule) => rule(operation),
             _ => None,
         };
-        fault.filter(|fault| fault.can_befall(operation.kind))
+        fault.filter(|fault| fault.can_affect(operation.kind))
     }
 }
 
 impl Fault {
-    /// Whether such an operation can fail like this at all.
-    const fn can_befall(self, kind: OperationKind) -> bool {
+    /// Returns whether this fault is possible for `kind`.
+    const fn can_affect(self, kind: OperationKind) -> bool {
         match self {
-            Self::NoSpace | Self::Io | Self::Denied => true,
+            Self::NoSpace | Self::Io | Self::PermissionDenied => true,
             Self::ShortWrite(_) => matches!(kind, OperationKind::Write | OperationKind::Extend),
-            Self::SyncFails => kind.syncs(),
+            Self::SyncFailure => kind.is_sync(),
         }
     }
 
-    /// Whether a rule for a range of operations means this one.
-    const fn is_meant_for(self, kind: OperationKind) -> bool {
+    /// Returns whether a range rule with this fault selects operations of `kind`.
+    const fn targets(self, kind: OperationKind) -> bool {
         match self {
             Self::Io => true,
-            Self::NoSpace => kind.takes_space(),
-            Self::Denied => kind.changes(),
-            Self::ShortWrite(_) | Self::SyncFails => self.can_befall(kind),
+            Self::NoSpace => kind.needs_space(),
+            Self::PermissionDenied => kind.is_mutating(),
+            Self::ShortWrite(_) | Self::SyncFailure => self.can_affect(kind),
         }
     }
 }

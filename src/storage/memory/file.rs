@@ -1,4 +1,4 @@
-//! Handles: open files and locks, which are given back when they are dropped.
+//! File and lock handles of the in-memory storage, which are released on drop.
 
 use std::fmt;
 use std::io::{self, IoSlice};
@@ -8,19 +8,19 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::key;
-use super::machine::Machine;
+use super::machine::SimulatedMachine;
+use super::normalize_path;
 use crate::storage::{StorageFile, StorageLock};
 use crate::sync::Mutex;
 
-/// An open file of a machine.
+/// An open file on a simulated machine.
 pub(super) struct MemoryFile {
-    machine: Arc<Mutex<Machine>>,
+    machine: Arc<Mutex<SimulatedMachine>>,
     handle: u64,
 }
 
 impl MemoryFile {
-    pub(super) fn new(machine: &Arc<Mutex<Machine>>, handle: u64) -> Self {
+    pub(super) fn new(machine: &Arc<Mutex<SimulatedMachine>>, handle: u64) -> Self {
         Self { machine: Arc::clone(machine), handle }
     }
 }
@@ -65,8 +65,8 @@ impl StorageFile for MemoryFile {
     }
 
     fn rename(&self, to: &Path) -> io::Result<()> {
-        let to = key(to)?;
-        self.machine.lock().rename_open(self.handle, &to)
+        let to = normalize_path(to)?;
+        self.machine.lock().rename_handle(self.handle, &to)
     }
 
     fn sync(&self) -> io::Result<()> {
@@ -78,14 +78,14 @@ impl StorageFile for MemoryFile {
     }
 }
 
-/// A lock that is held.
+/// A lock that is held until it is dropped.
 pub(super) struct MemoryLock {
-    machine: Arc<Mutex<Machine>>,
+    machine: Arc<Mutex<SimulatedMachine>>,
     inode: u64,
 }
 
 impl MemoryLock {
-    pub(super) fn new(machine: &Arc<Mutex<Machine>>, inode: u64) -> Self {
+    pub(super) fn new(machine: &Arc<Mutex<SimulatedMachine>>, inode: u64) -> Self {
         Self { machine: Arc::clone(machine), inode }
     }
 }

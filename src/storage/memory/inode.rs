@@ -1,34 +1,32 @@
-//! A file without its names: what is read back now, what would survive for certain, and what lies between.
+//! The visible and durable contents of a simulated file.
 //!
-//! ```text
-//!  content    what reads answer: everything that was written             (assumption 5)
-//!  durable    what a completed sync covered                              (assumption 1)
-//!  unsynced   the changes since, in order: each may be lost, kept, torn  (assumption 2)
-//! ```
+//! - `content` holds everything written, and is what reads return.
+//! - `durable` holds the bytes covered by a completed sync.
+//! - `unsynced` lists the later changes in order. A crash may keep, tear or lose each one.
 //!
-//! `durable` plus `unsynced` is `content`, until a sync fails: then each unsynced change meets its fate at
-//! once and leaves the list, `content` keeps showing it, and no later sync covers its bytes (assumption 4).
-//! The length is no byte: a sync that completes makes it durable, whatever failed before.
+//! Applying `unsynced` to `durable` yields `content`, until a sync fails. A failed sync immediately keeps, tears or
+//! loses each unsynced change and clears the list. Lost bytes stay visible in `content`, but no later sync persists
+//! them. A successful sync always persists the length.
 
 use std::ops::Range;
 
 use bytes::Bytes;
 
 use super::content::{Content, to_u64, to_usize};
-use super::fates::{Fate, Fates};
+use super::crash_outcomes::{ChangeOutcome, CrashOutcomes};
 use crate::types::Timestamp;
 
-/// A change of a file's bytes or length.
+/// A change to a file's bytes or length.
 #[derive(Clone, Debug)]
 pub(super) enum Change {
     Write { position: u64, bytes: Bytes },
     Zero(Range<u64>),
-    Cut(u64),
+    Truncate(u64),
 }
 
 #[derive(Clone, Debug)]
-struct Unsynced {
-    serial: u64,
+struct UnsyncedChange {
+    sequence: u64,
     change: Change,
 }
 
@@ -36,15 +34,14 @@ struct Unsynced {
 pub(super) struct Inode {
     content: Content,
     durable: Content,
-    unsynced: Vec<Unsynced>,
-    /// A sync has failed, so that `content` may be more than `durable` plus `unsynced`.
-    doubtful: bool,
+    unsynced: Vec<UnsyncedChange>,
+    /// If set, `content` may hold bytes that are in neither `durable` nor `unsynced`.
+    has_failed_sync: bool,
     pub(super) modified: Timestamp,
 }
 
 impl Inode {
-    /// A file whose bytes are all durable.
-    pub(super) fn settled(content: Content, modified: Timestamp) -> Self {
+    pub(super) fn new_durable(content: Content, modified: Timestamp) -> Self {
         Self { durable: content.clone(), content, modified, ..Self::default() }
     }
 
@@ -56,19 +53,19 @@ impl Inode {
         &self.durable
     }
 
-    /// Does a change, which is unsynced from now on.
-    pub(super) fn change(&mut self, serial: u64, change: Change) {
+    /// Applies a change and records it as unsynced.
+    pub(super) fn apply(&mut self, sequence: u64, change: Change) {
         change.apply(&mut self.content);
-        self.unsynced.push(Unsynced { serial, change });
+        self.unsynced.push(UnsyncedChange { sequence, change });
     }
 
-    /// Notes a change that a loss of power interrupts.
-    pub(super) fn begin(&mut self, serial: u64, change: Change) {
-        self.unsynced.push(Unsynced { serial, change });
+    /// Records a change that was interrupted by a power loss, without making it visible.
+    pub(super) fn record_interrupted(&mut self, sequence: u64, change: Change) {
+        self.unsynced.push(UnsyncedChange { sequence, change });
     }
 
     pub(super) fn sync(&mut self) {
-        if self.doubtful {
+        if self.has_failed_sync {
             for unsynced in self.unsynced.drain(..) {
                 unsynced.change.apply(&mut self.durable);
             }
@@ -79,39 +76,39 @@ impl Inode {
         }
     }
 
-    /// A sync fails: what was unsynced is never durable by itself any more, except for what `fates` says.
-    pub(super) fn fail_sync(&mut self, fates: &mut Fates) {
-        self.doubtful |= !self.unsynced.is_empty();
+    /// Simulates a failed sync. Of the unsynced changes, only what `outcomes` keeps ever becomes durable.
+    pub(super) fn fail_sync(&mut self, outcomes: &mut CrashOutcomes) {
+        self.has_failed_sync |= !self.unsynced.is_empty();
         for unsynced in std::mem::take(&mut self.unsynced) {
-            unsynced.change.survive(&mut self.durable, fates.of(unsynced.serial), fates);
+            unsynced.change.apply_with_outcome(&mut self.durable, outcomes.decide(unsynced.sequence), outcomes);
         }
     }
 
-    /// The first and the last unsynced change.
-    pub(super) fn unsynced(&self) -> Option<(u64, u64)> {
-        Some((self.unsynced.first()?.serial, self.unsynced.last()?.serial))
+    /// Returns the sequence numbers of the first and last unsynced changes.
+    pub(super) fn unsynced_span(&self) -> Option<(u64, u64)> {
+        Some((self.unsynced.first()?.sequence, self.unsynced.last()?.sequence))
     }
 
-    /// Whether a loss of power leaves the file as it is.
-    pub(super) fn is_settled(&self) -> bool {
-        self.unsynced.is_empty() && !self.doubtful
+    /// Returns whether a power loss would leave the file unchanged.
+    pub(super) fn is_durable(&self) -> bool {
+        self.unsynced.is_empty() && !self.has_failed_sync
     }
 
-    /// What a loss of power leaves.
-    pub(super) fn after_crash(&self, fates: &mut Fates) -> Self {
-        let mut left = self.durable.clone();
+    /// Returns the file as found after a power loss.
+    pub(super) fn after_crash(&self, outcomes: &mut CrashOutcomes) -> Self {
+        let mut surviving = self.durable.clone();
         for unsynced in &self.unsynced {
-            unsynced.change.survive(&mut left, fates.of(unsynced.serial), fates);
+            unsynced.change.apply_with_outcome(&mut surviving, outcomes.decide(unsynced.sequence), outcomes);
         }
-        Self::settled(left, self.modified)
+        Self::new_durable(surviving, self.modified)
     }
 
-    /// Flips a bit wherever the byte is kept.
-    pub(super) fn flip(&mut self, position: u64, bit: u8) {
-        self.content.flip(position, bit);
-        self.durable.flip(position, bit);
+    /// Flips a bit in the visible, durable and unsynced copies of a byte.
+    pub(super) fn flip_bit(&mut self, position: u64, bit: u8) {
+        self.content.flip_bit(position, bit);
+        self.durable.flip_bit(position, bit);
         for unsynced in &mut self.unsynced {
-            unsynced.change.flip(position, bit);
+            unsynced.change.flip_bit(position, bit);
         }
     }
 }
@@ -121,53 +118,53 @@ impl Change {
         match self {
             Self::Write { position, bytes } => content.write(*position, bytes),
             Self::Zero(range) => content.zero(range.clone()),
-            Self::Cut(len) => content.cut(*len),
+            Self::Truncate(len) => content.truncate(*len),
         }
     }
 
-    /// Does as much of the change as its fate leaves.
-    fn survive(&self, content: &mut Content, fate: Fate, fates: &mut Fates) {
-        match fate {
-            Fate::Lost => {}
-            Fate::Kept => self.apply(content),
-            Fate::Torn => self.tear(content, fates),
+    /// Applies all, part or none of the change, according to `outcome`.
+    fn apply_with_outcome(&self, content: &mut Content, outcome: ChangeOutcome, outcomes: &mut CrashOutcomes) {
+        match outcome {
+            ChangeOutcome::Lost => {}
+            ChangeOutcome::Kept => self.apply(content),
+            ChangeOutcome::Torn => self.apply_torn(content, outcomes),
         }
     }
 
-    /// The length comes as far as it comes, whether or not the bytes did; bytes behind it are gone.
-    fn tear(&self, content: &mut Content, fates: &mut Fates) {
+    /// Applies random parts of the change. The new length is chosen independently, and bytes beyond it are dropped.
+    fn apply_torn(&self, content: &mut Content, outcomes: &mut CrashOutcomes) {
         let (start, end) = match self {
-            Self::Cut(len) => {
-                let len = fates.between((*len).min(content.len()), content.len());
-                return content.cut(len);
+            Self::Truncate(len) => {
+                let len = outcomes.pick_between((*len).min(content.len()), content.len());
+                return content.truncate(len);
             }
             Self::Write { position, bytes } => (*position, position.saturating_add(to_u64(bytes.len()))),
             Self::Zero(range) => (range.start, range.end),
         };
-        let len = fates.between(content.len(), end.max(content.len()));
-        for part in fates.parts(end - start) {
-            self.part(part).apply(content);
+        let len = outcomes.pick_between(content.len(), end.max(content.len()));
+        for part in outcomes.surviving_ranges(end - start) {
+            self.slice(part).apply(content);
         }
         content.set_len(len);
     }
 
-    /// The change of the bytes `part`, counted from the first that it changes.
-    pub(super) fn part(&self, part: Range<u64>) -> Self {
+    /// Restricts the change to `part`, which is relative to the change's first byte.
+    pub(super) fn slice(&self, part: Range<u64>) -> Self {
         match self {
             Self::Write { position, bytes } => Self::Write {
                 position: position + part.start,
                 bytes: bytes.slice(to_usize(part.start)..to_usize(part.end)),
             },
             Self::Zero(range) => Self::Zero(range.start + part.start..range.start + part.end),
-            Self::Cut(len) => Self::Cut(*len),
+            Self::Truncate(len) => Self::Truncate(*len),
         }
     }
 
-    fn flip(&mut self, position: u64, bit: u8) {
+    fn flip_bit(&mut self, position: u64, bit: u8) {
         if let Self::Write { position: start, bytes } = self {
-            let Some(at) = position.checked_sub(*start).filter(|at| *at < to_u64(bytes.len())) else { return };
+            let Some(index) = position.checked_sub(*start).filter(|index| *index < to_u64(bytes.len())) else { return };
             let mut changed = bytes.to_vec();
-            changed[to_usize(at)] ^= 1 << (bit % 8);
+            changed[to_usize(index)] ^= 1 << (bit % 8);
             *bytes = Bytes::from(changed);
         }
     }

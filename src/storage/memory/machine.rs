@@ -1,120 +1,119 @@
-//! The machine under a [`MemoryStorage`](super::MemoryStorage): names, files, handles, locks, and its end.
+//! The simulated machine of a [`MemoryStorage`](super::MemoryStorage): its namespace, inodes, handles and locks.
 //!
-//! Everything is behind one lock. A machine ends by losing its power or with its process; from then on every
-//! operation answers an error, and what the next machine finds is computed from what this one left. That
-//! changes nothing here, so one end can be asked for many outcomes.
+//! One mutex protects all of it. After a power loss or kill, every operation fails. The restarted machine is derived
+//! without modifying this one's files, so one crash can yield many outcomes.
 
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 
 use super::content::Content;
-use super::fates::Fates;
-use super::faults::{Attempt, Faults, Verdict};
+use super::crash_outcomes::CrashOutcomes;
+use super::faults::{FaultDecision, FaultInjector, PendingOperation};
 use super::inode::Inode;
-use super::names::{Names, Node, Tree, parent};
+use super::namespace::{Namespace, Node, Tree, parent};
 use crate::random::Random;
 use crate::storage::BootId;
 use crate::types::Timestamp;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Life {
+enum RunState {
     Running,
     Killed,
     PowerLost,
 }
 
-/// An open file: which one, and under which name it is renamed.
+/// An open file's inode, and the path that a rename through this handle moves.
 #[derive(Clone, Debug)]
 pub(super) struct Handle {
     pub(super) inode: u64,
     pub(super) path: Arc<str>,
 }
 
-/// Who holds a lock file.
+/// The mode of a held lock, with the number of holders if it is shared.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Held {
+pub(super) enum LockState {
     Exclusive,
     Shared(u32),
 }
 
 #[derive(Clone, Debug)]
-pub(super) struct Machine {
+pub(super) struct SimulatedMachine {
     seed: u64,
-    boots: u64,
-    life: Life,
+    boot_count: u64,
+    run_state: RunState,
     pub(super) random: Random,
-    serial: u64,
-    pub(super) names: Names,
+    last_sequence: u64,
+    pub(super) namespace: Namespace,
     inodes: BTreeMap<u64, Arc<Inode>>,
     next_inode: u64,
-    /// With more files than this those without a name and a handle are looked for.
-    crowded: usize,
+    /// Unreferenced inodes are collected when the inode count exceeds this.
+    gc_threshold: usize,
     pub(super) handles: BTreeMap<u64, Handle>,
     next_handle: u64,
-    pub(super) locks: BTreeMap<u64, Held>,
-    pub(super) faults: Faults,
+    pub(super) locks: BTreeMap<u64, LockState>,
+    pub(super) faults: FaultInjector,
     pub(super) time: Timestamp,
 }
 
-impl Machine {
+impl SimulatedMachine {
     pub(super) fn new(seed: u64) -> Self {
         Self {
             seed,
-            boots: 0,
-            life: Life::Running,
+            boot_count: 0,
+            run_state: RunState::Running,
             random: Random::seeded(seed),
-            serial: 0,
-            names: Names::default(),
+            last_sequence: 0,
+            namespace: Namespace::default(),
             inodes: BTreeMap::new(),
             next_inode: 0,
-            crowded: 64,
+            gc_threshold: 64,
             handles: BTreeMap::new(),
             next_handle: 0,
             locks: BTreeMap::new(),
-            faults: Faults::default(),
+            faults: FaultInjector::default(),
             time: Timestamp(0),
         }
     }
 
-    pub(super) fn boot(&self) -> BootId {
-        BootId(format!("memory-{}-{}", self.seed, self.boots))
+    pub(super) fn boot_id(&self) -> BootId {
+        BootId(format!("memory-{}-{}", self.seed, self.boot_count))
     }
 
     pub(super) fn has_lost_power(&self) -> bool {
-        self.life == Life::PowerLost
+        self.run_state == RunState::PowerLost
     }
 
-    /// Ends the process; the answer is what the next process on this machine finds.
+    /// Kills the process and returns the state that the next process sees.
     pub(super) fn kill(&mut self) -> Self {
-        if self.life == Life::Running {
-            self.life = Life::Killed;
+        if self.run_state == RunState::Running {
+            self.run_state = RunState::Killed;
         }
         self.next_process()
     }
 
-    /// What a next process would find on this machine.
+    /// Returns the state that a new process would see.
     pub(super) fn next_process(&self) -> Self {
-        let life = if self.life == Life::PowerLost { Life::PowerLost } else { Life::Running };
-        let mut next = Self { life, handles: BTreeMap::new(), locks: BTreeMap::new(), ..self.clone() };
-        next.faults = Faults::default();
-        next.collect();
+        let run_state = if self.run_state == RunState::PowerLost { RunState::PowerLost } else { RunState::Running };
+        let mut next = Self { run_state, handles: BTreeMap::new(), locks: BTreeMap::new(), ..self.clone() };
+        next.faults = FaultInjector::default();
+        next.collect_garbage();
         next
     }
 
-    /// Takes the power away; the answer is what the machine finds when it starts again.
+    /// Simulates a power loss and returns the state after the reboot.
     pub(super) fn crash(&mut self, seed: u64) -> Self {
-        self.life = Life::PowerLost;
-        let mut random = Random::seeded(seed ^ self.seed.rotate_left(32) ^ self.boots.rotate_left(16));
-        let next = Random::seeded(random.below(u64::MAX));
-        let mut fates = Fates::new(random, self.unsynced());
-        let tree = self.names.after_crash(&mut fates);
-        let inodes = self.after_crash(&tree, &mut fates);
+        self.run_state = RunState::PowerLost;
+        let mut random = Random::seeded(seed ^ self.seed.rotate_left(32) ^ self.boot_count.rotate_left(16));
+        let next_random = Random::seeded(random.below(u64::MAX));
+        let mut outcomes = CrashOutcomes::new(random, self.unsynced_range());
+        let tree = self.namespace.after_crash(&mut outcomes);
+        let inodes = self.inodes_after_crash(&tree, &mut outcomes);
         Self {
-            life: Life::Running,
-            boots: self.boots + 1,
-            random: next,
-            names: Names::settled(tree),
+            run_state: RunState::Running,
+            boot_count: self.boot_count + 1,
+            random: next_random,
+            namespace: Namespace::new_durable(tree),
             inodes,
             next_inode: self.next_inode,
             time: self.time,
@@ -122,63 +121,64 @@ impl Machine {
         }
     }
 
-    fn after_crash(&self, tree: &Tree, fates: &mut Fates) -> BTreeMap<u64, Arc<Inode>> {
-        let mut left = BTreeMap::new();
+    fn inodes_after_crash(&self, tree: &Tree, outcomes: &mut CrashOutcomes) -> BTreeMap<u64, Arc<Inode>> {
+        let mut survivors = BTreeMap::new();
         for (_, number) in tree.files() {
             let Some(inode) = self.inodes.get(&number) else { continue };
-            let survivor = if inode.is_settled() { Arc::clone(inode) } else { Arc::new(inode.after_crash(fates)) };
-            left.insert(number, survivor);
+            let survivor = if inode.is_durable() { Arc::clone(inode) } else { Arc::new(inode.after_crash(outcomes)) };
+            survivors.insert(number, survivor);
         }
-        left
+        survivors
     }
 
-    /// From the first to behind the last unsynced change.
-    fn unsynced(&self) -> std::ops::Range<u64> {
-        let spans = self.inodes.values().filter_map(|inode| inode.unsynced()).chain(self.names.unsynced());
+    /// Returns the range of sequence numbers that covers all unsynced changes.
+    fn unsynced_range(&self) -> std::ops::Range<u64> {
+        let spans =
+            self.inodes.values().filter_map(|inode| inode.unsynced_span()).chain(self.namespace.unsynced_span());
         let (first, last) = spans.fold((u64::MAX, 0), |(first, last), (a, b)| (first.min(a), last.max(b)));
         first.min(last)..last.saturating_add(1)
     }
 
-    /// Drops the files that have neither a name, nor may get one back, nor are open.
-    fn collect(&mut self) {
-        let mut used = self.names.files();
-        used.extend(self.handles.values().map(|handle| handle.inode));
-        self.inodes.retain(|number, _| used.contains(number));
-        self.crowded = self.inodes.len() * 2 + 64;
+    /// Drops inodes that are not open, not linked, and cannot reappear after a crash.
+    fn collect_garbage(&mut self) {
+        let mut referenced = self.namespace.referenced_inodes();
+        referenced.extend(self.handles.values().map(|handle| handle.inode));
+        self.inodes.retain(|number, _| referenced.contains(number));
+        self.gc_threshold = self.inodes.len() * 2 + 64;
     }
 
-    /// Numbers an operation and says what is to be done with it; an error where the machine has ended.
-    pub(super) fn judge(&mut self, attempt: &Attempt<'_>) -> io::Result<Verdict> {
-        match self.life {
-            Life::Running => {}
-            Life::Killed => return Err(io::Error::other("the process was killed")),
-            Life::PowerLost => return Err(power_lost()),
+    /// Numbers an operation and evaluates the fault rules. Fails after a crash or kill.
+    pub(super) fn evaluate_faults(&mut self, operation: &PendingOperation<'_>) -> io::Result<FaultDecision> {
+        match self.run_state {
+            RunState::Running => {}
+            RunState::Killed => return Err(io::Error::other("the process was killed")),
+            RunState::PowerLost => return Err(power_loss_error()),
         }
-        let verdict = self.faults.judge(attempt);
-        if matches!(verdict, Verdict::PowerGoes) {
-            self.life = Life::PowerLost;
+        let decision = self.faults.evaluate(operation);
+        if matches!(decision, FaultDecision::PowerLoss) {
+            self.run_state = RunState::PowerLost;
         }
-        Ok(verdict)
+        Ok(decision)
     }
 
-    /// Numbers an operation that either happens or fails as a whole.
-    pub(super) fn begin(&mut self, attempt: &Attempt<'_>) -> io::Result<()> {
-        match self.judge(attempt)? {
-            Verdict::Go => Ok(()),
-            Verdict::Fail(failure) => Err(failure.error()),
-            Verdict::PowerGoes => Err(power_lost()),
+    /// Starts an operation that either succeeds or fails without any effect.
+    pub(super) fn begin_operation(&mut self, operation: &PendingOperation<'_>) -> io::Result<()> {
+        match self.evaluate_faults(operation)? {
+            FaultDecision::Proceed => Ok(()),
+            FaultDecision::Fail(failure) => Err(failure.to_io_error()),
+            FaultDecision::PowerLoss => Err(power_loss_error()),
         }
     }
 
-    /// How the unsynced changes of a sync that fails end.
-    pub(super) fn fates(&mut self) -> Fates {
+    /// Creates the random decisions for a failed sync.
+    pub(super) fn failed_sync_outcomes(&mut self) -> CrashOutcomes {
         let random = Random::seeded(self.random.below(u64::MAX));
-        Fates::new(random, self.unsynced())
+        CrashOutcomes::new(random, self.unsynced_range())
     }
 
-    pub(super) fn next_serial(&mut self) -> u64 {
-        self.serial += 1;
-        self.serial
+    pub(super) fn next_sequence(&mut self) -> u64 {
+        self.last_sequence += 1;
+        self.last_sequence
     }
 
     pub(super) fn inode(&self, number: u64) -> Option<&Inode> {
@@ -189,14 +189,14 @@ impl Machine {
         Arc::make_mut(self.inodes.entry(number).or_default())
     }
 
-    /// A file without a name, whose bytes are durable.
+    /// Adds an unlinked inode with durable contents and returns its number.
     pub(super) fn add_inode(&mut self, content: Content) -> u64 {
-        if self.inodes.len() > self.crowded {
-            self.collect();
+        if self.inodes.len() > self.gc_threshold {
+            self.collect_garbage();
         }
         let number = self.next_inode;
         self.next_inode += 1;
-        self.inodes.insert(number, Arc::new(Inode::settled(content, self.time)));
+        self.inodes.insert(number, Arc::new(Inode::new_durable(content, self.time)));
         number
     }
 
@@ -207,89 +207,91 @@ impl Machine {
         number
     }
 
-    /// The file at `path`, as it is now.
-    pub(super) fn file(&self, path: &str) -> io::Result<u64> {
-        match self.names.now().get(path) {
+    /// Returns the inode number of the file currently at `path`.
+    pub(super) fn lookup_file(&self, path: &str) -> io::Result<u64> {
+        match self.namespace.current().get(path) {
             Some(Node::File(inode)) => Ok(inode),
-            Some(Node::Directory) => Err(failure(io::ErrorKind::IsADirectory, "is a directory", path)),
-            None => Err(failure(io::ErrorKind::NotFound, "is not there", path)),
+            Some(Node::Directory) => Err(path_error(io::ErrorKind::IsADirectory, "is a directory", path)),
+            None => Err(path_error(io::ErrorKind::NotFound, "does not exist", path)),
         }
     }
 
-    pub(super) fn directory(&self, path: &str) -> io::Result<()> {
-        match self.names.now().get(path) {
+    pub(super) fn check_directory(&self, path: &str) -> io::Result<()> {
+        match self.namespace.current().get(path) {
             Some(Node::Directory) => Ok(()),
-            Some(Node::File(_)) => Err(failure(io::ErrorKind::NotADirectory, "is no directory", path)),
-            None => Err(failure(io::ErrorKind::NotFound, "is not there", path)),
+            Some(Node::File(_)) => Err(path_error(io::ErrorKind::NotADirectory, "is not a directory", path)),
+            None => Err(path_error(io::ErrorKind::NotFound, "does not exist", path)),
         }
     }
 
-    /// Puts a file with these bytes where they survive, with the directories above it.
-    pub(super) fn settle(&mut self, path: &Arc<str>, bytes: &[u8]) -> io::Result<()> {
-        let mut above = Vec::new();
+    /// Durably sets a file's contents, creating the file and its ancestors if necessary.
+    pub(super) fn set_durable_contents(&mut self, path: &Arc<str>, bytes: &[u8]) -> io::Result<()> {
+        let mut missing_ancestors = Vec::new();
         let mut directory = parent(path);
-        while self.names.now().get(directory).is_none() {
-            above.push(directory);
+        while self.namespace.current().get(directory).is_none() {
+            missing_ancestors.push(directory);
             directory = parent(directory);
         }
-        self.directory(directory)?;
-        for directory in above.into_iter().rev() {
-            self.names.settle(&Arc::from(directory), Node::Directory);
+        self.check_directory(directory)?;
+        for directory in missing_ancestors.into_iter().rev() {
+            self.namespace.insert_durable(&Arc::from(directory), Node::Directory);
         }
         let content = Content::from_bytes(bytes);
-        if self.names.now().get(path).is_some() {
-            let (inode, time) = (self.file(path)?, self.time);
-            *self.inode_mut(inode) = Inode::settled(content, time);
+        if self.namespace.current().get(path).is_some() {
+            let (inode, time) = (self.lookup_file(path)?, self.time);
+            *self.inode_mut(inode) = Inode::new_durable(content, time);
         } else {
             let inode = self.add_inode(content);
-            self.names.settle(path, Node::File(inode));
+            self.namespace.insert_durable(path, Node::File(inode));
         }
         Ok(())
     }
 }
 
-pub(super) fn power_lost() -> io::Error {
+pub(super) fn power_loss_error() -> io::Error {
     io::Error::other("the machine has lost power")
 }
 
-pub(super) fn failure(kind: io::ErrorKind, what: &str, path: &str) -> io::Error {
-    io::Error::new(kind, format!("{path} {what}"))
+pub(super) fn path_error(kind: io::ErrorKind, message: &str, path: &str) -> io::Error {
+    io::Error::new(kind, format!("{path} {message}"))
 }
 
 #[cfg(test)]
 mod tests {
-    use super::Machine;
+    use super::SimulatedMachine;
     use bytes::Bytes;
 
-    /// Replacing a checkpoint for ever leaves nothing behind, and what is open or may come back is kept.
+    /// Repeatedly replacing a checkpoint must not leak inodes, and an open file must survive collection.
     #[test]
-    fn files_without_a_name_are_forgotten() {
-        let mut machine = Machine::new(1);
-        let held = machine.create("/held").expect("the name is free");
-        machine.write(held, 0, Bytes::from_static(b"held")).expect("nothing fails here");
-        machine.remove("/held").expect("it is there");
-        machine.sync_directory("/").expect("nothing fails here");
+    fn collects_unlinked_inodes() {
+        let mut machine = SimulatedMachine::new(1);
+        let open_handle = machine.create("/held").unwrap();
+        machine.write(open_handle, 0, Bytes::from_static(b"held")).unwrap();
+        machine.remove("/held").unwrap();
+        machine.sync_directory("/").unwrap();
         for _ in 0..5_000 {
-            let handle = machine.create("/it.tmp").expect("the name is free");
-            machine.rename_open(handle, "/it").expect("nothing fails here");
+            let handle = machine.create("/it.tmp").unwrap();
+            machine.rename_handle(handle, "/it").unwrap();
             machine.handles.remove(&handle);
-            machine.sync_directory("/").expect("nothing fails here");
+            machine.sync_directory("/").unwrap();
         }
         assert!(machine.inodes.len() < 200, "{} files", machine.inodes.len());
-        assert_eq!(machine.len(held).expect("it is open"), 4);
+        assert_eq!(machine.len(open_handle).unwrap(), 4);
     }
 
-    /// A file that was created and removed, and neither synced, is kept: the removal may not have happened.
+    /// If neither the creation nor the removal was synced, a crash may keep only the creation.
     #[test]
-    fn files_that_may_come_back_are_kept() {
-        let mut machine = Machine::new(1);
-        let handle = machine.create("/it").expect("the name is free");
-        machine.write(handle, 0, Bytes::from_static(b"it")).expect("nothing fails here");
-        machine.sync(handle).expect("nothing fails here");
+    fn keeps_inodes_that_a_crash_could_restore() {
+        let mut machine = SimulatedMachine::new(1);
+        let handle = machine.create("/it").unwrap();
+        machine.write(handle, 0, Bytes::from_static(b"it")).unwrap();
+        machine.sync(handle).unwrap();
         machine.handles.remove(&handle);
-        machine.remove("/it").expect("it is there");
-        machine.collect();
-        let back = |left: &Machine| left.file("/it").is_ok_and(|inode| left.inode(inode).is_some());
-        assert!((0..50).any(|seed| back(&machine.crash(seed))));
+        machine.remove("/it").unwrap();
+        machine.collect_garbage();
+        let is_restored = |rebooted: &SimulatedMachine| {
+            rebooted.lookup_file("/it").is_ok_and(|inode| rebooted.inode(inode).is_some())
+        };
+        assert!((0..50).any(|seed| is_restored(&machine.crash(seed))));
     }
 }

@@ -1,7 +1,7 @@
-//! What the operations of a storage and its files do to the machine.
+//! Implements the storage and file operations on the simulated machine.
 //!
-//! Each is numbered first, so that every call counts, whether or not it then finds what it needs; and each
-//! changes something only after nothing can fail any more, but for a write that fails half done.
+//! Each operation is numbered before it is validated, so failed calls count too. State changes come after everything
+//! that can fail, except for partial writes and failed syncs.
 
 use std::io;
 use std::ops::Range;
@@ -10,172 +10,176 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::content::{Content, to_u64};
-use super::fates::parts;
-use super::faults::{Attempt, Fault, OperationKind, Verdict};
+use super::crash_outcomes::random_ranges;
+use super::faults::{Fault, FaultDecision, OperationKind, PendingOperation};
 use super::inode::{Change, Inode};
-use super::machine::{Handle, Held, Machine, failure, power_lost};
-use super::names::{NameChange, Node, parent};
-use crate::storage::{Entry, LockMode};
+use super::machine::{Handle, LockState, SimulatedMachine, path_error, power_loss_error};
+use super::namespace::{NamespaceChange, Node, parent};
+use crate::storage::{DirEntry, LockMode};
 use crate::types::Timestamp;
 
-/// Names.
-impl Machine {
+/// Operations on paths.
+impl SimulatedMachine {
     pub(super) fn open(&mut self, path: &str) -> io::Result<u64> {
-        self.begin(&Attempt::new(OperationKind::Open, path))?;
-        let inode = self.file(path)?;
+        self.begin_operation(&PendingOperation::new(OperationKind::Open, path))?;
+        let inode = self.lookup_file(path)?;
         Ok(self.add_handle(inode, path))
     }
 
     pub(super) fn create(&mut self, path: &str) -> io::Result<u64> {
-        self.begin_new(&Attempt::new(OperationKind::Create, path))?;
-        self.vacant(path)?;
+        self.begin_creation(&PendingOperation::new(OperationKind::Create, path))?;
+        self.check_vacant(path)?;
         let inode = self.create_file(path);
         Ok(self.add_handle(inode, path))
     }
 
     pub(super) fn create_directory(&mut self, path: &str) -> io::Result<()> {
-        let attempt = Attempt::new(OperationKind::CreateDirectory, path);
-        if self.names.now().get(path) == Some(Node::Directory) {
-            return self.begin(&attempt);
+        let operation = PendingOperation::new(OperationKind::CreateDirectory, path);
+        if self.namespace.current().get(path) == Some(Node::Directory) {
+            return self.begin_operation(&operation);
         }
-        self.begin_new(&attempt)?;
-        self.vacant(path)?;
-        self.rearrange(NameChange::Add { path: Arc::from(path), node: Node::Directory });
+        self.begin_creation(&operation)?;
+        self.check_vacant(path)?;
+        self.change_namespace(NamespaceChange::Add { path: Arc::from(path), node: Node::Directory });
         Ok(())
     }
 
     pub(super) fn remove(&mut self, path: &str) -> io::Result<()> {
-        self.begin(&Attempt::new(OperationKind::Remove, path))?;
-        self.file(path)?;
-        self.rearrange(NameChange::Remove { path: Arc::from(path) });
+        self.begin_operation(&PendingOperation::new(OperationKind::Remove, path))?;
+        self.lookup_file(path)?;
+        self.change_namespace(NamespaceChange::Remove { path: Arc::from(path) });
         Ok(())
     }
 
     pub(super) fn remove_directory(&mut self, path: &str) -> io::Result<()> {
-        self.begin(&Attempt::new(OperationKind::RemoveDirectory, path))?;
-        self.directory(path)?;
-        if !self.names.now().list(path).is_empty() {
-            return Err(failure(io::ErrorKind::DirectoryNotEmpty, "is not empty", path));
+        self.begin_operation(&PendingOperation::new(OperationKind::RemoveDirectory, path))?;
+        self.check_directory(path)?;
+        if !self.namespace.current().list(path).is_empty() {
+            return Err(path_error(io::ErrorKind::DirectoryNotEmpty, "is not empty", path));
         }
-        self.rearrange(NameChange::Remove { path: Arc::from(path) });
+        self.change_namespace(NamespaceChange::Remove { path: Arc::from(path) });
         Ok(())
     }
 
     pub(super) fn rename(&mut self, from: &str, to: &str) -> io::Result<()> {
-        self.begin(&Attempt::new(OperationKind::Rename, from).to(to))?;
-        let inode = self.file(from)?;
+        self.begin_operation(&PendingOperation::new(OperationKind::Rename, from).with_destination(to))?;
+        let inode = self.lookup_file(from)?;
         if self.handles.values().any(|handle| handle.inode == inode) {
-            let what = "is open: open files are renamed through their handle";
-            return Err(failure(io::ErrorKind::ResourceBusy, what, from));
+            let message = "is open; rename it through its handle";
+            return Err(path_error(io::ErrorKind::ResourceBusy, message, from));
         }
-        self.replace(inode, from, to)
+        self.move_entry(inode, from, to)
     }
 
     pub(super) fn link(&mut self, from: &str, to: &str) -> io::Result<()> {
-        self.begin_new(&Attempt::new(OperationKind::Link, from).to(to))?;
-        let node = Node::File(self.file(from)?);
-        self.vacant(to)?;
-        self.rearrange(NameChange::Add { path: Arc::from(to), node });
+        self.begin_creation(&PendingOperation::new(OperationKind::Link, from).with_destination(to))?;
+        let node = Node::File(self.lookup_file(from)?);
+        self.check_vacant(to)?;
+        self.change_namespace(NamespaceChange::Add { path: Arc::from(to), node });
         Ok(())
     }
 
-    pub(super) fn list(&mut self, directory: &str) -> io::Result<Vec<Entry>> {
-        self.begin(&Attempt::new(OperationKind::List, directory))?;
-        self.directory(directory)?;
-        let entry = |(name, node): (&str, Node)| Entry {
+    pub(super) fn list(&mut self, directory: &str) -> io::Result<Vec<DirEntry>> {
+        self.begin_operation(&PendingOperation::new(OperationKind::List, directory))?;
+        self.check_directory(directory)?;
+        let entry = |(name, node): (&str, Node)| DirEntry {
             name: name.to_owned(),
-            len: node.file().and_then(|inode| self.inode(inode)).map_or(0, |inode| inode.content().len()),
+            len: node.inode().and_then(|inode| self.inode(inode)).map_or(0, |inode| inode.content().len()),
             is_directory: node == Node::Directory,
         };
-        Ok(self.names.now().list(directory).into_iter().map(entry).collect())
+        Ok(self.namespace.current().list(directory).into_iter().map(entry).collect())
     }
 
     pub(super) fn modified(&mut self, path: &str) -> io::Result<Timestamp> {
-        self.begin(&Attempt::new(OperationKind::Modified, path))?;
-        let inode = self.file(path)?;
+        self.begin_operation(&PendingOperation::new(OperationKind::Modified, path))?;
+        let inode = self.lookup_file(path)?;
         Ok(self.inode(inode).map(|inode| inode.modified).unwrap_or_default())
     }
 
     pub(super) fn set_modified(&mut self, path: &str, time: Timestamp) -> io::Result<()> {
-        self.begin(&Attempt::new(OperationKind::SetModified, path))?;
-        let inode = self.file(path)?;
+        self.begin_operation(&PendingOperation::new(OperationKind::SetModified, path))?;
+        let inode = self.lookup_file(path)?;
         self.inode_mut(inode).modified = time;
         Ok(())
     }
 
     pub(super) fn sync_directory(&mut self, path: &str) -> io::Result<()> {
-        self.begin(&Attempt::new(OperationKind::SyncDirectory, path))?;
-        self.directory(path)?;
-        self.names.sync(path);
+        self.begin_operation(&PendingOperation::new(OperationKind::SyncDirectory, path))?;
+        self.check_directory(path)?;
+        self.namespace.sync(path);
         Ok(())
     }
 
-    /// The lock file's number.
+    /// Acquires a lock and returns the lock file's inode number.
     pub(super) fn lock(&mut self, path: &str, mode: LockMode) -> io::Result<u64> {
-        self.begin(&Attempt::new(OperationKind::Lock, path))?;
-        let inode = match self.file(path) {
+        self.begin_operation(&PendingOperation::new(OperationKind::Lock, path))?;
+        let inode = match self.lookup_file(path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => self.create_lock_file(path)?,
-            found => found?,
+            result => result?,
         };
-        let held = match (mode, self.locks.get(&inode)) {
-            (LockMode::Exclusive, None) => Held::Exclusive,
-            (LockMode::Shared, None) => Held::Shared(1),
-            (LockMode::Shared, Some(Held::Shared(holders))) => Held::Shared(holders + 1),
-            _ => return Err(failure(io::ErrorKind::WouldBlock, "is held elsewhere", path)),
+        let state = match (mode, self.locks.get(&inode)) {
+            (LockMode::Exclusive, None) => LockState::Exclusive,
+            (LockMode::Shared, None) => LockState::Shared(1),
+            (LockMode::Shared, Some(LockState::Shared(holders))) => LockState::Shared(holders + 1),
+            _ => return Err(path_error(io::ErrorKind::WouldBlock, "is already locked", path)),
         };
-        if matches!(held, Held::Exclusive) {
+        if matches!(state, LockState::Exclusive) {
             let (owner, time) = (Content::from_bytes(std::process::id().to_string().as_bytes()), self.time);
-            *self.inode_mut(inode) = Inode::settled(owner, time);
+            *self.inode_mut(inode) = Inode::new_durable(owner, time);
         }
-        self.locks.insert(inode, held);
+        self.locks.insert(inode, state);
         Ok(inode)
     }
 
     pub(super) fn unlock(&mut self, inode: u64) {
         match self.locks.get_mut(&inode) {
-            Some(Held::Shared(holders)) if *holders > 1 => *holders -= 1,
+            Some(LockState::Shared(holders)) if *holders > 1 => *holders -= 1,
             _ => drop(self.locks.remove(&inode)),
         }
     }
 
     fn create_lock_file(&mut self, path: &str) -> io::Result<u64> {
-        self.vacant(path)?;
-        if self.faults.full {
-            return Err(self.faults.no_space(&Attempt::new(OperationKind::Lock, path)).error());
+        self.check_vacant(path)?;
+        if self.faults.is_disk_full {
+            return Err(self.faults.no_space(&PendingOperation::new(OperationKind::Lock, path)).to_io_error());
         }
         Ok(self.create_file(path))
     }
 
-    /// Numbers an operation that makes a new name, for which a full disk has no space.
-    fn begin_new(&mut self, attempt: &Attempt<'_>) -> io::Result<()> {
-        self.begin(attempt)?;
-        if self.faults.full { Err(self.faults.no_space(attempt).error()) } else { Ok(()) }
+    /// Starts an operation that creates a directory entry, which fails on a full disk.
+    fn begin_creation(&mut self, operation: &PendingOperation<'_>) -> io::Result<()> {
+        self.begin_operation(operation)?;
+        if self.faults.is_disk_full { Err(self.faults.no_space(operation).to_io_error()) } else { Ok(()) }
     }
 
-    /// Whether a name can be made there.
-    fn vacant(&self, path: &str) -> io::Result<()> {
-        self.directory(parent(path))?;
-        match self.names.now().get(path) {
+    /// Checks that the parent directory exists and that `path` does not.
+    fn check_vacant(&self, path: &str) -> io::Result<()> {
+        self.check_directory(parent(path))?;
+        match self.namespace.current().get(path) {
             None => Ok(()),
-            Some(_) => Err(failure(io::ErrorKind::AlreadyExists, "is there already", path)),
+            Some(_) => Err(path_error(io::ErrorKind::AlreadyExists, "already exists", path)),
         }
     }
 
     fn create_file(&mut self, path: &str) -> u64 {
         let inode = self.add_inode(Content::default());
-        self.rearrange(NameChange::Add { path: Arc::from(path), node: Node::File(inode) });
+        self.change_namespace(NamespaceChange::Add { path: Arc::from(path), node: Node::File(inode) });
         inode
     }
 
-    /// Renames the file `inode`, and the handles that know it by that name.
-    fn replace(&mut self, inode: u64, from: &str, to: &str) -> io::Result<()> {
-        self.directory(parent(to))?;
-        if self.names.now().get(to) == Some(Node::Directory) {
-            return Err(failure(io::ErrorKind::IsADirectory, "is a directory", to));
+    /// Renames the file and updates the handles that refer to it by its old path.
+    fn move_entry(&mut self, inode: u64, from: &str, to: &str) -> io::Result<()> {
+        self.check_directory(parent(to))?;
+        if self.namespace.current().get(to) == Some(Node::Directory) {
+            return Err(path_error(io::ErrorKind::IsADirectory, "is a directory", to));
         }
         if from != to {
             let to: Arc<str> = Arc::from(to);
-            self.rearrange(NameChange::Rename { from: Arc::from(from), to: Arc::clone(&to), node: Node::File(inode) });
+            self.change_namespace(NamespaceChange::Rename {
+                from: Arc::from(from),
+                to: Arc::clone(&to),
+                node: Node::File(inode),
+            });
             for handle in self.handles.values_mut().filter(|handle| handle.inode == inode && &*handle.path == from) {
                 handle.path = Arc::clone(&to);
             }
@@ -183,82 +187,92 @@ impl Machine {
         Ok(())
     }
 
-    fn rearrange(&mut self, change: NameChange) {
-        let serial = self.next_serial();
-        self.names.change(serial, change);
+    fn change_namespace(&mut self, change: NamespaceChange) {
+        let sequence = self.next_sequence();
+        self.namespace.apply(sequence, change);
     }
 }
 
-/// Open files.
-impl Machine {
+/// Operations on open files.
+impl SimulatedMachine {
     pub(super) fn write(&mut self, handle: u64, position: u64, bytes: Bytes) -> io::Result<()> {
         let Handle { inode, path } = self.handle(handle)?;
         let end = position.saturating_add(to_u64(bytes.len()));
-        let attempt = Attempt::new(OperationKind::Write, &path).bytes(position..end);
-        let verdict = self.judge(&attempt)?;
-        if position > self.len_of(inode) {
-            return Err(failure(io::ErrorKind::InvalidInput, "ends before the position of the write", &path));
+        let operation = PendingOperation::new(OperationKind::Write, &path).with_range(position..end);
+        let decision = self.evaluate_faults(&operation)?;
+        if position > self.inode_len(inode) {
+            return Err(path_error(io::ErrorKind::InvalidInput, "ends before the write position", &path));
         }
-        self.write_as(verdict, inode, Change::Write { position, bytes }, &attempt)
+        self.apply_write(decision, inode, Change::Write { position, bytes }, &operation)
     }
 
     pub(super) fn extend(&mut self, handle: u64, len: u64) -> io::Result<()> {
         let Handle { inode, path } = self.handle(handle)?;
-        let zeros = self.len_of(inode)..len.max(self.len_of(inode));
-        let attempt = Attempt::new(OperationKind::Extend, &path).bytes(zeros.clone());
-        let verdict = self.judge(&attempt)?;
-        self.write_as(verdict, inode, Change::Zero(zeros), &attempt)
+        let zeros = self.inode_len(inode)..len.max(self.inode_len(inode));
+        let operation = PendingOperation::new(OperationKind::Extend, &path).with_range(zeros.clone());
+        let decision = self.evaluate_faults(&operation)?;
+        self.apply_write(decision, inode, Change::Zero(zeros), &operation)
     }
 
-    /// Does what the verdict leaves of a write or an extension; `attempt` has the bytes it is about.
-    fn write_as(&mut self, verdict: Verdict, inode: u64, change: Change, attempt: &Attempt<'_>) -> io::Result<()> {
-        let bytes = attempt.bytes.clone();
-        let failure = match verdict {
-            _ if bytes.is_empty() && matches!(verdict, Verdict::Go) => return Ok(()),
-            Verdict::Go if self.faults.full && bytes.end > self.len_of(inode) => self.faults.no_space(attempt),
-            Verdict::Go => {
-                self.alter(inode, change);
+    /// Applies as much of a `write` or `extend` as `decision` allows.
+    fn apply_write(
+        &mut self,
+        decision: FaultDecision,
+        inode: u64,
+        change: Change,
+        operation: &PendingOperation<'_>,
+    ) -> io::Result<()> {
+        let range = operation.range.clone();
+        let failure = match decision {
+            _ if range.is_empty() && matches!(decision, FaultDecision::Proceed) => return Ok(()),
+            FaultDecision::Proceed if self.faults.is_disk_full && range.end > self.inode_len(inode) => {
+                self.faults.no_space(operation)
+            }
+            FaultDecision::Proceed => {
+                self.change_inode(inode, change);
                 return Ok(());
             }
-            Verdict::PowerGoes => {
-                let serial = self.next_serial();
-                self.inode_mut(inode).begin(serial, change);
-                return Err(power_lost());
+            FaultDecision::PowerLoss => {
+                let sequence = self.next_sequence();
+                self.inode_mut(inode).record_interrupted(sequence, change);
+                return Err(power_loss_error());
             }
-            Verdict::Fail(failure) => failure,
+            FaultDecision::Fail(failure) => failure,
         };
-        for part in self.written_of(failure.fault, bytes.end - bytes.start) {
-            self.alter(inode, change.part(part));
+        for part in self.partially_written_ranges(failure.fault, range.end - range.start) {
+            self.change_inode(inode, change.slice(part));
         }
-        Err(failure.error())
+        Err(failure.to_io_error())
     }
 
-    /// Which parts of `len` bytes a write that fails has written.
-    fn written_of(&mut self, fault: Fault, len: u64) -> Vec<Range<u64>> {
+    /// Picks the ranges that a failed `len`-byte write has written.
+    fn partially_written_ranges(&mut self, fault: Fault, len: u64) -> Vec<Range<u64>> {
         match fault {
             Fault::NoSpace => std::iter::once(0..self.random.below(len + 1)).collect(),
-            Fault::Io => parts(&mut self.random, len),
+            Fault::Io => random_ranges(&mut self.random, len),
             Fault::ShortWrite(written) => std::iter::once(0..written.min(len)).collect(),
-            Fault::SyncFails | Fault::Denied => Vec::new(),
+            Fault::SyncFailure | Fault::PermissionDenied => Vec::new(),
         }
     }
 
     pub(super) fn read(&mut self, handle: u64, range: Range<u64>) -> io::Result<Content> {
         let Handle { inode, path } = self.handle(handle)?;
-        self.begin(&Attempt::new(OperationKind::Read, &path).bytes(range))?;
+        self.begin_operation(&PendingOperation::new(OperationKind::Read, &path).with_range(range))?;
         Ok(self.inode(inode).map(|inode| inode.content().clone()).unwrap_or_default())
     }
 
     pub(super) fn truncate(&mut self, handle: u64, len: u64) -> io::Result<()> {
         let Handle { inode, path } = self.handle(handle)?;
-        let now = self.len_of(inode);
-        self.begin(&Attempt::new(OperationKind::Truncate, &path).bytes(len.min(now)..now))?;
-        if len < now {
-            let has_another_name = self.names.now().files().any(|(name, file)| file == inode && name != &*path);
-            if has_another_name {
-                self.cut_in_a_copy(inode, &path, len);
+        let current_len = self.inode_len(inode);
+        self.begin_operation(
+            &PendingOperation::new(OperationKind::Truncate, &path).with_range(len.min(current_len)..current_len),
+        )?;
+        if len < current_len {
+            let has_hard_link = self.namespace.current().files().any(|(name, file)| file == inode && name != &*path);
+            if has_hard_link {
+                self.replace_with_prefix_copy(inode, &path, len);
             } else {
-                self.alter(inode, Change::Cut(len));
+                self.change_inode(inode, Change::Truncate(len));
             }
         }
         Ok(())
@@ -266,72 +280,74 @@ impl Machine {
 
     pub(super) fn unshare(&mut self, handle: u64) -> io::Result<()> {
         let Handle { inode, path } = self.handle(handle)?;
-        let now = self.len_of(inode);
-        if self.names.now().files().any(|(name, file)| file == inode && name != &*path) {
-            self.begin(&Attempt::new(OperationKind::Truncate, &path).bytes(now..now))?;
-            self.cut_in_a_copy(inode, &path, now);
+        let current_len = self.inode_len(inode);
+        if self.namespace.current().files().any(|(name, file)| file == inode && name != &*path) {
+            self.begin_operation(
+                &PendingOperation::new(OperationKind::Truncate, &path).with_range(current_len..current_len),
+            )?;
+            self.replace_with_prefix_copy(inode, &path, current_len);
         }
         Ok(())
     }
 
-    /// Goes on with a copy of the front, which is durable under the name at once; the other names keep the file.
-    fn cut_in_a_copy(&mut self, inode: u64, path: &Arc<str>, len: u64) {
+    /// Durably replaces `path` with a copy of the first `len` bytes. Other hard links keep the original inode.
+    fn replace_with_prefix_copy(&mut self, inode: u64, path: &Arc<str>, len: u64) {
         let mut content = self.inode(inode).map(|inode| inode.content().clone()).unwrap_or_default();
-        content.cut(len);
+        content.truncate(len);
         let copy = self.add_inode(content);
-        self.rearrange(NameChange::Add { path: Arc::clone(path), node: Node::File(copy) });
-        self.names.sync(parent(path));
+        self.change_namespace(NamespaceChange::Add { path: Arc::clone(path), node: Node::File(copy) });
+        self.namespace.sync(parent(path));
         for handle in self.handles.values_mut().filter(|handle| handle.inode == inode && handle.path == *path) {
             handle.inode = copy;
         }
     }
 
-    pub(super) fn rename_open(&mut self, handle: u64, to: &str) -> io::Result<()> {
+    pub(super) fn rename_handle(&mut self, handle: u64, to: &str) -> io::Result<()> {
         let Handle { inode, path: from } = self.handle(handle)?;
-        self.begin(&Attempt::new(OperationKind::Rename, &from).to(to))?;
+        self.begin_operation(&PendingOperation::new(OperationKind::Rename, &from).with_destination(to))?;
         if parent(&from) != parent(to) {
-            return Err(failure(io::ErrorKind::InvalidInput, "is in another directory", to));
+            return Err(path_error(io::ErrorKind::InvalidInput, "is in another directory", to));
         }
-        if self.names.now().get(&from) != Some(Node::File(inode)) {
-            return Err(failure(io::ErrorKind::NotFound, "is not this file any more", &from));
+        if self.namespace.current().get(&from) != Some(Node::File(inode)) {
+            return Err(path_error(io::ErrorKind::NotFound, "no longer refers to this file", &from));
         }
-        self.replace(inode, &from, to)
+        self.move_entry(inode, &from, to)
     }
 
     pub(super) fn sync(&mut self, handle: u64) -> io::Result<()> {
         let Handle { inode, path } = self.handle(handle)?;
-        match self.judge(&Attempt::new(OperationKind::Sync, &path))? {
-            Verdict::Go => {
+        match self.evaluate_faults(&PendingOperation::new(OperationKind::Sync, &path))? {
+            FaultDecision::Proceed => {
                 self.inode_mut(inode).sync();
                 Ok(())
             }
-            Verdict::Fail(failure) => {
-                let mut fates = self.fates();
-                self.inode_mut(inode).fail_sync(&mut fates);
-                Err(failure.error())
+            FaultDecision::Fail(failure) => {
+                let mut outcomes = self.failed_sync_outcomes();
+                self.inode_mut(inode).fail_sync(&mut outcomes);
+                Err(failure.to_io_error())
             }
-            Verdict::PowerGoes => Err(power_lost()),
+            FaultDecision::PowerLoss => Err(power_loss_error()),
         }
     }
 
     pub(super) fn len(&mut self, handle: u64) -> io::Result<u64> {
         let Handle { inode, path } = self.handle(handle)?;
-        self.begin(&Attempt::new(OperationKind::Length, &path))?;
-        Ok(self.len_of(inode))
+        self.begin_operation(&PendingOperation::new(OperationKind::Length, &path))?;
+        Ok(self.inode_len(inode))
     }
 
     fn handle(&self, handle: u64) -> io::Result<Handle> {
-        self.handles.get(&handle).cloned().ok_or_else(|| io::Error::other("the handle is of another machine"))
+        self.handles.get(&handle).cloned().ok_or_else(|| io::Error::other("the handle belongs to another storage"))
     }
 
-    fn len_of(&self, inode: u64) -> u64 {
+    fn inode_len(&self, inode: u64) -> u64 {
         self.inode(inode).map_or(0, |inode| inode.content().len())
     }
 
-    fn alter(&mut self, inode: u64, change: Change) {
-        let (serial, time) = (self.next_serial(), self.time);
+    fn change_inode(&mut self, inode: u64, change: Change) {
+        let (sequence, time) = (self.next_sequence(), self.time);
         let inode = self.inode_mut(inode);
-        inode.change(serial, change);
+        inode.apply(sequence, change);
         inode.modified = time;
     }
 }

@@ -1,4 +1,5 @@
-//! Random commands against what a producer may rely on: epochs rise, nothing is ended twice, and records say it all.
+//! A randomized model test. It checks that epochs increase, that each transaction has one result, and that replay
+//! restores the state.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,31 +8,30 @@ use crate::random::Random;
 
 const IDS: [&str; 3] = ["a", "b", "c"];
 
-/// What the test knows of one id.
+/// The observed history of one transactional id.
 #[derive(Default)]
-struct Known {
-    /// Every identity that was given out.
-    given: BTreeSet<ProducerIdentity>,
-    /// The one that was given out last.
+struct IdHistory {
+    issued: BTreeSet<ProducerIdentity>,
+    /// The most recently issued identity.
     owner: Option<ProducerIdentity>,
-    /// The outcome that was promised for the transaction of each identity.
-    promised: BTreeMap<ProducerIdentity, Outcome>,
-    /// Markers by the identity that they carry, each seen once or more.
-    markers: BTreeMap<ProducerIdentity, Outcome>,
+    /// The result acknowledged for each identity's transaction.
+    acknowledged: BTreeMap<ProducerIdentity, TransactionResult>,
+    /// The markers written at least once, keyed by the identity that they carry.
+    markers: BTreeMap<ProducerIdentity, TransactionResult>,
 }
 
 struct Model {
-    desk: Desk,
+    fixture: Fixture,
     random: Random,
-    known: BTreeMap<&'static str, Known>,
-    /// Every record, as bytes.
-    log: Vec<KeyValue>,
+    histories: BTreeMap<&'static str, IdHistory>,
+    /// All records written, in encoded form.
+    log: Vec<CoordinatorRecord>,
 }
 
 impl Model {
     fn new(seed: u64) -> Self {
-        let known = IDS.into_iter().map(|id| (id, Known::default())).collect();
-        Self { desk: Desk::new(), random: Random::seeded(seed), known, log: Vec::new() }
+        let histories = IDS.into_iter().map(|id| (id, IdHistory::default())).collect();
+        Self { fixture: Fixture::new(), random: Random::seeded(seed), histories, log: Vec::new() }
     }
 
     fn below(&mut self, bound: u64) -> usize {
@@ -39,35 +39,35 @@ impl Model {
     }
 
     fn run(&mut self, command: Command) -> Result<Reply> {
-        let decision = self.desk.coordinator.decide(self.desk.now, command);
+        let decision = self.fixture.coordinator.decide(self.fixture.now, command);
         assert!(decision.reply.is_ok() || decision.events.is_empty());
         for event in &decision.events {
-            legal::check(&self.desk.coordinator, event);
-            self.log.push(Coordinator::encode(event));
-            self.desk.apply(event);
+            transitions::assert_valid(&self.fixture.coordinator, event);
+            self.log.push(TransactionCoordinatorShard::encode(event));
+            self.fixture.apply(event);
         }
         decision.reply
     }
 
-    fn fresh(&mut self, command: impl Fn(Option<ProducerId>) -> Command) -> Result<Reply> {
+    fn run_with_producer_id(&mut self, command: impl Fn(Option<ProducerId>) -> Command) -> Result<Reply> {
         match self.run(command(None))? {
             Reply::NeedsProducerId => {
-                self.desk.ids += 1;
-                let id = ProducerId(self.desk.ids);
+                self.fixture.last_producer_id += 1;
+                let id = ProducerId(self.fixture.last_producer_id);
                 self.run(command(Some(id)))
             }
             other => Ok(other),
         }
     }
 
-    /// An identity to try: the owner's most of the time, else any that was ever given out, or one that nobody has.
-    fn somebody(&mut self, id: &'static str) -> ProducerIdentity {
+    /// Returns the owner's identity most of the time, and otherwise an old or made-up one.
+    fn pick_identity(&mut self, id: &'static str) -> ProducerIdentity {
         let choice = self.below(10);
-        let known = &self.known[id];
-        let all: Vec<_> = known.given.iter().copied().collect();
-        match (choice, known.owner) {
+        let history = &self.histories[id];
+        let issued: Vec<_> = history.issued.iter().copied().collect();
+        match (choice, history.owner) {
             (0..=6, Some(owner)) => owner,
-            (7..=8, _) if !all.is_empty() => all[self.below(all.len() as u64)],
+            (7..=8, _) if !issued.is_empty() => issued[self.below(issued.len() as u64)],
             _ => producer(i64::try_from(choice).unwrap(), 0),
         }
     }
@@ -78,47 +78,57 @@ impl Model {
             0 => self.init(id),
             1..=4 => self.add(id),
             5..=7 => self.end(id),
-            8..=9 => self.work(),
+            8..=9 => self.run_random_action(),
             10 => {
                 let millis = self.random.below(50_000);
-                self.desk.pass(Duration::from_millis(millis));
+                self.fixture.advance(Duration::from_millis(millis));
             }
             _ => self.restart(),
         }
-        self.shorten_epochs(id);
+        self.maybe_skip_epochs(id);
     }
 
-    /// Most of the epochs are skipped now and then, so that they are used up within the test.
-    fn shorten_epochs(&mut self, id: &'static str) {
-        let Some(kept) = self.desk.coordinator.transaction(id).map(|one| one.kept.clone()) else { return };
-        if kept.status != Status::Empty || kept.producer_epoch.0 > 100 || self.below(8) > 0 {
+    /// Occasionally jumps close to the maximum epoch, to exercise epoch exhaustion.
+    fn maybe_skip_epochs(&mut self, id: &'static str) {
+        let Some(metadata) = self.fixture.coordinator.transaction(id).map(|entry| entry.metadata.clone()) else {
+            return;
+        };
+        if metadata.state != TransactionState::Empty || metadata.producer_epoch.0 > 100 || self.below(8) > 0 {
             return;
         }
-        let kept = Kept { producer_epoch: ProducerEpoch(i16::MAX - 4), ..kept };
-        let now = ProducerIdentity { id: kept.producer_id, epoch: kept.producer_epoch };
-        let event = Event::Changed { id: id.to_owned(), kept, bump: Some(Bump::ByOther) };
-        self.log.push(Coordinator::encode(&event));
-        self.desk.apply(&event);
-        self.give(id, now);
+        let metadata = TransactionMetadata { producer_epoch: ProducerEpoch(i16::MAX - 4), ..metadata };
+        let identity = ProducerIdentity { id: metadata.producer_id, epoch: metadata.producer_epoch };
+        let event = Event::Updated { id: id.to_owned(), metadata, bump: Some(BumpReason::Takeover) };
+        self.log.push(TransactionCoordinatorShard::encode(&event));
+        self.fixture.apply(&event);
+        self.record_issued(id, identity);
     }
 
-    fn give(&mut self, id: &'static str, identity: ProducerIdentity) {
-        let known = self.known.get_mut(id).unwrap();
-        let is_new = known.given.iter().all(|given| *given < identity);
-        assert!(is_new, "{identity:?} of {id} does not rise above {:?}", known.given.last());
-        known.given.insert(identity);
-        known.owner = Some(identity);
+    fn record_issued(&mut self, id: &'static str, identity: ProducerIdentity) {
+        let history = self.histories.get_mut(id).unwrap();
+        let is_new = history.issued.iter().all(|issued| *issued < identity);
+        assert!(is_new, "{identity:?} of {id} is not greater than {:?}", history.issued.last());
+        history.issued.insert(identity);
+        history.owner = Some(identity);
     }
 
     fn init(&mut self, id: &'static str) {
-        let expected = (self.below(3) == 0).then(|| self.somebody(id));
-        let owner = self.known[id].owner;
-        let reply = self.fresh(|fresh| Command::Init { id: id.to_owned(), timeout: MINUTE, expected, fresh });
+        let expected = (self.below(3) == 0).then(|| self.pick_identity(id));
+        let owner = self.histories[id].owner;
+        let reply = self.run_with_producer_id(|new_producer_id| Command::InitProducerId {
+            id: id.to_owned(),
+            timeout: MINUTE,
+            expected,
+            new_producer_id,
+        });
         match reply {
-            Ok(Reply::Identity(identity)) if self.known[id].given.contains(&identity) => {
-                assert!(expected.is_some() && Some(identity) == owner, "only its own is given again");
+            Ok(Reply::Identity(identity)) if self.histories[id].issued.contains(&identity) => {
+                assert!(
+                    expected.is_some() && Some(identity) == owner,
+                    "only the current identity may be returned again"
+                );
             }
-            Ok(Reply::Identity(identity)) => self.give(id, identity),
+            Ok(Reply::Identity(identity)) => self.record_issued(id, identity),
             Ok(Reply::Aborting) | Err(Error::ConcurrentTransactions) => {}
             Err(Error::ProducerFenced { .. }) => assert!(expected.is_some()),
             other => panic!("{other:?}"),
@@ -126,21 +136,21 @@ impl Model {
     }
 
     fn add(&mut self, id: &'static str) {
-        let producer = self.somebody(id);
+        let producer = self.pick_identity(id);
         let partition = u32::try_from(self.below(3)).unwrap();
         let partitions = vec![TopicPartition { topic: "t".to_owned(), partition }];
-        let reply = self.run(Command::Add { id: id.to_owned(), producer, partitions });
-        let known = &self.known[id];
+        let reply = self.run(Command::AddPartitions { id: id.to_owned(), producer, partitions });
+        let history = &self.histories[id];
         match reply {
             Ok(reply) => {
                 assert_eq!(reply, Reply::Done);
-                assert_eq!(known.owner, Some(producer), "whoever was fenced adds nothing");
-                assert!(!known.promised.contains_key(&producer), "an epoch has one transaction");
+                assert_eq!(history.owner, Some(producer), "a fenced producer added a partition");
+                assert!(!history.acknowledged.contains_key(&producer), "an epoch was used for two transactions");
             }
             Err(
                 Error::ConcurrentTransactions
                 | Error::ProducerFenced { .. }
-                | Error::UnknownTransactionalId { .. }
+                | Error::InvalidProducerIdMapping { .. }
                 | Error::TransactionAborted
                 | Error::TransactionTimedOut { .. },
             ) => {}
@@ -149,9 +159,14 @@ impl Model {
     }
 
     fn end(&mut self, id: &'static str) {
-        let producer = self.somebody(id);
-        let outcome = if self.below(2) == 0 { Outcome::Committed } else { Outcome::Aborted };
-        let reply = self.fresh(|fresh| Command::End { id: id.to_owned(), producer, outcome, fresh });
+        let producer = self.pick_identity(id);
+        let outcome = if self.below(2) == 0 { TransactionResult::Committed } else { TransactionResult::Aborted };
+        let reply = self.run_with_producer_id(|new_producer_id| Command::EndTxn {
+            id: id.to_owned(),
+            producer,
+            outcome,
+            new_producer_id,
+        });
         let Ok(Reply::Identity(next)) = reply else {
             assert!(
                 matches!(
@@ -159,7 +174,7 @@ impl Model {
                     Err(Error::ConcurrentTransactions
                         | Error::ProducerFenced { .. }
                         | Error::InvalidTransactionState(_)
-                        | Error::UnknownTransactionalId { .. }
+                        | Error::InvalidProducerIdMapping { .. }
                         | Error::TransactionAborted
                         | Error::TransactionTimedOut { .. })
                 ),
@@ -167,90 +182,95 @@ impl Model {
             );
             return;
         };
-        let known = self.known.get_mut(id).unwrap();
-        let before = known.promised.insert(producer, outcome);
-        assert!(before.is_none_or(|before| before == outcome), "{producer:?} of {id} was promised the other way");
-        if !known.given.contains(&next) {
-            self.give(id, next);
+        let history = self.histories.get_mut(id).unwrap();
+        let previous = history.acknowledged.insert(producer, outcome);
+        assert!(
+            previous.is_none_or(|previous| previous == outcome),
+            "{producer:?} of {id} was acknowledged with both results"
+        );
+        if !history.issued.contains(&next) {
+            self.record_issued(id, next);
         }
     }
 
-    /// Does one thing that is to be done; markers may be written again, and nothing is done in between.
-    fn work(&mut self) {
-        let actions = self.desk.coordinator.actions(self.desk.now);
+    /// Runs one pending action. Sometimes skips the completion, so that the markers are written again.
+    fn run_random_action(&mut self) {
+        let actions = self.fixture.coordinator.actions(self.fixture.now);
         if actions.is_empty() {
             return;
         }
         let action = actions[self.below(actions.len() as u64)].clone();
         let command = match action {
-            Action::WriteMarkers { id, producer, outcome, bumped, .. } => {
-                assert!(bumped);
-                let known = self.known.get_mut(id.as_str()).unwrap();
-                let before = known.markers.insert(producer, outcome);
-                assert!(before.is_none_or(|before| before == outcome), "two outcomes of one transaction");
-                let of = ProducerIdentity { epoch: ProducerEpoch(producer.epoch.0 - 1), ..producer };
-                let promised = known.promised.get(&of);
-                assert!(promised.map_or(outcome == Outcome::Aborted, |promised| *promised == outcome));
+            Action::WriteMarkers { id, producer, outcome, is_epoch_bumped, .. } => {
+                assert!(is_epoch_bumped);
+                let history = self.histories.get_mut(id.as_str()).unwrap();
+                let previous = history.markers.insert(producer, outcome);
+                assert!(previous.is_none_or(|previous| previous == outcome), "conflicting markers for one transaction");
+                let writer = ProducerIdentity { epoch: ProducerEpoch(producer.epoch.0 - 1), ..producer };
+                let acknowledged = history.acknowledged.get(&writer);
+                assert!(
+                    acknowledged.map_or(outcome == TransactionResult::Aborted, |acknowledged| *acknowledged == outcome)
+                );
                 if self.below(3) == 0 {
                     return;
                 }
                 Command::Complete { id, producer }
             }
-            Action::TimeOut { id, producer } => Command::TimeOut { id, producer },
+            Action::AbortTimedOut { id, producer } => Command::AbortTimedOut { id, producer },
             Action::Expire { ids } => Command::Expire { ids },
         };
         assert_eq!(self.run(command).unwrap(), Reply::Done);
     }
 
-    /// The records, read back in order or only the latest of each key, give the same state.
+    /// Reloads the coordinator, and checks that the full log and the compacted log yield the same state.
     fn restart(&mut self) {
         let mut latest = BTreeMap::new();
-        for (at, record) in self.log.iter().enumerate() {
-            latest.insert(&record.key, at);
+        for (index, record) in self.log.iter().enumerate() {
+            latest.insert(&record.key, index);
         }
-        let whole = replayed(&self.log);
+        let full = replay(&self.log);
         let compacted: Vec<_> = self
             .log
             .iter()
             .enumerate()
-            .filter(|(at, record)| latest[&record.key] == *at)
+            .filter(|(index, record)| latest[&record.key] == *index)
             .map(|(_, record)| record.clone())
             .collect();
-        let compacted = replayed(&compacted);
-        assert_eq!(kept(&whole), kept(&self.desk.coordinator));
-        assert_eq!(kept(&compacted), kept(&whole));
-        let now = self.desk.now;
-        let mut next = if self.below(2) == 0 { whole } else { compacted };
-        next.loaded(now);
-        let markers = |one: &Coordinator| {
-            let actions = one.actions(now).into_iter();
+        let compacted = replay(&compacted);
+        assert_eq!(persisted_state(&full), persisted_state(&self.fixture.coordinator));
+        assert_eq!(persisted_state(&compacted), persisted_state(&full));
+        let now = self.fixture.now;
+        let mut reloaded = if self.below(2) == 0 { full } else { compacted };
+        reloaded.on_loaded(now);
+        let markers = |coordinator: &TransactionCoordinatorShard| {
+            let actions = coordinator.actions(now).into_iter();
             actions.filter(|action| matches!(action, Action::WriteMarkers { .. })).collect::<Vec<_>>()
         };
-        assert_eq!(markers(&next), markers(&self.desk.coordinator));
-        self.desk.coordinator = next;
+        assert_eq!(markers(&reloaded), markers(&self.fixture.coordinator));
+        self.fixture.coordinator = reloaded;
     }
 
-    /// Everything ends by itself.
-    fn settle(&mut self) {
-        self.desk.pass(2 * MINUTE);
-        self.desk.work();
-        for (_, one) in self.desk.coordinator.transactions() {
-            assert!(matches!(one.kept.status, Status::Empty | Status::Complete(_)));
+    /// Checks that all transactions complete without further producer requests.
+    fn assert_all_complete(&mut self) {
+        self.fixture.advance(2 * MINUTE);
+        self.fixture.run_actions();
+        for (_, entry) in self.fixture.coordinator.transactions() {
+            assert!(matches!(entry.metadata.state, TransactionState::Empty | TransactionState::Complete(_)));
         }
     }
 }
 
-fn replayed(log: &[KeyValue]) -> Coordinator {
-    let mut coordinator = Coordinator::default();
-    for KeyValue { key, value } in log {
-        let event = Coordinator::decode(key, value.as_deref()).unwrap().unwrap();
-        coordinator.apply(Applied { offset: Offset::ZERO, timestamp: None, producer: None }, &event);
+fn replay(log: &[CoordinatorRecord]) -> TransactionCoordinatorShard {
+    let mut coordinator = TransactionCoordinatorShard::default();
+    for CoordinatorRecord { key, value } in log {
+        let event = TransactionCoordinatorShard::decode(key, value.as_deref()).unwrap().unwrap();
+        coordinator.apply(EventContext { offset: Offset::ZERO, timestamp: None, producer: None }, &event);
     }
     coordinator
 }
 
 #[test]
-fn whatever_comes_in_whatever_order_each_transaction_ends_once() {
+fn random_commands_end_each_transaction_once() {
     let seeds = std::env::var("TAFFRAIL_SEEDS").ok().and_then(|seeds| seeds.parse().ok()).unwrap_or(60);
     for seed in 0..seeds {
         let mut model = Model::new(seed);
@@ -258,6 +278,6 @@ fn whatever_comes_in_whatever_order_each_transaction_ends_once() {
             model.step();
         }
         model.restart();
-        model.settle();
+        model.assert_all_complete();
     }
 }

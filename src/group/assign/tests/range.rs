@@ -1,46 +1,58 @@
-//! Range: as Kafka's, and moved as little as its shares allow.
+//! Tests that the range assignor matches Kafka's and moves as few partitions as its quotas allow.
 
 use super::*;
 
-/// Range, once more: a list for each topic, cut into runs.
-fn plain_range(case: &Case) -> Vec<Partitions> {
-    let mut targets = vec![Partitions::default(); case.wishes.len()];
-    for (id, topic) in &case.topics {
-        let mut members: Vec<_> = (0..case.wishes.len()).filter(|at| case.wishes[*at].topics.contains(id)).collect();
+/// An independent, straightforward implementation of the range assignor.
+fn reference_range(group: &TestGroup) -> Vec<PartitionSet> {
+    let mut targets = vec![PartitionSet::default(); group.members.len()];
+    for (id, topic) in &group.topics {
+        let mut members: Vec<_> =
+            (0..group.members.len()).filter(|index| group.members[*index].topics.contains(id)).collect();
         members.sort_by(|a, b| {
-            let (a, b) = (&case.wishes[*a], &case.wishes[*b]);
-            match (&a.instance, &b.instance) {
+            let (a, b) = (&group.members[*a], &group.members[*b]);
+            match (&a.instance_id, &b.instance_id) {
                 (Some(a), Some(b)) => a.cmp(b),
                 (Some(_), None) => std::cmp::Ordering::Less,
                 (None, Some(_)) => std::cmp::Ordering::Greater,
-                (None, None) => a.member.cmp(&b.member),
+                (None, None) => a.member_id.cmp(&b.member_id),
             }
         });
-        let (all, count) = (topic.partitions as usize, members.len());
+        let (partition_count, count) = (topic.partitions as usize, members.len());
         if count == 0 {
             continue;
         }
-        // How many each has: those who had more than the least get one more first, then the first of the others.
-        let had: Vec<Vec<u32>> =
-            members.iter().map(|at| case.wishes[*at].owned.of(*id).filter(|n| (*n as usize) < all).collect()).collect();
-        let least = all / count;
-        let mut quota = vec![least; count];
-        let mut extra = all % count;
-        for rich in [true, false] {
-            for at in (0..count).filter(|at| (had[*at].len() > least) == rich) {
+        // Extra partitions go first to members that were above the minimum quota, then to the others in order.
+        let previous: Vec<Vec<u32>> = members
+            .iter()
+            .map(|index| {
+                group.members[*index]
+                    .previous_target
+                    .for_topic(*id)
+                    .filter(|n| (*n as usize) < partition_count)
+                    .collect()
+            })
+            .collect();
+        let min_quota = partition_count / count;
+        let mut quota = vec![min_quota; count];
+        let mut extra = partition_count % count;
+        for above_quota in [true, false] {
+            for index in (0..count).filter(|index| (previous[*index].len() > min_quota) == above_quota) {
                 if extra > 0 {
-                    (quota[at], extra) = (least + 1, extra - 1);
+                    (quota[index], extra) = (min_quota + 1, extra - 1);
                 }
             }
         }
-        let keeps = |at: usize| had[at].len().min(if had[at].len() > least { quota[at] } else { least });
-        let kept: BTreeSet<u32> = (0..count).flat_map(|at| had[at][..keeps(at)].to_vec()).collect();
-        let mut free = (0..topic.partitions).filter(|number| !kept.contains(number));
-        for at in 0..count {
-            let keep = keeps(at);
-            let more: Vec<_> = free.by_ref().take(quota[at] - keep).collect();
-            for number in had[at][..keep].iter().chain(&more) {
-                targets[members[at]].insert(*id, *number);
+        let retained_count = |index: usize| {
+            previous[index].len().min(if previous[index].len() > min_quota { quota[index] } else { min_quota })
+        };
+        let retained: BTreeSet<u32> =
+            (0..count).flat_map(|index| previous[index][..retained_count(index)].to_vec()).collect();
+        let mut free = (0..topic.partitions).filter(|partition| !retained.contains(partition));
+        for index in 0..count {
+            let keep = retained_count(index);
+            let added: Vec<_> = free.by_ref().take(quota[index] - keep).collect();
+            for partition in previous[index][..keep].iter().chain(&added) {
+                targets[members[index]].insert(*id, *partition);
             }
         }
     }
@@ -48,64 +60,71 @@ fn plain_range(case: &Case) -> Vec<Partitions> {
 }
 
 #[test]
-fn is_the_same_as_a_plain_one() {
-    for seed in 0..seeds() {
+fn matches_reference_implementation() {
+    for seed in 0..seed_count() {
         let mut random = Random::seeded(seed);
-        let mut case = Case::random(&mut random);
+        let mut group = TestGroup::random(&mut random);
         for _ in 0..4 {
-            let expected = plain_range(&case);
-            assert_eq!(case.assign(Assignor::Range), expected, "seed {seed}");
-            let other = Case::random(&mut random);
-            if random.one_in(2) && case.wishes.len() > 1 {
-                case.wishes.remove(0);
+            let expected = reference_range(&group);
+            assert_eq!(group.assign(Assignor::Range), expected, "seed {seed}");
+            let other = TestGroup::random(&mut random);
+            if random.one_in(2) && group.members.len() > 1 {
+                group.members.remove(0);
             } else {
-                let next = case.wishes.len() + 10;
-                case.wishes.push(Wish { member: format!("m{next:05}"), ..wish(next, 0..case.topics.len()) });
+                let next = group.members.len() + 10;
+                group.members.push(MemberSubscription {
+                    member_id: format!("m{next:05}"),
+                    ..subscriber(next, 0..group.topics.len())
+                });
             }
             for (id, topic) in other.topics {
-                let count = case.topics.get(&id).map(|topic| topic.partitions);
+                let count = group.topics.get(&id).map(|topic| topic.partitions);
                 if let Some(count) = count {
-                    case.topics.insert(id, Topic { partitions: count.max(topic.partitions), ..topic });
+                    group.topics.insert(id, AssignableTopic { partitions: count.max(topic.partitions), ..topic });
                 }
             }
         }
     }
 }
 
-/// Of each topic everybody keeps what the shares allow: the least share, and one more while there are such.
+/// For each topic, members retain up to the minimum quota, plus one while extra partitions remain.
 #[test]
-fn moves_no_more_than_it_must() {
-    for seed in 0..seeds() {
+fn minimizes_moves() {
+    for seed in 0..seed_count() {
         let mut random = Random::seeded(seed);
         let mut below = |bound: usize| usize::try_from(random.below(bound as u64)).unwrap();
         let counts: Vec<_> = (0..3).map(|_| u32::try_from(below(12)).unwrap()).collect();
-        let mut case = Case::equal(&counts, 1 + below(6));
-        case.assign(Assignor::Range);
-        if below(2) == 0 || case.wishes.len() == 1 {
-            case.wishes.insert(below(case.wishes.len()), wish(99, 0..3));
+        let mut group = TestGroup::homogeneous(&counts, 1 + below(6));
+        group.assign(Assignor::Range);
+        if below(2) == 0 || group.members.len() == 1 {
+            group.members.insert(below(group.members.len()), subscriber(99, 0..3));
         } else {
-            case.wishes.remove(below(case.wishes.len()));
+            group.members.remove(below(group.members.len()));
         }
-        let before = case.wishes.clone();
-        let targets = case.assign(Assignor::Range);
-        for (at, count) in counts.iter().enumerate() {
+        let before = group.members.clone();
+        let targets = group.assign(Assignor::Range);
+        for (index, count) in counts.iter().enumerate() {
             let (count, members) = (*count as usize, before.len());
-            let (least, more) = (count / members, count % members);
-            let had: Vec<_> = before.iter().map(|wish| wish.owned.of(id(at)).count()).collect();
-            let rich = had.iter().filter(|had| **had > least).count();
-            let keeps = had.iter().map(|had| (*had).min(least)).sum::<usize>() + rich.min(more);
+            let (min_quota, extra) = (count / members, count % members);
+            let previous: Vec<_> =
+                before.iter().map(|member| member.previous_target.for_topic(id(index)).count()).collect();
+            let above_quota = previous.iter().filter(|previous| **previous > min_quota).count();
+            let expected =
+                previous.iter().map(|previous| (*previous).min(min_quota)).sum::<usize>() + above_quota.min(extra);
             let pairs = before.iter().zip(&targets);
-            let kept = pairs.map(|(wish, target)| wish.owned.shared_with(target).of(id(at)).count()).sum::<usize>();
-            assert_eq!(kept, keeps, "seed {seed}: topic {at}");
+            let retained = pairs
+                .map(|(member, target)| member.previous_target.intersection(target).for_topic(id(index)).count())
+                .sum::<usize>();
+            assert_eq!(retained, expected, "seed {seed}: topic {index}");
         }
     }
 }
 
-/// Of one topic: whether a member subscribes to it, what it had, and what it gets.
+/// For one member and topic: whether it subscribes, its previous partitions, and its expected partitions.
 type Share = (bool, &'static [u32], &'static [u32]);
 
-/// What Kafka's own tests expect of its assignor (3.7 to 3.9): numbers of partitions, and each member's share of each topic.
-const KAFKAS: [(&[u32], &[&[Share]]); 8] = [
+/// Cases from Kafka's `RangeAssignorTest` (3.7 to 3.9): partition counts, and each member's share of each topic.
+const KAFKA_CASES: [(&[u32], &[&[Share]]); 8] = [
     // First assignments: two members; three with different subscriptions; more members than partitions.
     (&[3, 2], &[&[(true, &[], &[0, 1]), (true, &[], &[0])], &[(true, &[], &[2]), (true, &[], &[1])]]),
     (
@@ -124,7 +143,7 @@ const KAFKAS: [(&[u32], &[&[Share]]); 8] = [
             &[(true, &[], &[2]), (true, &[], &[])],
         ],
     ),
-    // A member more than there are partitions.
+    // A new member outnumbers the partitions.
     (
         &[2, 2],
         &[
@@ -133,12 +152,12 @@ const KAFKAS: [(&[u32], &[&[Share]]); 8] = [
             &[(true, &[], &[]), (true, &[], &[])],
         ],
     ),
-    // A partition more.
+    // A partition is added.
     (
         &[4, 4],
         &[&[(true, &[0, 1], &[0, 1]), (true, &[0, 1], &[0, 1])], &[(true, &[2], &[2, 3]), (true, &[2], &[2, 3])]],
     ),
-    // A member more, and with a partition more beside it.
+    // A member is added, first alone and then together with a partition.
     (
         &[3, 3],
         &[
@@ -155,7 +174,7 @@ const KAFKAS: [(&[u32], &[&[Share]]); 8] = [
             &[(true, &[], &[3]), (false, &[], &[])],
         ],
     ),
-    // Other subscriptions.
+    // Subscriptions change.
     (
         &[3, 3, 2],
         &[
@@ -167,31 +186,37 @@ const KAFKAS: [(&[u32], &[&[Share]]); 8] = [
 ];
 
 #[test]
-fn is_kafkas() {
-    for (at, (counts, members)) in KAFKAS.into_iter().enumerate() {
-        let mut case = Case::equal(counts, members.len());
+fn matches_kafka_test_cases() {
+    for (index, (counts, members)) in KAFKA_CASES.into_iter().enumerate() {
+        let mut group = TestGroup::homogeneous(counts, members.len());
         let mut expected = Vec::new();
-        for (wish, shares) in case.wishes.iter_mut().zip(members) {
+        for (member, shares) in group.members.iter_mut().zip(members) {
             let shares = || shares.iter().enumerate().map(|(topic, share)| (id(topic), *share));
-            wish.topics = shares().filter(|(_, share)| share.0).map(|(topic, _)| topic).collect();
-            let all = |topic: TopicId, numbers: &'static [u32]| numbers.iter().map(move |number| (topic, *number));
-            wish.owned = shares().flat_map(|(topic, share)| all(topic, share.1)).collect();
-            expected.push(shares().flat_map(|(topic, share)| all(topic, share.2)).collect::<Partitions>());
+            member.topics = shares().filter(|(_, share)| share.0).map(|(topic, _)| topic).collect();
+            let with_topic = |topic: TopicId, partitions: &'static [u32]| {
+                partitions.iter().map(move |partition| (topic, *partition))
+            };
+            member.previous_target = shares().flat_map(|(topic, share)| with_topic(topic, share.1)).collect();
+            expected.push(shares().flat_map(|(topic, share)| with_topic(topic, share.2)).collect::<PartitionSet>());
         }
-        assert_eq!(case.assign(Assignor::Range), expected, "case {at}");
+        assert_eq!(group.assign(Assignor::Range), expected, "case {index}");
     }
 }
 
 #[test]
-fn gives_topics_of_one_size_to_the_same_members() {
-    let mut case = Case::equal(&[7, 7], 3);
-    case.wishes[2].instance = Some("i".to_owned());
-    let targets = case.assign(Assignor::Range);
-    let of = |member: usize, topic: usize| targets[member].of(id(topic)).collect::<Vec<_>>();
-    assert_eq!([of(2, 0), of(0, 0), of(1, 0)], [vec![0, 1, 2], vec![3, 4], vec![5, 6]], "static members come first");
-    assert!((0..3).all(|member| of(member, 0) == of(member, 1)));
-    case.wishes.remove(0);
-    let targets = case.assign(Assignor::Range);
-    assert_eq!(targets[1].of(id(0)).collect::<Vec<_>>(), [0, 1, 2, 3]);
-    assert_eq!(targets[0].of(id(0)).collect::<Vec<_>>(), [4, 5, 6], "it keeps what it had");
+fn co_partitions_topics_of_equal_size() {
+    let mut group = TestGroup::homogeneous(&[7, 7], 3);
+    group.members[2].instance_id = Some("i".to_owned());
+    let targets = group.assign(Assignor::Range);
+    let assigned = |member: usize, topic: usize| targets[member].for_topic(id(topic)).collect::<Vec<_>>();
+    assert_eq!(
+        [assigned(2, 0), assigned(0, 0), assigned(1, 0)],
+        [vec![0, 1, 2], vec![3, 4], vec![5, 6]],
+        "static members come first"
+    );
+    assert!((0..3).all(|member| assigned(member, 0) == assigned(member, 1)));
+    group.members.remove(0);
+    let targets = group.assign(Assignor::Range);
+    assert_eq!(targets[1].for_topic(id(0)).collect::<Vec<_>>(), [0, 1, 2, 3]);
+    assert_eq!(targets[0].for_topic(id(0)).collect::<Vec<_>>(), [4, 5, 6], "the member should retain its partitions");
 }

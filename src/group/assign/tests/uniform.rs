@@ -1,133 +1,145 @@
-//! Uniform: as even as can be, and moved as little.
+//! Tests the uniform assignor's balance, stickiness, rack awareness and complexity.
 
 use super::super::uniform;
 use super::*;
 
 #[test]
-fn is_balanced_where_all_subscribe_to_the_same() {
-    for seed in 0..seeds() {
+fn balances_identical_subscriptions() {
+    for seed in 0..seed_count() {
         let mut random = Random::seeded(seed);
         let counts: Vec<_> = (0..=random.below(5)).map(|_| u32::try_from(random.below(20)).unwrap()).collect();
         let members = usize::try_from(1 + random.below(9)).unwrap();
-        let mut case = Case::equal(&counts, members);
-        let targets = case.assign(Assignor::Uniform);
+        let mut group = TestGroup::homogeneous(&counts, members);
+        let targets = group.assign(Assignor::Uniform);
         assert!(spread(&targets) <= 1, "seed {seed}: {:?}", loads(&targets));
     }
 }
 
-/// The fewest moves that balance takes: what those with most have above it, where nothing is nobody's.
+/// Only the partitions that a new member receives, or that a departed member owned, may move.
 #[test]
-fn moves_no_more_than_it_must() {
-    for seed in 0..seeds() {
+fn minimizes_moves() {
+    for seed in 0..seed_count() {
         let mut random = Random::seeded(seed);
         let partitions = u32::try_from(1 + random.below(40)).unwrap();
         let members = usize::try_from(1 + random.below(9)).unwrap();
-        let mut case = Case::equal(&[partitions, partitions / 2], members);
-        case.assign(Assignor::Uniform);
-        let before = owners(&case.wishes);
+        let mut group = TestGroup::homogeneous(&[partitions, partitions / 2], members);
+        group.assign(Assignor::Uniform);
+        let before = owners(&group.members);
         let is_joining = random.one_in(2) || members == 1;
         if is_joining {
-            case.wishes.insert(usize::try_from(random.below(members as u64)).unwrap(), wish(99, 0..2));
+            group.members.insert(usize::try_from(random.below(members as u64)).unwrap(), subscriber(99, 0..2));
         } else {
-            case.wishes.remove(usize::try_from(random.below(members as u64)).unwrap());
+            group.members.remove(usize::try_from(random.below(members as u64)).unwrap());
         }
-        let targets = case.assign(Assignor::Uniform);
-        let newcomer = case.wishes.iter().position(|wish| wish.member == "m00099");
-        let due = newcomer.map_or(0, |at| targets[at].count());
-        let gone = before.len()
-            - before.values().filter(|owner| case.wishes.iter().any(|wish| wish.member == **owner)).count();
-        let moves = moved(&before, &owners(&case.wishes));
-        assert_eq!(moves, if is_joining { due } else { gone }, "seed {seed}");
-        let share = (partitions + partitions / 2) as usize / case.wishes.len();
-        assert!(due <= share, "seed {seed}: a newcomer gets the smaller share");
+        let targets = group.assign(Assignor::Uniform);
+        let newcomer = group.members.iter().position(|member| member.member_id == "m00099");
+        let received = newcomer.map_or(0, |index| targets[index].count());
+        let orphaned = before.len()
+            - before.values().filter(|owner| group.members.iter().any(|member| member.member_id == **owner)).count();
+        let moves = count_moves(&before, &owners(&group.members));
+        assert_eq!(moves, if is_joining { received } else { orphaned }, "seed {seed}");
+        let share = (partitions + partitions / 2) as usize / group.members.len();
+        assert!(received <= share, "seed {seed}: a new member should get the smaller share");
         assert!(spread(&targets) <= 1);
     }
 }
 
-/// Every assignment there is: how uneven it is, and how many partitions move that their members might keep. The least.
-fn least(case: &Case) -> (usize, usize) {
-    let mut pieces = Vec::new();
-    for (id, topic) in &case.topics {
-        let members: Vec<_> = (0..case.wishes.len()).filter(|at| case.wishes[*at].topics.contains(id)).collect();
-        for number in (0..topic.partitions).filter(|_| !members.is_empty()) {
-            let had = members.iter().copied().find(|at| case.wishes[*at].owned.contains(*id, number));
-            pieces.push((members.clone(), had));
+/// Returns the minimum `(imbalance, moves)` over all assignments. A move counts only if the previous owner could have
+/// retained the partition.
+fn brute_force_optimum(group: &TestGroup) -> (usize, usize) {
+    let mut partitions = Vec::new();
+    for (id, topic) in &group.topics {
+        let members: Vec<_> =
+            (0..group.members.len()).filter(|index| group.members[*index].topics.contains(id)).collect();
+        for partition in (0..topic.partitions).filter(|_| !members.is_empty()) {
+            let previous_owner =
+                members.iter().copied().find(|index| group.members[*index].previous_target.contains(*id, partition));
+            partitions.push((members.clone(), previous_owner));
         }
     }
-    let mut loads = vec![0; case.wishes.len()];
+    let mut loads = vec![0; group.members.len()];
     let mut best = (usize::MAX, usize::MAX);
-    try_all(&pieces, &mut loads, 0, &mut best);
+    try_all(&partitions, &mut loads, 0, &mut best);
     best
 }
 
-fn try_all(pieces: &[(Vec<usize>, Option<usize>)], loads: &mut [usize], moves: usize, best: &mut (usize, usize)) {
-    let Some(((members, had), rest)) = pieces.split_first() else {
-        *best = (*best).min((uneven(loads), moves));
+fn try_all(partitions: &[(Vec<usize>, Option<usize>)], loads: &mut [usize], moves: usize, best: &mut (usize, usize)) {
+    let Some(((members, previous_owner), rest)) = partitions.split_first() else {
+        *best = (*best).min((imbalance(loads), moves));
         return;
     };
     for member in members {
         loads[*member] += 1;
-        try_all(rest, loads, moves + usize::from(had.is_some_and(|had| had != *member)), best);
+        try_all(
+            rest,
+            loads,
+            moves + usize::from(previous_owner.is_some_and(|previous_owner| previous_owner != *member)),
+            best,
+        );
         loads[*member] -= 1;
     }
 }
 
-fn uneven(loads: &[usize]) -> usize {
+fn imbalance(loads: &[usize]) -> usize {
     loads.iter().map(|load| load * load).sum()
 }
 
-/// Whatever they subscribe to, and whatever has changed: of all assignments that are as even as can be it is one that moves
-/// least.
+/// Compares the assignor with an exhaustive search, for arbitrary subscriptions and changes.
 #[test]
-fn moves_least_of_all_that_are_as_even() {
-    for seed in 0..seeds() {
+fn minimizes_moves_among_balanced_assignments() {
+    for seed in 0..seed_count() {
         let mut random = Random::seeded(seed);
         let mut below = |bound: usize| usize::try_from(random.below(bound as u64)).unwrap();
         let counts: Vec<_> = (0..2 + below(2)).map(|_| u32::try_from(1 + below(3)).unwrap()).collect();
-        let mut case = Case::equal(&counts, 2 + below(3));
-        for wish in &mut case.wishes {
-            wish.topics.retain(|_| below(3) > 0);
+        let mut group = TestGroup::homogeneous(&counts, 2 + below(3));
+        for member in &mut group.members {
+            member.topics.retain(|_| below(3) > 0);
         }
-        case.assign(Assignor::Uniform);
+        group.assign(Assignor::Uniform);
         for change in 0..3 {
-            let at = below(case.wishes.len());
+            let index = below(group.members.len());
             match below(4) {
-                0 if case.wishes.len() < 4 => case.wishes.insert(at, wish(90 + change, [0, 1])),
-                1 if case.wishes.len() > 1 => drop(case.wishes.remove(at)),
-                2 => case.wishes[at].topics = [id(0), id(below(counts.len()))].into(),
+                0 if group.members.len() < 4 => group.members.insert(index, subscriber(90 + change, [0, 1])),
+                1 if group.members.len() > 1 => drop(group.members.remove(index)),
+                2 => group.members[index].topics = [id(0), id(below(counts.len()))].into(),
                 _ => {
-                    let topic = case.topics.get_mut(&id(below(counts.len()))).unwrap();
+                    let topic = group.topics.get_mut(&id(below(counts.len()))).unwrap();
                     topic.partitions = (topic.partitions + 1).min(4);
                 }
             }
-            let (expected, before) = (least(&case), owners(&case.wishes));
-            let mays: Vec<_> = case.wishes.iter().map(|wish| (wish.member.clone(), wish.topics.clone())).collect();
-            let targets = case.assign(Assignor::Uniform);
-            let after = owners(&case.wishes);
-            let keeps = |one: &(TopicId, u32), owner: &String| {
-                mays.iter().any(|(member, topics)| member == owner && topics.contains(&one.0))
+            let (expected, before) = (brute_force_optimum(&group), owners(&group.members));
+            let subscriptions: Vec<_> =
+                group.members.iter().map(|member| (member.member_id.clone(), member.topics.clone())).collect();
+            let targets = group.assign(Assignor::Uniform);
+            let after = owners(&group.members);
+            let can_retain = |partition: &(TopicId, u32), owner: &String| {
+                subscriptions.iter().any(|(member, topics)| member == owner && topics.contains(&partition.0))
             };
-            let moves = before.iter().filter(|(one, owner)| keeps(one, owner) && after[*one] != **owner).count();
-            assert_eq!((uneven(&loads(&targets)), moves), expected, "seed {seed}: {case:?}");
+            let moves = before
+                .iter()
+                .filter(|(partition, owner)| can_retain(partition, owner) && after[*partition] != **owner)
+                .count();
+            assert_eq!((imbalance(&loads(&targets)), moves), expected, "seed {seed}: {group:?}");
         }
     }
 }
 
-/// With different subscriptions: no chain of hand-overs leads from anybody to somebody who has two less.
+/// No transfer path may lead from a member to one with at least two partitions fewer.
 #[test]
 fn is_as_balanced_as_subscriptions_allow() {
-    for seed in 0..seeds() {
+    for seed in 0..seed_count() {
         let mut random = Random::seeded(seed);
-        let mut case = Case::random(&mut random);
-        let targets = case.assign(Assignor::Uniform);
+        let mut group = TestGroup::random(&mut random);
+        let targets = group.assign(Assignor::Uniform);
         let (loads, count) = (loads(&targets), targets.len());
         for from in 0..count {
             let mut reached = BTreeSet::from([from]);
             loop {
                 let next = (0..count).find(|to| {
-                    let can =
-                        |at: &usize| targets[*at].topics().any(|(topic, _)| case.wishes[*to].topics.contains(&topic));
-                    !reached.contains(to) && reached.iter().any(can)
+                    let can_transfer = |index: &usize| {
+                        targets[*index].topics().any(|(topic, _)| group.members[*to].topics.contains(&topic))
+                    };
+                    !reached.contains(to) && reached.iter().any(can_transfer)
                 });
                 let Some(next) = next else { break };
                 assert!(loads[next] + 2 > loads[from], "seed {seed}: {loads:?}, from {from} to {next}");
@@ -137,63 +149,69 @@ fn is_as_balanced_as_subscriptions_allow() {
     }
 }
 
-/// A chain of hand-overs is needed: nobody shares a topic with one who has two less.
+/// The most and least loaded members share no topic, so balancing needs an intermediate member.
 #[test]
-fn hands_on_along_a_chain() {
+fn balances_through_intermediate_member() {
     let topics = BTreeMap::from([(id(0), topic(0, 2)), (id(1), topic(1, 1))]);
-    let mut wishes = vec![wish(0, [0]), wish(1, [0, 1]), wish(2, [1])];
-    wishes[0].owned = [(id(0), 0), (id(0), 1)].into_iter().collect();
-    wishes[1].owned = [(id(1), 0)].into_iter().collect();
-    let targets = Case { topics, wishes }.assign(Assignor::Uniform);
+    let mut members = vec![subscriber(0, [0]), subscriber(1, [0, 1]), subscriber(2, [1])];
+    members[0].previous_target = [(id(0), 0), (id(0), 1)].into_iter().collect();
+    members[1].previous_target = [(id(1), 0)].into_iter().collect();
+    let targets = TestGroup { topics, members }.assign(Assignor::Uniform);
     assert_eq!(loads(&targets), [1, 1, 1]);
 }
 
 #[test]
-fn prefers_a_rack_that_has_a_copy_and_stays_balanced() {
-    let rack = |at: usize| format!("r{}", at % 3);
-    let mut case = Case::equal(&[12], 6);
-    for (at, wish) in case.wishes.iter_mut().enumerate() {
-        wish.rack = Some(rack(at));
+fn prefers_replica_racks_and_stays_balanced() {
+    let rack = |index: usize| format!("r{}", index % 3);
+    let mut group = TestGroup::homogeneous(&[12], 6);
+    for (index, member) in group.members.iter_mut().enumerate() {
+        member.rack = Some(rack(index));
     }
-    let racks = (0..12).map(|number| BTreeSet::from([rack(number / 4)])).collect();
-    case.topics.get_mut(&id(0)).unwrap().racks = racks;
-    let targets = case.assign(Assignor::Uniform);
-    let is_near = |(at, number): (usize, u32)| rack(at) == rack(number as usize / 4);
-    let each = targets.iter().enumerate().flat_map(|(at, target)| target.iter().map(move |(_, number)| (at, number)));
-    assert_eq!((spread(&targets), each.filter(|one| is_near(*one)).count()), (0, 12));
-    // What was another's stays, wherever its copies are.
-    let before = owners(&case.wishes);
-    case.topics.get_mut(&id(0)).unwrap().racks.reverse();
-    case.assign(Assignor::Uniform);
-    assert_eq!(owners(&case.wishes), before);
+    let racks = (0..12).map(|partition| BTreeSet::from([rack(partition / 4)])).collect();
+    group.topics.get_mut(&id(0)).unwrap().racks = racks;
+    let targets = group.assign(Assignor::Uniform);
+    let is_rack_local = |(index, partition): (usize, u32)| rack(index) == rack(partition as usize / 4);
+    let assignments = targets
+        .iter()
+        .enumerate()
+        .flat_map(|(index, target)| target.iter().map(move |(_, partition)| (index, partition)));
+    assert_eq!((spread(&targets), assignments.filter(|partition| is_rack_local(*partition)).count()), (0, 12));
+    // Assigned partitions stay with their owners when replicas move.
+    let before = owners(&group.members);
+    group.topics.get_mut(&id(0)).unwrap().racks.reverse();
+    group.assign(Assignor::Uniform);
+    assert_eq!(owners(&group.members), before);
 }
 
-/// 1,000 members over 1,000 partitions: a look at each for each that moves, not more.
+/// With 1,000 members and 1,000 partitions, the cost is O(members) per moved partition.
 #[test]
-fn is_computed_without_many_looks() {
-    let looks = |case: &Case| {
-        let supply: Supply<'_> = case.topics.iter().map(|(id, topic)| (*id, topic)).collect();
-        let mut plan = uniform::Plan::new(&case.wishes, &supply);
-        plan.fill();
+fn work_is_bounded_for_large_groups() {
+    let run_plan = |group: &TestGroup| {
+        let topics: SubscribedTopics<'_> = group.topics.iter().map(|(id, topic)| (*id, topic)).collect();
+        let mut plan = uniform::Plan::new(&group.members, &topics);
+        plan.assign_unowned();
         plan.balance();
-        plan.give_back();
-        plan.align();
-        (plan.looks, plan.targets())
+        plan.minimize_moves();
+        plan.align_racks();
+        (plan.visits, plan.targets())
     };
-    let mut case = Case::equal(&[1000], 1000);
-    let (first, targets) = looks(&case);
-    assert!(first < 10_000, "{first}");
-    for (wish, target) in case.wishes.iter_mut().zip(targets) {
-        wish.owned = target;
+    let mut group = TestGroup::homogeneous(&[1000], 1000);
+    let (initial_visits, targets) = run_plan(&group);
+    assert!(initial_visits < 10_000, "{initial_visits}");
+    for (member, target) in group.members.iter_mut().zip(targets) {
+        member.previous_target = target;
     }
-    assert!(looks(&case).0 < 10_000);
-    // Everything is one member's, and has to go to the others.
-    let all = case.wishes.iter().fold(Partitions::default(), |all, wish| all.joined_with(&wish.owned));
-    for wish in &mut case.wishes {
-        wish.owned = Partitions::default();
+    assert!(run_plan(&group).0 < 10_000);
+    // Worst case: one member starts with every partition.
+    let partitions = group
+        .members
+        .iter()
+        .fold(PartitionSet::default(), |partitions, member| partitions.union(&member.previous_target));
+    for member in &mut group.members {
+        member.previous_target = PartitionSet::default();
     }
-    case.wishes[0].owned = all;
-    let (moving, targets) = looks(&case);
-    assert!(moving < 6_000_000, "{moving}");
+    group.members[0].previous_target = partitions;
+    let (rebalance_visits, targets) = run_plan(&group);
+    assert!(rebalance_visits < 6_000_000, "{rebalance_visits}");
     assert_eq!(spread(&targets), 0);
 }

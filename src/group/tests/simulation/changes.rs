@@ -1,105 +1,115 @@
-//! What changes: topics, the coordinator, transactions, time.
+//! Injects topic changes, coordinator restarts, transaction markers and clock jumps.
 
 use super::*;
 
-impl World {
-    /// Something changes.
-    pub(super) fn change(&mut self) {
+impl Simulation {
+    pub(super) fn inject_change(&mut self) {
         match self.below(26) {
-            0..=3 => self.start_host(),
-            4 => self.close_host(),
-            5 => self.kill_host(),
-            6..=7 => self.freeze_host(),
-            8..=9 => self.cut_host_off(),
+            0..=3 => self.start_random_client(),
+            4 => self.close_client(),
+            5 => self.kill_client(),
+            6..=7 => self.pause_client(),
+            8..=9 => self.disconnect_client(),
             10..=11 => self.stop_polling(),
-            12..=13 => self.subscribe_host(),
+            12..=13 => self.change_subscription(),
             14..=17 => self.change_topics(),
-            18..=20 => self.restart(),
+            18..=20 => self.restart_coordinator(),
             21 => self.end_transactions(),
-            22 => self.jump(),
+            22 => self.suspend_process(),
             _ => {}
         }
     }
 
     pub(super) fn change_topics(&mut self) {
-        let name = NAMES[self.below(NAMES.len())];
-        let more = 1 + u32::try_from(self.below(3)).unwrap();
+        let name = TOPIC_NAMES[self.below(TOPIC_NAMES.len())];
+        let added = 1 + u32::try_from(self.below(3)).unwrap();
         match self.topics.get_mut(name) {
             Some(topic) if self.random.one_in(2) => {
-                topic.partitions = (topic.partitions + more).min(9);
-                self.saw("a topic has more partitions");
+                topic.partitions = (topic.partitions + added).min(9);
+                self.cover("partitions added");
             }
             Some(_) => {
                 self.topics.remove(name);
-                self.saw("a topic is gone");
+                self.cover("topic deleted");
             }
             None => {
-                self.made += 1;
+                self.topics_created += 1;
                 let mut id = id(name);
-                id.0[15] = self.made;
-                self.topics.insert(name.to_owned(), Topic { id, ..topic(name, more) });
+                id.0[15] = self.topics_created;
+                self.topics.insert(name.to_owned(), AssignableTopic { id, ..topic(name, added) });
             }
         }
-        self.tell_topics();
+        self.publish_topics();
     }
 
-    pub(super) fn tell_topics(&mut self) {
-        self.is_untold = false;
-        let topics = Arc::new(Topics(self.topics.clone()));
-        self.submit(Command::Topics(topics)).unwrap();
+    pub(super) fn publish_topics(&mut self) {
+        self.needs_topics = false;
+        let topics = Arc::new(TopicsSnapshot(self.topics.clone()));
+        self.submit(Command::UpdateTopics(topics)).unwrap();
     }
 
-    /// The coordinator is made anew, from what is committed and some of what is not.
-    pub(super) fn restart(&mut self) {
-        let kept: Vec<_> = self.boundaries.range(self.committed..).copied().collect();
-        let end = kept[self.below(kept.len())];
-        if end < self.desk.log.len() {
-            self.saw("decisions are lost");
+    /// Reloads the coordinator from the committed log plus a random prefix of the uncommitted batches.
+    pub(super) fn restart_coordinator(&mut self) {
+        let candidate_ends: Vec<_> = self.batch_boundaries.range(self.high_watermark..).copied().collect();
+        let end = candidate_ends[self.below(candidate_ends.len())];
+        if end < self.harness.log.len() {
+            self.cover("uncommitted records lost");
         } else {
-            assert!(replayed(&self.desk.log).is_like(&self.desk.coordinator), "the records say something else");
+            assert!(
+                replay(&self.harness.log).has_same_groups(&self.harness.coordinator),
+                "replayed state differs from live state"
+            );
         }
-        self.desk.log.truncate(end);
-        self.boundaries.split_off(&(end + 1));
-        self.held.clear();
-        self.note_committed(end);
-        let next = replayed(&self.desk.log);
+        self.harness.log.truncate(end);
+        self.batch_boundaries.split_off(&(end + 1));
+        self.deferred_responses.clear();
+        self.advance_high_watermark(end);
+        let reloaded = replay(&self.harness.log);
         if !self.has_transactions {
-            assert!(replayed(&compacted(&self.desk.log)).is_like(&next), "compaction takes something");
+            assert!(
+                replay(&compact(&self.harness.log)).has_same_groups(&reloaded),
+                "compaction changed the replayed state"
+            );
         }
-        self.desk.coordinator = next;
-        self.desk.skip(Duration::from_millis(1));
-        self.desk.coordinator.loaded(self.desk.now);
-        self.submit(Command::Settings(self.settings)).unwrap();
-        self.is_untold = true;
-        self.saw("the coordinator is made anew");
+        self.harness.coordinator = reloaded;
+        self.harness.advance_clock(Duration::from_millis(1));
+        self.harness.coordinator.on_loaded(self.harness.now);
+        self.submit(Command::Configure(self.config)).unwrap();
+        self.needs_topics = true;
+        self.cover("coordinator restarted");
     }
 
     pub(super) fn end_transactions(&mut self) {
-        // A marker is behind what is committed only.
+        // A marker is written only after the preceding records have committed.
         self.commit_log();
-        for id in std::mem::take(&mut self.open) {
-            let outcome = if self.one_in(2) { Outcome::Committed } else { Outcome::Aborted };
-            self.desk.end(producer(id), outcome);
-            self.boundaries.insert(self.desk.log.len());
+        for id in std::mem::take(&mut self.open_transactions) {
+            let result = if self.one_in(2) { TransactionResult::Committed } else { TransactionResult::Aborted };
+            self.harness.end_transaction(producer(id), result);
+            self.batch_boundaries.insert(self.harness.log.len());
         }
         self.commit_log();
     }
 
-    /// Everything stands still for a while. Whoever has more than a second left is there behind it, though nothing of what
-    /// has arrived was taken in.
-    pub(super) fn jump(&mut self) {
-        let soft = &self.desk.coordinator.soft;
-        let end = soft.clock.elapsed() + SECOND;
-        let pulses = soft.pulses.get(GROUP).into_iter().flatten();
-        let safe = pulses.filter(|(_, pulse)| pulse.session_end > end && pulse.revoke_end.is_none_or(|by| by > end));
-        let safe: Vec<_> = safe.map(|(member, _)| member.clone()).collect();
-        self.desk.skip(600 * SECOND);
+    /// Suspends the whole process. Members with more than a second left on their timers must survive, even though no
+    /// heartbeat is handled before the tick.
+    pub(super) fn suspend_process(&mut self) {
+        let transient = &self.harness.coordinator.transient;
+        let end = transient.clock.elapsed() + SECOND;
+        let group_timers = transient.timers.get(GROUP).into_iter().flatten();
+        let survivors = group_timers.filter(|(_, timers)| {
+            timers.session_deadline > end && timers.revocation_deadline.is_none_or(|deadline| deadline > end)
+        });
+        let survivors: Vec<_> = survivors.map(|(member, _)| member.clone()).collect();
+        self.harness.advance_clock(600 * SECOND);
         self.submit(Command::Tick).unwrap();
-        for member in safe {
-            let group = self.desk.coordinator.group(GROUP);
-            assert!(group.is_some_and(|group| group.roster.seat(&member).is_some()), "{member} was suspended only");
-            self.saw("a suspended group is alive");
+        for member in survivors {
+            let group = self.harness.coordinator.group(GROUP);
+            assert!(
+                group.is_some_and(|group| group.consumer_group.member(&member).is_some()),
+                "{member} expired during a suspension"
+            );
+            self.cover("member survived suspension");
         }
-        self.settle_step();
+        self.run_due_work();
     }
 }

@@ -1,283 +1,300 @@
-//! What has to hold: at each step, and when nothing changes any more.
+//! Safety checks for every step, and liveness checks for after the faults stop.
 
 use super::*;
 
-/// What has to happen in some seeds, else nothing of it is shown.
-pub(super) const EXPECTED: [&str; 26] = [
-    "lost on the way",
-    "a heartbeat comes twice",
-    "a heartbeat comes late",
-    "a topic has more partitions",
-    "a topic is gone",
-    "decisions are lost",
-    "the coordinator is made anew",
-    "a suspended group is alive",
-    "frozen for good",
-    "cut off for good",
-    "without a poll for good",
-    "a member is silent",
-    "a member does not give back",
-    "a member leaves for now",
-    "a member is replaced",
-    "a member is fenced",
-    "a member is not known",
-    "an instance is fenced",
-    "a commit is stale",
-    "the topics are not known",
-    "partitions are asked back",
-    "partitions are waited for",
-    "uniform, all alike",
-    "uniform, not all alike",
+/// Scenarios that at least one seed must reach for the simulation to be meaningful.
+pub(super) const REQUIRED_SCENARIOS: [&str; 26] = [
+    "packet dropped",
+    "duplicate heartbeat",
+    "stale heartbeat",
+    "partitions added",
+    "topic deleted",
+    "uncommitted records lost",
+    "coordinator restarted",
+    "member survived suspension",
+    "paused permanently",
+    "disconnected permanently",
+    "stopped polling permanently",
+    "session timeout",
+    "rebalance timeout",
+    "temporary leave",
+    "static member replaced",
+    "fenced member epoch",
+    "unknown member id",
+    "fenced instance id",
+    "stale member epoch",
+    "coordinator loading",
+    "unrevoked partitions",
+    "unreleased partitions",
+    "uniform, homogeneous",
+    "uniform, heterogeneous",
     "range",
-    "one change, and all alike",
+    "single membership change, homogeneous",
 ];
 
-impl World {
-    /// A member gives up only what its consumer does not have any more.
-    pub(super) fn check_given_back(&self, before: &BTreeMap<String, Partitions>) {
-        let after = holdings(&self.desk.coordinator);
-        for host in &self.hosts {
-            // Whoever has left, or was told to begin again, reads nothing.
-            let claim = host.member.as_ref().and_then(Member::claim);
-            let Some(id) = host.id.as_ref().filter(|id| claim.is_some_and(|claim| claim.member == **id)) else {
+impl Simulation {
+    /// Asserts that the coordinator released only partitions that the consumer no longer owns.
+    pub(super) fn check_released(&self, before: &BTreeMap<String, PartitionSet>) {
+        let after = held_partitions(&self.harness.coordinator);
+        for client in &self.clients {
+            // A member that has left or is rejoining reads nothing.
+            let identity = client.member.as_ref().and_then(MemberStateMachine::identity);
+            let Some(id) =
+                client.member_id.as_ref().filter(|id| identity.is_some_and(|identity| identity.member_id == **id))
+            else {
                 continue;
             };
-            let (Some(had), Some(has)) = (before.get(id), after.get(id)) else { continue };
-            let gone = had.without(has);
-            assert!(!gone.meets(&host.consumer), "{gone:?} was given back for {id}, whose consumer has not polled");
+            let (Some(held_before), Some(held)) = (before.get(id), after.get(id)) else { continue };
+            let released = held_before.difference(held);
+            assert!(
+                !released.intersects(&client.owned),
+                "{released:?} was released before the consumer of {id} polled"
+            );
         }
     }
 
-    /// Everything below `end` is committed: the group's epoch has not fallen in it.
-    pub(super) fn note_committed(&mut self, end: usize) {
-        let fresh = self.desk.log[self.committed..end].to_vec();
-        self.committed = end;
-        for entry in fresh {
-            let Entry::Record(record, _) = entry else { continue };
-            match Coordinator::decode(&record.key, record.value.as_deref()).unwrap() {
-                Some(Event::Group { epoch: Some(epoch), .. }) => {
-                    assert!(epoch > self.greatest, "the group's epoch goes from {:?} to {epoch:?}", self.greatest);
-                    self.greatest = epoch;
+    /// Commits the log up to `end`, asserting that the group epoch only increases.
+    pub(super) fn advance_high_watermark(&mut self, end: usize) {
+        let newly_committed = self.harness.log[self.high_watermark..end].to_vec();
+        self.high_watermark = end;
+        for entry in newly_committed {
+            let LogEntry::Record(record, _) = entry else { continue };
+            match GroupCoordinatorShard::decode(&record.key, record.value.as_deref()).unwrap() {
+                Some(Event::GroupEpoch { epoch: Some(epoch), .. }) => {
+                    assert!(
+                        epoch > self.committed_epoch,
+                        "group epoch did not increase: {:?} to {epoch:?}",
+                        self.committed_epoch
+                    );
+                    self.committed_epoch = epoch;
                 }
-                Some(Event::Current { current: Some(current), .. }) => match (current.standing, current.phase) {
-                    (Standing::Away, _) => self.saw("a member leaves for now"),
-                    (_, Phase::Unrevoked) => self.saw("partitions are asked back"),
-                    (_, Phase::Unreleased) => self.saw("partitions are waited for"),
-                    (_, Phase::Stable) => {}
-                },
-                // A group that is forgotten begins anew.
-                Some(Event::Group { epoch: None, .. }) => self.greatest = Epoch(0),
+                Some(Event::CurrentAssignment { current: Some(current), .. }) => {
+                    match (current.presence, current.phase) {
+                        (Presence::TemporarilyLeft, _) => self.cover("temporary leave"),
+                        (_, ReconciliationPhase::Unrevoked) => self.cover("unrevoked partitions"),
+                        (_, ReconciliationPhase::Unreleased) => self.cover("unreleased partitions"),
+                        (_, ReconciliationPhase::Stable) => {}
+                    }
+                }
+                // Epochs restart when the group is deleted.
+                Some(Event::GroupEpoch { epoch: None, .. }) => self.committed_epoch = Epoch(0),
                 _ => {}
             }
         }
     }
 
-    /// Nobody reads what is another's.
-    pub(super) fn check_readers(&self) {
+    /// Asserts that no partition is readable by two clients.
+    pub(super) fn check_exclusive_readers(&self) {
         let mut read = BTreeMap::new();
-        for (at, host) in self.hosts.iter().enumerate() {
-            let readable = host.member.as_ref().and_then(|member| member.readable(self.now()));
-            for one in readable.into_iter().flat_map(Partitions::iter) {
-                let before = read.insert(one, at);
-                assert_eq!(before, None, "{one:?} is read by two, host {at} is one of them");
+        for (index, client) in self.clients.iter().enumerate() {
+            let readable = client.member.as_ref().and_then(|member| member.readable(self.now()));
+            for partition in readable.into_iter().flat_map(PartitionSet::iter) {
+                let before = read.insert(partition, index);
+                assert_eq!(before, None, "{partition:?} is readable by client {index} and another client");
             }
         }
     }
 
-    /// Everything that is subscribed to is read by somebody who subscribes to it, and as evenly as can be.
-    pub(super) fn check_all_is_read(&mut self) {
-        let mut catalogue = self.catalogue();
-        let members = self.desk_members();
-        let mut wishes = BTreeMap::new();
-        let (mut wanted, mut read) = (Partitions::default(), Partitions::default());
+    /// Asserts that every subscribed partition has a reader and that the assignment is balanced.
+    pub(super) fn check_converged(&mut self) {
+        let mut resolver = self.resolver();
+        let members = self.describe_members();
+        let mut subscriptions = BTreeMap::new();
+        let (mut subscribed, mut read) = (PartitionSet::default(), PartitionSet::default());
         for member in &members {
-            let topics = catalogue.resolve(&member.details.as_ref().unwrap().subscription);
-            wanted = wanted.joined_with(&catalogue.partitions(&topics));
-            wishes.insert(member.member.clone(), topics);
+            let topics = resolver.resolve(&member.details.as_ref().unwrap().subscription);
+            subscribed = subscribed.union(&resolver.partitions(&topics));
+            subscriptions.insert(member.member_id.clone(), topics);
         }
         let mut shares = Vec::new();
-        for at in self.living() {
-            let member = self.hosts[at].member.as_ref().unwrap();
+        for index in self.live_clients() {
+            let member = self.clients[index].member.as_ref().unwrap();
             let readable = member.readable(self.now()).cloned().unwrap_or_default();
-            read = read.joined_with(&readable);
-            let topics = member.claim().and_then(|claim| wishes.remove(&claim.member));
-            shares.push((topics.expect("who lives is a member"), readable));
+            read = read.union(&readable);
+            let topics = member.identity().and_then(|identity| subscriptions.remove(&identity.member_id));
+            shares.push((topics.expect("every live client should be a member"), readable));
         }
-        assert!(wishes.is_empty(), "members are those that live, and not {wishes:?}");
-        assert_eq!(read, wanted, "what is subscribed to is read");
-        match self.desk.describe_assignor() {
+        assert!(subscriptions.is_empty(), "members without a live client: {subscriptions:?}");
+        assert_eq!(read, subscribed, "every subscribed partition should have a reader");
+        match self.harness.describe_assignor() {
             Assignor::Uniform => {
-                let is_alike = shares.iter().all(|(topics, _)| *topics == shares[0].0);
-                check_uniform(&shares, is_alike);
-                self.saw(if is_alike { "uniform, all alike" } else { "uniform, not all alike" });
+                let is_homogeneous = shares.iter().all(|(topics, _)| *topics == shares[0].0);
+                check_uniform(&shares, is_homogeneous);
+                self.cover(if is_homogeneous { "uniform, homogeneous" } else { "uniform, heterogeneous" });
             }
             Assignor::Range => {
                 check_range(&shares);
-                self.saw("range");
+                self.cover("range");
             }
         }
     }
 
-    fn catalogue(&self) -> topics::Catalogue {
-        topics::Catalogue::new(Arc::new(Topics(self.topics.clone())))
+    fn resolver(&self) -> topics::TopicResolver {
+        topics::TopicResolver::new(Arc::new(TopicsSnapshot(self.topics.clone())))
     }
 
-    /// Who reads what, of those who live.
+    /// Maps each partition to the live client that reads it.
     fn readers(&self) -> BTreeMap<(TopicId, u32), usize> {
-        let each = |at: usize| {
-            let readable = self.hosts[at].member.as_ref().and_then(|member| member.readable(self.now()));
-            readable.into_iter().flat_map(Partitions::iter).map(move |one| (one, at))
+        let readable_by = |index: usize| {
+            let readable = self.clients[index].member.as_ref().and_then(|member| member.readable(self.now()));
+            readable.into_iter().flat_map(PartitionSet::iter).map(move |partition| (partition, index))
         };
-        self.living().flat_map(each).collect()
+        self.live_clients().flat_map(readable_by).collect()
     }
 
-    pub(super) fn desk_members(&mut self) -> Vec<MemberDescription> {
-        match self.desk.run(Command::Describe { group: GROUP.to_owned() }) {
-            Ok(Reply::Described(description)) => description.members,
+    pub(super) fn describe_members(&mut self) -> Vec<MemberDescription> {
+        match self.harness.run(Command::Describe { group: GROUP.to_owned() }) {
+            Ok(Reply::Description(description)) => description.members,
             _ => Vec::new(),
         }
     }
 
-    /// Where nothing changes nothing is written, and nothing moves: not even where the whole process is suspended.
-    pub(super) fn check_quiet(&mut self) {
-        let (before, readers) = (self.desk.log.len(), self.readers());
-        self.wait(2 * HEARTBEATS);
-        self.desk.skip(3600 * SECOND);
-        assert!(self.readers().is_empty(), "another may read by now");
-        self.wait(2 * HEARTBEATS);
+    /// Asserts that a stable group writes no membership records and moves no partitions, even across a suspension.
+    pub(super) fn check_quiescent(&mut self) {
+        let (before, readers) = (self.harness.log.len(), self.readers());
+        self.run_for(2 * HEARTBEAT_INTERVAL);
+        self.harness.advance_clock(3600 * SECOND);
+        assert!(self.readers().is_empty(), "all leases should have expired");
+        self.run_for(2 * HEARTBEAT_INTERVAL);
         assert_eq!(self.readers(), readers);
-        let records = self.desk.log[before..].iter().filter(|entry| match entry {
-            Entry::Record(record, _) => record.key[1] > 1,
-            Entry::Marker(..) => false,
+        let records = self.harness.log[before..].iter().filter(|entry| match entry {
+            LogEntry::Record(record, _) => record.key[1] > 1,
+            LogEntry::Marker(..) => false,
         });
-        // Without members the group itself may be forgotten.
-        assert!(self.living().next().is_none() || records.count() == 0, "nothing has changed");
+        // An empty group may be deleted.
+        assert!(
+            self.live_clients().next().is_none() || records.count() == 0,
+            "a stable group wrote membership records"
+        );
     }
 
-    /// What is meant for each is meant for it again, if it is computed from that.
+    /// Asserts that recomputing the target assignment changes nothing.
     pub(super) fn check_fixpoint(&self) {
-        let Some(group) = self.desk.coordinator.group(GROUP) else { return };
-        let mut draft = decide::Draft::new(GROUP, Some(&group.roster), self.desk.now.wall);
-        draft.raise();
-        draft.retarget(&mut self.catalogue());
+        let Some(group) = self.harness.coordinator.group(GROUP) else { return };
+        let mut staged = decide::StagedGroup::new(GROUP, Some(&group.consumer_group), self.harness.now.wall);
+        staged.bump_group_epoch();
+        staged.update_target_assignment(&mut self.resolver());
         let moved: Vec<_> =
-            draft.into_events().into_iter().filter(|event| matches!(event, Event::Target { .. })).collect();
+            staged.into_events().into_iter().filter(|event| matches!(event, Event::TargetAssignment { .. })).collect();
         assert_eq!(moved, []);
     }
 
-    /// One member more, or one less, moves no more than it must.
-    pub(super) fn check_one_change(&mut self) {
+    /// Asserts that adding or removing one member moves no more partitions than necessary.
+    pub(super) fn check_stickiness(&mut self) {
         let before = self.readers();
-        let members = self.desk_members();
+        let members = self.describe_members();
         let mut subscriptions: Vec<_> =
             members.into_iter().map(|member| member.details.unwrap().subscription).collect();
         subscriptions.dedup();
-        let first = self.desk.describe_assignor();
-        let is_coming = self.one_in(2) || subscriptions.is_empty();
-        if is_coming {
-            let subscription = subscriptions.first().cloned().unwrap_or_else(|| named(&["orders"]));
-            self.start(Details { subscription, ..Details::default() });
+        let initial_assignor = self.harness.describe_assignor();
+        let is_joining = self.one_in(2) || subscriptions.is_empty();
+        if is_joining {
+            let subscription = subscriptions.first().cloned().unwrap_or_else(|| subscription_to(&["orders"]));
+            self.start_client(MemberDetails { subscription, ..MemberDetails::default() });
         } else if self.one_in(2) {
-            self.close_host();
+            self.close_client();
         } else {
-            self.kill_host();
+            self.kill_client();
         }
-        self.wait_for_all();
-        self.check_all_is_read();
-        if subscriptions.len() > 1 || [first, self.desk.describe_assignor()] != [Assignor::Uniform; 2] {
+        self.wait_for_convergence();
+        self.check_converged();
+        if subscriptions.len() > 1 || [initial_assignor, self.harness.describe_assignor()] != [Assignor::Uniform; 2] {
             return;
         }
         let after = self.readers();
-        let stays = |host: &usize| self.hosts[*host].member.is_some();
-        let moved: Vec<_> = before.iter().filter(|(one, host)| stays(host) && after[*one] != **host).collect();
-        if is_coming {
-            let came = self.hosts.len() - 1;
-            assert!(moved.iter().all(|(one, _)| after[*one] == came), "{moved:?}");
-            assert!(moved.len() <= after.len() / self.living().count(), "{moved:?}");
+        let is_running = |client: &usize| self.clients[*client].member.is_some();
+        let moved: Vec<_> =
+            before.iter().filter(|(partition, client)| is_running(client) && after[*partition] != **client).collect();
+        if is_joining {
+            let newcomer = self.clients.len() - 1;
+            assert!(moved.iter().all(|(partition, _)| after[*partition] == newcomer), "{moved:?}");
+            assert!(moved.len() <= after.len() / self.live_clients().count(), "{moved:?}");
         } else {
             assert!(moved.is_empty(), "{moved:?}");
         }
-        self.saw("one change, and all alike");
+        self.cover("single membership change, homogeneous");
     }
 
-    /// A heartbeat says that the consumer has what it has: nothing is given back for it.
-    pub(super) fn check_reported(&self, at: usize, beat: &Heartbeat) {
-        let host = &self.hosts[at];
-        if matches!(beat.intent, Intent::Join | Intent::Stay(_)) && host.id.as_ref() == Some(&beat.member) {
-            let kept = host.consumer.without(&beat.report.owned);
-            assert!(kept.is_empty(), "{kept:?} was given back by host {at}, whose consumer has not polled");
+    /// Asserts that a heartbeat reports every partition that the consumer still owns.
+    pub(super) fn check_reported(&self, index: usize, request: &HeartbeatRequest) {
+        let client = &self.clients[index];
+        if matches!(request.intent, HeartbeatIntent::Join | HeartbeatIntent::KeepAlive(_))
+            && client.member_id.as_ref() == Some(&request.member_id)
+        {
+            let unreported = client.owned.difference(&request.report.owned);
+            assert!(unreported.is_empty(), "client {index} released {unreported:?} before its consumer polled");
         }
     }
 
-    pub(super) fn note_outcome(&mut self, outcome: &Result<Reply>) {
-        match outcome {
-            Err(Error::FencedMember { .. }) => self.saw("a member is fenced"),
-            Err(Error::UnknownMember { .. }) => self.saw("a member is not known"),
-            Err(Error::FencedInstance { .. }) => self.saw("an instance is fenced"),
-            Err(Error::StaleMember { .. }) => self.saw("a commit is stale"),
-            Err(Error::CoordinatorLoading { .. }) => self.saw("the topics are not known"),
+    pub(super) fn cover_errors(&mut self, result: &Result<Reply>) {
+        match result {
+            Err(Error::FencedMemberEpoch { .. }) => self.cover("fenced member epoch"),
+            Err(Error::UnknownMemberId { .. }) => self.cover("unknown member id"),
+            Err(Error::FencedInstanceId { .. }) => self.cover("fenced instance id"),
+            Err(Error::StaleMemberEpoch { .. }) => self.cover("stale member epoch"),
+            Err(Error::CoordinatorLoading { .. }) => self.cover("coordinator loading"),
             _ => {}
         }
     }
 
-    /// Who was removed by a tick, and why.
-    pub(super) fn note_removed(&mut self, before: &BTreeMap<String, state::Pulse>) {
-        let elapsed = self.desk.coordinator.soft.clock.elapsed();
-        for (member, pulse) in before {
-            let is_there = self.desk.coordinator.soft.pulse(GROUP, member).is_some();
-            match pulse.session_end <= elapsed {
-                _ if is_there => {}
-                true => self.saw("a member is silent"),
-                false => self.saw("a member does not give back"),
+    /// Records which timeouts caused a tick to remove members.
+    pub(super) fn cover_timeouts(&mut self, before: &BTreeMap<String, state::MemberTimers>) {
+        let elapsed = self.harness.coordinator.transient.clock.elapsed();
+        for (member, timers) in before {
+            let is_member = self.harness.coordinator.transient.member_timers(GROUP, member).is_some();
+            match timers.session_deadline <= elapsed {
+                _ if is_member => {}
+                true => self.cover("session timeout"),
+                false => self.cover("rebalance timeout"),
             }
         }
     }
 }
 
-/// Nobody has two more than another whom a chain of hand-overs leads to.
-fn check_uniform(shares: &[(BTreeSet<TopicId>, Partitions)], is_alike: bool) {
-    let load = |at: usize| shares[at].1.count();
+/// Asserts that no transfer path leads from a member to one with at least two partitions fewer.
+fn check_uniform(shares: &[(BTreeSet<TopicId>, PartitionSet)], is_homogeneous: bool) {
+    let load = |index: usize| shares[index].1.count();
     for from in 0..shares.len() {
         let mut reached = BTreeSet::from([from]);
         loop {
-            let leads = |to: usize| {
-                let mut topics = reached.iter().flat_map(|at| shares[*at].1.topics());
+            let is_reachable = |to: usize| {
+                let mut topics = reached.iter().flat_map(|index| shares[*index].1.topics());
                 topics.any(|(topic, _)| shares[to].0.contains(&topic))
             };
-            let Some(next) = (0..shares.len()).find(|to| !reached.contains(to) && leads(*to)) else { break };
+            let Some(next) = (0..shares.len()).find(|to| !reached.contains(to) && is_reachable(*to)) else { break };
             assert!(load(next) + 2 > load(from), "{shares:?}");
             reached.insert(next);
         }
     }
     let loads: Vec<_> = (0..shares.len()).map(load).collect();
     let spread = loads.iter().max().unwrap_or(&0) - loads.iter().min().unwrap_or(&0);
-    assert!(!is_alike || spread <= 1, "{loads:?}");
+    assert!(!is_homogeneous || spread <= 1, "{loads:?}");
 }
 
-/// Of each topic those who subscribe have as many, or one more.
-fn check_range(shares: &[(BTreeSet<TopicId>, Partitions)]) {
+/// Asserts that the subscribers' shares of each topic differ by at most one.
+fn check_range(shares: &[(BTreeSet<TopicId>, PartitionSet)]) {
     for topic in shares.iter().flat_map(|(topics, _)| topics) {
-        let those = shares.iter().filter(|(topics, _)| topics.contains(topic));
-        let counts: Vec<_> = those.map(|(_, has)| has.of(*topic).count()).collect();
+        let subscribers = shares.iter().filter(|(topics, _)| topics.contains(topic));
+        let counts: Vec<_> = subscribers.map(|(_, held)| held.for_topic(*topic).count()).collect();
         assert!(counts.iter().max().unwrap() - counts.iter().min().unwrap() <= 1, "{topic}: {counts:?}");
     }
 }
 
-impl Desk {
+impl Harness {
     fn describe_assignor(&mut self) -> Assignor {
-        self.coordinator.group(GROUP).map(|group| group.roster.assignor()).unwrap_or_default()
+        self.coordinator.group(GROUP).map(|group| group.consumer_group.assignor()).unwrap_or_default()
     }
 }
 
-/// What each member holds, that to be given back included.
-pub(super) fn holdings(coordinator: &Coordinator) -> BTreeMap<String, Partitions> {
-    let mut all = BTreeMap::new();
+/// Returns each member's partitions, including those pending revocation.
+pub(super) fn held_partitions(coordinator: &GroupCoordinatorShard) -> BTreeMap<String, PartitionSet> {
+    let mut held = BTreeMap::new();
     for (_, group) in coordinator.groups() {
-        for (member, seat) in group.roster.seats() {
-            if let Some(current) = &seat.current {
-                all.insert(member.clone(), current.assigned.joined_with(&current.revoking));
+        for (member_id, member) in group.consumer_group.members() {
+            if let Some(current) = &member.current {
+                held.insert(member_id.clone(), current.assigned.union(&current.revoking));
             }
         }
     }
-    all
+    held
 }

@@ -1,102 +1,117 @@
-//! What is on its way between the hosts and the coordinator.
+//! The faulty network between the clients and the coordinator.
 
 use super::*;
 
-impl World {
-    pub(super) fn hold(&mut self, packet: Packet) {
-        self.held.push((self.desk.log.len(), packet));
+impl Simulation {
+    pub(super) fn defer_until_commit(&mut self, packet: Packet) {
+        self.deferred_responses.push((self.harness.log.len(), packet));
     }
 
     pub(super) fn commit_log(&mut self) {
-        self.note_committed(self.desk.log.len());
-        for (_, packet) in std::mem::take(&mut self.held) {
+        self.advance_high_watermark(self.harness.log.len());
+        for (_, packet) in std::mem::take(&mut self.deferred_responses) {
             self.send(packet);
         }
     }
 
     pub(super) fn send(&mut self, packet: Packet) {
-        let host = match &packet {
-            Packet::Beat(host, _) | Packet::Answer { host, .. } => Some(*host),
+        let client = match &packet {
+            Packet::Heartbeat(client, _) | Packet::Response { client, .. } => Some(*client),
             Packet::Commit(..) => None,
         };
-        let is_cut = host.is_some_and(|host| self.hosts[host].cut_off > self.now());
-        if is_cut || !self.is_calm && self.one_in(12) {
-            return self.saw("lost on the way");
+        let is_disconnected = client.is_some_and(|client| self.clients[client].disconnected_until > self.now());
+        if is_disconnected || !self.faults_stopped && self.one_in(12) {
+            return self.cover("packet dropped");
         }
-        let copies = if !self.is_calm && self.one_in(10) { 2 } else { 1 };
+        let copies = if !self.faults_stopped && self.one_in(10) { 2 } else { 1 };
         for packet in vec![packet; copies] {
-            let longest = if self.is_calm { 50 } else { [20, 200, 3_000, 20_000][self.below(4)] };
-            let due = self.now().after(self.millis(longest));
-            self.sent += 1;
-            self.network.push((due, self.sent, packet));
+            let max_delay_ms = if self.faults_stopped { 50 } else { [20, 200, 3_000, 20_000][self.below(4)] };
+            let arrival = self.now().after(self.random_delay(max_delay_ms));
+            self.packets_sent += 1;
+            self.network.push((arrival, self.packets_sent, packet));
         }
     }
 
     pub(super) fn deliver(&mut self) {
         let now = self.now();
-        let (mut due, later) = std::mem::take(&mut self.network).into_iter().partition::<Vec<_>, _>(|one| one.0 <= now);
-        self.network = later;
-        due.sort_by_key(|(at, number, _)| (*at, *number));
-        for (_, _, packet) in due {
+        let (mut arrived, in_flight) =
+            std::mem::take(&mut self.network).into_iter().partition::<Vec<_>, _>(|entry| entry.0 <= now);
+        self.network = in_flight;
+        arrived.sort_by_key(|(arrival, sequence, _)| (*arrival, *sequence));
+        for (_, _, packet) in arrived {
             match packet {
-                Packet::Beat(host, beat) => self.take_beat(host, beat),
-                Packet::Answer { host, member, number, answer } => self.take_answer(host, &member, number, answer),
-                Packet::Commit(claim, offset) => self.take_commit(claim, offset),
+                Packet::Heartbeat(client, request) => self.deliver_heartbeat(client, request),
+                Packet::Response { client, member_id, sequence, response } => {
+                    self.deliver_response(client, &member_id, sequence, response)
+                }
+                Packet::Commit(identity, offset) => self.deliver_commit(identity, offset),
             }
         }
     }
 
-    pub(super) fn take_beat(&mut self, host: usize, beat: Heartbeat) {
-        let (member, number) = (beat.member.clone(), beat.report.number);
-        let heard = self.desk.coordinator.soft.pulse(&beat.group, &member).map(|pulse| pulse.number);
-        match heard {
-            Some(heard) if heard == number => self.saw("a heartbeat comes twice"),
-            Some(heard) if heard > number => self.saw("a heartbeat comes late"),
+    pub(super) fn deliver_heartbeat(&mut self, client: usize, request: HeartbeatRequest) {
+        let (member_id, sequence) = (request.member_id.clone(), request.report.sequence);
+        let last_sequence = self
+            .harness
+            .coordinator
+            .transient
+            .member_timers(&request.group, &member_id)
+            .map(|timers| timers.last_sequence);
+        match last_sequence {
+            Some(last_sequence) if last_sequence == sequence => self.cover("duplicate heartbeat"),
+            Some(last_sequence) if last_sequence > sequence => self.cover("stale heartbeat"),
             _ => {}
         }
-        let answer = match self.submit(Command::Heartbeat(Box::new(beat))) {
-            Ok(Reply::Answer(answer)) => Ok(answer),
+        let response = match self.submit(Command::Heartbeat(Box::new(request))) {
+            Ok(Reply::Heartbeat(response)) => Ok(response),
             Ok(Reply::Left) => return,
             Ok(other) => panic!("{other:?}"),
             Err(error) => Err(error),
         };
-        self.hold(Packet::Answer { host, member, number, answer });
+        self.defer_until_commit(Packet::Response { client, member_id, sequence, response });
     }
 
-    pub(super) fn take_answer(&mut self, host: usize, member: &str, number: u64, answer: Result<Answer>) {
+    pub(super) fn deliver_response(
+        &mut self,
+        client: usize,
+        member_id: &str,
+        sequence: u64,
+        response: Result<HeartbeatResponse>,
+    ) {
         let now = self.now();
-        let host = &mut self.hosts[host];
-        if host.frozen > now {
+        let client = &mut self.clients[client];
+        if client.paused_until > now {
             return;
         }
-        let Some(half) = &mut host.member else { return };
-        let before = half.claim();
-        half.answered(now, number, answer);
-        match half.claim() {
-            Some(claim) => {
-                let is_new = before.is_none_or(|before| before.member != claim.member);
-                assert!(!is_new || claim.member == member, "it is an answer to another member");
-                // Under another id, in a group that was forgotten meanwhile, they begin anew.
-                let last = host.epoch.take().filter(|(id, _)| *id == claim.member);
-                assert!(last.is_none_or(|(_, epoch)| claim.epoch >= epoch), "an epoch has fallen");
-                host.epoch = Some((claim.member, claim.epoch));
+        let Some(member) = &mut client.member else { return };
+        let before = member.identity();
+        member.handle_response(now, sequence, response);
+        match member.identity() {
+            Some(identity) => {
+                let is_new = before.is_none_or(|before| before.member_id != identity.member_id);
+                assert!(!is_new || identity.member_id == member_id, "accepted a response for another member id");
+                // Epochs are comparable only for the same member id, because they restart if the group is deleted.
+                let last = client.last_epoch.take().filter(|(id, _)| *id == identity.member_id);
+                assert!(last.is_none_or(|(_, epoch)| identity.epoch >= epoch), "member epoch decreased");
+                client.last_epoch = Some((identity.member_id, identity.epoch));
             }
-            None => host.claims.extend(before),
+            None => client.old_identities.extend(before),
         }
     }
 
-    /// A commit is taken only from a member that is there, in its epoch.
-    pub(super) fn take_commit(&mut self, claim: Claim, offset: u64) {
-        let known = self.desk.coordinator.group(GROUP).map(|group| group.roster.clone()).unwrap_or_default();
-        let current = known.seat(&claim.member).and_then(|seat| seat.current.clone());
-        let is_entitled = !known.is_replaced(&claim.member)
-            && current.is_some_and(|current| current.standing == Standing::Here(claim.epoch));
+    /// Submits a commit, asserting that it succeeds exactly if it comes from an active member at its current epoch.
+    pub(super) fn deliver_commit(&mut self, identity: MemberIdentity, offset: u64) {
+        let consumer_group =
+            self.harness.coordinator.group(GROUP).map(|group| group.consumer_group.clone()).unwrap_or_default();
+        let current = consumer_group.member(&identity.member_id).and_then(|member| member.current.clone());
+        let should_succeed = !consumer_group.is_replaced(&identity.member_id)
+            && current.is_some_and(|current| current.presence == Presence::Active(identity.epoch));
         let producer =
             (self.has_transactions && self.one_in(3)).then(|| producer(i64::try_from(self.below(3)).unwrap()));
-        let outcome = self.submit(commit_of(Some(claim), "orders", offset, producer));
-        assert_eq!(outcome.is_ok(), is_entitled, "{outcome:?}");
-        if let Some(producer) = producer.filter(|_| outcome.is_ok()) {
-            self.open.insert(producer.id.0);
+        let result = self.submit(commit_command(Some(identity), "orders", offset, producer));
+        assert_eq!(result.is_ok(), should_succeed, "{result:?}");
+        if let Some(producer) = producer.filter(|_| result.is_ok()) {
+            self.open_transactions.insert(producer.id.0);
         }
     }
 }

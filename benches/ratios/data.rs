@@ -1,0 +1,81 @@
+//! Record data and parameters shared by the workloads and their baselines.
+
+/// Yields fixed-size records from 1 MiB of random bytes, so that both sides copy from warm memory.
+pub(crate) struct RecordSource {
+    bytes: Vec<u8>,
+    record_bytes: usize,
+    next: usize,
+}
+
+impl RecordSource {
+    pub(crate) fn new(record_bytes: usize) -> Self {
+        let mut random = fastrand::Rng::with_seed(7);
+        let count = (1 << 20) / record_bytes;
+        Self { bytes: (0..count * record_bytes).map(|_| random.u8(..)).collect(), record_bytes, next: 0 }
+    }
+
+    /// Returns the next record, wrapping around at the end.
+    #[inline]
+    pub(crate) fn next_record(&mut self) -> &[u8] {
+        if self.next == self.bytes.len() {
+            self.next = 0;
+        }
+        let start = self.next;
+        self.next += self.record_bytes;
+        &self.bytes[start..self.next]
+    }
+}
+
+/// Reads every byte by summing eight at a time, which the compiler vectorizes.
+#[inline]
+pub(crate) fn touch(bytes: &[u8]) -> u64 {
+    let (words, rest) = bytes.as_chunks::<8>();
+    let sum = words.iter().fold(0_u64, |sum, word| sum.wrapping_add(u64::from_ne_bytes(*word)));
+    rest.iter().fold(sum, |sum, byte| sum.wrapping_add(u64::from(*byte)))
+}
+
+/// The parameters of an append benchmark. `batches` is the count per round.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct AppendParams {
+    pub(crate) record_bytes: usize,
+    pub(crate) batch_records: usize,
+    pub(crate) batches: usize,
+}
+
+/// Returns the encoded size of a batch. The header is 61 bytes. Each record adds its length, attributes, timestamp and
+/// offset deltas, key and value lengths, value, and header count.
+pub(crate) fn batch_bytes(record_bytes: usize, batch_records: usize) -> usize {
+    let varint = |value: usize| {
+        if value < 64 {
+            1
+        } else if value < 8192 {
+            2
+        } else {
+            3
+        }
+    };
+    let record = |index: usize| {
+        let body = 1 + 1 + varint(index) + 1 + varint(record_bytes) + record_bytes + 1;
+        varint(body) + body
+    };
+    61 + (0..batch_records).map(record).sum::<usize>()
+}
+
+impl AppendParams {
+    /// Returns the value bytes written per round.
+    pub(crate) fn payload_bytes(&self) -> u64 {
+        (self.record_bytes * self.batch_records * self.batches) as u64
+    }
+}
+
+/// The parameters of a synced benchmark: `threads` threads share `files` files and append `operations` records in
+/// total.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct SyncParams {
+    pub(crate) record_bytes: usize,
+    pub(crate) threads: usize,
+    pub(crate) files: usize,
+    pub(crate) operations: usize,
+    /// The number of bytes that the baseline preallocates ahead of its data, or `None` to preallocate whole files.
+    pub(crate) preallocation: Option<u64>,
+}

@@ -1,0 +1,91 @@
+//! The poll loop shared by consumers and readers.
+//!
+//! An idle poll registers listeners and fetches once more before it blocks, so that it cannot miss a wake-up. It
+//! repeats both steps whenever the assignment changes.
+
+use std::time::Duration;
+
+use super::consumer_records::ConsumerRecords;
+use super::fetcher::{FetchOutcome, Fetcher};
+use super::subscription_state::TopicPartitionState;
+use crate::clock::MonotonicTime;
+use crate::error::Result;
+use crate::node::NodeListenerGuard;
+use crate::partition::ListenerGuard;
+
+/// A client that the poll loop can drive.
+pub(super) trait Pollable {
+    fn fetcher(&self) -> &Fetcher;
+
+    /// Makes one fetch attempt without waiting for records.
+    fn poll_once(&mut self) -> Result<FetchOutcome>;
+
+    /// Returns when an idle poll must wake up even if no records arrive. Never later than `deadline`.
+    fn next_wakeup(&self, deadline: MonotonicTime) -> MonotonicTime;
+}
+
+/// Polls until records are available, `timeout` expires or the waker interrupts the wait.
+pub(super) fn poll(client: &mut impl Pollable, timeout: Duration) -> Result<ConsumerRecords> {
+    let deadline = client.fetcher().now().after(timeout);
+    let mut waiter = PollWaiter::default();
+    loop {
+        match client.poll_once()? {
+            FetchOutcome::Records(records) => return Ok(records),
+            _ if client.fetcher().now() >= deadline => return Ok(ConsumerRecords::default()),
+            FetchOutcome::Retry => {}
+            FetchOutcome::Idle if client.fetcher().waker().take_wakeup() => return Ok(ConsumerRecords::default()),
+            FetchOutcome::Idle => waiter.register_or_wait(client.fetcher(), client.next_wakeup(deadline)),
+        }
+    }
+}
+
+/// Polls until records are available or all partitions are idle.
+pub(super) fn try_poll(client: &mut impl Pollable) -> Result<ConsumerRecords> {
+    loop {
+        match client.poll_once()? {
+            FetchOutcome::Records(records) => return Ok(records),
+            FetchOutcome::Retry => {}
+            FetchOutcome::Idle => return Ok(ConsumerRecords::default()),
+        }
+    }
+}
+
+/// Holds the listeners for the duration of one poll.
+#[derive(Default)]
+struct PollWaiter {
+    listeners: Option<Listeners>,
+}
+
+/// Registrations that raise the fetcher's signal until they are dropped.
+struct Listeners {
+    /// The assignment revision at the time of registration.
+    revision: u64,
+    _node: NodeListenerGuard,
+    _partitions: Vec<ListenerGuard>,
+}
+
+impl PollWaiter {
+    /// Blocks until signalled or until `deadline`. If the listeners are missing or stale, registers them and returns
+    /// immediately instead, so that the caller fetches again.
+    fn register_or_wait(&mut self, fetcher: &Fetcher, deadline: MonotonicTime) {
+        let revision = fetcher.assignment().revision();
+        match &self.listeners {
+            Some(listeners) if listeners.revision == revision => {
+                fetcher.node().wait(fetcher.signal(), deadline);
+            }
+            _ => self.listeners = Some(Listeners::register(fetcher)),
+        }
+    }
+}
+
+impl Listeners {
+    fn register(fetcher: &Fetcher) -> Self {
+        let unpaused = fetcher.assignment().states().iter().filter(|state| !state.paused);
+        let partitions = unpaused.filter_map(|state: &TopicPartitionState| state.partition().ok());
+        Self {
+            revision: fetcher.assignment().revision(),
+            _node: fetcher.node().listen(fetcher.signal()),
+            _partitions: partitions.map(|partition| partition.listen(fetcher.signal())).collect(),
+        }
+    }
+}

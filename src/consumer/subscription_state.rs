@@ -1,0 +1,373 @@
+//! Tracks the assigned partitions, their fetch positions and the round-robin fetch order.
+//!
+//! Invariants:
+//!
+//! - Entries are unique and sorted by topic and partition.
+//! - An entry keeps its position while its topic id is unchanged, even if the partition handle is replaced.
+//! - A deleted topic is reported at least once per partition. Only then does the entry switch to a recreated topic of
+//!   the same name, at its log start offset.
+//! - If the recreated topic has fewer partitions, the surplus entries are removed when the whole topic is assigned.
+//!   Otherwise every fetch from them fails with `UnknownPartition`.
+//! - Group members do not report deletions. Their entries are removed when the group revokes them.
+//! - A partition assigned by a group has no position until its committed offset has been fetched.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use super::position::{FetchPosition, Position};
+use crate::error::{Error, Result};
+use crate::group::PartitionSet;
+use crate::node::{Topic, Topics};
+use crate::partition::Partition;
+use crate::types::{TopicId, TopicPartition};
+
+/// Selects the partitions that an operation applies to.
+///
+/// ```
+/// use taffrail::PartitionSelector;
+/// assert_eq!(PartitionSelector::from("orders"), PartitionSelector::Topic("orders"));
+/// assert_eq!(PartitionSelector::from(("orders", 2)), PartitionSelector::Partition("orders", 2));
+/// ```
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum PartitionSelector<'a> {
+    /// All currently assigned partitions.
+    All,
+    /// The currently assigned partitions of one topic.
+    Topic(&'a str),
+    /// One partition, identified by topic name and partition index.
+    Partition(&'a str, u32),
+}
+
+impl<'a> From<&'a str> for PartitionSelector<'a> {
+    fn from(topic: &'a str) -> Self {
+        Self::Topic(topic)
+    }
+}
+
+impl<'a> From<(&'a str, u32)> for PartitionSelector<'a> {
+    fn from((topic, partition): (&'a str, u32)) -> Self {
+        Self::Partition(topic, partition)
+    }
+}
+
+impl<'a> From<&'a TopicPartition> for PartitionSelector<'a> {
+    fn from(partition: &'a TopicPartition) -> Self {
+        Self::Partition(&partition.topic, partition.partition)
+    }
+}
+
+impl PartitionSelector<'_> {
+    fn matches(self, state: &TopicPartitionState) -> bool {
+        match self {
+            Self::All => true,
+            Self::Topic(topic) => *state.topic == *topic,
+            Self::Partition(topic, partition) => state.key() == (topic, partition),
+        }
+    }
+}
+
+/// Fetch state of one assigned partition.
+#[derive(Debug)]
+pub(super) struct TopicPartitionState {
+    pub(super) topic: Arc<str>,
+    pub(super) partition_index: u32,
+    /// Distinguishes the topic from a recreated one with the same name.
+    topic_id: TopicId,
+    source: PartitionSource,
+    pub(super) fetch_position: FetchPosition,
+    /// Whether a poll has returned records since the last seek.
+    pub(super) has_returned_records: bool,
+    /// The group's committed offset, if known.
+    pub(super) committed: Option<Position>,
+    pub(super) paused: bool,
+}
+
+/// The partition to fetch from, or the reason it is unavailable.
+#[derive(Debug)]
+enum PartitionSource {
+    Open(Partition),
+    /// The topic was deleted. `reported` is set once a poll has returned the error.
+    TopicDeleted {
+        reported: bool,
+    },
+    /// The deletion was reported, and the recreated topic has only `partitions` partitions.
+    PartitionMissing {
+        partitions: u32,
+    },
+}
+
+impl TopicPartitionState {
+    pub(super) fn key(&self) -> (&str, u32) {
+        (&self.topic, self.partition_index)
+    }
+
+    pub(super) fn topic_partition(&self) -> TopicPartition {
+        TopicPartition { topic: self.topic.to_string(), partition: self.partition_index }
+    }
+
+    pub(super) const fn topic_id(&self) -> TopicId {
+        self.topic_id
+    }
+
+    /// Returns the partition handle, or an error if the partition no longer exists.
+    pub(super) fn partition(&self) -> Result<&Partition> {
+        match &self.source {
+            PartitionSource::Open(partition) => Ok(partition),
+            PartitionSource::TopicDeleted { .. } => Err(Error::UnknownTopic { name: self.topic.to_string() }),
+            PartitionSource::PartitionMissing { partitions } => {
+                let (topic, partition, partitions) = (self.topic.to_string(), self.partition_index, *partitions);
+                Err(Error::UnknownPartition { topic, partition, partitions })
+            }
+        }
+    }
+
+    /// Returns the fetch position, or `None` if it is not initialized yet.
+    pub(super) fn position(&self) -> Result<Option<Position>> {
+        Ok(self.fetch_position.resolve(self.partition()?))
+    }
+
+    pub(super) fn is_deleted(&self) -> bool {
+        !matches!(self.source, PartitionSource::Open(_))
+    }
+
+    pub(super) fn seek(&mut self, position: FetchPosition) {
+        (self.fetch_position, self.has_returned_records) = (position, false);
+    }
+
+    /// Returns the fetch position if it differs from the committed offset.
+    pub(super) fn uncommitted_position(&self) -> Option<Position> {
+        match (&self.source, self.fetch_position) {
+            (PartitionSource::Open(_), FetchPosition::At(position)) if self.committed != Some(position) => {
+                Some(position)
+            }
+            _ => None,
+        }
+    }
+
+    pub(super) fn is_in(&self, partitions: &PartitionSet) -> bool {
+        partitions.contains(self.topic_id, self.partition_index)
+    }
+
+    /// Refreshes the partition handle, and detects deletion or recreation of the topic.
+    fn apply_metadata(&mut self, topics: &Topics) {
+        let topic = topics.get(&self.topic);
+        let current = topic.and_then(|topic| Some((topic.id, topic.partition(self.partition_index).ok()?.clone())));
+        match (&mut self.source, topic, current) {
+            (PartitionSource::Open(partition), _, Some((current_id, handle))) if self.topic_id == current_id => {
+                *partition = handle
+            }
+            (PartitionSource::Open(_), ..) => self.source = PartitionSource::TopicDeleted { reported: false },
+            (PartitionSource::TopicDeleted { reported: false }, ..) => {}
+            (
+                PartitionSource::TopicDeleted { .. } | PartitionSource::PartitionMissing { .. },
+                _,
+                Some((id, partition)),
+            ) => {
+                self.topic_id = id;
+                self.source = PartitionSource::Open(partition);
+                self.seek(FetchPosition::Earliest);
+                self.committed = None;
+            }
+            (PartitionSource::TopicDeleted { .. } | PartitionSource::PartitionMissing { .. }, Some(topic), None) => {
+                let partitions = u32::try_from(topic.partitions.len()).unwrap_or(u32::MAX);
+                self.source = PartitionSource::PartitionMissing { partitions };
+            }
+            (PartitionSource::TopicDeleted { .. } | PartitionSource::PartitionMissing { .. }, None, None) => {
+                self.source = PartitionSource::TopicDeleted { reported: true }
+            }
+        }
+    }
+}
+
+/// The partitions assigned to a consumer or reader.
+#[derive(Debug)]
+pub(super) struct SubscriptionState {
+    states: Vec<TopicPartitionState>,
+    /// Topics assigned as a whole, including partitions that are added later.
+    assigned_topics: BTreeSet<Arc<str>>,
+    /// Index in `states` of the next partition to fetch from.
+    next_fetch_index: usize,
+    /// Version of the topic metadata that was last applied.
+    metadata_version: u64,
+    /// Incremented whenever the set of fetchable partitions may have changed.
+    revision: u64,
+}
+
+impl SubscriptionState {
+    pub(super) fn new(metadata_version: u64) -> Self {
+        Self {
+            states: Vec::new(),
+            assigned_topics: BTreeSet::new(),
+            next_fetch_index: 0,
+            metadata_version,
+            revision: 0,
+        }
+    }
+
+    pub(super) fn metadata_version(&self) -> u64 {
+        self.metadata_version
+    }
+
+    /// Returns the revision. A waiting poll must register its listeners again when this changes.
+    pub(super) fn revision(&self) -> u64 {
+        self.revision
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.states.len()
+    }
+
+    pub(super) fn states(&self) -> &[TopicPartitionState] {
+        &self.states
+    }
+
+    pub(super) fn state_mut(&mut self, index: usize) -> &mut TopicPartitionState {
+        &mut self.states[index]
+    }
+
+    /// Assigns all current and future partitions of `topic`. `initial_position` applies only to the current ones.
+    pub(super) fn assign_topic(
+        &mut self,
+        topic: &Topic,
+        initial_position: impl Fn(&Partition) -> Result<FetchPosition>,
+    ) -> Result<()> {
+        for partition_index in (0..).take(topic.partitions.len()) {
+            self.assign_partition(topic, partition_index, &initial_position)?;
+        }
+        self.assigned_topics.insert(Arc::clone(&topic.name));
+        Ok(())
+    }
+
+    /// Assigns one partition. Does nothing if it is already assigned.
+    pub(super) fn assign_partition(
+        &mut self,
+        topic: &Topic,
+        partition_index: u32,
+        initial_position: impl Fn(&Partition) -> Result<FetchPosition>,
+    ) -> Result<()> {
+        let partition = topic.partition(partition_index)?;
+        if let Err(index) = self.search(&topic.name, partition_index) {
+            let position = initial_position(partition)?;
+            self.insert(index, topic, partition_index, partition.clone(), position);
+        }
+        Ok(())
+    }
+
+    /// Assigns one partition without a position, replacing any entry with the same topic name and index.
+    pub(super) fn assign_uninitialized(&mut self, topic: &Topic, partition_index: u32) -> Result<TopicPartition> {
+        let partition = topic.partition(partition_index)?.clone();
+        self.retain(|state| state.key() != (&topic.name, partition_index));
+        let index = self.search(&topic.name, partition_index).unwrap_or_else(|index| index);
+        self.insert(index, topic, partition_index, partition, FetchPosition::Uninitialized);
+        Ok(self.states[index].topic_partition())
+    }
+
+    pub(super) fn remove(&mut self, partitions: &PartitionSet) {
+        self.retain(|state| !state.is_in(partitions));
+    }
+
+    pub(super) fn clear(&mut self) {
+        self.retain(|_| false);
+    }
+
+    pub(super) fn states_in(&self, partitions: &PartitionSet) -> impl Iterator<Item = &TopicPartitionState> {
+        self.states.iter().filter(|state| state.is_in(partitions))
+    }
+
+    /// Invalidates the listeners of a waiting poll.
+    pub(super) fn bump_revision(&mut self) {
+        self.revision += 1;
+    }
+
+    /// Applies replaced handles, deleted topics and added partitions. Added partitions are read from their log start
+    /// offset.
+    pub(super) fn apply_metadata(&mut self, version: u64, topics: &Topics) {
+        self.metadata_version = version;
+        self.bump_revision();
+        self.states.iter_mut().for_each(|state| state.apply_metadata(topics));
+        self.remove_missing_partitions();
+        let assigned_topics: Vec<_> = self.assigned_topics.iter().filter_map(|name| topics.get(name)).collect();
+        for topic in assigned_topics {
+            for (partition_index, partition) in (0..).zip(&topic.partitions) {
+                if let Err(index) = self.search(&topic.name, partition_index) {
+                    self.insert(index, topic, partition_index, partition.clone(), FetchPosition::Earliest);
+                }
+            }
+        }
+    }
+
+    /// Records that a poll reported the topic's deletion, which lets the entry switch to a recreated topic.
+    pub(super) fn mark_deletion_reported(&mut self, index: usize, topics: &Topics) {
+        let state = &mut self.states[index];
+        if let PartitionSource::TopicDeleted { reported } = &mut state.source {
+            *reported = true;
+            state.apply_metadata(topics);
+            self.bump_revision();
+            self.remove_missing_partitions();
+        }
+    }
+
+    /// Removes the partitions that a recreated topic lacks, if the topic is assigned as a whole.
+    fn remove_missing_partitions(&mut self) {
+        let assigned_topics = std::mem::take(&mut self.assigned_topics);
+        self.retain(|state| {
+            !(matches!(state.source, PartitionSource::PartitionMissing { .. })
+                && assigned_topics.contains(&state.topic))
+        });
+        self.assigned_topics = assigned_topics;
+    }
+
+    fn retain(&mut self, keep: impl Fn(&TopicPartitionState) -> bool) {
+        let removed_before_next = self.states.iter().take(self.next_fetch_index).filter(|state| !keep(state)).count();
+        self.states.retain(keep);
+        // Keep pointing at the same partition.
+        self.next_fetch_index -= removed_before_next;
+        self.bump_revision();
+    }
+
+    fn insert(
+        &mut self,
+        index: usize,
+        topic: &Topic,
+        partition_index: u32,
+        partition: Partition,
+        fetch_position: FetchPosition,
+    ) {
+        let (name, source) = (Arc::clone(&topic.name), PartitionSource::Open(partition));
+        let state = TopicPartitionState {
+            topic: name,
+            partition_index,
+            topic_id: topic.id,
+            source,
+            fetch_position,
+            has_returned_records: false,
+            committed: None,
+            paused: false,
+        };
+        self.states.insert(index, state);
+        self.bump_revision();
+        // Keep pointing at the same partition.
+        self.next_fetch_index += usize::from(index < self.next_fetch_index);
+    }
+
+    /// Returns the index of the next entry to fetch from, and moves past it.
+    pub(super) fn advance_round_robin(&mut self) -> usize {
+        let index = self.next_fetch_index % self.states.len().max(1);
+        self.next_fetch_index = index + 1;
+        index
+    }
+
+    pub(super) fn index_of(&self, topic: &str, partition_index: u32) -> Option<usize> {
+        self.search(topic, partition_index).ok()
+    }
+
+    /// Returns the indexes of the entries that match `selector`.
+    pub(super) fn select(&self, selector: PartitionSelector<'_>) -> Vec<usize> {
+        (0..self.states.len()).filter(|&index| selector.matches(&self.states[index])).collect()
+    }
+
+    fn search(&self, topic: &str, partition_index: u32) -> std::result::Result<usize, usize> {
+        self.states.binary_search_by(|state| state.key().cmp(&(topic, partition_index)))
+    }
+}

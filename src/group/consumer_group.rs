@@ -1,0 +1,216 @@
+//! A group's members with their target and current assignments, as replayed from the log.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use super::partition_set::PartitionSet;
+use super::protocol::{Assignor, Epoch, GroupState, MemberDetails};
+use super::reconcile::{CurrentAssignment, Presence, ReconciliationPhase, TargetAssignment};
+use super::{Event, UnusedRecord};
+use crate::types::{Offset, Timestamp};
+
+/// The persisted state of a group, excluding its offsets.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct ConsumerGroup {
+    /// `None` if the group has never had a member.
+    epoch: Option<Epoch>,
+    /// Time of the last epoch bump. For an empty group, this is when the last member left.
+    epoch_timestamp: Option<Timestamp>,
+    target_epoch: Option<Epoch>,
+    members: BTreeMap<String, ConsumerGroupMember>,
+    /// Maps each instance id to its owner: the member with that id whose metadata record is the latest.
+    static_members: BTreeMap<String, String>,
+}
+
+/// The persisted state of a member.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct ConsumerGroupMember {
+    /// `None` only if the metadata record is corrupt. Such a member is excluded from assignment.
+    pub(super) details: Option<Arc<MemberDetails>>,
+    /// The log offset of the metadata record.
+    details_offset: Offset,
+    target: Option<PartitionSet>,
+    pub(super) current: Option<CurrentAssignment>,
+}
+
+impl ConsumerGroupMember {
+    fn has_no_records(&self) -> bool {
+        self.details.is_none() && self.target.is_none() && self.current.is_none()
+    }
+
+    pub(super) fn target(&self) -> PartitionSet {
+        self.target.clone().unwrap_or_default()
+    }
+
+    pub(super) fn instance_id(&self) -> Option<&String> {
+        self.details.as_ref()?.instance_id.as_ref()
+    }
+
+    pub(super) fn has_left_temporarily(&self) -> bool {
+        self.current.as_ref().is_some_and(|current| current.presence == Presence::TemporarilyLeft)
+    }
+
+    /// Returns a copy of the member, with its current assignment replaced if `assignment` is set.
+    pub(super) fn with_assignment(&self, assignment: Option<&CurrentAssignment>) -> Self {
+        let mut member = self.clone();
+        if let Some(assignment) = assignment {
+            member.current = Some(assignment.clone());
+        }
+        member
+    }
+
+    pub(super) fn is_revoking(&self) -> bool {
+        self.current.as_ref().is_some_and(|current| current.phase == ReconciliationPhase::Unrevoked)
+    }
+
+    /// Returns whether any partition is assigned or pending revocation.
+    pub(super) fn holds_partitions(&self) -> bool {
+        self.current.as_ref().is_some_and(|current| !current.assigned.is_empty() || !current.revoking.is_empty())
+    }
+}
+
+impl ConsumerGroup {
+    pub(super) fn has_no_records(&self) -> bool {
+        self.epoch.is_none() && self.target_epoch.is_none() && self.members.is_empty()
+    }
+
+    /// Returns the group epoch, or `None` if the group has never had a member.
+    pub(super) const fn epoch(&self) -> Option<Epoch> {
+        self.epoch
+    }
+
+    pub(super) const fn epoch_timestamp(&self) -> Option<Timestamp> {
+        self.epoch_timestamp
+    }
+
+    pub(super) const fn target_epoch(&self) -> Option<Epoch> {
+        self.target_epoch
+    }
+
+    /// Returns whether the target assignment was computed for the current group epoch.
+    pub(super) fn is_target_current(&self) -> bool {
+        self.target_epoch == self.epoch
+    }
+
+    pub(super) fn member(&self, member_id: &str) -> Option<&ConsumerGroupMember> {
+        self.members.get(member_id)
+    }
+
+    pub(super) fn members(&self) -> impl Iterator<Item = (&String, &ConsumerGroupMember)> {
+        self.members.iter()
+    }
+
+    /// Returns the id of the member that owns `instance_id`.
+    pub(super) fn instance_owner(&self, instance_id: &str) -> Option<&String> {
+        self.static_members.get(instance_id)
+    }
+
+    /// Returns whether another member has taken over this member's instance id.
+    pub(super) fn is_replaced(&self, member_id: &str) -> bool {
+        let instance_id = self.members.get(member_id).and_then(ConsumerGroupMember::instance_id);
+        instance_id.and_then(|instance_id| self.instance_owner(instance_id)).is_some_and(|owner| owner != member_id)
+    }
+
+    /// Returns the members that have metadata and have not been replaced.
+    pub(super) fn assignable_members(
+        &self,
+    ) -> impl Iterator<Item = (&String, &ConsumerGroupMember, &Arc<MemberDetails>)> {
+        let members = self.members.iter().filter(|(member_id, _)| !self.is_replaced(member_id));
+        members.filter_map(|(member_id, member)| Some((member_id, member, member.details.as_ref()?)))
+    }
+
+    pub(super) fn has_members(&self) -> bool {
+        !self.members.is_empty()
+    }
+
+    /// Returns the assignor that most members prefer, or the default on a tie.
+    pub(super) fn assignor(&self) -> Assignor {
+        let votes =
+            |assignor| self.assignable_members().filter(|(.., details)| details.assignor == Some(assignor)).count();
+        if votes(Assignor::Range) > votes(Assignor::Uniform) { Assignor::Range } else { Assignor::Uniform }
+    }
+
+    pub(super) fn state(&self) -> GroupState {
+        let Some(target) = self.target_epoch.filter(|_| self.has_members()) else {
+            return if self.has_members() { GroupState::Assigning } else { GroupState::Empty };
+        };
+        if !self.is_target_current() {
+            return GroupState::Assigning;
+        }
+        let is_reconciled = |member: &ConsumerGroupMember| {
+            member.has_left_temporarily()
+                || member.current.as_ref().is_some_and(|current| current.is_reconciled_to(target))
+        };
+        if self.members.values().all(is_reconciled) { GroupState::Stable } else { GroupState::Reconciling }
+    }
+
+    /// Returns the member's assignment after one reconciliation step, or `None` if nothing changes.
+    pub(super) fn next_assignment(&self, member_id: &str, owned: Option<&PartitionSet>) -> Option<CurrentAssignment> {
+        let member = self.members.get(member_id)?;
+        let current = member.current.as_ref()?;
+        let partitions = member.target();
+        let target = TargetAssignment { epoch: self.target_epoch.unwrap_or_default(), partitions: &partitions };
+        current.reconcile(target, owned, |candidates| self.free_partitions(member_id, candidates))
+    }
+
+    /// Returns the subset of `candidates` that no other member holds.
+    fn free_partitions(&self, member_id: &str, candidates: &PartitionSet) -> PartitionSet {
+        let others = self.members.iter().filter(|(other, _)| *other != member_id);
+        let conflicting =
+            others.filter_map(|(_, member)| member.current.as_ref()).filter(|current| current.holds_any(candidates));
+        conflicting
+            .fold(candidates.clone(), |free, current| free.difference(&current.assigned).difference(&current.revoking))
+    }
+
+    /// Applies a membership event. Offset commits are ignored.
+    pub(super) fn apply(&mut self, offset: Offset, timestamp: Option<Timestamp>, event: &Event) {
+        match event {
+            Event::GroupEpoch { epoch, .. } => {
+                self.epoch = *epoch;
+                self.epoch_timestamp = timestamp.filter(|_| epoch.is_some());
+            }
+            Event::TargetEpoch { epoch, .. } => self.target_epoch = *epoch,
+            Event::MemberMetadata { member_id, details, .. } => self.apply_details(offset, member_id, details.as_ref()),
+            Event::TargetAssignment { member_id, partitions, .. } => {
+                self.update_member(member_id, |member| member.target.clone_from(partitions));
+            }
+            Event::CurrentAssignment { member_id, current, .. } => {
+                self.update_member(member_id, |member| member.current.clone_from(current))
+            }
+            Event::OffsetCommit { .. }
+            | Event::UnusedRecordTombstone {
+                record_type: UnusedRecord::ClassicGroup | UnusedRecord::PartitionMetadata,
+                ..
+            } => {}
+        }
+    }
+
+    fn apply_details(&mut self, offset: Offset, member_id: &str, details: Option<&Arc<MemberDetails>>) {
+        let old_instance_id = self.members.get(member_id).and_then(ConsumerGroupMember::instance_id).cloned();
+        self.update_member(member_id, |member| {
+            member.details = details.cloned();
+            member.details_offset = if details.is_some() { offset } else { Offset::ZERO };
+        });
+        let new_instance_id = details.and_then(|details| details.instance_id.clone());
+        old_instance_id
+            .into_iter()
+            .chain(new_instance_id)
+            .for_each(|instance_id| self.update_instance_owner(instance_id));
+    }
+
+    fn update_instance_owner(&mut self, instance_id: String) {
+        let members = self.members.iter().filter(|(_, member)| member.instance_id() == Some(&instance_id));
+        match members.max_by_key(|(_, member)| member.details_offset) {
+            Some((member_id, _)) => self.static_members.insert(instance_id, member_id.clone()),
+            None => self.static_members.remove(&instance_id),
+        };
+    }
+
+    fn update_member(&mut self, member_id: &str, update: impl FnOnce(&mut ConsumerGroupMember)) {
+        let member = self.members.entry(member_id.to_owned()).or_default();
+        update(member);
+        if member.has_no_records() {
+            self.members.remove(member_id);
+        }
+    }
+}

@@ -1,0 +1,72 @@
+//! A set of partitions keyed by topic id, so that a recreated topic is distinct from its predecessor.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::types::TopicId;
+
+/// A set of partitions. No topic maps to an empty set.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct PartitionSet(BTreeMap<TopicId, BTreeSet<u32>>);
+
+impl PartitionSet {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Returns the number of partitions across all topics.
+    pub(crate) fn count(&self) -> usize {
+        self.0.values().map(BTreeSet::len).sum()
+    }
+
+    pub(crate) fn contains(&self, topic: TopicId, partition: u32) -> bool {
+        self.0.get(&topic).is_some_and(|indexes| indexes.contains(&partition))
+    }
+
+    pub(crate) fn insert(&mut self, topic: TopicId, partition: u32) -> bool {
+        self.0.entry(topic).or_default().insert(partition)
+    }
+
+    /// Iterates in order of topic id and partition index.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (TopicId, u32)> {
+        self.0.iter().flat_map(|(topic, indexes)| indexes.iter().map(|index| (*topic, *index)))
+    }
+
+    /// Iterates over the partitions grouped by topic.
+    pub(crate) fn topics(&self) -> impl Iterator<Item = (TopicId, &BTreeSet<u32>)> {
+        self.0.iter().map(|(topic, indexes)| (*topic, indexes))
+    }
+
+    pub(crate) fn for_topic(&self, topic: TopicId) -> impl Iterator<Item = u32> {
+        self.0.get(&topic).into_iter().flatten().copied()
+    }
+
+    pub(crate) fn difference(&self, other: &Self) -> Self {
+        self.iter().filter(|(topic, index)| !other.contains(*topic, *index)).collect()
+    }
+
+    pub(crate) fn intersection(&self, other: &Self) -> Self {
+        self.iter().filter(|(topic, index)| other.contains(*topic, *index)).collect()
+    }
+
+    pub(crate) fn union(&self, other: &Self) -> Self {
+        self.iter().chain(other.iter()).collect()
+    }
+
+    pub(crate) fn is_subset(&self, other: &Self) -> bool {
+        self.iter().all(|(topic, index)| other.contains(topic, index))
+    }
+
+    pub(crate) fn intersects(&self, other: &Self) -> bool {
+        self.iter().any(|(topic, index)| other.contains(topic, index))
+    }
+}
+
+impl FromIterator<(TopicId, u32)> for PartitionSet {
+    fn from_iter<I: IntoIterator<Item = (TopicId, u32)>>(partitions: I) -> Self {
+        let mut set = Self::default();
+        for (topic, index) in partitions {
+            set.insert(topic, index);
+        }
+        set
+    }
+}

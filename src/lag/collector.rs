@@ -1,0 +1,134 @@
+//! Collects the inputs for lag computation from a node.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::compute::{LagInputs, RetentionLimits, aggregate_group_lag, compute_partition_lag, resume_offset};
+use super::monitor::MonitorRegistry;
+use super::{GroupLag, PartitionLag};
+use crate::error::Result;
+use crate::group::{Command, OffsetAndMetadata, Reply};
+use crate::node::{HeldGroupOffsets, Node, Topic, TopicNames, Topics};
+use crate::partition::{Partition, ReadOptions};
+use crate::types::{Offset, Timestamp, TopicPartition};
+
+/// Maximum number of reads spent skipping aborted batches in search of the next visible record.
+const MAX_TIMESTAMP_READS: usize = 8;
+
+/// Caches a group's resume offset and the timestamp of its next unread record, to avoid reading it on every check.
+pub(super) type TimestampCache = BTreeMap<TopicPartition, (Offset, Timestamp)>;
+
+pub(super) type CommittedOffsets = BTreeMap<TopicPartition, OffsetAndMetadata>;
+
+/// Computes the current lag of `group`, using the rates sampled by `monitors`.
+pub(crate) fn group_lag(node: &Node, monitors: &MonitorRegistry, group: &str) -> Result<GroupLag> {
+    node.check_open()?;
+    let topics = node.topics();
+    let offsets = node.committed_offsets_with_metadata(group)?;
+    let response = node.call_existing_group(group, Command::Describe { group: group.to_owned() });
+    let assigned = match response {
+        Ok(Reply::Description(description)) => {
+            let members = description.members.iter();
+            let assigned = members.flat_map(|member| member.assigned.iter().chain(member.target.iter()));
+            TopicNames::new(&topics).resolve(assigned)
+        }
+        Ok(_) => BTreeSet::new(),
+        // A group may have committed offsets but no membership state to describe.
+        Err(_) if !offsets.is_empty() => BTreeSet::new(),
+        Err(error) => return Err(error),
+    };
+    let mut collector = LagCollector::new(node, &topics);
+    let now = node.clock().now();
+    let mut lags: Vec<PartitionLag> = Vec::new();
+    for partition in offsets.keys().chain(&assigned).collect::<BTreeSet<_>>() {
+        let committed = offsets.get(partition);
+        let Some(inputs) = collector.collect(group, partition, committed, None) else { continue };
+        let throughput = monitors.throughput(group, partition, now.monotonic);
+        lags.push(compute_partition_lag(&inputs?, throughput, now.wall).0);
+    }
+    Ok(aggregate_group_lag(group, lags))
+}
+
+/// Collects lag inputs, fetching the offsets of groups with a retention hold only once.
+pub(super) struct LagCollector<'n> {
+    node: &'n Node,
+    topics: &'n Topics,
+    held_offsets: HeldGroupOffsets,
+}
+
+impl<'n> LagCollector<'n> {
+    pub(super) fn new(node: &'n Node, topics: &'n Topics) -> Self {
+        Self { node, topics, held_offsets: HeldGroupOffsets::default() }
+    }
+
+    /// Returns the lag inputs for one partition, or `None` if it does not exist.
+    pub(super) fn collect(
+        &mut self,
+        group: &str,
+        topic_partition: &TopicPartition,
+        committed: Option<&OffsetAndMetadata>,
+        cache: Option<&mut TimestampCache>,
+    ) -> Option<Result<LagInputs>> {
+        let topic = self.topics.get(topic_partition.topic.as_str())?;
+        let partition = topic.partition(topic_partition.partition).ok()?;
+        self.held_offsets.fetch(self.node, topic);
+        Some(self.collect_partition(group, topic, partition, committed, cache))
+    }
+
+    fn collect_partition(
+        &self,
+        group: &str,
+        topic: &Topic,
+        partition: &Partition,
+        committed: Option<&OffsetAndMetadata>,
+        cache: Option<&mut TimestampCache>,
+    ) -> Result<LagInputs> {
+        let (committed, epoch) =
+            (committed.map(|commit| commit.offset), committed.and_then(|commit| commit.leader_epoch));
+        let location = partition.locate(committed.unwrap_or(Offset::ZERO), epoch)?;
+        let position = resume_offset(committed, &location);
+        let cached =
+            cache.as_ref().and_then(|cache| cache.get(partition.name())).filter(|(offset, _)| *offset == position);
+        let next_timestamp = match cached {
+            Some((_, timestamp)) => Some(*timestamp),
+            None if position >= location.last_stable_offset => None,
+            None => read_next_timestamp(partition, position),
+        };
+        // Do not cache a miss, because a record may be appended later.
+        if let (Some(cache), Some(timestamp)) = (cache, next_timestamp) {
+            cache.insert(partition.name().clone(), (position, timestamp));
+        }
+        let limits = self.retention_limits(group, topic, partition, position);
+        Ok(LagInputs { partition: partition.name().clone(), committed, location, next_timestamp, limits })
+    }
+
+    /// Returns the retention limits that apply at `position`.
+    fn retention_limits(&self, group: &str, topic: &Topic, partition: &Partition, position: Offset) -> RetentionLimits {
+        let config = topic.config.partition_config();
+        if !config.cleanup_policy.deletes() {
+            return RetentionLimits::default();
+        }
+        let retention = &config.retention;
+        let hold = self.held_offsets.min_committed(topic, partition);
+        let is_held = retention.held_groups.contains(group)
+            || hold.is_some_and(|hold| hold.min_offset.is_none_or(|offset| offset <= position));
+        let max_held_bytes = Some(retention.max_held_bytes).filter(|_| is_held);
+        RetentionLimits { age: retention.age, bytes: retention.bytes, max_held_bytes }
+    }
+}
+
+/// Returns the timestamp of the first visible record at or after `from`, or `None` if there is none or it cannot be
+/// read.
+fn read_next_timestamp(partition: &Partition, from: Offset) -> Option<Timestamp> {
+    let mut offset = from;
+    for _ in 0..MAX_TIMESTAMP_READS {
+        let fetched = partition.try_read(offset, ReadOptions::new().max_bytes(1)).ok()?;
+        if let Some(record) = fetched.iter().next() {
+            return record.timestamp();
+        }
+        if fetched.next_offset() <= offset {
+            return None;
+        }
+        offset = fetched.next_offset();
+    }
+    None
+}

@@ -1,0 +1,118 @@
+//! Samples appended volumes and committed offsets to derive produce and consume rates.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::Rate;
+use super::collector::TimestampCache;
+use super::series::{Sample, Series};
+use crate::clock::MonotonicTime;
+use crate::partition::AppendTotals;
+use crate::types::{Offset, TopicPartition};
+
+/// A partition's produce rate and one group's consume rate.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub(super) struct Throughput {
+    pub(super) produce_rate: Option<Rate>,
+    pub(super) consume_rate: Option<Rate>,
+    /// Records produced in the last two sampling periods, or zero if unknown.
+    pub(super) recent_records: u64,
+}
+
+impl Throughput {
+    /// Fills in unknown values from `other`.
+    pub(super) fn or(self, other: Self) -> Self {
+        let recent_records = if self.produce_rate.is_some() { self.recent_records } else { other.recent_records };
+        Self {
+            produce_rate: self.produce_rate.or(other.produce_rate),
+            consume_rate: self.consume_rate.or(other.consume_rate),
+            recent_records,
+        }
+    }
+}
+
+/// The committed offset samples of one group.
+#[derive(Debug, Default)]
+struct GroupSamples {
+    series: BTreeMap<TopicPartition, Series>,
+}
+
+/// The samples of all partitions and groups within the sliding window.
+#[derive(Debug)]
+pub(super) struct RateSampler {
+    window: Duration,
+    produced: BTreeMap<TopicPartition, Series>,
+    consumed: BTreeMap<String, GroupSamples>,
+}
+
+impl RateSampler {
+    pub(super) fn new(window: Duration) -> Self {
+        Self { window, produced: BTreeMap::new(), consumed: BTreeMap::new() }
+    }
+
+    /// Records the total volume appended to a partition so far.
+    pub(super) fn record_produced(&mut self, time: MonotonicTime, partition: &TopicPartition, volume: AppendTotals) {
+        let bytes = i64::try_from(volume.bytes).unwrap_or(i64::MAX);
+        let sample = Sample { time, records: volume.records, bytes };
+        self.produced.entry(partition.clone()).or_default().push(sample, self.window);
+    }
+
+    /// Records a committed offset. Consumed bytes are derived as appended bytes minus `lag_bytes`.
+    pub(super) fn record_consumed(
+        &mut self,
+        time: MonotonicTime,
+        group: &str,
+        partition: &TopicPartition,
+        committed: Offset,
+        lag_bytes: u64,
+        appended: AppendTotals,
+    ) {
+        let signed = |bytes: u64| i64::try_from(bytes).unwrap_or(i64::MAX);
+        let sample =
+            Sample { time, records: committed.0, bytes: signed(appended.bytes).saturating_sub(signed(lag_bytes)) };
+        let consumed = self.consumed.entry(group.to_owned()).or_default();
+        consumed.series.entry(partition.clone()).or_default().push(sample, self.window);
+    }
+
+    pub(super) fn produce_rate(&self, partition: &TopicPartition, now: MonotonicTime) -> Option<Rate> {
+        self.produced.get(partition)?.rate(now, self.window)
+    }
+
+    pub(super) fn total_produce_rate(&self, now: MonotonicTime) -> Option<Rate> {
+        self.produced.values().filter_map(|series| series.rate(now, self.window)).reduce(Rate::plus)
+    }
+
+    pub(super) fn throughput(&self, group: &str, partition: &TopicPartition, now: MonotonicTime) -> Throughput {
+        let rate = |series: &Series| series.rate(now, self.window);
+        let (produced, consumed) = (self.produced.get(partition), self.consumed.get(group));
+        let produce_rate = produced.and_then(rate);
+        let consume_rate = consumed.and_then(|consumed| consumed.series.get(partition)).and_then(rate);
+        let recent_records = produced.filter(|_| produce_rate.is_some()).map_or(0, Series::recent_records);
+        Throughput { produce_rate, consume_rate, recent_records }
+    }
+
+    /// Drops every series that has no sample within the window.
+    pub(super) fn prune(&mut self, now: MonotonicTime) {
+        let window = self.window;
+        let is_fresh = |series: &Series| series.is_fresh(now, window);
+        self.produced.retain(|_, series| is_fresh(series));
+        for consumed in self.consumed.values_mut() {
+            consumed.series.retain(|_, series| is_fresh(series));
+        }
+        self.consumed.retain(|_, consumed| !consumed.series.is_empty());
+    }
+}
+
+/// One timestamp cache per group.
+#[derive(Debug, Default)]
+pub(super) struct TimestampCaches(BTreeMap<String, TimestampCache>);
+
+impl TimestampCaches {
+    pub(super) fn for_group(&mut self, group: &str) -> &mut TimestampCache {
+        self.0.entry(group.to_owned()).or_default()
+    }
+
+    pub(super) fn retain_groups(&mut self, exists: impl Fn(&str) -> bool) {
+        self.0.retain(|group, _| exists(group));
+    }
+}

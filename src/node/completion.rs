@@ -1,0 +1,71 @@
+//! A one-shot result that one thread completes and another waits for.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use crate::sync::{Mutex, Signal};
+
+/// A value that is set once and taken once.
+#[derive(Debug)]
+pub(super) struct Completion<T> {
+    value: Mutex<Option<T>>,
+    signal: Signal,
+    completed: AtomicBool,
+    awaited: AtomicBool,
+}
+
+impl<T> Completion<T> {
+    pub(super) fn new() -> Self {
+        Self {
+            value: Mutex::new(None),
+            signal: Signal::new(),
+            completed: AtomicBool::new(false),
+            awaited: AtomicBool::new(false),
+        }
+    }
+
+    pub(super) fn complete(&self, value: T) {
+        *self.value.lock() = Some(value);
+        self.completed.store(true, Ordering::Release);
+        self.signal.raise();
+    }
+
+    /// Takes the value if it is available.
+    pub(super) fn try_take(&self) -> Option<T> {
+        self.value.lock().take()
+    }
+
+    /// Blocks until the value is available, and takes it.
+    pub(super) fn wait(&self) -> T {
+        loop {
+            if let Some(value) = self.try_take() {
+                return value;
+            }
+            self.park();
+        }
+    }
+
+    /// Records that a thread is about to wait, which enables [`Self::wake`].
+    pub(super) fn mark_awaited(&self) {
+        self.awaited.store(true, Ordering::Release);
+    }
+
+    /// Wakes the waiting thread without a value, so that it can do other work. Returns `false` if there is no waiter.
+    pub(super) fn wake(&self) -> bool {
+        let is_awaited = self.awaited.load(Ordering::Acquire);
+        if is_awaited {
+            self.signal.raise();
+        }
+        is_awaited
+    }
+
+    /// Blocks until [`Self::complete`] or [`Self::wake`] is called. May return spuriously.
+    pub(super) fn park(&self) {
+        self.signal.wait(Duration::MAX);
+    }
+
+    /// Returns `true` if the value has been set, even if it was already taken.
+    pub(super) fn is_complete(&self) -> bool {
+        self.completed.load(Ordering::Acquire)
+    }
+}

@@ -1,0 +1,122 @@
+//! Selects partitions for compaction and throttles the work.
+//!
+//! The cleaner compacts the dirtiest partition in steps, and finishes it before selecting another. With an I/O limit,
+//! it pauses after each step. If no partition needs compaction, it waits for the configured backoff. A partition that
+//! fails records its error and is skipped for a while, or until it is reopened.
+
+use std::sync::Arc;
+
+use super::metrics::report_compaction_metrics;
+use super::{Node, Topic};
+use crate::clock::{ClockReading, MonotonicTime};
+use crate::config::CleanerConfig;
+use crate::error::{Error, Result};
+use crate::partition::{CompactionReport, CompactionStatus, DirtyRatio, Partition};
+use crate::sync::Mutex;
+use crate::trace;
+use crate::types::TopicId;
+
+/// The maximum amount of I/O in one compaction step.
+const MAX_STEP_BYTES: u64 = 4 << 20;
+/// With an I/O limit, each second's budget is divided into this many steps.
+const STEPS_PER_SECOND: u64 = 20;
+const MIN_STEP_BYTES: u64 = 64 << 10;
+
+/// Schedules compaction across all partitions, like Kafka's `LogCleaner`.
+#[derive(Debug)]
+pub(super) struct LogCleaner {
+    config: CleanerConfig,
+    state: Mutex<CleanerState>,
+}
+
+#[derive(Debug)]
+struct CleanerState {
+    /// The topic id and index of the partition being compacted.
+    in_progress: Option<(TopicId, usize)>,
+    next_run: MonotonicTime,
+}
+
+impl LogCleaner {
+    pub(super) fn new(config: CleanerConfig, now: MonotonicTime) -> Self {
+        Self { config, state: Mutex::new(CleanerState { in_progress: None, next_run: now }) }
+    }
+
+    pub(super) const fn config(&self) -> CleanerConfig {
+        self.config
+    }
+
+    pub(super) fn next_run(&self) -> MonotonicTime {
+        self.state.lock().next_run
+    }
+
+    fn step_bytes(&self) -> u64 {
+        let by_rate = |rate: u64| (rate / STEPS_PER_SECOND).clamp(MIN_STEP_BYTES, MAX_STEP_BYTES);
+        self.config.max_io_bytes_per_second.map_or(MAX_STEP_BYTES, by_rate)
+    }
+
+    /// Returns the earliest time for the next step after `bytes` of I/O.
+    fn throttled_until(&self, now: MonotonicTime, bytes: u64) -> MonotonicTime {
+        let Some(rate) = self.config.max_io_bytes_per_second else { return now };
+        let nanos = u128::from(bytes) * 1_000_000_000 / u128::from(rate.max(1));
+        MonotonicTime(now.0.saturating_add(u64::try_from(nanos).unwrap_or(u64::MAX)))
+    }
+}
+
+impl Node {
+    /// Runs one compaction step, unless the cleaner is throttled or backing off.
+    pub(super) fn run_cleaner_step(&self, now: ClockReading) {
+        // Skip the step if another thread is already compacting.
+        let Some(mut state) = self.cleaner.state.try_lock() else { return };
+        if now.monotonic < state.next_run {
+            return;
+        }
+        let topics = self.topics.load();
+        let all_topics = || topics.values();
+        let in_progress = state.in_progress.take();
+        let resumed = in_progress.and_then(|(id, index)| {
+            let topic = all_topics().find(|topic| topic.id == id)?;
+            Some((topic, index, topic.partitions.get(index)?))
+        });
+        let Some((topic, index, partition)) = resumed.or_else(|| dirtiest_partition(all_topics(), now)) else {
+            state.next_run = now.monotonic.after(self.cleaner.config.backoff);
+            return;
+        };
+        match partition.compact(now, self.cleaner.step_bytes()) {
+            Ok(CompactionStatus::InProgress { bytes }) => {
+                state.in_progress = Some((topic.id, index));
+                state.next_run = self.cleaner.throttled_until(now.monotonic, bytes);
+            }
+            // `next_run` is unchanged, so the next partition is selected without delay.
+            Ok(CompactionStatus::Finished(report)) => report_compaction_metrics(&topic.name, &report),
+            Ok(CompactionStatus::Idle) | Err(Error::Poisoned { .. } | Error::Closed) => {}
+            Err(error) => trace::warn(&self.log_dir.directory, || {
+                format!("failed to compact partition {index} of topic {}: {error}", topic.name)
+            }),
+        }
+    }
+
+    /// Compacts a partition immediately, regardless of its dirty ratio.
+    pub(crate) fn compact(&self, topic: &str, partition: u32) -> Result<CompactionReport> {
+        let report = self.topic(topic)?.partition(partition)?.compact_all(self.clock.now())?;
+        report_compaction_metrics(topic, &report);
+        Ok(report)
+    }
+}
+
+/// Returns the partition with the highest dirty ratio among those that need compaction. The first one wins a tie.
+fn dirtiest_partition<'t>(
+    topics: impl Iterator<Item = &'t Arc<Topic>>,
+    now: ClockReading,
+) -> Option<(&'t Arc<Topic>, usize, &'t Partition)> {
+    let mut dirtiest: Option<(DirtyRatio, &Arc<Topic>, usize, &Partition)> = None;
+    for topic in topics.filter(|topic| topic.config.partition.cleanup_policy.compacts()) {
+        for (index, partition) in topic.partitions.iter().enumerate() {
+            // On failure, the partition records the error itself.
+            let Ok(Some(dirtiness)) = partition.dirty_ratio(now) else { continue };
+            if dirtiest.is_none_or(|(highest, ..)| dirtiness.exceeds(highest)) {
+                dirtiest = Some((dirtiness, topic, index, partition));
+            }
+        }
+    }
+    dirtiest.map(|(_, topic, index, partition)| (topic, index, partition))
+}

@@ -1,0 +1,249 @@
+//! Validates, locks and manages the log directory.
+//!
+//! ```text
+//!   <log>/.lock                    locked exclusively while the log is open
+//!   <log>/.kafka_cleanshutdown     written on close, deleted before any partition is opened
+//!   <log>/meta.properties          cluster id and node id
+//!   <log>/*-checkpoint             offset checkpoints for all partitions
+//!   <log>/__taffrail_metadata-0/   the metadata log
+//!   <log>/<topic>-<n>/             the partitions
+//! ```
+//!
+//! An unrecognized subdirectory fails the open before anything is modified. Directories that a Kafka broker has renamed
+//! to `*-delete`, `*-future` or `*-stray` are ignored.
+
+use std::io;
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use crate::config::MAX_PARTITIONS;
+use crate::error::{Error, Result};
+use crate::storage::checkpoint::properties::{self, MetaProperties};
+use crate::storage::checkpoint::{clean_shutdown_file, partition_metadata};
+use crate::storage::directory::{
+    LOCK_FILE_NAME, acquire_lock, list, list_or_create, parent_of, sync_ancestors, sync_directory,
+};
+use crate::storage::{DirEntry, LockMode, Storage, StorageLock};
+use crate::sync::Mutex;
+use crate::types::{NodeId, TopicId, TopicPartition};
+
+const META_PROPERTIES_FILE: &str = "meta.properties";
+
+const IGNORED_DIRS: &[&str] = &["lost+found", "remote-log-index-cache"];
+/// Suffixes of partition directories that a broker is deleting, is moving, or does not recognize.
+const IGNORED_SUFFIXES: &[&str] = &["-delete", "-future", "-stray"];
+/// A broker's metadata log, which is incompatible with taffrail's.
+const KAFKA_METADATA_TOPIC: &str = "__cluster_metadata";
+/// The prefix of taffrail's own directories.
+pub(super) const RESERVED_PREFIX: &str = "__taffrail_";
+
+/// A locked log directory.
+#[derive(Debug)]
+pub(super) struct LogDir {
+    pub(super) storage: Arc<dyn Storage>,
+    pub(super) directory: PathBuf,
+    /// An exclusive lock on this directory, and a shared lock on its parent if that is also a log.
+    locks: Mutex<Vec<Box<dyn StorageLock>>>,
+}
+
+impl LogDir {
+    /// Creates the directory if necessary, validates its contents and cluster id, and locks it.
+    pub(super) fn open(storage: Arc<dyn Storage>, directory: &Path, cluster_id: Option<&str>) -> Result<Self> {
+        let parent_lock = lock_parent_log(&*storage, directory)?;
+        let entries = list_or_create(&*storage, directory)?;
+        reject_partition_dir(directory, &entries)?;
+        check_directories(directory, &entries)?;
+        if !entries.iter().any(|entry| entry.name.starts_with(RESERVED_PREFIX)) {
+            check_importable(&*storage, directory, &entries)?;
+        }
+        // Check before locking, to avoid creating a lock file in another cluster's directory. The caller checks again,
+        // because the current lock holder can still change the file.
+        check_meta_properties(
+            directory,
+            properties::read(&*storage, &directory.join(META_PROPERTIES_FILE))?.as_ref(),
+            cluster_id,
+        )?;
+        let path = directory.join(LOCK_FILE_NAME);
+        let is_new = !entries.iter().any(|entry| entry.name == LOCK_FILE_NAME);
+        if is_new {
+            sync_ancestors(&*storage, directory)?;
+        }
+        let lock = acquire_lock(&*storage, &path, LockMode::Exclusive)?;
+        if is_new {
+            sync_directory(&*storage, directory)?;
+        }
+        let locks = std::iter::once(lock).chain(parent_lock).collect();
+        Ok(Self { storage, directory: directory.to_owned(), locks: Mutex::new(locks) })
+    }
+
+    pub(super) fn path(&self, name: &str) -> PathBuf {
+        self.directory.join(name)
+    }
+
+    /// Reads `meta.properties`, or returns `None` if it does not exist.
+    pub(super) fn read_meta_properties(&self) -> Result<Option<MetaProperties>> {
+        properties::read(&*self.storage, &self.path(META_PROPERTIES_FILE))
+    }
+
+    pub(super) fn write_meta_properties(&self, cluster_id: &str, node_id: NodeId, directory_id: &str) -> Result<()> {
+        properties::write(&*self.storage, &self.path(META_PROPERTIES_FILE), cluster_id, node_id, directory_id)
+    }
+
+    /// Durably deletes the clean-shutdown file. Returns `true` if the last shutdown was clean.
+    pub(super) fn remove_clean_shutdown_file(&self) -> Result<bool> {
+        clean_shutdown_file::remove(&*self.storage, &self.path(clean_shutdown_file::NAME))
+    }
+
+    pub(super) fn write_clean_shutdown_file(&self) -> Result<()> {
+        clean_shutdown_file::write(&*self.storage, &self.path(clean_shutdown_file::NAME))
+    }
+
+    /// Returns the partitions on disk, excluding the metadata log.
+    pub(super) fn list_partitions(&self) -> Result<Vec<TopicPartition>> {
+        let entries = list(&*self.storage, &self.directory)?;
+        let names = entries.iter().filter_map(|entry| parse_partition_dir(entry).ok().flatten());
+        Ok(names.filter(|name| !name.topic.starts_with(RESERVED_PREFIX)).collect())
+    }
+
+    /// Rejects a directory that is named like a partition but contains no partition files.
+    pub(super) fn check_is_partition(&self, name: &TopicPartition) -> Result<()> {
+        check_is_partition(&*self.storage, &self.path(&name.to_string()))
+    }
+
+    /// Checks that no file or non-empty directory has the name of one of `partitions`.
+    pub(super) fn check_paths_available(&self, topic: &str, partitions: Range<u32>) -> Result<()> {
+        for entry in list(&*self.storage, &self.directory)? {
+            let Ok(name) = TopicPartition::from_directory_name(&entry.name) else { continue };
+            if name.topic != topic || !partitions.contains(&name.partition) {
+                continue;
+            }
+            let path = self.path(&entry.name);
+            if !entry.is_directory || !list(&*self.storage, &path)?.is_empty() {
+                return Err(Error::InTheWay { path });
+            }
+        }
+        Ok(())
+    }
+
+    /// Reads the topic id from a partition's `partition.metadata`, if there is one.
+    pub(super) fn read_topic_id(&self, name: &TopicPartition) -> Result<Option<TopicId>> {
+        let path = self.path(&name.to_string()).join(partition_metadata::NAME);
+        Ok(partition_metadata::read(&*self.storage, &path)?.map(TopicId))
+    }
+
+    /// Deletes a partition directory and its files. Returns `false` and keeps it if it belongs to another topic id.
+    ///
+    /// The name must not be reused until this succeeds. Call [`Self::sync`] to make the deletion durable.
+    pub(super) fn remove_partition(&self, name: &TopicPartition, topic_id: TopicId) -> Result<bool> {
+        let directory = self.path(&name.to_string());
+        let entries = match self.storage.list(&directory) {
+            // The process that deleted it may have been killed before syncing the parent.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return self.sync().map(|()| true),
+            entries => entries.map_err(|error| Error::io("list", &directory, error))?,
+        };
+        let found = partition_metadata::read(&*self.storage, &directory.join(partition_metadata::NAME))?;
+        if found.is_some_and(|found| found != topic_id.0) {
+            return Ok(false);
+        }
+        let remove = |name: &str| {
+            let path = directory.join(name);
+            self.storage.remove(&path).map_err(|error| Error::io("remove", path, error))
+        };
+        entries.iter().try_for_each(|entry| remove(&entry.name))?;
+        // Without this sync, the files could reappear in a new directory of the same name after a power loss.
+        sync_directory(&*self.storage, &directory)?;
+        self.storage.remove_directory(&directory).map_err(|error| Error::io("remove", &directory, error))?;
+        Ok(true)
+    }
+
+    /// Makes the directory's entries durable.
+    pub(super) fn sync(&self) -> Result<()> {
+        sync_directory(&*self.storage, &self.directory)
+    }
+
+    pub(super) fn unlock(&self) {
+        self.locks.lock().clear();
+    }
+}
+
+/// Checks that `meta.properties` has the expected cluster id, if both are present.
+pub(super) fn check_meta_properties(
+    directory: &Path,
+    meta: Option<&MetaProperties>,
+    cluster_id: Option<&str>,
+) -> Result<()> {
+    let found = meta.and_then(|meta| meta.cluster_id.as_deref());
+    match (found, cluster_id) {
+        (Some(found), Some(expected)) if found != expected => Err(Error::InconsistentClusterId {
+            path: directory.to_owned(),
+            found: format!("cluster {found}"),
+            expected: format!("cluster {expected}"),
+        }),
+        _ => Ok(()),
+    }
+}
+
+/// Takes a shared lock on the parent directory if it is a log, so that a log cannot be opened inside an open one.
+fn lock_parent_log(storage: &dyn Storage, directory: &Path) -> Result<Option<Box<dyn StorageLock>>> {
+    let lock = parent_of(directory).map(|parent| parent.join(LOCK_FILE_NAME));
+    let lock = lock.filter(|lock| storage.modified(lock).is_ok());
+    lock.map(|lock| acquire_lock(storage, &lock, LockMode::Shared)).transpose()
+}
+
+fn reject_partition_dir(directory: &Path, entries: &[DirEntry]) -> Result<()> {
+    let belongs_to_partition =
+        |entry: &DirEntry| !entry.is_directory && is_partition_file(&entry.name) && entry.name != LOCK_FILE_NAME;
+    if entries.iter().any(belongs_to_partition) {
+        return Err(Error::NotALog { path: directory.to_owned() });
+    }
+    Ok(())
+}
+
+/// Checks, before the first open writes anything, that every directory named like a partition is one.
+fn check_importable(storage: &dyn Storage, directory: &Path, entries: &[DirEntry]) -> Result<()> {
+    let partitions = entries.iter().filter(|entry| matches!(parse_partition_dir(entry), Ok(Some(_))));
+    partitions.map(|entry| directory.join(&entry.name)).try_for_each(|path| check_is_partition(storage, &path))
+}
+
+fn check_is_partition(storage: &dyn Storage, path: &Path) -> Result<()> {
+    if list(storage, path)?.iter().any(|entry| !entry.is_directory && is_partition_file(&entry.name)) {
+        return Ok(());
+    }
+    Err(Error::ForeignDirectory { path: path.to_owned() })
+}
+
+/// Returns `true` for a segment, `partition.metadata` or a lock file. Only the lock file also occurs in a log
+/// directory.
+fn is_partition_file(name: &str) -> bool {
+    let is_base_offset = |base: &str| base.len() == 20 && base.bytes().all(|byte| byte.is_ascii_digit());
+    name.strip_suffix(".log").is_some_and(is_base_offset) || name == partition_metadata::NAME || name == LOCK_FILE_NAME
+}
+
+fn check_directories(directory: &Path, entries: &[DirEntry]) -> Result<()> {
+    match entries.iter().find(|entry| parse_partition_dir(entry).is_err()) {
+        Some(foreign) => Err(Error::ForeignDirectory { path: directory.join(&foreign.name) }),
+        None => Ok(()),
+    }
+}
+
+/// Parses the name of a partition directory. Returns `None` for files and ignored directories, and an error for any
+/// other directory.
+fn parse_partition_dir(entry: &DirEntry) -> Result<Option<TopicPartition>> {
+    let name = entry.name.as_str();
+    let has_ignored_suffix = name.contains('.') && IGNORED_SUFFIXES.iter().any(|suffix| name.ends_with(suffix));
+    if !entry.is_directory || has_ignored_suffix || IGNORED_DIRS.contains(&name) {
+        return Ok(None);
+    }
+    match TopicPartition::from_directory_name(name)? {
+        parsed if parsed.to_string() != name || parsed.partition >= MAX_PARTITIONS => {
+            let reason = "partition index must be below 100000 and have no leading zeros";
+            Err(Error::InvalidName { name: name.to_owned(), reason })
+        }
+        parsed if parsed.topic.starts_with(KAFKA_METADATA_TOPIC) => {
+            let reason = "a Kafka broker's metadata log cannot be imported";
+            Err(Error::InvalidName { name: parsed.topic, reason })
+        }
+        partition => Ok(Some(partition)),
+    }
+}

@@ -1,0 +1,198 @@
+//! On-disk storage for the metadata quorum's Raft log and snapshot.
+//!
+//! ```text
+//!   <log>/__taffrail_metadata-0/*.log                 Raft records, one batch per Persist
+//!   <log>/__taffrail_metadata-0/catalogue.taffrail    the latest snapshot, version 0:
+//!
+//!      byte  0  8  index of the last included entry
+//!            8  4  epoch of that entry
+//!           12  .. state machine snapshot
+//! ```
+//!
+//! A snapshot is made durable first. The Raft log is then appended again with a snapshot marker, and the older segments
+//! are deleted. Corruption in the middle of this partition fails the open, because truncating it would lose topics.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::log_dir::{LogDir, RESERVED_PREFIX};
+use crate::clock::Clock;
+use crate::config::{Durability, PartitionConfig};
+use crate::error::{Error, Result};
+use crate::machine::field_reader::FieldReader;
+use crate::partition::{AppendTicket, LogContext, OffsetCheckpoints, Partition, ReadLimit, ReadOptions};
+use crate::quorum::record::RaftRecord;
+use crate::quorum::{EntryId, Persist, RaftLog, RaftLogLoader};
+use crate::record::builder::{BatchBuilder, Record};
+use crate::storage::checkpoint::{read_framed, write_framed};
+use crate::types::{LeaderEpoch, Offset, TopicId};
+
+const SNAPSHOT_FILE: &str = "catalogue.taffrail";
+const SNAPSHOT_VERSION: u16 = 0;
+/// Enough for 100,000 topics with long names and every setting.
+const MAX_SNAPSHOT_BYTES: u64 = 256 << 20;
+/// Ends in 1, like the id of Kafka's metadata topic.
+const METADATA_TOPIC_ID: TopicId = TopicId(*b"taffrail\0\0\0\0\0\0\0\x01");
+const SEGMENT_BYTES: u32 = 16 << 20;
+/// The approximate batch size for rewriting the Raft log after a snapshot.
+const REWRITE_BATCH_BYTES: usize = 512 << 10;
+
+/// The partition and snapshot file that persist a [`RaftLog`].
+#[derive(Debug)]
+pub(super) struct MetadataLog {
+    partition: Partition,
+    storage: Arc<dyn crate::storage::Storage>,
+    path: std::path::PathBuf,
+    clock: Arc<dyn Clock>,
+    builder: BatchBuilder,
+}
+
+/// The last included entry and the serialized state.
+pub(super) type Snapshot = (EntryId, Bytes);
+
+impl MetadataLog {
+    /// Opens the metadata partition, creating it if necessary.
+    pub(super) fn open(log_dir: &LogDir, checkpoints: &Arc<OffsetCheckpoints>, clock: &Arc<dyn Clock>) -> Result<Self> {
+        let path = log_dir.path(&format!("{RESERVED_PREFIX}metadata-0"));
+        let context = LogContext {
+            checkpoints: Arc::clone(checkpoints),
+            topic_id: METADATA_TOPIC_ID,
+            flush_listener: None,
+            fail_on_corruption: true,
+        };
+        let config = PartitionConfig::new()
+            .durability(Durability::Sync)
+            .segment_bytes(SEGMENT_BYTES)
+            .max_message_bytes(SEGMENT_BYTES);
+        let partition = Partition::builder(&path)
+            .config(config)
+            .storage(Arc::clone(&log_dir.storage))
+            .clock(Arc::clone(clock))
+            .in_log(context)
+            .open()?;
+        log_dir.sync()?;
+        Ok(Self {
+            partition,
+            storage: Arc::clone(&log_dir.storage),
+            path,
+            clock: Arc::clone(clock),
+            builder: BatchBuilder::new(),
+        })
+    }
+
+    pub(super) const fn partition(&self) -> &Partition {
+        &self.partition
+    }
+
+    pub(super) fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// Reads the Raft log and the latest snapshot.
+    pub(super) fn load(&self) -> Result<(RaftLog, Option<Snapshot>)> {
+        let mut replay = RaftLogLoader::default();
+        let mut offset = self.partition.log_start_offset();
+        let options = ReadOptions::new().up_to(ReadLimit::LogEnd);
+        while offset < self.partition.log_end_offset() {
+            let fetched = self.partition.try_read(offset, options)?;
+            for record in &fetched {
+                let result = replay.replay_record(record.value().unwrap_or_default());
+                result.map_err(|reason| self.corruption_error(record.offset(), reason))?;
+            }
+            offset = fetched.next_offset();
+        }
+        let raft_log = replay.finish().map_err(|reason| self.corruption_error(offset, reason))?;
+        let snapshot = self.load_snapshot(&raft_log)?;
+        Ok((raft_log, snapshot))
+    }
+
+    /// Reads and validates the snapshot. After a crash it may be newer than the log's snapshot marker, but never older.
+    fn load_snapshot(&self, raft_log: &RaftLog) -> Result<Option<Snapshot>> {
+        let path = self.path.join(SNAPSHOT_FILE);
+        let bytes = read_framed(&*self.storage, &path, SNAPSHOT_VERSION, MAX_SNAPSHOT_BYTES)?;
+        let snapshot = bytes.map(|bytes| parse_snapshot(&bytes)).transpose();
+        let snapshot = snapshot.map_err(|reason| self.corruption_error(raft_log.start_index(), reason))?;
+        // A snapshot contains only synced entries, so a shorter log has lost data. New entries would reuse indexes that
+        // the snapshot covers, and replay would skip them.
+        if let Some((last_included, _)) =
+            snapshot.as_ref().filter(|(last_included, _)| last_included.index >= raft_log.end_index())
+        {
+            return Err(self.corruption_error(
+                raft_log.end_index(),
+                format!("the log ends here, but the snapshot includes entry {last_included}"),
+            ));
+        }
+        // The log start offset advances only after a snapshot marker has been written.
+        if self.partition.log_start_offset() > Offset::ZERO && raft_log.snapshot().is_none() {
+            let reason =
+                format!("the log starts at offset {} but has no snapshot marker", self.partition.log_start_offset());
+            return Err(self.corruption_error(self.partition.log_start_offset(), reason));
+        }
+        let covers =
+            |last_included: EntryId| snapshot.as_ref().is_some_and(|(snapshot_id, _)| *snapshot_id >= last_included);
+        match raft_log.snapshot() {
+            Some(last_included) if !covers(last_included) => Err(self.corruption_error(
+                raft_log.start_index(),
+                format!("the snapshot up to entry {last_included} is missing"),
+            )),
+            _ => Ok(snapshot),
+        }
+    }
+
+    /// Appends the quorum's records as one batch. The caller must wait for the sync.
+    pub(super) fn append(&mut self, persist: &Persist) -> Result<AppendTicket> {
+        let records: Vec<_> = RaftRecord::from_persist(persist).collect();
+        self.append_records(&records)
+    }
+
+    fn append_records(&mut self, records: &[RaftRecord]) -> Result<AppendTicket> {
+        self.builder.clear();
+        self.builder.default_timestamp(self.clock.wall());
+        for record in records {
+            self.builder.push(&Record::new(&record.encode()))?;
+        }
+        let appended = self.partition.append(&mut self.builder)?;
+        Ok(appended.ticket())
+    }
+
+    /// Durably writes a snapshot, rewrites `raft_log` to a new segment, and deletes the older segments. `raft_log` must
+    /// already contain the snapshot marker.
+    pub(super) fn write_snapshot(&mut self, raft_log: &RaftLog, last_included: EntryId, snapshot: &[u8]) -> Result<()> {
+        let mut content = Vec::with_capacity(12 + snapshot.len());
+        content.extend_from_slice(&last_included.index.to_i64().to_be_bytes());
+        content.extend_from_slice(&last_included.epoch.0.to_be_bytes());
+        content.extend_from_slice(snapshot);
+        write_framed(&*self.storage, &self.path.join(SNAPSHOT_FILE), SNAPSHOT_VERSION, &content)?;
+        self.partition.roll()?;
+        let new_start_offset = self.partition.log_end_offset();
+        let mut batch = Vec::new();
+        let mut bytes = 0;
+        for record in raft_log.records() {
+            bytes += record.encode().len();
+            batch.push(record);
+            if bytes >= REWRITE_BATCH_BYTES {
+                self.append_records(&std::mem::take(&mut batch))?;
+                bytes = 0;
+            }
+        }
+        if !batch.is_empty() {
+            self.append_records(&batch)?;
+        }
+        self.partition.sync()?;
+        self.partition.advance_log_start_offset(new_start_offset).map(drop)
+    }
+
+    pub(super) fn corruption_error(&self, offset: Offset, reason: impl Into<String>) -> Error {
+        Error::CorruptMetadataLog { path: self.path.clone(), offset, reason: reason.into() }
+    }
+}
+
+fn parse_snapshot(bytes: &Bytes) -> std::result::Result<Snapshot, String> {
+    let mut reader = FieldReader::new(bytes);
+    let index = Offset::from_i64(reader.i64("the snapshot index")?).ok_or("the snapshot index is negative")?;
+    let epoch = LeaderEpoch::from_i32(reader.i32("the snapshot epoch")?).ok_or("the snapshot epoch is negative")?;
+    let content = bytes.slice(bytes.len() - reader.remaining().len()..);
+    Ok((EntryId { index, epoch }, content))
+}

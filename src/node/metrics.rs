@@ -1,0 +1,216 @@
+//! Aggregates partition statistics and reports them as metrics.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use super::{Node, Topic, Topics};
+use crate::controller::is_internal;
+use crate::metrics;
+use crate::partition::{AppendTotals, CompactionReport, DeletedSegment, DeletionReason, Partition, PartitionStats};
+use crate::sync::Mutex;
+use crate::types::TopicId;
+
+/// Cumulative counters since the log was opened.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Counters {
+    pub(crate) appended: AppendTotals,
+    pub(crate) syncs: u64,
+}
+
+impl Counters {
+    fn for_topic(topic: &Topic) -> Self {
+        topic.partitions.iter().fold(Self::default(), Self::plus_partition)
+    }
+
+    fn plus_partition(self, partition: &Partition) -> Self {
+        self.plus(Self { appended: partition.append_totals(), syncs: partition.sync_count() })
+    }
+
+    fn plus(self, other: Self) -> Self {
+        let records = self.appended.records + other.appended.records;
+        let bytes = self.appended.bytes + other.appended.bytes;
+        Self { appended: AppendTotals { records, bytes }, syncs: self.syncs + other.syncs }
+    }
+}
+
+/// Statistics summed over partitions.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct LogTotals {
+    pub(crate) topics: usize,
+    pub(crate) internal_topics: usize,
+    pub(crate) partitions: usize,
+    pub(crate) poisoned_partitions: usize,
+    pub(crate) segments: usize,
+    pub(crate) bytes: u64,
+    pub(crate) pending_delete_bytes: u64,
+    /// Includes deleted topics.
+    pub(crate) counters: Counters,
+}
+
+impl LogTotals {
+    fn add_partition(&mut self, partition: &Partition) -> PartitionStats {
+        let stats = partition.stats();
+        self.partitions += 1;
+        self.poisoned_partitions += usize::from(partition.is_poisoned());
+        self.segments += stats.segments;
+        self.bytes += stats.bytes;
+        self.pending_delete_bytes += stats.pending_delete_bytes;
+        self.counters = self.counters.plus_partition(partition);
+        stats
+    }
+}
+
+/// State that keeps counters monotonic and resets gauges when topics are deleted.
+#[derive(Debug, Default)]
+pub(super) struct MetricsState {
+    deleted: Mutex<DeletedTopics>,
+    /// The counter values last reported for each topic. The lock also serializes reporting.
+    reported: Mutex<BTreeMap<TopicId, Counters>>,
+}
+
+/// Topics that were deleted since the log was opened.
+#[derive(Debug, Default)]
+struct DeletedTopics {
+    /// The sum of their final counters.
+    counters: Counters,
+    /// The topics whose final metrics have not been reported.
+    unreported: Vec<DeletedTopic>,
+}
+
+#[derive(Debug)]
+struct DeletedTopic {
+    name: Arc<str>,
+    id: TopicId,
+    partitions: usize,
+    counters: Counters,
+}
+
+impl Node {
+    /// Returns the totals for all topics. The metadata log is excluded.
+    pub(crate) fn totals(&self) -> LogTotals {
+        // Hold the lock throughout, so that a topic deleted concurrently is counted exactly once.
+        let deleted = self.metrics.deleted.lock();
+        let mut totals = LogTotals { counters: deleted.counters, ..LogTotals::default() };
+        for topic in self.topics.load().values() {
+            let count = if is_internal(&topic.name) { &mut totals.internal_topics } else { &mut totals.topics };
+            *count += 1;
+            for partition in &topic.partitions {
+                totals.add_partition(partition);
+            }
+        }
+        totals
+    }
+
+    /// Publishes `topics`, from which `topic` was removed, and keeps that topic's counters in the totals.
+    pub(super) fn publish_topic_deletion(&self, topic: &Topic, topics: Topics) {
+        let counters = Counters::for_topic(topic);
+        let mut deleted = self.metrics.deleted.lock();
+        deleted.counters = deleted.counters.plus(counters);
+        if metrics::ENABLED {
+            let (name, partitions) = (Arc::clone(&topic.name), topic.partitions.len());
+            deleted.unreported.push(DeletedTopic { name, id: topic.id, partitions, counters });
+        }
+        self.publish_topics(topics);
+    }
+
+    /// Returns the number of open files, if the storage backend reports it.
+    pub(crate) fn open_files(&self) -> Option<usize> {
+        self.log_dir.storage.open_file_count()
+    }
+
+    /// Updates the gauges and counters of every topic.
+    pub(super) fn report_topic_metrics(&self) {
+        if !metrics::ENABLED {
+            return;
+        }
+        let mut reported = self.metrics.reported.lock();
+        // Take the deleted topics before loading the active ones, so that no topic is in both.
+        let deleted = std::mem::take(&mut self.metrics.deleted.lock().unreported);
+        for topic in deleted {
+            let previous = reported.remove(&topic.id);
+            report_counter_deltas(&topic.name, previous.unwrap_or_default(), topic.counters);
+            if previous.is_some() {
+                reset_topic_gauges(&topic);
+            }
+        }
+        for topic in self.topics.load().values() {
+            let previous = reported.entry(topic.id).or_default();
+            let counters = report_topic_gauges(topic);
+            report_counter_deltas(&topic.name, std::mem::replace(previous, counters), counters);
+        }
+    }
+
+    /// Counts the partitions by the outcome of their recovery.
+    pub(super) fn report_recovery_metrics(&self) {
+        if !metrics::ENABLED {
+            return;
+        }
+        metrics::describe();
+        for partition in self.topics.load().values().flat_map(|topic| &topic.partitions) {
+            let recovery = partition.recovery();
+            let outcome = match () {
+                () if !recovery.is_intact() => "damaged",
+                () if recovery.clean_shutdown => "clean",
+                () => "recovered",
+            };
+            metrics::RECOVERIES.increment(&[outcome], 1);
+        }
+    }
+}
+
+/// Updates a topic's gauges and returns its counters.
+fn report_topic_gauges(topic: &Topic) -> Counters {
+    let name: &str = &topic.name;
+    let mut totals = LogTotals::default();
+    for (index, partition) in topic.partitions.iter().enumerate() {
+        let PartitionStats { log_end_offset, high_watermark, .. } = totals.add_partition(partition);
+        let index = index.to_string();
+        metrics::PARTITION_LOG_END_OFFSET.set(&[name, &index], metrics::to_f64(log_end_offset.0));
+        metrics::PARTITION_HIGH_WATERMARK.set(&[name, &index], metrics::to_f64(high_watermark.0));
+    }
+    metrics::TOPIC_BYTES.set(&[name], metrics::to_f64(totals.bytes));
+    metrics::TOPIC_SEGMENTS.set(&[name], metrics::to_f64(totals.segments as u64));
+    totals.counters
+}
+
+/// Reports the increase since the last report. Absolute values would go backwards when a topic name is reused.
+fn report_counter_deltas(name: &str, previous: Counters, current: Counters) {
+    metrics::RECORDS_IN.increment(&[name], current.appended.records.saturating_sub(previous.appended.records));
+    metrics::BYTES_IN.increment(&[name], current.appended.bytes.saturating_sub(previous.appended.bytes));
+    metrics::SYNCS.increment(&[name], current.syncs.saturating_sub(previous.syncs));
+}
+
+/// Sets the gauges of a deleted topic to zero.
+fn reset_topic_gauges(topic: &DeletedTopic) {
+    let name: &str = &topic.name;
+    metrics::TOPIC_BYTES.set(&[name], 0.0);
+    metrics::TOPIC_SEGMENTS.set(&[name], 0.0);
+    for index in 0..topic.partitions {
+        let index = index.to_string();
+        metrics::PARTITION_LOG_END_OFFSET.set(&[name, &index], 0.0);
+        metrics::PARTITION_HIGH_WATERMARK.set(&[name, &index], 0.0);
+    }
+}
+
+/// Counts the segments and bytes that retention deleted.
+pub(super) fn report_retention_metrics(topic: &Topic, deleted: &[DeletedSegment]) {
+    if !metrics::ENABLED {
+        return;
+    }
+    for segment in deleted {
+        let reason = match segment.reason {
+            DeletionReason::BelowLogStart => "below_start",
+            DeletionReason::Size => "size",
+            DeletionReason::Age => "age",
+            DeletionReason::Manual => "host",
+            DeletionReason::HoldExceeded => "hold_exceeded",
+        };
+        metrics::RETENTION_SEGMENTS.increment(&[&topic.name, reason], 1);
+        metrics::RETENTION_BYTES.increment(&[&topic.name, reason], segment.bytes);
+    }
+}
+
+pub(super) fn report_compaction_metrics(topic: &str, report: &CompactionReport) {
+    metrics::COMPACTIONS.increment(&[topic], 1);
+    metrics::COMPACTION_BYTES.increment(&[topic], report.bytes_before.saturating_sub(report.bytes_after));
+}

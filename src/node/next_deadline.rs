@@ -1,0 +1,40 @@
+//! Tracks the earliest deadline of several components, so the scheduler need not lock each one to find it.
+//!
+//! The value is never later than any deadline scheduled since it was last cleared. It may be earlier than necessary,
+//! because deadlines cannot be cancelled. The thread that clears it must then visit every component and schedule its
+//! deadline again. Deadlines scheduled during that visit are preserved.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use crate::clock::MonotonicTime;
+
+const NEVER: u64 = u64::MAX;
+
+/// The earliest scheduled [`MonotonicTime`], in nanoseconds.
+#[derive(Debug)]
+pub(super) struct NextDeadline(AtomicU64);
+
+impl NextDeadline {
+    pub(super) const fn never() -> Self {
+        Self(AtomicU64::new(NEVER))
+    }
+
+    /// Records a deadline. Returns `true` if it is earlier than the current one.
+    pub(super) fn schedule(&self, deadline: MonotonicTime) -> bool {
+        deadline.0 < self.0.fetch_min(deadline.0, Ordering::AcqRel)
+    }
+
+    pub(super) fn get(&self) -> Option<MonotonicTime> {
+        let deadline = self.0.load(Ordering::Acquire);
+        (deadline != NEVER).then_some(MonotonicTime(deadline))
+    }
+
+    /// Clears the deadline and returns `true` if it has been reached.
+    pub(super) fn clear_if_expired(&self, now: MonotonicTime) -> bool {
+        let is_expired = self.get().is_some_and(|deadline| deadline <= now);
+        if is_expired {
+            self.0.swap(NEVER, Ordering::AcqRel);
+        }
+        is_expired
+    }
+}

@@ -1,0 +1,138 @@
+//! Retention holds for consumer groups.
+//!
+//! Supplies retention with the groups' committed offsets, and reports unread records that were deleted because a hold
+//! exceeded its size limit.
+
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+use std::ops::Range;
+use std::sync::{Arc, Weak};
+
+use super::{Node, Topic};
+use crate::partition::{DeletedSegment, GroupProgress, Partition};
+use crate::sync::Mutex;
+use crate::types::{Offset, TopicPartition};
+
+type PartitionOffsets = BTreeMap<TopicPartition, Offset>;
+
+/// The committed offsets of groups with retention holds, cached for one maintenance pass.
+#[derive(Debug, Default)]
+pub(crate) struct HeldGroupOffsets {
+    /// A value is `None` if the group's offsets could not be fetched.
+    by_group: BTreeMap<String, Option<PartitionOffsets>>,
+}
+
+impl HeldGroupOffsets {
+    /// Fetches the offsets of the groups that hold `topic`, unless they are already cached.
+    pub(crate) fn fetch(&mut self, node: &Node, topic: &Topic) {
+        for group in &topic.config.partition.retention.held_groups {
+            if let Entry::Vacant(entry) = self.by_group.entry(group.clone()) {
+                entry.insert(node.committed_offsets(group).ok());
+            }
+        }
+    }
+
+    fn committed_offset(&self, group: &str, partition: &TopicPartition) -> Option<Offset> {
+        self.by_group.get(group)?.as_ref()?.get(partition).copied()
+    }
+
+    /// Returns the lowest committed offset of the groups that hold the partition, or `None` if the topic has no holds.
+    /// The offset is unknown if any group lacks one.
+    pub(crate) fn min_committed<'t>(&self, topic: &'t Topic, partition: &Partition) -> Option<GroupProgress<'t>> {
+        let groups = &topic.config.partition.retention.held_groups;
+        if groups.is_empty() {
+            return None;
+        }
+        let offsets = groups.iter().map(|group| self.committed_offset(group, partition.name()));
+        let lowest =
+            offsets.reduce(|lowest, committed| lowest.zip(committed).map(|(lowest, committed)| lowest.min(committed)));
+        Some(GroupProgress { groups, min_offset: lowest.flatten() })
+    }
+
+    /// Returns the part of a deleted segment that each holding group had not consumed.
+    fn losses(
+        &self,
+        topic: &Topic,
+        partition: &Partition,
+        deleted: &DeletedSegment,
+    ) -> Vec<((TopicPartition, String), RetentionLoss)> {
+        let groups = topic.config.partition.retention.held_groups.iter();
+        let losses = groups.filter_map(|group| {
+            let committed = self
+                .committed_offset(group, partition.name())
+                .filter(|committed| *committed <= partition.high_watermark());
+            let committed = committed.unwrap_or(Offset::ZERO);
+            let offsets = committed.max(deleted.base_offset)..deleted.end_offset;
+            let loss = RetentionLoss { offsets, bytes: deleted.bytes };
+            (!loss.offsets.is_empty()).then(|| ((partition.name().clone(), group.clone()), loss))
+        });
+        losses.collect()
+    }
+}
+
+/// Records that were deleted before a group consumed them, despite its retention hold.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct RetentionLoss {
+    pub(crate) offsets: Range<Offset>,
+    /// The total size of the segments that contained the records.
+    pub(crate) bytes: u64,
+}
+
+/// The losses that a subscriber has not taken yet, merged into one entry per partition and group.
+#[derive(Debug, Default)]
+pub(crate) struct RetentionLossQueue {
+    pending: Mutex<BTreeMap<(TopicPartition, String), RetentionLoss>>,
+}
+
+impl RetentionLossQueue {
+    /// Takes the losses reported since the last call.
+    pub(crate) fn take(&self) -> BTreeMap<(TopicPartition, String), RetentionLoss> {
+        std::mem::take(&mut *self.pending.lock())
+    }
+
+    fn merge(&self, key: &(TopicPartition, String), loss: &RetentionLoss) {
+        match self.pending.lock().entry(key.clone()) {
+            Entry::Vacant(entry) => drop(entry.insert(loss.clone())),
+            Entry::Occupied(mut existing) => {
+                let existing = existing.get_mut();
+                existing.offsets =
+                    existing.offsets.start.min(loss.offsets.start)..existing.offsets.end.max(loss.offsets.end);
+                existing.bytes += loss.bytes;
+            }
+        }
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct RetentionLossSubscribers(Mutex<Vec<Weak<RetentionLossQueue>>>);
+
+impl Node {
+    /// Returns a queue that receives all future losses until it is dropped.
+    pub(crate) fn subscribe_to_retention_losses(&self) -> Arc<RetentionLossQueue> {
+        let queue = Arc::new(RetentionLossQueue::default());
+        self.loss_subscribers.0.lock().push(Arc::downgrade(&queue));
+        queue
+    }
+
+    /// Notifies the subscribers of any unread records in the deleted segments.
+    pub(super) fn report_retention_losses(
+        &self,
+        group_offsets: &HeldGroupOffsets,
+        topic: &Topic,
+        partition: &Partition,
+        deleted: &[DeletedSegment],
+    ) {
+        let unread = deleted.iter().filter(|deleted| deleted.is_unread());
+        let losses: Vec<_> = unread.flat_map(|deleted| group_offsets.losses(topic, partition, deleted)).collect();
+        if losses.is_empty() {
+            return;
+        }
+        let mut subscribers = self.loss_subscribers.0.lock();
+        subscribers.retain(|subscriber| subscriber.strong_count() > 0);
+        for subscriber in subscribers.iter().filter_map(Weak::upgrade) {
+            for (key, loss) in &losses {
+                subscriber.merge(key, loss);
+            }
+        }
+    }
+}

@@ -1,0 +1,124 @@
+//! Loads a coordinator shard by replaying its partition.
+//!
+//! A shard that skips corrupt records can miss a transaction marker. The transaction is then treated as aborted, so it
+//! neither stays pending nor commits with the producer's next transaction.
+//!
+//! Detecting this relies on KIP-890: each transaction has its own producer epoch, and its marker has that epoch or the
+//! next. In imported topics written with the older protocol, transactions share an epoch, so a later marker can still
+//! commit the records.
+
+use std::collections::BTreeMap;
+
+use crate::error::{Error, Result};
+use crate::machine::{CoordinatorShard, EventContext, ProducerIdentity};
+use crate::partition::{Partition, ReadLimit, ReadOptions};
+use crate::record::batches::Batch;
+use crate::record::control::{ControlRecord, TransactionResult};
+use crate::types::{Offset, ProducerEpoch, ProducerId};
+
+/// The result of replaying a coordinator's partition.
+pub(super) struct LoadedShard<M> {
+    pub(super) shard: M,
+    pub(super) end_offset: Offset,
+    /// The corruption that was skipped.
+    pub(super) load_errors: Vec<Error>,
+    /// The epoch of each producer's transaction that has no marker yet.
+    open_transactions: BTreeMap<ProducerId, ProducerEpoch>,
+}
+
+pub(super) fn load_shard<M: CoordinatorShard + Default>(partition: &Partition) -> Result<LoadedShard<M>> {
+    let (shard, load_errors, open_transactions) = (M::default(), Vec::new(), BTreeMap::new());
+    let mut loaded = LoadedShard { shard, end_offset: partition.log_end_offset(), load_errors, open_transactions };
+    let options = ReadOptions::new().up_to(ReadLimit::LogEnd);
+    let mut offset = partition.log_start_offset();
+    while offset < loaded.end_offset {
+        match partition.try_read(offset, options) {
+            Ok(fetched) if fetched.next_offset() <= offset => break,
+            Ok(fetched) => {
+                for batch in fetched.non_aborted_batches() {
+                    loaded.replay_batch(partition, &batch)?;
+                }
+                offset = fetched.next_offset();
+            }
+            Err(error) => {
+                let resume_offset = match &error {
+                    Error::Corrupt { offsets, .. } if M::SKIPS_CORRUPT_RECORDS => offsets.end,
+                    _ => return Err(error),
+                };
+                loaded.load_errors.push(error);
+                if resume_offset <= offset {
+                    break;
+                }
+                offset = resume_offset;
+            }
+        }
+    }
+    if !loaded.load_errors.is_empty() {
+        loaded.abort_unmarked_transactions(partition);
+    }
+    Ok(loaded)
+}
+
+impl<M: CoordinatorShard> LoadedShard<M> {
+    fn replay_batch(&mut self, partition: &Partition, batch: &Batch<'_>) -> Result<()> {
+        let header = batch.header();
+        let identity = header.producer_id().zip(header.producer_epoch());
+        let identity = identity.map(|(id, epoch)| ProducerIdentity { id, epoch });
+        if header.is_control() {
+            let result = batch.control().and_then(ControlRecord::transaction_result);
+            if let Some((producer, result)) = identity.zip(result) {
+                self.replay_marker(header.base_offset(), producer, result);
+            }
+            return Ok(());
+        }
+        let producer = identity.filter(|_| header.is_transactional());
+        if let Some(producer) = producer {
+            self.track_transaction(header.base_offset(), producer);
+        }
+        for record in batch.records() {
+            let context = EventContext { offset: record.offset(), timestamp: record.timestamp(), producer };
+            match M::decode(record.key().unwrap_or_default(), record.value()) {
+                Ok(Some(event)) => self.shard.apply(context, &event),
+                Ok(None) => {}
+                Err(reason) => {
+                    let (path, offset) = (partition.path().to_owned(), record.offset());
+                    let error = Error::CorruptCoordinatorState { path, offset, reason };
+                    if !M::SKIPS_CORRUPT_RECORDS {
+                        return Err(error);
+                    }
+                    self.load_errors.push(error);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Records that `producer` has an open transaction, and aborts any open one from another epoch.
+    fn track_transaction(&mut self, offset: Offset, producer: ProducerIdentity) {
+        if let Some(epoch) =
+            self.open_transactions.insert(producer.id, producer.epoch).filter(|epoch| *epoch != producer.epoch)
+        {
+            self.shard.end_transaction(offset, ProducerIdentity { epoch, ..producer }, TransactionResult::Aborted);
+        }
+    }
+
+    /// Ends the producer's open transaction. It is aborted if the marker belongs to a later transaction.
+    fn replay_marker(&mut self, offset: Offset, producer: ProducerIdentity, result: TransactionResult) {
+        let matches_epoch = |open_epoch: ProducerEpoch| {
+            producer.epoch == open_epoch || producer.epoch.0 == open_epoch.0.wrapping_add(1)
+        };
+        let is_later_transaction =
+            self.open_transactions.remove(&producer.id).is_some_and(|open_epoch| !matches_epoch(open_epoch));
+        let result = if is_later_transaction { TransactionResult::Aborted } else { result };
+        self.shard.end_transaction(offset, producer, result);
+    }
+
+    /// Aborts the transactions that have ended according to the partition, but whose marker was not replayed.
+    fn abort_unmarked_transactions(&mut self, partition: &Partition) {
+        for (id, epoch) in std::mem::take(&mut self.open_transactions) {
+            if partition.open_transaction_epoch(id) != Some(epoch) {
+                self.shard.end_transaction(self.end_offset, ProducerIdentity { id, epoch }, TransactionResult::Aborted);
+            }
+        }
+    }
+}

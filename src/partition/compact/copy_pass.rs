@@ -1,0 +1,376 @@
+//! The second compaction pass, which rewrites the log up to the end of the offset map.
+//!
+//! Segments are rewritten in groups. Each group is swapped in as soon as it is complete, and only the swap holds the
+//! writer lock. Transaction state carries over between segments and groups.
+//!
+//! The last batch of the pass always keeps its header. So does the last batch of a group if nothing else would remain
+//! of the group's last segment. The output must reach into that segment, because recovery from an interrupted swap uses
+//! the output's offset range to find the segments it replaces.
+
+use std::sync::Arc;
+
+use super::super::Inner;
+use super::super::snapshot_files::RemovedMarker;
+use super::grouping::{GroupCandidate, first_group_len};
+use super::live_counts::LiveRecordCounts;
+use super::offset_map::OffsetMap;
+use super::plan::CompactionPlan;
+use super::record_filter::{BatchRetention, RecordFilter, TransactionTracker};
+use super::report::CompactionReport;
+use super::segment_writer::CleanedSegmentWriter;
+use crate::error::Result;
+use crate::record::batches::{Batch, Batches};
+use crate::record::header::BatchHeader;
+use crate::record::rewrite::BatchRewriter;
+use crate::segment::{Segment, SegmentReader};
+use crate::types::Offset;
+
+/// A run of unchanged batches of at least this size is written without buffering.
+const MIN_DIRECT_WRITE_BYTES: usize = 64 << 10;
+/// Buffered output is written once it reaches this size.
+const MAX_BUFFERED_BYTES: usize = 1 << 20;
+
+/// State of the copy pass.
+#[derive(Debug)]
+pub(super) struct CopyPass {
+    map: OffsetMap,
+    live_counts: LiveRecordCounts,
+    /// Exclusive end of the offsets that the map covers.
+    pub(super) map_end: Offset,
+    transactions: TransactionTracker,
+    rewriter: BatchRewriter,
+    /// Index of the first source segment that has not been grouped yet.
+    next_source: usize,
+    source_count: usize,
+    group: Option<SegmentGroup>,
+}
+
+/// Consecutive source segments that are being rewritten together.
+#[derive(Debug)]
+struct SegmentGroup {
+    /// The group consists of `plan.sources[start_index..end_index]`.
+    start_index: usize,
+    end_index: usize,
+    /// Index of the group's last source that contains a batch.
+    last_non_empty: usize,
+    /// Whether no later group in this pass contains a batch.
+    is_final: bool,
+    /// Index of the source being read. `position` is the byte position within it.
+    index: usize,
+    position: u64,
+    next_offset: Offset,
+    output: CleanedSegmentWriter,
+    /// Transaction markers that the swap will remove.
+    removed_markers: Vec<RemovedMarker>,
+    records_kept: u64,
+    records_dropped: u64,
+}
+
+/// Result of one step of the copy pass.
+pub(super) enum CopyStatus {
+    InProgress {
+        bytes: u64,
+    },
+    /// All groups have been swapped in.
+    Complete,
+    /// The log changed, so the rest of the pass must be abandoned.
+    Interrupted,
+}
+
+impl CopyPass {
+    pub(super) fn new(
+        (map, live_counts): (OffsetMap, LiveRecordCounts),
+        map_end: Offset,
+        plan: &CompactionPlan,
+    ) -> Self {
+        let source_count = plan.sources.partition_point(|source| source.base_offset() < map_end);
+        let (transactions, rewriter) = (TransactionTracker::default(), BatchRewriter::default());
+        Self { map, live_counts, map_end, transactions, rewriter, next_source: 0, source_count, group: None }
+    }
+
+    /// Copies one chunk, or swaps in the current group if it is complete.
+    pub(super) fn step(
+        &mut self,
+        inner: &Inner,
+        plan: &CompactionPlan,
+        io_buffer_size: u64,
+        report: &mut CompactionReport,
+    ) -> Result<CopyStatus> {
+        let Some(mut group) =
+            self.group.take().map_or_else(|| self.start_next_group(inner, plan), |group| Ok(Some(group)))?
+        else {
+            return Ok(CopyStatus::Complete);
+        };
+        let Some(source) = plan.sources.get(group.index).filter(|_| group.index < group.end_index) else {
+            return swap_group(inner, plan, group, report);
+        };
+        let next_base = plan.end_offsets.get(group.index).copied();
+        let skipped_bytes = self.skip_obsolete_batches(plan, &mut group, source, io_buffer_size)?;
+        if skipped_bytes >= io_buffer_size {
+            self.group = Some(group);
+            return Ok(CopyStatus::InProgress { bytes: skipped_bytes });
+        }
+        let batches =
+            source.read_batches_at(group.position, io_buffer_size, group.next_offset, plan.read_bounds(next_base))?;
+        let mut bytes = skipped_bytes + batches.size_bytes() as u64;
+        if batches.is_empty() {
+            group.index += 1;
+            group.position = 0;
+            group.next_offset = next_base.unwrap_or(group.next_offset);
+        } else {
+            let ends_source = group.position + batches.size_bytes() as u64 == source.size();
+            bytes += self.write_retained(plan, &mut group, &batches, ends_source)?;
+            group.position += batches.size_bytes() as u64;
+        }
+        self.group = Some(group);
+        Ok(CopyStatus::InProgress { bytes })
+    }
+
+    /// Skips batches that can be deleted without reading their records, and returns their size. Skipped bytes count as
+    /// read, so that throttling depends only on the size of the log.
+    fn skip_obsolete_batches(
+        &mut self,
+        plan: &CompactionPlan,
+        group: &mut SegmentGroup,
+        source: &SegmentReader,
+        max_bytes: u64,
+    ) -> Result<u64> {
+        let Self { map, live_counts, transactions, .. } = self;
+        let filter = record_filter(plan, map, live_counts, self.map_end);
+        let (start_position, mut records_dropped) = (group.position, 0);
+        let bounds = plan.read_bounds(plan.end_offsets.get(group.index).copied());
+        (group.position, group.next_offset) =
+            source.skip_batches_while(start_position, max_bytes, group.next_offset, bounds, &mut |header, bytes| {
+                let skip = filter.try_skip(header, bytes, transactions);
+                records_dropped += if skip { u64::from(header.record_count()) } else { 0 };
+                skip
+            })?;
+        group.records_dropped += records_dropped;
+        Ok(group.position - start_position)
+    }
+
+    /// Returns the end offset of the current group, or zero between groups.
+    pub(super) fn group_end_offset(&self, plan: &CompactionPlan) -> Offset {
+        let end_index = self.group.as_ref().map(|group| group.end_index);
+        end_index.and_then(|end_index| plan.end_offsets.get(end_index.checked_sub(1)?).copied()).unwrap_or_default()
+    }
+
+    /// Starts the next group, or returns `None` if no sources remain.
+    fn start_next_group(&mut self, inner: &Inner, plan: &CompactionPlan) -> Result<Option<SegmentGroup>> {
+        let sources = plan.sources.get(..self.source_count).unwrap_or_default();
+        let Some(first) = sources.get(self.next_source) else { return Ok(None) };
+        let mut candidates = Vec::new();
+        let mut bytes = 0;
+        for (source, end) in sources.iter().zip(&plan.end_offsets).skip(self.next_source) {
+            if bytes > u64::from(plan.segment_config.segment_bytes) {
+                break;
+            }
+            bytes += source.size();
+            let (base, index_bytes) = (source.base_offset(), source.index_sizes()?);
+            candidates.push(GroupCandidate { base, end: *end, bytes: source.size(), index_bytes });
+        }
+        let end_index = self.next_source + first_group_len(&candidates, &plan.segment_config);
+        let has_batches = |index: &usize| sources.get(*index).is_some_and(|source| source.size() > 0);
+        let last_non_empty = (self.next_source..end_index).rev().find(has_batches).unwrap_or(self.next_source);
+        let dir = &inner.dir;
+        let output = CleanedSegmentWriter::new(&dir.storage, &dir.path, first.base_offset(), plan.segment_config)?;
+        let group = SegmentGroup {
+            start_index: self.next_source,
+            end_index,
+            last_non_empty,
+            is_final: !(end_index..sources.len()).any(|index| has_batches(&index)),
+            index: self.next_source,
+            position: 0,
+            next_offset: first.base_offset(),
+            output,
+            removed_markers: Vec::new(),
+            records_kept: 0,
+            records_dropped: 0,
+        };
+        self.next_source = end_index;
+        Ok(Some(group))
+    }
+
+    /// Filters `batches` into the group's output. Returns the number of bytes written.
+    fn write_retained(
+        &mut self,
+        plan: &CompactionPlan,
+        group: &mut SegmentGroup,
+        batches: &Batches,
+        ends_source: bool,
+    ) -> Result<u64> {
+        let filter = record_filter(plan, &self.map, &self.live_counts, self.map_end);
+        let source_base = plan.sources.get(group.index).map_or(group.next_offset, |source| source.base_offset());
+        let mut run = BatchRun::default();
+        let mut written = 0;
+        for (index, batch) in batches.iter().enumerate() {
+            let ends_group = ends_source && group.index == group.last_non_empty && index + 1 == batches.len();
+            let reaches_last_source =
+                group.start_index == group.last_non_empty || run.next_offset(&group.output) > source_base;
+            let decision = filter.filter_batch(
+                &batch,
+                &mut self.transactions,
+                ends_group && (group.is_final || !reaches_last_source),
+            );
+            group.next_offset = batch.header().next_offset();
+            group.removed_markers.extend(decision.removed_marker);
+            let records = u64::from(batch.header().record_count());
+            if decision.retention == BatchRetention::Retain && decision.aborted.is_none() {
+                written += batch.header().size();
+                group.records_kept += if batch.header().is_control() { 0 } else { records };
+                run.push(&batch);
+                continue;
+            }
+            run.write(&mut group.output)?;
+            let bytes = rewrite(&mut self.rewriter, &batch, &decision.retention)?;
+            let Some(bytes) = bytes else {
+                group.records_dropped += if batch.header().is_control() { 0 } else { records };
+                continue;
+            };
+            let header = BatchHeader::parse(bytes)
+                .map_err(|reason| crate::error::Error::InvalidBatch { position: 0, reason })?;
+            if !header.is_control() {
+                group.records_kept += u64::from(header.record_count());
+                group.records_dropped += records - u64::from(header.record_count()).min(records);
+            }
+            written += header.size();
+            group.output.add(header, bytes, decision.aborted);
+            if group.output.buffered_bytes() >= MAX_BUFFERED_BYTES {
+                group.output.flush()?;
+            }
+        }
+        run.write(&mut group.output)?;
+        group.output.flush()?;
+        Ok(written)
+    }
+}
+
+fn record_filter<'a>(
+    plan: &'a CompactionPlan,
+    map: &'a OffsetMap,
+    live_counts: &'a LiveRecordCounts,
+    map_end: Offset,
+) -> RecordFilter<'a> {
+    let CompactionPlan { now, delete_horizon, aborted, producers, .. } = plan;
+    RecordFilter { map, live_counts, map_end, now: *now, delete_horizon: *delete_horizon, aborted, producers }
+}
+
+/// Consecutive batches that are retained unchanged.
+#[derive(Default)]
+struct BatchRun<'a> {
+    batches: Vec<Batch<'a>>,
+    bytes: usize,
+}
+
+impl<'a> BatchRun<'a> {
+    fn push(&mut self, batch: &Batch<'a>) {
+        self.bytes += batch.bytes().len();
+        self.batches.push(*batch);
+    }
+
+    /// Returns the offset after the last retained batch, in this run or else in `output`.
+    fn next_offset(&self, output: &CleanedSegmentWriter) -> Offset {
+        self.batches.last().map_or(output.next_offset(), |batch| batch.header().next_offset())
+    }
+
+    /// Drains the run into `output`. A long run is written directly and a short one is buffered.
+    fn write(&mut self, output: &mut CleanedSegmentWriter) -> Result<()> {
+        let headers = || self.batches.iter().map(|batch| *batch.header());
+        if self.bytes >= MIN_DIRECT_WRITE_BYTES {
+            let bytes = self.batches.first().map(|batch| batch.bytes_with_following(self.bytes)).unwrap_or_default();
+            output.write_run(&headers().collect::<Vec<_>>(), bytes)?;
+        } else {
+            for batch in &self.batches {
+                output.add(*batch.header(), batch.bytes(), None);
+            }
+        }
+        self.batches.clear();
+        self.bytes = 0;
+        Ok(())
+    }
+}
+
+/// Applies `retention` to a batch. Returns the bytes to write, or `None` if it is deleted.
+fn rewrite<'a>(
+    rewriter: &'a mut BatchRewriter,
+    batch: &Batch<'a>,
+    retention: &BatchRetention,
+) -> Result<Option<&'a [u8]>> {
+    match retention {
+        BatchRetention::Retain => Ok(Some(batch.bytes())),
+        BatchRetention::Delete => Ok(None),
+        BatchRetention::RetainEmpty => {
+            rewriter.begin(batch.header(), None);
+            rewriter.finish().map(Some)
+        }
+        BatchRetention::Rewrite { retained, delete_horizon } => {
+            rewriter.begin(batch.header(), *delete_horizon);
+            for (record, _) in batch.records().zip(retained).filter(|(_, retain)| **retain) {
+                rewriter.push(&record)?;
+            }
+            rewriter.finish().map(Some)
+        }
+    }
+}
+
+/// Finishes the group's cleaned segments and swaps them in, unless the log has changed.
+fn swap_group(
+    inner: &Inner,
+    plan: &CompactionPlan,
+    group: SegmentGroup,
+    report: &mut CompactionReport,
+) -> Result<CopyStatus> {
+    let SegmentGroup {
+        start_index,
+        end_index,
+        last_non_empty,
+        output,
+        removed_markers,
+        records_kept,
+        records_dropped,
+        ..
+    } = group;
+    let old = plan.sources.get(start_index..end_index).unwrap_or_default();
+    let Some(source) = plan.sources.get(last_non_empty) else { return Ok(CopyStatus::Complete) };
+    let new = output.finish(source)?;
+    let end = plan.end_offsets.get(end_index - 1).copied().unwrap_or(plan.selection.first_uncleanable);
+    let mut writer = inner.writer.lock();
+    inner.check_writable()?;
+    if !plan.is_valid(inner, &writer, end) {
+        return Ok(CopyStatus::Interrupted);
+    }
+    let view = inner.published.view();
+    let index = view.segments.iter().position(|segment| old.first().is_some_and(|first| Arc::ptr_eq(first, segment)));
+    let is_unchanged = |index: usize| {
+        let current = view.segments.get(index..index + old.len()).unwrap_or_default();
+        current.len() == old.len() && current.iter().zip(old).all(|(a, b)| Arc::ptr_eq(a, b))
+    };
+    match index {
+        Some(index) if is_unchanged(index) => {
+            writer.snapshots.close_transactions(&inner.dir, &removed_markers)?;
+            inner.swap_segments(&mut writer, old, &new)?;
+            drop(writer);
+            update_report(report, old, &new, (records_kept, records_dropped));
+            Ok(CopyStatus::InProgress { bytes: 0 })
+        }
+        // The log start offset has moved past the whole group, so there is nothing to replace.
+        None if view.segments.first().is_some_and(|segment| segment.base_offset() >= end) => {
+            Ok(CopyStatus::InProgress { bytes: 0 })
+        }
+        _ => Ok(CopyStatus::Interrupted),
+    }
+}
+
+fn update_report(
+    report: &mut CompactionReport,
+    old: &[Arc<SegmentReader>],
+    new: &[Segment],
+    (records_kept, records_dropped): (u64, u64),
+) {
+    report.segments_before += old.len();
+    report.segments_after += new.len();
+    report.bytes_before += old.iter().map(|segment| segment.size()).sum::<u64>();
+    report.bytes_after += new.iter().map(Segment::size).sum::<u64>();
+    report.records_kept += records_kept;
+    report.records_dropped += records_dropped;
+}

@@ -1,0 +1,270 @@
+//! Decides which batches and records compaction retains. Performs no I/O.
+//!
+//! - Everything at or after the end of the offset map is retained unchanged.
+//! - A transaction marker is retained if this pass saw data from its transaction. Otherwise it gets a delete horizon
+//!   and is removed once that has passed (KIP-534).
+//! - Empty control batches are removed. Other control records are retained.
+//! - Aborted records, records without a key, and records whose key has a later offset are removed.
+//! - A tombstone is retained until its batch's delete horizon, which is set by the first pass that retains it.
+//! - All other records are retained.
+//!
+//! A batch with no remaining records is removed, but its header is kept if:
+//!
+//! - it is an active producer's last data batch, which carries the last sequence number;
+//! - it is a marker that carries the epoch of a producer with no data batches; or
+//! - it is the last batch of the pass, which preserves the next offset.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::super::producers::LastRecord;
+use super::super::snapshot_files::RemovedMarker;
+use super::live_counts::{BatchLiveness, LiveRecordCounts};
+use super::offset_map::{KeyHash, OffsetMap};
+use crate::mutants;
+use crate::record::batches::Batch;
+use crate::record::control::ControlRecord;
+use crate::record::decode::RecordView;
+use crate::record::header::BatchHeader;
+use crate::segment::AbortedTransaction;
+use crate::types::{Offset, ProducerId, Timestamp};
+
+/// The aborted transactions of each producer, sorted by last offset.
+#[derive(Clone, Debug, Default)]
+pub(super) struct AbortedTransactions(BTreeMap<ProducerId, Vec<AbortedTransaction>>);
+
+impl AbortedTransactions {
+    pub(super) fn new(entries: impl IntoIterator<Item = AbortedTransaction>) -> Self {
+        let mut aborted = Self::default();
+        for entry in entries {
+            aborted.0.entry(entry.producer_id).or_default().push(entry);
+        }
+        aborted.0.values_mut().for_each(|entries| entries.sort_by_key(|entry| entry.last_offset));
+        aborted
+    }
+
+    /// Returns whether `header` is a data batch of an aborted transaction.
+    pub(super) fn contains_batch(&self, header: &BatchHeader) -> bool {
+        let is_data = header.is_transactional() && !header.is_control();
+        // If the marker was lost, `last_offset` is the base offset of the producer's next batch, which is not part of
+        // the transaction.
+        let min_last_offset = header.base_offset().plus(1);
+        let entry =
+            header.producer_id().filter(|_| is_data).and_then(|id| self.first_ending_at_or_after(id, min_last_offset));
+        entry.is_some_and(|entry| entry.first_offset <= header.base_offset())
+    }
+
+    /// Returns the aborted transaction whose marker is at offset `marker`.
+    fn ended_by(&self, producer: ProducerId, marker: Offset) -> Option<AbortedTransaction> {
+        self.first_ending_at_or_after(producer, marker).filter(|entry| entry.last_offset == marker)
+    }
+
+    fn first_ending_at_or_after(&self, producer: ProducerId, offset: Offset) -> Option<AbortedTransaction> {
+        let entries = self.0.get(&producer)?;
+        entries.get(entries.partition_point(|entry| entry.last_offset < offset)).copied()
+    }
+}
+
+/// Transaction state carried from batch to batch, like Kafka's `CleanedTransactionMetadata`.
+#[derive(Clone, Debug, Default)]
+pub(super) struct TransactionTracker {
+    /// Producers whose current transaction has had a data batch in this pass.
+    producers_with_data: BTreeSet<ProducerId>,
+    /// Offset of each producer's last retained marker.
+    retained_markers: BTreeMap<ProducerId, Offset>,
+}
+
+impl TransactionTracker {
+    /// Tracks a batch. Returns `true` if it is a marker whose transaction had data in this pass.
+    fn on_batch_read(&mut self, header: &BatchHeader, control: Option<ControlRecord>) -> bool {
+        let Some(producer) = header.producer_id().filter(|_| header.is_transactional()) else { return false };
+        match control {
+            Some(ControlRecord::Abort { .. } | ControlRecord::Commit { .. }) => {
+                self.producers_with_data.remove(&producer)
+            }
+            _ if header.is_control() => false,
+            _ => {
+                self.producers_with_data.insert(producer);
+                false
+            }
+        }
+    }
+
+    /// Tracks the decision for a batch. Returns the transaction marker that it removes, if any.
+    fn on_batch_filtered(
+        &mut self,
+        header: &BatchHeader,
+        control: Option<ControlRecord>,
+        retention: &BatchRetention,
+    ) -> Option<RemovedMarker> {
+        let is_marker = matches!(control, Some(ControlRecord::Abort { .. } | ControlRecord::Commit { .. }));
+        let producer = header.producer_id().filter(|_| is_marker && header.is_transactional())?;
+        let offset = header.last_offset();
+        if matches!(retention, BatchRetention::Delete | BatchRetention::RetainEmpty) {
+            return Some(RemovedMarker {
+                producer,
+                previous_marker: self.retained_markers.get(&producer).copied(),
+                offset,
+            });
+        }
+        self.retained_markers.insert(producer, offset);
+        None
+    }
+}
+
+/// The action that compaction takes on a batch.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum BatchRetention {
+    /// Copy the batch byte for byte.
+    Retain,
+    /// Keep only the records flagged in `retained`, and set the delete horizon unless the batch already has one.
+    Rewrite { retained: Vec<bool>, delete_horizon: Option<Timestamp> },
+    /// Keep only the header.
+    RetainEmpty,
+    /// Remove the batch entirely.
+    Delete,
+}
+
+/// Result of filtering one batch.
+#[derive(Debug)]
+pub(super) struct FilterDecision {
+    pub(super) retention: BatchRetention,
+    /// The entry to add to the cleaned segment's transaction index.
+    pub(super) aborted: Option<AbortedTransaction>,
+    pub(super) removed_marker: Option<RemovedMarker>,
+}
+
+/// Applies the compaction rules to batches.
+#[derive(Debug)]
+pub(super) struct RecordFilter<'a> {
+    pub(super) map: &'a OffsetMap,
+    pub(super) live_counts: &'a LiveRecordCounts,
+    /// Exclusive end of the offsets that the map covers.
+    pub(super) map_end: Offset,
+    pub(super) now: Timestamp,
+    /// The delete horizon for batches that get one in this pass.
+    pub(super) delete_horizon: Timestamp,
+    pub(super) aborted: &'a AbortedTransactions,
+    pub(super) producers: &'a BTreeMap<ProducerId, LastRecord>,
+}
+
+impl RecordFilter<'_> {
+    /// Decides what to retain of a batch. If `is_last` is set, at least the header is retained.
+    pub(super) fn filter_batch(
+        &self,
+        batch: &Batch<'_>,
+        transactions: &mut TransactionTracker,
+        is_last: bool,
+    ) -> FilterDecision {
+        let header = batch.header();
+        let control = batch.control();
+        let had_data =
+            transactions.on_batch_read(header, control) && !mutants::is_enabled(mutants::TXN_MARKER_REMOVED_EARLY);
+        let aborted_txn = || header.producer_id().and_then(|id| self.aborted.ended_by(id, header.last_offset()));
+        let is_abort_marker = matches!(control, Some(ControlRecord::Abort { .. }));
+        if header.base_offset() >= self.map_end {
+            let removed_marker = transactions.on_batch_filtered(header, control, &BatchRetention::Retain);
+            return FilterDecision {
+                retention: BatchRetention::Retain,
+                aborted: aborted_txn().filter(|_| is_abort_marker),
+                removed_marker,
+            };
+        }
+        let retention = if header.is_control() {
+            self.filter_control_batch(header, control, had_data)
+        } else if self.aborted.contains_batch(header) {
+            BatchRetention::Delete
+        } else {
+            self.filter_data_batch(batch)
+        };
+        let needs_header = is_last || self.is_last_of_producer(header);
+        let retention =
+            if retention == BatchRetention::Delete && needs_header { BatchRetention::RetainEmpty } else { retention };
+        let removed_marker = transactions.on_batch_filtered(header, control, &retention);
+        FilterDecision { retention, aborted: aborted_txn().filter(|_| is_abort_marker && had_data), removed_marker }
+    }
+
+    fn filter_control_batch(
+        &self,
+        header: &BatchHeader,
+        control: Option<ControlRecord>,
+        had_data: bool,
+    ) -> BatchRetention {
+        match control {
+            None => BatchRetention::Delete,
+            Some(ControlRecord::Abort { .. } | ControlRecord::Commit { .. }) if !had_data => {
+                match header.delete_horizon() {
+                    Some(horizon) if horizon <= self.now => BatchRetention::Delete,
+                    Some(_) => BatchRetention::Retain,
+                    None => BatchRetention::Rewrite {
+                        retained: retain_all(header),
+                        delete_horizon: Some(self.delete_horizon),
+                    },
+                }
+            }
+            Some(_) => BatchRetention::Retain,
+        }
+    }
+
+    /// Returns whether a batch can be deleted unread, because all its records are superseded and its header is not
+    /// needed. If so, also tracks it in `transactions`. `bytes` must start with the batch header.
+    pub(super) fn try_skip(&self, header: &BatchHeader, bytes: &[u8], transactions: &mut TransactionTracker) -> bool {
+        let skip = !header.is_control()
+            && self.live_counts.liveness(header, bytes) == Some(BatchLiveness::AllSuperseded)
+            && !self.is_last_of_producer(header);
+        if skip {
+            transactions.on_batch_read(header, None);
+        }
+        skip
+    }
+
+    fn filter_data_batch(&self, batch: &Batch<'_>) -> BatchRetention {
+        let header = batch.header();
+        match self.live_counts.liveness(header, batch.bytes()) {
+            Some(BatchLiveness::AllSuperseded) => return BatchRetention::Delete,
+            Some(BatchLiveness::AllLive) => return BatchRetention::Retain,
+            None => {}
+        }
+        let is_past_horizon = header.delete_horizon().is_some_and(|horizon| horizon <= self.now)
+            || mutants::is_enabled(mutants::TOMBSTONE_REMOVED_EARLY);
+        let mut count = 0_u32;
+        let mut keeps_tombstone = false;
+        let hashes: Vec<_> = batch.records().map(|record| record.key().map(|key| self.map.hash(key))).collect();
+        self.map.prefetch(hashes.iter().filter_map(|hash| *hash));
+        let filter_record = |(record, hash): (RecordView<'_>, &Option<KeyHash>)| {
+            let retain = self.should_retain_record(&record, *hash, is_past_horizon);
+            count += u32::from(retain);
+            keeps_tombstone |= retain && record.value().is_none();
+            retain
+        };
+        let retained: Vec<bool> = batch.records().zip(&hashes).map(filter_record).collect();
+        // A partly mapped batch is still partly dirty, so its tombstones must not start to expire yet.
+        let needs_horizon = keeps_tombstone && header.delete_horizon().is_none() && header.last_offset() < self.map_end;
+        match count {
+            0 => BatchRetention::Delete,
+            count if count == header.record_count() && !needs_horizon => BatchRetention::Retain,
+            _ => BatchRetention::Rewrite { retained, delete_horizon: needs_horizon.then_some(self.delete_horizon) },
+        }
+    }
+
+    fn should_retain_record(&self, record: &RecordView<'_>, key: Option<KeyHash>, is_past_horizon: bool) -> bool {
+        if record.offset() >= self.map_end {
+            return true;
+        }
+        let Some(key) = key else { return false };
+        let is_latest = self.map.get(key).is_none_or(|last| last <= record.offset());
+        is_latest && (record.value().is_some() || !is_past_horizon)
+    }
+
+    fn is_last_of_producer(&self, header: &BatchHeader) -> bool {
+        let last = header.producer_id().and_then(|id| self.producers.get(&id));
+        last.is_some_and(|last| match last.last_data_offset {
+            Some(offset) => header.last_offset() == offset,
+            None => header.is_control() && header.producer_epoch() == Some(last.epoch),
+        })
+    }
+}
+
+fn retain_all(header: &BatchHeader) -> Vec<bool> {
+    // The batch has been validated, so its size bounds this allocation.
+    vec![true; header.record_count() as usize]
+}

@@ -1,0 +1,174 @@
+//! Writes the cleaned segments for one group of source segments.
+//!
+//! The first segment takes the group's base offset, regardless of its first batch. If it fills up, which recompression
+//! can cause, another starts at the next batch. Writes are buffered, and synced periodically to keep the final fsync
+//! short.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use crate::error::Result;
+use crate::record::header::BatchHeader;
+use crate::segment::{AbortedTransaction, RollParams, Segment, SegmentConfig, SegmentReader};
+use crate::storage::Storage;
+use crate::types::{Offset, Timestamp};
+
+const MAX_UNSYNCED_BYTES: u64 = 32 << 20;
+
+/// A buffered writer for `.cleaned` segments.
+#[derive(Debug)]
+pub(super) struct CleanedSegmentWriter {
+    storage: Arc<dyn Storage>,
+    directory: Box<Path>,
+    config: SegmentConfig,
+    /// Full segments, already synced.
+    sealed: Vec<Segment>,
+    current: Segment,
+    unsynced_bytes: u64,
+    /// Batches not yet written. `headers` and `aborted` hold their headers and transaction index entries.
+    buffer: Vec<u8>,
+    headers: Vec<BatchHeader>,
+    aborted: Vec<AbortedTransaction>,
+    next_offset: Offset,
+}
+
+impl CleanedSegmentWriter {
+    /// Creates a writer with an empty segment at `base`.
+    pub(super) fn new(
+        storage: &Arc<dyn Storage>,
+        directory: &Path,
+        base: Offset,
+        config: SegmentConfig,
+    ) -> Result<Self> {
+        Ok(Self {
+            storage: Arc::clone(storage),
+            directory: directory.into(),
+            config,
+            sealed: Vec::new(),
+            current: Segment::create_cleaned(storage, directory, base, &config)?,
+            unsynced_bytes: 0,
+            buffer: Vec::new(),
+            headers: Vec::new(),
+            aborted: Vec::new(),
+            next_offset: base,
+        })
+    }
+
+    /// Returns the offset after the last batch added, or the base offset if there is none.
+    pub(super) fn next_offset(&self) -> Offset {
+        self.next_offset
+    }
+
+    /// Buffers a batch and its transaction index entry, if any.
+    pub(super) fn add(&mut self, header: BatchHeader, bytes: &[u8], aborted: Option<AbortedTransaction>) {
+        self.next_offset = header.next_offset();
+        self.buffer.extend_from_slice(bytes);
+        self.headers.push(header);
+        self.aborted.extend(aborted);
+    }
+
+    pub(super) fn buffered_bytes(&self) -> usize {
+        self.buffer.len()
+    }
+
+    /// Flushes the buffer, then writes the consecutive batches in `bytes` directly.
+    pub(super) fn write_run(&mut self, headers: &[BatchHeader], bytes: &[u8]) -> Result<()> {
+        self.flush()?;
+        self.next_offset = headers.last().map_or(self.next_offset, BatchHeader::next_offset);
+        self.write(headers, bytes)
+    }
+
+    /// Writes the buffered batches.
+    pub(super) fn flush(&mut self) -> Result<()> {
+        let (headers, bytes) = (std::mem::take(&mut self.headers), std::mem::take(&mut self.buffer));
+        self.write(&headers, &bytes)?;
+        // Reuse the allocations.
+        (self.headers, self.buffer) = (headers, bytes);
+        self.headers.clear();
+        self.buffer.clear();
+        Ok(())
+    }
+
+    fn write(&mut self, mut headers: &[BatchHeader], mut bytes: &[u8]) -> Result<()> {
+        while let Some(first) = headers.first() {
+            let mut count =
+                if self.can_append(headers, bytes.len()) { headers.len() } else { self.count_fitting(headers) };
+            if count == 0 {
+                self.roll(first.base_offset())?;
+                count = self.count_fitting(headers).max(1);
+            }
+            let (chunk, rest) = headers.split_at(count);
+            let size = chunk.iter().map(BatchHeader::size).sum::<u64>();
+            let (chunk_bytes, rest_bytes) =
+                bytes.split_at(usize::try_from(size).unwrap_or(usize::MAX).min(bytes.len()));
+            self.current.append(chunk_bytes, chunk)?;
+            self.write_txn_index_entries(chunk)?;
+            self.maybe_sync(size)?;
+            (headers, bytes) = (rest, rest_bytes);
+        }
+        Ok(())
+    }
+
+    /// Returns how many leading batches fit in the current segment. An empty segment accepts at least one.
+    fn count_fitting(&mut self, headers: &[BatchHeader]) -> usize {
+        let mut size = 0;
+        for count in 0..headers.len() {
+            size += headers.get(count).map_or(0, BatchHeader::size);
+            let chunk = headers.get(..=count).unwrap_or_default();
+            if !self.can_append(chunk, usize::try_from(size).unwrap_or(usize::MAX)) {
+                return count;
+            }
+        }
+        headers.len()
+    }
+
+    fn can_append(&mut self, chunk: &[BatchHeader], size: usize) -> bool {
+        let Some(last) = chunk.last() else { return true };
+        let is_first_batch = chunk.len() == 1 && self.current.size() == 0;
+        let roll_params = RollParams { bytes: size as u64, max_timestamp: None, last_offset: last.last_offset() };
+        let fits = u64::from(self.config.segment_bytes) >= self.current.size() + size as u64;
+        is_first_batch || fits && self.current.roll_reason(&roll_params, None, Timestamp::default()).is_none()
+    }
+
+    /// Seals and syncs the current segment, and starts a new one at `base`.
+    fn roll(&mut self, base: Offset) -> Result<()> {
+        let next = Segment::create_cleaned(&self.storage, &self.directory, base, &self.config)?;
+        let mut previous = std::mem::replace(&mut self.current, next);
+        previous.seal()?;
+        previous.sync()?;
+        self.unsynced_bytes = 0;
+        self.sealed.push(previous);
+        Ok(())
+    }
+
+    /// Writes the transaction index entries for the abort markers in `written`.
+    fn write_txn_index_entries(&mut self, written: &[BatchHeader]) -> Result<()> {
+        let Some(last) = written.last() else { return Ok(()) };
+        let count = self.aborted.partition_point(|entry| entry.last_offset <= last.last_offset());
+        for entry in self.aborted.drain(..count) {
+            self.current.append_aborted_transaction(entry)?;
+        }
+        Ok(())
+    }
+
+    fn maybe_sync(&mut self, written: u64) -> Result<()> {
+        self.unsynced_bytes += written;
+        if self.unsynced_bytes >= MAX_UNSYNCED_BYTES {
+            self.unsynced_bytes = 0;
+            self.current.sync()?;
+        }
+        Ok(())
+    }
+
+    /// Returns the segments, sealed and synced. They inherit the modification time of `source`, the last segment they
+    /// replace.
+    pub(super) fn finish(mut self, source: &SegmentReader) -> Result<Vec<Segment>> {
+        self.flush()?;
+        self.current.seal()?;
+        self.current.sync()?;
+        let mut segments = self.sealed;
+        segments.push(self.current);
+        segments.iter().try_for_each(|segment| segment.copy_modified_time(source))?;
+        Ok(segments)
+    }
+}

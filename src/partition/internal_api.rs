@@ -1,0 +1,167 @@
+//! Crate-internal partition API for the node and clients: early record validation, append tickets, producer queries,
+//! weak handles and change notifications.
+
+use std::sync::Weak;
+
+use super::producers::OpenTransaction;
+use super::{AppendInfo, Health, Inner, Partition};
+use crate::clock::MonotonicTime;
+use crate::error::{Error, Result};
+use crate::sync::{Arc, Signal};
+use crate::types::{Offset, ProducerEpoch, ProducerId, Timestamp};
+
+/// Identifies an append so that its durability can be checked later, without borrowing the partition.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct AppendTicket {
+    end: Offset,
+    generation: u64,
+}
+
+impl AppendTicket {
+    /// Returns whether the log was truncated or reopened between the two appends. If so, the durability of one implies
+    /// nothing about the other.
+    pub(crate) fn has_different_generation(self, other: Self) -> bool {
+        self.generation != other.generation
+    }
+}
+
+/// A handle that does not keep the partition open.
+#[derive(Clone, Debug)]
+pub(crate) struct WeakPartition(Weak<Inner>);
+
+impl WeakPartition {
+    /// Returns the partition, unless all strong handles have been dropped.
+    pub(crate) fn upgrade(&self) -> Option<Partition> {
+        self.0.upgrade().map(|inner| Partition { inner })
+    }
+}
+
+impl AppendInfo<'_> {
+    /// Returns a ticket for checking the durability of this append later.
+    pub(crate) fn ticket(&self) -> AppendTicket {
+        AppendTicket { end: self.offsets.end, generation: self.generation }
+    }
+}
+
+impl Partition {
+    /// Returns the partition directory.
+    pub(crate) fn path(&self) -> &std::path::Path {
+        &self.inner.dir.path
+    }
+
+    /// Returns a ticket that covers everything appended so far.
+    pub(crate) fn log_end_ticket(&self) -> AppendTicket {
+        let generation = self.inner.group_commit.generation();
+        AppendTicket { end: self.log_end_offset(), generation }
+    }
+
+    /// Blocks until the append is durable, like [`AppendInfo::wait`].
+    pub(crate) fn wait_durable(&self, ticket: AppendTicket) -> Result<()> {
+        self.poll_durable(ticket).unwrap_or_else(|| self.inner.sync_to(ticket.end, ticket.generation))
+    }
+
+    /// Returns the result of [`Self::wait_durable`], or `None` if it would block.
+    pub(crate) fn poll_durable(&self, ticket: AppendTicket) -> Option<Result<()>> {
+        let inner = &*self.inner;
+        if !inner.requires_sync() {
+            return Some(Ok(()));
+        }
+        // Check the health before the synced offset, so that records synced by a concurrent close are reported as
+        // durable.
+        let readable = inner.check_readable();
+        match inner.group_commit.try_result(ticket.end.0, ticket.generation) {
+            Some(Ok(())) => Some(Ok(())),
+            other => readable.err().map(Err).or(other),
+        }
+    }
+
+    /// Validates a record before it is batched. Rejects a missing key if the partition is compacted, and a negative or
+    /// out-of-bounds timestamp. A missing timestamp stands for the current time and is accepted.
+    #[inline]
+    pub(crate) fn check_record(&self, has_key: bool, timestamp: Option<Timestamp>) -> Result<()> {
+        let inner = &*self.inner;
+        if !has_key && inner.settings.is_compacted() {
+            return Err(Error::NullKey { index: 0 });
+        }
+        let Some(timestamp) = timestamp else { return Ok(()) };
+        if timestamp.0 < 0 {
+            return Err(Error::InvalidTimestamp { timestamp, reason: "timestamps must not be negative" });
+        }
+        if inner.settings.uses_log_append_time() {
+            return Ok(());
+        }
+        inner.check_timestamps(timestamp, timestamp)
+    }
+
+    /// Returns whether [`Self::check_record`] rejects records without a key.
+    pub(crate) fn requires_keys(&self) -> bool {
+        self.inner.settings.is_compacted()
+    }
+
+    /// Returns whether the partition has state for this producer.
+    pub(crate) fn has_producer(&self, id: ProducerId) -> bool {
+        self.inner.producers.lock().contains(id)
+    }
+
+    /// Returns the largest producer id in the partition that satisfies `predicate`.
+    pub(crate) fn max_producer_id(&self, predicate: impl Fn(ProducerId) -> bool) -> Option<ProducerId> {
+        self.inner.producers.lock().max_producer_id(predicate)
+    }
+
+    /// Returns the transactions that have no marker yet.
+    pub(crate) fn open_transactions(&self) -> Vec<OpenTransaction> {
+        self.inner.producers.lock().open_transactions()
+    }
+
+    /// Returns the producer epoch of the producer's open transaction, if any.
+    pub(crate) fn open_transaction_epoch(&self, id: ProducerId) -> Option<ProducerEpoch> {
+        self.inner.producers.lock().open_transaction_epoch(id)
+    }
+
+    /// Returns the size of the largest batch that the partition accepts.
+    pub(crate) fn max_batch_bytes(&self) -> u64 {
+        self.inner.settings.max_batch_bytes()
+    }
+
+    /// Returns the limit on the decompressed size of a batch's records.
+    pub(crate) fn max_decompressed_bytes(&self) -> usize {
+        self.inner.settings.max_decompressed_bytes()
+    }
+
+    /// Returns a handle that does not keep the partition open.
+    pub(crate) fn downgrade(&self) -> WeakPartition {
+        WeakPartition(std::sync::Arc::downgrade(&self.inner))
+    }
+
+    /// Returns the time of the next periodic flush, or `None` if none is needed.
+    pub(crate) fn flush_deadline(&self) -> Option<MonotonicTime> {
+        self.inner.flush_deadline()
+    }
+
+    /// Returns whether the partition is neither closed nor poisoned.
+    pub(crate) fn is_writable(&self) -> bool {
+        self.inner.health() == Health::Open
+    }
+
+    /// Notifies `signal` whenever records become readable or the health changes, until the guard is dropped. Earlier
+    /// changes are not signalled, so check the partition after this call.
+    pub(crate) fn listen(&self, signal: &Arc<Signal>) -> ListenerGuard {
+        let inner = std::sync::Arc::downgrade(&self.inner);
+        let is_writer_idle = move || inner.upgrade().is_none_or(|inner| inner.writer.try_lock().is_some());
+        self.inner.changed.listen(is_writer_idle, signal);
+        ListenerGuard { partition: self.clone(), signal: Arc::clone(signal) }
+    }
+}
+
+/// Unregisters a signal from its partition when dropped.
+#[derive(Debug)]
+pub(crate) struct ListenerGuard {
+    partition: Partition,
+    signal: Arc<Signal>,
+}
+
+impl Drop for ListenerGuard {
+    fn drop(&mut self) {
+        self.partition.inner.changed.unlisten(&self.signal);
+    }
+}

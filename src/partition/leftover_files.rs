@@ -1,0 +1,166 @@
+//! Cleans up the files that a crash left in a partition directory, like Kafka's `LogLoader`.
+//!
+//! - `.deleted` and `.tmp` files are removed.
+//! - A `.cleaned` file indicates an uncommitted swap. All `.swap` files with the same or a higher base offset are
+//!   removed, and then the `.cleaned` file.
+//! - Remaining `.log.swap` files belong to a committed swap. They replace the segments that share a base offset with
+//!   them or start within their combined offset range.
+//! - An index named `.swap` is renamed after its log. If there is no matching `.log.swap`, the log has been renamed
+//!   already.
+//! - Indexes without a log are removed.
+//! - Unrecognized files are left alone.
+//!
+//! A power loss can reorder unsynced directory changes, so dependent steps are separated by a sync. The cleanup can be
+//! interrupted at any point and repeated with the same result.
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+
+use super::partition_dir::{PartitionDir, file_base_offset, is_leftover, parse_base_offset};
+use super::snapshot_files::SnapshotFiles;
+use crate::error::{Error, Result};
+use crate::record::header::{BatchHeader, HEADER_BYTES};
+use crate::storage::DirEntry;
+use crate::types::Offset;
+
+/// The files that remain after the cleanup.
+#[derive(Debug)]
+pub(super) struct DirectoryContents {
+    /// Base offset and file size of each segment, in ascending order.
+    pub(super) segment_files: Vec<(Offset, u64)>,
+    /// Base offsets of the segments that the cleanup swapped in.
+    pub(super) replaced: Vec<Offset>,
+    pub(super) snapshots: SnapshotFiles,
+}
+
+/// Removes leftover files, completes any interrupted swap, and returns the remaining files.
+pub(super) fn clean_up_directory(dir: &PartitionDir) -> Result<DirectoryContents> {
+    let entries = dir.take_listing()?;
+    dir.check_no_unfinished_export(&entries)?;
+    let is_compaction_file = |name: &str| {
+        let name = name.strip_suffix(".cleaned").or_else(|| name.strip_suffix(".swap"));
+        name.and_then(file_base_offset).is_some()
+    };
+    if entries.iter().any(|entry| is_compaction_file(&entry.name)) {
+        // The previous process may not have synced its renames. Make them durable before acting on them.
+        dir.sync_directory()?;
+    }
+    let mut changed = remove_leftovers(dir, &entries)?;
+    let entries = if changed { dir.list()? } else { entries };
+    let replaced = complete_interrupted_swap(dir, &entries)?;
+    changed |= replaced.is_some();
+    let entries = if replaced.is_some() { dir.list()? } else { entries };
+    let segment_files: Vec<_> = entries
+        .iter()
+        .filter(|entry| !entry.is_directory)
+        .filter_map(|entry| Some((parse_base_offset(&entry.name, ".log")?, entry.len)))
+        .collect();
+    for entry in &entries {
+        let index_base =
+            [".index", ".timeindex", ".txnindex"].iter().find_map(|suffix| parse_base_offset(&entry.name, suffix));
+        if index_base.is_some_and(|base| !segment_files.iter().any(|(other, _)| *other == base)) {
+            dir.remove(&entry.name)?;
+            changed = true;
+        }
+    }
+    if changed {
+        dir.sync_directory()?;
+    }
+    Ok(DirectoryContents {
+        segment_files,
+        replaced: replaced.unwrap_or_default(),
+        snapshots: SnapshotFiles::from_entries(&entries),
+    })
+}
+
+/// Removes temporary files and uncommitted `.swap` files. Returns whether anything was removed.
+fn remove_leftovers(dir: &PartitionDir, entries: &[DirEntry]) -> Result<bool> {
+    let files = || entries.iter().filter(|entry| !entry.is_directory).map(|entry| entry.name.as_str());
+    let min_cleaned = files().filter_map(|name| file_base_offset(name.strip_suffix(".cleaned")?)).min();
+    let is_unfinished = |name: &&str| {
+        let swap_base = name.strip_suffix(".swap").and_then(file_base_offset);
+        swap_base.is_some_and(|base| min_cleaned.is_some_and(|min_cleaned| base >= min_cleaned))
+    };
+    let mut changed = false;
+    for name in files().filter(is_unfinished) {
+        dir.remove(name)?;
+        changed = true;
+    }
+    if changed {
+        // A `.swap` file that outlived the `.cleaned` file would look committed.
+        dir.sync_directory()?;
+    }
+    for name in files().filter(|name| is_leftover(name)) {
+        dir.remove(name)?;
+        changed = true;
+    }
+    Ok(changed)
+}
+
+/// Completes a committed swap. Returns the base offsets of the new segments, or `None` if there was no swap.
+fn complete_interrupted_swap(dir: &PartitionDir, entries: &[DirEntry]) -> Result<Option<Vec<Offset>>> {
+    let files = || entries.iter().filter(|entry| !entry.is_directory).map(|entry| entry.name.as_str());
+    let swaps: Vec<(&str, Offset)> =
+        files().filter_map(|name| Some((name, file_base_offset(name.strip_suffix(".swap")?)?))).collect();
+    if swaps.is_empty() {
+        return Ok(None);
+    }
+    let log_bases: Vec<Offset> = swaps.iter().filter_map(|(name, _)| parse_base_offset(name, ".log.swap")).collect();
+    let mut range: Option<Range<Offset>> = None;
+    for base in &log_bases {
+        let next = read_next_offset(dir, &format!("{:020}.log.swap", base.0), *base)?;
+        let covered = range.unwrap_or(*base..next);
+        range = Some(covered.start.min(*base)..covered.end.max(next));
+    }
+    // Indexes are renamed last, so a `.swap` index without a `.log.swap` means that the new log is in place.
+    let is_installed = |base: &Offset| !log_bases.contains(base) && swaps.iter().any(|(_, swap)| swap == base);
+    for name in files() {
+        let Some(base) = file_base_offset(name).filter(|base| !is_installed(base)) else { continue };
+        let is_old = log_bases.contains(&base) || range.as_ref().is_some_and(|range| range.contains(&base));
+        // Producer snapshots remain valid, because they describe the state before their offset.
+        let should_remove = is_old && !name.ends_with(".snapshot");
+        if should_remove {
+            dir.remove(name)?;
+        }
+    }
+    dir.sync_directory()?;
+    let mut bases: Vec<Offset> = swaps.iter().map(|(_, base)| *base).collect();
+    bases.sort_unstable();
+    bases.dedup();
+    let swap_files = |is_log: bool| swaps.iter().filter(move |(name, _)| name.ends_with(".log.swap") == is_log);
+    // A renamed log without an index would look like an old segment after a crash, so in that case sync after each
+    // rename.
+    let has_index = |base: &Offset| swap_files(false).any(|(_, swap)| swap == base);
+    let batch_renames = log_bases.iter().all(has_index);
+    for base in log_bases.iter().copied().collect::<BTreeSet<_>>() {
+        remove_swap_suffix(dir, &format!("{:020}.log.swap", base.0))?;
+        if !batch_renames {
+            dir.sync_directory()?;
+        }
+    }
+    dir.sync_directory()?;
+    swap_files(false).try_for_each(|(name, _)| remove_swap_suffix(dir, name))?;
+    Ok(Some(bases))
+}
+
+fn remove_swap_suffix(dir: &PartitionDir, name: &str) -> Result<()> {
+    let (from, to) = (dir.join(name), dir.join(name.strip_suffix(".swap").unwrap_or(name)));
+    dir.storage.rename(&from, &to).map_err(|error| Error::io("rename", from, error))
+}
+
+/// Returns the offset after the last batch in a `.log.swap` file.
+fn read_next_offset(dir: &PartitionDir, name: &str, base: Offset) -> Result<Offset> {
+    let path = dir.join(name);
+    let file = dir.storage.open(&path, 0).map_err(|error| Error::io("open", &path, error))?;
+    let len = file.len().map_err(|error| Error::io("read", &path, error))?;
+    let mut next = base;
+    let mut position = 0;
+    while position < len {
+        let bytes =
+            file.read(position..position + HEADER_BYTES as u64).map_err(|error| Error::io("read", &path, error))?;
+        let Ok(header) = BatchHeader::parse(&bytes) else { break };
+        next = header.next_offset();
+        position += header.size();
+    }
+    Ok(next)
+}

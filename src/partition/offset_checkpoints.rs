@@ -1,0 +1,180 @@
+//! Kafka's offset checkpoint files, shared by all partitions in a log directory.
+//!
+//! Each [`CheckpointKind`] has one file with one entry per partition, in the format of Kafka's `OffsetCheckpointFile`.
+//!
+//! [`OffsetCheckpoints::write`] sets an entry and rewrites the file durably. [`OffsetCheckpoints::stage`] only sets it
+//! in memory, until the next write of that file or [`OffsetCheckpoints::save`]. Losing a staged entry is safe: a stale
+//! recovery point or high watermark only costs time.
+//!
+//! A checkpoint's lock is held while its file is written, so the file is always a consistent snapshot of the entries.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use crate::error::{Error, Result};
+use crate::storage::Storage;
+use crate::storage::checkpoint::OffsetCheckpoint;
+use crate::sync::Mutex;
+use crate::trace;
+use crate::types::{Offset, TopicPartition};
+
+/// Identifies one of the offset checkpoint files.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum CheckpointKind {
+    /// The offset below which everything is synced.
+    RecoveryPoint,
+    LogStart,
+    HighWatermark,
+    /// The offset below which the log has been compacted.
+    Cleaner,
+}
+
+impl CheckpointKind {
+    pub(super) const ALL: [Self; 4] = [Self::RecoveryPoint, Self::LogStart, Self::HighWatermark, Self::Cleaner];
+
+    /// Returns the file name that Kafka uses.
+    pub(super) const fn file_name(self) -> &'static str {
+        match self {
+            Self::RecoveryPoint => "recovery-point-offset-checkpoint",
+            Self::LogStart => "log-start-offset-checkpoint",
+            Self::HighWatermark => "replication-offset-checkpoint",
+            Self::Cleaner => "cleaner-offset-checkpoint",
+        }
+    }
+
+    /// Reads the checkpoint at `path`, or returns `None` if it is missing.
+    ///
+    /// As in Kafka, a corrupt file is ignored with a warning. So is a cleaner checkpoint with an unsupported version,
+    /// since losing it only repeats compaction work.
+    pub(super) fn read(self, storage: &dyn Storage, path: &Path) -> Result<Option<BTreeMap<TopicPartition, Offset>>> {
+        match OffsetCheckpoint::read(storage, path) {
+            Err(Error::CorruptFile { path, reason }) => {
+                trace::warn(&path, || format!("ignoring corrupt checkpoint: {reason}"));
+                Ok(None)
+            }
+            Err(error @ Error::UnsupportedVersion { .. }) if self == Self::Cleaner => {
+                trace::warn(path, || format!("ignoring checkpoint: {error}"));
+                Ok(None)
+            }
+            other => other,
+        }
+    }
+}
+
+/// The checkpoint files of a log.
+#[derive(Debug)]
+pub(crate) struct OffsetCheckpoints {
+    storage: Arc<dyn Storage>,
+    directory: PathBuf,
+    /// Whether the last process closed all partitions of the log.
+    clean_shutdown: bool,
+    by_kind: [Mutex<CheckpointState>; 4],
+    /// Partitions whose directory this process started to create but has not finished.
+    creating: Mutex<BTreeSet<TopicPartition>>,
+}
+
+#[derive(Debug, Default)]
+struct CheckpointState {
+    entries: BTreeMap<TopicPartition, Offset>,
+    /// Whether the entries may differ from the file.
+    is_dirty: bool,
+}
+
+impl OffsetCheckpoints {
+    /// Loads the checkpoint files. Missing and corrupt files are treated as empty.
+    pub(crate) fn open(storage: Arc<dyn Storage>, directory: &Path, clean_shutdown: bool) -> Result<Self> {
+        let [a, b, c, d] =
+            CheckpointKind::ALL.map(|kind| read_entries(&*storage, kind, &directory.join(kind.file_name())));
+        let states = [a?, b?, c?, d?].map(|entries| Mutex::new(CheckpointState { entries, is_dirty: false }));
+        Ok(Self {
+            storage,
+            directory: directory.to_owned(),
+            clean_shutdown,
+            by_kind: states,
+            creating: Mutex::default(),
+        })
+    }
+
+    /// Returns whether the partition can skip recovery.
+    pub(super) fn had_clean_shutdown(&self, partition: &TopicPartition) -> bool {
+        self.clean_shutdown && !self.is_creating(partition)
+    }
+
+    pub(super) fn is_creating(&self, partition: &TopicPartition) -> bool {
+        self.creating.lock().contains(partition)
+    }
+
+    /// Marks the partition's directory as being created. Until that finishes, a later open cannot assume that its
+    /// entries are durable.
+    pub(super) fn begin_creation(&self, partition: &TopicPartition) {
+        self.creating.lock().insert(partition.clone());
+    }
+
+    /// Records that all entries in the partition's new directory are durable.
+    pub(super) fn finish_creation(&self, partition: &TopicPartition) {
+        self.creating.lock().remove(partition);
+    }
+
+    pub(crate) fn has_unfinished_creations(&self) -> bool {
+        !self.creating.lock().is_empty()
+    }
+
+    fn state(&self, kind: CheckpointKind) -> &Mutex<CheckpointState> {
+        &self.by_kind[kind as usize]
+    }
+
+    pub(super) fn get(&self, kind: CheckpointKind, partition: &TopicPartition) -> Option<Offset> {
+        self.state(kind).lock().entries.get(partition).copied()
+    }
+
+    /// Sets an entry in memory. The next write of the file persists it.
+    pub(super) fn stage(&self, kind: CheckpointKind, partition: &TopicPartition, offset: Offset) {
+        let mut state = self.state(kind).lock();
+        if state.entries.get(partition) != Some(&offset) {
+            state.entries.insert(partition.clone(), offset);
+            state.is_dirty = true;
+        }
+    }
+
+    /// Sets an entry and writes the file. On error the entry remains set in memory, and may or may not be on disk.
+    pub(super) fn write(&self, kind: CheckpointKind, partition: &TopicPartition, offset: Offset) -> Result<()> {
+        let mut state = self.state(kind).lock();
+        if state.entries.get(partition) == Some(&offset) && !state.is_dirty {
+            return Ok(());
+        }
+        state.entries.insert(partition.clone(), offset);
+        self.write_file(kind, &mut state)
+    }
+
+    /// Removes a deleted partition's entries in memory. The next write of each file persists the removal.
+    pub(crate) fn remove(&self, partition: &TopicPartition) {
+        self.creating.lock().remove(partition);
+        for kind in CheckpointKind::ALL {
+            let mut state = self.state(kind).lock();
+            state.is_dirty |= state.entries.remove(partition).is_some();
+        }
+    }
+
+    /// Writes all files that have unsaved changes.
+    pub(crate) fn save(&self) -> Result<()> {
+        for kind in CheckpointKind::ALL {
+            let mut state = self.state(kind).lock();
+            if state.is_dirty {
+                self.write_file(kind, &mut state)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn write_file(&self, kind: CheckpointKind, state: &mut CheckpointState) -> Result<()> {
+        state.is_dirty = true;
+        OffsetCheckpoint::write(&*self.storage, &self.directory.join(kind.file_name()), &state.entries)?;
+        state.is_dirty = false;
+        Ok(())
+    }
+}
+
+fn read_entries(storage: &dyn Storage, kind: CheckpointKind, path: &Path) -> Result<BTreeMap<TopicPartition, Offset>> {
+    Ok(kind.read(storage, path)?.unwrap_or_default())
+}

@@ -1,0 +1,138 @@
+//! Inputs for lag monitoring: the location of an offset in bytes and time, and append totals.
+//!
+//! Byte positions come from the offset index, and totals from sampling segment sizes. Nothing here reads records, takes
+//! the writer lock or adds work to the append path.
+
+use super::published::LogSegments;
+use super::read::find_truncation;
+use super::{Inner, Partition};
+use crate::error::Result;
+use crate::types::{LeaderEpoch, Offset, Timestamp};
+
+/// The location of an offset relative to the bounds and segments of the log.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct OffsetLocation {
+    pub(crate) log_start_offset: Offset,
+    pub(crate) last_stable_offset: Offset,
+    pub(crate) high_watermark: Offset,
+    pub(crate) log_end_offset: Offset,
+    /// The truncation point if the log was truncated below the offset, even if it has grown since. The fields below
+    /// then refer to this point.
+    pub(crate) truncated_at: Option<Offset>,
+    /// Approximate bytes between the offset and the last stable offset. The index is sparse, so each end can be early
+    /// by one index interval plus one batch.
+    pub(crate) lag_bytes: u64,
+    /// Total size of the segments after the one that contains the offset.
+    pub(crate) bytes_after_segment: u64,
+    /// Size of the segment that contains the offset.
+    pub(crate) segment_bytes: u64,
+    /// Largest indexed timestamp of that segment, or its modification time if no record has a timestamp.
+    pub(crate) segment_max_timestamp: Option<Timestamp>,
+}
+
+/// Accumulates append totals by sampling the end of the log.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct AppendCounter {
+    /// Base offset of the active segment at the last sample.
+    active_base: Offset,
+    active_size: u64,
+    end: Offset,
+    total: AppendTotals,
+}
+
+/// The amount of data appended to a partition.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct AppendTotals {
+    /// Number of offsets assigned, including those of transaction markers.
+    pub(crate) records: u64,
+    pub(crate) bytes: u64,
+}
+
+impl AppendCounter {
+    /// Creates a counter that starts from zero at the current log end.
+    pub(super) fn new(view: &LogSegments, end: Offset) -> Self {
+        let mut counter = Self::default();
+        counter.sample(view, end);
+        Self { total: AppendTotals::default(), ..counter }
+    }
+
+    /// Adds the growth since the last sample. Data that was appended and removed in between is missed.
+    fn sample(&mut self, view: &LogSegments, end: Offset) {
+        let recent_segments =
+            view.segments.iter().rev().take_while(|segment| segment.base_offset() >= self.active_base);
+        let growth = recent_segments.map(|segment| {
+            let previous_size = if segment.base_offset() == self.active_base { self.active_size } else { 0 };
+            segment.size().saturating_sub(previous_size)
+        });
+        self.total.bytes += growth.sum::<u64>();
+        self.total.records += end.0.saturating_sub(self.end.0);
+        (self.active_base, self.active_size) = view
+            .segments
+            .last()
+            .map_or((self.active_base, self.active_size), |active| (active.base_offset(), active.size()));
+        self.end = end;
+    }
+}
+
+impl Partition {
+    /// Locates `offset`, clamped between the log start offset and the last stable offset. `epoch` is the leader epoch
+    /// of the preceding record, if known.
+    pub(crate) fn locate(&self, offset: Offset, epoch: Option<LeaderEpoch>) -> Result<OffsetLocation> {
+        self.inner.with_view(|view, offsets| {
+            let truncated_at = find_truncation(view, offsets, offset, epoch).map(|(_, end)| end);
+            let location = OffsetLocation {
+                log_start_offset: view.log_start,
+                last_stable_offset: offsets.last_stable,
+                high_watermark: offsets.high_watermark,
+                log_end_offset: offsets.log_end,
+                truncated_at,
+                ..OffsetLocation::default()
+            };
+            let offset =
+                truncated_at.unwrap_or(offset).max(view.log_start).min(offsets.last_stable.max(view.log_start));
+            let index = view.segment_index(offset);
+            let Some(segment) = view.segments.get(index) else { return Ok(location) };
+            let bytes_before =
+                |offset| if offset < offsets.log_end { byte_position(view, offset) } else { Ok(view.size_bytes()) };
+            let lag = bytes_before(offsets.last_stable)?.saturating_sub(bytes_before(offset)?);
+            let max_timestamp = match segment.largest_timestamp()? {
+                Some(max_timestamp) => max_timestamp,
+                None => segment.modified()?,
+            };
+            Ok(OffsetLocation {
+                lag_bytes: lag,
+                bytes_after_segment: view.segments.iter().skip(index + 1).map(|segment| segment.size()).sum(),
+                segment_bytes: segment.size(),
+                segment_max_timestamp: Some(max_timestamp),
+                ..location
+            })
+        })
+    }
+
+    /// Takes a sample and returns the totals since the partition was opened. The log calls this once per second.
+    pub(crate) fn append_totals(&self) -> AppendTotals {
+        let mut counter = self.inner.append_counter.lock();
+        let (view, offsets) = self.inner.published.load();
+        counter.sample(&view, offsets.log_end);
+        counter.total
+    }
+
+    /// Returns the number of syncs since the partition was opened.
+    pub(crate) fn sync_count(&self) -> u64 {
+        self.inner.sync_count.load(std::sync::atomic::Ordering::Relaxed)
+    }
+}
+
+impl Inner {
+    pub(super) fn count_sync(&self) {
+        self.sync_count.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
+    }
+}
+
+/// Returns the number of log bytes before `offset`, rounded down to an index entry.
+fn byte_position(view: &LogSegments, offset: Offset) -> Result<u64> {
+    let index = view.segment_index(offset);
+    let preceding_bytes: u64 = view.segments.iter().take(index).map(|segment| segment.size()).sum();
+    let Some(segment) = view.segments.get(index) else { return Ok(preceding_bytes) };
+    Ok(preceding_bytes + segment.approximate_position(offset)?)
+}

@@ -1,0 +1,520 @@
+//! A partition's directory, with its lock, checkpoints and metadata files.
+//!
+//! A standalone partition keeps everything in its own directory, and falls back to the parent's files:
+//!
+//! ```text
+//! <parent>/
+//!   .lock                         locked shared, if present
+//!   *-offset-checkpoint           read if the local checkpoint is missing
+//!   .kafka_cleanshutdown          used only if there is no local .lock
+//!   <topic>-<partition>/
+//!     .lock                       locked exclusively while open
+//!     .kafka_cleanshutdown        written on close, removed before recovery
+//!     *-offset-checkpoint         Kafka's format, one entry each
+//!     leader-epoch-checkpoint
+//!     partition.metadata          topic id
+//!     history.taffrail            partition flags
+//!     aborted.taffrail            transaction index checksums
+//!     sync-failed.taffrail        present after a failed fsync
+//!     export-unfinished.taffrail  present until an export completes; prevents opening
+//! ```
+//!
+//! Inside a log, the lock, clean-shutdown file and [`OffsetCheckpoints`] belong to the log. A local `.lock` shows that
+//! the partition was opened standalone. Its local files then take precedence, and are removed once the log has saved
+//! their contents.
+//!
+//! # `history.taffrail`
+//!
+//! Version 1 has this payload:
+//!
+//! ```text
+//! position  size  field
+//!        0     1  bit 0: the log has had an offset gap between batches
+//!                 bit 1: the log has had a transactional batch
+//!                 bit 2: the log has had a batch with a producer id
+//!        1     4  highest leader epoch ever started, big-endian (optional;
+//!                 defaults to the last entry of the epoch checkpoint)
+//! ```
+//!
+//! Bits 0 and 1 are synced before the first such batch is written. Bit 2 is synced before the recovery point passes the
+//! batch, since recovery scans everything after that. If there are segments but no file, as in a directory copied from
+//! a broker, all bits count as set.
+//!
+//! As in Kafka, truncation drops epochs without records from the epoch checkpoint. The highest epoch is saved here
+//! first, so that it is never reused.
+//!
+//! # `sync-failed.taffrail`
+//!
+//! After a failed fsync, later fsyncs do not cover earlier writes (assumption 4 in [`crate::storage`]), even in another
+//! process. This empty file is created when a partition is poisoned or fails to recover. It is removed once recovery
+//! has rewritten everything above the recovery point. It needs no fsync, because a power loss also discards the suspect
+//! page cache.
+
+use std::io::{self, IoSlice};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use super::offset_checkpoints::{CheckpointKind, OffsetCheckpoints};
+use crate::error::{Error, Result};
+use crate::storage::checkpoint::{self, OffsetCheckpoint, clean_shutdown_file, framed, partition_metadata};
+use crate::storage::directory::{
+    LOCK_FILE_NAME, acquire_lock, list, list_or_create, list_or_create_unsynced, parent_of, sync_ancestors,
+    sync_directory,
+};
+use crate::storage::{DirEntry, LockMode, Storage, StorageLock};
+use crate::sync::Mutex;
+use crate::sync::atomic::{AtomicBool, Ordering};
+use crate::trace;
+use crate::types::{LeaderEpoch, Offset, TopicId, TopicPartition};
+
+const EPOCH_CHECKPOINT_FILE: &str = "leader-epoch-checkpoint";
+const FLAGS_FILE: &str = "history.taffrail";
+const SYNC_FAILED_FILE: &str = "sync-failed.taffrail";
+/// Exists in an export directory until all other files are durable.
+const EXPORT_MARKER_FILE: &str = "export-unfinished.taffrail";
+const EXPORT_VERSION: u16 = 1;
+const FLAGS_VERSION: u16 = 1;
+/// Larger than the current format needs, so that a newer file is reported as unsupported rather than corrupt.
+const MAX_FLAGS_BYTES: u64 = 4096;
+
+/// Persistent facts about everything the partition has ever contained.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct PartitionFlags {
+    pub(super) has_gaps: bool,
+    pub(super) has_transactions: bool,
+    pub(super) has_producers: bool,
+    /// The highest leader epoch ever started, if the epoch checkpoint may lack it.
+    pub(super) highest_epoch: Option<LeaderEpoch>,
+}
+
+impl PartitionFlags {
+    /// Flags for a new, empty partition.
+    pub(super) const NONE: Self =
+        Self { has_gaps: false, has_transactions: false, has_producers: false, highest_epoch: None };
+    /// Conservative flags for a partition with unknown contents.
+    pub(super) const UNKNOWN: Self =
+        Self { has_gaps: true, has_transactions: true, has_producers: true, highest_epoch: None };
+}
+
+impl PartitionFlags {
+    fn parse(bytes: &[u8]) -> Self {
+        let Some((flags, rest)) = bytes.split_first() else { return Self::UNKNOWN };
+        let highest_epoch = rest.first_chunk().and_then(|bytes| LeaderEpoch::from_i32(i32::from_be_bytes(*bytes)));
+        // Transactions imply producers, even if bit 2 is clear.
+        let (has_gaps, has_transactions, has_producers) = (flags & 1 != 0, flags & 2 != 0, flags & 6 != 0);
+        Self { has_gaps, has_transactions, has_producers, highest_epoch }
+    }
+
+    fn to_bytes(self) -> Vec<u8> {
+        let flags = u8::from(self.has_gaps) | u8::from(self.has_transactions) << 1 | u8::from(self.has_producers) << 2;
+        let mut bytes = vec![flags];
+        bytes.extend(self.highest_epoch.iter().flat_map(|epoch| epoch.0.to_be_bytes()));
+        bytes
+    }
+}
+
+/// A partition's entries in the offset checkpoint files.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct CheckpointedOffsets {
+    pub(super) recovery_point: Option<Offset>,
+    pub(super) log_start: Option<Offset>,
+    pub(super) high_watermark: Option<Offset>,
+    /// The offset below which the log has been compacted and may have gaps.
+    pub(super) cleaned_offset: Option<Offset>,
+}
+
+/// A locked partition directory.
+#[derive(Debug)]
+pub(super) struct PartitionDir {
+    pub(super) storage: Arc<dyn Storage>,
+    pub(super) path: PathBuf,
+    pub(super) name: TopicPartition,
+    store: CheckpointStore,
+    /// Whether the directory already had its own `.lock` file when it was opened.
+    had_lock_file: bool,
+    /// The listing made on open, until [`Self::take_listing`] consumes it.
+    initial_entries: Mutex<Option<Vec<DirEntry>>>,
+    /// Set while a new directory inside a log is being populated. Directory syncs are deferred to
+    /// [`Self::finish_creation`].
+    is_creating: AtomicBool,
+}
+
+/// The owner of the lock, the offset checkpoints and the clean-shutdown file.
+#[derive(Debug)]
+enum CheckpointStore {
+    /// The partition owns them. The locks are released on close or drop.
+    Standalone(Mutex<Vec<Box<dyn StorageLock>>>),
+    Log {
+        checkpoints: Arc<OffsetCheckpoints>,
+        fail_on_corruption: bool,
+    },
+}
+
+impl PartitionDir {
+    /// Locks the directory of a standalone partition, creating it if needed.
+    pub(super) fn open_standalone(storage: Arc<dyn Storage>, directory: &Path) -> Result<Self> {
+        let file_name = directory.file_name().and_then(|name| name.to_str()).unwrap_or_default();
+        let name = TopicPartition::from_directory_name(file_name)?;
+        // Lock the parent first, so that nothing is created inside a log that is open elsewhere.
+        let parent_lock = parent_of(directory)
+            .map(|parent| parent.join(LOCK_FILE_NAME))
+            .filter(|lock| storage.modified(lock).is_ok());
+        let parent_lock = parent_lock.map(|lock| acquire_lock(&*storage, &lock, LockMode::Shared)).transpose()?;
+        let entries = list_or_create(&*storage, directory)?;
+        let had_lock_file = entries.iter().any(|entry| entry.name == LOCK_FILE_NAME);
+        if !had_lock_file {
+            sync_ancestors(&*storage, directory)?;
+        }
+        let local_lock = acquire_lock(&*storage, &directory.join(LOCK_FILE_NAME), LockMode::Exclusive)?;
+        let locks: Vec<_> = std::iter::once(local_lock).chain(parent_lock).collect();
+        if !had_lock_file {
+            sync_directory(&*storage, directory)?;
+        }
+        let store = CheckpointStore::Standalone(Mutex::new(locks));
+        Ok(Self {
+            storage,
+            path: directory.to_owned(),
+            name,
+            store,
+            had_lock_file,
+            initial_entries: Mutex::new(Some(entries)),
+            is_creating: AtomicBool::new(false),
+        })
+    }
+
+    /// Opens or creates a partition directory inside a log. The log holds the lock and is responsible for syncing the
+    /// parent directory.
+    pub(super) fn open_in_log(
+        storage: Arc<dyn Storage>,
+        directory: &Path,
+        checkpoints: Arc<OffsetCheckpoints>,
+        fail_on_corruption: bool,
+    ) -> Result<Self> {
+        let file_name = directory.file_name().and_then(|name| name.to_str()).unwrap_or_default();
+        let name = TopicPartition::from_directory_name(file_name)?;
+        let entries = list_or_create_unsynced(&*storage, directory)?;
+        let had_lock_file = entries.iter().any(|entry| entry.name == LOCK_FILE_NAME);
+        if had_lock_file {
+            drop(acquire_lock(&*storage, &directory.join(LOCK_FILE_NAME), LockMode::Exclusive)?);
+        }
+        // Resume a creation that an earlier attempt left unfinished.
+        let is_creating = entries.is_empty() || checkpoints.is_creating(&name);
+        if is_creating {
+            checkpoints.begin_creation(&name);
+        }
+        let store = CheckpointStore::Log { checkpoints, fail_on_corruption };
+        Ok(Self {
+            storage,
+            path: directory.to_owned(),
+            name,
+            store,
+            had_lock_file,
+            is_creating: AtomicBool::new(is_creating),
+            initial_entries: Mutex::new(Some(entries)),
+        })
+    }
+
+    pub(super) fn is_standalone(&self) -> bool {
+        matches!(self.store, CheckpointStore::Standalone(_))
+    }
+
+    /// Returns whether recovery must fail, rather than truncate, on corruption that a torn write cannot explain.
+    pub(super) fn fails_on_corruption(&self) -> bool {
+        matches!(self.store, CheckpointStore::Log { fail_on_corruption: true, .. })
+    }
+
+    pub(super) fn unlock(&self) {
+        if let CheckpointStore::Standalone(locks) = &self.store {
+            locks.lock().clear();
+        }
+    }
+
+    /// Removes the local checkpoints and then the lock file left by a standalone open. The log must have saved the
+    /// offsets first.
+    pub(super) fn remove_standalone_files(&self) -> Result<()> {
+        if !self.had_lock_file {
+            return Ok(());
+        }
+        for kind in CheckpointKind::ALL {
+            self.remove(kind.file_name())?;
+        }
+        self.sync_directory()?;
+        self.remove(LOCK_FILE_NAME)?;
+        self.sync_directory()
+    }
+
+    pub(super) fn join(&self, name: &str) -> PathBuf {
+        self.path.join(name)
+    }
+
+    pub(super) fn list(&self) -> Result<Vec<DirEntry>> {
+        list(&*self.storage, &self.path)
+    }
+
+    /// Lists the directory. The first call reuses the listing made on open.
+    pub(super) fn take_listing(&self) -> Result<Vec<DirEntry>> {
+        let entries = self.initial_entries.lock().take();
+        entries.map_or_else(|| self.list(), Ok)
+    }
+
+    /// Performs the directory sync that was deferred during creation, if any.
+    pub(super) fn finish_creation(&self) -> Result<()> {
+        if self.is_creating.load(Ordering::Relaxed) {
+            self.sync_directory()?;
+            self.is_creating.store(false, Ordering::Relaxed);
+            if let CheckpointStore::Log { checkpoints, .. } = &self.store {
+                checkpoints.finish_creation(&self.name);
+            }
+        }
+        Ok(())
+    }
+
+    /// Syncs the directory, unless [`Self::finish_creation`] will do so.
+    pub(super) fn sync_unless_creating(&self) -> Result<()> {
+        if self.is_creating.load(Ordering::Relaxed) { Ok(()) } else { self.sync_directory() }
+    }
+
+    /// Replaces a file atomically. It is durable on return or, in a new directory, after [`Self::finish_creation`].
+    pub(super) fn write_file(&self, name: &str, bytes: &[u8]) -> Result<()> {
+        checkpoint::write_and_rename(&*self.storage, &self.join(name), bytes)?;
+        self.sync_unless_creating()
+    }
+
+    /// Replaces a file without syncing it, so a crash may lose or tear it.
+    pub(super) fn write_unsynced(&self, name: &str, bytes: &[u8]) -> Result<()> {
+        self.remove(name)?;
+        let path = self.join(name);
+        let file = self.storage.create(&path, 0).map_err(|error| Error::io("create", &path, error))?;
+        let result = file.write(0, &[IoSlice::new(bytes)]).map_err(|error| Error::io("write", &path, error));
+        if result.is_err() {
+            self.remove(name)?;
+        }
+        result
+    }
+
+    pub(super) fn sync_directory(&self) -> Result<()> {
+        sync_directory(&*self.storage, &self.path)
+    }
+
+    pub(super) fn remove(&self, name: &str) -> Result<()> {
+        let path = self.join(name);
+        match self.storage.remove(&path) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(Error::io("remove", path, error)),
+            _ => Ok(()),
+        }
+    }
+
+    /// Creates the marker file that makes the next recovery rewrite unsynced data. If this fails, it is retried on
+    /// close.
+    pub(super) fn mark_failed_sync(&self) {
+        match self.storage.create(&self.join(SYNC_FAILED_FILE), 0) {
+            Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
+                trace::warn(&self.path, || format!("failed to create the sync failure marker: {error}"));
+            }
+            _ => {}
+        }
+    }
+
+    /// Returns whether a sync has failed since recovery last rewrote the unsynced data.
+    pub(super) fn has_failed_sync(&self) -> bool {
+        self.storage.modified(&self.join(SYNC_FAILED_FILE)).is_ok()
+    }
+
+    /// Removes the marker file. Everything above the recovery point must have been rewritten.
+    pub(super) fn clear_failed_sync(&self) -> Result<()> {
+        self.remove(SYNC_FAILED_FILE)
+    }
+
+    /// Prevents the directory from being opened until [`Self::end_export`].
+    pub(super) fn begin_export(&self) -> Result<()> {
+        checkpoint::write_framed(&*self.storage, &self.join(EXPORT_MARKER_FILE), EXPORT_VERSION, &[])
+    }
+
+    /// Marks the export as complete. All its files must be durable.
+    pub(super) fn end_export(&self) -> Result<()> {
+        self.remove(EXPORT_MARKER_FILE)?;
+        self.sync_directory()
+    }
+
+    /// Rejects a directory that holds an unfinished export.
+    pub(super) fn check_no_unfinished_export(&self, entries: &[DirEntry]) -> Result<()> {
+        if entries.iter().any(|entry| entry.name == EXPORT_MARKER_FILE) {
+            return Err(Error::UnfinishedExport { path: self.path.clone() });
+        }
+        Ok(())
+    }
+
+    /// Returns whether the last shutdown was clean, and durably removes the local clean-shutdown file.
+    pub(super) fn take_clean_shutdown_file(&self) -> Result<bool> {
+        let remove_local = || clean_shutdown_file::remove(&*self.storage, &self.join(clean_shutdown_file::NAME));
+        match (&self.store, self.had_lock_file) {
+            (_, true) => remove_local(),
+            (CheckpointStore::Log { checkpoints, .. }, false) => Ok(checkpoints.had_clean_shutdown(&self.name)),
+            (CheckpointStore::Standalone(_), false) => {
+                let marker = self.parent_path(clean_shutdown_file::NAME);
+                let in_parent = marker.map_or(Ok(false), |path| clean_shutdown_file::is_present(&*self.storage, &path));
+                Ok(remove_local()? || in_parent?)
+            }
+        }
+    }
+
+    /// Writes the clean-shutdown file if standalone. A log writes its own after closing all partitions.
+    pub(super) fn write_clean_shutdown_file(&self) -> Result<()> {
+        match &self.store {
+            CheckpointStore::Standalone(_) => {
+                clean_shutdown_file::write(&*self.storage, &self.join(clean_shutdown_file::NAME))
+            }
+            CheckpointStore::Log { .. } => Ok(()),
+        }
+    }
+
+    pub(super) fn read_checkpoints(&self) -> Result<CheckpointedOffsets> {
+        Ok(CheckpointedOffsets {
+            recovery_point: self.read_checkpoint(CheckpointKind::RecoveryPoint)?,
+            log_start: self.read_checkpoint(CheckpointKind::LogStart)?,
+            high_watermark: self.read_checkpoint(CheckpointKind::HighWatermark)?,
+            cleaned_offset: self.read_checkpoint(CheckpointKind::Cleaner)?,
+        })
+    }
+
+    /// Reads an offset from the local checkpoint file, falling back to the parent's. A corrupt file counts as missing.
+    fn read_checkpoint(&self, kind: CheckpointKind) -> Result<Option<Offset>> {
+        let name = kind.file_name();
+        let (local_path, parent_path) = match &self.store {
+            CheckpointStore::Standalone(_) => (Some(self.join(name)), self.parent_path(name)),
+            CheckpointStore::Log { .. } => (Some(self.join(name)).filter(|_| self.had_lock_file), None),
+        };
+        for path in local_path.into_iter().chain(parent_path) {
+            if let Some(offsets) = kind.read(&*self.storage, &path)? {
+                return Ok(offsets.get(&self.name).copied());
+            }
+        }
+        match &self.store {
+            CheckpointStore::Standalone(_) => Ok(None),
+            CheckpointStore::Log { checkpoints, .. } => Ok(checkpoints.get(kind, &self.name)),
+        }
+    }
+
+    /// Sets a checkpoint durably.
+    pub(super) fn write_checkpoint(&self, kind: CheckpointKind, offset: Offset) -> Result<()> {
+        match &self.store {
+            CheckpointStore::Standalone(_) => {
+                let entries = std::iter::once((self.name.clone(), offset)).collect();
+                OffsetCheckpoint::write(&*self.storage, &self.join(kind.file_name()), &entries)
+            }
+            CheckpointStore::Log { checkpoints, .. } => checkpoints.write(kind, &self.name, offset),
+        }
+    }
+
+    /// Sets a checkpoint that is safe to lose. Inside a log, the write is deferred and shared with other partitions.
+    pub(super) fn stage_checkpoint(&self, kind: CheckpointKind, offset: Offset) -> Result<()> {
+        match &self.store {
+            CheckpointStore::Standalone(_) => self.write_checkpoint(kind, offset),
+            CheckpointStore::Log { checkpoints, .. } => {
+                checkpoints.stage(kind, &self.name, offset);
+                Ok(())
+            }
+        }
+    }
+
+    /// Reads the leader epoch checkpoint. Returns `None` if it is missing or corrupt and must be rebuilt from the log.
+    pub(super) fn read_epochs(&self) -> Result<Option<Vec<(LeaderEpoch, Offset)>>> {
+        let path = self.join(EPOCH_CHECKPOINT_FILE);
+        match checkpoint::read_epochs(&*self.storage, &path) {
+            Err(Error::CorruptFile { path, reason }) => {
+                trace::warn(&path, || format!("rebuilding corrupt leader epoch checkpoint from the log: {reason}"));
+                Ok(None)
+            }
+            other => other,
+        }
+    }
+
+    pub(super) fn write_epochs(&self, entries: &[(LeaderEpoch, Offset)]) -> Result<()> {
+        self.write_file(EPOCH_CHECKPOINT_FILE, checkpoint::render_epochs(entries).as_bytes())
+    }
+
+    /// Reads the flags file, or returns `None` if it is missing.
+    pub(super) fn read_flags(&self) -> Result<Option<PartitionFlags>> {
+        let bytes = checkpoint::read_framed(&*self.storage, &self.join(FLAGS_FILE), FLAGS_VERSION, MAX_FLAGS_BYTES)?;
+        Ok(bytes.map(|bytes| PartitionFlags::parse(&bytes)))
+    }
+
+    pub(super) fn write_flags(&self, flags: PartitionFlags) -> Result<()> {
+        self.write_file(FLAGS_FILE, &framed::frame(FLAGS_VERSION, &flags.to_bytes()))
+    }
+
+    pub(super) fn read_topic_id(&self) -> Result<Option<[u8; 16]>> {
+        partition_metadata::read(&*self.storage, &self.join(partition_metadata::NAME))
+    }
+
+    /// Reads the topic id for an export, where it is optional. A corrupt or unsupported file counts as missing.
+    pub(super) fn read_topic_id_if_valid(&self) -> Result<Option<[u8; 16]>> {
+        match self.read_topic_id() {
+            Err(error @ (Error::CorruptFile { .. } | Error::UnsupportedVersion { .. })) => {
+                trace::warn(&self.path, || format!("exporting without a topic id: {error}"));
+                Ok(None)
+            }
+            other => other,
+        }
+    }
+
+    /// Checks that the directory belongs to topic `id`, and writes the id if there is none.
+    pub(super) fn ensure_topic_id(&self, id: TopicId) -> Result<()> {
+        match self.read_topic_id()? {
+            None => self.write_topic_id(id.0),
+            Some(found) if found == id.0 => Ok(()),
+            Some(found) => Err(Error::InconsistentClusterId {
+                path: self.path.clone(),
+                found: format!("topic {}", TopicId(found)),
+                expected: format!("topic {id}"),
+            }),
+        }
+    }
+
+    pub(super) fn write_topic_id(&self, id: [u8; 16]) -> Result<()> {
+        self.write_file(partition_metadata::NAME, partition_metadata::render(&id).as_bytes())
+    }
+
+    fn parent_path(&self, name: &str) -> Option<PathBuf> {
+        parent_of(&self.path).map(|parent| parent.join(name))
+    }
+}
+
+/// Parses a file name that consists of a 20-digit offset followed by `suffix`.
+pub(super) fn parse_base_offset(name: &str, suffix: &str) -> Option<Offset> {
+    let digits = name.strip_suffix(suffix)?;
+    let is_well_formed = digits.len() == 20 && digits.bytes().all(|byte| byte.is_ascii_digit());
+    digits.parse::<u64>().ok().filter(|_| is_well_formed).map(Offset).filter(|base| *base <= Offset::MAX)
+}
+
+/// Returns the offset in the name of a log, index or producer snapshot file.
+pub(super) fn file_base_offset(name: &str) -> Option<Offset> {
+    [".log", ".index", ".timeindex", ".txnindex", ".snapshot"].iter().find_map(|suffix| parse_base_offset(name, suffix))
+}
+
+/// Returns whether `name` is a temporary file of Kafka or taffrail that is safe to delete.
+///
+/// ```text
+/// <file>.deleted       deleted by Kafka (also .cleaned.deleted and .swap.deleted)
+/// <file>.<n>.deleted   a deleted segment that was not unlinked yet
+/// <file>.copy.deleted  a copy that was about to replace the file
+/// <file>.cleaned       unfinished compaction output
+/// <file>.tmp           a metadata file that was not renamed into place
+/// ```
+pub(super) fn is_leftover(name: &str) -> bool {
+    if let Some(rest) = name.strip_suffix(".deleted") {
+        let is_number = |part: &str| !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_digit());
+        let is_known_infix = |part: &str| matches!(part, "copy" | "cleaned" | "swap") || is_number(part);
+        return file_base_offset(rest).is_some()
+            || rest
+                .rsplit_once('.')
+                .is_some_and(|(file, part)| is_known_infix(part) && file_base_offset(file).is_some());
+    }
+    if let Some(rest) = name.strip_suffix(".tmp") {
+        return [clean_shutdown_file::NAME, EPOCH_CHECKPOINT_FILE, partition_metadata::NAME, FLAGS_FILE]
+            .contains(&rest)
+            || CheckpointKind::ALL.iter().any(|kind| kind.file_name() == rest)
+            || parse_base_offset(rest, ".snapshot").is_some();
+    }
+    name.strip_suffix(".cleaned").is_some_and(|file| file_base_offset(file).is_some())
+}

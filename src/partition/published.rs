@@ -1,0 +1,229 @@
+//! The state that readers access without the writer lock.
+//!
+//! It consists of an immutable view ([`LogSegments`]) that is replaced as a whole, and three atomic offsets
+//! ([`LogOffsets`]).
+//!
+//! # Invariants
+//!
+//! - Last stable offset ≤ high watermark ≤ log end offset.
+//! - The view contains everything below the offsets. Appends, rolls and recovery publish data before advancing the
+//!   offsets. Truncation lowers the offsets before publishing its view.
+//! - A reader loads the offsets before and after the view and uses the minimum, so they do not exceed its view whether
+//!   the log grew or shrank in between.
+//! - Reads stop at the high watermark or last stable offset, unless they request [`ReadLimit::LogEnd`].
+
+use std::sync::Arc;
+
+use crate::segment::SegmentReader;
+use crate::sync::atomic::{AtomicU64, Ordering};
+use crate::sync::{self, ArcCell};
+use crate::types::{LeaderEpoch, Offset};
+
+/// An immutable view of a partition's segments, log start offset and leader epochs.
+#[derive(Debug, Default)]
+pub(super) struct LogSegments {
+    /// Ascending by base offset; never empty once a partition is open.
+    pub(super) segments: Vec<Arc<SegmentReader>>,
+    /// The first offset that may be read.
+    pub(super) log_start: Offset,
+    /// Start offset of each leader epoch, in ascending order.
+    pub(super) epochs: Vec<(LeaderEpoch, Offset)>,
+    /// Whether the log is known to have no offset gaps between batches.
+    pub(super) contiguous: bool,
+}
+
+impl LogSegments {
+    /// Returns the index of the last segment whose base offset is at or below `offset`, or 0 if there is none.
+    pub(super) fn segment_index(&self, offset: Offset) -> usize {
+        self.segments.partition_point(|segment| segment.base_offset() <= offset).saturating_sub(1)
+    }
+
+    /// Returns the base offset of the segment after the one at `index`.
+    pub(super) fn next_base(&self, index: usize) -> Option<Offset> {
+        self.segments.get(index + 1).map(|segment| segment.base_offset())
+    }
+
+    /// Returns the leader epoch of `offset - 1`, if known.
+    pub(super) fn epoch_before(&self, offset: Offset) -> Option<LeaderEpoch> {
+        let count = self.epochs.partition_point(|(_, start)| *start < offset);
+        count.checked_sub(1).and_then(|index| self.epochs.get(index)).map(|(epoch, _)| *epoch)
+    }
+
+    /// Returns the total size of the segments, excluding indexes.
+    pub(super) fn size_bytes(&self) -> u64 {
+        self.segments.iter().map(|segment| segment.size()).sum()
+    }
+}
+
+/// The offset at which a read stops.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum ReadLimit {
+    /// Stop at the high watermark, or at the last stable offset under
+    /// [`IsolationLevel::ReadCommitted`](crate::IsolationLevel::ReadCommitted).
+    #[default]
+    HighWatermark,
+    /// Stop at the log end offset. The records returned may later be lost to a power failure or truncation.
+    LogEnd,
+}
+
+/// The offsets that bound reads. They only decrease on truncation or reopen.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct LogOffsets {
+    pub(super) log_end: Offset,
+    pub(super) high_watermark: Offset,
+    pub(super) last_stable: Offset,
+}
+
+impl LogOffsets {
+    fn min(self, other: Self) -> Self {
+        Self {
+            log_end: self.log_end.min(other.log_end),
+            high_watermark: self.high_watermark.min(other.high_watermark),
+            last_stable: self.last_stable.min(other.last_stable),
+        }
+    }
+}
+
+impl LogOffsets {
+    /// Returns whether every offset is at least its counterpart in `other`.
+    pub(super) fn all_at_least(self, other: Self) -> bool {
+        self.min(other) == other
+    }
+}
+
+/// The current view and offsets, with loads and stores ordered to keep them consistent.
+#[derive(Debug)]
+pub(super) struct PublishedState<V = LogSegments> {
+    view: ArcCell<V>,
+    log_end: AtomicU64,
+    high_watermark: AtomicU64,
+    last_stable: AtomicU64,
+}
+
+impl<V> PublishedState<V> {
+    pub(super) fn new(view: V, offsets: LogOffsets) -> Self {
+        Self {
+            view: ArcCell::new(sync::Arc::new(view)),
+            log_end: AtomicU64::new(offsets.log_end.0),
+            high_watermark: AtomicU64::new(offsets.high_watermark.0),
+            last_stable: AtomicU64::new(offsets.last_stable.0),
+        }
+    }
+
+    /// Returns the view and offsets that do not exceed it.
+    pub(super) fn load(&self) -> (sync::Arc<V>, LogOffsets) {
+        let before = self.offsets();
+        let view = self.view.load();
+        (view, before.min(self.offsets()))
+    }
+
+    pub(super) fn view(&self) -> sync::Arc<V> {
+        self.view.load()
+    }
+
+    pub(super) fn offsets(&self) -> LogOffsets {
+        // Load the log end offset last, so that concurrent appends cannot leave it below the high watermark.
+        let last_stable = Offset(self.last_stable.load(Ordering::Acquire));
+        let high_watermark = Offset(self.high_watermark.load(Ordering::Acquire));
+        let log_end = Offset(self.log_end.load(Ordering::Acquire));
+        LogOffsets { log_end, high_watermark, last_stable }
+    }
+
+    pub(super) fn log_end(&self) -> Offset {
+        Offset(self.log_end.load(Ordering::Acquire))
+    }
+
+    pub(super) fn high_watermark(&self) -> Offset {
+        Offset(self.high_watermark.load(Ordering::Acquire))
+    }
+
+    pub(super) fn last_stable(&self) -> Offset {
+        Offset(self.last_stable.load(Ordering::Acquire))
+    }
+
+    /// Sets the log end offset. The caller must hold the writer lock and have published the data below `end`.
+    pub(super) fn advance_log_end(&self, end: Offset) {
+        self.log_end.store(end.0, Ordering::Release);
+    }
+
+    /// Sets all three offsets, for an append that is immediately committed and stable. The caller must hold the writer
+    /// lock.
+    pub(super) fn advance_all(&self, end: Offset) {
+        self.log_end.store(end.0, Ordering::Release);
+        self.high_watermark.store(end.0, Ordering::Release);
+        self.last_stable.store(end.0, Ordering::Release);
+    }
+
+    pub(super) fn advance_high_watermark(&self, offset: Offset) {
+        self.high_watermark.fetch_max(offset.0, Ordering::AcqRel);
+    }
+
+    pub(super) fn advance_last_stable(&self, offset: Offset) {
+        self.last_stable.fetch_max(offset.0, Ordering::AcqRel);
+    }
+
+    /// Caps all offsets at `end`. Must be called before publishing a truncated view.
+    pub(super) fn lower_all(&self, end: Offset) {
+        self.last_stable.fetch_min(end.0, Ordering::AcqRel);
+        self.high_watermark.fetch_min(end.0, Ordering::AcqRel);
+        self.log_end.fetch_min(end.0, Ordering::AcqRel);
+    }
+
+    /// Caps the last stable offset when a truncation reopens a transaction.
+    pub(super) fn lower_last_stable(&self, offset: Offset) {
+        self.last_stable.fetch_min(offset.0, Ordering::AcqRel);
+    }
+
+    /// Publishes `view`. Returns the previous one so that it can be dropped outside any lock.
+    pub(super) fn publish(&self, view: V) -> sync::Arc<V> {
+        self.view.store(sync::Arc::new(view))
+    }
+
+    /// Replaces the whole state after a reopen. Offsets are lowered before the view is published and advanced
+    /// afterwards.
+    pub(super) fn replace(&self, view: V, offsets: LogOffsets) -> sync::Arc<V> {
+        self.last_stable.fetch_min(offsets.last_stable.0, Ordering::AcqRel);
+        self.high_watermark.fetch_min(offsets.high_watermark.0, Ordering::AcqRel);
+        self.lower_all(offsets.log_end);
+        let previous = self.publish(view);
+        self.advance_log_end(offsets.log_end);
+        self.advance_high_watermark(offsets.high_watermark);
+        self.advance_last_stable(offsets.last_stable);
+        previous
+    }
+}
+
+#[cfg(all(test, loom))]
+mod loom_tests {
+    use super::{LogOffsets, PublishedState};
+    use crate::sync::Arc;
+    use crate::types::Offset;
+
+    fn offsets_at(offset: u64) -> LogOffsets {
+        LogOffsets { log_end: Offset(offset), high_watermark: Offset(offset), last_stable: Offset(offset) }
+    }
+
+    /// Models the view as its number of offsets. While a writer grows the log to 2 and truncates it to 1, a reader must
+    /// never see an offset beyond its view.
+    #[test]
+    fn loom_offsets_never_exceed_view() {
+        loom::model(|| {
+            let published = Arc::new(PublishedState::new(1_u64, offsets_at(1)));
+            let writer = Arc::clone(&published);
+            let thread = loom::thread::spawn(move || {
+                writer.publish(2);
+                writer.advance_log_end(Offset(2));
+                writer.advance_high_watermark(Offset(2));
+                writer.advance_last_stable(Offset(2));
+                writer.lower_all(Offset(1));
+                writer.publish(1);
+            });
+            let (view, offsets) = published.load();
+            assert!(offsets.log_end.0 <= *view);
+            assert!(offsets.high_watermark.0 <= *view);
+            assert!(offsets.last_stable.0 <= *view);
+            thread.join().unwrap();
+        });
+    }
+}

@@ -1,0 +1,622 @@
+//! Loads a partition from disk and recovers it after a crash, like Kafka's `LogLoader`.
+//!
+//! 1. Clean up leftover files, then read the checkpoints, leader epochs and flags.
+//! 2. Verify every batch from the recovery point onwards. After a clean shutdown, check only the active segment from
+//!    its last index entry.
+//! 3. Truncate the active segment's torn tail, and delete segments below the log start offset.
+//! 4. If the partition requires syncs, rewrite and sync the data above the recovery point.
+//! 5. After an unclean shutdown, start a new leader epoch unless the application manages epochs.
+//!
+//! # Invariants
+//!
+//! - Recovery can be interrupted and repeated. It changes nothing until the clean-shutdown file is removed, and a
+//!   second run truncates the same bytes.
+//! - The log ends at the first invalid batch in the active segment. If valid batches follow, the tail is saved to
+//!   `<base>.cut-<position>` before it is truncated.
+//! - Sealed segments are never truncated. Their corrupt ranges are reported and left in place. Reads fail there and can
+//!   resume after them.
+
+use std::ops::Range;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use super::leftover_files::{DirectoryContents, clean_up_directory};
+use super::offset_checkpoints::CheckpointKind;
+use super::open::FIRST_OFFSET;
+use super::partition_dir::{CheckpointedOffsets, PartitionDir, PartitionFlags};
+use super::producers::ProducerStateManager;
+use super::published::{LogOffsets, LogSegments};
+use super::replay::RecoveryState;
+use super::snapshot_files::SnapshotFiles;
+use super::txn_index_checksums::TxnIndexChecksums;
+use crate::clock::Clock;
+use crate::config::{Durability, HighWatermarkMode, PartitionConfig};
+use crate::epochs::LeaderEpochCache;
+use crate::error::{Corruption, Error, Result};
+use crate::mutants;
+use crate::segment::{InvalidTail, Segment, SegmentConfig, SegmentReader};
+use crate::trace;
+use crate::types::{LeaderEpoch, Offset};
+
+/// The problems found and the repairs made while opening a partition.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct RecoveryReport {
+    /// Whether the partition is new or was closed cleanly, and so needed no recovery.
+    pub clean_shutdown: bool,
+    /// Whether the directory came from elsewhere, such as a Kafka broker.
+    pub imported: bool,
+    /// Number of segments verified.
+    pub segments_verified: usize,
+    /// Number of log bytes verified.
+    pub bytes_verified: u64,
+    /// The invalid tail removed from the active segment. Zero-filled preallocation is not reported.
+    pub truncated_tail: Option<TruncatedTail>,
+    /// Corrupt ranges found in sealed segments. They are left in place.
+    pub corrupt_ranges: Vec<CorruptRange>,
+    /// Offsets that were synced but are now missing, because files were modified externally or the disk lost data.
+    ///
+    /// If no segment survived, the log continues after this range. Otherwise the offsets are reused under a new leader
+    /// epoch.
+    pub lost_offsets: Option<Range<Offset>>,
+    /// The log start offset, if the log ended below it and was restarted there as an empty log.
+    pub restarted_at: Option<Offset>,
+    /// The segment files set aside by such a restart. Later opens ignore them.
+    ///
+    /// To restore them, close the partition, move all other files out of its directory, and remove the `.kept` suffix.
+    pub quarantined: Vec<PathBuf>,
+    /// The leader epoch that was started because of an unclean shutdown.
+    pub new_leader_epoch: Option<LeaderEpoch>,
+}
+
+impl RecoveryReport {
+    /// Returns `true` if recovery found no missing or corrupt data. A torn write at the end of the log counts as
+    /// neither.
+    #[must_use]
+    pub fn is_intact(&self) -> bool {
+        let truncated_valid_batches = self.truncated_tail.as_ref().is_some_and(|tail| tail.saved_to.is_some());
+        !truncated_valid_batches
+            && self.corrupt_ranges.is_empty()
+            && self.lost_offsets.is_none()
+            && self.restarted_at.is_none()
+    }
+}
+
+/// Bytes that recovery removed from the end of the log.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct TruncatedTail {
+    /// Path of the segment file.
+    pub path: PathBuf,
+    /// Byte position at which the file was truncated.
+    pub position: u64,
+    /// Number of bytes removed.
+    pub bytes: u64,
+    /// The corruption found at `position`.
+    pub reason: Corruption,
+    /// Path of a copy of the removed bytes, saved if they contain valid batches.
+    pub saved_to: Option<PathBuf>,
+}
+
+/// A range of a sealed segment that cannot be read.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct CorruptRange {
+    /// Path of the segment file.
+    pub path: PathBuf,
+    /// Byte position at which the corruption starts.
+    pub position: u64,
+    /// The offsets that cannot be read.
+    pub offsets: Range<Offset>,
+    /// The kind of corruption.
+    pub reason: Corruption,
+}
+
+/// The partition state that recovery produces.
+pub(super) struct LoadedLog {
+    pub(super) active: Segment,
+    pub(super) view: LogSegments,
+    pub(super) offsets: LogOffsets,
+    pub(super) epochs: LeaderEpochCache,
+    pub(super) epoch: LeaderEpoch,
+    pub(super) flags: PartitionFlags,
+    pub(super) producers: ProducerStateManager,
+    pub(super) snapshots: SnapshotFiles,
+    pub(super) txn_checksums: TxnIndexChecksums,
+    pub(super) synced_offset: Offset,
+    /// Sealed segments whose bytes may not all be synced.
+    pub(super) unsynced: Vec<Arc<SegmentReader>>,
+    /// Whether the directory may have unsynced changes.
+    pub(super) directory_dirty: bool,
+    /// The offset below which the log is compacted.
+    pub(super) cleaned_offset: Option<Offset>,
+    pub(super) recovery: RecoveryReport,
+}
+
+/// The inputs for one run of recovery.
+pub(super) struct LogLoader<'a> {
+    pub(super) dir: &'a PartitionDir,
+    pub(super) config: &'a PartitionConfig,
+    pub(super) segment_config: &'a SegmentConfig,
+    pub(super) clock: &'a dyn Clock,
+    /// On reopen, the segments that are already open. Their file handles are reused so that existing readers stay
+    /// valid.
+    pub(super) open_segments: &'a [Arc<SegmentReader>],
+    pub(super) clean_shutdown: bool,
+    /// On reopen, the high watermark that the application last requested.
+    pub(super) requested_high_watermark: Option<Offset>,
+}
+
+impl LogLoader<'_> {
+    pub(super) fn load(self) -> Result<LoadedLog> {
+        let dir = self.dir;
+        self.recover().inspect_err(|error| {
+            // The failed operation may have been an fsync.
+            if matches!(error, Error::Io { .. } | Error::Poisoned { .. }) {
+                dir.mark_failed_sync();
+            }
+        })
+    }
+
+    fn recover(self) -> Result<LoadedLog> {
+        let DirectoryContents { mut segment_files, replaced, snapshots } = clean_up_directory(self.dir)?;
+        let checkpoints = self.dir.read_checkpoints()?;
+        let is_new = segment_files.is_empty() && checkpoints.log_start.is_none();
+        let (previous_start, obsolete) = Self::split_at_log_start(&mut segment_files, &checkpoints);
+        // If all segments are missing, continue after the last synced offset.
+        let previous_end = checkpoints
+            .recovery_point
+            .filter(|previous_end| segment_files.is_empty() && *previous_end > previous_start);
+        let log_start = previous_end.filter(|_| !self.dir.fails_on_corruption()).unwrap_or(previous_start);
+        let mut state = self.load_state(
+            &segment_files,
+            &replaced,
+            snapshots,
+            &checkpoints,
+            log_start,
+            is_new && previous_end.is_none(),
+        )?;
+        state.record_lost(
+            previous_end.filter(|_| log_start > previous_start).map(|previous_end| previous_start..previous_end),
+        );
+        if state.segments.is_empty() {
+            state.segments.push(self.create_segment(log_start)?);
+            if !mutants::is_enabled(mutants::SKIPPED_DIRECTORY_SYNC) {
+                self.dir.sync_unless_creating()?;
+            }
+        }
+        let verified_from = self.verify_segments(&mut state)?;
+        if self.has_fatal_data_loss(&state) {
+            return Err(self.data_loss_error(
+                &state,
+                Corruption::Malformed(format!(
+                    "the log ends here but was synced up to offset {}",
+                    state.recovery_point
+                )),
+            ));
+        }
+        if mutants::is_enabled(mutants::REUSED_OFFSET)
+            && !state.report.clean_shutdown
+            && verified_from.0 + 1 == state.segments.len()
+        {
+            state.end = state.offset_at(verified_from)?;
+            state.segments[verified_from.0].truncate_bytes(verified_from.1)?;
+        }
+        let missing = state.end.max(state.log_start)..state.recovery_point;
+        state.record_lost(Some(missing).filter(|lost| !lost.is_empty()));
+        let end = self.resolve_log_end(&mut state, &obsolete)?;
+        if let Some(lost) = &state.report.lost_offsets {
+            trace::warn(&self.dir.path, || format!("lost synced records at offsets {}..{}", lost.start, lost.end));
+        }
+        state.snapshots.remove_above(self.dir, end)?;
+        let synced = self.sync_recovered(&mut state, verified_from, end)?;
+        let cleaned = self.repair_cleaner_checkpoint(&checkpoints, log_start, end)?;
+        self.recover_leader_epoch(&mut state, end)?;
+        self.dir.finish_creation()?;
+        self.finish(state, &checkpoints, verified_from, (end, synced, cleaned))
+    }
+
+    /// Returns the log start offset and splits off the segments entirely below it, always keeping the last one. They
+    /// are only deleted once the log is known to reach its start offset.
+    fn split_at_log_start(
+        segment_files: &mut Vec<(Offset, u64)>,
+        checkpoints: &CheckpointedOffsets,
+    ) -> (Offset, Vec<(Offset, u64)>) {
+        let first = segment_files.first().map_or(FIRST_OFFSET, |(base, _)| *base);
+        let log_start = checkpoints.log_start.map_or(first, |start| start.max(first));
+        let obsolete_count = segment_files.windows(2).take_while(|pair| pair[1].0 <= log_start).count();
+        (log_start, segment_files.drain(..obsolete_count).collect())
+    }
+
+    fn delete_below_log_start(&self, obsolete: &[(Offset, u64)]) -> Result<()> {
+        for (base, _) in obsolete {
+            for suffix in [".log", ".index", ".timeindex", ".txnindex"] {
+                self.dir.remove(&format!("{:020}{suffix}", base.0))?;
+            }
+        }
+        if obsolete.is_empty() { Ok(()) } else { self.dir.sync_directory() }
+    }
+
+    /// Renames a segment to `.kept` because the log ends below its start offset.
+    ///
+    /// There are two possible causes. Under `Durability::Os`, a power loss can drop records that a durable log start
+    /// offset had already passed. Or the checkpoint, which has no checksum, is corrupt. Kafka deletes the segments in
+    /// both cases. The cases are indistinguishable and the second would lose the whole log, so the files are kept and
+    /// reported.
+    fn quarantine(&self, base: Offset, quarantined: &mut Vec<PathBuf>) -> Result<()> {
+        let names: Vec<_> = self.dir.list()?.into_iter().map(|entry| entry.name).collect();
+        for extension in ["log", "txnindex"] {
+            let name = format!("{:020}.{extension}", base.0);
+            if !names.contains(&name) {
+                continue;
+            }
+            let mut to = format!("{name}.kept");
+            for attempt in 2.. {
+                if !names.contains(&to) {
+                    break;
+                }
+                to = format!("{name}.{attempt}.kept");
+            }
+            let (from, to) = (self.dir.join(&name), self.dir.join(&to));
+            // Renaming through a handle works even if readers have the file open.
+            let file = self.dir.storage.open(&from, 0).map_err(|error| Error::io("open", &from, error))?;
+            file.rename(&to).map_err(|error| Error::io("rename", &from, error))?;
+            quarantined.push(to);
+        }
+        Ok(())
+    }
+
+    fn load_state(
+        &self,
+        segment_files: &[(Offset, u64)],
+        replaced: &[Offset],
+        snapshots: SnapshotFiles,
+        checkpoints: &CheckpointedOffsets,
+        log_start: Offset,
+        is_new: bool,
+    ) -> Result<RecoveryState> {
+        let stored_flags = self.read_flags()?;
+        // A crash during creation can leave an empty first segment without a flags file.
+        let is_unwritten = is_new || log_start == FIRST_OFFSET && segment_files.iter().all(|(_, len)| *len == 0);
+        let flags = stored_flags.unwrap_or(if is_unwritten { PartitionFlags::NONE } else { PartitionFlags::UNKNOWN });
+        if stored_flags.is_none() {
+            self.dir.write_flags(flags)?;
+        }
+        let entries = self.dir.read_epochs()?.filter(|entries| self.validate_epochs(entries));
+        let imported = stored_flags.is_none() && !is_unwritten;
+        let rebuild_epochs = imported || entries.is_none();
+        let epochs = LeaderEpochCache::from_entries(entries.unwrap_or_default()).unwrap_or_default();
+        let segments = segment_files
+            .iter()
+            .map(|(base, len)| self.open_segment(*base, *len, replaced))
+            .collect::<Result<Vec<_>>>()?;
+        Ok(RecoveryState {
+            segments,
+            log_start,
+            end: log_start,
+            recovery_point: checkpoints.recovery_point.unwrap_or(log_start).max(log_start),
+            contiguous: !flags.has_gaps
+                && checkpoints.cleaned_offset.is_none()
+                && !self.config.cleanup_policy.compacts(),
+            epochs,
+            rebuild_epochs,
+            flags,
+            producers: ProducerStateManager::default(),
+            snapshots,
+            txn_checksums: if flags.has_transactions {
+                TxnIndexChecksums::read(self.dir)?
+            } else {
+                TxnIndexChecksums::default()
+            },
+            now: self.clock.wall(),
+            report: RecoveryReport {
+                clean_shutdown: self.clean_shutdown || is_new,
+                imported,
+                ..RecoveryReport::default()
+            },
+        })
+    }
+
+    /// Returns whether the epoch checkpoint is valid. If not, it is rebuilt from the log.
+    fn validate_epochs(&self, entries: &[(LeaderEpoch, Offset)]) -> bool {
+        let result = LeaderEpochCache::from_entries(entries.to_vec());
+        if let Err(reason) = &result {
+            trace::warn(&self.dir.path, || {
+                format!("rebuilding invalid leader epoch checkpoint from the log: {reason}")
+            });
+        }
+        result.is_ok()
+    }
+
+    /// Reads the flags, replacing a corrupt file with [`PartitionFlags::UNKNOWN`].
+    fn read_flags(&self) -> Result<Option<PartitionFlags>> {
+        match self.dir.read_flags() {
+            Err(Error::CorruptFile { path, reason }) => {
+                trace::warn(&path, || format!("resetting corrupt partition flags: {reason}"));
+                self.dir.write_flags(PartitionFlags::UNKNOWN)?;
+                Ok(Some(PartitionFlags::UNKNOWN))
+            }
+            other => other,
+        }
+    }
+
+    /// Opens a segment, reusing an existing reader unless its file was replaced or deleted.
+    fn open_segment(&self, base: Offset, len: u64, replaced: &[Offset]) -> Result<Segment> {
+        let find_open = || self.open_segments.iter().find(|reader| reader.base_offset() == base);
+        match find_open().filter(|reader| !replaced.contains(&base) && !reader.is_deleted()) {
+            Some(reader) => Segment::reopen_for_append(reader),
+            None => Segment::load(&self.dir.storage, &self.dir.path, base, len, self.segment_config),
+        }
+    }
+
+    fn create_segment(&self, base: Offset) -> Result<Segment> {
+        Segment::create(&self.dir.storage, &self.dir.path, base, self.segment_config, self.clock.wall())
+    }
+
+    /// Verifies the part of the log that needs it. Returns the segment index and byte position where verification
+    /// started.
+    fn verify_segments(&self, state: &mut RecoveryState) -> Result<(usize, u64)> {
+        let last = state.segments.len() - 1;
+        let epochs_are_unknown = state.epochs.entries().is_empty() && state.rebuild_epochs;
+        if state.report.clean_shutdown && !epochs_are_unknown {
+            if let Some(end) = state.segments[last].clean_end_offset()?.filter(|end| *end >= state.recovery_point) {
+                state.end = end;
+                self.rebuild_producers(state, end)?;
+                return Ok((last, state.segments[last].size()));
+            }
+            trace::warn(&self.dir.path, || "active segment changed after a clean shutdown, running recovery");
+        }
+        state.report.clean_shutdown &= state.segments[last].size() == 0;
+        let from = if epochs_are_unknown { (0, 0) } else { state.verification_start()? };
+        let start = state.offset_at(from)?;
+        // Later snapshots may describe records lost to a truncation or power loss.
+        state.snapshots.remove_above(self.dir, start)?;
+        self.rebuild_producers(state, start)?;
+        let had_producers = state.flags.has_producers;
+        for index in from.0..state.segments.len() {
+            let position = if index == from.0 { from.1 } else { 0 };
+            if index > from.0 {
+                state.write_snapshot(self.dir, index);
+            }
+            let scan = state.verify_segment(self.dir, index, position)?;
+            if let Some(tail) = scan.invalid_tail {
+                self.truncate_tail(state, index, &tail)?;
+            }
+        }
+        if state.flags.has_producers && !had_producers {
+            self.dir.write_flags(state.flags)?;
+        }
+        Ok(from)
+    }
+
+    /// Rebuilds the producer state up to `end`, if the partition has ever had a producer.
+    fn rebuild_producers(&self, state: &mut RecoveryState, end: Offset) -> Result<()> {
+        if state.flags.has_producers {
+            state.rebuild_producers(self.dir, end)?;
+        }
+        Ok(())
+    }
+
+    /// Removes the invalid tail of the active segment.
+    fn truncate_tail(&self, state: &mut RecoveryState, index: usize, tail: &InvalidTail) -> Result<()> {
+        let is_fatal_loss = self.has_fatal_data_loss(state);
+        let Some(segment) = state.segments.get_mut(index) else { return Ok(()) };
+        let path = segment.reader().path();
+        if let Some(magic) = tail.legacy_magic {
+            return Err(Error::LegacyFormat { path, position: tail.position, magic });
+        }
+        if self.dir.fails_on_corruption() && !tail.all_zeros && tail.next_valid_position.is_some() || is_fatal_loss {
+            let offsets = state.end..state.end.max(state.recovery_point);
+            return Err(Error::Corrupt { path, position: tail.position, offsets, reason: tail.reason.clone() });
+        }
+        if !tail.all_zeros {
+            let bytes = segment.reader().size().saturating_sub(tail.position);
+            let saved_to = match tail.next_valid_position {
+                Some(_) => Some(self.save_tail(segment, tail.position)?),
+                None => None,
+            };
+            trace::warn(&path, || format!("truncating {bytes} bytes at position {}: {}", tail.position, tail.reason));
+            let (position, reason) = (tail.position, tail.reason.clone());
+            state.report.truncated_tail = Some(TruncatedTail { path, position, bytes, reason, saved_to });
+            state.report.clean_shutdown = false;
+        }
+        segment.truncate_bytes(tail.position)
+    }
+
+    /// Returns whether synced data is missing and the partition is set to fail on corruption.
+    fn has_fatal_data_loss(&self, state: &RecoveryState) -> bool {
+        self.dir.fails_on_corruption() && state.end < state.recovery_point
+    }
+
+    fn data_loss_error(&self, state: &RecoveryState, reason: Corruption) -> Error {
+        let last = state.segments.last();
+        let path = last.map_or_else(|| self.dir.path.clone(), |segment| segment.reader().path());
+        let position = last.map_or(0, Segment::size);
+        Error::Corrupt { path, position, offsets: state.end..state.recovery_point, reason }
+    }
+
+    /// Copies the bytes from `position` onwards to a file next to the segment.
+    fn save_tail(&self, segment: &Segment, position: u64) -> Result<PathBuf> {
+        let path = self.dir.join(&format!("{:020}.cut-{position}", segment.base_offset().0));
+        match self.dir.storage.remove(&path) {
+            Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(Error::io("remove", path, error)),
+            _ => {}
+        }
+        let end = segment.reader().size();
+        segment.reader().copy_range(position..end, &path, &self.dir.storage)?;
+        self.dir.sync_directory()?;
+        Ok(path)
+    }
+
+    /// Returns the log end offset and deletes the `obsolete` segments. If the log ends below its start offset,
+    /// quarantines all segments and restarts there instead.
+    fn resolve_log_end(&self, state: &mut RecoveryState, obsolete: &[(Offset, u64)]) -> Result<Offset> {
+        let end = state.end;
+        if end >= state.log_start {
+            self.delete_below_log_start(obsolete)?;
+            return Ok(end);
+        }
+        trace::warn(&self.dir.path, || {
+            format!("log end offset {end} is below log start offset {}, restarting with an empty log", state.log_start)
+        });
+        for segment in state.segments.drain(..).rev() {
+            if segment.size() > 0 {
+                self.quarantine(segment.base_offset(), &mut state.report.quarantined)?;
+            } else {
+                segment.reader().mark_deleted(0)?;
+            }
+            self.dir.sync_directory()?;
+        }
+        for (base, _) in obsolete.iter().rev() {
+            self.quarantine(*base, &mut state.report.quarantined)?;
+            self.dir.sync_directory()?;
+        }
+        for path in &state.report.quarantined {
+            trace::warn(path, || "quarantined file because the log ends below its start offset");
+        }
+        state.segments.push(self.create_segment(state.log_start)?);
+        self.dir.sync_directory()?;
+        state.end = state.log_start;
+        state.report.restarted_at = Some(state.log_start);
+        state.producers = ProducerStateManager::default();
+        Ok(state.log_start)
+    }
+
+    /// Makes the recovered data durable if the partition requires syncs. Returns the synced offset.
+    fn sync_recovered(&self, state: &mut RecoveryState, from: (usize, u64), end: Offset) -> Result<Offset> {
+        if state.report.clean_shutdown {
+            return Ok(end);
+        }
+        let requires_sync = self.config.durability != Durability::Os;
+        // After a failed fsync, later fsyncs only cover data that is written again.
+        let had_failed_sync = self.dir.has_failed_sync();
+        let needs_rewrite = requires_sync || had_failed_sync || !self.open_segments.is_empty();
+        for (index, segment) in state.segments.iter_mut().enumerate().skip(from.0) {
+            if needs_rewrite {
+                segment.rewrite(if index == from.0 { from.1 } else { 0 })?;
+            }
+            if requires_sync {
+                segment.sync()?;
+            }
+        }
+        if requires_sync {
+            self.dir.sync_directory()?;
+            self.dir.stage_checkpoint(CheckpointKind::RecoveryPoint, end)?;
+        }
+        if had_failed_sync {
+            self.dir.clear_failed_sync()?;
+        }
+        Ok(if requires_sync { end } else { state.recovery_point.min(end) })
+    }
+
+    /// Resets a cleaner checkpoint that is beyond the log end, so that new records are not treated as compacted.
+    fn repair_cleaner_checkpoint(
+        &self,
+        checkpoints: &CheckpointedOffsets,
+        log_start: Offset,
+        end: Offset,
+    ) -> Result<Option<Offset>> {
+        let Some(cleaned) = checkpoints.cleaned_offset.filter(|cleaned| *cleaned > end) else {
+            return Ok(checkpoints.cleaned_offset);
+        };
+        trace::warn(&self.dir.path, || {
+            format!("resetting cleaner checkpoint {cleaned}, which is beyond log end offset {end}")
+        });
+        self.dir.write_checkpoint(CheckpointKind::Cleaner, log_start)?;
+        Ok(Some(log_start))
+    }
+
+    /// Trims the leader epochs to the recovered log. Starts an epoch if there has never been one, or after an unclean
+    /// shutdown in automatic mode.
+    fn recover_leader_epoch(&self, state: &mut RecoveryState, end: Offset) -> Result<()> {
+        let previous_entries = state.epochs.entries().to_vec();
+        // Readers may have seen an epoch whose records were lost, so it must not be reused. An epoch that starts
+        // exactly at the log end has no records yet and is kept.
+        let highest_epoch = state.epochs.latest().max(state.flags.highest_epoch);
+        state.epochs.truncate_from_end(end.plus(1));
+        state.epochs.truncate_from_start(state.log_start);
+        let manages_epochs = self.config.high_watermark_mode == HighWatermarkMode::Automatic;
+        let next = match highest_epoch {
+            None => Some(LeaderEpoch(0)),
+            Some(LeaderEpoch(latest)) if manages_epochs && !state.report.clean_shutdown => {
+                latest.checked_add(1).map(LeaderEpoch)
+            }
+            Some(latest) if manages_epochs && state.epochs.latest().is_none() => Some(latest),
+            Some(_) => None,
+        };
+        if let Some(epoch) = next {
+            state.epochs.assign(epoch, end);
+            state.report.new_leader_epoch = Some(epoch).filter(|_| !state.report.clean_shutdown);
+        }
+        let is_persisted = state.epochs.latest() >= highest_epoch || state.flags.highest_epoch >= highest_epoch;
+        if !is_persisted {
+            state.flags.highest_epoch = highest_epoch;
+            self.dir.write_flags(state.flags)?;
+        }
+        if state.epochs.entries() == previous_entries { Ok(()) } else { self.dir.write_epochs(state.epochs.entries()) }
+    }
+
+    fn finish(
+        self,
+        state: RecoveryState,
+        checkpoints: &CheckpointedOffsets,
+        from: (usize, u64),
+        (log_end, synced_offset, cleaned_offset): (Offset, Offset, Option<Offset>),
+    ) -> Result<LoadedLog> {
+        let RecoveryState {
+            mut segments,
+            log_start,
+            contiguous,
+            epochs,
+            flags,
+            mut producers,
+            mut snapshots,
+            mut txn_checksums,
+            report,
+            ..
+        } = state;
+        let readers = readers_of(&segments);
+        snapshots.prune(self.dir, &readers);
+        if flags.has_transactions && !report.clean_shutdown {
+            txn_checksums.record_active(self.dir, &readers);
+        }
+        let sealed = readers.iter().take(readers.len().saturating_sub(1));
+        let unsynced = if synced_offset < log_end { sealed.skip(from.0).cloned().collect() } else { Vec::new() };
+        // A clean shutdown syncs the directory, and so does `sync_recovered` except under `Durability::Os`.
+        let directory_dirty = !report.clean_shutdown && self.config.durability == Durability::Os;
+        let active = segments.pop().ok_or(Error::Closed)?;
+        let high_watermark = match self.config.high_watermark_mode {
+            HighWatermarkMode::Automatic => log_end,
+            HighWatermarkMode::Manual => self
+                .requested_high_watermark
+                .or(checkpoints.high_watermark)
+                .unwrap_or(log_start)
+                .clamp(log_start, log_end),
+        };
+        let last_stable = producers.update_last_stable(high_watermark).max(log_start);
+        let view = LogSegments { segments: readers, log_start, epochs: epochs.entries().to_vec(), contiguous };
+        let offsets = LogOffsets { log_end, high_watermark, last_stable };
+        let epoch = epochs.latest().max(flags.highest_epoch).unwrap_or_default();
+        trace::info(&self.dir.path, || format!("opened partition with offsets {log_start}..{log_end}: {report:?}"));
+        Ok(LoadedLog {
+            active,
+            view,
+            offsets,
+            epochs,
+            epoch,
+            flags,
+            producers,
+            snapshots,
+            txn_checksums,
+            synced_offset,
+            unsynced,
+            directory_dirty,
+            cleaned_offset,
+            recovery: report,
+        })
+    }
+}
+
+pub(super) fn readers_of(segments: &[Segment]) -> Vec<Arc<SegmentReader>> {
+    segments.iter().map(|segment| Arc::clone(segment.reader())).collect()
+}

@@ -1,0 +1,250 @@
+//! Scans batches during recovery to verify them and to rebuild leader epochs, producer state and transaction indexes.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use super::append::parse_control_record;
+use super::partition_dir::{PartitionDir, PartitionFlags};
+use super::producers::ProducerStateManager;
+use super::recovery::{CorruptRange, RecoveryReport, readers_of};
+use super::snapshot_files::SnapshotFiles;
+use super::txn_index_checksums::TxnIndexChecksums;
+use crate::epochs::LeaderEpochCache;
+use crate::error::{Corruption, Error, Result};
+use crate::record::header::BatchHeader;
+use crate::segment::{
+    AbortedTransaction, RecoveryChecks, RecoveryMode, RecoveryOptions, Segment, SegmentReader, SegmentRecovery,
+};
+use crate::trace;
+use crate::types::{Offset, Timestamp};
+
+/// The partition state while recovery is in progress.
+pub(super) struct RecoveryState {
+    pub(super) segments: Vec<Segment>,
+    pub(super) log_start: Offset,
+    /// The offset after the last batch seen so far.
+    pub(super) end: Offset,
+    pub(super) recovery_point: Offset,
+    pub(super) contiguous: bool,
+    pub(super) epochs: LeaderEpochCache,
+    /// Whether epochs missing from the checkpoint are taken from the batches rather than treated as corruption.
+    pub(super) rebuild_epochs: bool,
+    pub(super) flags: PartitionFlags,
+    pub(super) producers: ProducerStateManager,
+    pub(super) snapshots: SnapshotFiles,
+    pub(super) txn_checksums: TxnIndexChecksums,
+    /// Wall-clock time used as `last_seen` for all loaded producers.
+    pub(super) now: Timestamp,
+    pub(super) report: RecoveryReport,
+}
+
+impl RecoveryState {
+    /// Reports missing synced records, if any, which also marks the shutdown as unclean.
+    pub(super) fn record_lost(&mut self, lost: Option<Range<Offset>>) {
+        self.report.clean_shutdown &= lost.is_none();
+        self.report.lost_offsets = self.report.lost_offsets.take().or(lost);
+    }
+
+    /// Returns the segment index and the indexed byte position at or before the recovery point. Falls back to the start
+    /// of the segment if there is no valid header at that position.
+    pub(super) fn verification_start(&self) -> Result<(usize, u64)> {
+        let starts_at_or_before = |segment: &Segment| segment.base_offset() <= self.recovery_point;
+        let index = self.segments.partition_point(starts_at_or_before).saturating_sub(1);
+        let Some(segment) = self.segments.get(index) else { return Ok((index, 0)) };
+        let position = segment.reader().indexed_position(self.recovery_point)?;
+        let is_batch_start = position == 0 || segment.reader().header_at(position)?.is_some();
+        Ok((index, if is_batch_start { position } else { 0 }))
+    }
+
+    /// Returns the base offset of the batch at a segment index and byte position.
+    pub(super) fn offset_at(&self, (index, position): (usize, u64)) -> Result<Offset> {
+        let Some(segment) = self.segments.get(index) else { return Ok(self.end) };
+        let header = if position == 0 { None } else { segment.reader().header_at(position)? };
+        Ok(header.map_or(segment.base_offset(), |header| header.base_offset()))
+    }
+
+    /// Verifies and replays one segment, starting at byte position `from`.
+    pub(super) fn verify_segment(
+        &mut self,
+        dir: &PartitionDir,
+        index: usize,
+        start_position: u64,
+    ) -> Result<SegmentRecovery> {
+        let is_last = index + 1 == self.segments.len();
+        let next_base_offset = self.segments.get(index + 1).map(Segment::base_offset);
+        let mode = if is_last { RecoveryMode::Active } else { RecoveryMode::Sealed };
+        let options = RecoveryOptions { mode, start_position, contiguous: self.contiguous, next_base_offset };
+        let mut replayer = BatchReplayer {
+            epochs: &mut self.epochs,
+            rebuild_epochs: self.rebuild_epochs,
+            producers: &mut self.producers,
+            has_producers: self.flags.has_producers,
+            now: self.now,
+        };
+        let Some(segment) = self.segments.get_mut(index) else { return Ok(SegmentRecovery::default()) };
+        let base = segment.base_offset();
+        let scan = segment.recover(&options, &mut replayer)?;
+        self.flags.has_producers |= replayer.has_producers;
+        if scan.next_offset.is_none() && start_position > 0 {
+            // The very first batch was invalid, so scan the whole segment to find where the log ends.
+            if self.flags.has_producers {
+                self.rebuild_producers(dir, base)?;
+            }
+            return self.verify_segment(dir, index, 0);
+        }
+        self.end = scan.next_offset.unwrap_or(base);
+        self.report.segments_verified += 1;
+        self.report.bytes_verified += scan.valid_bytes.saturating_sub(start_position);
+        let path = segment.reader().path();
+        self.report.corrupt_ranges.extend(scan.corrupt_ranges.iter().map(|corruption| CorruptRange {
+            path: path.clone(),
+            position: corruption.position,
+            offsets: corruption.offsets.clone(),
+            reason: corruption.reason.clone(),
+        }));
+        Ok(scan)
+    }
+}
+
+/// Checks the leader epoch of each well-formed batch and applies it to the producer state.
+struct BatchReplayer<'a> {
+    epochs: &'a mut LeaderEpochCache,
+    rebuild_epochs: bool,
+    producers: &'a mut ProducerStateManager,
+    /// Whether the partition has ever had a batch with a producer id.
+    has_producers: bool,
+    now: Timestamp,
+}
+
+impl RecoveryChecks for BatchReplayer<'_> {
+    fn check_batch(
+        &mut self,
+        _position: u64,
+        header: &BatchHeader,
+        bytes: &[u8],
+    ) -> std::result::Result<Option<AbortedTransaction>, Corruption> {
+        self.check_epoch(header)?;
+        if header.producer_id().is_none() {
+            return Ok(None);
+        }
+        self.has_producers = true;
+        Ok(self.producers.apply(header, parse_control_record(header, bytes), self.now))
+    }
+}
+
+impl BatchReplayer<'_> {
+    /// Checks a batch's leader epoch. Epochs are checkpointed before their batches are written, so a mismatch is
+    /// corruption.
+    fn check_epoch(&mut self, header: &BatchHeader) -> std::result::Result<(), Corruption> {
+        let Some(found) = header.leader_epoch() else { return Ok(()) };
+        let base = header.base_offset();
+        if self.rebuild_epochs && self.epochs.latest().is_none_or(|latest| found > latest) {
+            self.epochs.assign(found, base);
+        }
+        match self.epochs.epoch_for_offset(base) {
+            Some(expected) if expected != found => Err(Corruption::Epoch { found: found.0, expected: Some(expected) }),
+            // No entry is fine too: epochs below the log start offset are not retained.
+            _ => Ok(()),
+        }
+    }
+}
+
+impl RecoveryState {
+    /// Rebuilds the producer state up to `end` from the newest snapshot. If a transaction index is invalid, first
+    /// replays from its segment to repair it.
+    pub(super) fn rebuild_producers(&mut self, dir: &PartitionDir, end: Offset) -> Result<()> {
+        let readers = readers_of(&self.segments);
+        if let Some(first_invalid) = self.first_invalid_txn_index(&readers)? {
+            self.replay_producers(dir, &readers, first_invalid, end)?;
+            self.txn_checksums.record_rebuilt(dir, &readers);
+        }
+        self.replay_producers(dir, &readers, end, end)
+    }
+
+    /// Loads the newest snapshot at or below `max_snapshot_offset` and replays the log up to `end`. Rebuilds any
+    /// transaction index that lacks an abort, since it would expose aborted records.
+    fn replay_producers(
+        &mut self,
+        dir: &PartitionDir,
+        readers: &[Arc<SegmentReader>],
+        max_snapshot_offset: Offset,
+        end: Offset,
+    ) -> Result<()> {
+        let (snapshot_offset, mut producers) =
+            self.snapshots.read_newest(dir, max_snapshot_offset)?.unwrap_or_default();
+        producers.reset_last_seen(self.now);
+        for index in segment_index(readers, snapshot_offset)..readers.len() {
+            let Some((segment, reader)) = self.segments.get_mut(index).zip(readers.get(index)) else { break };
+            if index + 1 == readers.len() && (snapshot_offset..end).contains(&reader.base_offset()) {
+                self.snapshots.write(dir, reader.base_offset(), &producers);
+            }
+            let aborted = replay_segment(&mut producers, reader, snapshot_offset..end, self.now)?;
+            if self.flags.has_transactions && !is_indexed(reader, &aborted)? {
+                trace::warn(&reader.path(), || "rebuilding transaction index from the log");
+                segment.rebuild_txn_index(0, &aborted)?;
+            }
+        }
+        self.producers = producers;
+        Ok(())
+    }
+
+    /// Returns the base offset of the first segment whose transaction index needs rebuilding.
+    fn first_invalid_txn_index(&self, readers: &[Arc<SegmentReader>]) -> Result<Option<Offset>> {
+        for reader in readers.iter().filter(|_| self.flags.has_transactions) {
+            if self.txn_checksums.needs_rebuild(reader)? {
+                return Ok(Some(reader.base_offset()));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Writes a producer snapshot at the base offset of segment `index`, to shorten the next recovery.
+    pub(super) fn write_snapshot(&mut self, dir: &PartitionDir, index: usize) {
+        let Some(segment) = self.segments.get(index).filter(|_| self.flags.has_producers) else { return };
+        self.snapshots.write(dir, segment.base_offset(), &self.producers);
+    }
+}
+
+/// Returns the index of the segment that contains `offset`, or 0 if it precedes all segments.
+fn segment_index(readers: &[Arc<SegmentReader>], offset: Offset) -> usize {
+    readers.partition_point(|reader| reader.base_offset() <= offset).saturating_sub(1)
+}
+
+/// Returns whether the segment's transaction index contains every entry in `aborted`.
+fn is_indexed(reader: &SegmentReader, aborted: &[AbortedTransaction]) -> Result<bool> {
+    match reader.aborted_transactions() {
+        Ok(indexed) => Ok(aborted.iter().all(|entry| indexed.contains(entry))),
+        Err(Error::CorruptFile { .. }) => Ok(false),
+        Err(error) => Err(error),
+    }
+}
+
+/// Applies a segment's batches in `range` to `producers`, and returns the transactions they abort.
+fn replay_segment(
+    producers: &mut ProducerStateManager,
+    reader: &SegmentReader,
+    range: Range<Offset>,
+    now: Timestamp,
+) -> Result<Vec<AbortedTransaction>> {
+    let mut aborted = Vec::new();
+    reader.for_each_batch(range.start, range.end, &mut |header, bytes| {
+        aborted.extend(producers.apply(header, parse_control_record(header, bytes), now));
+    })?;
+    Ok(aborted)
+}
+
+/// Returns the producer state as of `end`, by replaying the log from the newest valid snapshot at or below it.
+pub(super) fn rebuild_producers(
+    dir: &PartitionDir,
+    snapshots: &mut SnapshotFiles,
+    readers: &[Arc<SegmentReader>],
+    end: Offset,
+    now: Timestamp,
+) -> Result<ProducerStateManager> {
+    let (snapshot_offset, mut producers) = snapshots.read_newest(dir, end)?.unwrap_or_default();
+    producers.reset_last_seen(now);
+    for reader in readers.iter().skip(segment_index(readers, snapshot_offset)) {
+        replay_segment(&mut producers, reader, snapshot_offset..end, now)?;
+    }
+    Ok(producers)
+}

@@ -1,0 +1,278 @@
+//! Manages the producer snapshot files in a partition directory.
+//!
+//! - A snapshot is **written** on roll and on close. An empty one precedes the first batch with a producer id if the
+//!   log already has records. Recovery and retention write missing ones at segment boundaries.
+//! - The newest valid snapshot at or below the target offset is **read**, and the log is replayed from there.
+//! - A snapshot that lists a transaction as open is **rewritten** before compaction removes its marker. Otherwise
+//!   replay would never end the transaction.
+//! - A snapshot is **deleted** when the log is truncated below it or its segment is deleted. One that is not at a
+//!   segment boundary is deleted once a newer one is synced.
+//!
+//! A missing or corrupt snapshot only causes a longer replay. Snapshots are therefore synced lazily: with sealed
+//! segments, on close, and before the segments they summarize are deleted.
+//!
+//! A snapshot is only valid while the log below it is unchanged. After an unclean shutdown, recovery trusts those at or
+//! below the synced offset where verification starts. It deletes the rest, and the deletion is durable before new
+//! appends count as synced.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use super::partition_dir::{PartitionDir, parse_base_offset};
+use super::producers::{ProducerStateEntry, ProducerStateManager};
+use super::replay::rebuild_producers;
+use super::snapshot_codec;
+use super::{Inner, WriterState};
+use crate::error::{Error, Result};
+use crate::segment::SegmentReader;
+use crate::storage::{DirEntry, checkpoint};
+use crate::trace;
+use crate::types::{Offset, ProducerId};
+
+/// Enough for about 46 million producers.
+const MAX_SNAPSHOT_BYTES: u64 = i32::MAX.unsigned_abs() as u64;
+
+/// The offsets of the snapshot files on disk.
+#[derive(Debug, Default)]
+pub(super) struct SnapshotFiles {
+    offsets: BTreeSet<Offset>,
+    /// The subset of `offsets` that may not be synced.
+    unsynced: BTreeSet<Offset>,
+}
+
+/// A transaction marker that compaction removes because its transaction has no records left.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct RemovedMarker {
+    pub(super) producer: ProducerId,
+    /// Offset of the producer's previous retained marker.
+    pub(super) previous_marker: Option<Offset>,
+    pub(super) offset: Offset,
+}
+
+impl RemovedMarker {
+    /// Returns whether this marker ends a transaction that its producer had open at `offset`.
+    fn ends_txn_open_at(&self, offset: Offset) -> bool {
+        self.previous_marker.is_none_or(|previous| previous < offset) && offset <= self.offset
+    }
+}
+
+impl SnapshotFiles {
+    /// Collects the snapshots in a directory listing.
+    pub(super) fn from_entries(entries: &[DirEntry]) -> Self {
+        let files = entries.iter().filter(|entry| !entry.is_directory);
+        let offsets = files.filter_map(|entry| parse_base_offset(&entry.name, ".snapshot")).collect();
+        Self { offsets, unsynced: BTreeSet::new() }
+    }
+
+    pub(super) fn newest(&self) -> Option<Offset> {
+        self.offsets.last().copied()
+    }
+
+    pub(super) fn unsynced(&self) -> Vec<Offset> {
+        self.unsynced.iter().copied().collect()
+    }
+
+    pub(super) fn mark_synced(&mut self, offsets: &[Offset]) {
+        self.unsynced.retain(|offset| !offsets.contains(offset));
+    }
+
+    /// Returns the newest valid snapshot at or below `end`, with its offset. Deletes any corrupt ones it encounters.
+    pub(super) fn read_newest(
+        &mut self,
+        dir: &PartitionDir,
+        end: Offset,
+    ) -> Result<Option<(Offset, ProducerStateManager)>> {
+        while let Some(offset) = self.offsets.range(..=end).next_back().copied() {
+            if let Some(producers) = self.read(dir, offset)? {
+                return Ok(Some((offset, producers)));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Reads one snapshot. If it is missing or corrupt, discards it and returns `None`.
+    fn read(&mut self, dir: &PartitionDir, offset: Offset) -> Result<Option<ProducerStateManager>> {
+        let path = file_path(dir, offset);
+        let bytes = match checkpoint::read_all(&*dir.storage, &path, MAX_SNAPSHOT_BYTES) {
+            Err(Error::CorruptFile { reason, .. }) => Err(reason),
+            other => Ok(other?),
+        };
+        match bytes.and_then(|bytes| bytes.map(|bytes| snapshot_codec::parse(&bytes, offset)).transpose()) {
+            Ok(Some(producers)) => return Ok(Some(producers)),
+            Ok(None) => {}
+            Err(reason) => {
+                trace::warn(&path, || format!("discarding corrupt producer snapshot and replaying the log: {reason}"));
+                dir.remove(&file_name(offset))?;
+            }
+        }
+        self.untrack(offset);
+        Ok(None)
+    }
+
+    /// Durably rewrites the snapshots that list a transaction ended by one of `markers` as open. Must run before the
+    /// markers are removed. The transactions have no records left at that point.
+    pub(super) fn close_transactions(&mut self, dir: &PartitionDir, markers: &[RemovedMarker]) -> Result<()> {
+        let Some(last) = markers.iter().map(|marker| marker.offset).max() else { return Ok(()) };
+        let offsets: Vec<_> = self.offsets.range(..=last).copied().collect();
+        let mut changed = false;
+        for offset in offsets {
+            let ended_producers: BTreeSet<_> =
+                markers.iter().filter(|marker| marker.ends_txn_open_at(offset)).map(|marker| marker.producer).collect();
+            if ended_producers.is_empty() {
+                continue;
+            }
+            let Some(stored) = self.read(dir, offset)? else { continue };
+            let has_ended = |id: ProducerId, entry: &ProducerStateEntry| {
+                entry.txn_first_offset.is_some() && ended_producers.contains(&id)
+            };
+            if !stored.iter().any(|(id, entry)| has_ended(id, entry)) {
+                continue;
+            }
+            let mut producers = ProducerStateManager::default();
+            for (id, entry) in stored.iter() {
+                let txn_first_offset = entry.txn_first_offset.filter(|_| !has_ended(id, entry));
+                producers.restore(id, ProducerStateEntry { txn_first_offset, ..entry.clone() });
+            }
+            checkpoint::write_and_rename(&*dir.storage, &file_path(dir, offset), &snapshot_codec::encode(&producers))?;
+            self.unsynced.remove(&offset);
+            changed = true;
+        }
+        if changed { dir.sync_directory() } else { Ok(()) }
+    }
+
+    /// Writes a snapshot at `offset` unless one exists. Errors are only logged.
+    pub(super) fn write(&mut self, dir: &PartitionDir, offset: Offset, producers: &ProducerStateManager) {
+        if self.offsets.contains(&offset) {
+            return;
+        }
+        match dir.write_unsynced(&file_name(offset), &snapshot_codec::encode(producers)) {
+            Ok(()) => {
+                self.offsets.insert(offset);
+                self.unsynced.insert(offset);
+            }
+            Err(error) => {
+                trace::warn(&file_path(dir, offset), || format!("failed to write producer snapshot: {error}"))
+            }
+        }
+    }
+
+    /// Deletes the snapshots above `end`, which would not match future appends.
+    pub(super) fn remove_above(&mut self, dir: &PartitionDir, end: Offset) -> Result<()> {
+        while let Some(offset) = self.newest().filter(|offset| *offset > end) {
+            dir.remove(&file_name(offset))?;
+            self.untrack(offset);
+        }
+        Ok(())
+    }
+
+    /// Deletes snapshots that are not at a segment's base offset. Keeps the newest, and also the newest synced one in
+    /// case of a power loss. The next call retries failed deletions.
+    pub(super) fn prune(&mut self, dir: &PartitionDir, segments: &[Arc<SegmentReader>]) {
+        let newest = self.newest();
+        let newest_synced = self.offsets.iter().copied().rfind(|offset| !self.unsynced.contains(offset));
+        let is_base = |offset: Offset| segments.binary_search_by_key(&offset, |segment| segment.base_offset()).is_ok();
+        let is_kept = |offset: Offset| [newest, newest_synced].contains(&Some(offset)) || is_base(offset);
+        let obsolete: Vec<_> = self.offsets.iter().copied().filter(|offset| !is_kept(*offset)).collect();
+        for offset in obsolete {
+            self.remove(dir, offset);
+        }
+    }
+
+    fn remove(&mut self, dir: &PartitionDir, offset: Offset) {
+        match dir.remove(&file_name(offset)) {
+            Ok(()) => self.untrack(offset),
+            Err(error) => {
+                trace::warn(&file_path(dir, offset), || format!("failed to delete producer snapshot: {error}"))
+            }
+        }
+    }
+
+    fn untrack(&mut self, offset: Offset) {
+        self.offsets.remove(&offset);
+        self.unsynced.remove(&offset);
+    }
+}
+
+/// Syncs a snapshot, or returns `false` if it does not exist. On failure the file is deleted, because no later fsync
+/// could be trusted.
+pub(super) fn sync(dir: &PartitionDir, offset: Offset) -> Result<bool> {
+    let path = file_path(dir, offset);
+    match dir.storage.open(&path, 0).and_then(|file| file.sync()) {
+        Ok(()) => Ok(true),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+        Err(error) => {
+            dir.remove(&file_name(offset))?;
+            Err(Error::io("sync", path, error))
+        }
+    }
+}
+
+pub(super) fn file_name(offset: Offset) -> String {
+    format!("{:020}.snapshot", offset.0)
+}
+
+fn file_path(dir: &PartitionDir, offset: Offset) -> PathBuf {
+    dir.join(&file_name(offset))
+}
+
+impl Inner {
+    /// Writes a snapshot at the log end `offset` and prunes old ones, if the partition has ever had a producer.
+    pub(super) fn write_snapshot(&self, writer: &mut WriterState, offset: Offset) {
+        if writer.flags.has_producers {
+            writer.snapshots.write(&self.dir, offset, &self.producers.lock());
+            self.prune_snapshots(writer);
+            self.record_txn_index_checksum(writer);
+        }
+    }
+
+    /// Writes an empty snapshot before the first batch with a producer id, so that earlier records never need
+    /// replaying.
+    pub(super) fn write_first_snapshot(&self, writer: &mut WriterState) {
+        let end = self.published.log_end();
+        if self.published.view().log_start < end {
+            writer.snapshots.write(&self.dir, end, &ProducerStateManager::default());
+        }
+    }
+
+    /// Ensures that there is a synced snapshot at `start`, so that the producer state survives the deletion of earlier
+    /// segments.
+    pub(super) fn ensure_durable_snapshot(&self, writer: &mut WriterState, start: Offset) -> Result<()> {
+        if !writer.flags.has_producers {
+            return Ok(());
+        }
+        self.flush_flags(writer)?;
+        // An existing snapshot may come from a previous process that never synced it.
+        if !writer.snapshots.offsets.contains(&start) || !sync(&self.dir, start)? {
+            writer.snapshots.untrack(start);
+            let (view, now) = (self.published.view(), self.clock.wall());
+            let producers = rebuild_producers(&self.dir, &mut writer.snapshots, &view.segments, start, now)?;
+            writer.snapshots.write(&self.dir, start, &producers);
+            sync(&self.dir, start)?;
+        }
+        self.dir.sync_directory()?;
+        writer.snapshots.mark_synced(&[start]);
+        Ok(())
+    }
+
+    /// Makes the partition flags and all producer snapshots durable.
+    pub(super) fn sync_producer_state(&self, writer: &mut WriterState) -> Result<()> {
+        self.flush_flags(writer)?;
+        let unsynced = writer.snapshots.unsynced();
+        if unsynced.is_empty() {
+            return Ok(());
+        }
+        for offset in &unsynced {
+            sync(&self.dir, *offset)?;
+        }
+        self.dir.sync_directory()?;
+        writer.snapshots.mark_synced(&unsynced);
+        Ok(())
+    }
+
+    /// Deletes the snapshots that the current segments no longer need.
+    pub(super) fn prune_snapshots(&self, writer: &mut WriterState) {
+        writer.snapshots.prune(&self.dir, &self.published.view().segments);
+    }
+}

@@ -1,0 +1,249 @@
+//! A bounded pool of reusable batch buffers (Kafka: `BufferPool`).
+//!
+//! Invariants:
+//!
+//! - The total capacity of allocated and pooled buffers never exceeds the limit. Pooled buffers are evicted to make
+//!   room for an allocation.
+//! - Dropping a [`Buffer`] releases its capacity and wakes the threads waiting for memory.
+//! - A pooled buffer holds no memory beyond its capacity. A [`CompressionBuffer`] is attached only during the append.
+//!
+//! Compression buffers do not count towards the limit. There is one for each batch being compressed, and up to
+//! [`MAX_POOLED_COMPRESSION_BUFFERS`] are cached. Each takes the size of a batch plus the codec's state.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use crate::record::builder::{BatchBuilder, CompressionBuffer};
+use crate::sync::{self, Event, Mutex, Signal};
+
+/// It is rare for more than two threads to compress at the same time.
+const MAX_POOLED_COMPRESSION_BUFFERS: usize = 2;
+
+#[derive(Debug)]
+pub(super) struct BufferPool {
+    limit: usize,
+    state: Mutex<State>,
+    freed: Event,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    used: usize,
+    /// The total capacity of the buffers in `free_lists`.
+    pooled: usize,
+    /// Reusable buffers, keyed by capacity.
+    free_lists: BTreeMap<usize, Vec<BatchBuilder>>,
+    compression_buffers: Vec<CompressionBuffer>,
+}
+
+/// A batch buffer whose capacity counts towards the pool's limit.
+#[derive(Debug)]
+pub(super) struct Buffer {
+    pub(super) builder: BatchBuilder,
+    capacity: usize,
+    /// False for the buffer of an oversized record, which is freed instead of reused.
+    is_poolable: bool,
+    pool: Arc<BufferPool>,
+}
+
+impl BufferPool {
+    pub(super) fn new(limit: usize) -> Arc<Self> {
+        Arc::new(Self { limit, state: Mutex::default(), freed: Event::new() })
+    }
+
+    /// Returns the memory limit in bytes.
+    pub(super) fn limit(&self) -> usize {
+        self.limit
+    }
+
+    /// Returns the total capacity of the buffers in use.
+    #[cfg(test)]
+    pub(super) fn used(&self) -> usize {
+        self.state.lock().used
+    }
+
+    /// Allocates a buffer of `bytes` or `batch_size`, whichever is larger. Returns `None` if that would exceed the
+    /// limit.
+    pub(super) fn try_allocate(self: &Arc<Self>, bytes: usize, batch_size: usize) -> Option<Buffer> {
+        let capacity = bytes.max(batch_size);
+        let (pooled, evicted) = {
+            let mut state = self.state.lock();
+            state.used = state.used.checked_add(capacity).filter(|used| *used <= self.limit)?;
+            let pooled = state.take_pooled(capacity);
+            (pooled, state.evict(self.limit))
+        };
+        drop(evicted);
+        let builder = pooled.unwrap_or_else(|| BatchBuilder::with_capacity(capacity));
+        Some(Buffer { builder, capacity, is_poolable: capacity == batch_size, pool: Arc::clone(self) })
+    }
+
+    /// Raises `signal` whenever memory is released, until the returned guard is dropped.
+    pub(super) fn listen(self: &Arc<Self>, signal: &sync::Arc<Signal>) -> ListenerGuard {
+        self.freed.listen(|| true, signal);
+        ListenerGuard { pool: Arc::clone(self), signal: sync::Arc::clone(signal) }
+    }
+
+    /// Wakes waiting threads, because memory was released or can now be reclaimed.
+    pub(super) fn notify(&self) {
+        self.freed.notify();
+    }
+}
+
+impl State {
+    fn take_pooled(&mut self, capacity: usize) -> Option<BatchBuilder> {
+        let builder = self.free_lists.get_mut(&capacity).and_then(Vec::pop)?;
+        self.pooled -= capacity;
+        Some(builder)
+    }
+
+    /// Removes pooled buffers until the total is within `limit`. Returns them so that they can be freed outside the
+    /// lock.
+    fn evict(&mut self, limit: usize) -> Vec<BatchBuilder> {
+        let mut evicted = Vec::new();
+        while self.used + self.pooled > limit {
+            let Some(mut free_list) = self.free_lists.first_entry() else { break };
+            let capacity = *free_list.key();
+            match free_list.get_mut().pop() {
+                Some(builder) => {
+                    evicted.push(builder);
+                    self.pooled -= capacity;
+                }
+                None => drop(free_list.remove()),
+            }
+        }
+        evicted
+    }
+}
+
+impl Buffer {
+    /// Returns the capacity in bytes.
+    pub(super) fn capacity(&self) -> usize {
+        self.capacity
+    }
+
+    /// Attaches a compression buffer to the batch until this buffer is dropped.
+    pub(super) fn attach_compression_buffer(&mut self) {
+        let compression_buffer = self.pool.state.lock().compression_buffers.pop();
+        self.builder.set_compression_buffer(compression_buffer.unwrap_or_default());
+    }
+}
+
+impl Drop for Buffer {
+    fn drop(&mut self) {
+        let pool = &*self.pool;
+        let mut builder = std::mem::take(&mut self.builder);
+        builder.clear();
+        let mut compression_buffer = builder.take_compression_buffer();
+        let mut state = pool.state.lock();
+        state.used -= self.capacity;
+        let mut unused = None;
+        if self.is_poolable {
+            state.free_lists.entry(self.capacity).or_default().push(builder);
+            state.pooled += self.capacity;
+            if compression_buffer.is_allocated() && state.compression_buffers.len() < MAX_POOLED_COMPRESSION_BUFFERS {
+                state.compression_buffers.push(std::mem::take(&mut compression_buffer));
+            }
+        } else {
+            unused = Some(builder);
+        }
+        drop(state);
+        drop((unused, compression_buffer));
+        pool.notify();
+    }
+}
+
+/// Unregisters a signal from the pool when dropped.
+#[derive(Debug)]
+pub(super) struct ListenerGuard {
+    pool: Arc<BufferPool>,
+    signal: sync::Arc<Signal>,
+}
+
+impl Drop for ListenerGuard {
+    fn drop(&mut self) {
+        self.pool.freed.unlisten(&self.signal);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::BufferPool;
+    use crate::sync::{Arc, Signal};
+
+    fn pooled(pool: &BufferPool) -> (usize, usize) {
+        let state = pool.state.lock();
+        (state.free_lists.values().map(Vec::len).sum(), state.pooled)
+    }
+
+    #[test]
+    fn allocations_respect_limit_and_are_released() {
+        let pool = BufferPool::new(100);
+        let (first, second) = (pool.try_allocate(1, 40), pool.try_allocate(40, 40));
+        assert!(
+            first.is_some() && second.is_some() && pool.try_allocate(1, 40).is_none(),
+            "only two buffers should fit"
+        );
+        drop(first);
+        assert!(pool.try_allocate(61, 40).is_none(), "an oversized buffer should count at its full size");
+        let large = pool.try_allocate(60, 40);
+        assert_eq!((large.is_some(), pool.used()), (true, 100));
+        drop((large, second));
+        assert_eq!((pool.used(), pooled(&pool)), (0, (1, 40)), "oversized buffers should not be pooled");
+        assert!(pool.try_allocate(usize::MAX, 40).is_none());
+    }
+
+    /// The limit also holds with oversized buffers and mixed batch sizes.
+    #[test]
+    fn allocation_evicts_pooled_buffers() {
+        let pool = BufferPool::new(100);
+        let buffers: Vec<_> = (0..4).map(|_| pool.try_allocate(1, 25)).collect();
+        drop(buffers);
+        assert_eq!(pooled(&pool), (4, 100));
+        let large = pool.try_allocate(60, 25);
+        assert_eq!((large.is_some(), pooled(&pool)), (true, (1, 25)));
+        let other = pool.try_allocate(1, 20);
+        assert_eq!((other.is_some(), pooled(&pool)), (true, (0, 0)));
+        drop((large, other));
+        assert_eq!(pooled(&pool), (1, 20));
+        let reused = pool.try_allocate(1, 20);
+        assert_eq!((reused.is_some(), pooled(&pool)), (true, (0, 0)), "the pooled buffer should be reused");
+    }
+
+    #[cfg(feature = "gzip")]
+    #[test]
+    fn compression_buffers_are_pooled_separately() {
+        use super::{Buffer, MAX_POOLED_COMPRESSION_BUFFERS};
+        use crate::record::builder::Record;
+
+        let pool = BufferPool::new(4000);
+        let mut buffers: Vec<Buffer> = (0..4).filter_map(|_| pool.try_allocate(1, 1000)).collect();
+        for buffer in &mut buffers {
+            buffer.attach_compression_buffer();
+            let builder = std::mem::take(&mut buffer.builder).compression(crate::types::Compression::Gzip);
+            buffer.builder = builder;
+            buffer.builder.push(&Record::new("a")).unwrap();
+            buffer.builder.encode().unwrap();
+        }
+        drop(buffers);
+        assert_eq!(pool.state.lock().compression_buffers.len(), MAX_POOLED_COMPRESSION_BUFFERS);
+        let mut state = pool.state.lock();
+        let mut builders = state.free_lists.values_mut().flatten();
+        assert!(builders.all(|builder| !builder.take_compression_buffer().is_allocated()));
+    }
+
+    #[test]
+    fn listener_is_notified_on_release() {
+        let pool = BufferPool::new(40);
+        let signal = Arc::new(Signal::new());
+        let buffer = pool.try_allocate(1, 40);
+        let listener = pool.listen(&signal);
+        assert!(!signal.wait(Duration::ZERO));
+        drop(buffer);
+        assert!(signal.wait(Duration::ZERO));
+        drop(listener);
+        pool.notify();
+        assert!(!signal.wait(Duration::ZERO));
+    }
+}

@@ -1,0 +1,137 @@
+//! Orders a producer's incomplete batches by age, for linger expiry and for reclaiming memory.
+//!
+//! A batch is *open* from its first record until a thread takes it to append it. It is then *in flight* until it has a
+//! result. Closing the producer flushes open batches and waits for those in flight. All batches have the same linger
+//! time, so the oldest expires first.
+//!
+//! Invariants:
+//!
+//! - No batch is inserted after the queue is closed.
+//! - A batch stays in the queue until it has a result.
+//! - [`LingerQueue::deadline`] is never later than the expiry of the oldest open batch. It may be earlier until
+//!   [`LingerQueue::refresh_deadline`] runs, because removing a batch does not notify the scheduler.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+
+use super::partition_queue::PartitionQueue;
+use crate::clock::MonotonicTime;
+use crate::error::{Error, Result};
+use crate::sync::Mutex;
+
+/// Identifies a batch by its creation time, with a counter to break ties.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct BatchId(MonotonicTime, u64);
+
+#[derive(Debug)]
+pub(super) struct LingerQueue {
+    linger: Duration,
+    /// The next linger expiry in [`MonotonicTime`] nanoseconds, or [`NO_DEADLINE`].
+    deadline: AtomicU64,
+    is_closed: AtomicBool,
+    state: Mutex<State>,
+}
+
+const NO_DEADLINE: u64 = u64::MAX;
+
+#[derive(Debug, Default)]
+struct State {
+    open: BTreeMap<BatchId, Arc<PartitionQueue>>,
+    in_flight: BTreeMap<BatchId, Arc<PartitionQueue>>,
+    next_id: u64,
+}
+
+impl LingerQueue {
+    pub(super) fn new(linger: Duration) -> Self {
+        let (deadline, is_closed) = (AtomicU64::new(NO_DEADLINE), AtomicBool::new(false));
+        Self { linger, deadline, is_closed, state: Mutex::default() }
+    }
+
+    #[inline]
+    pub(super) fn is_closed(&self) -> bool {
+        self.is_closed.load(Ordering::Acquire)
+    }
+
+    /// Inserts a batch opened at `now`. Returns its id, and whether the deadline moved earlier.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Closed`] if the queue is closed.
+    pub(super) fn insert(&self, now: MonotonicTime, queue: &Arc<PartitionQueue>) -> Result<(BatchId, bool)> {
+        let mut state = self.state.lock();
+        if self.is_closed() {
+            return Err(Error::Closed);
+        }
+        let batch_id = BatchId(now, state.next_id);
+        state.next_id += 1;
+        state.open.insert(batch_id, Arc::clone(queue));
+        let deadline = now.after(self.linger).0;
+        let is_earlier = deadline < self.deadline.load(Ordering::Relaxed);
+        if is_earlier {
+            self.deadline.store(deadline, Ordering::Release);
+        }
+        Ok((batch_id, is_earlier))
+    }
+
+    pub(super) fn mark_in_flight(&self, batch_id: BatchId) {
+        let mut state = self.state.lock();
+        if let Some(queue) = state.open.remove(&batch_id) {
+            state.in_flight.insert(batch_id, queue);
+        }
+    }
+
+    /// Removes a batch that has completed or stayed empty.
+    pub(super) fn remove(&self, batch_id: BatchId) {
+        let mut state = self.state.lock();
+        let removed = (state.open.remove(&batch_id), state.in_flight.remove(&batch_id));
+        drop(state);
+        drop(removed);
+    }
+
+    /// Returns the oldest open batch, skipping those up to and including `after`.
+    pub(super) fn oldest(&self, after: Option<BatchId>) -> Option<(BatchId, Arc<PartitionQueue>)> {
+        let state = self.state.lock();
+        let mut open = state.open.range(after.map_or(BatchId(MonotonicTime(0), 0), BatchId::next)..);
+        open.next().map(|(batch_id, queue)| (*batch_id, Arc::clone(queue)))
+    }
+
+    /// Returns the batches whose linger time has expired, oldest first.
+    pub(super) fn expired(&self, now: MonotonicTime) -> Vec<(BatchId, Arc<PartitionQueue>)> {
+        let state = self.state.lock();
+        let expired = state.open.iter().take_while(|(batch_id, _)| batch_id.0.after(self.linger) <= now);
+        expired.map(|(batch_id, queue)| (*batch_id, Arc::clone(queue))).collect()
+    }
+
+    /// Returns the partition queues that have an open batch, oldest first.
+    pub(super) fn open_queues(&self) -> Vec<Arc<PartitionQueue>> {
+        self.state.lock().open.values().cloned().collect()
+    }
+
+    /// Returns the next time to check for expired batches.
+    pub(super) fn deadline(&self) -> Option<MonotonicTime> {
+        let deadline = self.deadline.load(Ordering::Acquire);
+        (deadline != NO_DEADLINE).then_some(MonotonicTime(deadline))
+    }
+
+    /// Recomputes the deadline from the oldest open batch.
+    pub(super) fn refresh_deadline(&self) {
+        let state = self.state.lock();
+        let deadline = state.open.keys().next().map_or(NO_DEADLINE, |batch_id| batch_id.0.after(self.linger).0);
+        self.deadline.store(deadline, Ordering::Release);
+    }
+
+    /// Rejects further batches, and returns the partition queues that have an open or in-flight batch.
+    pub(super) fn close(&self) -> Vec<Arc<PartitionQueue>> {
+        let state = self.state.lock();
+        self.is_closed.store(true, Ordering::Release);
+        state.open.values().chain(state.in_flight.values()).cloned().collect()
+    }
+}
+
+impl BatchId {
+    fn next(self) -> Self {
+        Self(self.0, self.1 + 1)
+    }
+}

@@ -1,0 +1,207 @@
+//! A producer's cache of topic metadata and partition queues.
+//!
+//! A partition keeps its queue across metadata changes, which preserves the order of its batches. A recreated topic
+//! gets new queues, and the open batches in the old ones fail.
+//!
+//! Deleted topics must be evicted, or their files would stay open. Eviction runs on a send after a metadata change, on
+//! a flush, and as a [`ScheduledTask`].
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use super::accumulator::RecordAccumulator;
+use super::partition_queue::PartitionQueue;
+use super::partitioner::{PartitionerContext, murmur2};
+use super::sticky::StickyPartition;
+use crate::clock::{ClockReading, MonotonicTime};
+use crate::controller::is_internal;
+use crate::error::{Error, Result};
+use crate::node::{ScheduledTask, Topic};
+use crate::random::Random;
+use crate::record::builder::Record;
+use crate::sync::RwLock;
+use crate::types::Compression;
+
+/// The routes of all topics that a producer has sent to.
+pub(super) struct ProducerMetadata {
+    accumulator: Arc<RecordAccumulator>,
+    routes: RwLock<BTreeMap<Arc<str>, Arc<TopicRoute>>>,
+    /// A lower bound on the metadata version at which deleted topics were last evicted.
+    eviction_version: AtomicU64,
+}
+
+/// The partition queues and partitioning state for one topic.
+pub(super) struct TopicRoute {
+    topic: Arc<Topic>,
+    /// A lower bound on the metadata version from which this route was built.
+    version: u64,
+    queues: Vec<Arc<PartitionQueue>>,
+    sticky: Arc<StickyPartition>,
+    pub(super) compression: Compression,
+}
+
+impl ProducerMetadata {
+    pub(super) fn new(accumulator: &Arc<RecordAccumulator>) -> Self {
+        let eviction_version = AtomicU64::new(accumulator.node.topics_version());
+        Self { accumulator: Arc::clone(accumulator), routes: RwLock::new(BTreeMap::new()), eviction_version }
+    }
+
+    /// Returns the route for a topic, refreshing it if the metadata has changed.
+    pub(super) fn route(&self, name: &str) -> Result<Arc<TopicRoute>> {
+        let version = self.accumulator.node.topics_version();
+        let cached = self.routes.read().get(name).filter(|route| route.version == version).cloned();
+        cached.map_or_else(|| self.refresh(name, version), Ok)
+    }
+
+    /// Evicts deleted topics and returns the queues of all others.
+    pub(super) fn queues(&self) -> Vec<Arc<PartitionQueue>> {
+        self.evict_deleted();
+        self.routes.read().values().flat_map(|route| route.queues.iter().cloned()).collect()
+    }
+
+    /// Builds the route for a topic that is not cached or may have changed. `version` must be read before this call.
+    #[cold]
+    fn refresh(&self, name: &str, version: u64) -> Result<Arc<TopicRoute>> {
+        if is_internal(name) {
+            return Err(Error::InvalidName { name: name.to_owned(), reason: "cannot produce to an internal topic" });
+        }
+        let topic = match self.accumulator.node.topic(name) {
+            Ok(topic) => topic,
+            Err(error) => {
+                self.evict(name, version);
+                return Err(error);
+            }
+        };
+        let mut routes = self.routes.write();
+        let previous = routes.get(name).cloned();
+        if let Some(newer) = previous.as_ref().filter(|previous| previous.version >= version) {
+            return Ok(Arc::clone(newer));
+        }
+        let same_topic = previous.as_deref().filter(|previous| previous.topic.id == topic.id);
+        let route = Arc::new(TopicRoute::new(&self.accumulator, topic, version, same_topic));
+        routes.insert(Arc::clone(&route.topic.name), Arc::clone(&route));
+        // The topic may have been deleted since the lookup, so make sure that eviction checks it.
+        self.eviction_version.fetch_min(version, Ordering::AcqRel);
+        drop(routes);
+        self.evict_deleted();
+        if let Some(previous) = previous.filter(|previous| previous.topic.id != route.topic.id) {
+            previous.fail_pending();
+        }
+        Ok(route)
+    }
+
+    fn evict_deleted(&self) {
+        let version = self.accumulator.node.topics_version();
+        if self.eviction_version.load(Ordering::Acquire) >= version {
+            return;
+        }
+        let mut deleted = Vec::new();
+        let mut routes = self.routes.write();
+        // Read under the lock, so that no cached route is newer than this snapshot.
+        let topics = self.accumulator.node.topics();
+        routes.retain(|name, route| {
+            let exists = topics.get(name).is_some_and(|topic| topic.id == route.topic.id);
+            if !exists {
+                deleted.push(Arc::clone(route));
+            }
+            exists
+        });
+        self.eviction_version.store(version, Ordering::Release);
+        drop(routes);
+        for route in deleted {
+            route.fail_pending();
+        }
+    }
+
+    /// Evicts a topic that was missing at `version`, unless its route is at least that recent.
+    fn evict(&self, name: &str, version: u64) {
+        let mut routes = self.routes.write();
+        let is_older = routes.get(name).is_some_and(|route| route.version < version);
+        let deleted = if is_older { routes.remove(name) } else { None };
+        drop(routes);
+        if let Some(deleted) = deleted {
+            deleted.fail_pending();
+        }
+    }
+}
+
+impl TopicRoute {
+    /// Creates a route, reusing the queues and sticky partition of the same topic's `previous` route.
+    fn new(accumulator: &Arc<RecordAccumulator>, topic: Arc<Topic>, version: u64, previous: Option<&Self>) -> Self {
+        let mut queues = previous.map_or_else(Vec::new, |previous| previous.queues.clone());
+        let added = (0_u32..).zip(&topic.partitions).skip(queues.len());
+        queues.extend(added.map(|(index, partition)| PartitionQueue::new(accumulator, &topic, index, partition)));
+        let count = partition_count(&queues);
+        let sticky = previous.map_or_else(
+            || {
+                let seed = accumulator.config.seed ^ u64::from(murmur2(topic.name.as_bytes()));
+                Arc::new(StickyPartition::new(Random::seeded(seed), count))
+            },
+            |previous| Arc::clone(&previous.sticky),
+        );
+        let compression = accumulator.config.compression.or(topic.config.compression).unwrap_or_default();
+        Self { topic, version, queues, sticky, compression }
+    }
+
+    /// Returns the partition for a record, and whether the partitioner chose the sticky partition.
+    pub(super) fn choose_partition(&self, accumulator: &RecordAccumulator, record: &Record<'_>) -> (u32, bool) {
+        if let Some(partition) = record.partition {
+            return (partition, false);
+        }
+        let sticky_partition = self.sticky.current();
+        let context = PartitionerContext {
+            topic: &self.topic.name,
+            key: record.key,
+            value: record.value,
+            partitions: partition_count(&self.queues),
+            sticky_partition,
+        };
+        let index = accumulator.config.partitioner.partition(&context);
+        (index, index == sticky_partition)
+    }
+
+    pub(super) fn queue(&self, index: u32) -> Result<&Arc<PartitionQueue>> {
+        self.queues.get(index as usize).ok_or_else(|| Error::UnknownPartition {
+            topic: self.topic.name.to_string(),
+            partition: index,
+            partitions: partition_count(&self.queues),
+        })
+    }
+
+    /// Records that `bytes` were sent to the sticky partition. Returns `true` if a new one was chosen.
+    pub(super) fn update_sticky(
+        &self,
+        accumulator: &RecordAccumulator,
+        index: u32,
+        bytes: usize,
+        is_batch_ready: bool,
+    ) -> bool {
+        let partitions = partition_count(&self.queues);
+        partitions > 1 && self.sticky.update(index, bytes, is_batch_ready, accumulator.config.batch_size, partitions)
+    }
+
+    /// Fails the pending batches of a deleted topic.
+    fn fail_pending(&self) {
+        for queue in &self.queues {
+            queue.fail_pending();
+        }
+    }
+}
+
+impl ScheduledTask for ProducerMetadata {
+    fn deadline(&self) -> Option<MonotonicTime> {
+        (self.eviction_version.load(Ordering::Acquire) < self.accumulator.node.topics_version())
+            .then_some(MonotonicTime(0))
+    }
+
+    fn run(&self, _now: ClockReading) {
+        self.evict_deleted();
+    }
+
+    fn close(&self) {}
+}
+
+fn partition_count(queues: &[Arc<PartitionQueue>]) -> u32 {
+    u32::try_from(queues.len()).unwrap_or(u32::MAX)
+}

@@ -1,0 +1,89 @@
+//! Assigns sequence numbers to an idempotent producer's batches in one partition (KIP-98).
+//!
+//! A batch gets its sequence under the send lock, immediately before it is appended. Sequence order therefore matches
+//! append order, and the partition can detect duplicates and gaps.
+//!
+//! After a failed append, the next sequence depends on the error:
+//!
+//! - If the log is unchanged, the sequence is reused.
+//! - After [`Error::Poisoned`], the sequence advances, because the batch may have been written.
+//! - After [`Error::OutOfOrderSequence`] or another producer state mismatch, the batch was not written. It is retried
+//!   at sequence 0, with a producer id that the partition has never seen.
+//!
+//! A mismatch has two causes. Either a reopen or truncation removed batches whose deliveries failed or were never
+//! checked, or the partition was copied from a log in which another producer used the same id.
+//!
+//! As a result, records are never duplicated, reordered, or lost without an error. Only a poisoned partition needs
+//! intervention, through [`Log::reopen_partition`](crate::Log::reopen_partition).
+
+use crate::error::{Error, Result};
+use crate::node::Node;
+use crate::partition::{AppendInfo, Partition};
+use crate::record::builder::BatchBuilder;
+use crate::types::{ProducerEpoch, ProducerId, Sequence};
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Sequencer {
+    producer_id: ProducerId,
+    next_sequence: Sequence,
+}
+
+/// A new batch can be a duplicate only if another writer is using this producer's id.
+const UNEXPECTED_DUPLICATE: &str = "another writer has already used this producer id and sequence";
+
+/// A non-transactional producer never bumps its epoch.
+const EPOCH: ProducerEpoch = ProducerEpoch(0);
+
+impl Sequencer {
+    /// Starts at sequence 0. Allocates a different id if the partition already has state for `producer_id`.
+    pub(super) fn new(producer_id: ProducerId, node: &Node, partition: &Partition) -> Result<Self> {
+        let mut producer_id = producer_id;
+        while partition.has_producer(producer_id) {
+            producer_id = node.allocate_producer_id()?;
+        }
+        Ok(Self { producer_id, next_sequence: Sequence(0) })
+    }
+
+    /// Assigns the next sequence to a batch and writes it with `append`.
+    pub(super) fn append<'p>(
+        &mut self,
+        node: &Node,
+        partition: &'p Partition,
+        builder: &mut BatchBuilder,
+        append: impl Fn(&mut BatchBuilder) -> Result<AppendInfo<'p>>,
+    ) -> Result<AppendInfo<'p>> {
+        let base_sequence = self.assign_sequence(builder);
+        let appended = match append(builder) {
+            Err(error) if is_producer_state_mismatch(&error) => {
+                *self = Self::new(node.allocate_producer_id()?, node, partition)?;
+                return self.append(node, partition, builder, append);
+            }
+            Ok(appended) if appended.duplicate => Err(Error::InvalidRecord(UNEXPECTED_DUPLICATE)),
+            other => other,
+        };
+        if appended.as_ref().is_err_and(leaves_log_unchanged) {
+            self.next_sequence = base_sequence;
+        }
+        appended
+    }
+
+    /// Sets and returns the batch's base sequence. The counter advances immediately, because an append that panics may
+    /// have written the batch.
+    fn assign_sequence(&mut self, builder: &mut BatchBuilder) -> Sequence {
+        let base_sequence = self.next_sequence;
+        builder.producer(self.producer_id, EPOCH, base_sequence);
+        // A batch has fewer than 2^31 records.
+        self.next_sequence = base_sequence.plus(u32::try_from(builder.len()).unwrap_or(u32::MAX));
+        base_sequence
+    }
+}
+
+/// Returns `true` if the partition's state for this producer id disagrees with the producer's.
+fn is_producer_state_mismatch(error: &Error) -> bool {
+    matches!(error, Error::OutOfOrderSequence { .. } | Error::ProducerFenced { .. } | Error::InvalidTransactionState(_))
+}
+
+/// Returns `true` if the error guarantees that nothing was written.
+fn leaves_log_unchanged(error: &Error) -> bool {
+    !matches!(error, Error::Poisoned { .. })
+}

@@ -1,0 +1,372 @@
+//! The persistent state of a quorum member, rebuilt from the records of the metadata partition.
+//!
+//! ```text
+//!  records   H1  e0 e1 e2  H2  e1' e2'  H2 S1 e2'  e3'      H = hard state, e = entry, e' = entry of a later epoch
+//!                   └──┴── overwritten                      S1 = snapshot up to entry 1
+//!  result    hard state 2, snapshot 1, entries 2' 3'
+//! ```
+//!
+//! Once a snapshot is durable, the whole Raft log is appended again ([`RaftLog::records`]) and the log start offset
+//! advances to that copy. A crash can move the start back to a segment boundary, so a replay may begin at any earlier
+//! record. [`RaftLogLoader::finish`] checks that a snapshot marker covers the entries missing at the start.
+//!
+//! Invariants:
+//!
+//! - Entries are contiguous and follow the snapshot.
+//! - Entry epochs never decrease, and never exceed the epoch of the hard state.
+//! - The epoch of the hard state never decreases, and each epoch has at most one vote.
+//! - A duplicate entry is ignored. A conflicting entry must have a later epoch, and replaces all entries from its index
+//!   onwards.
+
+use super::record::RaftRecord;
+use super::{Entry, EntryId, HardState, Persist};
+use crate::types::Offset;
+
+/// The state that a quorum is restored from: the hard state, the id of the latest snapshot, and the entries after it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct RaftLog {
+    hard_state: HardState,
+    snapshot: Option<EntryId>,
+    /// The index of the first entry, or of the next entry if there are none.
+    start_index: Offset,
+    entries: Vec<Entry>,
+}
+
+impl RaftLog {
+    /// Returns the latest epoch and vote.
+    #[must_use]
+    pub const fn hard_state(&self) -> HardState {
+        self.hard_state
+    }
+
+    /// Returns the id of the last entry included in the latest snapshot, or `None` if there is no snapshot.
+    #[must_use]
+    pub const fn snapshot(&self) -> Option<EntryId> {
+        self.snapshot
+    }
+
+    /// Returns the contiguous entries after the snapshot.
+    #[must_use]
+    pub fn entries(&self) -> &[Entry] {
+        &self.entries
+    }
+
+    /// Returns the entry at `index`, or `None` if it does not exist or is covered by the snapshot.
+    #[must_use]
+    pub fn entry(&self, index: Offset) -> Option<&Entry> {
+        let position = index.0.checked_sub(self.start_index.0)?;
+        self.entries.get(usize::try_from(position).ok()?)
+    }
+
+    /// Returns the first index that the snapshot does not cover.
+    #[must_use]
+    pub const fn start_index(&self) -> Offset {
+        self.start_index
+    }
+
+    /// Returns the index of the next entry to be appended.
+    #[must_use]
+    pub fn end_index(&self) -> Offset {
+        self.start_index.plus(self.entries.len() as u64)
+    }
+
+    /// Returns the id of the last entry, even if it is only in the snapshot.
+    #[must_use]
+    pub fn last_entry_id(&self) -> Option<EntryId> {
+        self.entries.last().map(Entry::id).or(self.snapshot)
+    }
+
+    /// Returns the records that reproduce this log, for rewriting it after a snapshot. They may span several batches,
+    /// because a partial rewrite is harmless.
+    pub(crate) fn records(&self) -> impl Iterator<Item = RaftRecord> {
+        let entries = self.entries.iter().cloned().map(RaftRecord::Entry);
+        let snapshot = self.snapshot.map(RaftRecord::Snapshot);
+        std::iter::once(RaftRecord::HardState(self.hard_state)).chain(snapshot).chain(entries)
+    }
+
+    /// Applies a write requested by the quorum. After an error, the quorum must be stopped.
+    pub(crate) fn persist(&mut self, persist: &Persist) -> Result<(), String> {
+        if let Some(first) = persist.entries.first().filter(|first| first.index > self.end_index()) {
+            return Err(format!("entry {} leaves a gap: expected index {}", first.id(), self.end_index()));
+        }
+        RaftRecord::from_persist(persist).try_for_each(|record| self.apply(record))
+    }
+
+    /// Applies one record. A rejected record changes nothing.
+    pub(crate) fn apply(&mut self, record: RaftRecord) -> Result<(), String> {
+        match record {
+            RaftRecord::Entry(entry) => self.append(entry),
+            RaftRecord::HardState(state) => self.set_hard_state(state),
+            RaftRecord::Snapshot(last_included) => self.apply_snapshot_marker(last_included),
+        }
+    }
+
+    fn set_hard_state(&mut self, state: HardState) -> Result<(), String> {
+        let HardState { epoch, vote } = self.hard_state;
+        if state.epoch < epoch {
+            return Err(format!("hard state epoch decreases from {epoch} to {}", state.epoch));
+        }
+        if state.epoch == epoch && vote.is_some() && vote != state.vote {
+            return Err(format!("conflicting votes in epoch {epoch}"));
+        }
+        self.hard_state = state;
+        Ok(())
+    }
+
+    fn append(&mut self, entry: Entry) -> Result<(), String> {
+        self.check_entry_order(entry.id())?;
+        match self.entry(entry.index) {
+            Some(existing) if *existing == entry => return Ok(()),
+            Some(existing) if entry.epoch <= existing.epoch => {
+                return Err(format!("entry {} conflicts with existing entry {}", entry.id(), existing.id()));
+            }
+            _ => {}
+        }
+        self.truncate_to(entry.index);
+        self.entries.push(entry);
+        Ok(())
+    }
+
+    /// Checks that an entry can follow its predecessor, ignoring any existing entry at its index.
+    fn check_entry_order(&self, id: EntryId) -> Result<(), String> {
+        let EntryId { index, epoch } = id;
+        if index >= Offset::MAX {
+            return Err(format!("entry {id} exceeds the maximum index"));
+        }
+        if let Some(snapshot) = self.snapshot.filter(|snapshot| index <= snapshot.index) {
+            return Err(format!("entry {id} is already covered by snapshot {snapshot}"));
+        }
+        if index > self.end_index() && !self.entries.is_empty() {
+            return Err(format!("entry {id} leaves a gap: expected index {}", self.end_index()));
+        }
+        match self.previous_entry_id(index).filter(|previous| epoch < previous.epoch) {
+            Some(previous) => Err(format!("entry {id} has a lower epoch than entry {previous}")),
+            None => Ok(()),
+        }
+    }
+
+    /// Returns the id of the entry before `index`, if it is known.
+    fn previous_entry_id(&self, index: Offset) -> Option<EntryId> {
+        let previous = Offset(index.0.checked_sub(1)?);
+        let in_snapshot = self.snapshot.filter(|snapshot| snapshot.index == previous);
+        self.entry(previous).map(Entry::id).or(in_snapshot)
+    }
+
+    /// Removes the entries from `index` onwards, so that the next entry has that index.
+    fn truncate_to(&mut self, index: Offset) {
+        let retained = index.0.checked_sub(self.start_index.0).and_then(|retained| usize::try_from(retained).ok());
+        self.entries.truncate(retained.unwrap_or(0));
+        if self.entries.is_empty() {
+            self.start_index = index;
+        }
+    }
+
+    /// Removes the entries that a snapshot covers. Later entries are kept unless the log conflicts with the snapshot.
+    fn apply_snapshot_marker(&mut self, last_included: EntryId) -> Result<(), String> {
+        if last_included.index >= Offset::MAX {
+            return Err(format!("snapshot {last_included} exceeds the maximum index"));
+        }
+        if let Some(current) =
+            self.snapshot.filter(|current| last_included.index < current.index || last_included.epoch < current.epoch)
+        {
+            return Err(format!("snapshot moves backwards from {current} to {last_included}"));
+        }
+        let next = last_included.index.plus(1);
+        if self.entry(last_included.index).is_some_and(|entry| entry.epoch == last_included.epoch) {
+            let covered = usize::try_from(next.0 - self.start_index.0).unwrap_or(usize::MAX).min(self.entries.len());
+            self.entries.drain(..covered);
+            self.start_index = next;
+        } else if last_included.index >= self.start_index {
+            self.entries.clear();
+            self.start_index = next;
+        }
+        self.snapshot = Some(last_included);
+        Ok(())
+    }
+
+    /// Checks after a replay that no entries are missing and that the epochs are consistent.
+    fn validate(&self) -> Result<(), String> {
+        let expected = self.snapshot.map_or(Offset::ZERO, |snapshot| snapshot.index.plus(1));
+        if self.start_index > expected {
+            return Err(format!("entries start at index {}: expected {expected}", self.start_index));
+        }
+        let first = self.entries.first().map(Entry::id);
+        if let Some((first, snapshot)) = first.zip(self.snapshot).filter(|(first, last)| first.epoch < last.epoch) {
+            return Err(format!("entry {first} has a lower epoch than snapshot {snapshot}"));
+        }
+        match self.last_entry_id().filter(|last| last.epoch > self.hard_state.epoch) {
+            Some(last) => Err(format!("entry {last} is newer than hard state epoch {}", self.hard_state.epoch)),
+            None => Ok(()),
+        }
+    }
+}
+
+/// Rebuilds a [`RaftLog`] from the records of the metadata partition, in order.
+#[derive(Debug, Default)]
+pub(crate) struct RaftLogLoader {
+    raft_log: RaftLog,
+}
+
+impl RaftLogLoader {
+    /// Decodes and applies the value of the next record.
+    pub(crate) fn replay_record(&mut self, value: &[u8]) -> Result<(), String> {
+        RaftRecord::decode(value).and_then(|record| self.raft_log.apply(record))
+    }
+
+    /// Returns the log, or describes why it is incomplete.
+    pub(crate) fn finish(self) -> Result<RaftLog, String> {
+        self.raft_log.validate().map(|()| self.raft_log)
+    }
+}
+
+#[cfg(test)]
+#[expect(clippy::unwrap_used, reason = "tests may unwrap")]
+mod tests {
+    use bytes::Bytes;
+
+    use super::*;
+    use crate::types::{LeaderEpoch, NodeId};
+
+    fn id(index: u64, epoch: i32) -> EntryId {
+        EntryId { index: Offset(index), epoch: LeaderEpoch(epoch) }
+    }
+
+    fn entry(index: u64, epoch: i32) -> RaftRecord {
+        let payload = Bytes::from(format!("{index} of {epoch}"));
+        RaftRecord::Entry(Entry { index: Offset(index), epoch: LeaderEpoch(epoch), payload })
+    }
+
+    fn hard_state(epoch: i32) -> RaftRecord {
+        RaftRecord::HardState(HardState { epoch: LeaderEpoch(epoch), vote: Some(NodeId(1)) })
+    }
+
+    fn snapshot_marker(index: u64, epoch: i32) -> RaftRecord {
+        RaftRecord::Snapshot(id(index, epoch))
+    }
+
+    fn replay(records: &[RaftRecord]) -> Result<RaftLog, String> {
+        let mut loader = RaftLogLoader::default();
+        records.iter().try_for_each(|record| loader.replay_record(&record.encode()))?;
+        loader.finish()
+    }
+
+    fn ids(raft_log: &RaftLog) -> Vec<EntryId> {
+        raft_log.entries().iter().map(Entry::id).collect()
+    }
+
+    /// Returns the records from the diagram in the module documentation.
+    fn example_records() -> Vec<RaftRecord> {
+        let before = [hard_state(1), entry(0, 1), entry(1, 1), entry(2, 1), hard_state(2), entry(1, 2), entry(2, 2)];
+        before.into_iter().chain([hard_state(2), snapshot_marker(1, 2), entry(2, 2), entry(3, 2)]).collect()
+    }
+
+    #[test]
+    fn replay_drops_overwritten_and_snapshotted_entries() {
+        let raft_log = replay(&example_records()).unwrap();
+        assert_eq!((raft_log.hard_state().epoch, raft_log.snapshot()), (LeaderEpoch(2), Some(id(1, 2))));
+        assert_eq!(ids(&raft_log), [id(2, 2), id(3, 2)]);
+        assert_eq!(
+            (raft_log.start_index(), raft_log.end_index(), raft_log.last_entry_id()),
+            (Offset(2), Offset(4), Some(id(3, 2)))
+        );
+        assert_eq!((raft_log.entry(Offset(1)), raft_log.entry(Offset(4))), (None, None));
+    }
+
+    #[test]
+    fn replay_can_start_anywhere_before_rewrite() {
+        let records = example_records();
+        let expected = replay(&records).unwrap();
+        for from in 0..=7 {
+            assert_eq!(replay(&records[from..]).as_ref(), Ok(&expected), "from record {from}");
+        }
+        assert_eq!(replay(&records[8..]), Err("entry 3 (epoch 2) is newer than hard state epoch 0".to_owned()));
+        let short = replay(&[hard_state(2), entry(1, 2), entry(2, 2)]);
+        assert_eq!(short, Err("entries start at index 1: expected 0".to_owned()));
+        let uncovered = replay(&[hard_state(2), snapshot_marker(4, 2), entry(6, 2)]);
+        assert_eq!(uncovered, Err("entries start at index 6: expected 5".to_owned()));
+    }
+
+    #[test]
+    fn rewrite_restores_entries_before_replay_start() {
+        let entries = [entry(0, 1), entry(1, 1), entry(2, 1), entry(3, 1)];
+        let mut raft_log = replay(&[&[hard_state(1)], &entries[..]].concat()).unwrap();
+        assert_eq!(raft_log.apply(snapshot_marker(0, 1)), Ok(()));
+        let rewritten: Vec<_> = raft_log.records().collect();
+        for from in 0..entries.len() {
+            let records = [&entries[from..], &rewritten].concat();
+            assert_eq!(replay(&records).as_ref(), Ok(&raft_log), "from entry {from}");
+        }
+    }
+
+    #[test]
+    fn full_or_partial_rewrite_is_idempotent() {
+        let raft_log = replay(&example_records()).unwrap();
+        let rewritten: Vec<_> = raft_log.records().collect();
+        assert_eq!(replay(&rewritten).as_ref(), Ok(&raft_log));
+        for count in 0..rewritten.len() {
+            let torn: Vec<_> = example_records().into_iter().chain(rewritten[..count].iter().cloned()).collect();
+            assert_eq!(replay(&torn).as_ref(), Ok(&raft_log), "after rewriting {count} records");
+        }
+    }
+
+    #[test]
+    fn conflicting_snapshot_replaces_entries() {
+        let old = [hard_state(5), entry(0, 1), entry(1, 1), entry(2, 1)];
+        let replay_with = |marker: RaftRecord| replay(&[&old[..], &[marker]].concat()).unwrap();
+        assert_eq!(ids(&replay_with(snapshot_marker(1, 1))), [id(2, 1)]);
+        assert_eq!(ids(&replay_with(snapshot_marker(1, 3))), []);
+        assert_eq!(ids(&replay_with(snapshot_marker(0, 3))), []);
+        assert_eq!(
+            (replay_with(snapshot_marker(1, 3)).end_index(), replay_with(snapshot_marker(9, 3)).end_index()),
+            (Offset(2), Offset(10))
+        );
+    }
+
+    #[test]
+    fn invalid_records_are_rejected_without_changes() {
+        let base = [hard_state(4), snapshot_marker(1, 2), entry(2, 2), entry(3, 3)];
+        let max = i64::MAX.cast_unsigned();
+        let cases = [
+            (entry(5, 3), "entry 5 (epoch 3) leaves a gap: expected index 4"),
+            (entry(1, 4), "entry 1 (epoch 4) is already covered by snapshot 1 (epoch 2)"),
+            (entry(4, 2), "entry 4 (epoch 2) has a lower epoch than entry 3 (epoch 3)"),
+            (entry(2, 1), "entry 2 (epoch 1) has a lower epoch than entry 1 (epoch 2)"),
+            (entry(3, 2), "entry 3 (epoch 2) conflicts with existing entry 3 (epoch 3)"),
+            (entry(max, 4), "entry 9223372036854775807 (epoch 4) exceeds the maximum index"),
+            (snapshot_marker(0, 2), "snapshot moves backwards from 1 (epoch 2) to 0 (epoch 2)"),
+            (snapshot_marker(1, 1), "snapshot moves backwards from 1 (epoch 2) to 1 (epoch 1)"),
+            (snapshot_marker(max, 4), "snapshot 9223372036854775807 (epoch 4) exceeds the maximum index"),
+            (hard_state(3), "hard state epoch decreases from 4 to 3"),
+        ];
+        for (record, reason) in cases {
+            let mut raft_log = replay(&base).unwrap();
+            assert_eq!(raft_log.apply(record), Err(reason.to_owned()));
+            assert_eq!(Ok(raft_log), replay(&base));
+        }
+    }
+
+    #[test]
+    fn rejects_conflicting_vote_or_entry_in_same_epoch() {
+        let vote = |node| RaftRecord::HardState(HardState { epoch: LeaderEpoch(4), vote: node });
+        let mut raft_log = RaftLog::default();
+        assert_eq!(raft_log.apply(vote(None)), Ok(()));
+        assert_eq!(raft_log.apply(vote(Some(NodeId(1)))), Ok(()));
+        assert_eq!(raft_log.apply(vote(Some(NodeId(2)))), Err("conflicting votes in epoch 4".to_owned()));
+        assert_eq!(raft_log.apply(vote(None)), Err("conflicting votes in epoch 4".to_owned()));
+        assert_eq!(raft_log.apply(entry(0, 4)), Ok(()));
+        let existing = Entry { index: Offset(0), epoch: LeaderEpoch(4), payload: Bytes::from_static(b"other") };
+        assert!(raft_log.apply(RaftRecord::Entry(existing)).is_err());
+    }
+
+    #[test]
+    fn persist_rejects_gaps() {
+        let persist = |index| {
+            let entry = Entry { index: Offset(index), epoch: LeaderEpoch(0), payload: Bytes::from_static(b"x") };
+            Persist { seq: super::super::PersistSeq(1), hard_state: None, entries: vec![entry] }
+        };
+        let mut raft_log = RaftLog::default();
+        assert_eq!(raft_log.persist(&persist(1)), Err("entry 1 (epoch 0) leaves a gap: expected index 0".to_owned()));
+        assert_eq!(raft_log.persist(&persist(0)), Ok(()));
+        assert_eq!(raft_log.persist(&persist(1)), Ok(()));
+    }
+}

@@ -1,0 +1,112 @@
+//! Checks that an index file matches its `.log` file.
+//!
+//! Loading has already verified that the entries are complete and increasing. This module compares the first and last
+//! entries with the batch headers. Each must point to the start of a batch that ends at the entry's offset, or to a run
+//! of batches that does, because Kafka can write one entry for a multi-batch append. No entry may be missing after the
+//! last one.
+//!
+//! Corruption in the log after the last entry does not invalidate the index. Every entry is verified again when it is
+//! used.
+
+use std::io;
+
+use super::offset_index::{IndexEntry, OffsetIndex};
+use super::reader::SegmentReader;
+use super::time_index::{TimeIndex, TimeIndexEntry};
+use super::validator::BatchValidator;
+use crate::types::{Offset, Timestamp};
+
+pub(super) fn offset_index_matches_log(reader: &SegmentReader, index: &OffsetIndex) -> io::Result<bool> {
+    let (first, last) = (index.first(), index.last());
+    if index.is_empty() != first.is_none() || first.is_some() != last.is_some() {
+        return Ok(false);
+    }
+    for entry in first.into_iter().chain(last) {
+        if !offset_entry_matches_log(reader, entry)? {
+            return Ok(false);
+        }
+    }
+    Ok(!is_entry_missing_after(reader, last.map_or(0, |entry| entry.position))?)
+}
+
+/// Returns `true` if the headers starting at the entry's position lead to a batch that ends at the entry's offset.
+fn offset_entry_matches_log(reader: &SegmentReader, entry: IndexEntry) -> io::Result<bool> {
+    let (size, validator) = (reader.size(), BatchValidator::new(reader.base_offset));
+    let mut cursor = reader.header_cursor(size);
+    let (mut position, mut expected) = (entry.position, validator.expected_anywhere());
+    while position < size {
+        let Ok(header) = cursor.read_header(position, &validator, expected)? else { return Ok(false) };
+        if header.last_offset() >= entry.offset {
+            return Ok(header.last_offset() == entry.offset);
+        }
+        position += header.size();
+        expected = validator.expected_after(&header);
+    }
+    Ok(false)
+}
+
+/// Returns `true` if a batch starts more than one index interval after byte `last_indexed`.
+fn is_entry_missing_after(reader: &SegmentReader, last_indexed: u64) -> io::Result<bool> {
+    let (size, validator) = (reader.size(), BatchValidator::new(reader.base_offset));
+    let mut cursor = reader.header_cursor(size);
+    let (mut position, mut expected) = (last_indexed, validator.expected_anywhere());
+    while position < size {
+        let Ok(header) = cursor.read_header(position, &validator, expected)? else { return Ok(false) };
+        if position - last_indexed > reader.config.index_interval_bytes.into() {
+            return Ok(true);
+        }
+        position += header.size();
+        expected = validator.expected_after(&header);
+    }
+    Ok(false)
+}
+
+/// Returns `true` if the first and last entries match the log, and no later batch has a larger timestamp.
+pub(super) fn time_index_matches_log(
+    reader: &SegmentReader,
+    index: &TimeIndex,
+    offset_index: &OffsetIndex,
+) -> io::Result<bool> {
+    let (first, last) = (index.first(), index.last());
+    if index.is_empty() != first.is_none() || first.is_some() != last.is_some() {
+        return Ok(false);
+    }
+    if let Some(first) = first
+        && !time_entry_matches_log(reader, first, offset_index, false)?
+    {
+        return Ok(false);
+    }
+    let sentinel = TimeIndexEntry { timestamp: Timestamp(-1), offset: reader.base_offset };
+    time_entry_matches_log(reader, last.unwrap_or(sentinel), offset_index, true)
+}
+
+/// Returns `true` if the batch that ends at the entry's offset has the entry's timestamp. With `is_last`, also requires
+/// that no later batch has a larger one.
+fn time_entry_matches_log(
+    reader: &SegmentReader,
+    entry: TimeIndexEntry,
+    offset_index: &OffsetIndex,
+    is_last: bool,
+) -> io::Result<bool> {
+    let (size, validator) = (reader.size(), BatchValidator::new(reader.base_offset));
+    let mut cursor = reader.header_cursor(size);
+    let mut matched = entry.timestamp.0 < 0;
+    let start = if matched { 0 } else { offset_index.lookup(entry.offset).position };
+    let (mut position, mut expected) = (start, validator.expected_anywhere());
+    while position < size {
+        let Ok(header) = cursor.read_header(position, &validator, expected)? else { return Ok(true) };
+        let last_offset: Offset = header.last_offset();
+        if !matched && last_offset >= entry.offset {
+            matched = last_offset == entry.offset && header.max_timestamp() == Some(entry.timestamp);
+            if !matched || !is_last {
+                return Ok(matched);
+            }
+        }
+        if matched && header.max_timestamp().is_some_and(|timestamp| timestamp > entry.timestamp) {
+            return Ok(false);
+        }
+        position += header.size();
+        expected = validator.expected_after(&header);
+    }
+    Ok(matched)
+}

@@ -1,0 +1,193 @@
+//! Storage for sorted, fixed-size index entries. Older entries are in a file and newer ones in memory.
+//!
+//! ```text
+//!  entries   0 ........ on_disk ........ written ........ len
+//!            file only  |  file and memory  |  memory only
+//! ```
+//!
+//! A single writer appends entries and writes them in 4 KiB blocks, without syncing. Readers search without locking.
+//! Once all entries are written, [`IndexTable::to_file_only`] gives a replacement that holds none in memory.
+
+use std::io::{self, IoSlice};
+use std::marker::PhantomData;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use super::append_only_vec::AppendOnlyVec;
+use super::files::{FileKind, SegmentFiles};
+use crate::sync::atomic::{AtomicUsize, Ordering};
+
+/// A fixed-size entry, stored as bytes on disk and as 64-bit words in memory.
+pub(super) trait TableEntry: Copy + PartialEq + std::fmt::Debug {
+    /// The size of an entry on disk.
+    const BYTES: usize;
+    /// Appends the encoded entry to `out`.
+    fn write(&self, out: &mut Vec<u8>);
+    /// Decodes an entry from exactly [`Self::BYTES`] bytes.
+    fn parse(bytes: &[u8]) -> Self;
+    fn to_words(self) -> [u64; 2];
+    fn from_words(words: [u64; 2]) -> Self;
+}
+
+/// Entries are written in blocks of up to this size.
+const BLOCK_BYTES: usize = 4096;
+
+/// The entries of one index. Only the first `WORDS` words of [`TableEntry::to_words`] are stored.
+#[derive(Debug)]
+pub(super) struct IndexTable<E, const WORDS: usize> {
+    file: Option<(Arc<SegmentFiles>, FileKind)>,
+    on_disk: usize,
+    memory: AppendOnlyVec<WORDS>,
+    written: AtomicUsize,
+    entry: PhantomData<E>,
+}
+
+impl<E: TableEntry, const WORDS: usize> IndexTable<E, WORDS> {
+    /// Creates an empty table, which is memory-only if `file` is `None`.
+    pub(super) fn new(file: Option<(Arc<SegmentFiles>, FileKind)>) -> Self {
+        Self { file, on_disk: 0, memory: AppendOnlyVec::new(), written: AtomicUsize::new(0), entry: PhantomData }
+    }
+
+    /// Creates a table over the first `count` entries of an existing file.
+    pub(super) fn from_file(files: &Arc<SegmentFiles>, kind: FileKind, count: usize) -> Self {
+        Self { on_disk: count, written: AtomicUsize::new(count), ..Self::new(Some((Arc::clone(files), kind))) }
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.on_disk + self.memory.len()
+    }
+
+    /// Returns the entry at `index`, or `None` if it is out of bounds or cannot be read.
+    pub(super) fn get(&self, index: usize) -> Option<E> {
+        match index.checked_sub(self.on_disk) {
+            Some(i) => self.memory.get(i).map(|words| Self::decode_words(words)),
+            None => self.read(index, 1).ok()?.first().copied(),
+        }
+    }
+
+    pub(super) fn last(&self) -> Option<E> {
+        self.get(self.len().checked_sub(1)?)
+    }
+
+    /// Appends an entry. Must not be called concurrently.
+    pub(super) fn push(&self, entry: E) {
+        let words = entry.to_words();
+        self.memory.push(std::array::from_fn(|i| words[i]));
+    }
+
+    /// Binary-searches for the last entry that satisfies `predicate`, which must hold for a prefix of the entries.
+    pub(super) fn find_last(&self, predicate: impl Fn(&E) -> bool) -> io::Result<Option<E>> {
+        let in_memory = self.memory.len();
+        let mut low = 0;
+        let mut high = in_memory;
+        while low < high {
+            let middle = usize::midpoint(low, high);
+            match self.memory.get(middle) {
+                Some(words) if predicate(&Self::decode_words(words)) => low = middle + 1,
+                _ => high = middle,
+            }
+        }
+        match low.checked_sub(1) {
+            Some(i) => Ok(self.memory.get(i).map(Self::decode_words)),
+            None => self.find_last_on_disk(predicate),
+        }
+    }
+
+    fn find_last_on_disk(&self, predicate: impl Fn(&E) -> bool) -> io::Result<Option<E>> {
+        let entries_per_block = BLOCK_BYTES / E::BYTES;
+        let (mut low, mut high) = (0, self.on_disk);
+        while high - low > entries_per_block {
+            let middle = usize::midpoint(low, high);
+            let entries = self.read(middle, 1)?;
+            if entries.first().is_some_and(&predicate) { low = middle } else { high = middle }
+        }
+        let entries = self.read(low, high - low)?;
+        let count = entries.partition_point(predicate);
+        Ok(count.checked_sub(1).and_then(|i| entries.get(i).copied()))
+    }
+
+    /// Returns all entries. The file-only entries are omitted if they cannot be read.
+    pub(super) fn entries(&self) -> Vec<E> {
+        let mut entries = self.read(0, self.on_disk).unwrap_or_default();
+        entries.extend((0..self.memory.len()).filter_map(|i| self.memory.get(i)).map(Self::decode_words));
+        entries
+    }
+
+    /// Reads `count` entries from the file, starting at index `first`.
+    fn read(&self, first: usize, count: usize) -> io::Result<Vec<E>> {
+        let Some((files, kind)) = self.file.as_ref().filter(|_| count > 0) else { return Ok(Vec::new()) };
+        let Some(file) = files.open_index(*kind)? else { return Err(io::ErrorKind::NotFound.into()) };
+        let bytes = file.read((first * E::BYTES) as u64..((first + count) * E::BYTES) as u64)?;
+        if bytes.len() < count * E::BYTES {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        Ok(bytes.chunks_exact(E::BYTES).map(E::parse).collect())
+    }
+
+    fn decode_words(words: [u64; WORDS]) -> E {
+        let mut padded = [0; 2];
+        padded[..WORDS].copy_from_slice(&words);
+        E::from_words(padded)
+    }
+
+    /// Writes as many unwritten entries as fill complete blocks.
+    pub(super) fn write_full_blocks(&self) -> io::Result<()> {
+        let entries_per_block = BLOCK_BYTES / E::BYTES;
+        let unwritten = self.len() - self.written.load(Ordering::Relaxed);
+        if unwritten < entries_per_block {
+            Ok(())
+        } else {
+            self.write_entries(unwritten - unwritten % entries_per_block)
+        }
+    }
+
+    /// Writes all unwritten entries and truncates the file after the last one.
+    pub(super) fn write_all(&self) -> io::Result<()> {
+        let Some((files, kind)) = &self.file else { return Ok(()) };
+        self.write_entries(self.len() - self.written.load(Ordering::Relaxed))?;
+        files.open_or_create_index(*kind)?.truncate((self.len() * E::BYTES) as u64)
+    }
+
+    fn write_entries(&self, count: usize) -> io::Result<()> {
+        let Some((files, kind)) = &self.file else { return Ok(()) };
+        let from = self.written.load(Ordering::Relaxed);
+        let file = files.open_or_create_index(*kind)?;
+        if count > 0 {
+            let mut bytes = Vec::with_capacity(count * E::BYTES);
+            let first = from.saturating_sub(self.on_disk);
+            (first..first + count)
+                .filter_map(|i| self.memory.get(i))
+                .for_each(|words| Self::decode_words(words).write(&mut bytes));
+            file.write((from * E::BYTES) as u64, &[IoSlice::new(&bytes)])?;
+        }
+        self.written.store(from + count, Ordering::Relaxed);
+        Ok(())
+    }
+
+    /// Returns the path of the backing file, if any.
+    pub(super) fn path(&self) -> Option<PathBuf> {
+        self.file.as_ref().map(|(files, kind)| files.path(*kind))
+    }
+
+    /// Returns an equivalent table that holds no entries in memory, or `None` if some are not yet written.
+    pub(super) fn to_file_only(&self) -> Option<Self> {
+        let (files, kind) = self.file.as_ref()?;
+        (self.written.load(Ordering::Relaxed) == self.len()).then(|| Self::from_file(files, *kind, self.len()))
+    }
+
+    /// Returns a table with the first `count` entries. Truncating the file is best effort, since later writes overwrite
+    /// any stale entries.
+    pub(super) fn truncated(&self, count: usize) -> Self {
+        let count = count.min(self.len());
+        let on_disk = self.on_disk.min(count);
+        let written = self.written.load(Ordering::Relaxed).min(count);
+        let table = Self { on_disk, written: AtomicUsize::new(written), ..Self::new(self.file.clone()) };
+        (0..count - on_disk).filter_map(|i| self.memory.get(i)).for_each(|words| table.memory.push(words));
+        if let Some((files, kind)) = &self.file
+            && let Ok(Some(file)) = files.open_index(*kind)
+        {
+            let _ = file.truncate((written * E::BYTES) as u64);
+        }
+        table
+    }
+}

@@ -1,0 +1,248 @@
+//! Collects validated batches from a segment in a single pass.
+//!
+//! One file read is usually enough. Another is needed only if the target batch is unusually far from its index entry,
+//! or larger than the requested size. The pass stops at the first invalid batch and reports the reason.
+
+use bytes::Bytes;
+
+use super::files::FileKind;
+use super::read::SegmentBatches;
+use super::reader::SegmentReader;
+use super::scan::{VERIFY_CHUNK_BYTES, conflicts_with_successors};
+use super::validator::{BatchValidator, ExpectedOffset};
+use crate::error::{Corruption, Error, Result};
+use crate::record::BatchError;
+use crate::record::batches::Batches;
+use crate::record::header::{BatchHeader, HEADER_BYTES, verify_checksum};
+use crate::types::Offset;
+
+/// Extra bytes to read, to allow for skipping to the target batch and peeking at the next header.
+const READ_AHEAD_BYTES: u64 = 4096;
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct ReadRequest<'a> {
+    pub(super) validator: BatchValidator<'a>,
+    pub(super) from: Offset,
+    pub(super) max_bytes: usize,
+    pub(super) up_to: Offset,
+    /// No valid batch at or after `from` extends past this offset.
+    pub(super) log_end_offset: Offset,
+    /// The published size of the segment in bytes.
+    pub(super) segment_size: u64,
+}
+
+#[derive(Debug)]
+pub(super) struct ReadOutput {
+    pub(super) fetched: SegmentBatches,
+    /// The position and error of the invalid batch that stopped the read, if any.
+    pub(super) rejected: Option<(u64, BatchError)>,
+}
+
+enum StopReason {
+    EndOfSegment,
+    LimitReached,
+    Rejected(BatchError),
+    Io(Error),
+}
+
+impl From<Corruption> for StopReason {
+    fn from(reason: Corruption) -> Self {
+        Self::Rejected(BatchError::Corrupt(reason))
+    }
+}
+
+struct BatchCollector<'a> {
+    reader: &'a SegmentReader,
+    request: &'a ReadRequest<'a>,
+    /// Buffered file contents, starting at byte `chunk_start`.
+    chunk: Bytes,
+    chunk_start: u64,
+    position: u64,
+    expected: ExpectedOffset,
+    /// The offset of the index entry that the read started from, until a batch that ends there confirms it.
+    indexed_offset: Option<Offset>,
+    batches: Batches,
+    /// File position of the first batch in `batches`.
+    batches_start: u64,
+    next_offset: Offset,
+}
+
+/// Reads batches from byte `position`, where the base offset must satisfy `expected`.
+///
+/// If `position` came from an index entry, `indexed_offset` is that entry's offset. A batch must end exactly there.
+pub(super) fn read_batches(
+    reader: &SegmentReader,
+    request: &ReadRequest<'_>,
+    position: u64,
+    expected: ExpectedOffset,
+    indexed_offset: Option<Offset>,
+) -> Result<ReadOutput> {
+    let mut collector = BatchCollector {
+        reader,
+        request,
+        chunk: Bytes::new(),
+        chunk_start: position,
+        position,
+        expected,
+        indexed_offset,
+        batches: Batches::default(),
+        batches_start: position,
+        next_offset: request.from,
+    };
+    let reason = loop {
+        if let Err(reason) = collector.step() {
+            break reason;
+        }
+    };
+    let (end_of_segment, rejected) = match reason {
+        StopReason::EndOfSegment => (true, None),
+        StopReason::LimitReached => (false, None),
+        StopReason::Rejected(error) => (false, Some((collector.position, error))),
+        StopReason::Io(error) => return Err(error),
+    };
+    let fetched = SegmentBatches { batches: collector.batches, next_offset: collector.next_offset, end_of_segment };
+    Ok(ReadOutput { fetched, rejected })
+}
+
+impl BatchCollector<'_> {
+    /// Collects or skips the next batch.
+    #[inline]
+    fn step(&mut self) -> std::result::Result<(), StopReason> {
+        if self.position >= self.request.segment_size {
+            return Err(StopReason::EndOfSegment);
+        }
+        self.fill(HEADER_BYTES as u64)?;
+        let header = self.parse_header()?;
+        self.check_index_entry(&header)?;
+        if header.last_offset() >= self.request.from {
+            self.add_batch(header)?;
+        }
+        self.expected = self.request.validator.expected_after(&header);
+        self.position += header.size();
+        Ok(())
+    }
+
+    /// Buffers the next `len` bytes, or the rest of the segment. Collected batches share the current chunk, so once
+    /// there are any, this stops the read instead of loading another chunk.
+    #[inline]
+    fn fill(&mut self, len: u64) -> std::result::Result<(), StopReason> {
+        if self.buffered().len() as u64 >= len.min(self.request.segment_size - self.position) {
+            return Ok(());
+        }
+        if !self.batches.is_empty() {
+            return Err(StopReason::LimitReached);
+        }
+        let skipped = u64::from(self.reader.config.index_interval_bytes).min(VERIFY_CHUNK_BYTES);
+        let read_size = (self.request.max_bytes as u64).saturating_add(skipped + READ_AHEAD_BYTES).max(len);
+        let read_end = self.position.saturating_add(read_size).min(self.request.segment_size);
+        let result = self.reader.files.log().read(self.position..read_end);
+        self.chunk = result.map_err(|e| StopReason::Io(self.reader.files.io_error("read", FileKind::Log, e)))?;
+        self.chunk_start = self.position;
+        Ok(())
+    }
+
+    /// Returns the buffered bytes from the current position.
+    #[inline]
+    fn buffered(&self) -> &[u8] {
+        let skip = usize::try_from(self.position - self.chunk_start).unwrap_or(usize::MAX);
+        self.chunk.get(skip..).unwrap_or_default()
+    }
+
+    #[inline]
+    fn parse_header(&self) -> std::result::Result<BatchHeader, Corruption> {
+        let bytes = self.buffered();
+        let header = BatchHeader::parse(bytes)?;
+        let available = self.request.segment_size - self.position;
+        if header.size() > available {
+            return Err(Corruption::Truncated { needed: header.size(), available });
+        }
+        self.request.validator.validate(&header, bytes, self.expected)?;
+        Ok(header)
+    }
+
+    /// Checks `header` against the index entry. A match confirms the batch's offsets, so they need not be compared with
+    /// the following batches.
+    #[inline]
+    fn check_index_entry(&mut self, header: &BatchHeader) -> std::result::Result<(), Corruption> {
+        let Some(offset) = self.indexed_offset.filter(|offset| header.last_offset() >= *offset) else { return Ok(()) };
+        if header.last_offset() != offset {
+            return Err(Corruption::UnexpectedBaseOffset { found: header.base_offset().to_i64(), expected: offset });
+        }
+        self.indexed_offset = None;
+        self.expected = ExpectedOffset { offset: header.base_offset(), exact: true };
+        Ok(())
+    }
+
+    /// Validates a batch and adds it to the result.
+    #[inline]
+    fn add_batch(&mut self, header: BatchHeader) -> std::result::Result<(), StopReason> {
+        let exceeds_limit = header.next_offset() > self.request.up_to;
+        if (exceeds_limit && !self.batches.is_empty()) || !self.fits(&header) {
+            return Err(StopReason::LimitReached);
+        }
+        self.fill(header.size())?;
+        if self.conflicts_with_successors(&header)? {
+            let found = header.base_offset().to_i64();
+            return Err(Corruption::UnexpectedBaseOffset { found, expected: self.expected.offset }.into());
+        }
+        if exceeds_limit {
+            return Err(self.stop_at_limit(&header));
+        }
+        if self.batches.is_empty() {
+            self.batches_start = self.position;
+            self.batches = Batches::new(self.chunk.slice(self.chunk.len() - self.buffered().len()..));
+        }
+        let start = usize::try_from(self.position - self.batches_start).unwrap_or(usize::MAX);
+        self.batches.push(start, header, self.reader.max_decompressed_bytes()).map_err(StopReason::Rejected)?;
+        self.next_offset = header.next_offset();
+        Ok(())
+    }
+
+    /// Handles a first batch that extends past `up_to`. The batch is verified first, so that a corrupt header is not
+    /// mistaken for the read limit. If it starts at or after `up_to`, the read advances over the offset gap to `up_to`.
+    #[cold]
+    fn stop_at_limit(&mut self, header: &BatchHeader) -> StopReason {
+        let size = usize::try_from(header.size()).unwrap_or(usize::MAX);
+        let bytes = self.buffered().get(..size).unwrap_or_else(|| self.buffered());
+        if let Err(reason) = verify_checksum(bytes, header) {
+            return reason.into();
+        }
+        if header.next_offset() > self.request.log_end_offset {
+            return Corruption::UnexpectedBaseOffset {
+                found: header.base_offset().to_i64(),
+                expected: self.expected.offset,
+            }
+            .into();
+        }
+        if header.base_offset() >= self.request.up_to {
+            self.next_offset = self.next_offset.max(self.request.up_to);
+        }
+        StopReason::LimitReached
+    }
+
+    /// Returns `true` if the batch fits the limits on result size and decompressed memory. The first batch always fits.
+    #[inline]
+    fn fits(&self, header: &BatchHeader) -> bool {
+        let bytes = self.batches.size_bytes() as u64 + header.size();
+        let within_memory_limit = self.batches.decompressed_bytes() < self.reader.max_decompressed_bytes();
+        self.batches.is_empty() || (bytes <= self.request.max_bytes as u64 && within_memory_limit)
+    }
+
+    /// Returns `true` if the following batches show that this batch has a wrong base offset. This only applies if the
+    /// exact base offset is not known from the previous batch.
+    #[inline]
+    fn conflicts_with_successors(&self, header: &BatchHeader) -> std::result::Result<bool, StopReason> {
+        if self.expected.exact || self.position + header.size() >= self.request.segment_size {
+            return Ok(false);
+        }
+        let size = usize::try_from(header.size()).unwrap_or(usize::MAX);
+        match BatchHeader::parse(self.buffered().get(size..).unwrap_or_default()) {
+            Ok(next) if self.request.validator.is_valid_successor(header, &next) => Ok(false),
+            _ => {
+                let mut cursor = self.reader.header_cursor(self.request.segment_size);
+                conflicts_with_successors(&mut cursor, self.position, header, &self.request.validator, self.expected)
+                    .map_err(|e| StopReason::Io(self.reader.files.io_error("read", FileKind::Log, e)))
+            }
+        }
+    }
+}

@@ -1,0 +1,97 @@
+//! Validates a batch header against its surroundings in the log.
+//!
+//! The CRC does not cover the base offset, length or leader epoch. These are checked against the previous batch, the
+//! segment's bounds and the partition's leader epochs.
+
+use super::read::ReadBounds;
+use crate::error::Corruption;
+use crate::record::header::BatchHeader;
+use crate::types::{LeaderEpoch, Offset};
+
+/// The offset and leader epoch constraints on the batches of one segment.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct BatchValidator<'a> {
+    pub(super) base_offset: Offset,
+    pub(super) next_base_offset: Option<Offset>,
+    pub(super) contiguous: bool,
+    pub(super) leader_epochs: Option<&'a [(LeaderEpoch, Offset)]>,
+}
+
+/// A constraint on the next batch's base offset: equal to `offset` if `exact`, and otherwise at least `offset`.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct ExpectedOffset {
+    pub(super) offset: Offset,
+    pub(super) exact: bool,
+}
+
+impl<'a> BatchValidator<'a> {
+    pub(super) fn with_bounds(base_offset: Offset, bounds: &ReadBounds<'a>) -> Self {
+        Self {
+            base_offset,
+            next_base_offset: bounds.next_base_offset,
+            contiguous: bounds.contiguous,
+            leader_epochs: bounds.leader_epochs,
+        }
+    }
+
+    /// Creates a validator that knows only the segment's base offset.
+    pub(super) fn new(base_offset: Offset) -> Self {
+        Self { base_offset, next_base_offset: None, contiguous: false, leader_epochs: None }
+    }
+
+    pub(super) fn expected_at_start(&self) -> ExpectedOffset {
+        ExpectedOffset { offset: self.base_offset, exact: self.contiguous }
+    }
+
+    /// Returns the constraint for a batch whose predecessor is unknown.
+    pub(super) fn expected_anywhere(&self) -> ExpectedOffset {
+        ExpectedOffset { offset: self.base_offset, exact: false }
+    }
+
+    pub(super) fn expected_after(&self, header: &BatchHeader) -> ExpectedOffset {
+        ExpectedOffset { offset: header.next_offset(), exact: self.contiguous }
+    }
+
+    /// Returns `true` if the base offset of `next` is valid directly after `header`.
+    pub(super) fn is_valid_successor(&self, header: &BatchHeader, next: &BatchHeader) -> bool {
+        let expected = self.expected_after(header);
+        if expected.exact { next.base_offset() == expected.offset } else { next.base_offset() >= expected.offset }
+    }
+
+    /// Validates the offsets and leader epoch of `header`, which was parsed from the start of `bytes`.
+    #[inline]
+    pub(super) fn validate(
+        &self,
+        header: &BatchHeader,
+        bytes: &[u8],
+        expected: ExpectedOffset,
+    ) -> Result<(), Corruption> {
+        let base_offset = header.base_offset();
+        let in_order = if expected.exact { base_offset == expected.offset } else { base_offset >= expected.offset };
+        let in_range = header.last_offset().0.wrapping_sub(self.base_offset.0) <= i32::MAX.unsigned_abs().into();
+        let before_next = self.next_base_offset.is_none_or(|next| header.last_offset() < next);
+        if !(in_order && in_range && before_next) {
+            return Err(Corruption::UnexpectedBaseOffset { found: base_offset.to_i64(), expected: expected.offset });
+        }
+        self.validate_epoch(header, bytes)
+    }
+
+    #[inline]
+    fn validate_epoch(&self, header: &BatchHeader, bytes: &[u8]) -> Result<(), Corruption> {
+        let Some(epoch) = header.leader_epoch() else { return validate_absent_epoch(bytes) };
+        let Some(epochs) = self.leader_epochs else { return Ok(()) };
+        let count = epochs.partition_point(|(_, start)| *start <= header.base_offset());
+        let expected = count.checked_sub(1).and_then(|i| epochs.get(i)).map(|(epoch, _)| *epoch);
+        match expected {
+            Some(expected) if expected != epoch => Err(Corruption::Epoch { found: epoch.0, expected: Some(expected) }),
+            _ => Ok(()),
+        }
+    }
+}
+
+/// Checks that a negative leader epoch is −1, which means no epoch. Any other negative value is corrupt.
+#[cold]
+fn validate_absent_epoch(bytes: &[u8]) -> Result<(), Corruption> {
+    let raw = i32::from_be_bytes(std::array::from_fn(|i| bytes.get(12 + i).copied().unwrap_or(u8::MAX)));
+    if raw == -1 { Ok(()) } else { Err(Corruption::Epoch { found: raw, expected: None }) }
+}

@@ -1,0 +1,72 @@
+//! The versioned, checksummed frame of `*.taffrail` files. Integers are big-endian.
+//!
+//! ```text
+//!  position  size  field
+//!         0     4  magic, "TAFF"
+//!         4     4  CRC-32 (IEEE) of all following bytes
+//!         8     2  content version
+//!        10    ..  content, to the end of the file
+//! ```
+//!
+//! The frame layout never changes, so that every release can distinguish an unsupported version from corruption.
+
+use std::path::Path;
+
+use bytes::Bytes;
+
+use super::super::Storage;
+use super::{ParseError, ParseResult, malformed, read_all, write_atomically};
+use crate::error::Result;
+
+const MAGIC: [u8; 4] = *b"TAFF";
+const CHECKSUMMED_START: usize = 8;
+const HEADER_BYTES: usize = 10;
+
+/// Atomically and durably replaces a framed file.
+pub(crate) fn write_framed(storage: &dyn Storage, path: &Path, version: u16, content: &[u8]) -> Result<()> {
+    write_atomically(storage, path, &frame(version, content))
+}
+
+/// Reads a framed file with at most `max_bytes` of content, or returns `None` if it does not exist.
+///
+/// Fails with [`Error::CorruptFile`](crate::error::Error::CorruptFile) if the file is invalid or too large, and with
+/// [`Error::UnsupportedVersion`](crate::error::Error::UnsupportedVersion) if its version is not `supported_version`.
+pub(crate) fn read_framed(
+    storage: &dyn Storage,
+    path: &Path,
+    supported_version: u16,
+    max_bytes: u64,
+) -> Result<Option<Bytes>> {
+    let Some(bytes) = read_all(storage, path, max_bytes.saturating_add(HEADER_BYTES as u64))? else { return Ok(None) };
+    unframe(&bytes, supported_version).map(Some).map_err(|error| error.with_path(path))
+}
+
+pub(crate) fn frame(version: u16, content: &[u8]) -> Vec<u8> {
+    let mut bytes = Vec::with_capacity(HEADER_BYTES + content.len());
+    bytes.extend_from_slice(&MAGIC);
+    bytes.extend_from_slice(&[0; 4]);
+    bytes.extend_from_slice(&version.to_be_bytes());
+    bytes.extend_from_slice(content);
+    let checksum = crc32fast::hash(&bytes[CHECKSUMMED_START..]);
+    bytes[MAGIC.len()..CHECKSUMMED_START].copy_from_slice(&checksum.to_be_bytes());
+    bytes
+}
+
+pub(crate) fn unframe(bytes: &Bytes, supported_version: u16) -> ParseResult<Bytes> {
+    let Some(([m0, m1, m2, m3, c0, c1, c2, c3, v0, v1], _)) = bytes.split_first_chunk::<HEADER_BYTES>() else {
+        return Err(malformed(format!("file has {} bytes, fewer than the {HEADER_BYTES}-byte header", bytes.len())));
+    };
+    if [*m0, *m1, *m2, *m3] != MAGIC {
+        return Err(malformed("file does not start with the magic bytes TAFF"));
+    }
+    let stored = u32::from_be_bytes([*c0, *c1, *c2, *c3]);
+    let computed = crc32fast::hash(&bytes[CHECKSUMMED_START..]);
+    if stored != computed {
+        return Err(malformed(format!("CRC-32 mismatch: computed {computed:08x}, stored {stored:08x}")));
+    }
+    let found = u16::from_be_bytes([*v0, *v1]);
+    if found != supported_version {
+        return Err(ParseError::UnsupportedVersion { found: found.into(), known: supported_version.into() });
+    }
+    Ok(bytes.slice(HEADER_BYTES..))
+}

@@ -1,0 +1,391 @@
+//! Coordinates zero-copy readers of a mapped file with a writer that may truncate or overwrite it.
+//!
+//! A mapped read *leases* bytes of the file. Leased bytes must never change, and must never be truncated away, since
+//! accessing them would raise `SIGBUS`. Each file has an [`Extent`] to track this:
+//!
+//! ```text
+//!  0              leased_end         stable_end                 length          capacity
+//!  |------------------|------------------|------------------------|-----------------|
+//!  |  may be held by  |  can be leased   | preallocated or being  |  past the end   |
+//!  |  a reader        |                  | overwritten: copied    |  of the file    |
+//! ```
+//!
+//! - `stable_end <= length <=` the actual file size. The writer raises `stable_end` after a write completes, and lowers
+//!   it *before* truncating or overwriting. Zeros added by `extend` are not stable, because records will overwrite
+//!   them.
+//! - `leased_end` is the highest end that any reader has requested. A reader first raises `leased_end`, *then* checks
+//!   `stable_end`, and proceeds only if its range is still stable.
+//! - The writer first lowers `stable_end`, *then* checks `leased_end`. Both sides access `leased_end` with a
+//!   read-modify-write, so whichever comes second sees the other's update: either the reader backs off, or the writer
+//!   learns that the bytes may be leased.
+//! - `leased_end` is lowered only when no reader holds the current map and no earlier map is alive.
+//!
+//! If the affected bytes may be leased, the writer switches to a copy of the file with a new extent
+//! ([`MmapSlot::replace`]). The old extent stays lowered, so a reader that already holds the old map cannot lease
+//! truncated bytes.
+//!
+//! The slot's lock protects only pointers and is never held during I/O. The writer's methods must be called by one
+//! thread at a time. The types are generic over the map so that loom can check the protocol.
+
+use std::ops::Range;
+
+use crate::sync::atomic::{AtomicU64, Ordering};
+use crate::sync::{Arc, RwLock};
+
+/// The length of one inode and the bounds of its leases.
+#[derive(Debug)]
+pub(super) struct Extent {
+    length: AtomicU64,
+    stable_end: AtomicU64,
+    leased_end: AtomicU64,
+    /// The number of live maps, in the slot or held by readers.
+    map_count: AtomicU64,
+}
+
+impl Extent {
+    pub(super) fn new(length: u64, stable_end: u64) -> Self {
+        Self {
+            length: AtomicU64::new(length),
+            stable_end: AtomicU64::new(stable_end.min(length)),
+            leased_end: AtomicU64::new(0),
+            map_count: AtomicU64::new(0),
+        }
+    }
+
+    /// Returns the file length in bytes.
+    pub(super) fn length(&self) -> u64 {
+        self.length.load(Ordering::Acquire)
+    }
+
+    /// Returns the number of live maps created for this extent.
+    pub(super) fn map_count(&self) -> u64 {
+        self.map_count.load(Ordering::Acquire)
+    }
+
+    /// Returns the position below which bytes can be leased.
+    pub(super) fn stable_end(&self) -> u64 {
+        self.stable_end.load(Ordering::Acquire)
+    }
+
+    /// Publishes a completed write that ends at `end`. All bytes before the write must already be stable.
+    pub(super) fn advance_stable_end(&self, end: u64) {
+        // Update `stable_end` first, so that readers never mistake the new bytes for preallocation.
+        if end > self.stable_end.load(Ordering::Relaxed) {
+            self.stable_end.store(end, Ordering::Release);
+        }
+        if end > self.length.load(Ordering::Relaxed) {
+            self.length.store(end, Ordering::Release);
+        }
+    }
+
+    /// Sets the file length without making any additional bytes stable.
+    pub(super) fn set_length(&self, length: u64) {
+        if length < self.stable_end.load(Ordering::Relaxed) {
+            self.stable_end.store(length, Ordering::Release);
+        }
+        self.length.store(length, Ordering::Release);
+    }
+
+    /// Returns whether readers may hold bytes beyond `position`. `stable_end` must be lowered first.
+    fn is_leased_beyond(&self, position: u64) -> bool {
+        self.leased_end.fetch_max(0, Ordering::AcqRel) > position
+    }
+
+    /// Marks all bytes below `end` as leased. Returns `false` if they are not all stable.
+    fn try_lease(&self, end: u64) -> bool {
+        if end > self.stable_end.load(Ordering::Acquire) {
+            return false;
+        }
+        self.leased_end.fetch_max(end, Ordering::AcqRel);
+        end <= self.stable_end.load(Ordering::Acquire)
+    }
+}
+
+/// A memory map and the extent of the mapped file.
+#[derive(Debug)]
+pub(super) struct Mapping<M> {
+    map: M,
+    len: u64,
+    extent: Arc<Extent>,
+}
+
+/// A mapped range that stays readable and unchanged while this value lives. Created only by [`Mapping::lease`].
+#[derive(Debug)]
+pub(super) struct MmapLease<M> {
+    mapping: Arc<Mapping<M>>,
+    range: Range<u64>,
+}
+
+impl<M> MmapLease<M> {
+    pub(super) fn map(&self) -> &M {
+        &self.mapping.map
+    }
+
+    /// Returns the leased range, which lies within both the map and the file.
+    pub(super) fn range(&self) -> Range<u64> {
+        self.range.clone()
+    }
+}
+
+/// The result of [`Mapping::lease`].
+#[derive(Debug)]
+pub(super) enum LeaseResult<M> {
+    Granted(MmapLease<M>),
+    /// The range extends past the stable end and must be copied.
+    Unstable,
+    /// The range extends past the map, so the file must be remapped.
+    NeedsRemap,
+}
+
+impl<M> Mapping<M> {
+    /// Leases the part of `range` that lies within the file.
+    pub(super) fn lease(mapping: Arc<Self>, range: Range<u64>) -> LeaseResult<M> {
+        let end = range.end.min(mapping.extent.length());
+        let start = range.start.min(end);
+        if end > mapping.len && start < end {
+            return LeaseResult::NeedsRemap;
+        }
+        if start < end && !mapping.extent.try_lease(end) {
+            return LeaseResult::Unstable;
+        }
+        LeaseResult::Granted(MmapLease { mapping, range: start..end })
+    }
+}
+
+impl<M> Drop for Mapping<M> {
+    fn drop(&mut self) {
+        self.extent.map_count.fetch_sub(1, Ordering::Release);
+    }
+}
+
+/// Publishes a file's current memory map to readers.
+#[derive(Debug)]
+pub(super) struct MmapSlot<M> {
+    state: RwLock<SlotState<M>>,
+}
+
+#[derive(Debug)]
+struct SlotState<M> {
+    extent: Arc<Extent>,
+    map: Option<Arc<Mapping<M>>>,
+}
+
+impl<M> MmapSlot<M> {
+    pub(super) fn new(extent: Arc<Extent>) -> Self {
+        Self { state: RwLock::new(SlotState { extent, map: None }) }
+    }
+
+    pub(super) fn map(&self) -> Option<Arc<Mapping<M>>> {
+        self.state.read().map.clone()
+    }
+
+    /// Returns the file length in bytes.
+    pub(super) fn length(&self) -> u64 {
+        self.state.read().extent.length()
+    }
+
+    /// Installs a `len`-byte map of the current file, replacing any previous map.
+    pub(super) fn install(&self, map: M, len: u64) -> Arc<Mapping<M>> {
+        let (mapping, _previous) = {
+            let mut state = self.state.write();
+            state.extent.map_count.fetch_add(1, Ordering::Relaxed);
+            let mapping = Arc::new(Mapping { map, len, extent: Arc::clone(&state.extent) });
+            let previous = state.map.replace(Arc::clone(&mapping));
+            (mapping, previous)
+        };
+        mapping
+    }
+
+    /// Removes the map from the slot. Existing leases stay valid.
+    pub(super) fn take(&self) -> Option<Arc<Mapping<M>>> {
+        self.state.write().map.take()
+    }
+
+    /// Prevents new leases beyond `position`, and returns `true` if no existing lease can extend beyond it. Writer
+    /// only.
+    pub(super) fn try_reclaim_from(&self, extent: &Extent, position: u64) -> bool {
+        if position < extent.stable_end.load(Ordering::Relaxed) {
+            extent.stable_end.store(position, Ordering::Release);
+        }
+        !extent.is_leased_beyond(position) || self.try_reset_leased_end(extent, position)
+    }
+
+    /// Lowers `leased_end` to `position` and returns `true` if no reader holds any map of the file. Writer only.
+    fn try_reset_leased_end(&self, extent: &Extent, position: u64) -> bool {
+        let mut state = self.state.write();
+        let is_held = state.map.as_mut().is_some_and(|map| Arc::get_mut(map).is_none());
+        let in_slot = u64::from(state.map.is_some());
+        let is_unleased = !is_held && extent.map_count.load(Ordering::Acquire) == in_slot;
+        if is_unleased {
+            extent.leased_end.store(position, Ordering::Release);
+        }
+        is_unleased
+    }
+
+    /// Switches to the extent of a replacement file and clears the map. Writer only.
+    pub(super) fn replace(&self, extent: Arc<Extent>) {
+        let _old = {
+            let mut state = self.state.write();
+            let map = state.map.take();
+            (std::mem::replace(&mut state.extent, extent), map)
+        };
+    }
+}
+
+#[cfg(all(test, not(loom)))]
+mod tests {
+    use super::*;
+
+    fn new_slot(length: u64, stable_end: u64) -> (MmapSlot<()>, Arc<Extent>) {
+        let extent = Arc::new(Extent::new(length, stable_end));
+        (MmapSlot::new(Arc::clone(&extent)), extent)
+    }
+
+    fn lease(map: &Arc<Mapping<()>>, range: Range<u64>) -> Result<Range<u64>, &'static str> {
+        match Mapping::lease(Arc::clone(map), range) {
+            LeaseResult::Granted(lease) => Ok(lease.range()),
+            LeaseResult::Unstable => Err("unstable"),
+            LeaseResult::NeedsRemap => Err("needs remap"),
+        }
+    }
+
+    #[test]
+    fn unstable_bytes_are_not_leased() {
+        let (slot, extent) = new_slot(100, 60);
+        let map = slot.install((), 80);
+        assert_eq!(lease(&map, 10..60), Ok(10..60));
+        assert_eq!(lease(&map, 10..61), Err("unstable"));
+        extent.advance_stable_end(90);
+        assert_eq!(lease(&map, 10..80), Ok(10..80));
+        assert_eq!(lease(&map, 10..81), Err("needs remap"));
+        assert_eq!(lease(&map, 100..300), Ok(100..100));
+    }
+
+    #[test]
+    fn leased_bytes_cannot_be_reclaimed() {
+        let (slot, extent) = new_slot(100, 100);
+        let held = slot.install((), 100);
+        assert_eq!(lease(&held, 0..50), Ok(0..50));
+        assert!(slot.try_reclaim_from(&extent, 50), "the lease ends at the truncation point");
+        assert!(!slot.try_reclaim_from(&extent, 49));
+        drop(slot.take());
+        assert!(!slot.try_reclaim_from(&extent, 49), "a map removed from the slot may still be leased");
+        drop(held);
+        assert!(slot.try_reclaim_from(&extent, 49));
+    }
+
+    #[test]
+    fn old_map_ignores_growth_of_replacement_file() {
+        let (slot, extent) = new_slot(100, 100);
+        let old = slot.install((), 100);
+        assert_eq!(lease(&old, 0..100), Ok(0..100));
+        assert!(!slot.try_reclaim_from(&extent, 40));
+        extent.set_length(40);
+        slot.replace(Arc::new(Extent::new(40, 40)));
+        slot.state.read().extent.advance_stable_end(70);
+        assert_eq!(lease(&old, 0..70), Ok(0..40));
+        assert_eq!((slot.length(), slot.map().is_none()), (70, true));
+    }
+}
+
+#[cfg(all(test, loom))]
+mod loom_tests {
+    use super::*;
+
+    /// Models a file by its length and the value of byte 50, which is 0 if absent.
+    #[derive(Debug)]
+    struct Inode {
+        length: AtomicU64,
+        byte: AtomicU64,
+    }
+
+    impl Inode {
+        fn new(length: u64, byte: u64) -> Arc<Self> {
+            Arc::new(Self { length: AtomicU64::new(length), byte: AtomicU64::new(byte) })
+        }
+    }
+
+    fn read(slot: &MmapSlot<Arc<Inode>>) {
+        let Some(map) = slot.map() else { return };
+        let LeaseResult::Granted(lease) = Mapping::lease(map, 0..100) else { return };
+        let (inode, range) = (lease.map(), lease.range());
+        assert!(range.end <= inode.length.load(Ordering::Relaxed), "lease extends past the end of the file");
+        if range.end > 50 {
+            let first = inode.byte.load(Ordering::Relaxed);
+            assert_ne!(first, 0, "lease covers an unwritten byte");
+            loom::thread::yield_now();
+            assert!(range.end <= inode.length.load(Ordering::Relaxed), "leased bytes were truncated");
+            assert_eq!(inode.byte.load(Ordering::Relaxed), first, "leased bytes changed");
+        }
+    }
+
+    /// Truncates to 40 bytes as the file handle does, and returns the file that the writer continues with.
+    fn truncate(slot: &MmapSlot<Arc<Inode>>, extent: Arc<Extent>, inode: Arc<Inode>) -> (Arc<Extent>, Arc<Inode>) {
+        let in_place = slot.try_reclaim_from(&extent, 40);
+        extent.set_length(40);
+        if in_place {
+            inode.length.store(40, Ordering::Relaxed);
+            inode.byte.store(0, Ordering::Relaxed);
+            return (extent, inode);
+        }
+        let extent = Arc::new(Extent::new(40, 40));
+        slot.replace(Arc::clone(&extent));
+        (extent, Inode::new(40, 0))
+    }
+
+    fn model(write_again: bool, remap: bool) {
+        loom::model(move || {
+            let inode = Inode::new(60, 1);
+            let extent = Arc::new(Extent::new(60, 60));
+            let slot = Arc::new(MmapSlot::new(Arc::clone(&extent)));
+            slot.install(Arc::clone(&inode), 100);
+            let reader = {
+                let slot = Arc::clone(&slot);
+                loom::thread::spawn(move || read(&slot))
+            };
+            if remap {
+                drop(slot.take());
+                slot.install(Arc::clone(&inode), 100);
+            }
+            let (extent, inode) = truncate(&slot, extent, inode);
+            if write_again {
+                inode.length.store(60, Ordering::Relaxed);
+                inode.byte.store(2, Ordering::Relaxed);
+                extent.advance_stable_end(60);
+            }
+            reader.join().unwrap();
+        });
+    }
+
+    #[test]
+    fn loom_leased_bytes_are_never_truncated_or_changed() {
+        model(true, false);
+    }
+
+    #[test]
+    fn loom_replaced_map_still_protects_its_leases() {
+        model(false, true);
+    }
+
+    /// One of the two readers has already released its lease.
+    #[test]
+    fn loom_two_readers() {
+        loom::model(|| {
+            let inode = Inode::new(60, 1);
+            let extent = Arc::new(Extent::new(60, 60));
+            let slot = Arc::new(MmapSlot::new(Arc::clone(&extent)));
+            slot.install(Arc::clone(&inode), 100);
+            read(&slot);
+            let reader = {
+                let slot = Arc::clone(&slot);
+                loom::thread::spawn(move || read(&slot))
+            };
+            let (extent, inode) = truncate(&slot, extent, inode);
+            inode.length.store(60, Ordering::Relaxed);
+            inode.byte.store(2, Ordering::Relaxed);
+            extent.advance_stable_end(60);
+            read(&slot);
+            reader.join().unwrap();
+        });
+    }
+}

@@ -1,0 +1,222 @@
+//! The simulated directory tree: its current state, its durable state, and the unsynced changes between them.
+//!
+//! Entries are keyed by full path, and directories are listed by prefix. A change becomes durable once every directory
+//! that it affects has been synced. Until then a crash may lose it, along with all later changes to the same paths.
+//! Renames are atomic, so a file that was renamed twice is found under exactly one of three names.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use super::crash_outcomes::CrashOutcomes;
+
+/// A file, identified by its inode number, or a directory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Node {
+    File(u64),
+    Directory,
+}
+
+/// A copy-on-write map from paths to nodes.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Tree(Arc<BTreeMap<Arc<str>, Node>>);
+
+/// An atomic change to the directory tree.
+#[derive(Clone, Debug)]
+pub(super) enum NamespaceChange {
+    Add { path: Arc<str>, node: Node },
+    Remove { path: Arc<str> },
+    Rename { from: Arc<str>, to: Arc<str>, node: Node },
+}
+
+#[derive(Clone, Debug)]
+struct UnsyncedChange {
+    sequence: u64,
+    change: NamespaceChange,
+    /// The directories that must still be synced.
+    pending_directories: BTreeSet<Arc<str>>,
+}
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct Namespace {
+    current: Tree,
+    durable: Tree,
+    unsynced: Vec<UnsyncedChange>,
+}
+
+impl Namespace {
+    pub(super) fn new_durable(tree: Tree) -> Self {
+        Self { durable: tree.clone(), current: tree, unsynced: Vec::new() }
+    }
+
+    pub(super) fn current(&self) -> &Tree {
+        &self.current
+    }
+
+    pub(super) fn durable(&self) -> &Tree {
+        &self.durable
+    }
+
+    /// Applies a change and records it as unsynced.
+    pub(super) fn apply(&mut self, sequence: u64, change: NamespaceChange) {
+        self.current.apply(&change);
+        let pending_directories = change.paths().map(|path| Arc::from(parent(path))).collect();
+        self.unsynced.push(UnsyncedChange { sequence, change, pending_directories });
+    }
+
+    /// Adds an entry that is durable immediately.
+    pub(super) fn insert_durable(&mut self, path: &Arc<str>, node: Node) {
+        let change = NamespaceChange::Add { path: Arc::clone(path), node };
+        self.current.apply(&change);
+        self.durable.apply(&change);
+    }
+
+    /// Persists the changes that were waiting only for `directory`, and the earlier changes that they depend on.
+    pub(super) fn sync(&mut self, directory: &str) {
+        let mut required_paths: BTreeSet<Arc<str>> = BTreeSet::new();
+        let mut persisted = Vec::new();
+        for (index, unsynced) in self.unsynced.iter_mut().enumerate().rev() {
+            unsynced.pending_directories.remove(directory);
+            if unsynced.pending_directories.is_empty() || unsynced.change.touches(&required_paths) {
+                required_paths.extend(unsynced.change.paths().cloned());
+                persisted.push(index);
+            }
+        }
+        for index in persisted.iter().rev() {
+            self.durable.apply(&self.unsynced[*index].change);
+        }
+        for index in persisted {
+            self.unsynced.remove(index);
+        }
+    }
+
+    /// Returns the sequence numbers of the first and last unsynced changes.
+    pub(super) fn unsynced_span(&self) -> Option<(u64, u64)> {
+        Some((self.unsynced.first()?.sequence, self.unsynced.last()?.sequence))
+    }
+
+    /// Returns the tree as found after a power loss.
+    pub(super) fn after_crash(&self, outcomes: &mut CrashOutcomes) -> Tree {
+        let mut surviving = self.durable.clone();
+        let mut lost: Vec<&NamespaceChange> = Vec::new();
+        for unsynced in &self.unsynced {
+            let survives = outcomes.survives(unsynced.sequence);
+            if survives && !lost.iter().any(|earlier: &&NamespaceChange| earlier.touches(unsynced.change.paths())) {
+                surviving.apply(&unsynced.change);
+            } else {
+                lost.push(&unsynced.change);
+            }
+        }
+        surviving.remove_orphans();
+        surviving
+    }
+
+    /// Returns the inodes that are linked now or could be linked after a power loss.
+    pub(super) fn referenced_inodes(&self) -> BTreeSet<u64> {
+        let pending = self.unsynced.iter().filter_map(|unsynced| unsynced.change.node());
+        let nodes = self.current.0.values().chain(self.durable.0.values()).copied().chain(pending);
+        nodes.filter_map(Node::inode).collect()
+    }
+}
+
+impl Node {
+    pub(super) fn inode(self) -> Option<u64> {
+        match self {
+            Self::File(inode) => Some(inode),
+            Self::Directory => None,
+        }
+    }
+}
+
+impl NamespaceChange {
+    fn paths(&self) -> impl Iterator<Item = &Arc<str>> {
+        let (path, other) = match self {
+            Self::Add { path, .. } | Self::Remove { path } => (path, None),
+            Self::Rename { from, to, .. } => (from, Some(to)),
+        };
+        std::iter::once(path).chain(other)
+    }
+
+    /// Returns whether the change affects one of `names` or a path below one. Descendants count so that a recreated
+    /// directory never inherits its predecessor's entries.
+    fn touches<'a>(&self, names: impl IntoIterator<Item = &'a Arc<str>>) -> bool {
+        let is_within = |path: &str, name: &str| {
+            path.strip_prefix(name).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+        };
+        names.into_iter().any(|name| self.paths().any(|path| is_within(path, name)))
+    }
+
+    fn node(&self) -> Option<Node> {
+        match self {
+            Self::Add { node, .. } | Self::Rename { node, .. } => Some(*node),
+            Self::Remove { .. } => None,
+        }
+    }
+}
+
+impl Tree {
+    pub(super) fn get(&self, path: &str) -> Option<Node> {
+        if is_root(path) { Some(Node::Directory) } else { self.0.get(path).copied() }
+    }
+
+    /// Looks up `path`, returning `None` unless all of its ancestors exist too.
+    pub(super) fn resolve(&self, path: &str) -> Option<Node> {
+        let has_parent = is_root(path) || self.resolve(parent(path)) == Some(Node::Directory);
+        self.get(path).filter(|_| has_parent)
+    }
+
+    /// Returns the entries of a directory, sorted by name.
+    pub(super) fn list(&self, directory: &str) -> Vec<(&str, Node)> {
+        let prefix = if is_root(directory) { directory.to_owned() } else { format!("{directory}/") };
+        let descendants =
+            self.0.range::<str, _>((std::ops::Bound::Included(prefix.as_str()), std::ops::Bound::Unbounded));
+        descendants
+            .map_while(|(path, node)| Some((path.strip_prefix(prefix.as_str())?, *node)))
+            .filter(|(name, _)| !name.contains('/'))
+            .collect()
+    }
+
+    /// Iterates over the path and inode number of every file, sorted by path.
+    pub(super) fn files(&self) -> impl Iterator<Item = (&str, u64)> {
+        self.0.iter().filter_map(|(path, node)| Some((&**path, node.inode()?)))
+    }
+
+    fn apply(&mut self, change: &NamespaceChange) {
+        let entries = Arc::make_mut(&mut self.0);
+        match change {
+            NamespaceChange::Add { path, node } => {
+                entries.insert(Arc::clone(path), *node);
+            }
+            NamespaceChange::Remove { path } => {
+                entries.remove(path);
+            }
+            NamespaceChange::Rename { from, to, node } => {
+                entries.remove(from);
+                entries.insert(Arc::clone(to), *node);
+            }
+        }
+    }
+
+    /// Removes entries that have a missing ancestor.
+    fn remove_orphans(&mut self) {
+        let orphans: Vec<_> = self.0.keys().filter(|path| self.resolve(path).is_none()).cloned().collect();
+        if !orphans.is_empty() {
+            let entries = Arc::make_mut(&mut self.0);
+            for path in &orphans {
+                entries.remove(path);
+            }
+        }
+    }
+}
+
+fn is_root(path: &str) -> bool {
+    matches!(path, "" | "/")
+}
+
+/// Returns the parent directory. For a top-level entry this is `""` if relative and `"/"` if absolute.
+pub(super) fn parent(path: &str) -> &str {
+    match path.rsplit_once('/') {
+        Some(("", _)) => "/",
+        Some((directory, _)) => directory,
+        None => "",
+    }
+}

@@ -1,0 +1,179 @@
+//! Memory maps and fork detection. This is the only module that uses `unsafe`.
+//!
+//! # Soundness
+//!
+//! A mapped `&[u8]` is backed by the page cache. Rust requires it to stay readable and unchanged while it is borrowed,
+//! which these rules guarantee:
+//!
+//! 1. *The bytes stay mapped.* An [`MmapLease`] holds a counted reference to its map, which is unmapped when the last
+//!    reference is dropped.
+//! 2. *The bytes are within the file.* Accessing a page entirely past the end of the file raises `SIGBUS`. A map may
+//!    extend past the end, but slices are created only from an [`MmapLease`], and `Mapping::lease` grants only ranges
+//!    within the file.
+//! 3. *The bytes are not truncated.* Truncation goes through the file's single handle, which truncates in place only if
+//!    no affected byte is leased, and otherwise switches to a copy (see [`lease`](super::lease), checked with loom). A
+//!    lease can outlive its handle while the file is reopened, so maps are also counted process-wide, and the writer
+//!    switches to a copy if another handle's map is alive.
+//! 4. *The bytes do not change.* The handle overwrites in place only if no affected byte is leased, or if the new bytes
+//!    equal the old ones (recovery rewrites bytes to make them durable). Appends land after all leased bytes. Maps are
+//!    read-only.
+//! 5. *No reference covers other bytes.* The map is held as a raw pointer and is never sliced as a whole.
+//!
+//! These rules cannot prevent another process or a second handle from truncating or modifying the file, nor an I/O
+//! error during a page fault (`SIGBUS`). [`ReadMode`](super::ReadMode) documents this, and `ReadMode::Buffered` avoids
+//! maps entirely.
+#![allow(unsafe_code)] // required for slicing memory maps and for `madvise`
+
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+use std::fs::{File, Metadata};
+use std::io;
+use std::ops::Range;
+use std::os::unix::fs::MetadataExt;
+
+use bytes::Bytes;
+use memmap2::{MmapOptions, MmapRaw};
+
+use super::lease::MmapLease;
+use crate::sync::StaticMutex;
+
+/// A file mapped for reading.
+#[derive(Debug)]
+pub(super) struct FileMap {
+    raw: MmapRaw,
+    _count_guard: MapCountGuard,
+}
+
+impl FileMap {
+    /// Maps `len` bytes from the start of the file. `len` may exceed the file's length.
+    pub(super) fn new(file: &File, len: u64) -> io::Result<Self> {
+        let len = usize::try_from(len).map_err(|_| io::Error::from(io::ErrorKind::OutOfMemory))?;
+        let guard = MapCountGuard::new(&file.metadata()?);
+        Ok(Self { raw: MmapOptions::new().len(len).map_raw_read_only(file)?, _count_guard: guard })
+    }
+}
+
+/// The number of live maps per `(device, inode)`, across all handles in the process.
+static MAP_COUNTS: StaticMutex<BTreeMap<(u64, u64), u64>> = StaticMutex::new(BTreeMap::new());
+
+/// Returns the number of live maps of a file, across all handles in the process.
+pub(super) fn process_map_count(metadata: &Metadata) -> u64 {
+    MAP_COUNTS.lock().get(&(metadata.dev(), metadata.ino())).copied().unwrap_or(0)
+}
+
+/// Counts one map in [`MAP_COUNTS`] until dropped.
+#[derive(Debug)]
+struct MapCountGuard((u64, u64));
+
+impl MapCountGuard {
+    fn new(metadata: &Metadata) -> Self {
+        let key = (metadata.dev(), metadata.ino());
+        *MAP_COUNTS.lock().entry(key).or_insert(0) += 1;
+        Self(key)
+    }
+}
+
+impl Drop for MapCountGuard {
+    fn drop(&mut self) {
+        if let Entry::Occupied(mut count) = MAP_COUNTS.lock().entry(self.0) {
+            *count.get_mut() -= 1;
+            if *count.get() == 0 {
+                count.remove();
+            }
+        }
+    }
+}
+
+impl AsRef<[u8]> for MmapLease<FileMap> {
+    fn as_ref(&self) -> &[u8] {
+        let Range { start, end } = self.range();
+        let map = &self.map().raw;
+        assert!(start <= end && end <= map.len() as u64, "leased range exceeds its map");
+        #[expect(clippy::cast_possible_truncation, reason = "both values are at most the map's length, a usize")]
+        let (start, len) = (start as usize, (end - start) as usize);
+        // SAFETY: the range is within the map (asserted above). Because it is leased, it is also within the file, and
+        // is neither truncated nor modified while `self` holds the map (rules 2, 3 and 4).
+        unsafe { std::slice::from_raw_parts(map.as_ptr().add(start), len) }
+    }
+}
+
+/// Wraps a lease in `Bytes` without copying.
+pub(super) fn lease_into_bytes(lease: MmapLease<FileMap>) -> Bytes {
+    if lease.range().is_empty() { Bytes::new() } else { Bytes::from_owner(lease) }
+}
+
+/// Detects whether the current process is a fork of the one that created this value.
+///
+/// On Linux it uses a `MADV_WIPEONFORK` page, which a child sees as zeros, so a check costs one load. Otherwise, and on
+/// kernels without that feature, it compares process ids.
+#[derive(Debug)]
+pub(super) struct ForkDetector {
+    page: Option<memmap2::MmapMut>,
+    pid: u32,
+}
+
+impl ForkDetector {
+    pub(super) fn new() -> Self {
+        Self { page: map_wipe_on_fork_page(), pid: std::process::id() }
+    }
+
+    pub(super) fn is_forked(&self) -> bool {
+        match &self.page {
+            Some(page) => {
+                let sentinel: *const u8 = page.as_ptr();
+                // SAFETY: the pointer addresses the first byte of a page that `self` keeps mapped. The read is volatile
+                // because the kernel zeroes the page on fork, when the child has only one thread.
+                (unsafe { sentinel.read_volatile() }) == 0
+            }
+            None => std::process::id() != self.pid,
+        }
+    }
+}
+
+#[cfg(target_os = "linux")]
+fn map_wipe_on_fork_page() -> Option<memmap2::MmapMut> {
+    const MAP_LEN: usize = 1; // the kernel rounds up
+    let mut page = memmap2::MmapMut::map_anon(MAP_LEN).ok()?;
+    // SAFETY: the address and length describe a private anonymous mapping that we own. The advice has no effect on this
+    // process and only zeroes the page in a child.
+    let status = unsafe { libc::madvise(page.as_mut_ptr().cast(), MAP_LEN, libc::MADV_WIPEONFORK) };
+    page[0] = 1;
+    (status == 0).then_some(page)
+}
+
+#[cfg(not(target_os = "linux"))]
+fn map_wipe_on_fork_page() -> Option<memmap2::MmapMut> {
+    None
+}
+
+#[cfg(all(test, not(loom)))]
+mod tests {
+    use super::super::lease::{Extent, LeaseResult, Mapping, MmapSlot};
+    use super::*;
+    use crate::sync::Arc;
+
+    #[test]
+    fn lease_is_clamped_to_file_and_outlives_it() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("file");
+        std::fs::write(&path, b"abcdef").unwrap();
+        let file = File::open(&path).unwrap();
+        let extent = Arc::new(Extent::new(6, 6));
+        let slot = MmapSlot::new(Arc::clone(&extent));
+        let map = slot.install(FileMap::new(&file, 1 << 20).unwrap(), 1 << 20);
+        let LeaseResult::Granted(lease) = Mapping::lease(map, 2..1000) else {
+            panic!("a stable range should be leasable")
+        };
+        let bytes = lease_into_bytes(lease);
+        drop((file, directory, slot, extent));
+        assert_eq!(&bytes[..], b"cdef", "leased bytes should outlive the path, the descriptor and the slot");
+    }
+
+    #[test]
+    fn original_process_is_not_forked() {
+        assert!(!ForkDetector::new().is_forked());
+        let by_pid = ForkDetector { page: None, pid: std::process::id() };
+        assert!(!by_pid.is_forked());
+        assert!(ForkDetector { page: None, pid: std::process::id() + 1 }.is_forked());
+    }
+}

@@ -1,0 +1,68 @@
+//! A cell for publishing immutable snapshots to concurrent readers.
+//!
+//! The lock is held only to clone or replace the `Arc`, never during I/O or while dropping the old value.
+
+use super::{Arc, RwLock};
+
+/// An `Arc` that can be replaced atomically.
+#[derive(Debug)]
+pub(crate) struct ArcCell<T>(RwLock<Arc<T>>);
+
+impl<T> ArcCell<T> {
+    pub(crate) fn new(value: Arc<T>) -> Self {
+        Self(RwLock::new(value))
+    }
+
+    /// Returns the current value.
+    pub(crate) fn load(&self) -> Arc<T> {
+        Arc::clone(&self.0.read())
+    }
+
+    /// Replaces the value and returns the previous one.
+    pub(crate) fn store(&self, value: Arc<T>) -> Arc<T> {
+        std::mem::replace(&mut *self.0.write(), value)
+    }
+}
+
+#[cfg(all(test, loom))]
+mod loom_tests {
+    use super::super::Arc;
+    use super::super::atomic::{AtomicU64, Ordering};
+    use super::ArcCell;
+
+    /// An append publishes the snapshot before the end offset, so a reader that sees the offset also sees the snapshot.
+    #[test]
+    fn loom_snapshot_covers_published_offset() {
+        loom::model(|| {
+            let shared = Arc::new((ArcCell::new(Arc::new(5_u64)), AtomicU64::new(5)));
+            let writer = Arc::clone(&shared);
+            let thread = loom::thread::spawn(move || {
+                assert_eq!(*writer.0.store(Arc::new(10)), 5);
+                writer.1.store(10, Ordering::Release);
+            });
+            let end_offset = shared.1.load(Ordering::Acquire);
+            assert!(*shared.0.load() >= end_offset);
+            thread.join().unwrap();
+            assert_eq!(*shared.0.load(), 10);
+        });
+    }
+
+    /// A truncation lowers the end offset before it publishes the snapshot. The lower of the offsets read before and
+    /// after loading the snapshot is therefore within it.
+    #[test]
+    fn loom_reader_never_reads_past_truncation() {
+        loom::model(|| {
+            let shared = Arc::new((ArcCell::new(Arc::new(10_u64)), AtomicU64::new(10)));
+            let writer = Arc::clone(&shared);
+            let thread = loom::thread::spawn(move || {
+                writer.1.store(5, Ordering::Release);
+                writer.0.store(Arc::new(5));
+            });
+            let before = shared.1.load(Ordering::Acquire);
+            let snapshot = shared.0.load();
+            let after = shared.1.load(Ordering::Acquire);
+            assert!(before.min(after) <= *snapshot);
+            thread.join().unwrap();
+        });
+    }
+}

@@ -1,0 +1,490 @@
+//! Group commit: concurrent waiters share one fsync.
+//!
+//! A waiter that finds no sync in progress becomes the leader. It syncs everything written so far without holding the
+//! lock, publishes the synced offset, and wakes the others. Each of them either has reached its target offset or leads
+//! the next sync.
+//!
+//! ```text
+//!  waiter A   lock  idle -> lead         sync(): end = 7       lock  synced = 7, notify
+//!  waiter B   lock  A is syncing -> wait ..................... 5 <= 7: done
+//!  waiter C   lock  A is syncing -> wait ..................... 9 >  7: lead
+//! ```
+//!
+//! Invariants:
+//!
+//! - After a failure, every target above the synced offset returns that error until [`GroupCommit::reset`]. A target
+//!   that was reached still succeeds, even for the leader of the failed sync.
+//! - The synced offset does not advance after a failure, because a successful sync of one file proves nothing about the
+//!   file that failed.
+//! - A truncation or reopen can happen during a sync, and starts a new generation. Targets and sync results from
+//!   earlier generations are valid only up to the offset that every later reset retained.
+//! - The leader publishes such a result under the lock that serializes resets, so no truncation is in progress. Syncs
+//!   therefore make progress even during repeated truncations.
+
+use std::collections::VecDeque;
+use std::io;
+use std::path::PathBuf;
+
+use super::atomic::{AtomicU64, Ordering};
+use super::{Condvar, Mutex};
+use crate::error::{Error, Result};
+use crate::types::Offset;
+
+/// The number of resets that are tracked. Targets from older generations are treated as truncated.
+const MAX_RESET_HISTORY: usize = 64;
+
+/// Tracks the synced offset of a log, and lets one waiter at a time advance it.
+#[derive(Debug)]
+pub(crate) struct GroupCommit {
+    state: Mutex<State>,
+    changed: Condvar,
+    synced_offset: AtomicU64,
+    /// Incremented on every reset.
+    generation: AtomicU64,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    syncing: bool,
+    error: Option<Error>,
+    /// For each recent reset, the offset below which the log was unchanged.
+    retained_ends: VecDeque<u64>,
+}
+
+impl GroupCommit {
+    /// Creates the state for a log that is already synced below `synced_offset`.
+    pub(crate) fn new(synced_offset: u64) -> Self {
+        Self {
+            state: Mutex::new(State::default()),
+            changed: Condvar::new(),
+            synced_offset: AtomicU64::new(synced_offset),
+            generation: AtomicU64::new(0),
+        }
+    }
+
+    /// Returns the offset below which everything is synced.
+    pub(crate) fn synced_offset(&self) -> u64 {
+        self.synced_offset.load(Ordering::Acquire)
+    }
+
+    /// Returns the current generation. Read it together with the target offset, under the lock that serializes resets.
+    pub(crate) fn generation(&self) -> u64 {
+        self.generation.load(Ordering::Acquire)
+    }
+
+    /// Blocks until all offsets below `target`, which was read in `generation`, are synced.
+    ///
+    /// - `sync` must sync everything written before it was called, and return the end offset. It must not call back
+    ///   into this method.
+    /// - `publish` receives that offset, limited to the part that was retained, unless a failure occurred. No reset
+    ///   happens while it runs.
+    /// - `lock_resets` acquires the lock that serializes resets. It is called only if a reset happened during the sync.
+    ///
+    /// # Errors
+    ///
+    /// Returns the error of a failed sync, [`Error::LogChanged`] if a truncation or reopen invalidated `target`, or
+    /// [`Error::LogEndOffsetMismatch`] if `target` is beyond the end of the log.
+    pub(crate) fn sync_to<G>(
+        &self,
+        target: u64,
+        generation: u64,
+        mut sync: impl FnMut() -> Result<u64>,
+        mut publish: impl FnMut(u64),
+        mut lock_resets: impl FnMut() -> G,
+    ) -> Result<()> {
+        // Load the generation second: if it is unchanged, the offset belongs to that generation.
+        if self.synced_offset() >= target && self.generation() == generation {
+            return Ok(());
+        }
+        let mut state = self.state.lock();
+        loop {
+            if let Some(result) = self.result_for(&state, target, generation) {
+                return result;
+            }
+            if state.syncing {
+                self.changed.wait(&mut state);
+                continue;
+            }
+            state.syncing = true;
+            let sync_generation = self.generation();
+            drop(state);
+            let guard = PanicGuard { group_commit: self, generation: sync_generation };
+            let result = sync();
+            std::mem::forget(guard);
+            state = self.state.lock();
+            if self.generation() != sync_generation {
+                drop(state);
+                let reset_guard = lock_resets();
+                state = self.state.lock();
+                if let (Ok(end), None) = (result, &state.error) {
+                    let end = end.min(state.min_retained_end(self.generation().saturating_sub(sync_generation)));
+                    if end > self.synced_offset() {
+                        self.synced_offset.store(end, Ordering::Release);
+                        self.changed.notify_all();
+                        publish(end);
+                    }
+                }
+                drop(reset_guard);
+                continue;
+            }
+            let end = match self.finish_sync(&mut state, result) {
+                // Another thread synced the target in the meantime, so the failure affects only later offsets.
+                Err(_) if self.synced_offset() >= target => return Ok(()),
+                result => result?,
+            };
+            publish(end);
+            if end < target {
+                return Err(Error::LogEndOffsetMismatch { expected: Offset(target), actual: Offset(end) });
+            }
+        }
+    }
+
+    /// Returns the offset below which the log is unchanged since `generation`, or `None` if that generation is too old.
+    /// The caller must hold the lock that serializes resets.
+    pub(crate) fn retained_since(&self, generation: u64) -> Option<u64> {
+        let resets = self.generation().saturating_sub(generation);
+        (resets <= MAX_RESET_HISTORY as u64).then(|| self.state.lock().min_retained_end(resets))
+    }
+
+    /// Returns the result of [`Self::sync_to`] if it is known without syncing or waiting.
+    pub(crate) fn try_result(&self, target: u64, generation: u64) -> Option<Result<()>> {
+        if self.synced_offset() >= target && self.generation() == generation {
+            return Some(Ok(()));
+        }
+        self.result_for(&self.state.lock(), target, generation)
+    }
+
+    /// Returns the result for `target`, or `None` if it still needs a sync.
+    fn result_for(&self, state: &State, target: u64, generation: u64) -> Option<Result<()>> {
+        let resets = self.generation().saturating_sub(generation);
+        if resets > 0 && state.min_retained_end(resets) < target {
+            return Some(Err(Error::LogChanged { offset: Offset(target) }));
+        }
+        if self.synced_offset() >= target {
+            return Some(Ok(()));
+        }
+        state.error.as_ref().map(|error| Err(error.clone()))
+    }
+
+    /// Records the result of a sync and wakes the waiters.
+    fn finish_sync(&self, state: &mut State, result: Result<u64>) -> Result<u64> {
+        state.syncing = false;
+        self.changed.notify_all();
+        let end = result.inspect_err(|error| {
+            state.error.get_or_insert_with(|| error.clone());
+        })?;
+        if let Some(error) = &state.error {
+            return Err(error.clone());
+        }
+        self.synced_offset.fetch_max(end, Ordering::AcqRel);
+        Ok(end)
+    }
+
+    /// Records that another operation, such as a segment roll, synced all offsets below `end` in the current
+    /// generation.
+    pub(crate) fn mark_synced(&self, end: u64) {
+        let state = self.state.lock();
+        if state.error.is_none() {
+            self.synced_offset.fetch_max(end, Ordering::AcqRel);
+            self.changed.notify_all();
+        }
+    }
+
+    /// Fails all current and future waiters for unsynced offsets, until [`Self::reset`].
+    pub(crate) fn fail(&self, error: &Error) {
+        let mut state = self.state.lock();
+        state.error.get_or_insert_with(|| error.clone());
+        self.changed.notify_all();
+    }
+
+    /// Starts a new generation without changing the synced offset or clearing a failure. Earlier targets, and the
+    /// result of a sync in flight, stay valid only up to `retained_end`.
+    pub(crate) fn invalidate_in_flight(&self, retained_end: u64) {
+        let mut state = self.state.lock();
+        state.record_reset(retained_end);
+        state.syncing = false;
+        self.generation.fetch_add(1, Ordering::AcqRel);
+        self.changed.notify_all();
+    }
+
+    /// Starts a new generation, sets the synced offset and clears any failure. Earlier targets, and the result of a
+    /// sync in flight, stay valid only up to `retained_end`.
+    pub(crate) fn reset(&self, synced_offset: u64, retained_end: u64) {
+        let mut state = self.state.lock();
+        state.record_reset(retained_end);
+        state.syncing = false;
+        state.error = None;
+        self.generation.fetch_add(1, Ordering::AcqRel);
+        self.synced_offset.store(synced_offset, Ordering::Release);
+        self.changed.notify_all();
+    }
+}
+
+impl State {
+    fn record_reset(&mut self, retained_end: u64) {
+        if self.retained_ends.len() == MAX_RESET_HISTORY {
+            self.retained_ends.pop_front();
+        }
+        self.retained_ends.push_back(retained_end);
+    }
+
+    /// Returns the offset below which the last `resets` resets left the log unchanged, or 0 if the history is too
+    /// short.
+    fn min_retained_end(&self, resets: u64) -> u64 {
+        let resets = usize::try_from(resets).unwrap_or(usize::MAX);
+        if resets > self.retained_ends.len() {
+            return 0;
+        }
+        self.retained_ends.iter().rev().take(resets).copied().min().unwrap_or(u64::MAX)
+    }
+}
+
+/// Fails the sync if its leader panics, so that the other waiters do not block forever.
+struct PanicGuard<'a> {
+    group_commit: &'a GroupCommit,
+    generation: u64,
+}
+
+impl Drop for PanicGuard<'_> {
+    fn drop(&mut self) {
+        let mut state = self.group_commit.state.lock();
+        if self.group_commit.generation() == self.generation {
+            let panicked = Error::io("sync", PathBuf::new(), io::Error::other("the sync panicked"));
+            // The waiters receive the error. The leader is unwinding and does not need it.
+            drop(self.group_commit.finish_sync(&mut state, Err(panicked)));
+        }
+    }
+}
+
+#[cfg(all(test, loom))]
+mod loom_tests {
+    use super::super::Arc;
+    use super::super::atomic::{AtomicU64, Ordering};
+    use super::GroupCommit;
+    use crate::error::Error;
+
+    /// Each of two writers returns only after a sync that started after its write.
+    #[test]
+    fn loom_sync_covers_earlier_writes() {
+        loom::model(|| {
+            let group_commit = Arc::new((GroupCommit::new(0), AtomicU64::new(0), AtomicU64::new(0)));
+            let write_and_sync = |group_commit: Arc<(GroupCommit, AtomicU64, AtomicU64)>| {
+                let target = group_commit.1.fetch_add(1, Ordering::AcqRel) + 1;
+                let sync = || {
+                    let end = group_commit.1.load(Ordering::Acquire);
+                    group_commit.2.fetch_max(end, Ordering::AcqRel);
+                    Ok(end)
+                };
+                group_commit.0.sync_to(target, 0, sync, |_| (), || ()).unwrap();
+                assert!(group_commit.2.load(Ordering::Acquire) >= target);
+            };
+            let other = Arc::clone(&group_commit);
+            let thread = loom::thread::spawn(move || write_and_sync(other));
+            write_and_sync(Arc::clone(&group_commit));
+            thread.join().unwrap();
+        });
+    }
+
+    #[test]
+    fn loom_failed_sync_fails_all_waiters() {
+        loom::model(|| {
+            let group_commit = Arc::new(GroupCommit::new(0));
+            let other = Arc::clone(&group_commit);
+            let thread =
+                loom::thread::spawn(move || other.sync_to(1, 0, || Err(Error::TimedOut), |_| (), || ()).is_err());
+            assert!(group_commit.sync_to(1, 0, || Err(Error::TimedOut), |_| (), || ()).is_err());
+            assert!(thread.join().unwrap());
+        });
+    }
+
+    /// A successful sync must not hide a concurrent failure.
+    #[test]
+    fn loom_nothing_is_published_after_a_failure() {
+        loom::model(|| {
+            let group_commit = Arc::new((GroupCommit::new(0), AtomicU64::new(0)));
+            let other = Arc::clone(&group_commit);
+            let thread = loom::thread::spawn(move || {
+                other.0.fail(&Error::TimedOut);
+                other.1.store(1, Ordering::Release);
+            });
+            let failed_before = group_commit.1.load(Ordering::Acquire) == 1;
+            let result = group_commit.0.sync_to(2, 0, || Ok(2), |_| (), || ());
+            assert!(!failed_before || result.is_err());
+            assert_eq!(result.is_ok(), group_commit.0.synced_offset() >= 2);
+            thread.join().unwrap();
+            let end = group_commit.0.synced_offset();
+            group_commit.0.mark_synced(9);
+            assert_eq!(group_commit.0.synced_offset(), end);
+            assert!(
+                group_commit.0.sync_to(end, 0, || Ok(9), |_| (), || ()).is_ok(),
+                "offsets synced before the failure must stay synced"
+            );
+            assert!(group_commit.0.sync_to(end + 1, 0, || Ok(9), |_| (), || ()).is_err());
+        });
+    }
+
+    /// A truncation races with a sync that has already read the old end offset.
+    #[test]
+    fn loom_truncated_offsets_are_never_published() {
+        loom::model(|| {
+            let group_commit = Arc::new((GroupCommit::new(0), AtomicU64::new(2), AtomicU64::new(0)));
+            let other = Arc::clone(&group_commit);
+            let thread = loom::thread::spawn(move || {
+                let sync = || Ok(other.1.load(Ordering::Acquire));
+                other.0.sync_to(2, 0, sync, |end| other.2.store(end, Ordering::Release), || ()).is_ok()
+            });
+            group_commit.1.store(1, Ordering::Release);
+            group_commit.0.reset(0, 1);
+            let published_before = group_commit.2.swap(0, Ordering::AcqRel);
+            let reached = thread.join().unwrap();
+            assert!(group_commit.2.load(Ordering::Acquire) <= 1, "published a truncated offset");
+            assert!(!reached || published_before == 2, "acknowledged a truncated record");
+            assert!(group_commit.0.synced_offset() <= 1);
+        });
+    }
+
+    /// A write whose durability is unknown after a failure must not be acknowledged after the reset.
+    #[test]
+    fn loom_reset_invalidates_sync_in_flight() {
+        loom::model(|| {
+            let group_commit = Arc::new(GroupCommit::new(0));
+            let other = Arc::clone(&group_commit);
+            let thread = loom::thread::spawn(move || {
+                let mut published = 0;
+                let reached = other.sync_to(7, 0, || Ok(7), |end| published = end, || ()).is_ok();
+                (reached, published)
+            });
+            group_commit.fail(&Error::TimedOut);
+            let before = group_commit.synced_offset();
+            group_commit.reset(3, before);
+            let (reached, published) = thread.join().unwrap();
+            assert_eq!(reached, before == 7);
+            assert!(published == 0 || before == 7);
+            group_commit.sync_to(8, 1, || Ok(8), |_| (), || ()).unwrap();
+        });
+    }
+
+    /// A close syncs the target, so the leader succeeds even if its own sync finds the log closed.
+    #[test]
+    fn loom_reached_target_overrides_failure() {
+        loom::model(|| {
+            let group_commit = Arc::new((GroupCommit::new(0), AtomicU64::new(0)));
+            let other = Arc::clone(&group_commit);
+            let thread = loom::thread::spawn(move || {
+                other.0.mark_synced(1);
+                other.1.store(1, Ordering::Release);
+                other.0.fail(&Error::Closed);
+            });
+            let is_closed = || group_commit.1.load(Ordering::Acquire) == 1;
+            let sync = || if is_closed() { Err(Error::Closed) } else { Ok(1) };
+            assert!(group_commit.0.sync_to(1, 0, sync, |_| (), || ()).is_ok());
+            thread.join().unwrap();
+        });
+    }
+
+    /// A segment roll reaches a waiter's target while a sync is in flight.
+    #[test]
+    fn loom_mark_synced_wakes_waiters() {
+        loom::model(|| {
+            let group_commit = Arc::new(GroupCommit::new(0));
+            let (for_leader, for_roll) = (Arc::clone(&group_commit), Arc::clone(&group_commit));
+            let thread = loom::thread::spawn(move || for_leader.sync_to(1, 0, || Ok(1), |_| (), || ()).is_ok());
+            let roll = loom::thread::spawn(move || for_roll.mark_synced(2));
+            group_commit.sync_to(2, 0, || Ok(2), |_| (), || ()).unwrap();
+            assert!(thread.join().unwrap());
+            roll.join().unwrap();
+            assert_eq!(group_commit.synced_offset(), 2);
+        });
+    }
+}
+
+#[cfg(all(test, not(loom)))]
+mod tests {
+    use std::panic::{AssertUnwindSafe, catch_unwind};
+
+    use super::{GroupCommit, MAX_RESET_HISTORY};
+    use crate::error::Error;
+    use crate::types::Offset;
+
+    #[test]
+    fn concurrent_failure_overrides_successful_sync() {
+        let group_commit = GroupCommit::new(0);
+        let result = group_commit.sync_to(
+            1,
+            0,
+            || {
+                group_commit.fail(&Error::TimedOut);
+                Ok(1)
+            },
+            |_| (),
+            || (),
+        );
+        assert!(matches!(result, Err(Error::TimedOut)));
+        assert_eq!(group_commit.synced_offset(), 0);
+        group_commit.mark_synced(1);
+        assert_eq!(group_commit.synced_offset(), 0);
+    }
+
+    /// Simulates a close that syncs the log just before the leader's sync finds it closed.
+    #[test]
+    fn reached_target_overrides_failed_sync() {
+        let group_commit = GroupCommit::new(0);
+        let sync = || {
+            group_commit.mark_synced(1);
+            Err(Error::Closed)
+        };
+        assert!(group_commit.sync_to(1, 0, sync, |_| (), || ()).is_ok());
+        assert!(matches!(group_commit.sync_to(2, 0, || Ok(2), |_| (), || ()), Err(Error::Closed)));
+    }
+
+    #[test]
+    fn synced_offsets_stay_synced_after_failure() {
+        let group_commit = GroupCommit::new(5);
+        group_commit.fail(&Error::TimedOut);
+        assert!(group_commit.sync_to(5, 0, || Ok(5), |_| (), || ()).is_ok());
+        assert!(matches!(group_commit.sync_to(6, 0, || Ok(6), |_| (), || ()), Err(Error::TimedOut)));
+    }
+
+    #[test]
+    fn old_targets_are_valid_only_if_retained() {
+        let group_commit = GroupCommit::new(9);
+        group_commit.reset(5, 5);
+        group_commit.reset(5, 7);
+        let sync_to = |target, generation| group_commit.sync_to(target, generation, || Ok(20), |_| (), || ());
+        assert!(sync_to(5, 0).is_ok());
+        assert!(matches!(sync_to(6, 0), Err(Error::LogChanged { offset: Offset(6) })));
+        assert!(sync_to(7, 1).is_ok(), "the second reset retained this offset");
+        assert!(matches!(sync_to(8, 1), Err(Error::LogChanged { .. })));
+        assert!(sync_to(20, 2).is_ok());
+        for _ in 0..MAX_RESET_HISTORY {
+            group_commit.reset(20, 20);
+        }
+        assert!(
+            matches!(sync_to(1, 1), Err(Error::LogChanged { .. })),
+            "the generation is older than the reset history"
+        );
+    }
+
+    #[test]
+    fn target_beyond_log_end_fails() {
+        let group_commit = GroupCommit::new(0);
+        let result = group_commit.sync_to(9, 0, || Ok(5), |_| (), || ());
+        assert!(matches!(result, Err(Error::LogEndOffsetMismatch { expected: Offset(9), actual: Offset(5) })));
+        assert_eq!(group_commit.synced_offset(), 5);
+    }
+
+    #[test]
+    fn panicking_sync_fails_waiters() {
+        let group_commit = GroupCommit::new(0);
+        let panicked = catch_unwind(AssertUnwindSafe(|| {
+            group_commit.sync_to(1, 0, || panic!("injected storage panic"), |_| (), || ())
+        }));
+        assert!(panicked.is_err());
+        assert!(matches!(
+            group_commit.sync_to(1, 0, || Ok(1), |_| (), || ()),
+            Err(Error::Io { operation: "sync", .. })
+        ));
+        group_commit.reset(0, 0);
+        assert!(group_commit.sync_to(1, 1, || Ok(1), |_| (), || ()).is_ok());
+    }
+}

@@ -1,0 +1,145 @@
+//! A simulated large consumer group for the benchmarks. Not part of the public API.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::clock::{ClockReading, MonotonicTime};
+use crate::config::GroupConfig;
+use crate::group::{
+    AssignableTopic, Command, GroupCoordinatorShard, HeartbeatIntent, HeartbeatRequest, HeartbeatResponse, Incarnation,
+    MemberDetails, MemberReport, PartitionSet, Reply, Subscription, TopicsSnapshot,
+};
+use crate::machine::{EventContext, StateMachine};
+use crate::types::{Offset, Timestamp, TopicId};
+
+const TOPIC: &str = "orders";
+
+/// A group coordinator with one group and its simulated members.
+#[derive(Debug)]
+pub struct SimulatedGroup {
+    coordinator: GroupCoordinatorShard,
+    now: ClockReading,
+    offset: Offset,
+    members: Vec<Member>,
+}
+
+#[derive(Clone, Debug)]
+struct Member {
+    id: String,
+    intent: HeartbeatIntent,
+    sequence: u64,
+    incarnation: Option<Incarnation>,
+    owned: PartitionSet,
+}
+
+impl SimulatedGroup {
+    /// Creates one topic with `partitions` partitions, and `members` members that have not joined yet.
+    #[must_use]
+    pub fn unjoined(members: usize, partitions: u32) -> Self {
+        let now = ClockReading { wall: Timestamp(1), monotonic: MonotonicTime(1) };
+        let member = |index: usize| Member {
+            id: format!("member-{index:016}"),
+            intent: HeartbeatIntent::Join,
+            sequence: 0,
+            incarnation: None,
+            owned: PartitionSet::default(),
+        };
+        let members = (0..members).map(member).collect();
+        let mut group = Self { coordinator: GroupCoordinatorShard::default(), now, offset: Offset::ZERO, members };
+        group.coordinator.on_loaded(now);
+        group.set_max_members(group.members.len() + 1);
+        group.set_partition_count(partitions);
+        group
+    }
+
+    /// Creates a group in which every member has joined and reached its target assignment.
+    #[must_use]
+    pub fn stable(members: usize, partitions: u32) -> Self {
+        let mut group = Self::unjoined(members, 0);
+        for member in 0..members {
+            group.heartbeat(member);
+        }
+        group.set_partition_count(partitions);
+        while (0..members).map(|member| group.heartbeat(member)).sum::<usize>() > 0 {}
+        group
+    }
+
+    /// Sets the topic's partition count.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the coordinator rejects the update.
+    pub fn set_partition_count(&mut self, partitions: u32) {
+        let topic = AssignableTopic { id: TopicId([7; 16]), partitions, racks: Vec::new(), is_internal: false };
+        let topics = TopicsSnapshot([(TOPIC.to_owned(), topic)].into());
+        assert_eq!(self.execute(Command::UpdateTopics(Arc::new(topics))).1, Reply::Done);
+    }
+
+    fn set_max_members(&mut self, max_members: usize) {
+        let config = GroupConfig::new().max_members(max_members);
+        assert_eq!(self.execute(Command::Configure(config)).1, Reply::Done);
+    }
+
+    /// Returns the number of simulated members, whether or not they have joined.
+    #[must_use]
+    pub const fn member_count(&self) -> usize {
+        self.members.len()
+    }
+
+    /// Sends a heartbeat for one member and returns the number of records it produces. The member applies any new
+    /// assignment immediately.
+    ///
+    /// # Panics
+    ///
+    /// Panics if `member` is out of range or the heartbeat is rejected.
+    pub fn heartbeat(&mut self, member: usize) -> usize {
+        let request = self.next_heartbeat_request(member);
+        let (records, reply) = self.execute(Command::Heartbeat(Box::new(request)));
+        let Reply::Heartbeat(HeartbeatResponse { epoch, incarnation, assignment, .. }) = reply else {
+            panic!("{reply:?}")
+        };
+        let member = &mut self.members[member];
+        member.intent = HeartbeatIntent::KeepAlive(epoch);
+        member.incarnation = Some(incarnation);
+        if let Some(assignment) = assignment {
+            member.owned = assignment;
+        }
+        records
+    }
+
+    /// Triggers a pending target assignment with one heartbeat, and returns the number of resulting records. They are
+    /// not applied, so each call repeats the computation.
+    ///
+    /// # Panics
+    ///
+    /// Panics if there are no members or the heartbeat is rejected.
+    pub fn compute_target_assignment(&mut self) -> usize {
+        let request = self.next_heartbeat_request(0);
+        let decision = self.coordinator.decide(self.now, Command::Heartbeat(Box::new(request)));
+        assert!(decision.reply.is_ok());
+        decision.events.len()
+    }
+
+    fn next_heartbeat_request(&mut self, member: usize) -> HeartbeatRequest {
+        let Member { id, intent, sequence, incarnation, owned } = &mut self.members[member];
+        *sequence += 1;
+        let topics = [TOPIC.to_owned()].into();
+        let details = MemberDetails {
+            subscription: Subscription { topics, pattern: None },
+            rebalance_timeout: Duration::from_secs(60),
+            ..MemberDetails::default()
+        };
+        let report = MemberReport { sequence: *sequence, last_incarnation: *incarnation, owned: owned.clone() };
+        HeartbeatRequest { group: "billing".to_owned(), member_id: id.clone(), intent: *intent, details, report }
+    }
+
+    fn execute(&mut self, command: Command) -> (usize, Reply) {
+        let decision = self.coordinator.decide(self.now, command);
+        for event in &decision.events {
+            self.coordinator
+                .apply(EventContext { offset: self.offset, timestamp: Some(self.now.wall), producer: None }, event);
+            self.offset = self.offset.plus(1);
+        }
+        (decision.events.len(), decision.reply.expect("the coordinator should accept the command"))
+    }
+}

@@ -1,0 +1,290 @@
+//! Tracks rebalances, and checks that partition ownership is exclusive and that each new owner starts at the right
+//! offset.
+
+use taffrail::{Clock, IsolationLevel, StartOffset, TopicPartition};
+
+use super::group_model::CommitOutcome;
+use super::listener::{MemberEvent, Positions};
+use super::members::{AssignedPartition, CommitMode, ExpectedPosition};
+use super::model::PartitionId;
+use super::world::World;
+
+impl World {
+    /// Checks the member's fetch positions against the model, and records those that were unknown.
+    pub(super) fn check_member_positions(&mut self, group_index: usize, member_index: usize) {
+        let keys: Vec<_> = self.groups[group_index].members[member_index].assignment.keys().cloned().collect();
+        for (topic, partition) in keys {
+            let actual = self.groups[group_index].members[member_index].consumer().position(&topic, partition);
+            let topic_partition = TopicPartition { topic, partition };
+            let assigned = self.assigned_partition(group_index, member_index, &topic_partition);
+            match actual {
+                Err(_) => {}
+                Ok(actual) => match assigned.position {
+                    ExpectedPosition::Unknown => {
+                        self.check_initial_position(group_index, member_index, &topic_partition, Some(actual.offset.0))
+                    }
+                    ExpectedPosition::LogStart(_) => self.set_expected_position(
+                        group_index,
+                        member_index,
+                        &topic_partition,
+                        ExpectedPosition::LogStart(actual.offset.0),
+                    ),
+                    ExpectedPosition::Offset(expected) => {
+                        let member = &self.groups[group_index].members[member_index];
+                        assert_eq!(actual.offset.0, expected, "{member} has the wrong position in {topic_partition}");
+                    }
+                },
+            }
+        }
+    }
+
+    pub(super) fn assigned_partition(
+        &self,
+        group_index: usize,
+        member_index: usize,
+        topic_partition: &TopicPartition,
+    ) -> AssignedPartition {
+        let member = &self.groups[group_index].members[member_index];
+        let assigned = member.assignment.get(&(topic_partition.topic.clone(), topic_partition.partition));
+        *assigned.unwrap_or_else(|| panic!("{topic_partition} is not assigned to {member}"))
+    }
+
+    pub(super) fn set_expected_position(
+        &mut self,
+        group_index: usize,
+        member_index: usize,
+        topic_partition: &TopicPartition,
+        position: ExpectedPosition,
+    ) {
+        if let Some(assigned) = self.groups[group_index].members[member_index]
+            .assignment
+            .get_mut(&(topic_partition.topic.clone(), topic_partition.partition))
+        {
+            assigned.position = position;
+        }
+    }
+
+    /// Applies the member's queued callback events to the model.
+    pub(super) fn process_member_events(&mut self, group_index: usize, member_index: usize) {
+        for event in self.groups[group_index].members[member_index].listener.take_events() {
+            self.process_member_event(group_index, member_index, event);
+        }
+    }
+
+    pub(super) fn process_member_event(&mut self, group_index: usize, member_index: usize, event: MemberEvent) {
+        match event {
+            MemberEvent::Committed(commit_id, result) => {
+                self.on_async_commit_result(group_index, member_index, commit_id, &result)
+            }
+            MemberEvent::Revoked(partitions, positions, commit_result) => {
+                self.trace_rebalance(group_index, member_index, "revokes", &partitions);
+                self.advance_before_revocation(group_index, member_index, &positions);
+                self.record_auto_commit_on_revoke(group_index, member_index);
+                if let Some(result) = commit_result {
+                    self.groups[group_index].members[member_index].revoked_uncommitted.definitely = false;
+                    let commit = self.begin_commit(group_index, member_index, true);
+                    self.on_commit_result(group_index, member_index, &commit, &result, false);
+                }
+                self.unassign_partitions(group_index, member_index, &partitions);
+                self.trace.count("partitions revoked");
+            }
+            MemberEvent::Lost(partitions, commit_result) => {
+                self.trace_rebalance(group_index, member_index, "loses", &partitions);
+                assert!(commit_result.is_err(), "a commit succeeded after losing {partitions:?}");
+                self.check_loss_is_justified(group_index, member_index);
+                self.unassign_partitions(group_index, member_index, &partitions);
+                self.trace.count("partitions lost");
+            }
+            MemberEvent::Assigned(positions) => {
+                let partitions: Vec<_> = positions.iter().map(|(topic_partition, _)| topic_partition.clone()).collect();
+                self.trace_rebalance(group_index, member_index, "is assigned", &partitions);
+                for (topic_partition, offset) in positions {
+                    self.assign_partition(group_index, member_index, &topic_partition, offset);
+                }
+                self.trace.count("partitions assigned");
+            }
+        }
+    }
+
+    /// Accounts for invisible records that the poll skipped before the revocation callback ran.
+    fn advance_before_revocation(&mut self, group_index: usize, member_index: usize, positions: &Positions) {
+        for state in self.member_fetch_states(group_index, member_index) {
+            let position = positions.iter().find(|(topic_partition, _)| *topic_partition == state.topic_partition);
+            if let Some(next) = position.and_then(|(_, next)| *next) {
+                self.check_member_skip(group_index, member_index, &state, next);
+            }
+        }
+    }
+
+    /// Records the auto-commit that precedes a revocation. Its outcome is unknown.
+    fn record_auto_commit_on_revoke(&mut self, group_index: usize, member_index: usize) {
+        if let CommitMode::Auto(..) = self.groups[group_index].members[member_index].commit_mode {
+            let commit = self.begin_commit(group_index, member_index, true);
+            self.end_commit(group_index, &commit, CommitOutcome::Unknown);
+        }
+    }
+
+    fn trace_rebalance(
+        &mut self,
+        group_index: usize,
+        member_index: usize,
+        action: &str,
+        partitions: &[TopicPartition],
+    ) {
+        let partitions: Vec<_> = partitions.iter().map(ToString::to_string).collect();
+        self.trace.log(format_args!(
+            "{} {action} {}",
+            self.groups[group_index].members[member_index],
+            partitions.join(" ")
+        ));
+    }
+
+    /// Checks that a timeout, fencing or a fault explains why the member lost its partitions.
+    fn check_loss_is_justified(&self, group_index: usize, member_index: usize) {
+        let member = &self.groups[group_index].members[member_index];
+        let is_fault_free = !self.errors_allowed && !self.model.groups[group_index].is_corrupt;
+        let is_late = member.last_poll_was_late || member.may_have_timed_out(self.clock.monotonic());
+        let is_justified = is_late || member.may_be_fenced();
+        assert!(is_justified || !is_fault_free, "{member} lost partitions although it polled in time");
+    }
+
+    fn unassign_partitions(&mut self, group_index: usize, member_index: usize, partitions: &[TopicPartition]) {
+        let id = self.groups[group_index].members[member_index].id;
+        for topic_partition in partitions {
+            let key = (topic_partition.topic.clone(), topic_partition.partition);
+            let Some(assigned) = self.groups[group_index].members[member_index].assignment.remove(&key) else {
+                continue;
+            };
+            let owners = &mut self.model.groups[group_index].owners;
+            let partition_id = (assigned.topic, topic_partition.partition);
+            if owners.get(&partition_id) == Some(&id) {
+                owners.remove(&partition_id);
+            }
+            let topic_exists =
+                self.describe_topic(&topic_partition.topic).is_some_and(|topic| topic.id == assigned.topic);
+            let revoked = &mut self.groups[group_index].members[member_index].revoked_uncommitted;
+            revoked.possibly |= assigned.consumed_since_seek;
+            let is_committed =
+                matches!(assigned.position, ExpectedPosition::Offset(offset) if assigned.committed == Some(offset));
+            revoked.definitely |= assigned.consumed_since_commit && topic_exists && !is_committed;
+        }
+    }
+
+    fn assign_partition(
+        &mut self,
+        group_index: usize,
+        member_index: usize,
+        topic_partition: &TopicPartition,
+        offset: Option<u64>,
+    ) {
+        let topic = self
+            .describe_topic(&topic_partition.topic)
+            .unwrap_or_else(|| panic!("{topic_partition} was assigned, but does not exist"));
+        let (consumed_since_seek, consumed_since_commit) = (false, false);
+        let assigned = AssignedPartition {
+            topic: topic.id,
+            position: ExpectedPosition::Unknown,
+            committed: None,
+            may_be_truncated: false,
+            consumed_since_seek,
+            consumed_since_commit,
+        };
+        let partition_id = (topic.id, topic_partition.partition);
+        self.check_no_active_owner(group_index, member_index, partition_id);
+        let member = &mut self.groups[group_index].members[member_index];
+        member.assignment.insert((topic_partition.topic.clone(), topic_partition.partition), assigned);
+        let id = member.id;
+        self.model.groups[group_index].owners.insert(partition_id, id);
+        if offset.is_some() {
+            self.check_initial_position(group_index, member_index, topic_partition, offset);
+        }
+    }
+
+    /// Checks that no other active member still owns the partition.
+    fn check_no_active_owner(&self, group_index: usize, member_index: usize, partition_id: PartitionId) {
+        let group = &self.model.groups[group_index];
+        let Some(owner) = group.owners.get(&partition_id) else { return };
+        let members = &self.groups[group_index].members;
+        let Some(owner) = members.iter().find(|member| member.id == *owner) else { return };
+        let is_inactive = owner.may_have_timed_out(self.clock.monotonic())
+            || owner.may_be_fenced()
+            || owner.id == members[member_index].id;
+        let is_fault_free = !self.errors_allowed && !group.is_corrupt;
+        assert!(
+            is_inactive || !is_fault_free,
+            "{} was assigned {partition_id:?}, which is still owned by {owner}",
+            members[member_index]
+        );
+    }
+
+    /// Checks that a newly assigned partition starts at the committed offset, or at the configured start offset if
+    /// there is none.
+    fn check_initial_position(
+        &mut self,
+        group_index: usize,
+        member_index: usize,
+        topic_partition: &TopicPartition,
+        offset: Option<u64>,
+    ) {
+        let Some(offset) = offset else { return };
+        let query = self.offset_query(&topic_partition.topic, true);
+        let assigned = self.assigned_partition(group_index, member_index, topic_partition);
+        if Some(assigned.topic) != query.topic {
+            return;
+        }
+        let partition_id = (assigned.topic, topic_partition.partition);
+        let Some(partition) = self.partition(&topic_partition.topic, partition_id.0, partition_id.1) else { return };
+        if !self.model.groups[group_index].is_corrupt {
+            self.model.check_offset_is_stable(group_index, topic_partition, query);
+        }
+        let is_committed = self.model.is_possible_offset(group_index, topic_partition, query, Some(offset));
+        let may_be_none = self.model.is_possible_offset(group_index, topic_partition, query, None)
+            || self.may_have_expired(group_index, topic_partition);
+        let reads_uncommitted = self.groups[group_index].isolation == IsolationLevel::ReadUncommitted;
+        let end = if reads_uncommitted { partition.high_watermark() } else { partition.last_stable_offset() };
+        let (start, end) = (partition.log_start_offset().0, end.max(partition.log_start_offset()).0);
+        let starts_at_latest = self.groups[group_index].start_offset == StartOffset::Latest;
+        // A partition created after the consumer opened is always read from its start.
+        let is_new_partition = self.groups[group_index].members[member_index].predates(partition_id);
+        let is_latest = starts_at_latest && !is_new_partition;
+        let is_default_start = offset == if is_latest { end } else { start };
+        let is_corrupt = self.model.groups[group_index].is_corrupt;
+        let (position, may_be_truncated, committed) = if (is_corrupt || is_committed && may_be_none) && is_default_start
+        {
+            let position =
+                if is_latest { ExpectedPosition::Offset(offset) } else { ExpectedPosition::LogStart(offset) };
+            (position, true, None)
+        } else if is_committed || !(may_be_none && is_default_start) {
+            let value = self.observe_group_offset(group_index, topic_partition, Some(offset), true);
+            (ExpectedPosition::Offset(offset), value.is_none_or(|value| value.may_be_truncated), Some(offset))
+        } else {
+            self.observe_group_offset(group_index, topic_partition, None, true);
+            if starts_at_latest && is_new_partition && start < end {
+                self.trace.count("new partitions read from the start");
+            }
+            (if is_latest { ExpectedPosition::Offset(offset) } else { ExpectedPosition::LogStart(offset) }, false, None)
+        };
+        let group = &mut self.model.groups[group_index];
+        if may_be_truncated || is_latest && committed.is_none() {
+            group.allow_skip_below(partition_id, offset);
+        }
+        let member = &mut self.groups[group_index].members[member_index];
+        let assigned = AssignedPartition { position, committed, may_be_truncated, ..assigned };
+        member.assignment.insert((topic_partition.topic.clone(), topic_partition.partition), assigned);
+        let line = format!("{member} starts {topic_partition} at {position:?}");
+        self.trace.log(line);
+    }
+
+    /// Checks that the consumer's assignment matches the rebalance callbacks it received.
+    pub(super) fn check_assignment(&mut self, group_index: usize, member_index: usize) {
+        let member = &mut self.groups[group_index].members[member_index];
+        let actual: Vec<_> = member.consumer().assignment();
+        let expected = member.assignment.keys().map(|(topic, partition)| (topic.as_str(), *partition));
+        let matches_callbacks = expected.eq(actual.iter().map(|entry| (entry.topic.as_str(), entry.partition)));
+        assert!(
+            matches_callbacks,
+            "{member} has {actual:?}, but its callbacks reported {:?}",
+            member.assignment.keys()
+        );
+    }
+}

@@ -1,0 +1,186 @@
+//! Invariants checked after every step: topics exist, offsets never regress, and retention respects its config and
+//! pins.
+
+use taffrail::{Clock, PartitionStats, TopicConfig, TopicDescription};
+
+use super::model::{KnownRecord, PartitionId};
+use super::world::World;
+
+impl World {
+    pub(super) fn check_invariants(&mut self) {
+        self.check_topic_list();
+        for name in self.topic_names() {
+            if let Some(topic) = self.observe_topic(name) {
+                self.check_topic(&topic);
+            }
+        }
+        if self.rng.one_in(6) {
+            self.scan_random_partition();
+        }
+        let operations = self.storage.operation_count();
+        self.trace.log(format_args!("  {operations} operations"));
+    }
+
+    fn check_topic_list(&mut self) {
+        let listed = self.log().list_topics();
+        for name in self.topic_names() {
+            let is_listed = listed.iter().any(|listed| listed == name);
+            let topic = self.model.topic(name);
+            assert!(is_listed || !topic.is_certainly_present(), "{name} is not listed");
+            assert!(!is_listed || !topic.is_certainly_absent(), "{name} is listed, but should not exist");
+        }
+        assert!(
+            listed.iter().all(|listed| self.topic_names().contains(&listed.as_str())),
+            "{listed:?} includes a topic that was never created"
+        );
+    }
+
+    fn check_topic(&mut self, topic: &TopicDescription) {
+        let expected = topic.config.partitions as usize;
+        let open_count = topic.partitions.len();
+        assert!(
+            open_count == expected || self.errors_allowed,
+            "{} has {open_count} of {expected} partitions",
+            topic.name
+        );
+        for (index, stats) in (0..).zip(&topic.partitions) {
+            self.check_offsets((topic.id, index), stats);
+            self.check_last_stable_offset(topic, index);
+            self.check_log_start_offset((topic.id, index), stats);
+            self.track_poisoning(topic, index);
+            self.check_pins((topic.id, index), stats);
+        }
+    }
+
+    /// Checks that log start offset <= high watermark <= log end offset, and that the high watermark never regresses.
+    fn check_offsets(&mut self, partition_id: PartitionId, stats: &PartitionStats) {
+        let (is_synced, is_durable) =
+            (self.model.is_synced(partition_id.0), self.model.survives_power_loss(partition_id));
+        let (start, end, high_watermark) = (stats.log_start_offset.0, stats.log_end_offset.0, stats.high_watermark.0);
+        assert!(start <= high_watermark && high_watermark <= end, "{partition_id:?}: {stats:?}");
+        assert!(
+            !is_synced || high_watermark <= stats.synced_offset.0,
+            "{partition_id:?} exposes unsynced records: {stats:?}"
+        );
+        let partition = self.model.partition(partition_id);
+        let previous = partition.high_watermark;
+        assert!(
+            high_watermark >= previous,
+            "{partition_id:?}: high watermark regressed from {previous} to {high_watermark}"
+        );
+        partition.high_watermark = high_watermark;
+        if is_durable {
+            partition.durable_high_watermark = partition.durable_high_watermark.max(high_watermark);
+        }
+        if let Some((offset, record)) = partition.records.last_key_value() {
+            assert!(*offset < end, "{partition_id:?} ends at {end}, but should contain {record:?} at {offset}");
+        }
+    }
+
+    /// Checks that the last stable offset neither exceeds the high watermark nor regresses, and that only corruption or
+    /// a fault makes a partition uncleanable.
+    fn check_last_stable_offset(&mut self, topic: &TopicDescription, index: u32) {
+        let partition_id = (topic.id, index);
+        let Some(partition) = self.partition(&topic.name, topic.id, index) else { return };
+        let (last_stable, high_watermark) = (partition.last_stable_offset().0, partition.high_watermark().0);
+        assert!(
+            last_stable <= high_watermark,
+            "{partition_id:?}: last stable offset {last_stable} exceeds high watermark {high_watermark}"
+        );
+        let is_durable = self.model.survives_power_loss(partition_id);
+        let model = self.model.partition(partition_id);
+        assert!(
+            last_stable >= model.last_stable_offset,
+            "{partition_id:?}: last stable offset regressed from {} to {last_stable}",
+            model.last_stable_offset
+        );
+        model.last_stable_offset = last_stable;
+        if is_durable {
+            model.durable_last_stable_offset = model.durable_last_stable_offset.max(last_stable);
+        }
+        let is_corrupt = !model.corrupt_ranges.is_empty() || model.may_be_torn;
+        if let Some(error) = topic.uncleanable.get(&index) {
+            self.trace.count("uncleanable partitions");
+            assert!(is_corrupt || self.errors_allowed, "{partition_id:?} is uncleanable, but not corrupt: {error}");
+        }
+    }
+
+    /// Checks that the log start offset only advances, and only past records that may be deleted.
+    fn check_log_start_offset(&mut self, partition_id: PartitionId, stats: &PartitionStats) {
+        let partition = self.model.partition(partition_id);
+        let (previous, start) = (partition.log_start_offset, stats.log_start_offset.0);
+        assert!(start >= previous, "{partition_id:?}: log start offset regressed from {previous} to {start}");
+        let from = previous.max(partition.requested_start_offset);
+        if start > from {
+            let deleted: Vec<_> =
+                partition.records.range(from..start).map(|(offset, record)| (*offset, *record)).collect();
+            // Ignore records that compaction may have removed already.
+            let is_compacted = self.model.is_compacted(partition_id.0);
+            let deleted = if is_compacted { self.model.filter_latest_per_key(partition_id, deleted) } else { deleted };
+            self.check_retention(partition_id, &deleted, start, stats);
+            self.trace.count("retention deletions");
+            self.trace.log(format_args!(
+                "retention advances the log start offset of {partition_id:?} from {from} to {start}"
+            ));
+        }
+        let partition = self.model.partition(partition_id);
+        partition.may_be_truncated = false;
+        partition.advance_log_start_offset(start);
+    }
+
+    /// Checks that the age limit or the size limit justifies deleting these records.
+    fn check_retention(
+        &mut self,
+        partition_id: PartitionId,
+        deleted: &[(u64, KnownRecord)],
+        start: u64,
+        stats: &PartitionStats,
+    ) {
+        let now = self.clock.wall().0;
+        let may_have_shrunk =
+            self.model.partition(partition_id).may_be_truncated || self.model.is_compacted(partition_id.0);
+        let allows_deletion = |config: &TopicConfig| {
+            let retention = &config.partition.retention;
+            let age = retention.age.map(|age| i64::try_from(age.as_millis()).unwrap_or(i64::MAX));
+            let is_old = |record: &KnownRecord| age.is_some_and(|age| record.timestamp.0 < now.saturating_sub(age));
+            let expired_count = deleted.iter().rev().take_while(|(_, record)| is_old(record)).count();
+            // Size-based retention runs first. Time-based retention can then shrink the log below the size limit,
+            // possibly by deleting records that the model has not seen.
+            let is_unknown = deleted.last().is_some_and(|(offset, _)| offset + 1 < start);
+            let exceeded_size_limit =
+                |retention_bytes| expired_count > 0 || is_unknown || stats.bytes >= retention_bytes || may_have_shrunk;
+            expired_count == deleted.len() || retention.bytes.is_some_and(exceeded_size_limit)
+        };
+        let configs = self.model.configs(partition_id.0);
+        let earlier_configs = self.model.configs_when_poisoned(partition_id);
+        assert!(
+            configs.iter().chain(earlier_configs).any(allows_deletion),
+            "{partition_id:?} starts at {start}: retention deleted {deleted:?} too early, at time {now}, \
+                 {stats:?}, {configs:?}"
+        );
+    }
+
+    /// Saves the configs in effect when a partition is poisoned. Reopening completes an interrupted deletion even if
+    /// the config has changed since.
+    fn track_poisoning(&mut self, topic: &TopicDescription, index: u32) {
+        let poison_cause = self.partition(&topic.name, topic.id, index).and_then(|partition| partition.poison_cause());
+        let configs = self.model.configs(topic.id).to_vec();
+        let model = self.model.partition((topic.id, index));
+        match poison_cause {
+            None => model.configs_when_poisoned.clear(),
+            Some(_) if model.configs_when_poisoned.is_empty() => model.configs_when_poisoned = configs,
+            Some(_) => {}
+        }
+    }
+
+    fn check_pins(&self, partition_id: PartitionId, stats: &PartitionStats) {
+        for active in self.pins.iter().filter(|active| active.partition_id == partition_id) {
+            let pinned_offset = active.pin.offset();
+            assert!(
+                stats.log_start_offset <= pinned_offset,
+                "{partition_id:?} is pinned at {pinned_offset}, but starts at {}",
+                stats.log_start_offset
+            );
+        }
+    }
+}

@@ -1,0 +1,97 @@
+//! Queues a member's rebalance and asynchronous commit callbacks, so that the simulator can process them afterwards.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex, MutexGuard};
+
+use taffrail::{Error, RebalanceContext, RebalanceListener, Result, TopicPartition};
+
+/// A callback that a member received.
+#[derive(Debug)]
+pub(super) enum MemberEvent {
+    /// The newly assigned partitions with their initial positions.
+    Assigned(Positions),
+    /// The revoked partitions, the positions of all assigned partitions, and the result of the callback's commit, if
+    /// any.
+    Revoked(Vec<TopicPartition>, Positions, Option<Result<()>>),
+    Lost(Vec<TopicPartition>, Result<()>),
+    /// The id and result of an asynchronous commit.
+    Committed(u64, Result<()>),
+}
+
+/// Partitions with their fetch positions, if known.
+pub(super) type Positions = Vec<(TopicPartition, Option<u64>)>;
+
+/// A rebalance listener that queues events. Clones share the queue.
+#[derive(Clone, Debug)]
+pub(super) struct RecordingListener {
+    events: Arc<Mutex<Vec<MemberEvent>>>,
+    assigned: BTreeSet<TopicPartition>,
+    commit_on_revoke: bool,
+}
+
+impl RecordingListener {
+    pub(super) fn new(commit_on_revoke: bool) -> Self {
+        Self { events: Arc::default(), assigned: BTreeSet::new(), commit_on_revoke }
+    }
+
+    pub(super) fn take_events(&self) -> Vec<MemberEvent> {
+        std::mem::take(&mut self.lock())
+    }
+
+    pub(super) fn push(&self, event: MemberEvent) {
+        self.lock().push(event);
+    }
+
+    /// Returns whether the queue contains a [`MemberEvent::Lost`].
+    pub(super) fn has_lost_partitions(&self) -> bool {
+        self.lock().iter().any(|event| matches!(event, MemberEvent::Lost(..)))
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Vec<MemberEvent>> {
+        self.events.lock().unwrap()
+    }
+}
+
+impl RebalanceListener for RecordingListener {
+    fn on_partitions_assigned(
+        &mut self,
+        context: &mut RebalanceContext<'_>,
+        partitions: &[TopicPartition],
+    ) -> Result<()> {
+        self.assigned.extend(partitions.iter().cloned());
+        self.push(MemberEvent::Assigned(fetch_positions(context, partitions.iter())));
+        Ok(())
+    }
+
+    fn on_partitions_revoked(
+        &mut self,
+        context: &mut RebalanceContext<'_>,
+        partitions: &[TopicPartition],
+    ) -> Result<()> {
+        let positions = fetch_positions(context, self.assigned.iter());
+        let commit_result = self.commit_on_revoke.then(|| context.commit());
+        self.assigned.retain(|topic_partition| !partitions.contains(topic_partition));
+        self.push(MemberEvent::Revoked(partitions.to_vec(), positions, commit_result));
+        Ok(())
+    }
+
+    fn on_partitions_lost(&mut self, context: &mut RebalanceContext<'_>, partitions: &[TopicPartition]) -> Result<()> {
+        let commit_result = context.commit();
+        self.assigned.retain(|topic_partition| !partitions.contains(topic_partition));
+        self.push(MemberEvent::Lost(partitions.to_vec(), commit_result));
+        Ok(())
+    }
+}
+
+fn fetch_positions<'a>(
+    context: &mut RebalanceContext<'_>,
+    partitions: impl Iterator<Item = &'a TopicPartition>,
+) -> Positions {
+    let mut position_of =
+        |topic_partition: &TopicPartition| match context.position(&topic_partition.topic, topic_partition.partition) {
+            Ok(position) => Some(position.offset.0),
+            Err(Error::NotAssigned { .. }) => panic!("{topic_partition} should be assigned during the callback"),
+            Err(_) => None,
+        };
+    partitions.map(|topic_partition| (topic_partition.clone(), position_of(topic_partition))).collect()
+}

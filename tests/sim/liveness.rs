@@ -1,0 +1,144 @@
+//! The final phase of a run. After faults stop, everything must become available within a bounded virtual time, and
+//! then survive a clean shutdown and a power loss.
+
+use std::time::Duration;
+
+use taffrail::{Acks, Clock, Error, TopicId};
+
+use super::plan::random_topic_config;
+use super::producers::ProducerActor;
+use super::record::SentRecord;
+use super::world::World;
+
+/// The number of 250 ms ticks within which the log must recover.
+const MAX_RECOVERY_TICKS: u32 = 40;
+
+impl World {
+    pub(super) fn run_final_phase(&mut self) {
+        self.trace.log("fault injection stops");
+        self.storage.clear_faults();
+        (self.faults_active, self.scheduled_crash) = (false, None);
+        self.await_recovery();
+        // Requests sent during faults may still fail, so drain them before errors are disallowed.
+        self.drain_producers();
+        self.drain_commits();
+        self.errors_allowed = false;
+        self.ensure_all_topics();
+        self.finish_open_txns();
+        self.produce_to_all_partitions();
+        self.commit_to_all_partitions();
+        self.await_recovery();
+        self.assert_no_open_txns();
+        self.check_group_liveness();
+        (0..self.readers.len()).for_each(|index| self.drain_reader(index));
+        self.scan_all();
+        self.check_invariants();
+        self.run_final_compaction();
+        self.scan_all();
+        self.check_clean_shutdown();
+    }
+
+    /// Advances time and reopens poisoned partitions until every partition is open and healthy.
+    fn await_recovery(&mut self) {
+        let recovered = (0..MAX_RECOVERY_TICKS).any(|_| {
+            self.advance_clock(Duration::from_millis(250));
+            self.log().tick();
+            self.try_recover()
+        });
+        assert!(recovered, "the log did not recover within {MAX_RECOVERY_TICKS} ticks");
+    }
+
+    fn try_recover(&mut self) -> bool {
+        let mut all_open = true;
+        for name in self.topic_names() {
+            let Some(topic) = self.observe_topic(name) else { continue };
+            all_open &= topic.partitions.len() == topic.config.partitions as usize;
+            for index in (0..).take(topic.partitions.len()) {
+                let partition = self.log().partition(name, index);
+                let partition = partition.unwrap_or_else(|error| panic!("{name}-{index} is missing: {error}"));
+                match partition.sync() {
+                    Ok(()) if topic.uncleanable.contains_key(&index) && !self.may_be_corrupt((topic.id, index)) => {
+                        self.reopen_partition(name, index);
+                    }
+                    Ok(()) => {}
+                    Err(Error::Poisoned { .. }) => self.reopen_partition(name, index),
+                    Err(error) => panic!("failed to sync {name}-{index}: {error}"),
+                }
+            }
+        }
+        all_open
+    }
+
+    fn may_be_corrupt(&mut self, partition_id: super::model::PartitionId) -> bool {
+        let partition = self.model.partition(partition_id);
+        partition.may_be_torn || !partition.corrupt_ranges.is_empty()
+    }
+
+    /// Creates or ensures every topic, which must succeed now that there are no faults.
+    fn ensure_all_topics(&mut self) {
+        for name in self.topic_names() {
+            let config = random_topic_config(&mut self.rng, &self.plan);
+            match self.describe_topic(name) {
+                Some(topic) => self.ensure_topic(name, &topic.config),
+                None => self.create_topic(name, &config),
+            }
+        }
+    }
+
+    /// Checks that every partition accepts and acknowledges a record.
+    fn produce_to_all_partitions(&mut self) {
+        let producer_id = self.producers.len();
+        let index = producer_id;
+        self.producers.push(ProducerActor::with_acks(producer_id, Acks::All));
+        for name in self.topic_names() {
+            let topic = self.observe_topic(name).unwrap();
+            for partition in 0..topic.config.partitions {
+                let timestamp = self.clock.wall();
+                let sent = SentRecord {
+                    producer: producer_id,
+                    topic: TopicId([0; 16]),
+                    partition,
+                    key: Some("each".to_owned()),
+                    value_len: Some(10),
+                    timestamp,
+                    sent_at: self.clock.monotonic(),
+                    offset: None,
+                    rejected: true,
+                    transaction: None,
+                };
+                assert!(self.open_producer(index), "failed to open producer");
+                self.send_record(index, name, sent, Some(partition), None);
+                let rejected = self.model.sent.last().is_none_or(|sent| sent.rejected);
+                assert!(!rejected, "{name}-{partition} rejected the record");
+            }
+        }
+        self.flush_expecting_success(index);
+        let all_acknowledged =
+            self.model.sent.iter().filter(|sent| sent.producer == producer_id).all(|sent| sent.offset.is_some());
+        assert!(all_acknowledged, "not every partition acknowledged its record");
+    }
+
+    /// Checks that a cleanly closed log reopens without recovery and loses nothing in a power loss.
+    fn check_clean_shutdown(&mut self) {
+        assert!(self.close_log(), "close failed without an injected fault");
+        let tainted = self.model.tainted_partitions();
+        if self.rng.one_in(2) {
+            self.storage = self.storage.crash(self.rng.next_seed());
+            self.model.on_power_loss();
+            self.stop_readers(true);
+            self.stop_groups(true);
+        }
+        self.open_log();
+        for name in self.topic_names() {
+            let Some(topic) = self.observe_topic(name) else { continue };
+            for index in (0..).take(topic.partitions.len()) {
+                let recovery = self.log().partition(name, index).unwrap().recovery();
+                let is_clean = recovery.clean_shutdown || tainted.contains(&(topic.id, index));
+                assert!(is_clean, "{name}-{index} needed recovery after a clean shutdown: {recovery:?}");
+            }
+        }
+        self.lose_power();
+        self.open_log();
+        self.check_invariants();
+    }
+}

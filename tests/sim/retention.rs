@@ -1,0 +1,101 @@
+//! Simulated retention pins and explicit record deletion.
+
+use taffrail::{Error, Offset, Partition, RetentionPin};
+
+use super::model::PartitionId;
+use super::world::World;
+
+/// A retention pin that has not been released.
+#[derive(Debug)]
+pub(super) struct ActivePin {
+    pub(super) partition_id: PartitionId,
+    pub(super) pin: RetentionPin,
+    /// Whether a complete scan established which records existed when the pin was taken.
+    pub(super) was_scanned: bool,
+}
+
+impl World {
+    pub(super) fn step_retention(&mut self) {
+        let Some((name, partition_id, partition)) = self.random_partition() else { return };
+        match self.rng.below(8) {
+            0..=2 => self.acquire_pin(name, partition_id, &partition),
+            3 | 4 if !self.pins.is_empty() => {
+                let index = self.rng.index(self.pins.len());
+                let released = self.pins.swap_remove(index);
+                self.trace.log(format_args!(
+                    "unpins partition {:?} at {}",
+                    released.partition_id.1,
+                    released.pin.offset()
+                ));
+            }
+            3..=5 => self.delete_records(name, partition_id, &partition),
+            6 => self.advance_log_start_offset(name, partition_id, &partition),
+            _ => self.reopen_partition(name, partition_id.1),
+        }
+    }
+
+    fn acquire_pin(&mut self, name: &str, partition_id: PartitionId, partition: &Partition) {
+        if partition.poison_cause().is_some() {
+            return; // Reopening may complete a compaction that predates the pin.
+        }
+        let offset = Offset(self.rng.between(partition.log_start_offset().0, partition.log_end_offset().0));
+        match partition.pin(offset) {
+            Ok(pin) => {
+                self.trace.log(format_args!("pins {name}-{} at {offset}", partition_id.1));
+                let was_scanned = self.scan(partition_id, partition);
+                self.pins.push(ActivePin { partition_id, pin, was_scanned });
+            }
+            Err(error) => panic!("failed to pin {name}-{} at {offset}: {error}", partition_id.1),
+        }
+    }
+
+    fn min_pinned_offset(&self, partition_id: PartitionId) -> Option<u64> {
+        self.pins.iter().filter(|active| active.partition_id == partition_id).map(|active| active.pin.offset().0).min()
+    }
+
+    fn delete_records(&mut self, name: &str, partition_id: PartitionId, partition: &Partition) {
+        let (start, high_watermark) = (partition.log_start_offset().0, partition.high_watermark().0);
+        let offset = self.rng.between(start, high_watermark);
+        let requested = if self.rng.one_in(6) { None } else { Some(Offset(offset)) };
+        let target = requested.map_or(high_watermark, |offset| offset.0);
+        let pinned = self.min_pinned_offset(partition_id).filter(|pinned| *pinned < target);
+        let result = partition.delete_records(requested);
+        self.trace.log(format_args!("deletes records of {name}-{} below {target}: {result:?}", partition_id.1));
+        match result {
+            Ok(new_start) => {
+                assert!(pinned.is_none(), "records were deleted up to {target} despite a pin at {pinned:?}");
+                assert_eq!(new_start.0, target, "wrong log start offset after deleting records");
+                self.trace.count("explicit record deletions");
+            }
+            Err(Error::OffsetPinned { pinned: reported, .. }) => {
+                assert_eq!(Some(reported.0), pinned, "the error reports the wrong pinned offset");
+                self.trace.count("deletions blocked by a pin");
+                return;
+            }
+            Err(Error::PolicyViolation(_)) => {
+                return assert!(self.model.is_compacted(partition_id.0), "policy violation on a non-compacted topic");
+            }
+            Err(error) => self.assert_error_allowed(&error, "failed to delete records"),
+        }
+        let model = self.model.partition(partition_id);
+        model.requested_start_offset = model.requested_start_offset.max(target);
+    }
+
+    fn advance_log_start_offset(&mut self, name: &str, partition_id: PartitionId, partition: &Partition) {
+        let (start, high_watermark) = (partition.log_start_offset().0, partition.high_watermark().0);
+        let requested = self.rng.between(start, high_watermark);
+        let target = self.min_pinned_offset(partition_id).map_or(requested, |pinned| pinned.min(requested));
+        let result = partition.advance_log_start_offset(Offset(requested));
+        self.trace
+            .log(format_args!("advances the log start offset of {name}-{} to {requested}: {result:?}", partition_id.1));
+        match result {
+            Ok(new_start) => assert_eq!(new_start.0, target.max(start), "wrong log start offset"),
+            Err(Error::PolicyViolation(_)) => {
+                return assert!(self.model.is_compacted(partition_id.0), "policy violation on a non-compacted topic");
+            }
+            Err(error) => self.assert_error_allowed(&error, "failed to advance the log start offset"),
+        }
+        let model = self.model.partition(partition_id);
+        model.requested_start_offset = model.requested_start_offset.max(target);
+    }
+}

@@ -1,0 +1,123 @@
+//! The model of topics: their existence, ids and configs.
+//!
+//! A failed admin operation may or may not have taken effect. The model allows both states until a successful operation
+//! or a restart resolves the question. A resolved state must not revert.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use taffrail::{Durability, TopicConfig, TopicDescription, TopicId};
+
+/// The possible states of the topic with a given name.
+#[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
+#[derive(Clone, Debug, Default)]
+pub(super) struct TopicModel {
+    /// The id of the current topic, if known.
+    pub(super) id: Option<TopicId>,
+    /// Whether the topic may have been deleted or never created.
+    pub(super) may_be_absent: bool,
+    /// Whether a topic with an unknown id may exist.
+    pub(super) may_be_new: bool,
+    /// Every config that may be in effect.
+    pub(super) configs: Vec<TopicConfig>,
+    /// The ids of deleted topics that had this name.
+    deleted_ids: BTreeSet<TopicId>,
+    /// Whether `LogAppendTime` may ever have been in effect.
+    pub(super) may_use_append_time: bool,
+    /// Whether compaction may ever have been enabled.
+    pub(super) is_compacted: bool,
+    /// The shortest tombstone retention that may ever have been in effect.
+    pub(super) min_delete_retention: Duration,
+}
+
+impl TopicModel {
+    pub(super) fn absent() -> Self {
+        Self { may_be_absent: true, ..Self::default() }
+    }
+
+    pub(super) fn is_certainly_present(&self) -> bool {
+        !self.may_be_absent && !self.may_be_new
+    }
+
+    pub(super) fn is_certainly_absent(&self) -> bool {
+        self.id.is_none() && !self.may_be_new
+    }
+
+    pub(super) fn was_ever_deleted(&self) -> bool {
+        !self.deleted_ids.is_empty()
+    }
+
+    /// Returns whether every possible config fsyncs records before acknowledging or exposing them.
+    pub(super) fn is_synced(&self) -> bool {
+        self.configs.iter().all(|config| config.partition.durability != Durability::Os)
+    }
+
+    /// Adds the config of an operation whose outcome is unknown.
+    pub(super) fn add_possible_config(&mut self, config: &TopicConfig) {
+        self.may_use_append_time |= uses_append_time(config);
+        self.is_compacted |= is_compacted(config);
+        self.min_delete_retention = self.min_delete_retention.min(config.partition.delete_retention);
+        if !self.configs.contains(config) {
+            self.configs.push(config.clone());
+        }
+    }
+
+    /// Makes `config` the only possible config.
+    pub(super) fn set_config(&mut self, config: &TopicConfig) {
+        self.configs.clear();
+        self.add_possible_config(config);
+    }
+
+    /// Records that the topic exists with `id`. Panics if that contradicts the model.
+    pub(super) fn mark_created(&mut self, name: &str, id: TopicId) {
+        if self.id == Some(id) {
+            return;
+        }
+        assert!(self.may_be_new || self.may_be_absent, "{name} has id {id}, expected {:?}", self.id);
+        assert!(!self.deleted_ids.contains(&id), "{name}: deleted topic {id} reappeared");
+        self.deleted_ids.extend(self.id.replace(id));
+        (self.may_be_new, self.may_use_append_time) = (false, self.configs.iter().any(uses_append_time));
+        self.is_compacted = self.configs.iter().any(is_compacted);
+        let min_retention = self.configs.iter().map(|config| config.partition.delete_retention).min();
+        self.min_delete_retention = min_retention.unwrap_or_default();
+    }
+
+    pub(super) fn mark_deleted(&mut self) {
+        self.deleted_ids.extend(self.id.take());
+        (self.may_be_absent, self.may_be_new) = (true, false);
+        self.configs.clear();
+    }
+
+    /// Asserts that a `describe_topic` result matches one of the possible states.
+    pub(super) fn observe(&mut self, name: &str, description: Option<&TopicDescription>) {
+        let Some(description) = description else {
+            assert!(self.may_be_absent || self.may_be_new && self.id.is_none(), "topic {name} is missing: {self:?}");
+            return;
+        };
+        assert!(!description.imported, "{name} was imported from a directory that should have been deleted");
+        assert!(self.id.is_some() || self.may_be_new, "{name} exists with id {} after it was deleted", description.id);
+        self.mark_created(name, description.id);
+        let is_expected = self.configs.contains(&description.config);
+        assert!(is_expected, "{name} has config {:?}, expected one of {:?}", description.config, self.configs);
+    }
+
+    /// Checks a `describe_topic` result and makes it the only possible state.
+    pub(super) fn resolve(&mut self, name: &str, description: Option<&TopicDescription>) {
+        self.observe(name, description);
+        match description {
+            Some(description) => {
+                (self.may_be_absent, self.may_be_new) = (false, false);
+                self.set_config(&description.config);
+            }
+            None => self.mark_deleted(),
+        }
+    }
+}
+
+fn is_compacted(config: &TopicConfig) -> bool {
+    config.partition.cleanup_policy.compacts()
+}
+
+fn uses_append_time(config: &TopicConfig) -> bool {
+    config.partition.timestamp_type == taffrail::TimestampType::LogAppendTime
+}

@@ -1,0 +1,107 @@
+//! Keeps a transaction open across simulation steps without a thread.
+//!
+//! A `Transaction` borrows its producer, so both live inside a future. [`TxnDriver::call`] passes in one request and
+//! polls the future once to get the response. Dropping the driver drops the transaction, then the producer.
+
+use std::cell::Cell;
+use std::future::{Future, poll_fn};
+use std::pin::Pin;
+use std::rc::Rc;
+use std::task::{Context, Poll, Waker};
+
+use taffrail::{Delivery, ProducerEpoch, ProducerId, Result, Transaction, TransactionOffsets, TransactionalProducer};
+
+use super::record::OutgoingRecord;
+
+/// An operation on the producer or its open transaction.
+#[derive(Debug)]
+pub(super) enum Request {
+    Begin,
+    Send(OutgoingRecord),
+    SendOffsets(Box<TransactionOffsets>),
+    Commit,
+    Abort,
+    Drop,
+}
+
+/// The result of a [`Request`].
+#[derive(Debug)]
+pub(super) enum Response {
+    Begin(Result<(ProducerId, ProducerEpoch)>),
+    Send(Result<Delivery>),
+    SendOffsets(Result<()>),
+    End(Result<()>),
+}
+
+/// Owns a transactional producer and its open transaction, if any.
+pub(super) struct TxnDriver {
+    mailbox: Rc<Mailbox>,
+    task: Pin<Box<dyn Future<Output = ()>>>,
+}
+
+#[derive(Default)]
+struct Mailbox {
+    request: Cell<Option<Request>>,
+    response: Cell<Option<Response>>,
+}
+
+impl TxnDriver {
+    pub(super) fn new(producer: TransactionalProducer) -> Self {
+        let mailbox = Rc::new(Mailbox::default());
+        let task = Box::pin(run_producer(producer, Rc::clone(&mailbox)));
+        Self { mailbox, task }
+    }
+
+    /// Executes `request` synchronously.
+    pub(super) fn call(&mut self, request: Request) -> Response {
+        self.mailbox.request.set(Some(request));
+        let poll = self.task.as_mut().poll(&mut Context::from_waker(Waker::noop()));
+        assert!(poll.is_pending(), "the producer task must never finish");
+        self.mailbox.response.take().expect("every request completes in one poll")
+    }
+}
+
+impl Mailbox {
+    async fn next_request(&self) -> Request {
+        poll_fn(|_| self.request.take().map_or(Poll::Pending, Poll::Ready)).await
+    }
+
+    fn respond(&self, response: Response) {
+        self.response.set(Some(response));
+    }
+}
+
+async fn run_producer(mut producer: TransactionalProducer, mailbox: Rc<Mailbox>) {
+    loop {
+        match mailbox.next_request().await {
+            Request::Begin => match producer.begin() {
+                Ok(transaction) => {
+                    mailbox.respond(Response::Begin(Ok(transaction.identity())));
+                    run_transaction(transaction, &mailbox).await;
+                }
+                Err(error) => mailbox.respond(Response::Begin(Err(error))),
+            },
+            other => panic!("{other:?} outside of a transaction"),
+        }
+    }
+}
+
+async fn run_transaction(transaction: Transaction<'_>, mailbox: &Mailbox) {
+    loop {
+        match mailbox.next_request().await {
+            Request::Send(outgoing) => {
+                mailbox.respond(Response::Send(transaction.send(outgoing.topic, outgoing.record())));
+            }
+            Request::SendOffsets(offsets) => {
+                mailbox.respond(Response::SendOffsets(transaction.send_offsets(*offsets)));
+            }
+            Request::Commit => return mailbox.respond(Response::End(transaction.commit())),
+            Request::Abort => return mailbox.respond(Response::End(transaction.abort())),
+            Request::Drop => {
+                drop(transaction);
+                return mailbox.respond(Response::End(Ok(())));
+            }
+            Request::Begin => panic!("a transaction is already open"),
+        }
+    }
+}

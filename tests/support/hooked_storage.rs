@@ -1,0 +1,194 @@
+//! A storage wrapper that runs callbacks at selected operations, so that a test can interleave work or inject an error
+//! at an exact point.
+#![allow(dead_code, unreachable_pub, reason = "each test binary uses only some of these helpers")]
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::io::{self, IoSlice};
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+
+use bytes::Bytes;
+use taffrail::{BootId, DirEntry, LockMode, Storage, StorageFile, StorageLock, Timestamp};
+
+/// The point at which a hook runs. The hook receives the path that the file was opened with.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum HookPoint {
+    /// Before a file is created.
+    BeforeCreate,
+    /// Before a hard link is created. The hook receives the path of the new link.
+    BeforeLink,
+    /// Before a file is read.
+    BeforeRead,
+    /// Before a file is synced.
+    BeforeSync,
+    /// After a file is synced successfully.
+    AfterSync,
+}
+
+type Hook = Arc<dyn Fn(&Path) -> io::Result<()> + Send + Sync>;
+
+/// Forwards every operation to another storage and runs the registered hooks.
+#[derive(Clone)]
+pub struct HookedStorage {
+    inner: Arc<dyn Storage>,
+    hooks: Arc<Mutex<BTreeMap<HookPoint, Hook>>>,
+}
+
+impl HookedStorage {
+    pub fn new(inner: Arc<dyn Storage>) -> Self {
+        Self { inner, hooks: Arc::default() }
+    }
+
+    pub fn shared(&self) -> Arc<dyn Storage> {
+        Arc::new(self.clone())
+    }
+
+    /// Registers a hook for every operation at `point`, on any thread, including operations that the hook itself
+    /// performs. If the hook returns an error, the operation fails with it.
+    pub fn set_hook(&self, point: HookPoint, hook: impl Fn(&Path) -> io::Result<()> + Send + Sync + 'static) {
+        self.hooks.lock().unwrap().insert(point, Arc::new(hook));
+    }
+
+    /// Registers a hook that is skipped while it is already running, on this thread or another.
+    pub fn set_non_reentrant_hook(&self, point: HookPoint, hook: impl FnMut(&Path) + Send + 'static) {
+        let idle_hook = Mutex::new(Some(hook));
+        self.set_hook(point, move |path| {
+            let hook = idle_hook.lock().unwrap().take();
+            if let Some(mut hook) = hook {
+                hook(path);
+                *idle_hook.lock().unwrap() = Some(hook);
+            }
+            Ok(())
+        });
+    }
+
+    pub fn clear_hooks(&self) {
+        self.hooks.lock().unwrap().clear();
+    }
+
+    fn run_hook(&self, point: HookPoint, path: &Path) -> io::Result<()> {
+        let hook = self.hooks.lock().unwrap().get(&point).cloned();
+        hook.map_or(Ok(()), |hook| hook(path))
+    }
+
+    fn wrap_file(&self, path: &Path, file: Arc<dyn StorageFile>) -> Arc<dyn StorageFile> {
+        Arc::new(HookedFile { inner: file, path: path.to_owned(), storage: self.clone() })
+    }
+}
+
+impl fmt::Debug for HookedStorage {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("HookedStorage").field("inner", &self.inner).finish_non_exhaustive()
+    }
+}
+
+impl Storage for HookedStorage {
+    fn open(&self, path: &Path, capacity: u64) -> io::Result<Arc<dyn StorageFile>> {
+        Ok(self.wrap_file(path, self.inner.open(path, capacity)?))
+    }
+
+    fn create(&self, path: &Path, capacity: u64) -> io::Result<Arc<dyn StorageFile>> {
+        self.run_hook(HookPoint::BeforeCreate, path)?;
+        Ok(self.wrap_file(path, self.inner.create(path, capacity)?))
+    }
+
+    fn create_directory(&self, path: &Path) -> io::Result<()> {
+        self.inner.create_directory(path)
+    }
+
+    fn remove(&self, path: &Path) -> io::Result<()> {
+        self.inner.remove(path)
+    }
+
+    fn remove_directory(&self, path: &Path) -> io::Result<()> {
+        self.inner.remove_directory(path)
+    }
+
+    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        self.inner.rename(from, to)
+    }
+
+    fn link(&self, from: &Path, to: &Path) -> io::Result<()> {
+        self.run_hook(HookPoint::BeforeLink, to)?;
+        self.inner.link(from, to)
+    }
+
+    fn list(&self, path: &Path) -> io::Result<Vec<DirEntry>> {
+        self.inner.list(path)
+    }
+
+    fn modified(&self, path: &Path) -> io::Result<Timestamp> {
+        self.inner.modified(path)
+    }
+
+    fn set_modified(&self, path: &Path, time: Timestamp) -> io::Result<()> {
+        self.inner.set_modified(path, time)
+    }
+
+    fn sync_directory(&self, path: &Path) -> io::Result<()> {
+        self.inner.sync_directory(path)
+    }
+
+    fn lock(&self, path: &Path, mode: LockMode) -> io::Result<Box<dyn StorageLock>> {
+        self.inner.lock(path, mode)
+    }
+
+    fn boot_id(&self) -> Option<BootId> {
+        self.inner.boot_id()
+    }
+
+    fn is_forked(&self) -> bool {
+        self.inner.is_forked()
+    }
+}
+
+struct HookedFile {
+    inner: Arc<dyn StorageFile>,
+    path: PathBuf,
+    storage: HookedStorage,
+}
+
+impl fmt::Debug for HookedFile {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("HookedFile").field("path", &self.path).finish_non_exhaustive()
+    }
+}
+
+impl StorageFile for HookedFile {
+    fn write(&self, position: u64, slices: &[IoSlice<'_>]) -> io::Result<()> {
+        self.inner.write(position, slices)
+    }
+
+    fn extend(&self, len: u64) -> io::Result<()> {
+        self.inner.extend(len)
+    }
+
+    fn read(&self, range: Range<u64>) -> io::Result<Bytes> {
+        self.storage.run_hook(HookPoint::BeforeRead, &self.path)?;
+        self.inner.read(range)
+    }
+
+    fn truncate(&self, len: u64) -> io::Result<()> {
+        self.inner.truncate(len)
+    }
+
+    fn unshare(&self) -> io::Result<()> {
+        self.inner.unshare()
+    }
+
+    fn rename(&self, to: &Path) -> io::Result<()> {
+        self.inner.rename(to)
+    }
+
+    fn sync(&self) -> io::Result<()> {
+        self.storage.run_hook(HookPoint::BeforeSync, &self.path)?;
+        self.inner.sync()?;
+        self.storage.run_hook(HookPoint::AfterSync, &self.path)
+    }
+
+    fn len(&self) -> io::Result<u64> {
+        self.inner.len()
+    }
+}
