@@ -107,7 +107,6 @@ mod error;
 mod group;
 mod lag;
 mod log;
-mod machine;
 mod metrics;
 mod mutants;
 mod node;
@@ -117,6 +116,7 @@ pub mod quorum;
 mod random;
 mod record;
 mod segment;
+mod state_machine;
 mod storage;
 mod sync;
 #[cfg(feature = "testkit")]

@@ -30,7 +30,7 @@
 use super::Event;
 use super::decide::{check_allowed_topic_name, check_cluster_id, check_topic_id};
 use crate::config::TopicConfig;
-use crate::machine::field_reader::{FieldReader, put_string};
+use crate::state_machine::field_reader::{FieldReader, put_string};
 use crate::types::{ProducerId, TopicId};
 
 type DecodeResult<T> = Result<T, String>;

@@ -27,7 +27,7 @@ mod snapshot;
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::config::{ConfigDifference, TopicConfig};
 use crate::error::Result;
-use crate::machine::{Decision, EventContext, RaftStateMachine, StateMachine};
+use crate::state_machine::{Decision, EventContext, RaftStateMachine, StateMachine};
 use crate::types::{ProducerId, TopicId};
 
 pub(crate) use decide::{check_allowed_topic_name, check_cluster_id, is_internal};

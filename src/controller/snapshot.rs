@@ -20,7 +20,7 @@ use super::codec::{
     put_config, read_cluster_id, read_config, read_partition_count, read_producer_id, read_topic_id, read_topic_name,
 };
 use super::{MetadataImage, PendingDeletion, TopicImage};
-use crate::machine::field_reader::{FieldReader, put_string};
+use crate::state_machine::field_reader::{FieldReader, put_string};
 use crate::storage::checkpoint::{ParseError, framed};
 use crate::types::{ProducerId, TopicId};
 

@@ -7,8 +7,8 @@ use super::*;
 use crate::config::settings::tests::any_config;
 use crate::config::{CleanupPolicy, Retention};
 use crate::error::Error;
-use crate::machine::ProducerIdentity;
 use crate::record::control::TransactionResult;
+use crate::state_machine::ProducerIdentity;
 use crate::types::{Offset, ProducerEpoch, ProducerId};
 
 const CLUSTER_ID: &str = "ASNFZ4mrze_-3LqYdlQyEA";

@@ -43,8 +43,8 @@ use super::partition_set::PartitionSet;
 use super::protocol::{Assignor, Epoch, MemberDetails, Subscription};
 use super::reconcile::{CurrentAssignment, Presence, ReconciliationPhase};
 use super::{Event, UnusedRecord};
-use crate::machine::CoordinatorRecord;
-use crate::machine::kafka_codec::{Encoding, FlexibleWriter, MessageReader, put_non_flexible_string};
+use crate::state_machine::CoordinatorRecord;
+use crate::state_machine::kafka_codec::{Encoding, FlexibleWriter, MessageReader, put_non_flexible_string};
 use crate::types::{LeaderEpoch, Offset, Timestamp, TopicId, TopicPartition};
 
 type DecodeResult<T> = Result<T, String>;

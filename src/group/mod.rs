@@ -83,8 +83,10 @@ use std::time::Duration;
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::config::GroupConfig;
 use crate::error::Result;
-use crate::machine::{CoordinatorRecord, CoordinatorShard, Decision, EventContext, ProducerIdentity, StateMachine};
 use crate::record::control::TransactionResult;
+use crate::state_machine::{
+    CoordinatorRecord, CoordinatorShard, Decision, EventContext, ProducerIdentity, StateMachine,
+};
 use crate::types::{Offset, TopicPartition};
 
 pub(crate) use decide::check_group_id;

@@ -5,8 +5,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::machine::EventContext;
 use crate::record::control::TransactionResult;
+use crate::state_machine::EventContext;
 use crate::types::{LeaderEpoch, Offset, ProducerId, Timestamp, TopicPartition};
 
 /// An offset to commit for one partition.

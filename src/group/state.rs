@@ -12,8 +12,8 @@ use super::stepped_clock::SteppedClock;
 use super::topics::TopicResolver;
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::config::GroupConfig;
-use crate::machine::{EventContext, ProducerIdentity};
 use crate::record::control::TransactionResult;
+use crate::state_machine::{EventContext, ProducerIdentity};
 use crate::types::{Offset, ProducerId, TopicPartition};
 
 /// Coordinates the groups of one `__consumer_offsets` partition.

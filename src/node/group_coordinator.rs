@@ -296,7 +296,7 @@ impl GroupContext {
         }
         self.inner.poll_writes(now);
         // Like other commands, timers act on uncommitted state, so they need not wait for writes in flight.
-        let actions = self.inner.driver.shard().map(|shard| crate::machine::StateMachine::actions(shard, now));
+        let actions = self.inner.driver.shard().map(|shard| crate::state_machine::StateMachine::actions(shard, now));
         for action in actions.unwrap_or_default() {
             let command = match action {
                 Action::Tick => Command::Tick,

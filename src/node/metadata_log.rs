@@ -21,11 +21,11 @@ use super::log_dir::{LogDir, RESERVED_PREFIX};
 use crate::clock::Clock;
 use crate::config::{Durability, PartitionConfig};
 use crate::error::{Error, Result};
-use crate::machine::field_reader::FieldReader;
 use crate::partition::{AppendTicket, LogContext, OffsetCheckpoints, Partition, ReadLimit, ReadOptions};
 use crate::quorum::record::RaftRecord;
 use crate::quorum::{EntryId, Persist, RaftLog, RaftLogLoader};
 use crate::record::builder::{BatchBuilder, Record};
+use crate::state_machine::field_reader::FieldReader;
 use crate::storage::checkpoint::{read_framed, write_framed};
 use crate::types::{LeaderEpoch, Offset, TopicId};
 

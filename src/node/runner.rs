@@ -21,9 +21,11 @@ use std::ops::Range;
 use bytes::Bytes;
 
 use crate::clock::{ClockReading, MonotonicTime};
-use crate::machine::{CoordinatorShard, Decision, EventContext, ProducerIdentity, RaftStateMachine, StateMachine};
 use crate::mutants;
 use crate::record::control::TransactionResult;
+use crate::state_machine::{
+    CoordinatorShard, Decision, EventContext, ProducerIdentity, RaftStateMachine, StateMachine,
+};
 use crate::types::Offset;
 
 /// The kind of log that stores the events, which determines their offsets.

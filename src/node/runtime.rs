@@ -21,9 +21,9 @@ use crate::clock::{ClockReading, MonotonicTime};
 use crate::config::{CleanupPolicy, TopicConfig};
 use crate::controller::Command;
 use crate::error::{Error, Result};
-use crate::machine::CoordinatorShard;
-use crate::machine::partition_for::partition_for;
 use crate::partition::Partition;
+use crate::state_machine::CoordinatorShard;
+use crate::state_machine::partition_for::partition_for;
 use crate::sync::Mutex;
 
 /// The delay before a failed load is retried.

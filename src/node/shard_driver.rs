@@ -26,10 +26,10 @@ use super::shard_loader::{LoadedShard, load_shard};
 use super::txn_markers::{MarkerResponder, TxnMarkerEntry};
 use crate::clock::{Clock, ClockReading, MonotonicTime};
 use crate::error::{Error, Result};
-use crate::machine::{CoordinatorRecord, CoordinatorShard, ProducerIdentity};
 use crate::mutants;
 use crate::partition::{AppendTicket, Partition};
 use crate::record::builder::{BatchBuilder, Record};
+use crate::state_machine::{CoordinatorRecord, CoordinatorShard, ProducerIdentity};
 use crate::trace;
 use crate::types::{LeaderEpoch, Offset, Sequence};
 

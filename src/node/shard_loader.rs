@@ -10,10 +10,10 @@
 use std::collections::BTreeMap;
 
 use crate::error::{Error, Result};
-use crate::machine::{CoordinatorShard, EventContext, ProducerIdentity};
 use crate::partition::{Partition, ReadLimit, ReadOptions};
 use crate::record::batches::Batch;
 use crate::record::control::{ControlRecord, TransactionResult};
+use crate::state_machine::{CoordinatorShard, EventContext, ProducerIdentity};
 use crate::types::{Offset, ProducerEpoch, ProducerId};
 
 /// The result of replaying a coordinator's partition.

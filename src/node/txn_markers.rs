@@ -22,9 +22,9 @@ use super::completion::Completion;
 use super::{Node, Topics};
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::error::{Error, Result};
-use crate::machine::ProducerIdentity;
 use crate::partition::{AppendInfo, AppendTicket, Partition};
 use crate::record::control::{EndTxnMarker, TransactionResult, TransactionVersion};
+use crate::state_machine::ProducerIdentity;
 use crate::trace;
 use crate::types::{LeaderEpoch, ProducerEpoch, TopicPartition};
 

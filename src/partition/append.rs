@@ -20,7 +20,7 @@ use std::sync::atomic::Ordering;
 
 use super::partition_dir::PartitionFlags;
 use super::producer_append::ProducerCheck;
-use super::producers::AppendOrigin;
+use super::producer_state::AppendOrigin;
 use super::{Inner, Partition, WriterState};
 use bytes::Bytes;
 

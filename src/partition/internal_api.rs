@@ -3,7 +3,7 @@
 
 use std::sync::Weak;
 
-use super::producers::OpenTransaction;
+use super::producer_state::OpenTransaction;
 use super::{AppendInfo, Health, Inner, Partition};
 use crate::clock::MonotonicTime;
 use crate::error::{Error, Result};

@@ -13,7 +13,7 @@
 use std::collections::BTreeMap;
 
 use super::append::parse_control_record;
-use super::producers::{AppendOrigin, DuplicateBatch, LastRecord};
+use super::producer_state::{AppendOrigin, DuplicateBatch, LastRecord};
 use super::{AppendInfo, Inner, Partition, WriterState};
 use crate::error::{Error, Result};
 use crate::record::builder::BatchBuilder;

@@ -24,7 +24,7 @@ use super::leftover_files::{DirectoryContents, clean_up_directory};
 use super::offset_checkpoints::CheckpointKind;
 use super::open::FIRST_OFFSET;
 use super::partition_dir::{CheckpointedOffsets, PartitionDir, PartitionFlags};
-use super::producers::ProducerStateManager;
+use super::producer_state::ProducerStateManager;
 use super::published::{LogOffsets, LogSegments};
 use super::replay::RecoveryState;
 use super::snapshot_files::SnapshotFiles;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::append::parse_control_record;
 use super::partition_dir::{PartitionDir, PartitionFlags};
-use super::producers::ProducerStateManager;
+use super::producer_state::ProducerStateManager;
 use super::recovery::{CorruptRange, RecoveryReport, readers_of};
 use super::snapshot_files::SnapshotFiles;
 use super::txn_index_checksums::TxnIndexChecksums;

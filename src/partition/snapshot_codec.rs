@@ -19,7 +19,7 @@
 //! Only each producer's last batch is stored. Entries are written in id order but accepted in any order. Snapshots can
 //! be rebuilt, so a corrupt or inconsistent one is treated as missing.
 
-use super::producers::{BatchMetadata, ProducerStateEntry, ProducerStateManager, RecentBatches};
+use super::producer_state::{BatchMetadata, ProducerStateEntry, ProducerStateManager, RecentBatches};
 use crate::error::Corruption;
 use crate::record::header;
 use crate::types::{Offset, ProducerEpoch, ProducerId, Sequence, Timestamp};

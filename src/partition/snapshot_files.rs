@@ -21,7 +21,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use super::partition_dir::{PartitionDir, parse_base_offset};
-use super::producers::{ProducerStateEntry, ProducerStateManager};
+use super::producer_state::{ProducerStateEntry, ProducerStateManager};
 use super::replay::rebuild_producers;
 use super::snapshot_codec;
 use super::{Inner, WriterState};

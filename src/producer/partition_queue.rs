@@ -24,12 +24,12 @@ use super::linger_queue::BatchId;
 use super::sequencer::Sequencer;
 use super::transaction_manager::TxnPartition;
 use crate::error::{Error, Result};
-use crate::machine::ProducerIdentity;
 #[cfg(mutants)]
 use crate::mutants;
 use crate::node::Topic;
 use crate::partition::{AppendInfo, AppendTicket, Partition};
 use crate::record::builder::{BatchBuilder, Record};
+use crate::state_machine::ProducerIdentity;
 use crate::sync::Mutex;
 use crate::trace;
 use crate::types::{Acks, Compression, Sequence, Timestamp, TopicId, TopicPartition};

@@ -22,10 +22,10 @@ use super::transaction_manager::{TransactionManager, TxnPartition, abortable_err
 use super::{BufferFullPolicy, Producer};
 use crate::error::{Error, Result};
 use crate::group::{TransactionOffsets, TxnOffsetsStatus};
-use crate::machine::ProducerIdentity;
 use crate::node::Node;
 use crate::record::builder::Record;
 use crate::record::control::TransactionResult;
+use crate::state_machine::ProducerIdentity;
 use crate::sync::Mutex;
 use crate::trace;
 use crate::txn::{Command, Reply};

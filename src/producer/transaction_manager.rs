@@ -17,9 +17,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use crate::error::{Error, Result};
-use crate::machine::ProducerIdentity;
 use crate::node::Node;
 use crate::partition::Partition;
+use crate::state_machine::ProducerIdentity;
 use crate::sync::Mutex;
 use crate::txn::{Command, Reply};
 use crate::types::{TopicId, TopicPartition};

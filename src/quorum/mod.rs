@@ -14,7 +14,7 @@
 
 pub(crate) mod raft_log;
 pub(crate) mod record;
-mod solo;
+mod single_node;
 
 use std::fmt;
 use std::ops::Range;
@@ -27,7 +27,7 @@ use crate::types::{LeaderEpoch, NodeId, Offset};
 
 pub use raft_log::RaftLog;
 pub(crate) use raft_log::RaftLogLoader;
-pub use solo::SingleNodeQuorum;
+pub use single_node::SingleNodeQuorum;
 
 /// A sans-IO consensus protocol that agrees on one sequence of entries.
 ///

@@ -23,7 +23,7 @@
 use bytes::Bytes;
 
 use super::{Entry, EntryId, HardState, Persist};
-use crate::machine::field_reader::FieldReader;
+use crate::state_machine::field_reader::FieldReader;
 use crate::types::{LeaderEpoch, NodeId, Offset};
 
 const VERSION: u8 = 0;

@@ -9,7 +9,7 @@ use crate::group::{
     AssignableTopic, Command, GroupCoordinatorShard, HeartbeatIntent, HeartbeatRequest, HeartbeatResponse, Incarnation,
     MemberDetails, MemberReport, PartitionSet, Reply, Subscription, TopicsSnapshot,
 };
-use crate::machine::{EventContext, StateMachine};
+use crate::state_machine::{EventContext, StateMachine};
 use crate::types::{Offset, Timestamp, TopicId};
 
 const TOPIC: &str = "orders";

@@ -26,9 +26,9 @@
 
 use super::state::{PartitionsByTopic, TransactionMetadata, TransactionState};
 use super::{BumpReason, Event};
-use crate::machine::CoordinatorRecord;
-use crate::machine::kafka_codec::{Encoding, FlexibleWriter, MessageReader, put_non_flexible_string};
 use crate::record::control::TransactionResult;
+use crate::state_machine::CoordinatorRecord;
+use crate::state_machine::kafka_codec::{Encoding, FlexibleWriter, MessageReader, put_non_flexible_string};
 use crate::types::{ProducerEpoch, ProducerId, Timestamp};
 
 type DecodeResult<T> = Result<T, String>;

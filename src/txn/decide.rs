@@ -10,8 +10,8 @@ use super::state::{
 use super::{Action, Command, EXPIRY_INTERVAL, Event, ID_EXPIRATION, MAX_TRANSACTION_TIMEOUT, Reply};
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::error::{Error, Result};
-use crate::machine::ProducerIdentity;
 use crate::record::control::TransactionResult;
+use crate::state_machine::ProducerIdentity;
 use crate::types::{ProducerEpoch, ProducerId, Timestamp, TopicPartition};
 
 type CommandResult = Result<(Vec<Event>, Reply)>;

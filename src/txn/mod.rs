@@ -39,8 +39,10 @@ use std::time::Duration;
 
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::error::Result;
-use crate::machine::{CoordinatorRecord, CoordinatorShard, Decision, EventContext, ProducerIdentity, StateMachine};
 use crate::record::control::TransactionResult;
+use crate::state_machine::{
+    CoordinatorRecord, CoordinatorShard, Decision, EventContext, ProducerIdentity, StateMachine,
+};
 use crate::types::{ProducerId, TopicPartition};
 
 pub(crate) use state::{BumpReason, TransactionCoordinatorShard, TransactionMetadata};

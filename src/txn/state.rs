@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use super::Event;
 use crate::clock::MonotonicTime;
-use crate::machine::ProducerIdentity;
 use crate::record::control::TransactionResult;
+use crate::state_machine::ProducerIdentity;
 use crate::types::{ProducerEpoch, ProducerId, Timestamp, TopicPartition};
 
 /// The state of a transactional id (Kafka: `TransactionState`).

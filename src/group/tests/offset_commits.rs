@@ -12,7 +12,7 @@ fn fetch(harness: &mut Harness, topics: &[&str], require_stable: bool) -> Result
 
 #[test]
 fn coordinator_partition_matches_kafka() {
-    let partition = crate::machine::partition_for::partition_for(GROUP, OFFSETS_PARTITIONS);
+    let partition = crate::state_machine::partition_for::partition_for(GROUP, OFFSETS_PARTITIONS);
     assert_eq!((OFFSETS_TOPIC, partition), ("__consumer_offsets", 9));
 }
 

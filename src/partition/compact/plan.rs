@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use super::super::producers::LastRecord;
+use super::super::producer_state::LastRecord;
 use super::super::published::{LogOffsets, LogSegments};
 use super::super::{Inner, WriterState};
 use super::record_filter::AbortedTransactions;

@@ -16,7 +16,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::super::producers::LastRecord;
+use super::super::producer_state::LastRecord;
 use super::super::snapshot_files::RemovedMarker;
 use super::live_counts::{BatchLiveness, LiveRecordCounts};
 use super::offset_map::{KeyHash, OffsetMap};

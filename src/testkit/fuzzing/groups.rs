@@ -12,8 +12,8 @@ use crate::group::{
     HeartbeatRequest, HeartbeatResponse, Incarnation, MemberDetails, MemberReport, PartitionSet, Reply, Subscription,
     TopicsSnapshot,
 };
-use crate::machine::{CoordinatorShard, EventContext, ProducerIdentity, StateMachine};
 use crate::record::control::TransactionResult;
+use crate::state_machine::{CoordinatorShard, EventContext, ProducerIdentity, StateMachine};
 use crate::types::{Offset, ProducerEpoch, ProducerId, Timestamp, TopicId};
 
 /// Every partition of this topic must eventually be assigned.

@@ -8,12 +8,12 @@ pub use groups::group_state;
 
 use crate::clock::ClockReading;
 use crate::controller::MetadataImage;
-use crate::machine::{CoordinatorShard, EventContext, RaftStateMachine, StateMachine};
 use crate::quorum::raft_log::RaftLogLoader;
 use crate::quorum::record::{RaftRecord, write_checksum};
 use crate::record::batches::Batches;
 use crate::record::control::{ControlRecord, EndTxnMarker, TransactionResult, marker_batch};
 use crate::record::header::BatchHeader;
+use crate::state_machine::{CoordinatorShard, EventContext, RaftStateMachine, StateMachine};
 use crate::storage::checkpoint::{OffsetCheckpoint, framed, parse_epochs, partition_metadata, render_epochs};
 use crate::txn::{Action, Command, TransactionCoordinatorShard};
 use crate::types::{Offset, ProducerEpoch, ProducerId, Timestamp};

@@ -18,9 +18,9 @@ use crate::error::{Error, Result};
 use crate::group::{
     Command, GroupSummary, HeartbeatRequest, MemberIdentity, OFFSETS_TOPIC, OffsetAndMetadata, OffsetCommit, Reply,
 };
-use crate::machine::ProducerIdentity;
 use crate::mutants;
 use crate::partition::Partition;
+use crate::state_machine::ProducerIdentity;
 use crate::sync::Mutex;
 use crate::types::{Offset, TopicId, TopicPartition};
 

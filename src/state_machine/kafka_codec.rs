@@ -12,7 +12,7 @@
 //!
 //! Reading never panics or sizes an allocation by the input.
 
-use crate::machine::field_reader::FieldReader;
+use crate::state_machine::field_reader::FieldReader;
 
 type DecodeResult<T> = Result<T, String>;
 
