@@ -96,6 +96,7 @@
 //! Nothing is deleted by being read, and nothing is skipped in silence. A log that was not closed is recovered by the
 //! next open: what was acknowledged is there, and what was cut off behind it is said ([`Partition::recovery`]).
 #![deny(unsafe_code)]
+#![cfg_attr(test, allow(clippy::unwrap_used, reason = "a failed unwrap fails the test"))]
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
 mod clock;

@@ -174,5 +174,4 @@ impl RaftStateMachine for MetadataImage {
 }
 
 #[cfg(test)]
-#[expect(clippy::unwrap_used, reason = "tests may unwrap")]
 mod tests;

@@ -275,5 +275,4 @@ impl CoordinatorShard for GroupCoordinatorShard {
 }
 
 #[cfg(test)]
-#[expect(clippy::unwrap_used, reason = "unwrap is an assertion in tests")]
 mod tests;

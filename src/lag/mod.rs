@@ -23,7 +23,6 @@ mod monitor;
 mod sampler;
 mod series;
 #[cfg(test)]
-#[expect(clippy::unwrap_used, reason = "unwrap acts as an assertion in tests")]
 mod tests;
 
 use std::ops::Range;

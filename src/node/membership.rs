@@ -239,7 +239,6 @@ impl Drop for MembershipManager {
 }
 
 #[cfg(all(test, not(loom)))]
-#[expect(clippy::unwrap_used, reason = "tests may unwrap")]
 mod tests {
     use std::collections::BTreeSet;
 

@@ -75,7 +75,6 @@ impl Node {
 }
 
 #[cfg(all(test, not(loom)))]
-#[expect(clippy::unwrap_used, reason = "tests may unwrap")]
 mod tests {
     use std::sync::Arc;
 

@@ -220,7 +220,6 @@ impl RaftLogLoader {
 }
 
 #[cfg(test)]
-#[expect(clippy::unwrap_used, reason = "tests may unwrap")]
 mod tests {
     use bytes::Bytes;
 

@@ -390,7 +390,6 @@ fn negative_timestamp_error(timestamp: Timestamp) -> Error {
 }
 
 #[cfg(test)]
-#[expect(clippy::unwrap_used, reason = "tests may panic")]
 mod tests {
     use super::*;
 

@@ -61,7 +61,6 @@ fn skip_field<'a>(bytes: &'a [u8], field: &'static str) -> Result<&'a [u8], Corr
 }
 
 #[cfg(test)]
-#[expect(clippy::unwrap_used, reason = "tests may panic")]
 mod tests {
     use super::*;
 

@@ -186,5 +186,4 @@ impl CoordinatorShard for TransactionCoordinatorShard {
 }
 
 #[cfg(test)]
-#[expect(clippy::unwrap_used, reason = "`unwrap` is an assertion in tests")]
 mod tests;

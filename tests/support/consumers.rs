@@ -1,6 +1,4 @@
 //! Helpers for consumer tests: an in-memory log with a manual clock, and a recording rebalance listener.
-#![allow(dead_code, reason = "each test binary uses only some of these helpers")]
-#![allow(clippy::unwrap_used, reason = "unwrap acts as an assertion in tests")]
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};

@@ -1,6 +1,5 @@
 //! A storage wrapper that runs callbacks at selected operations, so that a test can interleave work or inject an error
 //! at an exact point.
-#![allow(dead_code, unreachable_pub, reason = "each test binary uses only some of these helpers")]
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -1,30 +1,38 @@
-//! What the tests share: how long they run, and which seeds they take.
+//! Helpers shared by the test binaries.
 //!
-//! `TAFFRAIL_SEEDS=5000` runs every seeded test with that many seeds; `TAFFRAIL_SEED=17` repeats one.
-#![allow(dead_code, reason = "each file in tests/ is a program of its own that uses a part of this")]
+//! `TAFFRAIL_SEEDS=5000` runs every seeded test with that many seeds. `TAFFRAIL_SEED=17` runs a single seed.
+#![allow(dead_code, unreachable_pub, reason = "each test binary uses only some of these helpers")]
 
+pub(crate) mod consumers;
+pub(crate) mod hooked_storage;
 pub(crate) mod kafka;
+pub(crate) mod oracle;
 pub(crate) mod segments;
+pub(crate) mod sha256;
 pub(crate) mod trees;
+pub(crate) mod wal;
 
 use std::ops::Range;
 
-/// The number in the environment variable `name`, or `default` where it is not set.
+/// Returns the number in the environment variable `name`, or `default` if it is not set.
 ///
 /// # Panics
-/// Where it is set to something that is no number: a run that was meant to be long must not be short.
+///
+/// Panics if the value is not a number, so that a typo cannot silently shorten a long run.
 pub(crate) fn env_count(name: &str, default: u64) -> u64 {
     match std::env::var(name) {
-        Ok(text) => text.parse().unwrap_or_else(|_| panic!("{name} is {text:?}, which is no number")),
+        Ok(text) => text.parse().unwrap_or_else(|_| panic!("{name} must be a number, got {text:?}")),
         Err(std::env::VarError::NotPresent) => default,
         Err(error) => panic!("{name}: {error}"),
     }
 }
 
-/// The seeds of a seeded test: one where `TAFFRAIL_SEED` names it, else `TAFFRAIL_SEEDS` of them, by default 200.
+/// Returns the seeds for a seeded test: `TAFFRAIL_SEED` if it is set, otherwise `TAFFRAIL_SEEDS` seeds (default 200)
+/// starting at `TAFFRAIL_FIRST_SEED` (default 0).
 pub(crate) fn seeds() -> Range<u64> {
+    let first = env_count("TAFFRAIL_FIRST_SEED", 0);
     match env_count("TAFFRAIL_SEED", u64::MAX) {
-        u64::MAX => 0..env_count("TAFFRAIL_SEEDS", 200),
+        u64::MAX => first..first + env_count("TAFFRAIL_SEEDS", 200),
         seed => seed..seed + 1,
     }
 }

@@ -1,6 +1,5 @@
 //! An oracle for crash tests. It tracks which records were appended, acknowledged and read, and checks a recovered
 //! partition against them.
-#![allow(dead_code, unreachable_pub, reason = "each test binary uses only some of these helpers")]
 
 use std::collections::BTreeMap;
 

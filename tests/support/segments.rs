@@ -1,6 +1,5 @@
 //! Helpers for segment tests: storage backends, batches of a given size, and direct file access.
 #![allow(
-    clippy::unwrap_used,
     clippy::cast_possible_truncation,
     clippy::cast_possible_wrap,
     clippy::cast_sign_loss,

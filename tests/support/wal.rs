@@ -1,5 +1,4 @@
 //! Helpers for tests that use a small standalone partition on in-memory storage.
-#![allow(dead_code, unreachable_pub, reason = "each test binary uses only some of these helpers")]
 
 use std::sync::Arc;
 

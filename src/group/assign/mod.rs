@@ -46,5 +46,4 @@ fn subscribed_topics<'a>(subscriptions: &[MemberSubscription], resolver: &'a Top
 }
 
 #[cfg(test)]
-#[expect(clippy::unwrap_used, reason = "unwrap is an assertion in tests")]
 pub(super) mod tests;

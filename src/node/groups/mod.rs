@@ -285,5 +285,4 @@ impl Node {
 }
 
 #[cfg(all(test, not(loom)))]
-#[expect(clippy::unwrap_used, reason = "tests may unwrap")]
 mod tests;

@@ -221,5 +221,4 @@ fn next_epoch(epoch: LeaderEpoch) -> Option<LeaderEpoch> {
 }
 
 #[cfg(test)]
-#[expect(clippy::unwrap_used, reason = "tests may unwrap")]
 mod tests;

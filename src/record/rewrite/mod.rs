@@ -81,5 +81,4 @@ impl BatchRewriter {
 }
 
 #[cfg(test)]
-#[expect(clippy::unwrap_used, reason = "tests may panic")]
 mod tests;

@@ -1,5 +1,4 @@
 //! Tests the metadata file formats against Kafka's output, tolerated variations and malformed input.
-#![expect(clippy::unwrap_used, reason = "unwrap is an assertion in tests")]
 
 use std::path::PathBuf;
 

@@ -1,0 +1,383 @@
+//! Tests the `inspect` example: its output matches Kafka's own reading of a broker directory, it reports corruption, it
+//! modifies nothing, and its exports are complete.
+
+#[path = "../../examples/shared/inspect/mod.rs"]
+mod inspect;
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use inspect::{Event, Printer, Summary, batch_as_json};
+use serde_json::{Value, json};
+use taffrail::{
+    BatchBuilder, Durability, Error, Log, Offset, Partition, PartitionConfig, ReadOptions, Record, TopicConfig,
+};
+use tempfile::TempDir;
+
+use crate::support::sha256;
+
+const FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data/kafka-partition-a");
+
+fn expected() -> Value {
+    let text = fs::read_to_string(Path::new(FIXTURE).join("expected.json")).unwrap();
+    serde_json::from_str(&text).unwrap()
+}
+
+/// Returns a temporary copy of the fixture that a test can corrupt.
+fn fixture_copy() -> (TempDir, PathBuf) {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let partition = temp_dir.path().join("orders-0");
+    copy_files(Path::new(FIXTURE), temp_dir.path());
+    fs::create_dir(&partition).unwrap();
+    copy_files(&Path::new(FIXTURE).join("orders-0"), &partition);
+    (temp_dir, partition)
+}
+
+fn files(directory: &Path) -> Vec<PathBuf> {
+    let mut paths: Vec<_> = fs::read_dir(directory).unwrap().map(|e| e.unwrap().path()).collect();
+    paths.retain(|path| path.is_file());
+    paths.sort();
+    paths
+}
+
+fn copy_files(from: &Path, to: &Path) {
+    for file in files(from) {
+        fs::write(to.join(file.file_name().unwrap()), fs::read(&file).unwrap()).unwrap();
+    }
+}
+
+/// Returns the path, contents and modification time of each file.
+fn snapshot_files(directory: &Path) -> Vec<(PathBuf, Vec<u8>, std::time::SystemTime)> {
+    let modified = |path: &Path| fs::metadata(path).and_then(|metadata| metadata.modified()).unwrap();
+    let state = |path: PathBuf| (path.clone(), fs::read(&path).unwrap(), modified(&path));
+    files(directory).into_iter().map(state).collect()
+}
+
+fn inspect_json(directory: &Path) -> (Vec<Value>, Summary) {
+    let mut batches = Vec::new();
+    let summary = inspect::inspect(directory, |event| {
+        if let Event::Batch { segment, position, batch } = event {
+            let line = batch_as_json(segment, position, &batch);
+            batches.push(serde_json::from_str(&line).unwrap());
+        }
+    });
+    (batches, summary.unwrap())
+}
+
+fn inspect_text(directory: &Path) -> String {
+    let mut out = Vec::new();
+    let mut printer = Printer::new(&mut out);
+    let summary = inspect::inspect(directory, |event| printer.print_event(&event)).unwrap();
+    printer.finish(&summary).unwrap();
+    String::from_utf8(out).unwrap()
+}
+
+/// Replaces byte strings longer than 64 bytes with the prefix, length and digest that `expected.json` uses.
+fn abridge(value: &mut Value) {
+    match value {
+        Value::Object(fields) => fields.values_mut().for_each(abridge),
+        Value::Array(items) => items.iter_mut().for_each(abridge),
+        Value::String(hex) if hex.len() > 128 => {
+            let digits: Vec<u8> =
+                hex.bytes().map(|digit| if digit < b'a' { digit - b'0' } else { digit - b'a' + 10 }).collect();
+            let bytes: Vec<u8> = digits.chunks(2).map(|pair| pair[0] << 4 | pair[1]).collect();
+            *value = json!({"first16": hex[..32], "len": bytes.len(), "sha256": sha256::hex(&bytes)});
+        }
+        _ => {}
+    }
+}
+
+#[test]
+fn sha256_matches_test_vectors() {
+    assert_eq!(sha256::hex(b"abc"), "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad");
+    assert_eq!(sha256::hex(&[0; 56]), "d4817aa5497628e7c77e6b606107042bbba3130888c5f47a375e6179be789fbb");
+}
+
+#[test]
+fn broker_batches_match_kafka_dump() {
+    let (mut batches, summary) = inspect_json(&Path::new(FIXTURE).join("orders-0"));
+    batches.iter_mut().for_each(abridge);
+    let expected = expected();
+    let expected = expected["batches"].as_array().unwrap();
+    assert_eq!(batches.len(), expected.len());
+    for (batch, expected) in batches.iter().zip(expected) {
+        assert_eq!(batch, expected);
+    }
+    assert_eq!(summary.problems, Vec::<String>::new());
+    assert_eq!((summary.segments, summary.batches, summary.records), (7, 115, 237));
+    assert_eq!(summary.offsets, Some(Offset(0)..Offset(354)));
+}
+
+#[test]
+fn broker_indexes_match_kafka_dump() {
+    let (mut names, mut indexes) = (Vec::new(), Vec::new());
+    let summary = inspect::inspect(&Path::new(FIXTURE).join("orders-0"), |event| match event {
+        Event::Segment(segment) => names.push((segment.name.clone(), segment.base.0, segment.len)),
+        Event::Indexes { offsets, times, aborted } => indexes.push((offsets, times, aborted)),
+        _ => {}
+    });
+    summary.unwrap();
+    let expected = expected();
+    let expected = expected["segments"].as_array().unwrap();
+    assert_eq!((names.len(), indexes.len()), (expected.len(), expected.len()));
+    for ((name, (offsets, times, aborted)), expected) in names.into_iter().zip(indexes).zip(expected) {
+        assert_eq!(
+            json!([name.0, name.1, name.2]),
+            json!([expected["file"], expected["base_offset"], expected["size"]])
+        );
+        let offsets: Vec<Value> =
+            offsets.iter().map(|e| json!({"offset": e.offset.0, "position": e.position})).collect();
+        let times: Vec<Value> =
+            times.iter().map(|e| json!({"timestamp": e.timestamp.0, "offset": e.offset.0})).collect();
+        let aborted: Vec<Value> = aborted
+            .iter()
+            .map(|e| {
+                json!({"producer_id": e.producer_id.0, "first_offset": e.first_offset.0, "last_offset": e.last_offset.0,
+                    "last_stable_offset": e.last_stable_offset.0})
+            })
+            .collect();
+        assert_eq!(json!(offsets), expected["index"]);
+        assert_eq!(json!(times), expected["timeindex"]);
+        let both_empty = expected["txnindex"].is_null() && aborted.is_empty();
+        assert!(both_empty || json!(aborted) == expected["txnindex"], "{aborted:?}");
+    }
+}
+
+#[test]
+fn broker_metadata_files_are_printed() {
+    let text = inspect_text(&Path::new(FIXTURE).join("orders-0"));
+    for line in [
+        "topic orders, partition 0, closed cleanly",
+        "topic id 5Qw1aBjoTkGdVf8mEw7x2Q",
+        "recovery point 354 (from the parent directory)",
+        "high watermark 354 (from the parent directory)",
+        "leader epoch 5 from offset 245",
+        "00000000000000000082.snapshot  4 producers",
+        "  producer 4003 epoch 1, last sequence 1 at offset 61",
+        "7 segments, 115 batches, 237 records, offsets 0 to 354",
+        "no problems found",
+    ] {
+        assert!(text.lines().any(|actual| actual == line), "{line:?} is missing in\n{text}");
+    }
+}
+
+#[test]
+fn inspection_modifies_nothing() {
+    let (temp_dir, partition) = fixture_copy();
+    let before = (snapshot_files(temp_dir.path()), snapshot_files(&partition));
+    inspect_text(&partition);
+    inspect_json(&partition);
+    assert_eq!((snapshot_files(temp_dir.path()), snapshot_files(&partition)), before);
+}
+
+/// Flips one bit in a copy of the fixture. Returns the reported problems and the number of readable batches.
+fn inspect_with_bit_flip(file: &str, position: usize) -> (Vec<String>, u64) {
+    let (_temp_dir, partition) = fixture_copy();
+    let path = partition.join(file);
+    let mut bytes = fs::read(&path).unwrap();
+    bytes[position] ^= 0x40;
+    fs::write(&path, bytes).unwrap();
+    let (_, summary) = inspect_json(&partition);
+    (summary.problems, summary.batches)
+}
+
+#[test]
+fn corrupt_batch_is_reported_and_scan_continues() {
+    let log = "00000000000000000167.log";
+    let (problems, batches) = inspect_with_bit_flip(log, 9398 + 100);
+    assert_eq!(batches, 114, "{problems:?}");
+    assert!(
+        problems[0].starts_with(&format!("{log} at byte 9398: 2068 bytes are corrupt: the CRC-32C is")),
+        "{problems:?}"
+    );
+    let (problems, batches) = inspect_with_bit_flip(log, 9398 + 10); // batch length
+    assert_eq!(batches, 114, "{problems:?}");
+    assert!(problems[0].starts_with(&format!("{log} at byte 9398: 2068 bytes")), "{problems:?}");
+    let (problems, _) = inspect_with_bit_flip(log, 9398 + 6); // base offset, not covered by the checksum
+    assert!(problems.iter().any(|problem| problem.starts_with(&format!("{log} at byte 9398: offset"))), "{problems:?}");
+    let (problems, _) = inspect_with_bit_flip(log, 9398 + 15); // leader epoch
+    assert!(problems.iter().any(|problem| problem.contains("but the checkpoint has")), "{problems:?}");
+}
+
+#[test]
+fn corrupt_index_or_metadata_is_reported() {
+    for (file, position, expected) in [
+        ("00000000000000000167.index", 15, "no batch matches offset 214"),
+        ("00000000000000000167.index", 0, "00000000000000000167.index: "),
+        ("00000000000000000251.timeindex", 7, "max timestamp up to offset 265"),
+        ("00000000000000000251.txnindex", 25, "no abort marker at offset"),
+        ("00000000000000000346.snapshot", 60, "00000000000000000346.snapshot: CRC-32C mismatch"),
+        ("leader-epoch-checkpoint", 0, "leader-epoch-checkpoint: unsupported version"),
+    ] {
+        let (problems, batches) = inspect_with_bit_flip(file, position);
+        assert_eq!(batches, 115);
+        assert!(problems.iter().any(|problem| problem.contains(expected)), "{file} at {position}: {problems:?}");
+    }
+}
+
+/// Guards against silently ignoring a corrupt `partition.metadata` that `Log::open` rejects.
+#[test]
+fn corruption_that_prevents_open_is_reported() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let log = Log::open(temp_dir.path()).unwrap();
+    log.create_topic("orders", TopicConfig::new()).unwrap();
+    log.close().unwrap();
+    let directory = temp_dir.path().join("orders-0");
+    let problems = || inspect_json(&directory).1.problems;
+    assert_eq!(problems(), Vec::<String>::new());
+    let path = directory.join("partition.metadata");
+    let original = fs::read(&path).unwrap();
+    let mut failed_opens = 0;
+    for position in 0..original.len() {
+        for mask in [0x01, 0x80] {
+            let mut bytes = original.clone();
+            bytes[position] ^= mask;
+            fs::write(&path, bytes).unwrap();
+            // A flip can yield another valid version, or another valid topic id. `inspect` can detect neither.
+            match Log::open(temp_dir.path()) {
+                Err(Error::InconsistentClusterId { .. }) => {
+                    assert_eq!(problems(), Vec::<String>::new(), "byte {position}")
+                }
+                Err(error) => {
+                    assert!(
+                        problems().iter().any(|problem| problem.starts_with("partition.metadata: ")),
+                        "byte {position}: {error}"
+                    );
+                    failed_opens += 1;
+                }
+                Ok(log) => {
+                    log.close().unwrap();
+                    assert_eq!(problems(), Vec::<String>::new(), "byte {position}");
+                }
+            }
+        }
+    }
+    assert!(failed_opens > 50, "{failed_opens}");
+    for len in 0..original.len() {
+        fs::write(&path, &original[..len]).unwrap();
+        assert_eq!(problems().len(), 1, "truncated to {len}");
+    }
+    for text in ["version: 0\ntopic_id: AAAAAAAAAAAAAAAAAAAAAA", "version: -1\ntopic_id: 5Qw1aBjoTkGdVf8mEw7x2Q"] {
+        fs::write(&path, text).unwrap();
+        Log::open(temp_dir.path()).map(|_| ()).expect_err(text);
+        assert_eq!(problems().len(), 1, "{text}");
+    }
+    fs::write(&path, original).unwrap();
+
+    let path = directory.join("history.taffrail");
+    let original = fs::read(&path).unwrap();
+    for position in 0..original.len() {
+        let mut bytes = original.clone();
+        bytes[position] ^= 1;
+        fs::write(&path, bytes).unwrap();
+        assert!(problems().iter().any(|problem| problem.starts_with("history.taffrail: ")), "byte {position}");
+    }
+}
+
+#[test]
+fn torn_tail_and_missing_index_are_reported() {
+    let (_temp_dir, partition) = fixture_copy();
+    let log = partition.join("00000000000000000346.log");
+    let bytes = fs::read(&log).unwrap();
+    fs::write(&log, &bytes[..bytes.len() - 5]).unwrap();
+    fs::remove_file(partition.join("00000000000000000282.index")).unwrap();
+    let (_, summary) = inspect_json(&partition);
+    assert_eq!(summary.batches, 114);
+    let problems = summary.problems.join("\n");
+    assert!(
+        problems.contains("00000000000000000346.log at byte 5534: 70 bytes are corrupt: the batch needs 75"),
+        "{problems}"
+    );
+    assert!(problems.contains("00000000000000000282.index is missing"), "{problems}");
+}
+
+/// Opens a partition with two segments, the second ending in zero-filled preallocation.
+fn open_partition(directory: &Path) -> Partition {
+    let config = PartitionConfig::new().durability(Durability::Sync).index_interval_bytes(64);
+    let partition = Partition::open(directory, config).unwrap();
+    let mut batch = BatchBuilder::new();
+    for index in 0..20 {
+        batch.push(&Record::new(&format!("value {index}")).key("key")).unwrap();
+        partition.append(&mut batch).unwrap().wait().unwrap();
+        if index == 9 {
+            partition.roll().unwrap();
+        }
+    }
+    partition
+}
+
+fn read_values(partition: &Partition) -> Vec<String> {
+    let (mut offset, mut values) = (partition.log_start_offset(), Vec::new());
+    while offset < partition.log_end_offset() {
+        let fetched = partition.read(offset, ReadOptions::new()).unwrap();
+        values.extend(fetched.records().filter_map(|record| record.value_str().map(str::to_owned)));
+        offset = fetched.next_offset();
+    }
+    values
+}
+
+#[test]
+fn preallocation_is_not_reported_as_corruption() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let directory = temp_dir.path().join("orders-0");
+    let partition = open_partition(&directory);
+    let (_, summary) = inspect_json(&directory);
+    assert_eq!((summary.batches, summary.problems), (20, Vec::new()));
+    assert!(inspect_text(&directory).contains("zeros: preallocated"));
+    partition.close().unwrap();
+    let text = inspect_text(&directory);
+    assert!(!text.contains("zeros") && text.contains("no problems found"), "{text}");
+}
+
+#[test]
+fn export_is_complete_and_omits_taffrail_files() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let directory = temp_dir.path().join("orders-0");
+    let partition = open_partition(&directory);
+    // Mimic a stopped broker with a newly created topic.
+    let broker = temp_dir.path().join("broker");
+    let target = broker.join("orders-0");
+    fs::create_dir_all(&target).unwrap();
+    let id = "version: 0\ntopic_id: 5Qw1aBjoTkGdVf8mEw7x2Q";
+    for (file, bytes) in
+        [("00000000000000000000.log", ""), ("00000000000000000000.index", ""), ("partition.metadata", id)]
+    {
+        fs::write(target.join(file), bytes).unwrap();
+    }
+    fs::write(broker.join(".kafka_cleanshutdown"), "").unwrap();
+    let notes = inspect::export(&directory, &target).unwrap();
+    assert!(notes.iter().any(|note| note.starts_with("removed")), "{notes:?}");
+    assert!(!broker.join(".kafka_cleanshutdown").exists());
+    assert_eq!(fs::read(target.join("partition.metadata")).unwrap(), id.as_bytes());
+    let names: Vec<_> = files(&target).iter().map(|path| path.file_name().unwrap().to_owned()).collect();
+    let is_taffrail_file =
+        |name: &std::ffi::OsString| name.to_string_lossy().starts_with('.') || *name == "history.taffrail";
+    assert!(!names.iter().any(is_taffrail_file), "{names:?}");
+    let (_, summary) = inspect_json(&target);
+    assert_eq!((summary.batches, summary.problems), (20, Vec::new()));
+    assert!(!inspect_text(&target).contains("zeros"));
+
+    fs::remove_file(target.join("partition.metadata")).unwrap();
+    let opened = Partition::open(&target, PartitionConfig::new()).unwrap();
+    assert_eq!(read_values(&opened), read_values(&partition));
+}
+
+#[test]
+fn export_fails_if_records_would_be_lost() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let directory = temp_dir.path().join("orders-0");
+    drop(open_partition(&directory));
+    let target = temp_dir.path().join("copy");
+    inspect::export(&directory, &target).unwrap();
+    let error = inspect::export(&directory, &target).unwrap_err();
+    assert!(error.to_string().contains("already contains records"), "{error}");
+    let error = inspect::export(&directory, &directory).unwrap_err();
+    assert!(error.to_string().contains("the same directory"), "{error}");
+
+    let log = directory.join("00000000000000000000.log");
+    let mut bytes = fs::read(&log).unwrap();
+    bytes[70] ^= 1;
+    fs::write(&log, bytes).unwrap();
+    let error = inspect::export(&directory, &temp_dir.path().join("other")).unwrap_err();
+    assert!(error.to_string().contains("is corrupt at byte 0"), "{error}");
+}

@@ -1,0 +1,12 @@
+//! Tests of the example programs.
+#![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
+
+#[path = "../support/mod.rs"]
+mod support;
+
+mod capacity;
+mod command_line;
+mod exactly_once;
+mod inspect;
+mod quickstart;
+mod tail;

@@ -1,0 +1,11 @@
+//! The `Log` lifecycle, and administration of topics and groups.
+
+mod add_partitions;
+mod close;
+mod groups;
+mod invalid_input;
+mod late_commits;
+mod metadata_model;
+mod recreated_topics;
+mod stats;
+mod topics;

@@ -1,0 +1,194 @@
+//! Basic tests for `Log`: opening, closing, topic administration, producing and reading.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use taffrail::{
+    BatchBuilder, Error, Log, MemoryStorage, Offset, Partition, PartitionConfig, ReadOptions, Record, Retention,
+    TopicConfig,
+};
+
+fn append(partition: &Partition, values: &[&str]) {
+    let mut batch = BatchBuilder::new();
+    for value in values {
+        batch.push(&Record::new(value)).unwrap();
+    }
+    partition.append(&mut batch).unwrap().wait().unwrap();
+}
+
+fn values(partition: &Partition) -> Vec<String> {
+    let fetched = partition.read(partition.log_start_offset(), ReadOptions::default()).unwrap();
+    fetched.iter().map(|record| record.value_str().unwrap().to_owned()).collect()
+}
+
+#[test]
+fn topics_persist_across_reopen() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let path = temp_dir.path().join("data");
+    let log = Log::open(&path).unwrap();
+    let id = log.create_topic("orders", TopicConfig::new().partitions(3)).unwrap();
+    append(&log.partition("orders", 2).unwrap(), &["a", "b"]);
+    let cluster = log.cluster_id();
+    log.close().unwrap();
+
+    let log = Log::open(&path).unwrap();
+    let description = log.describe_topic("orders").unwrap();
+    assert_eq!((description.id, description.partitions.len(), description.imported), (id, 3, false));
+    assert_eq!((log.list_topics(), log.cluster_id()), (vec!["orders".to_owned()], cluster));
+    assert_eq!(values(&log.partition("orders", 2).unwrap()), ["a", "b"]);
+    assert!(log.partition("orders", 2).unwrap().recovery().clean_shutdown);
+    drop(log);
+    let log = Log::open(&path).unwrap();
+    assert!(log.partition("orders", 2).unwrap().recovery().clean_shutdown, "dropping the log must close it cleanly");
+}
+
+#[test]
+fn delete_topic_removes_directories() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let log = Log::open(temp_dir.path()).unwrap();
+    log.create_topic("orders", TopicConfig::new().partitions(2)).unwrap();
+    let partition = log.partition("orders", 0).unwrap();
+    append(&partition, &["a"]);
+    let fetched = partition.read(Offset(0), ReadOptions::default()).unwrap();
+    log.delete_topic("orders").unwrap();
+    assert!(matches!(log.partition("orders", 0), Err(Error::UnknownTopic { .. })));
+    assert!(matches!(partition.read(Offset(0), ReadOptions::default()), Err(Error::Closed)));
+    assert_eq!(fetched.iter().next().unwrap().value_str(), Some("a"), "fetched data must stay readable");
+    assert!(!temp_dir.path().join("orders-0").exists() && !temp_dir.path().join("orders-1").exists());
+    log.create_topic("orders", TopicConfig::new()).unwrap();
+    assert!(values(&log.partition("orders", 0).unwrap()).is_empty());
+}
+
+#[test]
+fn log_directory_is_locked_exclusively() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let log = Log::open(temp_dir.path()).unwrap();
+    assert!(matches!(Log::open(temp_dir.path()), Err(Error::Locked { .. })));
+    log.create_topic("orders", TopicConfig::new()).unwrap();
+    let standalone = Partition::open(temp_dir.path().join("orders-0"), PartitionConfig::default());
+    assert!(matches!(standalone, Err(Error::Locked { .. })), "{standalone:?}");
+    log.close().unwrap();
+    let standalone = Partition::open(temp_dir.path().join("orders-0"), PartitionConfig::default()).unwrap();
+    append(&standalone, &["alone"]);
+    assert!(matches!(Log::open(temp_dir.path()), Err(Error::Locked { .. })));
+    standalone.close().unwrap();
+    let log = Log::open(temp_dir.path()).unwrap();
+    assert_eq!(values(&log.partition("orders", 0).unwrap()), ["alone"]);
+    assert!(!temp_dir.path().join("orders-0/.lock").exists());
+    assert!(!temp_dir.path().join("orders-0/recovery-point-offset-checkpoint").exists());
+}
+
+#[test]
+fn log_works_without_background_threads() {
+    let storage = MemoryStorage::new(1);
+    let log = Log::builder("data").storage(storage.shared()).background_threads(false).open().unwrap();
+    log.create_topic("orders", TopicConfig::new().partitions(2)).unwrap();
+    log.tick();
+    let mut reader = log.reader().topics(["orders"]).open().unwrap();
+    let mut batch = BatchBuilder::new();
+    batch.push(&Record::new("nobody waits")).unwrap();
+    drop(log.partition("orders", 1).unwrap().append(&mut batch).unwrap());
+    let records = reader.poll(Duration::from_secs(10)).unwrap();
+    assert_eq!(records.records().next().unwrap().value_str(), Some("nobody waits"));
+    log.close().unwrap();
+    let _ = Arc::new(storage);
+}
+
+#[test]
+fn reader_receives_produced_records_in_order() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let log = Log::open(temp_dir.path()).unwrap();
+    log.ensure_topic("orders", TopicConfig::new().partitions(4)).unwrap();
+    let producer = log.producer().open().unwrap();
+    let metadata = producer.send("orders", Record::new("first").key("k")).unwrap().wait().unwrap();
+    for index in 0..1000 {
+        drop(producer.send("orders", Record::new(&format!("{index}")).key("k")).unwrap());
+    }
+    producer.flush().unwrap();
+    let mut reader = log.reader().topics(["orders"]).open().unwrap();
+    let mut received = Vec::new();
+    while received.len() < 1001 {
+        let records = reader.poll(Duration::from_secs(10)).unwrap();
+        assert_eq!(records.partition(), metadata.partition);
+        received.extend(records.records().map(|record| record.value_str().unwrap().to_owned()));
+    }
+    assert_eq!(received[0], "first");
+    assert!(received[1..].iter().enumerate().all(|(index, value)| *value == index.to_string()));
+    log.close().unwrap();
+    assert!(matches!(producer.send("orders", Record::new("late")), Err(Error::Closed)));
+    assert!(matches!(reader.poll(Duration::ZERO), Err(Error::Closed)));
+}
+
+/// The fixture's records are years old, so time-based retention would delete them immediately.
+#[test]
+fn broker_topic_is_imported_with_unlimited_retention() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let from = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data/kafka-partition-a/orders-0");
+    std::fs::create_dir_all(temp_dir.path().join("orders-0")).unwrap();
+    for file in std::fs::read_dir(from).unwrap() {
+        let file = file.unwrap();
+        std::fs::copy(file.path(), temp_dir.path().join("orders-0").join(file.file_name())).unwrap();
+    }
+    let log = Log::open(temp_dir.path()).unwrap();
+    let description = log.describe_topic("orders").unwrap();
+    assert!(description.imported && description.config.partition.retention == Retention::forever());
+    let before = read_topic(&log, "orders");
+    assert!(!before.is_empty());
+    let producer = log.producer().open().unwrap();
+    producer.send("orders", Record::new("ours").key("k")).unwrap().wait().unwrap();
+    let result = log.ensure_topic("orders", TopicConfig::new()).unwrap();
+    assert!(
+        !result.created && result.differences.iter().any(|difference| difference.setting == "retention.ms"),
+        "{result:?}"
+    );
+    assert!(log.describe_topic("orders").unwrap().imported, "ensure_topic must not configure an imported topic");
+    assert_eq!(read_topic(&log, "orders").len(), before.len() + 1);
+
+    log.set_topic_config("orders", description.config).unwrap();
+    log.close().unwrap();
+    let log = Log::open(temp_dir.path()).unwrap();
+    assert!(!log.describe_topic("orders").unwrap().imported);
+    assert_eq!(read_topic(&log, "orders").len(), before.len() + 1);
+}
+
+/// Reads the value of every record in `topic`.
+fn read_topic(log: &Log, topic: &str) -> Vec<String> {
+    let mut reader = log.reader().topics([topic]).open().unwrap();
+    let mut values = Vec::new();
+    loop {
+        let records = reader.try_poll().unwrap();
+        if records.is_empty() {
+            return values;
+        }
+        values.extend(
+            records.records().map(|record| String::from_utf8_lossy(record.value().unwrap_or_default()).into_owned()),
+        );
+    }
+}
+
+#[test]
+fn producer_uses_current_topic_config() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let log = Log::open(temp_dir.path()).unwrap();
+    let config = TopicConfig::new().max_message_bytes(1000);
+    log.create_topic("orders", config.clone()).unwrap();
+    let producer = log.producer().open().unwrap();
+    let large = "x".repeat(2000);
+    assert!(matches!(producer.send("orders", Record::new(&large)), Err(Error::BatchTooLarge { limit: 1000, .. })));
+    log.set_topic_config("orders", config.max_message_bytes(5000)).unwrap();
+    producer.send("orders", Record::new(&large)).unwrap().wait().unwrap();
+    log.set_topic_config("orders", TopicConfig::new().cleanup_policy(taffrail::CleanupPolicy::Compact)).unwrap();
+    assert!(matches!(producer.send("orders", Record::new("no key")), Err(Error::NullKey { .. })));
+    producer.send("orders", Record::new("a key").key("k")).unwrap().wait().unwrap();
+}
+
+#[test]
+fn standalone_partition_cannot_be_created_in_open_log() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let log = Log::open(temp_dir.path()).unwrap();
+    log.create_topic("orders", TopicConfig::new()).unwrap();
+    let path_in_log = temp_dir.path().join("copy-0");
+    assert!(matches!(log.partition("orders", 0).unwrap().export(&path_in_log), Err(Error::Locked { .. })));
+    assert!(matches!(Partition::open(&path_in_log, PartitionConfig::default()), Err(Error::Locked { .. })));
+    assert!(!path_in_log.exists());
+}

@@ -1,0 +1,98 @@
+//! Tests that a disconnected or stalled consumer stops returning records once another member could own its partitions.
+
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use taffrail::{Clock, Fault, Log, ManualClock, MemoryStorage, MonotonicTime, Offset, Record, Timestamp, TopicConfig};
+
+use crate::support::consumers::{ConsumerFixture, RecordingListener, join_and_drain};
+
+/// The coordinator's storage fails, so heartbeats get no response.
+#[test]
+fn disconnected_consumer_stops_at_lease_expiry_and_resumes() {
+    let fixture = ConsumerFixture::with_topic("orders", 1);
+    fixture.send("orders", 0, 100);
+    let listener = RecordingListener::default();
+    let mut first = fixture.member("orders").max_bytes(1).rebalance_listener(listener.clone()).open().unwrap();
+    assert_eq!(first.poll(Duration::ZERO).unwrap().records().count(), 1);
+    listener.take_events();
+    fixture.storage.fail_when(|operation| {
+        let is_offsets_topic = operation.path.to_string_lossy().contains("__consumer_offsets");
+        (is_offsets_topic && operation.kind.is_mutating()).then_some(Fault::Io)
+    });
+    // The failed write for this join makes the coordinator unavailable.
+    let mut second = fixture.member("orders").open().unwrap();
+    second.try_poll().unwrap();
+    let mut total = 1;
+    for elapsed_secs in 1..=60 {
+        fixture.clock.advance(Duration::from_secs(1));
+        fixture.log.tick();
+        let count = first.try_poll().unwrap().records().count();
+        total += count;
+        match elapsed_secs {
+            0..40 => assert_eq!(count, 1, "{elapsed_secs}"),
+            50.. => assert_eq!(count, 0, "{elapsed_secs}"),
+            _ => {}
+        }
+    }
+    assert_eq!(first.position("orders", 0).unwrap().offset, Offset(total as u64));
+    assert!(first.commit().is_err());
+    fixture.storage.clear_faults();
+    let consumed = fixture.poll_for(&mut [&mut first, &mut second], 10);
+    let remaining: Vec<_> = consumed[0].iter().map(|(_, offset)| *offset).collect();
+    assert_eq!(remaining, (total as u64..100).collect::<Vec<_>>(), "the partition should not have been reassigned");
+    assert_eq!(listener.take_events(), Vec::<String>::new());
+    first.commit().unwrap();
+}
+
+/// A clock that jumps forward by one minute on a chosen read.
+#[derive(Debug)]
+struct StallingClock {
+    time: ManualClock,
+    reads: AtomicU64,
+    stall_at: AtomicU64,
+}
+
+impl Clock for StallingClock {
+    fn wall(&self) -> Timestamp {
+        self.time.wall()
+    }
+
+    fn monotonic(&self) -> MonotonicTime {
+        if self.reads.fetch_add(1, Ordering::Relaxed) + 1 == self.stall_at.load(Ordering::Relaxed) {
+            self.time.advance(Duration::from_secs(60));
+        }
+        self.time.monotonic()
+    }
+}
+
+/// Stalls the process for longer than the lease at each point of a poll.
+#[test]
+fn lease_is_checked_before_and_after_read() {
+    let mut empty_polls = 0;
+    for stall_at in 1.. {
+        let time = ManualClock::at(Timestamp(1_000_000));
+        let clock = Arc::new(StallingClock { time, reads: AtomicU64::new(0), stall_at: AtomicU64::new(0) });
+        let builder = Log::builder("data").storage(MemoryStorage::new(1).shared()).clock(Arc::clone(&clock) as _);
+        let log = builder.background_threads(false).open().unwrap();
+        log.create_topic("orders", TopicConfig::new()).unwrap();
+        let mut consumer = log.consumer("g").subscribe(["orders"]).open().unwrap();
+        assert!(join_and_drain(&mut consumer).is_empty());
+        log.producer().open().unwrap().send("orders", Record::new("v")).unwrap().wait().unwrap();
+
+        clock.reads.store(0, Ordering::Relaxed);
+        clock.stall_at.store(stall_at, Ordering::Relaxed);
+        let records = consumer.try_poll().unwrap();
+        if clock.reads.load(Ordering::Relaxed) < stall_at {
+            break;
+        }
+        if records.is_empty() {
+            empty_polls += 1;
+            // The lease is renewed with the same assignment, and no record is skipped.
+            assert_eq!(join_and_drain(&mut consumer), [("orders-0".to_owned(), 0)]);
+        }
+    }
+    assert_eq!(empty_polls, 2);
+}

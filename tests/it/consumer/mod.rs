@@ -1,0 +1,10 @@
+//! Consumer groups, committed offsets and lag.
+
+mod commit_order;
+mod committed_offsets;
+mod lag;
+mod leases;
+mod membership;
+mod rebalance_listeners;
+mod stress;
+mod subscriptions;

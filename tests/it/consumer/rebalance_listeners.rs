@@ -1,0 +1,371 @@
+//! Tests rebalance listener callbacks, their order, and the consumer state that survives a rebalance.
+
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use taffrail::{Consumer, Error, Offset, RebalanceContext, RebalanceListener, Result, TopicPartition};
+
+use crate::support::consumers::{ConsumerFixture, RecordingListener, assigned_names, committed_offset, drain, join_and_drain};
+
+/// Joins two consumers, of which the first uses `listener`. The rebalance is still pending on return.
+fn join_two_members(fixture: &ConsumerFixture, listener: &RecordingListener) -> (Consumer, Consumer) {
+    let mut first = fixture.member("orders").rebalance_listener(listener.clone()).open().unwrap();
+    join_and_drain(&mut first);
+    let mut second = fixture.member("orders").open().unwrap();
+    join_and_drain(&mut second);
+    (first, second)
+}
+
+#[test]
+fn listener_receives_incremental_changes() {
+    let fixture = ConsumerFixture::with_topic("orders", 2);
+    let listener = RecordingListener::default();
+    let (mut first, mut second) = join_two_members(&fixture, &listener);
+    assert_eq!(listener.take_events(), ["assigned orders-0 orders-1"]);
+    fixture.poll_for(&mut [&mut first, &mut second], 15);
+    let moved = assigned_names(&second);
+    assert_eq!(listener.take_events(), [format!("revoked {}", moved[0])], "retained partitions should not be reported");
+    second.close().unwrap();
+    fixture.poll_for(&mut [&mut first], 10);
+    assert_eq!(listener.take_events(), [format!("assigned {}", moved[0])]);
+    // Closing notifies the listener, but dropping does not.
+    first.close().unwrap();
+    assert_eq!(listener.take_events(), ["revoked orders-0 orders-1"]);
+    let mut dropped = fixture.member("orders").rebalance_listener(listener.clone()).open().unwrap();
+    join_and_drain(&mut dropped);
+    drop(dropped);
+    assert_eq!(listener.take_events(), ["assigned orders-0 orders-1"]);
+}
+
+/// The next owner starts from the offsets committed during revocation.
+#[test]
+fn listener_can_commit_on_revocation() {
+    for should_commit in [false, true] {
+        let fixture = ConsumerFixture::with_topic("orders", 2);
+        let (mut first, mut second) =
+            join_two_members(&fixture, &RecordingListener { should_commit, ..RecordingListener::default() });
+        (0..2).for_each(|partition| fixture.send("orders", partition, 3));
+        fixture.log.tick();
+        assert_eq!(drain(&mut first).len(), 6);
+        let consumed = fixture.poll_for(&mut [&mut first, &mut second], 15);
+        assert_eq!((assigned_names(&second).len(), consumed[1].len()), (1, if should_commit { 0 } else { 3 }));
+    }
+}
+
+#[test]
+fn auto_commit_runs_before_revocation() {
+    let fixture = ConsumerFixture::with_topic("orders", 2);
+    let listener = RecordingListener::default();
+    let builder = fixture.member("orders").auto_commit(Duration::from_secs(3600)).rebalance_listener(listener.clone());
+    let mut first = builder.open().unwrap();
+    join_and_drain(&mut first);
+    (0..2).for_each(|partition| fixture.send("orders", partition, 3));
+    assert_eq!(drain(&mut first).len(), 6);
+    let mut second = fixture.member("orders").open().unwrap();
+    join_and_drain(&mut second);
+    let consumed = fixture.poll_for(&mut [&mut first, &mut second], 15);
+    assert_eq!((assigned_names(&second).len(), consumed[1].len()), (1, 0));
+}
+
+/// Releasing a partition bumps the member epoch. A commit must succeed while that heartbeat response is still in
+/// flight.
+#[test]
+fn commit_retries_with_new_member_epoch() {
+    for synchronous in [true, false] {
+        let fixture = ConsumerFixture::with_topic("orders", 2);
+        let listener = RecordingListener::default();
+        let (mut first, mut second) = join_two_members(&fixture, &listener);
+        (0..2).for_each(|partition| fixture.send("orders", partition, 3));
+        assert_eq!(drain(&mut first).len(), 6);
+        listener.take_events();
+        while listener.events.lock().unwrap().is_empty() {
+            fixture.clock.advance(Duration::from_millis(500));
+            fixture.log.tick();
+            first.try_poll().unwrap();
+        }
+        let commit_result: Arc<Mutex<Option<Result<()>>>> = Arc::default();
+        if synchronous {
+            first.commit().unwrap();
+        } else {
+            let callback_result = Arc::clone(&commit_result);
+            first.commit_async(move |result| *callback_result.lock().unwrap() = Some(result));
+            fixture.poll_for(&mut [&mut first], 3);
+            assert!(matches!(*commit_result.lock().unwrap(), Some(Ok(()))), "{commit_result:?}");
+        }
+        let retained = first.assignment()[0].partition;
+        assert_eq!(committed_offset(&first, "orders", retained), Some(3));
+        let consumed = fixture.poll_for(&mut [&mut first, &mut second], 15);
+        assert_eq!(
+            (assigned_names(&second).len(), consumed[1].len()),
+            (1, 3),
+            "the revoked partition was not committed"
+        );
+    }
+}
+
+/// Checks positions, seeks and pauses on assignment, and commits an explicit offset on revocation.
+struct SeekingListener;
+
+impl RebalanceListener for SeekingListener {
+    fn on_partitions_assigned(
+        &mut self,
+        context: &mut RebalanceContext<'_>,
+        partitions: &[TopicPartition],
+    ) -> Result<()> {
+        for TopicPartition { topic, partition } in partitions {
+            assert_eq!(context.position(topic, *partition)?.offset, Offset(3), "expected the committed offset");
+            context.seek(topic, *partition, Offset(1))?;
+        }
+        context.pause("orders", 1)
+    }
+
+    fn on_partitions_revoked(
+        &mut self,
+        context: &mut RebalanceContext<'_>,
+        partitions: &[TopicPartition],
+    ) -> Result<()> {
+        let TopicPartition { topic, partition } = &partitions[0];
+        context.commit_offsets([((topic.as_str(), *partition), Offset(2))])
+    }
+}
+
+#[test]
+fn listener_can_seek_pause_and_commit() {
+    let fixture = ConsumerFixture::with_topic("orders", 2);
+    (0..2).for_each(|partition| fixture.send("orders", partition, 3));
+    let mut first = fixture.member("orders").open().unwrap();
+    join_and_drain(&mut first);
+    first.commit().unwrap();
+    first.close().unwrap();
+    let mut consumer = fixture.member("orders").rebalance_listener(SeekingListener).open().unwrap();
+    assert_eq!(join_and_drain(&mut consumer), [("orders-0".to_owned(), 1), ("orders-0".to_owned(), 2)]);
+    consumer.resume("orders").unwrap();
+    assert_eq!(drain(&mut consumer), [("orders-1".to_owned(), 1), ("orders-1".to_owned(), 2)]);
+    consumer.close().unwrap();
+    let other = fixture.member("orders").open().unwrap();
+    assert_eq!((committed_offset(&other, "orders", 0), committed_offset(&other, "orders", 1)), (Some(2), Some(3)));
+}
+
+struct FailingListener;
+
+impl RebalanceListener for FailingListener {
+    fn on_partitions_assigned(&mut self, _: &mut RebalanceContext<'_>, _: &[TopicPartition]) -> Result<()> {
+        Err(Error::PolicyViolation("injected listener failure"))
+    }
+}
+
+#[test]
+fn listener_error_is_returned_and_rebalance_completes() {
+    let fixture = ConsumerFixture::with_topic("orders", 1);
+    fixture.send("orders", 0, 2);
+    let mut consumer = fixture.member("orders").rebalance_listener(FailingListener).open().unwrap();
+    assert!(matches!(consumer.poll(Duration::ZERO), Err(Error::PolicyViolation(_))));
+    assert_eq!((assigned_names(&consumer).len(), consumer.last_error_partition()), (1, None));
+    assert_eq!(join_and_drain(&mut consumer).len(), 2);
+}
+
+/// Retained partitions keep their position and pause state. Reassigned partitions lose both.
+#[test]
+fn retained_partitions_keep_their_state() {
+    let fixture = ConsumerFixture::with_topic("orders", 4);
+    (0..4).for_each(|partition| fixture.send("orders", partition, 4));
+    let mut first = fixture.member("orders").open().unwrap();
+    join_and_drain(&mut first);
+    first.commit().unwrap();
+    for partition in 0..4 {
+        first.seek("orders", partition, Offset(2)).unwrap();
+    }
+    first.pause("orders").unwrap();
+    let mut second = fixture.member("orders").open().unwrap();
+    join_and_drain(&mut second);
+    let consumed = fixture.poll_for(&mut [&mut first, &mut second], 15);
+    assert_eq!((assigned_names(&first).len(), assigned_names(&second).len()), (2, 2));
+    assert_eq!((consumed[0].len(), consumed[1].len()), (0, 0), "moved partitions should start at the committed offset");
+    second.close().unwrap();
+    let consumed = fixture.poll_for(&mut [&mut first], 10);
+    assert_eq!((assigned_names(&first).len(), consumed[0].len()), (4, 0));
+    fixture.send("orders", 0, 1);
+    fixture.send("orders", 1, 1);
+    fixture.send("orders", 2, 1);
+    fixture.send("orders", 3, 1);
+    let consumed = fixture.poll_for(&mut [&mut first], 1);
+    assert_eq!(consumed[0].len(), 2, "reassigned partitions should not be paused");
+    first.resume("orders").unwrap();
+    let consumed = fixture.poll_for(&mut [&mut first], 1);
+    assert_eq!(consumed[0].iter().map(|(_, offset)| *offset).collect::<Vec<_>>(), [2, 3, 4, 2, 3, 4]);
+}
+
+#[test]
+fn blocked_poll_takes_part_in_rebalance() {
+    let directory = tempfile::tempdir().unwrap();
+    let groups = taffrail::GroupConfig::new().heartbeat_interval(Duration::from_millis(50));
+    let log = taffrail::Log::builder(directory.path().join("data")).groups(groups).open().unwrap();
+    log.create_topic("orders", taffrail::TopicConfig::new().partitions(2)).unwrap();
+    let mut first = log.consumer("g").subscribe(["orders"]).open().unwrap();
+    first.poll(Duration::ZERO).unwrap();
+    assert_eq!(assigned_names(&first).len(), 2);
+    let (sender, receiver) = std::sync::mpsc::channel();
+    std::thread::scope(|scope| {
+        let poller = scope.spawn(|| {
+            let records = first.poll(Duration::MAX).unwrap();
+            sender.send(records.partition()).unwrap();
+        });
+        let mut second = log.consumer("g").subscribe(["orders"]).open().unwrap();
+        let start = std::time::Instant::now();
+        while assigned_names(&second).is_empty() {
+            second.poll(Duration::from_millis(200)).unwrap();
+            assert!(start.elapsed() < Duration::from_secs(60), "the blocked poll never released a partition");
+        }
+        let retained = 1 - second.assignment()[0].partition;
+        let producer = log.producer().open().unwrap();
+        producer.send("orders", taffrail::Record::new("v").partition(retained)).unwrap().wait().unwrap();
+        assert_eq!(receiver.recv_timeout(Duration::from_secs(60)), Ok(retained));
+        poller.join().unwrap();
+    });
+}
+
+/// The poll blocks for longer than the maximum poll interval.
+#[test]
+fn blocked_poll_keeps_membership_alive() {
+    let directory = tempfile::tempdir().unwrap();
+    let log = taffrail::Log::open(directory.path().join("data")).unwrap();
+    log.create_topic("orders", taffrail::TopicConfig::new()).unwrap();
+    let listener = RecordingListener::default();
+    let builder = log.consumer("g").subscribe(["orders"]).max_poll_interval(Duration::from_secs(1));
+    let mut consumer = builder.rebalance_listener(listener.clone()).open().unwrap();
+    consumer.poll(Duration::from_secs(4)).unwrap();
+    assert_eq!(listener.take_events(), ["assigned orders-0"]);
+}
+
+/// Records from earlier polls count as processed, so they are committed while the next poll blocks.
+#[test]
+fn blocked_poll_auto_commits() {
+    let directory = tempfile::tempdir().unwrap();
+    let log = taffrail::Log::open(directory.path().join("data")).unwrap();
+    log.create_topic("orders", taffrail::TopicConfig::new()).unwrap();
+    let producer = log.producer().open().unwrap();
+    let send = || {
+        let _ = producer.send("orders", taffrail::Record::new("v")).unwrap().wait().unwrap();
+    };
+    send();
+    let builder = log.consumer("g").subscribe(["orders"]).auto_commit(Duration::from_millis(100));
+    let mut consumer = builder.open().unwrap();
+    assert_eq!(consumer.poll(Duration::ZERO).unwrap().records().count(), 1);
+    std::thread::scope(|scope| {
+        let poller = scope.spawn(move || consumer.poll(Duration::MAX).unwrap().records().count());
+        let observer = log.consumer("g").assign([("orders", 0)]).open().unwrap();
+        let start = std::time::Instant::now();
+        while committed_offset(&observer, "orders", 0).is_none() && start.elapsed() < Duration::from_secs(4) {
+            std::thread::sleep(Duration::from_millis(10));
+        }
+        let offset = committed_offset(&observer, "orders", 0);
+        send();
+        assert_eq!(
+            (poller.join().unwrap(), offset),
+            (1, Some(1)),
+            "auto-commit should not wait for the next heartbeat"
+        );
+    });
+}
+
+#[test]
+fn blocked_poll_wakes_for_newly_assigned_partition() {
+    let directory = tempfile::tempdir().unwrap();
+    let log = taffrail::Log::open(directory.path().join("data")).unwrap();
+    let listener = RecordingListener::default();
+    let mut consumer = log.consumer("g").subscribe(["orders"]).rebalance_listener(listener.clone()).open().unwrap();
+    consumer.poll(Duration::ZERO).unwrap();
+    std::thread::scope(|scope| {
+        let poller = scope.spawn(move || {
+            let count = consumer.poll(Duration::from_secs(60)).unwrap().records().count();
+            (count, std::time::Instant::now())
+        });
+        log.create_topic("orders", taffrail::TopicConfig::new()).unwrap();
+        while listener.events.lock().unwrap().is_empty() {
+            std::thread::sleep(Duration::from_millis(1));
+        }
+        std::thread::sleep(Duration::from_millis(300));
+        let sent_at = std::time::Instant::now();
+        let _ = log.producer().open().unwrap().send("orders", taffrail::Record::new("v")).unwrap().wait().unwrap();
+        let (count, woken_at) = poller.join().unwrap();
+        assert_eq!(count, 1);
+        assert!(
+            woken_at - sent_at < Duration::from_secs(3),
+            "the poll should be woken by the append, not by the next heartbeat"
+        );
+    });
+}
+
+/// Lost partitions have a new owner and must not be read, even after a panic.
+#[test]
+fn lost_partitions_are_unassigned_if_listener_panics() {
+    struct PanickingListener;
+    impl RebalanceListener for PanickingListener {
+        fn on_partitions_lost(&mut self, _: &mut RebalanceContext<'_>, _: &[TopicPartition]) -> Result<()> {
+            panic!("intentional panic in rebalance listener");
+        }
+    }
+    let fixture = ConsumerFixture::with_topic("orders", 2);
+    let builder =
+        fixture.member("orders").max_poll_interval(Duration::from_secs(10)).rebalance_listener(PanickingListener);
+    let mut old = builder.open().unwrap();
+    join_and_drain(&mut old);
+    let mut new = fixture.member("orders").open().unwrap();
+    join_and_drain(&mut new);
+    fixture.poll_for(&mut [&mut new], 30);
+    assert_eq!(assigned_names(&new).len(), 2);
+    let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| old.try_poll().map(drop)));
+    assert!(result.is_err());
+    assert_eq!(assigned_names(&old), [""; 0]);
+    fixture.poll_for(&mut [&mut old, &mut new], 20);
+}
+
+/// A listener whose revocation callback exceeds the maximum poll interval.
+struct SlowListener(RecordingListener, taffrail::Log, Arc<taffrail::ManualClock>);
+
+impl RebalanceListener for SlowListener {
+    fn on_partitions_revoked(
+        &mut self,
+        context: &mut RebalanceContext<'_>,
+        partitions: &[TopicPartition],
+    ) -> Result<()> {
+        self.0.on_partitions_revoked(context, partitions)?;
+        for _ in 0..20 {
+            self.2.advance(Duration::from_millis(500));
+            self.1.tick();
+        }
+        Ok(())
+    }
+
+    fn on_partitions_lost(&mut self, context: &mut RebalanceContext<'_>, partitions: &[TopicPartition]) -> Result<()> {
+        self.0.on_partitions_lost(context, partitions)
+    }
+}
+
+#[test]
+fn revoked_partition_is_not_also_reported_lost() {
+    let fixture = ConsumerFixture::with_topic("orders", 2);
+    let recorder = RecordingListener::default();
+    let listener = SlowListener(recorder.clone(), fixture.log.clone(), Arc::clone(&fixture.clock));
+    let builder = fixture.member("orders").max_poll_interval(Duration::from_secs(5));
+    let mut first = builder.rebalance_listener(listener).open().unwrap();
+    join_and_drain(&mut first);
+    let mut second = fixture.member("orders").open().unwrap();
+    join_and_drain(&mut second);
+    for _ in 0..10 {
+        fixture.clock.advance(Duration::from_millis(500));
+        fixture.log.tick();
+        drain(&mut second);
+        drain(&mut first);
+        if !recorder.events.lock().unwrap().is_empty() {
+            break;
+        }
+    }
+    let events = recorder.take_events();
+    let [revoked, lost] = &events[..] else { panic!("{events:?}") };
+    let revoked = revoked.strip_prefix("revoked orders-").unwrap();
+    let lost = lost.strip_prefix("lost orders-").unwrap();
+    assert_eq!(BTreeSet::from([revoked, lost]), BTreeSet::from(["0", "1"]));
+}

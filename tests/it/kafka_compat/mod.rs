@@ -1,0 +1,5 @@
+//! Directories and files written by a Kafka broker.
+
+mod import;
+mod partition;
+mod segments;

@@ -1,0 +1,17 @@
+//! Integration tests, by subject. They share one process; tests that need their own are in `tests/process`.
+#![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
+
+#[path = "../support/mod.rs"]
+mod support;
+
+mod admin;
+mod compaction;
+mod consumer;
+mod kafka_compat;
+mod partition;
+mod producer;
+mod record;
+mod recovery;
+mod segment;
+mod storage;
+mod transactions;

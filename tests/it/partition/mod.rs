@@ -1,0 +1,22 @@
+//! A standalone partition: appends, reads, retention and truncation.
+
+mod blocking_reads;
+mod concurrent_reads;
+mod decompression_limit;
+mod deletion_failures;
+mod epoch_assignment;
+mod export;
+mod export_without_metadata;
+mod fetch_lifetime;
+mod follower_append;
+mod invalid_input;
+mod leader_epochs;
+mod linked_segments;
+mod model;
+mod read_races;
+mod regressions;
+mod retention_callbacks;
+mod size_retention;
+mod sync_during_truncation;
+mod truncation;
+mod wal_api;

@@ -1,0 +1,89 @@
+//! Tests that repeated truncations cannot starve a sync.
+//!
+//! A sync is complete once the records appended before it started are either synced or truncated. If each truncation
+//! restarted it with a new target, syncs, exports and durability waits could block forever.
+
+
+use std::cell::Cell;
+use std::sync::{Arc, Mutex};
+
+use taffrail::{
+    BatchBuilder, Durability, Error, MemoryStorage, Offset, Partition, PartitionConfig, Record, TruncateMode,
+};
+
+use crate::support::hooked_storage::{HookPoint, HookedStorage};
+
+thread_local! {
+    /// The number of truncations still to inject into this thread's syncs.
+    static REMAINING_TRUNCATIONS: Cell<u32> = const { Cell::new(0) };
+}
+
+fn append(partition: &Partition) {
+    let mut batch = BatchBuilder::new();
+    batch.push(&Record::new("v")).unwrap();
+    drop(partition.append(&mut batch).unwrap());
+}
+
+/// Opens a partition with a sync hook. While `REMAINING_TRUNCATIONS` is non-zero, the hook appends two records and
+/// truncates one from another thread.
+fn open_with_racing_truncations(durability: Durability) -> (Partition, MemoryStorage) {
+    let slot: Arc<Mutex<Option<Partition>>> = Arc::default();
+    let memory = MemoryStorage::new(1);
+    let hook_slot = Arc::clone(&slot);
+    let storage = HookedStorage::new(memory.shared());
+    storage.set_hook(HookPoint::BeforeSync, move |_| {
+        let remaining = REMAINING_TRUNCATIONS.take();
+        let partition = hook_slot.lock().unwrap().clone();
+        if let Some(partition) = partition.filter(|_| remaining > 0) {
+            let truncate = move || {
+                append(&partition);
+                append(&partition);
+                let end = partition.log_end_offset();
+                partition.truncate_to(Offset(end.0 - 1), TruncateMode::Force).unwrap();
+            };
+            std::thread::spawn(truncate).join().unwrap();
+            REMAINING_TRUNCATIONS.set(remaining - 1);
+        }
+        Ok(())
+    });
+    let config = PartitionConfig::new().durability(durability);
+    let partition = Partition::builder("data/wal-0").config(config).storage(storage.shared()).open().unwrap();
+    *slot.lock().unwrap() = Some(partition.clone());
+    (partition, memory)
+}
+
+#[test]
+fn sync_completes_despite_repeated_truncations() {
+    const MAX_TRUNCATIONS: u32 = 100;
+    for durability in [Durability::Os, Durability::Sync] {
+        type Call = fn(&Partition);
+        let calls: [(&str, Call); 3] = [
+            ("sync", |partition| partition.sync().unwrap()),
+            ("export", |partition| match partition.export("data/copy-0") {
+                Ok(end) => assert!(end >= Offset(2)),
+                Err(error) => assert!(matches!(error, Error::LogChanged { .. }), "{error}"),
+            }),
+            ("sync_to", |partition| partition.sync_to(Offset(2)).unwrap()),
+        ];
+        for (name, call) in calls {
+            let (partition, memory) = open_with_racing_truncations(durability);
+            (0..3).for_each(|_| append(&partition));
+            REMAINING_TRUNCATIONS.set(MAX_TRUNCATIONS);
+            call(&partition);
+            let truncations = MAX_TRUNCATIONS - REMAINING_TRUNCATIONS.take();
+            assert!((1..10).contains(&truncations), "{durability:?}: {name} completed after {truncations} truncations");
+            assert!(partition.synced_offset() >= Offset(2), "{durability:?}: {name}: {}", partition.synced_offset());
+            // Everything below the reported synced offset must survive a power loss.
+            let synced = partition.synced_offset();
+            for seed in 0..20 {
+                let storage = memory.snapshot().crash(seed);
+                let recovered = Partition::builder("data/wal-0").storage(storage.shared()).open().unwrap();
+                assert!(
+                    recovered.log_end_offset() >= synced,
+                    "{durability:?}: {name}: {} of {synced}",
+                    recovered.log_end_offset()
+                );
+            }
+        }
+    }
+}

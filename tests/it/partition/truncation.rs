@@ -1,0 +1,113 @@
+//! Tests that records below a truncation point stay durable and visible, and that later appends are not mistaken for
+//! synced or committed.
+
+
+use std::time::Duration;
+
+use taffrail::{
+    Durability, Error, HighWatermarkMode, MemoryStorage, Offset, Partition, PartitionConfig, ReadOptions, TruncateMode,
+};
+
+use crate::support::wal::{append, append_as_follower, append_unsynced, config, far_future, leader_batch, offsets, open};
+
+fn manual_commit_config() -> PartitionConfig {
+    config().high_watermark_mode(HighWatermarkMode::Manual)
+}
+
+/// Creates a partition with records at offsets 0 to 3 and 19, and a high watermark of 16.
+fn open_with_high_watermark_in_gap(storage: &MemoryStorage) -> Partition {
+    let partition = open(storage, manual_commit_config());
+    append(&partition, 4, "v");
+    append_as_follower(&partition, &leader_batch(19, "x", 0)).unwrap();
+    partition.advance_high_watermark(Offset(16)).unwrap();
+    partition
+}
+
+/// Truncating into a gap moves the log end offset below the target. If the recovery point stayed at the target,
+/// recovery would treat later appends as synced.
+#[test]
+fn truncation_into_gap_lowers_recovery_point() {
+    for seed in 0..40 {
+        let storage = MemoryStorage::new(seed);
+        let config = || config().durability(Durability::Os);
+        let partition = open(&storage, config());
+        append(&partition, 9, "v");
+        append_as_follower(&partition, &leader_batch(16, "x", 0)).unwrap();
+        append(&partition, 1, "y");
+        partition.sync().unwrap();
+        assert_eq!(partition.truncate_to(Offset(15), TruncateMode::Force).unwrap(), Offset(9));
+        append(&partition, 1, &"w".repeat(600));
+        partition.roll().unwrap();
+        append(&partition, 1, "z");
+        let storage = storage.kill();
+        let partition = open(&storage, config());
+        assert_eq!((partition.log_end_offset(), partition.synced_offset()), (Offset(11), Offset(9)));
+        partition.sync().unwrap();
+        let partition = open(&storage.crash(seed), config());
+        assert_eq!(offsets(&partition).unwrap(), (0..11).collect::<Vec<_>>(), "seed {seed}");
+    }
+}
+
+/// A high watermark above the new log end offset would expose later appends, both immediately and after a crash.
+#[test]
+fn truncation_into_gap_lowers_high_watermark() {
+    let storage = MemoryStorage::new(1);
+    let partition = open_with_high_watermark_in_gap(&storage);
+    assert_eq!(partition.truncate_to(Offset(18), TruncateMode::Force).unwrap(), Offset(4));
+    append(&partition, 5, "not committed");
+    assert_eq!((partition.high_watermark(), partition.log_end_offset()), (Offset(4), Offset(9)));
+    let partition = open(&storage.kill(), manual_commit_config());
+    assert_eq!((partition.high_watermark(), partition.log_end_offset()), (Offset(4), Offset(9)));
+}
+
+/// The target is above the high watermark, but the resulting log end offset would be below it.
+#[test]
+fn truncation_into_committed_gap_requires_force() {
+    let partition = open_with_high_watermark_in_gap(&MemoryStorage::new(1));
+    let error = partition.truncate_to(Offset(18), TruncateMode::UncommittedOnly).unwrap_err();
+    assert!(matches!(error, Error::BelowHighWatermark { high_watermark: Offset(16), .. }), "{error}");
+    assert_eq!((partition.high_watermark(), partition.log_end_offset()), (Offset(16), Offset(20)));
+    assert_eq!(offsets(&partition).unwrap(), [0, 1, 2, 3, 19]);
+}
+
+/// Retained records must become visible even if no caller waits for them.
+#[test]
+fn truncation_syncs_retained_records() {
+    let storage = MemoryStorage::new(1);
+    let partition = open(&storage, config());
+    append(&partition, 1, "a");
+    append_unsynced(&partition, 1, "b");
+    append_unsynced(&partition, 1, "c");
+    partition.truncate_to(Offset(2), TruncateMode::UncommittedOnly).unwrap();
+    assert_eq!((partition.high_watermark(), partition.synced_offset()), (Offset(2), Offset(2)));
+    let options = ReadOptions::new().max_wait(Duration::from_secs(60));
+    assert!(!partition.read(Offset(1), options).unwrap().is_empty());
+    assert_eq!(
+        open(&storage.crash(1), config()).log_end_offset(),
+        Offset(2),
+        "truncation must sync the retained records"
+    );
+}
+
+/// Covers unsynced earlier segments and a switch from `Durability::Os` to syncing.
+#[test]
+fn retained_records_become_durable_across_segments() {
+    for seed in 0..20 {
+        let storage = MemoryStorage::new(seed);
+        let partition = open(&storage, config().durability(Durability::Os));
+        append(&partition, 2, "a");
+        partition.roll().unwrap();
+        append(&partition, 2, "b");
+        assert_eq!(partition.truncate_to(Offset(2), TruncateMode::Force).unwrap(), Offset(2));
+        assert_eq!(partition.synced_offset(), Offset(0), "the first segment is not synced");
+        append(&partition, 2, "b");
+        partition.set_config(config()).unwrap();
+        append_unsynced(&partition, 1, "c");
+        append_unsynced(&partition, 1, "d");
+        partition.truncate_to(Offset(5), TruncateMode::UncommittedOnly).unwrap();
+        assert_eq!(partition.high_watermark(), Offset(5));
+        partition.maintain(far_future()).unwrap();
+        let partition = open(&storage.crash(seed), config());
+        assert_eq!(offsets(&partition).unwrap(), [0, 1, 2, 3, 4], "seed {seed}");
+    }
+}

@@ -1,0 +1,5 @@
+//! Partitioning and producer state.
+
+mod model;
+mod partitioning;
+mod snapshots;

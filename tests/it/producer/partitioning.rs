@@ -1,0 +1,31 @@
+//! Tests how many keys change partition when a topic grows, using real aircraft tail numbers.
+
+#[path = "../../../examples/shared/flights.rs"]
+mod flights;
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use taffrail::{DefaultPartitioner, Partitioner, PartitionerContext};
+
+fn partition_for(key: &str, partitions: u32) -> u32 {
+    let context = PartitionerContext {
+        topic: "flights",
+        key: Some(key.as_bytes()),
+        value: None,
+        partitions,
+        sticky_partition: 0,
+    };
+    DefaultPartitioner.partition(&context)
+}
+
+#[test]
+fn adding_partitions_moves_documented_number_of_keys() {
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("examples/data/flights.jsonl");
+    let flights = flights::read(&path).unwrap();
+    let aircraft: BTreeSet<String> = flights.into_iter().filter_map(|flight| flight.tail).collect();
+    assert_eq!(aircraft.len(), 2048);
+    let moved =
+        |new_count| aircraft.iter().filter(|tail| partition_for(tail, 8) != partition_for(tail, new_count)).count();
+    assert_eq!([moved(8), moved(10), moved(16)], [0, 1668, 1006]);
+}

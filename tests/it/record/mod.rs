@@ -1,0 +1,6 @@
+//! Record batches: encoding, decoding and compression.
+
+mod codecs;
+mod golden;
+mod malformed;
+mod roundtrip;

@@ -1,0 +1,113 @@
+//! Tests that a failed sync is recorded for the next process.
+//!
+//! After a failed sync, a later sync does not cover the earlier writes. With `Durability::Os`, recovery does not
+//! normally rewrite the data that it finds. Without the `sync-failed.taffrail` file, the next sync or clean shutdown
+//! would therefore wrongly report that data as synced.
+
+
+use taffrail::{
+    AppendInfo, BatchBuilder, Durability, Error, Fault, MemoryStorage, Offset, Operation, OperationKind, Partition,
+    PartitionConfig, ProducerEpoch, ProducerId, Record, Sequence,
+};
+
+use crate::support::wal::{DIRECTORY, append, config, offsets, open};
+use crate::support::wal;
+
+const SYNC_FAILED_FILE: &str = "data/wal-0/sync-failed.taffrail";
+
+fn os_config() -> PartitionConfig {
+    config().durability(Durability::Os)
+}
+
+fn fail_syncs(storage: &MemoryStorage) {
+    storage.fail_when(|operation| (operation.kind == OperationKind::Sync).then_some(Fault::SyncFailure));
+}
+
+/// Returns the storage left by a process that runs `shut_down` while every sync fails.
+fn storage_after_failed_sync(seed: u64, shut_down: impl Fn(Partition)) -> MemoryStorage {
+    let storage = MemoryStorage::new(seed);
+    let partition = open(&storage, os_config());
+    append(&partition, 3, "v");
+    partition.roll().unwrap();
+    append(&partition, 2, "w");
+    fail_syncs(&storage);
+    shut_down(partition);
+    storage.clear_faults();
+    assert!(storage.contents(SYNC_FAILED_FILE).is_some(), "the failed sync must be recorded in {DIRECTORY}");
+    storage.kill()
+}
+
+fn fail_sync_then_crash(partition: Partition) {
+    assert!(matches!(partition.sync(), Err(Error::Poisoned { .. })));
+    std::mem::forget(partition);
+}
+
+fn fail_on_close(partition: Partition) {
+    assert!(partition.close().is_err());
+}
+
+/// Asserts that all records survive a power loss after the next process has run `make_durable`.
+fn assert_survives_power_loss(make_durable: impl Fn(Partition), config: &PartitionConfig) {
+    for seed in 0..32 {
+        for shut_down in [fail_sync_then_crash, fail_on_close] {
+            let storage = storage_after_failed_sync(seed, shut_down);
+            make_durable(open(&storage, config.clone()));
+            assert!(
+                storage.contents(SYNC_FAILED_FILE).is_none(),
+                "the file must be removed once the data is rewritten"
+            );
+            let storage = storage.crash(seed + 1);
+            assert_eq!(offsets(&open(&storage, os_config())).unwrap(), (0..5).collect::<Vec<_>>());
+        }
+    }
+}
+
+#[test]
+fn sync_after_restart_repairs_failed_sync() {
+    assert_survives_power_loss(
+        |partition| {
+            partition.sync().unwrap();
+            std::mem::forget(partition);
+        },
+        &os_config(),
+    );
+}
+
+#[test]
+fn close_after_restart_repairs_failed_sync() {
+    assert_survives_power_loss(|partition| partition.close().unwrap(), &os_config());
+}
+
+#[test]
+fn open_with_sync_durability_repairs_failed_sync() {
+    assert_survives_power_loss(std::mem::forget, &config().durability(Durability::Sync));
+}
+
+/// The file must remain until a recovery has rewritten the data successfully.
+#[test]
+fn failed_recovery_keeps_sync_failed_file() {
+    let storage = storage_after_failed_sync(1, fail_sync_then_crash);
+    storage.fail_when(|operation| (operation.kind == OperationKind::Write).then_some(Fault::Io));
+    assert!(wal::try_open(&storage, DIRECTORY, os_config()).is_err());
+    storage.clear_faults();
+    assert!(storage.contents(SYNC_FAILED_FILE).is_some());
+}
+
+/// If switching to `Durability::Sync` fails on a full disk, the retry must still sync the records that are already
+/// visible.
+#[test]
+fn retried_switch_to_sync_durability_syncs() {
+    let storage = MemoryStorage::new(1);
+    let partition = open(&storage, os_config());
+    let mut batch = BatchBuilder::new();
+    batch.push(&Record::new("v").key("k")).unwrap();
+    batch.producer(ProducerId(1), ProducerEpoch(0), Sequence(0));
+    partition.append(&mut batch).and_then(AppendInfo::wait).unwrap();
+    let disk_full = |operation: &Operation| operation.path.ends_with("history.taffrail.tmp").then_some(Fault::NoSpace);
+    storage.fail_when(disk_full);
+    partition.set_config(config().durability(Durability::Sync)).unwrap_err();
+    storage.clear_faults();
+    partition.set_config(config().durability(Durability::Sync)).unwrap();
+    let stats = partition.stats();
+    assert_eq!((stats.high_watermark, stats.synced_offset), (Offset(1), Offset(1)));
+}

@@ -1,0 +1,17 @@
+//! Recovery from crashes, I/O errors and corruption.
+
+mod corrupt_headers;
+mod corruption;
+mod failed_sync;
+mod failing_open;
+mod invalid_log_start;
+mod io_errors;
+mod metadata_corruption;
+mod missing_files;
+mod page_cache;
+mod path_conflicts;
+mod power_loss;
+mod recovery_point;
+mod sparse_files;
+mod truncate_corruption;
+mod unrelated_files;

@@ -1,0 +1,179 @@
+//! Simulates a power loss at every storage operation of a workload, and again during recovery.
+//!
+//! The workload appends, rolls, truncates and applies retention on in-memory storage. A seed decides whether unsynced
+//! data is lost, kept or torn. After recovery, every acknowledged record must be present exactly once, every batch must
+//! be complete, and every record read below the high watermark must be unchanged.
+//!
+//! `TAFFRAIL_CRASH_SEEDS` sets the number of seeds per crash point. With `TAFFRAIL_CRASH_STRIDE=n`, one in `n`
+//! recoveries is also interrupted at each of its operations.
+
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use taffrail::{
+    Clock, Durability, Fault, ManualClock, MemoryStorage, Partition, PartitionConfig, Result, Retention, Timestamp,
+    TruncateMode,
+};
+
+use crate::support::oracle::{Content, Oracle, read_content};
+use crate::support::env_count;
+
+const DIRECTORY: &str = "data/wal-0";
+
+fn config(durability: Durability) -> PartitionConfig {
+    PartitionConfig::new()
+        .durability(durability)
+        .segment_bytes(700)
+        .index_interval_bytes(100)
+        .checkpoint_interval(Duration::from_secs(1))
+        .retention(Retention::forever().bytes(1_600))
+}
+
+fn open(storage: &MemoryStorage, durability: Durability) -> Result<Partition> {
+    Partition::builder(DIRECTORY)
+        .config(config(durability))
+        .storage(storage.shared())
+        .clock(Arc::new(ManualClock::at(Timestamp(1_000_000))))
+        .open()
+}
+
+/// Appends one batch and, if `wait` is set, waits until it is durable.
+fn append(partition: &Partition, oracle: &mut Oracle, records: u64, bytes: usize, wait: bool) -> Result<()> {
+    let (mut batch, values) = oracle.next_batch(records, bytes);
+    oracle.record_attempt(partition.log_end_offset(), &values);
+    let appended = partition.append(&mut batch)?;
+    let base_offset = appended.offsets.start;
+    if wait {
+        appended.wait()?;
+        oracle.record_ack(base_offset, &values);
+    }
+    oracle.observe(partition);
+    Ok(())
+}
+
+/// Runs the workload until it completes or hits the injected failure.
+fn run_workload(storage: &MemoryStorage, durability: Durability, oracle: &mut Oracle) -> Result<()> {
+    let clock = ManualClock::at(Timestamp(1_000_000));
+    let partition = open(storage, durability)?;
+    let mut checkpointed = 0;
+    for round in 0..3_u64 {
+        append(&partition, oracle, 1, 40, true)?;
+        append(&partition, oracle, 3, 60, false)?;
+        append(&partition, oracle, 2, 90, true)?;
+        append(&partition, oracle, 1, 200, false)?;
+        if round == 1 {
+            partition.roll()?;
+            append(&partition, oracle, 1, 30, false)?;
+        }
+        // Truncate the unacknowledged records, which span up to two segments.
+        append(&partition, oracle, 1, 350, false)?;
+        let target = partition.high_watermark();
+        if durability == Durability::Sync {
+            oracle.record_truncation(partition.truncate_to(target, TruncateMode::UncommittedOnly)?);
+        }
+        append(&partition, oracle, 2, 70, true)?;
+        if round == 2 {
+            // Force a truncation across several segments to below the checkpointed recovery point, so that unsynced
+            // appends land below it. Truncation removes whole batches of up to three records.
+            let target = checkpointed - 2;
+            oracle.forget_from(target - 2);
+            oracle.record_truncation(partition.truncate_to(taffrail::Offset(target), TruncateMode::Force)?);
+            for bytes in [60, 150, 90, 60] {
+                append(&partition, oracle, 1, bytes, false)?;
+            }
+            append(&partition, oracle, 1, 60, true)?;
+        }
+        clock.advance(Duration::from_secs(2));
+        oracle.max_log_start = partition.log_end_offset().0;
+        let report = partition.maintain(clock.now())?;
+        if let Some(last) = report.deleted_segments.last() {
+            oracle.min_log_start = last.end_offset.0;
+        }
+        oracle.observe(&partition);
+        checkpointed = partition.high_watermark().0;
+    }
+    let log_start = partition.advance_log_start_offset(taffrail::Offset(partition.log_start_offset().0 + 1))?;
+    oracle.min_log_start = log_start.0;
+    append(&partition, oracle, 1, 50, true)?;
+    partition.close()
+}
+
+/// Recovers the partition, checks it against the oracle and verifies that it accepts appends.
+fn check(survivor: &MemoryStorage, durability: Durability, oracle: &Oracle, context: &str) -> Content {
+    let partition = open(survivor, durability).unwrap_or_else(|error| panic!("{context}: reopen failed: {error}"));
+    let content = oracle.check(&partition);
+    let mut oracle = oracle.clone();
+    append(&partition, &mut oracle, 2, 40, true).unwrap_or_else(|error| panic!("{context}: append failed: {error}"));
+    oracle.check(&partition);
+    content
+}
+
+/// Interrupts recovery at each of its operations and checks that the final content is the same.
+fn crash_during_recovery(survivor: &MemoryStorage, seeds: u64, oracle: &Oracle, expected: &Content, context: &str) {
+    let operations = {
+        let copy = survivor.kill();
+        let partition = open(&copy, Durability::Sync).unwrap();
+        let operations = copy.operation_count();
+        drop(partition);
+        operations
+    };
+    for crash_point in 0..operations {
+        for seed in 0..seeds {
+            let copy = survivor.kill();
+            copy.crash_at(crash_point);
+            drop(open(&copy, Durability::Sync));
+            let crashed_twice = copy.crash(seed);
+            let context = format!("{context}, then at operation {crash_point} of the recovery (seed {seed})");
+            let partition = open(&crashed_twice, Durability::Sync).unwrap_or_else(|error| panic!("{context}: {error}"));
+            oracle.check(&partition);
+            assert_eq!(&read_content(&partition), expected, "{context}: the recovered content differs");
+        }
+    }
+}
+
+#[test]
+fn survives_power_loss_at_every_operation() {
+    let seeds = env_count("TAFFRAIL_CRASH_SEEDS", 2);
+    let stride = env_count("TAFFRAIL_CRASH_STRIDE", 3);
+    let total = {
+        let storage = MemoryStorage::new(0);
+        run_workload(&storage, Durability::Sync, &mut Oracle::default()).unwrap();
+        storage.operation_count()
+    };
+    assert!(total > 150, "the workload is too short: {total} operations");
+    for operation in 0..total {
+        for seed in 0..seeds {
+            let storage = MemoryStorage::new(seed);
+            storage.crash_at(operation);
+            let mut oracle = Oracle::default();
+            let result = run_workload(&storage, Durability::Sync, &mut oracle);
+            assert!(result.is_err() || operation >= total, "operation {operation} did not crash");
+            let survivor = storage.crash(seed);
+            let context = format!("power loss at operation {operation} of {total} (seed {seed})");
+            let content = check(&survivor.kill(), Durability::Sync, &oracle, &context);
+            if (operation + seed) % stride == 0 {
+                crash_during_recovery(&survivor, 2, &oracle, &content, &context);
+            }
+        }
+    }
+}
+
+/// With `Durability::Os`, acknowledged records survive a process crash at any point.
+#[test]
+fn survives_process_crash_at_every_operation() {
+    let total = {
+        let storage = MemoryStorage::new(0);
+        run_workload(&storage, Durability::Os, &mut Oracle::default()).unwrap();
+        storage.operation_count()
+    };
+    for operation in 0..total {
+        let storage = MemoryStorage::new(operation);
+        // Failing every later operation simulates a dead process.
+        storage.fail_from(operation, Fault::Io);
+        let mut oracle = Oracle::default();
+        assert!(run_workload(&storage, Durability::Os, &mut oracle).is_err(), "operation {operation} did not fail");
+        let survivor = storage.kill();
+        check(&survivor, Durability::Os, &oracle, &format!("killed at operation {operation} of {total}"));
+    }
+}

@@ -1,0 +1,5 @@
+//! Single segments and their indexes.
+
+mod corruption;
+mod indexes;
+mod recovery;

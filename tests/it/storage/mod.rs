@@ -1,0 +1,4 @@
+//! The crash and fault model of `MemoryStorage`.
+
+mod memory_crash;
+mod memory_faults;

@@ -1,0 +1,709 @@
+//! End-to-end tests for transactions on a `Log`. Either all records of a transaction become visible or none do,
+//! regardless of failures.
+
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use taffrail::{
+    Clock, Durability, EndTxnMarker, Error, ErrorKind, Fault, IsolationLevel, Log, ManualClock, MemoryStorage,
+    OperationKind, ProducerEpoch, ProducerId, Record, Timestamp, TopicConfig, Transaction, TransactionResult,
+    TransactionVersion, TransactionalProducer,
+};
+
+use crate::support;
+
+struct Fixture {
+    storage: MemoryStorage,
+    clock: Arc<ManualClock>,
+    log: Log,
+}
+
+impl Fixture {
+    fn new(durability: Durability) -> Self {
+        let clock = Arc::new(ManualClock::at(Timestamp(1_700_000_000_000)));
+        let fixture = Self::open(MemoryStorage::new(1), clock).unwrap();
+        for topic in ["orders", "invoices"] {
+            fixture.log.create_topic(topic, TopicConfig::new().partitions(2).durability(durability)).unwrap();
+        }
+        fixture
+    }
+
+    fn open(storage: MemoryStorage, clock: Arc<ManualClock>) -> taffrail::Result<Self> {
+        let builder = Log::builder("/log").storage(storage.shared()).clock(Arc::clone(&clock) as _);
+        let log = builder.background_threads(false).seed(1).open()?;
+        Ok(Self { storage, clock, log })
+    }
+
+    /// Simulates a power loss and reopens the log.
+    fn crash_and_reopen(self, seed: u64) -> Self {
+        Self::open(self.storage.crash(seed), self.clock).unwrap()
+    }
+
+    fn producer(&self) -> TransactionalProducer {
+        self.log.transactional_producer("billing").open().unwrap()
+    }
+
+    /// Returns the values visible at `isolation` in all partitions of `topic`.
+    fn values_at(&self, topic: &str, isolation: IsolationLevel) -> BTreeSet<String> {
+        let mut reader = self.log.reader().topics([topic]).isolation_level(isolation).open().unwrap();
+        let mut values = BTreeSet::new();
+        loop {
+            let records = reader.try_poll().unwrap();
+            if records.is_empty() {
+                return values;
+            }
+            values.extend(records.records().filter_map(|record| record.value_str().map(str::to_owned)));
+        }
+    }
+
+    fn committed_values(&self, topic: &str) -> BTreeSet<String> {
+        self.values_at(topic, IsolationLevel::ReadCommitted)
+    }
+
+    fn tick_for(&self, duration: Duration) {
+        for _ in 0..20 {
+            self.clock.advance(duration / 20);
+            self.log.tick();
+        }
+    }
+}
+
+fn set(values: &[&str]) -> BTreeSet<String> {
+    values.iter().map(|value| (*value).to_owned()).collect()
+}
+
+#[test]
+fn only_committed_records_are_visible() {
+    for durability in [Durability::Os, Durability::Sync] {
+        let fixture = Fixture::new(durability);
+        let mut producer = fixture.producer();
+        let first = producer.begin().unwrap();
+        first.send("orders", Record::new("a").partition(0)).unwrap();
+        first.send("invoices", Record::new("b").partition(1)).unwrap().wait().unwrap();
+        assert!(fixture.committed_values("invoices").is_empty(), "the transaction is still open");
+        first.commit().unwrap();
+        for end in ["abort", "drop"] {
+            let transaction = producer.begin().unwrap();
+            let delivery = transaction.send("orders", Record::new(end).partition(0)).unwrap();
+            delivery.wait().unwrap();
+            let buffered = transaction.send("orders", Record::new("open").partition(1)).unwrap();
+            if end == "abort" {
+                transaction.abort().unwrap();
+            } else {
+                drop(transaction);
+            }
+            assert!(matches!(buffered.wait(), Err(Error::TransactionAborted)));
+        }
+        let last = producer.begin().unwrap();
+        last.send("orders", Record::new("z").partition(0)).unwrap();
+        last.commit().unwrap();
+        fixture.tick_for(Duration::from_millis(100));
+        assert_eq!(
+            (fixture.committed_values("orders"), fixture.committed_values("invoices")),
+            (set(&["a", "z"]), set(&["b"]))
+        );
+        assert_eq!(fixture.values_at("orders", IsolationLevel::ReadUncommitted), set(&["a", "abort", "drop", "z"]));
+        let partition = fixture.log.partition("orders", 0).unwrap();
+        assert_eq!(partition.last_stable_offset(), partition.log_end_offset(), "no transaction should be open");
+    }
+}
+
+#[test]
+fn empty_transaction_is_no_op() {
+    let fixture = Fixture::new(Durability::Os);
+    let mut producer = fixture.producer();
+    let before = (producer.producer_id(), producer.epoch());
+    producer.begin().unwrap().commit().unwrap();
+    producer.begin().unwrap().abort().unwrap();
+    assert_eq!((producer.producer_id(), producer.epoch()), before);
+    assert!(fixture.storage.paths().iter().all(|path| !path.ends_with("orders-0/00000000000000000000.txnindex")));
+}
+
+#[test]
+fn new_producer_fences_old_producer() {
+    let fixture = Fixture::new(Durability::Os);
+    let mut old = fixture.producer();
+    let old_transaction = old.begin().unwrap();
+    send_and_wait(&old_transaction, "orders", "old");
+    let mut new = fixture.producer();
+    let late_send = old_transaction.send("orders", Record::new("late").partition(0)).unwrap().wait();
+    assert!(matches!(late_send, Err(Error::ProducerFenced { .. })), "{late_send:?}");
+    let result = old_transaction.commit();
+    let Err(Error::ProducerFenced { epoch, current, .. }) = result else { panic!("{result:?}") };
+    assert!(current > epoch);
+    assert!(matches!(old.begin(), Err(Error::ProducerFenced { .. })), "fencing must be permanent");
+    let transaction = new.begin().unwrap();
+    transaction.send("orders", Record::new("new").partition(0)).unwrap();
+    transaction.commit().unwrap();
+    assert_eq!(fixture.committed_values("orders"), set(&["new"]));
+}
+
+#[test]
+fn timed_out_transaction_is_aborted_and_producer_continues() {
+    let fixture = Fixture::new(Durability::Sync);
+    let mut producer = fixture.producer();
+    for send_after_timeout in [false, true] {
+        let slow = producer.begin().unwrap();
+        send_and_wait(&slow, "orders", "slow");
+        fixture.tick_for(Duration::from_secs(59));
+        send_and_wait(&slow, "orders", "still");
+        fixture.tick_for(Duration::from_secs(2));
+        if send_after_timeout {
+            let late_send = slow.send("orders", Record::new("late").partition(0)).unwrap().wait();
+            assert!(late_send.is_err());
+        }
+        let result = slow.commit();
+        assert!(matches!(result, Err(Error::TransactionTimedOut { ref id, .. }) if id == "billing"), "{result:?}");
+        commit_one(&mut producer, "next");
+    }
+    fixture.tick_for(Duration::from_millis(100));
+    assert_eq!(fixture.committed_values("orders"), set(&["next"]));
+}
+
+#[test]
+fn failed_send_forces_abort() {
+    let fixture = Fixture::new(Durability::Os);
+    let mut producer = fixture.producer();
+    let transaction = producer.begin().unwrap();
+    send_and_wait(&transaction, "orders", "a");
+    assert!(matches!(transaction.send("none", Record::new("b")), Err(Error::UnknownTopic { .. })));
+    assert!(matches!(transaction.send("orders", Record::new("c")), Err(Error::TransactionAbortable { .. })));
+    let result = transaction.commit();
+    let Err(Error::TransactionAbortable { cause }) = result else { panic!("{result:?}") };
+    assert!(matches!(*cause, Error::UnknownTopic { .. }));
+    commit_one(&mut producer, "d");
+    assert_eq!(fixture.committed_values("orders"), set(&["d"]));
+}
+
+#[test]
+fn failed_append_fails_commit() {
+    let fixture = Fixture::new(Durability::Os);
+    let mut producer = fixture.producer();
+    let transaction = producer.begin().unwrap();
+    let fails = |path: &Path| path.to_string_lossy().contains("orders-0");
+    fixture.storage.fail_when(move |operation| {
+        (operation.kind == OperationKind::Write && fails(&operation.path)).then_some(Fault::NoSpace)
+    });
+    transaction.send("orders", Record::new("a").partition(0)).unwrap();
+    let result = transaction.commit();
+    assert!(matches!(result, Err(Error::TransactionAbortable { .. })), "{result:?}");
+    fixture.storage.clear_faults();
+    commit_one(&mut producer, "b");
+    fixture.tick_for(Duration::from_secs(1));
+    assert_eq!(fixture.committed_values("orders"), set(&["b"]));
+}
+
+#[test]
+fn deleted_topic_does_not_block_commit() {
+    let fixture = Fixture::new(Durability::Os);
+    let mut producer = fixture.producer();
+    let transaction = producer.begin().unwrap();
+    for topic in ["orders", "invoices"] {
+        send_and_wait(&transaction, topic, "a");
+    }
+    fixture.log.delete_topic("invoices").unwrap();
+    transaction.commit().unwrap();
+    commit_one(&mut producer, "b");
+    assert_eq!(fixture.committed_values("orders"), set(&["a", "b"]));
+}
+
+#[test]
+fn poisoned_partition_receives_marker_after_reopen() {
+    let fixture = Fixture::new(Durability::Sync);
+    let mut producer = fixture.producer();
+    let transaction = producer.begin().unwrap();
+    for topic in ["orders", "invoices"] {
+        send_and_wait(&transaction, topic, "a");
+    }
+    let invoices = fixture.log.partition("invoices", 0).unwrap();
+    fixture.storage.fail_when(|operation| {
+        let is_target = operation.path.to_string_lossy().contains("invoices-0");
+        (is_target && operation.kind == OperationKind::Sync).then_some(Fault::Io)
+    });
+    let mut batch = taffrail::BatchBuilder::new();
+    batch.push(&Record::new("plain")).unwrap();
+    invoices.append(&mut batch).and_then(taffrail::AppendInfo::wait).unwrap_err();
+    fixture.storage.clear_faults();
+    transaction.commit().unwrap();
+    fixture.tick_for(Duration::from_secs(1));
+    assert_eq!((fixture.committed_values("orders"), fixture.committed_values("invoices")), (set(&["a"]), set(&[])));
+    let next = producer.begin().unwrap();
+    let result = next.send("orders", Record::new("b").partition(0)).unwrap().wait();
+    assert!(
+        matches!(result, Err(Error::ConcurrentTransactions)),
+        "the previous transaction has not completed: {result:?}"
+    );
+    assert_eq!(Error::ConcurrentTransactions.kind(), ErrorKind::Retriable);
+    next.abort().unwrap();
+    fixture.log.reopen_partition("invoices", 0).unwrap();
+    fixture.tick_for(Duration::from_secs(1));
+    assert!(fixture.committed_values("invoices").contains("a"));
+    commit_one(&mut producer, "b");
+    fixture.tick_for(Duration::from_secs(1));
+    assert_eq!(fixture.committed_values("orders"), set(&["a", "b"]));
+}
+
+#[test]
+fn prepared_transaction_completes_after_crash() {
+    let fixture = Fixture::new(Durability::Sync);
+    let mut producer = fixture.producer();
+    for value in ["a", "b", "c"] {
+        commit_one(&mut producer, value);
+    }
+    // The last transaction's marker is unsynced, so the crash may lose it.
+    drop(producer);
+    let fixture = fixture.crash_and_reopen(3);
+    fixture.tick_for(Duration::from_millis(100));
+    assert_eq!(fixture.committed_values("orders"), set(&["a", "b", "c"]));
+}
+
+#[test]
+fn open_transaction_times_out_after_crash() {
+    let fixture = Fixture::new(Durability::Sync);
+    let mut producer = fixture.producer();
+    let transaction = producer.begin().unwrap();
+    send_and_wait(&transaction, "orders", "a");
+    std::mem::forget(transaction);
+    fixture.clock.advance(Duration::from_secs(30));
+    let fixture = fixture.crash_and_reopen(5);
+    let partition = fixture.log.partition("orders", 0).unwrap();
+    fixture.tick_for(Duration::from_secs(29));
+    assert!(partition.last_stable_offset() < partition.log_end_offset());
+    fixture.tick_for(Duration::from_secs(2));
+    fixture.tick_for(Duration::from_secs(2));
+    assert_eq!(partition.last_stable_offset(), partition.log_end_offset());
+    assert_eq!((fixture.committed_values("orders"), partition.log_end_offset().0), (set(&[]), 2));
+}
+
+#[test]
+fn transaction_state_topic_is_internal() {
+    let fixture = Fixture::new(Durability::Os);
+    assert!(fixture.log.list_internal_topics().is_empty());
+    let _producer = fixture.producer();
+    let state_topic = "__transaction_state";
+    assert_eq!(
+        (fixture.log.list_topics(), fixture.log.list_internal_topics()),
+        (vec!["invoices".into(), "orders".into()], vec![state_topic.to_owned()])
+    );
+    assert_eq!(fixture.log.describe_topic(state_topic).unwrap().partitions.len(), 50);
+    assert!(matches!(fixture.log.delete_topic(state_topic), Err(Error::InvalidName { .. })));
+    assert!(matches!(fixture.log.add_partitions(state_topic, 60), Err(Error::InvalidName { .. })));
+    let producer = fixture.log.producer().open().unwrap();
+    assert!(matches!(producer.send(state_topic, Record::new("a").key("b")), Err(Error::InvalidName { .. })));
+    let config = fixture.log.describe_topic(state_topic).unwrap().config;
+    fixture.log.set_topic_config(state_topic, config.durability(Durability::Os)).unwrap();
+}
+
+#[test]
+fn commit_is_retried_after_coordinator_disk_error() {
+    let fixture = Fixture::new(Durability::Os);
+    let mut producer = fixture.producer();
+    let transaction = producer.begin().unwrap();
+    send_and_wait(&transaction, "orders", "a");
+    fixture.storage.fail_when(|operation| {
+        let is_target = operation.path.to_string_lossy().contains("__transaction_state");
+        (is_target && operation.kind == OperationKind::Write).then_some(Fault::NoSpace)
+    });
+    transaction.commit().unwrap_err();
+    producer.begin().unwrap_err();
+    fixture.storage.clear_faults();
+    let next = producer.begin().unwrap();
+    next.send("orders", Record::new("b").partition(0)).unwrap();
+    next.commit().unwrap();
+    assert_eq!(fixture.committed_values("orders"), set(&["a", "b"]));
+}
+
+#[test]
+fn timestamp_lookup_stops_at_last_stable_offset() {
+    let fixture = Fixture::new(Durability::Os);
+    let mut producer = fixture.producer();
+    let start_time = fixture.clock.wall();
+    let transaction = producer.begin().unwrap();
+    send_and_wait(&transaction, "orders", "a");
+    let partition = fixture.log.partition("orders", 0).unwrap();
+    assert_eq!(partition.offset_for_timestamp(start_time).unwrap(), None);
+    let mut reader = fixture.log.reader().partitions([("orders", 0)]).open().unwrap();
+    reader.seek_to_time("orders", start_time).unwrap();
+    assert_eq!(reader.position("orders", 0).unwrap().offset.0, 0);
+    transaction.commit().unwrap();
+    assert_eq!(partition.offset_for_timestamp(start_time).unwrap().map(|found| found.offset.0), Some(0));
+    reader.seek_to_time("orders", start_time).unwrap();
+    assert_eq!(reader.try_poll().unwrap().records().count(), 1);
+}
+
+/// Starts a transaction, fences its producer or lets it time out, and then runs `action`. Asserts that the commit fails
+/// and that the next transaction succeeds.
+fn with_zombie_transaction(
+    fixture: &Fixture,
+    producer: &mut TransactionalProducer,
+    is_fenced: bool,
+    action: impl FnOnce(&Transaction<'_>),
+) {
+    let transaction = producer.begin().unwrap();
+    send_and_wait(&transaction, "orders", "x");
+    let successor = is_fenced.then(|| fixture.producer());
+    if successor.is_none() {
+        fixture.tick_for(Duration::from_secs(61));
+        fixture.tick_for(Duration::from_secs(1));
+    }
+    action(&transaction);
+    let result = transaction.commit();
+    let is_expected = match &result {
+        Err(Error::ProducerFenced { .. }) => is_fenced,
+        Err(Error::TransactionTimedOut { .. }) => !is_fenced,
+        _ => false,
+    };
+    assert!(is_expected, "{result:?}");
+    let mut next = successor;
+    let next = next.as_mut().unwrap_or(producer).begin().unwrap();
+    next.send("orders", Record::new("next").partition(0)).unwrap();
+    next.commit().unwrap();
+    fixture.tick_for(Duration::from_millis(100));
+    assert_eq!(fixture.committed_values("orders"), set(&["next"]));
+}
+
+/// A recreated topic is not part of the old transaction. A write to it would block read-committed readers, and a later
+/// transaction would commit it.
+#[test]
+fn zombie_cannot_write_to_recreated_topic() {
+    for is_fenced in [false, true] {
+        let fixture = Fixture::new(Durability::Sync);
+        let mut producer = fixture.producer();
+        with_zombie_transaction(&fixture, &mut producer, is_fenced, |transaction| {
+            fixture.log.delete_topic("orders").unwrap();
+            let config = TopicConfig::new().partitions(2).durability(Durability::Sync);
+            fixture.log.create_topic("orders", config).unwrap();
+            let sent = transaction.send("orders", Record::new("y").partition(0)).and_then(taffrail::Delivery::wait);
+            assert!(sent.is_err(), "{sent:?}");
+            assert_eq!(fixture.log.partition("orders", 0).unwrap().log_end_offset().0, 0);
+        });
+    }
+}
+
+/// Once the partition has expired the producer's state, it can no longer fence the producer by epoch.
+#[test]
+fn zombie_cannot_write_after_producer_state_expires() {
+    for is_fenced in [false, true] {
+        let fixture = Fixture::new(Durability::Os);
+        let mut producer = fixture.producer();
+        with_zombie_transaction(&fixture, &mut producer, is_fenced, |transaction| {
+            for _ in 0..160 {
+                fixture.clock.advance(Duration::from_secs(600));
+                fixture.log.tick();
+            }
+            let partition = fixture.log.partition("orders", 0).unwrap();
+            let end = partition.log_end_offset();
+            let sent = transaction.send("orders", Record::new("y").partition(0)).and_then(taffrail::Delivery::wait);
+            assert!(sent.is_err(), "{sent:?}");
+            assert_eq!((partition.log_end_offset(), partition.last_stable_offset()), (end, end));
+        });
+    }
+}
+
+/// Committing the remaining records would break atomicity.
+#[test]
+fn truncated_transaction_cannot_commit() {
+    let fixture = Fixture::new(Durability::Os);
+    let mut producer = fixture.producer();
+    let transaction = producer.begin().unwrap();
+    send_and_wait(&transaction, "orders", "a");
+    let partition = fixture.log.partition("orders", 0).unwrap();
+    partition.truncate_to(taffrail::Offset(0), taffrail::TruncateMode::Force).unwrap();
+    let sent = transaction.send("orders", Record::new("b").partition(0)).unwrap().wait();
+    assert!(matches!(sent, Err(Error::LogChanged { .. })), "{sent:?}");
+    assert!(matches!(transaction.commit(), Err(Error::TransactionAbortable { .. })));
+    assert!(fixture.committed_values("orders").is_empty());
+}
+
+/// With `Durability::Os`, a power loss can keep a transaction's records but lose its marker after the coordinator has
+/// completed it. Without repair, readers would block and the next commit would expose aborted records.
+#[test]
+fn lost_marker_is_rewritten_after_power_loss() {
+    for seed in 0..40 {
+        let commits = seed % 2 == 0;
+        let fixture = Fixture::new(Durability::Os);
+        let mut producer = fixture.producer();
+        let transaction = producer.begin().unwrap();
+        send_and_wait(&transaction, "orders", "old");
+        fixture.log.partition("orders", 0).unwrap().sync().unwrap();
+        let result = if commits { transaction.commit() } else { transaction.abort() };
+        result.unwrap();
+        fixture.tick_for(Duration::from_millis(100));
+        drop(producer);
+        let fixture = fixture.crash_and_reopen(seed);
+        fixture.tick_for(Duration::from_millis(100));
+        let partition = fixture.log.partition("orders", 0).unwrap();
+        assert_eq!(partition.last_stable_offset(), partition.log_end_offset(), "seed {seed}: hanging transaction");
+        let mut values = if commits { set(&["old"]) } else { set(&[]) };
+        assert_eq!(fixture.committed_values("orders"), values, "seed {seed}");
+        let mut producer = fixture.producer();
+        commit_one(&mut producer, "new");
+        values.insert("new".to_owned());
+        assert_eq!(fixture.committed_values("orders"), values, "seed {seed}");
+    }
+}
+
+/// A power loss removes an abort marker and the next transaction's records. That transaction's commit marker must not
+/// commit the aborted records.
+#[test]
+fn marker_commits_only_its_own_transaction() {
+    for seed in 0..40 {
+        let fixture = Fixture::new(Durability::Os);
+        let mut producer = fixture.producer();
+        for end in ["aborted", "committed"] {
+            let transaction = producer.begin().unwrap();
+            send_and_wait(&transaction, "orders", end);
+            if end == "aborted" {
+                fixture.log.partition("orders", 0).unwrap().sync().unwrap();
+                transaction.abort().unwrap();
+            } else {
+                transaction.commit().unwrap();
+            }
+        }
+        drop(producer);
+        let fixture = fixture.crash_and_reopen(seed);
+        fixture.tick_for(Duration::from_millis(100));
+        assert!(!fixture.committed_values("orders").contains("aborted"), "seed {seed}");
+        let partition = fixture.log.partition("orders", 0).unwrap();
+        assert_eq!(partition.last_stable_offset(), partition.log_end_offset(), "seed {seed}: hanging transaction");
+    }
+}
+
+/// Appends a marker from another coordinator, such as the application's own or that of the log from which the partition
+/// was copied.
+fn append_foreign_marker(fixture: &Fixture, id: i64, epoch: i16) {
+    let marker = EndTxnMarker {
+        result: TransactionResult::Committed,
+        producer_id: ProducerId(id),
+        producer_epoch: ProducerEpoch(epoch),
+        coordinator_epoch: 12,
+        timestamp: fixture.clock.wall(),
+    };
+    let partition = fixture.log.partition("orders", 0).unwrap();
+    partition.append_marker(&marker, TransactionVersion::V1).unwrap().wait().unwrap();
+}
+
+/// Sends a record to partition 0 and waits for its acknowledgement.
+fn send_and_wait(transaction: &Transaction<'_>, topic: &str, value: &str) {
+    let sent = transaction.send(topic, Record::new(value).partition(0)).unwrap();
+    sent.wait().unwrap();
+}
+
+fn commit_one(producer: &mut TransactionalProducer, value: &str) {
+    let transaction = producer.begin().unwrap();
+    transaction.send("orders", Record::new(value).partition(0)).unwrap();
+    transaction.commit().unwrap();
+}
+
+/// If a marker rejected for a stale coordinator epoch were dropped, the commit would succeed but its records would
+/// never become visible.
+#[test]
+fn marker_is_written_despite_higher_coordinator_epoch() {
+    let fixture = Fixture::new(Durability::Os);
+    let mut producer = fixture.producer();
+    append_foreign_marker(&fixture, producer.producer_id().0, producer.epoch().0);
+    commit_one(&mut producer, "a");
+    assert_eq!(fixture.committed_values("orders"), set(&["a"]));
+}
+
+#[test]
+fn producer_ids_found_in_partitions_are_not_allocated() {
+    let fixture = Fixture::new(Durability::Sync);
+    append_foreign_marker(&fixture, 0, 5);
+    let mut producer = fixture.producer();
+    assert_eq!(producer.producer_id(), ProducerId(1));
+    commit_one(&mut producer, "a");
+    append_foreign_marker(&fixture, 4321, 5);
+    append_foreign_marker(&fixture, i64::MAX, 5);
+    drop(producer);
+    let fixture = fixture.crash_and_reopen(1);
+    let mut producer = fixture.log.transactional_producer("other").open().unwrap();
+    assert_eq!(producer.producer_id(), ProducerId(4322));
+    commit_one(&mut producer, "b");
+    fixture.tick_for(Duration::from_millis(100));
+    assert_eq!(fixture.committed_values("orders"), set(&["a", "b"]));
+}
+
+/// The transaction belongs to the source log until the imported topic is configured.
+#[test]
+fn imported_open_transaction_is_kept_until_topic_is_configured() {
+    let directory = tempfile::tempdir().unwrap();
+    let (from, to) = (directory.path().join("from"), directory.path().join("to"));
+    let open = |path: &Path| Log::builder(path).background_threads(false).open().unwrap();
+    {
+        let log = open(&from);
+        log.create_topic("orders", TopicConfig::new()).unwrap();
+        let mut producer = log.transactional_producer("theirs").open().unwrap();
+        let transaction = producer.begin().unwrap();
+        transaction.send("orders", Record::new("a")).unwrap().wait().unwrap();
+        std::mem::forget(transaction);
+        log.close().unwrap();
+        let log = open(&to);
+        drop(log.transactional_producer("ours").open().unwrap());
+        log.close().unwrap();
+    }
+    std::fs::create_dir(to.join("orders-0")).unwrap();
+    for file in std::fs::read_dir(from.join("orders-0")).unwrap() {
+        let file = file.unwrap();
+        std::fs::copy(file.path(), to.join("orders-0").join(file.file_name())).unwrap();
+    }
+    let is_open = |log: &Log| {
+        let partition = log.partition("orders", 0).unwrap();
+        partition.sync().unwrap();
+        partition.last_stable_offset() < partition.log_end_offset()
+    };
+    let log = open(&to);
+    assert!(is_open(&log));
+    log.set_topic_config("orders", TopicConfig::new()).unwrap();
+    log.close().unwrap();
+    let log = open(&to);
+    assert!(!is_open(&log));
+    log.close().unwrap();
+}
+
+/// The producer must be able to start a new transaction instead of getting the same error forever.
+#[test]
+fn timed_out_producer_continues_after_coordinator_reload() {
+    let fixture = Fixture::new(Durability::Sync);
+    let mut producer = fixture.producer();
+    let transaction = producer.begin().unwrap();
+    send_and_wait(&transaction, "orders", "slow");
+    fixture.tick_for(Duration::from_secs(61));
+    fixture.tick_for(Duration::from_secs(1));
+    fixture.storage.fail_when(|operation| {
+        let is_target = operation.path.to_string_lossy().contains("__transaction_state");
+        (is_target && operation.kind == OperationKind::Write).then_some(Fault::NoSpace)
+    });
+    fixture.log.transactional_producer("billing").open().unwrap_err();
+    fixture.storage.clear_faults();
+    let result = transaction.commit();
+    assert!(matches!(result, Err(Error::TransactionAborted)), "{result:?}");
+    commit_one(&mut producer, "next");
+    fixture.tick_for(Duration::from_millis(100));
+    assert_eq!(fixture.committed_values("orders"), set(&["next"]));
+}
+
+/// The latest record for each transactional id holds its producer id, epoch and any prepared transaction, which is all
+/// that the coordinator needs.
+#[test]
+fn transaction_state_survives_compaction() {
+    let state_topic = "__transaction_state";
+    let fixture = Fixture::new(Durability::Sync);
+    let ids: Vec<String> = (0..12).map(|index| format!("id-{index}")).collect();
+    let open = |fixture: &Fixture, id: &String| fixture.log.transactional_producer(id).open().unwrap();
+    let mut producers: Vec<_> = ids.iter().map(|id| open(&fixture, id)).collect();
+    let mut expected = BTreeSet::new();
+    for round in 0..10 {
+        for (id, producer) in ids.iter().zip(&mut producers) {
+            let value = format!("{id} {round}");
+            commit_one(producer, &value);
+            expected.insert(value);
+        }
+    }
+    // Prepare a commit whose marker cannot be written until the log is reopened.
+    let invoices = fixture.log.partition("invoices", 0).unwrap();
+    let prepared = producers[0].begin().unwrap();
+    prepared.send("invoices", Record::new("late").partition(0)).unwrap().wait().unwrap();
+    fixture.storage.fail_when(|operation| {
+        let is_target = operation.path.to_string_lossy().contains("invoices-0");
+        (is_target && operation.kind == OperationKind::Sync).then_some(Fault::Io)
+    });
+    let mut batch = taffrail::BatchBuilder::new();
+    batch.push(&Record::new("plain")).unwrap();
+    invoices.append(&mut batch).and_then(taffrail::AppendInfo::wait).unwrap_err();
+    fixture.storage.clear_faults();
+    prepared.commit().unwrap();
+    let mut dropped = 0;
+    for index in 0..50 {
+        fixture.log.partition(state_topic, index).unwrap().roll().unwrap();
+        dropped += fixture.log.compact(state_topic, index).unwrap().records_dropped;
+    }
+    assert!(dropped > 300, "only {dropped} records were removed");
+    let identities: Vec<_> = producers.iter().map(|producer| (producer.producer_id(), producer.epoch())).collect();
+    drop(producers);
+    let fixture = fixture.crash_and_reopen(7);
+    fixture.tick_for(Duration::from_secs(1));
+    assert!(fixture.committed_values("invoices").contains("late"), "the prepared transaction must complete");
+    for (id, before) in ids.iter().zip(identities) {
+        let mut producer = open(&fixture, id);
+        let after = (producer.producer_id(), producer.epoch());
+        assert!(after.0 == before.0 && after.1 > before.1, "{id}: {before:?}, then {after:?}");
+        commit_one(&mut producer, id);
+        expected.insert(id.clone());
+    }
+    fixture.tick_for(Duration::from_millis(100));
+    assert_eq!(fixture.committed_values("orders"), expected);
+}
+
+/// Runs random transactions across two topics until a power loss. Committed transactions must be visible in both topics
+/// and aborted ones in neither. An unacknowledged commit may go either way.
+#[test]
+fn transactions_are_atomic_across_power_loss() {
+    for seed in support::seeds() {
+        let mut random = Random(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1);
+        let fixture = Fixture::new(Durability::Sync);
+        let mut producer = fixture.producer();
+        let first_operation = fixture.storage.operation_count();
+        fixture.storage.crash_at(first_operation + random.below(300));
+        let mut committed = BTreeSet::new();
+        let mut in_doubt = None;
+        for index in 0..40 {
+            let value = format!("{index}");
+            let commits = random.below(3) > 0;
+            let Ok(transaction) = producer.begin() else { break };
+            let partitions = [random.below(2), random.below(2)];
+            let sent = ["orders", "invoices"].iter().zip(partitions).try_for_each(|(topic, partition)| {
+                let partition = u32::try_from(partition).unwrap();
+                transaction.send(topic, Record::new(&value).partition(partition)).map(drop)
+            });
+            let result = sent.and_then(|()| if commits { transaction.commit() } else { transaction.abort() });
+            match (result, commits) {
+                (Ok(()), true) => drop(committed.insert(value)),
+                (Err(_), true) => in_doubt = Some(value),
+                (_, false) => {}
+            }
+            if fixture.storage.has_lost_power() {
+                break;
+            }
+            fixture.clock.advance(Duration::from_millis(1 + random.below(7)));
+            fixture.log.tick();
+        }
+        drop(producer);
+        let fixture = fixture.crash_and_reopen(seed);
+        let new_producer = fixture.producer();
+        fixture.tick_for(Duration::from_secs(1));
+        let (orders, invoices) = (fixture.committed_values("orders"), fixture.committed_values("invoices"));
+        assert_eq!(orders, invoices, "seed {seed}: a transaction is partially visible");
+        let mut with_in_doubt = committed.clone();
+        with_in_doubt.extend(in_doubt);
+        assert!(
+            orders == committed || orders == with_in_doubt,
+            "seed {seed}: {orders:?}, {committed:?} were committed"
+        );
+        for topic in ["orders", "invoices"] {
+            for index in 0..2 {
+                let partition = fixture.log.partition(topic, index).unwrap();
+                assert_eq!(
+                    partition.last_stable_offset(),
+                    partition.log_end_offset(),
+                    "seed {seed}: hanging transaction in {topic}-{index}"
+                );
+            }
+        }
+        drop(new_producer);
+    }
+}
+
+struct Random(u64);
+
+impl Random {
+    fn below(&mut self, end: u64) -> u64 {
+        self.0 ^= self.0 << 13;
+        self.0 ^= self.0 >> 7;
+        self.0 ^= self.0 << 17;
+        self.0 % end
+    }
+}

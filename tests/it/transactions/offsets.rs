@@ -1,0 +1,195 @@
+//! Tests that consumed offsets commit or abort atomically with their transaction.
+
+
+use std::time::Duration;
+
+use taffrail::{Consumer, Error, Offset, OffsetResetTarget, Record, TransactionalProducer};
+
+use crate::support::consumers::{ConsumerFixture, committed_offset, drain, join_and_drain};
+
+fn setup() -> ConsumerFixture {
+    let fixture = ConsumerFixture::with_topic("orders", 1);
+    fixture.create_topic("invoices", 1);
+    fixture.send("orders", 0, 5);
+    fixture
+}
+
+/// Lets the transaction markers sync, then counts the committed output records.
+fn output_count(fixture: &ConsumerFixture) -> usize {
+    fixture.clock.advance(Duration::from_millis(10));
+    fixture.log.tick();
+    let mut reader = fixture.log.reader().topics(["invoices"]).open().unwrap();
+    let mut count = 0;
+    loop {
+        let records = reader.try_poll().unwrap();
+        if records.is_empty() {
+            return count;
+        }
+        count += records.records().count();
+    }
+}
+
+/// Runs a transaction with one output record and the consumer's offsets.
+fn run_transaction(
+    producer: &mut TransactionalProducer,
+    consumer: &mut Consumer,
+    should_commit: bool,
+) -> taffrail::Result<()> {
+    let transaction = producer.begin()?;
+    transaction.send("invoices", Record::new("result"))?;
+    transaction.send_offsets(consumer.transaction_offsets())?;
+    if should_commit { transaction.commit() } else { transaction.abort() }
+}
+
+#[test]
+fn output_and_offsets_commit_atomically() {
+    let fixture = setup();
+    let mut consumer = fixture.member("orders").open().unwrap();
+    let mut producer = fixture.log.transactional_producer("t").open().unwrap();
+    assert_eq!(join_and_drain(&mut consumer).len(), 5);
+    run_transaction(&mut producer, &mut consumer, false).unwrap();
+    assert_eq!((output_count(&fixture), committed_offset(&consumer, "orders", 0)), (0, None));
+    run_transaction(&mut producer, &mut consumer, true).unwrap();
+    assert_eq!((output_count(&fixture), committed_offset(&consumer, "orders", 0)), (1, Some(5)));
+    // Both the output and the offsets survive a crash.
+    fixture.send("orders", 0, 1);
+    assert_eq!(drain(&mut consumer).len(), 1);
+    run_transaction(&mut producer, &mut consumer, true).unwrap();
+    let fixture = ConsumerFixture::open(fixture.storage.crash(1));
+    let mut next = fixture.member("orders").open().unwrap();
+    assert_eq!(
+        (output_count(&fixture), join_and_drain(&mut next).len(), committed_offset(&next, "orders", 0)),
+        (2, 0, Some(6))
+    );
+}
+
+/// A new owner does not read until the transaction ends. Dropping the transaction discards its offsets.
+#[test]
+fn new_owner_waits_for_pending_transaction() {
+    let fixture = setup();
+    let mut consumer = fixture.member("orders").open().unwrap();
+    let mut producer = fixture.log.transactional_producer("t").open().unwrap();
+    join_and_drain(&mut consumer);
+    for is_committed in [false, true] {
+        let transaction = producer.begin().unwrap();
+        transaction.send_offsets(consumer.transaction_offsets()).unwrap();
+        drop(consumer);
+        let mut other = fixture.member("orders").open().unwrap();
+        assert_eq!(join_and_drain(&mut other).len(), 0, "the committed offset is still unstable");
+        assert_eq!(fixture.poll_for(&mut [&mut other], 3)[0].len(), 0);
+        if is_committed {
+            transaction.commit().unwrap();
+        } else {
+            drop(transaction);
+        }
+        let consumed = fixture.poll_for(&mut [&mut other], 3);
+        assert_eq!(consumed[0].len(), if is_committed { 0 } else { 5 });
+        consumer = other;
+    }
+}
+
+#[test]
+fn replaced_consumer_cannot_commit() {
+    let fixture = setup();
+    let mut old = fixture.member("orders").max_poll_interval(Duration::from_secs(10)).open().unwrap();
+    let mut producer = fixture.log.transactional_producer("t").open().unwrap();
+    join_and_drain(&mut old);
+    let mut new = fixture.member("orders").open().unwrap();
+    join_and_drain(&mut new);
+    assert_eq!(fixture.poll_for(&mut [&mut new], 30)[0].len(), 5, "the old member should have been removed");
+    let result = run_transaction(&mut producer, &mut old, true);
+    assert!(matches!(result, Err(Error::UnknownMemberId { .. } | Error::FencedMemberEpoch { .. })), "{result:?}");
+    assert_eq!((output_count(&fixture), committed_offset(&new, "orders", 0)), (0, None));
+    run_transaction(&mut producer, &mut new, true).unwrap();
+    assert_eq!((output_count(&fixture), committed_offset(&new, "orders", 0)), (1, Some(5)));
+}
+
+#[test]
+fn rejected_offsets_force_abort() {
+    let fixture = setup();
+    let mut consumer = fixture.member("orders").auto_commit(Duration::from_secs(5)).open().unwrap();
+    let mut producer = fixture.log.transactional_producer("t").open().unwrap();
+    join_and_drain(&mut consumer);
+    let transaction = producer.begin().unwrap();
+    let result = transaction.send_offsets(consumer.transaction_offsets());
+    assert!(matches!(result, Err(Error::InvalidConfig { setting: "auto_commit", .. })), "{result:?}");
+    let result = transaction.send("invoices", Record::new("result"));
+    assert!(matches!(result, Err(Error::TransactionAbortable { .. })), "{result:?}");
+    let result = transaction.commit();
+    assert!(matches!(result, Err(Error::TransactionAbortable { .. })), "{result:?}");
+    assert_eq!(output_count(&fixture), 0);
+    // The next transaction is unaffected.
+    let transaction = producer.begin().unwrap();
+    transaction.send("invoices", Record::new("result")).unwrap();
+    transaction.commit().unwrap();
+    assert_eq!(output_count(&fixture), 1);
+}
+
+#[test]
+fn fenced_or_timed_out_producer_commits_no_offsets() {
+    let fixture = setup();
+    let mut consumer = fixture.member("orders").open().unwrap();
+    let mut producer = fixture.log.transactional_producer("t").open().unwrap();
+    join_and_drain(&mut consumer);
+    let transaction = producer.begin().unwrap();
+    transaction.send_offsets(consumer.transaction_offsets()).unwrap();
+    let mut successor = fixture.log.transactional_producer("t").open().unwrap();
+    let result = transaction.send_offsets(consumer.transaction_offsets());
+    assert!(result.is_err(), "{result:?}");
+    assert!(transaction.commit().is_err());
+    assert_eq!(committed_offset(&consumer, "orders", 0), None);
+    run_transaction(&mut successor, &mut consumer, true).unwrap();
+    assert_eq!(committed_offset(&consumer, "orders", 0), Some(5));
+    let transaction = successor.begin().unwrap();
+    fixture.send("orders", 0, 1);
+    drain(&mut consumer);
+    transaction.send_offsets(consumer.transaction_offsets()).unwrap();
+    for _ in 0..70 {
+        fixture.clock.advance(Duration::from_secs(1));
+        fixture.log.tick();
+        drain(&mut consumer);
+    }
+    let result = transaction.commit();
+    assert!(matches!(result, Err(Error::TransactionTimedOut { .. })), "{result:?}");
+    fixture.log.tick();
+    assert_eq!(committed_offset(&consumer, "orders", 0), Some(5));
+}
+
+/// Offsets do not carry over to another topic with the same name, whether recreated or in another log.
+#[test]
+fn rejects_offsets_with_different_topic_id() {
+    let fixture = setup();
+    // Create the topics in a different order so that they get different ids.
+    let other_fixture = ConsumerFixture::with_topic("first", 1);
+    for name in ["orders", "invoices"] {
+        other_fixture.create_topic(name, 1);
+    }
+    let mut consumer = fixture.log.consumer("h").assign([("orders", 0)]).open().unwrap();
+    let mut producer = fixture.log.transactional_producer("t").open().unwrap();
+    assert_eq!(drain(&mut consumer).len(), 5);
+    let mut other_producer = other_fixture.log.transactional_producer("t").open().unwrap();
+    let result = run_transaction(&mut other_producer, &mut consumer, true);
+    assert!(matches!(result, Err(Error::UnknownTopic { .. })), "{result:?}");
+    let offsets = consumer.transaction_offsets();
+    fixture.log.delete_topic("orders").unwrap();
+    fixture.create_topic("orders", 1);
+    let transaction = producer.begin().unwrap();
+    let result = transaction.send_offsets(offsets);
+    assert!(matches!(result, Err(Error::UnknownTopic { .. })), "{result:?}");
+    transaction.abort().unwrap();
+    assert!(fixture.log.describe_group("h").is_err(), "nothing was committed");
+}
+
+/// A consumer with a manual assignment can commit for a group without members.
+#[test]
+fn transaction_offsets_support_manual_assignment() {
+    let fixture = setup();
+    let mut consumer = fixture.log.consumer("h").assign([("orders", 0)]).open().unwrap();
+    let mut producer = fixture.log.transactional_producer("t").open().unwrap();
+    assert_eq!(drain(&mut consumer).len(), 5);
+    run_transaction(&mut producer, &mut consumer, true).unwrap();
+    assert_eq!(committed_offset(&consumer, "orders", 0), Some(5));
+    fixture.log.reset_group_offsets("h", "orders", OffsetResetTarget::Offset(Offset(2))).unwrap();
+    let mut consumer = fixture.log.consumer("h").assign([("orders", 0)]).open().unwrap();
+    assert_eq!(drain(&mut consumer).len(), 3);
+}

@@ -1,0 +1,209 @@
+//! Tests that a transaction cannot commit if a partition was revoked before its consumed offsets were sent.
+//!
+//! The new owner reads those records again, so committing would duplicate the output.
+
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use taffrail::{
+    Consumer, Error, IsolationLevel, Offset, PartitionSelector, RebalanceContext, RebalanceListener, Record, Result,
+    TopicPartition, Transaction, TransactionalProducer,
+};
+
+use crate::support::consumers::{ConsumerFixture, drain};
+
+/// Creates two input partitions of five records and an output topic. The consumer returns one record per poll.
+fn setup() -> (ConsumerFixture, TransactionalProducer, Consumer) {
+    let fixture = ConsumerFixture::with_topic("orders", 2);
+    fixture.create_topic("results", 1);
+    (0..2).for_each(|partition| fixture.send("orders", partition, 5));
+    let producer = fixture.log.transactional_producer("t").open().unwrap();
+    let consumer = fixture.member("orders").max_bytes(1).max_poll_interval(Duration::from_secs(60)).open().unwrap();
+    (fixture, producer, consumer)
+}
+
+/// Polls `polls` times and sends one output record per input record. Returns the number processed.
+fn process(consumer: &mut Consumer, transaction: &Transaction<'_>, polls: usize) -> usize {
+    let mut processed = 0;
+    for _ in 0..polls {
+        let records = consumer.poll(Duration::ZERO).unwrap();
+        for record in &records {
+            let output = format!("{}-{}", records.partition(), record.offset());
+            drop(transaction.send("results", Record::new(&output)).unwrap());
+            processed += 1;
+        }
+    }
+    processed
+}
+
+struct PauseOnAssign;
+
+impl RebalanceListener for PauseOnAssign {
+    fn on_partitions_assigned(
+        &mut self,
+        context: &mut RebalanceContext<'_>,
+        partitions: &[TopicPartition],
+    ) -> Result<()> {
+        partitions.iter().try_for_each(|assigned| context.pause(&assigned.topic, assigned.partition))
+    }
+}
+
+/// Adds a paused member, and calls `poll` on `first` until each owns one partition.
+fn add_second_member(fixture: &ConsumerFixture, first: &mut Consumer, mut poll: impl FnMut(&mut Consumer)) -> Consumer {
+    let mut second = fixture.member("orders").max_bytes(1).rebalance_listener(PauseOnAssign).open().unwrap();
+    for _ in 0..60 {
+        fixture.clock.advance(Duration::from_millis(500));
+        fixture.log.tick();
+        assert!(second.try_poll().unwrap().is_empty());
+        poll(first);
+    }
+    assert_eq!((first.assignment().len(), second.assignment().len()), (1, 1));
+    second
+}
+
+/// Lets the consumer rejoin and process the same records again, then asserts that its offsets are rejected.
+fn assert_rejected_after_rejoin(fixture: &ConsumerFixture, consumer: &mut Consumer, transaction: &Transaction<'_>) {
+    let mut reprocessed = 0;
+    for _ in 0..6 {
+        reprocessed += process(consumer, transaction, 1);
+        fixture.clock.advance(Duration::from_millis(500));
+        fixture.log.tick();
+    }
+    assert!(reprocessed > 0);
+    let result = transaction.send_offsets(consumer.transaction_offsets());
+    assert!(matches!(result, Err(Error::RevokedBeforeCommit { .. })), "{result:?}");
+}
+
+/// Returns the number of committed output records for each input record.
+fn output_counts(fixture: &ConsumerFixture) -> BTreeMap<String, usize> {
+    let mut reader =
+        fixture.log.reader().topics(["results"]).isolation_level(IsolationLevel::ReadCommitted).open().unwrap();
+    let mut counts = BTreeMap::new();
+    loop {
+        let records = reader.try_poll().unwrap();
+        if records.is_empty() {
+            return counts;
+        }
+        for record in &records {
+            *counts.entry(record.value_str().unwrap().to_owned()).or_default() += 1;
+        }
+    }
+}
+
+/// Processes the remaining input with one transaction per poll, and asserts exactly one output per record.
+fn finish_and_verify(fixture: &ConsumerFixture, producer: &mut TransactionalProducer, consumers: &mut [&mut Consumer]) {
+    for _ in 0..60 {
+        fixture.clock.advance(Duration::from_millis(500));
+        fixture.log.tick();
+        for consumer in consumers.iter_mut() {
+            consumer.resume(PartitionSelector::All).unwrap();
+            let transaction = producer.begin().unwrap();
+            if process(consumer, &transaction, 1) == 0 {
+                transaction.abort().unwrap();
+                continue;
+            }
+            transaction.send_offsets(consumer.transaction_offsets()).unwrap();
+            transaction.commit().unwrap();
+        }
+    }
+    let counts = output_counts(fixture);
+    assert!(counts.len() == 10 && counts.values().all(|count| *count == 1), "{counts:?}");
+}
+
+#[test]
+fn revocation_fails_only_current_transaction() {
+    for recovery in ["seek after rejection", "continue after rejection", "seek after abort", "commit after abort"] {
+        let (fixture, mut producer, mut first) = setup();
+        let transaction = producer.begin().unwrap();
+        assert_eq!(process(&mut first, &transaction, 2), 2);
+        first.pause(PartitionSelector::All).unwrap();
+        // Offsets that are never sent to a transaction have no effect.
+        drop(first.transaction_offsets());
+        let mut second =
+            add_second_member(&fixture, &mut first, |first| assert_eq!(process(first, &transaction, 1), 0));
+        let revoked = u32::from(first.assignment()[0].partition == 0);
+        if recovery == "seek after rejection" || recovery == "continue after rejection" {
+            let result = transaction.send_offsets(first.transaction_offsets());
+            let is_expected_error = matches!(&result, Err(Error::RevokedBeforeCommit { group, partition })
+                if group == "g" && partition.to_string() == format!("orders-{revoked}"));
+            assert!(is_expected_error, "{result:?}");
+            assert!(matches!(transaction.commit(), Err(Error::TransactionAbortable { .. })));
+        } else {
+            transaction.abort().unwrap();
+        }
+        if recovery == "commit after abort" {
+            first.commit().unwrap();
+        }
+        if recovery.starts_with("seek") {
+            first.seek_to_committed(PartitionSelector::All).unwrap();
+            finish_and_verify(&fixture, &mut producer, &mut [&mut first, &mut second]);
+        } else {
+            let transaction = producer.begin().unwrap();
+            transaction.send_offsets(first.transaction_offsets()).unwrap();
+            transaction.commit().unwrap();
+        }
+    }
+}
+
+#[test]
+fn lost_partition_fails_transaction() {
+    let (fixture, mut producer, mut consumer) = setup();
+    let transaction = producer.begin().unwrap();
+    assert_eq!(process(&mut consumer, &transaction, 2), 2);
+    for _ in 0..140 {
+        fixture.clock.advance(Duration::from_millis(500));
+        fixture.log.tick();
+    }
+    // The consumer rejoins and reads from the beginning.
+    assert_rejected_after_rejoin(&fixture, &mut consumer, &transaction);
+    transaction.abort().unwrap();
+    consumer.seek_to_committed(PartitionSelector::All).unwrap();
+    finish_and_verify(&fixture, &mut producer, &mut [&mut consumer]);
+}
+
+/// The consumer is fenced by a duplicate instance id and then resubscribes.
+#[test]
+fn fenced_membership_fails_transaction() {
+    let (fixture, mut producer, _) = setup();
+    let member = || fixture.member("orders").max_bytes(1).instance_id("i").open().unwrap();
+    let mut first = member();
+    let transaction = producer.begin().unwrap();
+    assert_eq!(process(&mut first, &transaction, 2), 2);
+    let mut second = member();
+    assert!(second.poll(Duration::ZERO).is_ok());
+    fixture.clock.advance(Duration::from_secs(6));
+    fixture.log.tick();
+    assert!(matches!(first.poll(Duration::ZERO), Err(Error::FencedInstanceId { .. })));
+    first.subscribe(["orders"]).unwrap();
+    assert_rejected_after_rejoin(&fixture, &mut first, &transaction);
+}
+
+/// Revocation is safe if the offsets were sent to the open transaction, committed directly or discarded by a seek.
+#[test]
+fn revocation_without_uncommitted_records_is_allowed() {
+    for covered_by in ["a transaction", "the consumer", "a seek"] {
+        let (fixture, mut producer, mut first) = setup();
+        let transaction = producer.begin().unwrap();
+        if covered_by == "a transaction" {
+            assert_eq!(process(&mut first, &transaction, 2), 2);
+            transaction.send_offsets(first.transaction_offsets()).unwrap();
+        } else {
+            (0..2).for_each(|_| assert_eq!(first.poll(Duration::ZERO).unwrap().records().count(), 1));
+        }
+        if covered_by == "the consumer" {
+            first.commit().unwrap();
+        } else if covered_by == "a seek" {
+            (0..2).for_each(|partition| first.seek("orders", partition, Offset(0)).unwrap());
+        }
+        first.pause(PartitionSelector::All).unwrap();
+        let mut second = add_second_member(&fixture, &mut first, |first| assert!(first.try_poll().unwrap().is_empty()));
+        transaction.send_offsets(first.transaction_offsets()).unwrap();
+        transaction.commit().unwrap();
+        if covered_by == "the consumer" {
+            assert_eq!(drain(&mut second).len(), 0, "the second member is paused");
+        } else {
+            finish_and_verify(&fixture, &mut producer, &mut [&mut first, &mut second]);
+        }
+    }
+}

@@ -1,0 +1,126 @@
+//! Repeatedly kills a process that is appending to a partition, and checks that every acknowledged record survives
+//! exactly once and in order.
+//!
+//! The child prints its offsets after each `wait` returns. `TAFFRAIL_KILLS` sets the number of rounds (default 10).
+
+use std::io::{BufRead, BufReader, Write};
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+use taffrail::{
+    BatchBuilder, Durability, IsolationLevel, Offset, Partition, PartitionConfig, ReadOptions, Record, Result,
+    Retention,
+};
+
+use crate::support::env_count;
+
+const CHILD_ENV: &str = "TAFFRAIL_KILL9_CHILD";
+
+fn config(durability: Durability) -> PartitionConfig {
+    PartitionConfig::new().durability(durability).segment_bytes(64 << 10).retention(Retention::forever().bytes(1 << 20))
+}
+
+fn durability_of(round: u64) -> Durability {
+    if round.is_multiple_of(2) { Durability::Sync } else { Durability::Os }
+}
+
+/// Appends until it is killed. The value of each record is its offset.
+fn run_child(directory: &str, round: u64) -> Result<()> {
+    let partition = Partition::open(directory, config(durability_of(round)))?;
+    let mut out = std::io::stdout().lock();
+    let mut batch = BatchBuilder::new();
+    let clock = taffrail::SystemClock;
+    for iteration in 0_u64.. {
+        let start = partition.log_end_offset();
+        for record in 0..=iteration % 5 {
+            let value =
+                format!("{:0width$}", start.0 + record, width = 20 + usize::try_from(iteration % 300).unwrap_or(0));
+            batch.push(&Record::new(&value).key("k"))?;
+        }
+        let appended = partition.append(&mut batch)?;
+        let end = appended.offsets.end;
+        appended.wait()?;
+        if iteration % 50 == 49 {
+            partition.maintain(taffrail::Clock::now(&clock))?;
+        }
+        if writeln!(out, "{} {}", partition.log_start_offset(), end).is_err() {
+            break;
+        }
+    }
+    Ok(())
+}
+
+/// Kills a child after `kill_after` acknowledged appends. Returns the last log start and end offsets that it printed.
+fn run_and_kill(directory: &Path, round: u64, kill_after: u64) -> (u64, u64) {
+    let mut child = Command::new(std::env::current_exe().unwrap())
+        .args(["partition_keeps_acknowledged_records_after_sigkill", "--exact", "--nocapture"])
+        .env(CHILD_ENV, format!("{round} {}", directory.display()))
+        .stdout(Stdio::piped())
+        .spawn()
+        .unwrap();
+    let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
+    let mut reported = (0, 0);
+    let mut count = 0;
+    let parse = |line: &str| {
+        let (start, end) = line.split_once(' ')?;
+        Some((start.parse::<u64>().ok()?, end.parse::<u64>().ok()?))
+    };
+    while let Some(Ok(line)) = lines.next() {
+        if let Some(offsets) = parse(&line) {
+            reported = offsets;
+            count += 1;
+        }
+        if count == kill_after {
+            child.kill().unwrap();
+        }
+    }
+    child.wait().unwrap();
+    assert!(count >= kill_after, "round {round}: the child exited early after {count} appends");
+    reported
+}
+
+fn check(directory: &Path, round: u64, (reported_start, reported_end): (u64, u64)) {
+    let partition = Partition::open(directory, config(durability_of(round))).unwrap();
+    assert!(
+        partition.log_end_offset().0 >= reported_end,
+        "round {round}: log end offset {} is below acknowledged offset {reported_end}",
+        partition.log_end_offset()
+    );
+    let options = ReadOptions::new().isolation_level(IsolationLevel::ReadUncommitted);
+    let mut offset = partition.log_start_offset();
+    assert!(offset.0 >= reported_start, "round {round}: deleted records reappeared");
+    let mut expected = offset.0;
+    while offset < partition.log_end_offset() {
+        let fetched = partition.read(offset, options).unwrap();
+        for record in &fetched {
+            assert_eq!(record.offset(), Offset(expected), "round {round}");
+            let value: u64 = record.value_str().unwrap().parse().unwrap();
+            assert_eq!(value, expected, "round {round}");
+            expected += 1;
+        }
+        offset = fetched.next_offset();
+    }
+    assert_eq!(expected, partition.log_end_offset().0);
+    // Close explicitly in every third round. The other rounds drop the partition.
+    if round.is_multiple_of(3) {
+        partition.close().unwrap();
+    }
+}
+
+#[test]
+fn partition_keeps_acknowledged_records_after_sigkill() {
+    if let Ok(args) = std::env::var(CHILD_ENV) {
+        let (round, directory) = args.split_once(' ').unwrap();
+        run_child(directory, round.parse().unwrap()).unwrap();
+        return;
+    }
+    let rounds = env_count("TAFFRAIL_KILLS", 10);
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("wal-0");
+    let mut random = 0x9e37_79b9_u64;
+    for round in 0..rounds {
+        random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        let reported = run_and_kill(&path, round, 1 + (random >> 33) % 300);
+        check(&path, round, reported);
+    }
+}

@@ -1,0 +1,18 @@
+//! Tests that start processes, or that measure or change process-wide state.
+#![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
+
+#[path = "../support/mod.rs"]
+mod support;
+
+mod batch_memory;
+mod compaction_memory;
+mod compatibility;
+mod directory_lock;
+mod file_storage;
+mod heap;
+mod idle_memory;
+mod kill_log;
+mod kill_partition;
+mod many_partitions;
+mod readme;
+mod working_directory;

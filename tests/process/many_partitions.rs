@@ -1,0 +1,173 @@
+//! Measures a log with many mostly idle partitions: the time to create, close and open it, peak open files, and memory
+//! and storage operations per partition.
+//!
+//! `TAFFRAIL_MANY_PARTITIONS` sets the partition count (default 300). For a full-size run, use 10000 with a release
+//! build. Pass `--nocapture` to see the measurements. The time limit is loose because the disk dominates the result.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use taffrail::{BatchBuilder, Log, MemoryStorage, Offset, OperationKind, ReadOptions, Record, TopicConfig};
+
+use crate::heap::live;
+use crate::support::env_count;
+
+/// The environment variable that passes the log directory to the child process.
+const CHILD_ENV: &str = "TAFFRAIL_MANY_PARTITIONS_CHILD";
+const MAX_OPEN_FILES: usize = 1024;
+const MAX_IDLE_BYTES: usize = 16 << 10;
+/// One in this many partitions receives a record.
+const WRITE_STRIDE: usize = 97;
+
+fn timed<T>(label: &str, run: impl FnOnce() -> T) -> (T, Duration) {
+    let started = Instant::now();
+    let result = run();
+    let elapsed = started.elapsed();
+    println!("{label}: {elapsed:?}");
+    (result, elapsed)
+}
+
+/// Samples the number of open descriptors until `stop` is set, and returns the peak.
+fn peak_open_files(stop: &AtomicBool) -> usize {
+    let mut peak = 0;
+    while !stop.load(Ordering::Relaxed) {
+        peak = peak.max(std::fs::read_dir("/proc/self/fd").map_or(0, Iterator::count));
+        std::thread::sleep(Duration::from_millis(2));
+    }
+    peak
+}
+
+fn assert_records(log: &Log, count: usize, label: &str) {
+    for index in (0..count).step_by(WRITE_STRIDE) {
+        let partition = log.partition("orders", u32::try_from(index).unwrap()).unwrap();
+        let fetched = partition.read(Offset(0), ReadOptions::new()).unwrap();
+        let values: Vec<_> = fetched.records().map(|record| record.value_str().unwrap().to_owned()).collect();
+        assert_eq!(values, [index.to_string()], "{label}");
+    }
+}
+
+fn run_child(path: &Path, count: usize) {
+    let partitions = u32::try_from(count).unwrap();
+    let (log, _) = timed("opened empty", || Log::open(path).unwrap());
+    let before = live();
+    timed("created", || log.create_topic("orders", TopicConfig::new().partitions(partitions)).unwrap());
+    println!("memory per partition after creation: {} bytes", (live() - before) / count);
+    for index in (0..count).step_by(WRITE_STRIDE) {
+        let partition = log.partition("orders", u32::try_from(index).unwrap()).unwrap();
+        let mut batch = BatchBuilder::new();
+        batch.push(&Record::new(&index.to_string())).unwrap();
+        partition.append(&mut batch).unwrap().wait().unwrap();
+    }
+    assert_records(&log, count, "written");
+    timed("closed", || log.close().unwrap());
+
+    for round in ["opened", "opened again"] {
+        let before = live();
+        let (log, elapsed) = timed(round, || Log::open(path).unwrap());
+        let memory = live().saturating_sub(before) / count;
+        println!("memory per partition: {memory} bytes");
+        assert!(memory < MAX_IDLE_BYTES, "an idle partition uses {memory} bytes");
+        let time_limit = Duration::from_secs(5) + Duration::from_millis(2) * partitions;
+        assert!(elapsed < time_limit, "{count} partitions took {elapsed:?} to open");
+        for index in 0..partitions {
+            assert!(log.partition("orders", index).unwrap().recovery().clean_shutdown);
+        }
+        assert_records(&log, count, round);
+        timed("closed untouched", || log.close().unwrap());
+    }
+    std::fs::remove_file(path.join(".kafka_cleanshutdown")).unwrap();
+    let (log, _) = timed("opened after unclean shutdown", || Log::open(path).unwrap());
+    assert_records(&log, count, "recovered");
+    timed("deleted", || log.delete_topic("orders").unwrap());
+    log.close().unwrap();
+}
+
+#[test]
+fn many_partitions_stay_within_resource_limits() {
+    let count = usize::try_from(env_count("TAFFRAIL_MANY_PARTITIONS", 300)).unwrap();
+    if let Ok(path) = std::env::var(CHILD_ENV) {
+        let stop = AtomicBool::new(false);
+        let peak = std::thread::scope(|scope| {
+            let watcher = scope.spawn(|| peak_open_files(&stop));
+            run_child(Path::new(&path), count);
+            stop.store(true, Ordering::Relaxed);
+            watcher.join().unwrap()
+        });
+        println!("peak open files: {peak} (limit {MAX_OPEN_FILES})");
+        assert!(peak < MAX_OPEN_FILES);
+        return;
+    }
+    let temp_dir = tempfile::tempdir().unwrap();
+    let status = Command::new("sh")
+        .args(["-c", &format!("ulimit -n {MAX_OPEN_FILES}; exec \"$0\" \"$@\"")])
+        .arg(std::env::current_exe().unwrap())
+        .args(["many_partitions_stay_within_resource_limits", "--exact", "--nocapture"])
+        .env(CHILD_ENV, temp_dir.path().join("data"))
+        .env("TAFFRAIL_MANY_PARTITIONS", count.to_string())
+        .status()
+        .unwrap();
+    assert!(status.success(), "{status}");
+}
+
+/// Calls `run` and returns its result, with the number of storage operations of each kind per partition.
+fn count_operations<T>(
+    storage: &MemoryStorage,
+    partitions: u64,
+    run: impl FnOnce() -> T,
+) -> (T, BTreeMap<OperationKind, u64>) {
+    let before = storage.history().len();
+    let result = run();
+    let is_partition_path = |path: &PathBuf| path.starts_with("data") && path.to_string_lossy().contains("orders-");
+    let mut counts = BTreeMap::new();
+    for operation in storage.history()[before..].iter().filter(|operation| is_partition_path(&operation.path)) {
+        *counts.entry(operation.kind).or_insert(0) += 1;
+    }
+    for (kind, count) in &mut counts {
+        assert!(*count % partitions == 0, "the count of {kind:?} differs between partitions");
+        *count /= partitions;
+    }
+    (result, counts)
+}
+
+fn open(storage: &MemoryStorage) -> Log {
+    Log::builder("data").storage(storage.shared()).background_threads(false).open().unwrap()
+}
+
+/// Each operation costs at least one system call, multiplied by the partition count.
+#[test]
+fn idle_partition_needs_few_storage_operations() {
+    const PARTITIONS: u32 = 10;
+    let syncs = |counts: &BTreeMap<OperationKind, u64>| {
+        let count_of = |kind| counts.get(&kind).copied().unwrap_or(0);
+        count_of(OperationKind::Sync) + count_of(OperationKind::SyncDirectory)
+    };
+    let storage = MemoryStorage::new(1);
+    let log = open(&storage);
+    storage.record_history();
+    let count = PARTITIONS.into();
+    let config = TopicConfig::new().partitions(PARTITIONS);
+    let (_, created) = count_operations(&storage, count, || log.create_topic("orders", config).unwrap());
+    println!("create: {created:?}");
+    let ((), closed) = count_operations(&storage, count, || log.close().unwrap());
+    println!("close after create: {closed:?}");
+    let (log, opened) = count_operations(&storage, count, || open(&storage));
+    println!("open: {opened:?}");
+    let ((), untouched) = count_operations(&storage, count, || log.close().unwrap());
+    println!("close after open: {untouched:?}");
+    assert!(untouched.is_empty(), "closing an unused partition must do no I/O: {untouched:?}");
+    assert!(
+        syncs(&opened) == 0 && !opened.keys().any(|kind| kind.is_mutating()),
+        "a clean open must not write or sync: {opened:?}"
+    );
+    assert!(opened.values().sum::<u64>() <= MAX_OPEN_OPERATIONS, "{opened:?}");
+    assert!(syncs(&created) <= MAX_CREATE_SYNCS, "{created:?}");
+    assert!(closed.is_empty(), "closing a new partition must do no I/O: {closed:?}");
+}
+
+/// The limit on storage operations per partition for an open after a clean shutdown.
+const MAX_OPEN_OPERATIONS: u64 = 15;
+/// The limit on file and directory syncs for creating one partition.
+const MAX_CREATE_SYNCS: u64 = 4;

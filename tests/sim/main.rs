@@ -1,0 +1,119 @@
+//! Deterministic simulation of a single node on in-memory storage, in virtual time.
+//!
+//! A seed schedules producers, readers, consumer groups, admin operations and clock ticks, and injects power losses,
+//! process kills and I/O errors. Invariants are checked after every step. A failure prints the seed, the step and the
+//! end of the trace. The same seed reproduces the run exactly.
+//!
+//! - `SIM_SEEDS=2000` runs that many seeds, starting at `SIM_FIRST` (default 0).
+//! - `SIM_SEED=17` runs only that seed.
+//! - `SIM_TRACE=1` prints the trace during the run.
+//! - With `RUSTFLAGS="--cfg mutants"`, `MUTANT` enables one of the bugs in `src/mutants.rs`, which the simulator must
+//!   detect.
+//!
+//! [`World`] runs the main loop. At each step it picks an actor, which calls the real log and checks the result against
+//! a model of the allowed outcomes.
+//!
+//! - Actors: `producers`, `transactions`, `readers`, `groups`, `admin`, `retention` and `compaction`.
+//! - Group members: `members`, `polls`, `commits`, `txn_offsets`, `assignment` and `listener`.
+//! - Faults: `faults` and `restart`.
+//! - Models: `model`, `topic_model`, `txn_model` and `group_model`.
+//! - Checks: `invariants` after every step, `scan` on whole partitions, and `liveness` and `group_liveness` after
+//!   faults stop.
+
+#![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
+#![expect(clippy::cast_possible_truncation, clippy::cast_possible_wrap, reason = "simulated values are small")]
+
+mod admin;
+mod assignment;
+mod commits;
+mod compaction;
+mod faults;
+mod group_liveness;
+mod group_model;
+mod groups;
+mod invariants;
+mod listener;
+mod liveness;
+mod members;
+mod model;
+mod plan;
+mod polls;
+mod producers;
+mod readers;
+mod record;
+mod restart;
+mod retention;
+mod rng;
+mod scan;
+mod topic_model;
+mod trace;
+mod transactions;
+mod txn_driver;
+mod txn_model;
+mod txn_offsets;
+mod world;
+
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::time::Instant;
+
+use trace::{Counters, MIN_SEEDS_FOR_COMMON_EVENTS};
+use world::World;
+
+/// The result of a successful run.
+struct RunReport {
+    /// The trace of every step, followed by a hash of every file.
+    lines: Vec<String>,
+    counters: Counters,
+}
+
+/// Runs the simulation for one seed.
+///
+/// # Panics
+///
+/// Panics if an invariant is violated.
+fn run(seed: u64) -> RunReport {
+    let mut world = World::new(seed);
+    let result = catch_unwind(AssertUnwindSafe(|| world.run()));
+    if let Err(panic) = result {
+        eprintln!("{}", world.trace.failure_report(seed));
+        std::mem::forget(world);
+        resume_unwind(panic);
+    }
+    world.take_report()
+}
+
+fn env_u64(name: &str) -> Option<u64> {
+    let text = std::env::var(name).ok()?;
+    Some(text.parse().unwrap_or_else(|_| panic!("{name} must be a number, got {text:?}")))
+}
+
+const DEFAULT_SEED_COUNT: u64 = MIN_SEEDS_FOR_COMMON_EVENTS;
+
+#[test]
+fn invariants_hold_under_faults() {
+    let (first, count) = match env_u64("SIM_SEED") {
+        Some(seed) => (seed, 1),
+        None => (env_u64("SIM_FIRST").unwrap_or(0), env_u64("SIM_SEEDS").unwrap_or(DEFAULT_SEED_COUNT)),
+    };
+    let seeds = first..first + count;
+    let (start, mut counters) = (Instant::now(), Counters::default());
+    for seed in seeds {
+        counters.merge(&run(seed).counters);
+    }
+    let seconds = start.elapsed().as_secs_f64();
+    println!("{count} seeds in {seconds:.1} s\n{counters}");
+    counters.assert_coverage(count);
+}
+
+#[test]
+fn same_seed_produces_same_trace() {
+    if env_u64("SIM_SEED").is_some() {
+        return;
+    }
+    for seed in 1_000_000..1_000_004 {
+        let (first, second) = (run(seed), run(seed));
+        let divergence = first.lines.iter().zip(&second.lines).find(|(first, second)| first != second);
+        assert!(divergence.is_none(), "seed {seed} is not deterministic: {divergence:#?}");
+        assert_eq!(first.lines.len(), second.lines.len(), "seed {seed} is not deterministic");
+    }
+}
