@@ -19,7 +19,8 @@ use std::process::{Command, ExitCode, Stdio};
 use std::time::Duration;
 
 use program::AppResult;
-use taffrail::{BatchBuilder, Partition, PartitionConfig, ReadOptions, Record, RetentionPin};
+use taffrail::partition::RetentionPin;
+use taffrail::{BatchBuilder, Partition, PartitionConfig, ReadOptions, Record};
 
 const USAGE: &str = "usage: embedded_wal [--rounds N]\n\nKills a process that writes to a key-value store N times (default 20), \
      and checks that no acknowledged change is lost.";

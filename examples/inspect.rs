@@ -30,7 +30,9 @@ use std::process::ExitCode;
 
 use inspect::{Event, Printer, batch_as_json};
 use program::AppResult;
-use taffrail::{BatchBuilder, Compression, Offset, Partition, PartitionConfig, Record, RecordView, Timestamp};
+use taffrail::record::RecordView;
+use taffrail::types::Compression;
+use taffrail::{BatchBuilder, Offset, Partition, PartitionConfig, Record, Timestamp};
 
 pub(crate) const USAGE: &str = "usage: inspect [DIR [--json | --export TARGET]]\n\nDumps the partition directory DIR, or a generated sample \
      partition.\n--json prints one JSON object per batch.\n--export copies the partition to TARGET for use by a \

@@ -20,7 +20,8 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use program::AppResult;
-use taffrail::{CleanupPolicy, Log, Record, TopicConfig};
+use taffrail::config::CleanupPolicy;
+use taffrail::{Log, Record, TopicConfig};
 
 pub(crate) const USAGE: &str = "usage: latest_state [PATH]\n\nPublishes the flights in PATH (JSON Lines, default: examples/data) to a \
      compacted topic,\nthen rebuilds the latest flight of each aircraft from the compacted log.";

@@ -26,7 +26,9 @@ use std::time::Duration;
 
 use flights::Flight;
 use program::AppResult;
-use taffrail::{Log, Offset, Reader, Record, RecordView, Retention, TopicConfig, TopicPartition};
+use taffrail::config::Retention;
+use taffrail::record::RecordView;
+use taffrail::{Log, Offset, Reader, Record, TopicConfig, TopicPartition};
 
 pub(crate) const USAGE: &str = "usage: quickstart [PATH] [--data DIR]\n\nPublishes the flights in PATH (JSON Lines, default: \
      examples/data), reads them back and checks them.\nThe log is stored in DIR, or in a temporary directory that \

@@ -30,7 +30,8 @@ use std::time::Duration;
 
 use flights::Flight;
 use program::AppResult;
-use taffrail::{Log, Offset, Reader, Record, Retention, TopicConfig};
+use taffrail::config::Retention;
+use taffrail::{Log, Offset, Reader, Record, TopicConfig};
 use tail::Arguments;
 
 pub(crate) const USAGE: &str = "usage: tail [--data DIR SOURCE... [--since MILLIS | --latest] [--follow]]\n\nPrints the topic, partition, \

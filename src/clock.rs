@@ -76,7 +76,8 @@ impl Clock for SystemClock {
 ///
 /// ```
 /// use std::time::Duration;
-/// use taffrail::{Clock, ManualClock, Timestamp};
+/// use taffrail::clock::{Clock, ManualClock};
+/// use taffrail::Timestamp;
 /// let clock = ManualClock::at(Timestamp(1_000));
 /// clock.advance(Duration::from_millis(5));
 /// assert_eq!(clock.wall(), Timestamp(1_005));

@@ -15,7 +15,9 @@ use crate::types::{LeaderEpoch, Offset};
 /// `leader-epoch-checkpoint`).
 ///
 /// ```
-/// use taffrail::{LeaderEpoch, LeaderEpochCache, Offset};
+/// use taffrail::partition::LeaderEpochCache;
+/// use taffrail::types::LeaderEpoch;
+/// use taffrail::Offset;
 /// let mut epochs = LeaderEpochCache::new();
 /// epochs.assign(LeaderEpoch(2), Offset(6));
 /// epochs.assign(LeaderEpoch(5), Offset(20));

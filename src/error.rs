@@ -237,7 +237,7 @@ pub enum Error {
     ///
     /// The format limits the size of a key, value or header, and the number of headers, to 2^31 − 1. In a producer, a
     /// batch containing only this record must fit in
-    /// [`ProducerBuilder::buffer_memory`](crate::ProducerBuilder::buffer_memory).
+    /// [`ProducerBuilder::buffer_memory`](crate::producer::ProducerBuilder::buffer_memory).
     #[error("record of {size} bytes is too large: the record format or the producer's `buffer_memory` allows {limit}")]
     RecordTooLarge {
         /// The size in bytes of the record or, in a producer, of its batch.

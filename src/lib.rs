@@ -99,79 +99,43 @@
 #![cfg_attr(test, allow(clippy::unwrap_used, reason = "a failed unwrap fails the test"))]
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
-mod clock;
-mod config;
-mod consumer;
+pub mod admin;
+pub mod clock;
+pub mod config;
+pub mod consumer;
 mod controller;
 mod epochs;
-mod error;
+pub mod error;
 mod group;
-mod lag;
+pub mod lag;
 mod log;
 mod metrics;
 mod mutants;
 mod node;
-mod partition;
-mod producer;
+pub mod partition;
+pub mod producer;
 pub mod quorum;
 mod random;
-mod record;
-mod segment;
+pub mod record;
+pub mod segment;
 mod state_machine;
-mod storage;
+pub mod storage;
 mod sync;
 #[cfg(feature = "testkit")]
 pub mod testkit;
 mod trace;
 mod txn;
-mod types;
+pub mod types;
 
-pub use clock::{Clock, ClockReading, ManualClock, MonotonicTime, SystemClock};
-pub use config::{
-    CleanerConfig, CleanupPolicy, ConfigDifference, Durability, GroupConfig, HighWatermarkMode, PartitionConfig, Ratio,
-    Retention, TimestampType, TopicConfig,
-};
-pub use consumer::{
-    CommittedOffset, Consumer, ConsumerBuilder, ConsumerRecords, OffsetResetPolicy, PartitionSelector, PollWaker,
-    Position, Reader, ReaderBuilder, RebalanceContext, RebalanceListener, StartOffset,
-};
-pub use epochs::LeaderEpochCache;
-pub use error::{Corruption, Error, ErrorKind, Result};
-pub use group::{Assignor, GroupState, TransactionOffsets};
-pub use lag::{
-    GroupLag, InvalidOffset, LagAlert, LagMonitor, LagMonitorBuilder, PartitionLag, Rate, RetentionMargin, TotalLag,
-};
-pub use log::{
-    EnsureTopicResult, GroupDescription, GroupListing, GroupMember, GroupOffset, Log, LogBuilder, LogStats,
-    MemberState, OffsetResetTarget, PartitionsAdded, TopicDescription,
-};
-pub use partition::{
-    AppendInfo, CompactionReport, CompactionStatus, CompactionStopReason, CorruptRange, DeletedSegment, DeletionReason,
-    FetchData, FetchedRecords, MaintenanceReport, OffsetAndTimestamp, Partition, PartitionBuilder, PartitionStats,
-    ReadLimit, ReadOptions, RecoveryReport, RetentionPin, SegmentSummary, TruncateMode, TruncatedTail,
-};
-pub use producer::{
-    BufferFullPolicy, DefaultPartitioner, Delivery, KeySpreadPartitioner, Partitioner, PartitionerContext, Producer,
-    ProducerBuilder, RecordMetadata, Transaction, TransactionalProducer, TransactionalProducerBuilder, murmur2,
-};
-pub use record::batches::{Batch, BatchIter, Batches};
-pub use record::builder::{BatchBuilder, Record};
-pub use record::control::{ControlRecord, EndTxnMarker, TransactionResult, TransactionVersion, marker_batch};
-pub use record::decode::{Header, Headers, RecordView, Records};
-pub use record::header::{BatchHeader, HEADER_BYTES, set_base_offset, set_leader_epoch, verify_checksum};
-pub use segment::{
-    AbortedTransaction, IndexEntry, InvalidTail, OffsetIndex, ReadBounds, RecoveryChecks, RecoveryMode,
-    RecoveryOptions, RollParams, RollReason, Segment, SegmentBatches, SegmentConfig, SegmentCorruption, SegmentReader,
-    SegmentRecovery, TimeIndex, TimeIndexEntry, TxnIndex,
-};
-pub use storage::{
-    BootId, DirEntry, Fault, FileStorage, LockMode, MemoryStorage, Operation, OperationKind, ReadMode, Storage,
-    StorageFile, StorageLock,
-};
-pub use types::{
-    Acks, Compression, IsolationLevel, LeaderEpoch, NodeId, Offset, ProducerEpoch, ProducerId, Sequence, Timestamp,
-    TopicId, TopicPartition,
-};
+pub use config::{PartitionConfig, TopicConfig};
+pub use consumer::{Consumer, Reader};
+pub use error::{Error, ErrorKind, Result};
+pub use log::{Log, LogBuilder};
+pub use partition::{Partition, ReadOptions};
+pub use producer::Producer;
+pub use record::{BatchBuilder, Record};
+pub use segment::{OffsetIndex, Segment};
+pub use types::{Acks, Offset, Timestamp, TopicPartition};
 
 /// The programs in the README are compiled; the second one runs. (The first one runs in `tests/readme.rs`.)
 #[cfg(doctest)]

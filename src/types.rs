@@ -104,7 +104,7 @@ impl Sequence {
     /// Returns this sequence advanced by `count`, wrapping from `i32::MAX` to 0.
     ///
     /// ```
-    /// use taffrail::Sequence;
+    /// use taffrail::types::Sequence;
     /// assert_eq!(Sequence(i32::MAX).plus(1), Sequence(0));
     /// ```
     #[must_use]
@@ -194,7 +194,7 @@ pub enum Acks {
     /// The leader has written the record, so it survives a crash of the leader's process (`acks=1`). Does not wait for
     /// a sync.
     Leader,
-    /// The record is durable on every in-sync replica, as defined by the topic's [`Durability`](crate::Durability)
+    /// The record is durable on every in-sync replica, as defined by the topic's [`Durability`](crate::config::Durability)
     /// (`acks=all`).
     #[default]
     All,
@@ -203,7 +203,7 @@ pub enum Acks {
 /// The unique id of a topic. A topic that is deleted and recreated gets a new id.
 ///
 /// ```
-/// use taffrail::TopicId;
+/// use taffrail::types::TopicId;
 /// let id: TopicId = "ASNFZ4mrze_-3LqYdlQyEA".parse()?;
 /// assert_eq!(id.to_string(), "ASNFZ4mrze_-3LqYdlQyEA");
 /// # Ok::<(), taffrail::Error>(())

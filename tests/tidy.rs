@@ -32,7 +32,7 @@ const FLOORS: &[(&str, u32)] = &[
     ("transport", 10),
     ("segment", 20),
     ("epochs", 20),
-    ("machine", 20),
+    ("state_machine", 20),
     ("partition", 30),
     ("group", 30),
     ("txn", 30),
@@ -44,14 +44,15 @@ const FLOORS: &[(&str, u32)] = &[
     ("consumer", 50),
     ("lag", 50),
     ("log", 60),
+    ("admin", 70),
     ("testkit", 70),
 ];
 
 /// What has one home: the text, and the files it may stand in (a folder ends in a slash).
 const HOMES: &[(&str, &[&str])] = &[
     ("std::fs", &["storage/"]),
-    ("memmap2", &["storage/map.rs"]),
-    ("unsafe", &["storage/map.rs"]),
+    ("memmap2", &["storage/mmap.rs"]),
+    ("unsafe", &["storage/mmap.rs"]),
     ("thread::spawn", &["node/"]),
     ("thread::Builder", &["node/"]),
     ("SystemTime", &["clock.rs"]),
@@ -60,10 +61,10 @@ const HOMES: &[(&str, &[&str])] = &[
     ("tracing", &["trace.rs"]),
     ("::metrics", &["metrics.rs", "lag/tests/metrics.rs"]),
     ("use metrics", &["metrics.rs"]),
-    ("parking_lot", &["sync.rs"]),
-    ("std::sync::Mutex", &["sync.rs"]),
-    ("std::sync::RwLock", &["sync.rs"]),
-    ("HashMap", &["storage/file.rs"]),
+    ("parking_lot", &["sync/mod.rs"]),
+    ("std::sync::Mutex", &["sync/mod.rs"]),
+    ("std::sync::RwLock", &["sync/mod.rs"]),
+    ("HashMap", &["storage/file/mod.rs"]),
     ("HashSet", &[]),
 ];
 

@@ -13,10 +13,10 @@ use std::time::Instant;
 
 use std::hint::black_box;
 
-use taffrail::{
-    BatchBuilder, CleanupPolicy, Clock as _, CompactionReport, Durability, Partition, PartitionConfig, Record,
-    SystemClock,
-};
+use taffrail::clock::{Clock as _, SystemClock};
+use taffrail::config::{CleanupPolicy, Durability};
+use taffrail::partition::CompactionReport;
+use taffrail::{BatchBuilder, Partition, PartitionConfig, Record};
 
 use crate::data::RecordSource;
 use crate::measure::Workload;

@@ -9,7 +9,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use taffrail::{BatchBuilder, Durability, Offset, Partition, PartitionConfig, ReadOptions, Record, TruncateMode};
+use taffrail::config::Durability;
+use taffrail::partition::TruncateMode;
+use taffrail::{BatchBuilder, Offset, Partition, PartitionConfig, ReadOptions, Record};
 
 use crate::data::{RecordSource, touch};
 use crate::measure::Workload;

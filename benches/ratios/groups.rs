@@ -10,7 +10,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use taffrail::{Consumer, Durability, Log, Offset, Record, TopicConfig};
+use taffrail::config::Durability;
+use taffrail::{Consumer, Log, Offset, Record, TopicConfig};
 
 use crate::data::{RecordSource, touch};
 use crate::measure::Workload;
@@ -79,7 +80,7 @@ pub(crate) fn read(log: Log, records: usize, client: ClientKind) -> Workload {
     })
 }
 
-fn consume(records: &taffrail::ConsumerRecords, count: &mut usize, sum: &mut u64) {
+fn consume(records: &taffrail::consumer::ConsumerRecords, count: &mut usize, sum: &mut u64) {
     for record in records {
         *count += 1;
         *sum = sum.wrapping_add(touch(record.value().unwrap_or_default()));

@@ -8,10 +8,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Instant;
 
-use taffrail::{
-    BatchBuilder, Durability, FetchData, FileStorage, Offset, Partition, PartitionConfig, ProducerEpoch, ProducerId,
-    ReadMode, ReadOptions, Record, RecordView, Sequence,
-};
+use taffrail::config::Durability;
+use taffrail::partition::FetchData;
+use taffrail::record::RecordView;
+use taffrail::storage::{FileStorage, ReadMode};
+use taffrail::types::{ProducerEpoch, ProducerId, Sequence};
+use taffrail::{BatchBuilder, Offset, Partition, PartitionConfig, ReadOptions, Record};
 
 use crate::data::{AppendParams, RecordSource, SyncParams, batch_bytes, touch};
 use crate::measure::Workload;

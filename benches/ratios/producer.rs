@@ -10,7 +10,8 @@ use std::io::Write as _;
 use std::path::Path;
 use std::time::Instant;
 
-use taffrail::{Durability, Log, Record, TopicConfig};
+use taffrail::config::Durability;
+use taffrail::{Log, Record, TopicConfig};
 
 use crate::data::RecordSource;
 use crate::measure::Workload;

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use taffrail::ReadMode;
+use taffrail::storage::ReadMode;
 use tempfile::TempDir;
 
 use crate::arguments::Arguments;

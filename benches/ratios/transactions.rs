@@ -8,8 +8,11 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Instant;
 
-use taffrail::{BufferFullPolicy, TransactionalProducer};
-use taffrail::{Durability, Log, ManualClock, MemoryStorage, OperationKind, Record, Timestamp, TopicConfig};
+use taffrail::clock::ManualClock;
+use taffrail::config::Durability;
+use taffrail::producer::{BufferFullPolicy, TransactionalProducer};
+use taffrail::storage::{MemoryStorage, OperationKind};
+use taffrail::{Log, Record, Timestamp, TopicConfig};
 
 use crate::data::RecordSource;
 use crate::measure::Workload;

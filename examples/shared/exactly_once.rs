@@ -10,9 +10,13 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use taffrail::{Consumer, ConsumerRecords, IsolationLevel, Log, Record, Retention, TopicConfig, TransactionalProducer};
+use taffrail::config::Retention;
+use taffrail::consumer::ConsumerRecords;
+use taffrail::producer::TransactionalProducer;
+use taffrail::types::IsolationLevel;
+use taffrail::{Consumer, Log, Record, TopicConfig};
 
-use crate::flights;
+use super::flights;
 
 pub(crate) type AppResult<T> = Result<T, Box<dyn Error + Send + Sync>>;
 

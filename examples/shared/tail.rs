@@ -15,7 +15,9 @@ use std::io::Write;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use taffrail::{ConsumerRecords, Log, Offset, Reader, RecordView, StartOffset, Timestamp};
+use taffrail::consumer::{ConsumerRecords, StartOffset};
+use taffrail::record::RecordView;
+use taffrail::{Log, Offset, Reader, Timestamp};
 
 type AppResult<T> = Result<T, Box<dyn Error + Send + Sync>>;
 

@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use libfuzzer_sys::fuzz_target;
-use taffrail::{BatchHeader, Batches, verify_checksum};
+use taffrail::record::{BatchHeader, Batches, verify_checksum};
 
 const MAX_DECOMPRESSED_BYTES: usize = 1 << 20;
 

@@ -6,7 +6,8 @@
 
 use bytes::Bytes;
 use libfuzzer_sys::fuzz_target;
-use taffrail::{Batch, BatchBuilder, BatchHeader, Batches, HEADER_BYTES, Record};
+use taffrail::record::{Batch, BatchHeader, Batches, HEADER_BYTES};
+use taffrail::{BatchBuilder, Record};
 
 const MAX_DECOMPRESSED_BYTES: usize = 1 << 20;
 
@@ -26,7 +27,9 @@ fn with_valid_framing(data: &[u8]) -> Option<Bytes> {
     bytes.get_mut(8..12)?.copy_from_slice(&length.to_be_bytes());
     *bytes.get_mut(16)? = 2;
     let header = BatchHeader::parse(&bytes).ok()?;
-    if let Err(taffrail::Corruption::Checksum { computed, .. }) = taffrail::verify_checksum(&bytes, &header) {
+    if let Err(taffrail::error::Corruption::Checksum { computed, .. }) =
+        taffrail::record::verify_checksum(&bytes, &header)
+    {
         bytes[17..21].copy_from_slice(&computed.to_be_bytes());
     }
     assert!(bytes.len() >= HEADER_BYTES);

@@ -11,7 +11,8 @@ use std::alloc::{GlobalAlloc, Layout, System};
 use std::sync::OnceLock;
 
 use libfuzzer_sys::fuzz_target;
-use taffrail::{BatchBuilder, Log, MemoryStorage, Offset, ReadOptions, Record, Result, TopicConfig};
+use taffrail::storage::MemoryStorage;
+use taffrail::{BatchBuilder, Log, Offset, ReadOptions, Record, Result, TopicConfig};
 
 const FILES: [&str; 7] = [
     "data/meta.properties",
@@ -98,7 +99,7 @@ fuzz_target!(|data: &[u8]| {
     let (template, metadata_log) = fixture();
     let storage = template.snapshot();
     if selector & 0x80 != 0 {
-        taffrail::Storage::remove(&storage, std::path::Path::new(CLEAN_SHUTDOWN_FILE))
+        taffrail::storage::Storage::remove(&storage, std::path::Path::new(CLEAN_SHUTDOWN_FILE))
             .expect("the file should exist in the fixture");
     }
     match usize::from(selector & 0x0f) {

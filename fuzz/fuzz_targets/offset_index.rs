@@ -5,9 +5,9 @@
 use std::path::Path;
 
 use libfuzzer_sys::fuzz_target;
-use taffrail::{
-    BatchBuilder, MemoryStorage, Offset, OffsetIndex, ReadBounds, Record, Segment, SegmentConfig, Timestamp,
-};
+use taffrail::segment::{ReadBounds, SegmentConfig};
+use taffrail::storage::MemoryStorage;
+use taffrail::{BatchBuilder, Offset, OffsetIndex, Record, Segment, Timestamp};
 
 const BASE: u64 = 1000;
 

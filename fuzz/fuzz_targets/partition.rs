@@ -6,10 +6,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use libfuzzer_sys::fuzz_target;
-use taffrail::{
-    BatchBuilder, Clock, Durability, ErrorKind, Fault, IsolationLevel, ManualClock, MemoryStorage, Offset, Partition,
-    PartitionConfig, ReadLimit, ReadOptions, Record, Result, Retention, Timestamp, TruncateMode,
-};
+use taffrail::clock::{Clock, ManualClock};
+use taffrail::config::{Durability, Retention};
+use taffrail::partition::{ReadLimit, TruncateMode};
+use taffrail::storage::{Fault, MemoryStorage};
+use taffrail::types::IsolationLevel;
+use taffrail::{BatchBuilder, ErrorKind, Offset, Partition, PartitionConfig, ReadOptions, Record, Result, Timestamp};
 
 /// The base offset and record values of a batch.
 type ModelBatch = (u64, Vec<Vec<u8>>);

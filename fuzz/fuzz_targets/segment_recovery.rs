@@ -11,10 +11,10 @@ use std::path::Path;
 use std::sync::Arc;
 
 use libfuzzer_sys::fuzz_target;
-use taffrail::{
-    BatchHeader, Error, MemoryStorage, Offset, ReadBounds, RecoveryOptions, Segment, SegmentConfig, SegmentReader,
-    Storage, Timestamp, verify_checksum,
-};
+use taffrail::record::{BatchHeader, verify_checksum};
+use taffrail::segment::{ReadBounds, RecoveryOptions, SegmentConfig, SegmentReader};
+use taffrail::storage::{MemoryStorage, Storage};
+use taffrail::{Error, Offset, Segment, Timestamp};
 
 const LOG_PATH: &str = "/00000000000000000000.log";
 
@@ -64,7 +64,7 @@ fn fix_checksums(bytes: &mut [u8]) {
         let Ok(header) = BatchHeader::parse(rest) else { return };
         let size = usize::try_from(header.size()).unwrap_or(usize::MAX);
         let Some(batch) = rest.get_mut(..size) else { return };
-        if let Err(taffrail::Corruption::Checksum { computed, .. }) = verify_checksum(batch, &header) {
+        if let Err(taffrail::error::Corruption::Checksum { computed, .. }) = verify_checksum(batch, &header) {
             batch[17..21].copy_from_slice(&computed.to_be_bytes());
         }
         position += size;

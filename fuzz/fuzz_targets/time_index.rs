@@ -5,7 +5,9 @@
 use std::path::Path;
 
 use libfuzzer_sys::fuzz_target;
-use taffrail::{BatchBuilder, MemoryStorage, Offset, ReadBounds, Record, Segment, SegmentConfig, TimeIndex, Timestamp};
+use taffrail::segment::{ReadBounds, SegmentConfig, TimeIndex};
+use taffrail::storage::MemoryStorage;
+use taffrail::{BatchBuilder, Offset, Record, Segment, Timestamp};
 
 const BASE: u64 = 1000;
 

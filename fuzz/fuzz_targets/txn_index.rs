@@ -2,7 +2,8 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use taffrail::{Offset, TxnIndex};
+use taffrail::Offset;
+use taffrail::segment::TxnIndex;
 
 const BASE: Offset = Offset(1000);
 

@@ -14,7 +14,8 @@ const DEFAULT_IO_BUFFER_SIZE: usize = 256 << 10;
 /// Resource limits for log compaction (Kafka: `log.cleaner.*`).
 ///
 /// ```
-/// use taffrail::{CleanerConfig, Log};
+/// use taffrail::config::CleanerConfig;
+/// use taffrail::Log;
 /// # let directory = tempfile::tempdir()?;
 /// let cleaner = CleanerConfig::new().dedupe_buffer_size(16 << 20).max_io_bytes_per_second(Some(8 << 20));
 /// let log = Log::builder(directory.path().join("data")).cleaner(cleaner).open()?;
@@ -105,7 +106,7 @@ impl CleanerConfig {
 /// A fraction between 0 and 1, with a precision of six decimal places.
 ///
 /// ```
-/// use taffrail::Ratio;
+/// use taffrail::config::Ratio;
 /// assert_eq!(Ratio::new(0.25).to_string(), "0.25");
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

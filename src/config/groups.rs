@@ -8,7 +8,8 @@ use crate::error::{Error, Result};
 ///
 /// ```
 /// use std::time::Duration;
-/// use taffrail::{GroupConfig, Log};
+/// use taffrail::config::GroupConfig;
+/// use taffrail::Log;
 /// # let directory = tempfile::tempdir()?;
 /// let groups = GroupConfig::new().session_timeout(Duration::from_secs(10)).max_members(100);
 /// let log = Log::builder(directory.path().join("data")).groups(groups).open()?;

@@ -95,7 +95,8 @@ pub enum TimestampType {
 ///
 /// ```
 /// use std::time::Duration;
-/// use taffrail::{PartitionConfig, Retention};
+/// use taffrail::config::Retention;
+/// use taffrail::PartitionConfig;
 /// let config = PartitionConfig::new()
 ///     .segment_bytes(64 << 20)
 ///     .retention(Retention::forever().age(Duration::from_secs(3600)).bytes(1 << 30));

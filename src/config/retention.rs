@@ -13,7 +13,8 @@ const MAX_BYTES: u64 = i64::MAX.cast_unsigned();
 ///
 /// ```
 /// use std::time::Duration;
-/// use taffrail::{Retention, TopicConfig};
+/// use taffrail::config::Retention;
+/// use taffrail::TopicConfig;
 /// // Keep one day, and up to 50 GiB per partition that the billing group has not consumed.
 /// let retention = Retention::forever().age(Duration::from_secs(86_400)).hold_for_groups(["billing"], 50 << 30);
 /// let config = TopicConfig::new().retention(retention);
@@ -60,8 +61,8 @@ impl Retention {
     ///
     /// The segment that contains the groups' lowest committed offset is kept, along with all later segments, as long as
     /// their total size is at most `max_bytes`. Beyond that, the other limits apply to the segment again. Its deletion
-    /// is reported by [`DeletionReason::HoldExceeded`](crate::DeletionReason::HoldExceeded),
-    /// [`LagAlert::HoldExceeded`](crate::LagAlert::HoldExceeded) and a logged warning.
+    /// is reported by [`DeletionReason::HoldExceeded`](crate::partition::DeletionReason::HoldExceeded),
+    /// [`LagAlert::HoldExceeded`](crate::lag::LagAlert::HoldExceeded) and a logged warning.
     ///
     /// If a group does not exist, has no committed offset for a partition, or its offsets are unavailable, the whole
     /// partition is held, up to `max_bytes`. Note that the offsets of an inactive group expire.

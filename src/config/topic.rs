@@ -19,7 +19,9 @@ const UNLIMITED_MILLIS: u128 = i64::MAX as u128;
 /// Read values from the fields, or as Kafka-style key-value pairs from [`settings`](Self::settings).
 ///
 /// ```
-/// use taffrail::{Compression, Retention, TopicConfig};
+/// use taffrail::config::Retention;
+/// use taffrail::types::Compression;
+/// use taffrail::TopicConfig;
 /// let config = TopicConfig::new().partitions(4).retention(Retention::forever()).compression(Compression::Lz4);
 /// assert_eq!((config.partitions, config.partition.segment_bytes), (4, 1 << 30));
 /// let text = [("retention.ms", "-1".to_owned()), ("compression.type", "lz4".to_owned())];

@@ -22,7 +22,8 @@ use crate::types::IsolationLevel;
 ///
 /// ```
 /// use std::time::Duration;
-/// use taffrail::{Assignor, Log, OffsetResetPolicy, TopicConfig};
+/// use taffrail::consumer::{Assignor, OffsetResetPolicy};
+/// use taffrail::{Log, TopicConfig};
 /// # let directory = tempfile::tempdir()?;
 /// # let log = Log::open(directory.path().join("data"))?;
 /// # log.ensure_topic("orders", TopicConfig::new().partitions(4))?;
@@ -98,7 +99,7 @@ impl ConsumerBuilder {
     /// When a static member is closed or dropped, its partitions stay reserved for one session timeout, and the next
     /// consumer with the same id receives them immediately. If the previous consumer is still active, it is replaced
     /// and fails with [`Error::FencedInstanceId`]. After the log is reopened, the reservation lasts for
-    /// [`GroupConfig::session_timeout`](crate::GroupConfig::session_timeout()) even if the member had a shorter
+    /// [`GroupConfig::session_timeout`](crate::config::GroupConfig::session_timeout()) even if the member had a shorter
     /// timeout.
     ///
     /// Default: none. Kafka: `group.instance.id`.

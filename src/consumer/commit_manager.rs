@@ -30,7 +30,8 @@ use crate::types::{LeaderEpoch, Offset, TopicId, TopicPartition};
 /// A consumer group's committed offset for one partition. Equivalent to Kafka's `OffsetAndMetadata`.
 ///
 /// ```
-/// use taffrail::{CommittedOffset, Offset};
+/// use taffrail::consumer::CommittedOffset;
+/// use taffrail::Offset;
 /// let plain = CommittedOffset::from(Offset(40));
 /// let annotated = CommittedOffset::from(Offset(40)).metadata("May invoices processed");
 /// assert_eq!(plain.offset, annotated.offset);

@@ -27,7 +27,7 @@ use crate::types::TopicPartition;
 /// during its polls and notifies its [`RebalanceListener`]. Partitions that stay assigned are unaffected.
 ///
 /// The log's background threads send the heartbeats, but the consumer must still poll at least once per
-/// [`max_poll_interval`](crate::ConsumerBuilder::max_poll_interval). Otherwise it is removed from the group and rejoins
+/// [`max_poll_interval`](crate::consumer::ConsumerBuilder::max_poll_interval). Otherwise it is removed from the group and rejoins
 /// on its next poll.
 ///
 /// Each poll returns records from one partition and advances the position past them. Partitions are polled in
@@ -105,7 +105,7 @@ use crate::types::TopicPartition;
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 ///
-/// [`auto_commit`](crate::ConsumerBuilder::auto_commit) is at-least-once if all records are processed before the next
+/// [`auto_commit`](crate::consumer::ConsumerBuilder::auto_commit) is at-least-once if all records are processed before the next
 /// poll. It gives neither guarantee if records are passed to other threads, because an offset may then be committed
 /// before its record is processed.
 ///
@@ -143,7 +143,7 @@ use crate::types::TopicPartition;
 /// ```
 ///
 /// A transaction may span several polls. If a later poll revokes a partition that an earlier one read,
-/// [`Transaction::send_offsets`](crate::Transaction::send_offsets) returns [`Error::RevokedBeforeCommit`]. Abort the
+/// [`Transaction::send_offsets`](crate::producer::Transaction::send_offsets) returns [`Error::RevokedBeforeCommit`]. Abort the
 /// transaction and call [`Consumer::seek_to_committed`].
 ///
 /// If the output goes to an external system, store the position there together with the output, and seek to it when the
@@ -183,7 +183,7 @@ impl Consumer {
     /// [`Reader::poll`](crate::Reader::poll).
     ///
     /// Every poll applies assignment changes (see [`RebalanceListener`]) and then runs any scheduled
-    /// [`auto_commit`](crate::ConsumerBuilder::auto_commit), including while it waits. It never returns records from a
+    /// [`auto_commit`](crate::consumer::ConsumerBuilder::auto_commit), including while it waits. It never returns records from a
     /// partition that another member may own.
     ///
     /// # Errors
@@ -278,7 +278,7 @@ impl Consumer {
     /// Commits the position of every assigned partition where it has changed since the last commit.
     ///
     /// Waits for earlier asynchronous commits, then blocks until the offsets are durable under the setting of
-    /// `__consumer_offsets` ([`Durability::Auto`](crate::Durability::Auto) by default).
+    /// `__consumer_offsets` ([`Durability::Auto`](crate::config::Durability::Auto) by default).
     ///
     /// Positions set by a seek or resolved from the start offset are committed too, even if no record was read. The
     /// next owner of the partition starts there.
@@ -318,7 +318,7 @@ impl Consumer {
         self.core.commit_async(Box::new(callback));
     }
 
-    /// Commits explicit offsets, given as an [`Offset`](crate::Offset), a [`Position`](crate::Position) or a
+    /// Commits explicit offsets, given as an [`Offset`](crate::Offset), a [`Position`](crate::consumer::Position) or a
     /// [`CommittedOffset`] with metadata.
     ///
     /// Each offset is that of the next record to read, and may be lower than the current committed offset. An
@@ -329,7 +329,8 @@ impl Consumer {
     ///
     /// ```
     /// use std::time::Duration;
-    /// use taffrail::{CommittedOffset, Log, Offset, TopicConfig};
+    /// use taffrail::consumer::CommittedOffset;
+    /// use taffrail::{Log, Offset, TopicConfig};
     /// # let directory = tempfile::tempdir()?;
     /// # let log = Log::open(directory.path().join("data"))?;
     /// # log.ensure_topic("orders", TopicConfig::new().partitions(4))?;
@@ -407,7 +408,7 @@ impl Consumer {
 
     /// Replaces the subscription with all topics whose full name matches `pattern`.
     ///
-    /// See [`ConsumerBuilder::subscribe_pattern`](crate::ConsumerBuilder::subscribe_pattern) for the syntax.
+    /// See [`ConsumerBuilder::subscribe_pattern`](crate::consumer::ConsumerBuilder::subscribe_pattern) for the syntax.
     ///
     /// # Errors
     ///

@@ -35,6 +35,7 @@ mod waker;
 #[cfg(all(test, not(loom)))]
 mod tests;
 
+pub use crate::group::{Assignor, TransactionOffsets};
 pub use builder::ConsumerBuilder;
 pub use commit_manager::CommittedOffset;
 pub use consumer_records::ConsumerRecords;

@@ -10,11 +10,13 @@ use crate::types::{IsolationLevel, LeaderEpoch, Offset, Timestamp};
 /// A fetch position: the next offset to read from a partition.
 ///
 /// A position does not identify its topic. If the topic is deleted and recreated, seeking to a saved position may skip
-/// records of the new topic. To detect this, store [`TopicDescription::id`](crate::TopicDescription::id) with the
+/// records of the new topic. To detect this, store [`TopicDescription::id`](crate::admin::TopicDescription::id) with the
 /// position and start over if it changes.
 ///
 /// ```
-/// use taffrail::{LeaderEpoch, Offset, Position};
+/// use taffrail::consumer::Position;
+/// use taffrail::types::LeaderEpoch;
+/// use taffrail::Offset;
 /// let without_epoch = Position::from(Offset(40));
 /// let with_epoch = Position { offset: Offset(40), leader_epoch: Some(LeaderEpoch(3)) };
 /// assert_eq!(without_epoch.offset, with_epoch.offset);
@@ -39,7 +41,8 @@ impl From<Offset> for Position {
 /// The offset at which to start reading a partition that has no position yet. Kafka: `auto.offset.reset`.
 ///
 /// ```
-/// use taffrail::{StartOffset, Timestamp};
+/// use taffrail::consumer::StartOffset;
+/// use taffrail::Timestamp;
 /// assert_eq!(StartOffset::default(), StartOffset::Earliest);
 /// let since = StartOffset::Time(Timestamp(1_700_000_000_000));
 /// # let _ = since;
@@ -61,7 +64,7 @@ pub enum StartOffset {
 /// The action a poll takes when the fetch position is out of range. Kafka: `auto.offset.reset`.
 ///
 /// ```
-/// use taffrail::OffsetResetPolicy;
+/// use taffrail::consumer::OffsetResetPolicy;
 /// assert_eq!(OffsetResetPolicy::default(), OffsetResetPolicy::Error);
 /// ```
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]

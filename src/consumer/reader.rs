@@ -17,7 +17,9 @@ use crate::types::{IsolationLevel, Timestamp, TopicPartition};
 /// Builder for a [`Reader`], created by [`Log::reader`](crate::Log::reader).
 ///
 /// ```
-/// use taffrail::{IsolationLevel, Log, StartOffset, TopicConfig};
+/// use taffrail::consumer::StartOffset;
+/// use taffrail::types::IsolationLevel;
+/// use taffrail::{Log, TopicConfig};
 /// # let directory = tempfile::tempdir()?;
 /// # let log = Log::open(directory.path().join("data"))?;
 /// # log.ensure_topic("orders", TopicConfig::new().partitions(4))?;

@@ -27,7 +27,8 @@ use crate::types::TopicPartition;
 ///
 /// ```
 /// use std::time::Duration;
-/// use taffrail::{Log, RebalanceContext, RebalanceListener, Result, TopicConfig, TopicPartition};
+/// use taffrail::consumer::{RebalanceContext, RebalanceListener};
+/// use taffrail::{Log, Result, TopicConfig, TopicPartition};
 ///
 /// struct CommitOnRevoke;
 ///

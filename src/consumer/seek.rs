@@ -69,7 +69,7 @@ impl Consumer {
         self.core.fetcher.seek_to(partitions.into(), StartOffset::Time(timestamp))
     }
 
-    /// Seeks to the group's committed offsets, or to the [`start_offset`](crate::ConsumerBuilder::start_offset) for
+    /// Seeks to the group's committed offsets, or to the [`start_offset`](crate::consumer::ConsumerBuilder::start_offset) for
     /// partitions that have none.
     ///
     /// Use this to read records again after aborting a transaction. A partition with a pending transactional offset

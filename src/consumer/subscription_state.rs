@@ -24,7 +24,7 @@ use crate::types::{TopicId, TopicPartition};
 /// Selects the partitions that an operation applies to.
 ///
 /// ```
-/// use taffrail::PartitionSelector;
+/// use taffrail::consumer::PartitionSelector;
 /// assert_eq!(PartitionSelector::from("orders"), PartitionSelector::Topic("orders"));
 /// assert_eq!(PartitionSelector::from(("orders", 2)), PartitionSelector::Partition("orders", 2));
 /// ```

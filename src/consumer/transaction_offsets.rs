@@ -75,12 +75,12 @@ impl ConsumerCore {
 
 impl Consumer {
     /// Returns the offsets that [`Consumer::commit`] would commit, for use with
-    /// [`Transaction::send_offsets`](crate::Transaction::send_offsets).
+    /// [`Transaction::send_offsets`](crate::producer::Transaction::send_offsets).
     ///
     /// The transaction commits them atomically with its records. It rejects them if:
     ///
     /// - The consumer has left the group or was replaced.
-    /// - [`auto_commit`](crate::ConsumerBuilder::auto_commit) is enabled, because that commits outside the transaction.
+    /// - [`auto_commit`](crate::consumer::ConsumerBuilder::auto_commit) is enabled, because that commits outside the transaction.
     /// - A partition was revoked or lost before its consumed offsets were committed
     ///   ([`Error::RevokedBeforeCommit`](crate::Error::RevokedBeforeCommit)). Its new owner reads those records again,
     ///   so the transaction must abort. Any poll can revoke partitions, so this affects transactions that span several

@@ -88,7 +88,7 @@ pub(crate) struct Subscription {
 /// A group uses the assignor that most of its members prefer, or [`Uniform`](Self::Uniform) on a tie.
 ///
 /// ```
-/// assert_eq!(taffrail::Assignor::default(), taffrail::Assignor::Uniform);
+/// assert_eq!(taffrail::consumer::Assignor::default(), taffrail::consumer::Assignor::Uniform);
 /// ```
 #[doc(alias = "group.remote.assignor")]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -95,7 +95,7 @@ pub struct PartitionLag {
     /// - By age: the segment's largest indexed timestamp plus `retention.ms`, minus the current time.
     /// - By size: `retention.bytes` minus the size of all later segments, divided by the produce rate.
     ///
-    /// If [`Retention::hold_for_groups`](crate::Retention::hold_for_groups) covers the record, the time until the hold
+    /// If [`Retention::hold_for_groups`](crate::config::Retention::hold_for_groups) covers the record, the time until the hold
     /// is full is used when it is longer. The record may survive longer than estimated, because earlier segments with
     /// newer timestamps and [`Partition::pin`](crate::Partition::pin) are ignored.
     ///
@@ -119,7 +119,7 @@ pub enum InvalidOffset {
     /// The offset is beyond the log end offset. As in Kafka, such an offset can be committed.
     ///
     /// Polls return [`Error::OffsetOutOfRange`](crate::Error::OffsetOutOfRange) until the log reaches it, unless the
-    /// consumer's [`OffsetResetPolicy`](crate::OffsetResetPolicy) resets the position.
+    /// consumer's [`OffsetResetPolicy`](crate::consumer::OffsetResetPolicy) resets the position.
     #[non_exhaustive]
     BeyondLogEnd {
         /// The log end offset.

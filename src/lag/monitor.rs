@@ -164,7 +164,8 @@ impl MonitorSettings {
 /// Monitors the lag of consumer groups until it is dropped.
 ///
 /// ```
-/// use taffrail::{LagAlert, Log};
+/// use taffrail::lag::LagAlert;
+/// use taffrail::Log;
 /// # let directory = tempfile::tempdir()?;
 /// # let log = Log::open(directory.path().join("data"))?;
 /// let monitor = log.monitor().on_alert(|alert: &LagAlert| eprintln!("{alert}")).start()?;

@@ -104,7 +104,8 @@ pub struct GroupOffset {
 /// # Examples
 ///
 /// ```
-/// use taffrail::{Offset, OffsetResetTarget, Timestamp};
+/// use taffrail::admin::OffsetResetTarget;
+/// use taffrail::{Offset, Timestamp};
 /// let by_time = OffsetResetTarget::Time(Timestamp(1_700_000_000_000));
 /// let rewind = OffsetResetTarget::Shift(-100);
 /// let absolute = OffsetResetTarget::Offset(Offset(4_000));
@@ -186,7 +187,9 @@ impl Log {
     /// # Examples
     ///
     /// ```
-    /// use taffrail::{Log, Offset, OffsetResetTarget, PartitionSelector, Record, TopicConfig};
+    /// use taffrail::admin::OffsetResetTarget;
+    /// use taffrail::consumer::PartitionSelector;
+    /// use taffrail::{Log, Offset, Record, TopicConfig};
     /// # let directory = tempfile::tempdir()?;
     /// # let log = Log::open(directory.path().join("data"))?;
     /// # log.ensure_topic("orders", TopicConfig::new())?;

@@ -74,7 +74,9 @@ impl Drop for LogInner {
 ///
 /// ```
 /// use std::sync::Arc;
-/// use taffrail::{Log, ManualClock, MemoryStorage, Timestamp};
+/// use taffrail::clock::ManualClock;
+/// use taffrail::storage::MemoryStorage;
+/// use taffrail::{Log, Timestamp};
 /// let log = Log::builder("data")
 ///     .storage(Arc::new(MemoryStorage::new(7)))
 ///     .clock(Arc::new(ManualClock::at(Timestamp(0))))
@@ -407,7 +409,8 @@ impl Log {
     ///
     /// ```
     /// use std::time::Duration;
-    /// use taffrail::{Log, Retention, TopicConfig};
+    /// use taffrail::config::Retention;
+    /// use taffrail::{Log, TopicConfig};
     /// # let directory = tempfile::tempdir()?;
     /// # let log = Log::open(directory.path().join("data"))?;
     /// log.create_topic("orders", TopicConfig::new().partitions(4))?;

@@ -30,7 +30,7 @@ pub struct LogStats {
     /// The number of bytes appended since the log was opened. It is sampled once per second, so data that is compacted
     /// or deleted sooner is not counted.
     pub appended_bytes: u64,
-    /// The recent append rate of all non-internal topics, or `None` until a [`LagMonitor`](crate::LagMonitor) has taken
+    /// The recent append rate of all non-internal topics, or `None` until a [`LagMonitor`](crate::lag::LagMonitor) has taken
     /// two samples.
     pub produce_rate: Option<Rate>,
     /// The number of syncs of appended records since the log was opened.

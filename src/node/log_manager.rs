@@ -47,7 +47,7 @@ impl Node {
         let mut attempted = BTreeSet::new();
         let mut next_removal = || {
             let actions = self.controller.lock().actions(self.clock.now());
-            actions.into_iter().find(|Action::RemoveTopic { id, .. }| attempted.insert(*id))
+            actions.into_iter().find(|Action::DeleteTopicDirs { id, .. }| attempted.insert(*id))
         };
         while let Some(Action::DeleteTopicDirs { name, id, partitions }) = next_removal() {
             let mut topics = Topics::clone(&self.topics.load());

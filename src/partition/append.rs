@@ -56,7 +56,7 @@ pub struct AppendInfo<'p> {
 }
 
 impl AppendInfo<'_> {
-    /// Blocks until the records are durable under the partition's [`Durability`](crate::Durability). Concurrent waiters
+    /// Blocks until the records are durable under the partition's [`Durability`](crate::config::Durability). Concurrent waiters
     /// share one fsync.
     ///
     /// # Errors

@@ -73,7 +73,7 @@ impl Partition {
         partitions.into_iter().map(Self::sync).fold(Ok(()), Result::and)
     }
 
-    /// Advances the high watermark to `offset` under [`HighWatermarkMode::Manual`](crate::HighWatermarkMode::Manual).
+    /// Advances the high watermark to `offset` under [`HighWatermarkMode::Manual`](crate::config::HighWatermarkMode::Manual).
     ///
     /// The high watermark never moves backwards. Records that are not yet durable become visible once they are.
     ///

@@ -107,7 +107,7 @@ impl Partition {
     /// log start offset.
     ///
     /// The change is durable on return, and segments entirely below the new offset are deleted. The cleanup policy and
-    /// [`Retention::hold_for_groups`](crate::Retention::hold_for_groups) are ignored. The log start offset never moves
+    /// [`Retention::hold_for_groups`](crate::config::Retention::hold_for_groups) are ignored. The log start offset never moves
     /// backwards.
     ///
     /// # Errors
@@ -129,7 +129,7 @@ impl Partition {
     /// offset.
     ///
     /// Equivalent to Kafka's `DeleteRecords` (KIP-107). Ignores
-    /// [`Retention::hold_for_groups`](crate::Retention::hold_for_groups).
+    /// [`Retention::hold_for_groups`](crate::config::Retention::hold_for_groups).
     ///
     /// # Errors
     ///

@@ -67,7 +67,7 @@ impl Partition {
     /// 6. Runs about 8 MiB of compaction I/O, if the partition is standalone and needs it.
     ///
     /// A [`Log`](crate::Log) maintains its own partitions. A direct call does not know the committed offsets, so
-    /// [`Retention::hold_for_groups`](crate::Retention::hold_for_groups) treats all records as unread.
+    /// [`Retention::hold_for_groups`](crate::config::Retention::hold_for_groups) treats all records as unread.
     ///
     /// # Errors
     ///

@@ -51,7 +51,8 @@ use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 
 use crate::clock::{Clock, MonotonicTime};
 use crate::config::{HighWatermarkMode, PartitionConfig};
-use crate::epochs::{LeaderEpochCache, end_offset_for};
+pub use crate::epochs::LeaderEpochCache;
+use crate::epochs::end_offset_for;
 use crate::error::{Error, Result};
 use crate::segment::{Segment, SegmentConfig, SegmentReader};
 use crate::sync::{Event, GroupCommit, Mutex};
@@ -258,7 +259,7 @@ impl Partition {
     }
 
     /// Returns the offset below which all transactions are complete.
-    /// [`IsolationLevel::ReadCommitted`](crate::IsolationLevel::ReadCommitted) reads stop here.
+    /// [`IsolationLevel::ReadCommitted`](crate::types::IsolationLevel::ReadCommitted) reads stop here.
     #[must_use]
     pub fn last_stable_offset(&self) -> Offset {
         self.inner.published.last_stable()

@@ -26,7 +26,9 @@ use crate::types::{Offset, TopicId};
 ///
 /// ```
 /// use std::sync::Arc;
-/// use taffrail::{ManualClock, MemoryStorage, Partition, PartitionConfig, Timestamp};
+/// use taffrail::clock::ManualClock;
+/// use taffrail::storage::MemoryStorage;
+/// use taffrail::{Partition, PartitionConfig, Timestamp};
 /// let partition = Partition::builder("data/wal-0")
 ///     .config(PartitionConfig::default())
 ///     .storage(Arc::new(MemoryStorage::new(7)))
@@ -85,7 +87,8 @@ impl PartitionBuilder {
     ///
     /// ```
     /// use std::sync::Arc;
-    /// use taffrail::{FileStorage, Partition, Storage};
+    /// use taffrail::storage::{FileStorage, Storage};
+    /// use taffrail::Partition;
     /// # let root = tempfile::tempdir()?;
     /// # let root = root.path();
     /// let storage: Arc<dyn Storage> = Arc::new(FileStorage::new().max_open_files(1024));

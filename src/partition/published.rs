@@ -60,7 +60,7 @@ impl LogSegments {
 #[non_exhaustive]
 pub enum ReadLimit {
     /// Stop at the high watermark, or at the last stable offset under
-    /// [`IsolationLevel::ReadCommitted`](crate::IsolationLevel::ReadCommitted).
+    /// [`IsolationLevel::ReadCommitted`](crate::types::IsolationLevel::ReadCommitted).
     #[default]
     HighWatermark,
     /// Stop at the log end offset. The records returned may later be lost to a power failure or truncation.

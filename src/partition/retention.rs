@@ -28,7 +28,7 @@ pub enum DeletionReason {
     /// The application selected it in [`Partition::delete_segments_while`](crate::Partition::delete_segments_while).
     Manual,
     /// The segment was deleted by size or age before a group had read it, because the size limit of
-    /// [`Retention::hold_for_groups`](crate::Retention::hold_for_groups) was exceeded.
+    /// [`Retention::hold_for_groups`](crate::config::Retention::hold_for_groups) was exceeded.
     HoldExceeded,
 }
 

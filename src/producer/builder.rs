@@ -26,7 +26,8 @@ pub enum BufferFullPolicy {
 ///
 /// ```
 /// use std::time::Duration;
-/// use taffrail::{Acks, Compression, Log};
+/// use taffrail::types::Compression;
+/// use taffrail::{Acks, Log};
 /// # let directory = tempfile::tempdir()?;
 /// # let log = Log::open(directory.path().join("data"))?;
 /// let producer = log
@@ -78,11 +79,11 @@ impl ProducerBuilder {
 
     /// Sets the required acknowledgement (Kafka: `acks`). Default: [`Acks::All`].
     ///
-    /// - [`Acks::All`] waits until the record is durable under the topic's [`Durability`](crate::Durability).
+    /// - [`Acks::All`] waits until the record is durable under the topic's [`Durability`](crate::config::Durability).
     ///   Concurrent waiters share one sync.
     /// - [`Acks::Leader`] waits until the record is written, but not for a sync.
     /// - [`Acks::None`] behaves like `Leader` on a local partition, except that `flush` and `close` do not report
-    ///   failures. The [`Delivery`](crate::Delivery) of a failed record still returns its error.
+    ///   failures. The [`Delivery`](crate::producer::Delivery) of a failed record still returns its error.
     pub fn acks(mut self, acks: Acks) -> Self {
         self.config.acks = acks;
         self

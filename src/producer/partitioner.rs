@@ -16,7 +16,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 /// Chooses the partition for records that do not specify one (Kafka: `partitioner.class`).
 ///
 /// ```
-/// use taffrail::{DefaultPartitioner, Partitioner, PartitionerContext};
+/// use taffrail::producer::{DefaultPartitioner, Partitioner, PartitionerContext};
 ///
 /// /// Reserves partition 0 for the head office, and hashes other keys to the remaining partitions.
 /// #[derive(Debug)]
@@ -77,7 +77,7 @@ impl PartitionerContext<'_> {
 /// moves 80% of the keys, and growing from 8 to 16 moves half.
 ///
 /// ```
-/// use taffrail::{DefaultPartitioner, Partitioner, PartitionerContext};
+/// use taffrail::producer::{DefaultPartitioner, Partitioner, PartitionerContext};
 /// let context =
 ///     PartitionerContext { topic: "orders", key: Some(b"abc"), value: None, partitions: 10, sticky_partition: 3 };
 /// assert_eq!(DefaultPartitioner.partition(&context), 7);
@@ -101,7 +101,7 @@ impl Partitioner for DefaultPartitioner {
 /// The topic and key are hashed to one of 4,096 round-robin counters, so different keys may share a counter.
 ///
 /// ```
-/// use taffrail::{KeySpreadPartitioner, Partitioner, PartitionerContext};
+/// use taffrail::producer::{KeySpreadPartitioner, Partitioner, PartitionerContext};
 /// let spread = KeySpreadPartitioner::new(3).only_keys(["abc"]);
 /// let hot =
 ///     PartitionerContext { topic: "orders", key: Some(b"abc"), value: None, partitions: 10, sticky_partition: 0 };
@@ -165,8 +165,8 @@ impl Partitioner for KeySpreadPartitioner {
 /// Kafka's result is signed, and equals `murmur2(bytes).cast_signed()`.
 ///
 /// ```
-/// let partition = |key: &str, partitions: u32| (taffrail::murmur2(key.as_bytes()) & 0x7fff_ffff) % partitions;
-/// assert_eq!(taffrail::murmur2(b"foobar").cast_signed(), -790_332_482);
+/// let partition = |key: &str, partitions: u32| (taffrail::producer::murmur2(key.as_bytes()) & 0x7fff_ffff) % partitions;
+/// assert_eq!(taffrail::producer::murmur2(b"foobar").cast_signed(), -790_332_482);
 /// assert_eq!(partition("abc", 10), 7);
 /// ```
 #[must_use]

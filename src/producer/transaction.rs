@@ -461,7 +461,7 @@ impl Transaction<'_> {
     /// - [`Error::RevokedBeforeCommit`] if a later poll revoked a partition that it had consumed from.
     /// - [`Error::UnknownTopic`] if one of the topics was deleted or belongs to another log.
     /// - [`Error::InvalidConfig`] if the consumer uses
-    ///   [`ConsumerBuilder::auto_commit`](crate::ConsumerBuilder::auto_commit).
+    ///   [`ConsumerBuilder::auto_commit`](crate::consumer::ConsumerBuilder::auto_commit).
     /// - Any error that [`Transaction::send`] returns.
     #[doc(alias = "sendOffsetsToTransaction")]
     pub fn send_offsets(&self, txn_offsets: TransactionOffsets) -> Result<()> {
@@ -493,7 +493,7 @@ impl Transaction<'_> {
     /// Commits the transaction, and blocks until its records and the commit decision are durable.
     ///
     /// Each topic's own durability applies. Power loss can remove the records from a topic with
-    /// [`Durability::Os`](crate::Durability::Os), while those in other topics survive.
+    /// [`Durability::Os`](crate::config::Durability::Os), while those in other topics survive.
     ///
     /// Read-committed consumers see the records in a partition once it has its commit marker. That is immediate unless
     /// the marker must be synced.

@@ -21,7 +21,8 @@ use crate::types::Compression;
 ///
 /// ```
 /// use bytes::Bytes;
-/// use taffrail::{BatchBuilder, Batches, Record};
+/// use taffrail::record::Batches;
+/// use taffrail::{BatchBuilder, Record};
 /// let mut builder = BatchBuilder::new();
 /// builder.push(&Record::new("placed").key("customer-7"))?;
 /// let bytes = Bytes::copy_from_slice(builder.encode()?);

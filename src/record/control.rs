@@ -135,7 +135,9 @@ pub struct EndTxnMarker {
 /// The batch has base offset 0 and no leader epoch. The partition assigns both on append.
 ///
 /// ```
-/// use taffrail::{BatchHeader, EndTxnMarker, ProducerEpoch, ProducerId, Timestamp, TransactionResult, marker_batch};
+/// use taffrail::record::{BatchHeader, EndTxnMarker, TransactionResult, marker_batch};
+/// use taffrail::types::{ProducerEpoch, ProducerId};
+/// use taffrail::Timestamp;
 /// let bytes = marker_batch(&EndTxnMarker {
 ///     result: TransactionResult::Committed,
 ///     producer_id: ProducerId(1000),
@@ -144,7 +146,7 @@ pub struct EndTxnMarker {
 ///     timestamp: Timestamp(1_700_000_000_100),
 /// });
 /// assert!(BatchHeader::parse(&bytes)?.is_control());
-/// # Ok::<(), taffrail::Corruption>(())
+/// # Ok::<(), taffrail::error::Corruption>(())
 /// ```
 #[must_use]
 pub fn marker_batch(marker: &EndTxnMarker) -> Vec<u8> {

@@ -47,7 +47,8 @@ const DELETE_HORIZON: i16 = 1 << 6;
 /// The parsed header of a record batch (Kafka: `DefaultRecordBatch`).
 ///
 /// ```
-/// use taffrail::{BatchBuilder, BatchHeader, Offset, Record};
+/// use taffrail::record::BatchHeader;
+/// use taffrail::{BatchBuilder, Offset, Record};
 /// let mut builder = BatchBuilder::new();
 /// builder.base_offset(Offset(7));
 /// builder.push(&Record::new("placed"))?;

@@ -23,6 +23,12 @@ pub(crate) mod legacy;
 pub(crate) mod rewrite;
 pub(crate) mod varint;
 
+pub use batches::{Batch, BatchIter, Batches};
+pub use builder::{BatchBuilder, Record};
+pub use control::{ControlRecord, EndTxnMarker, TransactionResult, TransactionVersion, marker_batch};
+pub use decode::{Header, Headers, RecordView, Records};
+pub use header::{BatchHeader, HEADER_BYTES, set_base_offset, set_leader_epoch, verify_checksum};
+
 use crate::error::{Corruption, Error};
 
 /// The reason a batch was rejected. The caller adds the batch's location when converting it to an [`Error`].

@@ -29,7 +29,8 @@ pub struct IndexEntry {
 /// A sparse index from offsets to byte positions (Kafka: `OffsetIndex`).
 ///
 /// ```
-/// use taffrail::{IndexEntry, Offset, OffsetIndex};
+/// use taffrail::segment::IndexEntry;
+/// use taffrail::{Offset, OffsetIndex};
 /// let mut index = OffsetIndex::new(Offset(1000));
 /// assert!(index.append(IndexEntry { offset: Offset(1010), position: 4200 }));
 /// assert_eq!(index.lookup(Offset(1015)).position, 4200);

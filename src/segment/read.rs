@@ -27,7 +27,8 @@ use crate::types::{LeaderEpoch, Offset};
 /// The upper limit of a segment read, and the partition state used to validate its batches.
 ///
 /// ```
-/// use taffrail::{Offset, ReadBounds};
+/// use taffrail::segment::ReadBounds;
+/// use taffrail::Offset;
 /// let bounds = ReadBounds { up_to: Offset(100), ..ReadBounds::default() };
 /// assert_eq!(bounds.next_base_offset, None);
 /// ```

@@ -153,7 +153,9 @@ impl Segment {
     ///
     /// ```
     /// use std::path::Path;
-    /// use taffrail::{MemoryStorage, Offset, RecoveryOptions, Segment, SegmentConfig};
+    /// use taffrail::segment::{RecoveryOptions, SegmentConfig};
+    /// use taffrail::storage::MemoryStorage;
+    /// use taffrail::{Offset, Segment};
     ///
     /// let storage = MemoryStorage::new(1);
     /// storage.set_bytes("/00000000000000000000.log", b"torn")?;

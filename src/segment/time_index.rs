@@ -29,7 +29,8 @@ pub struct TimeIndexEntry {
 /// A sparse index from timestamps to offsets (Kafka: `TimeIndex`).
 ///
 /// ```
-/// use taffrail::{Offset, TimeIndex, TimeIndexEntry, Timestamp};
+/// use taffrail::segment::{TimeIndex, TimeIndexEntry};
+/// use taffrail::{Offset, Timestamp};
 /// let mut index = TimeIndex::new(Offset(1000));
 /// let entry = TimeIndexEntry { timestamp: Timestamp(50), offset: Offset(1010) };
 /// assert!(index.append(entry));

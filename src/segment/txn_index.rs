@@ -74,7 +74,9 @@ impl AbortedTransaction {
 /// The aborted transactions of a segment, ordered by marker offset (Kafka: `TransactionIndex`).
 ///
 /// ```
-/// use taffrail::{AbortedTransaction, Offset, ProducerId, TxnIndex};
+/// use taffrail::segment::{AbortedTransaction, TxnIndex};
+/// use taffrail::types::ProducerId;
+/// use taffrail::Offset;
 /// let mut index = TxnIndex::new(Offset(1000));
 /// let aborted = AbortedTransaction {
 ///     producer_id: ProducerId(1000),

@@ -42,7 +42,10 @@ pub(super) const WRITE_CHUNK_BYTES: u64 = 1 << 20;
 ///
 /// ```
 /// use std::path::Path;
-/// use taffrail::{BatchBuilder, BatchHeader, MemoryStorage, Offset, ReadBounds, Record, Segment, SegmentConfig, Timestamp};
+/// use taffrail::record::BatchHeader;
+/// use taffrail::segment::{ReadBounds, SegmentConfig};
+/// use taffrail::storage::MemoryStorage;
+/// use taffrail::{BatchBuilder, Offset, Record, Segment, Timestamp};
 ///
 /// let storage = MemoryStorage::new(1).shared();
 /// let mut segment =

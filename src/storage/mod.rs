@@ -21,6 +21,7 @@ pub(crate) mod checkpoint;
 pub(crate) mod directory;
 mod file;
 mod lease;
+#[cfg(any(test, feature = "testkit"))]
 mod memory;
 mod mmap;
 
@@ -33,6 +34,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 pub use self::file::{FileStorage, ReadMode};
+#[cfg(any(test, feature = "testkit"))]
 pub use self::memory::{Fault, MemoryStorage, Operation, OperationKind};
 use crate::types::Timestamp;
 

@@ -1,10 +1,11 @@
 //! Conformance suites for the traits that an application can implement. Requires the `testkit` feature.
 //!
-//! To test a custom [`Storage`](crate::Storage), run [`storage_suite`]:
+//! To test a custom [`Storage`](crate::storage::Storage), run [`storage_suite`]:
 //!
 //! ```
 //! use std::sync::Arc;
-//! use taffrail::{FileStorage, testkit};
+//! use taffrail::storage::FileStorage;
+//! use taffrail::testkit;
 //!
 //! let root = tempfile::tempdir()?;
 //! let count = std::cell::Cell::new(0);
@@ -21,7 +22,8 @@
 //!
 //! ```
 //! use taffrail::quorum::SingleNodeQuorum;
-//! use taffrail::{NodeId, testkit};
+//! use taffrail::types::NodeId;
+//! use taffrail::testkit;
 //!
 //! testkit::quorum_suite(0..10, &|raft_log, _seed| {
 //!     Box::new(SingleNodeQuorum::restore(NodeId(0), raft_log).expect("failed to restore the quorum"))
@@ -35,6 +37,8 @@ mod storage;
 pub mod fuzzing;
 #[doc(hidden)]
 pub mod group_bench;
+#[doc(hidden)]
+pub mod group_records;
 
 pub use quorum::quorum_suite;
 pub use storage::storage_suite;

@@ -5,12 +5,14 @@ use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use bytes::Bytes;
+use taffrail::clock::MonotonicTime;
 use taffrail::quorum::{
     Entry, EntryId, InvalidMessage, MetadataQuorum, NotLeader, Output, Persist, PersistSeq, QuorumStatus, RaftLog,
     Role, SingleNodeQuorum,
 };
 use taffrail::testkit::quorum_suite;
-use taffrail::{Error, LeaderEpoch, MonotonicTime, NodeId, Offset};
+use taffrail::types::{LeaderEpoch, NodeId};
+use taffrail::{Error, Offset};
 
 use crate::support::seeds;
 

@@ -3,8 +3,8 @@
 use std::cell::RefCell;
 use std::sync::Arc;
 
+use taffrail::storage::{FileStorage, MemoryStorage, ReadMode};
 use taffrail::testkit::storage_suite;
-use taffrail::{FileStorage, MemoryStorage, ReadMode};
 
 fn check_file_storage(new_storage: impl Fn() -> FileStorage) {
     let temp_dirs = RefCell::new(Vec::new());

@@ -4,7 +4,8 @@
 mod capacity;
 
 use capacity::{FLAGS, Workload, format_bytes, format_count, reference_values};
-use taffrail::{Log, MemoryStorage, TopicConfig};
+use taffrail::storage::MemoryStorage;
+use taffrail::{Log, TopicConfig};
 
 fn parse(arguments: &str) -> Result<Workload, String> {
     Workload::parse(arguments.split_whitespace().map(str::to_owned))

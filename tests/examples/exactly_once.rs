@@ -4,8 +4,6 @@
 #[expect(dead_code, reason = "the program's main is not called")]
 mod example;
 
-pub(crate) use example::flights;
-
 use std::path::Path;
 use std::process::Command;
 

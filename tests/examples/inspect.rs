@@ -9,9 +9,8 @@ use std::path::{Path, PathBuf};
 
 use inspect::{Event, Printer, Summary, batch_as_json};
 use serde_json::{Value, json};
-use taffrail::{
-    BatchBuilder, Durability, Error, Log, Offset, Partition, PartitionConfig, ReadOptions, Record, TopicConfig,
-};
+use taffrail::config::Durability;
+use taffrail::{BatchBuilder, Error, Log, Offset, Partition, PartitionConfig, ReadOptions, Record, TopicConfig};
 use tempfile::TempDir;
 
 use crate::support::sha256;

@@ -5,7 +5,8 @@
 mod example;
 
 use example::tail::{self, Arguments, Source};
-use taffrail::{Log, Offset, Partition, Record, StartOffset, Timestamp, TopicConfig};
+use taffrail::consumer::StartOffset;
+use taffrail::{Log, Offset, Partition, Record, Timestamp, TopicConfig};
 
 fn parse(line: &str) -> Result<Arguments, String> {
     Arguments::parse(line.split_whitespace().map(str::to_owned)).map_err(|error| error.to_string())
@@ -50,7 +51,7 @@ fn invalid_arguments_are_rejected() {
 /// Creates a topic with two partitions, each with records at timestamps 10, 20 and 30.
 fn populated_log(directory: &tempfile::TempDir) -> Log {
     let log = Log::open(directory.path().join("data")).unwrap();
-    let config = TopicConfig::new().partitions(2).retention(taffrail::Retention::forever());
+    let config = TopicConfig::new().partitions(2).retention(taffrail::config::Retention::forever());
     log.create_topic("orders", config).unwrap();
     let producer = log.producer().open().unwrap();
     for time in [10, 20, 30] {

@@ -11,10 +11,10 @@
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use taffrail::{
-    BatchBuilder, CleanerConfig, CleanupPolicy, Clock, CompactionStatus, CompactionStopReason, Durability, Offset,
-    Partition, PartitionConfig, Record, SystemClock, Timestamp,
-};
+use taffrail::clock::{Clock, SystemClock};
+use taffrail::config::{CleanerConfig, CleanupPolicy, Durability};
+use taffrail::partition::{CompactionStatus, CompactionStopReason};
+use taffrail::{BatchBuilder, Offset, Partition, PartitionConfig, Record, Timestamp};
 
 use crate::heap::live;
 

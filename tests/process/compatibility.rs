@@ -6,7 +6,9 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
-use taffrail::{CleanupPolicy, Durability, Log, ManualClock, Offset, Retention, Timestamp, TopicConfig};
+use taffrail::clock::ManualClock;
+use taffrail::config::{CleanupPolicy, Durability, Retention};
+use taffrail::{Log, Offset, Timestamp, TopicConfig};
 
 const FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data/log-0.1.tar.gz");
 /// The time at which the fixture was written.

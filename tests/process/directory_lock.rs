@@ -5,9 +5,8 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use taffrail::{
-    BatchBuilder, Error, FileStorage, LockMode, Offset, Partition, PartitionConfig, ReadOptions, Record, Storage,
-};
+use taffrail::storage::{FileStorage, LockMode, Storage};
+use taffrail::{BatchBuilder, Error, Offset, Partition, PartitionConfig, ReadOptions, Record};
 
 /// The environment variable that passes the lock file's path to a child process.
 const LOCK_PATH_ENV: &str = "TAFFRAIL_TEST_LOCK";

@@ -7,7 +7,7 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
 use std::sync::Arc;
 
-use taffrail::{FileStorage, ReadMode, Storage, StorageFile};
+use taffrail::storage::{FileStorage, ReadMode, Storage, StorageFile};
 
 const CAPACITY: u64 = 1 << 20;
 

@@ -11,10 +11,10 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use taffrail::{
-    BatchBuilder, Clock, Durability, ManualClock, MemoryStorage, Offset, Operation, OperationKind, Partition,
-    PartitionConfig, ReadOptions, Record, Timestamp,
-};
+use taffrail::clock::{Clock, ManualClock};
+use taffrail::config::Durability;
+use taffrail::storage::{MemoryStorage, Operation, OperationKind};
+use taffrail::{BatchBuilder, Offset, Partition, PartitionConfig, ReadOptions, Record, Timestamp};
 
 use crate::heap::live;
 use crate::support::env_count;

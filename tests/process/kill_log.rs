@@ -9,7 +9,10 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use taffrail::{Compression, Delivery, Durability, Log, Record, Result, TopicConfig};
+use taffrail::config::Durability;
+use taffrail::producer::Delivery;
+use taffrail::types::Compression;
+use taffrail::{Log, Record, Result, TopicConfig};
 
 use crate::support::env_count;
 

@@ -7,10 +7,9 @@ use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use taffrail::{
-    BatchBuilder, Durability, IsolationLevel, Offset, Partition, PartitionConfig, ReadOptions, Record, Result,
-    Retention,
-};
+use taffrail::config::{Durability, Retention};
+use taffrail::types::IsolationLevel;
+use taffrail::{BatchBuilder, Offset, Partition, PartitionConfig, ReadOptions, Record, Result};
 
 use crate::support::env_count;
 
@@ -29,7 +28,7 @@ fn run_child(directory: &str, round: u64) -> Result<()> {
     let partition = Partition::open(directory, config(durability_of(round)))?;
     let mut out = std::io::stdout().lock();
     let mut batch = BatchBuilder::new();
-    let clock = taffrail::SystemClock;
+    let clock = taffrail::clock::SystemClock;
     for iteration in 0_u64.. {
         let start = partition.log_end_offset();
         for record in 0..=iteration % 5 {
@@ -41,7 +40,7 @@ fn run_child(directory: &str, round: u64) -> Result<()> {
         let end = appended.offsets.end;
         appended.wait()?;
         if iteration % 50 == 49 {
-            partition.maintain(taffrail::Clock::now(&clock))?;
+            partition.maintain(taffrail::clock::Clock::now(&clock))?;
         }
         if writeln!(out, "{} {}", partition.log_start_offset(), end).is_err() {
             break;

@@ -10,7 +10,8 @@ use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use taffrail::{BatchBuilder, Log, MemoryStorage, Offset, OperationKind, ReadOptions, Record, TopicConfig};
+use taffrail::storage::{MemoryStorage, OperationKind};
+use taffrail::{BatchBuilder, Log, Offset, ReadOptions, Record, TopicConfig};
 
 use crate::heap::live;
 use crate::support::env_count;

@@ -7,7 +7,8 @@ use std::fs;
 use std::io::IoSlice;
 use std::path::{Path, PathBuf};
 
-use taffrail::{BatchBuilder, Error, FileStorage, LockMode, Log, Offset, ReadMode, Record, Storage, TopicConfig};
+use taffrail::storage::{FileStorage, LockMode, ReadMode, Storage};
+use taffrail::{BatchBuilder, Error, Log, Offset, Record, TopicConfig};
 use tempfile::TempDir;
 
 #[test]

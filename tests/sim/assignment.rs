@@ -1,7 +1,10 @@
 //! Tracks rebalances, and checks that partition ownership is exclusive and that each new owner starts at the right
 //! offset.
 
-use taffrail::{Clock, IsolationLevel, StartOffset, TopicPartition};
+use taffrail::TopicPartition;
+use taffrail::clock::Clock;
+use taffrail::consumer::StartOffset;
+use taffrail::types::IsolationLevel;
 
 use super::group_model::CommitOutcome;
 use super::listener::{MemberEvent, Positions};

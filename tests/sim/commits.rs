@@ -1,6 +1,7 @@
 //! Simulated offset commits by group members, and checks on their results.
 
-use taffrail::{Clock, Error, Offset, TopicPartition};
+use taffrail::clock::Clock;
+use taffrail::{Error, Offset, TopicPartition};
 
 use super::group_model::{CommitOutcome, CommitRequest, OffsetValue};
 use super::listener::MemberEvent;

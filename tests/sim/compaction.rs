@@ -4,7 +4,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use taffrail::{CleanerConfig, CompactionStopReason, Error, MonotonicTime, Partition};
+use taffrail::clock::MonotonicTime;
+use taffrail::config::CleanerConfig;
+use taffrail::partition::CompactionStopReason;
+use taffrail::{Error, Partition};
 
 use super::model::{KnownRecord, Model, PartitionId, PartitionModel};
 use super::plan::MAX_DELETE_RETENTION;
@@ -115,7 +118,7 @@ struct RemovedRecords {
 
 impl Model {
     /// Returns whether compaction may ever have been enabled for the topic.
-    pub(super) fn is_compacted(&self, topic: taffrail::TopicId) -> bool {
+    pub(super) fn is_compacted(&self, topic: taffrail::types::TopicId) -> bool {
         self.topic_by_id(topic).is_some_and(|topic| topic.is_compacted)
     }
 

@@ -2,7 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
-use taffrail::{BatchHeader, Fault, HEADER_BYTES};
+use taffrail::record::{BatchHeader, HEADER_BYTES};
+use taffrail::storage::Fault;
 
 use super::model::PartitionId;
 use super::world::{DIRECTORY, World};

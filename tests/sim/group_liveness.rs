@@ -4,7 +4,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use taffrail::{PartitionSelector, TopicPartition};
+use taffrail::TopicPartition;
+use taffrail::consumer::PartitionSelector;
 
 use super::members::{CommitMode, ExpectedPosition};
 use super::world::World;

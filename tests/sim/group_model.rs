@@ -11,7 +11,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use taffrail::{MonotonicTime, Timestamp, TopicId, TopicPartition};
+use taffrail::clock::MonotonicTime;
+use taffrail::types::TopicId;
+use taffrail::{Timestamp, TopicPartition};
 
 use super::model::{Model, PartitionId};
 use super::txn_model::TxnState;

@@ -2,10 +2,12 @@
 
 use std::time::Duration;
 
-use taffrail::{
-    Clock, Error, GroupConfig, IsolationLevel, Offset, OffsetResetPolicy, OffsetResetTarget, PartitionSelector,
-    StartOffset, Timestamp, TopicPartition,
-};
+use taffrail::admin::OffsetResetTarget;
+use taffrail::clock::Clock;
+use taffrail::config::GroupConfig;
+use taffrail::consumer::{OffsetResetPolicy, PartitionSelector, StartOffset};
+use taffrail::types::IsolationLevel;
+use taffrail::{Error, Offset, Timestamp, TopicPartition};
 
 use super::group_model::{CommitOutcome, OffsetQuery, OffsetValue};
 use super::members::MemberActor;

@@ -1,7 +1,10 @@
 //! Invariants checked after every step: topics exist, offsets never regress, and retention respects its config and
 //! pins.
 
-use taffrail::{Clock, PartitionStats, TopicConfig, TopicDescription};
+use taffrail::TopicConfig;
+use taffrail::admin::TopicDescription;
+use taffrail::clock::Clock;
+use taffrail::partition::PartitionStats;
 
 use super::model::{KnownRecord, PartitionId};
 use super::world::World;

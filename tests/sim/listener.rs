@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use taffrail::{Error, RebalanceContext, RebalanceListener, Result, TopicPartition};
+use taffrail::consumer::{RebalanceContext, RebalanceListener};
+use taffrail::{Error, Result, TopicPartition};
 
 /// A callback that a member received.
 #[derive(Debug)]

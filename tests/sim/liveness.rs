@@ -3,7 +3,9 @@
 
 use std::time::Duration;
 
-use taffrail::{Acks, Clock, Error, TopicId};
+use taffrail::clock::Clock;
+use taffrail::types::TopicId;
+use taffrail::{Acks, Error};
 
 use super::plan::random_topic_config;
 use super::producers::ProducerActor;

@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
-use taffrail::{Clock, Consumer, MonotonicTime, TopicId};
+use taffrail::Consumer;
+use taffrail::clock::{Clock, MonotonicTime};
+use taffrail::types::TopicId;
 
 use super::group_model::{CommitOutcome, CommitRequest};
 use super::groups::Subscription;

@@ -6,7 +6,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-use taffrail::{RecordView, Timestamp, TopicConfig, TopicId};
+use taffrail::record::RecordView;
+use taffrail::types::TopicId;
+use taffrail::{Timestamp, TopicConfig};
 
 use super::group_model::GroupModel;
 use super::record::{SentRecord, parse_serial};

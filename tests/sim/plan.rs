@@ -3,7 +3,9 @@
 
 use std::time::Duration;
 
-use taffrail::{Acks, CleanupPolicy, Compression, Durability, Ratio, Retention, TimestampType, TopicConfig};
+use taffrail::config::{CleanupPolicy, Durability, Ratio, Retention, TimestampType};
+use taffrail::types::Compression;
+use taffrail::{Acks, TopicConfig};
 
 use super::rng::Rng;
 

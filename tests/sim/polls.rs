@@ -4,9 +4,9 @@
 use std::ops::Range;
 use std::path::Path;
 
-use taffrail::{
-    Clock, ConsumerRecords, Error, MonotonicTime, Offset, OffsetResetPolicy, PartitionSelector, TopicPartition,
-};
+use taffrail::clock::{Clock, MonotonicTime};
+use taffrail::consumer::{ConsumerRecords, OffsetResetPolicy, PartitionSelector};
+use taffrail::{Error, Offset, TopicPartition};
 
 use super::group_model::CommitOutcome;
 use super::members::{AssignedPartition, CommitMode, ExpectedPosition};

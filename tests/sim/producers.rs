@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
-use taffrail::{
-    Acks, BufferFullPolicy, Clock, Compression, Delivery, Error, Producer, RecordMetadata, Timestamp, TopicId,
-};
+use taffrail::clock::Clock;
+use taffrail::producer::{BufferFullPolicy, Delivery, RecordMetadata};
+use taffrail::types::{Compression, TopicId};
+use taffrail::{Acks, Error, Producer, Timestamp};
 
 use super::plan::{random_acks, random_compression};
 use super::record::{OutgoingRecord, SentRecord};

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::Path;
 
-use taffrail::{
-    Clock, ConsumerRecords, Error, IsolationLevel, Offset, Position, Reader, StartOffset, Timestamp, TopicId,
-    TopicPartition,
-};
+use taffrail::clock::Clock;
+use taffrail::consumer::{ConsumerRecords, Position, StartOffset};
+use taffrail::types::{IsolationLevel, TopicId};
+use taffrail::{Error, Offset, Reader, Timestamp, TopicPartition};
 
 use super::model::PartitionId;
 use super::rng::Rng;
@@ -483,7 +483,7 @@ impl World {
         if self.readers[index].reader.is_none() && !self.open_reader(index) {
             return;
         }
-        self.reader(index).resume(taffrail::PartitionSelector::All).unwrap();
+        self.reader(index).resume(taffrail::consumer::PartitionSelector::All).unwrap();
         let max_polls = 1_000 + 2 * self.model.sent.len();
         let polls = (0..max_polls).take_while(|_| self.poll_reader(index)).count();
         assert!(polls < max_polls, "reader {index} never reached the end of the log");

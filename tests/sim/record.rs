@@ -1,6 +1,9 @@
 //! Test records. Each has a unique serial number from which its contents are derived.
 
-use taffrail::{MonotonicTime, Record, RecordView, Timestamp, TopicId};
+use taffrail::clock::MonotonicTime;
+use taffrail::record::RecordView;
+use taffrail::types::TopicId;
+use taffrail::{Record, Timestamp};
 
 /// The model's entry for a record passed to `send`.
 #[derive(Clone, Debug)]

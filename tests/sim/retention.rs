@@ -1,6 +1,7 @@
 //! Simulated retention pins and explicit record deletion.
 
-use taffrail::{Error, Offset, Partition, RetentionPin};
+use taffrail::partition::RetentionPin;
+use taffrail::{Error, Offset, Partition};
 
 use super::model::PartitionId;
 use super::world::World;

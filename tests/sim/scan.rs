@@ -7,10 +7,11 @@ use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::ops::Range;
 
-use taffrail::{
-    Batch, Clock, ControlRecord, Error, IsolationLevel, MonotonicTime, Partition, ProducerEpoch, ProducerId, ReadLimit,
-    ReadOptions,
-};
+use taffrail::clock::{Clock, MonotonicTime};
+use taffrail::partition::ReadLimit;
+use taffrail::record::{Batch, ControlRecord};
+use taffrail::types::{IsolationLevel, ProducerEpoch, ProducerId};
+use taffrail::{Error, Partition, ReadOptions};
 
 use super::model::{Model, PartitionId};
 use super::world::World;

@@ -6,7 +6,10 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use taffrail::{Durability, TopicConfig, TopicDescription, TopicId};
+use taffrail::TopicConfig;
+use taffrail::admin::TopicDescription;
+use taffrail::config::Durability;
+use taffrail::types::TopicId;
 
 /// The possible states of the topic with a given name.
 #[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
@@ -119,5 +122,5 @@ fn is_compacted(config: &TopicConfig) -> bool {
 }
 
 fn uses_append_time(config: &TopicConfig) -> bool {
-    config.partition.timestamp_type == taffrail::TimestampType::LogAppendTime
+    config.partition.timestamp_type == taffrail::config::TimestampType::LogAppendTime
 }

@@ -6,7 +6,10 @@
 
 use std::time::Duration;
 
-use taffrail::{Acks, BufferFullPolicy, Clock, Compression, Delivery, Error};
+use taffrail::clock::Clock;
+use taffrail::producer::{BufferFullPolicy, Delivery};
+use taffrail::types::Compression;
+use taffrail::{Acks, Error};
 
 use super::plan::random_compression;
 use super::producers::LogState;
@@ -149,7 +152,7 @@ impl World {
             .config
             .clone()
             .segment_bytes(segment_bytes)
-            .min_cleanable_dirty_ratio(taffrail::Ratio::new(0.1));
+            .min_cleanable_dirty_ratio(taffrail::config::Ratio::new(0.1));
         let config = config.delete_retention(Duration::from_secs(1));
         if config != description.config {
             let result = self.log().set_topic_config(topic, config);

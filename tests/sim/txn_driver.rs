@@ -9,7 +9,10 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 
-use taffrail::{Delivery, ProducerEpoch, ProducerId, Result, Transaction, TransactionOffsets, TransactionalProducer};
+use taffrail::Result;
+use taffrail::consumer::TransactionOffsets;
+use taffrail::producer::{Delivery, Transaction, TransactionalProducer};
+use taffrail::types::{ProducerEpoch, ProducerId};
 
 use super::record::OutgoingRecord;
 

@@ -10,7 +10,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use taffrail::{MonotonicTime, ProducerEpoch, ProducerId};
+use taffrail::clock::MonotonicTime;
+use taffrail::types::{ProducerEpoch, ProducerId};
 
 use super::model::{Model, PartitionId};
 

@@ -1,6 +1,7 @@
 //! Sends a group member's offsets to a transaction.
 
-use taffrail::{Error, TransactionOffsets};
+use taffrail::Error;
+use taffrail::consumer::TransactionOffsets;
 
 use super::transactions::Fenced;
 use super::txn_driver::{Request, Response};

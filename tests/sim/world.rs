@@ -4,7 +4,11 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 use std::time::Duration;
 
-use taffrail::{Clock, Error, Log, ManualClock, MemoryStorage, Partition, Timestamp, TopicDescription, TopicId};
+use taffrail::admin::TopicDescription;
+use taffrail::clock::{Clock, ManualClock};
+use taffrail::storage::MemoryStorage;
+use taffrail::types::TopicId;
+use taffrail::{Error, Log, Partition, Timestamp};
 
 use super::RunReport;
 use super::faults::ScheduledCrash;

@@ -4,10 +4,11 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use taffrail::{
-    Consumer, ConsumerBuilder, Durability, Error, Log, ManualClock, MemoryStorage, RebalanceContext, RebalanceListener,
-    Record, Result, Timestamp, TopicConfig, TopicPartition,
-};
+use taffrail::clock::ManualClock;
+use taffrail::config::Durability;
+use taffrail::consumer::{ConsumerBuilder, RebalanceContext, RebalanceListener};
+use taffrail::storage::MemoryStorage;
+use taffrail::{Consumer, Error, Log, Record, Result, Timestamp, TopicConfig, TopicPartition};
 
 pub(crate) struct ConsumerFixture {
     pub(crate) log: Log,

@@ -9,7 +9,8 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
-use taffrail::{BootId, DirEntry, LockMode, Storage, StorageFile, StorageLock, Timestamp};
+use taffrail::Timestamp;
+use taffrail::storage::{BootId, DirEntry, LockMode, Storage, StorageFile, StorageLock};
 
 /// The point at which a hook runs. The hook receives the path that the file was opened with.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -6,7 +6,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use serde_json::Value;
-use taffrail::{IsolationLevel, LeaderEpoch, Offset, Partition, ReadOptions, Timestamp};
+use taffrail::types::{IsolationLevel, LeaderEpoch};
+use taffrail::{Offset, Partition, ReadOptions, Timestamp};
 
 pub(crate) fn fixture_path() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data/kafka-partition-a")

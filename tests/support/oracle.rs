@@ -3,7 +3,9 @@
 
 use std::collections::BTreeMap;
 
-use taffrail::{BatchBuilder, IsolationLevel, Offset, Partition, ReadLimit, ReadOptions, Record};
+use taffrail::partition::ReadLimit;
+use taffrail::types::IsolationLevel;
+use taffrail::{BatchBuilder, Offset, Partition, ReadOptions, Record};
 
 /// The record values of one batch.
 pub type Values = Vec<Vec<u8>>;

@@ -10,10 +10,11 @@ use std::io::IoSlice;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use taffrail::{
-    BatchBuilder, BatchHeader, FileStorage, LeaderEpoch, MemoryStorage, Offset, ReadBounds, ReadMode, Record, Segment,
-    SegmentConfig, SegmentReader, Storage, Timestamp,
-};
+use taffrail::record::BatchHeader;
+use taffrail::segment::{ReadBounds, SegmentConfig, SegmentReader};
+use taffrail::storage::{FileStorage, MemoryStorage, ReadMode, Storage};
+use taffrail::types::LeaderEpoch;
+use taffrail::{BatchBuilder, Offset, Record, Segment, Timestamp};
 
 /// The leader epoch of every batch created by [`batch`].
 pub(crate) const EPOCH: LeaderEpoch = LeaderEpoch(7);

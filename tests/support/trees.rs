@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use taffrail::MemoryStorage;
+use taffrail::storage::MemoryStorage;
 
 /// Maps each path to the file's contents, or to `None` for a directory.
 pub(crate) type Tree = BTreeMap<PathBuf, Option<Vec<u8>>>;

@@ -2,10 +2,11 @@
 
 use std::sync::Arc;
 
-use taffrail::{
-    BatchBuilder, ClockReading, IsolationLevel, LeaderEpoch, ManualClock, MemoryStorage, MonotonicTime, Offset,
-    Partition, PartitionConfig, ReadLimit, ReadOptions, Record, Result, Timestamp,
-};
+use taffrail::clock::{ClockReading, ManualClock, MonotonicTime};
+use taffrail::partition::ReadLimit;
+use taffrail::storage::MemoryStorage;
+use taffrail::types::{IsolationLevel, LeaderEpoch};
+use taffrail::{BatchBuilder, Offset, Partition, PartitionConfig, ReadOptions, Record, Result, Timestamp};
 
 pub const DIRECTORY: &str = "data/wal-0";
 

@@ -4,7 +4,9 @@ use std::hint::black_box;
 
 use bytes::Bytes;
 use criterion::{BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};
-use taffrail::{BatchBuilder, Batches, Compression, Record, Timestamp};
+use taffrail::record::Batches;
+use taffrail::types::Compression;
+use taffrail::{BatchBuilder, Record, Timestamp};
 
 const MAX_DECOMPRESSED_BYTES: usize = 64 << 20;
 const TIMESTAMP: Timestamp = Timestamp(1_700_000_000_000);

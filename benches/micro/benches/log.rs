@@ -7,7 +7,9 @@ use std::hint::black_box;
 use std::time::{Duration, Instant};
 
 use criterion::{BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};
-use taffrail::{Compression, Durability, Log, Record, Retention, TopicConfig};
+use taffrail::config::{Durability, Retention};
+use taffrail::types::Compression;
+use taffrail::{Log, Record, TopicConfig};
 use tempfile::TempDir;
 
 const TOPIC: &str = "events";

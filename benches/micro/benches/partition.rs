@@ -10,7 +10,9 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use criterion::{Bencher, BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};
-use taffrail::{BatchBuilder, Compression, Durability, Partition, PartitionConfig, ReadOptions, Record, Timestamp};
+use taffrail::config::Durability;
+use taffrail::types::Compression;
+use taffrail::{BatchBuilder, Partition, PartitionConfig, ReadOptions, Record, Timestamp};
 use tempfile::TempDir;
 
 const TIMESTAMP: Timestamp = Timestamp(1_700_000_000_000);

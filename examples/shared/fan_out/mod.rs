@@ -9,9 +9,10 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
 
-use taffrail::{
-    Clock, Durability, GroupConfig, LagMonitor, Log, ManualClock, Producer, Retention, Timestamp, TopicConfig,
-};
+use taffrail::clock::{Clock, ManualClock};
+use taffrail::config::{Durability, GroupConfig, Retention};
+use taffrail::lag::LagMonitor;
+use taffrail::{Log, Producer, Timestamp, TopicConfig};
 
 use crate::program::AppResult;
 use group::Group;

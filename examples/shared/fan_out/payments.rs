@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use taffrail::{Record, RecordView};
+use taffrail::Record;
+use taffrail::record::RecordView;
 
 use crate::program::AppResult;
 

@@ -5,7 +5,8 @@
 use std::io::{self, IsTerminal, Write};
 use std::time::Duration;
 
-use taffrail::{Clock, TotalLag};
+use taffrail::clock::Clock;
+use taffrail::lag::TotalLag;
 
 use super::Simulation;
 use super::group::Group;
@@ -52,7 +53,7 @@ impl LagTable {
 }
 
 fn format_table(simulation: &Simulation) -> Vec<String> {
-    let elapsed = simulation.clock.monotonic().since(taffrail::MonotonicTime::default());
+    let elapsed = simulation.clock.monotonic().since(taffrail::clock::MonotonicTime::default());
     let mut lines = vec![format!(
         "{:>9}  {:<17}{:>8}{:>10}{:>8}{:>8}{:>11}{:>10}  read",
         format_duration(Some(elapsed)),
@@ -76,7 +77,7 @@ fn format_table(simulation: &Simulation) -> Vec<String> {
 }
 
 fn format_row(simulation: &Simulation, group: &Group, lag: &TotalLag) -> String {
-    let rate = |rate: Option<taffrail::Rate>| rate.map_or("-".to_owned(), |rate| format!("{:.1}", rate.records));
+    let rate = |rate: Option<taffrail::lag::Rate>| rate.map_or("-".to_owned(), |rate| format!("{:.1}", rate.records));
     format!(
         "{:>11}{:<17}{:>8}{:>10}{:>8}{:>8}{:>11}{:>10}  {}{}",
         "",

@@ -4,10 +4,10 @@
 use std::ops::Range;
 use std::path::Path;
 
-use taffrail::{
-    AbortedTransaction, Batch, BatchHeader, ControlRecord, IndexEntry, LeaderEpoch, Offset, OffsetIndex, ProducerId,
-    Result, TimeIndex, TimeIndexEntry, Timestamp, TxnIndex,
-};
+use taffrail::record::{Batch, BatchHeader, ControlRecord};
+use taffrail::segment::{AbortedTransaction, IndexEntry, TimeIndex, TimeIndexEntry, TxnIndex};
+use taffrail::types::{LeaderEpoch, ProducerId};
+use taffrail::{Offset, OffsetIndex, Result, Timestamp};
 
 use super::Event;
 use super::directory::{PartitionFiles, SegmentFile, read_file};
@@ -133,7 +133,7 @@ impl<'c> SegmentChecker<'c> {
         &mut self,
         directory: &Path,
         extension: &str,
-        parse: impl FnOnce(&[u8]) -> std::result::Result<I, taffrail::Corruption>,
+        parse: impl FnOnce(&[u8]) -> std::result::Result<I, taffrail::error::Corruption>,
     ) -> Result<Option<I>> {
         let name = Path::new(&self.segment.name).with_extension(extension);
         let path = directory.join(&name);

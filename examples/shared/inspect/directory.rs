@@ -12,7 +12,9 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use taffrail::{LeaderEpoch, LeaderEpochCache, Offset, Result, TopicId, TopicPartition};
+use taffrail::partition::LeaderEpochCache;
+use taffrail::types::{LeaderEpoch, TopicId};
+use taffrail::{Offset, Result, TopicPartition};
 
 use super::io_error;
 

@@ -8,7 +8,9 @@
 
 use std::fmt::Write as _;
 
-use taffrail::{Batch, ControlRecord, Header, RecordView, Timestamp, TimestampType};
+use taffrail::Timestamp;
+use taffrail::config::TimestampType;
+use taffrail::record::{Batch, ControlRecord, Header, RecordView};
 
 use super::SegmentFile;
 

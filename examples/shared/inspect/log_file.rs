@@ -8,7 +8,9 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
-use taffrail::{BatchHeader, Batches, Corruption, Error, HEADER_BYTES, Result, verify_checksum};
+use taffrail::error::Corruption;
+use taffrail::record::{BatchHeader, Batches, HEADER_BYTES, verify_checksum};
+use taffrail::{Error, Result};
 
 use super::io_error;
 

@@ -13,7 +13,9 @@ mod text;
 use std::ops::Range;
 use std::path::Path;
 
-use taffrail::{AbortedTransaction, Batch, BatchHeader, IndexEntry, Offset, TimeIndexEntry};
+use taffrail::Offset;
+use taffrail::record::{Batch, BatchHeader};
+use taffrail::segment::{AbortedTransaction, IndexEntry, TimeIndexEntry};
 
 use check::SegmentChecker;
 use directory::PartitionFiles;

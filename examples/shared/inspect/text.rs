@@ -2,7 +2,9 @@
 
 use std::io::{self, Write};
 
-use taffrail::{Batch, BatchHeader, ControlRecord, LeaderEpoch, Timestamp};
+use taffrail::Timestamp;
+use taffrail::record::{Batch, BatchHeader, ControlRecord};
+use taffrail::types::LeaderEpoch;
 
 use super::directory::PartitionFiles;
 use super::{Event, Summary};
@@ -145,7 +147,7 @@ fn describe_attributes(header: &BatchHeader, batch: Option<&Batch<'_>>) -> Strin
         None if header.is_transactional() => notes.push("transactional".to_owned()),
         None => {}
     }
-    if header.timestamp_type() == taffrail::TimestampType::LogAppendTime {
+    if header.timestamp_type() == taffrail::config::TimestampType::LogAppendTime {
         notes.push("append time".to_owned());
     }
     if let Some(horizon) = header.delete_horizon() {

@@ -9,7 +9,8 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use taffrail::{Durability, GroupConfig, Log, Producer, Record, TopicConfig};
+use taffrail::config::{Durability, GroupConfig};
+use taffrail::{Log, Producer, Record, TopicConfig};
 
 use crate::program::AppResult;
 use tracker::Tracker;

@@ -3,7 +3,8 @@
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use taffrail::{Error, Log, RebalanceContext, RebalanceListener, Result, TopicPartition};
+use taffrail::consumer::{RebalanceContext, RebalanceListener};
+use taffrail::{Error, Log, Result, TopicPartition};
 
 use super::tracker::Tracker;
 use super::{GROUP, Scenario, TOPIC, WORKER_TIMEOUT};

@@ -1,13 +1,9 @@
 //! Cross-checks the record codec against an independent implementation of Kafka's schemas.
-//!
-//! The `kafka-protocol` crate has no coordinator records, but it is used where one of its messages has the same fields.
 
 use ::bytes::{Buf, BufMut, Bytes};
-use kafka_protocol::messages::consumer_group_heartbeat_response::{Assignment, TopicPartitions};
-use kafka_protocol::protocol::{Decodable, Encodable};
 use proptest::prelude::*;
 
-use super::encoding::{any_details, any_event, any_partitions, hex};
+use super::encoding::{any_details, any_event, hex};
 use super::*;
 
 fn read_uvarint(input: &mut Bytes) -> usize {
@@ -131,17 +127,12 @@ fn decode_member(mut value: Bytes) -> MemberDetails {
     }
 }
 
-/// Decodes a `ConsumerGroupTargetAssignmentMemberValue`, which has the same fields as the assignment in a heartbeat
-/// response.
+/// Decodes a `ConsumerGroupTargetAssignmentMemberValue`.
 fn decode_target_assignment(mut value: Bytes) -> PartitionSet {
     expect_version_zero(&mut value);
-    let assignment = Assignment::decode(&mut value, 0).unwrap();
-    assert!(!value.has_remaining() && assignment.unknown_tagged_fields.is_empty());
-    let partitions = assignment.topic_partitions.iter().flat_map(|topic| {
-        let id = TopicId(*topic.topic_id.as_bytes());
-        topic.partitions.iter().map(move |index| (id, unsigned(*index)))
-    });
-    partitions.collect()
+    let partitions = read_partitions(&mut value);
+    expect_end(&mut value);
+    partitions
 }
 
 /// Decodes a `ConsumerGroupCurrentMemberAssignmentValue`.
@@ -232,22 +223,6 @@ proptest! {
             let Ok(Some(Event::MemberMetadata { details: Some(decoded), .. })) = decoded else { panic!("{decoded:?}") };
             prop_assert_eq!(decoded.as_ref(), &details);
         }
-    }
-
-    #[test]
-    fn decodes_kafka_protocol_assignments(partitions in any_partitions()) {
-        let mut assignment = Assignment::default();
-        for (topic, indexes) in partitions.topics() {
-            let mut entry = TopicPartitions::default();
-            entry.topic_id = format!("{:032x}", u128::from_be_bytes(topic.0)).parse().unwrap();
-            entry.partitions = indexes.iter().map(|index| index.cast_signed()).collect();
-            assignment.topic_partitions.push(entry);
-        }
-        let mut value = vec![0, 0];
-        assignment.encode(&mut value, 0).unwrap();
-        let decoded = GroupCoordinatorShard::decode(&hex("0007 0003677270 00026d31"), Some(&value));
-        let Ok(Some(Event::TargetAssignment { partitions: Some(decoded), .. })) = decoded else { panic!("{decoded:?}") };
-        prop_assert_eq!(decoded, partitions);
     }
 }
 

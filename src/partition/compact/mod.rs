@@ -169,7 +169,7 @@ impl Partition {
     /// exceeded. Concurrent calls are serialized.
     ///
     /// The active segment is never compacted; use [`Partition::roll`] to seal it. Compaction also stops at the first
-    /// segment protected by an open transaction, a [`RetentionPin`](crate::RetentionPin) or `min.compaction.lag.ms`.
+    /// segment protected by an open transaction, a [`RetentionPin`](crate::partition::RetentionPin) or `min.compaction.lag.ms`.
     ///
     /// # Errors
     ///
@@ -177,7 +177,7 @@ impl Partition {
     ///
     /// Other errors, such as [`Error::Io`] and [`Error::Corrupt`], are also reported by
     /// [`Partition::compaction_error`]. After a retriable error, compaction pauses for an increasing multiple of
-    /// [`backoff`](crate::CleanerConfig::backoff). After any other error, or ten failures in a row, it is disabled
+    /// [`backoff`](crate::config::CleanerConfig::backoff). After any other error, or ten failures in a row, it is disabled
     /// until the partition is reopened.
     pub fn compact(&self, now: ClockReading, budget_bytes: u64) -> Result<CompactionStatus> {
         self.inner.compact(now, budget_bytes, RoundTrigger::IfNeeded)
@@ -189,7 +189,9 @@ impl Partition {
     /// tombstones.
     ///
     /// ```
-    /// use taffrail::{BatchBuilder, CleanupPolicy, Clock, Partition, PartitionConfig, ReadOptions, Record, SystemClock};
+    /// use taffrail::clock::{Clock, SystemClock};
+    /// use taffrail::config::CleanupPolicy;
+    /// use taffrail::{BatchBuilder, Partition, PartitionConfig, ReadOptions, Record};
     /// # let directory = tempfile::tempdir()?;
     /// # let path = directory.path().join("themes-0");
     /// let partition = Partition::open(&path, PartitionConfig::new().cleanup_policy(CleanupPolicy::Compact))?;

@@ -30,7 +30,8 @@ use crate::types::{LeaderEpoch, NodeId, Offset};
 /// ```
 /// use bytes::Bytes;
 /// use taffrail::quorum::{MetadataQuorum, Output, RaftLog, SingleNodeQuorum};
-/// use taffrail::{LeaderEpoch, NodeId, Offset};
+/// use taffrail::types::{LeaderEpoch, NodeId};
+/// use taffrail::Offset;
 ///
 /// let mut quorum = SingleNodeQuorum::restore(NodeId(0), &RaftLog::default())?;
 /// let Some(Output::Persist(vote)) = quorum.poll() else { panic!("expected the vote") };

@@ -62,7 +62,7 @@ pub enum ReadMode {
 ///
 /// ```
 /// use std::io::IoSlice;
-/// use taffrail::{FileStorage, Storage};
+/// use taffrail::storage::{FileStorage, Storage};
 ///
 /// # let directory = tempfile::tempdir()?;
 /// let path = directory.path().join("notes");

@@ -51,7 +51,7 @@ use crate::types::Timestamp;
 /// ```
 /// use std::io::IoSlice;
 /// use std::path::Path;
-/// use taffrail::{MemoryStorage, Storage, StorageFile};
+/// use taffrail::storage::{MemoryStorage, Storage, StorageFile};
 ///
 /// # fn main() -> std::io::Result<()> {
 /// let storage = MemoryStorage::new(7);

@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use taffrail::{ConsumerRecords, Error, Log, Reader, Record, TopicConfig};
+use taffrail::consumer::ConsumerRecords;
+use taffrail::{Error, Log, Reader, Record, TopicConfig};
 
 const THREADS: u64 = 4;
 const KEYS: u64 = 40;

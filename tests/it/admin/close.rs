@@ -5,7 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use taffrail::{Error, Fault, Log, ManualClock, MemoryStorage, OperationKind, Timestamp, TopicConfig};
+use taffrail::clock::ManualClock;
+use taffrail::storage::{Fault, MemoryStorage, OperationKind};
+use taffrail::{Error, Log, Timestamp, TopicConfig};
 
 fn open(storage: &MemoryStorage, clock: &Arc<ManualClock>, background: bool) -> Log {
     let builder = Log::builder("data").storage(storage.shared()).clock(Arc::clone(clock) as Arc<_>);

@@ -1,12 +1,10 @@
 //! Tests group administration: describing, listing, resetting and deleting groups and their offsets.
 
-
 use std::time::Duration;
 
-use taffrail::{
-    Assignor, CommittedOffset, Error, GroupState, MemberState, Offset, OffsetResetTarget, PartitionSelector, Record,
-    Timestamp, TopicPartition,
-};
+use taffrail::admin::{GroupState, MemberState, OffsetResetTarget};
+use taffrail::consumer::{Assignor, CommittedOffset, PartitionSelector};
+use taffrail::{Error, Offset, Record, Timestamp, TopicPartition};
 
 use crate::support::consumers::{ConsumerFixture, join_and_drain};
 

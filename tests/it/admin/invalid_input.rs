@@ -1,14 +1,17 @@
 //! Tests that a `Log` rejects invalid input with a specific error and leaves its state unchanged.
 
-
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Barrier};
 use std::time::Duration;
 
+use taffrail::clock::{Clock, ManualClock, MonotonicTime};
+use taffrail::config::{CleanupPolicy, Retention, TimestampType};
+use taffrail::consumer::{PartitionSelector, StartOffset};
+use taffrail::producer::BufferFullPolicy;
+use taffrail::storage::MemoryStorage;
 use taffrail::{
-    Acks, BatchBuilder, BufferFullPolicy, CleanupPolicy, Clock, Error, ErrorKind, Log, ManualClock, MemoryStorage,
-    MonotonicTime, Offset, Partition, PartitionConfig, PartitionSelector, ReadOptions, Reader, Record, Result,
-    Retention, StartOffset, Timestamp, TimestampType, TopicConfig,
+    Acks, BatchBuilder, Error, ErrorKind, Log, Offset, Partition, PartitionConfig, ReadOptions, Reader, Record, Result,
+    Timestamp, TopicConfig,
 };
 
 use crate::support::trees::{copy_tree, snapshot_directory, snapshot_storage};
@@ -211,7 +214,7 @@ fn rejects_oversized_records() {
     let error = assert_rejected(&storage, &log, |_| producer.send("orders", Record::new(&value)));
     assert!(matches!(error, Error::RecordTooLarge { size: 70_000.., limit: 65_536 }), "{error}");
     let error = assert_rejected(&storage, &log, |_| {
-        producer.send("small", Record::new(&value[..2_000])).and_then(taffrail::Delivery::wait)
+        producer.send("small", Record::new(&value[..2_000])).and_then(taffrail::producer::Delivery::wait)
     });
     assert!(matches!(error, Error::BatchTooLarge { size: 2_000.., limit: 1_000 }), "{error}");
     assert_eq!(log.partition("small", 0).unwrap().log_end_offset(), end);

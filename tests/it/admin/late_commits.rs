@@ -3,7 +3,8 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use taffrail::{BatchBuilder, Error, Fault, Log, MemoryStorage, OperationKind, Record, TopicConfig};
+use taffrail::storage::{Fault, MemoryStorage, OperationKind};
+use taffrail::{BatchBuilder, Error, Log, Record, TopicConfig};
 
 fn open_with_topic(storage: &MemoryStorage) -> Log {
     let log = Log::builder("data").storage(storage.shared()).background_threads(false).open().unwrap();

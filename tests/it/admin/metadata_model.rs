@@ -3,16 +3,19 @@
 //!
 //! By default a crash is injected at every third storage operation. Set `TAFFRAIL_CRASH_STRIDE=1` to test all of them.
 
-
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use taffrail::clock::ManualClock;
+use taffrail::config::Retention;
+use taffrail::partition::ReadLimit;
+use taffrail::storage::{Fault, MemoryStorage, OperationKind, Storage};
+use taffrail::types::TopicId;
 use taffrail::{
-    BatchBuilder, Error, ErrorKind, Fault, Log, ManualClock, MemoryStorage, Offset, OperationKind, Partition,
-    ReadLimit, ReadOptions, Record, Result, Retention, Storage, Timestamp, TopicConfig, TopicId,
+    BatchBuilder, Error, ErrorKind, Log, Offset, Partition, ReadOptions, Record, Result, Timestamp, TopicConfig,
 };
 
 use crate::support::{env_count, seeds};

@@ -3,10 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use taffrail::{
-    Acks, Clock, Durability, Error, Fault, Log, ManualClock, MemoryStorage, Offset, OperationKind, Record, Timestamp,
-    TopicConfig, TopicId,
-};
+use taffrail::clock::{Clock, ManualClock};
+use taffrail::config::Durability;
+use taffrail::storage::{Fault, MemoryStorage, OperationKind};
+use taffrail::types::TopicId;
+use taffrail::{Acks, Error, Log, Offset, Record, Timestamp, TopicConfig};
 
 fn open(storage: &MemoryStorage, clock: &Arc<ManualClock>) -> Log {
     let clock: Arc<dyn Clock> = Arc::clone(clock) as _;

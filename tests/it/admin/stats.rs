@@ -4,7 +4,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use taffrail::{Clock, Error, Log, ManualClock, MemoryStorage, Record, Retention, Timestamp, TopicConfig};
+use taffrail::clock::{Clock, ManualClock};
+use taffrail::config::Retention;
+use taffrail::storage::MemoryStorage;
+use taffrail::{Error, Log, Record, Timestamp, TopicConfig};
 
 fn open(storage: &MemoryStorage, clock: &Arc<ManualClock>) -> Log {
     let builder =
@@ -81,7 +84,7 @@ fn append_counters_include_deleted_records() {
     assert_eq!((after.appended_records, after.appended_bytes), (10, before.bytes));
     let partition = log.partition("orders", 0).unwrap();
     send(&log, "orders", 0, 3);
-    partition.truncate_to(taffrail::Offset(11), taffrail::TruncateMode::Force).unwrap();
+    partition.truncate_to(taffrail::Offset(11), taffrail::partition::TruncateMode::Force).unwrap();
     log.stats().unwrap();
     send(&log, "orders", 0, 1);
     assert_eq!(log.stats().unwrap().appended_records, 12, "records truncated before the next sample are not counted");

@@ -3,10 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use taffrail::{
-    BatchBuilder, Error, Log, MemoryStorage, Offset, Partition, PartitionConfig, ReadOptions, Record, Retention,
-    TopicConfig,
-};
+use taffrail::config::Retention;
+use taffrail::storage::MemoryStorage;
+use taffrail::{BatchBuilder, Error, Log, Offset, Partition, PartitionConfig, ReadOptions, Record, TopicConfig};
 
 fn append(partition: &Partition, values: &[&str]) {
     let mut batch = BatchBuilder::new();
@@ -177,7 +176,8 @@ fn producer_uses_current_topic_config() {
     assert!(matches!(producer.send("orders", Record::new(&large)), Err(Error::BatchTooLarge { limit: 1000, .. })));
     log.set_topic_config("orders", config.max_message_bytes(5000)).unwrap();
     producer.send("orders", Record::new(&large)).unwrap().wait().unwrap();
-    log.set_topic_config("orders", TopicConfig::new().cleanup_policy(taffrail::CleanupPolicy::Compact)).unwrap();
+    log.set_topic_config("orders", TopicConfig::new().cleanup_policy(taffrail::config::CleanupPolicy::Compact))
+        .unwrap();
     assert!(matches!(producer.send("orders", Record::new("no key")), Err(Error::NullKey { .. })));
     producer.send("orders", Record::new("a key").key("k")).unwrap().wait().unwrap();
 }

@@ -2,25 +2,19 @@
 //!
 //! After recovery, each segment group must be entirely old or entirely new, never mixed or missing.
 
-mod support {
-    #![allow(dead_code, reason = "this test binary uses only some of the helpers")]
-    pub(crate) mod compacted;
-
-    /// Parses the environment variable `name`, or returns `default` if it is unset.
-    pub(crate) fn env_count(name: &str, default: u64) -> u64 {
-        std::env::var(name).map_or(default, |text| text.parse().unwrap())
-    }
-}
-
 use std::sync::Arc;
 
 use bytes::Bytes;
-use support::compacted::*;
-use support::env_count;
-use taffrail::{
-    CleanerConfig, CleanupPolicy, CompactionStatus, CompactionStopReason, Durability, Fault, IsolationLevel,
-    ManualClock, MemoryStorage, Offset, OperationKind, Partition, PartitionConfig, Timestamp, TransactionResult,
-};
+use taffrail::clock::ManualClock;
+use taffrail::config::{CleanerConfig, CleanupPolicy, Durability};
+use taffrail::partition::{CompactionStatus, CompactionStopReason};
+use taffrail::record::TransactionResult;
+use taffrail::storage::{Fault, MemoryStorage, OperationKind};
+use taffrail::types::IsolationLevel;
+use taffrail::{Offset, Partition, PartitionConfig, Timestamp};
+
+use crate::support::compacted::*;
+use crate::support::env_count;
 
 /// Writes data that produces both multi-segment groups whose last segment is fully superseded, and groups that are
 /// split into several segments.

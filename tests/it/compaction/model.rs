@@ -9,20 +9,20 @@
 //! - A transaction's marker remains as long as any of its batches does.
 //! - Read-committed readers see exactly the committed records below the last stable offset.
 
-mod support {
-    pub(crate) mod compacted;
-}
-
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use proptest::prelude::*;
-use support::compacted::*;
-use taffrail::{
-    CleanerConfig, CleanupPolicy, Clock, CompactionStatus, CompactionStopReason, Error, IsolationLevel, ManualClock,
-    MemoryStorage, Offset, Partition, PartitionConfig, Ratio, Timestamp, TransactionResult, TruncateMode,
-};
+use taffrail::clock::{Clock, ManualClock};
+use taffrail::config::{CleanerConfig, CleanupPolicy, Ratio};
+use taffrail::partition::{CompactionStatus, CompactionStopReason, TruncateMode};
+use taffrail::record::TransactionResult;
+use taffrail::storage::MemoryStorage;
+use taffrail::types::IsolationLevel;
+use taffrail::{Error, Offset, Partition, PartitionConfig, Timestamp};
+
+use crate::support::compacted::*;
 
 const DELETE_RETENTION_MS: u16 = 500;
 

@@ -4,18 +4,18 @@
 //! still lists the transaction as open. Replaying the log from that snapshot would never find the marker, and the last
 //! stable offset would never advance.
 
-mod support {
-    pub(crate) mod compacted;
-}
-
 use std::sync::Arc;
 use std::time::Duration;
 
-use support::compacted::*;
-use taffrail::{
-    Clock, Durability, Fault, IsolationLevel, ManualClock, MemoryStorage, Offset, Partition, PartitionConfig,
-    Timestamp, TransactionResult, TruncateMode,
-};
+use taffrail::clock::{Clock, ManualClock};
+use taffrail::config::Durability;
+use taffrail::partition::TruncateMode;
+use taffrail::record::TransactionResult;
+use taffrail::storage::{Fault, MemoryStorage};
+use taffrail::types::IsolationLevel;
+use taffrail::{Offset, Partition, PartitionConfig, Timestamp};
+
+use crate::support::compacted::*;
 
 fn base_config(durability: Durability) -> PartitionConfig {
     config()

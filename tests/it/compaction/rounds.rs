@@ -1,17 +1,15 @@
 //! Tests for the life cycle of a compaction round: interruption, `compact_all` during a round, the cost of the segment
 //! swap, and retries.
 
-mod support {
-    pub(crate) mod compacted;
-}
-
 use std::time::Duration;
 
-use support::compacted::*;
-use taffrail::{
-    CleanerConfig, CleanupPolicy, Clock, CompactionStatus, CompactionStopReason, Error, ErrorKind, Fault,
-    MemoryStorage, OperationKind, Partition, Timestamp,
-};
+use taffrail::clock::Clock;
+use taffrail::config::{CleanerConfig, CleanupPolicy};
+use taffrail::partition::{CompactionStatus, CompactionStopReason};
+use taffrail::storage::{Fault, MemoryStorage, OperationKind};
+use taffrail::{Error, ErrorKind, Partition, Timestamp};
+
+use crate::support::compacted::*;
 
 /// Appends 20 records with three distinct keys in four segments. Values count up from `first`.
 fn fill(partition: &Partition, first: u64) {

@@ -1,22 +1,21 @@
 //! Example-based tests for each log compaction rule.
 
-mod support {
-    pub(crate) mod compacted;
-}
-
 use std::sync::Arc;
 use std::time::Duration;
 
-use support::compacted::*;
-use taffrail::{
-    BatchBuilder, CleanerConfig, CleanupPolicy, Clock, ClockReading, CompactionStatus, CompactionStopReason,
-    Compression, Durability, Error, Fault, IsolationLevel, ManualClock, MemoryStorage, Offset, OperationKind,
-    Partition, Ratio, ReadOptions, Retention, Storage, Timestamp, TransactionResult, TruncateMode,
-};
+use taffrail::clock::{Clock, ClockReading, ManualClock};
+use taffrail::config::{CleanerConfig, CleanupPolicy, Durability, Ratio, Retention};
+use taffrail::partition::{CompactionStatus, CompactionStopReason, TruncateMode};
+use taffrail::record::TransactionResult;
+use taffrail::storage::{Fault, MemoryStorage, OperationKind, Storage};
+use taffrail::types::{Compression, IsolationLevel};
+use taffrail::{BatchBuilder, Error, Offset, Partition, ReadOptions, Timestamp};
+
+use crate::support::compacted::*;
 
 const HUNDRED_MS: Duration = Duration::from_millis(100);
 
-fn compact(partition: &Partition, millis: i64) -> taffrail::CompactionReport {
+fn compact(partition: &Partition, millis: i64) -> taffrail::partition::CompactionReport {
     let report = partition.compact_all(at_millis(millis)).unwrap();
     assert_eq!(report.stop_reason, CompactionStopReason::Complete);
     report

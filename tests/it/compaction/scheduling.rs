@@ -1,21 +1,21 @@
 //! Tests for the log cleaner of a `Log`: scheduling, throttling and error reporting.
 
-mod support {
-    pub(crate) mod compacted;
-    #[allow(dead_code, reason = "this test binary uses only some of the helpers")]
-    pub(crate) mod kafka;
-}
-
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use support::compacted::{at_millis, batch_layout, headers, read, record_lines};
-use support::kafka::{check_content, copy_fixture};
+use taffrail::clock::ManualClock;
+use taffrail::config::{CleanerConfig, CleanupPolicy};
+use taffrail::partition::CompactionStopReason;
+use taffrail::storage::MemoryStorage;
+use taffrail::types::IsolationLevel;
 use taffrail::{
-    BatchBuilder, CleanerConfig, CleanupPolicy, CompactionStopReason, Error, IsolationLevel, Log, LogBuilder,
-    ManualClock, MemoryStorage, Offset, Partition, PartitionConfig, ReadOptions, Record, Timestamp, TopicConfig,
+    BatchBuilder, Error, Log, LogBuilder, Offset, Partition, PartitionConfig, ReadOptions, Record, Timestamp,
+    TopicConfig,
 };
+
+use crate::support::compacted::{at_millis, batch_layout, headers, read, record_lines};
+use crate::support::kafka::{check_content, copy_fixture};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -54,7 +54,7 @@ fn append(partition: &Partition, keys: u64, records: u64) {
 }
 
 fn record_count(partition: &Partition) -> u32 {
-    headers(partition).iter().map(taffrail::BatchHeader::record_count).sum()
+    headers(partition).iter().map(taffrail::record::BatchHeader::record_count).sum()
 }
 
 #[test]
@@ -229,7 +229,7 @@ fn background_compaction_runs_during_appends() {
     let directory = tempfile::tempdir().unwrap();
     let cleaner = CleanerConfig::new().backoff(Duration::from_millis(1));
     let log = Log::builder(directory.path().join("data")).cleaner(cleaner).open().unwrap();
-    let config = compacted_topic(1).durability(taffrail::Durability::Os).segment_bytes(256 << 10);
+    let config = compacted_topic(1).durability(taffrail::config::Durability::Os).segment_bytes(256 << 10);
     log.create_topic("a", config).unwrap();
     let partition = log.partition("a", 0).unwrap();
     let mut appended = 0_u64;

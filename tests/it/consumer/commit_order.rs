@@ -2,12 +2,14 @@
 //!
 //! Guards against a commit that is retried after a stale epoch overwriting later commits.
 
-
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use taffrail::{GroupConfig, Log, MemoryStorage, Offset, PartitionSelector, Record, TopicConfig};
+use taffrail::config::GroupConfig;
+use taffrail::consumer::PartitionSelector;
+use taffrail::storage::MemoryStorage;
+use taffrail::{Log, Offset, Record, TopicConfig};
 
 use crate::support::env_count;
 

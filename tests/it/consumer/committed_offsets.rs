@@ -1,15 +1,15 @@
 //! Tests that committed offsets survive restarts, crashes and reassignment, and that uncommitted records are
 //! redelivered.
 
-
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use taffrail::{
-    Clock, CommittedOffset, Consumer, Error, Fault, LeaderEpoch, Log, MemoryStorage, MonotonicTime, Offset,
-    OffsetResetPolicy, Record, StartOffset, SystemClock, Timestamp, TopicConfig,
-};
+use taffrail::clock::{Clock, MonotonicTime, SystemClock};
+use taffrail::consumer::{CommittedOffset, OffsetResetPolicy, StartOffset};
+use taffrail::storage::{Fault, MemoryStorage};
+use taffrail::types::LeaderEpoch;
+use taffrail::{Consumer, Error, Log, Offset, Record, Timestamp, TopicConfig};
 
 use crate::support::consumers::{ConsumerFixture, committed_offset, drain, join_and_drain};
 
@@ -162,7 +162,7 @@ fn committed_epoch_detects_truncation() {
     consumer.commit().unwrap();
     consumer.close().unwrap();
     let partition = fixture.log.partition("orders", 0).unwrap();
-    partition.truncate_to(Offset(2), taffrail::TruncateMode::Force).unwrap();
+    partition.truncate_to(Offset(2), taffrail::partition::TruncateMode::Force).unwrap();
     partition.begin_leader_epoch(LeaderEpoch(7)).unwrap();
     fixture.send("orders", 0, 8);
     let mut consumer = fixture.member("orders").offset_reset_policy(OffsetResetPolicy::Latest).open().unwrap();

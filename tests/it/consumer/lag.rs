@@ -4,10 +4,11 @@ use std::sync::Arc;
 use std::sync::mpsc;
 use std::time::Duration;
 
-use taffrail::{
-    Clock, LagAlert, Log, ManualClock, MemoryStorage, Offset, Record, Retention, RetentionMargin, Timestamp,
-    TopicConfig,
-};
+use taffrail::clock::{Clock, ManualClock};
+use taffrail::config::Retention;
+use taffrail::lag::{LagAlert, RetentionMargin};
+use taffrail::storage::MemoryStorage;
+use taffrail::{Log, Offset, Record, Timestamp, TopicConfig};
 
 const DAY: Duration = Duration::from_secs(86_400);
 
@@ -82,7 +83,7 @@ fn monitor_runs_in_background() {
     let directory = tempfile::tempdir().unwrap();
     let log = Log::open(directory.path().join("data")).unwrap();
     log.create_topic("orders", TopicConfig::new().retention(Retention::forever().age(DAY))).unwrap();
-    let now = taffrail::SystemClock.wall();
+    let now = taffrail::clock::SystemClock.wall();
     produce(&log, 5, Timestamp(now.0 - 80_000_000));
     consume(&log, "billing", 2);
     let (alert_tx, alerts) = mpsc::channel();
@@ -108,7 +109,7 @@ fn alert_callback_can_close_log() {
     let path = directory.path().join("data");
     let log = Log::open(&path).unwrap();
     log.create_topic("orders", TopicConfig::new().retention(Retention::forever().age(DAY))).unwrap();
-    produce(&log, 5, Timestamp(taffrail::SystemClock.wall().0 - 80_000_000));
+    produce(&log, 5, Timestamp(taffrail::clock::SystemClock.wall().0 - 80_000_000));
     consume(&log, "billing", 2);
     let (closed_tx, closed_rx) = mpsc::channel();
     let mut handle = Some(log.clone());
@@ -133,7 +134,7 @@ fn alert_callback_can_close_log_during_concurrent_close() {
     let directory = tempfile::tempdir().unwrap();
     let log = Log::open(directory.path().join("data")).unwrap();
     log.create_topic("orders", TopicConfig::new().retention(Retention::forever().age(DAY))).unwrap();
-    produce(&log, 5, Timestamp(taffrail::SystemClock.wall().0 - 80_000_000));
+    produce(&log, 5, Timestamp(taffrail::clock::SystemClock.wall().0 - 80_000_000));
     consume(&log, "billing", 2);
     let (alerted_tx, alerted_rx) = mpsc::channel();
     let (closed_tx, closed_rx) = mpsc::channel();

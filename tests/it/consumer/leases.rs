@@ -1,11 +1,12 @@
 //! Tests that a disconnected or stalled consumer stops returning records once another member could own its partitions.
 
-
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use taffrail::{Clock, Fault, Log, ManualClock, MemoryStorage, MonotonicTime, Offset, Record, Timestamp, TopicConfig};
+use taffrail::clock::{Clock, ManualClock, MonotonicTime};
+use taffrail::storage::{Fault, MemoryStorage};
+use taffrail::{Log, Offset, Record, Timestamp, TopicConfig};
 
 use crate::support::consumers::{ConsumerFixture, RecordingListener, join_and_drain};
 

@@ -1,11 +1,12 @@
 //! Tests group membership: consumers that join, close, are dropped, time out and rejoin.
 
-
 use std::time::Duration;
 
 use taffrail::Error;
 
-use crate::support::consumers::{ConsumerFixture, RecordingListener, assigned_names, committed_offset, drain, join_and_drain};
+use crate::support::consumers::{
+    ConsumerFixture, RecordingListener, assigned_names, committed_offset, drain, join_and_drain,
+};
 
 #[test]
 fn first_poll_waits_for_assignment() {
@@ -284,13 +285,15 @@ fn waker_interrupts_poll() {
     assert_eq!(consumer.paused(), consumer.assignment());
     consumer.waker().wake();
     assert!(consumer.poll(Duration::MAX).unwrap().is_empty());
-    consumer.resume(taffrail::PartitionSelector::All).unwrap();
+    consumer.resume(taffrail::consumer::PartitionSelector::All).unwrap();
     assert!(consumer.paused().is_empty());
     drop(consumer);
 
     let mut consumer = fixture.member("orders").open().unwrap();
     let is_offsets_topic = |path: &std::path::Path| path.to_string_lossy().contains("__consumer_offsets");
-    fixture.storage.fail_when(move |operation| is_offsets_topic(&operation.path).then_some(taffrail::Fault::Io));
+    fixture
+        .storage
+        .fail_when(move |operation| is_offsets_topic(&operation.path).then_some(taffrail::storage::Fault::Io));
     consumer.waker().wake();
     assert!(consumer.poll(Duration::MAX).unwrap().is_empty());
     assert_eq!(consumer.member_id(), None);

@@ -1,13 +1,15 @@
 //! Tests rebalance listener callbacks, their order, and the consumer state that survives a rebalance.
 
-
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use taffrail::{Consumer, Error, Offset, RebalanceContext, RebalanceListener, Result, TopicPartition};
+use taffrail::consumer::{RebalanceContext, RebalanceListener};
+use taffrail::{Consumer, Error, Offset, Result, TopicPartition};
 
-use crate::support::consumers::{ConsumerFixture, RecordingListener, assigned_names, committed_offset, drain, join_and_drain};
+use crate::support::consumers::{
+    ConsumerFixture, RecordingListener, assigned_names, committed_offset, drain, join_and_drain,
+};
 
 /// Joins two consumers, of which the first uses `listener`. The rebalance is still pending on return.
 fn join_two_members(fixture: &ConsumerFixture, listener: &RecordingListener) -> (Consumer, Consumer) {
@@ -200,7 +202,7 @@ fn retained_partitions_keep_their_state() {
 #[test]
 fn blocked_poll_takes_part_in_rebalance() {
     let directory = tempfile::tempdir().unwrap();
-    let groups = taffrail::GroupConfig::new().heartbeat_interval(Duration::from_millis(50));
+    let groups = taffrail::config::GroupConfig::new().heartbeat_interval(Duration::from_millis(50));
     let log = taffrail::Log::builder(directory.path().join("data")).groups(groups).open().unwrap();
     log.create_topic("orders", taffrail::TopicConfig::new().partitions(2)).unwrap();
     let mut first = log.consumer("g").subscribe(["orders"]).open().unwrap();
@@ -323,7 +325,7 @@ fn lost_partitions_are_unassigned_if_listener_panics() {
 }
 
 /// A listener whose revocation callback exceeds the maximum poll interval.
-struct SlowListener(RecordingListener, taffrail::Log, Arc<taffrail::ManualClock>);
+struct SlowListener(RecordingListener, taffrail::Log, Arc<taffrail::clock::ManualClock>);
 
 impl RebalanceListener for SlowListener {
     fn on_partitions_revoked(

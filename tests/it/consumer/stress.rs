@@ -8,17 +8,15 @@
 //!
 //! `TAFFRAIL_GROUP_RECORDS` sets the number of records, and `TAFFRAIL_GROUP_CHANGES` the number of membership changes.
 
-
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use taffrail::{
-    Consumer, ConsumerRecords, Durability, Error, GroupConfig, Log, RebalanceContext, RebalanceListener, Record,
-    Result, TopicConfig, TopicPartition,
-};
+use taffrail::config::{Durability, GroupConfig};
+use taffrail::consumer::{ConsumerRecords, RebalanceContext, RebalanceListener};
+use taffrail::{Consumer, Error, Log, Record, Result, TopicConfig, TopicPartition};
 
 use crate::support::env_count;
 

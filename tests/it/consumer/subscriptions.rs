@@ -1,11 +1,14 @@
 //! Tests subscriptions: missing topics, patterns, added partitions and resubscribing.
 
-
 use std::time::Duration;
 
-use taffrail::{Assignor, Error, Fault, Offset, StartOffset, Timestamp, TopicConfig};
+use taffrail::consumer::{Assignor, StartOffset};
+use taffrail::storage::Fault;
+use taffrail::{Error, Offset, Timestamp, TopicConfig};
 
-use crate::support::consumers::{ConsumedRecord, ConsumerFixture, RecordingListener, assigned_names, drain, join_and_drain};
+use crate::support::consumers::{
+    ConsumedRecord, ConsumerFixture, RecordingListener, assigned_names, drain, join_and_drain,
+};
 
 #[test]
 fn missing_topic_is_assigned_once_created() {

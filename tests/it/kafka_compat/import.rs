@@ -1,14 +1,17 @@
 //! Tests that a log imports partition directories that are missing from its cluster metadata: a Kafka broker's topics
 //! and standalone partitions.
 
-
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use taffrail::clock::ManualClock;
+use taffrail::config::{Durability, Retention};
+use taffrail::partition::ReadLimit;
+use taffrail::storage::MemoryStorage;
+use taffrail::types::LeaderEpoch;
 use taffrail::{
-    BatchBuilder, Durability, Error, LeaderEpoch, Log, ManualClock, MemoryStorage, Offset, Partition, PartitionConfig,
-    ReadLimit, ReadOptions, Record, Retention, Timestamp, TopicConfig,
+    BatchBuilder, Error, Log, Offset, Partition, PartitionConfig, ReadOptions, Record, Timestamp, TopicConfig,
 };
 
 use crate::support::kafka::{check_content, check_epochs, check_timestamps, copy_fixture};

@@ -1,12 +1,13 @@
 //! Tests that a partition directory written by Kafka can be opened, read and appended to, with the same results as in
 //! Kafka.
 
-
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use taffrail::{BatchBuilder, Durability, IsolationLevel, LeaderEpoch, Offset, Partition, PartitionConfig, Record};
+use taffrail::config::Durability;
+use taffrail::types::{IsolationLevel, LeaderEpoch};
+use taffrail::{BatchBuilder, Offset, Partition, PartitionConfig, Record};
 
 use crate::support::kafka::{check_content, check_epochs, check_timestamps, copy_fixture, fixture_path, read_all};
 

@@ -7,25 +7,24 @@
     reason = "a test may panic"
 )]
 
-
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
 use serde_json::Value;
-use taffrail::{
-    FileStorage, Offset, ReadBounds, RecoveryOptions, Segment, SegmentConfig, SegmentReader, Storage, Timestamp,
-};
+use taffrail::segment::{ReadBounds, RecoveryOptions, SegmentConfig, SegmentReader};
+use taffrail::storage::{FileStorage, Storage};
+use taffrail::{Offset, Segment, Timestamp};
 
-use crate::support::segments::SegmentDir;
 use crate::support;
+use crate::support::segments::SegmentDir;
 
 const INTERVAL: u32 = 4096;
 
 struct Fixture {
     expected: Value,
     segments: Vec<Segment>,
-    epochs: Vec<(taffrail::LeaderEpoch, Offset)>,
+    epochs: Vec<(taffrail::types::LeaderEpoch, Offset)>,
 }
 
 fn as_u64(value: &Value) -> u64 {
@@ -52,7 +51,7 @@ fn load_fixture(dir: &SegmentDir, skip: impl Fn(&str) -> bool) -> Fixture {
     let segments = bases.map(|base| dir.load_segment(base, &config())).collect();
     let epochs = expected["leader_epochs"].as_array().unwrap().iter();
     let epochs = epochs
-        .map(|e| (taffrail::LeaderEpoch(as_u64(&e["epoch"]) as i32), Offset(as_u64(&e["start_offset"]))))
+        .map(|e| (taffrail::types::LeaderEpoch(as_u64(&e["epoch"]) as i32), Offset(as_u64(&e["start_offset"]))))
         .collect();
     Fixture { expected, segments, epochs }
 }
@@ -149,7 +148,7 @@ fn timestamp_lookups_match_kafka() {
                 actual
             });
             let expected = lookup["found"].as_object().map(|record| {
-                let epoch = taffrail::LeaderEpoch(as_u64(&record["leader_epoch"]) as i32);
+                let epoch = taffrail::types::LeaderEpoch(as_u64(&record["leader_epoch"]) as i32);
                 (Timestamp(record["timestamp"].as_i64().unwrap()), Offset(as_u64(&record["offset"])), Some(epoch))
             });
             assert_eq!(hit, expected, "{} {target}", dir.name);

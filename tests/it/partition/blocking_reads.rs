@@ -1,15 +1,15 @@
 //! Tests that a waiting reader takes no lock that the writer holds during I/O. Otherwise a slow sync would make it
 //! overrun its `max_wait`.
 
-
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use taffrail::{
-    BatchBuilder, Durability, LeaderEpoch, MemoryStorage, Offset, Partition, PartitionConfig, ReadLimit, ReadOptions,
-    Record,
-};
+use taffrail::config::Durability;
+use taffrail::partition::ReadLimit;
+use taffrail::storage::MemoryStorage;
+use taffrail::types::LeaderEpoch;
+use taffrail::{BatchBuilder, Offset, Partition, PartitionConfig, ReadOptions, Record};
 
 use crate::support::hooked_storage::{HookPoint, HookedStorage};
 

@@ -7,10 +7,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use taffrail::{
-    BatchBuilder, Clock, Durability, Error, FileStorage, IsolationLevel, Offset, Partition, PartitionConfig, ReadLimit,
-    ReadMode, ReadOptions, Record, Retention, SystemClock, Timestamp, TruncateMode,
-};
+use taffrail::clock::{Clock, SystemClock};
+use taffrail::config::{Durability, Retention};
+use taffrail::partition::{ReadLimit, TruncateMode};
+use taffrail::storage::{FileStorage, ReadMode};
+use taffrail::types::IsolationLevel;
+use taffrail::{BatchBuilder, Error, Offset, Partition, PartitionConfig, ReadOptions, Record, Timestamp};
 
 const RECORDS_PER_BATCH: u64 = 4;
 
@@ -36,7 +38,7 @@ fn fill_batch(base: u64, generation: u64, builder: &mut BatchBuilder) {
 
 /// Asserts that offsets are contiguous and match the values, and that no batch mixes generations. Returns the record
 /// count.
-fn check(fetched: &taffrail::FetchData, from: Offset) -> u64 {
+fn check(fetched: &taffrail::partition::FetchData, from: Offset) -> u64 {
     let mut expected_base = None;
     let mut count = 0;
     for batch in fetched.batches() {

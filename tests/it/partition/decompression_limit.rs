@@ -2,9 +2,9 @@
 //! read.
 #![cfg(feature = "lz4")]
 
-use taffrail::{
-    BatchBuilder, Compression, Error, MemoryStorage, Offset, Partition, PartitionConfig, ReadOptions, Record,
-};
+use taffrail::storage::MemoryStorage;
+use taffrail::types::Compression;
+use taffrail::{BatchBuilder, Error, Offset, Partition, PartitionConfig, ReadOptions, Record};
 
 fn batch(bytes: usize, compression: Compression) -> BatchBuilder {
     let mut batch = BatchBuilder::new().compression(compression);

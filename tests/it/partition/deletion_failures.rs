@@ -3,10 +3,10 @@
 
 use std::sync::Arc;
 
-use taffrail::{
-    BatchBuilder, ClockReading, Fault, ManualClock, MemoryStorage, MonotonicTime, Offset, OperationKind, Partition,
-    PartitionConfig, Record, Retention, Timestamp,
-};
+use taffrail::clock::{ClockReading, ManualClock, MonotonicTime};
+use taffrail::config::Retention;
+use taffrail::storage::{Fault, MemoryStorage, OperationKind};
+use taffrail::{BatchBuilder, Offset, Partition, PartitionConfig, Record, Timestamp};
 
 fn open(storage: &MemoryStorage, retention: Retention) -> Partition {
     let config = PartitionConfig::new().segment_bytes(1_500).retention(retention);

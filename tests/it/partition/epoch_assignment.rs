@@ -1,8 +1,11 @@
 //! Tests that a leader epoch is never reused, even if all of its records are lost. Readers and followers rely on epochs
 //! to detect log truncation (KIP-320).
 
-
-use taffrail::{HighWatermarkMode, LeaderEpoch, MemoryStorage, Offset, Partition, PartitionConfig, TruncateMode};
+use taffrail::config::HighWatermarkMode;
+use taffrail::partition::TruncateMode;
+use taffrail::storage::MemoryStorage;
+use taffrail::types::LeaderEpoch;
+use taffrail::{Offset, Partition, PartitionConfig};
 
 use crate::support::wal::{append, append_as_follower, append_unsynced, config, leader_batch, open};
 

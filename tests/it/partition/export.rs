@@ -1,15 +1,15 @@
 //! Tests that an export of an open partition is either a consistent snapshot or cannot be opened.
 
-
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
 
-use taffrail::{
-    EndTxnMarker, Error, ErrorKind, Fault, FileStorage, HighWatermarkMode, IsolationLevel, MemoryStorage, Offset,
-    OperationKind, Partition, ProducerEpoch, ProducerId, ReadOptions, Sequence, Storage, Timestamp, TransactionResult,
-    TruncateMode, marker_batch, set_base_offset,
-};
+use taffrail::config::HighWatermarkMode;
+use taffrail::partition::TruncateMode;
+use taffrail::record::{EndTxnMarker, TransactionResult, marker_batch, set_base_offset};
+use taffrail::storage::{Fault, FileStorage, MemoryStorage, OperationKind, Storage};
+use taffrail::types::{IsolationLevel, ProducerEpoch, ProducerId, Sequence};
+use taffrail::{Error, ErrorKind, Offset, Partition, ReadOptions, Timestamp};
 
 use crate::support::hooked_storage::{HookPoint, HookedStorage};
 use crate::support::wal::{append, append_as_follower, batch, config, open, read_all, try_open};

@@ -1,7 +1,8 @@
 //! Tests that a corrupt `partition.metadata` does not fail an export. The records matter more than the topic id, so the
 //! file is omitted.
 
-use taffrail::{BatchBuilder, MemoryStorage, Offset, Partition, PartitionConfig, ReadOptions, Record};
+use taffrail::storage::MemoryStorage;
+use taffrail::{BatchBuilder, Offset, Partition, PartitionConfig, ReadOptions, Record};
 
 #[test]
 fn export_omits_corrupt_partition_metadata() {

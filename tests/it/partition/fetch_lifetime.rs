@@ -5,10 +5,9 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use taffrail::{
-    BatchBuilder, FileStorage, MemoryStorage, Offset, Partition, PartitionConfig, ReadMode, ReadOptions, Record,
-    Storage, Timestamp, TruncateMode,
-};
+use taffrail::partition::TruncateMode;
+use taffrail::storage::{FileStorage, MemoryStorage, ReadMode, Storage};
+use taffrail::{BatchBuilder, Offset, Partition, PartitionConfig, ReadOptions, Record, Timestamp};
 
 fn open(storage: &Arc<dyn Storage>, path: &Path) -> Partition {
     let config = PartitionConfig::new().segment_bytes(90 << 10).index_interval_bytes(4096);

@@ -1,12 +1,14 @@
 //! Tests for follower appends: acknowledged batches are readable, and rejected appends have no effect.
 
+use taffrail::config::HighWatermarkMode;
+use taffrail::partition::ReadLimit;
+use taffrail::record::BatchHeader;
+use taffrail::storage::MemoryStorage;
+use taffrail::types::LeaderEpoch;
+use taffrail::{Error, ErrorKind, Offset, ReadOptions};
 
-use taffrail::{
-    BatchHeader, Error, ErrorKind, HighWatermarkMode, LeaderEpoch, MemoryStorage, Offset, ReadLimit, ReadOptions,
-};
-
-use crate::support::wal::{append, append_as_follower, config, leader_batch, offsets, open, read_all};
 use crate::support::wal;
+use crate::support::wal::{append, append_as_follower, config, leader_batch, offsets, open, read_all};
 
 /// A segment's index covers only 2^31 offsets, so a single append that spans more must roll.
 #[test]
@@ -85,7 +87,7 @@ fn earlier_epoch_replaces_empty_epoch_after_gap() {
     partition.begin_leader_epoch(LeaderEpoch(5)).unwrap();
     append_as_follower(&partition, &leader_batch(20 + (1 << 32), "x", 6)).unwrap();
     let end = Offset(20 + (1 << 32));
-    assert_eq!(partition.truncate_to(end, taffrail::TruncateMode::Force).unwrap(), end);
+    assert_eq!(partition.truncate_to(end, taffrail::partition::TruncateMode::Force).unwrap(), end);
     append_as_follower(&partition, &leader_batch(end.0, "y", 3)).unwrap();
     assert_eq!(partition.end_offset_for_epoch(LeaderEpoch(3)), Some((LeaderEpoch(3), end.plus(1))));
     assert_eq!(partition.end_offset_for_epoch(LeaderEpoch(0)), Some((LeaderEpoch(0), end)));
@@ -101,7 +103,7 @@ fn read_does_not_skip_gap_above_high_watermark() {
     partition.advance_high_watermark(Offset(6)).unwrap();
     let (mut received, mut fetch_offset) = wal::read_from(&partition, Offset(0), ReadLimit::HighWatermark).unwrap();
     assert_eq!(fetch_offset, Offset(6));
-    partition.truncate_to(Offset(6), taffrail::TruncateMode::UncommittedOnly).unwrap();
+    partition.truncate_to(Offset(6), taffrail::partition::TruncateMode::UncommittedOnly).unwrap();
     for base in 6..12 {
         append_as_follower(&partition, &leader_batch(base, "n", 1)).unwrap();
         partition.advance_high_watermark(Offset(base + 1)).unwrap();

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use taffrail::{
-    BatchBuilder, CleanupPolicy, Compression, Error, ErrorKind, Fault, HighWatermarkMode, IsolationLevel, LeaderEpoch,
-    ManualClock, MemoryStorage, Offset, Partition, PartitionConfig, ReadOptions, Record, Retention, Storage, Timestamp,
-    TimestampType,
-};
+use taffrail::clock::ManualClock;
+use taffrail::config::{CleanupPolicy, HighWatermarkMode, Retention, TimestampType};
+use taffrail::storage::{Fault, MemoryStorage, Storage};
+use taffrail::types::{Compression, IsolationLevel, LeaderEpoch};
+use taffrail::{BatchBuilder, Error, ErrorKind, Offset, Partition, PartitionConfig, ReadOptions, Record, Timestamp};
 
 const NOW: Timestamp = Timestamp(1_000_000);
 
@@ -226,7 +226,7 @@ fn tolerates_clock_moving_backwards() {
         let appended = partition.append(&mut batch(&[Record::new("v")])).unwrap();
         assert_eq!(appended.offsets.start, Offset(offset));
         appended.wait().unwrap();
-        partition.maintain(taffrail::Clock::now(&*clock)).unwrap();
+        partition.maintain(taffrail::clock::Clock::now(&*clock)).unwrap();
     }
     let fetched = partition.read(partition.log_start_offset(), ReadOptions::new()).unwrap();
     assert!(fetched.records().next().is_some());
@@ -305,7 +305,7 @@ fn follower_append_validates_before_writing() {
                 // The checksum does not cover the base offset, the length or the leader epoch. A wrong length can look
                 // like a partial batch.
                 assert!(byte < 16, "flipping bit {bit} of byte {byte} went undetected");
-                partition.truncate_to(Offset(0), taffrail::TruncateMode::Force).unwrap();
+                partition.truncate_to(Offset(0), taffrail::partition::TruncateMode::Force).unwrap();
             }
         }
     }
@@ -317,8 +317,9 @@ fn follower_append_validates_before_writing() {
     assert_eq!(appended.offsets, Offset(0)..Offset(2));
     let error = partition.append_as_follower(&valid, LeaderEpoch(0)).unwrap_err();
     assert!(matches!(error, Error::LogEndOffsetMismatch { .. }), "{error}");
-    let options =
-        ReadOptions::new().isolation_level(IsolationLevel::ReadUncommitted).up_to(taffrail::ReadLimit::LogEnd);
+    let options = ReadOptions::new()
+        .isolation_level(IsolationLevel::ReadUncommitted)
+        .up_to(taffrail::partition::ReadLimit::LogEnd);
     assert_eq!(partition.read(Offset(0), options).unwrap().records().count(), 2);
 }
 

@@ -1,7 +1,10 @@
 //! Tests the leader epoch cache against results from Kafka's `LeaderEpochFileCache` and against a simple model.
 
 use proptest::prelude::*;
-use taffrail::{Corruption, LeaderEpoch, LeaderEpochCache, Offset};
+use taffrail::Offset;
+use taffrail::error::Corruption;
+use taffrail::partition::LeaderEpochCache;
+use taffrail::types::LeaderEpoch;
 
 fn entries(list: &[(i32, u64)]) -> Vec<(LeaderEpoch, Offset)> {
     list.iter().map(|&(epoch, start)| (LeaderEpoch(epoch), Offset(start))).collect()

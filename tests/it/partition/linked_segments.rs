@@ -5,7 +5,8 @@ use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::Path;
 
-use taffrail::{BatchBuilder, Offset, Partition, PartitionConfig, ReadOptions, Record, TruncateMode};
+use taffrail::partition::TruncateMode;
+use taffrail::{BatchBuilder, Offset, Partition, PartitionConfig, ReadOptions, Record};
 
 fn open(path: &Path) -> Partition {
     Partition::open(path, PartitionConfig::new().segment_bytes(1_500).index_interval_bytes(200)).unwrap()

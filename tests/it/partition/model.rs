@@ -5,10 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use proptest::prelude::*;
-use taffrail::{
-    BatchBuilder, Clock, Compression, Durability, Error, IsolationLevel, ManualClock, MemoryStorage, Offset, Partition,
-    PartitionConfig, ReadLimit, ReadOptions, Record, Retention, Timestamp, TruncateMode,
-};
+use taffrail::clock::{Clock, ManualClock};
+use taffrail::config::{Durability, Retention};
+use taffrail::partition::{ReadLimit, TruncateMode};
+use taffrail::storage::MemoryStorage;
+use taffrail::types::{Compression, IsolationLevel};
+use taffrail::{BatchBuilder, Error, Offset, Partition, PartitionConfig, ReadOptions, Record, Timestamp};
 
 #[derive(Clone, Debug)]
 enum Step {
@@ -72,7 +74,7 @@ struct Model {
     log: Vec<ModelBatch>,
     start: u64,
     high_watermark: u64,
-    pin: Option<taffrail::RetentionPin>,
+    pin: Option<taffrail::partition::RetentionPin>,
     next_value: u64,
 }
 

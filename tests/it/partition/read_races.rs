@@ -3,14 +3,13 @@
 //! A failed read is retried if the segment list has changed. Otherwise the error is returned. A storage hook makes the
 //! change inside the read, so the tests need no threads.
 
-
 use std::io;
 use std::sync::{Arc, Mutex};
 
-use taffrail::{
-    BatchBuilder, Durability, Error, HighWatermarkMode, MemoryStorage, Offset, Partition, PartitionConfig, ReadLimit,
-    ReadOptions, Record, Storage, Timestamp, TruncateMode,
-};
+use taffrail::config::{Durability, HighWatermarkMode};
+use taffrail::partition::{ReadLimit, TruncateMode};
+use taffrail::storage::{MemoryStorage, Storage};
+use taffrail::{BatchBuilder, Error, Offset, Partition, PartitionConfig, ReadOptions, Record, Timestamp};
 
 use crate::support::hooked_storage::{HookPoint, HookedStorage};
 

@@ -1,15 +1,15 @@
 //! Regression tests for standalone partitions.
 
-
 use std::sync::Arc;
 use std::time::Duration;
 
-use taffrail::{
-    BatchBuilder, Durability, EndTxnMarker, Error, Fault, FileStorage, HighWatermarkMode, IsolationLevel, LeaderEpoch,
-    ManualClock, MemoryStorage, Offset, OperationKind, Partition, PartitionConfig, ProducerEpoch, ProducerId,
-    ReadOptions, Record, Result, Sequence, Timestamp, TransactionResult, TruncateMode, marker_batch, set_base_offset,
-    set_leader_epoch,
-};
+use taffrail::clock::ManualClock;
+use taffrail::config::{Durability, HighWatermarkMode};
+use taffrail::partition::TruncateMode;
+use taffrail::record::{EndTxnMarker, TransactionResult, marker_batch, set_base_offset, set_leader_epoch};
+use taffrail::storage::{Fault, FileStorage, MemoryStorage, OperationKind};
+use taffrail::types::{IsolationLevel, LeaderEpoch, ProducerEpoch, ProducerId, Sequence};
+use taffrail::{BatchBuilder, Error, Offset, Partition, PartitionConfig, ReadOptions, Record, Result, Timestamp};
 
 use crate::support::oracle::read_content;
 
@@ -74,8 +74,9 @@ fn leader_batch(base: u64, value: &str) -> Vec<u8> {
 
 /// Returns every record up to the log end offset. Offsets may have gaps.
 fn read_all(partition: &Partition) -> Vec<(u64, Vec<u8>)> {
-    let options =
-        ReadOptions::new().isolation_level(IsolationLevel::ReadUncommitted).up_to(taffrail::ReadLimit::LogEnd);
+    let options = ReadOptions::new()
+        .isolation_level(IsolationLevel::ReadUncommitted)
+        .up_to(taffrail::partition::ReadLimit::LogEnd);
     let mut records = Vec::new();
     let mut offset = partition.log_start_offset();
     while offset < partition.log_end_offset() {
@@ -147,7 +148,8 @@ fn append_succeeds_after_failed_append_across_gap() {
         ) {
             partition.reopen().unwrap();
         }
-        let fetched = partition.read(Offset(2), ReadOptions::new().up_to(taffrail::ReadLimit::LogEnd)).unwrap();
+        let fetched =
+            partition.read(Offset(2), ReadOptions::new().up_to(taffrail::partition::ReadLimit::LogEnd)).unwrap();
         assert!(fetched.next_offset() <= partition.log_end_offset(), "operation {fault_point}");
         let offset = append(&partition, 1, "near");
         let partition = open_with(&storage.kill(), config()).unwrap();
@@ -173,7 +175,10 @@ fn corrupt_transaction_indexes_are_rebuilt() {
         append(&partition, 2, "x");
     }
     partition
-        .maintain(taffrail::ClockReading { monotonic: taffrail::MonotonicTime(u64::MAX / 2), ..Default::default() })
+        .maintain(taffrail::clock::ClockReading {
+            monotonic: taffrail::clock::MonotonicTime(u64::MAX / 2),
+            ..Default::default()
+        })
         .unwrap();
     append(&partition, 1, "after");
     let expected = committed_record_offsets(&partition);
@@ -232,7 +237,7 @@ fn truncation_after_failed_deletion_is_consistent() {
 /// export.
 #[test]
 fn appends_do_not_modify_exported_segment() {
-    let check = |partition: Partition, storage: Arc<dyn taffrail::Storage>, copy: &std::path::Path| {
+    let check = |partition: Partition, storage: Arc<dyn taffrail::storage::Storage>, copy: &std::path::Path| {
         for base in [0, 1, 1 << 33] {
             let _ = partition.append_as_follower(&leader_batch(base, "old"), LeaderEpoch(0)).unwrap();
         }
@@ -571,7 +576,8 @@ fn truncation_lowers_high_watermark_checkpoint() {
     append(&partition, 1, "v");
     append(&partition, 3, "v");
     partition.advance_high_watermark(Offset(4)).unwrap();
-    let far_future = taffrail::ClockReading { monotonic: taffrail::MonotonicTime(u64::MAX / 2), ..Default::default() };
+    let far_future =
+        taffrail::clock::ClockReading { monotonic: taffrail::clock::MonotonicTime(u64::MAX / 2), ..Default::default() };
     assert!(partition.maintain(far_future).unwrap().checkpointed);
     partition.truncate_to(Offset(1), TruncateMode::Force).unwrap();
     append(&partition, 4, "new");

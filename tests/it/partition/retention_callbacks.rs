@@ -4,9 +4,10 @@
 use std::sync::mpsc;
 use std::time::Duration;
 
-use taffrail::{
-    BatchBuilder, DeletionReason, LeaderEpoch, MemoryStorage, Offset, Partition, PartitionConfig, Record, TruncateMode,
-};
+use taffrail::partition::{DeletionReason, TruncateMode};
+use taffrail::storage::MemoryStorage;
+use taffrail::types::LeaderEpoch;
+use taffrail::{BatchBuilder, Offset, Partition, PartitionConfig, Record};
 
 fn setup() -> Partition {
     let config = PartitionConfig::new().segment_bytes(1_500);

@@ -4,10 +4,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use taffrail::{
-    BatchBuilder, Clock, Durability, ManualClock, MemoryStorage, Partition, PartitionConfig, Record, Retention,
-    Timestamp,
-};
+use taffrail::clock::{Clock, ManualClock};
+use taffrail::config::{Durability, Retention};
+use taffrail::storage::MemoryStorage;
+use taffrail::{BatchBuilder, Partition, PartitionConfig, Record, Timestamp};
 
 const RETENTION_BYTES: u64 = 1000;
 

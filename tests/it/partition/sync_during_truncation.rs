@@ -3,13 +3,13 @@
 //! A sync is complete once the records appended before it started are either synced or truncated. If each truncation
 //! restarted it with a new target, syncs, exports and durability waits could block forever.
 
-
 use std::cell::Cell;
 use std::sync::{Arc, Mutex};
 
-use taffrail::{
-    BatchBuilder, Durability, Error, MemoryStorage, Offset, Partition, PartitionConfig, Record, TruncateMode,
-};
+use taffrail::config::Durability;
+use taffrail::partition::TruncateMode;
+use taffrail::storage::MemoryStorage;
+use taffrail::{BatchBuilder, Error, Offset, Partition, PartitionConfig, Record};
 
 use crate::support::hooked_storage::{HookPoint, HookedStorage};
 

@@ -1,14 +1,16 @@
 //! Tests that records below a truncation point stay durable and visible, and that later appends are not mistaken for
 //! synced or committed.
 
-
 use std::time::Duration;
 
-use taffrail::{
-    Durability, Error, HighWatermarkMode, MemoryStorage, Offset, Partition, PartitionConfig, ReadOptions, TruncateMode,
-};
+use taffrail::config::{Durability, HighWatermarkMode};
+use taffrail::partition::TruncateMode;
+use taffrail::storage::MemoryStorage;
+use taffrail::{Error, Offset, Partition, PartitionConfig, ReadOptions};
 
-use crate::support::wal::{append, append_as_follower, append_unsynced, config, far_future, leader_batch, offsets, open};
+use crate::support::wal::{
+    append, append_as_follower, append_unsynced, config, far_future, leader_batch, offsets, open,
+};
 
 fn manual_commit_config() -> PartitionConfig {
     config().high_watermark_mode(HighWatermarkMode::Manual)

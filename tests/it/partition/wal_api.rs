@@ -1,15 +1,16 @@
 //! Tests for the partition features that a database needs from its write-ahead log: conditional appends, syncing,
 //! truncation, manual commits, retention and export.
 
-
 use std::fs;
 use std::sync::Arc;
 use std::time::Duration;
 
-use taffrail::{
-    BatchBuilder, Clock, Durability, Error, HighWatermarkMode, IsolationLevel, LeaderEpoch, ManualClock, MemoryStorage,
-    Offset, Partition, PartitionConfig, ReadLimit, ReadOptions, Record, Retention, Timestamp, TruncateMode,
-};
+use taffrail::clock::{Clock, ManualClock};
+use taffrail::config::{Durability, HighWatermarkMode, Retention};
+use taffrail::partition::{ReadLimit, TruncateMode};
+use taffrail::storage::MemoryStorage;
+use taffrail::types::{IsolationLevel, LeaderEpoch};
+use taffrail::{BatchBuilder, Error, Offset, Partition, PartitionConfig, ReadOptions, Record, Timestamp};
 
 use crate::support::oracle::read_content;
 

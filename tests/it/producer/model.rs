@@ -9,15 +9,16 @@
 //!
 //! `TAFFRAIL_SEEDS` sets the number of seeds. `TAFFRAIL_SEED` replays a single one.
 
-
 use std::sync::Arc;
 use std::time::Duration;
 
-use taffrail::{
-    BatchBuilder, Clock, Durability, EndTxnMarker, Error, Fault, IsolationLevel, ManualClock, MemoryStorage, Offset,
-    Partition, PartitionConfig, ProducerEpoch, ProducerId, ReadLimit, ReadOptions, Record, Result, Retention, Sequence,
-    Timestamp, TransactionResult, TransactionVersion, TruncateMode,
-};
+use taffrail::clock::{Clock, ManualClock};
+use taffrail::config::{Durability, Retention};
+use taffrail::partition::{ReadLimit, TruncateMode};
+use taffrail::record::{EndTxnMarker, TransactionResult, TransactionVersion};
+use taffrail::storage::{Fault, MemoryStorage};
+use taffrail::types::{IsolationLevel, ProducerEpoch, ProducerId, Sequence};
+use taffrail::{BatchBuilder, Error, Offset, Partition, PartitionConfig, ReadOptions, Record, Result, Timestamp};
 
 use crate::support::seeds;
 
@@ -538,7 +539,8 @@ impl Model {
         let mut offset = Offset(self.start);
         loop {
             let fetched = self.partition.try_read(offset, options).unwrap();
-            let text = |record: taffrail::RecordView<'_>| (record.offset().0, record.value_str().unwrap().to_owned());
+            let text =
+                |record: taffrail::record::RecordView<'_>| (record.offset().0, record.value_str().unwrap().to_owned());
             records.extend(fetched.records().map(text));
             if fetched.next_offset() == offset {
                 return records;

@@ -6,7 +6,7 @@ mod flights;
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use taffrail::{DefaultPartitioner, Partitioner, PartitionerContext};
+use taffrail::producer::{DefaultPartitioner, Partitioner, PartitionerContext};
 
 fn partition_for(key: &str, partitions: u32) -> u32 {
     let context = PartitionerContext {

@@ -5,10 +5,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use taffrail::{
-    BatchBuilder, Clock, Durability, Error, ManualClock, MemoryStorage, Offset, Partition, PartitionConfig,
-    ProducerEpoch, ProducerId, Record, Result, Sequence, Timestamp,
-};
+use taffrail::clock::{Clock, ManualClock};
+use taffrail::config::Durability;
+use taffrail::storage::MemoryStorage;
+use taffrail::types::{ProducerEpoch, ProducerId, Sequence};
+use taffrail::{BatchBuilder, Error, Offset, Partition, PartitionConfig, Record, Result, Timestamp};
 
 const DIRECTORY: &str = "data/wal-0";
 const HOUR: Duration = Duration::from_secs(3_600);

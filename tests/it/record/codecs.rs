@@ -6,7 +6,10 @@ use std::io::Write;
 
 use bytes::Bytes;
 use lz4_flex::frame::{BlockMode, BlockSize, FrameEncoder, FrameInfo};
-use taffrail::{BatchBuilder, Batches, Compression, Corruption, Error, HEADER_BYTES, Record, Result, Timestamp};
+use taffrail::error::Corruption;
+use taffrail::record::{Batches, HEADER_BYTES};
+use taffrail::types::Compression;
+use taffrail::{BatchBuilder, Error, Record, Result, Timestamp};
 
 /// Returns the uncompressed payload of a batch with one record.
 fn encode_payload(value: &[u8]) -> Vec<u8> {

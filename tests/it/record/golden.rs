@@ -6,11 +6,13 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use taffrail::{
-    Batch, BatchBuilder, BatchHeader, Batches, Compression, ControlRecord, EndTxnMarker, LeaderEpoch, Offset,
-    ProducerEpoch, ProducerId, Record, Sequence, Timestamp, TimestampType, TransactionResult, marker_batch,
-    set_base_offset, set_leader_epoch, verify_checksum,
+use taffrail::config::TimestampType;
+use taffrail::record::{
+    Batch, BatchHeader, Batches, ControlRecord, EndTxnMarker, TransactionResult, marker_batch, set_base_offset,
+    set_leader_epoch, verify_checksum,
 };
+use taffrail::types::{Compression, LeaderEpoch, ProducerEpoch, ProducerId, Sequence};
+use taffrail::{BatchBuilder, Offset, Record, Timestamp};
 
 const T0: i64 = 1_700_000_000_000;
 const MAX_DECOMPRESSED_BYTES: usize = 1 << 20;
@@ -311,7 +313,7 @@ fn l_compacted_with_gaps_and_a_delete_horizon() {
 #[test]
 fn m_empty_batch_keeps_offsets_and_sequences() {
     let vector = vector('M');
-    assert_eq!(vector.bytes.len(), taffrail::HEADER_BYTES);
+    assert_eq!(vector.bytes.len(), taffrail::record::HEADER_BYTES);
     let batches = parse(&vector.bytes);
     let header = single_batch(&batches).header();
     assert_eq!((header.base_offset(), header.next_offset(), header.record_count()), (Offset(300), Offset(305), 0));

@@ -1,10 +1,10 @@
 //! Checks that corrupt and malicious batches are rejected without panics or unbounded allocations.
 
 use bytes::Bytes;
-use taffrail::{
-    BatchBuilder, BatchHeader, Batches, Compression, Corruption, Error, HEADER_BYTES, Offset, ProducerEpoch,
-    ProducerId, Record, Sequence, Timestamp,
-};
+use taffrail::error::Corruption;
+use taffrail::record::{BatchHeader, Batches, HEADER_BYTES};
+use taffrail::types::{Compression, ProducerEpoch, ProducerId, Sequence};
+use taffrail::{BatchBuilder, Error, Offset, Record, Timestamp};
 
 const MAX_DECOMPRESSED_BYTES: usize = 1 << 20;
 

@@ -3,9 +3,9 @@
 use bytes::Bytes;
 use proptest::collection::vec;
 use proptest::prelude::*;
-use taffrail::{
-    BatchBuilder, Batches, Compression, LeaderEpoch, Offset, ProducerEpoch, ProducerId, Record, Sequence, Timestamp,
-};
+use taffrail::record::Batches;
+use taffrail::types::{Compression, LeaderEpoch, ProducerEpoch, ProducerId, Sequence};
+use taffrail::{BatchBuilder, Offset, Record, Timestamp};
 
 fn enabled_codecs() -> Vec<Compression> {
     let mut codecs = vec![Compression::None];

@@ -7,10 +7,12 @@
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use taffrail::{
-    BatchBuilder, BatchHeader, Error, HighWatermarkMode, LeaderEpoch, MemoryStorage, Offset, Partition,
-    PartitionConfig, ReadLimit, ReadOptions, Record,
-};
+use taffrail::config::HighWatermarkMode;
+use taffrail::partition::ReadLimit;
+use taffrail::record::BatchHeader;
+use taffrail::storage::MemoryStorage;
+use taffrail::types::LeaderEpoch;
+use taffrail::{BatchBuilder, Error, Offset, Partition, PartitionConfig, ReadOptions, Record};
 
 fn open(storage: &MemoryStorage, config: PartitionConfig) -> Partition {
     Partition::builder("data/wal-0").config(config).storage(storage.shared()).open().unwrap()

@@ -1,12 +1,14 @@
 //! Tests that corruption in a partition's files is reported with its location, and is never served or silently skipped.
 
-
 use std::sync::Arc;
 
-use taffrail::{
-    BatchHeader, Durability, Error, ErrorKind, IsolationLevel, ManualClock, MemoryStorage, Offset, Partition,
-    PartitionConfig, ReadLimit, ReadOptions, Result, Timestamp,
-};
+use taffrail::clock::ManualClock;
+use taffrail::config::Durability;
+use taffrail::partition::ReadLimit;
+use taffrail::record::BatchHeader;
+use taffrail::storage::MemoryStorage;
+use taffrail::types::IsolationLevel;
+use taffrail::{Error, ErrorKind, Offset, Partition, PartitionConfig, ReadOptions, Result, Timestamp};
 
 use crate::support::oracle::{Oracle, read_content};
 
@@ -295,5 +297,8 @@ fn mismatched_epoch_checkpoint_is_reported() {
     storage.set_contents(format!("{DIRECTORY}/leader-epoch-checkpoint"), b"0\n1\n9 0\n").unwrap();
     let partition = open(&storage).unwrap();
     let error = partition.try_read(Offset(0), options()).unwrap_err();
-    assert!(matches!(error, Error::Corrupt { reason: taffrail::Corruption::Epoch { found: 0, .. }, .. }), "{error}");
+    assert!(
+        matches!(error, Error::Corrupt { reason: taffrail::error::Corruption::Epoch { found: 0, .. }, .. }),
+        "{error}"
+    );
 }

@@ -4,14 +4,14 @@
 //! normally rewrite the data that it finds. Without the `sync-failed.taffrail` file, the next sync or clean shutdown
 //! would therefore wrongly report that data as synced.
 
+use taffrail::config::Durability;
+use taffrail::partition::AppendInfo;
+use taffrail::storage::{Fault, MemoryStorage, Operation, OperationKind};
+use taffrail::types::{ProducerEpoch, ProducerId, Sequence};
+use taffrail::{BatchBuilder, Error, Offset, Partition, PartitionConfig, Record};
 
-use taffrail::{
-    AppendInfo, BatchBuilder, Durability, Error, Fault, MemoryStorage, Offset, Operation, OperationKind, Partition,
-    PartitionConfig, ProducerEpoch, ProducerId, Record, Sequence,
-};
-
-use crate::support::wal::{DIRECTORY, append, config, offsets, open};
 use crate::support::wal;
+use crate::support::wal::{DIRECTORY, append, config, offsets, open};
 
 const SYNC_FAILED_FILE: &str = "data/wal-0/sync-failed.taffrail";
 

@@ -1,6 +1,7 @@
 //! Tests that opening a log and creating topics never hang on a failing disk, and succeed once the disk recovers.
 
-use taffrail::{Fault, Log, MemoryStorage, TopicConfig};
+use taffrail::storage::{Fault, MemoryStorage};
+use taffrail::{Log, TopicConfig};
 
 fn open(storage: &MemoryStorage) -> taffrail::Result<Log> {
     Log::builder("data").storage(storage.shared()).background_threads(false).open()

@@ -3,7 +3,8 @@
 //! The checkpoint has no checksum, so one corrupt digit could delete every record. Recovery quarantines the segments
 //! instead.
 
-use taffrail::{BatchBuilder, MemoryStorage, Offset, Partition, PartitionConfig, ReadOptions, Record};
+use taffrail::storage::MemoryStorage;
+use taffrail::{BatchBuilder, Offset, Partition, PartitionConfig, ReadOptions, Record};
 
 const CHECKPOINT: &str = "data/wal-0/log-start-offset-checkpoint";
 
@@ -64,7 +65,7 @@ fn corrupt_log_start_offset_quarantines_segments() {
             // Quarantined files survive reopening and truncation.
             let partition = open(&storage);
             assert!(partition.recovery().quarantined.is_empty());
-            partition.truncate_to(Offset(900 * round), taffrail::TruncateMode::Force).unwrap();
+            partition.truncate_to(Offset(900 * round), taffrail::partition::TruncateMode::Force).unwrap();
             append(&partition, 1);
             partition.close().unwrap();
             let logs = quarantined_files(&storage).iter().filter(|name| name.contains(".log.kept")).count();

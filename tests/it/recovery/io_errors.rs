@@ -3,13 +3,15 @@
 //! The affected call must return an error, acknowledged records must survive, and the partition must work again after a
 //! retry or reopen.
 
-
 use std::sync::{Arc, Barrier};
 use std::time::Duration;
 
+use taffrail::clock::{Clock, ManualClock};
+use taffrail::config::{Durability, Retention};
+use taffrail::partition::TruncateMode;
+use taffrail::storage::{Fault, MemoryStorage, OperationKind};
 use taffrail::{
-    BatchBuilder, Clock, Durability, Error, ErrorKind, Fault, ManualClock, MemoryStorage, Offset, OperationKind,
-    Partition, PartitionConfig, ReadOptions, Record, Result, Retention, Timestamp, TruncateMode,
+    BatchBuilder, Error, ErrorKind, Offset, Partition, PartitionConfig, ReadOptions, Record, Result, Timestamp,
 };
 
 use crate::support::oracle::{Oracle, read_content};

@@ -3,7 +3,10 @@
 
 use std::collections::BTreeMap;
 
-use taffrail::{Error, ErrorKind, Log, MemoryStorage, Result, Retention, TopicConfig, TopicId};
+use taffrail::config::Retention;
+use taffrail::storage::MemoryStorage;
+use taffrail::types::TopicId;
+use taffrail::{Error, ErrorKind, Log, Result, TopicConfig};
 
 const METADATA_DIR: &str = "data/__taffrail_metadata-0";
 
@@ -135,7 +138,7 @@ fn snapshot_corruption_loses_no_topic() {
     let (opened, rejected) = corrupt_each_byte(&storage, &metadata_segment_path(&storage), 17, &expected);
     assert!(rejected > opened);
     let missing = storage.snapshot();
-    taffrail::Storage::remove(&missing, std::path::Path::new(&path)).unwrap();
+    taffrail::storage::Storage::remove(&missing, std::path::Path::new(&path)).unwrap();
     let error = open(&missing).unwrap_err();
     assert_locates_corruption(&error, &path, 0);
 }

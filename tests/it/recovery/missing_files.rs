@@ -1,9 +1,9 @@
 //! Tests for segment files that were truncated or deleted externally. Recovery must report the lost offsets and an
 //! unclean shutdown, and readers must detect the truncation.
 
-use taffrail::{
-    BatchBuilder, Durability, Error, Log, MemoryStorage, Offset, Partition, PartitionConfig, Record, TopicConfig,
-};
+use taffrail::config::Durability;
+use taffrail::storage::MemoryStorage;
+use taffrail::{BatchBuilder, Error, Log, Offset, Partition, PartitionConfig, Record, TopicConfig};
 
 fn open(storage: &MemoryStorage) -> Log {
     Log::builder("data").storage(storage.shared()).background_threads(false).open().unwrap()

@@ -1,14 +1,13 @@
 //! Tests explicit syncs with `Durability::Os`. Appends are acknowledged once written, but records covered by a
 //! successful `sync` must also survive a power loss.
 
-
-use taffrail::{
-    Durability, Fault, HighWatermarkMode, MemoryStorage, Offset, OperationKind, Partition, PartitionConfig,
-};
+use taffrail::config::{Durability, HighWatermarkMode};
+use taffrail::storage::{Fault, MemoryStorage, OperationKind};
+use taffrail::{Offset, Partition, PartitionConfig};
 
 use crate::support::hooked_storage::{HookPoint, HookedStorage};
-use crate::support::wal::{DIRECTORY, append, append_as_follower, config, leader_batch, offsets, open};
 use crate::support::wal;
+use crate::support::wal::{DIRECTORY, append, append_as_follower, config, leader_batch, offsets, open};
 
 fn os_config() -> PartitionConfig {
     config().durability(Durability::Os)

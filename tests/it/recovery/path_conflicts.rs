@@ -6,10 +6,8 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use taffrail::{
-    BatchBuilder, Error, ErrorKind, Fault, MemoryStorage, Offset, OperationKind, Partition, PartitionConfig,
-    ReadOptions, Record,
-};
+use taffrail::storage::{Fault, MemoryStorage, OperationKind};
+use taffrail::{BatchBuilder, Error, ErrorKind, Offset, Partition, PartitionConfig, ReadOptions, Record};
 
 fn open(path: &Path) -> taffrail::Result<Partition> {
     Partition::open(path, PartitionConfig::new())

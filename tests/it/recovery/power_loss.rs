@@ -7,17 +7,17 @@
 //! `TAFFRAIL_CRASH_SEEDS` sets the number of seeds per crash point. With `TAFFRAIL_CRASH_STRIDE=n`, one in `n`
 //! recoveries is also interrupted at each of its operations.
 
-
 use std::sync::Arc;
 use std::time::Duration;
 
-use taffrail::{
-    Clock, Durability, Fault, ManualClock, MemoryStorage, Partition, PartitionConfig, Result, Retention, Timestamp,
-    TruncateMode,
-};
+use taffrail::clock::{Clock, ManualClock};
+use taffrail::config::{Durability, Retention};
+use taffrail::partition::TruncateMode;
+use taffrail::storage::{Fault, MemoryStorage};
+use taffrail::{Partition, PartitionConfig, Result, Timestamp};
 
-use crate::support::oracle::{Content, Oracle, read_content};
 use crate::support::env_count;
+use crate::support::oracle::{Content, Oracle, read_content};
 
 const DIRECTORY: &str = "data/wal-0";
 

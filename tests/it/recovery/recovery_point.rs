@@ -13,10 +13,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use taffrail::{
-    BatchBuilder, Clock, Durability, ManualClock, MemoryStorage, Offset, Partition, PartitionConfig, ReadLimit,
-    ReadOptions, Record, Timestamp, TruncateMode,
-};
+use taffrail::clock::{Clock, ManualClock};
+use taffrail::config::Durability;
+use taffrail::partition::{ReadLimit, TruncateMode};
+use taffrail::storage::MemoryStorage;
+use taffrail::{BatchBuilder, Offset, Partition, PartitionConfig, ReadOptions, Record, Timestamp};
 
 const SEGMENT_PATH: &str = "data/wal-0/00000000000000000000.log";
 const INDEX_INTERVAL_BYTES: u32 = 200;

@@ -7,9 +7,8 @@ use std::fs;
 use std::path::Path;
 use std::sync::Arc;
 
-use taffrail::{
-    BatchBuilder, ErrorKind, FileStorage, Offset, Partition, PartitionConfig, ReadMode, ReadOptions, Record,
-};
+use taffrail::storage::{FileStorage, ReadMode};
+use taffrail::{BatchBuilder, ErrorKind, Offset, Partition, PartitionConfig, ReadOptions, Record};
 
 const LENGTH: u64 = 1 << 43;
 
@@ -49,7 +48,7 @@ fn huge_sparse_file_is_not_read_into_memory() {
                 let result = open(&path, read_mode).and_then(|partition| {
                     let records = partition.read(Offset(0), ReadOptions::new())?.records().count();
                     partition.offset_for_timestamp(taffrail::Timestamp(1))?;
-                    partition.truncate_to(Offset(0), taffrail::TruncateMode::Force)?;
+                    partition.truncate_to(Offset(0), taffrail::partition::TruncateMode::Force)?;
                     Ok(records)
                 });
                 match result {

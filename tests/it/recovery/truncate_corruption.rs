@@ -4,10 +4,11 @@
 
 use std::path::PathBuf;
 
-use taffrail::{
-    BatchBuilder, BatchHeader, CleanupPolicy, Error, HighWatermarkMode, MemoryStorage, Offset, Partition,
-    PartitionConfig, ReadLimit, ReadOptions, Record, TruncateMode,
-};
+use taffrail::config::{CleanupPolicy, HighWatermarkMode};
+use taffrail::partition::{ReadLimit, TruncateMode};
+use taffrail::record::BatchHeader;
+use taffrail::storage::MemoryStorage;
+use taffrail::{BatchBuilder, Error, Offset, Partition, PartitionConfig, ReadOptions, Record};
 
 fn open(storage: &MemoryStorage) -> Partition {
     let config = PartitionConfig::new()

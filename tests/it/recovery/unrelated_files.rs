@@ -5,7 +5,8 @@ use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::Path;
 
-use taffrail::{BatchBuilder, Error, ErrorKind, Offset, Partition, PartitionConfig, Record, TruncateMode};
+use taffrail::partition::TruncateMode;
+use taffrail::{BatchBuilder, Error, ErrorKind, Offset, Partition, PartitionConfig, Record};
 
 fn open(path: &Path) -> taffrail::Result<Partition> {
     Partition::open(path, PartitionConfig::new().segment_bytes(1_500).index_interval_bytes(200))

@@ -8,18 +8,18 @@
     reason = "a test may panic"
 )]
 
-
 use std::ops::Range;
 
-use taffrail::{
-    Corruption, Error, LeaderEpoch, Offset, ReadBounds, RecoveryOptions, SegmentBatches, SegmentReader, Timestamp,
-    verify_checksum,
-};
+use taffrail::error::Corruption;
+use taffrail::record::verify_checksum;
+use taffrail::segment::{ReadBounds, RecoveryOptions, SegmentBatches, SegmentReader};
+use taffrail::types::LeaderEpoch;
+use taffrail::{Error, Offset, Timestamp};
 
+use crate::support;
 use crate::support::segments::{
     EPOCH, SegmentDir, all_backends, append, batch, config, header, memory_dir, read_all, root_dir,
 };
-use crate::support;
 
 const INTERVAL: u32 = 250;
 const BASE: u64 = 100;
@@ -154,14 +154,14 @@ fn invalid_index_entry_is_detected_on_use() {
 /// An inaccessible index file causes a rebuild but no error.
 #[test]
 fn unwritable_index_stays_in_memory() {
-    let storage = taffrail::MemoryStorage::new(3);
+    let storage = taffrail::storage::MemoryStorage::new(3);
     let dir = root_dir(&storage);
     let batches = write_segment(&dir, 40);
     dir.remove_file(BASE, "index");
     let segment = dir.load_segment(BASE, &config(INTERVAL));
     storage.fail_when(|operation| {
         let index = operation.path.extension().is_some_and(|e| e == "index");
-        index.then_some(taffrail::Fault::PermissionDenied)
+        index.then_some(taffrail::storage::Fault::PermissionDenied)
     });
     assert_eq!(read_all(segment.reader(), Offset(BASE), 400, &bounds(40)).unwrap(), batches);
     assert!(dir.read_file(BASE, "index").is_none());

@@ -6,12 +6,12 @@
     reason = "a test may panic"
 )]
 
-
 use proptest::prelude::*;
-use taffrail::{
-    AbortedTransaction, IndexEntry, Offset, OffsetIndex, ProducerId, ReadBounds, RecoveryOptions, TimeIndex,
-    TimeIndexEntry, Timestamp, TxnIndex,
+use taffrail::segment::{
+    AbortedTransaction, IndexEntry, ReadBounds, RecoveryOptions, TimeIndex, TimeIndexEntry, TxnIndex,
 };
+use taffrail::types::ProducerId;
+use taffrail::{Offset, OffsetIndex, Timestamp};
 
 use crate::support::segments::{all_backends, append, batch, config, header, memory_dir, read_all};
 

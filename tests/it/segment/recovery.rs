@@ -6,15 +6,18 @@
     reason = "a test may panic"
 )]
 
-
 use std::sync::Arc;
 
-use taffrail::{
-    AbortedTransaction, BatchHeader, Corruption, Error, Fault, MemoryStorage, Offset, ProducerId, ReadBounds,
-    RecoveryChecks, RecoveryMode, RecoveryOptions, Segment, Timestamp,
-};
+use taffrail::error::Corruption;
+use taffrail::record::BatchHeader;
+use taffrail::segment::{AbortedTransaction, ReadBounds, RecoveryChecks, RecoveryMode, RecoveryOptions};
+use taffrail::storage::{Fault, MemoryStorage};
+use taffrail::types::ProducerId;
+use taffrail::{Error, Offset, Segment, Timestamp};
 
-use crate::support::segments::{SegmentDir, all_backends, append, batch, config, header, memory_dir, read_all, root_dir};
+use crate::support::segments::{
+    SegmentDir, all_backends, append, batch, config, header, memory_dir, read_all, root_dir,
+};
 
 const BATCH_BYTES: usize = 100;
 

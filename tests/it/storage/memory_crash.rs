@@ -3,14 +3,13 @@
 //! Guaranteed data must survive with every seed, and each permitted outcome must occur with some seed. A simulation
 //! that is more forgiving than the model would hide bugs.
 
-
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::IoSlice;
 use std::path::Path;
 use std::sync::Arc;
 
 use proptest::prelude::*;
-use taffrail::{Fault, MemoryStorage, Storage, StorageFile};
+use taffrail::storage::{Fault, MemoryStorage, Storage, StorageFile};
 
 use crate::support::seeds;
 

@@ -4,7 +4,8 @@ use std::io::{ErrorKind, IoSlice};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use taffrail::{Fault, LockMode, MemoryStorage, OperationKind, Storage, StorageFile, Timestamp};
+use taffrail::Timestamp;
+use taffrail::storage::{Fault, LockMode, MemoryStorage, OperationKind, Storage, StorageFile};
 
 fn create(storage: &MemoryStorage, path: &str) -> Arc<dyn StorageFile> {
     storage.create(Path::new(path), 0).unwrap()

@@ -1,17 +1,18 @@
 //! End-to-end tests for transactions on a `Log`. Either all records of a transaction become visible or none do,
 //! regardless of failures.
 
-
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use taffrail::{
-    Clock, Durability, EndTxnMarker, Error, ErrorKind, Fault, IsolationLevel, Log, ManualClock, MemoryStorage,
-    OperationKind, ProducerEpoch, ProducerId, Record, Timestamp, TopicConfig, Transaction, TransactionResult,
-    TransactionVersion, TransactionalProducer,
-};
+use taffrail::clock::{Clock, ManualClock};
+use taffrail::config::Durability;
+use taffrail::producer::{Transaction, TransactionalProducer};
+use taffrail::record::{EndTxnMarker, TransactionResult, TransactionVersion};
+use taffrail::storage::{Fault, MemoryStorage, OperationKind};
+use taffrail::types::{IsolationLevel, ProducerEpoch, ProducerId};
+use taffrail::{Error, ErrorKind, Log, Record, Timestamp, TopicConfig};
 
 use crate::support;
 
@@ -225,7 +226,7 @@ fn poisoned_partition_receives_marker_after_reopen() {
     });
     let mut batch = taffrail::BatchBuilder::new();
     batch.push(&Record::new("plain")).unwrap();
-    invoices.append(&mut batch).and_then(taffrail::AppendInfo::wait).unwrap_err();
+    invoices.append(&mut batch).and_then(taffrail::partition::AppendInfo::wait).unwrap_err();
     fixture.storage.clear_faults();
     transaction.commit().unwrap();
     fixture.tick_for(Duration::from_secs(1));
@@ -376,7 +377,8 @@ fn zombie_cannot_write_to_recreated_topic() {
             fixture.log.delete_topic("orders").unwrap();
             let config = TopicConfig::new().partitions(2).durability(Durability::Sync);
             fixture.log.create_topic("orders", config).unwrap();
-            let sent = transaction.send("orders", Record::new("y").partition(0)).and_then(taffrail::Delivery::wait);
+            let sent =
+                transaction.send("orders", Record::new("y").partition(0)).and_then(taffrail::producer::Delivery::wait);
             assert!(sent.is_err(), "{sent:?}");
             assert_eq!(fixture.log.partition("orders", 0).unwrap().log_end_offset().0, 0);
         });
@@ -396,7 +398,8 @@ fn zombie_cannot_write_after_producer_state_expires() {
             }
             let partition = fixture.log.partition("orders", 0).unwrap();
             let end = partition.log_end_offset();
-            let sent = transaction.send("orders", Record::new("y").partition(0)).and_then(taffrail::Delivery::wait);
+            let sent =
+                transaction.send("orders", Record::new("y").partition(0)).and_then(taffrail::producer::Delivery::wait);
             assert!(sent.is_err(), "{sent:?}");
             assert_eq!((partition.log_end_offset(), partition.last_stable_offset()), (end, end));
         });
@@ -411,7 +414,7 @@ fn truncated_transaction_cannot_commit() {
     let transaction = producer.begin().unwrap();
     send_and_wait(&transaction, "orders", "a");
     let partition = fixture.log.partition("orders", 0).unwrap();
-    partition.truncate_to(taffrail::Offset(0), taffrail::TruncateMode::Force).unwrap();
+    partition.truncate_to(taffrail::Offset(0), taffrail::partition::TruncateMode::Force).unwrap();
     let sent = transaction.send("orders", Record::new("b").partition(0)).unwrap().wait();
     assert!(matches!(sent, Err(Error::LogChanged { .. })), "{sent:?}");
     assert!(matches!(transaction.commit(), Err(Error::TransactionAbortable { .. })));
@@ -613,7 +616,7 @@ fn transaction_state_survives_compaction() {
     });
     let mut batch = taffrail::BatchBuilder::new();
     batch.push(&Record::new("plain")).unwrap();
-    invoices.append(&mut batch).and_then(taffrail::AppendInfo::wait).unwrap_err();
+    invoices.append(&mut batch).and_then(taffrail::partition::AppendInfo::wait).unwrap_err();
     fixture.storage.clear_faults();
     prepared.commit().unwrap();
     let mut dropped = 0;

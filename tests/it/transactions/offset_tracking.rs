@@ -1,9 +1,10 @@
 //! Tests that offsets committed by a transaction are not committed again, while aborted ones are.
 
-
 use std::time::Duration;
 
-use taffrail::{Consumer, Offset, PartitionSelector, TransactionalProducer};
+use taffrail::consumer::PartitionSelector;
+use taffrail::producer::TransactionalProducer;
+use taffrail::{Consumer, Offset};
 
 use crate::support::consumers::{ConsumerFixture, committed_offset, join_and_drain};
 
@@ -37,7 +38,7 @@ fn commit_in_transaction(
 
 /// Returns the number of offsets committed since the clock last advanced.
 fn new_commit_count(fixture: &ConsumerFixture) -> usize {
-    let now = taffrail::Clock::wall(&*fixture.clock);
+    let now = taffrail::clock::Clock::wall(&*fixture.clock);
     let offsets = fixture.log.describe_group("g").unwrap().offsets;
     offsets.iter().filter(|offset| offset.timestamp == now).count()
 }

@@ -1,9 +1,10 @@
 //! Tests that consumed offsets commit or abort atomically with their transaction.
 
-
 use std::time::Duration;
 
-use taffrail::{Consumer, Error, Offset, OffsetResetTarget, Record, TransactionalProducer};
+use taffrail::admin::OffsetResetTarget;
+use taffrail::producer::TransactionalProducer;
+use taffrail::{Consumer, Error, Offset, Record};
 
 use crate::support::consumers::{ConsumerFixture, committed_offset, drain, join_and_drain};
 

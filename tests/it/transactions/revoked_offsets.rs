@@ -2,14 +2,13 @@
 //!
 //! The new owner reads those records again, so committing would duplicate the output.
 
-
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use taffrail::{
-    Consumer, Error, IsolationLevel, Offset, PartitionSelector, RebalanceContext, RebalanceListener, Record, Result,
-    TopicPartition, Transaction, TransactionalProducer,
-};
+use taffrail::consumer::{PartitionSelector, RebalanceContext, RebalanceListener};
+use taffrail::producer::{Transaction, TransactionalProducer};
+use taffrail::types::IsolationLevel;
+use taffrail::{Consumer, Error, Offset, Record, Result, TopicPartition};
 
 use crate::support::consumers::{ConsumerFixture, drain};
 

@@ -1,11 +1,13 @@
 //! Tests for transaction state within one partition: marker validation under transaction versions 1 and 2 (KIP-890),
 //! and the transaction index.
 
-use taffrail::{
-    AppendInfo, BatchBuilder, ClockReading, Durability, EndTxnMarker, Error, Fault, HighWatermarkMode, IsolationLevel,
-    MemoryStorage, MonotonicTime, Offset, Operation, OperationKind, Partition, PartitionConfig, ProducerEpoch,
-    ProducerId, ReadOptions, Record, Result, Sequence, Timestamp, TransactionResult, TransactionVersion,
-};
+use taffrail::clock::{ClockReading, MonotonicTime};
+use taffrail::config::{Durability, HighWatermarkMode};
+use taffrail::partition::AppendInfo;
+use taffrail::record::{EndTxnMarker, TransactionResult, TransactionVersion};
+use taffrail::storage::{Fault, MemoryStorage, Operation, OperationKind};
+use taffrail::types::{IsolationLevel, ProducerEpoch, ProducerId, Sequence};
+use taffrail::{BatchBuilder, Error, Offset, Partition, PartitionConfig, ReadOptions, Record, Result, Timestamp};
 
 const PRODUCER_ID: ProducerId = ProducerId(7);
 const DIRECTORY: &str = "data/wal-0";
@@ -123,7 +125,7 @@ fn transaction_v1_state_transitions() {
     assert_eq!(append_data(&partition, 1, 0, 0, true).unwrap(), (105, 106));
     partition.advance_high_watermark(Offset(106)).unwrap();
     assert_eq!(lso_and_high_watermark(&partition), (105, 106));
-    assert_eq!(offsets(&partition, IsolationLevel::ReadCommitted), []);
+    assert!(offsets(&partition, IsolationLevel::ReadCommitted).is_empty());
     assert_eq!(offsets(&partition, IsolationLevel::ReadUncommitted), [100, 101, 105]);
 }
 

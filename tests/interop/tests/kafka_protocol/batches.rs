@@ -2,16 +2,14 @@
 //!
 //! The inputs avoid that crate's limitations: it drops duplicate header names, does not wrap sequence numbers, and
 //! reports −1, 0, 1, … for a batch without sequence numbers.
-#![expect(clippy::unwrap_used, reason = "tests may panic")]
 
 use bytes::Bytes;
 use kafka_protocol::records::{self as reference, RecordBatchDecoder};
 use proptest::collection::{btree_map, vec};
 use proptest::prelude::*;
-use taffrail::{
-    BatchBuilder, Compression, EndTxnMarker, LeaderEpoch, Offset, ProducerEpoch, ProducerId, Record, Sequence,
-    Timestamp, TransactionResult, marker_batch,
-};
+use taffrail::record::{EndTxnMarker, TransactionResult, marker_batch};
+use taffrail::types::{Compression, LeaderEpoch, ProducerEpoch, ProducerId, Sequence};
+use taffrail::{BatchBuilder, Offset, Record, Timestamp};
 
 type Headers = std::collections::BTreeMap<String, Option<Vec<u8>>>;
 type OwnedRecord = (Option<Vec<u8>>, Vec<u8>, Headers, i64);

@@ -1,0 +1,164 @@
+//! Helpers that build and read compacted partitions.
+//!
+//! Batches go through the follower append path, so tests can choose any producer id, sequence number or transaction
+//! marker.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use taffrail::clock::{Clock, ClockReading, ManualClock};
+use taffrail::config::CleanupPolicy;
+use taffrail::partition::PartitionBuilder;
+use taffrail::partition::ReadLimit;
+use taffrail::record::{
+    BatchHeader, Batches, EndTxnMarker, TransactionResult, marker_batch, set_base_offset, set_leader_epoch,
+};
+use taffrail::storage::MemoryStorage;
+use taffrail::types::{IsolationLevel, LeaderEpoch, ProducerEpoch, ProducerId, Sequence};
+use taffrail::{BatchBuilder, Offset, Partition, PartitionConfig, ReadOptions, Record, Timestamp};
+
+pub const PATH: &str = "data/kept-0";
+
+pub fn config() -> PartitionConfig {
+    PartitionConfig::new().cleanup_policy(CleanupPolicy::Compact).index_interval_bytes(100)
+}
+
+pub fn builder(storage: &MemoryStorage, clock: &Arc<ManualClock>, config: PartitionConfig) -> PartitionBuilder {
+    let clock: Arc<ManualClock> = Arc::clone(clock);
+    Partition::builder(PATH).config(config).storage(storage.shared()).clock(clock)
+}
+
+/// Creates an empty partition on new in-memory storage, with the clock at 1000 ms.
+pub fn new_partition(config: PartitionConfig) -> (Partition, MemoryStorage, Arc<ManualClock>) {
+    let (storage, clock) = (MemoryStorage::new(3), Arc::new(ManualClock::at(Timestamp(1000))));
+    let partition = builder(&storage, &clock, config).open().unwrap();
+    (partition, storage, clock)
+}
+
+/// A record to append: key, value and timestamp.
+pub type Row<'a> = (Option<&'a str>, Option<&'a str>, i64);
+
+pub fn push(batch: &mut BatchBuilder, (key, value, millis): Row<'_>) {
+    let result = match (key, value) {
+        (Some(key), Some(value)) => batch.push(&Record::new(value).key(key).timestamp(Timestamp(millis))),
+        (Some(key), None) => batch.push(&Record::tombstone(key).timestamp(Timestamp(millis))),
+        (None, value) => batch.push(&Record::new(value.unwrap_or("")).timestamp(Timestamp(millis))),
+    };
+    result.unwrap();
+}
+
+/// Appends `batch` at the log end offset and returns its base offset.
+pub fn append(partition: &Partition, batch: &mut BatchBuilder) -> Offset {
+    let bytes = batch.encode().unwrap().to_vec();
+    batch.clear();
+    append_bytes(partition, bytes)
+}
+
+pub fn append_bytes(partition: &Partition, mut bytes: Vec<u8>) -> Offset {
+    let (end, epoch) = (partition.log_end_offset(), partition.leader_epoch());
+    set_base_offset(&mut bytes, end);
+    set_leader_epoch(&mut bytes, epoch);
+    let appended = partition.append_as_follower(&bytes, LeaderEpoch(i32::MAX)).unwrap();
+    appended.wait().unwrap();
+    end
+}
+
+/// Appends `rows` as one batch.
+pub fn put(partition: &Partition, rows: &[Row<'_>]) -> Offset {
+    let mut batch = BatchBuilder::new();
+    for row in rows {
+        push(&mut batch, *row);
+    }
+    append(partition, &mut batch)
+}
+
+/// Appends `rows` as one batch from the given producer.
+pub fn put_from_producer(
+    partition: &Partition,
+    id: i64,
+    sequence: i32,
+    transactional: bool,
+    rows: &[Row<'_>],
+) -> Offset {
+    let mut batch = BatchBuilder::new();
+    for row in rows {
+        push(&mut batch, *row);
+    }
+    batch.producer(ProducerId(id), ProducerEpoch(0), Sequence(sequence));
+    batch.transactional(transactional);
+    append(partition, &mut batch)
+}
+
+/// Appends a transaction marker for the given producer.
+pub fn append_marker(partition: &Partition, id: i64, result: TransactionResult, millis: i64) -> Offset {
+    let (producer_id, producer_epoch) = (ProducerId(id), ProducerEpoch(0));
+    let timestamp = Timestamp(millis);
+    append_bytes(
+        partition,
+        marker_batch(&EndTxnMarker { result, producer_id, producer_epoch, coordinator_epoch: 1, timestamp }),
+    )
+}
+
+pub fn at_millis(millis: i64) -> ClockReading {
+    let now = ManualClock::at(Timestamp(millis)).now();
+    ClockReading { wall: Timestamp(millis), ..now }
+}
+
+/// Returns every batch up to the log end offset.
+pub fn batches(partition: &Partition) -> Vec<Bytes> {
+    let options = ReadOptions::new().isolation_level(IsolationLevel::ReadUncommitted).up_to(ReadLimit::LogEnd);
+    let mut batches = Vec::new();
+    let mut next = partition.log_start_offset();
+    while next < partition.log_end_offset() {
+        let fetched = partition.try_read(next, options).unwrap();
+        assert!(fetched.next_offset() > next, "read at offset {next} made no progress");
+        next = fetched.next_offset();
+        batches.extend(fetched.batches().iter().map(|batch| Bytes::copy_from_slice(batch.bytes())));
+    }
+    batches
+}
+
+pub fn headers(partition: &Partition) -> Vec<BatchHeader> {
+    batches(partition).iter().map(|bytes| BatchHeader::parse(bytes).unwrap()).collect()
+}
+
+/// Returns the base offset, last offset and record count of each batch.
+pub fn batch_layout(partition: &Partition) -> Vec<(u64, u64, u32)> {
+    headers(partition).iter().map(|h| (h.base_offset().0, h.last_offset().0, h.record_count())).collect()
+}
+
+/// A fetched record: offset, key and value.
+pub type FetchedRecord = (u64, Option<String>, Option<String>);
+
+/// Returns every record that is visible at the given isolation level.
+pub fn read(partition: &Partition, isolation: IsolationLevel) -> Vec<FetchedRecord> {
+    read_from(partition, partition.log_start_offset(), isolation)
+}
+
+pub fn read_from(partition: &Partition, from: Offset, isolation: IsolationLevel) -> Vec<FetchedRecord> {
+    let options = ReadOptions::new().isolation_level(isolation);
+    let text = |bytes: Option<&[u8]>| bytes.map(|bytes| String::from_utf8_lossy(bytes).into_owned());
+    let (mut records, mut next) = (Vec::new(), from);
+    loop {
+        let fetched = partition.try_read(next, options).unwrap();
+        records.extend(fetched.records().map(|r| (r.offset().0, text(r.key()), text(r.value()))));
+        if fetched.next_offset() <= next {
+            return records;
+        }
+        next = fetched.next_offset();
+    }
+}
+
+/// Formats each committed record as `offset key value`, with `-` for null.
+pub fn record_lines(partition: &Partition) -> Vec<String> {
+    let or_dash = |text: &Option<String>| text.clone().unwrap_or_else(|| "-".to_owned());
+    let line = |(offset, key, value): &FetchedRecord| format!("{offset} {} {}", or_dash(key), or_dash(value));
+    read(partition, IsolationLevel::ReadCommitted).iter().map(line).collect()
+}
+
+pub fn parse_batches(bytes: &Bytes) -> Batches {
+    Batches::parse(bytes.clone(), 1 << 20).unwrap()
+}
+
+pub const MILLI: Duration = Duration::from_millis(1);
