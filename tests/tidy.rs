@@ -1,55 +1,27 @@
-//! What the compiler does not check: the floors of the house, and the things that have one home.
+//! Checks the structure of `src`: layering, import cycles, restricted APIs and module layout.
 //!
-//! ```text
-//!  7 testkit
-//!  6 log
-//!  5 producer | consumer | lag
-//!  4 node
-//!  3 partition | group | txn | controller | replication | quorum
-//!  2 segment | epochs | machine
-//!  1 record | storage | transport
-//!  0 config clock random sync metrics mutants  <  error  <  types
-//! ```
-//!
-//! A module imports from lower floors only; modules on one floor do not know each other.
+//! The checks work on the source text and rely on it being formatted by rustfmt.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
-/// The floor of each room. On floor 0 the order is finer: `types` and `error` know each other, the rest stands on them.
-const FLOORS: &[(&str, u32)] = &[
-    ("types", 0),
-    ("error", 0),
-    ("config", 1),
-    ("clock", 1),
-    ("random", 1),
-    ("sync", 1),
-    ("metrics", 1),
-    ("trace", 1),
-    ("mutants", 1),
-    ("record", 10),
-    ("storage", 10),
-    ("transport", 10),
-    ("segment", 20),
-    ("epochs", 20),
-    ("state_machine", 20),
-    ("partition", 30),
-    ("group", 30),
-    ("txn", 30),
-    ("controller", 30),
-    ("replication", 30),
-    ("quorum", 30),
-    ("node", 40),
-    ("producer", 50),
-    ("consumer", 50),
-    ("lag", 50),
-    ("log", 60),
-    ("admin", 70),
-    ("testkit", 70),
+/// The top-level modules, lowest layer first. A module may import only from lower layers.
+const LAYERS: &[&[&str]] = &[
+    &["types"],
+    &["error"],
+    &["config", "clock", "random", "sync", "metrics", "trace", "mutants"],
+    &["record", "storage", "transport"],
+    &["segment", "epochs", "state_machine"],
+    &["partition", "group", "txn", "controller", "replication", "quorum"],
+    &["node"],
+    &["producer", "consumer", "lag"],
+    &["log"],
+    &["admin", "testkit", "guide"],
 ];
 
-/// What has one home: the text, and the files it may stand in (a folder ends in a slash).
-const HOMES: &[(&str, &[&str])] = &[
+/// Restricted names, each with the files and directories that may use it.
+const RESTRICTED: &[(&str, &[&str])] = &[
     ("std::fs", &["storage/"]),
     ("memmap2", &["storage/mmap.rs"]),
     ("unsafe", &["storage/mmap.rs"]),
@@ -60,156 +32,235 @@ const HOMES: &[(&str, &[&str])] = &[
     ("fastrand", &["random.rs"]),
     ("tracing", &["trace.rs"]),
     ("::metrics", &["metrics.rs", "lag/tests/metrics.rs"]),
-    ("use metrics", &["metrics.rs"]),
+    // `node` has a submodule named `metrics`.
+    ("use metrics", &["metrics.rs", "node/mod.rs"]),
     ("parking_lot", &["sync/mod.rs"]),
     ("std::sync::Mutex", &["sync/mod.rs"]),
     ("std::sync::RwLock", &["sync/mod.rs"]),
     ("HashMap", &["storage/file/mod.rs"]),
     ("HashSet", &[]),
+    // The in-memory file system has an unrelated `Node` type.
+    ("impl Node", &["node/mod.rs", "storage/memory/"]),
 ];
 
+const MAX_ROOT_EXPORTS: usize = 25;
+
 struct Source {
-    /// Relative to `src`.
+    /// The file's path, relative to `src`.
     path: String,
-    /// The code, without comments and tests.
+    has_module_docs: bool,
+    /// The text without comments and `#[cfg(test)]` items.
     code: String,
+}
+
+impl Source {
+    fn new(path: &str, text: &str) -> Self {
+        Self { path: path.to_owned(), has_module_docs: text.starts_with("//!"), code: strip_comments_and_tests(text) }
+    }
+
+    /// Returns the module's path from the crate root.
+    fn module(&self) -> Vec<&str> {
+        self.path.trim_end_matches(".rs").split('/').filter(|name| !matches!(*name, "mod" | "lib")).collect()
+    }
+
+    /// Returns the paths that start with `crate` or `super`, rewritten to start at the crate root.
+    fn imports(&self) -> Vec<Vec<&str>> {
+        let module = self.module();
+        let absolute = paths(&self.code).into_iter().filter_map(|path| {
+            match path.iter().take_while(|name| **name == "super").count() {
+                0 => path.strip_prefix(&["crate"]).map(<[_]>::to_vec),
+                levels => Some([&module[..module.len().saturating_sub(levels)], &path[levels..]].concat()),
+            }
+        });
+        absolute.filter(|path| !path.is_empty()).collect()
+    }
 }
 
 fn sources() -> Vec<Source> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
-    let mut found = Vec::new();
-    collect(&root, &root, &mut found);
-    found.sort_by(|a: &Source, b: &Source| a.path.cmp(&b.path));
-    found
-}
-
-fn collect(root: &Path, directory: &Path, found: &mut Vec<Source>) {
-    for entry in fs::read_dir(directory).unwrap() {
-        let path: PathBuf = entry.unwrap().path();
+    let (mut sources, mut pending) = (Vec::new(), vec![root.clone()]);
+    while let Some(path) = pending.pop() {
         if path.is_dir() {
-            collect(root, &path, found);
-        } else if path.extension().is_some_and(|e| e == "rs") {
-            let text = fs::read_to_string(&path).unwrap();
-            let relative = path.strip_prefix(root).unwrap().to_string_lossy().replace('\\', "/");
-            found.push(Source { path: relative, code: strip(&text) });
+            pending.extend(fs::read_dir(path).unwrap().map(|entry| entry.unwrap().path()));
+        } else if path.extension().is_some_and(|extension| extension == "rs") {
+            let relative = path.strip_prefix(&root).unwrap().to_string_lossy().replace('\\', "/");
+            sources.push(Source::new(&relative, &fs::read_to_string(&path).unwrap()));
         }
     }
+    sources
 }
 
-/// Drops comments and everything from the first test module on (tests come last in a file).
-fn strip(text: &str) -> String {
-    let end = ["#[cfg(test)]", "#[cfg(all(test"].iter().filter_map(|mark| text.find(mark)).min().unwrap_or(text.len());
-    let without = |line: &str| match line.find("//") {
-        Some(at) if !line[..at].ends_with(':') => line[..at].to_owned(),
-        _ => line.to_owned(),
-    };
-    text[..end].lines().map(without).collect::<Vec<_>>().join("\n")
-}
-
-/// The room a file belongs to: its top folder, or its name.
-fn room(path: &str) -> &str {
-    path.split('/').next().unwrap().trim_end_matches(".rs")
-}
-
-fn floor(room: &str) -> Option<u32> {
-    FLOORS.iter().find(|(name, _)| *name == room).map(|(_, floor)| *floor)
-}
-
-/// Every room named behind `crate::` in the code, in groups (`crate::{a, b}`) too.
-fn imports(code: &str) -> Vec<String> {
-    let word = |text: &str| text.chars().take_while(|c| c.is_ascii_alphanumeric() || *c == '_').collect::<String>();
-    let mut rooms = Vec::new();
-    for (at, mark) in code.match_indices("crate::") {
-        let rest = &code[at + mark.len()..];
-        if let Some(group) = rest.strip_prefix('{') {
-            let mut depth = 0_i32;
-            let mut start = true;
-            for (i, c) in group.char_indices() {
-                match c {
-                    '{' => depth += 1,
-                    '}' if depth == 0 => break,
-                    '}' => depth -= 1,
-                    ',' if depth == 0 => start = true,
-                    c if start && c.is_ascii_alphabetic() => {
-                        rooms.push(word(&group[i..]));
-                        start = false;
-                    }
-                    _ => {}
-                }
-            }
+fn strip_comments_and_tests(text: &str) -> String {
+    let indent = |line: &str| line.len() - line.trim_start().len();
+    let mut lines = text.lines().map(|line| match line.split_once("//") {
+        Some((code, _)) if !code.ends_with(':') => code.trim_end(),
+        _ => line,
+    });
+    let mut kept = Vec::new();
+    while let Some(line) = lines.next() {
+        if ["#[cfg(test)]", "#[cfg(all(test"].iter().any(|attribute| line.trim_start().starts_with(attribute)) {
+            // Skip to the item's last line, which is indented like the attribute.
+            lines.find(|last| indent(last) == indent(line) && last.ends_with([';', '}', ',']));
         } else {
-            rooms.push(word(rest));
+            kept.push(line);
         }
     }
-    rooms
+    kept.join("\n")
 }
 
-#[test]
-fn modules_import_from_lower_floors_only() {
-    let mut wrong = Vec::new();
-    for source in sources() {
-        let own = room(&source.path);
-        if own == "lib" {
-            continue;
-        }
-        let Some(here) = floor(own) else {
-            wrong.push(format!("{}: the room {own} has no floor", source.path));
-            continue;
-        };
-        for other in imports(&source.code) {
-            match floor(&other) {
-                _ if other == own => {}
-                Some(there) if there < here => {}
-                Some(0) if here == 0 => {}
-                Some(there) => wrong.push(format!("{} (floor {here}) imports {other} (floor {there})", source.path)),
-                None => {
-                    wrong.push(format!("{} imports crate::{other}: name the module, not the re-export", source.path));
-                }
+fn is_identifier_char(c: char) -> bool {
+    c.is_ascii_alphanumeric() || c == '_'
+}
+
+/// Returns every path of two or more segments in `code`. `a::{b, c}` yields `a::b` and `a::c`.
+fn paths(mut code: &str) -> Vec<Vec<&str>> {
+    let (mut paths, mut path, mut group_prefixes) = (Vec::new(), Vec::new(), Vec::new());
+    while let Some(first) = code.chars().next() {
+        let length = code.find(|c| !is_identifier_char(c)).unwrap_or(code.len());
+        let (token, rest) = code.split_at(length.max(first.len_utf8()));
+        code = rest;
+        if token == "}" {
+            group_prefixes.pop();
+        } else if length > 0 {
+            path.push(token);
+            if rest.starts_with("::{") {
+                group_prefixes.push(std::mem::take(&mut path));
+            } else if !rest.strip_prefix("::").is_some_and(|next| next.starts_with(is_identifier_char)) {
+                paths.push([group_prefixes.concat(), std::mem::take(&mut path)].concat());
             }
         }
     }
-    assert!(wrong.is_empty(), "upward imports:\n{}", wrong.join("\n"));
+    paths.retain(|path| path.len() > 1);
+    paths
 }
 
-#[test]
-fn things_stay_in_their_home() {
-    let mut wrong = Vec::new();
-    for source in sources() {
-        for (thing, homes) in HOMES {
-            let at_home = homes
-                .iter()
-                .any(|home| if home.ends_with('/') { source.path.starts_with(home) } else { source.path == *home });
-            let named = source.code.lines().any(|line| {
-                line.match_indices(thing).any(|(at, _)| {
-                    let before = line[..at].chars().next_back();
-                    let after = line[at + thing.len()..].chars().next();
-                    let joined = |c: Option<char>| c.is_some_and(|c| c.is_ascii_alphanumeric() || c == '_');
-                    !joined(before) && !joined(after)
-                })
-            });
-            if named && !at_home {
-                wrong.push(format!("{} names {thing}, which lives in {homes:?}", source.path));
+/// Returns the imports that are part of a cycle between sibling modules.
+///
+/// A name that the parent re-exports counts as an import from the sibling that defines it.
+fn cyclic_imports(sources: &[Source]) -> Vec<String> {
+    let modules: BTreeMap<_, _> = sources.iter().map(|source| (source.module(), paths(&source.code))).collect();
+    let mut edges: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
+    for source in sources.iter().filter(|source| !source.module().contains(&"tests")) {
+        let module = source.module();
+        for import in source.imports() {
+            let depth = module.iter().zip(&import).take_while(|(a, b)| a == b).count();
+            let (Some(importer), Some(&name)) = (module.get(..=depth), import.get(depth)) else { continue };
+            let parent = &module[..depth];
+            let re_exports = modules[parent].iter().filter(|path| path.last() == Some(&name));
+            let candidates = [name].into_iter().chain(re_exports.map(|path| path[usize::from(path[0] == "self")]));
+            let sibling = candidates.map(|child| [parent, &[child]].concat()).find(|path| modules.contains_key(path));
+            if let Some(sibling) = sibling.filter(|sibling| sibling != importer) {
+                edges.entry((importer.join("::"), sibling.join("::"))).or_default().extend(import.last().copied());
             }
         }
     }
-    assert!(wrong.is_empty(), "away from home:\n{}", wrong.join("\n"));
+    let is_reachable = |start: &String, goal: &String| {
+        let (mut seen, mut pending) = (BTreeSet::new(), vec![start]);
+        while let Some(module) = pending.pop() {
+            pending.extend(edges.keys().filter(|(from, to)| from == module && seen.insert(to)).map(|(_, to)| to));
+        }
+        seen.contains(goal)
+    };
+    let cyclic = edges.iter().filter(|((from, to), _)| is_reachable(to, from));
+    cyclic.map(|((from, to), names)| format!("{from} imports {names:?} from {to}")).collect()
+}
+
+fn layer(module: &str) -> Option<usize> {
+    LAYERS.iter().position(|layer| layer.contains(&module))
+}
+
+fn contains_word(code: &str, word: &str) -> bool {
+    code.match_indices(word).any(|(start, _)| {
+        !code[..start].ends_with(is_identifier_char) && !code[start + word.len()..].starts_with(is_identifier_char)
+    })
+}
+
+#[track_caller]
+fn assert_no_violations(mut violations: Vec<String>) {
+    violations.sort();
+    violations.dedup();
+    assert!(violations.is_empty(), "\n{}", violations.join("\n"));
 }
 
 #[test]
-fn every_file_says_what_it_is() {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+fn modules_import_only_from_lower_layers() {
+    let mut violations = Vec::new();
     for source in sources() {
-        let text = fs::read_to_string(root.join("src").join(&source.path)).unwrap();
-        assert!(text.starts_with("//!"), "{} does not begin with module docs", source.path);
+        let Some(&module) = source.module().first() else { continue };
+        let path = &source.path;
+        let own_layer = layer(module).unwrap_or_else(|| panic!("add the module {module} to LAYERS"));
+        for imported in source.imports().iter().map(|import| import[0]).filter(|imported| *imported != module) {
+            match layer(imported) {
+                Some(imported_layer) if imported_layer < own_layer => {}
+                Some(_) => violations.push(format!("{path} imports {imported}, which is not in a lower layer")),
+                None => violations.push(format!("{path} imports crate::{imported}; import it from its module")),
+            }
+        }
+    }
+    assert_no_violations(violations);
+}
+
+#[test]
+fn sibling_modules_have_no_import_cycles() {
+    assert_no_violations(cyclic_imports(&sources()));
+}
+
+#[test]
+fn restricted_names_are_used_only_where_allowed() {
+    let mut violations = Vec::new();
+    for Source { path, code, .. } in sources() {
+        for (name, allowed) in RESTRICTED {
+            if contains_word(&code, name) && !allowed.iter().any(|prefix| path.starts_with(prefix)) {
+                violations.push(format!("{path} uses `{name}`, which is allowed only in {allowed:?}"));
+            }
+        }
+    }
+    assert_no_violations(violations);
+}
+
+#[test]
+fn every_file_starts_with_module_docs() {
+    for source in sources() {
+        assert!(source.has_module_docs, "{} does not start with module docs", source.path);
     }
 }
 
 #[test]
-fn the_checks_can_fail() {
-    assert_eq!(
-        imports("use crate::{types::{A, B}, error::E};\nlet x = crate::log::open();"),
-        ["types", "error", "log"]
-    );
-    assert!(!strip("let a = 1; // memmap2\n#[cfg(test)]\nmod tests { unsafe {} }").contains("memmap2"));
-    assert!(floor("segment") < floor("partition"));
+fn modules_with_a_directory_use_mod_rs() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
+    for Source { path, .. } in sources() {
+        let directory = path.trim_end_matches(".rs");
+        assert!(!root.join(directory).is_dir(), "move {path} to {directory}/mod.rs");
+    }
+}
+
+#[test]
+fn crate_root_exports_few_names() {
+    let code = strip_comments_and_tests(include_str!("../src/lib.rs"));
+    let statements: Vec<_> = code.split(';').filter_map(|item| Some(item.split_once("pub use ")?.1)).collect();
+    assert!(!statements.concat().contains('*'), "the crate root has a glob export");
+    let count = statements.into_iter().flat_map(paths).count();
+    assert!((1..=MAX_ROOT_EXPORTS).contains(&count), "the crate root exports {count} names");
+}
+
+#[test]
+fn imports_are_expanded_and_resolved() {
+    let source = Source::new("m/a.rs", "use crate::{types::{A, B}, error::E};\npub(super) fn f() { super::b::g() }");
+    let imports: Vec<_> = source.imports().iter().map(|path| path.join("::")).collect();
+    assert_eq!(imports, ["types::A", "types::B", "error::E", "m::b::g"]);
+    assert!(layer("segment") < layer("partition"));
+}
+
+#[test]
+fn stripping_keeps_code_after_test_items() {
+    let text = "#[cfg(test)]\nmod tests;\nuse a; // comment\n#[cfg(test)]\nmod inline {\n    fn f() {}\n}\nuse b;";
+    assert_eq!(strip_comments_and_tests(text), "use a;\nuse b;");
+}
+
+#[test]
+fn cycle_through_a_re_export_is_detected() {
+    let files = [("m/mod.rs", "pub use a::A;"), ("m/a.rs", "use crate::m::b::B;"), ("m/b.rs", "use super::A;")];
+    let sources = files.map(|(path, text)| Source::new(path, text));
+    assert_eq!(cyclic_imports(&sources).len(), 2);
+    assert!(cyclic_imports(&sources[..2]).is_empty());
 }
