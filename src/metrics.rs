@@ -35,22 +35,26 @@ macro_rules! define_metrics {
 define_metrics! {
     TOPIC_BYTES = Gauge "taffrail_topic_bytes" ["topic"] "log size in bytes";
     TOPIC_SEGMENTS = Gauge "taffrail_topic_segments" ["topic"] "number of segments";
-    PARTITION_LOG_END_OFFSET = Gauge "taffrail_partition_end" ["topic", "partition"] "log end offset";
+    PARTITION_LOG_END_OFFSET = Gauge "taffrail_partition_log_end_offset" ["topic", "partition"] "log end offset";
     PARTITION_HIGH_WATERMARK = Gauge "taffrail_partition_high_watermark" ["topic", "partition"] "high watermark";
     RECORDS_IN = Counter "taffrail_records_in_total" ["topic"] "records appended";
     BYTES_IN = Counter "taffrail_bytes_in_total" ["topic"] "bytes appended";
     SYNCS = Counter "taffrail_syncs_total" ["topic"] "syncs performed to make records durable";
-    RETENTION_SEGMENTS = Counter "taffrail_retention_segments_total" ["topic", "reason"] "segments deleted by retention";
+    RETENTION_SEGMENTS = Counter "taffrail_retention_segments_total" ["topic", "reason"]
+        "segments deleted by retention";
     RETENTION_BYTES = Counter "taffrail_retention_bytes_total" ["topic", "reason"] "bytes deleted by retention";
     COMPACTIONS = Counter "taffrail_compactions_total" ["topic"] "completed compactions";
     COMPACTION_BYTES = Counter "taffrail_compaction_bytes_total" ["topic"] "bytes removed by compaction";
-    RECOVERIES = Counter "taffrail_recoveries_total" ["outcome"] "partitions opened: clean, recovered, or damaged";
+    RECOVERIES = Counter "taffrail_recoveries_total" ["outcome"] "partitions opened: clean, recovered, or corrupt";
     GROUPS = Gauge "taffrail_groups" [] "number of consumer groups";
     GROUP_LAG_RECORDS = Gauge "taffrail_group_lag_records" ["group", "topic", "partition"] "consumer lag in records";
     GROUP_LAG_BYTES = Gauge "taffrail_group_lag_bytes" ["group", "topic", "partition"] "consumer lag in bytes";
-    GROUP_LAG_SECONDS = Gauge "taffrail_group_lag_seconds" ["group", "topic", "partition"] "age of the next unconsumed record; 0 if there is none";
-    GROUP_RETENTION_MARGIN_SECONDS = Gauge "taffrail_group_edge_seconds" ["group", "topic", "partition"] "time until retention reaches the committed offset; infinite if it never does";
-    ALERTS = Counter "taffrail_alerts_total" ["kind"] "lag monitor alerts: near_edge, overtaken, astray, hot_partition, hold_exceeded";
+    GROUP_LAG_SECONDS = Gauge "taffrail_group_lag_seconds" ["group", "topic", "partition"]
+        "age of the next unconsumed record; 0 if there is none";
+    GROUP_TIME_TO_DELETION_SECONDS = Gauge "taffrail_group_time_to_deletion_seconds" ["group", "topic", "partition"]
+        "time until retention reaches the committed offset; infinite if it never does";
+    ALERTS = Counter "taffrail_alerts_total" ["kind"]
+        "lag monitor alerts: near_retention_limit, unread_records_deleted, invalid_offset, hot_partition, hold_exceeded";
 }
 
 /// Whether metrics are compiled in. Callers use it to skip work that only metrics need.

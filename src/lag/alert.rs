@@ -128,9 +128,9 @@ impl LagAlert {
     /// Returns the value of the `kind` metric label.
     pub(super) const fn kind(&self) -> &'static str {
         match self {
-            Self::NearRetentionLimit { .. } => "near_edge",
-            Self::UnreadRecordsDeleted { .. } => "overtaken",
-            Self::InvalidOffset { .. } => "astray",
+            Self::NearRetentionLimit { .. } => "near_retention_limit",
+            Self::UnreadRecordsDeleted { .. } => "unread_records_deleted",
+            Self::InvalidOffset { .. } => "invalid_offset",
             Self::HotPartition { .. } => "hot_partition",
             Self::HoldExceeded { .. } => "hold_exceeded",
         }

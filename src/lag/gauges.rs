@@ -44,5 +44,5 @@ fn set_gauges(group: &str, topic_partition: &TopicPartition, [records, bytes, ag
     metrics::GROUP_LAG_RECORDS.set(&labels, records);
     metrics::GROUP_LAG_BYTES.set(&labels, bytes);
     metrics::GROUP_LAG_SECONDS.set(&labels, age);
-    metrics::GROUP_RETENTION_MARGIN_SECONDS.set(&labels, seconds_to_deletion);
+    metrics::GROUP_TIME_TO_DELETION_SECONDS.set(&labels, seconds_to_deletion);
 }

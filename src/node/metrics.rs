@@ -149,7 +149,7 @@ impl Node {
         for partition in self.topics.load().values().flat_map(|topic| &topic.partitions) {
             let recovery = partition.recovery();
             let outcome = match () {
-                () if !recovery.is_intact() => "damaged",
+                () if !recovery.is_intact() => "corrupt",
                 () if recovery.clean_shutdown => "clean",
                 () => "recovered",
             };

@@ -49,7 +49,7 @@ fn duration_margin_is_checked_at_configured_interval() {
     fixture.advance(79 * SECOND, SECOND);
     assert_eq!(fixture.take_alerts(), [""; 0], "checks run at 61 s and 81 s");
     fixture.advance(2 * SECOND, SECOND);
-    assert_eq!(fixture.take_alerts(), ["near_edge t-0"]);
+    assert_eq!(fixture.take_alerts(), ["near_retention_limit t-0"]);
 }
 
 #[test]
@@ -61,7 +61,7 @@ fn alerts_again_after_recovery_and_on_deletion() {
     fixture.commit("audit", "t", 0, 2);
     let _monitor = fixture.start_monitor();
     fixture.advance(80 * SECOND, SECOND);
-    assert_eq!(fixture.take_alerts(), ["near_edge t-0"]);
+    assert_eq!(fixture.take_alerts(), ["near_retention_limit t-0"]);
     fixture.append("t", 0, 1);
     fixture.commit("billing", "t", 0, 2);
     fixture.advance(SECOND, SECOND);
@@ -73,7 +73,7 @@ fn alerts_again_after_recovery_and_on_deletion() {
         let LagAlert::NearRetentionLimit { lag, .. } = alert else { panic!("{alert:?}") };
         assert_eq!(lag.time, Some(75 * SECOND), "expected the age of the current next record");
     }
-    assert_eq!(fixture.take_alerts(), ["near_edge t-0", "near_edge t-0"], "billing and audit");
+    assert_eq!(fixture.take_alerts(), ["near_retention_limit t-0", "near_retention_limit t-0"], "billing and audit");
     fixture.commit("audit", "t", 0, 3);
     fixture.advance(30 * SECOND, SECOND);
     let alerts = fixture.alerts.lock().clone();
@@ -93,7 +93,15 @@ fn alerts_again_after_recovery_and_on_deletion() {
     fixture.commit("billing", "t", 0, 3);
     fixture.append("t", 0, 1);
     fixture.advance(110 * SECOND, SECOND);
-    assert_eq!(fixture.take_alerts(), ["near_edge t-0", "near_edge t-0", "overtaken t-0", "overtaken t-0"]);
+    assert_eq!(
+        fixture.take_alerts(),
+        [
+            "near_retention_limit t-0",
+            "near_retention_limit t-0",
+            "unread_records_deleted t-0",
+            "unread_records_deleted t-0"
+        ]
+    );
 }
 
 /// One group's offset is truncated away, and another's is beyond the log end offset.
@@ -161,7 +169,7 @@ fn monitors_only_configured_groups() {
     assert_eq!(fixture.take_alerts(), [""; 0]);
     fixture.commit("audit", "t", 0, 0);
     fixture.advance(SECOND, SECOND);
-    assert_eq!(fixture.take_alerts(), ["near_edge t-0"]);
+    assert_eq!(fixture.take_alerts(), ["near_retention_limit t-0"]);
     drop(monitor);
     fixture.advance(30 * SECOND, SECOND);
     assert_eq!(fixture.take_alerts(), [""; 0], "a dropped monitor should not alert");
@@ -249,7 +257,7 @@ fn callback_can_use_log_and_is_disabled_after_panic() {
     });
     let _monitor = builder.start().unwrap();
     fixture.advance(80 * SECOND, SECOND);
-    assert_eq!(fixture.take_alerts(), ["near_edge t-0"]);
+    assert_eq!(fixture.take_alerts(), ["near_retention_limit t-0"]);
 }
 
 #[test]
@@ -268,7 +276,7 @@ fn dropping_monitor_in_callback_stops_alerts() {
     });
     *monitor.lock() = Some(builder.start().unwrap());
     fixture.advance(80 * SECOND, SECOND);
-    assert_eq!(fixture.take_alerts(), ["near_edge t-0"]);
+    assert_eq!(fixture.take_alerts(), ["near_retention_limit t-0"]);
 }
 
 #[test]

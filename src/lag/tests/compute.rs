@@ -317,7 +317,7 @@ fn alerts_once_per_state_change() {
         ((lag_with(Some(9), false), OUTSIDE), (lag_with(Some(5), false), INSIDE), (lag_with(Some(0), true), OUTSIDE));
     let steps = [&healthy, &near, &near, &healthy, &near, &deleted, &deleted, &healthy, &deleted];
     let kinds = alert_kinds(&steps.map(Clone::clone));
-    let (near_alert, deleted_alert) = (Some("near_edge"), Some("overtaken"));
+    let (near_alert, deleted_alert) = (Some("near_retention_limit"), Some("unread_records_deleted"));
     assert_eq!(kinds, [None, near_alert, None, None, near_alert, deleted_alert, None, None, deleted_alert]);
     // The hysteresis zone neither clears nor raises an alert.
     let hysteresis = (lag_with(Some(6), false), MarginZone::Hysteresis);
@@ -338,7 +338,8 @@ fn invalid_offset_alert_repeats_only_after_recovery() {
         invalid_offset(InvalidOffset::Truncated { end: Offset(7) }),
         invalid_offset(InvalidOffset::BeyondLogEnd { end: Offset(7) }),
     );
-    let (near_alert, deleted_alert, invalid_alert) = (Some("near_edge"), Some("overtaken"), Some("astray"));
+    let (near_alert, deleted_alert, invalid_alert) =
+        (Some("near_retention_limit"), Some("unread_records_deleted"), Some("invalid_offset"));
     let kinds = alert_kinds(
         &[&healthy, &truncated, &truncated, &beyond_end, &healthy, &beyond_end, &near, &healthy, &near, &truncated]
             .map(Clone::clone),

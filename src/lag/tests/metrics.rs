@@ -146,7 +146,7 @@ fn metric_values_match_log_state() {
     let recorder = TestRecorder::default();
     let fixture = with_local_recorder(&recorder, run_workload);
     let partition = fixture.partition("t", 1);
-    assert_eq!(recorder.gauge("taffrail_partition_end{topic=t,partition=1}"), "5");
+    assert_eq!(recorder.gauge("taffrail_partition_log_end_offset{topic=t,partition=1}"), "5");
     assert_eq!(recorder.gauge("taffrail_partition_high_watermark{topic=t,partition=1}"), "5");
     assert_eq!(recorder.gauge("taffrail_topic_bytes{topic=t}"), partition.stats().bytes.to_string());
     // No metrics were collected before the log was reopened.
@@ -182,7 +182,7 @@ fn gauges_are_reset_once_after_deletion() {
     let names = ["records", "bytes", "seconds"].map(|name| format!("taffrail_group_lag_{name}"));
     let lag_gauges = |labels: &str| {
         let lag = names.each_ref().map(|name| recorder.gauge(&format!("{name}{labels}")));
-        (lag, recorder.gauge(&format!("taffrail_group_edge_seconds{labels}")))
+        (lag, recorder.gauge(&format!("taffrail_group_time_to_deletion_seconds{labels}")))
     };
     let topic_gauges =
         |name| ["topic_bytes", "topic_segments"].map(|gauge| format!("taffrail_{gauge}{{topic={name}}}"));
@@ -273,6 +273,6 @@ fn counters_continue_after_topic_recreation() {
         assert_eq!((total("records_in"), total("bytes_in")), (10, 10 * SEGMENT_BYTES));
         assert!(total("syncs") > syncs);
         assert_eq!(recorder.gauge("taffrail_topic_bytes{topic=t}"), (3 * SEGMENT_BYTES).to_string());
-        assert_eq!(recorder.gauge("taffrail_partition_end{topic=t,partition=0}"), "3");
+        assert_eq!(recorder.gauge("taffrail_partition_log_end_offset{topic=t,partition=0}"), "3");
     });
 }

@@ -42,7 +42,11 @@ fn hold_keeps_unread_records_up_to_limit() {
     fixture.append("t", 0, 2);
     fixture.advance(2 * SECOND, SECOND);
     assert_eq!(log_start_offset(&fixture), 2, "five segments are within the limit");
-    assert_eq!(fixture.take_alerts(), ["near_edge t-0", "near_edge t-0"], "the hold is almost full");
+    assert_eq!(
+        fixture.take_alerts(),
+        ["near_retention_limit t-0", "near_retention_limit t-0"],
+        "the hold is almost full"
+    );
     assert_readable(&fixture);
     fixture.append("t", 0, 1);
     fixture.advance(2 * SECOND, SECOND);
@@ -75,7 +79,7 @@ fn hold_keeps_unread_records_up_to_limit() {
     );
     assert_eq!(
         fixture.take_alerts(),
-        ["overtaken t-0", "hold_exceeded t-0", "hold_exceeded t-0"],
+        ["unread_records_deleted t-0", "hold_exceeded t-0", "hold_exceeded t-0"],
         "the deletion alert for billing does not repeat"
     );
     assert_readable(&fixture);
@@ -91,7 +95,7 @@ fn deletion_without_hold_raises_no_hold_alert() {
     fixture.advance(110 * SECOND, SECOND);
     assert_eq!(
         (log_start_offset(&fixture), fixture.take_alerts()),
-        (5, vec!["near_edge t-0".to_owned(), "overtaken t-0".to_owned()])
+        (5, vec!["near_retention_limit t-0".to_owned(), "unread_records_deleted t-0".to_owned()])
     );
 }
 
@@ -198,5 +202,5 @@ fn hold_limit_determines_time_to_deletion() {
     fixture.advance(SECOND, SECOND);
     let remaining = fixture.lag("billing").unwrap().total.time_to_deletion;
     assert_eq!(remaining, Some(Duration::ZERO), "the hold is full");
-    assert!(fixture.take_alerts().contains(&"near_edge t-0".to_owned()));
+    assert!(fixture.take_alerts().contains(&"near_retention_limit t-0".to_owned()));
 }
