@@ -147,7 +147,7 @@ fn malformed_records_report_reason() {
     let negative = "0003 ffffffffffffffff 00000007 00016d 0000018bcfe56800";
     assert_eq!(reason(OFFSET_KEY, negative), "the offset is negative: -1");
     assert_eq!(reason("0001 0003677270 00066f7264657273 ffffffff", "0000"), "the partition is negative: -1");
-    assert_eq!(reason("0003 0003677270 00", "0000 00000005 00"), "1 bytes are left over");
+    assert_eq!(reason("0003 0003677270 00", "0000 00000005 00"), "unexpected trailing bytes: 1");
     assert_eq!(
         decode_hex("0003 0005677270", None),
         Err("cannot read the group id: expected 5 bytes, found 3".to_owned())

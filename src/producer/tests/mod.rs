@@ -37,6 +37,9 @@ impl Fixture {
         let clock = Arc::new(ManualClock::at(START));
         let node = Node::new(Arc::clone(&clock) as _);
         let mut fixture = Self { node, clock, storage: MemoryStorage::new(7), topics: Topics::new() };
+        // Allocating the first producer id block reconciles the open topics with the controller, which would drop the
+        // ones that this fixture publishes directly.
+        drop(fixture.producer());
         fixture.create_topic("orders", 1, partitions, config);
         fixture
     }

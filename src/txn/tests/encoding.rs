@@ -133,12 +133,15 @@ fn decode_error_names_invalid_field() {
     assert_eq!(decode_error(&format!("{prefix} 01 00000001 0001 61 00000001 ffffffff")), "invalid partition index -1");
     let valid = format!("{prefix} 00 ffffffff 0000000000000002 ffffffffffffffff");
     assert!(TransactionCoordinatorShard::decode(&hex(KEY), Some(&hex(&valid))).is_ok());
-    assert_eq!(decode_error(&format!("{valid} 00")), "1 bytes are left over");
+    assert_eq!(decode_error(&format!("{valid} 00")), "unexpected trailing bytes: 1");
     assert_eq!(
         TransactionCoordinatorShard::decode(&[0], None).unwrap_err(),
         "cannot read key version: expected 2 bytes, found 1"
     );
-    assert_eq!(TransactionCoordinatorShard::decode(&hex("0000 0000 00"), None).unwrap_err(), "1 bytes are left over");
+    assert_eq!(
+        TransactionCoordinatorShard::decode(&hex("0000 0000 00"), None).unwrap_err(),
+        "unexpected trailing bytes: 1"
+    );
 }
 
 pub(super) fn any_metadata() -> impl Strategy<Value = TransactionMetadata> {
