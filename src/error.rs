@@ -10,7 +10,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::types::{LeaderEpoch, Offset, ProducerEpoch, ProducerId, Sequence, Timestamp, TopicId, TopicPartition};
+use crate::types::{
+    LeaderEpoch, Offset, ParseError, ProducerEpoch, ProducerId, Sequence, Timestamp, TopicId, TopicPartition,
+};
 
 /// A result whose error type is [`Error`].
 pub type Result<T> = std::result::Result<T, Error>;
@@ -98,6 +100,48 @@ pub enum Corruption {
     /// A checkpoint, index or snapshot file is malformed.
     #[error("{0}")]
     Malformed(String),
+}
+
+/// The reason for an [`Error::InvalidLogDir`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum LogDirProblem {
+    /// A file or a non-empty directory has the name of a partition that is being created.
+    #[error("a new partition needs this path, but it already exists; move it out of the log directory")]
+    PathExists,
+    /// A partition directory was opened as a log directory.
+    #[error("it is a partition directory; open its parent with `Log::open`, or open it with `Partition::open`")]
+    IsPartition,
+    /// The log directory has a subdirectory that is not a partition. The field describes the rule that it violates.
+    #[error("{0}; move it out of the log directory")]
+    NotAPartition(&'static str),
+    /// The directory contains an interrupted export, so records are missing.
+    #[error("it contains an unfinished export; remove the directory and export again")]
+    UnfinishedExport,
+}
+
+/// The reason for an [`Error::Closed`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum CloseReason {
+    /// [`Log::close`](crate::Log::close) was called.
+    #[error("the log was closed by `Log::close`")]
+    LogClosed,
+    /// The last clone of the [`Log`](crate::Log) was dropped. Clients and partition handles do not keep a log open.
+    #[error("the log was closed when the `Log` was dropped; keep the `Log` alive while its handles are in use")]
+    LogDropped,
+    /// [`Partition::close`](crate::Partition::close) was called.
+    #[error("the partition was closed by `Partition::close`")]
+    PartitionClosed,
+    /// The partition's topic was deleted.
+    #[error("the partition was closed because its topic was deleted")]
+    TopicDeleted,
+    /// The producer was closed or dropped.
+    #[error("the producer is closed")]
+    ProducerClosed,
+    /// The consumer was closed or dropped.
+    #[error("the consumer is closed")]
+    ConsumerClosed,
 }
 
 /// The error type for all operations in this crate.
@@ -543,39 +587,38 @@ pub enum Error {
         /// The offset at which that epoch now ends. Resume reading from here.
         divergent_offset: Offset,
     },
-    /// The directory belongs to a different cluster, node or topic than expected.
+    /// The directory belongs to a different cluster than expected.
     #[error("{} belongs to {found}, not to {expected}", path.display())]
     InconsistentClusterId {
         /// The path of the directory.
         path: PathBuf,
-        /// The owner recorded in the directory.
+        /// The cluster recorded in the directory.
         found: String,
-        /// The expected owner.
+        /// The expected cluster.
         expected: String,
     },
-    /// The path of a new partition directory is already in use.
-    #[error("cannot create a partition directory: {} already exists; move it out of the log directory", path.display())]
-    InTheWay {
-        /// The conflicting path.
+    /// The topic id in a partition directory's `partition.metadata` is not the id of its topic.
+    #[error(
+        "{} has {}, but its topic has id {expected}; move it out of the log directory",
+        path.display(),
+        found.map_or("no topic id".to_owned(), |id| format!("topic id {id}"))
+    )]
+    #[doc(alias = "INCONSISTENT_TOPIC_ID")]
+    InconsistentTopicId {
+        /// The partition directory.
         path: PathBuf,
+        /// The id recorded in the directory, if any.
+        found: Option<TopicId>,
+        /// The id of the topic.
+        expected: TopicId,
     },
-    /// A partition directory was opened as a log directory.
-    #[error("{} is a partition directory; open its parent as a log, or open it as a standalone partition", path.display())]
-    NotALog {
-        /// The path of the directory.
+    /// A directory, or an entry in it, does not fit the layout of a log. It was not modified.
+    #[error("cannot use {}: {reason}", path.display())]
+    InvalidLogDir {
+        /// The offending file or directory.
         path: PathBuf,
-    },
-    /// The log directory contains a subdirectory that is not a partition. It was not modified.
-    #[error("{} is not a partition directory (<topic>-<partition>); move it out of the log directory", path.display())]
-    ForeignDirectory {
-        /// The path of the directory.
-        path: PathBuf,
-    },
-    /// The directory contains an interrupted export. Records are missing, so it cannot be opened as a log.
-    #[error("{} contains an unfinished export; remove the directory and export again", path.display())]
-    UnfinishedExport {
-        /// The path of the directory.
-        path: PathBuf,
+        /// What is wrong with it.
+        reason: LogDirProblem,
     },
     /// A record in the metadata log cannot be read. Nothing was changed.
     #[error("metadata log in {} is corrupt at offset {offset}: {reason}", path.display())]
@@ -601,9 +644,14 @@ pub enum Error {
     /// The handle was inherited from the parent process through `fork`.
     #[error("cannot use this handle in a forked process; open a new one after the parent has closed it")]
     Forked,
-    /// The handle was closed.
-    #[error("the log, partition or client is closed")]
-    Closed,
+    /// The log, partition or client is closed.
+    #[error("cannot use {}: {reason}", path.display())]
+    Closed {
+        /// The directory of the log or partition that the call tried to use.
+        path: PathBuf,
+        /// What was closed, and why.
+        reason: CloseReason,
+    },
     /// An earlier write or sync failed and left the partition's on-disk state unknown.
     #[error("{} is poisoned by an earlier failure ({cause}) and rejects writes; reopen it", path.display())]
     Poisoned {
@@ -655,12 +703,26 @@ pub enum Error {
     /// All producer ids up to 2^63 - 1 have been allocated.
     #[error("producer ids are exhausted")]
     ProducerIdsExhausted,
+    /// A thread panicked during the operation, or an internal invariant does not hold. The outcome is unknown.
+    #[error("internal error: {0}")]
+    Internal(&'static str),
+}
+
+impl From<ParseError> for Error {
+    fn from(error: ParseError) -> Self {
+        Self::InvalidName { name: error.input, reason: error.reason }
+    }
 }
 
 impl Error {
     /// Wraps an I/O error. `operation` is a verb, such as "read" or "sync".
     pub(crate) fn io(operation: &'static str, path: impl Into<PathBuf>, source: io::Error) -> Self {
         Self::Io { operation, path: path.into(), source: Arc::new(source) }
+    }
+
+    #[cold]
+    pub(crate) fn closed(path: impl Into<PathBuf>, reason: CloseReason) -> Self {
+        Self::Closed { path: path.into(), reason }
     }
 
     /// Returns the category of this error, which indicates how to recover from it.
@@ -689,7 +751,55 @@ impl Error {
             | Self::CoordinatorLoading { .. }
             | Self::TimedOut => ErrorKind::Retriable,
             Self::Poisoned { .. } => ErrorKind::Poisoned,
-            _ => ErrorKind::NonRetriable,
+            Self::InvalidBatch { .. }
+            | Self::UnsupportedVersion { .. }
+            | Self::LegacyFormat { .. }
+            | Self::CodecDisabled { .. }
+            | Self::DecompressedSizeExceeded { .. }
+            | Self::OffsetOutOfRange { .. }
+            | Self::BelowHighWatermark { .. }
+            | Self::BatchTooLarge { .. }
+            | Self::RecordTooLarge { .. }
+            | Self::NullKey { .. }
+            | Self::InvalidTimestamp { .. }
+            | Self::InvalidRecord(_)
+            | Self::InvalidConfig { .. }
+            | Self::InvalidName { .. }
+            | Self::UnknownTopic { .. }
+            | Self::UnknownPartition { .. }
+            | Self::InvalidProducerIdMapping { .. }
+            | Self::TransactionTimedOut { .. }
+            | Self::TransactionAbortable { .. }
+            | Self::TransactionAborted
+            | Self::UnknownMemberId { .. }
+            | Self::FencedMemberEpoch { .. }
+            | Self::RevokedBeforeCommit { .. }
+            | Self::FencedInstanceId { .. }
+            | Self::UnknownGroup { .. }
+            | Self::GroupNotEmpty { .. }
+            | Self::GroupMaxSizeReached { .. }
+            | Self::GroupSubscribedToTopic { .. }
+            | Self::NoCommittedOffset { .. }
+            | Self::OffsetMetadataTooLarge { .. }
+            | Self::InvalidPattern { .. }
+            | Self::NotAssigned { .. }
+            | Self::TopicExists { .. }
+            | Self::TopicNameCollision { .. }
+            | Self::DuplicateTopicId { .. }
+            | Self::InvalidPartitions { .. }
+            | Self::LogTruncation { .. }
+            | Self::InconsistentClusterId { .. }
+            | Self::InconsistentTopicId { .. }
+            | Self::InvalidLogDir { .. }
+            | Self::PolicyViolation(_)
+            | Self::Forked
+            | Self::Closed { .. }
+            | Self::ProducerFenced { .. }
+            | Self::OutOfOrderSequence { .. }
+            | Self::InvalidTransactionState(_)
+            | Self::CoordinatorFenced { .. }
+            | Self::ProducerIdsExhausted
+            | Self::Internal(_) => ErrorKind::NonRetriable,
         }
     }
 }

@@ -6,8 +6,6 @@
 use std::fmt::{self, Write as _};
 use std::str::FromStr;
 
-use crate::error::{Error, Result};
-
 /// The logical position of a record in its partition. Offsets start at 0 and increase by one per record.
 ///
 /// Kafka stores offsets as non-negative `i64` values, so the largest valid offset is [`Offset::MAX`].
@@ -139,9 +137,9 @@ impl TopicPartition {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::InvalidName`] unless `name` is a valid topic name followed by a dash and a partition index.
-    pub fn from_directory_name(name: &str) -> Result<Self> {
-        let invalid = |reason| Error::InvalidName { name: name.to_owned(), reason };
+    /// Returns an error unless `name` is a valid topic name followed by a dash and a partition index.
+    pub fn from_directory_name(name: &str) -> Result<Self, ParseError> {
+        let invalid = |reason| ParseError { input: name.to_owned(), reason };
         let (topic, suffix) = name
             .rsplit_once('-')
             .ok_or_else(|| invalid("a partition directory must be named <topic>-<partition>, such as orders-0"))?;
@@ -172,8 +170,21 @@ impl fmt::Display for TopicPartition {
     }
 }
 
+/// The error returned when text is not a valid [`TopicId`] or partition directory name.
+///
+/// The `?` operator converts it to [`Error::InvalidName`](crate::Error::InvalidName).
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("cannot parse {input:?}: {reason}")]
+#[non_exhaustive]
+pub struct ParseError {
+    /// The rejected text.
+    pub input: String,
+    /// The rule that it violates.
+    pub reason: &'static str,
+}
+
 /// Validates a topic name against Kafka's rules. The error describes the violated rule.
-pub(crate) fn check_topic_name(topic: &str) -> std::result::Result<(), &'static str> {
+pub(crate) fn check_topic_name(topic: &str) -> Result<(), &'static str> {
     let is_legal = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'_' | b'-');
     match topic {
         "" => Err("topic name must not be empty"),
@@ -231,11 +242,11 @@ impl fmt::Debug for TopicId {
 }
 
 impl FromStr for TopicId {
-    type Err = Error;
+    type Err = ParseError;
 
-    fn from_str(text: &str) -> Result<Self> {
+    fn from_str(text: &str) -> Result<Self, ParseError> {
         let invalid =
-            || Error::InvalidName { name: text.to_owned(), reason: "topic id must be 16 bytes encoded as base64url" };
+            || ParseError { input: text.to_owned(), reason: "topic id must be 16 bytes encoded as base64url" };
         let digit = |byte| BASE64_URL.iter().position(|other| *other == byte);
         let mut bits = 0_u128;
         if text.len() != 22 {

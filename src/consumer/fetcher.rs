@@ -302,16 +302,16 @@ impl Fetcher {
                 Ok(FetchOutcome::Retry)
             }
             Err(error @ Error::OffsetOutOfRange { .. }) => apply_reset_policy(state, error, options),
-            Err(Error::Closed) => self.handle_closed_partition(),
+            Err(error @ Error::Closed { .. }) => self.handle_closed_partition(error),
             Err(error) => Err(error),
         }
     }
 
-    /// Retries if the partition may have been closed by a topic change, and fails with `Closed` otherwise.
-    fn handle_closed_partition(&self) -> Result<FetchOutcome> {
+    /// Retries if the partition may have been closed by a topic change, and fails with `error` otherwise.
+    fn handle_closed_partition(&self, error: Error) -> Result<FetchOutcome> {
         self.node.check_open()?;
         if self.node.topics_version() == self.assignment.metadata_version() {
-            Err(Error::Closed)
+            Err(error)
         } else {
             Ok(FetchOutcome::Retry)
         }

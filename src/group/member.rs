@@ -128,7 +128,7 @@ enum State {
     /// The member left because the consumer exceeded `max_poll_interval`.
     Stale,
     Failed(Error),
-    Closed,
+    Closed(Error),
 }
 
 #[derive(Clone, Debug)]
@@ -180,7 +180,7 @@ impl MemberStateMachine {
         let intent = match self.state {
             State::Joining => HeartbeatIntent::Join,
             State::Joined(epoch) => HeartbeatIntent::KeepAlive(epoch),
-            State::Stale | State::Failed(_) | State::Closed => return None,
+            State::Stale | State::Failed(_) | State::Closed(_) => return None,
         };
         if self.heartbeat_deadline() > now {
             return None;
@@ -234,8 +234,7 @@ impl MemberStateMachine {
         self.last_poll = self.clock.elapsed();
         let lost = std::mem::take(&mut self.lost);
         match &self.state {
-            State::Failed(error) => return Err(error.clone()),
-            State::Closed => return Err(Error::Closed),
+            State::Failed(error) | State::Closed(error) => return Err(error.clone()),
             State::Stale => self.rejoin(now),
             State::Joining | State::Joined(_) => {}
         }
@@ -299,13 +298,13 @@ impl MemberStateMachine {
     }
 
     /// Drops all partitions and returns a leave request if the coordinator may know this member. The request is
-    /// best-effort and needs no response.
-    pub(crate) fn close(&mut self) -> Option<HeartbeatRequest> {
+    /// best-effort and needs no response. Later polls fail with `error`.
+    pub(crate) fn close(&mut self, error: Error) -> Option<HeartbeatRequest> {
         if matches!(self.state, State::Joining | State::Joined(_)) {
             self.queue_leave(HeartbeatIntent::LeaveTemporarily);
         }
         self.mark_partitions_lost();
-        self.state = State::Closed;
+        self.state = State::Closed(error);
         self.pending_leave.take()
     }
 
@@ -314,7 +313,7 @@ impl MemberStateMachine {
         match self.state {
             _ if self.pending_leave.is_some() => Some(MonotonicTime::default()),
             State::Joining | State::Joined(_) => Some(self.heartbeat_deadline().min(self.clock.next_step())),
-            State::Stale | State::Failed(_) | State::Closed => None,
+            State::Stale | State::Failed(_) | State::Closed(_) => None,
         }
     }
 

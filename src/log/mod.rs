@@ -11,7 +11,7 @@ use crate::clock::{Clock, SystemClock};
 use crate::config::{CleanerConfig, ConfigDifference, GroupConfig, TopicConfig};
 use crate::consumer::{ConsumerBuilder, ReaderBuilder};
 use crate::controller::{Command, Reply, TopicImage, is_internal};
-use crate::error::{Error, Result};
+use crate::error::{CloseReason, Error, Result};
 use crate::lag::{GroupLag, LagMonitorBuilder, MonitorRegistry, group_lag};
 use crate::node::{Node, NodeOptions};
 use crate::partition::{CompactionReport, Partition, PartitionStats, RecoveryReport};
@@ -64,7 +64,7 @@ struct LogInner {
 impl Drop for LogInner {
     fn drop(&mut self) {
         // The node logs any error. Callers that need it use `Log::close`.
-        drop(self.node.close());
+        drop(self.node.close_with(CloseReason::LogDropped));
     }
 }
 
@@ -162,12 +162,11 @@ impl LogBuilder {
     /// # Errors
     ///
     /// - [`Error::Locked`] if the log is already open, or one of its partitions is open standalone.
-    /// - [`Error::NotALog`] if the path is a partition directory.
-    /// - [`Error::ForeignDirectory`] if a subdirectory is not a topic partition. This includes a broker's
-    ///   `__cluster_metadata-0`.
+    /// - [`Error::InvalidLogDir`] if the path is a partition directory, or a subdirectory is not a topic partition.
+    ///   This includes a broker's `__cluster_metadata-0`.
     /// - [`Error::InvalidName`] or [`Error::InvalidConfig`] if the cluster id or a setting is invalid.
-    /// - [`Error::InconsistentClusterId`] if the directory belongs to another cluster, or the partition directories of
-    ///   a topic have different topic ids.
+    /// - [`Error::InconsistentClusterId`] if the directory belongs to another cluster.
+    /// - [`Error::InconsistentTopicId`] if the partition directories of a topic have different topic ids.
     /// - [`Error::CorruptMetadataLog`], [`Error::Corrupt`] or [`Error::CorruptFile`] if the cluster metadata is
     ///   corrupt.
     /// - [`Error::Io`] if a file operation fails.
@@ -325,7 +324,7 @@ impl Log {
     ///
     /// - [`Error::TopicExists`] or [`Error::TopicNameCollision`] if the name is in use.
     /// - [`Error::InvalidName`] or [`Error::InvalidConfig`] if an argument is invalid.
-    /// - [`Error::InTheWay`] if a file or a non-empty directory has the name of one of its partitions.
+    /// - [`Error::InvalidLogDir`] if a file or a non-empty directory has the name of one of its partitions.
     /// - [`Error::Closed`] if the log is closed.
     ///
     /// The topic may exist after these errors:

@@ -11,7 +11,7 @@
 //! If startup fails after a clean shutdown, the clean-shutdown file is restored, unless a partition now needs recovery.
 
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, OnceLock};
 
 use super::controller::QuorumController;
@@ -28,7 +28,7 @@ use super::{Node, ScheduledTask};
 use crate::clock::Clock;
 use crate::config::{CleanerConfig, GroupConfig};
 use crate::controller::{Command, check_cluster_id};
-use crate::error::{Error, Result};
+use crate::error::{CloseReason, Error, Result};
 use crate::partition::{OffsetCheckpoints, Partition};
 use crate::random::Random;
 use crate::storage::Storage;
@@ -103,7 +103,7 @@ impl Node {
             threads: Mutex::new(None),
             thread_ids: OnceLock::new(),
             stopping: AtomicBool::new(false),
-            closed: AtomicBool::new(false),
+            closed: OnceLock::new(),
         });
         node.run_controller_tasks(startup_tasks);
         let result = node
@@ -126,8 +126,8 @@ impl Node {
     /// Closes the node after a failed startup. The shutdown is clean only if the previous one was, because some
     /// partitions may not have been recovered.
     fn abort_startup(&self, was_clean: bool) {
-        self.closed.store(true, Ordering::Release);
-        let result = self.close_partitions().and_then(|()| self.checkpoints.save());
+        let reason = *self.closed.get_or_init(|| CloseReason::LogClosed);
+        let result = self.close_partitions(reason).and_then(|()| self.checkpoints.save());
         restore_clean_shutdown_file(
             &self.log_dir,
             was_clean && result.is_ok() && !self.checkpoints.has_unfinished_creations(),
@@ -207,6 +207,11 @@ impl Node {
     /// A concurrent call blocks until the node is closed. On a background thread it returns immediately instead,
     /// because the first caller joins that thread.
     pub(crate) fn close(&self) -> Result<()> {
+        self.close_with(CloseReason::LogClosed)
+    }
+
+    /// Like [`Self::close`], with the reason that later calls report.
+    pub(crate) fn close_with(&self, reason: CloseReason) -> Result<()> {
         if self.log_dir.storage.is_forked() {
             return Err(Error::Forked);
         }
@@ -215,7 +220,7 @@ impl Node {
             None if self.is_background_thread() => return Ok(()),
             None => self.close_lock.lock(),
         };
-        if self.closed.swap(true, Ordering::AcqRel) {
+        if self.closed.set(reason).is_err() {
             return Ok(());
         }
         self.close_groups();
@@ -230,8 +235,10 @@ impl Node {
         }
         // Wait for any running admin operation. Later ones fail because `closed` is set.
         let admin_guard = self.admin_lock.lock();
-        let result =
-            self.close_partitions().and_then(|()| self.checkpoints.save()).and_then(|()| self.mark_clean_shutdown());
+        let result = self
+            .close_partitions(reason)
+            .and_then(|()| self.checkpoints.save())
+            .and_then(|()| self.mark_clean_shutdown());
         self.changed.notify();
         self.log_dir.unlock();
         drop(admin_guard);
@@ -250,18 +257,18 @@ impl Node {
         if self.checkpoints.has_unfinished_creations() { Ok(()) } else { self.log_dir.write_clean_shutdown_file() }
     }
 
-    fn close_partitions(&self) -> Result<()> {
+    fn close_partitions(&self, reason: CloseReason) -> Result<()> {
         let topics = self.topics.load();
         let partitions: Vec<_> =
             topics.values().flat_map(|topic| &topic.partitions).chain([&self.metadata_partition]).collect();
-        self.parallel_map(&partitions, |partition| partition.close_in_log()).into_iter().fold(Ok(()), Result::and)
+        self.parallel_map(&partitions, |partition| partition.close_in_log(reason)).into_iter().fold(Ok(()), Result::and)
     }
 }
 
 impl Drop for Node {
     fn drop(&mut self) {
-        if !self.closed.load(Ordering::Acquire) {
-            drop(self.close());
+        if self.closed.get().is_none() {
+            drop(self.close_with(CloseReason::LogDropped));
         }
     }
 }

@@ -88,7 +88,7 @@ impl Node {
             }
             // `next_run` is unchanged, so the next partition is selected without delay.
             Ok(CompactionStatus::Finished(report)) => report_compaction_metrics(&topic.name, &report),
-            Ok(CompactionStatus::Idle) | Err(Error::Poisoned { .. } | Error::Closed) => {}
+            Ok(CompactionStatus::Idle) | Err(Error::Poisoned { .. } | Error::Closed { .. }) => {}
             Err(error) => trace::warn(&self.log_dir.directory, || {
                 format!("failed to compact partition {index} of topic {}: {error}", topic.name)
             }),

@@ -18,7 +18,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use crate::config::MAX_PARTITIONS;
-use crate::error::{Error, Result};
+use crate::error::{Error, LogDirProblem, Result};
 use crate::storage::checkpoint::properties::{self, MetaProperties};
 use crate::storage::checkpoint::{clean_shutdown_file, partition_metadata};
 use crate::storage::directory::{
@@ -120,7 +120,7 @@ impl LogDir {
             }
             let path = self.path(&entry.name);
             if !entry.is_directory || !list(&*self.storage, &path)?.is_empty() {
-                return Err(Error::InTheWay { path });
+                return Err(Error::InvalidLogDir { path, reason: LogDirProblem::PathExists });
             }
         }
         Ok(())
@@ -195,7 +195,7 @@ fn reject_partition_dir(directory: &Path, entries: &[DirEntry]) -> Result<()> {
     let belongs_to_partition =
         |entry: &DirEntry| !entry.is_directory && is_partition_file(&entry.name) && entry.name != LOCK_FILE_NAME;
     if entries.iter().any(belongs_to_partition) {
-        return Err(Error::NotALog { path: directory.to_owned() });
+        return Err(Error::InvalidLogDir { path: directory.to_owned(), reason: LogDirProblem::IsPartition });
     }
     Ok(())
 }
@@ -210,7 +210,8 @@ fn check_is_partition(storage: &dyn Storage, path: &Path) -> Result<()> {
     if list(storage, path)?.iter().any(|entry| !entry.is_directory && is_partition_file(&entry.name)) {
         return Ok(());
     }
-    Err(Error::ForeignDirectory { path: path.to_owned() })
+    let reason = LogDirProblem::NotAPartition("it is named like a partition but contains no partition files");
+    Err(Error::InvalidLogDir { path: path.to_owned(), reason })
 }
 
 /// Returns `true` for a segment, `partition.metadata` or a lock file. Only the lock file also occurs in a log
@@ -221,28 +222,29 @@ fn is_partition_file(name: &str) -> bool {
 }
 
 fn check_directories(directory: &Path, entries: &[DirEntry]) -> Result<()> {
-    match entries.iter().find(|entry| parse_partition_dir(entry).is_err()) {
-        Some(foreign) => Err(Error::ForeignDirectory { path: directory.join(&foreign.name) }),
-        None => Ok(()),
+    for entry in entries {
+        parse_partition_dir(entry).map_err(|rule| Error::InvalidLogDir {
+            path: directory.join(&entry.name),
+            reason: LogDirProblem::NotAPartition(rule),
+        })?;
     }
+    Ok(())
 }
 
-/// Parses the name of a partition directory. Returns `None` for files and ignored directories, and an error for any
-/// other directory.
-fn parse_partition_dir(entry: &DirEntry) -> Result<Option<TopicPartition>> {
+/// Parses the name of a partition directory. Returns `None` for files and ignored directories, and the violated rule
+/// for any other directory.
+fn parse_partition_dir(entry: &DirEntry) -> std::result::Result<Option<TopicPartition>, &'static str> {
     let name = entry.name.as_str();
     let has_ignored_suffix = name.contains('.') && IGNORED_SUFFIXES.iter().any(|suffix| name.ends_with(suffix));
     if !entry.is_directory || has_ignored_suffix || IGNORED_DIRS.contains(&name) {
         return Ok(None);
     }
-    match TopicPartition::from_directory_name(name)? {
+    match TopicPartition::from_directory_name(name).map_err(|error| error.reason)? {
         parsed if parsed.to_string() != name || parsed.partition >= MAX_PARTITIONS => {
-            let reason = "partition index must be below 100000 and have no leading zeros";
-            Err(Error::InvalidName { name: name.to_owned(), reason })
+            Err("partition index must be below 100000 and have no leading zeros")
         }
         parsed if parsed.topic.starts_with(KAFKA_METADATA_TOPIC) => {
-            let reason = "a Kafka broker's metadata log cannot be imported";
-            Err(Error::InvalidName { name: parsed.topic, reason })
+            Err("a Kafka broker's metadata log cannot be imported")
         }
         partition => Ok(Some(partition)),
     }

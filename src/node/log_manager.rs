@@ -10,7 +10,7 @@ use super::log_dir::LogDir;
 use super::{Node, PartitionFlusher, Topic, Topics};
 use crate::config::PartitionConfig;
 use crate::controller::{Action, Command, MetadataImage, TopicImage};
-use crate::error::{Error, Result};
+use crate::error::{CloseReason, Error, Result};
 use crate::partition::{LogContext, Partition};
 use crate::trace;
 use crate::types::{TopicId, TopicPartition};
@@ -56,7 +56,7 @@ impl Node {
             {
                 self.publish_topic_deletion(&topic, topics);
                 // Errors do not matter, because the files are about to be deleted.
-                topic.partitions.iter().for_each(|partition| drop(partition.close_in_log()));
+                topic.partitions.iter().for_each(|partition| drop(partition.close_in_log(CloseReason::TopicDeleted)));
             }
             let indexes: Vec<u32> = (0..partitions).collect();
             let results = self.parallel_map(&indexes, |index| self.remove_partition(&name, id, *index));
@@ -203,8 +203,8 @@ pub(super) struct TopicImport {
 ///
 /// # Errors
 ///
-/// Returns [`Error::ForeignDirectory`] if a directory is named like a partition but is not one, or
-/// [`Error::InconsistentClusterId`] if the directories of a topic have different topic ids.
+/// Returns [`Error::InvalidLogDir`] if a directory is named like a partition but is not one, or
+/// [`Error::InconsistentTopicId`] if the directories of a topic have different topic ids.
 pub(super) fn find_imports(log_dir: &LogDir, image: &MetadataImage) -> Result<Vec<TopicImport>> {
     let mut by_topic: BTreeMap<String, Vec<TopicPartition>> = BTreeMap::new();
     let is_in_metadata = |name: &TopicPartition| {
@@ -230,10 +230,11 @@ fn plan_import(
         log_dir.check_is_partition(name)?;
         let found = log_dir.read_topic_id(name)?;
         // Additional partitions of an existing topic must have its id. Those of a new topic may have none.
-        if found != id && (found.is_some() && id.is_some() || existing.is_some()) {
-            let describe = |id: Option<TopicId>| id.map_or("no topic".to_owned(), |id| format!("topic {id}"));
-            let (path, found, expected) = (log_dir.path(&name.to_string()), describe(found), describe(id));
-            return Err(Error::InconsistentClusterId { path, found, expected });
+        if let Some(expected) = id
+            && found != id
+            && (found.is_some() || existing.is_some())
+        {
+            return Err(Error::InconsistentTopicId { path: log_dir.path(&name.to_string()), found, expected });
         }
         id = id.or(found);
     }

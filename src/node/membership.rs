@@ -16,7 +16,7 @@ use super::Node;
 use super::next_deadline::NextDeadline;
 use super::shard_driver::Responder;
 use crate::clock::MonotonicTime;
-use crate::error::{Error, Result};
+use crate::error::{CloseReason, Error, Result};
 use crate::group::{
     AssignmentChanges, HeartbeatIntent, HeartbeatRequest, MemberConfig, MemberIdentity, MemberStateMachine,
     PartitionSet, Reply, Subscription,
@@ -157,7 +157,7 @@ impl MembershipManager {
 
     /// Closes the member locally and returns the leave request to send, if one is needed.
     pub(super) fn prepare_leave(&self) -> Option<HeartbeatRequest> {
-        self.member.lock().close()
+        self.member.lock().close(self.node.client_closed_error(CloseReason::ConsumerClosed))
     }
 
     pub(super) fn group(&self) -> &str {

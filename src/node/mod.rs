@@ -44,7 +44,7 @@ use std::thread::ThreadId;
 use crate::clock::{Clock, ClockReading, MonotonicTime};
 use crate::config::TopicConfig;
 use crate::controller::MetadataImage;
-use crate::error::{Error, Result};
+use crate::error::{CloseReason, Error, Result};
 use crate::partition::{OffsetCheckpoints, Partition};
 use crate::random::Random;
 use crate::sync::{self, ArcCell, Event, Mutex, MutexGuard, Signal};
@@ -154,7 +154,7 @@ pub(crate) struct Node {
     /// The ids of the background threads.
     thread_ids: OnceLock<Vec<ThreadId>>,
     stopping: AtomicBool,
-    closed: AtomicBool,
+    closed: OnceLock<CloseReason>,
 }
 
 impl fmt::Debug for Node {
@@ -219,7 +219,12 @@ impl Node {
         if self.log_dir.storage.is_forked() {
             return Err(Error::Forked);
         }
-        if self.closed.load(Ordering::Acquire) { Err(Error::Closed) } else { Ok(()) }
+        self.closed.get().map_or(Ok(()), |reason| Err(Error::closed(self.directory(), *reason)))
+    }
+
+    /// Returns the error for a closed client. If the log is closed too, the log's reason replaces `reason`.
+    pub(crate) fn client_closed_error(&self, reason: CloseReason) -> Error {
+        Error::closed(self.directory(), self.closed.get().copied().unwrap_or(reason))
     }
 
     /// Runs `task` at each of its deadlines until it is dropped.
@@ -299,7 +304,7 @@ impl Node {
     #[cfg(not(loom))]
     /// Makes later calls return [`Error::Closed`], without performing the rest of [`Self::close`].
     pub(crate) fn mark_closed(&self) {
-        self.closed.store(true, Ordering::Release);
+        self.closed.get_or_init(|| CloseReason::LogClosed);
         self.changed.notify();
     }
 }

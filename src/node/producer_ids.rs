@@ -123,6 +123,6 @@ mod tests {
     fn allocation_fails_after_close() {
         let node = open(&MemoryStorage::new(1));
         node.close().unwrap();
-        assert!(matches!(node.allocate_producer_id(), Err(Error::Closed)));
+        assert!(matches!(node.allocate_producer_id(), Err(Error::Closed { .. })));
     }
 }

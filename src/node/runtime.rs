@@ -167,7 +167,7 @@ impl Node {
     /// Returns the context that owns `key`, creating the state topic if necessary.
     pub(super) fn context_for<K: CoordinatorKind>(&self, key: &str) -> Result<&Mutex<K>> {
         self.ensure_contexts::<K>()?;
-        K::runtime(self).context_for(key).ok_or(Error::Closed)
+        K::runtime(self).context_for(key).ok_or(Error::Internal("the coordinator has not started"))
     }
 
     /// Calls [`drive_until_complete`] and then schedules the context's remaining work.

@@ -414,7 +414,7 @@ impl Node {
                         report_retention_metrics(topic, &report.deleted_segments);
                         self.report_retention_losses(&group_offsets, topic, partition, &report.deleted_segments);
                     }
-                    Err(Error::Poisoned { .. } | Error::Closed) => {}
+                    Err(Error::Poisoned { .. } | Error::Closed { .. }) => {}
                     Err(error) => {
                         trace::warn(&self.log_dir.directory, || format!("partition maintenance failed: {error}"))
                     }

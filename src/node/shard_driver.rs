@@ -336,7 +336,9 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
     }
 
     fn append(&mut self, batch: &EventBatch<M::Event>) -> Result<(Offset, AppendTicket)> {
-        let Some(ActiveShard { builder, .. }) = &mut self.active else { return Err(Error::Closed) };
+        let Some(ActiveShard { builder, .. }) = &mut self.active else {
+            return Err(Error::Internal("the coordinator shard is not loaded"));
+        };
         builder.clear();
         builder.default_timestamp(self.clock.wall());
         if let Some(producer) = batch.producer {

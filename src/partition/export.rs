@@ -35,7 +35,7 @@ impl Partition {
     /// `directory` must be named `<topic>-<partition>` and is created if missing. It must be on the same file system,
     /// because sealed segments are hard-linked.
     ///
-    /// A failed export is not cleaned up. Opening it returns [`Error::UnfinishedExport`], and the caller should delete
+    /// A failed export is not cleaned up. Opening it returns [`Error::InvalidLogDir`], and the caller should delete
     /// it.
     ///
     /// # Errors

@@ -15,7 +15,7 @@ use std::sync::atomic::Ordering;
 use super::offset_checkpoints::CheckpointKind;
 use super::{Health, Inner, Partition, RecoveryReport, WriterState, snapshot_files};
 use crate::clock::MonotonicTime;
-use crate::error::{Error, Result};
+use crate::error::{CloseReason, Error, Result};
 use crate::segment::SegmentReader;
 use crate::trace;
 use crate::types::{LeaderEpoch, Offset};
@@ -148,12 +148,12 @@ impl Partition {
                 "cannot close a partition that belongs to a log; close the log instead",
             ));
         }
-        self.inner.close()
+        self.inner.close(CloseReason::PartitionClosed)
     }
 
     /// Closes a partition on behalf of the log that owns it.
-    pub(crate) fn close_in_log(&self) -> Result<()> {
-        self.inner.close()
+    pub(crate) fn close_in_log(&self, reason: CloseReason) -> Result<()> {
+        self.inner.close(reason)
     }
 }
 
@@ -339,7 +339,11 @@ impl Inner {
     }
 
     pub(super) fn poisoned_error(&self) -> Error {
-        let cause = self.poison_cause.lock().clone().unwrap_or_else(|| Arc::new(Error::Closed));
+        let cause = self
+            .poison_cause
+            .lock()
+            .clone()
+            .unwrap_or_else(|| Arc::new(Error::Internal("the cause was cleared by a concurrent reopen")));
         Error::Poisoned { path: self.dir.path.clone(), cause }
     }
 
@@ -357,7 +361,7 @@ impl Inner {
     }
 
     /// Closes the partition. Later calls do nothing.
-    pub(super) fn close(&self) -> Result<()> {
+    pub(super) fn close(&self, reason: CloseReason) -> Result<()> {
         if self.dir.storage.is_forked() {
             return Err(Error::Forked);
         }
@@ -370,8 +374,9 @@ impl Inner {
             Health::Poisoned => Err(self.poisoned_error()),
             Health::Open => self.shut_down(&mut writer),
         };
+        self.close_reason.get_or_init(|| reason);
         self.set_health(Health::Closed);
-        self.group_commit.fail(&Error::Closed);
+        self.group_commit.fail(&self.closed_error());
         if result.is_err() {
             self.dir.mark_failed_sync();
         }
@@ -427,7 +432,7 @@ impl Drop for Inner {
     /// Closes the partition when the last handle is dropped. Errors are only logged.
     fn drop(&mut self) {
         if self.health() != Health::Closed {
-            drop(self.close());
+            drop(self.close(CloseReason::PartitionClosed));
         }
     }
 }

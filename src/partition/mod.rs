@@ -46,14 +46,14 @@ mod txn_index_checksums;
 
 use std::fmt;
 use std::path::Path;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use crate::clock::{Clock, MonotonicTime};
 use crate::config::{HighWatermarkMode, PartitionConfig};
 pub use crate::epochs::LeaderEpochCache;
 use crate::epochs::end_offset_for;
-use crate::error::{Error, Result};
+use crate::error::{CloseReason, Error, Result};
 use crate::segment::{Segment, SegmentConfig, SegmentReader};
 use crate::sync::{Event, GroupCommit, Mutex};
 use crate::types::{LeaderEpoch, Offset, TopicPartition};
@@ -163,6 +163,8 @@ struct Inner {
     /// The high watermark that the application has requested in manual mode.
     requested_high_watermark: AtomicU64,
     health: AtomicU8,
+    /// Set before `health` becomes `Closed`.
+    close_reason: OnceLock<CloseReason>,
     poison_cause: Mutex<Option<Arc<Error>>>,
     pins: Arc<log_start::PinRegistry>,
     /// Deleted segments that readers may still reference.
@@ -223,7 +225,7 @@ impl Partition {
     /// - [`Error::Locked`] if the partition or its enclosing log is already open.
     /// - [`Error::InvalidConfig`] or [`Error::InvalidName`] if an argument is not valid.
     /// - [`Error::LegacyFormat`] or [`Error::UnsupportedVersion`] if a file has an unsupported format.
-    /// - [`Error::UnfinishedExport`] if the directory holds an incomplete export.
+    /// - [`Error::InvalidLogDir`] if the directory holds an incomplete export.
     /// - [`Error::Io`] if a file operation fails.
     pub fn open(directory: impl AsRef<Path>, config: PartitionConfig) -> Result<Self> {
         Self::builder(directory).config(config).open()
@@ -309,13 +311,17 @@ impl Inner {
         self.changed.notify();
     }
 
+    fn closed_error(&self) -> Error {
+        Error::closed(&self.dir.path, self.close_reason.get().copied().unwrap_or(CloseReason::PartitionClosed))
+    }
+
     /// Fails if the partition is closed or the process has forked.
     fn check_readable(&self) -> Result<()> {
         if self.dir.storage.is_forked() {
             return Err(Error::Forked);
         }
         match self.health() {
-            Health::Closed => Err(Error::Closed),
+            Health::Closed => Err(self.closed_error()),
             Health::Open | Health::Poisoned => Ok(()),
         }
     }
@@ -331,7 +337,7 @@ impl Inner {
         match self.health() {
             Health::Open => Ok(()),
             Health::Poisoned => Err(self.poisoned_error()),
-            Health::Closed => Err(Error::Closed),
+            Health::Closed => Err(self.closed_error()),
         }
     }
 

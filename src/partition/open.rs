@@ -16,7 +16,7 @@ use super::settings::{AtomicSettings, check_no_group_hold};
 use super::{Health, Inner, Partition, WriterState};
 use crate::clock::{Clock, SystemClock};
 use crate::config::{CleanerConfig, PartitionConfig};
-use crate::error::{Error, Result};
+use crate::error::Result;
 use crate::segment::SegmentConfig;
 use crate::storage::{FileStorage, Storage};
 use crate::sync::{Event, GroupCommit, Mutex};
@@ -213,6 +213,7 @@ impl PartitionBuilder {
             flush_listener: listener,
             requested_high_watermark: AtomicU64::new(offsets.high_watermark.0),
             health: AtomicU8::new(Health::Open as u8),
+            close_reason: std::sync::OnceLock::new(),
             poison_cause: Mutex::new(None),
             pins: Arc::new(PinRegistry::new()),
             pending_deletes: Mutex::new(Vec::new()),
@@ -254,15 +255,15 @@ impl Partition {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Closed`] or [`Error::Forked`] if the partition can no longer be used. If recovery fails,
-    /// returns [`Error::Poisoned`] with the new cause and leaves the partition poisoned.
+    /// Returns [`Error::Closed`](crate::Error::Closed) or [`Error::Forked`](crate::Error::Forked) if the partition can no longer be used. If recovery fails,
+    /// returns [`Error::Poisoned`](crate::Error::Poisoned) with the new cause and leaves the partition poisoned.
     pub fn reopen(&self) -> Result<()> {
         let inner = &*self.inner;
         inner.check_readable()?;
         let mut cleaner = inner.cleaner.lock();
         let mut writer = inner.writer.lock();
         if inner.health() == Health::Closed {
-            return Err(Error::Closed);
+            return Err(inner.closed_error());
         }
         // Delete unfinished compaction output before recovery lists the directory.
         cleaner.reset();

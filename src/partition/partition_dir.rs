@@ -55,7 +55,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::offset_checkpoints::{CheckpointKind, OffsetCheckpoints};
-use crate::error::{Error, Result};
+use crate::error::{Error, LogDirProblem, Result};
 use crate::storage::checkpoint::{self, OffsetCheckpoint, clean_shutdown_file, framed, partition_metadata};
 use crate::storage::directory::{
     LOCK_FILE_NAME, acquire_lock, list, list_or_create, list_or_create_unsynced, parent_of, sync_ancestors,
@@ -339,7 +339,7 @@ impl PartitionDir {
     /// Rejects a directory that holds an unfinished export.
     pub(super) fn check_no_unfinished_export(&self, entries: &[DirEntry]) -> Result<()> {
         if entries.iter().any(|entry| entry.name == EXPORT_MARKER_FILE) {
-            return Err(Error::UnfinishedExport { path: self.path.clone() });
+            return Err(Error::InvalidLogDir { path: self.path.clone(), reason: LogDirProblem::UnfinishedExport });
         }
         Ok(())
     }
@@ -463,11 +463,9 @@ impl PartitionDir {
         match self.read_topic_id()? {
             None => self.write_topic_id(id.0),
             Some(found) if found == id.0 => Ok(()),
-            Some(found) => Err(Error::InconsistentClusterId {
-                path: self.path.clone(),
-                found: format!("topic {}", TopicId(found)),
-                expected: format!("topic {id}"),
-            }),
+            Some(found) => {
+                Err(Error::InconsistentTopicId { path: self.path.clone(), found: Some(TopicId(found)), expected: id })
+            }
         }
     }
 

@@ -584,7 +584,7 @@ impl LogLoader<'_> {
         let unsynced = if synced_offset < log_end { sealed.skip(from.0).cloned().collect() } else { Vec::new() };
         // A clean shutdown syncs the directory, and so does `sync_recovered` except under `Durability::Os`.
         let directory_dirty = !report.clean_shutdown && self.config.durability == Durability::Os;
-        let active = segments.pop().ok_or(Error::Closed)?;
+        let active = segments.pop().ok_or(Error::Internal("recovery left no active segment"))?;
         let high_watermark = match self.config.high_watermark_mode {
             HighWatermarkMode::Automatic => log_end,
             HighWatermarkMode::Manual => self

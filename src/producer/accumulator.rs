@@ -10,7 +10,7 @@ use super::linger_queue::{BatchId, LingerQueue};
 use super::partition_queue::PartitionQueue;
 use super::transaction_manager::TransactionManager;
 use crate::clock::{ClockReading, MonotonicTime};
-use crate::error::{Error, Result};
+use crate::error::{CloseReason, Error, Result};
 use crate::node::{Node, ScheduledTask};
 use crate::sync::{self, Mutex, Signal};
 use crate::types::{Acks, ProducerId};
@@ -57,7 +57,12 @@ impl RecordAccumulator {
     /// Returns [`Error::Closed`] if the producer is closed.
     #[inline]
     pub(super) fn check_open(&self) -> Result<()> {
-        if self.linger_queue.is_closed() { Err(Error::Closed) } else { Ok(()) }
+        if self.linger_queue.is_closed() { Err(self.closed_error()) } else { Ok(()) }
+    }
+
+    #[cold]
+    fn closed_error(&self) -> Error {
+        self.node.client_closed_error(CloseReason::ProducerClosed)
     }
 
     /// Returns the buffer memory in use, in bytes.
@@ -76,7 +81,7 @@ impl RecordAccumulator {
     pub(super) fn register_batch(&self, queue: &Arc<PartitionQueue>) -> Result<(BatchId, bool)> {
         let result = self.linger_queue.insert(self.node.clock().monotonic(), queue);
         self.buffer_pool.notify();
-        result
+        result.ok_or_else(|| self.closed_error())
     }
 
     /// Wakes threads waiting for memory, which may have skipped a queue while its send lock was held.

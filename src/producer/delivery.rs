@@ -153,6 +153,6 @@ impl BatchCompletion {
             #[cfg(mutants)]
             drop(self.queue.flush_batch(Some(self.id)));
         }
-        self.result.get_or_init(|| Err(Error::Closed)).clone()
+        self.result.get_or_init(|| Err(Error::Internal("the batch was flushed but has no result"))).clone()
     }
 }

@@ -18,7 +18,6 @@ use std::time::Duration;
 
 use super::partition_queue::PartitionQueue;
 use crate::clock::MonotonicTime;
-use crate::error::{Error, Result};
 use crate::sync::Mutex;
 
 /// Identifies a batch by its creation time, with a counter to break ties.
@@ -56,13 +55,11 @@ impl LingerQueue {
 
     /// Inserts a batch opened at `now`. Returns its id, and whether the deadline moved earlier.
     ///
-    /// # Errors
-    ///
-    /// Returns [`Error::Closed`] if the queue is closed.
-    pub(super) fn insert(&self, now: MonotonicTime, queue: &Arc<PartitionQueue>) -> Result<(BatchId, bool)> {
+    /// Returns `None` if the queue is closed.
+    pub(super) fn insert(&self, now: MonotonicTime, queue: &Arc<PartitionQueue>) -> Option<(BatchId, bool)> {
         let mut state = self.state.lock();
         if self.is_closed() {
-            return Err(Error::Closed);
+            return None;
         }
         let batch_id = BatchId(now, state.next_id);
         state.next_id += 1;
@@ -72,7 +69,7 @@ impl LingerQueue {
         if is_earlier {
             self.deadline.store(deadline, Ordering::Release);
         }
-        Ok((batch_id, is_earlier))
+        Some((batch_id, is_earlier))
     }
 
     pub(super) fn mark_in_flight(&self, batch_id: BatchId) {

@@ -255,7 +255,11 @@ impl PartitionQueue {
 
     fn append_and_complete(&self, state: &mut SendState, batch: ProducerBatch) -> Result<()> {
         self.accumulator.mark_in_flight(batch.completion.id());
-        let mut in_flight = InFlightBatch { queue: self, batch, result: Err(Error::Closed) };
+        let mut in_flight = InFlightBatch {
+            queue: self,
+            batch,
+            result: Err(Error::Internal("a thread panicked while appending the batch")),
+        };
         in_flight.result = self.append(state, &mut in_flight.batch);
         let result = in_flight.result.as_ref().map(drop).map_err(Clone::clone);
         drop(in_flight);
@@ -441,7 +445,7 @@ impl PartitionQueue {
     /// Maps `Closed` to `UnknownTopic` if the partition was closed because its topic was deleted.
     fn translate_error(&self, error: Error) -> Error {
         match error {
-            Error::Closed if self.is_topic_deleted() => Error::UnknownTopic { name: self.topic.to_string() },
+            Error::Closed { .. } if self.is_topic_deleted() => Error::UnknownTopic { name: self.topic.to_string() },
             other => other,
         }
     }

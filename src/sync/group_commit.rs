@@ -373,10 +373,10 @@ mod loom_tests {
             let thread = loom::thread::spawn(move || {
                 other.0.mark_synced(1);
                 other.1.store(1, Ordering::Release);
-                other.0.fail(&Error::Closed);
+                other.0.fail(&Error::Forked);
             });
             let is_closed = || group_commit.1.load(Ordering::Acquire) == 1;
-            let sync = || if is_closed() { Err(Error::Closed) } else { Ok(1) };
+            let sync = || if is_closed() { Err(Error::Forked) } else { Ok(1) };
             assert!(group_commit.0.sync_to(1, 0, sync, |_| (), || ()).is_ok());
             thread.join().unwrap();
         });
@@ -431,10 +431,10 @@ mod tests {
         let group_commit = GroupCommit::new(0);
         let sync = || {
             group_commit.mark_synced(1);
-            Err(Error::Closed)
+            Err(Error::Forked)
         };
         assert!(group_commit.sync_to(1, 0, sync, |_| (), || ()).is_ok());
-        assert!(matches!(group_commit.sync_to(2, 0, || Ok(2), |_| (), || ()), Err(Error::Closed)));
+        assert!(matches!(group_commit.sync_to(2, 0, || Ok(2), |_| (), || ()), Err(Error::Forked)));
     }
 
     #[test]

@@ -221,7 +221,7 @@ impl World {
     /// Asserts that an injected fault can explain `error`.
     pub(super) fn assert_error_allowed(&self, error: &Error, context: &str) {
         assert!(self.errors_allowed, "{context}: {error} (no fault was injected)");
-        assert!(!matches!(error, Error::Closed), "{context}: {error} (the log is open)");
+        assert!(!matches!(error, Error::Closed { .. }), "{context}: {error} (the log is open)");
     }
 
     pub(super) fn take_report(&mut self) -> RunReport {

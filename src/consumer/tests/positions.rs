@@ -267,11 +267,11 @@ fn operations_fail_after_close() {
     let fixture = fixture_with_20_records();
     let mut reader = fixture.reader().topics(["t"]).open().unwrap();
     fixture.partition("t", 0).close().unwrap();
-    assert!(matches!(poll_once(&mut reader), Err(Error::Closed)));
+    assert!(matches!(poll_once(&mut reader), Err(Error::Closed { .. })));
     fixture.node.mark_closed();
-    assert!(matches!(poll_once(&mut reader), Err(Error::Closed)));
-    assert!(matches!(reader.seek("t", 0, Offset(0)), Err(Error::Closed)));
-    assert!(matches!(fixture.reader().topics(["t"]).open(), Err(Error::Closed)));
+    assert!(matches!(poll_once(&mut reader), Err(Error::Closed { .. })));
+    assert!(matches!(reader.seek("t", 0, Offset(0)), Err(Error::Closed { .. })));
+    assert!(matches!(fixture.reader().topics(["t"]).open(), Err(Error::Closed { .. })));
 }
 
 #[test]

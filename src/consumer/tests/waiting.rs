@@ -153,7 +153,7 @@ fn close_wakes_poll_even_when_paused() {
                 }
             });
             let result = poll_expecting_wakeup(&mut reader).map(drop);
-            assert!(matches!(result, Err(Error::Closed)), "{inject_at}, {paused}: {result:?}");
+            assert!(matches!(result, Err(Error::Closed { .. })), "{inject_at}, {paused}: {result:?}");
         }
     }
 }

@@ -1,6 +1,7 @@
 //! Tests the member state machine in isolation, with scripted coordinator responses.
 
 use super::*;
+use crate::group::tests::closed_error;
 use crate::random::Random;
 
 struct TestClient {
@@ -391,12 +392,12 @@ fn retries_retriable_errors_and_stops_on_fatal_ones() {
 #[test]
 fn close_sends_leave_and_is_final() {
     let mut client = TestClient::owning(&partition_set("orders", [0]));
-    let leave = client.member.close().unwrap();
+    let leave = client.member.close(closed_error()).unwrap();
     assert_eq!((leave.intent, leave.report.owned.is_empty()), (HeartbeatIntent::LeaveTemporarily, true));
     assert_eq!((client.heartbeat(), client.member.deadline(), client.readable()), (None, None, None));
-    assert!(matches!(client.member.on_poll_all_prepared(client.now), Err(Error::Closed)));
+    assert!(matches!(client.member.on_poll_all_prepared(client.now), Err(Error::Closed { .. })));
     assert_eq!(
-        TestClient::new(details(&[])).member.close(),
+        TestClient::new(details(&[])).member.close(closed_error()),
         None,
         "a member that never sent a heartbeat need not leave"
     );

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::protocol::Incarnation;
 use super::reconcile::Presence;
 use super::*;
-use crate::error::Error;
+use crate::error::{CloseReason, Error};
 use crate::types::{LeaderEpoch, ProducerEpoch, ProducerId, Timestamp, TopicId};
 
 mod client_side;
@@ -300,7 +300,7 @@ impl TestMember {
                 self.revocation_timeout = response.revocation_timeout;
                 Ok(response)
             }
-            Reply::Left => Err(Error::Closed),
+            Reply::Left => Err(closed_error()),
             other => panic!("{other:?}"),
         }
     }
@@ -324,7 +324,7 @@ impl TestMember {
     }
 
     fn leave(&mut self, harness: &mut Harness, intent: HeartbeatIntent) {
-        assert!(matches!(self.send(harness, intent), Err(Error::Closed)));
+        assert!(matches!(self.send(harness, intent), Err(Error::Closed { .. })));
     }
 
     fn identity(&self) -> MemberIdentity {
@@ -344,4 +344,8 @@ fn reconcile_all(harness: &mut Harness, members: &mut [&mut TestMember]) {
             member.owned = member.assigned.clone();
         }
     }
+}
+
+fn closed_error() -> Error {
+    Error::closed("data", CloseReason::ConsumerClosed)
 }

@@ -294,6 +294,6 @@ fn rejects_invalid_settings() {
     }
     let monitor = fixture.start_monitor();
     fixture.node.close().unwrap();
-    assert!(matches!(fixture.monitor_builder().start(), Err(Error::Closed)));
+    assert!(matches!(fixture.monitor_builder().start(), Err(Error::Closed { .. })));
     drop(monitor);
 }

@@ -138,7 +138,7 @@ fn unknown_group_fails_without_creating_offsets_topic() {
     fixture.commit("billing", "t", 0, 0);
     assert!(matches!(fixture.lag("nobody"), Err(Error::UnknownGroup { .. })));
     fixture.node.close().unwrap();
-    assert!(matches!(fixture.lag("billing"), Err(Error::Closed)));
+    assert!(matches!(fixture.lag("billing"), Err(Error::Closed { .. })));
 }
 
 #[test]

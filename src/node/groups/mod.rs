@@ -207,7 +207,11 @@ impl Node {
 
     /// Submits a heartbeat without waiting for the response. Also works during shutdown.
     pub(super) fn send_heartbeat(&self, heartbeat: HeartbeatRequest) -> Result<Responder<Reply>> {
-        let context = self.group_coordinator.runtime.context_for(&heartbeat.group).ok_or(Error::Closed)?;
+        let context = self
+            .group_coordinator
+            .runtime
+            .context_for(&heartbeat.group)
+            .ok_or(Error::Internal("the group coordinator has not started"))?;
         self.call_group_shard_async(context, Command::Heartbeat(Box::new(heartbeat)), &[])
     }
 

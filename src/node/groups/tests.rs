@@ -160,7 +160,7 @@ fn close_removes_all_members() {
     let mut member = TestMember::new(fixture.join("g", "orders", None));
     member.poll();
     fixture.node.close().unwrap();
-    assert!(matches!(member.membership.on_poll(&PartitionSet::default()), Err(Error::Closed)));
+    assert!(matches!(member.membership.on_poll(&PartitionSet::default()), Err(Error::Closed { .. })));
     let fixture = Fixture::open(fixture.storage.crash(1));
     let description = fixture.node.call_group("g", Command::Describe { group: "g".to_owned() }).unwrap();
     let Reply::Description(description) = description else { panic!() };

@@ -476,7 +476,7 @@ impl Inner {
     /// Schedules a retry, or marks the partition as uncleanable.
     fn record_cleaner_failure(&self, cleaner: &mut Cleaner, now: ClockReading, error: &Error) {
         // These errors concern the whole partition, which reports them itself.
-        if matches!(error, Error::Poisoned { .. } | Error::Closed | Error::Forked) {
+        if matches!(error, Error::Poisoned { .. } | Error::Closed { .. } | Error::Forked) {
             return;
         }
         let mut failure = self.cleaner_failure.lock();

@@ -63,7 +63,7 @@ fn log_close_flushes_and_rejects_new_sends() {
     crate::node::ScheduledTask::close(&*producer.accumulator);
     assert_eq!(fixture.record_counts(), [1]);
     for result in [producer.send("orders", Record::new("b")), producer.try_send("orders", Record::new("c"))] {
-        assert!(matches!(result, Err(Error::Closed)));
+        assert!(matches!(result, Err(Error::Closed { .. })));
     }
     fixture.partition(0).clone().close().unwrap();
     delivery.wait().unwrap();
@@ -78,8 +78,8 @@ fn delivery_fails_if_partition_is_closed() {
     let delivery = producer.send("orders", Record::new("a")).unwrap();
     fixture.partition(0).clone().close().unwrap();
     drop(producer);
-    assert!(matches!(delivery.try_wait(), Some(Err(Error::Closed))));
-    assert!(matches!(delivery.wait(), Err(Error::Closed)));
+    assert!(matches!(delivery.try_wait(), Some(Err(Error::Closed { .. }))));
+    assert!(matches!(delivery.wait(), Err(Error::Closed { .. })));
 }
 
 /// A send that races with the close is either rejected or completed.

@@ -125,7 +125,7 @@ fn storage_error_is_permanent() {
     assert_eq!(quorum.propose(LeaderEpoch(1), BATCH), Ok(Offset(0)));
     let Some(Output::Persist(persist)) = quorum.poll() else { panic!("expected a Persist with one entry") };
     quorum.on_storage_error(Error::TimedOut);
-    quorum.on_storage_error(Error::Closed);
+    quorum.on_storage_error(Error::Forked);
     quorum.on_synced(persist.seq);
     assert_eq!(quorum.poll(), None);
     assert_eq!(quorum.propose(LeaderEpoch(1), BATCH), Err(NotLeader { epoch: LeaderEpoch(1), leader: None }));

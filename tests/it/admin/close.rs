@@ -33,7 +33,7 @@ fn tick_after_close_does_no_io() {
         other.tick();
     }
     assert_eq!(storage.operation_count(), operations);
-    assert!(matches!(other.create_topic("b", TopicConfig::new()), Err(Error::Closed)));
+    assert!(matches!(other.create_topic("b", TopicConfig::new()), Err(Error::Closed { .. })));
     assert_eq!(storage.operation_count(), operations);
 }
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 use taffrail::clock::{Clock, ManualClock, MonotonicTime};
 use taffrail::config::{CleanupPolicy, Retention, TimestampType};
 use taffrail::consumer::{PartitionSelector, StartOffset};
+use taffrail::error::LogDirProblem;
 use taffrail::producer::BufferFullPolicy;
 use taffrail::storage::MemoryStorage;
 use taffrail::{
@@ -333,12 +334,12 @@ fn handles_reject_use_after_close() {
         ("reader", &|log| log.reader().topics(["orders"]).open().map(drop)),
     ];
     for (name, call) in log_calls {
-        assert!(matches!(call(&other), Err(Error::Closed)), "{name}: {:?}", call(&other));
+        assert!(matches!(call(&other), Err(Error::Closed { .. })), "{name}: {:?}", call(&other));
     }
     other.tick();
     let mut batch = BatchBuilder::new();
     batch.push(&Record::new("late")).unwrap();
-    assert!(matches!(partition.append(&mut batch), Err(Error::Closed)));
+    assert!(matches!(partition.append(&mut batch), Err(Error::Closed { .. })));
     let partition_calls: [Call<'_, Partition>; 9] = [
         ("read", &|partition| partition.read(Offset(0), ReadOptions::new()).map(drop)),
         ("try_read", &|partition| partition.try_read(Offset(0), ReadOptions::new()).map(drop)),
@@ -351,7 +352,7 @@ fn handles_reject_use_after_close() {
         ("hold", &|partition| partition.pin(Offset(0)).map(drop)),
     ];
     for (name, call) in partition_calls {
-        assert!(matches!(call(&partition), Err(Error::Closed)), "{name}: {:?}", call(&partition));
+        assert!(matches!(call(&partition), Err(Error::Closed { .. })), "{name}: {:?}", call(&partition));
     }
     let reader_calls: [ReaderCall<'_>; 5] = [
         ("poll", &|reader| reader.poll(Duration::MAX).map(drop)),
@@ -361,9 +362,9 @@ fn handles_reject_use_after_close() {
         ("pause", &|reader| reader.pause(PartitionSelector::All)),
     ];
     for (name, call) in reader_calls {
-        assert!(matches!(call(&mut reader), Err(Error::Closed)), "{name}");
+        assert!(matches!(call(&mut reader), Err(Error::Closed { .. })), "{name}");
     }
-    assert!(matches!(producer.send("orders", Record::new("late")), Err(Error::Closed)));
+    assert!(matches!(producer.send("orders", Record::new("late")), Err(Error::Closed { .. })));
     other.close().unwrap();
     drop((producer, reader, partition));
     assert!(snapshot_storage(&storage) == before, "files were modified after close");
@@ -395,7 +396,11 @@ fn rejects_unrelated_subdirectory() {
             std::fs::write(foreign.join("holiday.txt"), "sun").unwrap();
             let before = snapshot_directory(&path);
             let error = Log::open(&path).unwrap_err();
-            assert!(matches!(&error, Error::ForeignDirectory { path } if *path == foreign), "{error}");
+            assert!(
+                matches!(&error, Error::InvalidLogDir { path, reason: LogDirProblem::NotAPartition(_) }
+                    if *path == foreign),
+                "{error}"
+            );
             assert!(error.to_string().contains(&foreign.display().to_string()));
             assert_eq!(error.kind(), ErrorKind::NonRetriable);
             assert!(snapshot_directory(&path) == before, "{}: files were modified", foreign.display());

@@ -63,7 +63,7 @@ fn stats_report_sizes_and_appends_since_open() {
     );
     let other = log.clone();
     log.close().unwrap();
-    assert!(matches!(other.stats(), Err(Error::Closed)));
+    assert!(matches!(other.stats(), Err(Error::Closed { .. })));
 }
 
 #[test]

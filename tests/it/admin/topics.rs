@@ -51,7 +51,7 @@ fn delete_topic_removes_directories() {
     let fetched = partition.read(Offset(0), ReadOptions::default()).unwrap();
     log.delete_topic("orders").unwrap();
     assert!(matches!(log.partition("orders", 0), Err(Error::UnknownTopic { .. })));
-    assert!(matches!(partition.read(Offset(0), ReadOptions::default()), Err(Error::Closed)));
+    assert!(matches!(partition.read(Offset(0), ReadOptions::default()), Err(Error::Closed { .. })));
     assert_eq!(fetched.iter().next().unwrap().value_str(), Some("a"), "fetched data must stay readable");
     assert!(!temp_dir.path().join("orders-0").exists() && !temp_dir.path().join("orders-1").exists());
     log.create_topic("orders", TopicConfig::new()).unwrap();
@@ -114,8 +114,8 @@ fn reader_receives_produced_records_in_order() {
     assert_eq!(received[0], "first");
     assert!(received[1..].iter().enumerate().all(|(index, value)| *value == index.to_string()));
     log.close().unwrap();
-    assert!(matches!(producer.send("orders", Record::new("late")), Err(Error::Closed)));
-    assert!(matches!(reader.poll(Duration::ZERO), Err(Error::Closed)));
+    assert!(matches!(producer.send("orders", Record::new("late")), Err(Error::Closed { .. })));
+    assert!(matches!(reader.poll(Duration::ZERO), Err(Error::Closed { .. })));
 }
 
 /// The fixture's records are years old, so time-based retention would delete them immediately.

@@ -516,7 +516,7 @@ fn truncation_deletion_reopen_and_close_interrupt_compaction() {
         (0..steps).take_while(|_| step(&partition)).count();
         partition.clone().close().unwrap();
         assert_eq!(leftovers(&storage), 0, "after {steps} steps");
-        assert!(matches!(partition.compact(at_millis(1), 1), Err(Error::Closed)));
+        assert!(matches!(partition.compact(at_millis(1), 1), Err(Error::Closed { .. })));
         let partition = builder(&storage, &clock, config()).open().unwrap();
         assert!(partition.recovery().clean_shutdown);
         assert_eq!(record_lines(&partition).last().map(String::as_str), Some("39 k3 39"));

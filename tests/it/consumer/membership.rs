@@ -309,9 +309,9 @@ fn operations_fail_after_log_close() {
     let mut consumer = fixture.member("orders").open().unwrap();
     assert_eq!(join_and_drain(&mut consumer).len(), 1);
     fixture.log.clone().close().unwrap();
-    assert!(matches!(consumer.poll(Duration::MAX), Err(Error::Closed)));
-    assert!(matches!(consumer.commit(), Err(Error::Closed)));
-    assert!(matches!(consumer.subscribe(["orders"]), Err(Error::Closed)));
-    assert!(matches!(consumer.committed([("orders", 0)]), Err(Error::Closed)));
-    assert!(matches!(fixture.log.consumer("g").subscribe(["orders"]).open(), Err(Error::Closed)));
+    assert!(matches!(consumer.poll(Duration::MAX), Err(Error::Closed { .. })));
+    assert!(matches!(consumer.commit(), Err(Error::Closed { .. })));
+    assert!(matches!(consumer.subscribe(["orders"]), Err(Error::Closed { .. })));
+    assert!(matches!(consumer.committed([("orders", 0)]), Err(Error::Closed { .. })));
+    assert!(matches!(fixture.log.consumer("g").subscribe(["orders"]).open(), Err(Error::Closed { .. })));
 }

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use taffrail::clock::ManualClock;
 use taffrail::config::{Durability, Retention};
+use taffrail::error::LogDirProblem;
 use taffrail::partition::ReadLimit;
 use taffrail::storage::MemoryStorage;
 use taffrail::types::LeaderEpoch;
@@ -368,7 +369,7 @@ fn additional_partitions_of_existing_topic_are_imported() {
     // A partition with another topic id is rejected, and the error names it.
     std::fs::rename(from.join("bills-0"), to.join("orders-2")).unwrap();
     let error = Log::open(&to).unwrap_err();
-    assert!(matches!(&error, Error::InconsistentClusterId { path, .. } if path.ends_with("orders-2")), "{error}");
+    assert!(matches!(&error, Error::InconsistentTopicId { path, .. } if path.ends_with("orders-2")), "{error}");
     std::fs::remove_dir_all(to.join("orders-2")).unwrap();
     assert_eq!(Log::open(&to).unwrap().describe_topic("orders").unwrap().partitions.len(), 2);
 }
@@ -382,7 +383,7 @@ fn import_rejects_mixed_topic_ids() {
     std::fs::create_dir(&to).unwrap();
     std::fs::rename(from.join("orders-0"), to.join("mixed-0")).unwrap();
     std::fs::rename(from.join("bills-0"), to.join("mixed-1")).unwrap();
-    assert!(matches!(Log::open(&to), Err(Error::InconsistentClusterId { .. })));
+    assert!(matches!(Log::open(&to), Err(Error::InconsistentTopicId { .. })));
     std::fs::remove_dir_all(to.join("mixed-0")).unwrap();
     std::fs::remove_dir_all(to.join("mixed-1")).unwrap();
     assert!(Log::open(&to).unwrap().list_topics().is_empty());
@@ -397,7 +398,10 @@ fn conflicting_path_is_reported_before_metadata_changes() {
     std::fs::write(path.join("files-1"), "in the way").unwrap();
     std::fs::create_dir(path.join("orders-3")).unwrap();
     std::fs::copy(path.join("bills-0/partition.metadata"), path.join("orders-3/partition.metadata")).unwrap();
-    let is_conflict = |error: &Error, name: &str| matches!(error, Error::InTheWay { path } if path.ends_with(name));
+    let is_conflict = |error: &Error, name: &str| match error {
+        Error::InvalidLogDir { path, reason: LogDirProblem::PathExists } => path.ends_with(name),
+        _ => false,
+    };
     let error = log.create_topic("files", TopicConfig::new().partitions(2)).unwrap_err();
     assert!(is_conflict(&error, "files-1"), "{error}");
     let error = log.ensure_topic("files", TopicConfig::new().partitions(2)).unwrap_err();
@@ -438,7 +442,10 @@ fn partition_directory_cannot_be_opened_as_log() {
     let path = temp_dir.path().join("data");
     create_log(&path);
     let before = snapshot_directory(&path);
-    assert!(matches!(Log::open(path.join("orders-0")), Err(Error::NotALog { .. })));
+    assert!(matches!(
+        Log::open(path.join("orders-0")),
+        Err(Error::InvalidLogDir { reason: LogDirProblem::IsPartition, .. })
+    ));
     assert_eq!(snapshot_directory(&path), before);
     let log = Log::open(&path).unwrap();
     assert!(matches!(Log::open(path.join("orders-0")), Err(Error::Locked { .. })));

@@ -170,7 +170,7 @@ fn append_and_close_wake_waiting_reader() {
                 offset = fetched.next_offset();
             }
             done_tx.send(()).unwrap();
-            assert!(matches!(partition.read(offset, options), Err(Error::Closed)), "close must wake the reader");
+            assert!(matches!(partition.read(offset, options), Err(Error::Closed { .. })), "close must wake the reader");
         });
         let mut builder = BatchBuilder::new();
         for round in 0..100 {

@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
 
 use taffrail::config::HighWatermarkMode;
+use taffrail::error::LogDirProblem;
 use taffrail::partition::TruncateMode;
 use taffrail::record::{EndTxnMarker, TransactionResult, marker_batch, set_base_offset};
 use taffrail::storage::{Fault, FileStorage, MemoryStorage, OperationKind, Storage};
@@ -91,7 +92,10 @@ impl Race {
             }
             (Err(error), Err(open_error)) => {
                 assert_eq!(error.kind(), ErrorKind::Retriable, "{error}");
-                assert!(matches!(open_error, Error::UnfinishedExport { .. }), "{open_error}");
+                assert!(
+                    matches!(open_error, Error::InvalidLogDir { reason: LogDirProblem::UnfinishedExport, .. }),
+                    "{open_error}"
+                );
             }
             (exported, opened) => panic!("exported: {exported:?}, then opened: {opened:?}"),
         }
@@ -175,7 +179,10 @@ fn interrupted_export_cannot_be_opened() {
                     complete += u64::from(!is_new);
                 }
                 Err(error) => {
-                    assert!(matches!(error, Error::UnfinishedExport { .. }), "{error}");
+                    assert!(
+                        matches!(error, Error::InvalidLogDir { reason: LogDirProblem::UnfinishedExport, .. }),
+                        "{error}"
+                    );
                     assert_eq!(error.kind(), ErrorKind::NonRetriable);
                     assert!(error.to_string().contains("remove"), "{error}");
                     rejected += 1;
@@ -202,7 +209,7 @@ fn failed_export_cannot_be_opened_or_overwritten() {
     partition.export(EXPORT_PATH).unwrap_err();
     storage.clear_faults();
     let error = try_open(&storage, EXPORT_PATH, config()).unwrap_err();
-    assert!(matches!(error, Error::UnfinishedExport { .. }), "{error}");
+    assert!(matches!(error, Error::InvalidLogDir { reason: LogDirProblem::UnfinishedExport, .. }), "{error}");
     let error = partition.export(EXPORT_PATH).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::NonRetriable, "{error}");
     for path in storage.paths().iter().filter(|path| path.starts_with(EXPORT_PATH)) {

@@ -270,10 +270,10 @@ fn rejects_use_after_close() {
     let partition = open(PartitionConfig::new());
     let other = partition.clone();
     partition.close().unwrap();
-    assert!(matches!(other.append(&mut batch(&[Record::new("v")])), Err(Error::Closed)));
-    assert!(matches!(other.read(Offset(0), ReadOptions::new()), Err(Error::Closed)));
-    assert!(matches!(other.reopen(), Err(Error::Closed)));
-    assert!(matches!(other.sync(), Err(Error::Closed)));
+    assert!(matches!(other.append(&mut batch(&[Record::new("v")])), Err(Error::Closed { .. })));
+    assert!(matches!(other.read(Offset(0), ReadOptions::new()), Err(Error::Closed { .. })));
+    assert!(matches!(other.reopen(), Err(Error::Closed { .. })));
+    assert!(matches!(other.sync(), Err(Error::Closed { .. })));
     other.close().unwrap();
 }
 

@@ -119,7 +119,7 @@ impl Simulation {
 
     pub(super) fn close_client(&mut self) {
         let Some(index) = self.pick_client() else { return };
-        let leave = self.clients[index].member.as_mut().and_then(MemberStateMachine::close);
+        let leave = self.clients[index].member.as_mut().and_then(|member| member.close(closed_error()));
         self.stop_client(index);
         if let Some(leave) = leave {
             self.send(Packet::Heartbeat(index, leave));
