@@ -261,6 +261,19 @@ pub enum Error {
         /// The high watermark.
         high_watermark: Offset,
     },
+    /// A deletion would remove records that are not committed yet.
+    #[error(
+        "cannot delete the records of {partition} before offset {requested}: only records below the high watermark \
+         {high_watermark} can be deleted"
+    )]
+    AboveHighWatermark {
+        /// The affected partition.
+        partition: TopicPartition,
+        /// The requested log start offset.
+        requested: Offset,
+        /// The high watermark.
+        high_watermark: Offset,
+    },
     /// A retention pin protects some of the records to be deleted.
     #[error("cannot delete records before offset {requested}: offset {pinned} is pinned")]
     OffsetPinned {
@@ -758,6 +771,7 @@ impl Error {
             | Self::DecompressedSizeExceeded { .. }
             | Self::OffsetOutOfRange { .. }
             | Self::BelowHighWatermark { .. }
+            | Self::AboveHighWatermark { .. }
             | Self::BatchTooLarge { .. }
             | Self::RecordTooLarge { .. }
             | Self::NullKey { .. }

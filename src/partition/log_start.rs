@@ -99,7 +99,7 @@ impl Partition {
     pub fn pin(&self, offset: Offset) -> Result<RetentionPin> {
         self.inner.check_readable()?;
         let _writer = self.inner.writer.lock();
-        self.inner.check_offset_in_range(offset, self.inner.published.log_end())?;
+        self.inner.check_offset_in_range(offset)?;
         Ok(self.inner.pins.add(offset))
     }
 
@@ -112,7 +112,8 @@ impl Partition {
     ///
     /// # Errors
     ///
-    /// - [`Error::OffsetOutOfRange`] if `offset` is above the high watermark.
+    /// - [`Error::OffsetOutOfRange`] if `offset` is above the log end offset.
+    /// - [`Error::AboveHighWatermark`] if `offset` is in the log, but above the high watermark.
     /// - [`Error::Io`] if a file operation fails.
     /// - [`Error::Poisoned`], [`Error::Closed`] or [`Error::Forked`] if the partition is not writable.
     pub fn advance_log_start_offset(&self, offset: Offset) -> Result<Offset> {
@@ -120,7 +121,7 @@ impl Partition {
         let mut writer = self.inner.writer.lock();
         self.inner.check_writable()?;
         let pinned = self.inner.pins.min_offset().unwrap_or(Offset::MAX);
-        self.inner.check_offset_in_range(offset.max(self.log_start_offset()), self.high_watermark())?;
+        self.inner.check_deletable(offset)?;
         self.inner.advance_log_start(&mut writer, offset.min(pinned))?;
         Ok(self.log_start_offset())
     }
@@ -145,7 +146,7 @@ impl Partition {
             return Err(Error::PolicyViolation("delete_records requires a cleanup policy that includes delete"));
         }
         let requested = offset.unwrap_or_else(|| self.high_watermark());
-        inner.check_offset_in_range(requested.max(self.log_start_offset()), self.high_watermark())?;
+        inner.check_deletable(requested)?;
         if let Some(pinned) = inner.pins.min_offset().filter(|pinned| *pinned < requested) {
             return Err(Error::OffsetPinned { pinned, requested });
         }
@@ -190,7 +191,19 @@ impl Partition {
 }
 
 impl Inner {
-    fn check_offset_in_range(&self, requested: Offset, log_end_offset: Offset) -> Result<()> {
+    /// Checks that all records before `requested` exist and are committed.
+    fn check_deletable(&self, requested: Offset) -> Result<()> {
+        let requested = requested.max(self.published.view().log_start);
+        self.check_offset_in_range(requested)?;
+        let high_watermark = self.published.high_watermark();
+        if requested > high_watermark {
+            return Err(Error::AboveHighWatermark { partition: self.dir.name.clone(), requested, high_watermark });
+        }
+        Ok(())
+    }
+
+    fn check_offset_in_range(&self, requested: Offset) -> Result<()> {
+        let log_end_offset = self.published.log_end();
         let log_start_offset = self.published.view().log_start;
         if requested < log_start_offset || requested > log_end_offset {
             return Err(Error::OffsetOutOfRange {

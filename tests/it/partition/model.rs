@@ -269,7 +269,9 @@ impl Model {
                 assert_eq!(start.0, expected);
                 self.drop_below(expected);
             }
-            Err(Error::OffsetOutOfRange { .. }) => assert!(offset > self.high_watermark),
+            Err(Error::OffsetOutOfRange { .. } | Error::AboveHighWatermark { .. }) => {
+                assert!(offset > self.high_watermark);
+            }
             Err(error) => panic!("{error}"),
         }
     }
@@ -281,7 +283,9 @@ impl Model {
                 assert_eq!(start.0, offset);
                 self.drop_below(offset);
             }
-            Err(Error::OffsetOutOfRange { .. }) => assert!(offset > self.high_watermark),
+            Err(Error::OffsetOutOfRange { .. } | Error::AboveHighWatermark { .. }) => {
+                assert!(offset > self.high_watermark);
+            }
             Err(Error::OffsetPinned { pinned, .. }) => {
                 assert!(pinned.0 == self.pinned_offset() && self.pinned_offset() < offset)
             }
