@@ -3,6 +3,8 @@
 
 use taffrail::{BatchBuilder, Record};
 
+use crate::support::child::isolated;
+
 fn resident_bytes() -> usize {
     let status = std::fs::read_to_string("/proc/self/status").unwrap();
     let line = status.lines().find(|line| line.starts_with("VmRSS:")).unwrap();
@@ -12,10 +14,12 @@ fn resident_bytes() -> usize {
 
 #[test]
 fn unused_batch_capacity_is_not_resident() {
-    let before = resident_bytes();
-    let mut builder = BatchBuilder::with_capacity(1 << 30);
-    builder.push(&Record::new("a")).unwrap();
-    assert_eq!(builder.encode().unwrap().len(), builder.size_bytes());
-    let growth = resident_bytes().saturating_sub(before);
-    assert!(growth < 16 << 20, "{growth} bytes");
+    isolated(|| {
+        let before = resident_bytes();
+        let mut builder = BatchBuilder::with_capacity(1 << 30);
+        builder.push(&Record::new("a")).unwrap();
+        assert_eq!(builder.encode().unwrap().len(), builder.size_bytes());
+        let growth = resident_bytes().saturating_sub(before);
+        assert!(growth < 16 << 20, "{growth} bytes");
+    });
 }

@@ -8,75 +8,63 @@
 //! TAFFRAIL_COMPACTION_KEYS=10000000 cargo test --release --test process compaction_memory -- --nocapture
 //! ```
 
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::time::Duration;
-
 use taffrail::clock::{Clock, SystemClock};
 use taffrail::config::{CleanerConfig, CleanupPolicy, Durability};
 use taffrail::partition::{CompactionStatus, CompactionStopReason};
 use taffrail::{BatchBuilder, Offset, Partition, PartitionConfig, Record, Timestamp};
 
-use crate::heap::live;
-
-fn key_count() -> u64 {
-    std::env::var("TAFFRAIL_COMPACTION_KEYS").map_or(200_000, |text| text.parse().unwrap())
-}
+use crate::heap;
+use crate::support::child::isolated;
+use crate::support::env_count;
 
 #[test]
 fn offset_map_fits_in_dedupe_buffer() {
-    let count = key_count();
-    let directory = tempfile::tempdir().unwrap();
-    // 28 bytes per key is 280 MB for ten million keys, which leaves 20 MB for other allocations.
-    let buffer_size = usize::try_from(count * 28).unwrap();
-    let config = PartitionConfig::new()
-        .cleanup_policy(CleanupPolicy::Compact)
-        .durability(Durability::Os)
-        .segment_bytes(256 << 20);
-    let cleaner = CleanerConfig::new().dedupe_buffer_size(buffer_size);
-    let partition = Partition::builder(directory.path().join("keys-0")).config(config).cleaner(cleaner).open().unwrap();
-    let mut batch = BatchBuilder::new();
-    for round in 0..2 {
-        for n in 0..count {
-            let key = format!("{n:016}");
-            batch.push(&Record::new(&[round]).key(&key).timestamp(Timestamp(1))).unwrap();
-            if batch.len() == 1000 || n + 1 == count {
-                let _pending = partition.append(&mut batch).unwrap();
+    isolated(|| {
+        let count = env_count("TAFFRAIL_COMPACTION_KEYS", 200_000);
+        let directory = tempfile::tempdir().unwrap();
+        // 28 bytes per key is 280 MB for ten million keys, which leaves 20 MB for other allocations.
+        let buffer_size = usize::try_from(count * 28).unwrap();
+        let config = PartitionConfig::new()
+            .cleanup_policy(CleanupPolicy::Compact)
+            .durability(Durability::Os)
+            .segment_bytes(256 << 20);
+        let cleaner = CleanerConfig::new().dedupe_buffer_size(buffer_size);
+        let partition =
+            Partition::builder(directory.path().join("keys-0")).config(config).cleaner(cleaner).open().unwrap();
+        let mut batch = BatchBuilder::new();
+        for round in 0..2 {
+            for n in 0..count {
+                let key = format!("{n:016}");
+                batch.push(&Record::new(&[round]).key(&key).timestamp(Timestamp(1))).unwrap();
+                if batch.len() == 1000 || n + 1 == count {
+                    let _pending = partition.append(&mut batch).unwrap();
+                }
             }
         }
-    }
-    partition.roll().unwrap();
-    drop(batch);
-    let before = live();
-    let (peak, stop) = (AtomicUsize::new(0), AtomicBool::new(false));
-    let report = std::thread::scope(|scope| {
-        scope.spawn(|| {
-            while !stop.load(Ordering::Relaxed) {
-                peak.fetch_max(live(), Ordering::Relaxed);
-                std::thread::park_timeout(Duration::from_micros(200));
-            }
-        });
+        partition.roll().unwrap();
+        drop(batch);
+        heap::reset_thread();
         let report = loop {
             if let CompactionStatus::Finished(report) = partition.compact(SystemClock.now(), 1 << 20).unwrap() {
                 break report;
             }
         };
-        stop.store(true, Ordering::Relaxed);
-        report
+        let used = heap::thread_peak_bytes();
+        println!(
+            "{count} keys: offset map {} bytes, peak {used} bytes, {} bytes per key",
+            report.map_bytes,
+            used as u64 / count
+        );
+        assert_eq!(
+            (report.stop_reason.clone(), report.keys),
+            (CompactionStopReason::Complete, count),
+            "expected a single round: {report}"
+        );
+        assert_eq!(report.records_dropped, count);
+        assert_eq!(report.cleaned_offset, Offset(2 * count));
+        assert!(report.map_bytes <= buffer_size as u64 && report.map_bytes / count <= 28);
+        assert!(used as u64 >= report.map_bytes, "the measurement must include the offset map");
+        // Allow for the read and write buffers.
+        assert!(used <= buffer_size + (8 << 20), "used {used} bytes with a dedupe buffer of {buffer_size} bytes");
     });
-    let used = peak.load(Ordering::Relaxed).saturating_sub(before);
-    println!(
-        "{count} keys: offset map {} bytes, peak {used} bytes, {} bytes per key",
-        report.map_bytes,
-        used as u64 / count
-    );
-    assert_eq!(
-        (report.stop_reason.clone(), report.keys),
-        (CompactionStopReason::Complete, count),
-        "expected a single round: {report}"
-    );
-    assert_eq!(report.records_dropped, count);
-    assert_eq!(report.cleaned_offset, Offset(2 * count));
-    assert!(report.map_bytes <= buffer_size as u64 && report.map_bytes / count <= 28);
-    // Allow for the read and write buffers.
-    assert!(used <= buffer_size + (8 << 20), "used {used} bytes with a dedupe buffer of {buffer_size} bytes");
 }

@@ -2,14 +2,12 @@
 //! parent's lock.
 
 use std::io::ErrorKind;
-use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::path::Path;
 
 use taffrail::storage::{FileStorage, LockMode, Storage};
 use taffrail::{BatchBuilder, Error, Offset, Partition, PartitionConfig, ReadOptions, Record};
 
-/// The environment variable that passes the lock file's path to a child process.
-const LOCK_PATH_ENV: &str = "TAFFRAIL_TEST_LOCK";
+use crate::support::child::{self, isolated};
 
 /// Exit codes of the child process.
 const BLOCKED: i32 = 10;
@@ -25,19 +23,19 @@ fn try_lock(path: &Path, mode: LockMode) -> i32 {
 
 /// The entry point of the child process. Does nothing when run as a normal test.
 #[test]
-fn child() {
-    if let Some(path) = std::env::var_os(LOCK_PATH_ENV) {
-        std::process::exit(try_lock(&PathBuf::from(path), LockMode::Exclusive));
+fn child_main() {
+    if let Some(path) = child::enter() {
+        std::process::exit(try_lock(Path::new(&path), LockMode::Exclusive));
     }
 }
 
 fn try_lock_in_child(path: &Path) -> i32 {
-    let mut command = Command::new(std::env::current_exe().unwrap());
-    command.args(["--exact", "child"]).env(LOCK_PATH_ENV, path).stdout(Stdio::null());
-    command.status().unwrap().code().unwrap()
+    child::spawn(&mut child::command("directory_lock::child_main", path)).wait().unwrap().code().unwrap()
 }
 
 /// Runs `in_child` in a forked process and returns its result, which is passed as the exit code.
+///
+/// The test must be isolated, or the fork could inherit a mutex that another test has locked.
 #[expect(unsafe_code, reason = "fork has no safe wrapper")]
 fn in_fork(in_child: impl FnOnce() -> i32) -> i32 {
     // SAFETY: The child does not depend on other threads and terminates with `_exit`, which runs no destructors. The
@@ -107,50 +105,54 @@ fn lock_is_never_acquired_on_unlinked_file() {
 
 #[test]
 fn forked_child_is_detected_and_cannot_release_lock() {
-    let temp_dir = tempfile::tempdir().unwrap();
-    let path = temp_dir.path().join(".lock");
-    let storage = FileStorage::new();
-    let lock = storage.lock(&path, LockMode::Exclusive).unwrap();
-    assert_eq!(in_fork(|| i32::from(storage.is_forked())), 1);
-    assert!(!storage.is_forked());
-    assert_eq!(
-        in_fork(|| i32::from(FileStorage::new().is_forked())),
-        0,
-        "storage created after the fork belongs to the child"
-    );
+    isolated(|| {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let path = temp_dir.path().join(".lock");
+        let storage = FileStorage::new();
+        let lock = storage.lock(&path, LockMode::Exclusive).unwrap();
+        assert_eq!(in_fork(|| i32::from(storage.is_forked())), 1);
+        assert!(!storage.is_forked());
+        assert_eq!(
+            in_fork(|| i32::from(FileStorage::new().is_forked())),
+            0,
+            "storage created after the fork belongs to the child"
+        );
 
-    let mut lock = Some(lock);
-    let in_child = in_fork(|| {
-        drop(lock.take());
-        try_lock(&path, LockMode::Exclusive)
+        let mut lock = Some(lock);
+        let in_child = in_fork(|| {
+            drop(lock.take());
+            try_lock(&path, LockMode::Exclusive)
+        });
+        assert_eq!(in_child, BLOCKED, "dropping the lock in the child must not release it");
+        assert_eq!(try_lock_in_child(&path), BLOCKED);
+        drop(lock);
+        assert_eq!(try_lock_in_child(&path), ACQUIRED);
     });
-    assert_eq!(in_child, BLOCKED, "dropping the lock in the child must not release it");
-    assert_eq!(try_lock_in_child(&path), BLOCKED);
-    drop(lock);
-    assert_eq!(try_lock_in_child(&path), ACQUIRED);
 }
 
 #[test]
 fn surviving_fork_does_not_retain_lock() {
-    let temp_dir = tempfile::tempdir().unwrap();
-    let path = temp_dir.path().join(".lock");
-    let lock = FileStorage::new().lock(&path, LockMode::Exclusive).unwrap();
-    // The grandchild keeps all inherited descriptors open until the pipe is closed.
-    let (reader, writer) = std::io::pipe().unwrap();
-    let code = in_fork(|| {
-        #[expect(unsafe_code, reason = "fork has no safe wrapper")]
-        // SAFETY: As in `in_fork`. The grandchild also terminates with `_exit` when this closure returns.
-        let grandchild = unsafe { libc::fork() } == 0;
-        if grandchild {
-            drop(writer.try_clone());
-            wait_for_eof(&reader, &writer);
-        }
-        0
+    isolated(|| {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let path = temp_dir.path().join(".lock");
+        let lock = FileStorage::new().lock(&path, LockMode::Exclusive).unwrap();
+        // The grandchild keeps all inherited descriptors open until the pipe is closed.
+        let (reader, writer) = std::io::pipe().unwrap();
+        let code = in_fork(|| {
+            #[expect(unsafe_code, reason = "fork has no safe wrapper")]
+            // SAFETY: As in `in_fork`. The grandchild also terminates with `_exit` when this closure returns.
+            let grandchild = unsafe { libc::fork() } == 0;
+            if grandchild {
+                drop(writer.try_clone());
+                wait_for_eof(&reader, &writer);
+            }
+            0
+        });
+        assert_eq!(code, 0);
+        drop(lock);
+        assert_eq!(try_lock_in_child(&path), ACQUIRED, "an inherited descriptor must not keep the lock");
+        drop(writer);
     });
-    assert_eq!(code, 0);
-    drop(lock);
-    assert_eq!(try_lock_in_child(&path), ACQUIRED, "an inherited descriptor must not keep the lock");
-    drop(writer);
 }
 
 /// Blocks in a fork until the parent closes its end of the pipe.
@@ -172,23 +174,25 @@ fn batch() -> BatchBuilder {
 /// Each call fails in the child and leaves the parent's partition unaffected.
 #[test]
 fn forked_child_cannot_use_partition() {
-    let temp_dir = tempfile::tempdir().unwrap();
-    let path = temp_dir.path().join("wal-0");
-    let partition = Partition::open(&path, PartitionConfig::default()).unwrap();
-    partition.append(&mut batch()).unwrap().wait().unwrap();
-    let rejected_calls = in_fork(|| {
-        let mut batch = batch();
-        let forked = |result: Result<(), Error>| i32::from(matches!(result, Err(Error::Forked)));
-        forked(partition.append(&mut batch).map(drop))
-            + forked(partition.read(Offset(0), ReadOptions::new()).map(drop))
-            + forked(partition.sync())
-            + forked(partition.clone().close())
+    isolated(|| {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let path = temp_dir.path().join("wal-0");
+        let partition = Partition::open(&path, PartitionConfig::default()).unwrap();
+        partition.append(&mut batch()).unwrap().wait().unwrap();
+        let rejected_calls = in_fork(|| {
+            let mut batch = batch();
+            let forked = |result: Result<(), Error>| i32::from(matches!(result, Err(Error::Forked)));
+            forked(partition.append(&mut batch).map(drop))
+                + forked(partition.read(Offset(0), ReadOptions::new()).map(drop))
+                + forked(partition.sync())
+                + forked(partition.clone().close())
+        });
+        assert_eq!(rejected_calls, 4);
+        partition.append(&mut batch()).unwrap().wait().unwrap();
+        assert_eq!(partition.log_end_offset(), Offset(2));
+        partition.close().unwrap();
+        assert!(Partition::open(&path, PartitionConfig::default()).unwrap().recovery().clean_shutdown);
     });
-    assert_eq!(rejected_calls, 4);
-    partition.append(&mut batch()).unwrap().wait().unwrap();
-    assert_eq!(partition.log_end_offset(), Offset(2));
-    partition.close().unwrap();
-    assert!(Partition::open(&path, PartitionConfig::default()).unwrap().recovery().clean_shutdown);
 }
 
 #[test]

@@ -9,6 +9,9 @@ use std::sync::Arc;
 
 use taffrail::storage::{FileStorage, ReadMode, Storage, StorageFile};
 
+#[cfg(target_os = "linux")]
+use crate::support::child::isolated;
+
 const CAPACITY: u64 = 1 << 20;
 
 fn mapped_storage() -> FileStorage {
@@ -38,52 +41,58 @@ fn mapping_count(directory: &Path) -> usize {
 #[test]
 #[cfg(target_os = "linux")]
 fn descriptors_and_mappings_are_bounded() {
-    let temp_dir = tempfile::tempdir().unwrap();
-    let storage = mapped_storage().max_open_files(5);
-    let files: Vec<_> = (0..50_u8)
-        .map(|index| {
-            let file = create(&storage, &temp_dir.path().join(index.to_string()), &[index; 10]);
-            file.sync().unwrap();
-            file
-        })
-        .collect();
-    assert_eq!(descriptor_count(temp_dir.path()), 5);
-    for (file, index) in files.iter().zip(0..50_u8) {
-        assert_eq!(file.read(0..10).unwrap(), [index; 10].as_slice());
-        assert!(descriptor_count(temp_dir.path()) <= 5 && mapping_count(temp_dir.path()) <= 5);
-    }
-    drop(files);
-    assert_eq!((descriptor_count(temp_dir.path()), mapping_count(temp_dir.path())), (0, 0));
+    isolated(|| {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let storage = mapped_storage().max_open_files(5);
+        let files: Vec<_> = (0..50_u8)
+            .map(|index| {
+                let file = create(&storage, &temp_dir.path().join(index.to_string()), &[index; 10]);
+                file.sync().unwrap();
+                file
+            })
+            .collect();
+        assert_eq!(descriptor_count(temp_dir.path()), 5);
+        for (file, index) in files.iter().zip(0..50_u8) {
+            assert_eq!(file.read(0..10).unwrap(), [index; 10].as_slice());
+            assert!(descriptor_count(temp_dir.path()) <= 5 && mapping_count(temp_dir.path()) <= 5);
+        }
+        drop(files);
+        assert_eq!((descriptor_count(temp_dir.path()), mapping_count(temp_dir.path())), (0, 0));
+    });
 }
 
 /// If only unsynced files remain, the least recently used one is synced and then closed.
 #[test]
 #[cfg(target_os = "linux")]
 fn synced_files_are_evicted_first() {
-    let temp_dir = tempfile::tempdir().unwrap();
-    let storage = mapped_storage().max_open_files(2);
-    let unsynced = create(&storage, &temp_dir.path().join("unsynced"), b"1");
-    let is_open = || {
-        let links = fs::read_dir("/proc/self/fd").unwrap().flatten();
-        links
-            .filter(|link| fs::read_link(link.path()).is_ok_and(|target| target == temp_dir.path().join("unsynced")))
-            .count()
-            == 1
-    };
-    let synced: Vec<_> = (0..5)
-        .map(|index| {
-            let file = create(&storage, &temp_dir.path().join(index.to_string()), b"2");
-            file.sync().unwrap();
-            assert!(is_open());
-            file
-        })
-        .collect();
-    drop(synced);
-    let others = ["a", "b"].map(|name| create(&storage, &temp_dir.path().join(name), b"3"));
-    assert!(!is_open(), "the least recently used unsynced file must be evicted");
-    assert_eq!(descriptor_count(temp_dir.path()), 2);
-    assert_eq!(unsynced.read(0..9).unwrap(), "1");
-    assert_eq!(others.map(|file| file.read(0..9).unwrap()), ["3", "3"]);
+    isolated(|| {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let storage = mapped_storage().max_open_files(2);
+        let unsynced = create(&storage, &temp_dir.path().join("unsynced"), b"1");
+        let is_open = || {
+            let links = fs::read_dir("/proc/self/fd").unwrap().flatten();
+            links
+                .filter(|link| {
+                    fs::read_link(link.path()).is_ok_and(|target| target == temp_dir.path().join("unsynced"))
+                })
+                .count()
+                == 1
+        };
+        let synced: Vec<_> = (0..5)
+            .map(|index| {
+                let file = create(&storage, &temp_dir.path().join(index.to_string()), b"2");
+                file.sync().unwrap();
+                assert!(is_open());
+                file
+            })
+            .collect();
+        drop(synced);
+        let others = ["a", "b"].map(|name| create(&storage, &temp_dir.path().join(name), b"3"));
+        assert!(!is_open(), "the least recently used unsynced file must be evicted");
+        assert_eq!(descriptor_count(temp_dir.path()), 2);
+        assert_eq!(unsynced.read(0..9).unwrap(), "1");
+        assert_eq!(others.map(|file| file.read(0..9).unwrap()), ["3", "3"]);
+    });
 }
 
 #[test]
@@ -112,7 +121,7 @@ fn evicted_file_detects_removal_or_replacement() {
     fs::remove_file(&path).unwrap();
     assert_eq!(file.read(0..7).unwrap_err().kind(), ErrorKind::NotFound);
     fs::write(&path, b"content").unwrap();
-    assert_eq!(file.read(0..7).unwrap_err().to_string(), "another file stands under this name");
+    assert_eq!(file.read(0..7).unwrap_err().to_string(), "the file was replaced or modified externally");
     assert!(file.write(7, &[IoSlice::new(b"x")]).is_err());
     assert_eq!(borrowed, "content");
     drop(inode_guard);
@@ -127,7 +136,7 @@ fn evicted_file_detects_external_truncation() {
     file.sync().unwrap();
     create(&storage, &temp_dir.path().join("other"), b"x").sync().unwrap();
     fs::File::options().write(true).open(&path).unwrap().set_len(3).unwrap();
-    assert_eq!(file.read(0..7).unwrap_err().to_string(), "the file was cut by somebody else");
+    assert_eq!(file.read(0..7).unwrap_err().to_string(), "the file was truncated externally");
 }
 
 fn inode(path: &Path) -> u64 {

@@ -1,33 +1,74 @@
-//! An allocator that counts: how many bytes of the heap this program has in use.
+//! A global allocator that measures heap usage, per thread and for the whole process.
+//!
+//! Prefer the per-thread count, which is exact. The process count includes the test harness, which allocates at
+//! unpredictable times: its result channel takes almost 10 KB when the first test finishes.
+//!
+//! Measure in an isolated process in both cases, because other tests affect the size of global tables.
 
 use std::alloc::{GlobalAlloc, Layout, System};
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::cell::Cell;
+use std::sync::atomic::{AtomicIsize, Ordering};
 
-/// The system's allocator, and how many bytes are in use.
-struct Counting;
+static PROCESS_BYTES: AtomicIsize = AtomicIsize::new(0);
 
-static LIVE: AtomicUsize = AtomicUsize::new(0);
+thread_local! {
+    /// Bytes allocated minus bytes freed by this thread since the last reset.
+    static THREAD_BYTES: Cell<isize> = const { Cell::new(0) };
+    static THREAD_PEAK_BYTES: Cell<isize> = const { Cell::new(0) };
+}
 
-#[expect(unsafe_code, reason = "an allocator is")]
-// SAFETY: every call goes to the system's allocator as it is; the count beside it touches no memory of anyone's.
-unsafe impl GlobalAlloc for Counting {
+/// Returns the number of bytes in use by all threads.
+pub(crate) fn process_bytes() -> usize {
+    PROCESS_BYTES.load(Ordering::Relaxed).try_into().unwrap()
+}
+
+/// Starts a new measurement on this thread.
+pub(crate) fn reset_thread() {
+    THREAD_BYTES.set(0);
+    THREAD_PEAK_BYTES.set(0);
+}
+
+/// Returns the growth of this thread's heap usage since [`reset_thread`].
+pub(crate) fn thread_bytes() -> usize {
+    THREAD_BYTES.get().try_into().expect("the thread freed more than it allocated")
+}
+
+/// Returns the highest value of [`thread_bytes`] since [`reset_thread`].
+pub(crate) fn thread_peak_bytes() -> usize {
+    THREAD_PEAK_BYTES.get().try_into().unwrap()
+}
+
+fn count(change: isize) {
+    PROCESS_BYTES.fetch_add(change, Ordering::Relaxed);
+    let bytes = THREAD_BYTES.get().wrapping_add(change);
+    THREAD_BYTES.set(bytes);
+    THREAD_PEAK_BYTES.set(THREAD_PEAK_BYTES.get().max(bytes));
+}
+
+struct CountingAllocator;
+
+#[global_allocator]
+static ALLOCATOR: CountingAllocator = CountingAllocator;
+
+#[expect(unsafe_code, reason = "`GlobalAlloc` is an unsafe trait")]
+// SAFETY: Every call is forwarded unchanged to the system allocator. Counting neither allocates nor panics.
+unsafe impl GlobalAlloc for CountingAllocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        LIVE.fetch_add(layout.size(), Ordering::Relaxed);
-        // SAFETY: the caller keeps the contract.
+        count(layout.size().cast_signed());
+        // SAFETY: The caller upholds the same contract.
         unsafe { System.alloc(layout) }
     }
 
+    // The default implementation writes the zeros, which would make unused pages resident.
+    unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
+        count(layout.size().cast_signed());
+        // SAFETY: The caller upholds the same contract.
+        unsafe { System.alloc_zeroed(layout) }
+    }
+
     unsafe fn dealloc(&self, pointer: *mut u8, layout: Layout) {
-        LIVE.fetch_sub(layout.size(), Ordering::Relaxed);
-        // SAFETY: the caller keeps the contract.
+        count(-layout.size().cast_signed());
+        // SAFETY: The caller upholds the same contract.
         unsafe { System.dealloc(pointer, layout) }
     }
-}
-
-#[global_allocator]
-static ALLOCATOR: Counting = Counting;
-
-/// How many bytes are in use.
-pub(crate) fn live() -> usize {
-    LIVE.load(Ordering::Relaxed)
 }

@@ -1,14 +1,15 @@
-//! Many partitions, most of them idle: what one costs in memory, and how long it takes to open.
+//! Measures the memory that an idle standalone partition uses, and the time to open many partitions.
 //!
-//! `TAFFRAIL_IDLE_PARTITIONS` says how many are opened for the figures (200), `TAFFRAIL_IDLE_BYTES` how large the one
-//! large log is (32 MiB). Run with `--nocapture` to see the figures; those of the full size are
-//! `TAFFRAIL_IDLE_PARTITIONS=10000 TAFFRAIL_IDLE_BYTES=209715200`, on a build with optimisation. Time is printed and
-//! not asserted: most of it is the disk's, which has to make durable that the partition is in use again.
+//! `TAFFRAIL_IDLE_PARTITIONS` sets the partition count (default 200), and `TAFFRAIL_IDLE_BYTES` the size of the large
+//! partition (default 32 MiB). For a full-size run, use 10000 and 209715200 with a release build. Pass `--nocapture` to
+//! see the measurements. Times are only printed, because they mostly depend on the disk.
+//!
+//! A standalone partition has no background threads, so the test thread makes all of its allocations.
 
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use taffrail::clock::{Clock, ManualClock};
@@ -16,19 +17,16 @@ use taffrail::config::Durability;
 use taffrail::storage::{MemoryStorage, Operation, OperationKind};
 use taffrail::{BatchBuilder, Offset, Partition, PartitionConfig, ReadOptions, Record, Timestamp};
 
-use crate::heap::live;
+use crate::heap;
+use crate::support::child::isolated;
 use crate::support::env_count;
 
-/// What an idle partition may keep.
-const IDLE_BYTES_MAX: usize = 16 << 10;
-/// How many partitions are open at a time: each keeps its lock and some files.
-const WAVE: usize = 100;
+const MAX_IDLE_BYTES: usize = 16 << 10;
+/// Limits the use of file descriptors.
+const MAX_OPEN_PARTITIONS: usize = 100;
 
-/// Tests that count memory run one at a time.
-static ALONE: Mutex<()> = Mutex::new(());
-
-/// Resident bytes of this process that are not pages of files, where the system says so.
-fn resident() -> Option<usize> {
+/// Returns the process's resident memory excluding file-backed pages, if the platform reports it.
+fn resident_bytes() -> Option<usize> {
     let text = fs::read_to_string("/proc/self/statm").ok()?;
     let pages = |field: usize| text.split(' ').nth(field)?.parse::<usize>().ok();
     Some(4096 * (pages(1)? - pages(2)?))
@@ -48,21 +46,21 @@ fn append(partition: &Partition, batch: &mut BatchBuilder, value: &[u8]) {
     partition.append(batch).unwrap().wait().unwrap();
 }
 
-/// Lets a partition have been idle for long enough.
-fn idle(partition: &Partition, clock: &Arc<ManualClock>) {
+/// Advances the clock until the partition unloads its indexes.
+fn make_idle(partition: &Partition, clock: &Arc<ManualClock>) {
     partition.maintain(clock.now()).unwrap();
     clock.advance(Duration::from_secs(60));
     assert!(partition.maintain(clock.now()).unwrap().index_unloaded);
 }
 
-/// Makes a partition with `bytes` of log in batches of 16 KiB, closed. Answers the bytes in use when it had become
-/// idle.
-fn make(path: &Path, bytes: u64) -> usize {
+/// Writes at least `bytes` to a new partition in 16 KiB batches and closes it. Returns its heap usage while idle.
+fn create_partition(path: &Path, bytes: u64) -> usize {
     let clock = Arc::new(ManualClock::at(Timestamp(1)));
     let (mut batch, value) = (BatchBuilder::new(), vec![b'x'; 20_000]);
+    // Grow the batch buffer before the measurement starts.
     batch.push(&Record::new(&value)).unwrap();
     batch.clear();
-    let before = live();
+    heap::reset_thread();
     let partition = open(path, &clock);
     let value = &value[..1000];
     while partition.stats().bytes < bytes {
@@ -71,14 +69,14 @@ fn make(path: &Path, bytes: u64) -> usize {
         }
         append(&partition, &mut batch, value);
     }
-    idle(&partition, &clock);
-    let idle = live().saturating_sub(before);
+    make_idle(&partition, &clock);
+    let idle = heap::thread_bytes();
     partition.close().unwrap();
     idle
 }
 
-/// Copies a closed partition under another number. (Making each one would take a dozen syncs.)
-fn copy(from: &Path, to: &Path) {
+/// Copies a closed partition under a new name, which avoids the syncs of creating one.
+fn copy_partition(from: &Path, to: &Path) {
     let name = |path: &Path| path.file_name().unwrap().to_string_lossy().replace('-', " ");
     fs::create_dir(to).unwrap();
     for entry in fs::read_dir(from).unwrap() {
@@ -92,71 +90,71 @@ fn copy(from: &Path, to: &Path) {
     }
 }
 
-/// One partition, opened, appended to once, idle: the bytes in use after each of the three.
-fn measure(path: &Path) -> [usize; 3] {
+/// Returns a partition's heap usage after opening it, after one append, and once it is idle.
+fn measure_reopened(path: &Path) -> [usize; 3] {
     let clock = Arc::new(ManualClock::at(Timestamp(1_000_000)));
     let (mut batch, value) = (BatchBuilder::new(), [b'y'; 1000]);
+    // Grow the batch buffer before the measurement starts.
     batch.push(&Record::new(&value)).unwrap();
     batch.clear();
-    let before = live();
+    heap::reset_thread();
     let partition = open(path, &clock);
-    let opened = live() - before;
+    let opened = heap::thread_bytes();
     append(&partition, &mut batch, &value);
-    let appended = live().saturating_sub(before);
+    let appended = heap::thread_bytes();
     let fetched = partition.read(Offset(partition.log_end_offset().0 - 1), ReadOptions::new()).unwrap();
     assert_eq!(fetched.records().count(), 1);
     drop(fetched);
-    idle(&partition, &clock);
-    let idle = live().saturating_sub(before);
+    make_idle(&partition, &clock);
+    let idle = heap::thread_bytes();
     partition.close().unwrap();
     [opened, appended, idle]
 }
 
-fn stays_small(bytes: u64) {
-    let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
-    let place = tempfile::tempdir().unwrap();
-    let path = place.path().join("wal-0");
-    let written = make(&path, bytes);
-    let [opened, appended, idle] = measure(&path);
-    println!("{bytes} bytes of log: {written} bytes of memory once written and idle");
-    println!("opened again: {opened}, appended to: {appended}, idle again: {idle}");
-    for (what, memory) in [("written", written), ("opened", opened), ("idle again", idle)] {
-        assert!(memory < IDLE_BYTES_MAX, "a partition with {bytes} bytes keeps {memory} bytes of memory once {what}");
+fn assert_idle_memory_is_bounded(bytes: u64) {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let path = temp_dir.path().join("wal-0");
+    let written = create_partition(&path, bytes);
+    let [opened, appended, idle] = measure_reopened(&path);
+    println!("heap usage of an idle partition after writing {bytes} bytes: {written}");
+    println!("reopened: {opened}, after an append: {appended}, idle again: {idle}");
+    for (stage, memory) in [("written", written), ("opened", opened), ("idle again", idle)] {
+        assert!(memory < MAX_IDLE_BYTES, "{stage}: a partition of {bytes} bytes uses {memory} bytes of heap");
     }
 }
 
 #[test]
-fn a_small_log_that_is_idle_keeps_little_memory() {
-    stays_small(1);
+fn small_idle_partition_uses_little_memory() {
+    isolated(|| assert_idle_memory_is_bounded(1));
 }
 
 #[test]
-fn a_large_log_that_is_idle_keeps_as_little() {
-    stays_small(env_count("TAFFRAIL_IDLE_BYTES", 32 << 20));
+fn large_idle_partition_uses_little_memory() {
+    isolated(|| assert_idle_memory_is_bounded(env_count("TAFFRAIL_IDLE_BYTES", 32 << 20)));
 }
 
-/// What opening many partitions took.
 #[derive(Debug, Default)]
-struct Opened {
+struct OpenCost {
     time: Duration,
-    /// Bytes of memory for each, in the wave that took most.
+    /// Heap bytes per partition, in the chunk that used the most.
     memory: usize,
-    /// Resident bytes for each in the first wave, what is no allocation included.
+    /// Resident bytes per partition in the first chunk, including memory outside the heap.
     resident: Option<usize>,
 }
 
-/// Opens every partition, a wave at a time.
-fn open_all(paths: &[PathBuf]) -> Opened {
+/// Opens and closes the partitions in chunks.
+fn open_all(paths: &[PathBuf]) -> OpenCost {
     let clock = Arc::new(ManualClock::at(Timestamp(1_000_000)));
-    let mut opened = Opened::default();
-    for wave in paths.chunks(WAVE) {
-        let mut partitions = Vec::with_capacity(WAVE);
-        let (live_before, resident_before, began) = (live(), resident(), Instant::now());
-        partitions.extend(wave.iter().map(|path| open(path, &clock)));
-        opened.time += began.elapsed();
-        opened.memory = opened.memory.max(live().saturating_sub(live_before) / wave.len());
-        let grown = || Some(resident()?.saturating_sub(resident_before?) / wave.len());
-        opened.resident = opened.resident.or_else(grown);
+    let mut cost = OpenCost::default();
+    for chunk in paths.chunks(MAX_OPEN_PARTITIONS) {
+        let mut partitions = Vec::with_capacity(MAX_OPEN_PARTITIONS);
+        let (resident_before, started) = (resident_bytes(), Instant::now());
+        heap::reset_thread();
+        partitions.extend(chunk.iter().map(|path| open(path, &clock)));
+        cost.time += started.elapsed();
+        cost.memory = cost.memory.max(heap::thread_bytes() / chunk.len());
+        let growth = || Some(resident_bytes()?.saturating_sub(resident_before?) / chunk.len());
+        cost.resident = cost.resident.or_else(growth);
         assert!(
             partitions
                 .iter()
@@ -168,43 +166,43 @@ fn open_all(paths: &[PathBuf]) -> Opened {
             }
         });
     }
-    opened
+    cost
 }
 
-/// What the disk takes for that alone: a name in each directory goes, durably.
-fn unmark_all(paths: &[PathBuf]) -> Duration {
-    let mut took = Duration::ZERO;
+/// Returns the time to durably remove a file from each directory, as an open does with the clean shutdown marker.
+fn time_marker_removal(paths: &[PathBuf]) -> Duration {
+    let mut elapsed = Duration::ZERO;
     for path in paths {
         let name = path.join("raw");
         fs::write(&name, "marker").unwrap();
         fs::File::open(path).unwrap().sync_all().unwrap();
-        let began = Instant::now();
+        let started = Instant::now();
         fs::remove_file(&name).unwrap();
         fs::File::open(path).unwrap().sync_all().unwrap();
-        took += began.elapsed();
+        elapsed += started.elapsed();
     }
-    took
+    elapsed
 }
 
 #[test]
-fn many_partitions_open() {
-    let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
-    let count = usize::try_from(env_count("TAFFRAIL_IDLE_PARTITIONS", 200)).unwrap();
-    let place = tempfile::tempdir().unwrap();
-    let paths: Vec<_> = (0..count).map(|number| place.path().join(format!("wal-{number}"))).collect();
-    make(&paths[0], 1);
-    paths[1..].iter().for_each(|path| copy(&paths[0], path));
-    let raw = unmark_all(&paths);
-    let Opened { time, memory, resident } = open_all(&paths);
-    println!("{count} partitions opened in {time:?}; the disk alone takes {raw:?} for the mark that each is in use");
-    println!("each keeps {memory} bytes of memory, {resident:?} resident");
-    assert!(memory < IDLE_BYTES_MAX, "an opened partition keeps {memory} bytes");
+fn many_open_partitions_use_little_memory() {
+    isolated(|| {
+        let count = usize::try_from(env_count("TAFFRAIL_IDLE_PARTITIONS", 200)).unwrap();
+        let temp_dir = tempfile::tempdir().unwrap();
+        let paths: Vec<_> = (0..count).map(|number| temp_dir.path().join(format!("wal-{number}"))).collect();
+        create_partition(&paths[0], 1);
+        paths[1..].iter().for_each(|path| copy_partition(&paths[0], path));
+        let baseline = time_marker_removal(&paths);
+        let OpenCost { time, memory, resident } = open_all(&paths);
+        println!("{count} partitions opened in {time:?}; removing the markers alone takes {baseline:?}");
+        println!("bytes per partition: {memory} heap, {resident:?} resident");
+        assert!(memory < MAX_IDLE_BYTES, "an open partition uses {memory} bytes");
+    });
 }
 
-/// Listing the parent would make each of 10,000 partitions in one directory cost as much as all of them.
+/// Otherwise, opening all partitions in a directory would take quadratic time.
 #[test]
-fn a_partition_does_not_look_at_its_neighbours() {
-    let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
+fn open_does_not_list_parent_directory() {
     let storage = MemoryStorage::new(1);
     storage.record_history();
     for _ in 0..2 {

@@ -5,8 +5,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead, BufReader, Write};
+use std::os::unix::process::ExitStatusExt as _;
 use std::path::Path;
-use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use taffrail::config::Durability;
@@ -14,10 +14,8 @@ use taffrail::producer::Delivery;
 use taffrail::types::Compression;
 use taffrail::{Log, Record, Result, TopicConfig};
 
-use crate::support::env_count;
+use crate::support::{child, env_count};
 
-const CHILD_ENV: &str = "TAFFRAIL_KILL9_LOG_CHILD";
-const TEST_NAME: &str = "log_keeps_acknowledged_records_after_sigkill";
 const TOPICS: [(&str, u32); 3] = [("orders", 4), ("payments", 1), ("visits", 3)];
 const THREADS: u64 = 4;
 const KEYS: u64 = 5;
@@ -57,6 +55,11 @@ fn produce(log: &Log, round: u64, thread: u64) -> Result<()> {
 
 /// Produces from several threads until the process is killed.
 fn run_child(directory: &str, round: u64) -> Result<()> {
+    // Exit on a panic in any thread. Otherwise the remaining threads would hide it until the kill.
+    std::panic::set_hook(Box::new(|panic| {
+        eprintln!("{panic}");
+        std::process::exit(1);
+    }));
     let log = Log::open(directory)?;
     for (topic, partitions) in TOPICS {
         log.ensure_topic(topic, config(topic, partitions))?;
@@ -66,10 +69,10 @@ fn run_child(directory: &str, round: u64) -> Result<()> {
             let log = &log;
             scope.spawn(move || produce(log, round, thread).unwrap());
         }
-        // Create and delete topics concurrently.
+        // Create and delete topics concurrently. The previous kill may have left one behind.
         for index in 0.. {
             let name = format!("short-lived-{}", index % 3);
-            log.create_topic(&name, TopicConfig::new()).unwrap();
+            log.ensure_topic(&name, TopicConfig::new()).unwrap();
             std::thread::sleep(Duration::from_millis(5));
             log.delete_topic(&name).unwrap();
         }
@@ -81,8 +84,7 @@ fn run_child(directory: &str, round: u64) -> Result<()> {
 type SentRecord = (String, String, (u64, u64));
 
 fn parse(line: &str) -> Option<SentRecord> {
-    // Output from another thread or the test harness may precede the prefix.
-    let (_, line) = line.split_once("acknowledged ")?;
+    let line = line.strip_prefix("acknowledged ")?;
     let mut fields = line.split(' ');
     let (topic, key) = (fields.next()?.to_owned(), fields.next()?.to_owned());
     let (round, sequence) = fields.next()?.split_once(':')?;
@@ -91,13 +93,8 @@ fn parse(line: &str) -> Option<SentRecord> {
 
 /// Kills a child after `kill_after` acknowledged records, and returns every record that it reported.
 fn run_and_kill(directory: &Path, round: u64, kill_after: usize) -> Vec<SentRecord> {
-    let mut child = Command::new(std::env::current_exe().unwrap())
-        .args([TEST_NAME, "--exact", "--nocapture"])
-        .env(CHILD_ENV, format!("{round} {}", directory.display()))
-        .stdout(Stdio::piped())
-        .stderr(Stdio::null())
-        .spawn()
-        .unwrap();
+    let input = format!("{round} {}", directory.display());
+    let mut child = child::spawn(&mut child::command(&child::current_test(), input));
     let lines = BufReader::new(child.stdout.take().unwrap()).lines();
     let mut acknowledged = Vec::new();
     for line in lines.map_while(std::result::Result::ok) {
@@ -106,7 +103,7 @@ fn run_and_kill(directory: &Path, round: u64, kill_after: usize) -> Vec<SentReco
             child.kill().unwrap();
         }
     }
-    child.wait().unwrap();
+    assert_eq!(child.wait().unwrap().signal(), Some(libc::SIGKILL), "round {round}: the child exited by itself");
     let count = acknowledged.len();
     assert!(count >= kill_after, "round {round}: the child exited early after {count} records");
     acknowledged
@@ -156,17 +153,12 @@ fn check_in_child(directory: &Path, round: u64, acknowledged: &BTreeSet<SentReco
     let line =
         |(topic, key, (round, sequence)): &SentRecord| format!("acknowledged {topic} {key} {round}:{sequence}\n");
     std::fs::write(&file, acknowledged.iter().map(line).collect::<String>()).unwrap();
-    let status = Command::new(std::env::current_exe().unwrap())
-        .args([TEST_NAME, "--exact", "--nocapture"])
-        .env(CHILD_ENV, format!("check {round} {}", directory.display()))
-        .status()
-        .unwrap();
-    assert!(status.success(), "round {round}: {status}");
+    child::run(&format!("check {round} {}", directory.display()));
 }
 
 #[test]
 fn log_keeps_acknowledged_records_after_sigkill() {
-    if let Ok(args) = std::env::var(CHILD_ENV) {
+    if let Some(args) = child::enter() {
         if let Some((round, directory)) = args.strip_prefix("check ").and_then(|args| args.split_once(' ')) {
             let contents = std::fs::read_to_string(Path::new(directory).with_extension("acknowledged")).unwrap();
             let acknowledged: BTreeSet<SentRecord> = contents.lines().filter_map(parse).collect();

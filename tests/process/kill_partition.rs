@@ -4,16 +4,14 @@
 //! The child prints its offsets after each `wait` returns. `TAFFRAIL_KILLS` sets the number of rounds (default 10).
 
 use std::io::{BufRead, BufReader, Write};
+use std::os::unix::process::ExitStatusExt as _;
 use std::path::Path;
-use std::process::{Command, Stdio};
 
 use taffrail::config::{Durability, Retention};
 use taffrail::types::IsolationLevel;
 use taffrail::{BatchBuilder, Offset, Partition, PartitionConfig, ReadOptions, Record, Result};
 
-use crate::support::env_count;
-
-const CHILD_ENV: &str = "TAFFRAIL_KILL9_CHILD";
+use crate::support::{child, env_count};
 
 fn config(durability: Durability) -> PartitionConfig {
     PartitionConfig::new().durability(durability).segment_bytes(64 << 10).retention(Retention::forever().bytes(1 << 20))
@@ -51,12 +49,8 @@ fn run_child(directory: &str, round: u64) -> Result<()> {
 
 /// Kills a child after `kill_after` acknowledged appends. Returns the last log start and end offsets that it printed.
 fn run_and_kill(directory: &Path, round: u64, kill_after: u64) -> (u64, u64) {
-    let mut child = Command::new(std::env::current_exe().unwrap())
-        .args(["partition_keeps_acknowledged_records_after_sigkill", "--exact", "--nocapture"])
-        .env(CHILD_ENV, format!("{round} {}", directory.display()))
-        .stdout(Stdio::piped())
-        .spawn()
-        .unwrap();
+    let input = format!("{round} {}", directory.display());
+    let mut child = child::spawn(&mut child::command(&child::current_test(), input));
     let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
     let mut reported = (0, 0);
     let mut count = 0;
@@ -73,11 +67,12 @@ fn run_and_kill(directory: &Path, round: u64, kill_after: u64) -> (u64, u64) {
             child.kill().unwrap();
         }
     }
-    child.wait().unwrap();
+    assert_eq!(child.wait().unwrap().signal(), Some(libc::SIGKILL), "round {round}: the child exited by itself");
     assert!(count >= kill_after, "round {round}: the child exited early after {count} appends");
     reported
 }
 
+/// Verifies all records. Runs in a child process, which can exit without closing the partition.
 fn check(directory: &Path, round: u64, (reported_start, reported_end): (u64, u64)) {
     let partition = Partition::open(directory, config(durability_of(round))).unwrap();
     assert!(
@@ -100,15 +95,21 @@ fn check(directory: &Path, round: u64, (reported_start, reported_end): (u64, u64
         offset = fetched.next_offset();
     }
     assert_eq!(expected, partition.log_end_offset().0);
-    // Close explicitly in every third round. The other rounds drop the partition.
+    // Two out of three checks also end in an unclean shutdown. Dropping the partition would close it.
     if round.is_multiple_of(3) {
         partition.close().unwrap();
+    } else {
+        std::mem::forget(partition);
     }
 }
 
 #[test]
 fn partition_keeps_acknowledged_records_after_sigkill() {
-    if let Ok(args) = std::env::var(CHILD_ENV) {
+    if let Some(args) = child::enter() {
+        if let ["check", round, start, end, directory] = args.splitn(5, ' ').collect::<Vec<_>>()[..] {
+            check(Path::new(directory), round.parse().unwrap(), (start.parse().unwrap(), end.parse().unwrap()));
+            return;
+        }
         let (round, directory) = args.split_once(' ').unwrap();
         run_child(directory, round.parse().unwrap()).unwrap();
         return;
@@ -119,7 +120,7 @@ fn partition_keeps_acknowledged_records_after_sigkill() {
     let mut random = 0x9e37_79b9_u64;
     for round in 0..rounds {
         random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        let reported = run_and_kill(&path, round, 1 + (random >> 33) % 300);
-        check(&path, round, reported);
+        let (start, end) = run_and_kill(&path, round, 1 + (random >> 33) % 300);
+        child::run(&format!("check {round} {start} {end} {}", path.display()));
     }
 }

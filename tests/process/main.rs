@@ -1,4 +1,6 @@
 //! Tests that start processes, or that measure or change process-wide state.
+//!
+//! A test that depends on process-wide state must run inside [`support::child::isolated`].
 #![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
 
 #[path = "../support/mod.rs"]
@@ -11,6 +13,7 @@ mod directory_lock;
 mod file_storage;
 mod heap;
 mod idle_memory;
+mod isolation;
 mod kill_log;
 mod kill_partition;
 mod many_partitions;

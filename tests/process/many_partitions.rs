@@ -2,43 +2,50 @@
 //! and storage operations per partition.
 //!
 //! `TAFFRAIL_MANY_PARTITIONS` sets the partition count (default 300). For a full-size run, use 10000 with a release
-//! build. Pass `--nocapture` to see the measurements. The time limit is loose because the disk dominates the result.
+//! build. Pass `--nocapture` to see the measurements. Times are only printed, because they mostly depend on the disk.
+//! The cost of opening is bounded by counting storage operations instead.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::process::Command;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use taffrail::storage::{MemoryStorage, OperationKind};
 use taffrail::{BatchBuilder, Log, Offset, ReadOptions, Record, TopicConfig};
 
-use crate::heap::live;
+use crate::heap;
+use crate::support::child::isolated;
 use crate::support::env_count;
 
-/// The environment variable that passes the log directory to the child process.
-const CHILD_ENV: &str = "TAFFRAIL_MANY_PARTITIONS_CHILD";
 const MAX_OPEN_FILES: usize = 1024;
 const MAX_IDLE_BYTES: usize = 16 << 10;
 /// One in this many partitions receives a record.
 const WRITE_STRIDE: usize = 97;
 
-fn timed<T>(label: &str, run: impl FnOnce() -> T) -> (T, Duration) {
+fn timed<T>(label: &str, run: impl FnOnce() -> T) -> T {
     let started = Instant::now();
     let result = run();
-    let elapsed = started.elapsed();
-    println!("{label}: {elapsed:?}");
-    (result, elapsed)
+    println!("{label}: {:?}", started.elapsed());
+    result
 }
 
-/// Samples the number of open descriptors until `stop` is set, and returns the peak.
-fn peak_open_files(stop: &AtomicBool) -> usize {
-    let mut peak = 0;
-    while !stop.load(Ordering::Relaxed) {
-        peak = peak.max(std::fs::read_dir("/proc/self/fd").map_or(0, Iterator::count));
-        std::thread::sleep(Duration::from_millis(2));
-    }
-    peak
+#[expect(unsafe_code, reason = "setrlimit has no safe wrapper")]
+fn limit_open_files() {
+    let limit = libc::rlim_t::try_from(MAX_OPEN_FILES).unwrap();
+    let limits = libc::rlimit { rlim_cur: limit, rlim_max: limit };
+    // SAFETY: The pointer is valid for the duration of the call.
+    assert_eq!(unsafe { libc::setrlimit(libc::RLIMIT_NOFILE, &raw const limits) }, 0);
+}
+
+/// Samples the number of open descriptors during `run`, and returns the peak.
+fn peak_open_files(run: impl FnOnce() + Send) -> usize {
+    std::thread::scope(|scope| {
+        let (thread, mut peak) = (scope.spawn(run), 0);
+        while !thread.is_finished() {
+            peak = peak.max(std::fs::read_dir("/proc/self/fd").map_or(0, Iterator::count));
+            std::thread::sleep(Duration::from_millis(2));
+        }
+        peak
+    })
 }
 
 fn assert_records(log: &Log, count: usize, label: &str) {
@@ -50,12 +57,13 @@ fn assert_records(log: &Log, count: usize, label: &str) {
     }
 }
 
-fn run_child(path: &Path, count: usize) {
+/// Measures the whole process's heap, because a log opens its partitions on several threads.
+fn run_workload(path: &Path, count: usize) {
     let partitions = u32::try_from(count).unwrap();
-    let (log, _) = timed("opened empty", || Log::open(path).unwrap());
-    let before = live();
+    let log = timed("opened empty", || Log::open(path).unwrap());
+    let before = heap::process_bytes();
     timed("created", || log.create_topic("orders", TopicConfig::new().partitions(partitions)).unwrap());
-    println!("memory per partition after creation: {} bytes", (live() - before) / count);
+    println!("memory per partition after creation: {} bytes", (heap::process_bytes() - before) / count);
     for index in (0..count).step_by(WRITE_STRIDE) {
         let partition = log.partition("orders", u32::try_from(index).unwrap()).unwrap();
         let mut batch = BatchBuilder::new();
@@ -66,13 +74,11 @@ fn run_child(path: &Path, count: usize) {
     timed("closed", || log.close().unwrap());
 
     for round in ["opened", "opened again"] {
-        let before = live();
-        let (log, elapsed) = timed(round, || Log::open(path).unwrap());
-        let memory = live().saturating_sub(before) / count;
+        let before = heap::process_bytes();
+        let log = timed(round, || Log::open(path).unwrap());
+        let memory = heap::process_bytes().saturating_sub(before) / count;
         println!("memory per partition: {memory} bytes");
         assert!(memory < MAX_IDLE_BYTES, "an idle partition uses {memory} bytes");
-        let time_limit = Duration::from_secs(5) + Duration::from_millis(2) * partitions;
-        assert!(elapsed < time_limit, "{count} partitions took {elapsed:?} to open");
         for index in 0..partitions {
             assert!(log.partition("orders", index).unwrap().recovery().clean_shutdown);
         }
@@ -80,7 +86,7 @@ fn run_child(path: &Path, count: usize) {
         timed("closed untouched", || log.close().unwrap());
     }
     std::fs::remove_file(path.join(".kafka_cleanshutdown")).unwrap();
-    let (log, _) = timed("opened after unclean shutdown", || Log::open(path).unwrap());
+    let log = timed("opened after unclean shutdown", || Log::open(path).unwrap());
     assert_records(&log, count, "recovered");
     timed("deleted", || log.delete_topic("orders").unwrap());
     log.close().unwrap();
@@ -88,29 +94,14 @@ fn run_child(path: &Path, count: usize) {
 
 #[test]
 fn many_partitions_stay_within_resource_limits() {
-    let count = usize::try_from(env_count("TAFFRAIL_MANY_PARTITIONS", 300)).unwrap();
-    if let Ok(path) = std::env::var(CHILD_ENV) {
-        let stop = AtomicBool::new(false);
-        let peak = std::thread::scope(|scope| {
-            let watcher = scope.spawn(|| peak_open_files(&stop));
-            run_child(Path::new(&path), count);
-            stop.store(true, Ordering::Relaxed);
-            watcher.join().unwrap()
-        });
+    isolated(|| {
+        let count = usize::try_from(env_count("TAFFRAIL_MANY_PARTITIONS", 300)).unwrap();
+        limit_open_files();
+        let temp_dir = tempfile::tempdir().unwrap();
+        let peak = peak_open_files(|| run_workload(&temp_dir.path().join("data"), count));
         println!("peak open files: {peak} (limit {MAX_OPEN_FILES})");
         assert!(peak < MAX_OPEN_FILES);
-        return;
-    }
-    let temp_dir = tempfile::tempdir().unwrap();
-    let status = Command::new("sh")
-        .args(["-c", &format!("ulimit -n {MAX_OPEN_FILES}; exec \"$0\" \"$@\"")])
-        .arg(std::env::current_exe().unwrap())
-        .args(["many_partitions_stay_within_resource_limits", "--exact", "--nocapture"])
-        .env(CHILD_ENV, temp_dir.path().join("data"))
-        .env("TAFFRAIL_MANY_PARTITIONS", count.to_string())
-        .status()
-        .unwrap();
-    assert!(status.success(), "{status}");
+    });
 }
 
 /// Calls `run` and returns its result, with the number of storage operations of each kind per partition.

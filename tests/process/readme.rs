@@ -3,6 +3,8 @@
 
 use std::path::Path;
 
+use crate::support::child::isolated;
+
 /// The first program, which stands in the README and here.
 mod first_program {
     include!("first_program.rs");
@@ -27,20 +29,22 @@ fn the_first_program_is_the_one_that_is_tested() {
 
 #[test]
 fn the_first_program_runs_twice_on_its_directory() {
-    let home = tempfile::tempdir().unwrap();
-    // It opens `./data`. No other test of this program looks at where it runs.
-    std::env::set_current_dir(home.path()).unwrap();
-    for runs in 1..=2 {
-        first_program::run().unwrap();
-        let log = taffrail::Log::open(home.path().join("data")).unwrap();
-        let orders = log.describe_topic("orders").unwrap();
-        let records: u64 = orders.partitions.iter().map(|partition| partition.log_end_offset.0).sum();
-        assert_eq!((orders.partitions.len(), records), (4, runs));
-        // The group has read what there is, and the next run goes on behind it.
-        let group = log.describe_group("billing").unwrap();
-        let read: u64 = group.offsets.iter().map(|position| position.committed.offset.0).sum();
-        assert_eq!((read, group.members.len()), (runs, 0));
-    }
+    isolated(|| {
+        let home = tempfile::tempdir().unwrap();
+        // The program opens `./data`.
+        std::env::set_current_dir(home.path()).unwrap();
+        for runs in 1..=2 {
+            first_program::run().unwrap();
+            let log = taffrail::Log::open(home.path().join("data")).unwrap();
+            let orders = log.describe_topic("orders").unwrap();
+            let records: u64 = orders.partitions.iter().map(|partition| partition.log_end_offset.0).sum();
+            assert_eq!((orders.partitions.len(), records), (4, runs));
+            // The group has read what there is, and the next run goes on behind it.
+            let group = log.describe_group("billing").unwrap();
+            let read: u64 = group.offsets.iter().map(|position| position.committed.offset.0).sum();
+            assert_eq!((read, group.members.len()), (runs, 0));
+        }
+    });
 }
 
 /// What stands between backquotes and is a path of ours.

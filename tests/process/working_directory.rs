@@ -1,6 +1,4 @@
 //! Tests that a log opened by a relative path stays in the same directory when the working directory changes.
-//!
-//! The working directory is process-wide, so all cases run in a single test.
 
 use std::env;
 use std::fs;
@@ -11,16 +9,20 @@ use taffrail::storage::{FileStorage, LockMode, ReadMode, Storage};
 use taffrail::{BatchBuilder, Error, Log, Offset, Record, TopicConfig};
 use tempfile::TempDir;
 
+use crate::support::child::isolated;
+
 #[test]
 fn relative_paths_ignore_working_directory_changes() {
-    let temp_dir = TempDir::new().unwrap();
-    let [original_dir, other_dir] = ["there", "elsewhere"].map(|name| temp_dir.path().join(name));
-    for directory in [&original_dir, &other_dir] {
-        fs::create_dir(directory).unwrap();
-    }
-    check_storage_operations(&original_dir, &other_dir);
-    check_log(&original_dir, &other_dir);
-    check_deleted_working_directory(temp_dir.path());
+    isolated(|| {
+        let temp_dir = TempDir::new().unwrap();
+        let [original_dir, other_dir] = ["there", "elsewhere"].map(|name| temp_dir.path().join(name));
+        for directory in [&original_dir, &other_dir] {
+            fs::create_dir(directory).unwrap();
+        }
+        check_storage_operations(&original_dir, &other_dir);
+        check_log(&original_dir, &other_dir);
+        check_deleted_working_directory(temp_dir.path());
+    });
 }
 
 /// Returns every path under `directory`, sorted.

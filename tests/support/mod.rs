@@ -3,6 +3,7 @@
 //! `TAFFRAIL_SEEDS=5000` runs every seeded test with that many seeds. `TAFFRAIL_SEED=17` runs a single seed.
 #![allow(dead_code, unreachable_pub, reason = "each test binary uses only some of these helpers")]
 
+pub(crate) mod child;
 pub(crate) mod compacted;
 pub(crate) mod consumers;
 pub(crate) mod hooked_storage;

@@ -1,0 +1,54 @@
+//! Runs a test in a child process by re-executing the test binary.
+//!
+//! A new process briefly shares the descriptors of all running tests. That cannot keep their directories locked,
+//! because `FileStorage` unlocks explicitly instead of relying on the last descriptor being closed.
+
+use std::ffi::OsStr;
+use std::io::Read as _;
+use std::process::{Child, Command, Stdio};
+
+const INPUT_ENV: &str = "TAFFRAIL_TEST_CHILD_INPUT";
+/// Proves that the child entered the test. The harness also reports success if its filter matches nothing.
+const STARTED: &str = "child started\n";
+
+/// Runs the body of the current test in a process of its own. Use it to measure or change process-wide state.
+pub(crate) fn isolated(body: impl FnOnce()) {
+    if enter().is_some() { body() } else { run("") }
+}
+
+/// In a child, notifies the parent and returns the input that it passed. Returns `None` in a normal test run.
+pub(crate) fn enter() -> Option<String> {
+    std::env::var(INPUT_ENV).ok().inspect(|_| print!("{STARTED}"))
+}
+
+/// Returns the full name of the running test, which the harness uses as the thread name.
+pub(crate) fn current_test() -> String {
+    std::thread::current().name().unwrap().to_owned()
+}
+
+/// Returns a command that runs only `test`, in which [`enter`] returns `input`.
+pub(crate) fn command(test: &str, input: impl AsRef<OsStr>) -> Command {
+    let mut command = Command::new(std::env::current_exe().unwrap());
+    command.args([test, "--exact", "--nocapture", "--test-threads=1"]).env(INPUT_ENV, input);
+    command
+}
+
+/// Starts a child and waits until it calls [`enter`]. Its piped stdout contains only what it prints afterwards.
+pub(crate) fn spawn(command: &mut Command) -> Child {
+    let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
+    let (mut output, mut byte) = (Vec::new(), [0]);
+    while !output.ends_with(STARTED.as_bytes()) {
+        let result = child.stdout.as_mut().unwrap().read_exact(&mut byte);
+        assert!(result.is_ok(), "{command:?} did not run the test: {}", String::from_utf8_lossy(&output));
+        output.extend(byte);
+    }
+    child
+}
+
+/// Runs the current test in a child, forwards its output, and asserts that it passed.
+pub(crate) fn run(input: &str) {
+    let output = spawn(command(&current_test(), input).stderr(Stdio::piped())).wait_with_output().unwrap();
+    print!("{}", String::from_utf8_lossy(&output.stdout));
+    eprint!("{}", String::from_utf8_lossy(&output.stderr));
+    assert!(output.status.success(), "the child failed with {}", output.status);
+}
