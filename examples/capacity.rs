@@ -12,7 +12,7 @@
 //! if any of them differs.
 
 #[path = "shared/capacity.rs"]
-mod capacity;
+pub(crate) mod capacity;
 #[path = "shared/program.rs"]
 pub(crate) mod program;
 

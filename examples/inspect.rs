@@ -20,7 +20,7 @@
 //! The other direction needs no tool: a log imports a copy of a broker's partition directory as is.
 
 #[path = "shared/inspect/mod.rs"]
-mod inspect;
+pub(crate) mod inspect;
 #[path = "shared/program.rs"]
 pub(crate) mod program;
 

@@ -1,11 +1,9 @@
 //! Tests the `capacity` example: reference values, rounding, formatting and argument validation.
 
-#[path = "../../examples/shared/capacity.rs"]
-mod capacity;
-
-use capacity::{FLAGS, Workload, format_bytes, format_count, reference_values};
 use taffrail::storage::MemoryStorage;
 use taffrail::{Log, TopicConfig};
+
+use crate::programs::capacity::capacity::{FLAGS, Workload, format_bytes, format_count, reference_values};
 
 fn parse(arguments: &str) -> Result<Workload, String> {
     Workload::parse(arguments.split_whitespace().map(str::to_owned))
@@ -34,8 +32,8 @@ fn default_plan_is_exact() {
 fn flags_set_workload_fields() {
     assert_eq!(parse(""), Ok(Workload::default()));
     let parsed = parse(
-        "--events-per-second 1 --event-bytes 2 --retention-days 3 --copies 4 --node-mb-per-second 5 --consumers 6 \
-         --consumer-events-per-second 7 --consumer-mb-per-second 8 --outage-hours 9",
+        "--events-per-second 1 --event-bytes 2 --retention-days 3 --replication-factor 4 --node-mb-per-second 5 \
+         --consumers 6 --consumer-events-per-second 7 --consumer-mb-per-second 8 --outage-hours 9",
     );
     let expected = Workload {
         events_per_second: 1,
@@ -58,13 +56,13 @@ fn invalid_arguments_are_rejected() {
     for arguments in [
         "--events 5",
         "5",
-        "--copies",
-        "--copies 0",
-        "--copies -1",
-        "--copies three",
-        "--copies 1.5",
-        "--copies 101",
-        "--consumers --copies",
+        "--replication-factor",
+        "--replication-factor 0",
+        "--replication-factor -1",
+        "--replication-factor three",
+        "--replication-factor 1.5",
+        "--replication-factor 101",
+        "--consumers --replication-factor",
         "--event-bytes 99999999999999999999999",
     ] {
         assert!(parse(arguments).is_err(), "{arguments}");

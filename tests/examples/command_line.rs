@@ -1,68 +1,44 @@
 //! Tests the examples as programs: stdout, stderr and exit status.
 //!
-//! Each example runs in a child process. The test binary re-executes itself, with an environment variable that selects
-//! the example.
-
-#![expect(clippy::duplicate_mod, reason = "each example includes the shared modules")]
-
-#[path = "../../examples/capacity.rs"]
-#[expect(dead_code, reason = "the example's main is not called")]
-mod capacity_example;
-#[path = "../../examples/inspect.rs"]
-#[expect(dead_code, reason = "the example's main is not called")]
-mod inspect_example;
-#[path = "../../examples/quickstart.rs"]
-#[expect(dead_code, reason = "the example's main is not called")]
-mod quickstart_example;
-#[path = "../../examples/tail.rs"]
-#[expect(dead_code, reason = "the example's main is not called")]
-mod tail_example;
+//! Each example runs in a child process.
 
 use std::fs;
-use std::io::{BufRead as _, BufReader, Read as _};
+use std::io::Read as _;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, ExitCode, Stdio};
+use std::process::{Child, ExitCode, Stdio};
 use std::time::SystemTime;
 
 use taffrail::{Log, Offset, Record, TopicConfig};
 use tempfile::TempDir;
 
-const EXAMPLE_ENV: &str = "TAFFRAIL_EXAMPLE";
-const ARGUMENTS_ENV: &str = "TAFFRAIL_EXAMPLE_ARGUMENTS";
-/// Number of lines that the test harness prints before the example's output.
-const HARNESS_LINES: usize = 2;
+use crate::programs::{capacity, inspect, quickstart, tail};
+use crate::support::child;
 
-/// Entry point of the child process. Does nothing unless [`EXAMPLE_ENV`] is set.
+/// The entry point of the child process. Does nothing when run as a normal test.
 #[test]
-fn child_process_main() {
-    let Ok(name) = std::env::var(EXAMPLE_ENV) else { return };
-    let arguments = std::env::var(ARGUMENTS_ENV).unwrap();
-    let arguments = arguments.split('\n').filter(|argument| !argument.is_empty()).map(str::to_owned);
-    let code = match name.as_str() {
-        "capacity" => capacity_example::program::run(&capacity_example::usage(), arguments, capacity_example::try_main),
-        "inspect" => inspect_example::program::run(inspect_example::USAGE, arguments, inspect_example::try_main),
-        "quickstart" => {
-            quickstart_example::program::run(quickstart_example::USAGE, arguments, quickstart_example::try_main)
-        }
-        "tail" => tail_example::program::run(tail_example::USAGE, arguments, tail_example::try_main),
+fn child_main() {
+    let Some(input) = child::enter() else { return };
+    let mut arguments = input.lines().map(str::to_owned);
+    let code = match arguments.next().unwrap().as_str() {
+        "capacity" => capacity::program::run(&capacity::usage(), arguments, capacity::try_main),
+        "inspect" => inspect::program::run(inspect::USAGE, arguments, inspect::try_main),
+        "quickstart" => quickstart::program::run(quickstart::USAGE, arguments, quickstart::try_main),
+        "tail" => tail::program::run(tail::USAGE, arguments, tail::try_main),
         other => panic!("unknown example {other:?}"),
     };
     std::process::exit(i32::from(code != ExitCode::SUCCESS));
 }
 
 fn spawn(name: &str, arguments: &[&str]) -> Child {
-    let mut command = Command::new(std::env::current_exe().unwrap());
-    command.args(["--exact", "child_process_main", "--nocapture"]);
-    command.env(EXAMPLE_ENV, name).env(ARGUMENTS_ENV, arguments.join("\n"));
-    command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap()
+    let input = format!("{name}\n{}", arguments.join("\n"));
+    child::spawn(child::command("command_line::child_main", input).stderr(Stdio::piped()))
 }
 
 /// Runs an example and returns its exit code, stdout and stderr.
 fn run(name: &str, arguments: &[&str]) -> (Option<i32>, String, String) {
     let output = spawn(name, arguments).wait_with_output().unwrap();
     let text = |bytes: Vec<u8>| String::from_utf8(bytes).unwrap();
-    let stdout = text(output.stdout).split_inclusive('\n').skip(HARNESS_LINES).collect();
-    (output.status.code(), stdout, text(output.stderr))
+    (output.status.code(), text(output.stdout), text(output.stderr))
 }
 
 fn path_str(path: &Path) -> &str {
@@ -106,14 +82,14 @@ fn errors_print_one_line_and_fail() {
         (
             "tail",
             &["--data", path_str(&data), "orders:0@1"][..],
-            "offset 1 is outside the log of orders-0, which goes from 2",
+            "offset 1 is out of range for orders-0 (log start offset 2",
         ),
         ("tail", &["--data", path_str(&data)], "a topic is required"),
         ("inspect", &[path_str(&missing)], "none-0"),
         ("inspect", &["--export"], "--export needs a directory"),
         ("quickstart", &["--day", "1"], "unknown flag --day"),
         ("quickstart", &[path_str(&missing)], "cannot read"),
-        ("capacity", &["--copies", "0"], "--copies must be an integer from 1 to 100"),
+        ("capacity", &["--replication-factor", "0"], "--replication-factor must be an integer from 1 to 100"),
     ] {
         let (code, stdout, stderr) = run(name, arguments);
         assert_eq!((code, stdout.as_str()), (Some(1), ""), "{name}: {stderr}");
@@ -198,11 +174,7 @@ fn broken_pipe_is_not_an_error() {
         ("capacity", &["--help"]),
     ] {
         let mut child = spawn(name, arguments);
-        let mut stdout = BufReader::with_capacity(1, child.stdout.take().unwrap());
-        for _ in 0..HARNESS_LINES {
-            stdout.read_line(&mut String::new()).unwrap();
-        }
-        drop(stdout);
+        drop(child.stdout.take());
         let mut stderr = String::new();
         child.stderr.take().unwrap().read_to_string(&mut stderr).unwrap();
         assert_eq!((child.wait().unwrap().code(), stderr.as_str()), (Some(0), ""), "{name} {arguments:?}");

@@ -1,18 +1,15 @@
 //! Tests the `inspect` example: its output matches Kafka's own reading of a broker directory, it reports corruption, it
 //! modifies nothing, and its exports are complete.
 
-#[path = "../../examples/shared/inspect/mod.rs"]
-mod inspect;
-
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use inspect::{Event, Printer, Summary, batch_as_json};
 use serde_json::{Value, json};
 use taffrail::config::Durability;
 use taffrail::{BatchBuilder, Error, Log, Offset, Partition, PartitionConfig, ReadOptions, Record, TopicConfig};
 use tempfile::TempDir;
 
+use crate::programs::inspect::inspect::{self, Event, Printer, Summary, batch_as_json};
 use crate::support::sha256;
 
 const FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data/kafka-partition-a");
@@ -186,7 +183,7 @@ fn corrupt_batch_is_reported_and_scan_continues() {
     let (problems, batches) = inspect_with_bit_flip(log, 9398 + 100);
     assert_eq!(batches, 114, "{problems:?}");
     assert!(
-        problems[0].starts_with(&format!("{log} at byte 9398: 2068 bytes are corrupt: the CRC-32C is")),
+        problems[0].starts_with(&format!("{log} at byte 9398: 2068 bytes are corrupt: CRC-32C mismatch")),
         "{problems:?}"
     );
     let (problems, batches) = inspect_with_bit_flip(log, 9398 + 10); // batch length
@@ -284,7 +281,7 @@ fn torn_tail_and_missing_index_are_reported() {
     assert_eq!(summary.batches, 114);
     let problems = summary.problems.join("\n");
     assert!(
-        problems.contains("00000000000000000346.log at byte 5534: 70 bytes are corrupt: the batch needs 75"),
+        problems.contains("00000000000000000346.log at byte 5534: 70 bytes are corrupt: truncated batch: needs 75"),
         "{problems}"
     );
     assert!(problems.contains("00000000000000000282.index is missing"), "{problems}");

@@ -8,5 +8,6 @@ mod capacity;
 mod command_line;
 mod exactly_once;
 mod inspect;
+mod programs;
 mod quickstart;
 mod tail;

@@ -1,15 +1,13 @@
 //! Tests the flight data parser and the `quickstart` example.
 
-#[path = "../../examples/quickstart.rs"]
-#[expect(dead_code, reason = "the program's main is not called")]
-mod quickstart;
-
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use quickstart::flights::{self, Flight, unix_millis};
 use taffrail::Timestamp;
+
+use crate::programs::quickstart;
+use crate::programs::quickstart::flights::{self, Flight, unix_millis};
 
 #[test]
 fn parses_rfc_3339_timestamps() {

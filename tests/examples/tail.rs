@@ -1,12 +1,10 @@
 //! Tests the `tail` example: argument parsing, start positions and live tailing.
 
-#[path = "../../examples/tail.rs"]
-#[expect(dead_code, reason = "the program's main is not called")]
-mod example;
-
-use example::tail::{self, Arguments, Source};
 use taffrail::consumer::StartOffset;
 use taffrail::{Log, Offset, Partition, Record, Timestamp, TopicConfig};
+
+use crate::programs::tail::publish_and_tail;
+use crate::programs::tail::tail::{self, Arguments, Source};
 
 fn parse(line: &str) -> Result<Arguments, String> {
     Arguments::parse(line.split_whitespace().map(str::to_owned)).map_err(|error| error.to_string())
@@ -96,16 +94,16 @@ fn deleted_offset_error_includes_log_bounds() {
     let partition: Partition = log.partition("orders", 1).unwrap();
     partition.advance_log_start_offset(Offset(2)).unwrap();
     let error = run_tail(&log, "--data d orders:1@0").unwrap_err();
-    let expected = "offset 0 is outside the log of orders-1, which goes from 2 to 3";
+    let expected = "offset 0 is out of range for orders-1 (log start offset 2, log end offset 3)";
     assert_eq!(error, expected);
-    assert!(run_tail(&log, "--data d orders:7").unwrap_err().contains("there is no partition 7"));
+    assert!(run_tail(&log, "--data d orders:7").unwrap_err().contains("has no partition 7"));
 }
 
 #[test]
 fn tails_concurrently_published_records() {
     let temp_dir = tempfile::tempdir().unwrap();
     let mut out = Vec::new();
-    let summary = example::publish_and_tail(temp_dir.path(), &mut out).unwrap();
+    let summary = publish_and_tail(temp_dir.path(), &mut out).unwrap();
     assert_eq!(summary, "published 200, tailed 200, order preserved in all 4 partitions");
     assert_eq!(String::from_utf8(out).unwrap().lines().count(), 200);
 }

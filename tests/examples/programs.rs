@@ -1,0 +1,15 @@
+//! The example programs, compiled as modules.
+#![expect(dead_code, reason = "the examples' `main` functions are not called")]
+#![allow(clippy::duplicate_mod, reason = "each example includes the shared modules that it needs")]
+#![allow(clippy::module_inception, reason = "some examples have a module of the same name")]
+
+#[path = "../../examples/capacity.rs"]
+pub(crate) mod capacity;
+#[path = "../../examples/exactly_once.rs"]
+pub(crate) mod exactly_once;
+#[path = "../../examples/inspect.rs"]
+pub(crate) mod inspect;
+#[path = "../../examples/quickstart.rs"]
+pub(crate) mod quickstart;
+#[path = "../../examples/tail.rs"]
+pub(crate) mod tail;
