@@ -174,37 +174,9 @@ fn corrupt_error(reason: &'static str) -> BatchError {
     Compression::Lz4.corrupt_error(reason)
 }
 
-const PRIMES: [u32; 5] = [0x9e37_79b1, 0x85eb_ca77, 0xc2b2_ae3d, 0x27d4_eb2f, 0x1656_67b1];
-
 /// Computes XXH32 with seed 0, the checksum used in LZ4 frames.
 fn xxh32(bytes: &[u8]) -> u32 {
-    let (stripes, mut rest) = bytes.as_chunks::<16>();
-    let mut hash = if stripes.is_empty() { PRIMES[4] } else { xxh32_stripes(stripes) };
-    hash = hash.wrapping_add(bytes.len().to_le_bytes().first_chunk::<4>().map_or(0, |low| u32::from_le_bytes(*low)));
-    while let Some((word, tail)) = rest.split_first_chunk::<4>() {
-        let mixed = hash.wrapping_add(u32::from_le_bytes(*word).wrapping_mul(PRIMES[2]));
-        hash = mixed.rotate_left(17).wrapping_mul(PRIMES[3]);
-        rest = tail;
-    }
-    for byte in rest {
-        hash = hash.wrapping_add(u32::from(*byte).wrapping_mul(PRIMES[4])).rotate_left(11).wrapping_mul(PRIMES[0]);
-    }
-    hash = (hash ^ (hash >> 15)).wrapping_mul(PRIMES[1]);
-    hash = (hash ^ (hash >> 13)).wrapping_mul(PRIMES[2]);
-    hash ^ (hash >> 16)
-}
-
-fn xxh32_stripes(stripes: &[[u8; 16]]) -> u32 {
-    let mut lanes = [PRIMES[0].wrapping_add(PRIMES[1]), PRIMES[1], 0, 0_u32.wrapping_sub(PRIMES[0])];
-    for stripe in stripes {
-        let (words, _) = stripe.as_chunks::<4>();
-        for (lane, word) in lanes.iter_mut().zip(words) {
-            let mixed = lane.wrapping_add(u32::from_le_bytes(*word).wrapping_mul(PRIMES[1]));
-            *lane = mixed.rotate_left(13).wrapping_mul(PRIMES[0]);
-        }
-    }
-    let [a, b, c, d] = lanes;
-    a.rotate_left(1).wrapping_add(b.rotate_left(7)).wrapping_add(c.rotate_left(12)).wrapping_add(d.rotate_left(18))
+    twox_hash::XxHash32::oneshot(0, bytes)
 }
 
 #[cfg(test)]

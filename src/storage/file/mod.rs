@@ -112,8 +112,7 @@ impl FileStorage {
 
     /// Sets the maximum number of open file descriptors. A value of 0 is treated as 1.
     ///
-    /// The default is half of the process's soft limit, clamped to between 8 and 16,384, or 512 if that limit is
-    /// unknown.
+    /// The default is half of the process's soft limit, clamped to between 8 and 16,384.
     ///
     /// Any number of files can be in use: the least recently used ones are closed, and reopened on demand. Files with
     /// unsynced writes are closed last, after being synced. Concurrent calls can briefly exceed the limit by one file
