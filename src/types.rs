@@ -205,8 +205,8 @@ pub enum Acks {
     /// The leader has written the record, so it survives a crash of the leader's process (`acks=1`). Does not wait for
     /// a sync.
     Leader,
-    /// The record is durable on every in-sync replica, as defined by the topic's [`Durability`](crate::config::Durability)
-    /// (`acks=all`).
+    /// The record is durable on every in-sync replica, as defined by the topic's
+    /// [`Durability`](crate::config::Durability) (`acks=all`).
     #[default]
     All,
 }

@@ -1,6 +1,19 @@
-//! Configuration types, their defaults and their validation.
+//! Settings for topics, partitions, compaction and consumer groups.
 //!
-//! A configuration is validated as a whole when it is accepted. All later code assumes that it is valid.
+//! | Type | Configures |
+//! |---|---|
+//! | [`TopicConfig`] | a topic in a [`Log`](crate::Log); keeps records for 7 days by default, like Kafka |
+//! | [`PartitionConfig`] | a standalone [`Partition`](crate::Partition); keeps all records by default |
+//! | [`Retention`] | the age and size limits of either |
+//! | [`CleanerConfig`] | the memory and I/O that compaction may use |
+//! | [`GroupConfig`] | the timeouts and limits of consumer groups |
+//!
+//! Start from the defaults and chain setters. Each setter documents its default and the equivalent Kafka property.
+//! [`TopicConfig::setting`] accepts Kafka's property names and values as text.
+//!
+//! A configuration is validated as a whole by the call that uses it, such as
+//! [`Log::create_topic`](crate::Log::create_topic). That call returns [`Error::InvalidConfig`] if a value is out of
+//! range or conflicts with another.
 
 mod cleaner;
 mod groups;

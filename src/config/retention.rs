@@ -72,8 +72,9 @@ impl Retention {
     /// [`delete_segments_while`](crate::Partition::delete_segments_while) ignore the hold. A standalone partition has
     /// no groups and rejects this setting.
     ///
-    /// Creating or reconfiguring the topic fails with [`Error::InvalidConfig`](crate::Error::InvalidConfig) if `groups`
-    /// is empty, a name is empty, the names exceed 32 KiB in total, or `max_bytes` is 0 or above 2<sup>63</sup> - 1.
+    /// No groups and a `max_bytes` of 0 is the default, and removes the hold. Otherwise, creating or reconfiguring the
+    /// topic fails with [`Error::InvalidConfig`](crate::Error::InvalidConfig) if `groups` is empty, a name is empty,
+    /// the names exceed 32 KiB in total, or `max_bytes` is 0 or above 2<sup>63</sup> - 1.
     #[must_use]
     pub fn hold_for_groups<G: Into<String>>(mut self, groups: impl IntoIterator<Item = G>, max_bytes: u64) -> Self {
         self.held_groups = groups.into_iter().map(Into::into).collect();
@@ -157,6 +158,7 @@ mod tests {
         let hold =
             |groups: &[&str], bytes| Retention::forever().hold_for_groups(groups.iter().copied(), bytes).validate();
         assert_eq!(hold(&["a"], 1), Ok(()));
+        assert_eq!(hold(&[], 0), Ok(()));
         assert_eq!(Retention::forever().validate(), Ok(()));
         let long = "x".repeat(MAX_GROUP_LIST_BYTES + 1);
         assert_eq!(hold(&[&long[1..]], 1), Ok(()));

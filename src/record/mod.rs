@@ -1,16 +1,17 @@
-//! Encoding, validation and decoding of Kafka's record batches (format v2).
+//! Records, and the batches that store them in Kafka's record format (v2).
 //!
-//! ```text
-//!   bytes ──► BatchHeader::parse ──► Batches::push ──► Batch ──► Records ──► RecordView ──► Headers
-//!                (61 bytes)           CRC, framing,    borrows   infallible
-//!                                     decompression
+//! To write, create a [`Record`] and send it with a [`Producer`](crate::Producer), or collect records in a
+//! [`BatchBuilder`] and append it to a [`Partition`](crate::Partition).
 //!
-//!   Record ──► BatchBuilder::push ──► encode ──► bytes
-//!               (the only copy)        codec, header, CRC
-//! ```
+//! Reads return views that borrow the fetched bytes. [`Batches`] is a sequence of [`Batch`]es, each with a
+//! [`BatchHeader`] and its [`Records`]. A [`RecordView`] gives a record's offset, timestamp, key, value and
+//! [`Headers`].
 //!
-//! All validation happens once, in the header parser and [`Batches::push`](batches::Batches::push), so later decoding
-//! has no error path. Untrusted input never causes a panic or an allocation of unchecked size.
+//! A batch is validated and decompressed once, before it is returned, so iterating over its records cannot fail.
+//! Corrupt or untrusted input causes an error, never a panic or an unbounded allocation.
+//!
+//! [`set_base_offset`], [`set_leader_epoch`], [`verify_checksum`] and [`marker_batch`] work on encoded batches. They
+//! are for tools, and for applications that implement their own replication.
 
 pub(crate) mod batches;
 pub(crate) mod builder;

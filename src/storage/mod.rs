@@ -1,8 +1,10 @@
 //! File system abstraction.
 //!
-//! [`FileStorage`] uses the operating system. [`MemoryStorage`] keeps files in memory and simulates crashes and I/O
-//! errors. An application can implement [`Storage`] and [`StorageFile`] itself, and verify the result with the
-//! conformance suite in `taffrail::testkit` (feature `testkit`).
+//! A log uses [`FileStorage`], the operating system's file system, by default. Pass your own instance to
+//! [`LogBuilder::storage`](crate::LogBuilder::storage) to choose the [`ReadMode`] or to limit open files.
+//!
+//! To store data elsewhere, implement [`Storage`] and [`StorageFile`]. The `testkit` feature provides a conformance
+//! suite for them, and `MemoryStorage`, which keeps files in memory and simulates crashes and I/O errors.
 //!
 //! # Disk model
 //!
