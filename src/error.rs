@@ -44,7 +44,7 @@ pub enum Corruption {
         available: u64,
     },
     /// The batch length field is below the minimum batch size.
-    #[error("batch length {0} is below the minimum")]
+    #[error("batch length of {0} bytes is too small for a batch header")]
     Length(i32),
     /// The magic byte does not identify any Kafka message format.
     #[error("invalid magic byte {0}, expected 2")]
@@ -90,7 +90,7 @@ pub enum Corruption {
         expected: Offset,
     },
     /// The leader epoch of the batch disagrees with the leader epoch checkpoint.
-    #[error("batch has leader epoch {found}, but the leader epoch checkpoint has {expected:?}")]
+    #[error("batch has leader epoch {found}, but the log has {} at that offset", describe_epoch(*expected))]
     Epoch {
         /// The epoch in the batch header.
         found: i32,
@@ -159,7 +159,10 @@ pub enum Error {
         source: Arc<io::Error>,
     },
     /// A segment contains corrupt data. Reading can resume at `offsets.end`.
-    #[error("{} is corrupt at byte {position} (offsets {} to {}): {reason}", path.display(), offsets.start, offsets.end)]
+    #[error(
+        "{} is corrupt at byte {position} (offsets {}..{}): {reason}",
+        path.display(), offsets.start, offsets.end
+    )]
     Corrupt {
         /// The path of the file.
         path: PathBuf,
@@ -197,7 +200,10 @@ pub enum Error {
         supported: i64,
     },
     /// A message has a valid checksum but uses Kafka's legacy format (magic 0 or 1), which is not supported.
-    #[error("{} contains a legacy message (magic {magic}) at byte {position}; rewrite the log with a newer broker first", path.display())]
+    #[error(
+        "{} contains a legacy message (magic {magic}) at byte {position}; rewrite the log with a newer broker first",
+        path.display()
+    )]
     LegacyFormat {
         /// The path of the file.
         path: PathBuf,
@@ -215,7 +221,7 @@ pub enum Error {
     /// The decompressed size of a batch exceeds the configured limit, so it cannot be read or appended.
     #[error(
         "{codec} batch decompresses to more than {limit} bytes; raise `max_decompressed_bytes` if this is \
-             expected"
+         expected"
     )]
     DecompressedSizeExceeded {
         /// The name of the codec.
@@ -254,9 +260,12 @@ pub enum Error {
         offset: Offset,
     },
     /// A truncation would remove committed records and was not forced.
-    #[error("cannot truncate to offset {requested}: it is below the high watermark {high_watermark}")]
+    #[error(
+        "truncation would remove committed records: the log would end at offset {requested}, below the high \
+         watermark {high_watermark}"
+    )]
     BelowHighWatermark {
-        /// The requested truncation offset.
+        /// The requested offset, rounded down to the start of its batch.
         requested: Offset,
         /// The high watermark.
         high_watermark: Offset,
@@ -275,7 +284,7 @@ pub enum Error {
         high_watermark: Offset,
     },
     /// A retention pin protects some of the records to be deleted.
-    #[error("cannot delete records before offset {requested}: offset {pinned} is pinned")]
+    #[error("cannot delete records before offset {requested}: a `RetentionPin` holds offset {pinned}")]
     OffsetPinned {
         /// The lowest pinned offset.
         pinned: Offset,
@@ -283,7 +292,10 @@ pub enum Error {
         requested: Offset,
     },
     /// A batch exceeds the partition's size limit (Kafka: `max.message.bytes`, `segment.bytes`).
-    #[error("batch of {size} bytes is too large: the limit is {limit}")]
+    #[error(
+        "batch of {size} bytes exceeds the limit of {limit} bytes (the lower of `max_message_bytes` and \
+         `segment_bytes`)"
+    )]
     BatchTooLarge {
         /// The size of the batch in bytes, including its header.
         size: u64,
@@ -309,7 +321,7 @@ pub enum Error {
         index: u32,
     },
     /// A timestamp is negative or outside the range that the partition accepts.
-    #[error("invalid timestamp {timestamp}: {reason}")]
+    #[error("invalid timestamp {timestamp} (milliseconds since the Unix epoch): {reason}")]
     InvalidTimestamp {
         /// The rejected timestamp.
         timestamp: Timestamp,
@@ -318,7 +330,7 @@ pub enum Error {
     },
     /// A batch is not valid for this call. For example, it is empty, is a control batch, or is followed by a second
     /// batch.
-    #[error("batch rejected: {0}")]
+    #[error("write rejected: {0}")]
     InvalidRecord(&'static str),
     /// A setting is out of range or conflicts with another setting.
     #[error("invalid setting {setting}: {reason}")]
@@ -327,6 +339,12 @@ pub enum Error {
         setting: &'static str,
         /// A description of the problem.
         reason: String,
+    },
+    /// The key passed to [`TopicConfig::setting`](crate::TopicConfig::setting) is not a supported topic setting.
+    #[error("unknown topic setting {}", Abbreviated(name))]
+    UnknownSetting {
+        /// The key.
+        name: String,
     },
     /// A name violates Kafka's naming rules.
     #[error("invalid name {}: {reason}", Abbreviated(name))]
@@ -369,7 +387,7 @@ pub enum Error {
     #[doc(alias = "CONCURRENT_TRANSACTIONS")]
     ConcurrentTransactions,
     /// The transaction exceeded its timeout and was aborted (Kafka: `transaction.timeout.ms`).
-    #[error("transaction of {id:?} timed out after {timeout:?} and was aborted")]
+    #[error("the transaction of {id:?} exceeded its `transaction_timeout` of {timeout:?} and was aborted")]
     TransactionTimedOut {
         /// The transactional id.
         id: String,
@@ -383,7 +401,7 @@ pub enum Error {
         cause: Arc<Error>,
     },
     /// The transaction was aborted or had already ended. Its unwritten records are discarded.
-    #[error("the transaction was aborted or has already ended")]
+    #[error("the transaction was aborted or has already ended; begin a new one")]
     TransactionAborted,
     /// The member id is not in the group. A member is removed if its session expires or if it fails to revoke
     /// partitions in time.
@@ -424,7 +442,7 @@ pub enum Error {
     /// [`Consumer::seek_to_committed`](crate::Consumer::seek_to_committed).
     #[error(
         "{partition} was revoked or lost before its consumed offsets were committed (group {group:?}); abort \
-             the transaction"
+         the transaction"
     )]
     RevokedBeforeCommit {
         /// The group id.
@@ -458,7 +476,7 @@ pub enum Error {
         group: String,
     },
     /// The group has reached its maximum size (Kafka: `group.consumer.max.size`).
-    #[error("group {group:?} has reached its limit of {limit} members")]
+    #[error("group {group:?} has reached its limit of {limit} members (`GroupConfig::max_members`)")]
     #[doc(alias = "GROUP_MAX_SIZE_REACHED")]
     GroupMaxSizeReached {
         /// The group id.
@@ -467,7 +485,7 @@ pub enum Error {
         limit: usize,
     },
     /// The committed offsets for the topic are in use, because a member of the group subscribes to it.
-    #[error("group {group:?} is still subscribed to topic {topic:?}")]
+    #[error("group {group:?} is still subscribed to topic {topic:?}; close or resubscribe its consumers first")]
     #[doc(alias = "GROUP_SUBSCRIBED_TO_TOPIC")]
     GroupSubscribedToTopic {
         /// The group id.
@@ -493,7 +511,7 @@ pub enum Error {
         partition: TopicPartition,
     },
     /// The metadata attached to an offset commit is too large (Kafka: `offset.metadata.max.bytes`).
-    #[error("offset metadata for {partition} is {size} bytes; the limit is {limit}")]
+    #[error("offset metadata for {partition} is {size} bytes; the limit is {limit} bytes")]
     #[doc(alias = "OFFSET_METADATA_TOO_LARGE")]
     OffsetMetadataTooLarge {
         /// The affected partition.
@@ -530,7 +548,10 @@ pub enum Error {
         reason: String,
     },
     /// The topic or partition exists, but is not assigned to this consumer or reader.
-    #[error("topic {topic:?}{} is not assigned to this consumer or reader", partition.map(|index| format!(", partition {index},")).unwrap_or_default())]
+    #[error(
+        "{}topic {topic:?} is not assigned to this consumer or reader",
+        partition.map(|index| format!("partition {index} of ")).unwrap_or_default()
+    )]
     NotAssigned {
         /// The topic name.
         topic: String,
@@ -568,7 +589,7 @@ pub enum Error {
     /// The requested partition count conflicts with the topic's current count, which can only increase.
     #[error(
         "topic {topic:?} has {partitions} partitions, but {requested} were requested; the count can only be \
-             increased, with `add_partitions`"
+         increased, with `add_partitions`"
     )]
     InvalidPartitions {
         /// The topic name.
@@ -579,7 +600,7 @@ pub enum Error {
         requested: u32,
     },
     /// The producer's buffer memory is exhausted (Kafka: `buffer.memory`).
-    #[error("the producer's buffer memory of {limit} bytes is exhausted")]
+    #[error("the producer's `buffer_memory` of {limit} bytes is exhausted; flush and retry, or raise it")]
     BufferExhausted {
         /// The limit in bytes.
         limit: usize,
@@ -588,7 +609,7 @@ pub enum Error {
     /// their offsets may have been reused.
     #[error(
         "{partition} was truncated at offset {divergent_offset}: records of leader epoch {epoch} from there \
-             to offset {position} were removed"
+         to offset {position} were removed"
     )]
     LogTruncation {
         /// The affected partition.
@@ -643,11 +664,15 @@ pub enum Error {
         /// A description of the problem.
         reason: String,
     },
-    /// The partition's policy does not allow the operation.
-    #[error("not allowed by the partition's policy: {0}")]
+    /// The partition's configuration or state does not allow the operation.
+    #[error("{0}")]
     PolicyViolation(&'static str),
     /// The directory is locked by another handle.
-    #[error("{} is in use{}", path.display(), owner.map(|id| format!(" by process {id}")).unwrap_or_default())]
+    #[error(
+        "{} is in use{}; close the log or partition that holds this lock first",
+        path.display(),
+        owner.map(|id| format!(" by process {id}")).unwrap_or_default()
+    )]
     Locked {
         /// The path of the lock file.
         path: PathBuf,
@@ -674,10 +699,14 @@ pub enum Error {
         cause: Arc<Error>,
     },
     /// The operation timed out.
-    #[error("timed out")]
+    #[error("the operation timed out")]
     TimedOut,
     /// The producer was fenced by a newer instance with a higher epoch. Nothing was written.
-    #[error("epoch {} of producer {} is fenced by epoch {}", epoch.0, producer_id.0, current.0)]
+    #[error(
+        "epoch {} of producer {} is fenced by epoch {}: another instance has taken over, or its transaction timed \
+         out; close this producer",
+        epoch.0, producer_id.0, current.0
+    )]
     ProducerFenced {
         /// The producer id.
         producer_id: ProducerId,
@@ -689,7 +718,7 @@ pub enum Error {
     /// A batch from an idempotent producer has an unexpected sequence number. Nothing was written.
     #[error(
         "batch from producer {} starts at sequence {}, expected {}: earlier batches are missing, or it is an \
-             old duplicate",
+         old duplicate",
         producer_id.0, found.0, expected.0
     )]
     OutOfOrderSequence {
@@ -778,6 +807,7 @@ impl Error {
             | Self::InvalidTimestamp { .. }
             | Self::InvalidRecord(_)
             | Self::InvalidConfig { .. }
+            | Self::UnknownSetting { .. }
             | Self::InvalidName { .. }
             | Self::UnknownTopic { .. }
             | Self::UnknownPartition { .. }
@@ -852,6 +882,10 @@ impl fmt::Display for Abbreviated<'_> {
             None => write!(f, "{:?}", self.0),
         }
     }
+}
+
+fn describe_epoch(epoch: Option<LeaderEpoch>) -> String {
+    epoch.map_or("no such epoch".to_owned(), |epoch| format!("epoch {epoch}"))
 }
 
 fn describe_member(member: &str) -> &str {

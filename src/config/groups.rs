@@ -91,7 +91,9 @@ impl GroupConfig {
         match () {
             () if self.heartbeat_interval.is_zero() => invalid("heartbeat_interval", "must be greater than zero"),
             () if self.session_timeout <= self.heartbeat_interval => {
-                invalid("session_timeout", "must be greater than heartbeat_interval")
+                let (interval, timeout) = (self.heartbeat_interval, self.session_timeout);
+                let reason = format!("must be greater than heartbeat_interval ({interval:?}), got {timeout:?}");
+                invalid("session_timeout", &reason)
             }
             () if self.session_timeout > MAX_SESSION_TIMEOUT => invalid("session_timeout", "must be at most 24 hours"),
             () if self.max_members == 0 => invalid("max_members", "must be at least 1"),

@@ -383,12 +383,12 @@ impl PartitionConfig {
         match () {
             () if self.segment_bytes < MIN_SEGMENT_BYTES || self.segment_bytes > i32::MAX.cast_unsigned() => invalid(
                 "segment_bytes",
-                format!("must be between {MIN_SEGMENT_BYTES} and 2^31 - 1, got {}", self.segment_bytes),
+                format!("must be between {MIN_SEGMENT_BYTES} and 2^31 - 1 bytes, got {}", self.segment_bytes),
             ),
             () if self.max_message_bytes < MIN_SEGMENT_BYTES || self.max_message_bytes > i32::MAX.cast_unsigned() => {
                 invalid(
                     "max_message_bytes",
-                    format!("must be between {MIN_SEGMENT_BYTES} and 2^31 - 1, got {}", self.max_message_bytes),
+                    format!("must be between {MIN_SEGMENT_BYTES} and 2^31 - 1 bytes, got {}", self.max_message_bytes),
                 )
             }
             () if self.segment_index_bytes < 24 => invalid(
@@ -413,7 +413,7 @@ impl PartitionConfig {
                 invalid("max_compaction_lag", "must be greater than zero and at least min_compaction_lag".to_owned())
             }
             () if self.retention.validate().is_err() => {
-                invalid("retention", self.retention.validate().err().unwrap_or_default())
+                self.retention.validate().or_else(|reason| invalid("retention", reason))
             }
             () if !self.cleanup_policy.deletes() && self.retention != Retention::forever() => invalid(
                 "retention",

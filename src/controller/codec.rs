@@ -126,7 +126,7 @@ pub(super) fn read_config(reader: &mut FieldReader<'_>) -> DecodeResult<TopicCon
     config.replication_factor = Some(reader.u32("the replication factor")?).filter(|factor| *factor > 0);
     for _ in 0..reader.u16("the setting count")? {
         let name = reader.string("the setting name")?;
-        config.apply(name, reader.string("the setting value")?)?;
+        config.apply(name, reader.string("the setting value")?).map_err(|error| error.to_string())?;
     }
     match config.validate_counts() {
         Ok(()) => Ok(config),

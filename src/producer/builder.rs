@@ -195,12 +195,12 @@ impl ProducerConfig {
         let invalid = |setting, reason: String| Err(Error::InvalidConfig { setting, reason });
         let (batch_size, buffer_memory) = (self.batch_size, self.buffer_memory);
         if batch_size == 0 || batch_size > MAX_BATCH_SIZE {
-            return invalid("batch_size", format!("must be between 1 and 2^31 - 1, got {batch_size}"));
+            return invalid("batch_size", format!("must be between 1 and 2^31 - 1 bytes, got {batch_size}"));
         }
         if batch_size > buffer_memory {
             return invalid(
                 "buffer_memory",
-                format!("must be at least batch_size ({batch_size}), got {buffer_memory}"),
+                format!("must be at least batch_size ({batch_size} bytes), got {buffer_memory}"),
             );
         }
         self.compression.map_or(Ok(()), Compression::check_enabled)

@@ -11,6 +11,7 @@
 //! Applying the settings of a valid configuration to the default configuration reproduces it, except for the partition
 //! count and replication factor, which are not settings.
 
+use std::num::{IntErrorKind, ParseIntError};
 use std::str::FromStr;
 use std::time::Duration;
 
@@ -41,18 +42,21 @@ const SETTINGS: &[Setting] = &[
         name: "retention.ms",
         format: |config| Some(config.partition.retention.age.map_or("-1".to_owned(), format_millis)),
         apply: |config, text| {
-            set(&mut config.partition.retention.age, parse_limit(text, -1).map(|ms| ms.map(Duration::from_millis)))
+            set(
+                &mut config.partition.retention.age,
+                parse_limit(text, "milliseconds", -1).map(|ms| ms.map(Duration::from_millis)),
+            )
         },
     },
     Setting {
         name: "retention.bytes",
         format: |config| Some(config.partition.retention.bytes.map_or("-1".to_owned(), |bytes| bytes.to_string())),
-        apply: |config, text| set(&mut config.partition.retention.bytes, parse_limit(text, -1)),
+        apply: |config, text| set(&mut config.partition.retention.bytes, parse_limit(text, "bytes", -1)),
     },
     Setting {
         name: "segment.bytes",
         format: |config| Some(config.partition.segment_bytes.to_string()),
-        apply: |config, text| set(&mut config.partition.segment_bytes, parse_number(text)),
+        apply: |config, text| set(&mut config.partition.segment_bytes, parse_number(text, "bytes")),
     },
     Setting {
         name: "segment.ms",
@@ -62,17 +66,17 @@ const SETTINGS: &[Setting] = &[
     Setting {
         name: "segment.index.bytes",
         format: |config| Some(config.partition.segment_index_bytes.to_string()),
-        apply: |config, text| set(&mut config.partition.segment_index_bytes, parse_number(text)),
+        apply: |config, text| set(&mut config.partition.segment_index_bytes, parse_number(text, "bytes")),
     },
     Setting {
         name: "index.interval.bytes",
         format: |config| Some(config.partition.index_interval_bytes.to_string()),
-        apply: |config, text| set(&mut config.partition.index_interval_bytes, parse_number(text)),
+        apply: |config, text| set(&mut config.partition.index_interval_bytes, parse_number(text, "bytes")),
     },
     Setting {
         name: "max.message.bytes",
         format: |config| Some(config.partition.max_message_bytes.to_string()),
-        apply: |config, text| set(&mut config.partition.max_message_bytes, parse_number(text)),
+        apply: |config, text| set(&mut config.partition.max_message_bytes, parse_number(text, "bytes")),
     },
     Setting {
         name: "message.timestamp.type",
@@ -117,7 +121,7 @@ const SETTINGS: &[Setting] = &[
     Setting {
         name: "min.insync.replicas",
         format: |config| config.min_insync_replicas.map(|count| count.to_string()),
-        apply: |config, text| set(&mut config.min_insync_replicas, parse_number(text).map(Some)),
+        apply: |config, text| set(&mut config.min_insync_replicas, parse_number(text, "replicas").map(Some)),
     },
     Setting {
         name: "taffrail.durability",
@@ -132,7 +136,7 @@ const SETTINGS: &[Setting] = &[
     Setting {
         name: "taffrail.hold.bytes.max",
         format: |config| Some(config.partition.retention.max_held_bytes.to_string()),
-        apply: |config, text| set(&mut config.partition.retention.max_held_bytes, parse_number(text)),
+        apply: |config, text| set(&mut config.partition.retention.max_held_bytes, parse_number(text, "bytes")),
     },
     Setting {
         name: "taffrail.commits",
@@ -162,7 +166,7 @@ const SETTINGS: &[Setting] = &[
     Setting {
         name: "taffrail.decompressed.bytes.max",
         format: |config| Some(config.partition.max_decompressed_bytes.to_string()),
-        apply: |config, text| set(&mut config.partition.max_decompressed_bytes, parse_number(text)),
+        apply: |config, text| set(&mut config.partition.max_decompressed_bytes, parse_number(text, "bytes")),
     },
 ];
 
@@ -225,21 +229,18 @@ impl TopicConfig {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::InvalidConfig`] if the key is unknown or the value cannot be parsed. Conflicts between settings
-    /// are detected when the configuration is used.
+    /// Returns [`Error::UnknownSetting`] if the key is unknown, or [`Error::InvalidConfig`] if the value cannot be
+    /// parsed. Conflicts between settings are detected when the configuration is used.
     pub fn setting(mut self, name: &str, value: &str) -> Result<Self> {
-        let static_name = SETTINGS.iter().find(|setting| setting.name == name).map(|setting| setting.name);
-        match self.apply(name, value) {
-            Ok(()) => Ok(self),
-            Err(reason) => Err(Error::InvalidConfig { setting: static_name.unwrap_or("name"), reason }),
-        }
+        self.apply(name, value)?;
+        Ok(self)
     }
 
-    /// Parses and applies one setting. On failure, returns a human-readable reason and changes nothing.
-    pub(crate) fn apply(&mut self, name: &str, value: &str) -> ParseResult<()> {
+    /// Parses and applies one setting. Changes nothing on failure.
+    pub(crate) fn apply(&mut self, name: &str, value: &str) -> Result<()> {
         let setting = SETTINGS.iter().find(|setting| setting.name == name);
-        let setting = setting.ok_or_else(|| format!("unknown setting {name:?}"))?;
-        (setting.apply)(self, value).map_err(|reason| format!("cannot parse {name}: {reason}"))
+        let setting = setting.ok_or_else(|| Error::UnknownSetting { name: name.to_owned() })?;
+        (setting.apply)(self, value).map_err(|reason| Error::InvalidConfig { setting: setting.name, reason })
     }
 
     /// Returns the settings in which `requested` differs from `self`, ignoring the partition count.
@@ -266,29 +267,33 @@ fn format_enum<T: Copy + PartialEq>(variants: &[(&'static str, T)], value: T) ->
 fn parse_enum<T: Copy>(variants: &[(&'static str, T)], text: &str) -> ParseResult<T> {
     let found = variants.iter().find(|(name, _)| *name == text).map(|(_, value)| *value);
     found.ok_or_else(|| {
-        format!("{text:?} is not one of {:?}", variants.iter().map(|(name, _)| *name).collect::<Vec<_>>())
+        format!("expected one of {:?}, got {text:?}", variants.iter().map(|(name, _)| *name).collect::<Vec<_>>())
     })
 }
 
-fn parse_number<T: FromStr>(text: &str) -> ParseResult<T> {
-    text.parse().map_err(|_| format!("{text:?} is not an integer in the allowed range"))
+fn parse_number<T: FromStr<Err = ParseIntError>>(text: &str, unit: &str) -> ParseResult<T> {
+    text.parse().map_err(|error: ParseIntError| match error.kind() {
+        IntErrorKind::PosOverflow => format!("{text} {unit} is too large"),
+        _ => format!("expected a number of {unit}, got {text:?}"),
+    })
 }
 
 /// Parses a non-negative integer, or returns `None` for the sentinel `unlimited`.
-fn parse_limit(text: &str, unlimited: i64) -> ParseResult<Option<u64>> {
-    let value = parse_number::<i64>(text)?;
-    if value == unlimited {
-        return Ok(None);
+fn parse_limit(text: &str, unit: &str, unlimited: i64) -> ParseResult<Option<u64>> {
+    match text.parse::<i64>() {
+        Ok(value) if value == unlimited => Ok(None),
+        Ok(value @ 0..) => Ok(Some(value.cast_unsigned())),
+        _ => Err(format!("expected a number of {unit}, or {unlimited} for unlimited, got {text:?}")),
     }
-    u64::try_from(value).map(Some).map_err(|_| format!("{value} is negative"))
 }
 
 fn parse_duration_limit(text: &str) -> ParseResult<Option<Duration>> {
-    parse_limit(text, UNLIMITED).map(|ms| ms.map(Duration::from_millis))
+    parse_limit(text, "milliseconds", UNLIMITED).map(|ms| ms.map(Duration::from_millis))
 }
 
 fn parse_duration(text: &str) -> ParseResult<Duration> {
-    parse_duration_limit(text)?.ok_or_else(|| format!("{text} (unlimited) is not allowed"))
+    let limit = parse_duration_limit(text).map_err(|_| format!("expected a number of milliseconds, got {text:?}"))?;
+    limit.ok_or_else(|| format!("{text} (unlimited) is not allowed"))
 }
 
 fn format_millis(duration: Duration) -> String {

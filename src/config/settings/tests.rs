@@ -105,7 +105,7 @@ proptest! {
         let mut parsed = TopicConfig::new().partitions(config.partitions);
         parsed.replication_factor = config.replication_factor;
         for (name, value) in config.settings() {
-            prop_assert_eq!(parsed.apply(name, &value), Ok(()));
+            prop_assert_eq!(parsed.apply(name, &value).map_err(|error| error.to_string()), Ok(()));
         }
         prop_assert_eq!(&parsed, &config);
         prop_assert_eq!(config.differences(&parsed), []);
@@ -119,7 +119,7 @@ proptest! {
         } else {
             let mut reparsed = TopicConfig::new();
             for (name, value) in config.settings() {
-                prop_assert_eq!(reparsed.apply(name, &value), Ok(()));
+                prop_assert_eq!(reparsed.apply(name, &value).map_err(|error| error.to_string()), Ok(()));
             }
             prop_assert_eq!(reparsed, config);
         }
@@ -185,25 +185,34 @@ fn settings_use_expected_keys() {
 #[test]
 fn rejects_invalid_settings() {
     let cases = [
-        ("segment.byts", "1", "unknown setting \"segment.byts\""),
-        ("segment.bytes", "-1", "cannot parse segment.bytes: \"-1\" is not an integer in the allowed range"),
-        ("taffrail.hold.groups", "a,,b", "cannot parse taffrail.hold.groups: \"a,,b\" contains an empty group name"),
-        ("retention.ms", "-2", "cannot parse retention.ms: -2 is negative"),
-        ("segment.ms", "-1", "cannot parse segment.ms: -1 is negative"),
+        ("segment.byts", "1", "unknown topic setting \"segment.byts\""),
+        ("segment.bytes", "-1", "invalid setting segment.bytes: expected a number of bytes, got \"-1\""),
+        ("taffrail.hold.groups", "a,,b", "invalid setting taffrail.hold.groups: \"a,,b\" contains an empty group name"),
+        (
+            "retention.ms",
+            "-2",
+            "invalid setting retention.ms: expected a number of milliseconds, or -1 for unlimited, got \"-2\"",
+        ),
+        (
+            "segment.ms",
+            "-1",
+            "invalid setting segment.ms: expected a number of milliseconds, or 9223372036854775807 for unlimited, \
+             got \"-1\"",
+        ),
         (
             "taffrail.durability",
             "Os",
-            "cannot parse taffrail.durability: \"Os\" is not one of [\"auto\", \"sync\", \"os\"]",
+            "invalid setting taffrail.durability: expected one of [\"auto\", \"sync\", \"os\"], got \"Os\"",
         ),
         (
             "taffrail.idle.after.ms",
             "9223372036854775807",
-            "cannot parse taffrail.idle.after.ms: 9223372036854775807 (unlimited) is not allowed",
+            "invalid setting taffrail.idle.after.ms: 9223372036854775807 (unlimited) is not allowed",
         ),
     ];
     let mut config = TopicConfig::new();
     for (name, value, reason) in cases {
-        assert_eq!(config.apply(name, value), Err(reason.to_owned()));
+        assert_eq!(config.apply(name, value).map_err(|error| error.to_string()), Err(reason.to_owned()));
     }
     assert_eq!(config, TopicConfig::new());
 }

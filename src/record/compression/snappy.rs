@@ -50,7 +50,8 @@ pub(super) fn decompress(input: &[u8], limit: usize) -> Result<Vec<u8>, BatchErr
     blocks = blocks.get(VERSIONS.len()..).ok_or_else(|| truncated_error("header"))?;
     while !blocks.is_empty() {
         let (length, rest) = blocks.split_first_chunk::<4>().ok_or_else(|| truncated_error("block length"))?;
-        let length = usize::try_from(i32::from_be_bytes(*length)).map_err(|_| truncated_error("block length"))?;
+        let length = usize::try_from(i32::from_be_bytes(*length))
+            .map_err(|_| Compression::Snappy.corrupt_error("negative block length"))?;
         let (block, rest) = rest.split_at_checked(length).ok_or_else(|| truncated_error("block"))?;
         append_block(block, limit, &mut out)?;
         blocks = rest;

@@ -96,7 +96,7 @@ fn snappy_rejects_invalid_declared_sizes() {
     assert_rejected(2, &bad_length, "truncated");
     bad_length.truncate(16);
     bad_length.extend_from_slice(&(-1_i32).to_be_bytes());
-    assert_rejected(2, &bad_length, "truncated");
+    assert_rejected(2, &bad_length, "negative block length");
 }
 
 fn lz4_frame(info: FrameInfo, data: &[u8]) -> Vec<u8> {
