@@ -6,15 +6,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::commit_manager::CommitManager;
-use super::core::{ConsumerCore, GroupSubscription};
+use super::core::ConsumerCore;
 use super::fetcher::{FetchOptions, Fetcher};
+use super::group_session::{GroupSession, with_validated_subscription};
 use super::handle::Consumer;
 use super::position::{OffsetResetPolicy, StartOffset};
 use super::position_initializer::PositionInitializer;
 use super::rebalance::RebalanceListener;
 use crate::error::{Error, Result};
-use crate::group::{Assignor, DEFAULT_MAX_POLL_INTERVAL, MemberConfig, MemberDetails, Subscription};
-use crate::group::{check_details, check_group_id, check_timeout};
+use crate::group::{Assignor, DEFAULT_MAX_POLL_INTERVAL, MemberConfig, MemberDetails, Subscription, check_group_id};
 use crate::node::Node;
 use crate::types::IsolationLevel;
 
@@ -247,8 +247,8 @@ impl ConsumerBuilder {
         self.node.check_open()?;
         check_group_id(&self.group)?;
         let mut fetcher = Fetcher::new(Arc::clone(&self.node), self.options);
-        let subscription = if self.partitions.is_empty() {
-            Some(GroupSubscription::new(self.member_settings()?))
+        let settings = if self.partitions.is_empty() {
+            Some(self.member_settings()?)
         } else {
             self.check_no_subscription()?;
             for (topic, partition) in &self.partitions {
@@ -258,12 +258,12 @@ impl ConsumerBuilder {
         };
         // Take the topic snapshot after the manual assignment, so that it includes those partitions.
         let mut initializer = PositionInitializer::new(self.start_offset, &self.node.topics());
-        if subscription.is_none() {
+        if settings.is_none() {
             initializer.schedule_now();
         }
-        let (commits, group) = (CommitManager::new(self.auto_commit, fetcher.now()), self.group);
-        let core = ConsumerCore { fetcher, group, subscription, commits, initializer };
-        Ok(Consumer::new(core, self.listener, self.max_poll_interval))
+        let commits = CommitManager::new(self.auto_commit, fetcher.now());
+        let core = ConsumerCore { fetcher, session: GroupSession::new(self.group, settings), commits, initializer };
+        Ok(Consumer::new(core, self.listener))
     }
 
     fn member_settings(&self) -> Result<MemberConfig> {
@@ -294,25 +294,4 @@ impl fmt::Debug for ConsumerBuilder {
             .field("options", &self.options)
             .finish_non_exhaustive()
     }
-}
-
-/// Returns a validated copy of `details` with its subscription replaced.
-pub(super) fn with_validated_subscription(
-    details: &MemberDetails,
-    subscription: Subscription,
-) -> Result<MemberDetails> {
-    if subscription.pattern.as_deref() == Some("") {
-        let reason = "the pattern must not be empty".to_owned();
-        return Err(Error::InvalidPattern { pattern: String::new(), reason });
-    }
-    if subscription == Subscription::default() {
-        let reason = "subscribe to at least one topic or assign at least one partition".to_owned();
-        return Err(Error::InvalidConfig { setting: "subscribe", reason });
-    }
-    let details = MemberDetails { subscription, ..details.clone() };
-    check_details(&details)?;
-    if let Some(timeout) = details.session_timeout {
-        check_timeout("session_timeout", timeout)?;
-    }
-    Ok(details)
 }

@@ -17,79 +17,19 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use super::core::ConsumerCore;
-use super::position::Position;
-use super::transaction_offsets::PendingTxnOffsets;
+use super::committed_offset::{CommittedOffset, PartitionOffsets};
+use super::fetcher::Fetcher;
+use super::group_session::GroupSession;
+use super::subscription_state::{SubscriptionState, TopicPartitionState};
+use super::txn_offset_tracker::TxnOffsetTracker;
 use crate::clock::MonotonicTime;
 use crate::error::{Error, Result};
-use crate::group;
-use crate::group::MemberIdentity;
+use crate::group::{MemberIdentity, OffsetAndMetadata, TransactionOffsets};
 use crate::node::PendingOffsetCommit;
-use crate::types::{LeaderEpoch, Offset, TopicId, TopicPartition};
-
-/// A consumer group's committed offset for one partition. Equivalent to Kafka's `OffsetAndMetadata`.
-///
-/// ```
-/// use taffrail::consumer::CommittedOffset;
-/// use taffrail::Offset;
-/// let plain = CommittedOffset::from(Offset(40));
-/// let annotated = CommittedOffset::from(Offset(40)).metadata("May invoices processed");
-/// assert_eq!(plain.offset, annotated.offset);
-/// ```
-#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-#[doc(alias = "OffsetAndMetadata")]
-pub struct CommittedOffset {
-    /// The offset of the next record to read, which is one past the last processed record.
-    pub offset: Offset,
-    /// The leader epoch of the preceding record, as in [`Position`]. `None` disables truncation detection.
-    pub leader_epoch: Option<LeaderEpoch>,
-    /// Application-defined metadata of at most 4,096 bytes. Kafka: `offset.metadata.max.bytes`.
-    pub metadata: String,
-}
-
-impl CommittedOffset {
-    /// Sets the application-defined metadata.
-    #[must_use]
-    pub fn metadata(mut self, metadata: impl Into<String>) -> Self {
-        self.metadata = metadata.into();
-        self
-    }
-
-    /// Returns the offset and leader epoch as a position to seek to.
-    #[must_use]
-    pub fn position(&self) -> Position {
-        Position { offset: self.offset, leader_epoch: self.leader_epoch }
-    }
-}
-
-impl From<Offset> for CommittedOffset {
-    fn from(offset: Offset) -> Self {
-        Position::from(offset).into()
-    }
-}
-
-impl From<Position> for CommittedOffset {
-    fn from(Position { offset, leader_epoch }: Position) -> Self {
-        Self { offset, leader_epoch, metadata: String::new() }
-    }
-}
-
-impl From<group::OffsetAndMetadata> for CommittedOffset {
-    fn from(group::OffsetAndMetadata { offset, leader_epoch, metadata }: group::OffsetAndMetadata) -> Self {
-        Self { offset, leader_epoch, metadata }
-    }
-}
-
-impl From<CommittedOffset> for group::OffsetAndMetadata {
-    fn from(CommittedOffset { offset, leader_epoch, metadata }: CommittedOffset) -> Self {
-        Self { offset, leader_epoch, metadata }
-    }
-}
-
-pub(super) type PartitionOffsets = Vec<(TopicPartition, group::OffsetAndMetadata)>;
+use crate::types::{TopicId, TopicPartition};
 
 /// Offsets to commit, and the topic id of each in the same order.
-pub(super) type OffsetsWithTopicIds = (PartitionOffsets, Vec<TopicId>);
+type OffsetsWithTopicIds = (PartitionOffsets, Vec<TopicId>);
 
 pub(super) type CommitCallback = Box<dyn FnOnce(Result<()>) + Send>;
 
@@ -103,61 +43,12 @@ const MAX_RECORD_OVERHEAD: usize = 64;
 const MAX_STALE_EPOCH_RETRIES: u32 = 8;
 
 /// Tracks the auto-commit timer and the commits in flight.
-#[derive(Default)]
 pub(super) struct CommitManager {
     /// `None` if auto-commit is disabled.
-    pub(super) auto_commit_interval: Option<Duration>,
+    auto_commit_interval: Option<Duration>,
     next_auto_commit: MonotonicTime,
     pending: VecDeque<AsyncCommit>,
-    /// The offsets most recently returned by `Consumer::transaction_offsets`.
-    pub(super) txn_offsets: Option<PendingTxnOffsets>,
-    /// A partition that was revoked or lost while it had consumed but uncommitted records.
-    pub(super) revoked_before_commit: Option<TopicPartition>,
-}
-
-/// An asynchronous commit whose callback has not run yet.
-struct AsyncCommit {
-    commit: InFlightCommit,
-    callback: CommitCallback,
-}
-
-/// The outstanding requests of one commit, and its first error.
-struct InFlightCommit {
-    requests: VecDeque<CommitRequest>,
-    result: Result<()>,
-}
-
-impl InFlightCommit {
-    fn mark_for_resend(&mut self) {
-        for request in &mut self.requests {
-            (request.response, request.member) = (None, None);
-        }
-    }
-}
-
-/// A part of a commit that fits within the coordinator's size limit.
-struct CommitRequest {
-    offsets: PartitionOffsets,
-    topic_ids: Vec<TopicId>,
-    member: Option<MemberIdentity>,
-    /// `None` while the request is waiting to be sent or resent.
-    response: Option<PendingOffsetCommit>,
-    retries_left: u32,
-    /// Set once any of its partitions is unassigned. A cancelled request is not resent.
-    is_cancelled: bool,
-}
-
-impl CommitRequest {
-    fn new((offsets, topic_ids): OffsetsWithTopicIds) -> Self {
-        Self {
-            offsets,
-            topic_ids,
-            member: None,
-            response: None,
-            retries_left: MAX_STALE_EPOCH_RETRIES,
-            is_cancelled: false,
-        }
-    }
+    pub(super) txn_offsets: TxnOffsetTracker,
 }
 
 impl CommitManager {
@@ -167,8 +58,7 @@ impl CommitManager {
             auto_commit_interval,
             next_auto_commit,
             pending: VecDeque::new(),
-            txn_offsets: None,
-            revoked_before_commit: None,
+            txn_offsets: TxnOffsetTracker::default(),
         }
     }
 
@@ -198,131 +88,166 @@ impl CommitManager {
     fn mark_for_resend(&mut self) {
         self.pending.iter_mut().for_each(|pending| pending.commit.mark_for_resend());
     }
-}
 
-impl ConsumerCore {
     /// Commits the changed fetch positions and waits for the result.
-    pub(super) fn commit(&mut self) -> Result<()> {
+    pub(super) fn commit(&mut self, fetcher: &mut Fetcher, session: &GroupSession) -> Result<()> {
         // Wait first, so that this commit includes the offsets of any that fail.
-        self.wait_for_pending_commits();
-        self.fetcher.refresh_metadata()?;
-        let offsets = self.uncommitted_offsets();
-        self.send_commit_and_wait(offsets)?;
-        self.commits.revoked_before_commit = None;
+        self.wait_for_pending(fetcher, session);
+        fetcher.refresh_metadata()?;
+        let offsets = self.uncommitted_offsets(fetcher.assignment_mut());
+        self.send_commit_and_wait(fetcher, session, offsets)?;
+        self.txn_offsets.clear_revoked();
         Ok(())
     }
 
-    pub(super) fn commit_offsets(&mut self, offsets: PartitionOffsets) -> Result<()> {
-        self.wait_for_pending_commits();
-        self.apply_txn_outcome();
-        self.fetcher.refresh_metadata()?;
-        let topics = self.fetcher.node().topics();
-        let topic_id_of = |(partition, _): &(TopicPartition, group::OffsetAndMetadata)| {
+    pub(super) fn commit_offsets(
+        &mut self,
+        fetcher: &mut Fetcher,
+        session: &GroupSession,
+        offsets: PartitionOffsets,
+    ) -> Result<()> {
+        self.wait_for_pending(fetcher, session);
+        self.txn_offsets.apply_outcome(fetcher.assignment_mut());
+        fetcher.refresh_metadata()?;
+        let topics = fetcher.node().topics();
+        let topic_id_of = |(partition, _): &(TopicPartition, OffsetAndMetadata)| {
             let topic =
                 topics.get(&*partition.topic).ok_or_else(|| Error::UnknownTopic { name: partition.topic.clone() })?;
             topic.partition(partition.partition).map(|_| topic.id)
         };
         let topic_ids = offsets.iter().map(topic_id_of).collect::<Result<_>>()?;
-        self.send_commit_and_wait((offsets, topic_ids))
+        self.send_commit_and_wait(fetcher, session, (offsets, topic_ids))
     }
 
     /// Invokes the callbacks of completed commits, then starts a new one.
-    pub(super) fn commit_async(&mut self, callback: CommitCallback) {
-        self.poll_pending_commits();
-        self.begin_commit(callback);
+    pub(super) fn commit_async(&mut self, fetcher: &mut Fetcher, session: &GroupSession, callback: CommitCallback) {
+        self.poll_pending(fetcher, session);
+        self.begin_commit(fetcher, session, callback);
     }
 
     /// Starts an asynchronous commit without polling the earlier ones.
-    pub(super) fn begin_commit(&mut self, callback: CommitCallback) {
-        let commit = match self.fetcher.refresh_metadata() {
+    pub(super) fn begin_commit(&mut self, fetcher: &mut Fetcher, session: &GroupSession, callback: CommitCallback) {
+        let commit = match fetcher.refresh_metadata() {
             Ok(()) => {
-                let offsets = self.uncommitted_offsets();
-                self.send_commit(offsets)
+                let offsets = self.uncommitted_offsets(fetcher.assignment_mut());
+                self.send_commit(fetcher, session, offsets)
             }
             Err(error) => InFlightCommit { requests: VecDeque::new(), result: Err(error) },
         };
-        self.commits.pending.push_back(AsyncCommit { commit, callback });
+        self.pending.push_back(AsyncCommit { commit, callback });
     }
 
     /// Commits if auto-commit is enabled and its interval has elapsed.
-    pub(super) fn maybe_auto_commit(&mut self) -> Result<()> {
-        let Some(interval) = self.commits.auto_commit_interval else { return Ok(()) };
-        let now = self.now();
-        if now < self.commits.next_auto_commit {
+    pub(super) fn maybe_auto_commit(&mut self, fetcher: &mut Fetcher, session: &GroupSession) -> Result<()> {
+        let Some(interval) = self.auto_commit_interval else { return Ok(()) };
+        let now = fetcher.now();
+        if now < self.next_auto_commit {
             return Ok(());
         }
-        self.commits.next_auto_commit = now.after(interval);
-        self.commit()
+        self.next_auto_commit = now.after(interval);
+        self.commit(fetcher, session)
     }
 
-    pub(super) fn has_uncommitted_offsets(&self) -> bool {
-        self.fetcher.assignment().states().iter().any(|state| state.uncommitted_position().is_some())
+    /// Commits if auto-commit is enabled, regardless of the interval.
+    pub(super) fn auto_commit_now(&mut self, fetcher: &mut Fetcher, session: &GroupSession) -> Result<()> {
+        if self.auto_commit_interval.is_some() { self.commit(fetcher, session) } else { Ok(()) }
+    }
+
+    /// Returns the changed fetch positions for a transaction to commit, and tracks their outcome.
+    pub(super) fn transaction_offsets(&mut self, fetcher: &mut Fetcher, session: &GroupSession) -> TransactionOffsets {
+        // Wait first, because a retried commit could overwrite the transaction's offsets. The refresh fails only if the
+        // log is closed, and then nothing can be committed anyway.
+        self.wait_for_pending(fetcher, session);
+        drop(fetcher.refresh_metadata());
+        let member = session.identity_for_transaction();
+        let (offsets, topic_ids) = self.uncommitted_offsets(fetcher.assignment_mut());
+        TransactionOffsets {
+            group: session.group().to_owned(),
+            member,
+            status: self.txn_offsets.track(offsets.clone()),
+            offsets,
+            topic_ids,
+            auto_commit: self.auto_commit_interval.is_some(),
+            revoked_before_commit: self.txn_offsets.revoked_before_commit().cloned(),
+        }
+    }
+
+    /// Returns the positions that differ from the committed offsets, with their topic ids.
+    fn uncommitted_offsets(&mut self, assignment: &mut SubscriptionState) -> OffsetsWithTopicIds {
+        self.txn_offsets.apply_outcome(assignment);
+        let states = assignment.states().iter();
+        let to_entry = |state: &TopicPartitionState| {
+            let position = CommittedOffset::from(state.uncommitted_position()?).into();
+            Some(((state.topic_partition(), position), state.topic_id()))
+        };
+        states.filter_map(to_entry).unzip()
     }
 
     /// Invokes the callbacks of completed commits without blocking.
-    pub(super) fn poll_pending_commits(&mut self) {
-        self.complete_pending_commits(false);
+    pub(super) fn poll_pending(&mut self, fetcher: &mut Fetcher, session: &GroupSession) {
+        self.complete_pending(fetcher, session, false);
     }
 
     /// Waits for all asynchronous commits and invokes their callbacks.
-    pub(super) fn wait_for_pending_commits(&mut self) {
-        self.complete_pending_commits(true);
+    pub(super) fn wait_for_pending(&mut self, fetcher: &mut Fetcher, session: &GroupSession) {
+        self.complete_pending(fetcher, session, true);
     }
 
-    fn complete_pending_commits(&mut self, blocking: bool) {
-        while let Some(mut pending) = self.commits.pending.pop_front() {
-            match self.poll_commit(&mut pending.commit, blocking) {
+    fn complete_pending(&mut self, fetcher: &mut Fetcher, session: &GroupSession, blocking: bool) {
+        while let Some(mut pending) = self.pending.pop_front() {
+            match self.poll_commit(fetcher, session, &mut pending.commit, blocking) {
                 Some(result) => (pending.callback)(result),
-                None => return self.commits.pending.push_front(pending),
+                None => return self.pending.push_front(pending),
             }
         }
     }
 
-    fn send_commit_and_wait(&mut self, offsets: OffsetsWithTopicIds) -> Result<()> {
-        let mut commit = self.send_commit(offsets);
-        self.poll_commit(&mut commit, true).unwrap_or(Ok(()))
+    fn send_commit_and_wait(
+        &mut self,
+        fetcher: &mut Fetcher,
+        session: &GroupSession,
+        offsets: OffsetsWithTopicIds,
+    ) -> Result<()> {
+        let mut commit = self.send_commit(fetcher, session, offsets);
+        self.poll_commit(fetcher, session, &mut commit, true).unwrap_or(Ok(()))
     }
 
-    fn send_commit(&mut self, offsets: OffsetsWithTopicIds) -> InFlightCommit {
+    fn send_commit(
+        &self,
+        fetcher: &mut Fetcher,
+        session: &GroupSession,
+        offsets: OffsetsWithTopicIds,
+    ) -> InFlightCommit {
         let mut commit = InFlightCommit { requests: VecDeque::new(), result: Ok(()) };
-        for mut request in split_into_requests(&self.group, offsets) {
-            self.update_committed(&request.offsets, true);
-            let result = if self.commits.has_unsent_requests() { Ok(()) } else { self.send_request(&mut request) };
+        for mut request in split_into_requests(session.group(), offsets) {
+            fetcher.assignment_mut().update_committed(&request.offsets, true);
+            let result = if self.has_unsent_requests() { Ok(()) } else { request.send(fetcher, session) };
             match result {
                 Ok(()) => commit.requests.push_back(request),
-                Err(error) => self.fail_request(&mut commit, &request, error),
+                Err(error) => commit.fail_request(fetcher.assignment_mut(), &request, error),
             }
         }
         commit
     }
 
-    fn send_request(&self, request: &mut CommitRequest) -> Result<()> {
-        request.member = self.member_identity()?;
-        let offsets = (request.offsets.clone(), &*request.topic_ids);
-        request.response =
-            Some(self.fetcher.node().commit_offsets_async(&self.group, request.member.clone(), offsets)?);
-        Ok(())
-    }
-
-    fn fail_request(&mut self, commit: &mut InFlightCommit, request: &CommitRequest, error: Error) {
-        self.update_committed(&request.offsets, false);
-        if commit.result.is_ok() {
-            commit.result = Err(error);
-        }
-    }
-
     /// Returns the commit's result, or `None` if a request is still outstanding.
-    fn poll_commit(&mut self, commit: &mut InFlightCommit, blocking: bool) -> Option<Result<()>> {
+    fn poll_commit(
+        &mut self,
+        fetcher: &mut Fetcher,
+        session: &GroupSession,
+        commit: &mut InFlightCommit,
+        blocking: bool,
+    ) -> Option<Result<()>> {
         while let Some(mut request) = commit.requests.pop_front() {
             let retries_before = request.retries_left;
-            let result = self.poll_request(&mut request, blocking);
+            let result = request.poll(fetcher, session, blocking);
             if request.retries_left < retries_before {
                 commit.mark_for_resend();
-                self.commits.mark_for_resend();
+                self.mark_for_resend();
             }
             match result {
                 Some(Ok(())) => {}
-                Some(Err(error)) => self.fail_request(commit, &request, error),
+                Some(Err(error)) => commit.fail_request(fetcher.assignment_mut(), &request, error),
                 None => {
                     commit.requests.push_front(request);
                     return None;
@@ -331,51 +256,97 @@ impl ConsumerCore {
         }
         Some(std::mem::replace(&mut commit.result, Ok(())))
     }
+}
 
-    fn poll_request(&self, request: &mut CommitRequest, blocking: bool) -> Option<Result<()>> {
+/// An asynchronous commit whose callback has not run yet.
+struct AsyncCommit {
+    commit: InFlightCommit,
+    callback: CommitCallback,
+}
+
+/// The outstanding requests of one commit, and its first error.
+struct InFlightCommit {
+    requests: VecDeque<CommitRequest>,
+    result: Result<()>,
+}
+
+impl InFlightCommit {
+    fn mark_for_resend(&mut self) {
+        for request in &mut self.requests {
+            (request.response, request.member) = (None, None);
+        }
+    }
+
+    fn fail_request(&mut self, assignment: &mut SubscriptionState, request: &CommitRequest, error: Error) {
+        assignment.update_committed(&request.offsets, false);
+        if self.result.is_ok() {
+            self.result = Err(error);
+        }
+    }
+}
+
+/// A part of a commit that fits within the coordinator's size limit.
+struct CommitRequest {
+    offsets: PartitionOffsets,
+    topic_ids: Vec<TopicId>,
+    member: Option<MemberIdentity>,
+    /// `None` while the request is waiting to be sent or resent.
+    response: Option<PendingOffsetCommit>,
+    retries_left: u32,
+    /// Set once any of its partitions is unassigned. A cancelled request is not resent.
+    is_cancelled: bool,
+}
+
+impl CommitRequest {
+    fn new((offsets, topic_ids): OffsetsWithTopicIds) -> Self {
+        Self {
+            offsets,
+            topic_ids,
+            member: None,
+            response: None,
+            retries_left: MAX_STALE_EPOCH_RETRIES,
+            is_cancelled: false,
+        }
+    }
+
+    fn send(&mut self, fetcher: &Fetcher, session: &GroupSession) -> Result<()> {
+        self.member = session.member_identity()?;
+        let offsets = (self.offsets.clone(), &*self.topic_ids);
+        self.response = Some(fetcher.node().commit_offsets_async(session.group(), self.member.clone(), offsets)?);
+        Ok(())
+    }
+
+    fn poll(&mut self, fetcher: &Fetcher, session: &GroupSession, blocking: bool) -> Option<Result<()>> {
         loop {
-            if request.response.is_none() {
-                match self.try_resend(request, blocking) {
+            if self.response.is_none() {
+                match self.try_resend(fetcher, session, blocking) {
                     Ok(true) => {}
                     Ok(false) => return None,
                     Err(error) => return Some(Err(error)),
                 }
             }
-            let result =
-                if blocking { request.response.take()?.wait() } else { request.response.as_ref()?.try_take()? };
-            request.response = None;
+            let result = if blocking { self.response.take()?.wait() } else { self.response.as_ref()?.try_take()? };
+            self.response = None;
             match result {
-                Err(Error::StaleMemberEpoch { .. }) if request.retries_left > 0 => request.retries_left -= 1,
+                Err(Error::StaleMemberEpoch { .. }) if self.retries_left > 0 => self.retries_left -= 1,
                 result => return Some(result),
             }
         }
     }
 
-    /// Resends `request` with the current member epoch. Unless `blocking`, returns `false` if the new epoch is not
+    /// Resends the request with the current member epoch. Unless `blocking`, returns `false` if the new epoch is not
     /// known yet.
-    fn try_resend(&self, request: &mut CommitRequest, blocking: bool) -> Result<bool> {
-        if request.is_cancelled {
-            return Err(self.not_a_member_error());
+    fn try_resend(&mut self, fetcher: &Fetcher, session: &GroupSession, blocking: bool) -> Result<bool> {
+        if self.is_cancelled {
+            return Err(session.not_a_member_error());
         }
-        if let Some(membership) =
-            self.subscription.as_ref().and_then(|subscription| subscription.membership()).filter(|_| blocking)
-        {
+        if let Some(membership) = session.membership().filter(|_| blocking) {
             membership.wait_for_responses();
         }
-        if !blocking && self.member_identity()? == request.member {
+        if !blocking && session.member_identity()? == self.member {
             return Ok(false);
         }
-        self.send_request(request).map(|()| true)
-    }
-
-    /// Caches `offsets` as committed, or clears the cached values if `is_committed` is false.
-    pub(super) fn update_committed(&mut self, offsets: &PartitionOffsets, is_committed: bool) {
-        for (partition, position) in offsets {
-            if let Some(index) = self.fetcher.assignment().index_of(&partition.topic, partition.partition) {
-                let position = Position { offset: position.offset, leader_epoch: position.leader_epoch };
-                self.fetcher.assignment_mut().state_mut(index).committed = is_committed.then_some(position);
-            }
-        }
+        self.send(fetcher, session).map(|()| true)
     }
 }
 

@@ -13,7 +13,6 @@
 use std::sync::Arc;
 
 use super::consumer_records::ConsumerRecords;
-use super::poll_waiter::Pollable;
 use super::position::{FetchPosition, OffsetResetPolicy, Position, StartOffset};
 use super::subscription_state::{PartitionSelector, SubscriptionState, TopicPartitionState};
 use super::waker::PollWaker;
@@ -149,9 +148,7 @@ impl Fetcher {
         });
         lookup.err().unwrap_or_else(|| Error::NotAssigned { topic: topic.to_owned(), partition })
     }
-}
 
-impl Fetcher {
     /// Returns the fetch position, or `None` if it is not initialized yet.
     pub(super) fn position(&self, topic: &str, partition_index: u32) -> Result<Option<Position>> {
         self.assignment.states()[self.index_of(topic, partition_index)?].position()
@@ -221,15 +218,30 @@ impl Fetcher {
     pub(super) fn paused(&self) -> Vec<TopicPartition> {
         self.assignment.states().iter().filter(|state| state.paused).map(TopicPartitionState::topic_partition).collect()
     }
-}
 
-impl Pollable for Fetcher {
-    fn fetcher(&self) -> &Fetcher {
-        self
+    pub(super) fn last_error_partition(&self) -> Option<&TopicPartition> {
+        self.last_error_partition.as_ref()
+    }
+
+    pub(super) fn clear_error_partition(&mut self) {
+        self.last_error_partition = None;
+    }
+
+    pub(super) fn set_error_partition(&mut self, partition: TopicPartition) {
+        self.last_error_partition = Some(partition);
+    }
+
+    pub(super) fn now(&self) -> MonotonicTime {
+        self.node.clock().monotonic()
+    }
+
+    /// Returns `false` if another member may own the assigned partitions by now.
+    fn has_valid_lease(&self) -> bool {
+        self.membership.as_ref().is_none_or(|membership| membership.can_fetch())
     }
 
     /// Tries each partition at most once, stopping at the first that is not idle.
-    fn poll_once(&mut self) -> Result<FetchOutcome> {
+    pub(super) fn fetch(&mut self) -> Result<FetchOutcome> {
         self.last_error_partition = None;
         self.refresh_metadata()?;
         if !self.has_valid_lease() {
@@ -250,33 +262,6 @@ impl Pollable for Fetcher {
             }
         }
         Ok(FetchOutcome::Idle)
-    }
-
-    fn next_wakeup(&self, deadline: MonotonicTime) -> MonotonicTime {
-        deadline
-    }
-}
-
-impl Fetcher {
-    pub(super) fn last_error_partition(&self) -> Option<&TopicPartition> {
-        self.last_error_partition.as_ref()
-    }
-
-    pub(super) fn clear_error_partition(&mut self) {
-        self.last_error_partition = None;
-    }
-
-    pub(super) fn set_error_partition(&mut self, partition: TopicPartition) {
-        self.last_error_partition = Some(partition);
-    }
-
-    pub(super) fn now(&self) -> MonotonicTime {
-        self.node.clock().monotonic()
-    }
-
-    /// Returns `false` if another member may own the assigned partitions by now.
-    fn has_valid_lease(&self) -> bool {
-        self.membership.as_ref().is_none_or(|membership| membership.can_fetch())
     }
 
     fn fetch_partition(&mut self, index: usize) -> Result<FetchOutcome> {

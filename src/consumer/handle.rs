@@ -1,22 +1,24 @@
-//! The public [`Consumer`] type: polling, offset commits and subscriptions.
+//! The public [`Consumer`] type: polling, offset commits, seeking and subscriptions.
 
 use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
-use super::builder::with_validated_subscription;
-use super::commit_manager::CommittedOffset;
+use super::committed_offset::{CommittedOffset, to_partition_offsets};
 use super::consumer_records::ConsumerRecords;
 use super::core::ConsumerCore;
 use super::fetcher::{FetchOutcome, Fetcher};
 use super::poll_waiter::{self, Pollable};
-use super::rebalance::{RebalanceListener, to_partition_offsets};
-use super::subscription_state::TopicPartitionState;
+use super::position::{Position, StartOffset};
+use super::rebalance::{RebalanceListener, Rebalancer};
+use super::subscription_state::PartitionSelector;
 use super::waker::PollWaker;
 use crate::clock::MonotonicTime;
-use crate::error::{Error, Result};
-use crate::group::Subscription;
-use crate::types::TopicPartition;
+#[cfg(doc)]
+use crate::error::Error;
+use crate::error::Result;
+use crate::group::{Subscription, TransactionOffsets};
+use crate::types::{Timestamp, TopicPartition};
 
 /// Reads topics as part of a consumer group, whose committed offsets are stored in the log.
 ///
@@ -151,10 +153,9 @@ use crate::types::TopicPartition;
 #[doc(alias = "KafkaConsumer")]
 pub struct Consumer {
     pub(super) core: ConsumerCore,
-    pub(super) listener: Option<Box<dyn RebalanceListener>>,
+    pub(super) rebalancer: Rebalancer,
     /// Whether the first poll has finished waiting to join the group.
     initial_join_done: bool,
-    max_poll_interval: Duration,
 }
 
 /// Maximum time the first poll waits to join the group, in addition to its own timeout.
@@ -164,12 +165,8 @@ const INITIAL_JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 const ASYNC_COMMIT_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 
 impl Consumer {
-    pub(super) fn new(
-        core: ConsumerCore,
-        listener: Option<Box<dyn RebalanceListener>>,
-        max_poll_interval: Duration,
-    ) -> Self {
-        Self { core, listener, initial_join_done: false, max_poll_interval }
+    pub(super) fn new(core: ConsumerCore, listener: Option<Box<dyn RebalanceListener>>) -> Self {
+        Self { core, rebalancer: Rebalancer::new(listener), initial_join_done: false }
     }
 
     /// Returns records from one partition, waiting up to `timeout` for some to become available.
@@ -222,9 +219,9 @@ impl Consumer {
     fn prepare_fetch(&mut self) -> Result<()> {
         self.core.fetcher.clear_error_partition();
         self.core.fetcher.refresh_metadata()?;
-        self.core.poll_pending_commits();
-        self.rebalance()?;
-        self.core.maybe_auto_commit()?;
+        self.core.commits.poll_pending(&mut self.core.fetcher, &self.core.session);
+        self.rebalancer.rebalance(&mut self.core)?;
+        self.core.commits.maybe_auto_commit(&mut self.core.fetcher, &self.core.session)?;
         self.core.maybe_initialize_positions()
     }
 
@@ -233,7 +230,7 @@ impl Consumer {
         let deadline = self.core.now().after(INITIAL_JOIN_TIMEOUT);
         while !self.initial_join_done {
             self.prepare_fetch()?;
-            let Some(membership) = self.core.ensure_joined()? else { break };
+            let Some(membership) = self.core.session.ensure_joined(&mut self.core.fetcher)? else { break };
             if membership.identity().is_some() || self.core.now() >= deadline {
                 break;
             }
@@ -257,15 +254,15 @@ impl Pollable for Consumer {
 
     fn poll_once(&mut self) -> Result<FetchOutcome> {
         self.prepare_fetch()?;
-        self.core.fetcher.poll_once()
+        self.core.fetcher.fetch()
     }
 
     fn next_wakeup(&self, deadline: MonotonicTime) -> MonotonicTime {
         let now = self.core.now();
-        let ConsumerCore { commits, initializer, subscription, .. } = &self.core;
-        let keep_alive = subscription.as_ref().map(|_| now.after(self.max_poll_interval / 2));
+        let ConsumerCore { fetcher, session, commits, initializer } = &self.core;
+        let keep_alive = session.max_poll_interval().map(|interval| now.after(interval / 2));
         let commit_check = commits.has_pending().then(|| now.after(ASYNC_COMMIT_CHECK_INTERVAL));
-        let auto_commit = commits.next_auto_commit().filter(|_| self.core.has_uncommitted_offsets());
+        let auto_commit = commits.next_auto_commit().filter(|_| fetcher.assignment().has_uncommitted_offsets());
         [keep_alive, commit_check, auto_commit, initializer.next_attempt()]
             .into_iter()
             .flatten()
@@ -315,10 +312,10 @@ impl Consumer {
     /// revokes partitions.
     #[doc(alias = "commitAsync")]
     pub fn commit_async(&mut self, callback: impl FnOnce(Result<()>) + Send + 'static) {
-        self.core.commit_async(Box::new(callback));
+        self.core.commits.commit_async(&mut self.core.fetcher, &self.core.session, Box::new(callback));
     }
 
-    /// Commits explicit offsets, given as an [`Offset`](crate::Offset), a [`Position`](crate::consumer::Position) or a
+    /// Commits explicit offsets, given as an [`Offset`](crate::Offset), a [`Position`] or a
     /// [`CommittedOffset`] with metadata.
     ///
     /// Each offset is that of the next record to read, and may be lower than the current committed offset. An
@@ -371,8 +368,134 @@ impl Consumer {
         let node = self.core.fetcher.node();
         node.check_open()?;
         let partitions = partitions.into_iter().map(Into::into).collect();
-        let offsets = node.fetch_offsets(&self.core.group, Some(partitions), false)?;
+        let offsets = node.fetch_offsets(self.core.session.group(), Some(partitions), false)?;
         Ok(offsets.into_iter().map(|(partition, committed)| (partition, committed.value.into())).collect())
+    }
+
+    /// Returns the offsets that [`Consumer::commit`] would commit, for use with
+    /// [`Transaction::send_offsets`](crate::producer::Transaction::send_offsets).
+    ///
+    /// The transaction commits them atomically with its records. It rejects them if:
+    ///
+    /// - The consumer has left the group or was replaced.
+    /// - [`auto_commit`](crate::consumer::ConsumerBuilder::auto_commit) is enabled, because that commits outside the transaction.
+    /// - A partition was revoked or lost before its consumed offsets were committed
+    ///   ([`Error::RevokedBeforeCommit`]). Its new owner reads those records again,
+    ///   so the transaction must abort. Any poll can revoke partitions, so this affects transactions that span several
+    ///   polls.
+    ///
+    /// This method waits for pending asynchronous commits. The consumer tracks only the most recently returned offsets,
+    /// so those from earlier calls may be committed again.
+    ///
+    /// Aborting the transaction does not rewind the consumer. To read the records again, call
+    /// [`Consumer::seek_to_committed`] or open a new consumer.
+    #[doc(alias = "sendOffsetsToTransaction")]
+    pub fn transaction_offsets(&mut self) -> TransactionOffsets {
+        self.core.commits.transaction_offsets(&mut self.core.fetcher, &self.core.session)
+    }
+}
+
+/// Seeking and pausing.
+impl Consumer {
+    /// Returns the position of the next fetch from a partition, looking up the committed offset if necessary.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::UnstableOffsetCommit`] if the position is not known yet because a
+    ///   transactional offset commit is pending.
+    /// - Any error of [`Reader::position`](crate::Reader::position).
+    /// - Any error from looking up the committed offset or resolving the start offset.
+    pub fn position(&mut self, topic: &str, partition: u32) -> Result<Position> {
+        self.core.position(topic, partition)
+    }
+
+    /// Sets a partition's fetch position to an [`Offset`](crate::Offset) or a saved [`Position`].
+    ///
+    /// The next fetch checks that the position is in range, and the next commit includes it. It is discarded if the
+    /// partition is unassigned first.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::UnknownTopic`] or
+    ///   [`Error::UnknownPartition`] if the partition does not exist.
+    /// - [`Error::NotAssigned`] if it is not currently assigned to this consumer.
+    /// - [`Error::OffsetOutOfRange`] if the offset is 2^63 or greater.
+    /// - [`Error::Closed`] if the log is closed.
+    pub fn seek(&mut self, topic: &str, partition: u32, position: impl Into<Position>) -> Result<()> {
+        self.core.fetcher.seek(topic, partition, position.into())
+    }
+
+    /// Seeks to the log start offset, which is evaluated lazily by the next fetch.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`Reader::seek_to_beginning`](crate::Reader::seek_to_beginning).
+    #[doc(alias = "seekToBeginning")]
+    pub fn seek_to_beginning<'a>(&mut self, partitions: impl Into<PartitionSelector<'a>>) -> Result<()> {
+        self.core.fetcher.seek_to(partitions.into(), StartOffset::Earliest)
+    }
+
+    /// Seeks past the last visible record of each selected partition, so that only new records are read.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`Reader::seek_to_end`](crate::Reader::seek_to_end).
+    #[doc(alias = "seekToEnd")]
+    pub fn seek_to_end<'a>(&mut self, partitions: impl Into<PartitionSelector<'a>>) -> Result<()> {
+        self.core.fetcher.seek_to(partitions.into(), StartOffset::Latest)
+    }
+
+    /// Seeks to the first record whose timestamp is at or after `timestamp` (milliseconds since the Unix epoch).
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`Reader::seek_to_time`](crate::Reader::seek_to_time).
+    #[doc(alias = "offsetsForTimes")]
+    pub fn seek_to_time<'a>(
+        &mut self,
+        partitions: impl Into<PartitionSelector<'a>>,
+        timestamp: Timestamp,
+    ) -> Result<()> {
+        self.core.fetcher.seek_to(partitions.into(), StartOffset::Time(timestamp))
+    }
+
+    /// Seeks to the group's committed offsets, or to the [`start_offset`](crate::consumer::ConsumerBuilder::start_offset) for
+    /// partitions that have none.
+    ///
+    /// Use this to read records again after aborting a transaction. A partition with a pending transactional offset
+    /// commit is not read until that transaction ends.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`Reader::seek_to_beginning`](crate::Reader::seek_to_beginning).
+    pub fn seek_to_committed<'a>(&mut self, partitions: impl Into<PartitionSelector<'a>>) -> Result<()> {
+        self.core.seek_to_committed(partitions.into())
+    }
+
+    /// Stops fetching from the selected partitions until [`Consumer::resume`] is called.
+    ///
+    /// They stay assigned and keep their positions. A partition that is revoked and assigned again is no longer paused.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`Reader::pause`](crate::Reader::pause).
+    pub fn pause<'a>(&mut self, partitions: impl Into<PartitionSelector<'a>>) -> Result<()> {
+        self.core.fetcher.set_paused(partitions.into(), true)
+    }
+
+    /// Resumes fetching from the selected partitions.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`Consumer::pause`].
+    pub fn resume<'a>(&mut self, partitions: impl Into<PartitionSelector<'a>>) -> Result<()> {
+        self.core.fetcher.set_paused(partitions.into(), false)
+    }
+
+    /// Returns the paused partitions, sorted by topic and partition.
+    #[must_use]
+    pub fn paused(&self) -> Vec<TopicPartition> {
+        self.core.fetcher.paused()
     }
 }
 
@@ -381,7 +504,7 @@ impl Consumer {
     /// Returns the partitions assigned as of the last poll, sorted by topic and partition.
     #[must_use]
     pub fn assignment(&self) -> Vec<TopicPartition> {
-        self.core.fetcher.assignment().states().iter().map(TopicPartitionState::topic_partition).collect()
+        self.core.fetcher.assignment().partitions()
     }
 
     /// Returns the partition that caused the last poll's error, so that you can seek or pause it.
@@ -419,16 +542,7 @@ impl Consumer {
 
     fn resubscribe(&mut self, subscription: Subscription) -> Result<()> {
         self.core.fetcher.node().check_open()?;
-        let Some(group_subscription) = &mut self.core.subscription else {
-            let reason = "a consumer with manually assigned partitions cannot subscribe to topics".to_owned();
-            return Err(Error::InvalidConfig { setting: "subscribe", reason });
-        };
-        let details = with_validated_subscription(&group_subscription.settings.details, subscription)?;
-        if let Some(membership) = group_subscription.membership() {
-            membership.subscribe(details.subscription.clone());
-        }
-        group_subscription.settings.details = details;
-        Ok(())
+        self.core.session.subscribe(subscription)
     }
 
     /// Returns the member id, or `None` if the consumer is not currently a group member.
@@ -437,8 +551,7 @@ impl Consumer {
     /// id.
     #[must_use]
     pub fn member_id(&self) -> Option<String> {
-        let membership = self.core.subscription.as_ref().and_then(|subscription| subscription.membership());
-        membership.and_then(|membership| membership.identity()).map(|identity| identity.member_id)
+        self.core.session.membership()?.identity().map(|identity| identity.member_id)
     }
 
     /// Closes the consumer and leaves the group.
@@ -456,14 +569,14 @@ impl Consumer {
     pub fn close(mut self) -> Result<()> {
         // Commits are rejected once the member has left.
         self.core.wait_for_pending_commits();
-        self.leave_group()
+        self.rebalancer.leave_group(&mut self.core)
     }
 }
 
 impl fmt::Debug for Consumer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Consumer")
-            .field("group", &self.core.group)
+            .field("group", &self.core.session.group())
             .field("assignment", self.core.fetcher.assignment())
             .finish_non_exhaustive()
     }

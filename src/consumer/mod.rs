@@ -18,18 +18,19 @@
 
 mod builder;
 mod commit_manager;
+mod committed_offset;
 mod consumer_records;
 mod core;
 mod fetcher;
+mod group_session;
 mod handle;
 mod poll_waiter;
 mod position;
 mod position_initializer;
 mod reader;
 mod rebalance;
-mod seek;
 mod subscription_state;
-mod transaction_offsets;
+mod txn_offset_tracker;
 mod waker;
 
 #[cfg(all(test, not(loom)))]
@@ -37,7 +38,7 @@ mod tests;
 
 pub use crate::group::{Assignor, TransactionOffsets};
 pub use builder::ConsumerBuilder;
-pub use commit_manager::CommittedOffset;
+pub use committed_offset::CommittedOffset;
 pub use consumer_records::ConsumerRecords;
 pub use handle::Consumer;
 pub use position::{OffsetResetPolicy, Position, StartOffset};

@@ -24,6 +24,20 @@ pub(super) trait Pollable {
     fn next_wakeup(&self, deadline: MonotonicTime) -> MonotonicTime;
 }
 
+impl Pollable for Fetcher {
+    fn fetcher(&self) -> &Fetcher {
+        self
+    }
+
+    fn poll_once(&mut self) -> Result<FetchOutcome> {
+        self.fetch()
+    }
+
+    fn next_wakeup(&self, deadline: MonotonicTime) -> MonotonicTime {
+        deadline
+    }
+}
+
 /// Polls until records are available, `timeout` expires or the waker interrupts the wait.
 pub(super) fn poll(client: &mut impl Pollable, timeout: Duration) -> Result<ConsumerRecords> {
     let deadline = client.fetcher().now().after(timeout);

@@ -8,7 +8,7 @@ use super::consumer_records::ConsumerRecords;
 use super::fetcher::{FetchOptions, Fetcher};
 use super::poll_waiter;
 use super::position::{OffsetResetPolicy, Position, StartOffset};
-use super::subscription_state::{PartitionSelector, TopicPartitionState};
+use super::subscription_state::PartitionSelector;
 use super::waker::PollWaker;
 use crate::error::{Error, Result};
 use crate::node::Node;
@@ -333,8 +333,7 @@ impl Reader {
     /// Returns the partitions assigned as of the last poll or seek, sorted by topic and partition.
     #[must_use]
     pub fn assignment(&self) -> Vec<TopicPartition> {
-        let states = self.fetcher.assignment().states().iter();
-        states.map(TopicPartitionState::topic_partition).collect()
+        self.fetcher.assignment().partitions()
     }
 
     /// Returns the partition that caused the last poll's error, so that you can seek or pause it.

@@ -11,18 +11,17 @@
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 
-use super::commit_manager::{CommittedOffset, PartitionOffsets};
+use super::committed_offset::{CommittedOffset, to_partition_offsets};
 use super::core::ConsumerCore;
-use super::handle::Consumer;
 use super::position::Position;
 use super::subscription_state::TopicPartitionState;
 use crate::error::Result;
 use crate::group::{AssignmentChanges, PartitionSet};
 use crate::types::TopicPartition;
 
-/// Callbacks for changes to a [`Consumer`]'s assignment. Equivalent to Kafka's `ConsumerRebalanceListener`.
+/// Callbacks for changes to a [`Consumer`](crate::Consumer)'s assignment. Equivalent to Kafka's `ConsumerRebalanceListener`.
 ///
-/// The callbacks run during a poll or [`Consumer::close`]. An error does not stop the rebalance: the change is applied,
+/// The callbacks run during a poll or [`Consumer::close`](crate::Consumer::close). An error does not stop the rebalance: the change is applied,
 /// and the call then returns the error.
 ///
 /// ```
@@ -122,21 +121,21 @@ pub struct RebalanceContext<'c> {
 }
 
 impl RebalanceContext<'_> {
-    /// Commits the current positions, like [`Consumer::commit`].
+    /// Commits the current positions, like [`Consumer::commit`](crate::Consumer::commit).
     ///
     /// # Errors
     ///
-    /// Returns the same errors as [`Consumer::commit`]. Always fails in [`RebalanceListener::on_partitions_lost`].
+    /// Returns the same errors as [`Consumer::commit`](crate::Consumer::commit). Always fails in [`RebalanceListener::on_partitions_lost`].
     pub fn commit(&mut self) -> Result<()> {
         self.check_not_lost()?;
         self.core.commit()
     }
 
-    /// Commits explicit offsets, like [`Consumer::commit_offsets`].
+    /// Commits explicit offsets, like [`Consumer::commit_offsets`](crate::Consumer::commit_offsets).
     ///
     /// # Errors
     ///
-    /// Returns the same errors as [`Consumer::commit_offsets`]. Always fails in
+    /// Returns the same errors as [`Consumer::commit_offsets`](crate::Consumer::commit_offsets). Always fails in
     /// [`RebalanceListener::on_partitions_lost`].
     pub fn commit_offsets(
         &mut self,
@@ -150,7 +149,7 @@ impl RebalanceContext<'_> {
     ///
     /// # Errors
     ///
-    /// Returns the same errors as [`Consumer::position`].
+    /// Returns the same errors as [`Consumer::position`](crate::Consumer::position).
     pub fn position(&mut self, topic: &str, partition: u32) -> Result<Position> {
         self.core.position(topic, partition)
     }
@@ -159,22 +158,22 @@ impl RebalanceContext<'_> {
     ///
     /// # Errors
     ///
-    /// Returns the same errors as [`Consumer::seek`].
+    /// Returns the same errors as [`Consumer::seek`](crate::Consumer::seek).
     pub fn seek(&mut self, topic: &str, partition: u32, position: impl Into<Position>) -> Result<()> {
         self.core.fetcher.seek(topic, partition, position.into())
     }
 
-    /// Stops fetching from a partition until [`Consumer::resume`] is called.
+    /// Stops fetching from a partition until [`Consumer::resume`](crate::Consumer::resume) is called.
     ///
     /// # Errors
     ///
-    /// Returns the same errors as [`Consumer::pause`].
+    /// Returns the same errors as [`Consumer::pause`](crate::Consumer::pause).
     pub fn pause(&mut self, topic: &str, partition: u32) -> Result<()> {
         self.core.fetcher.set_paused((topic, partition).into(), true)
     }
 
     fn check_not_lost(&self) -> Result<()> {
-        if self.is_lost { Err(self.core.not_a_member_error()) } else { Ok(()) }
+        if self.is_lost { Err(self.core.session.not_a_member_error()) } else { Ok(()) }
     }
 }
 
@@ -184,13 +183,6 @@ impl fmt::Debug for RebalanceContext<'_> {
     }
 }
 
-/// Converts offsets to the coordinator's representation.
-pub(super) fn to_partition_offsets(
-    offsets: impl IntoIterator<Item = (impl Into<TopicPartition>, impl Into<CommittedOffset>)>,
-) -> PartitionOffsets {
-    offsets.into_iter().map(|(partition, offset)| (partition.into(), offset.into().into())).collect()
-}
-
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum RebalanceEvent {
     Assigned,
@@ -198,89 +190,108 @@ enum RebalanceEvent {
     Lost,
 }
 
-impl Consumer {
+/// Applies assignment changes to a consumer and notifies its listener.
+pub(super) struct Rebalancer {
+    listener: Option<Box<dyn RebalanceListener>>,
+}
+
+impl Rebalancer {
+    pub(super) fn new(listener: Option<Box<dyn RebalanceListener>>) -> Self {
+        Self { listener }
+    }
+
     /// Applies any pending assignment changes.
-    pub(super) fn rebalance(&mut self) -> Result<()> {
-        let Some(membership) = self.core.ensure_joined()? else { return Ok(()) };
+    pub(super) fn rebalance(&mut self, core: &mut ConsumerCore) -> Result<()> {
+        let Some(membership) = core.session.ensure_joined(&mut core.fetcher)? else { return Ok(()) };
         let pending = membership.pending_changes();
-        let revoke_result = self.prepare_revocation(&pending.revoked);
+        let revoke_result = self.prepare_revocation(core, &pending.revoked);
         match membership.on_poll(&pending.revoked) {
-            Ok(changes) if is_unchanged(&changes) && !self.core.should_retry_unresolved() => revoke_result,
-            Ok(changes) => revoke_result.and(self.apply_changes(&changes, &pending.revoked)),
+            Ok(changes) if is_unchanged(&changes) && !core.session.should_retry_unresolved(&core.fetcher) => {
+                revoke_result
+            }
+            Ok(changes) => revoke_result.and(self.apply_changes(core, &changes, &pending.revoked)),
             Err(error) => {
-                drop(self.lose_all_partitions(&pending.revoked));
+                drop(self.lose_all_partitions(core, &pending.revoked));
                 Err(error)
             }
         }
     }
 
     /// Finishes commits and notifies the listener before `revoked` is released.
-    fn prepare_revocation(&mut self, revoked: &PartitionSet) -> Result<()> {
+    fn prepare_revocation(&mut self, core: &mut ConsumerCore, revoked: &PartitionSet) -> Result<()> {
         if revoked.is_empty() {
             return Ok(());
         }
-        let partitions = self.core.fetcher.assigned_among(revoked);
+        let partitions = core.fetcher.assigned_among(revoked);
         // A commit that is retried later could overwrite the next owner's offsets.
-        self.core.wait_for_pending_commits();
-        let commit_result = self.auto_commit_now();
-        commit_result.and(self.notify_listener(RebalanceEvent::Revoked, &partitions))
+        core.wait_for_pending_commits();
+        let commit_result = core.auto_commit_now();
+        commit_result.and(self.notify_listener(core, RebalanceEvent::Revoked, &partitions))
     }
 
     /// Applies `changes`. The listener already knows about `revoked`, so those partitions are not reported as lost.
-    fn apply_changes(&mut self, changes: &AssignmentChanges, revoked: &PartitionSet) -> Result<()> {
-        let lost = self.core.fetcher.assigned_among(&changes.lost.difference(revoked));
-        let listener_result = self.handle_lost_partitions(&lost, |core| core.unassign(&changes.lost));
-        self.core.unassign(&changes.revoked);
-        let assigned = self.core.assign(&changes.assigned);
+    fn apply_changes(
+        &mut self,
+        core: &mut ConsumerCore,
+        changes: &AssignmentChanges,
+        revoked: &PartitionSet,
+    ) -> Result<()> {
+        let lost = core.fetcher.assigned_among(&changes.lost.difference(revoked));
+        let listener_result = self.handle_lost_partitions(core, &lost, |core| core.unassign(&changes.lost));
+        core.unassign(&changes.revoked);
+        let assigned = core.session.assign(&mut core.fetcher, &changes.assigned);
         if assigned.is_empty() {
             return listener_result;
         }
-        self.core.initializer.schedule_now();
-        let init_result = self.core.maybe_initialize_positions();
-        listener_result.and(init_result).and(self.notify_listener(RebalanceEvent::Assigned, &assigned))
+        core.initializer.schedule_now();
+        let init_result = core.maybe_initialize_positions();
+        listener_result.and(init_result).and(self.notify_listener(core, RebalanceEvent::Assigned, &assigned))
     }
 
     /// Unassigns everything after the membership has ended. Partitions in `revoked` are not reported again.
-    fn lose_all_partitions(&mut self, revoked: &PartitionSet) -> Result<()> {
-        let states = self.core.fetcher.assignment().states().iter();
+    fn lose_all_partitions(&mut self, core: &mut ConsumerCore, revoked: &PartitionSet) -> Result<()> {
+        let states = core.fetcher.assignment().states().iter();
         let partitions: Vec<_> =
             states.filter(|state| !state.is_in(revoked)).map(TopicPartitionState::topic_partition).collect();
-        self.handle_lost_partitions(&partitions, ConsumerCore::unassign_all)
+        self.handle_lost_partitions(core, &partitions, ConsumerCore::unassign_all)
     }
 
     /// Notifies the listener, then calls `unassign` even if the listener panics, because lost partitions must not be
     /// read.
     fn handle_lost_partitions(
         &mut self,
+        core: &mut ConsumerCore,
         lost: &[TopicPartition],
         unassign: impl FnOnce(&mut ConsumerCore),
     ) -> Result<()> {
-        let listener_result = catch_unwind(AssertUnwindSafe(|| self.notify_listener(RebalanceEvent::Lost, lost)));
-        unassign(&mut self.core);
+        let listener_result = catch_unwind(AssertUnwindSafe(|| self.notify_listener(core, RebalanceEvent::Lost, lost)));
+        unassign(core);
         listener_result.unwrap_or_else(|panic| resume_unwind(panic))
     }
 
     /// Releases all partitions and leaves the group.
-    pub(super) fn leave_group(&mut self) -> Result<()> {
-        let membership = self.core.subscription.as_ref().and_then(|subscription| subscription.membership()).cloned();
-        let Some(membership) = membership else { return self.auto_commit_now() };
+    pub(super) fn leave_group(&mut self, core: &mut ConsumerCore) -> Result<()> {
+        let membership = core.session.membership().cloned();
+        let Some(membership) = membership else { return core.auto_commit_now() };
         let is_member = membership.identity().is_some();
         let release_result = if is_member {
-            let commit_result = self.auto_commit_now();
-            commit_result.and(self.notify_listener(RebalanceEvent::Revoked, &self.assignment()))
+            let commit_result = core.auto_commit_now();
+            let partitions = core.fetcher.assignment().partitions();
+            commit_result.and(self.notify_listener(core, RebalanceEvent::Revoked, &partitions))
         } else {
-            self.lose_all_partitions(&PartitionSet::default())
+            self.lose_all_partitions(core, &PartitionSet::default())
         };
         release_result.and(membership.close())
     }
 
-    fn auto_commit_now(&mut self) -> Result<()> {
-        if self.core.commits.auto_commit_interval.is_some() { self.core.commit() } else { Ok(()) }
-    }
-
-    fn notify_listener(&mut self, event: RebalanceEvent, partitions: &[TopicPartition]) -> Result<()> {
+    fn notify_listener(
+        &mut self,
+        core: &mut ConsumerCore,
+        event: RebalanceEvent,
+        partitions: &[TopicPartition],
+    ) -> Result<()> {
         let Some(listener) = self.listener.as_mut().filter(|_| !partitions.is_empty()) else { return Ok(()) };
-        let mut context = RebalanceContext { core: &mut self.core, is_lost: event == RebalanceEvent::Lost };
+        let mut context = RebalanceContext { core, is_lost: event == RebalanceEvent::Lost };
         match event {
             RebalanceEvent::Assigned => listener.on_partitions_assigned(&mut context, partitions),
             RebalanceEvent::Revoked => listener.on_partitions_revoked(&mut context, partitions),

@@ -14,6 +14,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use super::committed_offset::PartitionOffsets;
 use super::position::{FetchPosition, Position};
 use crate::error::{Error, Result};
 use crate::group::PartitionSet;
@@ -224,6 +225,29 @@ impl SubscriptionState {
 
     pub(super) fn state_mut(&mut self, index: usize) -> &mut TopicPartitionState {
         &mut self.states[index]
+    }
+
+    /// Returns the assigned partitions in sorted order.
+    pub(super) fn partitions(&self) -> Vec<TopicPartition> {
+        self.states.iter().map(TopicPartitionState::topic_partition).collect()
+    }
+
+    pub(super) fn is_paused(&self, partition: &TopicPartition) -> bool {
+        self.index_of(&partition.topic, partition.partition).is_some_and(|index| self.states[index].paused)
+    }
+
+    pub(super) fn has_uncommitted_offsets(&self) -> bool {
+        self.states.iter().any(|state| state.uncommitted_position().is_some())
+    }
+
+    /// Caches `offsets` as committed, or clears the cached values if `is_committed` is false.
+    pub(super) fn update_committed(&mut self, offsets: &PartitionOffsets, is_committed: bool) {
+        for (partition, position) in offsets {
+            if let Some(index) = self.index_of(&partition.topic, partition.partition) {
+                let position = Position { offset: position.offset, leader_epoch: position.leader_epoch };
+                self.states[index].committed = is_committed.then_some(position);
+            }
+        }
     }
 
     /// Assigns all current and future partitions of `topic`. `initial_position` applies only to the current ones.

@@ -98,7 +98,7 @@ fn pending_commits_complete_before_revocation() {
     commit_at(&mut consumer, 5, &events);
     assert_eq!(events.take(), [""; 0]);
     // Simulate a response that arrives after the poll has checked its pending commits.
-    consumer.rebalance().unwrap();
+    consumer.rebalancer.rebalance(&mut consumer.core).unwrap();
     assert_eq!(events.take(), ["5 committed", "1 revoked"]);
 }
 
@@ -113,7 +113,7 @@ fn commit_for_lost_partitions_is_not_retried() {
     fixture.remove_member(member);
     run_heartbeats(&fixture);
     // Rebalance without checking pending commits first. The rejoined member may commit only its new assignment.
-    consumer.rebalance().unwrap();
+    consumer.rebalancer.rebalance(&mut consumer.core).unwrap();
     assert!(consumer.member_id().is_some());
     for _ in 0..3 {
         consumer.poll(Duration::ZERO).unwrap();
@@ -136,7 +136,11 @@ fn retry_does_not_overwrite_later_commit() {
     // Simulate other threads making progress after `commit_async` has found the first commit still pending.
     fixture.describe_group();
     run_heartbeats(&fixture);
-    consumer.core.begin_commit(Box::new(record_result(6, &events)));
+    consumer.core.commits.begin_commit(
+        &mut consumer.core.fetcher,
+        &consumer.core.session,
+        Box::new(record_result(6, &events)),
+    );
     consumer.poll(Duration::ZERO).unwrap();
     consumer.close().unwrap();
     assert_eq!(events.take(), ["5 committed", "6 committed", "2 revoked"]);

@@ -1,0 +1,73 @@
+//! The public form of a committed offset, and its conversions.
+
+use super::position::Position;
+use crate::group;
+use crate::types::{LeaderEpoch, Offset, TopicPartition};
+
+/// A consumer group's committed offset for one partition. Equivalent to Kafka's `OffsetAndMetadata`.
+///
+/// ```
+/// use taffrail::consumer::CommittedOffset;
+/// use taffrail::Offset;
+/// let plain = CommittedOffset::from(Offset(40));
+/// let annotated = CommittedOffset::from(Offset(40)).metadata("May invoices processed");
+/// assert_eq!(plain.offset, annotated.offset);
+/// ```
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+#[doc(alias = "OffsetAndMetadata")]
+pub struct CommittedOffset {
+    /// The offset of the next record to read, which is one past the last processed record.
+    pub offset: Offset,
+    /// The leader epoch of the preceding record, as in [`Position`]. `None` disables truncation detection.
+    pub leader_epoch: Option<LeaderEpoch>,
+    /// Application-defined metadata of at most 4,096 bytes. Kafka: `offset.metadata.max.bytes`.
+    pub metadata: String,
+}
+
+impl CommittedOffset {
+    /// Sets the application-defined metadata.
+    #[must_use]
+    pub fn metadata(mut self, metadata: impl Into<String>) -> Self {
+        self.metadata = metadata.into();
+        self
+    }
+
+    /// Returns the offset and leader epoch as a position to seek to.
+    #[must_use]
+    pub fn position(&self) -> Position {
+        Position { offset: self.offset, leader_epoch: self.leader_epoch }
+    }
+}
+
+impl From<Offset> for CommittedOffset {
+    fn from(offset: Offset) -> Self {
+        Position::from(offset).into()
+    }
+}
+
+impl From<Position> for CommittedOffset {
+    fn from(Position { offset, leader_epoch }: Position) -> Self {
+        Self { offset, leader_epoch, metadata: String::new() }
+    }
+}
+
+impl From<group::OffsetAndMetadata> for CommittedOffset {
+    fn from(group::OffsetAndMetadata { offset, leader_epoch, metadata }: group::OffsetAndMetadata) -> Self {
+        Self { offset, leader_epoch, metadata }
+    }
+}
+
+impl From<CommittedOffset> for group::OffsetAndMetadata {
+    fn from(CommittedOffset { offset, leader_epoch, metadata }: CommittedOffset) -> Self {
+        Self { offset, leader_epoch, metadata }
+    }
+}
+
+pub(super) type PartitionOffsets = Vec<(TopicPartition, group::OffsetAndMetadata)>;
+
+/// Converts offsets to the coordinator's representation.
+pub(super) fn to_partition_offsets(
+    offsets: impl IntoIterator<Item = (impl Into<TopicPartition>, impl Into<CommittedOffset>)>,
+) -> PartitionOffsets {
+    offsets.into_iter().map(|(partition, offset)| (partition.into(), offset.into().into())).collect()
+}

@@ -1,0 +1,179 @@
+//! A consumer's relationship with its group: subscription, membership and the identity it commits with.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::fetcher::Fetcher;
+use crate::error::{Error, Result};
+use crate::group::{
+    Epoch, MemberConfig, MemberDetails, MemberIdentity, PartitionSet, Subscription, check_details, check_timeout,
+};
+use crate::node::MembershipManager;
+use crate::types::TopicPartition;
+
+/// The group that a consumer commits to, and its membership if it subscribes to topics.
+pub(super) struct GroupSession {
+    group: String,
+    /// `None` if partitions are assigned manually.
+    subscription: Option<GroupSubscription>,
+}
+
+/// A consumer's group settings and, from the first poll on, its membership.
+struct GroupSubscription {
+    settings: MemberConfig,
+    membership: Option<Arc<MembershipManager>>,
+    /// The member id at the last assignment, or empty if there was none.
+    member_id: String,
+    /// Assigned partitions that are not open on this node yet.
+    unresolved: PartitionSet,
+    /// The topic metadata version at which `unresolved` was last checked.
+    metadata_version: u64,
+}
+
+impl GroupSession {
+    /// Creates a session without joining the group. `settings` is `None` if partitions are assigned manually.
+    pub(super) fn new(group: String, settings: Option<MemberConfig>) -> Self {
+        let subscription = settings.map(|settings| GroupSubscription {
+            settings,
+            membership: None,
+            member_id: String::new(),
+            unresolved: PartitionSet::default(),
+            metadata_version: 0,
+        });
+        Self { group, subscription }
+    }
+
+    pub(super) fn group(&self) -> &str {
+        &self.group
+    }
+
+    /// Returns `None` if partitions are assigned manually.
+    pub(super) fn max_poll_interval(&self) -> Option<Duration> {
+        Some(self.subscription.as_ref()?.settings.max_poll_interval)
+    }
+
+    pub(super) fn membership(&self) -> Option<&Arc<MembershipManager>> {
+        self.subscription.as_ref()?.membership.as_ref()
+    }
+
+    /// Returns the membership, joining the group on first use. Returns `None` if partitions are assigned manually.
+    pub(super) fn ensure_joined(&mut self, fetcher: &mut Fetcher) -> Result<Option<Arc<MembershipManager>>> {
+        let Some(subscription) = &mut self.subscription else { return Ok(None) };
+        if let Some(membership) = &subscription.membership {
+            return Ok(Some(Arc::clone(membership)));
+        }
+        let membership = MembershipManager::join(fetcher.node(), subscription.settings.clone(), fetcher.signal())?;
+        fetcher.set_membership(Arc::clone(&membership));
+        subscription.membership = Some(Arc::clone(&membership));
+        Ok(Some(membership))
+    }
+
+    /// Returns the identity to commit with, or `None` if partitions are assigned manually.
+    ///
+    /// Fails if the consumer is not currently a member, or has not yet processed the loss of its partitions.
+    pub(super) fn member_identity(&self) -> Result<Option<MemberIdentity>> {
+        let Some(subscription) = &self.subscription else { return Ok(None) };
+        let identity = subscription.membership.as_ref().and_then(|membership| membership.identity());
+        identity.map(Some).ok_or_else(|| self.not_a_member_error())
+    }
+
+    /// Returns the member identity, or one that the coordinator will reject if the consumer may not commit.
+    pub(super) fn identity_for_transaction(&self) -> Option<MemberIdentity> {
+        let invalid_identity = |subscription: &GroupSubscription| {
+            let instance_id = subscription.settings.details.instance_id.clone();
+            MemberIdentity { member_id: String::new(), instance_id, epoch: Epoch::default() }
+        };
+        self.member_identity().unwrap_or_else(|_| self.subscription.as_ref().map(invalid_identity))
+    }
+
+    /// Returns the membership's fatal error if there is one, otherwise `UnknownMemberId`.
+    pub(super) fn not_a_member_error(&self) -> Error {
+        let subscription = self.subscription.as_ref();
+        let failure = self.membership().and_then(|membership| membership.fatal_error());
+        failure.unwrap_or_else(|| {
+            let member = subscription.map(|subscription| subscription.member_id.clone()).unwrap_or_default();
+            Error::UnknownMemberId { group: self.group.clone(), member }
+        })
+    }
+
+    /// Validates `subscription` and replaces the current one with it.
+    pub(super) fn subscribe(&mut self, subscription: Subscription) -> Result<()> {
+        let Some(group_subscription) = &mut self.subscription else {
+            let reason = "a consumer with manually assigned partitions cannot subscribe to topics".to_owned();
+            return Err(Error::InvalidConfig { setting: "subscribe", reason });
+        };
+        let details = with_validated_subscription(&group_subscription.settings.details, subscription)?;
+        if let Some(membership) = &group_subscription.membership {
+            membership.subscribe(details.subscription.clone());
+        }
+        group_subscription.settings.details = details;
+        Ok(())
+    }
+
+    /// Returns whether there are unresolved partitions and the metadata has changed since they were checked.
+    pub(super) fn should_retry_unresolved(&self, fetcher: &Fetcher) -> bool {
+        let version = fetcher.node().topics_version();
+        self.subscription
+            .as_ref()
+            .is_some_and(|subscription| !subscription.unresolved.is_empty() && subscription.metadata_version != version)
+    }
+
+    /// Assigns those of `partitions` and of the unresolved partitions that are open on this node.
+    ///
+    /// Returns the newly assigned partitions in sorted order. Their positions are not initialized yet.
+    pub(super) fn assign(&mut self, fetcher: &mut Fetcher, partitions: &PartitionSet) -> Vec<TopicPartition> {
+        let Some(subscription) = &mut self.subscription else { return Vec::new() };
+        let identity = subscription.membership.as_ref().and_then(|membership| membership.identity());
+        subscription.member_id =
+            identity.map_or_else(|| std::mem::take(&mut subscription.member_id), |identity| identity.member_id);
+        // Read the version before the topics, so that a concurrent change triggers another check.
+        subscription.metadata_version = fetcher.node().topics_version();
+        let topics = fetcher.node().topics();
+        let mut assigned = Vec::new();
+        for (topic_id, indexes) in std::mem::take(&mut subscription.unresolved).union(partitions).topics() {
+            let topic = topics.values().find(|topic| topic.id == topic_id);
+            for &partition in indexes {
+                match topic.map(|topic| fetcher.assignment_mut().assign_uninitialized(topic, partition)) {
+                    Some(Ok(topic_partition)) => assigned.push(topic_partition),
+                    Some(Err(_)) | None => drop(subscription.unresolved.insert(topic_id, partition)),
+                }
+            }
+        }
+        assigned.sort();
+        assigned
+    }
+
+    /// Stops waiting for `partitions` to be opened on this node.
+    pub(super) fn remove_unresolved(&mut self, partitions: &PartitionSet) {
+        if let Some(subscription) = &mut self.subscription {
+            subscription.unresolved = subscription.unresolved.difference(partitions);
+        }
+    }
+
+    pub(super) fn clear_unresolved(&mut self) {
+        if let Some(subscription) = &mut self.subscription {
+            subscription.unresolved = PartitionSet::default();
+        }
+    }
+}
+
+/// Returns a validated copy of `details` with its subscription replaced.
+pub(super) fn with_validated_subscription(
+    details: &MemberDetails,
+    subscription: Subscription,
+) -> Result<MemberDetails> {
+    if subscription.pattern.as_deref() == Some("") {
+        let reason = "the pattern must not be empty".to_owned();
+        return Err(Error::InvalidPattern { pattern: String::new(), reason });
+    }
+    if subscription == Subscription::default() {
+        let reason = "subscribe to at least one topic or assign at least one partition".to_owned();
+        return Err(Error::InvalidConfig { setting: "subscribe", reason });
+    }
+    let details = MemberDetails { subscription, ..details.clone() };
+    check_details(&details)?;
+    if let Some(timeout) = details.session_timeout {
+        check_timeout("session_timeout", timeout)?;
+    }
+    Ok(details)
+}

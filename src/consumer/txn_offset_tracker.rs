@@ -1,0 +1,85 @@
+//! Tracks offsets passed to a transaction, so that the consumer does not commit them a second time.
+//!
+//! Only the most recent set of offsets is tracked. No new owner reads a partition while a transactional commit is
+//! pending for it. The transaction's outcome must be applied before partitions are unassigned, positions are
+//! initialized or other offsets are committed.
+
+use super::committed_offset::PartitionOffsets;
+use super::position::Position;
+use super::subscription_state::{SubscriptionState, TopicPartitionState};
+use crate::group::TxnOffsetsStatus;
+use crate::types::TopicPartition;
+
+/// Tracks the consumed offsets that a transaction commits, and those that it no longer can.
+#[derive(Default)]
+pub(super) struct TxnOffsetTracker {
+    /// The offsets most recently returned by `Consumer::transaction_offsets`.
+    pending: Option<PendingTxnOffsets>,
+    /// A partition that was revoked or lost while it had consumed but uncommitted records.
+    revoked_before_commit: Option<TopicPartition>,
+}
+
+impl TxnOffsetTracker {
+    /// Starts tracking `offsets`, and returns the handle through which the transaction reports its outcome.
+    pub(super) fn track(&mut self, offsets: PartitionOffsets) -> TxnOffsetsStatus {
+        let status = TxnOffsetsStatus::default();
+        self.pending = Some(PendingTxnOffsets { status: status.clone(), offsets });
+        status
+    }
+
+    pub(super) fn revoked_before_commit(&self) -> Option<&TopicPartition> {
+        self.revoked_before_commit.as_ref()
+    }
+
+    pub(super) fn clear_revoked(&mut self) {
+        self.revoked_before_commit = None;
+    }
+
+    /// Applies the outcome of the pending transactional commit, if known. Must run before any other update of the
+    /// cached committed offsets.
+    pub(super) fn apply_outcome(&mut self, assignment: &mut SubscriptionState) {
+        if let Some(pending) = self.pending.take_if(|pending| pending.status.is_committed()) {
+            assignment.update_committed(&pending.offsets, true);
+        }
+        // The rejected transaction has to abort, which discards its output for the revoked partition.
+        if self.pending.take_if(|pending| pending.status.is_rejected()).is_some() {
+            self.revoked_before_commit = None;
+        }
+    }
+
+    /// Records whether a partition that is about to be unassigned has consumed but uncommitted records. A transaction
+    /// must not commit their output without their offsets.
+    pub(super) fn track_revoked(
+        &mut self,
+        assignment: &mut SubscriptionState,
+        is_revoked: impl Fn(&TopicPartitionState) -> bool,
+    ) {
+        self.apply_outcome(assignment);
+        if self.revoked_before_commit.is_some() {
+            return;
+        }
+        let pending = self.pending.as_ref().filter(|pending| pending.status.is_accepted());
+        let has_uncommitted_records = |state: &&TopicPartitionState| {
+            let position = state.uncommitted_position().filter(|_| state.has_returned_records && is_revoked(state));
+            position.is_some_and(|position| !pending.is_some_and(|pending| pending.covers(state, position)))
+        };
+        self.revoked_before_commit =
+            assignment.states().iter().find(has_uncommitted_records).map(TopicPartitionState::topic_partition);
+    }
+}
+
+/// Offsets that a transaction may commit, with a handle to observe the outcome.
+struct PendingTxnOffsets {
+    status: TxnOffsetsStatus,
+    /// Sorted by topic and partition.
+    offsets: PartitionOffsets,
+}
+
+impl PendingTxnOffsets {
+    /// Returns whether these offsets contain `position` for the given partition.
+    fn covers(&self, state: &TopicPartitionState, position: Position) -> bool {
+        let search =
+            self.offsets.binary_search_by(|(partition, _)| (&*partition.topic, partition.partition).cmp(&state.key()));
+        search.is_ok_and(|index| self.offsets[index].1.offset == position.offset)
+    }
+}
