@@ -9,12 +9,10 @@
 //! in-flight batch completes it with an error.
 
 use std::fmt;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
-use super::linger_queue::BatchId;
-use super::partition_queue::{PartitionQueue, is_too_large};
+use super::partition_queue::{BatchCompletion, BatchMetadata, is_too_large};
 use crate::error::{Error, Result};
-use crate::partition::AppendTicket;
 use crate::types::{Acks, Offset, Timestamp};
 
 /// The partition, offset and timestamp of an acknowledged record.
@@ -43,8 +41,8 @@ pub struct Delivery {
 }
 
 impl Delivery {
-    pub(super) fn new(batch: &Arc<BatchCompletion>, index: u32, timestamp: Timestamp) -> Self {
-        Self { batch: Arc::clone(batch), index, timestamp }
+    pub(super) fn new(batch: Arc<BatchCompletion>, index: u32, timestamp: Timestamp) -> Self {
+        Self { batch, index, timestamp }
     }
 
     /// Returns the index of the partition that the record was sent to.
@@ -78,7 +76,7 @@ impl Delivery {
     /// Returns the result of [`Self::wait`] if it is available without appending, syncing or blocking.
     #[must_use]
     pub fn try_wait(&self) -> Option<Result<RecordMetadata>> {
-        let appended = match self.batch.result.get()? {
+        let appended = match self.batch.result()? {
             Ok(appended) => *appended,
             Err(error) => return Some(Err(error.clone())),
         };
@@ -100,7 +98,7 @@ impl Delivery {
 
     /// Returns the error if the record's batch was rejected as too large.
     pub(super) fn size_error(&self) -> Option<Error> {
-        let result = self.batch.result.get()?;
+        let result = self.batch.result()?;
         result.as_ref().err().filter(|error| is_too_large(error)).cloned()
     }
 }
@@ -110,49 +108,7 @@ impl fmt::Debug for Delivery {
         f.debug_struct("Delivery")
             .field("partition", &self.partition())
             .field("index", &self.index)
-            .field("result", &self.batch.result.get())
+            .field("result", &self.batch.result())
             .finish_non_exhaustive()
-    }
-}
-
-/// The result of successfully appending a batch.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct BatchMetadata {
-    pub(super) base_offset: Offset,
-    /// The timestamp of all records in the batch, if the topic uses `LogAppendTime`.
-    pub(super) append_time: Option<Timestamp>,
-    pub(super) ticket: AppendTicket,
-}
-
-/// The result of a batch, shared by the deliveries of its records.
-pub(super) struct BatchCompletion {
-    queue: Arc<PartitionQueue>,
-    id: BatchId,
-    result: OnceLock<Result<BatchMetadata>>,
-}
-
-impl BatchCompletion {
-    pub(super) fn new(queue: &Arc<PartitionQueue>, id: BatchId) -> Arc<Self> {
-        Arc::new(Self { queue: Arc::clone(queue), id, result: OnceLock::new() })
-    }
-
-    pub(super) fn id(&self) -> BatchId {
-        self.id
-    }
-
-    /// Sets the result, unless it is already set.
-    pub(super) fn complete(&self, result: Result<BatchMetadata>) {
-        drop(self.result.set(result));
-    }
-
-    /// Returns the append result, flushing the batch first if it is still open.
-    fn wait_appended(&self) -> Result<BatchMetadata> {
-        if self.result.get().is_none() {
-            // A failure is stored in `self.result`.
-            drop(self.queue.flush_batch(Some(self.id)));
-            #[cfg(mutants)]
-            drop(self.queue.flush_batch(Some(self.id)));
-        }
-        self.result.get_or_init(|| Err(Error::Internal("the batch was flushed but has no result"))).clone()
     }
 }

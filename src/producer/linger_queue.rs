@@ -16,7 +16,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use super::partition_queue::PartitionQueue;
 use crate::clock::MonotonicTime;
 use crate::sync::Mutex;
 
@@ -24,28 +23,30 @@ use crate::sync::Mutex;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct BatchId(MonotonicTime, u64);
 
+/// Maps each incomplete batch to the partition queue `Q` that holds it.
 #[derive(Debug)]
-pub(super) struct LingerQueue {
+pub(super) struct LingerQueue<Q> {
     linger: Duration,
     /// The next linger expiry in [`MonotonicTime`] nanoseconds, or [`NO_DEADLINE`].
     deadline: AtomicU64,
     is_closed: AtomicBool,
-    state: Mutex<State>,
+    state: Mutex<State<Q>>,
 }
 
 const NO_DEADLINE: u64 = u64::MAX;
 
-#[derive(Debug, Default)]
-struct State {
-    open: BTreeMap<BatchId, Arc<PartitionQueue>>,
-    in_flight: BTreeMap<BatchId, Arc<PartitionQueue>>,
+#[derive(Debug)]
+struct State<Q> {
+    open: BTreeMap<BatchId, Arc<Q>>,
+    in_flight: BTreeMap<BatchId, Arc<Q>>,
     next_id: u64,
 }
 
-impl LingerQueue {
+impl<Q> LingerQueue<Q> {
     pub(super) fn new(linger: Duration) -> Self {
         let (deadline, is_closed) = (AtomicU64::new(NO_DEADLINE), AtomicBool::new(false));
-        Self { linger, deadline, is_closed, state: Mutex::default() }
+        let state = Mutex::new(State { open: BTreeMap::new(), in_flight: BTreeMap::new(), next_id: 0 });
+        Self { linger, deadline, is_closed, state }
     }
 
     #[inline]
@@ -56,7 +57,7 @@ impl LingerQueue {
     /// Inserts a batch opened at `now`. Returns its id, and whether the deadline moved earlier.
     ///
     /// Returns `None` if the queue is closed.
-    pub(super) fn insert(&self, now: MonotonicTime, queue: &Arc<PartitionQueue>) -> Option<(BatchId, bool)> {
+    pub(super) fn insert(&self, now: MonotonicTime, queue: &Arc<Q>) -> Option<(BatchId, bool)> {
         let mut state = self.state.lock();
         if self.is_closed() {
             return None;
@@ -88,21 +89,21 @@ impl LingerQueue {
     }
 
     /// Returns the oldest open batch, skipping those up to and including `after`.
-    pub(super) fn oldest(&self, after: Option<BatchId>) -> Option<(BatchId, Arc<PartitionQueue>)> {
+    pub(super) fn oldest(&self, after: Option<BatchId>) -> Option<(BatchId, Arc<Q>)> {
         let state = self.state.lock();
         let mut open = state.open.range(after.map_or(BatchId(MonotonicTime(0), 0), BatchId::next)..);
         open.next().map(|(batch_id, queue)| (*batch_id, Arc::clone(queue)))
     }
 
     /// Returns the batches whose linger time has expired, oldest first.
-    pub(super) fn expired(&self, now: MonotonicTime) -> Vec<(BatchId, Arc<PartitionQueue>)> {
+    pub(super) fn expired(&self, now: MonotonicTime) -> Vec<(BatchId, Arc<Q>)> {
         let state = self.state.lock();
         let expired = state.open.iter().take_while(|(batch_id, _)| batch_id.0.after(self.linger) <= now);
         expired.map(|(batch_id, queue)| (*batch_id, Arc::clone(queue))).collect()
     }
 
     /// Returns the partition queues that have an open batch, oldest first.
-    pub(super) fn open_queues(&self) -> Vec<Arc<PartitionQueue>> {
+    pub(super) fn open_queues(&self) -> Vec<Arc<Q>> {
         self.state.lock().open.values().cloned().collect()
     }
 
@@ -120,7 +121,7 @@ impl LingerQueue {
     }
 
     /// Rejects further batches, and returns the partition queues that have an open or in-flight batch.
-    pub(super) fn close(&self) -> Vec<Arc<PartitionQueue>> {
+    pub(super) fn close(&self) -> Vec<Arc<Q>> {
         let state = self.state.lock();
         self.is_closed.store(true, Ordering::Release);
         state.open.values().chain(state.in_flight.values()).cloned().collect()

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::accumulator::RecordAccumulator;
+use super::builder::ProducerConfig;
 use super::partition_queue::PartitionQueue;
 use super::partitioner::{PartitionerContext, murmur2};
 use super::sticky::StickyPartition;
@@ -43,13 +44,13 @@ pub(super) struct TopicRoute {
 
 impl ProducerMetadata {
     pub(super) fn new(accumulator: &Arc<RecordAccumulator>) -> Self {
-        let eviction_version = AtomicU64::new(accumulator.node.topics_version());
+        let eviction_version = AtomicU64::new(accumulator.context.node.topics_version());
         Self { accumulator: Arc::clone(accumulator), routes: RwLock::new(BTreeMap::new()), eviction_version }
     }
 
     /// Returns the route for a topic, refreshing it if the metadata has changed.
     pub(super) fn route(&self, name: &str) -> Result<Arc<TopicRoute>> {
-        let version = self.accumulator.node.topics_version();
+        let version = self.accumulator.context.node.topics_version();
         let cached = self.routes.read().get(name).filter(|route| route.version == version).cloned();
         cached.map_or_else(|| self.refresh(name, version), Ok)
     }
@@ -66,7 +67,7 @@ impl ProducerMetadata {
         if is_internal(name) {
             return Err(Error::InvalidName { name: name.to_owned(), reason: "cannot produce to an internal topic" });
         }
-        let topic = match self.accumulator.node.topic(name) {
+        let topic = match self.accumulator.context.node.topic(name) {
             Ok(topic) => topic,
             Err(error) => {
                 self.evict(name, version);
@@ -92,14 +93,14 @@ impl ProducerMetadata {
     }
 
     fn evict_deleted(&self) {
-        let version = self.accumulator.node.topics_version();
+        let version = self.accumulator.context.node.topics_version();
         if self.eviction_version.load(Ordering::Acquire) >= version {
             return;
         }
         let mut deleted = Vec::new();
         let mut routes = self.routes.write();
         // Read under the lock, so that no cached route is newer than this snapshot.
-        let topics = self.accumulator.node.topics();
+        let topics = self.accumulator.context.node.topics();
         routes.retain(|name, route| {
             let exists = topics.get(name).is_some_and(|topic| topic.id == route.topic.id);
             if !exists {
@@ -128,24 +129,24 @@ impl ProducerMetadata {
 
 impl TopicRoute {
     /// Creates a route, reusing the queues and sticky partition of the same topic's `previous` route.
-    fn new(accumulator: &Arc<RecordAccumulator>, topic: Arc<Topic>, version: u64, previous: Option<&Self>) -> Self {
+    fn new(accumulator: &RecordAccumulator, topic: Arc<Topic>, version: u64, previous: Option<&Self>) -> Self {
         let mut queues = previous.map_or_else(Vec::new, |previous| previous.queues.clone());
         let added = (0_u32..).zip(&topic.partitions).skip(queues.len());
-        queues.extend(added.map(|(index, partition)| PartitionQueue::new(accumulator, &topic, index, partition)));
+        queues.extend(added.map(|(index, partition)| accumulator.new_queue(&topic, index, partition)));
         let count = partition_count(&queues);
         let sticky = previous.map_or_else(
             || {
-                let seed = accumulator.config.seed ^ u64::from(murmur2(topic.name.as_bytes()));
+                let seed = accumulator.context.config.seed ^ u64::from(murmur2(topic.name.as_bytes()));
                 Arc::new(StickyPartition::new(Random::seeded(seed), count))
             },
             |previous| Arc::clone(&previous.sticky),
         );
-        let compression = accumulator.config.compression.or(topic.config.compression).unwrap_or_default();
+        let compression = accumulator.context.config.compression.or(topic.config.compression).unwrap_or_default();
         Self { topic, version, queues, sticky, compression }
     }
 
     /// Returns the partition for a record, and whether the partitioner chose the sticky partition.
-    pub(super) fn choose_partition(&self, accumulator: &RecordAccumulator, record: &Record<'_>) -> (u32, bool) {
+    pub(super) fn choose_partition(&self, config: &ProducerConfig, record: &Record<'_>) -> (u32, bool) {
         if let Some(partition) = record.partition {
             return (partition, false);
         }
@@ -157,7 +158,7 @@ impl TopicRoute {
             partitions: partition_count(&self.queues),
             sticky_partition,
         };
-        let index = accumulator.config.partitioner.partition(&context);
+        let index = config.partitioner.partition(&context);
         (index, index == sticky_partition)
     }
 
@@ -172,13 +173,13 @@ impl TopicRoute {
     /// Records that `bytes` were sent to the sticky partition. Returns `true` if a new one was chosen.
     pub(super) fn update_sticky(
         &self,
-        accumulator: &RecordAccumulator,
+        config: &ProducerConfig,
         index: u32,
         bytes: usize,
         is_batch_ready: bool,
     ) -> bool {
         let partitions = partition_count(&self.queues);
-        partitions > 1 && self.sticky.update(index, bytes, is_batch_ready, accumulator.config.batch_size, partitions)
+        partitions > 1 && self.sticky.update(index, bytes, is_batch_ready, config.batch_size, partitions)
     }
 
     /// Fails the pending batches of a deleted topic.
@@ -191,7 +192,7 @@ impl TopicRoute {
 
 impl ScheduledTask for ProducerMetadata {
     fn deadline(&self) -> Option<MonotonicTime> {
-        (self.eviction_version.load(Ordering::Acquire) < self.accumulator.node.topics_version())
+        (self.eviction_version.load(Ordering::Acquire) < self.accumulator.context.node.topics_version())
             .then_some(MonotonicTime(0))
     }
 

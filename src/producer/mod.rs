@@ -18,6 +18,7 @@
 mod accumulator;
 mod buffer_pool;
 mod builder;
+mod context;
 mod delivery;
 mod linger_queue;
 mod metadata;
@@ -37,7 +38,7 @@ use std::sync::{Arc, Weak};
 use crate::error::Result;
 use crate::node::{Node, ScheduledTask};
 use crate::record::builder::Record;
-use crate::types::ProducerId;
+use crate::types::{ProducerId, Timestamp};
 
 pub use builder::{BufferFullPolicy, ProducerBuilder};
 pub use delivery::{Delivery, RecordMetadata};
@@ -46,6 +47,7 @@ pub use transaction::{Transaction, TransactionalProducer, TransactionalProducerB
 
 use accumulator::RecordAccumulator;
 use builder::ProducerConfig;
+use context::ProducerContext;
 use metadata::{ProducerMetadata, TopicRoute};
 use partition_queue::{AcceptedRecord, PushResult};
 use transaction_manager::TransactionManager;
@@ -82,6 +84,7 @@ use transaction_manager::TransactionManager;
 /// ```
 #[doc(alias = "KafkaProducer")]
 pub struct Producer {
+    context: Arc<ProducerContext>,
     accumulator: Arc<RecordAccumulator>,
     metadata: Arc<ProducerMetadata>,
 }
@@ -93,14 +96,15 @@ impl Producer {
         producer_id: Option<ProducerId>,
         txn_manager: Option<Arc<TransactionManager>>,
     ) -> Self {
-        let accumulator = RecordAccumulator::new(node, config, producer_id, txn_manager);
+        let context = ProducerContext::new(node, config, producer_id, txn_manager);
+        let accumulator = RecordAccumulator::new(&context);
         let metadata = Arc::new(ProducerMetadata::new(&accumulator));
         let (linger_task, metadata_task) = (Arc::downgrade(&accumulator), Arc::downgrade(&metadata));
         let tasks: [Weak<dyn ScheduledTask>; 2] = [linger_task, metadata_task];
         for task in tasks {
-            accumulator.node.register_task(task);
+            context.node.register_task(task);
         }
-        Self { accumulator, metadata }
+        Self { context, accumulator, metadata }
     }
 
     /// Adds a record to its partition's open batch, and appends the batch if it is full.
@@ -129,7 +133,7 @@ impl Producer {
     /// the whole batch fails. This can happen if its timestamp grows too old, or if the topic is reconfigured to
     /// require keys.
     pub fn send<'r>(&self, topic: &str, record: impl Borrow<Record<'r>>) -> Result<Delivery> {
-        self.send_with_policy(topic, record.borrow(), self.accumulator.config.buffer_full_policy)
+        self.send_with_policy(topic, record.borrow(), self.context.config.buffer_full_policy)
     }
 
     /// Sends a record like [`Self::send`], but never waits for buffer memory, as with [`BufferFullPolicy::Fail`].
@@ -153,15 +157,15 @@ impl Producer {
     /// A failure is reported to the next flush on any thread. If several threads flush, use a record's delivery to
     /// learn its result.
     pub fn flush(&self) -> Result<()> {
-        let already_reported = self.accumulator.reported_failures();
+        let already_reported = self.context.reported_failures();
         self.accumulator.flush_open_batches();
         let queues = self.metadata.queues();
         for queue in &queues {
-            // This also waits for appends on other threads. The accumulator records any failure.
+            // This also waits for appends on other threads. The context records any failure.
             drop(queue.flush_batch(None));
         }
         let durable = queues.iter().map(|queue| queue.wait_all_durable()).fold(Ok(()), Result::and);
-        self.accumulator.report_failures(already_reported).and(durable)
+        self.context.report_failures(already_reported).and(durable)
     }
 
     /// Flushes and closes the producer. Existing deliveries remain valid.
@@ -174,22 +178,22 @@ impl Producer {
     }
 
     fn send_with_policy(&self, topic: &str, record: &Record<'_>, policy: BufferFullPolicy) -> Result<Delivery> {
-        let accumulator = &*self.accumulator;
+        let Self { context, accumulator, .. } = self;
         accumulator.check_open()?;
         let route = self.metadata.route(topic)?;
-        let timestamp = record.timestamp.unwrap_or_else(|| accumulator.node.clock().wall());
+        let timestamp = record.timestamp.unwrap_or_else(|| context.node.clock().wall());
         let mut buffer = None;
-        let (mut partition, mut is_sticky) = route.choose_partition(accumulator, record);
+        let (mut partition, mut is_sticky) = route.choose_partition(&context.config, record);
         loop {
             let queue = route.queue(partition)?;
             queue.validate_record(record, route.compression)?;
             let push_result = queue.push(record, timestamp, route.compression, &mut buffer)?;
             if let PushResult::Accepted(accepted) = push_result {
-                return self.finish_send(&route, partition, is_sticky, accepted);
+                return self.finish_send(&route, partition, is_sticky, timestamp, accepted);
             }
             // No open batch can take the record, so the sticky partition may switch.
-            if is_sticky && route.update_sticky(accumulator, partition, 0, true) {
-                (partition, is_sticky) = route.choose_partition(accumulator, record);
+            if is_sticky && route.update_sticky(&context.config, partition, 0, true) {
+                (partition, is_sticky) = route.choose_partition(&context.config, record);
                 continue;
             }
             match push_result {
@@ -211,14 +215,16 @@ impl Producer {
         route: &TopicRoute,
         partition: u32,
         is_sticky: bool,
+        timestamp: Timestamp,
         accepted: AcceptedRecord,
     ) -> Result<Delivery> {
-        let AcceptedRecord { delivery, bytes, full_batch, is_deadline_earlier } = accepted;
+        let AcceptedRecord { batch, index, bytes, full_batch, is_deadline_earlier } = accepted;
+        let delivery = Delivery::new(batch, index, timestamp);
         if is_sticky {
-            route.update_sticky(&self.accumulator, partition, bytes, full_batch.is_some());
+            route.update_sticky(&self.context.config, partition, bytes, full_batch.is_some());
         }
         if is_deadline_earlier {
-            self.accumulator.node.wake_scheduler();
+            self.context.node.wake_scheduler();
         }
         if let Some(batch_id) = full_batch {
             // A failure is reported through the batch's deliveries.
@@ -239,6 +245,6 @@ impl Drop for Producer {
 
 impl fmt::Debug for Producer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Producer").field("config", &self.accumulator.config).finish_non_exhaustive()
+        f.debug_struct("Producer").field("config", &self.context.config).finish_non_exhaustive()
     }
 }

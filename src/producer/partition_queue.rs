@@ -15,12 +15,11 @@
 //! - Every batch is open, being appended by the holder of the send lock, or complete.
 
 use std::fmt;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
-use super::accumulator::RecordAccumulator;
 use super::buffer_pool::Buffer;
-use super::delivery::{BatchCompletion, BatchMetadata, Delivery};
-use super::linger_queue::BatchId;
+use super::context::ProducerContext;
+use super::linger_queue::{BatchId, LingerQueue};
 use super::sequencer::Sequencer;
 use super::transaction_manager::TxnPartition;
 use crate::error::{Error, Result};
@@ -32,11 +31,12 @@ use crate::record::builder::{BatchBuilder, Record};
 use crate::state_machine::ProducerIdentity;
 use crate::sync::Mutex;
 use crate::trace;
-use crate::types::{Acks, Compression, Sequence, Timestamp, TopicId, TopicPartition};
+use crate::types::{Acks, Compression, Offset, Sequence, Timestamp, TopicId, TopicPartition};
 
 /// A producer's state for one partition.
 pub(super) struct PartitionQueue {
-    accumulator: Arc<RecordAccumulator>,
+    context: Arc<ProducerContext>,
+    linger_queue: Arc<LingerQueue<Self>>,
     topic: Arc<str>,
     topic_id: TopicId,
     index: u32,
@@ -83,7 +83,9 @@ pub(super) enum PushResult {
 
 /// A record that was added to a batch.
 pub(super) struct AcceptedRecord {
-    pub(super) delivery: Delivery,
+    pub(super) batch: Arc<BatchCompletion>,
+    /// The index of the record in its batch.
+    pub(super) index: u32,
     /// The encoded size of the record.
     pub(super) bytes: usize,
     /// Set if the record filled its batch.
@@ -94,13 +96,15 @@ pub(super) struct AcceptedRecord {
 
 impl PartitionQueue {
     pub(super) fn new(
-        accumulator: &Arc<RecordAccumulator>,
+        context: &Arc<ProducerContext>,
+        linger_queue: &Arc<LingerQueue<Self>>,
         topic: &Topic,
         index: u32,
         partition: &Partition,
     ) -> Arc<Self> {
         Arc::new(Self {
-            accumulator: Arc::clone(accumulator),
+            context: Arc::clone(context),
+            linger_queue: Arc::clone(linger_queue),
             topic: Arc::clone(&topic.name),
             topic_id: topic.id,
             index,
@@ -115,7 +119,7 @@ impl PartitionQueue {
     }
 
     pub(super) fn acks(&self) -> Acks {
-        self.accumulator.config.acks
+        self.context.config.acks
     }
 
     /// Returns the size at which a batch is full. Not cached, because the topic configuration can change.
@@ -123,7 +127,7 @@ impl PartitionQueue {
     pub(super) fn batch_size(&self, compression: Compression) -> usize {
         let limit = self.partition.max_batch_bytes();
         let limit = if compression == Compression::None { limit } else { limit.min(self.max_compressible_bytes()) };
-        self.accumulator.config.batch_size.min(usize::try_from(limit).unwrap_or(usize::MAX))
+        self.context.config.batch_size.min(usize::try_from(limit).unwrap_or(usize::MAX))
     }
 
     /// Returns the uncompressed size of the largest batch that readers will decompress.
@@ -164,7 +168,7 @@ impl PartitionQueue {
         let mut is_deadline_earlier = false;
         let batch = match &mut *open_batch {
             Some(batch) if !self.has_room(batch, record, timestamp) => {
-                return Ok(PushResult::BatchFull(batch.completion.id()));
+                return Ok(PushResult::BatchFull(batch.completion.id));
             }
             Some(batch) => batch,
             slot => {
@@ -175,18 +179,19 @@ impl PartitionQueue {
             }
         };
         let size_before = batch.buffer.builder.size_bytes();
-        let delivery = match batch.push(record, timestamp) {
-            Ok(delivery) => delivery,
+        let index = match batch.push(record, timestamp) {
+            Ok(index) => index,
             Err(error) => {
                 self.discard_if_empty(&mut open_batch);
                 return Err(error);
             }
         };
         let size = batch.buffer.builder.size_bytes();
-        let full_batch = (size >= self.fill_limit(batch)).then(|| batch.completion.id());
+        let full_batch = (size >= self.fill_limit(batch)).then(|| batch.completion.id);
         batch.filled_by_one_record = full_batch.is_some() && batch.buffer.builder.len() == 1;
         Ok(PushResult::Accepted(AcceptedRecord {
-            delivery,
+            batch: Arc::clone(&batch.completion),
+            index,
             bytes: size - size_before,
             full_batch,
             is_deadline_earlier,
@@ -208,7 +213,10 @@ impl PartitionQueue {
 
     fn new_batch(self: &Arc<Self>, mut buffer: Buffer, compression: Compression) -> Result<(ProducerBatch, bool)> {
         buffer.builder = std::mem::take(&mut buffer.builder).compression(compression);
-        let (id, is_earlier) = self.accumulator.register_batch(self)?;
+        let now = self.context.node.clock().monotonic();
+        let (id, is_earlier) = self.linger_queue.insert(now, self).ok_or_else(|| self.context.closed_error())?;
+        // Threads waiting for memory can flush the new batch to reclaim its buffer.
+        self.context.buffer_pool.notify();
         Ok((
             ProducerBatch {
                 buffer,
@@ -224,7 +232,7 @@ impl PartitionQueue {
     #[cold]
     fn discard_if_empty(&self, open_batch: &mut Option<ProducerBatch>) {
         if let Some(batch) = open_batch.take_if(|batch| batch.buffer.builder.is_empty()) {
-            self.accumulator.remove_batch(batch.completion.id());
+            self.linger_queue.remove(batch.completion.id);
         }
     }
 
@@ -234,15 +242,20 @@ impl PartitionQueue {
     /// An error is also reported through the batch's deliveries.
     pub(super) fn flush_batch(&self, batch_id: Option<BatchId>) -> Result<()> {
         let result = self.flush_locked(&mut self.send_state.lock(), batch_id);
-        self.accumulator.notify_queue_unlocked();
+        self.notify_unlocked();
         result
     }
 
     /// Like [`Self::flush_batch`], but returns `None` if another thread holds the send lock.
     pub(super) fn try_flush_batch(&self, batch_id: BatchId) -> Option<Result<()>> {
         let result = self.flush_locked(&mut *self.send_state.try_lock()?, Some(batch_id));
-        self.accumulator.notify_queue_unlocked();
+        self.notify_unlocked();
         Some(result)
+    }
+
+    /// Wakes threads waiting for memory, which may have skipped this queue while its send lock was held.
+    fn notify_unlocked(&self) {
+        self.context.buffer_pool.notify();
     }
 
     fn flush_locked(&self, state: &mut SendState, batch_id: Option<BatchId>) -> Result<()> {
@@ -254,7 +267,7 @@ impl PartitionQueue {
     }
 
     fn append_and_complete(&self, state: &mut SendState, batch: ProducerBatch) -> Result<()> {
-        self.accumulator.mark_in_flight(batch.completion.id());
+        self.linger_queue.mark_in_flight(batch.completion.id);
         let mut in_flight = InFlightBatch {
             queue: self,
             batch,
@@ -295,7 +308,7 @@ impl PartitionQueue {
     /// Takes the open batch, so that the next record starts a new one.
     fn take_batch(&self, batch_id: Option<BatchId>) -> Option<ProducerBatch> {
         let mut open_batch = self.open_batch.lock();
-        open_batch.take_if(|batch| batch_id.is_none_or(|id| id == batch.completion.id()))
+        open_batch.take_if(|batch| batch_id.is_none_or(|id| id == batch.completion.id))
     }
 
     fn append(&self, state: &mut SendState, batch: &mut ProducerBatch) -> Result<BatchMetadata> {
@@ -319,7 +332,7 @@ impl PartitionQueue {
         };
         match self.try_wait_durable(previous).filter(|_| self.acks() == Acks::All) {
             Some(Ok(())) => {}
-            Some(Err(error)) => self.accumulator.record_failure(&error),
+            Some(Err(error)) => self.context.record_failure(&error),
             None => state.stale_tickets.push(previous),
         }
     }
@@ -328,11 +341,11 @@ impl PartitionQueue {
     fn append_sequenced(&self, state: &mut SendState, batch: &mut ProducerBatch) -> Result<AppendInfo<'_>> {
         let compression = batch.compression;
         let append = |builder: &mut BatchBuilder| self.append_with_fallback(builder, compression);
-        if self.accumulator.txn_manager.is_some() {
+        if self.context.txn_manager.is_some() {
             return self.append_in_transaction(state, &mut batch.buffer.builder, append);
         }
-        let Some(id) = self.accumulator.producer_id else { return append(&mut batch.buffer.builder) };
-        let node = &self.accumulator.node;
+        let Some(id) = self.context.producer_id else { return append(&mut batch.buffer.builder) };
+        let node = &self.context.node;
         let sequencer = match &mut state.sequencer {
             Some(sequencer) => sequencer,
             slot => slot.insert(Sequencer::new(id, node, &self.partition)?),
@@ -366,11 +379,11 @@ impl PartitionQueue {
     /// Checks with the coordinator that a transaction unknown to the partition is still ongoing.
     #[cold]
     fn verify_transaction(&self, state: &SendState) -> Result<()> {
-        let (Some(txn_manager), Some((producer, next_sequence))) = (&self.accumulator.txn_manager, state.txn_sequence)
+        let (Some(txn_manager), Some((producer, next_sequence))) = (&self.context.txn_manager, state.txn_sequence)
         else {
             return Ok(());
         };
-        txn_manager.add_partitions(&self.accumulator.node, producer, &[self.txn_partition()])?;
+        txn_manager.add_partitions(&self.context.node, producer, &[self.txn_partition()])?;
         if next_sequence != Sequence(0) {
             // The transaction's earlier records in this partition were truncated.
             return Err(Error::LogChanged { offset: self.partition.log_end_offset() });
@@ -394,7 +407,7 @@ impl PartitionQueue {
     }
 
     fn append_once(&self, builder: &mut BatchBuilder) -> Result<AppendInfo<'_>> {
-        if self.accumulator.txn_manager.is_some() {
+        if self.context.txn_manager.is_some() {
             self.partition.append_verified(builder)
         } else {
             self.partition.append(builder)
@@ -403,9 +416,9 @@ impl PartitionQueue {
 
     /// Adds the partition to the open transaction if necessary, and sets the batch's producer id, epoch and sequence.
     fn join_transaction(&self, state: &mut SendState, builder: &mut BatchBuilder) -> Result<()> {
-        let Some(txn_manager) = &self.accumulator.txn_manager else { return Ok(()) };
+        let Some(txn_manager) = &self.context.txn_manager else { return Ok(()) };
         let added_as = state.txn_sequence.map(|(producer, _)| producer);
-        let producer = txn_manager.maybe_add_partition(&self.accumulator.node, added_as, || self.txn_partition())?;
+        let producer = txn_manager.maybe_add_partition(&self.context.node, added_as, || self.txn_partition())?;
         let (_, next_sequence) = *match &mut state.txn_sequence {
             Some(current) if current.0 == producer => current,
             other => other.insert((producer, Sequence(0))),
@@ -428,7 +441,7 @@ impl PartitionQueue {
 
     /// Fails if the topic was deleted, even if it has since been recreated.
     fn check_topic(&self, state: &mut SendState) -> Result<()> {
-        let version = self.accumulator.node.topics_version();
+        let version = self.context.node.topics_version();
         if state.metadata_version != Some(version) {
             if self.is_topic_deleted() {
                 return Err(Error::UnknownTopic { name: self.topic.to_string() });
@@ -439,7 +452,7 @@ impl PartitionQueue {
     }
 
     fn is_topic_deleted(&self) -> bool {
-        self.accumulator.node.topics().get(&self.topic).is_none_or(|topic| topic.id != self.topic_id)
+        self.context.node.topics().get(&self.topic).is_none_or(|topic| topic.id != self.topic_id)
     }
 
     /// Maps `Closed` to `UnknownTopic` if the partition was closed because its topic was deleted.
@@ -493,7 +506,7 @@ impl PartitionQueue {
         };
         for ticket in tickets.into_iter().filter(|_| self.acks() == Acks::All) {
             if let Some(Err(error)) = self.try_wait_durable(ticket) {
-                self.accumulator.record_failure(&error);
+                self.context.record_failure(&error);
             }
         }
     }
@@ -512,13 +525,57 @@ impl fmt::Debug for PartitionQueue {
 }
 
 impl ProducerBatch {
-    fn push(&mut self, record: &Record<'_>, timestamp: Timestamp) -> Result<Delivery> {
+    /// Encodes a record and returns its index in the batch.
+    fn push(&mut self, record: &Record<'_>, timestamp: Timestamp) -> Result<u32> {
         let builder: &mut BatchBuilder = &mut self.buffer.builder;
         // A batch is smaller than 2^32 bytes, so its record count fits.
         let index = u32::try_from(builder.len()).unwrap_or(u32::MAX);
         builder.default_timestamp(timestamp);
         builder.push(record)?;
-        Ok(Delivery::new(&self.completion, index, record.timestamp.unwrap_or(timestamp)))
+        Ok(index)
+    }
+}
+
+/// The result of successfully appending a batch.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct BatchMetadata {
+    pub(super) base_offset: Offset,
+    /// The timestamp of all records in the batch, if the topic uses `LogAppendTime`.
+    pub(super) append_time: Option<Timestamp>,
+    pub(super) ticket: AppendTicket,
+}
+
+/// The result of a batch, shared by the deliveries of its records.
+pub(super) struct BatchCompletion {
+    pub(super) queue: Arc<PartitionQueue>,
+    id: BatchId,
+    result: OnceLock<Result<BatchMetadata>>,
+}
+
+impl BatchCompletion {
+    fn new(queue: &Arc<PartitionQueue>, id: BatchId) -> Arc<Self> {
+        Arc::new(Self { queue: Arc::clone(queue), id, result: OnceLock::new() })
+    }
+
+    /// Returns the append result, or `None` if the batch is open or in flight.
+    pub(super) fn result(&self) -> Option<&Result<BatchMetadata>> {
+        self.result.get()
+    }
+
+    /// Sets the result, unless it is already set.
+    fn complete(&self, result: Result<BatchMetadata>) {
+        drop(self.result.set(result));
+    }
+
+    /// Returns the append result, flushing the batch first if it is still open.
+    pub(super) fn wait_appended(&self) -> Result<BatchMetadata> {
+        if self.result.get().is_none() {
+            // A failure is stored in `self.result`.
+            drop(self.queue.flush_batch(Some(self.id)));
+            #[cfg(mutants)]
+            drop(self.queue.flush_batch(Some(self.id)));
+        }
+        self.result.get_or_init(|| Err(Error::Internal("the batch was flushed but has no result"))).clone()
     }
 }
 
@@ -534,10 +591,10 @@ impl Drop for InFlightBatch<'_> {
         if let Err(error) = &self.result
             && !(self.batch.filled_by_one_record && is_too_large(error))
         {
-            self.queue.accumulator.record_failure(error);
+            self.queue.context.record_failure(error);
         }
         self.batch.completion.complete(self.result.clone());
-        self.queue.accumulator.remove_batch(self.batch.completion.id());
+        self.queue.linger_queue.remove(self.batch.completion.id);
     }
 }
 

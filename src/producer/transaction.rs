@@ -217,7 +217,7 @@ impl TransactionalProducer {
     #[doc(alias = "beginTransaction")]
     pub fn begin(&mut self) -> Result<Transaction<'_>> {
         self.producer.accumulator.check_open()?;
-        self.producer.accumulator.node.check_open()?;
+        self.producer.context.node.check_open()?;
         let identity = match self.state.clone() {
             SessionState::Ready => self.txn_manager.producer(),
             SessionState::EndInDoubt(outcome) => self.end_transaction(outcome)?,
@@ -239,7 +239,7 @@ impl TransactionalProducer {
     }
 
     fn node(&self) -> &Arc<Node> {
-        &self.producer.accumulator.node
+        &self.producer.context.node
     }
 
     /// Asks the coordinator to commit or abort, and updates `self.state`. Returns the identity for the next
@@ -358,7 +358,7 @@ impl TransactionalProducer {
         let may_be_registered = self.txn_manager.end();
         // The transaction has ended, so this fails the open batches instead of writing them.
         self.producer.accumulator.flush_open_batches();
-        self.producer.accumulator.discard_failures();
+        self.producer.context.discard_failures();
         if let (false, _) | (true, SessionState::Fenced(_)) = (may_be_registered, &self.state) {
             return Ok(());
         }

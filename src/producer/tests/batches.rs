@@ -83,16 +83,16 @@ fn deadline_tracks_oldest_batch() {
         std::sync::Arc::clone(route.queue(partition).unwrap())
     };
     assert_eq!(accumulator.deadline(), None);
-    let (first, is_earlier) = accumulator.register_batch(&queue(0)).unwrap();
+    let (first, is_earlier) = accumulator.linger_queue.insert(fixture.node.clock().monotonic(), &queue(0)).unwrap();
     assert!(is_earlier);
     fixture.clock.advance(MS);
-    let (second, is_earlier) = accumulator.register_batch(&queue(1)).unwrap();
+    let (second, is_earlier) = accumulator.linger_queue.insert(fixture.node.clock().monotonic(), &queue(1)).unwrap();
     assert!(!is_earlier && accumulator.deadline() == Some(MonotonicTime(5_000_000)));
-    accumulator.remove_batch(first);
+    accumulator.linger_queue.remove(first);
     assert_eq!(accumulator.deadline(), Some(MonotonicTime(5_000_000)), "the deadline may be early, but never late");
     accumulator.run(fixture.node.clock().now());
     assert_eq!(accumulator.deadline(), Some(MonotonicTime(6_000_000)));
-    accumulator.remove_batch(second);
+    accumulator.linger_queue.remove(second);
     accumulator.run(fixture.node.clock().now());
     assert_eq!(accumulator.deadline(), None);
 }

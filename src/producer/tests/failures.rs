@@ -142,11 +142,11 @@ fn acks_none_reports_failure_only_to_delivery() {
 fn failure_is_reported_to_all_concurrent_flushes() {
     let fixture = Fixture::unsynced(1);
     let producer = fixture.lingering_producer();
-    let already_reported = producer.accumulator.reported_failures();
+    let already_reported = producer.context.reported_failures();
     send(&producer, "a");
     fixture.storage.set_disk_full();
     assert!(producer.flush().is_err());
-    assert!(producer.accumulator.report_failures(already_reported).is_err());
+    assert!(producer.context.report_failures(already_reported).is_err());
     assert!(producer.flush().is_ok());
 }
 

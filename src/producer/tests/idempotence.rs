@@ -37,8 +37,8 @@ fn sequences_are_per_producer_and_partition() {
     send_batch(&plain, 1, "c").unwrap();
     send_batch(&first, 3, "a").unwrap();
     first.send("orders", Record::new("d").partition(1)).unwrap().wait().unwrap();
-    let ids = [first.accumulator.producer_id, second.accumulator.producer_id].map(|id| id.map(|id| id.0));
-    assert!(ids[0] < ids[1] && ids[0].is_some() && plain.accumulator.producer_id.is_none());
+    let ids = [first.context.producer_id, second.context.producer_id].map(|id| id.map(|id| id.0));
+    assert!(ids[0] < ids[1] && ids[0].is_some() && plain.context.producer_id.is_none());
     assert_eq!(
         batch_sequences(fixture.partition(0)),
         [(ids[0], Some(0), 2), (ids[1], Some(0), 1), (None, None, 1), (ids[0], Some(2), 3)]
@@ -56,10 +56,7 @@ fn idempotence_works_with_any_acks() {
         let fixture = Fixture::unsynced(1);
         let producer = fixture.builder().acks(acks).linger(HOUR).open().unwrap();
         send_batch(&producer, 1, "a").unwrap();
-        assert_eq!(
-            batch_sequences(fixture.partition(0)),
-            [(producer.accumulator.producer_id.map(|id| id.0), Some(0), 1)]
-        );
+        assert_eq!(batch_sequences(fixture.partition(0)), [(producer.context.producer_id.map(|id| id.0), Some(0), 1)]);
     }
 }
 
@@ -72,7 +69,7 @@ fn failed_write_leaves_no_sequence_gap() {
     assert!(matches!(send_batch(&producer, 2, &"b".repeat(5_000)), Err(Error::Io { .. })));
     fixture.storage.clear_disk_full();
     send_batch(&producer, 3, "c").unwrap();
-    let id = producer.accumulator.producer_id.map(|id| id.0);
+    let id = producer.context.producer_id.map(|id| id.0);
     assert_eq!(batch_sequences(fixture.partition(0)), [(id, Some(0), 1), (id, Some(1), 3)]);
 }
 
@@ -117,7 +114,7 @@ fn sequence_of_surviving_in_doubt_batch_is_not_reused() {
     partition.reopen().unwrap();
     send_batch(&producer, 1, "c").unwrap();
     assert_eq!(values(partition), ["a", "b", "c"]);
-    let id = producer.accumulator.producer_id.map(|id| id.0);
+    let id = producer.context.producer_id.map(|id| id.0);
     assert_eq!(batch_sequences(partition), [(id, Some(0), 1), (id, Some(1), 1), (id, Some(2), 1)]);
 }
 
@@ -133,7 +130,7 @@ fn switches_producer_id_after_truncation() {
     }
     let partition = fixture.partition(0);
     partition.truncate_to(Offset(1), TruncateMode::Force).unwrap();
-    let old_id = producer.accumulator.producer_id.map(|id| id.0);
+    let old_id = producer.context.producer_id.map(|id| id.0);
     let result = send_batch(&producer, 2, "d");
     assert!(matches!(result, Err(Error::LogChanged { .. })), "flush should report the truncated batches: {result:?}");
     send_batch(&producer, 1, "e").unwrap();
@@ -156,7 +153,7 @@ fn skips_producer_ids_already_in_partition() {
         fixture.partition(0).append(&mut batch).unwrap().wait().unwrap();
     }
     let producer = fixture.lingering_producer();
-    assert!(producer.accumulator.producer_id < Some(ProducerId(3)), "the test requires a colliding producer id");
+    assert!(producer.context.producer_id < Some(ProducerId(3)), "the test requires a colliding producer id");
     send_batch(&producer, 1, "ours").unwrap();
     send_batch(&producer, 1, "ours").unwrap();
     let fetched = fixture
@@ -179,5 +176,5 @@ fn recreated_topic_restarts_sequences() {
     send_batch(&producer, 2, "old").unwrap();
     fixture.create_topic("orders", 2, 1, &unsynced_config());
     send_batch(&producer, 1, "new").unwrap();
-    assert_eq!(batch_sequences(fixture.partition(0)), [(producer.accumulator.producer_id.map(|id| id.0), Some(0), 1)]);
+    assert_eq!(batch_sequences(fixture.partition(0)), [(producer.context.producer_id.map(|id| id.0), Some(0), 1)]);
 }

@@ -15,7 +15,7 @@ fn drop_appends_open_batches() {
     let fixture = Fixture::new(2, &PartitionConfig::new());
     let producer = fixture.lingering_producer();
     let deliveries = [0, 1].map(|partition| producer.send("orders", Record::new("a").partition(partition)).unwrap());
-    let accumulator = Arc::downgrade(&producer.accumulator);
+    let context = Arc::downgrade(&producer.context);
     drop(producer);
     assert_eq!(fixture.record_counts(), [1, 1]);
     assert_eq!(fixture.partition(0).synced_offset().0, 0, "drop should not sync");
@@ -23,7 +23,7 @@ fn drop_appends_open_batches() {
         assert!(delivery.try_wait().is_none(), "the record should not be durable yet");
         delivery.wait().unwrap();
     }
-    assert!(accumulator.upgrade().is_none(), "the accumulator leaked");
+    assert!(context.upgrade().is_none(), "the accumulator or a partition queue leaked");
 }
 
 #[test]

@@ -1,0 +1,86 @@
+//! State shared by a producer's partition queues: configuration, identity, buffer pool and failures.
+
+use std::sync::Arc;
+
+use super::buffer_pool::BufferPool;
+use super::builder::ProducerConfig;
+use super::transaction_manager::TransactionManager;
+use crate::error::{CloseReason, Error, Result};
+use crate::node::Node;
+use crate::sync::Mutex;
+use crate::types::{Acks, ProducerId};
+
+pub(super) struct ProducerContext {
+    pub(super) node: Arc<Node>,
+    pub(super) config: ProducerConfig,
+    /// Set if the producer is idempotent but not transactional.
+    pub(super) producer_id: Option<ProducerId>,
+    pub(super) buffer_pool: Arc<BufferPool>,
+    /// Set if the producer is transactional.
+    pub(super) txn_manager: Option<Arc<TransactionManager>>,
+    failures: Mutex<Failures>,
+}
+
+/// Tracks failed batches so that `flush` can report them.
+#[derive(Debug, Default)]
+struct Failures {
+    count: u64,
+    /// The value of `count` when failures were last reported.
+    reported: u64,
+    last: Option<Error>,
+}
+
+impl ProducerContext {
+    pub(super) fn new(
+        node: Arc<Node>,
+        config: ProducerConfig,
+        producer_id: Option<ProducerId>,
+        txn_manager: Option<Arc<TransactionManager>>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            node,
+            txn_manager,
+            buffer_pool: BufferPool::new(config.buffer_memory),
+            failures: Mutex::default(),
+            producer_id,
+            config,
+        })
+    }
+
+    #[cold]
+    pub(super) fn closed_error(&self) -> Error {
+        self.node.client_closed_error(CloseReason::ProducerClosed)
+    }
+
+    /// Records a failed batch. This also fails the open transaction, if any.
+    pub(super) fn record_failure(&self, error: &Error) {
+        if let Some(txn_manager) = &self.txn_manager {
+            txn_manager.record_failure(error);
+        }
+        let mut failures = self.failures.lock();
+        failures.count += 1;
+        failures.last = Some(error.clone());
+    }
+
+    /// Marks all failures so far as reported.
+    pub(super) fn discard_failures(&self) {
+        let mut failures = self.failures.lock();
+        failures.reported = failures.count;
+    }
+
+    /// Returns the number of failures reported so far.
+    pub(super) fn reported_failures(&self) -> u64 {
+        self.failures.lock().reported
+    }
+
+    /// Marks all failures as reported, and returns the latest one if there are more than `already_reported`. Always
+    /// succeeds with [`Acks::None`].
+    pub(super) fn report_failures(&self, already_reported: u64) -> Result<()> {
+        let mut failures = self.failures.lock();
+        failures.reported = failures.count;
+        match &failures.last {
+            Some(last) if failures.count > already_reported && self.config.acks != Acks::None => Err(last.clone()),
+            _ => Ok(()),
+        }
+    }
+}
