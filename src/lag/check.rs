@@ -3,11 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::collector::{CommittedOffsets, LagCollector};
+use super::alert_tracker::AlertTracker;
+use super::collector::{CommittedOffsets, LagCollector, TimestampCaches};
 use super::compute::{LagInputs, RetentionHeadroom, compute_partition_lag};
 use super::gauges::LagGauges;
-use super::monitor::{MonitorSettings, MonitorState};
+use super::hot_partition::HotPartitionDetector;
 use super::sampler::RateSampler;
+use super::settings::MonitorSettings;
 use super::{LagAlert, PartitionLag, Rate};
 use crate::clock::ClockReading;
 use crate::controller::is_internal;
@@ -17,6 +19,15 @@ use crate::partition::AppendTotals;
 use crate::sync;
 use crate::types::{Offset, TopicPartition};
 
+/// State carried from one check to the next.
+#[derive(Debug, Default)]
+pub(super) struct MonitorState {
+    alerts: AlertTracker,
+    hot_partitions: HotPartitionDetector,
+    timestamps: TimestampCaches,
+    pub(super) gauges: LagGauges,
+}
+
 /// The lag inputs for one committed offset and, after sampling, the computed result.
 struct PartitionEntry {
     inputs: LagInputs,
@@ -24,9 +35,9 @@ struct PartitionEntry {
 }
 
 /// The data gathered during one check.
-pub(super) struct LagCheck<'w> {
-    node: &'w Node,
-    settings: &'w MonitorSettings,
+pub(super) struct LagCheck<'a> {
+    node: &'a Node,
+    settings: &'a MonitorSettings,
     now: ClockReading,
     topics: sync::Arc<Topics>,
     /// Volume appended to each partition since it was opened.
@@ -39,8 +50,8 @@ pub(super) struct LagCheck<'w> {
     groups: Option<BTreeSet<String>>,
 }
 
-impl<'w> LagCheck<'w> {
-    pub(super) fn new(node: &'w Node, settings: &'w MonitorSettings, now: ClockReading) -> Self {
+impl<'a> LagCheck<'a> {
+    pub(super) fn new(node: &'a Node, settings: &'a MonitorSettings, now: ClockReading) -> Self {
         let topics = node.topics();
         let groups = match &settings.groups {
             Some(groups) => Some(groups.clone()),

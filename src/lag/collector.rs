@@ -1,13 +1,11 @@
 //! Collects the inputs for lag computation from a node.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
-use super::compute::{LagInputs, RetentionLimits, aggregate_group_lag, compute_partition_lag, resume_offset};
-use super::monitor::MonitorRegistry;
-use super::{GroupLag, PartitionLag};
+use super::compute::{LagInputs, RetentionLimits, resume_offset};
 use crate::error::Result;
-use crate::group::{Command, OffsetAndMetadata, Reply};
-use crate::node::{HeldGroupOffsets, Node, Topic, TopicNames, Topics};
+use crate::group::OffsetAndMetadata;
+use crate::node::{HeldGroupOffsets, Node, Topic, Topics};
 use crate::partition::{Partition, ReadOptions};
 use crate::types::{Offset, Timestamp, TopicPartition};
 
@@ -17,36 +15,21 @@ const MAX_TIMESTAMP_READS: usize = 8;
 /// Caches a group's resume offset and the timestamp of its next unread record, to avoid reading it on every check.
 pub(super) type TimestampCache = BTreeMap<TopicPartition, (Offset, Timestamp)>;
 
-pub(super) type CommittedOffsets = BTreeMap<TopicPartition, OffsetAndMetadata>;
+/// One timestamp cache per group.
+#[derive(Debug, Default)]
+pub(super) struct TimestampCaches(BTreeMap<String, TimestampCache>);
 
-/// Computes the current lag of `group`, using the rates sampled by `monitors`.
-pub(crate) fn group_lag(node: &Node, monitors: &MonitorRegistry, group: &str) -> Result<GroupLag> {
-    node.check_open()?;
-    let topics = node.topics();
-    let offsets = node.committed_offsets_with_metadata(group)?;
-    let response = node.call_existing_group(group, Command::Describe { group: group.to_owned() });
-    let assigned = match response {
-        Ok(Reply::Description(description)) => {
-            let members = description.members.iter();
-            let assigned = members.flat_map(|member| member.assigned.iter().chain(member.target.iter()));
-            TopicNames::new(&topics).resolve(assigned)
-        }
-        Ok(_) => BTreeSet::new(),
-        // A group may have committed offsets but no membership state to describe.
-        Err(_) if !offsets.is_empty() => BTreeSet::new(),
-        Err(error) => return Err(error),
-    };
-    let mut collector = LagCollector::new(node, &topics);
-    let now = node.clock().now();
-    let mut lags: Vec<PartitionLag> = Vec::new();
-    for partition in offsets.keys().chain(&assigned).collect::<BTreeSet<_>>() {
-        let committed = offsets.get(partition);
-        let Some(inputs) = collector.collect(group, partition, committed, None) else { continue };
-        let throughput = monitors.throughput(group, partition, now.monotonic);
-        lags.push(compute_partition_lag(&inputs?, throughput, now.wall).0);
+impl TimestampCaches {
+    pub(super) fn for_group(&mut self, group: &str) -> &mut TimestampCache {
+        self.0.entry(group.to_owned()).or_default()
     }
-    Ok(aggregate_group_lag(group, lags))
+
+    pub(super) fn retain_groups(&mut self, exists: impl Fn(&str) -> bool) {
+        self.0.retain(|group, _| exists(group));
+    }
 }
+
+pub(super) type CommittedOffsets = BTreeMap<TopicPartition, OffsetAndMetadata>;
 
 /// Collects lag inputs, fetching the offsets of groups with a retention hold only once.
 pub(super) struct LagCollector<'n> {

@@ -20,8 +20,10 @@ mod compute;
 mod gauges;
 mod hot_partition;
 mod monitor;
+mod query;
 mod sampler;
 mod series;
+mod settings;
 #[cfg(test)]
 mod tests;
 
@@ -31,9 +33,9 @@ use std::time::Duration;
 use crate::types::{Offset, TopicPartition};
 
 pub use alert::{LagAlert, RetentionMargin};
-pub(crate) use collector::group_lag;
 pub(crate) use monitor::MonitorRegistry;
 pub use monitor::{LagMonitor, LagMonitorBuilder};
+pub(crate) use query::group_lag;
 
 /// The lag of a consumer group. Extends the information shown by `kafka-consumer-groups --describe`.
 #[derive(Clone, Debug, PartialEq)]

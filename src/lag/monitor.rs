@@ -3,21 +3,20 @@
 //! Checks run on the node's scheduler thread or in `Log::tick`. They never overlap or nest. The callback runs at the
 //! end of a check, with no lock held except its own.
 
-use std::collections::BTreeSet;
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use super::alert_tracker::AlertTracker;
-use super::check::LagCheck;
-use super::gauges::LagGauges;
-use super::hot_partition::HotPartitionDetector;
-use super::sampler::{RateSampler, Throughput, TimestampCaches};
+use super::check::{LagCheck, MonitorState};
+use super::sampler::{RateSampler, Throughput};
+use super::settings::MonitorSettings;
 use super::{LagAlert, Rate, RetentionMargin};
 use crate::clock::{ClockReading, MonotonicTime};
-use crate::error::{Error, Result};
+#[cfg(doc)]
+use crate::error::Error;
+use crate::error::Result;
 use crate::metrics;
 use crate::node::{Node, RetentionLossQueue, ScheduledTask};
 use crate::sync::Mutex;
@@ -27,16 +26,6 @@ use crate::types::TopicPartition;
 const NEVER: u64 = u64::MAX;
 
 type AlertCallback = Box<dyn FnMut(&LagAlert) + Send>;
-
-#[derive(Clone, Debug)]
-pub(super) struct MonitorSettings {
-    /// `None` monitors all groups.
-    pub(super) groups: Option<BTreeSet<String>>,
-    pub(super) interval: Duration,
-    pub(super) window: Duration,
-    pub(super) margin: RetentionMargin,
-    pub(super) hot_partition_threshold: Option<f64>,
-}
 
 /// Builder for a [`LagMonitor`].
 #[must_use]
@@ -144,23 +133,6 @@ impl LagMonitorBuilder {
     }
 }
 
-impl MonitorSettings {
-    fn validate(&self) -> Result<()> {
-        let invalid = |setting, reason: &str| Err(Error::InvalidConfig { setting, reason: reason.to_owned() });
-        match () {
-            () if self.interval.is_zero() => invalid("interval", "must be greater than zero"),
-            () if self.window < self.interval => invalid("window", "must be at least as long as the interval"),
-            () if self.hot_partition_threshold.is_some_and(|multiple| multiple.is_nan() || multiple < 1.0) => {
-                invalid("hot_partition_threshold", "must be at least 1")
-            }
-            () if matches!(self.margin, RetentionMargin::Fraction(fraction) if !fraction.is_valid()) => {
-                invalid("margin", "the fraction must be between 0 and 1")
-            }
-            () => Ok(()),
-        }
-    }
-}
-
 /// Monitors the lag of consumer groups until it is dropped.
 ///
 /// ```
@@ -188,15 +160,6 @@ impl Drop for LagMonitor {
             callback.take();
         }
     }
-}
-
-/// State carried from one check to the next.
-#[derive(Debug, Default)]
-pub(super) struct MonitorState {
-    pub(super) alerts: AlertTracker,
-    pub(super) hot_partitions: HotPartitionDetector,
-    pub(super) timestamps: TimestampCaches,
-    pub(super) gauges: LagGauges,
 }
 
 /// The scheduled task that runs a monitor's checks.

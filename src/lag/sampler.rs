@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::Rate;
-use super::collector::TimestampCache;
 use super::series::{Sample, Series};
 use crate::clock::MonotonicTime;
 use crate::partition::AppendTotals;
@@ -100,19 +99,5 @@ impl RateSampler {
             consumed.series.retain(|_, series| is_fresh(series));
         }
         self.consumed.retain(|_, consumed| !consumed.series.is_empty());
-    }
-}
-
-/// One timestamp cache per group.
-#[derive(Debug, Default)]
-pub(super) struct TimestampCaches(BTreeMap<String, TimestampCache>);
-
-impl TimestampCaches {
-    pub(super) fn for_group(&mut self, group: &str) -> &mut TimestampCache {
-        self.0.entry(group.to_owned()).or_default()
-    }
-
-    pub(super) fn retain_groups(&mut self, exists: impl Fn(&str) -> bool) {
-        self.0.retain(|group, _| exists(group));
     }
 }
