@@ -40,8 +40,8 @@ use std::time::Duration;
 
 use super::offsets::{OffsetAndMetadata, OffsetCommit};
 use super::partition_set::PartitionSet;
-use super::protocol::{Assignor, Epoch, MemberDetails, Subscription};
-use super::reconcile::{CurrentAssignment, Presence, ReconciliationPhase};
+use super::protocol::{Assignor, Epoch, MemberDetails, ReconciliationPhase, Subscription};
+use super::reconcile::{CurrentAssignment, Presence};
 use super::{Event, UnusedRecord};
 use crate::state_machine::CoordinatorRecord;
 use crate::state_machine::kafka_codec::{Encoding, FlexibleWriter, MessageReader, put_non_flexible_string};

@@ -1,11 +1,11 @@
 //! Handles commands that commit, fetch, reset and delete offsets, and that delete groups.
 
-use super::decide::{CommandResult, check_group_id, group_tombstones, raw_epoch, subscribed_topics};
 use super::heartbeat::{fenced_epoch_error, unfenced_member, unknown_member_error};
 use super::offsets::{OffsetAndMetadata, OffsetCommit};
 use super::protocol::MemberIdentity;
 use super::state::{GroupCoordinatorShard, GroupEntry};
-use super::{Event, MAX_OFFSET_METADATA_BYTES, Reply};
+use super::validation::check_group_id;
+use super::{CommandResult, Event, MAX_OFFSET_METADATA_BYTES, Reply};
 use crate::clock::ClockReading;
 use crate::error::{Error, Result};
 use crate::mutants;
@@ -68,7 +68,7 @@ pub(super) fn delete_offsets(
     let Some(entry) = state.group(group).cloned() else {
         return Err(Error::UnknownGroup { group: group.to_owned() });
     };
-    let subscribed = subscribed_topics(&entry.consumer_group, state.transient.resolver.as_mut());
+    let subscribed = entry.consumer_group.subscribed_topics(state.transient.resolver.as_mut());
     if let Some(TopicPartition { topic, .. }) =
         partitions.iter().find(|partition| subscribed.contains(&partition.topic))
     {
@@ -85,7 +85,7 @@ pub(super) fn delete_group(state: &GroupCoordinatorShard, group: &str) -> Comman
     let partitions: Vec<_> = entry.offsets.partitions().cloned().collect();
     check_stable(group, entry, &partitions)?;
     let mut events: Vec<_> = partitions.iter().map(|partition| offset_tombstone(group, partition)).collect();
-    events.extend(group_tombstones(group, &entry.consumer_group));
+    events.extend(entry.consumer_group.tombstones(group));
     Ok((events, Reply::Done))
 }
 
@@ -119,11 +119,9 @@ fn check_committer(group: &str, entry: Option<&GroupEntry>, identity: Option<&Me
     match member.current.as_ref().and_then(super::CurrentAssignment::epoch) {
         None => Err(unknown_member_error(group, member_id)),
         Some(current) if current == *epoch => Ok(()),
-        Some(current) if *epoch < current => Err(Error::StaleMemberEpoch {
-            group: group.to_owned(),
-            member: member_id.clone(),
-            epoch: raw_epoch(*epoch),
-        }),
+        Some(current) if *epoch < current => {
+            Err(Error::StaleMemberEpoch { group: group.to_owned(), member: member_id.clone(), epoch: epoch.0 })
+        }
         Some(_) => Err(fenced_epoch_error(group, member_id, *epoch)),
     }
 }

@@ -1,11 +1,12 @@
 //! A group's members with their target and current assignments, as replayed from the log.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::partition_set::PartitionSet;
-use super::protocol::{Assignor, Epoch, GroupState, MemberDetails};
-use super::reconcile::{CurrentAssignment, Presence, ReconciliationPhase, TargetAssignment};
+use super::protocol::{Assignor, Epoch, GroupState, MemberDetails, ReconciliationPhase};
+use super::reconcile::{CurrentAssignment, Presence, TargetAssignment};
+use super::topics::TopicResolver;
 use super::{Event, UnusedRecord};
 use crate::types::{Offset, Timestamp};
 
@@ -151,6 +152,32 @@ impl ConsumerGroup {
         let partitions = member.target();
         let target = TargetAssignment { epoch: self.target_epoch.unwrap_or_default(), partitions: &partitions };
         current.reconcile(target, owned, |candidates| self.free_partitions(member_id, candidates))
+    }
+
+    /// Returns the tombstones that delete the group, excluding those for its members and offsets.
+    pub(super) fn tombstones(&self, group: &str) -> Vec<Event> {
+        let group = || group.to_owned();
+        if self.epoch().is_none() && self.target_epoch().is_none() {
+            return vec![Event::UnusedRecordTombstone { group: group(), record_type: UnusedRecord::ClassicGroup }];
+        }
+        vec![
+            Event::TargetEpoch { group: group(), epoch: None },
+            Event::UnusedRecordTombstone { group: group(), record_type: UnusedRecord::PartitionMetadata },
+            Event::GroupEpoch { group: group(), epoch: None },
+        ]
+    }
+
+    /// Returns the names of the topics that any member subscribes to.
+    pub(super) fn subscribed_topics(&self, resolver: Option<&mut TopicResolver>) -> BTreeSet<String> {
+        let mut names: BTreeSet<String> = BTreeSet::new();
+        names.extend(self.assignable_members().flat_map(|(.., details)| details.subscription.topics.iter().cloned()));
+        if let Some(resolver) = resolver {
+            for (.., details) in self.assignable_members() {
+                let topics = resolver.resolve(&details.subscription);
+                names.extend(topics.iter().filter_map(|id| resolver.name(*id)).map(ToOwned::to_owned));
+            }
+        }
+        names
     }
 
     /// Returns the subset of `candidates` that no other member holds.

@@ -10,7 +10,6 @@
 //! expires while the group is rebalancing or has pending transactional offsets.
 
 use super::commits::offset_tombstone;
-use super::decide::{group_tombstones, subscribed_topics};
 use super::offsets::OffsetCommit;
 use super::protocol::GroupState;
 use super::state::{GroupCoordinatorShard, GroupEntry};
@@ -51,7 +50,7 @@ fn expire_group(
     if state == GroupState::Stable && resolver.is_none() {
         return Vec::new();
     }
-    let subscribed = subscribed_topics(consumer_group, resolver);
+    let subscribed = consumer_group.subscribed_topics(resolver);
     let empty_since = consumer_group.epoch_timestamp().filter(|_| state == GroupState::Empty);
     let is_expired = |committed: &OffsetCommit| {
         let retention_start = committed.commit_timestamp.max(empty_since.unwrap_or(committed.commit_timestamp));
@@ -64,7 +63,7 @@ fn expire_group(
         entries.filter(|(partition, committed)| !subscribed.contains(&partition.topic) && is_expired(committed));
     let mut events: Vec<_> = expired.map(|(partition, _)| offset_tombstone(name, partition)).collect();
     if state == GroupState::Empty && events.len() == offsets.iter().count() {
-        events.extend(group_tombstones(name, consumer_group));
+        events.extend(consumer_group.tombstones(name));
     }
     events
 }

@@ -4,19 +4,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::consumer_group::{ConsumerGroup, ConsumerGroupMember};
-use super::decide::{CommandResult, StagedGroup, check_group_id, check_name, raw_epoch};
 use super::partition_set::PartitionSet;
-use super::protocol::{Epoch, HeartbeatIntent, HeartbeatRequest, HeartbeatResponse, MemberDetails, MemberReport};
-use super::reconcile::{CurrentAssignment, Presence, ReconciliationPhase};
+use super::protocol::{
+    Epoch, HeartbeatIntent, HeartbeatRequest, HeartbeatResponse, MemberDetails, MemberReport, ReconciliationPhase,
+};
+use super::reconcile::{CurrentAssignment, Presence};
+use super::staged_group::StagedGroup;
 use super::state::{GroupCoordinatorShard, MemberTimers, TransientState};
-use super::topics::compile_pattern;
-use super::{Event, Reply};
+use super::validation::{check_details, check_group_id, check_name, check_timeout};
+use super::{CommandResult, Event, Reply};
 use crate::clock::ClockReading;
 use crate::error::{Error, Result};
-use crate::types::check_topic_name;
 
-/// Maximum total size of a subscription's topic names and pattern. The member record must fit in a batch.
-const MAX_SUBSCRIPTION_BYTES: usize = 256 * 1024;
 /// Maximum number of departed members remembered in order to reject delayed joins.
 const MAX_DEPARTED_MEMBERS: usize = 10_000;
 const MIN_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(1);
@@ -368,7 +367,7 @@ pub(super) fn unknown_member_error(group: &str, member_id: &str) -> Error {
 }
 
 pub(super) fn fenced_epoch_error(group: &str, member_id: &str, epoch: Epoch) -> Error {
-    Error::FencedMemberEpoch { group: group.to_owned(), member: member_id.to_owned(), epoch: raw_epoch(epoch) }
+    Error::FencedMemberEpoch { group: group.to_owned(), member: member_id.to_owned(), epoch: epoch.0 }
 }
 
 /// Returns whether the change can affect the target assignment.
@@ -388,38 +387,6 @@ fn negotiate_session_timeout(details: &MemberDetails, transient: &TransientState
     let session_timeout = details.session_timeout.map_or(max_timeout, |requested| requested.min(max_timeout));
     check_timeout("session_timeout", session_timeout)?;
     Ok(session_timeout)
-}
-
-/// Validates a member's details, except for the session timeout, which the coordinator may shorten.
-pub(crate) fn check_details(details: &MemberDetails) -> Result<()> {
-    let MemberDetails { instance_id, rack, client_id, client_host, subscription, .. } = details;
-    let too_long_reason = "instance id, rack, client id and client host must not exceed 32,767 bytes";
-    for name in [instance_id.as_ref(), rack.as_ref()].into_iter().flatten() {
-        check_name(name, "instance id and rack must not be empty", too_long_reason)?;
-    }
-    for name in [client_id, client_host].into_iter().filter(|name| !name.is_empty()) {
-        check_name(name, "", too_long_reason)?;
-    }
-    for topic in &subscription.topics {
-        check_topic_name(topic).map_err(|reason| Error::InvalidName { name: topic.clone(), reason })?;
-    }
-    let bytes = subscription.topics.iter().chain(&subscription.pattern).map(String::len).sum::<usize>();
-    if bytes > MAX_SUBSCRIPTION_BYTES {
-        let reason =
-            format!("topic names and pattern total {bytes} bytes, above the limit of {MAX_SUBSCRIPTION_BYTES}");
-        return Err(Error::InvalidConfig { setting: "subscription", reason });
-    }
-    if let Some(pattern) = &subscription.pattern {
-        compile_pattern(pattern)?;
-    }
-    check_timeout("max_poll_interval", details.rebalance_timeout)
-}
-
-/// Checks that `timeout` is a positive `i32` in milliseconds, as Kafka's records require.
-pub(crate) fn check_timeout(setting: &'static str, timeout: Duration) -> Result<()> {
-    let millis = i32::try_from(timeout.as_millis()).ok().filter(|millis| *millis > 0);
-    let reason = || format!("{timeout:?} is not between 1 ms and {} ms", i32::MAX);
-    millis.map(|_| ()).ok_or_else(|| Error::InvalidConfig { setting, reason: reason() })
 }
 
 impl TransientState {

@@ -72,10 +72,12 @@ mod offsets;
 mod partition_set;
 mod protocol;
 mod reconcile;
+mod staged_group;
 mod state;
 mod stepped_clock;
 mod sweep;
 mod topics;
+mod validation;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -89,8 +91,6 @@ use crate::state_machine::{
 };
 use crate::types::{Offset, TopicPartition};
 
-pub(crate) use decide::check_group_id;
-pub(crate) use heartbeat::{check_details, check_timeout};
 pub(crate) use member::{AssignmentChanges, DEFAULT_MAX_POLL_INTERVAL, MemberConfig, MemberStateMachine};
 pub(crate) use offsets::{OffsetAndMetadata, OffsetCommit};
 pub(crate) use partition_set::PartitionSet;
@@ -99,11 +99,12 @@ pub(crate) use protocol::Incarnation;
 pub use protocol::{Assignor, GroupState, TransactionOffsets};
 pub(crate) use protocol::{
     Epoch, GroupSnapshot, GroupSummary, HeartbeatIntent, HeartbeatRequest, HeartbeatResponse, MemberDescription,
-    MemberDetails, MemberIdentity, MemberReport, Subscription, TxnOffsetsStatus,
+    MemberDetails, MemberIdentity, MemberReport, ReconciliationPhase, Subscription, TxnOffsetsStatus,
 };
-pub(crate) use reconcile::{CurrentAssignment, ReconciliationPhase};
+pub(crate) use reconcile::CurrentAssignment;
 pub(crate) use state::GroupCoordinatorShard;
 pub(crate) use topics::{AssignableTopic, TopicsSnapshot};
+pub(crate) use validation::{check_details, check_group_id, check_timeout};
 
 /// The internal topic that stores group metadata and committed offsets.
 pub(crate) const OFFSETS_TOPIC: &str = "__consumer_offsets";
@@ -186,6 +187,9 @@ pub(crate) enum Reply {
     /// The command has no result to return.
     Done,
 }
+
+/// The events that a command produces and its response, or the reason it was rejected.
+type CommandResult = Result<(Vec<Event>, Reply)>;
 
 /// A state change, stored as one record. A `None` value is a tombstone.
 #[derive(Clone, Debug, PartialEq)]

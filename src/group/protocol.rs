@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use super::offsets::OffsetAndMetadata;
 use super::partition_set::PartitionSet;
-use super::reconcile::ReconciliationPhase;
 use crate::clock::ClockReading;
 use crate::types::{TopicId, TopicPartition};
 
@@ -218,6 +217,17 @@ pub enum GroupState {
     Reconciling,
     /// Every member has reached its target assignment.
     Stable,
+}
+
+/// A member's progress towards its target assignment (Kafka's `MemberState`).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum ReconciliationPhase {
+    #[default]
+    Stable,
+    /// The member must revoke partitions before it can advance.
+    Unrevoked,
+    /// The member is waiting for other members to release partitions.
+    Unreleased,
 }
 
 /// An entry in the list of groups.

@@ -6,7 +6,7 @@
 //!   if other members still hold some, and `Stable` if not.
 
 use super::partition_set::PartitionSet;
-use super::protocol::Epoch;
+use super::protocol::{Epoch, ReconciliationPhase};
 use crate::mutants;
 
 /// A member's persisted epoch and current assignment.
@@ -28,17 +28,6 @@ pub(crate) enum Presence {
     Active(Epoch),
     /// A static member that is expected to rejoin (epoch −2 in Kafka).
     TemporarilyLeft,
-}
-
-/// A member's progress towards its target assignment (Kafka's `MemberState`).
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum ReconciliationPhase {
-    #[default]
-    Stable,
-    /// The member must revoke partitions before it can advance.
-    Unrevoked,
-    /// The member is waiting for other members to release partitions.
-    Unreleased,
 }
 
 /// A member's target assignment and the epoch it was computed for.

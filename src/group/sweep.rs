@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use super::commits::offset_tombstone;
 use super::consumer_group::ConsumerGroup;
-use super::decide::StagedGroup;
 use super::partition_set::PartitionSet;
+use super::staged_group::StagedGroup;
 use super::state::GroupCoordinatorShard;
 use super::topics::{TopicResolver, TopicsSnapshot};
 use super::{Action, EXPIRY_CHECK_INTERVAL, Event, MAX_RECORDS_PER_COMMAND};

@@ -171,7 +171,7 @@ impl Simulation {
     /// Asserts that recomputing the target assignment changes nothing.
     pub(super) fn check_fixpoint(&self) {
         let Some(group) = self.harness.coordinator.group(GROUP) else { return };
-        let mut staged = decide::StagedGroup::new(GROUP, Some(&group.consumer_group), self.harness.now.wall);
+        let mut staged = staged_group::StagedGroup::new(GROUP, Some(&group.consumer_group), self.harness.now.wall);
         staged.bump_group_epoch();
         staged.update_target_assignment(&mut self.resolver());
         let moved: Vec<_> =
