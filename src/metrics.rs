@@ -105,16 +105,16 @@ pub(crate) const fn to_f64(count: u64) -> f64 {
 mod tests {
     use super::*;
 
-    /// The README table must match the definitions exactly: name, kind, labels and description.
+    /// The table in the guide must match the definitions exactly: name, kind, labels and description.
     #[test]
-    fn readme_lists_all_metrics() {
-        let readme = include_str!("../README.md");
+    fn guide_lists_all_metrics() {
+        let guide = include_str!("guide/operations.md");
         let line = |metric: &Metric| {
             let labels: Vec<_> = metric.labels.iter().map(|label| format!("`{label}`")).collect();
             let kind = if metric.kind == MetricKind::Gauge { "gauge" } else { "counter" };
             format!("| `{}` | {kind} | {} | {} |", metric.name, labels.join(", "), metric.description)
         };
-        let documented: Vec<_> = readme.lines().filter(|line| line.starts_with("| `taffrail_")).collect();
+        let documented: Vec<_> = guide.lines().filter(|line| line.starts_with("| `taffrail_")).collect();
         assert_eq!(documented, ALL.iter().map(line).collect::<Vec<_>>());
     }
 }

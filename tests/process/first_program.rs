@@ -6,8 +6,8 @@ fn main() -> taffrail::Result<()> {
     log.ensure_topic("orders", TopicConfig::new().partitions(4))?;
 
     let producer = log.producer().open()?;
-    let stored = producer.send("orders", Record::new("placed").key("customer-7"))?.wait()?;
-    println!("stored in partition {} at offset {}", stored.partition, stored.offset);
+    let metadata = producer.send("orders", Record::new("placed").key("customer-7"))?.wait()?;
+    println!("written to partition {} at offset {}", metadata.partition, metadata.offset);
 
     let mut consumer = log.consumer("billing").subscribe(["orders"]).open()?;
     for record in &consumer.poll(Duration::from_secs(1))? {

@@ -1,5 +1,4 @@
-//! The README's first program runs, and again on the directory that it has left; the README names files that are there.
-//! (All of its programs are compiled with the documentation's, and the second one is run with them.)
+//! Checks that the README and the guide match the repository, and runs the program in the README.
 
 use std::path::Path;
 
@@ -14,17 +13,28 @@ mod first_program {
     }
 }
 
-fn readme() -> String {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("README.md");
-    std::fs::read_to_string(path).unwrap()
+const README: &str = include_str!("../../README.md");
+
+fn root() -> &'static Path {
+    Path::new(env!("CARGO_MANIFEST_DIR"))
+}
+
+/// Returns the files with the given extension in a directory of the package.
+fn files_in(directory: &str, extension: &str) -> Vec<std::path::PathBuf> {
+    let paths = std::fs::read_dir(root().join(directory)).unwrap().map(|entry| entry.unwrap().path());
+    paths.filter(|path| path.extension().is_some_and(|found| found == extension)).collect()
 }
 
 #[test]
-fn the_first_program_is_the_one_that_is_tested() {
-    let readme = readme();
-    let first = readme.split("```rust").nth(1).and_then(|rest| rest.split_once('\n')).unwrap();
-    let program = first.1.split("```").next().unwrap();
-    assert_eq!(program, include_str!("first_program.rs"));
+fn readme_has_at_most_150_lines() {
+    let lines = README.lines().count();
+    assert!(lines <= 150, "the README has {lines} lines; move details to the guide");
+}
+
+#[test]
+fn first_program_matches_readme() {
+    let (_, code) = README.split("```rust").nth(1).and_then(|block| block.split_once('\n')).unwrap();
+    assert_eq!(code.split("```").next().unwrap(), include_str!("first_program.rs"));
 }
 
 #[test]
@@ -47,41 +57,35 @@ fn the_first_program_runs_twice_on_its_directory() {
     });
 }
 
-/// What stands between backquotes and is a path of ours.
-fn paths(text: &str) -> Vec<&str> {
-    let quoted = text.split('`').skip(1).step_by(2);
-    quoted
-        .filter(|quoted| ["tests/", "benches/", "fuzz/", ".ci/"].iter().any(|root| quoted.starts_with(root)))
-        .collect()
+/// Returns the repository paths that appear in code spans, code blocks and links.
+fn mentioned_paths(markdown: &str) -> impl Iterator<Item = &str> {
+    const PREFIXES: [&str; 6] = ["src/", "tests/", "examples/", "benches/", "fuzz/", ".ci/"];
+    let words = markdown.split(['`', '(', ')', '#', ' ', '\n']);
+    words.filter(|word| PREFIXES.iter().any(|prefix| word.starts_with(prefix)))
 }
 
 #[test]
-fn every_file_that_the_readme_names_is_there() {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let readme = readme();
-    let named = paths(&readme);
-    assert!(named.len() > 10, "{named:?}");
-    for path in named {
-        let path = path.split(' ').next().unwrap_or_default();
-        // What only a checkout has, and a published package does not.
-        let is_checkout = root.join(".ci").exists();
-        assert!(root.join(path).exists() || (!is_checkout && !path.starts_with("tests/")), "{path} is not there");
-    }
-}
-
-/// Every example has its line.
-#[test]
-fn every_example_is_in_the_readme() {
-    let examples = Path::new(env!("CARGO_MANIFEST_DIR")).join("examples");
-    let readme = readme();
-    for entry in std::fs::read_dir(examples).unwrap() {
-        let path = entry.unwrap().path();
-        if path.extension().is_some_and(|extension| extension == "rs") {
-            let name = path.file_stem().and_then(|stem| stem.to_str()).unwrap();
-            assert!(
-                readme.contains(&format!("--example {name}`")) || readme.contains(&format!("--example {name} ")),
-                "{name}"
-            );
+fn paths_in_readme_and_guide_exist() {
+    // `cargo package` leaves these out.
+    const CHECKOUT_ONLY: [&str; 4] = [".ci/", "fuzz/", "tests/interop/", "benches/micro/"];
+    let is_checkout = root().join(".ci").exists();
+    let mut checked = 0;
+    for page in files_in("src/guide", "md").into_iter().chain([root().join("README.md")]) {
+        for path in mentioned_paths(&std::fs::read_to_string(&page).unwrap()) {
+            if is_checkout || !CHECKOUT_ONLY.iter().any(|prefix| path.starts_with(prefix)) {
+                assert!(root().join(path).exists(), "{} mentions {path}, which does not exist", page.display());
+                checked += 1;
+            }
         }
+    }
+    assert!(checked > 10, "found only {checked} paths");
+}
+
+#[test]
+fn readme_lists_every_example() {
+    for path in files_in("examples", "rs") {
+        let name = path.file_stem().unwrap().display();
+        let is_listed = ['`', ' '].iter().any(|end| README.contains(&format!("--example {name}{end}")));
+        assert!(is_listed, "the README does not list the example {name}");
     }
 }

@@ -1,0 +1,43 @@
+//! The user guide. This module contains only documentation.
+//!
+//! 1. [Concepts](concepts): topics, producers, consumer groups, transactions and standalone partitions
+//! 2. [Durability](durability): acknowledgements, the disk model, guarantees and recovery
+//! 3. [Configuration](configuration): settings, their Kafka names and their defaults
+//! 4. [Operations](operations): lag, metrics, import and export, errors and limits
+//! 5. [File formats](file_formats): the directory structure and byte layouts
+//! 6. [Architecture](architecture): the components, and the path of one record
+//! 7. [Performance](performance): benchmark results and how to reproduce them
+//! 8. [Testing](testing): running the tests and reproducing a failure
+
+// Lets the pages link to API items by their short names.
+use crate::{config::*, consumer::*, lag::*, partition::*, producer::*, storage::*, types::*, *};
+
+// A page links to other pages by file name, so that it also works as a plain file. The link definitions here come
+// first and therefore take precedence in rustdoc.
+
+/// [durability]: durability
+/// [configuration]: configuration
+#[doc = include_str!("concepts.md")]
+pub mod concepts {}
+
+#[doc = include_str!("durability.md")]
+pub mod durability {}
+
+#[doc = include_str!("configuration.md")]
+pub mod configuration {}
+
+/// [durability]: durability
+#[doc = include_str!("operations.md")]
+pub mod operations {}
+
+#[doc = include_str!("file_formats.md")]
+pub mod file_formats {}
+
+#[doc = include_str!("architecture.md")]
+pub mod architecture {}
+
+#[doc = include_str!("performance.md")]
+pub mod performance {}
+
+#[doc = include_str!("testing.md")]
+pub mod testing {}
