@@ -15,9 +15,23 @@ use crate::types::{
 };
 
 /// A result whose error type is [`Error`].
+///
+/// ```
+/// use taffrail::TopicConfig;
+/// fn compacted() -> taffrail::Result<TopicConfig> {
+///     TopicConfig::new().setting("cleanup.policy", "compact")
+/// }
+/// assert!(compacted().is_ok());
+/// ```
 pub type Result<T> = std::result::Result<T, Error>;
 
 /// Classifies an [`Error`] by the action needed to recover from it.
+///
+/// ```
+/// use taffrail::{ErrorKind, TopicConfig};
+/// let error = TopicConfig::new().setting("retention.ms", "7d").unwrap_err();
+/// assert_eq!(error.kind(), ErrorKind::NonRetriable);
+/// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum ErrorKind {
@@ -145,6 +159,21 @@ pub enum CloseReason {
 }
 
 /// The error type for all operations in this crate.
+///
+/// ```
+/// use taffrail::{Error, TopicConfig};
+/// # let directory = tempfile::tempdir()?;
+/// # let log = taffrail::Log::open(directory.path())?;
+/// match log.describe_topic("orders") {
+///     Ok(topic) => println!("{} partitions", topic.config.partitions),
+///     Err(Error::UnknownTopic { name, .. }) => {
+///         log.create_topic(&name, TopicConfig::new())?;
+///     }
+///     Err(error) => return Err(error.into()),
+/// }
+/// assert_eq!(log.list_topics(), ["orders"]);
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {

@@ -9,6 +9,13 @@ use std::str::FromStr;
 /// The logical position of a record in its partition. Offsets start at 0 and increase by one per record.
 ///
 /// Kafka stores offsets as non-negative `i64` values, so the largest valid offset is [`Offset::MAX`].
+///
+/// ```
+/// use taffrail::Offset;
+/// let last_read = Offset(41);
+/// assert_eq!(last_read.plus(1), Offset(42));
+/// assert_eq!(Offset::from_i64(-1), None);
+/// ```
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Offset(pub u64);
 
@@ -44,6 +51,12 @@ impl fmt::Display for Offset {
 }
 
 /// Milliseconds since the Unix epoch.
+///
+/// ```
+/// use taffrail::{Record, Timestamp};
+/// let departure = Timestamp(1_357_035_300_000); // 2013-01-01 10:15 UTC
+/// let record = Record::new("departed").timestamp(departure);
+/// ```
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Timestamp(pub i64);
 
@@ -117,6 +130,12 @@ impl Sequence {
 }
 
 /// A topic name and a partition index.
+///
+/// ```
+/// use taffrail::TopicPartition;
+/// let partition = TopicPartition::from(("orders", 3));
+/// assert_eq!(partition.to_string(), "orders-3");
+/// ```
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct TopicPartition {
     /// The topic name: 1 to 249 characters from `[a-zA-Z0-9._-]`.
@@ -196,6 +215,16 @@ pub(crate) fn check_topic_name(topic: &str) -> Result<(), &'static str> {
 }
 
 /// The acknowledgement that a producer requires before a send succeeds (Kafka: `acks`).
+///
+/// ```
+/// use taffrail::{Acks, Record};
+/// # let directory = tempfile::tempdir()?;
+/// # let log = taffrail::Log::open(directory.path())?;
+/// # log.create_topic("clicks", taffrail::TopicConfig::new())?;
+/// let producer = log.producer().acks(Acks::Leader).open()?;
+/// producer.send("clicks", Record::new("/home"))?.wait()?; // Does not wait for a sync.
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 #[doc(alias = "acks")]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]

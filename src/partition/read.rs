@@ -18,6 +18,19 @@ use crate::sync;
 use crate::types::{IsolationLevel, LeaderEpoch, Offset, ProducerId, Timestamp, TopicPartition};
 
 /// Options for [`Partition::read`].
+///
+/// ```
+/// use std::time::Duration;
+/// use taffrail::{Offset, Partition, PartitionConfig, ReadOptions};
+/// # let directory = tempfile::tempdir()?;
+/// # let partition = Partition::open(directory.path().join("wal-0"), PartitionConfig::new())?;
+/// // Read up to 1 MiB. If there are no records yet, wait up to 10 ms for some.
+/// let options = ReadOptions::new().max_bytes(1 << 20).max_wait(Duration::from_millis(10));
+/// for record in &partition.read(Offset::ZERO, options)? {
+///     println!("{:?}", record.value_str());
+/// }
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[must_use]
 pub struct ReadOptions {
