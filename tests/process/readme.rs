@@ -1,10 +1,10 @@
 //! Checks that the README and the guide match the repository, and runs the program in the README.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use crate::support::child::isolated;
 
-/// The first program, which stands in the README and here.
+/// A copy of the program in the README.
 mod first_program {
     include!("first_program.rs");
 
@@ -20,7 +20,7 @@ fn root() -> &'static Path {
 }
 
 /// Returns the files with the given extension in a directory of the package.
-fn files_in(directory: &str, extension: &str) -> Vec<std::path::PathBuf> {
+fn files_in(directory: &str, extension: &str) -> Vec<PathBuf> {
     let paths = std::fs::read_dir(root().join(directory)).unwrap().map(|entry| entry.unwrap().path());
     paths.filter(|path| path.extension().is_some_and(|found| found == extension)).collect()
 }
@@ -38,20 +38,20 @@ fn first_program_matches_readme() {
 }
 
 #[test]
-fn the_first_program_runs_twice_on_its_directory() {
+fn first_program_resumes_on_second_run() {
     isolated(|| {
-        let home = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         // The program opens `./data`.
-        std::env::set_current_dir(home.path()).unwrap();
+        std::env::set_current_dir(directory.path()).unwrap();
         for runs in 1..=2 {
             first_program::run().unwrap();
-            let log = taffrail::Log::open(home.path().join("data")).unwrap();
+            let log = taffrail::Log::open(directory.path().join("data")).unwrap();
             let orders = log.describe_topic("orders").unwrap();
             let records: u64 = orders.partitions.iter().map(|partition| partition.log_end_offset.0).sum();
             assert_eq!((orders.partitions.len(), records), (4, runs));
-            // The group has read what there is, and the next run goes on behind it.
+            // The group has committed every record, so the next run reads only the new one.
             let group = log.describe_group("billing").unwrap();
-            let read: u64 = group.offsets.iter().map(|position| position.committed.offset.0).sum();
+            let read: u64 = group.offsets.iter().map(|offset| offset.committed.offset.0).sum();
             assert_eq!((read, group.members.len()), (runs, 0));
         }
     });
