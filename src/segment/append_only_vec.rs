@@ -84,8 +84,8 @@ mod tests {
 
 #[cfg(all(test, loom))]
 mod loom_tests {
-    use super::super::super::sync::Arc;
     use super::AppendOnlyVec;
+    use crate::sync::Arc;
 
     /// Readers never see a partially written entry, even across a chunk boundary.
     #[test]

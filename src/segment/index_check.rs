@@ -10,29 +10,29 @@
 
 use std::io;
 
+use super::log_file::LogFile;
 use super::offset_index::{IndexEntry, OffsetIndex};
-use super::reader::SegmentReader;
 use super::time_index::{TimeIndex, TimeIndexEntry};
 use super::validator::BatchValidator;
 use crate::types::{Offset, Timestamp};
 
-pub(super) fn offset_index_matches_log(reader: &SegmentReader, index: &OffsetIndex) -> io::Result<bool> {
+pub(super) fn offset_index_matches_log(log: &LogFile, index: &OffsetIndex) -> io::Result<bool> {
     let (first, last) = (index.first(), index.last());
     if index.is_empty() != first.is_none() || first.is_some() != last.is_some() {
         return Ok(false);
     }
     for entry in first.into_iter().chain(last) {
-        if !offset_entry_matches_log(reader, entry)? {
+        if !offset_entry_matches_log(log, entry)? {
             return Ok(false);
         }
     }
-    Ok(!is_entry_missing_after(reader, last.map_or(0, |entry| entry.position))?)
+    Ok(!is_entry_missing_after(log, last.map_or(0, |entry| entry.position))?)
 }
 
 /// Returns `true` if the headers starting at the entry's position lead to a batch that ends at the entry's offset.
-fn offset_entry_matches_log(reader: &SegmentReader, entry: IndexEntry) -> io::Result<bool> {
-    let (size, validator) = (reader.size(), BatchValidator::new(reader.base_offset));
-    let mut cursor = reader.header_cursor(size);
+fn offset_entry_matches_log(log: &LogFile, entry: IndexEntry) -> io::Result<bool> {
+    let (size, validator) = (log.size(), BatchValidator::new(log.base_offset));
+    let mut cursor = log.header_cursor(size);
     let (mut position, mut expected) = (entry.position, validator.expected_anywhere());
     while position < size {
         let Ok(header) = cursor.read_header(position, &validator, expected)? else { return Ok(false) };
@@ -46,13 +46,13 @@ fn offset_entry_matches_log(reader: &SegmentReader, entry: IndexEntry) -> io::Re
 }
 
 /// Returns `true` if a batch starts more than one index interval after byte `last_indexed`.
-fn is_entry_missing_after(reader: &SegmentReader, last_indexed: u64) -> io::Result<bool> {
-    let (size, validator) = (reader.size(), BatchValidator::new(reader.base_offset));
-    let mut cursor = reader.header_cursor(size);
+fn is_entry_missing_after(log: &LogFile, last_indexed: u64) -> io::Result<bool> {
+    let (size, validator) = (log.size(), BatchValidator::new(log.base_offset));
+    let mut cursor = log.header_cursor(size);
     let (mut position, mut expected) = (last_indexed, validator.expected_anywhere());
     while position < size {
         let Ok(header) = cursor.read_header(position, &validator, expected)? else { return Ok(false) };
-        if position - last_indexed > reader.config.index_interval_bytes.into() {
+        if position - last_indexed > log.config.index_interval_bytes.into() {
             return Ok(true);
         }
         position += header.size();
@@ -62,34 +62,30 @@ fn is_entry_missing_after(reader: &SegmentReader, last_indexed: u64) -> io::Resu
 }
 
 /// Returns `true` if the first and last entries match the log, and no later batch has a larger timestamp.
-pub(super) fn time_index_matches_log(
-    reader: &SegmentReader,
-    index: &TimeIndex,
-    offset_index: &OffsetIndex,
-) -> io::Result<bool> {
+pub(super) fn time_index_matches_log(log: &LogFile, index: &TimeIndex, offset_index: &OffsetIndex) -> io::Result<bool> {
     let (first, last) = (index.first(), index.last());
     if index.is_empty() != first.is_none() || first.is_some() != last.is_some() {
         return Ok(false);
     }
     if let Some(first) = first
-        && !time_entry_matches_log(reader, first, offset_index, false)?
+        && !time_entry_matches_log(log, first, offset_index, false)?
     {
         return Ok(false);
     }
-    let sentinel = TimeIndexEntry { timestamp: Timestamp(-1), offset: reader.base_offset };
-    time_entry_matches_log(reader, last.unwrap_or(sentinel), offset_index, true)
+    let sentinel = TimeIndexEntry { timestamp: Timestamp(-1), offset: log.base_offset };
+    time_entry_matches_log(log, last.unwrap_or(sentinel), offset_index, true)
 }
 
 /// Returns `true` if the batch that ends at the entry's offset has the entry's timestamp. With `is_last`, also requires
 /// that no later batch has a larger one.
 fn time_entry_matches_log(
-    reader: &SegmentReader,
+    log: &LogFile,
     entry: TimeIndexEntry,
     offset_index: &OffsetIndex,
     is_last: bool,
 ) -> io::Result<bool> {
-    let (size, validator) = (reader.size(), BatchValidator::new(reader.base_offset));
-    let mut cursor = reader.header_cursor(size);
+    let (size, validator) = (log.size(), BatchValidator::new(log.base_offset));
+    let mut cursor = log.header_cursor(size);
     let mut matched = entry.timestamp.0 < 0;
     let start = if matched { 0 } else { offset_index.lookup(entry.offset).position };
     let (mut position, mut expected) = (start, validator.expected_anywhere());

@@ -12,8 +12,8 @@
 //! were appended together, using the last offset of the last batch.
 
 use super::files::FileKind;
-use super::index::{RelativeEntry, SparseIndex, absolute_offset, relative_offset};
 use super::index_table::TableEntry;
+use super::sparse_index::{RelativeEntry, SparseIndex, absolute_offset, relative_offset};
 use crate::error::Corruption;
 use crate::types::Offset;
 

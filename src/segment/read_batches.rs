@@ -5,10 +5,9 @@
 
 use bytes::Bytes;
 
-use super::files::FileKind;
-use super::read::SegmentBatches;
-use super::reader::SegmentReader;
-use super::scan::{VERIFY_CHUNK_BYTES, conflicts_with_successors};
+use super::bounds::{ReadBounds, SegmentBatches};
+use super::log_file::LogFile;
+use super::scan::{BatchCursor, VERIFY_CHUNK_BYTES, conflicts_with_successors};
 use super::validator::{BatchValidator, ExpectedOffset};
 use crate::error::{Corruption, Error, Result};
 use crate::record::BatchError;
@@ -16,6 +15,8 @@ use crate::record::batches::Batches;
 use crate::record::header::{BatchHeader, HEADER_BYTES, verify_checksum};
 use crate::types::Offset;
 
+/// [`read_batches_strict`] stops adding batches once it holds this many decompressed bytes.
+const MAX_DECOMPRESSED_BYTES_PER_READ: usize = 16 << 20;
 /// Extra bytes to read, to allow for skipping to the target batch and peeking at the next header.
 const READ_AHEAD_BYTES: u64 = 4096;
 
@@ -52,7 +53,7 @@ impl From<Corruption> for StopReason {
 }
 
 struct BatchCollector<'a> {
-    reader: &'a SegmentReader,
+    log: &'a LogFile,
     request: &'a ReadRequest<'a>,
     /// Buffered file contents, starting at byte `chunk_start`.
     chunk: Bytes,
@@ -71,14 +72,14 @@ struct BatchCollector<'a> {
 ///
 /// If `position` came from an index entry, `indexed_offset` is that entry's offset. A batch must end exactly there.
 pub(super) fn read_batches(
-    reader: &SegmentReader,
+    log: &LogFile,
     request: &ReadRequest<'_>,
     position: u64,
     expected: ExpectedOffset,
     indexed_offset: Option<Offset>,
 ) -> Result<ReadOutput> {
     let mut collector = BatchCollector {
-        reader,
+        log,
         request,
         chunk: Bytes::new(),
         chunk_start: position,
@@ -132,11 +133,11 @@ impl BatchCollector<'_> {
         if !self.batches.is_empty() {
             return Err(StopReason::LimitReached);
         }
-        let skipped = u64::from(self.reader.config.index_interval_bytes).min(VERIFY_CHUNK_BYTES);
+        let skipped = u64::from(self.log.config.index_interval_bytes).min(VERIFY_CHUNK_BYTES);
         let read_size = (self.request.max_bytes as u64).saturating_add(skipped + READ_AHEAD_BYTES).max(len);
         let read_end = self.position.saturating_add(read_size).min(self.request.segment_size);
-        let result = self.reader.files.log().read(self.position..read_end);
-        self.chunk = result.map_err(|e| StopReason::Io(self.reader.files.io_error("read", FileKind::Log, e)))?;
+        let result = self.log.file().read(self.position..read_end);
+        self.chunk = result.map_err(|e| StopReason::Io(self.log.read_error(e)))?;
         self.chunk_start = self.position;
         Ok(())
     }
@@ -193,7 +194,7 @@ impl BatchCollector<'_> {
             self.batches = Batches::new(self.chunk.slice(self.chunk.len() - self.buffered().len()..));
         }
         let start = usize::try_from(self.position - self.batches_start).unwrap_or(usize::MAX);
-        self.batches.push(start, header, self.reader.max_decompressed_bytes()).map_err(StopReason::Rejected)?;
+        self.batches.push(start, header, self.log.max_decompressed_bytes()).map_err(StopReason::Rejected)?;
         self.next_offset = header.next_offset();
         Ok(())
     }
@@ -224,7 +225,7 @@ impl BatchCollector<'_> {
     #[inline]
     fn fits(&self, header: &BatchHeader) -> bool {
         let bytes = self.batches.size_bytes() as u64 + header.size();
-        let within_memory_limit = self.batches.decompressed_bytes() < self.reader.max_decompressed_bytes();
+        let within_memory_limit = self.batches.decompressed_bytes() < self.log.max_decompressed_bytes();
         self.batches.is_empty() || (bytes <= self.request.max_bytes as u64 && within_memory_limit)
     }
 
@@ -239,10 +240,64 @@ impl BatchCollector<'_> {
         match BatchHeader::parse(self.buffered().get(size..).unwrap_or_default()) {
             Ok(next) if self.request.validator.is_valid_successor(header, &next) => Ok(false),
             _ => {
-                let mut cursor = self.reader.header_cursor(self.request.segment_size);
+                let mut cursor = self.log.header_cursor(self.request.segment_size);
                 conflicts_with_successors(&mut cursor, self.position, header, &self.request.validator, self.expected)
-                    .map_err(|e| StopReason::Io(self.reader.files.io_error("read", FileKind::Log, e)))
+                    .map_err(|e| StopReason::Io(self.log.read_error(e)))
             }
         }
     }
+}
+
+/// Reads batches from byte `position` for compaction. Unlike [`read_batches`], fails if any of them is invalid.
+pub(super) fn read_batches_strict(
+    log: &LogFile,
+    position: u64,
+    max_bytes: u64,
+    min_offset: Offset,
+    bounds: ReadBounds<'_>,
+) -> Result<Batches> {
+    let validator = BatchValidator::with_bounds(log.base_offset, &bounds);
+    let bytes = read_bytes_at(log, position, max_bytes)?;
+    let mut batches = Batches::new(bytes.clone());
+    let mut expected = ExpectedOffset { offset: min_offset, exact: false };
+    loop {
+        let start = batches.size_bytes();
+        let rest = bytes.get(start..).unwrap_or_default();
+        let limit_reached = !batches.is_empty() && batches.decompressed_bytes() >= MAX_DECOMPRESSED_BYTES_PER_READ;
+        if rest.is_empty() || limit_reached {
+            return Ok(batches);
+        }
+        let batch_position = position + start as u64;
+        let header = match BatchHeader::parse(rest) {
+            Ok(header) if header.size() > rest.len() as u64 && batch_position + header.size() <= log.size() => {
+                if batches.is_empty() {
+                    return read_batches_strict(log, batch_position, header.size(), expected.offset, bounds);
+                }
+                return Ok(batches);
+            }
+            // The chunk ends in the middle of a header.
+            Err(Corruption::Truncated { .. })
+                if batch_position + (rest.len() as u64) < log.size() && !batches.is_empty() =>
+            {
+                return Ok(batches);
+            }
+            parsed => parsed.and_then(|header| validator.validate(&header, rest, expected).map(|()| header)),
+        };
+        let header = header.map_err(|reason| corruption_error_at(log, batch_position, expected.offset, reason))?;
+        let result = batches.push(start, header, log.config.max_decompressed_bytes);
+        result.map_err(|error| {
+            error.into_error(|reason| corruption_error_at(log, batch_position, expected.offset, reason))
+        })?;
+        expected = validator.expected_after(&header);
+    }
+}
+
+fn read_bytes_at(log: &LogFile, position: u64, max_bytes: u64) -> Result<Bytes> {
+    let end = log.size().min(position.saturating_add(max_bytes.max(HEADER_BYTES as u64)));
+    log.file().read(position..end.max(position)).map_err(|e| log.read_error(e))
+}
+
+fn corruption_error_at(log: &LogFile, position: u64, from: Offset, reason: Corruption) -> Error {
+    let mut cursor = BatchCursor::new(log.file(), log.size(), VERIFY_CHUNK_BYTES);
+    log.corrupt_or_legacy_error(&mut cursor, position, from..from.plus(1), reason)
 }

@@ -1,117 +1,60 @@
-//! Segment state shared by all readers.
-//!
-//! Readers and appends share no lock. The writer publishes the size with a `Release` store after writing the data. The
-//! indexes of the active segment are append-only and can be read while they grow, and whole indexes are replaced by a
-//! pointer swap. `load_lock` serializes loading, rebuilding and replacing indexes; only the first append takes it.
-//!
-//! Indexes are loaded on first use and checked against the batch headers (see `index_check.rs`). Missing or invalid
-//! ones are rebuilt from the log. An index that cannot be written stays in memory.
+//! The read side of a segment, which combines its `.log` file and its indexes.
 
-use std::io;
-use std::path::PathBuf;
+use std::io::IoSlice;
+use std::ops::Range;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::files::{FileKind, SegmentFiles};
-use super::index::SparseIndex;
-use super::index_check;
-use super::indexer::{build_from_headers, build_skipping_corruption};
+use super::bounds::{ReadBounds, SegmentBatches};
+use super::files::FileKind;
+use super::index_cache::{IndexCache, LoadedIndexes};
+use super::log_file::LogFile;
 use super::offset_index::OffsetIndex;
+use super::offset_search::OffsetSearch;
+use super::read_batches::read_batches_strict;
+use super::scan::{BatchCursor, VERIFY_CHUNK_BYTES, find_next_valid_batch};
 use super::time_index::TimeIndex;
-use super::txn_index::{AbortedTransaction, ENTRY_BYTES, TxnIndex};
-use super::validator::BatchValidator;
-use super::{SegmentConfig, scan};
-use crate::error::{Corruption, Error, Result};
-use crate::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use crate::sync::{self, ArcCell, Mutex};
-use crate::types::{Offset, Timestamp};
-
-/// A transaction index up to this many bytes is always loaded, even if it is implausibly large for its `.log`.
-const MIN_TXN_INDEX_SIZE_LIMIT: u64 = 1 << 20;
-
-/// The current indexes of a segment. Each is `None` until it is loaded.
-#[derive(Clone, Debug, Default)]
-pub(super) struct LoadedIndexes {
-    pub(super) offset_index: Option<Arc<OffsetIndex>>,
-    pub(super) time_index: Option<Arc<TimeIndex>>,
-    /// Whether the indexes were rebuilt from the log. If so, a mismatch means that the log is corrupt.
-    pub(super) rebuilt: bool,
-}
-
-/// The loaded transaction index, and the last snapshot of its entries returned to readers.
-#[derive(Clone, Debug, Default)]
-struct TxnIndexCache {
-    index: Option<Arc<TxnIndex>>,
-    snapshot: Arc<Vec<AbortedTransaction>>,
-}
+use super::timestamp_search::TimestampSearch;
+use super::txn_index::{AbortedTransaction, TxnIndex};
+use super::txn_index_cache::TxnIndexCache;
+use super::validator::{BatchValidator, ExpectedOffset};
+use crate::error::{Error, Result};
+use crate::record::batches::Batches;
+use crate::record::header::{BatchHeader, HEADER_BYTES, verify_checksum};
+use crate::storage::Storage;
+use crate::types::{LeaderEpoch, Offset, Timestamp};
 
 /// The read side of a [`Segment`](super::Segment), shared through an `Arc`.
 ///
-/// A reader stays usable after the segment is marked as deleted. It keeps its old size if the segment is truncated.
+/// Any number of threads can read while the segment is being appended to.
 #[derive(Debug)]
 pub struct SegmentReader {
-    pub(super) files: Arc<SegmentFiles>,
-    pub(super) base_offset: Offset,
-    pub(super) config: SegmentConfig,
-    /// Overrides the value in `config`, because it can change while the segment is open.
-    max_decompressed_bytes: AtomicUsize,
-    size: AtomicU64,
-    indexes: ArcCell<LoadedIndexes>,
-    load_lock: Mutex<()>,
-    txn_cache: ArcCell<TxnIndexCache>,
-    /// Set while the writer appends to the indexes. Readers must not rebuild them during that time.
-    is_active: AtomicBool,
+    pub(super) log: LogFile,
+    pub(super) indexes: IndexCache,
+    pub(super) txn_cache: TxnIndexCache,
 }
 
 impl SegmentReader {
-    pub(super) fn new(
-        files: Arc<SegmentFiles>,
-        base_offset: Offset,
-        config: SegmentConfig,
-        size: u64,
-        indexes: LoadedIndexes,
-    ) -> Self {
-        Self {
-            files,
-            base_offset,
-            config,
-            max_decompressed_bytes: AtomicUsize::new(config.max_decompressed_bytes),
-            size: AtomicU64::new(size),
-            indexes: ArcCell::new(sync::Arc::new(indexes)),
-            load_lock: Mutex::new(()),
-            txn_cache: ArcCell::new(sync::Arc::new(TxnIndexCache::default())),
-            is_active: AtomicBool::new(false),
-        }
+    pub(super) fn new(log: LogFile, indexes: LoadedIndexes) -> Self {
+        Self { log, indexes: IndexCache::new(indexes), txn_cache: TxnIndexCache::new() }
     }
 
     /// Returns the base offset, which names the segment's files and is a lower bound on its offsets.
     #[must_use]
     pub fn base_offset(&self) -> Offset {
-        self.base_offset
+        self.log.base_offset
     }
 
     /// Returns the size in bytes of the data visible to readers. The file may be longer.
     #[must_use]
     pub fn size(&self) -> u64 {
-        self.size.load(Ordering::Acquire)
-    }
-
-    pub(super) fn max_decompressed_bytes(&self) -> usize {
-        self.max_decompressed_bytes.load(Ordering::Acquire)
-    }
-
-    pub(crate) fn set_max_decompressed_bytes(&self, bytes: usize) {
-        self.max_decompressed_bytes.store(bytes, Ordering::Release);
-    }
-
-    /// Makes the first `size` bytes visible to readers.
-    pub(super) fn publish_size(&self, size: u64) {
-        self.size.store(size, Ordering::Release);
+        self.log.size()
     }
 
     /// Returns the current path of the `.log` file.
     #[must_use]
     pub fn path(&self) -> PathBuf {
-        self.files.path(FileKind::Log)
+        self.log.path()
     }
 
     /// Returns the modification time of the `.log` file. Retention uses it if no record has a timestamp.
@@ -121,32 +64,85 @@ impl SegmentReader {
     /// Returns [`Error::Io`] if the file's metadata cannot be read.
     pub fn modified(&self) -> Result<Timestamp> {
         let path = self.path();
-        self.files.storage().modified(&path).map_err(|e| Error::io("read the modification time of", path, e))
+        self.log.files.storage().modified(&path).map_err(|e| Error::io("read the modification time of", path, e))
     }
 
-    /// Syncs the `.log` file and the transaction index to disk. This can run concurrently with appends.
+    /// Reads validated batches, starting with the first whose last offset is at or after `from`.
+    ///
+    /// Returns up to `max_bytes` of whole batches below `bounds.up_to`. The first batch is returned even if it exceeds
+    /// `max_bytes`. An unreadable batch after the first ends the result without an error.
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Io`] if either sync fails.
-    pub fn sync(&self) -> Result<()> {
-        self.files.sync_txn_index().map_err(|e| self.files.io_error("sync", FileKind::TxnIndex, e))?;
-        self.files.log().sync().map_err(|e| self.files.io_error("sync", FileKind::Log, e))
+    /// - [`Error::Corrupt`] if `from` is in a corrupt range. Continue from the end of that range to skip it.
+    /// - [`Error::LegacyFormat`] if the data at `from` is a valid message in Kafka's v0 or v1 format.
+    /// - [`Error::CodecDisabled`] or [`Error::DecompressedSizeExceeded`] if the first batch cannot be decompressed.
+    /// - [`Error::Io`] if the `.log` file cannot be read.
+    pub fn read(&self, from: Offset, max_bytes: usize, bounds: &ReadBounds<'_>) -> Result<SegmentBatches> {
+        self.search().read(from, max_bytes, bounds)
     }
 
-    /// Renames the segment's files to `<name>.<serial>.deleted`. They remain readable, and are removed when the last
-    /// reference to the segment is dropped.
+    /// Returns the byte position of the first batch whose last offset is at or after `offset`, if any.
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Io`] if a file cannot be renamed.
-    pub fn mark_deleted(&self, serial: u64) -> Result<()> {
-        self.files.mark_deleted(serial)
+    /// Returns [`Error::Corrupt`], [`Error::LegacyFormat`] or [`Error::Io`] under the same conditions as
+    /// [`SegmentReader::read`].
+    pub fn position_of(&self, offset: Offset, bounds: &ReadBounds<'_>) -> Result<Option<u64>> {
+        Ok(self.search().locate(offset.max(self.log.base_offset), bounds)?.map(|location| location.position))
     }
 
-    /// Returns `true` if the segment is marked as deleted. Another segment may then be using its original file names.
-    pub(crate) fn is_deleted(&self) -> bool {
-        self.files.is_deleted()
+    /// Finds the first record at or after offset `from` whose timestamp is at or after `timestamp`.
+    ///
+    /// Returns the record's timestamp, offset and leader epoch, or `None` if there is no such record below
+    /// `bounds.up_to`. Control records are included in the search.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`SegmentReader::read`] if the search reaches an unreadable batch.
+    pub fn offset_for_timestamp(
+        &self,
+        timestamp: Timestamp,
+        from: Offset,
+        bounds: &ReadBounds<'_>,
+    ) -> Result<Option<(Timestamp, Offset, Option<LeaderEpoch>)>> {
+        TimestampSearch { log: &self.log, indexes: &self.indexes }.find(timestamp, from, bounds)
+    }
+
+    /// Returns the largest timestamp in the segment, or `None` if no record has one.
+    ///
+    /// This trusts the time index, and only scans the batches from the last offset index entry onwards.
+    /// [`SegmentReader::scan_largest_timestamp`] does not depend on the indexes.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Io`] if the `.log` file cannot be read.
+    pub fn largest_timestamp(&self) -> Result<Option<Timestamp>> {
+        let validator = BatchValidator::new(self.log.base_offset);
+        let indexed = self.time_index(&validator)?.last().map(|entry| entry.timestamp);
+        let position = self.offset_index(&validator)?.last().map_or(0, |entry| entry.position);
+        Ok(indexed.max(self.log.largest_timestamp_from(position, &validator, validator.expected_anywhere())?))
+    }
+
+    /// Returns the largest timestamp in the segment by scanning every batch header. Invalid headers are skipped.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Io`] if the `.log` file cannot be read.
+    pub fn scan_largest_timestamp(&self) -> Result<Option<Timestamp>> {
+        let validator = BatchValidator::new(self.log.base_offset);
+        self.log.largest_timestamp_from(0, &validator, validator.expected_at_start())
+    }
+
+    /// Returns the max timestamp of the first batch, from which the segment's age is measured (Kafka: `segment.ms`).
+    ///
+    /// Returns `None` if the segment is empty, or its first batch has no timestamp or an invalid header.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Io`] if the `.log` file cannot be read.
+    pub fn first_timestamp(&self) -> Result<Option<Timestamp>> {
+        self.log.first_timestamp()
     }
 
     /// Returns the transactions whose abort marker is in this segment, ordered by marker offset.
@@ -156,159 +152,258 @@ impl SegmentReader {
     /// Returns [`Error::Io`] if the transaction index cannot be read, or [`Error::CorruptFile`] if it is corrupt. It
     /// cannot be rebuilt from this segment alone.
     pub fn aborted_transactions(&self) -> Result<Arc<Vec<AbortedTransaction>>> {
-        let index = self.txn_index()?;
-        let cached = self.txn_cache.load();
-        if cached.snapshot.len() == index.len() {
-            return Ok(Arc::clone(&cached.snapshot));
-        }
-        let snapshot = Arc::new(index.entries());
-        self.txn_cache.store(sync::Arc::new(TxnIndexCache { index: Some(index), snapshot: Arc::clone(&snapshot) }));
-        Ok(snapshot)
+        self.txn_cache.entries(&self.log)
     }
 
-    /// Returns the transaction index, loading it on first use.
-    pub(super) fn txn_index(&self) -> Result<Arc<TxnIndex>> {
-        if let Some(index) = &self.txn_cache.load().index {
-            return Ok(Arc::clone(index));
+    /// Syncs the `.log` file and the transaction index to disk. This can run concurrently with appends.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Io`] if either sync fails.
+    pub fn sync(&self) -> Result<()> {
+        self.log.files.sync_txn_index().map_err(|e| self.log.files.io_error("sync", FileKind::TxnIndex, e))?;
+        self.log.file().sync().map_err(|e| self.log.files.io_error("sync", FileKind::Log, e))
+    }
+
+    /// Renames the segment's files to `<name>.<serial>.deleted`. They remain readable, and are removed when the last
+    /// reference to the segment is dropped.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Io`] if a file cannot be renamed.
+    pub fn mark_deleted(&self, serial: u64) -> Result<()> {
+        self.log.files.mark_deleted(serial)
+    }
+
+    /// Returns `true` if the segment is marked as deleted. Another segment may then be using its original file names.
+    pub(crate) fn is_deleted(&self) -> bool {
+        self.log.files.is_deleted()
+    }
+
+    pub(crate) fn set_max_decompressed_bytes(&self, bytes: usize) {
+        self.log.set_max_decompressed_bytes(bytes);
+    }
+
+    /// Returns the header of the first batch whose last offset is at or after `offset`.
+    pub(crate) fn header_for_offset(&self, offset: Offset, bounds: &ReadBounds<'_>) -> Result<Option<BatchHeader>> {
+        Ok(self.search().locate(offset.max(self.log.base_offset), bounds)?.map(|location| location.header))
+    }
+
+    /// Returns the batch header at byte `position`, or `None` if there is no valid header.
+    pub(crate) fn header_at(&self, position: u64) -> Result<Option<BatchHeader>> {
+        let validator = BatchValidator::new(self.log.base_offset);
+        let header =
+            self.log.header_cursor(self.size()).read_header(position, &validator, validator.expected_anywhere());
+        Ok(header.map_err(|e| self.log.read_error(e))?.ok())
+    }
+
+    /// Returns the byte position of the last indexed batch whose last offset is at or before `offset`, or 0.
+    pub(crate) fn indexed_position(&self, offset: Offset) -> Result<u64> {
+        if offset <= self.log.base_offset {
+            return Ok(0);
         }
-        let _guard = self.load_lock.lock();
-        if let Some(index) = &self.txn_cache.load().index {
-            return Ok(Arc::clone(index));
-        }
-        let corrupt_error = |reason| Error::CorruptFile { path: self.files.path(FileKind::TxnIndex), reason };
-        let bytes = self.files.open_index(FileKind::TxnIndex).and_then(|file| {
-            let Some(file) = file else { return Ok(Ok(bytes::Bytes::new())) };
-            let max_len =
-                self.files.max_index_entries()?.saturating_mul(ENTRY_BYTES as u64).max(MIN_TXN_INDEX_SIZE_LIMIT);
-            let len = file.len()?;
-            if len > max_len {
-                return Ok(Err(Corruption::Malformed(format!(
-                    "file size {len} exceeds the limit of {max_len} bytes for this segment"
-                ))));
+        Ok(self.offset_index(&BatchValidator::new(self.log.base_offset))?.lookup(offset).position)
+    }
+
+    /// Returns a lower bound on the byte position of the batch that contains `offset`. It is off by at most one index
+    /// interval plus one batch.
+    pub(crate) fn approximate_position(&self, offset: Offset) -> Result<u64> {
+        Ok(self.offset_index(&BatchValidator::new(self.log.base_offset))?.lookup(offset).position.min(self.size()))
+    }
+
+    /// Returns the end offset that truncating to `offset` would leave: the offset after the last batch entirely below
+    /// it, or the base offset. Skips corrupt data, as truncation does.
+    pub(crate) fn end_offset_before(&self, offset: Offset) -> Result<Offset> {
+        let position = match self.position_of(offset, &ReadBounds::default()) {
+            Ok(Some(position)) | Err(Error::Corrupt { position, .. } | Error::LegacyFormat { position, .. }) => {
+                position
             }
-            file.read(0..len).map(Ok)
-        });
-        let bytes = bytes.map_err(|e| self.files.io_error("read", FileKind::TxnIndex, e))?.map_err(corrupt_error)?;
-        let index = TxnIndex::from_bytes(self.base_offset, &bytes).map_err(corrupt_error)?;
-        let index = Arc::new(index);
-        self.set_txn_index(Some(Arc::clone(&index)));
-        Ok(index)
+            Ok(None) => self.size(),
+            Err(error) => return Err(error),
+        };
+        let validator = BatchValidator::new(self.log.base_offset);
+        self.end_offset_at(position, &*self.offset_index(&validator)?, &validator)
     }
 
-    /// Replaces the transaction index. With `None`, it is reloaded on next use.
-    pub(super) fn set_txn_index(&self, index: Option<Arc<TxnIndex>>) {
-        self.txn_cache.store(sync::Arc::new(TxnIndexCache { index, snapshot: Arc::default() }));
+    /// Returns the offset after the last batch that is entirely below `offset` and has a valid checksum, or the base
+    /// offset if there is none.
+    pub(crate) fn valid_end_offset(&self, offset: Offset) -> Result<Offset> {
+        let mut end = self.log.base_offset;
+        self.for_each_batch(self.log.base_offset, offset, &mut |header, bytes| {
+            if header.next_offset() <= offset && verify_checksum(bytes, header).is_ok() {
+                end = end.max(header.next_offset());
+            }
+        })?;
+        Ok(end)
+    }
+
+    /// Returns the offset after the last batch that is within the first `size` bytes.
+    pub(super) fn end_offset_at(
+        &self,
+        size: u64,
+        offset_index: &OffsetIndex,
+        validator: &BatchValidator<'_>,
+    ) -> Result<Offset> {
+        let start = offset_index.last_before_position(size).map_or(0, |entry| entry.position);
+        self.log.end_offset_at(start, size, validator)
+    }
+
+    /// Returns the end offset of a cleanly closed segment, or `None` if the headers after the last index entry do not
+    /// lead exactly to the end of the file.
+    pub(super) fn clean_end_offset(&self) -> Result<Option<Offset>> {
+        let validator = BatchValidator::new(self.base_offset());
+        let start = self.offset_index(&validator)?.last().map_or(0, |entry| entry.position);
+        let mut cursor = self.log.header_cursor(self.size());
+        let (mut position, mut expected) = (start, validator.expected_anywhere());
+        while position < self.size() {
+            let header = cursor.read_header(position, &validator, expected).map_err(|e| self.log.read_error(e))?;
+            let Ok(header) = header else { return Ok(None) };
+            expected = validator.expected_after(&header);
+            position += header.size();
+        }
+        Ok(Some(if start == 0 && position == 0 { self.base_offset() } else { expected.offset })
+            .filter(|_| position == self.size()))
+    }
+
+    /// Calls `visit` for each batch with a valid header that overlaps `from..to`. Checksums are not verified.
+    pub(crate) fn for_each_batch(
+        &self,
+        from: Offset,
+        to: Offset,
+        visit: &mut dyn FnMut(&BatchHeader, &[u8]),
+    ) -> Result<()> {
+        if self.log.base_offset >= to {
+            return Ok(());
+        }
+        let validator = BatchValidator::new(self.log.base_offset);
+        let log = self.log.file();
+        let read_error = |e| self.log.read_error(e);
+        let end = self.size();
+        let mut cursor = BatchCursor::new(log, end, VERIFY_CHUNK_BYTES);
+        let (mut position, mut expected) = (self.indexed_position(from)?, validator.expected_anywhere());
+        while position < end {
+            let Ok(header) = cursor.read_header(position, &validator, expected).map_err(read_error)? else {
+                position = find_next_valid_batch(log, end, position, &validator, expected, |_| None)
+                    .map_err(read_error)?
+                    .unwrap_or(end);
+                continue;
+            };
+            if header.base_offset() >= to {
+                break;
+            }
+            if header.last_offset() >= from {
+                visit(&header, cursor.read_bytes(position, header.size()).map_err(read_error)?);
+            }
+            expected = validator.expected_after(&header);
+            position += header.size();
+        }
+        Ok(())
+    }
+
+    /// Reads up to `max_bytes` of validated batches from byte `position`. The first batch must start at or after
+    /// `min_offset`. Returns at least one batch unless `position` is the end of the segment.
+    ///
+    /// Any corruption is an error. This includes an unexpected leader epoch, which the checksum does not cover.
+    pub(crate) fn read_batches_at(
+        &self,
+        position: u64,
+        max_bytes: u64,
+        min_offset: Offset,
+        bounds: ReadBounds<'_>,
+    ) -> Result<Batches> {
+        read_batches_strict(&self.log, position, max_bytes, min_offset, bounds)
+    }
+
+    /// Skips batches from byte `start` while `should_skip` accepts their headers, until `max_bytes` have been skipped.
+    /// The first batch must start at or after `min_offset`. Never skips the last batch or one with an invalid header.
+    ///
+    /// Returns the byte position reached and the lowest base offset allowed there.
+    pub(crate) fn skip_batches_while(
+        &self,
+        start: u64,
+        max_bytes: u64,
+        min_offset: Offset,
+        bounds: ReadBounds<'_>,
+        should_skip: &mut dyn FnMut(&BatchHeader, &[u8]) -> bool,
+    ) -> Result<(u64, Offset)> {
+        let validator = BatchValidator::with_bounds(self.log.base_offset, &bounds);
+        let mut cursor = self.log.header_cursor(self.size());
+        let (mut position, mut expected) = (start, ExpectedOffset { offset: min_offset, exact: false });
+        while position < self.size().min(start.saturating_add(max_bytes)) {
+            let read_error = |e| self.log.read_error(e);
+            let Ok(header) = cursor.read_header(position, &validator, expected).map_err(read_error)? else { break };
+            let bytes = cursor.read_bytes(position, HEADER_BYTES as u64).map_err(read_error)?;
+            if position + header.size() >= self.size() || !should_skip(&header, bytes) {
+                break;
+            }
+            expected = validator.expected_after(&header);
+            position += header.size();
+        }
+        Ok((position, expected.offset))
+    }
+
+    /// Sums the record counts of the data batches whose last offset is at or after `from`. Stops at the first invalid
+    /// header.
+    pub(crate) fn count_records(&self, from: Offset) -> Result<u64> {
+        let validator = BatchValidator::new(self.log.base_offset);
+        let mut cursor = self.log.header_cursor(self.size());
+        let (mut position, mut expected, mut count) =
+            (self.indexed_position(from)?, validator.expected_anywhere(), 0_u64);
+        while position < self.size() {
+            let header = cursor.read_header(position, &validator, expected).map_err(|e| self.log.read_error(e))?;
+            let Ok(header) = header else { break };
+            if header.last_offset() >= from && !header.is_control() {
+                count += u64::from(header.record_count());
+            }
+            expected = validator.expected_after(&header);
+            position += header.size();
+        }
+        Ok(count)
+    }
+
+    /// Returns the sizes in bytes of the offset index and the time index.
+    pub(crate) fn index_sizes(&self) -> Result<[u64; 2]> {
+        const OFFSET_ENTRY_BYTES: u64 = 8;
+        const TIME_ENTRY_BYTES: u64 = 12;
+        let validator = BatchValidator::new(self.log.base_offset);
+        let (offset_entries, time_entries) =
+            (self.offset_index(&validator)?.len() as u64, self.time_index(&validator)?.len() as u64);
+        Ok([offset_entries * OFFSET_ENTRY_BYTES, time_entries * TIME_ENTRY_BYTES])
+    }
+
+    /// Copies a byte range of the `.log` to a new file and syncs it.
+    pub(crate) fn copy_range(&self, range: Range<u64>, destination: &Path, storage: &Arc<dyn Storage>) -> Result<()> {
+        self.log.copy_range(range, destination, storage)
+    }
+
+    /// Copies the transaction index entries whose marker is before `end` to a new file and syncs it. Creates no file if
+    /// there are none.
+    pub(crate) fn copy_txn_index(&self, end: Offset, destination: &Path, storage: &Arc<dyn Storage>) -> Result<()> {
+        let index = self.txn_index()?.truncated(end);
+        if index.is_empty() {
+            return Ok(());
+        }
+        let copy = storage.create(destination, 0).map_err(|e| Error::io("create", destination, e))?;
+        copy.write(0, &[IoSlice::new(&index.to_bytes())]).map_err(|e| Error::io("write", destination, e))?;
+        copy.sync().map_err(|e| Error::io("sync", destination, e))
     }
 
     /// Returns the offset index, loading or rebuilding it on first use.
     pub(super) fn offset_index(&self, validator: &BatchValidator<'_>) -> Result<Arc<OffsetIndex>> {
-        if let Some(offset_index) = &self.indexes.load().offset_index {
-            return Ok(Arc::clone(offset_index));
-        }
-        let loaded = self.load_or_build_indexes(validator, |indexes| {
-            if indexes.offset_index.is_none() {
-                let index = SparseIndex::load(self.base_offset, &self.files)?.map(OffsetIndex);
-                indexes.offset_index = match index {
-                    Some(index) if index_check::offset_index_matches_log(self, &index)? => Some(Arc::new(index)),
-                    _ => None,
-                };
-            }
-            Ok(indexes.offset_index.is_some())
-        })?;
-        loaded.offset_index.clone().map_or_else(|| Ok(Arc::new(OffsetIndex::new(self.base_offset))), Ok)
+        self.indexes.offset_index(&self.log, validator)
     }
 
     /// Returns the time index, loading or rebuilding it on first use.
     pub(super) fn time_index(&self, validator: &BatchValidator<'_>) -> Result<Arc<TimeIndex>> {
-        if let Some(time_index) = &self.indexes.load().time_index {
-            return Ok(Arc::clone(time_index));
-        }
-        let offset_index = self.offset_index(validator)?;
-        let loaded = self.load_or_build_indexes(validator, |indexes| {
-            if indexes.time_index.is_none() {
-                let index = SparseIndex::load(self.base_offset, &self.files)?.map(TimeIndex);
-                indexes.time_index = match index {
-                    Some(index) if index_check::time_index_matches_log(self, &index, &offset_index)? => {
-                        Some(Arc::new(index))
-                    }
-                    _ => None,
-                };
-            }
-            Ok(indexes.time_index.is_some())
-        })?;
-        loaded.time_index.clone().map_or_else(|| Ok(Arc::new(TimeIndex::new(self.base_offset))), Ok)
+        self.indexes.time_index(&self.log, validator)
     }
 
-    /// Runs `load` and publishes the result. Rebuilds both indexes if `load` fails or returns `false`.
-    fn load_or_build_indexes(
-        &self,
-        validator: &BatchValidator<'_>,
-        load: impl Fn(&mut LoadedIndexes) -> io::Result<bool>,
-    ) -> Result<sync::Arc<LoadedIndexes>> {
-        let _guard = self.load_lock.lock();
-        let mut indexes = LoadedIndexes::clone(&self.indexes.load());
-        match load(&mut indexes) {
-            Ok(true) => {}
-            Ok(false) | Err(_) => indexes = self.build_indexes(validator)?,
-        }
-        self.indexes.store(sync::Arc::new(indexes));
-        Ok(self.indexes.load())
+    /// Returns the transaction index, loading it on first use.
+    pub(super) fn txn_index(&self) -> Result<Arc<TxnIndex>> {
+        self.txn_cache.get(&self.log)
     }
 
-    /// Rebuilds the indexes after an entry turned out to be wrong. Does nothing and returns `false` if they have
-    /// already been rebuilt or the writer is appending to them.
-    pub(super) fn try_rebuild_indexes(&self, validator: &BatchValidator<'_>) -> Result<bool> {
-        let _guard = self.load_lock.lock();
-        if self.indexes.load().rebuilt || self.is_active.load(Ordering::Acquire) {
-            return Ok(false);
-        }
-        let indexes = self.build_indexes(validator)?;
-        self.indexes.store(sync::Arc::new(indexes));
-        Ok(true)
+    fn search(&self) -> OffsetSearch<'_> {
+        OffsetSearch { log: &self.log, indexes: &self.indexes }
     }
-
-    /// Builds both indexes from the log, and writes them to disk if possible.
-    fn build_indexes(&self, validator: &BatchValidator<'_>) -> Result<LoadedIndexes> {
-        let (log, end, interval) = (self.files.log(), self.size(), self.config.index_interval_bytes);
-        let read_error = |e| self.files.io_error("read", FileKind::Log, e);
-        let empty_indexes = || {
-            let (offset_index, time_index) = (
-                SparseIndex::file_backed(self.base_offset, &self.files),
-                SparseIndex::file_backed(self.base_offset, &self.files),
-            );
-            (OffsetIndex(offset_index), TimeIndex(time_index))
-        };
-        let (mut offset_index, mut time_index) = empty_indexes();
-        if !build_from_headers(log.as_ref(), end, interval, validator, &offset_index, &time_index)
-            .map_err(read_error)?
-        {
-            (offset_index, time_index) = empty_indexes();
-            build_skipping_corruption(log.as_ref(), end, interval, validator, &offset_index, &time_index)
-                .map_err(read_error)?;
-        }
-        Ok(spill_indexes(Arc::new(offset_index), Arc::new(time_index), true))
-    }
-
-    /// Publishes the writer's indexes. `is_active` must be set if the writer will append to them.
-    pub(super) fn set_indexes(&self, indexes: LoadedIndexes, is_active: bool) {
-        let _guard = self.load_lock.lock();
-        self.is_active.store(is_active, Ordering::Release);
-        self.indexes.store(sync::Arc::new(indexes));
-    }
-
-    /// Returns a cursor for scanning batch headers up to byte `end`.
-    pub(super) fn header_cursor(&self, end: u64) -> scan::BatchCursor<'_> {
-        scan::BatchCursor::new(self.files.log().as_ref(), end, scan::HEADER_CHUNK_BYTES)
-    }
-}
-
-/// Writes the indexes to disk and releases their memory. An index that cannot be written stays in memory.
-pub(super) fn spill_indexes(
-    offset_index: Arc<OffsetIndex>,
-    time_index: Arc<TimeIndex>,
-    rebuilt: bool,
-) -> LoadedIndexes {
-    let offset_index = offset_index.0.spill().map_or(offset_index, |index| Arc::new(OffsetIndex(index)));
-    let time_index = time_index.0.spill().map_or(time_index, |index| Arc::new(TimeIndex(index)));
-    LoadedIndexes { offset_index: Some(offset_index), time_index: Some(time_index), rebuilt }
 }

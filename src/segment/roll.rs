@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::SegmentConfig;
+use super::config::SegmentConfig;
 use crate::types::{Offset, Timestamp};
 
 /// Describes a pending append, for deciding whether to roll the segment first.

@@ -254,7 +254,7 @@ fn search_range(
 }
 
 /// Filters candidate positions cheaply, using only the base offset and length.
-fn could_start_batch(bytes: &[u8], present: u64, validator: &BatchValidator<'_>, expected: ExpectedOffset) -> bool {
+fn could_start_batch(bytes: &[u8], available: u64, validator: &BatchValidator<'_>, expected: ExpectedOffset) -> bool {
     let word = |position: usize| {
         u64::from_be_bytes(std::array::from_fn(|i| bytes.get(position + i).copied().unwrap_or(u8::MAX)))
     };
@@ -262,7 +262,7 @@ fn could_start_batch(bytes: &[u8], present: u64, validator: &BatchValidator<'_>,
     let max_base_offset = validator
         .next_base_offset
         .map_or(validator.base_offset.0.saturating_add(i32::MAX.unsigned_abs().into()), |next| next.0);
-    (expected.offset.0..=max_base_offset).contains(&base_offset) && length >= 49 && length < present
+    (expected.offset.0..=max_base_offset).contains(&base_offset) && length >= 49 && length < available
 }
 
 /// Returns `true` if valid headers lead from `position` exactly to `target`.

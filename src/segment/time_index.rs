@@ -12,8 +12,8 @@
 //! the file is only a hint and can be rebuilt.
 
 use super::files::FileKind;
-use super::index::{RelativeEntry, SparseIndex, absolute_offset, relative_offset};
 use super::index_table::TableEntry;
+use super::sparse_index::{RelativeEntry, SparseIndex, absolute_offset, relative_offset};
 use crate::error::Corruption;
 use crate::types::{Offset, Timestamp};
 

@@ -16,7 +16,7 @@
 //! or closed.
 
 use super::append_only_vec::AppendOnlyVec;
-use crate::error::{Corruption, Error, Result};
+use crate::error::Corruption;
 use crate::types::{Offset, ProducerId};
 
 /// The size of an entry in the file.
@@ -107,7 +107,7 @@ impl TxnIndex {
     ///
     /// Returns [`Corruption::Malformed`] if an entry is incomplete, has a version other than 0, or has offsets that
     /// [`TxnIndex::append`] would reject.
-    pub fn from_bytes(base_offset: Offset, bytes: &[u8]) -> std::result::Result<Self, Corruption> {
+    pub fn from_bytes(base_offset: Offset, bytes: &[u8]) -> Result<Self, Corruption> {
         let malformed = |reason: String| Err(Corruption::Malformed(reason));
         if !bytes.len().is_multiple_of(ENTRY_BYTES) {
             return malformed(format!(
@@ -225,8 +225,4 @@ impl TxnIndex {
     fn get(&self, index: usize) -> Option<AbortedTransaction> {
         self.entries.get(index).map(AbortedTransaction::from_words)
     }
-}
-
-pub(super) fn out_of_order_error() -> Result<()> {
-    Err(Error::InvalidRecord("aborted transaction is out of order in the transaction index"))
 }

@@ -3,7 +3,7 @@
 //! The CRC does not cover the base offset, length or leader epoch. These are checked against the previous batch, the
 //! segment's bounds and the partition's leader epochs.
 
-use super::read::ReadBounds;
+use super::bounds::ReadBounds;
 use crate::error::Corruption;
 use crate::record::header::BatchHeader;
 use crate::types::{LeaderEpoch, Offset};

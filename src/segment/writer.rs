@@ -10,24 +10,26 @@
 //!
 //! The zeros are preallocated and synced in advance, so that syncing an append does not wait for the file system's
 //! journal. Sealing the segment removes them. Until then, the file length does not indicate the size of the data.
-//!
-//! For a loaded segment, the indexing state is restored before the first append rather than on open. This removes the
-//! time index entry that sealing added, so that the indexes stay identical to those that recovery would build.
 
 use std::io::{self, IoSlice};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::files::{self, FileKind, SegmentFiles};
-use super::index::SparseIndex;
-use super::indexer::Indexer;
+use super::active_indexes::ActiveIndexes;
+use super::bounds::ReadBounds;
+use super::config::SegmentConfig;
+use super::files::{FileKind, SegmentFiles, parse_base_offset};
+use super::index_cache::LoadedIndexes;
+use super::log_file::LogFile;
 use super::offset_index::OffsetIndex;
-use super::reader::{LoadedIndexes, SegmentReader, spill_indexes};
-use super::roll::{self, SegmentState};
+use super::reader::SegmentReader;
+use super::recovery::{RecoveryChecks, RecoveryOptions, RecoveryOutput, SegmentRecovery, recover_log};
+use super::roll::{self, RollParams, RollReason, SegmentState};
 use super::time_index::TimeIndex;
+use super::txn_index::AbortedTransaction;
+use super::txn_index_writer::TxnIndexWriter;
 use super::validator::BatchValidator;
-use super::{RollParams, RollReason, SegmentConfig};
 use crate::error::{Error, Result};
 use crate::record::header::BatchHeader;
 use crate::storage::{FileStorage, Storage};
@@ -35,8 +37,6 @@ use crate::types::{Offset, Timestamp};
 
 /// Index entries store byte positions as `i32`, which limits the size of a segment.
 const MAX_SEGMENT_BYTES: u64 = i32::MAX.unsigned_abs() as u64;
-/// Write size for zeroing or rewriting a range.
-pub(super) const WRITE_CHUNK_BYTES: u64 = 1 << 20;
 
 /// The writer's handle to a `.log` file and its indexes (Kafka: `LogSegment`). Readers share its [`SegmentReader`].
 ///
@@ -62,46 +62,19 @@ pub(super) const WRITE_CHUNK_BYTES: u64 = 1 << 20;
 /// ```
 #[derive(Debug)]
 pub struct Segment {
-    pub(super) reader: Arc<SegmentReader>,
-    pub(super) config: SegmentConfig,
+    reader: Arc<SegmentReader>,
+    config: SegmentConfig,
     created: Option<Timestamp>,
-    pub(super) file_len: u64,
-    pub(super) append_state: Option<AppendState>,
+    /// The length of the `.log` file, including preallocated space.
+    file_len: u64,
+    /// Present only while the segment is being appended to.
+    active_indexes: Option<ActiveIndexes>,
     /// Set after truncation, when the time index may lack its final entry.
-    pub(super) was_truncated: bool,
-    /// Set if the transaction index file may have stale bytes after its last entry.
-    pub(super) txn_index_torn: bool,
-}
-
-/// State that exists only while the segment is being appended to.
-#[derive(Debug)]
-pub(super) struct AppendState {
-    offset_index: Arc<OffsetIndex>,
-    time_index: Arc<TimeIndex>,
-    indexer: Indexer,
-    first_timestamp: Option<Timestamp>,
+    was_truncated: bool,
+    txn_writer: TxnIndexWriter,
 }
 
 impl Segment {
-    /// Opens the `.log` file at `path` for inspection, with default settings. The file length is used as the segment
-    /// size.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`Error::InvalidName`] if the file name is not a 20-digit base offset followed by `.log`, or
-    /// [`Error::Io`] if the file cannot be opened.
-    pub fn open(path: impl AsRef<Path>) -> Result<Self> {
-        let path = path.as_ref();
-        let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
-        let Some(base_offset) = files::parse_base_offset(&name) else {
-            return Err(Error::InvalidName { name, reason: "expected a 20-digit base offset followed by .log" });
-        };
-        let directory = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
-        let storage: Arc<dyn Storage> = Arc::new(FileStorage::new());
-        let len = storage.open(path, 0).and_then(|file| file.len()).map_err(|e| Error::io("open", path, e))?;
-        Self::load(&storage, directory, base_offset, len, &SegmentConfig::default())
-    }
-
     /// Creates an empty segment in `directory`.
     ///
     /// `created` is the current wall-clock time. The segment's age is measured from it if the first batch has no
@@ -121,17 +94,23 @@ impl Segment {
         Ok(segment.init_empty(created))
     }
 
-    /// Prepares a newly created segment for appending.
-    pub(super) fn init_empty(mut self, created: Timestamp) -> Self {
-        let base_offset = self.base_offset();
-        self.created = Some(created);
-        self.activate(
-            Arc::new(OffsetIndex(SparseIndex::file_backed(base_offset, &self.reader.files))),
-            Arc::new(TimeIndex(SparseIndex::file_backed(base_offset, &self.reader.files))),
-            Indexer::new(self.config.index_interval_bytes),
-            None,
-        );
-        self
+    /// Opens the `.log` file at `path` for inspection, with default settings. The file length is used as the segment
+    /// size.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::InvalidName`] if the file name is not a 20-digit base offset followed by `.log`, or
+    /// [`Error::Io`] if the file cannot be opened.
+    pub fn open(path: impl AsRef<Path>) -> Result<Self> {
+        let path = path.as_ref();
+        let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
+        let Some(base_offset) = parse_base_offset(&name) else {
+            return Err(Error::InvalidName { name, reason: "expected a 20-digit base offset followed by .log" });
+        };
+        let directory = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
+        let storage: Arc<dyn Storage> = Arc::new(FileStorage::new());
+        let len = storage.open(path, 0).and_then(|file| file.len()).map_err(|e| Error::io("open", path, e))?;
+        Self::load(&storage, directory, base_offset, len, &SegmentConfig::default())
     }
 
     /// Opens an existing segment without reading its records or indexes. `len` is the length of the `.log` file in
@@ -150,37 +129,6 @@ impl Segment {
         Self::new(storage, directory, base_offset, len, config, false)
     }
 
-    fn new(
-        storage: &Arc<dyn Storage>,
-        directory: &Path,
-        base_offset: Offset,
-        len: u64,
-        config: &SegmentConfig,
-        create: bool,
-    ) -> Result<Self> {
-        let capacity = len.max(config.segment_bytes.into());
-        let files =
-            SegmentFiles::new(storage, directory, base_offset, capacity, config.segment_index_bytes.into(), create)?;
-        Ok(Self::from_files(files, base_offset, len, config))
-    }
-
-    pub(super) fn from_files(files: SegmentFiles, base_offset: Offset, len: u64, config: &SegmentConfig) -> Self {
-        let reader = SegmentReader::new(Arc::new(files), base_offset, *config, len, LoadedIndexes::default());
-        Self::from_reader(Arc::new(reader), len)
-    }
-
-    pub(super) fn from_reader(reader: Arc<SegmentReader>, file_len: u64) -> Self {
-        Self {
-            config: reader.config,
-            reader,
-            created: None,
-            file_len,
-            append_state: None,
-            was_truncated: false,
-            txn_index_torn: false,
-        }
-    }
-
     /// Returns the shared reader. [`Segment::truncate`] and [`Segment::truncate_bytes`] replace it.
     #[must_use]
     pub fn reader(&self) -> &Arc<SegmentReader> {
@@ -190,7 +138,7 @@ impl Segment {
     /// Returns the base offset, which names the segment's files.
     #[must_use]
     pub fn base_offset(&self) -> Offset {
-        self.reader.base_offset
+        self.reader.base_offset()
     }
 
     /// Returns the size of the segment in bytes, excluding preallocated space.
@@ -209,15 +157,15 @@ impl Segment {
     /// ```
     #[must_use]
     pub fn offset_index(&self) -> Arc<OffsetIndex> {
-        let result = self.reader.offset_index(&BatchValidator::new(self.reader.base_offset));
-        result.unwrap_or_else(|_| Arc::new(OffsetIndex::new(self.reader.base_offset)))
+        let result = self.reader.offset_index(&BatchValidator::new(self.base_offset()));
+        result.unwrap_or_else(|_| Arc::new(OffsetIndex::new(self.base_offset())))
     }
 
     /// Returns the time index, loading it on first use. Returns an empty index if it cannot be loaded or rebuilt.
     #[must_use]
     pub fn time_index(&self) -> Arc<TimeIndex> {
-        let result = self.reader.time_index(&BatchValidator::new(self.reader.base_offset));
-        result.unwrap_or_else(|_| Arc::new(TimeIndex::new(self.reader.base_offset)))
+        let result = self.reader.time_index(&BatchValidator::new(self.base_offset()));
+        result.unwrap_or_else(|_| Arc::new(TimeIndex::new(self.base_offset())))
     }
 
     /// Appends batches in a single write, without syncing. Readers see either all of them or none.
@@ -238,118 +186,144 @@ impl Segment {
             return Err(Error::BatchTooLarge { size, limit: MAX_SEGMENT_BYTES - position.min(MAX_SEGMENT_BYTES) });
         }
         self.prepare_for_append()?;
-        if let Err(error) = self.reader.files.log().write(position, &[IoSlice::new(bytes)]) {
+        if let Err(error) = self.reader.log.file().write(position, &[IoSlice::new(bytes)]) {
             return Err(self.roll_back_write(position, size, error));
         }
         self.file_len = self.file_len.max(position + size);
-        self.index_batches(position, headers);
-        self.reader.publish_size(position + size);
+        if let Some(indexes) = &mut self.active_indexes {
+            indexes.add_batches(position, headers);
+        }
+        self.reader.log.publish_size(position + size);
         Ok(())
     }
 
-    fn index_batches(&mut self, start: u64, headers: &[BatchHeader]) {
-        let Some(state) = &mut self.append_state else { return };
-        if start == 0 {
-            state.first_timestamp = headers.first().and_then(BatchHeader::max_timestamp);
+    /// Syncs the `.log` file and the transaction index to disk. [`SegmentReader::sync`] does the same without access to
+    /// the writer.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Io`] if either sync fails.
+    pub fn sync(&self) -> Result<()> {
+        self.reader.sync()
+    }
+
+    /// Seals the segment: removes the preallocated space, adds the final time index entry, and moves the indexes from
+    /// memory to disk.
+    ///
+    /// This does not sync. A later append unseals the segment.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Io`] if the `.log` file cannot be truncated or read. Failing to write an index is not an error;
+    /// the index stays in memory.
+    pub fn seal(&mut self) -> Result<()> {
+        self.trim_preallocation()?;
+        if self.was_truncated {
+            self.prepare_for_append()?;
         }
-        let mut position = start;
-        let mut added = false;
-        for header in headers {
-            added |= state.indexer.add_batch(position, header, &state.offset_index, &state.time_index);
-            position += header.size();
+        if let Some(indexes) = self.active_indexes.take() {
+            indexes.seal(&self.reader.indexes);
         }
-        if added {
-            state.offset_index.0.write_full_blocks();
-            state.time_index.0.write_full_blocks();
+        Ok(())
+    }
+
+    /// Creates a `.cleaned` segment to hold the output of compaction. Dropping it deletes its files.
+    ///
+    /// As in Kafka's `LogCleaner`, [`Self::rename_to_swap`] marks it as complete. [`Self::install_log`] and
+    /// [`Self::install_indexes`] then give the files their final names.
+    pub(crate) fn create_cleaned(
+        storage: &Arc<dyn Storage>,
+        directory: &Path,
+        base_offset: Offset,
+        config: &SegmentConfig,
+    ) -> Result<Self> {
+        let (capacity, index_bytes) = (config.segment_bytes.into(), config.segment_index_bytes.into());
+        let files = SegmentFiles::create_cleaned(storage, directory, base_offset, capacity, index_bytes)?;
+        Ok(Self::from_files(files, base_offset, 0, config).init_empty(Timestamp::default()))
+    }
+
+    /// Creates a writer for a segment that already has readers, using the file length as its size. It shares their file
+    /// handles, so the data that they hold stays valid if the segment is truncated.
+    pub(crate) fn reopen_for_append(reader: &Arc<SegmentReader>) -> Result<Self> {
+        let len = reader.log.file().len().map_err(|e| reader.log.read_error(e))?;
+        let config = SegmentConfig { max_decompressed_bytes: reader.log.max_decompressed_bytes(), ..reader.log.config };
+        let new_reader = SegmentReader::new(
+            LogFile::new(Arc::clone(&reader.log.files), reader.log.base_offset, config, len),
+            LoadedIndexes::default(),
+        );
+        Ok(Self::from_reader(Arc::new(new_reader), len))
+    }
+
+    fn new(
+        storage: &Arc<dyn Storage>,
+        directory: &Path,
+        base_offset: Offset,
+        len: u64,
+        config: &SegmentConfig,
+        create: bool,
+    ) -> Result<Self> {
+        let capacity = len.max(config.segment_bytes.into());
+        let files =
+            SegmentFiles::new(storage, directory, base_offset, capacity, config.segment_index_bytes.into(), create)?;
+        Ok(Self::from_files(files, base_offset, len, config))
+    }
+
+    fn from_files(files: SegmentFiles, base_offset: Offset, len: u64, config: &SegmentConfig) -> Self {
+        let reader =
+            SegmentReader::new(LogFile::new(Arc::new(files), base_offset, *config, len), LoadedIndexes::default());
+        Self::from_reader(Arc::new(reader), len)
+    }
+
+    fn from_reader(reader: Arc<SegmentReader>, file_len: u64) -> Self {
+        Self {
+            config: reader.log.config,
+            reader,
+            created: None,
+            file_len,
+            active_indexes: None,
+            was_truncated: false,
+            txn_writer: TxnIndexWriter::default(),
         }
+    }
+
+    /// Prepares a newly created segment for appending.
+    fn init_empty(mut self, created: Timestamp) -> Self {
+        self.created = Some(created);
+        self.active_indexes = Some(ActiveIndexes::create(&self.reader.log, &self.reader.indexes));
+        self
+    }
+
+    /// Restores the [`ActiveIndexes`], unless they already exist.
+    fn prepare_for_append(&mut self) -> Result<()> {
+        if self.active_indexes.is_some() {
+            return Ok(());
+        }
+        let log = self.reader.log.file();
+        log.unshare().map_err(|e| self.files().io_error("copy", FileKind::Log, e))?;
+        self.active_indexes = Some(ActiveIndexes::restore(&self.reader.log, &self.reader.indexes)?);
+        self.was_truncated = false;
+        Ok(())
     }
 
     /// Restores the file after a failed write of `size` bytes, and returns the error to report.
     fn roll_back_write(&mut self, position: u64, size: u64, error: io::Error) -> Error {
         let rollback = if self.file_len > position {
-            self.write_zeros(position..self.file_len.min(position + size))
+            self.reader
+                .log
+                .write_zeros(position..self.file_len.min(position + size))
                 .and_then(|()| self.truncate_file(self.file_len))
         } else {
             self.truncate_file(position)
         };
-        let error = self.reader.files.io_error("write", FileKind::Log, error);
+        let error = self.files().io_error("write", FileKind::Log, error);
         match rollback {
             Ok(()) => error,
-            Err(_) => Error::Poisoned { path: self.reader.files.directory().to_owned(), cause: Arc::new(error) },
+            Err(_) => Error::Poisoned { path: self.files().directory().to_owned(), cause: Arc::new(error) },
         }
     }
 
-    fn write_zeros(&self, range: std::ops::Range<u64>) -> io::Result<()> {
-        let zeros = vec![0; usize::try_from((range.end - range.start).min(WRITE_CHUNK_BYTES)).unwrap_or(0)];
-        let mut position = range.start;
-        while position < range.end {
-            let len = usize::try_from(range.end - position).unwrap_or(usize::MAX).min(zeros.len());
-            self.reader.files.log().write(position, &[IoSlice::new(&zeros[..len])])?;
-            position += len as u64;
-        }
-        Ok(())
-    }
-
-    pub(super) fn truncate_file(&self, len: u64) -> io::Result<()> {
-        self.reader.files.log().truncate(len)
-    }
-
-    /// Restores the [`AppendState`] from the indexes and the log, unless it already exists.
-    fn prepare_for_append(&mut self) -> Result<()> {
-        if self.append_state.is_some() {
-            return Ok(());
-        }
-        let log = self.reader.files.log();
-        log.unshare().map_err(|e| self.reader.files.io_error("copy", FileKind::Log, e))?;
-        let validator = BatchValidator::new(self.reader.base_offset);
-        let time_index = self.reader.time_index(&validator)?;
-        let offset_index = self.reader.offset_index(&validator)?;
-        let last = offset_index.last();
-        let end = last.map_or(self.reader.base_offset, |entry| entry.offset.plus(1));
-        let time_index = match time_index.last() {
-            Some(last) if last.offset >= end => Arc::new(TimeIndex(time_index.0.truncated(|entry| entry.offset < end))),
-            _ => time_index,
-        };
-        let mut indexer = Indexer::new(self.config.index_interval_bytes);
-        indexer.last_position = last.map_or(0, |entry| entry.position);
-        indexer.max_time_entry = time_index.last();
-        self.scan_tail_timestamps(&mut indexer, &validator)?;
-        let first_timestamp = self.reader.first_timestamp()?;
-        self.activate(offset_index, time_index, indexer, first_timestamp);
-        Ok(())
-    }
-
-    /// Updates the indexer's max timestamp from the batches at and after the last offset index entry.
-    fn scan_tail_timestamps(&self, indexer: &mut Indexer, validator: &BatchValidator<'_>) -> Result<()> {
-        let mut cursor = self.reader.header_cursor(self.size());
-        let (mut position, mut expected) = (indexer.last_position, validator.expected_anywhere());
-        while position < self.size() {
-            let header = cursor
-                .read_header(position, validator, expected)
-                .map_err(|e| self.reader.files.io_error("read", FileKind::Log, e))?;
-            let Ok(header) = header else { break };
-            indexer.update_max_timestamp(&header);
-            position += header.size();
-            expected = validator.expected_after(&header);
-        }
-        Ok(())
-    }
-
-    fn activate(
-        &mut self,
-        offset_index: Arc<OffsetIndex>,
-        time_index: Arc<TimeIndex>,
-        indexer: Indexer,
-        first_timestamp: Option<Timestamp>,
-    ) {
-        let indexes = LoadedIndexes {
-            offset_index: Some(Arc::clone(&offset_index)),
-            time_index: Some(Arc::clone(&time_index)),
-            rebuilt: false,
-        };
-        self.reader.set_indexes(indexes, true);
-        self.append_state = Some(AppendState { offset_index, time_index, indexer, first_timestamp });
-        self.was_truncated = false;
+    fn truncate_file(&self, len: u64) -> io::Result<()> {
+        self.reader.log.file().truncate(len)
     }
 
     /// Returns the reason to roll a new segment before the append described by `params`, if any.
@@ -362,9 +336,9 @@ impl Segment {
         now: Timestamp,
     ) -> Option<RollReason> {
         let prepared = self.prepare_for_append();
-        let state = self.append_state.as_ref().filter(|_| prepared.is_ok());
+        let state = self.active_indexes.as_ref().filter(|_| prepared.is_ok());
         let segment = SegmentState {
-            base_offset: self.reader.base_offset,
+            base_offset: self.base_offset(),
             size: self.size(),
             first_timestamp: state.and_then(|state| state.first_timestamp),
             offset_entries: state.map_or(0, |state| state.offset_index.len()),
@@ -376,7 +350,7 @@ impl Segment {
 
     /// Returns the cached max timestamp of the first batch, without reading the file.
     pub(crate) fn first_timestamp(&self) -> Option<Timestamp> {
-        self.append_state.as_ref().and_then(|state| state.first_timestamp)
+        self.active_indexes.as_ref().and_then(|state| state.first_timestamp)
     }
 
     /// Returns the creation time. For a loaded segment, this is the file's modification time at the first call.
@@ -398,13 +372,13 @@ impl Segment {
             return Ok(false);
         }
         self.prepare_for_append()?;
-        let result = self.reader.files.log().extend(target_len);
+        let result = self.reader.log.file().extend(target_len);
         if result.is_ok() {
             self.file_len = target_len;
         } else {
-            self.file_len = self.reader.files.log().len().unwrap_or(target_len).max(self.file_len);
+            self.file_len = self.reader.log.file().len().unwrap_or(target_len).max(self.file_len);
         }
-        result.map(|()| true).map_err(|e| self.reader.files.io_error("extend", FileKind::Log, e))
+        result.map(|()| true).map_err(|e| self.files().io_error("extend", FileKind::Log, e))
     }
 
     /// Removes the preallocated space from the end of the file. Returns `true` if there was any.
@@ -416,30 +390,9 @@ impl Segment {
         if self.file_len <= self.size() {
             return Ok(false);
         }
-        self.truncate_file(self.size()).map_err(|e| self.reader.files.io_error("truncate", FileKind::Log, e))?;
+        self.truncate_file(self.size()).map_err(|e| self.files().io_error("truncate", FileKind::Log, e))?;
         self.file_len = self.size();
         Ok(true)
-    }
-
-    /// Seals the segment: removes the preallocated space, adds the final time index entry, and moves the indexes from
-    /// memory to disk.
-    ///
-    /// This does not sync. A later append unseals the segment.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`Error::Io`] if the `.log` file cannot be truncated or read. Failing to write an index is not an error;
-    /// the index stays in memory.
-    pub fn seal(&mut self) -> Result<()> {
-        self.trim_preallocation()?;
-        if self.was_truncated {
-            self.prepare_for_append()?;
-        }
-        if let Some(state) = self.append_state.take() {
-            state.indexer.append_time_entry(&state.time_index);
-            self.reader.set_indexes(spill_indexes(state.offset_index, state.time_index, false), false);
-        }
-        Ok(())
     }
 
     /// Writes the indexes to disk and releases their memory. Later lookups search the files.
@@ -448,26 +401,170 @@ impl Segment {
     ///
     /// Currently never fails. An index that cannot be written stays in memory.
     pub fn release_index_memory(&mut self) -> Result<()> {
-        if let Some(state) = self.append_state.take() {
-            let indexes = spill_indexes(state.offset_index, state.time_index, false);
-            self.reader.set_indexes(indexes.clone(), true);
-            if let (Some(offset_index), Some(time_index)) = (indexes.offset_index, indexes.time_index) {
-                self.append_state = Some(AppendState { offset_index, time_index, ..state });
-            }
+        if let Some(indexes) = &mut self.active_indexes {
+            indexes.release_memory(&self.reader.indexes);
         }
-        if !self.txn_index_torn {
-            self.reader.set_txn_index(None);
-        }
+        self.txn_writer.release_memory(&self.reader.txn_cache);
         Ok(())
     }
 
-    /// Syncs the `.log` file and the transaction index to disk. [`SegmentReader::sync`] does the same without access to
-    /// the writer.
+    /// Removes the batch that contains `offset` and all later batches, along with their index entries. If `offset` is
+    /// in a corrupt range, truncates at the start of that range.
+    ///
+    /// If anything is removed, [`Segment::reader`] returns a new reader. The previous reader keeps its old size.
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Io`] if either sync fails.
-    pub fn sync(&self) -> Result<()> {
-        self.reader.sync()
+    /// Returns the same errors as [`Segment::truncate_bytes`].
+    pub fn truncate(&mut self, offset: Offset) -> Result<()> {
+        match self.reader.position_of(offset, &ReadBounds::default()) {
+            Ok(None) => Ok(()),
+            Ok(Some(position)) | Err(Error::Corrupt { position, .. } | Error::LegacyFormat { position, .. }) => {
+                self.truncate_bytes(position)
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Truncates the segment to `size` bytes, which must be a batch boundary. Updates the indexes and replaces the
+    /// reader, like [`Segment::truncate`].
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Io`] if a file cannot be read or truncated, or [`Error::CorruptFile`] if the transaction index
+    /// is corrupt.
+    pub fn truncate_bytes(&mut self, size: u64) -> Result<()> {
+        let validator = BatchValidator::new(self.base_offset());
+        let (offset_index, time_index) = (self.reader.offset_index(&validator)?, self.reader.time_index(&validator)?);
+        let txn_index = self.reader.txn_index()?;
+        let end_offset = self.reader.end_offset_at(size, &offset_index, &validator)?;
+        self.truncate_file(size).map_err(|e| self.files().io_error("truncate", FileKind::Log, e))?;
+        let offset_index =
+            OffsetIndex(offset_index.0.truncated(|entry| entry.position < size && entry.offset < end_offset));
+        let time_index = TimeIndex(time_index.0.truncated(|entry| entry.offset < end_offset));
+        let indexes = LoadedIndexes {
+            offset_index: Some(Arc::new(offset_index)),
+            time_index: Some(Arc::new(time_index)),
+            rebuilt: false,
+        };
+        let reader = SegmentReader::new(
+            LogFile::new(Arc::clone(&self.reader.log.files), self.base_offset(), self.config, size),
+            indexes,
+        );
+        reader.log.files.mark_txn_index_dirty();
+        let retained = txn_index.truncated(end_offset);
+        let entries_removed = retained.len() < txn_index.len();
+        reader.txn_cache.replace(Some(Arc::new(retained)));
+        self.reader = Arc::new(reader);
+        self.file_len = size;
+        self.active_indexes = None;
+        self.was_truncated = true;
+        if entries_removed { self.trim_txn_index_file() } else { Ok(()) }
+    }
+
+    /// Rewrites the log in place from byte position `from` to its end, without syncing.
+    ///
+    /// After a failed sync or a crash, this is the only way to ensure that the next sync covers these bytes.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Io`] if the `.log` file cannot be read or written.
+    pub fn rewrite(&mut self, from: u64) -> Result<()> {
+        self.reader.log.rewrite(from)
+    }
+
+    /// Verifies the batches from `options.start_position` to the end of the file, and rebuilds all three indexes.
+    ///
+    /// The `.log` is not modified. In [`RecoveryMode::Active`], pass [`SegmentRecovery::valid_bytes`] to
+    /// [`Segment::truncate_bytes`] before appending.
+    ///
+    /// ```
+    /// use std::path::Path;
+    /// use taffrail::segment::{RecoveryOptions, SegmentConfig};
+    /// use taffrail::storage::MemoryStorage;
+    /// use taffrail::{Offset, Segment};
+    ///
+    /// let storage = MemoryStorage::new(1);
+    /// storage.set_bytes("/00000000000000000000.log", b"torn")?;
+    /// let mut segment = Segment::load(&storage.shared(), Path::new("/"), Offset(0), 4, &SegmentConfig::default())?;
+    /// let recovery = segment.recover(&RecoveryOptions::active(), &mut ())?;
+    /// assert_eq!(recovery.valid_bytes, 0);
+    /// segment.truncate_bytes(recovery.valid_bytes)?;
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::Io`] if the log cannot be read or the transaction index cannot be updated.
+    /// - [`Error::CorruptFile`] if `start_position` is not 0 and the existing transaction
+    ///   index is corrupt.
+    pub fn recover(&mut self, options: &RecoveryOptions, checks: &mut dyn RecoveryChecks) -> Result<SegmentRecovery> {
+        let RecoveryOutput { report, indexes, aborted } = recover_log(&self.reader.log, options, checks)?;
+        self.active_indexes = None;
+        self.reader.indexes.replace(indexes, false);
+        self.rebuild_txn_index(options.start_position, &aborted)?;
+        Ok(report)
+    }
+
+    /// Returns the end offset of a cleanly closed segment, or `None` if the headers after the last index entry do not
+    /// lead exactly to the end of the file.
+    pub(crate) fn clean_end_offset(&self) -> Result<Option<Offset>> {
+        self.reader.clean_end_offset()
+    }
+
+    /// Appends an entry to the transaction index and writes it to the file, without syncing.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::Io`] if the file cannot be read or written. The entry is not added.
+    /// - [`Error::CorruptFile`] if the existing index is corrupt.
+    /// - [`Error::InvalidRecord`] if the entry is out of order or out of range.
+    pub fn append_aborted_transaction(&mut self, aborted: AbortedTransaction) -> Result<()> {
+        self.txn_writer.append(&self.reader.log, &self.reader.txn_cache, aborted)
+    }
+
+    /// Replaces the transaction index entries for the batches from byte `position` onwards, and syncs the file.
+    pub(crate) fn rebuild_txn_index(&mut self, position: u64, aborted: &[AbortedTransaction]) -> Result<()> {
+        self.txn_writer.rebuild(&self.reader.log, &self.reader.txn_cache, position, aborted)
+    }
+
+    pub(crate) fn remove_last_txn_entry(&mut self) -> Result<()> {
+        self.txn_writer.remove_last(&self.reader.log, &self.reader.txn_cache)
+    }
+
+    /// Truncates the `.txnindex` to the entries in memory, after a failed write or after removing entries.
+    pub(crate) fn trim_txn_index_file(&mut self) -> Result<()> {
+        self.txn_writer.trim_file(&self.reader.log, &self.reader.txn_cache)
+    }
+
+    /// Renames the files to `.swap`. The segment must be sealed and synced.
+    pub(crate) fn rename_to_swap(&self) -> Result<()> {
+        self.files().rename_to_swap()
+    }
+
+    /// Abandons the swap by renaming the `.log` back to `.cleaned`.
+    pub(crate) fn revert_to_cleaned(&self) -> Result<()> {
+        self.files().revert_to_cleaned()
+    }
+
+    /// Gives the `.log` its final name. The caller must sync the directory before installing the indexes.
+    pub(crate) fn install_log(&self) -> Result<()> {
+        self.files().install_log()
+    }
+
+    /// Gives the index files their final names.
+    pub(crate) fn install_indexes(&self) -> Result<()> {
+        self.files().install_indexes()
+    }
+
+    /// Sets the modification time of the `.log` to that of `other`.
+    pub(crate) fn copy_modified_time(&self, other: &SegmentReader) -> Result<()> {
+        let (time, path) = (other.modified()?, self.reader.path());
+        let storage = self.files().storage();
+        storage.set_modified(&path, time).map_err(|e| Error::io("set the modification time of", path, e))
+    }
+
+    fn files(&self) -> &SegmentFiles {
+        &self.reader.log.files
     }
 }

@@ -16,16 +16,15 @@ use std::io;
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::AbortedTransaction;
-use super::files::FileKind;
-use super::index::SparseIndex;
+use super::index_cache::{LoadedIndexes, spill_indexes};
 use super::indexer::Indexer;
+use super::log_file::LogFile;
 use super::offset_index::OffsetIndex;
-use super::reader::spill_indexes;
 use super::scan::{BatchCursor, RECOVERY_CHUNK_BYTES, find_next_valid_batch};
+use super::sparse_index::SparseIndex;
 use super::time_index::TimeIndex;
+use super::txn_index::AbortedTransaction;
 use super::validator::{BatchValidator, ExpectedOffset};
-use super::writer::Segment;
 use crate::error::{Corruption, Result};
 use crate::record::header::BatchHeader;
 use crate::types::{Offset, Timestamp};
@@ -69,7 +68,7 @@ pub enum RecoveryMode {
     Sealed,
 }
 
-/// Options for [`Segment::recover`].
+/// Options for [`Segment::recover`](super::Segment::recover).
 #[derive(Clone, Copy, Debug)]
 pub struct RecoveryOptions {
     /// Whether to stop or continue at a corrupt batch.
@@ -128,7 +127,7 @@ pub struct SegmentCorruption {
     pub reason: Corruption,
 }
 
-/// The result of [`Segment::recover`].
+/// The result of [`Segment::recover`](super::Segment::recover).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SegmentRecovery {
     /// The size in bytes of the valid prefix, or of the whole file in [`RecoveryMode::Sealed`].
@@ -145,61 +144,44 @@ pub struct SegmentRecovery {
     pub corrupt_ranges: Vec<SegmentCorruption>,
 }
 
-impl Segment {
-    /// Verifies the batches from `options.start_position` to the end of the file, and rebuilds all three indexes.
-    ///
-    /// The `.log` is not modified. In [`RecoveryMode::Active`], pass [`SegmentRecovery::valid_bytes`] to
-    /// [`Segment::truncate_bytes`] before appending.
-    ///
-    /// ```
-    /// use std::path::Path;
-    /// use taffrail::segment::{RecoveryOptions, SegmentConfig};
-    /// use taffrail::storage::MemoryStorage;
-    /// use taffrail::{Offset, Segment};
-    ///
-    /// let storage = MemoryStorage::new(1);
-    /// storage.set_bytes("/00000000000000000000.log", b"torn")?;
-    /// let mut segment = Segment::load(&storage.shared(), Path::new("/"), Offset(0), 4, &SegmentConfig::default())?;
-    /// let recovery = segment.recover(&RecoveryOptions::active(), &mut ())?;
-    /// assert_eq!(recovery.valid_bytes, 0);
-    /// segment.truncate_bytes(recovery.valid_bytes)?;
-    /// # Ok::<(), Box<dyn std::error::Error>>(())
-    /// ```
-    ///
-    /// # Errors
-    ///
-    /// - [`Error::Io`](crate::Error::Io) if the log cannot be read or the transaction index cannot be updated.
-    /// - [`Error::CorruptFile`](crate::Error::CorruptFile) if `start_position` is not 0 and the existing transaction
-    ///   index is corrupt.
-    pub fn recover(&mut self, options: &RecoveryOptions, checks: &mut dyn RecoveryChecks) -> Result<SegmentRecovery> {
-        let base_offset = self.base_offset();
-        let validator = BatchValidator {
-            base_offset,
-            next_base_offset: options.next_base_offset,
-            contiguous: options.contiguous,
-            leader_epochs: None,
-        };
-        let mut scan = RecoveryScan {
-            cursor: BatchCursor::new(self.reader.files.log().as_ref(), self.size(), RECOVERY_CHUNK_BYTES),
-            end: self.size(),
-            validator,
-            options: *options,
-            offset_index: OffsetIndex(SparseIndex::file_backed(base_offset, &self.reader.files)),
-            time_index: TimeIndex(SparseIndex::file_backed(base_offset, &self.reader.files)),
-            indexer: Indexer::new(self.config.index_interval_bytes),
-            aborted: Vec::new(),
-            report: SegmentRecovery::default(),
-        };
-        scan.run(checks).map_err(|e| self.reader.files.io_error("read", FileKind::Log, e))?;
-        let RecoveryScan { offset_index, time_index, aborted, mut report, indexer, .. } = scan;
-        indexer.append_time_entry(&time_index);
-        report.max_timestamp = indexer.max_time_entry.map(|entry| entry.timestamp);
-        let indexes = spill_indexes(Arc::new(offset_index), Arc::new(time_index), true);
-        self.append_state = None;
-        self.reader.set_indexes(indexes, false);
-        self.rebuild_txn_index(options.start_position, &aborted)?;
-        Ok(report)
-    }
+/// The report and the rebuilt indexes of a recovered log.
+pub(super) struct RecoveryOutput {
+    pub(super) report: SegmentRecovery,
+    pub(super) indexes: LoadedIndexes,
+    /// The transaction index entries for the verified batches.
+    pub(super) aborted: Vec<AbortedTransaction>,
+}
+
+/// Verifies the batches in `log`, and writes a new offset index and time index.
+pub(super) fn recover_log(
+    log: &LogFile,
+    options: &RecoveryOptions,
+    checks: &mut dyn RecoveryChecks,
+) -> Result<RecoveryOutput> {
+    let base_offset = log.base_offset;
+    let validator = BatchValidator {
+        base_offset,
+        next_base_offset: options.next_base_offset,
+        contiguous: options.contiguous,
+        leader_epochs: None,
+    };
+    let mut scan = RecoveryScan {
+        cursor: BatchCursor::new(log.file(), log.size(), RECOVERY_CHUNK_BYTES),
+        end: log.size(),
+        validator,
+        options: *options,
+        offset_index: OffsetIndex(SparseIndex::file_backed(base_offset, &log.files)),
+        time_index: TimeIndex(SparseIndex::file_backed(base_offset, &log.files)),
+        indexer: Indexer::new(log.config.index_interval_bytes),
+        aborted: Vec::new(),
+        report: SegmentRecovery::default(),
+    };
+    scan.run(checks).map_err(|e| log.read_error(e))?;
+    let RecoveryScan { offset_index, time_index, aborted, mut report, indexer, .. } = scan;
+    indexer.append_time_entry(&time_index);
+    report.max_timestamp = indexer.max_time_entry.map(|entry| entry.timestamp);
+    let indexes = spill_indexes(Arc::new(offset_index), Arc::new(time_index), true);
+    Ok(RecoveryOutput { report, indexes, aborted })
 }
 
 struct RecoveryScan<'a> {

@@ -1,0 +1,115 @@
+//! Maintains the offset index and the time index while a segment is being appended to.
+//!
+//! For a loaded segment, this state is restored before the first append rather than on open. Restoring removes the time
+//! index entry that sealing added, so that the indexes stay identical to those that recovery would build.
+
+use std::sync::Arc;
+
+use super::index_cache::{IndexCache, LoadedIndexes, spill_indexes};
+use super::indexer::Indexer;
+use super::log_file::LogFile;
+use super::offset_index::OffsetIndex;
+use super::sparse_index::SparseIndex;
+use super::time_index::TimeIndex;
+use super::validator::BatchValidator;
+use crate::error::Result;
+use crate::record::header::BatchHeader;
+use crate::types::Timestamp;
+
+/// The writer's indexing state. Readers see the same indexes through the [`IndexCache`].
+#[derive(Debug)]
+pub(super) struct ActiveIndexes {
+    pub(super) offset_index: Arc<OffsetIndex>,
+    pub(super) time_index: Arc<TimeIndex>,
+    /// The max timestamp of the first batch.
+    pub(super) first_timestamp: Option<Timestamp>,
+    indexer: Indexer,
+}
+
+impl ActiveIndexes {
+    /// Creates the indexes of an empty segment and publishes them.
+    pub(super) fn create(log: &LogFile, cache: &IndexCache) -> Self {
+        let indexes = Self {
+            offset_index: Arc::new(OffsetIndex(SparseIndex::file_backed(log.base_offset, &log.files))),
+            time_index: Arc::new(TimeIndex(SparseIndex::file_backed(log.base_offset, &log.files))),
+            first_timestamp: None,
+            indexer: Indexer::new(log.config.index_interval_bytes),
+        };
+        indexes.publish(cache)
+    }
+
+    /// Restores the state from the existing indexes and the end of the log, and publishes the result.
+    pub(super) fn restore(log: &LogFile, cache: &IndexCache) -> Result<Self> {
+        let validator = BatchValidator::new(log.base_offset);
+        let time_index = cache.time_index(log, &validator)?;
+        let offset_index = cache.offset_index(log, &validator)?;
+        let last = offset_index.last();
+        let end = last.map_or(log.base_offset, |entry| entry.offset.plus(1));
+        let time_index = match time_index.last() {
+            Some(last) if last.offset >= end => Arc::new(TimeIndex(time_index.0.truncated(|entry| entry.offset < end))),
+            _ => time_index,
+        };
+        let mut indexer = Indexer::new(log.config.index_interval_bytes);
+        indexer.last_position = last.map_or(0, |entry| entry.position);
+        indexer.max_time_entry = time_index.last();
+        scan_tail_timestamps(log, &mut indexer, &validator)?;
+        let first_timestamp = log.first_timestamp()?;
+        Ok(Self { offset_index, time_index, first_timestamp, indexer }.publish(cache))
+    }
+
+    fn publish(self, cache: &IndexCache) -> Self {
+        let indexes = LoadedIndexes {
+            offset_index: Some(Arc::clone(&self.offset_index)),
+            time_index: Some(Arc::clone(&self.time_index)),
+            rebuilt: false,
+        };
+        cache.replace(indexes, true);
+        self
+    }
+
+    /// Indexes the batches that were written at byte `start`.
+    pub(super) fn add_batches(&mut self, start: u64, headers: &[BatchHeader]) {
+        if start == 0 {
+            self.first_timestamp = headers.first().and_then(BatchHeader::max_timestamp);
+        }
+        let mut position = start;
+        let mut added = false;
+        for header in headers {
+            added |= self.indexer.add_batch(position, header, &self.offset_index, &self.time_index);
+            position += header.size();
+        }
+        if added {
+            self.offset_index.0.write_full_blocks();
+            self.time_index.0.write_full_blocks();
+        }
+    }
+
+    /// Adds the final time index entry, and moves the indexes from memory to disk.
+    pub(super) fn seal(self, cache: &IndexCache) {
+        self.indexer.append_time_entry(&self.time_index);
+        cache.replace(spill_indexes(self.offset_index, self.time_index, false), false);
+    }
+
+    /// Moves the current entries from memory to disk. Appending can continue.
+    pub(super) fn release_memory(&mut self, cache: &IndexCache) {
+        let indexes = spill_indexes(Arc::clone(&self.offset_index), Arc::clone(&self.time_index), false);
+        cache.replace(indexes.clone(), true);
+        if let (Some(offset_index), Some(time_index)) = (indexes.offset_index, indexes.time_index) {
+            (self.offset_index, self.time_index) = (offset_index, time_index);
+        }
+    }
+}
+
+/// Updates the indexer's max timestamp from the batches at and after the last offset index entry.
+fn scan_tail_timestamps(log: &LogFile, indexer: &mut Indexer, validator: &BatchValidator<'_>) -> Result<()> {
+    let mut cursor = log.header_cursor(log.size());
+    let (mut position, mut expected) = (indexer.last_position, validator.expected_anywhere());
+    while position < log.size() {
+        let header = cursor.read_header(position, validator, expected).map_err(|e| log.read_error(e))?;
+        let Ok(header) = header else { break };
+        indexer.update_max_timestamp(&header);
+        position += header.size();
+        expected = validator.expected_after(&header);
+    }
+    Ok(())
+}

@@ -1,0 +1,75 @@
+//! The limits and the result of a segment read.
+
+use crate::record::batches::Batches;
+use crate::types::{LeaderEpoch, Offset};
+
+/// The upper limit of a segment read, and the partition state used to validate its batches.
+///
+/// ```
+/// use taffrail::segment::ReadBounds;
+/// use taffrail::Offset;
+/// let bounds = ReadBounds { up_to: Offset(100), ..ReadBounds::default() };
+/// assert_eq!(bounds.next_base_offset, None);
+/// ```
+#[derive(Clone, Copy, Debug)]
+pub struct ReadBounds<'a> {
+    /// Exclusive upper limit. Only batches that are entirely below this offset are returned.
+    pub up_to: Offset,
+    /// The log end offset, or [`Offset::MAX`] if unknown. If the first batch of a read extends past both this and
+    /// `up_to`, it is treated as corrupt.
+    pub log_end_offset: Offset,
+    /// The base offset of the next segment, or `None` for the last segment.
+    pub next_base_offset: Option<Offset>,
+    /// The leader epochs and their start offsets in ascending order, if known. Each batch's epoch is checked against
+    /// them.
+    pub leader_epochs: Option<&'a [(LeaderEpoch, Offset)]>,
+    /// Whether each batch must start at the offset after the previous batch. This holds for a log that was never
+    /// compacted.
+    pub contiguous: bool,
+}
+
+impl Default for ReadBounds<'_> {
+    /// Returns bounds with no read limit and no partition state.
+    fn default() -> Self {
+        Self {
+            up_to: Offset::MAX,
+            log_end_offset: Offset::MAX,
+            next_base_offset: None,
+            leader_epochs: None,
+            contiguous: false,
+        }
+    }
+}
+
+impl ReadBounds<'_> {
+    /// Returns `true` if a segment that should be contiguous ended before the next segment's base offset.
+    pub(super) fn is_tail_missing(&self, fetched: &SegmentBatches) -> bool {
+        self.contiguous
+            && fetched.end_of_segment
+            && self.next_base_offset.is_some_and(|next| fetched.next_offset < next)
+    }
+
+    /// Advances a read that reached the end of the segment to the next segment's base offset. It never advances past
+    /// `up_to`, because offsets beyond that limit may still be written.
+    ///
+    /// If the segment's tail is missing, clears `end_of_segment` instead, so that the next read reports the corruption.
+    pub(super) fn adjust_for_segment_end(&self, mut fetched: SegmentBatches) -> SegmentBatches {
+        if self.is_tail_missing(&fetched) {
+            fetched.end_of_segment = false;
+        } else if let Some(next) = self.next_base_offset.filter(|_| fetched.end_of_segment) {
+            fetched.next_offset = fetched.next_offset.max(next.min(self.up_to));
+        }
+        fetched
+    }
+}
+
+/// The result of [`SegmentReader::read`](super::SegmentReader::read).
+#[derive(Clone, Debug, Default)]
+pub struct SegmentBatches {
+    /// The validated batches, starting with the first whose last offset is at or after the requested offset.
+    pub batches: Batches,
+    /// The offset at which to continue reading.
+    pub next_offset: Offset,
+    /// Whether the read reached the end of the segment.
+    pub end_of_segment: bool,
+}

@@ -1,0 +1,153 @@
+//! Loads, rebuilds and replaces the offset index and the time index of a segment.
+//!
+//! Indexes are loaded on first use and checked against the batch headers (see `index_check.rs`). Missing or invalid
+//! ones are rebuilt from the log. An index that cannot be written stays in memory.
+//!
+//! The indexes of the active segment are append-only and can be read while they grow. Whole indexes are replaced by a
+//! pointer swap.
+
+use std::io;
+use std::sync::Arc;
+
+use super::index_check::{offset_index_matches_log, time_index_matches_log};
+use super::indexer::{build_from_headers, build_skipping_corruption};
+use super::log_file::LogFile;
+use super::offset_index::OffsetIndex;
+use super::sparse_index::SparseIndex;
+use super::time_index::TimeIndex;
+use super::validator::BatchValidator;
+use crate::error::Result;
+use crate::sync::atomic::{AtomicBool, Ordering};
+use crate::sync::{self, ArcCell, Mutex};
+
+/// The offset index and the time index, shared by the writer and the readers of a segment.
+#[derive(Debug)]
+pub(super) struct IndexCache {
+    indexes: ArcCell<LoadedIndexes>,
+    /// Serializes loading, rebuilding and replacing the indexes. Only the first append takes it.
+    load_lock: Mutex<()>,
+    /// Set while the writer appends to the indexes. Readers must not rebuild them during that time.
+    is_active: AtomicBool,
+}
+
+/// The current indexes of a segment. Each is `None` until it is loaded.
+#[derive(Clone, Debug, Default)]
+pub(super) struct LoadedIndexes {
+    pub(super) offset_index: Option<Arc<OffsetIndex>>,
+    pub(super) time_index: Option<Arc<TimeIndex>>,
+    /// Whether the indexes were rebuilt from the log. If so, a mismatch means that the log is corrupt.
+    pub(super) rebuilt: bool,
+}
+
+impl IndexCache {
+    pub(super) fn new(indexes: LoadedIndexes) -> Self {
+        Self {
+            indexes: ArcCell::new(sync::Arc::new(indexes)),
+            load_lock: Mutex::new(()),
+            is_active: AtomicBool::new(false),
+        }
+    }
+
+    /// Returns the offset index, loading or rebuilding it on first use.
+    pub(super) fn offset_index(&self, log: &LogFile, validator: &BatchValidator<'_>) -> Result<Arc<OffsetIndex>> {
+        if let Some(offset_index) = &self.indexes.load().offset_index {
+            return Ok(Arc::clone(offset_index));
+        }
+        let loaded = self.load_or_build(log, validator, |indexes| {
+            if indexes.offset_index.is_none() {
+                let index = SparseIndex::load(log.base_offset, &log.files)?.map(OffsetIndex);
+                indexes.offset_index = match index {
+                    Some(index) if offset_index_matches_log(log, &index)? => Some(Arc::new(index)),
+                    _ => None,
+                };
+            }
+            Ok(indexes.offset_index.is_some())
+        })?;
+        loaded.offset_index.clone().map_or_else(|| Ok(Arc::new(OffsetIndex::new(log.base_offset))), Ok)
+    }
+
+    /// Returns the time index, loading or rebuilding it on first use.
+    pub(super) fn time_index(&self, log: &LogFile, validator: &BatchValidator<'_>) -> Result<Arc<TimeIndex>> {
+        if let Some(time_index) = &self.indexes.load().time_index {
+            return Ok(Arc::clone(time_index));
+        }
+        let offset_index = self.offset_index(log, validator)?;
+        let loaded = self.load_or_build(log, validator, |indexes| {
+            if indexes.time_index.is_none() {
+                let index = SparseIndex::load(log.base_offset, &log.files)?.map(TimeIndex);
+                indexes.time_index = match index {
+                    Some(index) if time_index_matches_log(log, &index, &offset_index)? => Some(Arc::new(index)),
+                    _ => None,
+                };
+            }
+            Ok(indexes.time_index.is_some())
+        })?;
+        loaded.time_index.clone().map_or_else(|| Ok(Arc::new(TimeIndex::new(log.base_offset))), Ok)
+    }
+
+    /// Runs `load` and publishes the result. Rebuilds both indexes if `load` fails or returns `false`.
+    fn load_or_build(
+        &self,
+        log: &LogFile,
+        validator: &BatchValidator<'_>,
+        load: impl Fn(&mut LoadedIndexes) -> io::Result<bool>,
+    ) -> Result<sync::Arc<LoadedIndexes>> {
+        let _guard = self.load_lock.lock();
+        let mut indexes = LoadedIndexes::clone(&self.indexes.load());
+        match load(&mut indexes) {
+            Ok(true) => {}
+            Ok(false) | Err(_) => indexes = build_indexes(log, validator)?,
+        }
+        self.indexes.store(sync::Arc::new(indexes));
+        Ok(self.indexes.load())
+    }
+
+    /// Rebuilds the indexes after an entry turned out to be wrong. Does nothing and returns `false` if they have
+    /// already been rebuilt or the writer is appending to them.
+    pub(super) fn try_rebuild(&self, log: &LogFile, validator: &BatchValidator<'_>) -> Result<bool> {
+        let _guard = self.load_lock.lock();
+        if self.indexes.load().rebuilt || self.is_active.load(Ordering::Acquire) {
+            return Ok(false);
+        }
+        let indexes = build_indexes(log, validator)?;
+        self.indexes.store(sync::Arc::new(indexes));
+        Ok(true)
+    }
+
+    /// Publishes the writer's indexes. `is_active` must be set if the writer will append to them.
+    pub(super) fn replace(&self, indexes: LoadedIndexes, is_active: bool) {
+        let _guard = self.load_lock.lock();
+        self.is_active.store(is_active, Ordering::Release);
+        self.indexes.store(sync::Arc::new(indexes));
+    }
+}
+
+/// Builds both indexes from the log, and writes them to disk if possible.
+fn build_indexes(log: &LogFile, validator: &BatchValidator<'_>) -> Result<LoadedIndexes> {
+    let (file, end, interval) = (log.file(), log.size(), log.config.index_interval_bytes);
+    let read_error = |e| log.read_error(e);
+    let empty_indexes = || {
+        let (offset_index, time_index) = (
+            SparseIndex::file_backed(log.base_offset, &log.files),
+            SparseIndex::file_backed(log.base_offset, &log.files),
+        );
+        (OffsetIndex(offset_index), TimeIndex(time_index))
+    };
+    let (mut offset_index, mut time_index) = empty_indexes();
+    if !build_from_headers(file, end, interval, validator, &offset_index, &time_index).map_err(read_error)? {
+        (offset_index, time_index) = empty_indexes();
+        build_skipping_corruption(file, end, interval, validator, &offset_index, &time_index).map_err(read_error)?;
+    }
+    Ok(spill_indexes(Arc::new(offset_index), Arc::new(time_index), true))
+}
+
+/// Writes the indexes to disk and releases their memory. An index that cannot be written stays in memory.
+pub(super) fn spill_indexes(
+    offset_index: Arc<OffsetIndex>,
+    time_index: Arc<TimeIndex>,
+    rebuilt: bool,
+) -> LoadedIndexes {
+    let offset_index = offset_index.0.spill().map_or(offset_index, |index| Arc::new(OffsetIndex(index)));
+    let time_index = time_index.0.spill().map_or(time_index, |index| Arc::new(TimeIndex(index)));
+    LoadedIndexes { offset_index: Some(offset_index), time_index: Some(time_index), rebuilt }
+}

@@ -1,0 +1,246 @@
+//! The `.log` file of a segment, addressed by byte position (Kafka: `FileRecords`).
+//!
+//! The writer publishes the size with a `Release` store after writing the data, so readers need no lock.
+
+use std::io::{self, IoSlice};
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use super::config::SegmentConfig;
+use super::files::{FileKind, SegmentFiles};
+use super::scan::{BatchCursor, HEADER_CHUNK_BYTES, find_next_valid_batch};
+use super::validator::{BatchValidator, ExpectedOffset};
+use crate::error::{Corruption, Error, Result};
+use crate::record::header::BatchHeader;
+use crate::storage::{Storage, StorageFile};
+use crate::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use crate::types::{Offset, Timestamp};
+
+/// Chunk size for copying, zeroing or rewriting a range.
+const CHUNK_BYTES: u64 = 1 << 20;
+
+/// A `.log` file and the size up to which it can be read.
+#[derive(Debug)]
+pub(super) struct LogFile {
+    pub(super) files: Arc<SegmentFiles>,
+    pub(super) base_offset: Offset,
+    pub(super) config: SegmentConfig,
+    /// Overrides the value in `config`, because it can change while the segment is open.
+    max_decompressed_bytes: AtomicUsize,
+    size: AtomicU64,
+}
+
+/// The result of [`LogFile::find_header`].
+pub(super) enum HeaderSearch {
+    Found(BatchHeader),
+    NotFound,
+    InvalidHeader,
+}
+
+impl LogFile {
+    pub(super) fn new(files: Arc<SegmentFiles>, base_offset: Offset, config: SegmentConfig, size: u64) -> Self {
+        let max_decompressed_bytes = AtomicUsize::new(config.max_decompressed_bytes);
+        Self { files, base_offset, config, max_decompressed_bytes, size: AtomicU64::new(size) }
+    }
+
+    pub(super) fn file(&self) -> &dyn StorageFile {
+        self.files.log().as_ref()
+    }
+
+    pub(super) fn path(&self) -> PathBuf {
+        self.files.path(FileKind::Log)
+    }
+
+    /// Returns the size in bytes of the data visible to readers. The file may be longer.
+    pub(super) fn size(&self) -> u64 {
+        self.size.load(Ordering::Acquire)
+    }
+
+    /// Makes the first `size` bytes visible to readers.
+    pub(super) fn publish_size(&self, size: u64) {
+        self.size.store(size, Ordering::Release);
+    }
+
+    pub(super) fn max_decompressed_bytes(&self) -> usize {
+        self.max_decompressed_bytes.load(Ordering::Acquire)
+    }
+
+    pub(super) fn set_max_decompressed_bytes(&self, bytes: usize) {
+        self.max_decompressed_bytes.store(bytes, Ordering::Release);
+    }
+
+    /// Returns a cursor for scanning batch headers up to byte `end`.
+    pub(super) fn header_cursor(&self, end: u64) -> BatchCursor<'_> {
+        BatchCursor::new(self.file(), end, HEADER_CHUNK_BYTES)
+    }
+
+    /// Scans from byte `start` for the first header that satisfies `predicate`.
+    pub(super) fn find_header(
+        &self,
+        start: u64,
+        validator: &BatchValidator<'_>,
+        predicate: impl Fn(&BatchHeader) -> bool,
+    ) -> Result<HeaderSearch> {
+        let end = self.size();
+        let mut cursor = self.header_cursor(end);
+        let (mut position, mut expected) =
+            (start, if start == 0 { validator.expected_at_start() } else { validator.expected_anywhere() });
+        while position < end {
+            let header = cursor.read_header(position, validator, expected).map_err(|e| self.read_error(e))?;
+            let Ok(header) = header else { return Ok(HeaderSearch::InvalidHeader) };
+            if predicate(&header) {
+                return Ok(HeaderSearch::Found(header));
+            }
+            expected = validator.expected_after(&header);
+            position += header.size();
+        }
+        Ok(HeaderSearch::NotFound)
+    }
+
+    /// Returns `true` if valid headers lead from byte `start` to a batch whose last offset is `offset`.
+    pub(super) fn reaches_offset(
+        &self,
+        cursor: &mut BatchCursor<'_>,
+        start: u64,
+        offset: Offset,
+        validator: &BatchValidator<'_>,
+    ) -> Result<bool> {
+        let (mut position, mut expected) = (start, validator.expected_anywhere());
+        loop {
+            let header = cursor.read_header(position, validator, expected).map_err(|e| self.read_error(e))?;
+            match header {
+                Ok(header) if header.last_offset() < offset => {
+                    position += header.size();
+                    expected = validator.expected_after(&header);
+                }
+                Ok(header) => return Ok(header.last_offset() == offset),
+                Err(_) => return Ok(false),
+            }
+        }
+    }
+
+    /// Returns the offset after the last batch that is within the first `size` bytes, scanning from byte `start`.
+    pub(super) fn end_offset_at(&self, start: u64, size: u64, validator: &BatchValidator<'_>) -> Result<Offset> {
+        let mut cursor = self.header_cursor(size);
+        let (mut position, mut expected) = (start, validator.expected_anywhere());
+        let mut end_offset = self.base_offset;
+        while position < size {
+            let header = cursor.read_header(position, validator, expected).map_err(|e| self.read_error(e))?;
+            if let Ok(header) = header {
+                end_offset = header.next_offset();
+                position += header.size();
+                expected = validator.expected_after(&header);
+            } else {
+                let next = find_next_valid_batch(self.file(), size, position, validator, expected, |_| None);
+                position = next.map_err(|e| self.read_error(e))?.unwrap_or(size);
+            }
+        }
+        Ok(end_offset)
+    }
+
+    /// Returns the largest timestamp in the batches from byte `start` onwards. Invalid headers are skipped.
+    pub(super) fn largest_timestamp_from(
+        &self,
+        start: u64,
+        validator: &BatchValidator<'_>,
+        mut expected: ExpectedOffset,
+    ) -> Result<Option<Timestamp>> {
+        let end = self.size();
+        let mut cursor = self.header_cursor(end);
+        let mut largest = None;
+        let mut position = start;
+        while position < end {
+            let header = cursor.read_header(position, validator, expected).map_err(|e| self.read_error(e))?;
+            if let Ok(header) = header {
+                largest = largest.max(header.max_timestamp());
+                expected = validator.expected_after(&header);
+                position += header.size();
+            } else {
+                let log = self.file();
+                position = find_next_valid_batch(log, end, position, validator, expected, |_| None)
+                    .map_err(|e| self.read_error(e))?
+                    .unwrap_or(end);
+            }
+        }
+        Ok(largest)
+    }
+
+    /// Returns the max timestamp of the first batch.
+    pub(super) fn first_timestamp(&self) -> Result<Option<Timestamp>> {
+        let validator = BatchValidator::new(self.base_offset);
+        let mut cursor = BatchCursor::new(self.file(), self.size(), 0);
+        let first = cursor.read_header(0, &validator, validator.expected_anywhere()).map_err(|e| self.read_error(e))?;
+        Ok(first.ok().and_then(|header| header.max_timestamp()))
+    }
+
+    /// Copies a byte range of the `.log` to a new file and syncs it.
+    pub(super) fn copy_range(&self, range: Range<u64>, destination: &Path, storage: &Arc<dyn Storage>) -> Result<()> {
+        let copy = storage.create(destination, 0).map_err(|e| Error::io("create", destination, e))?;
+        let mut position = range.start;
+        while position < range.end {
+            let chunk = position..range.end.min(position + CHUNK_BYTES);
+            let bytes = self.file().read(chunk).map_err(|e| self.read_error(e))?;
+            if bytes.is_empty() {
+                let error = io::Error::new(io::ErrorKind::UnexpectedEof, "file was truncated during the copy");
+                return Err(self.files.io_error("copy", FileKind::Log, error));
+            }
+            copy.write(position - range.start, &[IoSlice::new(&bytes)])
+                .map_err(|e| Error::io("write", destination, e))?;
+            position += bytes.len() as u64;
+        }
+        copy.sync().map_err(|e| Error::io("sync", destination, e))
+    }
+
+    pub(super) fn write_zeros(&self, range: Range<u64>) -> io::Result<()> {
+        let zeros = vec![0; usize::try_from((range.end - range.start).min(CHUNK_BYTES)).unwrap_or(0)];
+        let mut position = range.start;
+        while position < range.end {
+            let len = usize::try_from(range.end - position).unwrap_or(usize::MAX).min(zeros.len());
+            self.file().write(position, &[IoSlice::new(&zeros[..len])])?;
+            position += len as u64;
+        }
+        Ok(())
+    }
+
+    /// Rewrites the data in place from byte `from` to its end.
+    pub(super) fn rewrite(&self, from: u64) -> Result<()> {
+        let log = self.file();
+        let end = self.size();
+        let mut position = from;
+        while position < end {
+            let chunk_end = end.min(position + CHUNK_BYTES);
+            let bytes = log.read(position..chunk_end).map_err(|e| self.read_error(e))?;
+            log.write(position, &[IoSlice::new(&bytes)])
+                .map_err(|e| self.files.io_error("rewrite", FileKind::Log, e))?;
+            if bytes.is_empty() {
+                break;
+            }
+            position += bytes.len() as u64;
+        }
+        Ok(())
+    }
+
+    /// Returns [`Error::LegacyFormat`] if there is a valid legacy message at `position`, and [`Error::Corrupt`]
+    /// otherwise.
+    pub(super) fn corrupt_or_legacy_error(
+        &self,
+        cursor: &mut BatchCursor<'_>,
+        position: u64,
+        offsets: Range<Offset>,
+        reason: Corruption,
+    ) -> Error {
+        match cursor.legacy_magic(position) {
+            Ok(Some(magic)) => Error::LegacyFormat { path: self.path(), position, magic },
+            _ => self.corrupt_error(position, offsets, reason),
+        }
+    }
+
+    pub(super) fn corrupt_error(&self, position: u64, offsets: Range<Offset>, reason: Corruption) -> Error {
+        Error::Corrupt { path: self.path(), position, offsets, reason }
+    }
+
+    pub(super) fn read_error(&self, error: io::Error) -> Error {
+        self.files.io_error("read", FileKind::Log, error)
+    }
+}

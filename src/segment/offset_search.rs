@@ -1,0 +1,206 @@
+//! Reads validated batches by offset.
+//!
+//! The fast path of [`OffsetSearch::read`] looks up a start position in the offset index and reads one chunk. It skips
+//! to the requested offset, then validates the offsets, CRC and record framing of each batch. The result ends before
+//! the first invalid batch.
+//!
+//! If that leaves the result empty, the slow path (`locate`) scans from the last valid index entry, verifying every CRC
+//! and skipping corruption. This determines which offsets are unreadable and where reading can resume. It returns
+//! [`Error::Corrupt`] only if the requested offset is in that range.
+
+use std::io;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::bounds::{ReadBounds, SegmentBatches};
+use super::index_cache::IndexCache;
+use super::log_file::LogFile;
+use super::offset_index::OffsetIndex;
+use super::read_batches::{ReadOutput, ReadRequest, read_batches};
+use super::scan::{BatchCursor, VERIFY_CHUNK_BYTES, find_next_valid_batch};
+use super::validator::{BatchValidator, ExpectedOffset};
+use crate::error::{Corruption, Result};
+use crate::record::BatchError;
+use crate::record::batches::Batches;
+use crate::record::header::{BatchHeader, HEADER_BYTES};
+use crate::types::Offset;
+
+/// Finds batches by offset, using the offset index.
+pub(super) struct OffsetSearch<'a> {
+    pub(super) log: &'a LogFile,
+    pub(super) indexes: &'a IndexCache,
+}
+
+/// The byte position and header of a valid batch.
+#[derive(Debug)]
+pub(super) struct BatchLocation {
+    pub(super) position: u64,
+    pub(super) header: BatchHeader,
+}
+
+impl OffsetSearch<'_> {
+    /// Reads validated batches, starting with the first whose last offset is at or after `from`.
+    pub(super) fn read(&self, from: Offset, max_bytes: usize, bounds: &ReadBounds<'_>) -> Result<SegmentBatches> {
+        let from = from.max(self.log.base_offset);
+        if from >= bounds.up_to {
+            return Ok(SegmentBatches { next_offset: from, ..SegmentBatches::default() });
+        }
+        let validator = BatchValidator::with_bounds(self.log.base_offset, bounds);
+        let entry = self.indexes.offset_index(self.log, &validator)?.lookup(from);
+        let (expected, indexed_offset) = match entry.position {
+            0 => (validator.expected_at_start(), None),
+            _ => (validator.expected_anywhere(), Some(entry.offset)),
+        };
+        let request = ReadRequest {
+            validator,
+            from,
+            max_bytes,
+            up_to: bounds.up_to,
+            log_end_offset: bounds.log_end_offset,
+            segment_size: self.log.size(),
+        };
+        let ReadOutput { fetched, rejected } =
+            read_batches(self.log, &request, entry.position, expected, indexed_offset)?;
+        match rejected {
+            _ if !fetched.batches.is_empty() => Ok(bounds.adjust_for_segment_end(fetched)),
+            None if !bounds.is_tail_missing(&fetched) => Ok(bounds.adjust_for_segment_end(fetched)),
+            _ => self.read_slow(&request, bounds),
+        }
+    }
+
+    #[cold]
+    fn read_slow(&self, request: &ReadRequest<'_>, bounds: &ReadBounds<'_>) -> Result<SegmentBatches> {
+        let Some(location) = self.locate(request.from, bounds)? else {
+            let next_offset = bounds.next_base_offset.unwrap_or(request.from).min(bounds.up_to).max(request.from);
+            return Ok(SegmentBatches { next_offset, end_of_segment: true, ..SegmentBatches::default() });
+        };
+        let expected = ExpectedOffset { offset: location.header.base_offset(), exact: true };
+        let ReadOutput { fetched, rejected } = read_batches(self.log, request, location.position, expected, None)?;
+        match rejected {
+            Some((position, error)) if fetched.batches.is_empty() => Err(error.into_error(|reason| {
+                let resume_offset = location.header.next_offset().max(request.from.plus(1));
+                self.log.corrupt_error(position, request.from..resume_offset, reason)
+            })),
+            _ => Ok(bounds.adjust_for_segment_end(fetched)),
+        }
+    }
+
+    /// Finds the first valid batch whose last offset is at or after `from`. Fails if `from` is in a corrupt range.
+    pub(super) fn locate(&self, from: Offset, bounds: &ReadBounds<'_>) -> Result<Option<BatchLocation>> {
+        let validator = BatchValidator::with_bounds(self.log.base_offset, bounds);
+        let read_error = |e: io::Error| self.log.read_error(e);
+        let end = self.log.size();
+        let (offset_index, mut position, mut expected) = self.find_scan_start(from, &validator, end)?;
+        let mut cursor = BatchCursor::new(self.log.file(), end, VERIFY_CHUNK_BYTES);
+        let mut corruption: Option<(u64, Corruption)> = None;
+        while position < end {
+            match self
+                .validate_batch(&mut cursor, position, &validator, expected, from, bounds.log_end_offset)
+                .map_err(read_error)?
+            {
+                Ok(header) if header.last_offset() < from => {
+                    corruption = None;
+                    expected = validator.expected_after(&header);
+                    position += header.size();
+                }
+                Ok(header) => {
+                    return match corruption {
+                        Some((start, reason)) if header.base_offset() > from => Err(self.log.corrupt_or_legacy_error(
+                            &mut cursor,
+                            start,
+                            from..header.base_offset(),
+                            reason,
+                        )),
+                        _ => Ok(Some(BatchLocation { position, header })),
+                    };
+                }
+                Err(reason) => {
+                    let next_indexed = |after| offset_index.first_after_position(after).map(|entry| entry.position);
+                    let next =
+                        find_next_valid_batch(self.log.file(), end, position, &validator, expected, next_indexed)
+                            .map_err(read_error)?;
+                    corruption.get_or_insert((position, reason));
+                    expected.exact = false;
+                    position = next.unwrap_or(end);
+                }
+            }
+        }
+        let resume_offset = bounds.next_base_offset.unwrap_or(bounds.up_to).max(from.plus(1));
+        match (corruption, bounds.next_base_offset) {
+            (Some((start, reason)), _) => {
+                Err(self.log.corrupt_or_legacy_error(&mut cursor, start, from..resume_offset, reason))
+            }
+            (None, Some(next)) if bounds.contiguous && expected.offset.max(from) < next => {
+                let missing = Corruption::Truncated { needed: end + HEADER_BYTES as u64, available: end };
+                Err(self.log.corrupt_error(end, from..resume_offset, missing))
+            }
+            _ => Ok(None),
+        }
+    }
+
+    /// Finds where to start scanning for `from`: at the nearest index entry that matches a valid batch, or at the start
+    /// of the segment. The first mismatch triggers an index rebuild.
+    fn find_scan_start(
+        &self,
+        from: Offset,
+        validator: &BatchValidator<'_>,
+        end: u64,
+    ) -> Result<(Arc<OffsetIndex>, u64, ExpectedOffset)> {
+        let mut offset_index = self.indexes.offset_index(self.log, validator)?;
+        let mut cursor = self.log.header_cursor(end);
+        let mut target = from;
+        loop {
+            let entry = offset_index.lookup(target);
+            if entry.position == 0 {
+                return Ok((offset_index, 0, validator.expected_at_start()));
+            }
+            let result = cursor.verify_batch(entry.position, validator, validator.expected_anywhere());
+            match result.map_err(|e| self.log.read_error(e))? {
+                Ok(header) if header.last_offset() <= entry.offset => {
+                    let expected = ExpectedOffset { offset: header.base_offset(), exact: true };
+                    if self.log.reaches_offset(&mut cursor, entry.position, entry.offset, validator)? {
+                        return Ok((offset_index, entry.position, expected));
+                    }
+                }
+                _ => {}
+            }
+            if self.indexes.try_rebuild(self.log, validator)? {
+                offset_index = self.indexes.offset_index(self.log, validator)?;
+                target = from;
+            } else if let Some(previous_offset) = entry.offset.0.checked_sub(1) {
+                target = Offset(previous_offset);
+            } else {
+                return Ok((offset_index, 0, validator.expected_at_start()));
+            }
+        }
+    }
+
+    /// Validates the batch at `position`. Its records are validated too if a read at `from` would return it.
+    fn validate_batch(
+        &self,
+        cursor: &mut BatchCursor<'_>,
+        position: u64,
+        validator: &BatchValidator<'_>,
+        expected: ExpectedOffset,
+        from: Offset,
+        log_end_offset: Offset,
+    ) -> io::Result<std::result::Result<BatchHeader, Corruption>> {
+        let header = match cursor.verify_with_lookahead(position, validator, expected)? {
+            Ok(header) => header,
+            Err(reason) => return Ok(Err(reason)),
+        };
+        if header.last_offset() >= from {
+            if header.next_offset() > log_end_offset {
+                let found = header.base_offset().to_i64();
+                return Ok(Err(Corruption::UnexpectedBaseOffset { found, expected: expected.offset }));
+            }
+            let bytes = Bytes::copy_from_slice(cursor.read_bytes(position, header.size())?);
+            let result = Batches::new(bytes).push(0, header, self.log.max_decompressed_bytes());
+            if let Err(BatchError::Corrupt(reason)) = result {
+                return Ok(Err(reason));
+            }
+        }
+        Ok(Ok(header))
+    }
+}

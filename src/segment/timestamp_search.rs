@@ -1,0 +1,99 @@
+//! Timestamp lookups in a segment.
+//!
+//! The time index gives a lower bound for the search. From there, headers are scanned for the first batch whose max
+//! timestamp reaches the target, and that batch is read. If a header is invalid, the search falls back to reading batch
+//! by batch, which reports the corruption.
+
+use super::bounds::ReadBounds;
+use super::index_cache::IndexCache;
+use super::log_file::{HeaderSearch, LogFile};
+use super::offset_search::OffsetSearch;
+use super::validator::BatchValidator;
+use crate::error::Result;
+use crate::record::header::BatchHeader;
+use crate::types::{LeaderEpoch, Offset, Timestamp};
+
+/// Finds records by timestamp, using both indexes.
+pub(super) struct TimestampSearch<'a> {
+    pub(super) log: &'a LogFile,
+    pub(super) indexes: &'a IndexCache,
+}
+
+impl TimestampSearch<'_> {
+    /// Finds the first record at or after offset `from` whose timestamp is at or after `timestamp`.
+    pub(super) fn find(
+        &self,
+        timestamp: Timestamp,
+        from: Offset,
+        bounds: &ReadBounds<'_>,
+    ) -> Result<Option<(Timestamp, Offset, Option<LeaderEpoch>)>> {
+        let validator = BatchValidator::with_bounds(self.log.base_offset, bounds);
+        let from = from.max(self.log.base_offset);
+        let mut next_offset = self.search_start_offset(timestamp, &validator)?.max(from);
+        while next_offset < bounds.up_to {
+            let Some(candidate) = self.next_candidate_offset(timestamp, next_offset, &validator)? else { break };
+            next_offset = candidate;
+            let fetched = OffsetSearch { log: self.log, indexes: self.indexes }.read(next_offset, 1, bounds)?;
+            for batch in &fetched.batches {
+                let header = batch.header();
+                let mut records = batch.records();
+                let hit = records.find_map(|record| {
+                    record
+                        .timestamp()
+                        .filter(|t| *t >= timestamp && record.offset() >= from)
+                        .map(|t| (t, record.offset()))
+                });
+                if let Some((timestamp, offset)) = hit {
+                    return Ok(Some((timestamp, offset, header.leader_epoch())));
+                }
+            }
+            if fetched.batches.is_empty() {
+                break;
+            }
+            next_offset = fetched.next_offset;
+        }
+        Ok(None)
+    }
+
+    /// Returns the offset at which to start searching for `timestamp`, according to the time index. Rebuilds the
+    /// indexes if the entry does not match the log.
+    fn search_start_offset(&self, timestamp: Timestamp, validator: &BatchValidator<'_>) -> Result<Offset> {
+        loop {
+            let Some(entry) = self.indexes.time_index(self.log, validator)?.lookup(timestamp) else {
+                return Ok(self.log.base_offset);
+            };
+            let position = self.indexes.offset_index(self.log, validator)?.lookup(entry.offset).position;
+            let batch = self.log.find_header(position, validator, |header| header.last_offset() >= entry.offset)?;
+            match batch {
+                HeaderSearch::Found(header)
+                    if header.last_offset() == entry.offset && header.max_timestamp() == Some(entry.timestamp) =>
+                {
+                    return Ok(entry.offset);
+                }
+                _ => {}
+            }
+            if !self.indexes.try_rebuild(self.log, validator)? {
+                return Ok(self.log.base_offset);
+            }
+        }
+    }
+
+    /// Returns the first offset at or after `from` in a batch whose max timestamp is at least `timestamp`. Returns
+    /// `from` if the scan reaches an invalid header.
+    fn next_candidate_offset(
+        &self,
+        timestamp: Timestamp,
+        from: Offset,
+        validator: &BatchValidator<'_>,
+    ) -> Result<Option<Offset>> {
+        let position = self.indexes.offset_index(self.log, validator)?.lookup(from).position;
+        let is_candidate = |header: &BatchHeader| {
+            header.last_offset() >= from && header.max_timestamp().is_some_and(|max| max >= timestamp)
+        };
+        Ok(match self.log.find_header(position, validator, is_candidate)? {
+            HeaderSearch::Found(header) => Some(header.base_offset().max(from)),
+            HeaderSearch::InvalidHeader => Some(from),
+            HeaderSearch::NotFound => None,
+        })
+    }
+}

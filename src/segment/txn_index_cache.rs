@@ -1,0 +1,81 @@
+//! Loads a segment's transaction index on first use.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::files::FileKind;
+use super::log_file::LogFile;
+use super::txn_index::{AbortedTransaction, ENTRY_BYTES, TxnIndex};
+use crate::error::{Corruption, Error, Result};
+use crate::sync::{self, ArcCell, Mutex};
+
+/// A transaction index up to this many bytes is always loaded, even if it is implausibly large for its `.log`.
+const MIN_TXN_INDEX_SIZE_LIMIT: u64 = 1 << 20;
+
+/// The transaction index, shared by the writer and the readers of a segment.
+#[derive(Debug)]
+pub(super) struct TxnIndexCache {
+    loaded: ArcCell<LoadedTxnIndex>,
+    /// Serializes loading the index.
+    load_lock: Mutex<()>,
+}
+
+/// The loaded transaction index, and the last snapshot of its entries returned to readers.
+#[derive(Clone, Debug, Default)]
+struct LoadedTxnIndex {
+    index: Option<Arc<TxnIndex>>,
+    snapshot: Arc<Vec<AbortedTransaction>>,
+}
+
+impl TxnIndexCache {
+    pub(super) fn new() -> Self {
+        Self { loaded: ArcCell::new(sync::Arc::new(LoadedTxnIndex::default())), load_lock: Mutex::new(()) }
+    }
+
+    /// Returns all entries. The same vector is returned until the index changes.
+    pub(super) fn entries(&self, log: &LogFile) -> Result<Arc<Vec<AbortedTransaction>>> {
+        let index = self.get(log)?;
+        let cached = self.loaded.load();
+        if cached.snapshot.len() == index.len() {
+            return Ok(Arc::clone(&cached.snapshot));
+        }
+        let snapshot = Arc::new(index.entries());
+        self.loaded.store(sync::Arc::new(LoadedTxnIndex { index: Some(index), snapshot: Arc::clone(&snapshot) }));
+        Ok(snapshot)
+    }
+
+    /// Returns the transaction index, loading it on first use.
+    pub(super) fn get(&self, log: &LogFile) -> Result<Arc<TxnIndex>> {
+        if let Some(index) = &self.loaded.load().index {
+            return Ok(Arc::clone(index));
+        }
+        let _guard = self.load_lock.lock();
+        if let Some(index) = &self.loaded.load().index {
+            return Ok(Arc::clone(index));
+        }
+        let corrupt_error = |reason| Error::CorruptFile { path: log.files.path(FileKind::TxnIndex), reason };
+        let bytes = log.files.open_index(FileKind::TxnIndex).and_then(|file| {
+            let Some(file) = file else { return Ok(Ok(Bytes::new())) };
+            let max_len =
+                log.files.max_index_entries()?.saturating_mul(ENTRY_BYTES as u64).max(MIN_TXN_INDEX_SIZE_LIMIT);
+            let len = file.len()?;
+            if len > max_len {
+                return Ok(Err(Corruption::Malformed(format!(
+                    "file size {len} exceeds the limit of {max_len} bytes for this segment"
+                ))));
+            }
+            file.read(0..len).map(Ok)
+        });
+        let bytes = bytes.map_err(|e| log.files.io_error("read", FileKind::TxnIndex, e))?.map_err(corrupt_error)?;
+        let index = TxnIndex::from_bytes(log.base_offset, &bytes).map_err(corrupt_error)?;
+        let index = Arc::new(index);
+        self.replace(Some(Arc::clone(&index)));
+        Ok(index)
+    }
+
+    /// Replaces the transaction index. With `None`, it is reloaded on next use.
+    pub(super) fn replace(&self, index: Option<Arc<TxnIndex>>) {
+        self.loaded.store(sync::Arc::new(LoadedTxnIndex { index, snapshot: Arc::default() }));
+    }
+}
