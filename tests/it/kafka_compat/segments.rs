@@ -81,6 +81,8 @@ impl Fixture {
 fn for_each_fixture(check: impl Fn(&SegmentDir, &Fixture)) {
     for dir in support::segments::all_backends() {
         check(&dir, &load_fixture(&dir, |_| false));
+    }
+    for dir in support::segments::all_backends() {
         check(&dir, &load_fixture(&dir, |name| name.ends_with("index") && !name.ends_with("txnindex")));
     }
 }
