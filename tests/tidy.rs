@@ -22,7 +22,7 @@ const LAYERS: &[&[&str]] = &[
 
 /// Restricted names, each with the files and directories that may use it.
 const RESTRICTED: &[(&str, &[&str])] = &[
-    ("std::fs", &["storage/"]),
+    ("std::fs", &["segment/tests/", "storage/"]),
     ("memmap2", &["storage/mmap.rs"]),
     ("unsafe", &["storage/mmap.rs"]),
     ("thread::spawn", &["node/"]),

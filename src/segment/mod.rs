@@ -1,15 +1,31 @@
-//! Log segments: a `.log` file and its indexes, with one writer and many concurrent readers.
+//! Direct access to a single log segment: one `.log` file and its indexes, in Kafka's formats.
 //!
-//! - [`Segment`] is the writer's handle. It appends, preallocates, seals, truncates and recovers.
-//! - [`SegmentReader`] is shared by readers. It reads batches and searches by offset or timestamp.
-//! - [`OffsetIndex`] and [`TimeIndex`] are sparse indexes that can be rebuilt from the `.log`.
-//! - [`TxnIndex`] lists aborted transactions.
+//! Use this module to inspect or generate segment files, including those of a Kafka broker. To store records, use a
+//! [`Log`](crate::Log) or a [`Partition`](crate::Partition), which manage their segments for you.
 //!
-//! # Invariants
+//! The files of a segment are named after its base offset, as in `00000000000000000100.log`:
 //!
-//! - The `.log` is the source of truth. Index entries are verified against the batch headers that they point to.
-//! - Every batch returned by a read has been validated.
-//! - The file of an active segment can be longer than its data, because of preallocation.
+//! | File | Contents | Type |
+//! |---|---|---|
+//! | `.log` | record batches | [`Segment`] to create, open and append; [`SegmentReader`] to read |
+//! | `.index` | offsets and their byte positions | [`OffsetIndex`] |
+//! | `.timeindex` | timestamps and their offsets | [`TimeIndex`] |
+//! | `.txnindex` | aborted transactions | [`TxnIndex`] |
+//!
+//! [`Segment`] has a complete example.
+//!
+//! # Guarantees
+//!
+//! - Reads return only batches with a valid checksum. Corruption is reported with the range of unreadable offsets, and
+//!   the batches after it stay readable.
+//! - The offset index and the time index are only hints. If one is missing or does not match the `.log`, both are
+//!   rebuilt on first use. Reading a segment can therefore write its index files.
+//! - Reads can run concurrently with appends, and never see part of an append.
+//!
+//! # Limits
+//!
+//! A segment on its own does not assign offsets, roll over when it is full, filter out aborted transactions, or remove
+//! a torn write after a crash. It also takes no file lock, so do not open a segment that a log or a broker is using.
 
 mod active_indexes;
 mod append_only_vec;
@@ -29,6 +45,8 @@ mod recovery;
 mod roll;
 mod scan;
 mod sparse_index;
+#[cfg(all(test, not(loom)))]
+mod tests;
 mod time_index;
 mod timestamp_search;
 mod txn_index;
@@ -41,8 +59,8 @@ pub use bounds::{ReadBounds, SegmentBatches};
 pub use config::SegmentConfig;
 pub use offset_index::{IndexEntry, OffsetIndex};
 pub use reader::SegmentReader;
-pub use recovery::{InvalidTail, RecoveryChecks, RecoveryMode, RecoveryOptions, SegmentCorruption, SegmentRecovery};
-pub use roll::{RollParams, RollReason};
+pub(crate) use recovery::{InvalidTail, RecoveryChecks, RecoveryMode, RecoveryOptions, SegmentRecovery};
+pub(crate) use roll::RollParams;
 pub use time_index::{TimeIndex, TimeIndexEntry};
 pub use txn_index::{AbortedTransaction, TxnIndex};
 pub use writer::Segment;

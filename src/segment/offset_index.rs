@@ -28,13 +28,27 @@ pub struct IndexEntry {
 
 /// A sparse index from offsets to byte positions (Kafka: `OffsetIndex`).
 ///
+/// Get the index of a segment from [`Segment::offset_index`](super::Segment::offset_index), parse an `.index` file with
+/// [`OffsetIndex::from_bytes`], or build one in memory.
+///
+/// # Examples
+///
 /// ```
 /// use taffrail::segment::IndexEntry;
 /// use taffrail::{Offset, OffsetIndex};
+///
 /// let mut index = OffsetIndex::new(Offset(1000));
 /// assert!(index.append(IndexEntry { offset: Offset(1010), position: 4200 }));
+/// assert!(index.append(IndexEntry { offset: Offset(1019), position: 8450 }));
+///
+/// // A lookup returns the byte position from which to scan for the offset.
 /// assert_eq!(index.lookup(Offset(1015)).position, 4200);
-/// assert_eq!(index.lookup(Offset(1009)), IndexEntry { offset: Offset(1000), position: 0 });
+/// assert_eq!(index.lookup(Offset(1009)).position, 0);
+///
+/// // The encoding is that of Kafka's `.index` files.
+/// let parsed = OffsetIndex::from_bytes(Offset(1000), &index.to_bytes())?;
+/// assert_eq!(parsed.entries(), index.entries());
+/// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 #[derive(Debug)]
 pub struct OffsetIndex(pub(super) SparseIndex<RawEntry, 1>);

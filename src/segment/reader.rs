@@ -160,7 +160,7 @@ impl SegmentReader {
     /// # Errors
     ///
     /// Returns [`Error::Io`] if either sync fails.
-    pub fn sync(&self) -> Result<()> {
+    pub(crate) fn sync(&self) -> Result<()> {
         self.log.files.sync_txn_index().map_err(|e| self.log.files.io_error("sync", FileKind::TxnIndex, e))?;
         self.log.file().sync().map_err(|e| self.log.files.io_error("sync", FileKind::Log, e))
     }
@@ -171,7 +171,7 @@ impl SegmentReader {
     /// # Errors
     ///
     /// Returns [`Error::Io`] if a file cannot be renamed.
-    pub fn mark_deleted(&self, serial: u64) -> Result<()> {
+    pub(crate) fn mark_deleted(&self, serial: u64) -> Result<()> {
         self.log.files.mark_deleted(serial)
     }
 

@@ -30,7 +30,7 @@ use crate::record::header::BatchHeader;
 use crate::types::{Offset, Timestamp};
 
 /// A hook for validating batches and rebuilding partition state during segment recovery.
-pub trait RecoveryChecks {
+pub(crate) trait RecoveryChecks {
     /// Checks a batch whose CRC and offsets are valid. `bytes` is the whole batch as stored at byte `position`.
     ///
     /// Returns an entry for the transaction index if the batch is the abort marker of a transaction that wrote data.
@@ -48,6 +48,7 @@ pub trait RecoveryChecks {
 }
 
 /// Accepts every batch and reports no aborted transactions.
+#[cfg(any(test, feature = "testkit"))]
 impl RecoveryChecks for () {
     fn check_batch(
         &mut self,
@@ -61,7 +62,7 @@ impl RecoveryChecks for () {
 
 /// Determines how recovery handles a corrupt batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RecoveryMode {
+pub(crate) enum RecoveryMode {
     /// Stops at the first corrupt batch. Used for the active segment, whose tail may be torn.
     Active,
     /// Reports each corrupt range and continues after it. Used for segments that must not be truncated.
@@ -70,28 +71,27 @@ pub enum RecoveryMode {
 
 /// Options for [`Segment::recover`](super::Segment::recover).
 #[derive(Clone, Copy, Debug)]
-pub struct RecoveryOptions {
+pub(crate) struct RecoveryOptions {
     /// Whether to stop or continue at a corrupt batch.
-    pub mode: RecoveryMode,
+    pub(crate) mode: RecoveryMode,
     /// The byte position of the first batch to verify, usually 0. Earlier batches are indexed from their headers only.
-    pub start_position: u64,
+    pub(crate) start_position: u64,
     /// Whether each batch must start at the offset after the previous batch.
-    pub contiguous: bool,
+    pub(crate) contiguous: bool,
     /// The base offset of the next segment, or `None` for the last segment.
-    pub next_base_offset: Option<Offset>,
+    pub(crate) next_base_offset: Option<Offset>,
 }
 
+#[cfg(any(test, feature = "testkit"))]
 impl RecoveryOptions {
     /// Returns options for verifying the entire active segment. Offset gaps are allowed.
-    #[must_use]
-    pub const fn active() -> Self {
+    pub(crate) const fn active() -> Self {
         Self { mode: RecoveryMode::Active, start_position: 0, contiguous: false, next_base_offset: None }
     }
 
     /// Returns options for verifying an entire sealed segment whose successor starts at `next_base_offset`. Offset gaps
     /// are allowed.
-    #[must_use]
-    pub const fn sealed(next_base_offset: Offset) -> Self {
+    pub(crate) const fn sealed(next_base_offset: Offset) -> Self {
         Self {
             mode: RecoveryMode::Sealed,
             start_position: 0,
@@ -103,45 +103,45 @@ impl RecoveryOptions {
 
 /// The part of an active segment from its first invalid batch to the end of the file.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct InvalidTail {
+pub(crate) struct InvalidTail {
     /// The byte position of the first invalid batch.
-    pub position: u64,
+    pub(crate) position: u64,
     /// The reason the batch is invalid.
-    pub reason: Corruption,
+    pub(crate) reason: Corruption,
     /// Whether the tail contains only zeros, as left by preallocation.
-    pub all_zeros: bool,
+    pub(crate) all_zeros: bool,
     /// The byte position of the next valid batch within the tail, if any.
-    pub next_valid_position: Option<u64>,
+    pub(crate) next_valid_position: Option<u64>,
     /// The magic byte, if the tail starts with a valid message in Kafka's v0 or v1 format.
-    pub legacy_magic: Option<i8>,
+    pub(crate) legacy_magic: Option<i8>,
 }
 
 /// A corrupt range in a sealed segment.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SegmentCorruption {
+pub(crate) struct SegmentCorruption {
     /// The byte position at which the corruption starts.
-    pub position: u64,
+    pub(crate) position: u64,
     /// The offsets that cannot be read.
-    pub offsets: Range<Offset>,
+    pub(crate) offsets: Range<Offset>,
     /// The kind of corruption.
-    pub reason: Corruption,
+    pub(crate) reason: Corruption,
 }
 
 /// The result of [`Segment::recover`](super::Segment::recover).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct SegmentRecovery {
+pub(crate) struct SegmentRecovery {
     /// The size in bytes of the valid prefix, or of the whole file in [`RecoveryMode::Sealed`].
-    pub valid_bytes: u64,
+    pub(crate) valid_bytes: u64,
     /// The offset after the last valid batch, if any.
-    pub next_offset: Option<Offset>,
+    pub(crate) next_offset: Option<Offset>,
     /// The largest timestamp in the valid batches.
-    pub max_timestamp: Option<Timestamp>,
+    pub(crate) max_timestamp: Option<Timestamp>,
     /// The number of batches that passed verification.
-    pub batches: u64,
+    pub(crate) batches: u64,
     /// The data after the valid prefix, if any. Only set in [`RecoveryMode::Active`].
-    pub invalid_tail: Option<InvalidTail>,
+    pub(crate) invalid_tail: Option<InvalidTail>,
     /// The corrupt ranges in file order. Only set in [`RecoveryMode::Sealed`].
-    pub corrupt_ranges: Vec<SegmentCorruption>,
+    pub(crate) corrupt_ranges: Vec<SegmentCorruption>,
 }
 
 /// The report and the rebuilt indexes of a recovered log.

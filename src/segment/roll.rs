@@ -7,19 +7,18 @@ use crate::types::{Offset, Timestamp};
 
 /// Describes a pending append, for deciding whether to roll the segment first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct RollParams {
+pub(crate) struct RollParams {
     /// The size of the append in bytes.
-    pub bytes: u64,
+    pub(crate) bytes: u64,
     /// The largest timestamp in the append.
-    pub max_timestamp: Option<Timestamp>,
+    pub(crate) max_timestamp: Option<Timestamp>,
     /// The last offset in the append.
-    pub last_offset: Offset,
+    pub(crate) last_offset: Offset,
 }
 
 /// The reason for rolling a new segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum RollReason {
+pub(crate) enum RollReason {
     /// The segment would exceed `segment_bytes` (Kafka: `segment.bytes`).
     Size,
     /// The append is more than `max_segment_age` newer than the segment's first batch (Kafka: `segment.ms`).

@@ -38,26 +38,43 @@ use crate::types::{Offset, Timestamp};
 /// Index entries store byte positions as `i32`, which limits the size of a segment.
 const MAX_SEGMENT_BYTES: u64 = i32::MAX.unsigned_abs() as u64;
 
-/// The writer's handle to a `.log` file and its indexes (Kafka: `LogSegment`). Readers share its [`SegmentReader`].
+/// A `.log` file of record batches, and its indexes (Kafka: `LogSegment`).
+///
+/// This is the writer's handle. Reads go through [`Segment::reader`]. See the [module documentation](super) for what a
+/// segment leaves to the caller.
+///
+/// # Examples
 ///
 /// ```
-/// use std::path::Path;
+/// use std::sync::Arc;
 /// use taffrail::record::BatchHeader;
 /// use taffrail::segment::{ReadBounds, SegmentConfig};
-/// use taffrail::storage::MemoryStorage;
+/// use taffrail::storage::{FileStorage, Storage};
 /// use taffrail::{BatchBuilder, Offset, Record, Segment, Timestamp};
 ///
-/// let storage = MemoryStorage::new(1).shared();
-/// let mut segment =
-///     Segment::create(&storage, Path::new("/"), Offset(0), &SegmentConfig::default(), Timestamp(0))?;
-/// let mut batch = BatchBuilder::new();
-/// batch.push(&Record::new("placed").key("customer-7"))?;
-/// let bytes = batch.encode()?;
-/// let header = BatchHeader::parse(bytes)?;
-/// segment.append(bytes, &[header])?;
+/// let dir = tempfile::tempdir()?;
+/// let storage: Arc<dyn Storage> = Arc::new(FileStorage::new());
+/// let mut segment = Segment::create(&storage, dir.path(), Offset(100), &SegmentConfig::default(), Timestamp(0))?;
+/// for offset in 100..300 {
+///     let mut batch = BatchBuilder::new();
+///     batch.base_offset(Offset(offset));
+///     batch.push(&Record::new(&format!("order {offset}")))?;
+///     let bytes = batch.encode()?;
+///     segment.append(bytes, &[BatchHeader::parse(bytes)?])?;
+/// }
+/// segment.seal()?;
+/// segment.sync()?;
+/// drop(segment);
 ///
-/// let fetched = segment.reader().read(Offset(0), 1 << 20, &ReadBounds::default())?;
-/// assert_eq!(fetched.next_offset, Offset(1));
+/// let segment = Segment::open(dir.path().join("00000000000000000100.log"))?;
+/// let fetched = segment.reader().read(Offset(298), 1 << 20, &ReadBounds::default())?;
+/// let records = fetched.batches.iter().flat_map(|batch| batch.records());
+/// let values: Vec<_> = records.filter_map(|record| record.value()).collect();
+/// assert_eq!(values, [b"order 298", b"order 299"]);
+///
+/// // The index is sparse, so a lookup returns a nearby batch to scan from.
+/// let entry = segment.offset_index().lookup(Offset(298));
+/// assert!(entry.offset <= Offset(298) && entry.position > 0);
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 #[derive(Debug)]
@@ -94,8 +111,7 @@ impl Segment {
         Ok(segment.init_empty(created))
     }
 
-    /// Opens the `.log` file at `path` for inspection, with default settings. The file length is used as the segment
-    /// size.
+    /// Opens the `.log` file at `path` with default settings. The file length is used as the segment size.
     ///
     /// # Errors
     ///
@@ -129,7 +145,7 @@ impl Segment {
         Self::new(storage, directory, base_offset, len, config, false)
     }
 
-    /// Returns the shared reader. [`Segment::truncate`] and [`Segment::truncate_bytes`] replace it.
+    /// Returns the reader. Clone the `Arc` to read from other threads.
     #[must_use]
     pub fn reader(&self) -> &Arc<SegmentReader> {
         &self.reader
@@ -148,13 +164,6 @@ impl Segment {
     }
 
     /// Returns the offset index, loading it on first use. Returns an empty index if it cannot be loaded or rebuilt.
-    ///
-    /// ```no_run
-    /// use taffrail::{Offset, Segment};
-    /// let segment = Segment::open("./data/orders-2/00000000000002000000.log")?;
-    /// let entry = segment.offset_index().lookup(Offset(2_350_000));
-    /// # Ok::<(), taffrail::Error>(())
-    /// ```
     #[must_use]
     pub fn offset_index(&self) -> Arc<OffsetIndex> {
         let result = self.reader.offset_index(&BatchValidator::new(self.base_offset()));
@@ -170,7 +179,9 @@ impl Segment {
 
     /// Appends batches in a single write, without syncing. Readers see either all of them or none.
     ///
-    /// `headers` must match the batches in `bytes`, in order and including their assigned offsets.
+    /// `headers` must match the batches in `bytes`, in order and including their assigned offsets. Offsets must
+    /// increase, and be between the base offset and 2^31 − 1 above it. This is not checked here, but reads report a
+    /// violation as corruption.
     ///
     /// # Errors
     ///
@@ -197,8 +208,9 @@ impl Segment {
         Ok(())
     }
 
-    /// Syncs the `.log` file and the transaction index to disk. [`SegmentReader::sync`] does the same without access to
-    /// the writer.
+    /// Syncs the `.log` file and the transaction index to disk.
+    ///
+    /// A newly created segment survives a power loss only after [`Storage::sync_directory`] has also been called.
     ///
     /// # Errors
     ///
@@ -329,7 +341,7 @@ impl Segment {
     /// Returns the reason to roll a new segment before the append described by `params`, if any.
     ///
     /// `max_age` limits the time between the segment's first batch and the append (Kafka: `segment.ms`).
-    pub fn roll_reason(
+    pub(crate) fn roll_reason(
         &mut self,
         params: &RollParams,
         max_age: Option<Duration>,
@@ -364,7 +376,7 @@ impl Segment {
     /// # Errors
     ///
     /// Returns [`Error::Io`] if the `.log` file cannot be read or extended.
-    pub fn preallocate(&mut self, min_remaining: u64, bytes: u64) -> Result<bool> {
+    pub(crate) fn preallocate(&mut self, min_remaining: u64, bytes: u64) -> Result<bool> {
         let size = self.size();
         let limit = u64::from(self.config.segment_bytes).min(MAX_SEGMENT_BYTES);
         let target_len = size.saturating_add(bytes).min(limit);
@@ -386,7 +398,7 @@ impl Segment {
     /// # Errors
     ///
     /// Returns [`Error::Io`] if the `.log` file cannot be truncated.
-    pub fn trim_preallocation(&mut self) -> Result<bool> {
+    pub(crate) fn trim_preallocation(&mut self) -> Result<bool> {
         if self.file_len <= self.size() {
             return Ok(false);
         }
@@ -400,7 +412,8 @@ impl Segment {
     /// # Errors
     ///
     /// Currently never fails. An index that cannot be written stays in memory.
-    pub fn release_index_memory(&mut self) -> Result<()> {
+    #[expect(clippy::unnecessary_wraps, reason = "callers treat it like the other I/O operations")]
+    pub(crate) fn release_index_memory(&mut self) -> Result<()> {
         if let Some(indexes) = &mut self.active_indexes {
             indexes.release_memory(&self.reader.indexes);
         }
@@ -416,7 +429,7 @@ impl Segment {
     /// # Errors
     ///
     /// Returns the same errors as [`Segment::truncate_bytes`].
-    pub fn truncate(&mut self, offset: Offset) -> Result<()> {
+    pub(crate) fn truncate(&mut self, offset: Offset) -> Result<()> {
         match self.reader.position_of(offset, &ReadBounds::default()) {
             Ok(None) => Ok(()),
             Ok(Some(position)) | Err(Error::Corrupt { position, .. } | Error::LegacyFormat { position, .. }) => {
@@ -433,7 +446,7 @@ impl Segment {
     ///
     /// Returns [`Error::Io`] if a file cannot be read or truncated, or [`Error::CorruptFile`] if the transaction index
     /// is corrupt.
-    pub fn truncate_bytes(&mut self, size: u64) -> Result<()> {
+    pub(crate) fn truncate_bytes(&mut self, size: u64) -> Result<()> {
         let validator = BatchValidator::new(self.base_offset());
         let (offset_index, time_index) = (self.reader.offset_index(&validator)?, self.reader.time_index(&validator)?);
         let txn_index = self.reader.txn_index()?;
@@ -469,7 +482,7 @@ impl Segment {
     /// # Errors
     ///
     /// Returns [`Error::Io`] if the `.log` file cannot be read or written.
-    pub fn rewrite(&mut self, from: u64) -> Result<()> {
+    pub(crate) fn rewrite(&mut self, from: u64) -> Result<()> {
         self.reader.log.rewrite(from)
     }
 
@@ -478,27 +491,16 @@ impl Segment {
     /// The `.log` is not modified. In [`RecoveryMode::Active`], pass [`SegmentRecovery::valid_bytes`] to
     /// [`Segment::truncate_bytes`] before appending.
     ///
-    /// ```
-    /// use std::path::Path;
-    /// use taffrail::segment::{RecoveryOptions, SegmentConfig};
-    /// use taffrail::storage::MemoryStorage;
-    /// use taffrail::{Offset, Segment};
-    ///
-    /// let storage = MemoryStorage::new(1);
-    /// storage.set_bytes("/00000000000000000000.log", b"torn")?;
-    /// let mut segment = Segment::load(&storage.shared(), Path::new("/"), Offset(0), 4, &SegmentConfig::default())?;
-    /// let recovery = segment.recover(&RecoveryOptions::active(), &mut ())?;
-    /// assert_eq!(recovery.valid_bytes, 0);
-    /// segment.truncate_bytes(recovery.valid_bytes)?;
-    /// # Ok::<(), Box<dyn std::error::Error>>(())
-    /// ```
-    ///
     /// # Errors
     ///
     /// - [`Error::Io`] if the log cannot be read or the transaction index cannot be updated.
     /// - [`Error::CorruptFile`] if `start_position` is not 0 and the existing transaction
     ///   index is corrupt.
-    pub fn recover(&mut self, options: &RecoveryOptions, checks: &mut dyn RecoveryChecks) -> Result<SegmentRecovery> {
+    pub(crate) fn recover(
+        &mut self,
+        options: &RecoveryOptions,
+        checks: &mut dyn RecoveryChecks,
+    ) -> Result<SegmentRecovery> {
         let RecoveryOutput { report, indexes, aborted } = recover_log(&self.reader.log, options, checks)?;
         self.active_indexes = None;
         self.reader.indexes.replace(indexes, false);
@@ -519,7 +521,7 @@ impl Segment {
     /// - [`Error::Io`] if the file cannot be read or written. The entry is not added.
     /// - [`Error::CorruptFile`] if the existing index is corrupt.
     /// - [`Error::InvalidRecord`] if the entry is out of order or out of range.
-    pub fn append_aborted_transaction(&mut self, aborted: AbortedTransaction) -> Result<()> {
+    pub(crate) fn append_aborted_transaction(&mut self, aborted: AbortedTransaction) -> Result<()> {
         self.txn_writer.append(&self.reader.log, &self.reader.txn_cache, aborted)
     }
 

@@ -12,6 +12,5 @@ mod partition;
 mod producer;
 mod record;
 mod recovery;
-mod segment;
 mod storage;
 mod transactions;

@@ -9,7 +9,6 @@ pub(crate) mod consumers;
 pub(crate) mod hooked_storage;
 pub(crate) mod kafka;
 pub(crate) mod oracle;
-pub(crate) mod segments;
 pub(crate) mod sha256;
 pub(crate) mod trees;
 pub(crate) mod wal;

@@ -1,10 +1,12 @@
 //! Entry points that expose internal parsers to the fuzz targets. Not part of the public API.
 
 mod groups;
+mod segment;
 
 use bytes::Bytes;
 
 pub use groups::group_state;
+pub use segment::segment_recovery;
 
 use crate::clock::ClockReading;
 use crate::controller::MetadataImage;

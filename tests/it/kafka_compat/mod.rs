@@ -2,4 +2,3 @@
 
 mod import;
 mod partition;
-mod segments;

@@ -1,25 +1,17 @@
 //! Tests segments with corrupt index files, torn tails, flipped bits and invalid lengths.
 //!
 //! Reads must never return corrupt data, valid batches must stay readable, and errors must report where to resume.
-#![allow(
-    clippy::cast_possible_truncation,
-    clippy::cast_possible_wrap,
-    clippy::cast_sign_loss,
-    reason = "a test may panic"
-)]
 
 use std::ops::Range;
 
-use taffrail::error::Corruption;
-use taffrail::record::verify_checksum;
-use taffrail::segment::{ReadBounds, RecoveryOptions, SegmentBatches, SegmentReader};
-use taffrail::types::LeaderEpoch;
-use taffrail::{Error, Offset, Timestamp};
-
-use crate::support;
-use crate::support::segments::{
-    EPOCH, SegmentDir, all_backends, append, batch, config, header, memory_dir, read_all, root_dir,
+use super::support::{
+    EPOCH, SegmentDir, all_backends, append, batch, config, header, memory_dir, read_all, root_dir, seeds,
 };
+use crate::error::{Corruption, Error};
+use crate::record::{BatchBuilder, Record, verify_checksum};
+use crate::segment::{ReadBounds, RecoveryOptions, SegmentBatches, SegmentReader};
+use crate::storage::{Fault, MemoryStorage};
+use crate::types::{LeaderEpoch, Offset, Timestamp};
 
 const INTERVAL: u32 = 250;
 const BASE: u64 = 100;
@@ -45,7 +37,7 @@ fn bounds(count: u64) -> ReadBounds<'static> {
     }
 }
 
-fn expect_corrupt(result: taffrail::Result<SegmentBatches>) -> (u64, Range<Offset>, Corruption) {
+fn expect_corrupt(result: crate::error::Result<SegmentBatches>) -> (u64, Range<Offset>, Corruption) {
     match result {
         Err(Error::Corrupt { position, offsets, reason, .. }) => (position, offsets, reason),
         other => panic!("expected Error::Corrupt, got {other:?}"),
@@ -154,14 +146,14 @@ fn invalid_index_entry_is_detected_on_use() {
 /// An inaccessible index file causes a rebuild but no error.
 #[test]
 fn unwritable_index_stays_in_memory() {
-    let storage = taffrail::storage::MemoryStorage::new(3);
+    let storage = MemoryStorage::new(3);
     let dir = root_dir(&storage);
     let batches = write_segment(&dir, 40);
     dir.remove_file(BASE, "index");
     let segment = dir.load_segment(BASE, &config(INTERVAL));
     storage.fail_when(|operation| {
         let index = operation.path.extension().is_some_and(|e| e == "index");
-        index.then_some(taffrail::storage::Fault::PermissionDenied)
+        index.then_some(Fault::PermissionDenied)
     });
     assert_eq!(read_all(segment.reader(), Offset(BASE), 400, &bounds(40)).unwrap(), batches);
     assert!(dir.read_file(BASE, "index").is_none());
@@ -289,11 +281,11 @@ fn reads_continue_past_corrupt_length() {
 fn batch_embedded_in_record_value_is_ignored() {
     let dir = memory_dir();
     let inner = batch(BASE + 4, 2, 100, 5);
-    let mut builder = taffrail::BatchBuilder::new();
+    let mut builder = BatchBuilder::new();
     builder.base_offset(Offset(BASE + 3));
     builder.leader_epoch(EPOCH);
     for _ in 0..3 {
-        builder.push(&taffrail::Record::new(&inner).timestamp(Timestamp(1))).unwrap();
+        builder.push(&Record::new(&inner).timestamp(Timestamp(1))).unwrap();
     }
     let outer = builder.encode().unwrap().to_vec();
     let batches = [batch(BASE, 3, 100, 1), outer, batch(BASE + 6, 3, 100, 1), batch(BASE + 9, 3, 100, 1)];
@@ -341,10 +333,10 @@ fn recovers_tail_torn_at_any_byte() {
             assert_eq!(recovery.valid_bytes, valid_len as u64, "{} {torn}", dir.name);
             assert_eq!(recovery.next_offset, Some(Offset(BASE + 15)));
             assert_eq!(
-                recovery.invalid_tail.as_ref().map(|stop| stop.position),
+                recovery.invalid_tail.as_ref().map(|tail| tail.position),
                 (torn > 0).then_some(valid_len as u64)
             );
-            assert_eq!(recovery.invalid_tail.and_then(|stop| stop.next_valid_position), None);
+            assert_eq!(recovery.invalid_tail.and_then(|tail| tail.next_valid_position), None);
             segment.truncate_bytes(recovery.valid_bytes).unwrap();
             append(&mut segment, &batches[5]);
             assert_eq!(read_all(segment.reader(), Offset(BASE), 500, &bounds(6)).unwrap(), batches);
@@ -358,7 +350,7 @@ fn recovers_tail_torn_at_any_byte() {
 fn randomly_corrupted_batches_are_never_returned() {
     let dir = memory_dir();
     let batches = write_segment(&dir, 20);
-    for seed in support::seeds() {
+    for seed in seeds() {
         let mut random = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
         let mut random_below = |bound: usize| {
             random ^= random << 13;

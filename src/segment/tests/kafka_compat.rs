@@ -1,30 +1,23 @@
 //! Reads a partition written by Kafka, and compares batches, offsets and timestamp lookups with the results of Kafka's
 //! own log classes.
-#![allow(
-    clippy::cast_possible_truncation,
-    clippy::cast_possible_wrap,
-    clippy::cast_sign_loss,
-    reason = "a test may panic"
-)]
 
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
 use serde_json::Value;
-use taffrail::segment::{ReadBounds, RecoveryOptions, SegmentConfig, SegmentReader};
-use taffrail::storage::{FileStorage, Storage};
-use taffrail::{Offset, Segment, Timestamp};
 
-use crate::support;
-use crate::support::segments::SegmentDir;
+use super::support::{SegmentDir, all_backends};
+use crate::segment::{ReadBounds, RecoveryOptions, Segment, SegmentConfig, SegmentReader};
+use crate::storage::{FileStorage, Storage};
+use crate::types::{LeaderEpoch, Offset, Timestamp};
 
 const INTERVAL: u32 = 4096;
 
 struct Fixture {
     expected: Value,
     segments: Vec<Segment>,
-    epochs: Vec<(taffrail::types::LeaderEpoch, Offset)>,
+    epochs: Vec<(LeaderEpoch, Offset)>,
 }
 
 fn as_u64(value: &Value) -> u64 {
@@ -50,9 +43,8 @@ fn load_fixture(dir: &SegmentDir, skip: impl Fn(&str) -> bool) -> Fixture {
     let bases = expected["segments"].as_array().unwrap().iter().map(|s| as_u64(&s["base_offset"]));
     let segments = bases.map(|base| dir.load_segment(base, &config())).collect();
     let epochs = expected["leader_epochs"].as_array().unwrap().iter();
-    let epochs = epochs
-        .map(|e| (taffrail::types::LeaderEpoch(as_u64(&e["epoch"]) as i32), Offset(as_u64(&e["start_offset"]))))
-        .collect();
+    let epochs =
+        epochs.map(|e| (LeaderEpoch(as_u64(&e["epoch"]) as i32), Offset(as_u64(&e["start_offset"])))).collect();
     Fixture { expected, segments, epochs }
 }
 
@@ -79,10 +71,10 @@ impl Fixture {
 
 /// Runs `check` on every storage backend, with and without copying Kafka's offset and time indexes.
 fn for_each_fixture(check: impl Fn(&SegmentDir, &Fixture)) {
-    for dir in support::segments::all_backends() {
+    for dir in all_backends() {
         check(&dir, &load_fixture(&dir, |_| false));
     }
-    for dir in support::segments::all_backends() {
+    for dir in all_backends() {
         check(&dir, &load_fixture(&dir, |name| name.ends_with("index") && !name.ends_with("txnindex")));
     }
 }
@@ -150,7 +142,7 @@ fn timestamp_lookups_match_kafka() {
                 actual
             });
             let expected = lookup["found"].as_object().map(|record| {
-                let epoch = taffrail::types::LeaderEpoch(as_u64(&record["leader_epoch"]) as i32);
+                let epoch = LeaderEpoch(as_u64(&record["leader_epoch"]) as i32);
                 (Timestamp(record["timestamp"].as_i64().unwrap()), Offset(as_u64(&record["offset"])), Some(epoch))
             });
             assert_eq!(hit, expected, "{} {target}", dir.name);
@@ -176,7 +168,7 @@ fn aborted_transactions_match_kafka() {
 
 #[test]
 fn recovery_accepts_kafka_segments() {
-    for dir in support::segments::all_backends() {
+    for dir in all_backends() {
         let Fixture { expected, mut segments, .. } = load_fixture(&dir, |_| false);
         let bases: Vec<_> = segments.iter().map(Segment::base_offset).collect();
         for (i, segment) in segments.iter_mut().enumerate() {
@@ -194,7 +186,7 @@ fn recovery_accepts_kafka_segments() {
 
 #[test]
 fn opens_segment_by_path() {
-    let dir = support::segments::all_backends().remove(1);
+    let dir = all_backends().remove(1);
     let fixture = load_fixture(&dir, |_| false);
     let path = fixture.segments[3].reader().path();
     let segment = Segment::open(&path).unwrap();

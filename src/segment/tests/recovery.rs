@@ -1,23 +1,13 @@
 //! Tests segment recovery, preallocation, truncation, failed writes and deletion.
-#![allow(
-    clippy::cast_possible_truncation,
-    clippy::cast_possible_wrap,
-    clippy::cast_sign_loss,
-    reason = "a test may panic"
-)]
 
 use std::sync::Arc;
 
-use taffrail::error::Corruption;
-use taffrail::record::BatchHeader;
-use taffrail::segment::{AbortedTransaction, ReadBounds, RecoveryChecks, RecoveryMode, RecoveryOptions};
-use taffrail::storage::{Fault, MemoryStorage};
-use taffrail::types::ProducerId;
-use taffrail::{Error, Offset, Segment, Timestamp};
-
-use crate::support::segments::{
-    SegmentDir, all_backends, append, batch, config, header, memory_dir, read_all, root_dir,
-};
+use super::support::{SegmentDir, all_backends, append, batch, config, header, memory_dir, read_all, root_dir};
+use crate::error::{Corruption, Error};
+use crate::record::BatchHeader;
+use crate::segment::{AbortedTransaction, ReadBounds, RecoveryChecks, RecoveryMode, RecoveryOptions, Segment};
+use crate::storage::{Fault, MemoryStorage};
+use crate::types::{Offset, ProducerId, Timestamp};
 
 const BATCH_BYTES: usize = 100;
 

@@ -1,19 +1,12 @@
 //! Tests the segment indexes: entry placement, lookups and file formats.
-#![allow(
-    clippy::cast_possible_truncation,
-    clippy::cast_possible_wrap,
-    clippy::cast_sign_loss,
-    reason = "a test may panic"
-)]
 
 use proptest::prelude::*;
-use taffrail::segment::{
-    AbortedTransaction, IndexEntry, ReadBounds, RecoveryOptions, TimeIndex, TimeIndexEntry, TxnIndex,
-};
-use taffrail::types::ProducerId;
-use taffrail::{Offset, OffsetIndex, Timestamp};
 
-use crate::support::segments::{all_backends, append, batch, config, header, memory_dir, read_all};
+use super::support::{all_backends, append, batch, config, header, memory_dir, read_all};
+use crate::segment::{
+    AbortedTransaction, IndexEntry, OffsetIndex, ReadBounds, RecoveryOptions, TimeIndex, TimeIndexEntry, TxnIndex,
+};
+use crate::types::{Offset, ProducerId, Timestamp};
 
 const T0: i64 = 1_700_000_000_000;
 

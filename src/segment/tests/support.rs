@@ -1,34 +1,28 @@
 //! Helpers for segment tests: storage backends, batches of a given size, and direct file access.
-#![allow(
-    clippy::cast_possible_truncation,
-    clippy::cast_possible_wrap,
-    clippy::cast_sign_loss,
-    reason = "a test may panic"
-)]
 
 use std::io::IoSlice;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use taffrail::record::BatchHeader;
-use taffrail::segment::{ReadBounds, SegmentConfig, SegmentReader};
-use taffrail::storage::{FileStorage, MemoryStorage, ReadMode, Storage};
-use taffrail::types::LeaderEpoch;
-use taffrail::{BatchBuilder, Offset, Record, Segment, Timestamp};
+use crate::record::{BatchBuilder, BatchHeader, Record};
+use crate::segment::{ReadBounds, Segment, SegmentConfig, SegmentReader};
+use crate::storage::{FileStorage, MemoryStorage, ReadMode, Storage};
+use crate::types::{LeaderEpoch, Offset, Timestamp};
 
 /// The leader epoch of every batch created by [`batch`].
-pub(crate) const EPOCH: LeaderEpoch = LeaderEpoch(7);
+pub(super) const EPOCH: LeaderEpoch = LeaderEpoch(7);
 
 /// A directory for segment files on one storage backend.
-pub(crate) struct SegmentDir {
-    pub(crate) name: &'static str,
-    pub(crate) storage: Arc<dyn Storage>,
-    pub(crate) directory: PathBuf,
+pub(super) struct SegmentDir {
+    pub(super) name: &'static str,
+    pub(super) storage: Arc<dyn Storage>,
+    pub(super) directory: PathBuf,
     _temp_dir: Option<tempfile::TempDir>,
 }
 
 /// Returns an empty directory on each backend: in-memory, memory-mapped files and buffered files.
-pub(crate) fn all_backends() -> Vec<SegmentDir> {
+pub(super) fn all_backends() -> Vec<SegmentDir> {
     let file_backed = |name, read_mode| {
         let temp_dir = tempfile::tempdir().unwrap();
         let directory = temp_dir.path().to_owned();
@@ -42,42 +36,42 @@ pub(crate) fn all_backends() -> Vec<SegmentDir> {
     vec![memory_dir(), file_backed("mapped", ReadMode::Mapped), file_backed("buffered", ReadMode::Buffered)]
 }
 
-pub(crate) fn memory_dir() -> SegmentDir {
+pub(super) fn memory_dir() -> SegmentDir {
     root_dir(&MemoryStorage::new(1))
 }
 
 /// Returns the root directory of `storage`.
-pub(crate) fn root_dir(storage: &MemoryStorage) -> SegmentDir {
+pub(super) fn root_dir(storage: &MemoryStorage) -> SegmentDir {
     SegmentDir { name: "memory", storage: storage.shared(), directory: PathBuf::from("/"), _temp_dir: None }
 }
 
 impl SegmentDir {
-    pub(crate) fn path(&self, base: u64, extension: &str) -> PathBuf {
+    pub(super) fn path(&self, base: u64, extension: &str) -> PathBuf {
         self.directory.join(format!("{base:020}.{extension}"))
     }
 
     /// Returns the contents of a file, if it exists.
-    pub(crate) fn read_file(&self, base: u64, extension: &str) -> Option<Vec<u8>> {
+    pub(super) fn read_file(&self, base: u64, extension: &str) -> Option<Vec<u8>> {
         let file = self.storage.open(&self.path(base, extension), 0).ok()?;
         Some(file.read(0..file.len().unwrap()).unwrap().to_vec())
     }
 
     /// Replaces a file with a new one, so that existing handles do not see `bytes`.
-    pub(crate) fn write_file(&self, base: u64, extension: &str, bytes: &[u8]) {
+    pub(super) fn write_file(&self, base: u64, extension: &str, bytes: &[u8]) {
         self.remove_file(base, extension);
         let file = self.storage.create(&self.path(base, extension), 0).unwrap();
         file.write(0, &[IoSlice::new(bytes)]).unwrap();
     }
 
-    pub(crate) fn remove_file(&self, base: u64, extension: &str) {
+    pub(super) fn remove_file(&self, base: u64, extension: &str) {
         let _ = self.storage.remove(&self.path(base, extension));
     }
 
-    pub(crate) fn create_segment(&self, base: u64, config: &SegmentConfig) -> Segment {
+    pub(super) fn create_segment(&self, base: u64, config: &SegmentConfig) -> Segment {
         Segment::create(&self.storage, &self.directory, Offset(base), config, Timestamp(0)).unwrap()
     }
 
-    pub(crate) fn load_segment(&self, base: u64, config: &SegmentConfig) -> Segment {
+    pub(super) fn load_segment(&self, base: u64, config: &SegmentConfig) -> Segment {
         let path = self.path(base, "log");
         let len = self.storage.list(&self.directory).unwrap().into_iter();
         let len = len.filter(|e| Path::new(&e.name) == path.file_name().unwrap()).map(|e| e.len).sum();
@@ -85,13 +79,20 @@ impl SegmentDir {
     }
 }
 
-pub(crate) fn config(interval: u32) -> SegmentConfig {
+/// Returns `TAFFRAIL_SEED` if it is set, otherwise `TAFFRAIL_SEEDS` seeds starting at `TAFFRAIL_FIRST_SEED`.
+pub(super) fn seeds() -> Range<u64> {
+    let number = |name| std::env::var(name).ok().map(|text| text.parse::<u64>().expect(name));
+    let first = number("TAFFRAIL_FIRST_SEED").unwrap_or(0);
+    number("TAFFRAIL_SEED").map_or(first..first + number("TAFFRAIL_SEEDS").unwrap_or(200), |seed| seed..seed + 1)
+}
+
+pub(super) fn config(interval: u32) -> SegmentConfig {
     SegmentConfig { index_interval_bytes: interval, ..SegmentConfig::default() }
 }
 
 /// Encodes a batch of `records` records with the same `timestamp`, starting at offset `base` and padded to about `size`
 /// bytes.
-pub(crate) fn batch(base: u64, records: u64, size: usize, timestamp: i64) -> Vec<u8> {
+pub(super) fn batch(base: u64, records: u64, size: usize, timestamp: i64) -> Vec<u8> {
     let mut builder = BatchBuilder::new();
     builder.base_offset(Offset(base));
     builder.leader_epoch(EPOCH);
@@ -106,24 +107,24 @@ pub(crate) fn batch(base: u64, records: u64, size: usize, timestamp: i64) -> Vec
     builder.encode().unwrap().to_vec()
 }
 
-pub(crate) fn header(bytes: &[u8]) -> BatchHeader {
+pub(super) fn header(bytes: &[u8]) -> BatchHeader {
     BatchHeader::parse(bytes).unwrap()
 }
 
 /// Appends one batch and returns its header.
-pub(crate) fn append(segment: &mut Segment, bytes: &[u8]) -> BatchHeader {
+pub(super) fn append(segment: &mut Segment, bytes: &[u8]) -> BatchHeader {
     let header = header(bytes);
     segment.append(bytes, &[header]).unwrap();
     header
 }
 
 /// Reads all batches from offset `from`, at most `max_bytes` at a time.
-pub(crate) fn read_all(
+pub(super) fn read_all(
     reader: &SegmentReader,
     from: Offset,
     max_bytes: usize,
     bounds: &ReadBounds<'_>,
-) -> taffrail::Result<Vec<Vec<u8>>> {
+) -> crate::error::Result<Vec<Vec<u8>>> {
     let mut batches = Vec::new();
     let mut next = from;
     loop {

@@ -1,5 +1,0 @@
-//! Single segments and their indexes.
-
-mod corruption;
-mod indexes;
-mod recovery;
