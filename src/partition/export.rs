@@ -19,14 +19,18 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use super::log_start::RetentionPin;
+use super::Partition;
+use super::metadata_store::LogMetadata;
 use super::offset_checkpoints::CheckpointKind;
 use super::partition_dir::{PartitionDir, PartitionFlags};
+use super::pins::RetentionPin;
 use super::published::LogSegments;
-use super::{Inner, Partition, WriterState, snapshot_codec, snapshot_files};
+use super::snapshot_codec;
+use super::snapshot_files;
+use super::writer::Writer;
 use crate::error::{Error, Result};
 use crate::segment::SegmentReader;
-use crate::sync;
+use crate::sync::{self, Mutex};
 use crate::types::{LeaderEpoch, Offset};
 
 impl Partition {
@@ -47,21 +51,40 @@ impl Partition {
     /// - Any error from [`Partition::sync`].
     pub fn export(&self, directory: impl AsRef<Path>) -> Result<Offset> {
         let inner = &*self.inner;
-        inner.check_writable()?;
+        inner.health.check_writable()?;
         let target = PartitionDir::open_standalone(Arc::clone(&inner.dir.storage), directory.as_ref())?;
         if target.list()?.iter().any(|entry| entry.name != ".lock") {
             return Err(Error::PolicyViolation("the export directory must be empty"));
         }
         target.begin_export()?;
         // Everything below the export's recovery point must be synced.
-        inner.flush()?;
-        let (source, _pin) = inner.capture_export_source();
-        inner.export_segments(&target, &source)?;
+        inner.flusher.flush()?;
+        let (source, _pin) = self.capture_export_source();
+        source.export_segments(&target, &inner.writer)?;
         source.check_unchanged(&inner.writer.lock())?;
-        inner.export_metadata(&target, &source)?;
+        source.export_metadata(&inner.dir, &target)?;
         target.end_export()?;
         target.unlock();
         Ok(source.end)
+    }
+
+    /// Captures the state to export, with a pin that protects its segments from deletion.
+    fn capture_export_source(&self) -> (ExportSource, RetentionPin) {
+        let writer = self.inner.writer.lock();
+        let LogMetadata { epochs, epoch, flags, .. } = writer.metadata();
+        let view = self.inner.published.view();
+        let pin = self.inner.retention.pin_log_start();
+        let source = ExportSource {
+            end: self.inner.published.log_end(),
+            high_watermark: self.inner.published.high_watermark(),
+            active_bytes: writer.active_size(),
+            epochs: epochs.entries().to_vec(),
+            producer_snapshot: flags.has_producers.then(|| snapshot_codec::encode(&self.inner.producers.lock())),
+            flags: PartitionFlags { highest_epoch: Some(*epoch).max(flags.highest_epoch), ..*flags },
+            rewind_count: writer.rewind_count(),
+            view,
+        };
+        (source, pin)
     }
 }
 
@@ -79,59 +102,39 @@ struct ExportSource {
 }
 
 impl ExportSource {
-    fn check_unchanged(&self, writer: &WriterState) -> Result<()> {
-        if writer.rewind_count == self.rewind_count { Ok(()) } else { Err(Error::LogChanged { offset: self.end }) }
-    }
-}
-
-impl Inner {
-    /// Captures the state to export, with a pin that protects its segments from deletion.
-    fn capture_export_source(&self) -> (ExportSource, RetentionPin) {
-        let writer = self.writer.lock();
-        let view = self.published.view();
-        let pin = self.pins.add(view.log_start);
-        let source = ExportSource {
-            end: self.published.log_end(),
-            high_watermark: self.published.high_watermark(),
-            active_bytes: writer.active.reader().size(),
-            epochs: writer.epochs.entries().to_vec(),
-            producer_snapshot: writer.flags.has_producers.then(|| snapshot_codec::encode(&self.producers.lock())),
-            flags: PartitionFlags { highest_epoch: Some(writer.epoch).max(writer.flags.highest_epoch), ..writer.flags },
-            rewind_count: writer.rewind_count,
-            view,
-        };
-        (source, pin)
+    fn check_unchanged(&self, writer: &Writer) -> Result<()> {
+        if writer.rewind_count() == self.rewind_count { Ok(()) } else { Err(Error::LogChanged { offset: self.end }) }
     }
 
-    fn export_segments(&self, target: &PartitionDir, source: &ExportSource) -> Result<()> {
-        let storage = &self.dir.storage;
+    fn export_segments(&self, target: &PartitionDir, writer: &Mutex<Writer>) -> Result<()> {
+        let storage = &target.storage;
         let target_path =
             |segment: &SegmentReader, suffix| target.join(&format!("{:020}.{suffix}", segment.base_offset().0));
-        let Some((active, sealed)) = source.view.segments.split_last() else { return Ok(()) };
+        let Some((active, sealed)) = self.view.segments.split_last() else { return Ok(()) };
         for segment in sealed {
             let link_path = target_path(segment, "log");
-            let writer = self.writer.lock();
-            source.check_unchanged(&writer)?;
+            let writer = writer.lock();
+            self.check_unchanged(&writer)?;
             storage.link(&segment.path(), &link_path).map_err(|error| Error::io("link", segment.path(), error))?;
         }
-        active.copy_range(0..source.active_bytes, &target_path(active, "log"), storage)?;
-        for segment in &source.view.segments {
-            segment.copy_txn_index(source.end, &target_path(segment, "txnindex"), storage)?;
+        active.copy_range(0..self.active_bytes, &target_path(active, "log"), storage)?;
+        for segment in &self.view.segments {
+            segment.copy_txn_index(self.end, &target_path(segment, "txnindex"), storage)?;
         }
         Ok(())
     }
 
     /// Writes the metadata files. Offset and time indexes are omitted because they are rebuilt on demand.
-    fn export_metadata(&self, target: &PartitionDir, source: &ExportSource) -> Result<()> {
-        if let Some(bytes) = &source.producer_snapshot {
-            target.write_file(&snapshot_files::file_name(source.end), bytes)?;
+    fn export_metadata(&self, dir: &PartitionDir, target: &PartitionDir) -> Result<()> {
+        if let Some(bytes) = &self.producer_snapshot {
+            target.write_file(&snapshot_files::file_name(self.end), bytes)?;
         }
-        target.write_flags(source.flags)?;
-        target.write_epochs(&source.epochs)?;
-        target.write_checkpoint(CheckpointKind::LogStart, source.view.log_start)?;
-        target.write_checkpoint(CheckpointKind::HighWatermark, source.high_watermark)?;
-        target.write_checkpoint(CheckpointKind::RecoveryPoint, source.end)?;
-        if let Some(id) = self.dir.read_topic_id_if_valid()? {
+        target.write_flags(self.flags)?;
+        target.write_epochs(&self.epochs)?;
+        target.write_checkpoint(CheckpointKind::LogStart, self.view.log_start)?;
+        target.write_checkpoint(CheckpointKind::HighWatermark, self.high_watermark)?;
+        target.write_checkpoint(CheckpointKind::RecoveryPoint, self.end)?;
+        if let Some(id) = dir.read_topic_id_if_valid()? {
             target.write_topic_id(id)?;
         }
         target.sync_directory()?;

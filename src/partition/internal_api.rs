@@ -3,8 +3,10 @@
 
 use std::sync::Weak;
 
+use super::append::AppendInfo;
+use super::health::Status;
 use super::producer_state::OpenTransaction;
-use super::{AppendInfo, Health, Inner, Partition};
+use super::{Components, Partition};
 use crate::clock::MonotonicTime;
 use crate::error::{Error, Result};
 use crate::sync::{Arc, Signal};
@@ -27,7 +29,7 @@ impl AppendTicket {
 
 /// A handle that does not keep the partition open.
 #[derive(Clone, Debug)]
-pub(crate) struct WeakPartition(Weak<Inner>);
+pub(crate) struct WeakPartition(Weak<Components>);
 
 impl WeakPartition {
     /// Returns the partition, unless all strong handles have been dropped.
@@ -51,28 +53,18 @@ impl Partition {
 
     /// Returns a ticket that covers everything appended so far.
     pub(crate) fn log_end_ticket(&self) -> AppendTicket {
-        let generation = self.inner.group_commit.generation();
+        let generation = self.inner.flusher.state().generation();
         AppendTicket { end: self.log_end_offset(), generation }
     }
 
     /// Blocks until the append is durable, like [`AppendInfo::wait`].
     pub(crate) fn wait_durable(&self, ticket: AppendTicket) -> Result<()> {
-        self.poll_durable(ticket).unwrap_or_else(|| self.inner.sync_to(ticket.end, ticket.generation))
+        self.poll_durable(ticket).unwrap_or_else(|| self.inner.flusher.sync_to(ticket.end, ticket.generation))
     }
 
     /// Returns the result of [`Self::wait_durable`], or `None` if it would block.
     pub(crate) fn poll_durable(&self, ticket: AppendTicket) -> Option<Result<()>> {
-        let inner = &*self.inner;
-        if !inner.requires_sync() {
-            return Some(Ok(()));
-        }
-        // Check the health before the synced offset, so that records synced by a concurrent close are reported as
-        // durable.
-        let readable = inner.check_readable();
-        match inner.group_commit.try_result(ticket.end.0, ticket.generation) {
-            Some(Ok(())) => Some(Ok(())),
-            other => readable.err().map(Err).or(other),
-        }
+        self.inner.flusher.poll_durable(ticket.end, ticket.generation)
     }
 
     /// Validates a record before it is batched. Rejects a missing key if the partition is compacted, and a negative or
@@ -90,7 +82,7 @@ impl Partition {
         if inner.settings.uses_log_append_time() {
             return Ok(());
         }
-        inner.check_timestamps(timestamp, timestamp)
+        inner.settings.check_timestamps(timestamp, timestamp, &*inner.clock)
     }
 
     /// Returns whether [`Self::check_record`] rejects records without a key.
@@ -135,12 +127,12 @@ impl Partition {
 
     /// Returns the time of the next periodic flush, or `None` if none is needed.
     pub(crate) fn flush_deadline(&self) -> Option<MonotonicTime> {
-        self.inner.flush_deadline()
+        self.inner.flusher.state().flush_deadline()
     }
 
     /// Returns whether the partition is neither closed nor poisoned.
     pub(crate) fn is_writable(&self) -> bool {
-        self.inner.health() == Health::Open
+        self.inner.health.status() == Status::Open
     }
 
     /// Notifies `signal` whenever records become readable or the health changes, until the guard is dropped. Earlier
@@ -148,7 +140,7 @@ impl Partition {
     pub(crate) fn listen(&self, signal: &Arc<Signal>) -> ListenerGuard {
         let inner = std::sync::Arc::downgrade(&self.inner);
         let is_writer_idle = move || inner.upgrade().is_none_or(|inner| inner.writer.try_lock().is_some());
-        self.inner.changed.listen(is_writer_idle, signal);
+        self.inner.published.changed().listen(is_writer_idle, signal);
         ListenerGuard { partition: self.clone(), signal: Arc::clone(signal) }
     }
 }
@@ -162,6 +154,6 @@ pub(crate) struct ListenerGuard {
 
 impl Drop for ListenerGuard {
     fn drop(&mut self) {
-        self.partition.inner.changed.unlisten(&self.signal);
+        self.partition.inner.published.changed().unlisten(&self.signal);
     }
 }

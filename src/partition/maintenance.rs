@@ -4,15 +4,12 @@
 
 use std::time::Duration;
 
+use super::Partition;
 use super::compact::CompactionReport;
 use super::retention::{DeletedSegment, GroupProgress};
-use super::{Inner, Partition, WriterState};
-use crate::clock::{ClockReading, MonotonicTime};
+use crate::clock::ClockReading;
 use crate::error::Result;
 use crate::types::Offset;
-
-/// Kafka's `producer.id.expiration.check.interval.ms`.
-const PRODUCER_EXPIRATION_CHECK_INTERVAL: Duration = Duration::from_secs(600);
 
 /// The work done by one call to [`Partition::maintain`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -85,28 +82,27 @@ impl Partition {
         progress: Option<GroupProgress<'_>>,
     ) -> Result<MaintenanceReport> {
         let inner = &*self.inner;
-        inner.check_writable()?;
+        inner.health.check_writable()?;
         let mut report = MaintenanceReport::default();
-        if inner.flush_deadline().is_some_and(|deadline| deadline <= now.monotonic) {
-            inner.flush()?;
+        if inner.flusher.state().flush_deadline().is_some_and(|deadline| deadline <= now.monotonic) {
+            inner.flusher.flush()?;
             report.synced = true;
         }
         let mut writer = inner.writer.lock();
-        inner.check_writable()?;
-        inner.retry_failed_deletes(&mut writer);
-        if now.monotonic >= writer.last_checkpoint.after(writer.config.checkpoint_interval) {
+        inner.health.check_writable()?;
+        writer.retry_failed_deletes();
+        if writer.is_checkpoint_due(now.monotonic) {
             drop(writer);
-            report.segments_synced = inner.sync_sealed()?;
+            report.segments_synced = inner.flusher.sync_sealed()?;
             writer = inner.writer.lock();
-            inner.check_writable()?;
-            inner.write_checkpoints(&mut writer, now.monotonic)?;
+            inner.health.check_writable()?;
+            writer.write_checkpoints(now.monotonic)?;
             report.checkpointed = true;
         }
-        report.producers_expired = inner.expire_producers(&mut writer, now);
-        report.index_unloaded = inner.unload_index_if_idle(&mut writer, now.monotonic)?;
-        inner.pending_deletes.lock().retain(|segment| segment.reader.strong_count() > 0);
-        report.deleted_segments = inner.apply_retention(writer, now.wall, progress)?;
-        report.compaction = inner.compact_standalone(now);
+        report.producers_expired = writer.expire_producers(now);
+        report.index_unloaded = writer.unload_index_if_idle(now.monotonic)?;
+        report.deleted_segments = inner.retention.apply_retention(writer, now.wall, progress)?;
+        report.compaction = inner.cleaner.compact_standalone(now);
         Ok(report)
     }
 
@@ -114,50 +110,17 @@ impl Partition {
     #[must_use]
     pub fn stats(&self) -> PartitionStats {
         let view = self.inner.published.view();
-        let pending_deletes = self.inner.pending_deletes.lock();
-        let still_referenced = || pending_deletes.iter().filter(|segment| segment.reader.strong_count() > 0);
+        let (pending_delete_bytes, oldest) = self.inner.retention.pending_deletes().size_and_oldest();
         let now = self.inner.clock.monotonic();
         PartitionStats {
             segments: view.segments.len(),
             bytes: view.size_bytes(),
-            pending_delete_bytes: still_referenced().map(|segment| segment.bytes).sum(),
-            oldest_pending_delete: still_referenced().map(|segment| now.since(segment.deleted_at)).max(),
+            pending_delete_bytes,
+            oldest_pending_delete: oldest.map(|deleted_at| now.since(deleted_at)),
             log_start_offset: view.log_start,
             log_end_offset: self.log_end_offset(),
             high_watermark: self.high_watermark(),
             synced_offset: self.synced_offset(),
         }
-    }
-}
-
-impl Inner {
-    /// Returns when the flush interval expires for the oldest unsynced append, or `None` if no sync is needed.
-    pub(super) fn flush_deadline(&self) -> Option<MonotonicTime> {
-        let since = self.unsynced_since.load(std::sync::atomic::Ordering::Acquire);
-        let since = MonotonicTime(since.checked_sub(1)?);
-        Some(since.after(self.settings.flush_interval()))
-    }
-
-    /// Expires inactive producers if the check interval has elapsed. Returns the number expired.
-    fn expire_producers(&self, writer: &mut WriterState, now: ClockReading) -> usize {
-        let expiration = writer.config.producer_id_expiration;
-        if now.monotonic < writer.last_expiration_check.after(expiration.min(PRODUCER_EXPIRATION_CHECK_INTERVAL)) {
-            return 0;
-        }
-        writer.last_expiration_check = now.monotonic;
-        self.producers.lock().expire(now.wall, expiration)
-    }
-
-    fn unload_index_if_idle(&self, writer: &mut WriterState, now: MonotonicTime) -> Result<bool> {
-        let end = self.published.log_end();
-        if writer.last_activity.0 != end {
-            writer.last_activity = (end, now);
-        }
-        if writer.index_unloaded || now.since(writer.last_activity.1) < writer.config.index_idle_timeout {
-            return Ok(false);
-        }
-        writer.active.release_index_memory()?;
-        writer.index_unloaded = true;
-        Ok(true)
     }
 }

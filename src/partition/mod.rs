@@ -1,16 +1,7 @@
 //! A single append-only log made of segments, the equivalent of Kafka's `UnifiedLog`.
 //!
-//! `open` and `recovery` load a partition from its directory. Writes go through `append` or `follower_append` and
-//! become durable in `flush`. `read` serves fetches from the immutable views in `published`. `log_start`, `truncate`
-//! and `compact` remove records, and `producers` tracks idempotent and transactional producers.
-//!
-//! # Locking
-//!
-//! Locks are acquired in this order: cleaner, writer, group commit, producers. The locks on pins and pending deletes
-//! come last and are never held during I/O. Readers take none of these locks.
-//!
-//! A regular flush syncs outside the writer lock. Rolling, truncation, retention, compaction swaps, metadata updates,
-//! closing and reopening may sync while holding it.
+//! A [`Partition`] works standalone, for example as a write-ahead log, or as part of a [`Log`](crate::Log). This module
+//! contains the options and results of its methods.
 //!
 //! # Threads
 //!
@@ -19,71 +10,93 @@
 
 mod append;
 mod compact;
+mod compaction;
 mod export;
 mod flush;
+mod flush_state;
+mod flusher;
 mod follower_append;
+mod handles;
+mod health;
+mod high_watermark;
 mod internal_api;
 mod leftover_files;
+mod local_log;
 mod log_start;
 mod maintenance;
+mod metadata_store;
 mod offset_checkpoints;
 mod offset_location;
 mod open;
 mod partition_dir;
+mod pending_deletes;
+mod pins;
 mod producer_append;
 mod producer_state;
+mod producer_state_manager;
 mod published;
 mod read;
+mod reconfigure;
 mod recovery;
+mod recovery_report;
 mod replay;
 mod retention;
+mod retention_manager;
+mod segment_swap;
 mod settings;
 mod snapshot_codec;
 mod snapshot_files;
 mod transactions;
 mod truncate;
 mod txn_index_checksums;
+mod writer;
 
 use std::fmt;
 use std::path::Path;
-use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
-use crate::clock::{Clock, MonotonicTime};
-use crate::config::{HighWatermarkMode, PartitionConfig};
-pub use crate::epochs::LeaderEpochCache;
+use crate::clock::Clock;
+use crate::config::{CleanerConfig, PartitionConfig};
 use crate::epochs::end_offset_for;
 use crate::error::{CloseReason, Error, Result};
-use crate::segment::{Segment, SegmentConfig, SegmentReader};
-use crate::sync::{Event, GroupCommit, Mutex};
+use crate::sync::{Mutex, MutexGuard};
+use crate::trace;
 use crate::types::{LeaderEpoch, Offset, TopicPartition};
+
+use compact::Cleaner;
+use flusher::Flusher;
+use handles::Handles;
+use health::{Health, Status};
+use offset_location::AppendCounter;
+use partition_dir::PartitionDir;
+use producer_state::ProducerState;
+use published::PublishedState;
+use retention_manager::RetentionManager;
+use settings::AtomicSettings;
+use writer::Writer;
+
+pub use crate::epochs::LeaderEpochCache;
 
 pub use append::AppendInfo;
 pub(crate) use compact::DirtyRatio;
 pub use compact::{CompactionReport, CompactionStatus, CompactionStopReason};
+pub(crate) use flush_state::FlushListener;
 pub(crate) use internal_api::{AppendTicket, ListenerGuard, WeakPartition};
-pub use log_start::RetentionPin;
 pub use maintenance::{MaintenanceReport, PartitionStats};
 pub(crate) use offset_checkpoints::OffsetCheckpoints;
 pub(crate) use offset_location::{AppendTotals, OffsetLocation};
+pub(crate) use open::LogContext;
 pub use open::PartitionBuilder;
-pub(crate) use open::{FlushListener, LogContext};
+pub use pins::RetentionPin;
 pub(crate) use producer_state::OpenTransaction;
 pub use published::ReadLimit;
 pub use read::{FetchData, FetchedRecords, OffsetAndTimestamp, ReadOptions};
-pub use recovery::{CorruptRange, RecoveryReport, TruncatedTail};
+pub use recovery_report::{CorruptRange, RecoveryReport, TruncatedTail};
 pub(crate) use retention::GroupProgress;
 pub use retention::{DeletedSegment, DeletionReason, SegmentSummary};
 #[cfg(feature = "testkit")]
 pub(crate) use snapshot_codec::fuzz as fuzz_snapshot;
-pub use truncate::TruncateMode;
-
-use partition_dir::{PartitionDir, PartitionFlags};
-use producer_state::ProducerStateManager;
-use published::{LogSegments, PublishedState};
-use settings::AtomicSettings;
-use snapshot_files::SnapshotFiles;
-use txn_index_checksums::TxnIndexChecksums;
+pub use writer::TruncateMode;
 
 /// A commit log stored in one directory, either standalone or as part of a [`Log`](crate::Log).
 ///
@@ -108,13 +121,7 @@ use txn_index_checksums::TxnIndexChecksums;
 /// ```
 #[derive(Clone)]
 pub struct Partition {
-    inner: Arc<Inner>,
-}
-
-impl fmt::Debug for Inner {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Inner").field("directory", &self.dir.path).finish_non_exhaustive()
-    }
+    inner: Arc<Components>,
 }
 
 impl fmt::Debug for Partition {
@@ -124,89 +131,9 @@ impl fmt::Debug for Partition {
             .field("log_start_offset", &self.log_start_offset())
             .field("log_end_offset", &self.log_end_offset())
             .field("high_watermark", &self.high_watermark())
-            .field("health", &self.inner.health())
+            .field("health", &self.inner.health.status())
             .finish_non_exhaustive()
     }
-}
-
-/// Determines which operations a partition accepts.
-#[repr(u8)]
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Health {
-    Open = 0,
-    /// A write or sync failed. Reads continue, but writes fail until the partition is reopened.
-    Poisoned = 1,
-    Closed = 2,
-}
-
-/// State shared by all handles to a partition.
-struct Inner {
-    dir: PartitionDir,
-    settings: AtomicSettings,
-    high_watermark_mode: HighWatermarkMode,
-    clock: Arc<dyn Clock>,
-    published: PublishedState,
-    writer: Mutex<WriterState>,
-    group_commit: GroupCommit,
-    /// Whether the `has_producers` flag still has to be persisted, which must happen before a sync completes.
-    flags_dirty: AtomicBool,
-    /// Set once a transactional batch is in the log; until then the last stable offset is the high watermark.
-    has_transactions: AtomicBool,
-    /// Updated by the writer. A sync also prunes completed transactions when it advances the high watermark.
-    producers: Mutex<ProducerStateManager>,
-    /// Notified when records become readable or the health changes.
-    changed: Event,
-    /// Monotonic time of the oldest unsynced append, in nanoseconds plus one. Zero if there is none.
-    unsynced_since: AtomicU64,
-    /// Notified when an append sets `unsynced_since`.
-    flush_listener: Option<Arc<dyn open::FlushListener>>,
-    /// The high watermark that the application has requested in manual mode.
-    requested_high_watermark: AtomicU64,
-    health: AtomicU8,
-    /// Set before `health` becomes `Closed`.
-    close_reason: OnceLock<CloseReason>,
-    poison_cause: Mutex<Option<Arc<Error>>>,
-    pins: Arc<log_start::PinRegistry>,
-    /// Deleted segments that readers may still reference.
-    pending_deletes: Mutex<Vec<log_start::PendingDelete>>,
-    /// Locked for the duration of each compaction step.
-    cleaner: Mutex<compact::Cleaner>,
-    cleaner_failure: Mutex<Option<compact::CleanerFailure>>,
-    recovery: Mutex<Arc<RecoveryReport>>,
-    append_counter: Mutex<offset_location::AppendCounter>,
-    sync_count: AtomicU64,
-}
-
-/// State guarded by the writer lock.
-#[derive(Debug)]
-struct WriterState {
-    config: PartitionConfig,
-    segment_config: SegmentConfig,
-    active: Segment,
-    epochs: LeaderEpochCache,
-    /// The leader epoch for new batches, which is the highest ever started.
-    epoch: LeaderEpoch,
-    /// Number of truncations and reopens. A change invalidates earlier observations of the log.
-    rewind_count: u64,
-    flags: PartitionFlags,
-    /// Sealed segments whose bytes may not all be synced.
-    unsynced: Vec<Arc<SegmentReader>>,
-    snapshots: SnapshotFiles,
-    txn_checksums: TxnIndexChecksums,
-    /// Time of the last check for expired producers.
-    last_expiration_check: MonotonicTime,
-    /// Whether a file has been created, renamed or removed since the last directory sync.
-    directory_dirty: bool,
-    /// Segments below the log start offset whose rename to `.deleted` must be retried.
-    failed_deletes: Vec<Arc<SegmentReader>>,
-    /// Makes the `.<n>.deleted` file names unique.
-    delete_sequence: u64,
-    last_checkpoint: MonotonicTime,
-    /// The cleaner checkpoint: the offset below which the log is compacted.
-    cleaned_offset: Option<Offset>,
-    /// The log end offset that `maintain` last saw, and the time it first saw that value.
-    last_activity: (Offset, MonotonicTime),
-    index_unloaded: bool,
 }
 
 impl Partition {
@@ -270,14 +197,14 @@ impl Partition {
     /// Returns the offset below which records are synced to disk.
     #[must_use]
     pub fn synced_offset(&self) -> Offset {
-        Offset(self.inner.group_commit.synced_offset())
+        self.inner.flusher.state().synced_offset()
     }
 
     /// Returns the leader epoch assigned to new batches. With an automatic high watermark, recovery from an unclean
     /// shutdown starts a new epoch.
     #[must_use]
     pub fn leader_epoch(&self) -> LeaderEpoch {
-        self.inner.writer.lock().epoch
+        self.inner.writer.lock().metadata().epoch
     }
 
     /// Returns the largest leader epoch at or below `epoch`, and its exclusive end offset (KIP-101, KIP-279).
@@ -297,60 +224,131 @@ impl Partition {
     }
 }
 
-impl Inner {
-    fn health(&self) -> Health {
-        match self.health.load(Ordering::Acquire) {
-            0 => Health::Open,
-            1 => Health::Poisoned,
-            _ => Health::Closed,
+/// The components of a partition, shared by all its handles. The methods of [`Partition`] delegate to them.
+///
+/// Each component owns its state, and holds handles only to components listed below it:
+///
+/// ```text
+/// Cleaner                  compaction rounds and failures
+/// RetentionManager         how far the log start offset advances
+/// Flusher                  syncs outside the writer lock
+/// Writer                   every change to the log; the writer lock guards it and its three parts:
+///   LocalLog                 segment files
+///   MetadataStore            leader epochs, flags, cleaner checkpoint
+///   ProducerStateManager     producer validation, snapshots, aborted transactions
+/// Health                   open, poisoned or closed
+/// HighWatermark            how far the high watermark and last stable offset advance
+/// FlushState               synced offset, group commit, flush timer
+/// PublishedState           the segments and offsets that readers see
+/// ProducerState, PinRegistry, PendingDeletes, AtomicSettings, PartitionDir
+/// ```
+///
+/// # Lock order
+///
+/// Locks are acquired in this order: cleaner, writer, group commit, producer state. The locks on pins and pending
+/// deletes come last and are never held during I/O. Reads wait for none of these locks, unless a blocking read flushes.
+///
+/// A regular flush syncs outside the writer lock. Rolling, truncation, retention, compaction swaps, metadata updates,
+/// closing and reopening may sync while holding it.
+struct Components {
+    dir: Arc<PartitionDir>,
+    clock: Arc<dyn Clock>,
+    settings: Arc<AtomicSettings>,
+    published: Arc<PublishedState>,
+    health: Arc<Health>,
+    producers: Arc<Mutex<ProducerState>>,
+    writer: Arc<Mutex<Writer>>,
+    flusher: Arc<Flusher>,
+    retention: RetentionManager,
+    cleaner: Cleaner,
+    recovery: Mutex<Arc<RecoveryReport>>,
+    append_counter: Mutex<AppendCounter>,
+}
+
+impl Components {
+    fn new(handles: Handles, writer: Writer, cleaner: CleanerConfig, report: RecoveryReport) -> Self {
+        let writer = Arc::new(Mutex::new(writer));
+        let flusher = Arc::new(Flusher::new(&handles, &writer));
+        let retention = RetentionManager::new(&handles, &writer, &flusher);
+        let cleaner = Cleaner::new(&handles, &writer, &flusher, cleaner);
+        let Handles { dir, clock, settings, published, health, producers, .. } = handles;
+        let recovery = Mutex::new(Arc::new(report));
+        let append_counter = Mutex::new(AppendCounter::new(&published.view(), published.log_end()));
+        Self {
+            dir,
+            clock,
+            settings,
+            published,
+            health,
+            producers,
+            writer,
+            flusher,
+            retention,
+            cleaner,
+            recovery,
+            append_counter,
         }
     }
 
-    fn set_health(&self, health: Health) {
-        self.health.store(health as u8, Ordering::Release);
-        self.changed.notify();
+    /// Acquires the writer lock if the partition is writable. Checks first too, because in a forked process the lock
+    /// may never be released.
+    fn lock_writer(&self) -> Result<MutexGuard<'_, Writer>> {
+        self.health.check_writable()?;
+        let writer = self.writer.lock();
+        self.health.check_open()?;
+        Ok(writer)
     }
 
-    fn closed_error(&self) -> Error {
-        Error::closed(&self.dir.path, self.close_reason.get().copied().unwrap_or(CloseReason::PartitionClosed))
+    fn reopen(&self) -> Result<()> {
+        self.health.check_readable()?;
+        let mut cleaner = self.cleaner.pause();
+        let mut writer = self.writer.lock();
+        self.health.check_readable()?;
+        // Delete unfinished compaction output before recovery lists the directory.
+        cleaner.reset();
+        let report = writer.reload().map_err(|error| self.health.poison_again(error))?;
+        *self.recovery.lock() = Arc::new(report);
+        self.cleaner.clear_failure();
+        self.health.mark_recovered();
+        Ok(())
     }
 
-    /// Fails if the partition is closed or the process has forked.
-    fn check_readable(&self) -> Result<()> {
+    /// Closes the partition. Later calls do nothing.
+    fn close(&self, reason: CloseReason) -> Result<()> {
         if self.dir.storage.is_forked() {
             return Err(Error::Forked);
         }
-        match self.health() {
-            Health::Closed => Err(self.closed_error()),
-            Health::Open | Health::Poisoned => Ok(()),
+        let mut cleaner = self.cleaner.pause();
+        let mut writer = self.writer.lock();
+        // Delete unfinished compaction output while the directory is still locked.
+        cleaner.reset();
+        if self.health.status() == Status::Closed {
+            return Ok(());
+        }
+        let result = self.health.check_open().and_then(|()| writer.shut_down());
+        self.health.mark_closed(reason);
+        if result.is_err() {
+            self.dir.mark_failed_sync();
+        }
+        self.dir.unlock();
+        if let Err(error) = &result {
+            trace::warn(&self.dir.path, || format!("failed to close the partition cleanly: {error}"));
+        }
+        result
+    }
+}
+
+impl Drop for Components {
+    /// Closes the partition when the last handle is dropped. Errors are only logged.
+    fn drop(&mut self) {
+        if self.health.status() != Status::Closed {
+            drop(self.close(CloseReason::PartitionClosed));
         }
     }
+}
 
-    /// Fails if the partition is closed or poisoned, or the process has forked.
-    fn check_writable(&self) -> Result<()> {
-        self.check_readable()?;
-        self.check_health()
-    }
-
-    /// Fails if the partition is closed or poisoned. Sufficient for a recheck after acquiring the writer lock.
-    fn check_health(&self) -> Result<()> {
-        match self.health() {
-            Health::Open => Ok(()),
-            Health::Poisoned => Err(self.poisoned_error()),
-            Health::Closed => Err(self.closed_error()),
-        }
-    }
-
-    /// Returns a copy of the current view with `change` applied.
-    fn next_view(&self, change: impl FnOnce(&mut LogSegments)) -> LogSegments {
-        let current = self.published.view();
-        let mut next = LogSegments {
-            segments: current.segments.clone(),
-            log_start: current.log_start,
-            epochs: current.epochs.clone(),
-            contiguous: current.contiguous,
-        };
-        change(&mut next);
-        next
+impl fmt::Debug for Components {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Components").field("directory", &self.dir.path).finish_non_exhaustive()
     }
 }

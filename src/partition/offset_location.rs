@@ -3,9 +3,9 @@
 //! Byte positions come from the offset index, and totals from sampling segment sizes. Nothing here reads records, takes
 //! the writer lock or adds work to the append path.
 
+use super::Partition;
 use super::published::LogSegments;
 use super::read::find_truncation;
-use super::{Inner, Partition};
 use crate::error::Result;
 use crate::types::{LeaderEpoch, Offset, Timestamp};
 
@@ -78,7 +78,7 @@ impl Partition {
     /// Locates `offset`, clamped between the log start offset and the last stable offset. `epoch` is the leader epoch
     /// of the preceding record, if known.
     pub(crate) fn locate(&self, offset: Offset, epoch: Option<LeaderEpoch>) -> Result<OffsetLocation> {
-        self.inner.with_view(|view, offsets| {
+        self.with_view(|view, offsets| {
             let truncated_at = find_truncation(view, offsets, offset, epoch).map(|(_, end)| end);
             let location = OffsetLocation {
                 log_start_offset: view.log_start,
@@ -119,13 +119,7 @@ impl Partition {
 
     /// Returns the number of syncs since the partition was opened.
     pub(crate) fn sync_count(&self) -> u64 {
-        self.inner.sync_count.load(std::sync::atomic::Ordering::Relaxed)
-    }
-}
-
-impl Inner {
-    pub(super) fn count_sync(&self) {
-        self.sync_count.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
+        self.inner.flusher.sync_count()
     }
 }
 

@@ -1,26 +1,26 @@
 //! Opens and reopens a partition: locks the directory, runs recovery and builds the in-memory state.
 
-use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 
-use super::compact::Cleaner;
-use super::log_start::PinRegistry;
+use super::flush_state::FlushListener;
+use super::handles::Handles;
+use super::health::Status;
 use super::offset_checkpoints::{CheckpointKind, OffsetCheckpoints};
-use super::offset_location::AppendCounter;
 use super::partition_dir::PartitionDir;
 use super::published::PublishedState;
-use super::recovery::{LoadedLog, LogLoader};
-use super::settings::{AtomicSettings, check_no_group_hold};
-use super::{Health, Inner, Partition, WriterState};
+use super::reconfigure::check_no_group_hold;
+use super::recovery::LogLoader;
+use super::writer::Writer;
+use super::{Components, Partition};
 use crate::clock::{Clock, SystemClock};
 use crate::config::{CleanerConfig, PartitionConfig};
+#[cfg(doc)]
+use crate::error::Error;
 use crate::error::Result;
 use crate::segment::SegmentConfig;
 use crate::storage::{FileStorage, Storage};
-use crate::sync::{Event, GroupCommit, Mutex};
-use crate::types::{Offset, TopicId};
+use crate::types::TopicId;
 
 /// Builder for a [`Partition`] with custom storage, clock or configuration.
 ///
@@ -58,13 +58,6 @@ pub(crate) struct LogContext {
     pub(crate) flush_listener: Option<Arc<dyn FlushListener>>,
     /// Makes opening fail, rather than truncate, if corruption is followed by valid batches or affects synced data.
     pub(crate) fail_on_corruption: bool,
-}
-
-/// Receives a notification when a partition needs a flush.
-pub(crate) trait FlushListener: Send + Sync + fmt::Debug {
-    /// Called on the first append after a sync. Runs under the writer lock, so it must not block or call into the
-    /// partition.
-    fn on_flush_needed(&self);
 }
 
 impl PartitionBuilder {
@@ -157,73 +150,12 @@ impl PartitionBuilder {
             requested_high_watermark: None,
         }
         .load()?;
-        let now = self.clock.monotonic();
-        let LoadedLog {
-            active,
-            view,
-            offsets,
-            epochs,
-            epoch,
-            flags,
-            producers,
-            snapshots,
-            txn_checksums,
-            synced_offset,
-            unsynced,
-            directory_dirty,
-            cleaned_offset,
-            recovery,
-        } = loaded;
-        let settings = AtomicSettings::new(&self.config);
-        let high_watermark_mode = self.config.high_watermark_mode;
-        let writer = WriterState {
-            config: self.config,
-            segment_config,
-            active,
-            epochs,
-            epoch,
-            rewind_count: 0,
-            flags,
-            directory_dirty,
-            unsynced,
-            failed_deletes: Vec::new(),
-            delete_sequence: 0,
-            last_checkpoint: now,
-            snapshots,
-            txn_checksums,
-            last_expiration_check: now,
-            cleaned_offset,
-            last_activity: (offsets.log_end, now),
-            index_unloaded: false,
-        };
-        let append_counter = Mutex::new(AppendCounter::new(&view, offsets.log_end));
-        let inner = Inner {
-            dir,
-            settings,
-            high_watermark_mode,
-            clock: self.clock,
-            published: PublishedState::new(view, offsets),
-            writer: Mutex::new(writer),
-            group_commit: GroupCommit::new(synced_offset.0),
-            flags_dirty: AtomicBool::new(false),
-            has_transactions: AtomicBool::new(flags.has_transactions),
-            producers: Mutex::new(producers),
-            changed: Event::new(),
-            unsynced_since: AtomicU64::new(0),
-            flush_listener: listener,
-            requested_high_watermark: AtomicU64::new(offsets.high_watermark.0),
-            health: AtomicU8::new(Health::Open as u8),
-            close_reason: std::sync::OnceLock::new(),
-            poison_cause: Mutex::new(None),
-            pins: Arc::new(PinRegistry::new()),
-            pending_deletes: Mutex::new(Vec::new()),
-            cleaner: Mutex::new(Cleaner::new(self.cleaner)),
-            cleaner_failure: Mutex::new(None),
-            recovery: Mutex::new(Arc::new(recovery)),
-            append_counter,
-            sync_count: AtomicU64::new(0),
-        };
-        inner.mark_durable(offsets.high_watermark);
+        let published = PublishedState::new(loaded.view, loaded.offsets);
+        let handles =
+            Handles::new(dir, self.clock, &self.config, published, loaded.producers, loaded.synced_offset, listener);
+        let writer = Writer::new(&handles, self.config, loaded.segment_files, loaded.metadata, loaded.producer_files);
+        handles.high_watermark.refresh_last_stable();
+        let inner = Components::new(handles, writer, self.cleaner, loaded.report);
         Ok(Partition { inner: Arc::new(inner) })
     }
 }
@@ -232,9 +164,9 @@ impl Partition {
     /// Stages the partition's current offsets in the log's checkpoints, for the log to save.
     pub(crate) fn stage_checkpoints(&self) -> Result<()> {
         let dir = &self.inner.dir;
-        dir.stage_checkpoint(CheckpointKind::RecoveryPoint, self.inner.recovery_point())?;
+        dir.stage_checkpoint(CheckpointKind::RecoveryPoint, self.inner.flusher.state().recovery_point())?;
         dir.stage_checkpoint(CheckpointKind::LogStart, self.log_start_offset())?;
-        let cleaned = self.inner.writer.lock().cleaned_offset;
+        let cleaned = self.inner.writer.lock().metadata().cleaned_offset;
         cleaned.map_or(Ok(()), |cleaned| dir.stage_checkpoint(CheckpointKind::Cleaner, cleaned))?;
         dir.stage_checkpoint(CheckpointKind::HighWatermark, self.high_watermark())
     }
@@ -246,7 +178,7 @@ impl Partition {
 
     /// Returns whether the partition rejects writes until it is reopened.
     pub(crate) fn is_poisoned(&self) -> bool {
-        self.inner.health() == Health::Poisoned
+        self.inner.health.status() == Status::Poisoned
     }
 
     /// Recovers the partition from disk after a failed write or sync has poisoned it.
@@ -255,77 +187,9 @@ impl Partition {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Closed`](crate::Error::Closed) or [`Error::Forked`](crate::Error::Forked) if the partition can no longer be used. If recovery fails,
-    /// returns [`Error::Poisoned`](crate::Error::Poisoned) with the new cause and leaves the partition poisoned.
+    /// Returns [`Error::Closed`] or [`Error::Forked`] if the partition can no longer be used. If recovery fails,
+    /// returns [`Error::Poisoned`] with the new cause and leaves the partition poisoned.
     pub fn reopen(&self) -> Result<()> {
-        let inner = &*self.inner;
-        inner.check_readable()?;
-        let mut cleaner = inner.cleaner.lock();
-        let mut writer = inner.writer.lock();
-        if inner.health() == Health::Closed {
-            return Err(inner.closed_error());
-        }
-        // Delete unfinished compaction output before recovery lists the directory.
-        cleaner.reset();
-        let previous_view = inner.published.view();
-        let loaded = LogLoader {
-            dir: &inner.dir,
-            config: &writer.config,
-            segment_config: &writer.segment_config,
-            clock: &*inner.clock,
-            open_segments: &previous_view.segments,
-            clean_shutdown: false,
-            requested_high_watermark: Some(Offset(inner.requested_high_watermark.load(Ordering::Acquire))),
-        }
-        .load()
-        .map_err(|error| {
-            // Replace the previous cause with this error.
-            *inner.poison_cause.lock() = None;
-            inner.poison(error)
-        })?;
-        let LoadedLog {
-            active,
-            view,
-            offsets,
-            epochs,
-            epoch,
-            flags,
-            producers,
-            snapshots,
-            txn_checksums,
-            synced_offset,
-            unsynced,
-            directory_dirty,
-            cleaned_offset,
-            recovery,
-        } = loaded;
-        writer.rewind_count += 1;
-        writer.active = active;
-        writer.epochs = epochs;
-        writer.epoch = epoch;
-        writer.flags = flags;
-        writer.directory_dirty = directory_dirty;
-        writer.unsynced = unsynced;
-        writer.failed_deletes.clear(); // the loader has removed them
-        writer.index_unloaded = false;
-        *inner.producers.lock() = producers;
-        writer.snapshots = snapshots;
-        writer.txn_checksums = txn_checksums;
-        inner.flags_dirty.store(false, Ordering::Release);
-        writer.cleaned_offset = cleaned_offset;
-        inner.has_transactions.store(flags.has_transactions, Ordering::Release);
-        inner.requested_high_watermark.fetch_min(offsets.log_end.0, Ordering::AcqRel);
-        inner.unsynced_since.store(0, Ordering::Release);
-        inner.group_commit.reset(synced_offset.0, inner.group_commit.synced_offset().min(offsets.log_end.0));
-        inner.published.replace(view, offsets);
-        inner.mark_durable(offsets.high_watermark);
-        *inner.recovery.lock() = Arc::new(recovery);
-        *inner.poison_cause.lock() = None;
-        *inner.cleaner_failure.lock() = None;
-        inner.set_health(Health::Open);
-        Ok(())
+        self.inner.reopen()
     }
 }
-
-/// The first offset of a partition that has no segment and no checkpoint.
-pub(super) const FIRST_OFFSET: Offset = Offset::ZERO;

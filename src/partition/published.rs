@@ -14,13 +14,15 @@
 
 use std::sync::Arc;
 
-use crate::segment::SegmentReader;
+use super::partition_dir::PartitionDir;
+use crate::error::{Error, Result};
+use crate::segment::{ReadBounds, SegmentReader};
 use crate::sync::atomic::{AtomicU64, Ordering};
-use crate::sync::{self, ArcCell};
-use crate::types::{LeaderEpoch, Offset};
+use crate::sync::{self, ArcCell, Event};
+use crate::types::{LeaderEpoch, Offset, Timestamp};
 
 /// An immutable view of a partition's segments, log start offset and leader epochs.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct LogSegments {
     /// Ascending by base offset; never empty once a partition is open.
     pub(super) segments: Vec<Arc<SegmentReader>>,
@@ -47,6 +49,40 @@ impl LogSegments {
     pub(super) fn epoch_before(&self, offset: Offset) -> Option<LeaderEpoch> {
         let count = self.epochs.partition_point(|(_, start)| *start < offset);
         count.checked_sub(1).and_then(|index| self.epochs.get(index)).map(|(epoch, _)| *epoch)
+    }
+
+    /// Returns the bounds for reading the segment at `index` below `up_to`.
+    pub(super) fn read_bounds(&self, index: usize, up_to: Offset) -> ReadBounds<'_> {
+        ReadBounds {
+            up_to,
+            next_base_offset: self.next_base(index),
+            leader_epochs: Some(&self.epochs),
+            contiguous: self.contiguous,
+            ..ReadBounds::default()
+        }
+    }
+
+    /// Returns a segment's largest timestamp, or its modification time if it has none. The time index is only a hint,
+    /// so a value before `cutoff` is confirmed against the batch headers.
+    pub(super) fn largest_timestamp(
+        &self,
+        dir: &PartitionDir,
+        index: usize,
+        cutoff: Timestamp,
+        now: Timestamp,
+    ) -> Result<Timestamp> {
+        let Some(segment) = self.segments.get(index) else { return Ok(now) };
+        let indexed = segment.largest_timestamp()?;
+        if indexed.is_some_and(|largest| largest >= cutoff) {
+            return Ok(indexed.unwrap_or(now));
+        }
+        match segment.scan_largest_timestamp()? {
+            Some(largest) => Ok(largest),
+            None => dir
+                .storage
+                .modified(&segment.path())
+                .map_err(|error| Error::io("read the modification time of", segment.path(), error)),
+        }
     }
 
     /// Returns the total size of the segments, excluding indexes.
@@ -83,9 +119,7 @@ impl LogOffsets {
             last_stable: self.last_stable.min(other.last_stable),
         }
     }
-}
 
-impl LogOffsets {
     /// Returns whether every offset is at least its counterpart in `other`.
     pub(super) fn all_at_least(self, other: Self) -> bool {
         self.min(other) == other
@@ -99,6 +133,7 @@ pub(super) struct PublishedState<V = LogSegments> {
     log_end: AtomicU64,
     high_watermark: AtomicU64,
     last_stable: AtomicU64,
+    changed: Event,
 }
 
 impl<V> PublishedState<V> {
@@ -108,7 +143,13 @@ impl<V> PublishedState<V> {
             log_end: AtomicU64::new(offsets.log_end.0),
             high_watermark: AtomicU64::new(offsets.high_watermark.0),
             last_stable: AtomicU64::new(offsets.last_stable.0),
+            changed: Event::new(),
         }
+    }
+
+    /// Returns the event to notify when records become readable or the partition's health changes.
+    pub(super) fn changed(&self) -> &Event {
+        &self.changed
     }
 
     /// Returns the view and offsets that do not exceed it.
@@ -176,8 +217,18 @@ impl<V> PublishedState<V> {
     }
 
     /// Publishes `view`. Returns the previous one so that it can be dropped outside any lock.
-    pub(super) fn publish(&self, view: V) -> sync::Arc<V> {
+    fn publish(&self, view: V) -> sync::Arc<V> {
         self.view.store(sync::Arc::new(view))
+    }
+
+    /// Publishes a copy of the current view with `change` applied. The caller must hold the writer lock.
+    pub(super) fn update_view(&self, change: impl FnOnce(&mut V))
+    where
+        V: Clone,
+    {
+        let mut next = V::clone(&self.view());
+        change(&mut next);
+        self.publish(next);
     }
 
     /// Replaces the whole state after a reopen. Offsets are lowered before the view is published and advanced

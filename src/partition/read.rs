@@ -6,8 +6,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::Partition;
+use super::health::Status;
 use super::published::{LogOffsets, LogSegments, ReadLimit};
-use super::{Health, Inner, Partition};
 use crate::epochs::end_offset_for;
 use crate::error::{Error, Result};
 use crate::record::batches::{Batch, BatchIter, Batches};
@@ -175,7 +176,7 @@ impl FetchData {
         self.batches.iter().zip(aborted).filter(|(_, is_aborted)| !is_aborted).map(|(batch, _)| batch)
     }
 
-    /// Iterates over [`Fetched::records`].
+    /// Iterates over [`Self::records`].
     pub fn iter(&self) -> FetchedRecords<'_> {
         self.records()
     }
@@ -282,7 +283,7 @@ impl Partition {
         if !fetched.is_empty() || options.max_wait.is_zero() || fetched.next_offset > offset {
             return Ok(fetched);
         }
-        self.inner.wait_for_data(offset, options)?;
+        self.wait_for_data(offset, options)?;
         self.try_read(offset, options)
     }
 
@@ -292,7 +293,7 @@ impl Partition {
     ///
     /// Fails like [`Partition::read`].
     pub fn try_read(&self, offset: Offset, options: ReadOptions) -> Result<FetchData> {
-        self.inner.with_view(|view, offsets| read_view(self.name(), view, offsets, offset, options))
+        self.with_view(|view, offsets| read_view(self.name(), view, offsets, offset, options))
     }
 
     /// Reads like [`Partition::try_read`], after checking that the record before `offset` still has leader epoch
@@ -308,7 +309,7 @@ impl Partition {
         epoch: Option<LeaderEpoch>,
         options: ReadOptions,
     ) -> Result<FetchData> {
-        self.inner.with_view(|view, offsets| {
+        self.with_view(|view, offsets| {
             check_epoch(self.name(), view, offsets, offset, epoch)?;
             read_view(self.name(), view, offsets, offset, options)
         })
@@ -325,24 +326,22 @@ impl Partition {
     #[doc(alias = "offsetsForTimes")]
     #[doc(alias = "ListOffsets")]
     pub fn offset_for_timestamp(&self, timestamp: Timestamp) -> Result<Option<OffsetAndTimestamp>> {
-        self.inner.with_view(|view, offsets| search_by_timestamp(view, offsets, timestamp))
+        self.with_view(|view, offsets| search_by_timestamp(view, offsets, timestamp))
     }
-}
 
-impl Inner {
     /// Runs `read` on the current view, and retries on error if the log changed in the meantime.
     ///
     /// A concurrent truncation can make data look corrupt or out of range. It lowers the offsets, truncates the file
     /// and then publishes the view, so both the offsets and the view are compared.
     pub(super) fn with_view<T>(&self, read: impl Fn(&LogSegments, LogOffsets) -> Result<T>) -> Result<T> {
         loop {
-            self.check_readable()?;
-            let (view, offsets) = self.published.load();
+            self.inner.health.check_readable()?;
+            let (view, offsets) = self.inner.published.load();
             let result = read(&view, offsets);
             if result.is_ok() {
                 return result;
             }
-            let (current_view, current_offsets) = self.published.load();
+            let (current_view, current_offsets) = self.inner.published.load();
             if sync::Arc::ptr_eq(&view, &current_view) && current_offsets.all_at_least(offsets) {
                 return result;
             }
@@ -352,25 +351,28 @@ impl Inner {
     /// Blocks until `offset` is readable, reading it would fail, or the wait times out. Flushes the partition if its
     /// flush deadline passes first.
     fn wait_for_data(&self, offset: Offset, options: ReadOptions) -> Result<()> {
-        let deadline = self.clock.monotonic().after(options.max_wait);
+        let deadline = self.inner.clock.monotonic().after(options.max_wait);
         loop {
             let ready = || {
-                let (view, offsets) = self.published.load();
+                let (view, offsets) = self.inner.published.load();
                 let in_range = view.log_start <= offset && offset <= offsets.log_end;
-                options.max_offset(offsets) > offset || !in_range || self.health() == Health::Closed
+                options.max_offset(offsets) > offset || !in_range || self.inner.health.status() == Status::Closed
             };
             let mut flush_is_due = false;
             let remaining = || {
-                let now = self.clock.monotonic();
-                let flush_deadline = self.flush_deadline().filter(|_| self.health() == Health::Open);
+                let now = self.inner.clock.monotonic();
+                let flush_deadline =
+                    self.inner.flusher.state().flush_deadline().filter(|_| self.inner.health.status() == Status::Open);
                 flush_is_due = flush_deadline.is_some_and(|flush_at| flush_at <= now);
                 let wake_at = flush_deadline.map_or(deadline, |flush_at| flush_at.min(deadline));
                 Some(wake_at.since(now)).filter(|timeout| !timeout.is_zero() && !flush_is_due)
             };
-            if self.changed.wait_until(|| self.writer.try_lock(), ready, remaining) || !flush_is_due {
+            if self.inner.published.changed().wait_until(|| self.inner.writer.try_lock(), ready, remaining)
+                || !flush_is_due
+            {
                 return Ok(());
             }
-            self.flush()?;
+            self.inner.flusher.flush()?;
         }
     }
 }
@@ -394,7 +396,7 @@ fn read_view(
     };
     let mut index = view.segment_index(offset);
     while let Some(segment) = view.segments.get(index).filter(|_| fetched.next_offset < max_offset) {
-        let limits = ReadBounds { log_end_offset: offsets.log_end, ..read_bounds(view, index, max_offset) };
+        let limits = ReadBounds { log_end_offset: offsets.log_end, ..view.read_bounds(index, max_offset) };
         let read = segment.read(fetched.next_offset, options.max_bytes, &limits)?;
         fetched.next_offset = read.next_offset.max(fetched.next_offset);
         if !read.batches.is_empty() {
@@ -463,16 +465,6 @@ fn check_range(partition: &TopicPartition, view: &LogSegments, offsets: LogOffse
         return Err(Error::OffsetOutOfRange { partition, requested: offset, log_start_offset, log_end_offset });
     }
     Ok(())
-}
-
-pub(super) fn read_bounds(view: &LogSegments, index: usize, up_to: Offset) -> ReadBounds<'_> {
-    ReadBounds {
-        up_to,
-        next_base_offset: view.next_base(index),
-        leader_epochs: Some(&view.epochs),
-        contiguous: view.contiguous,
-        ..ReadBounds::default()
-    }
 }
 
 /// Returns, for each fetched batch, whether it belongs to an aborted transaction. The result is empty if there is no
@@ -553,7 +545,7 @@ fn search_by_timestamp(
         if segment.largest_timestamp()?.is_none_or(|largest| largest < timestamp) {
             continue;
         }
-        let limits = ReadBounds { log_end_offset: offsets.log_end, ..read_bounds(view, index, max_offset) };
+        let limits = ReadBounds { log_end_offset: offsets.log_end, ..view.read_bounds(index, max_offset) };
         let found = segment.offset_for_timestamp(timestamp, view.log_start, &limits)?;
         if let Some((timestamp, offset, leader_epoch)) = found {
             return Ok(Some(OffsetAndTimestamp { timestamp, offset, leader_epoch }));

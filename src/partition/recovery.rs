@@ -16,17 +16,19 @@
 //! - Sealed segments are never truncated. Their corrupt ranges are reported and left in place. Reads fail there and can
 //!   resume after them.
 
-use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use super::leftover_files::{DirectoryContents, clean_up_directory};
+use super::local_log::SegmentFiles;
+use super::metadata_store::LogMetadata;
 use super::offset_checkpoints::CheckpointKind;
-use super::open::FIRST_OFFSET;
 use super::partition_dir::{CheckpointedOffsets, PartitionDir, PartitionFlags};
-use super::producer_state::ProducerStateManager;
+use super::producer_state::ProducerState;
+use super::producer_state_manager::ProducerFiles;
 use super::published::{LogOffsets, LogSegments};
-use super::replay::RecoveryState;
+use super::recovery_report::{RecoveryReport, TruncatedTail};
+use super::replay::{RecoveryState, readers_of};
 use super::snapshot_files::SnapshotFiles;
 use super::txn_index_checksums::TxnIndexChecksums;
 use crate::clock::Clock;
@@ -38,99 +40,19 @@ use crate::segment::{InvalidTail, Segment, SegmentConfig, SegmentReader};
 use crate::trace;
 use crate::types::{LeaderEpoch, Offset};
 
-/// The problems found and the repairs made while opening a partition.
-#[derive(Clone, Debug, Default)]
-#[non_exhaustive]
-pub struct RecoveryReport {
-    /// Whether the partition is new or was closed cleanly, and so needed no recovery.
-    pub clean_shutdown: bool,
-    /// Whether the directory came from elsewhere, such as a Kafka broker.
-    pub imported: bool,
-    /// Number of segments verified.
-    pub segments_verified: usize,
-    /// Number of log bytes verified.
-    pub bytes_verified: u64,
-    /// The invalid tail removed from the active segment. Zero-filled preallocation is not reported.
-    pub truncated_tail: Option<TruncatedTail>,
-    /// Corrupt ranges found in sealed segments. They are left in place.
-    pub corrupt_ranges: Vec<CorruptRange>,
-    /// Offsets that were synced but are now missing, because files were modified externally or the disk lost data.
-    ///
-    /// If no segment survived, the log continues after this range. Otherwise the offsets are reused under a new leader
-    /// epoch.
-    pub lost_offsets: Option<Range<Offset>>,
-    /// The log start offset, if the log ended below it and was restarted there as an empty log.
-    pub restarted_at: Option<Offset>,
-    /// The segment files set aside by such a restart. Later opens ignore them.
-    ///
-    /// To restore them, close the partition, move all other files out of its directory, and remove the `.kept` suffix.
-    pub quarantined: Vec<PathBuf>,
-    /// The leader epoch that was started because of an unclean shutdown.
-    pub new_leader_epoch: Option<LeaderEpoch>,
-}
+/// The first offset of a partition that has no segment and no checkpoint.
+const FIRST_OFFSET: Offset = Offset::ZERO;
 
-impl RecoveryReport {
-    /// Returns `true` if recovery found no missing or corrupt data. A torn write at the end of the log counts as
-    /// neither.
-    #[must_use]
-    pub fn is_intact(&self) -> bool {
-        let truncated_valid_batches = self.truncated_tail.as_ref().is_some_and(|tail| tail.saved_to.is_some());
-        !truncated_valid_batches
-            && self.corrupt_ranges.is_empty()
-            && self.lost_offsets.is_none()
-            && self.restarted_at.is_none()
-    }
-}
-
-/// Bytes that recovery removed from the end of the log.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct TruncatedTail {
-    /// Path of the segment file.
-    pub path: PathBuf,
-    /// Byte position at which the file was truncated.
-    pub position: u64,
-    /// Number of bytes removed.
-    pub bytes: u64,
-    /// The corruption found at `position`.
-    pub reason: Corruption,
-    /// Path of a copy of the removed bytes, saved if they contain valid batches.
-    pub saved_to: Option<PathBuf>,
-}
-
-/// A range of a sealed segment that cannot be read.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct CorruptRange {
-    /// Path of the segment file.
-    pub path: PathBuf,
-    /// Byte position at which the corruption starts.
-    pub position: u64,
-    /// The offsets that cannot be read.
-    pub offsets: Range<Offset>,
-    /// The kind of corruption.
-    pub reason: Corruption,
-}
-
-/// The partition state that recovery produces.
+/// The partition state that recovery produces, grouped by the component that takes it over.
 pub(super) struct LoadedLog {
-    pub(super) active: Segment,
     pub(super) view: LogSegments,
     pub(super) offsets: LogOffsets,
-    pub(super) epochs: LeaderEpochCache,
-    pub(super) epoch: LeaderEpoch,
-    pub(super) flags: PartitionFlags,
-    pub(super) producers: ProducerStateManager,
-    pub(super) snapshots: SnapshotFiles,
-    pub(super) txn_checksums: TxnIndexChecksums,
     pub(super) synced_offset: Offset,
-    /// Sealed segments whose bytes may not all be synced.
-    pub(super) unsynced: Vec<Arc<SegmentReader>>,
-    /// Whether the directory may have unsynced changes.
-    pub(super) directory_dirty: bool,
-    /// The offset below which the log is compacted.
-    pub(super) cleaned_offset: Option<Offset>,
-    pub(super) recovery: RecoveryReport,
+    pub(super) segment_files: SegmentFiles,
+    pub(super) metadata: LogMetadata,
+    pub(super) producers: ProducerState,
+    pub(super) producer_files: ProducerFiles,
+    pub(super) report: RecoveryReport,
 }
 
 /// The inputs for one run of recovery.
@@ -195,12 +117,8 @@ impl LogLoader<'_> {
                 )),
             ));
         }
-        if mutants::is_enabled(mutants::REUSED_OFFSET)
-            && !state.report.clean_shutdown
-            && verified_from.0 + 1 == state.segments.len()
-        {
-            state.end = state.offset_at(verified_from)?;
-            state.segments[verified_from.0].truncate_bytes(verified_from.1)?;
+        if mutants::is_enabled(mutants::REUSED_OFFSET) {
+            state.discard_verified(verified_from)?;
         }
         let missing = state.end.max(state.log_start)..state.recovery_point;
         state.record_lost(Some(missing).filter(|lost| !lost.is_empty()));
@@ -301,7 +219,7 @@ impl LogLoader<'_> {
             epochs,
             rebuild_epochs,
             flags,
-            producers: ProducerStateManager::default(),
+            producers: ProducerState::default(),
             snapshots,
             txn_checksums: if flags.has_transactions {
                 TxnIndexChecksums::read(self.dir)?
@@ -478,7 +396,7 @@ impl LogLoader<'_> {
         self.dir.sync_directory()?;
         state.end = state.log_start;
         state.report.restarted_at = Some(state.log_start);
-        state.producers = ProducerStateManager::default();
+        state.producers = ProducerState::default();
         Ok(state.log_start)
     }
 
@@ -599,24 +517,14 @@ impl LogLoader<'_> {
         let epoch = epochs.latest().max(flags.highest_epoch).unwrap_or_default();
         trace::info(&self.dir.path, || format!("opened partition with offsets {log_start}..{log_end}: {report:?}"));
         Ok(LoadedLog {
-            active,
             view,
             offsets,
-            epochs,
-            epoch,
-            flags,
-            producers,
-            snapshots,
-            txn_checksums,
             synced_offset,
-            unsynced,
-            directory_dirty,
-            cleaned_offset,
-            recovery: report,
+            segment_files: SegmentFiles { active, unsynced, directory_dirty },
+            metadata: LogMetadata { epochs, epoch, flags, cleaned_offset },
+            producers,
+            producer_files: ProducerFiles { snapshots, txn_checksums },
+            report,
         })
     }
-}
-
-pub(super) fn readers_of(segments: &[Segment]) -> Vec<Arc<SegmentReader>> {
-    segments.iter().map(|segment| Arc::clone(segment.reader())).collect()
 }

@@ -3,10 +3,9 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::append::parse_control_record;
 use super::partition_dir::{PartitionDir, PartitionFlags};
-use super::producer_state::ProducerStateManager;
-use super::recovery::{CorruptRange, RecoveryReport, readers_of};
+use super::producer_state::{ProducerState, parse_control_record};
+use super::recovery_report::{CorruptRange, RecoveryReport};
 use super::snapshot_files::SnapshotFiles;
 use super::txn_index_checksums::TxnIndexChecksums;
 use crate::epochs::LeaderEpochCache;
@@ -30,7 +29,7 @@ pub(super) struct RecoveryState {
     /// Whether epochs missing from the checkpoint are taken from the batches rather than treated as corruption.
     pub(super) rebuild_epochs: bool,
     pub(super) flags: PartitionFlags,
-    pub(super) producers: ProducerStateManager,
+    pub(super) producers: ProducerState,
     pub(super) snapshots: SnapshotFiles,
     pub(super) txn_checksums: TxnIndexChecksums,
     /// Wall-clock time used as `last_seen` for all loaded producers.
@@ -63,7 +62,16 @@ impl RecoveryState {
         Ok(header.map_or(segment.base_offset(), |header| header.base_offset()))
     }
 
-    /// Verifies and replays one segment, starting at byte position `from`.
+    /// Discards the active segment's batches from `start` onwards after an unclean shutdown. Only a mutant does this.
+    pub(super) fn discard_verified(&mut self, start: (usize, u64)) -> Result<()> {
+        if !self.report.clean_shutdown && start.0 + 1 == self.segments.len() {
+            self.end = self.offset_at(start)?;
+            self.segments[start.0].truncate_bytes(start.1)?;
+        }
+        Ok(())
+    }
+
+    /// Verifies and replays one segment, starting at `start_position`.
     pub(super) fn verify_segment(
         &mut self,
         dir: &PartitionDir,
@@ -110,7 +118,7 @@ impl RecoveryState {
 struct BatchReplayer<'a> {
     epochs: &'a mut LeaderEpochCache,
     rebuild_epochs: bool,
-    producers: &'a mut ProducerStateManager,
+    producers: &'a mut ProducerState,
     /// Whether the partition has ever had a batch with a producer id.
     has_producers: bool,
     now: Timestamp,
@@ -221,7 +229,7 @@ fn is_indexed(reader: &SegmentReader, aborted: &[AbortedTransaction]) -> Result<
 
 /// Applies a segment's batches in `range` to `producers`, and returns the transactions they abort.
 fn replay_segment(
-    producers: &mut ProducerStateManager,
+    producers: &mut ProducerState,
     reader: &SegmentReader,
     range: Range<Offset>,
     now: Timestamp,
@@ -240,11 +248,15 @@ pub(super) fn rebuild_producers(
     readers: &[Arc<SegmentReader>],
     end: Offset,
     now: Timestamp,
-) -> Result<ProducerStateManager> {
+) -> Result<ProducerState> {
     let (snapshot_offset, mut producers) = snapshots.read_newest(dir, end)?.unwrap_or_default();
     producers.reset_last_seen(now);
     for reader in readers.iter().skip(segment_index(readers, snapshot_offset)) {
         replay_segment(&mut producers, reader, snapshot_offset..end, now)?;
     }
     Ok(producers)
+}
+
+pub(super) fn readers_of(segments: &[Segment]) -> Vec<Arc<SegmentReader>> {
+    segments.iter().map(|segment| Arc::clone(segment.reader())).collect()
 }

@@ -19,7 +19,7 @@
 //! Only each producer's last batch is stored. Entries are written in id order but accepted in any order. Snapshots can
 //! be rebuilt, so a corrupt or inconsistent one is treated as missing.
 
-use super::producer_state::{BatchMetadata, ProducerStateEntry, ProducerStateManager, RecentBatches};
+use super::producer_state::{BatchMetadata, ProducerState, ProducerStateEntry, RecentBatches};
 use crate::error::Corruption;
 use crate::record::header;
 use crate::types::{Offset, ProducerEpoch, ProducerId, Sequence, Timestamp};
@@ -32,7 +32,7 @@ const ENTRY_BYTES: usize = 46;
 
 type ParseResult<T> = std::result::Result<T, Corruption>;
 
-pub(super) fn encode(producers: &ProducerStateManager) -> Vec<u8> {
+pub(super) fn encode(producers: &ProducerState) -> Vec<u8> {
     let entries = producers.iter();
     let mut bytes = Vec::with_capacity(HEADER_BYTES + entries.len() * ENTRY_BYTES);
     bytes.extend_from_slice(&VERSION.to_be_bytes());
@@ -62,7 +62,7 @@ fn encode_entry(bytes: &mut Vec<u8>, id: ProducerId, producer: &ProducerStateEnt
 }
 
 /// Parses a snapshot taken at offset `end`.
-pub(super) fn parse(bytes: &[u8], end: Offset) -> ParseResult<ProducerStateManager> {
+pub(super) fn parse(bytes: &[u8], end: Offset) -> ParseResult<ProducerState> {
     let header = bytes.first_chunk::<HEADER_BYTES>().ok_or_else(|| malformed("is shorter than its header"))?;
     let [v0, v1, c0, c1, c2, c3, n0, n1, n2, n3] = *header;
     let version = i16::from_be_bytes([v0, v1]);
@@ -78,7 +78,7 @@ pub(super) fn parse(bytes: &[u8], end: Offset) -> ParseResult<ProducerStateManag
     if usize::try_from(i32::from_be_bytes([n0, n1, n2, n3])) != Ok(entries.len()) || !rest.is_empty() {
         return Err(malformed("has an entry count that does not match its size"));
     }
-    let mut producers = ProducerStateManager::default();
+    let mut producers = ProducerState::default();
     for entry in entries {
         let (id, producer) = parse_entry(entry, end)?;
         if !producers.restore(id, producer) {
@@ -160,12 +160,13 @@ mod tests {
 
     fn golden() -> Vec<u8> {
         unhex(concat!(
-            "0001b3adce790000000200000000000003e800050000000700000000000003f0000000030000018bcfe568330000000900000000000003e9",
+            "0001b3adce7900000002",
+            "00000000000003e800050000000700000000000003f0000000030000018bcfe568330000000900000000000003e9",
             "00000000000003e90000ffffffffffffffffffffffff000000000000018bcfe5683cffffffffffffffffffffffff"
         ))
     }
 
-    fn expected() -> ProducerStateManager {
+    fn expected() -> ProducerState {
         let time = |delta_ms: i64| Some(Timestamp(1_700_000_000_000 + delta_ms));
         let metadata = BatchMetadata {
             last_sequence: Some(Sequence(7)),
@@ -189,7 +190,7 @@ mod tests {
             txn_first_offset: None,
             recent_batches: RecentBatches::default(),
         };
-        let mut producers = ProducerStateManager::default();
+        let mut producers = ProducerState::default();
         producers.restore(ProducerId(1000), first);
         producers.restore(ProducerId(1001), second);
         producers
@@ -199,7 +200,7 @@ mod tests {
     fn encoding_matches_kafka() {
         assert_eq!(parse(&golden(), END).unwrap(), expected());
         assert_eq!(encode(&expected()), golden());
-        assert_eq!(encode(&ProducerStateManager::default()), unhex("000148674bc700000000"));
+        assert_eq!(encode(&ProducerState::default()), unhex("000148674bc700000000"));
     }
 
     #[test]

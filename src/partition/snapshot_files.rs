@@ -21,13 +21,12 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use super::partition_dir::{PartitionDir, parse_base_offset};
-use super::producer_state::{ProducerStateEntry, ProducerStateManager};
-use super::replay::rebuild_producers;
+use super::producer_state::{ProducerState, ProducerStateEntry};
 use super::snapshot_codec;
-use super::{Inner, WriterState};
 use crate::error::{Error, Result};
 use crate::segment::SegmentReader;
-use crate::storage::{DirEntry, checkpoint};
+use crate::storage::DirEntry;
+use crate::storage::checkpoint;
 use crate::trace;
 use crate::types::{Offset, ProducerId};
 
@@ -70,6 +69,10 @@ impl SnapshotFiles {
         self.offsets.last().copied()
     }
 
+    pub(super) fn contains(&self, offset: Offset) -> bool {
+        self.offsets.contains(&offset)
+    }
+
     pub(super) fn unsynced(&self) -> Vec<Offset> {
         self.unsynced.iter().copied().collect()
     }
@@ -79,11 +82,7 @@ impl SnapshotFiles {
     }
 
     /// Returns the newest valid snapshot at or below `end`, with its offset. Deletes any corrupt ones it encounters.
-    pub(super) fn read_newest(
-        &mut self,
-        dir: &PartitionDir,
-        end: Offset,
-    ) -> Result<Option<(Offset, ProducerStateManager)>> {
+    pub(super) fn read_newest(&mut self, dir: &PartitionDir, end: Offset) -> Result<Option<(Offset, ProducerState)>> {
         while let Some(offset) = self.offsets.range(..=end).next_back().copied() {
             if let Some(producers) = self.read(dir, offset)? {
                 return Ok(Some((offset, producers)));
@@ -93,7 +92,7 @@ impl SnapshotFiles {
     }
 
     /// Reads one snapshot. If it is missing or corrupt, discards it and returns `None`.
-    fn read(&mut self, dir: &PartitionDir, offset: Offset) -> Result<Option<ProducerStateManager>> {
+    fn read(&mut self, dir: &PartitionDir, offset: Offset) -> Result<Option<ProducerState>> {
         let path = file_path(dir, offset);
         let bytes = match checkpoint::read_all(&*dir.storage, &path, MAX_SNAPSHOT_BYTES) {
             Err(Error::CorruptFile { reason, .. }) => Err(reason),
@@ -130,7 +129,7 @@ impl SnapshotFiles {
             if !stored.iter().any(|(id, entry)| has_ended(id, entry)) {
                 continue;
             }
-            let mut producers = ProducerStateManager::default();
+            let mut producers = ProducerState::default();
             for (id, entry) in stored.iter() {
                 let txn_first_offset = entry.txn_first_offset.filter(|_| !has_ended(id, entry));
                 producers.restore(id, ProducerStateEntry { txn_first_offset, ..entry.clone() });
@@ -143,7 +142,7 @@ impl SnapshotFiles {
     }
 
     /// Writes a snapshot at `offset` unless one exists. Errors are only logged.
-    pub(super) fn write(&mut self, dir: &PartitionDir, offset: Offset, producers: &ProducerStateManager) {
+    pub(super) fn write(&mut self, dir: &PartitionDir, offset: Offset, producers: &ProducerState) {
         if self.offsets.contains(&offset) {
             return;
         }
@@ -189,7 +188,8 @@ impl SnapshotFiles {
         }
     }
 
-    fn untrack(&mut self, offset: Offset) {
+    /// Forgets a snapshot whose file no longer exists.
+    pub(super) fn untrack(&mut self, offset: Offset) {
         self.offsets.remove(&offset);
         self.unsynced.remove(&offset);
     }
@@ -215,64 +215,4 @@ pub(super) fn file_name(offset: Offset) -> String {
 
 fn file_path(dir: &PartitionDir, offset: Offset) -> PathBuf {
     dir.join(&file_name(offset))
-}
-
-impl Inner {
-    /// Writes a snapshot at the log end `offset` and prunes old ones, if the partition has ever had a producer.
-    pub(super) fn write_snapshot(&self, writer: &mut WriterState, offset: Offset) {
-        if writer.flags.has_producers {
-            writer.snapshots.write(&self.dir, offset, &self.producers.lock());
-            self.prune_snapshots(writer);
-            self.record_txn_index_checksum(writer);
-        }
-    }
-
-    /// Writes an empty snapshot before the first batch with a producer id, so that earlier records never need
-    /// replaying.
-    pub(super) fn write_first_snapshot(&self, writer: &mut WriterState) {
-        let end = self.published.log_end();
-        if self.published.view().log_start < end {
-            writer.snapshots.write(&self.dir, end, &ProducerStateManager::default());
-        }
-    }
-
-    /// Ensures that there is a synced snapshot at `start`, so that the producer state survives the deletion of earlier
-    /// segments.
-    pub(super) fn ensure_durable_snapshot(&self, writer: &mut WriterState, start: Offset) -> Result<()> {
-        if !writer.flags.has_producers {
-            return Ok(());
-        }
-        self.flush_flags(writer)?;
-        // An existing snapshot may come from a previous process that never synced it.
-        if !writer.snapshots.offsets.contains(&start) || !sync(&self.dir, start)? {
-            writer.snapshots.untrack(start);
-            let (view, now) = (self.published.view(), self.clock.wall());
-            let producers = rebuild_producers(&self.dir, &mut writer.snapshots, &view.segments, start, now)?;
-            writer.snapshots.write(&self.dir, start, &producers);
-            sync(&self.dir, start)?;
-        }
-        self.dir.sync_directory()?;
-        writer.snapshots.mark_synced(&[start]);
-        Ok(())
-    }
-
-    /// Makes the partition flags and all producer snapshots durable.
-    pub(super) fn sync_producer_state(&self, writer: &mut WriterState) -> Result<()> {
-        self.flush_flags(writer)?;
-        let unsynced = writer.snapshots.unsynced();
-        if unsynced.is_empty() {
-            return Ok(());
-        }
-        for offset in &unsynced {
-            sync(&self.dir, *offset)?;
-        }
-        self.dir.sync_directory()?;
-        writer.snapshots.mark_synced(&unsynced);
-        Ok(())
-    }
-
-    /// Deletes the snapshots that the current segments no longer need.
-    pub(super) fn prune_snapshots(&self, writer: &mut WriterState) {
-        writer.snapshots.prune(&self.dir, &self.published.view().segments);
-    }
 }

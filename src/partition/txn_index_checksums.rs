@@ -20,10 +20,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::partition_dir::PartitionDir;
-use super::{Inner, WriterState};
 use crate::error::{Error, Result};
 use crate::segment::{AbortedTransaction, Segment, SegmentReader};
-use crate::storage::checkpoint::{self, framed};
+use crate::storage::checkpoint;
+use crate::storage::checkpoint::framed;
 use crate::trace;
 use crate::types::Offset;
 
@@ -157,15 +157,6 @@ impl TxnIndexChecksums {
         {
             trace::warn(&dir.join(FILE_NAME), || format!("failed to write transaction index checksums: {error}"));
             self.0 = previous;
-        }
-    }
-}
-
-impl Inner {
-    /// Records the checksum of the active segment's transaction index.
-    pub(super) fn record_txn_index_checksum(&self, writer: &mut WriterState) {
-        if writer.flags.has_transactions {
-            writer.txn_checksums.record_active(&self.dir, &self.published.view().segments);
         }
     }
 }

@@ -9,7 +9,7 @@
 
 use std::sync::Arc;
 
-use super::super::Inner;
+use super::super::partition_dir::PartitionDir;
 use super::super::snapshot_files::RemovedMarker;
 use super::grouping::{GroupCandidate, first_group_len};
 use super::live_counts::LiveRecordCounts;
@@ -67,14 +67,25 @@ struct SegmentGroup {
 }
 
 /// Result of one step of the copy pass.
-pub(super) enum CopyStatus {
+pub(super) enum CopyStatus<'p> {
     InProgress {
         bytes: u64,
     },
-    /// All groups have been swapped in.
+    /// A group must be swapped in before the next step.
+    GroupReady(CleanedGroup<'p>),
+    /// No groups remain.
     Complete,
-    /// The log changed, so the rest of the pass must be abandoned.
-    Interrupted,
+}
+
+/// The synced output of a group, and the segments that it replaces.
+pub(super) struct CleanedGroup<'p> {
+    pub(super) old: &'p [Arc<SegmentReader>],
+    pub(super) new: Vec<Segment>,
+    /// Exclusive end of the group's offset range.
+    pub(super) end: Offset,
+    pub(super) removed_markers: Vec<RemovedMarker>,
+    records_kept: u64,
+    records_dropped: u64,
 }
 
 impl CopyPass {
@@ -88,21 +99,20 @@ impl CopyPass {
         Self { map, live_counts, map_end, transactions, rewriter, next_source: 0, source_count, group: None }
     }
 
-    /// Copies one chunk, or swaps in the current group if it is complete.
-    pub(super) fn step(
+    /// Copies one chunk, or returns the current group if it is complete.
+    pub(super) fn step<'p>(
         &mut self,
-        inner: &Inner,
-        plan: &CompactionPlan,
+        dir: &PartitionDir,
+        plan: &'p CompactionPlan,
         io_buffer_size: u64,
-        report: &mut CompactionReport,
-    ) -> Result<CopyStatus> {
+    ) -> Result<CopyStatus<'p>> {
         let Some(mut group) =
-            self.group.take().map_or_else(|| self.start_next_group(inner, plan), |group| Ok(Some(group)))?
+            self.group.take().map_or_else(|| self.start_next_group(dir, plan), |group| Ok(Some(group)))?
         else {
             return Ok(CopyStatus::Complete);
         };
         let Some(source) = plan.sources.get(group.index).filter(|_| group.index < group.end_index) else {
-            return swap_group(inner, plan, group, report);
+            return group.finish(plan);
         };
         let next_base = plan.end_offsets.get(group.index).copied();
         let skipped_bytes = self.skip_obsolete_batches(plan, &mut group, source, io_buffer_size)?;
@@ -156,7 +166,7 @@ impl CopyPass {
     }
 
     /// Starts the next group, or returns `None` if no sources remain.
-    fn start_next_group(&mut self, inner: &Inner, plan: &CompactionPlan) -> Result<Option<SegmentGroup>> {
+    fn start_next_group(&mut self, dir: &PartitionDir, plan: &CompactionPlan) -> Result<Option<SegmentGroup>> {
         let sources = plan.sources.get(..self.source_count).unwrap_or_default();
         let Some(first) = sources.get(self.next_source) else { return Ok(None) };
         let mut candidates = Vec::new();
@@ -172,7 +182,6 @@ impl CopyPass {
         let end_index = self.next_source + first_group_len(&candidates, &plan.segment_config);
         let has_batches = |index: &usize| sources.get(*index).is_some_and(|source| source.size() > 0);
         let last_non_empty = (self.next_source..end_index).rev().find(has_batches).unwrap_or(self.next_source);
-        let dir = &inner.dir;
         let output = CleanedSegmentWriter::new(&dir.storage, &dir.path, first.base_offset(), plan.segment_config)?;
         let group = SegmentGroup {
             start_index: self.next_source,
@@ -313,64 +322,28 @@ fn rewrite<'a>(
     }
 }
 
-/// Finishes the group's cleaned segments and swaps them in, unless the log has changed.
-fn swap_group(
-    inner: &Inner,
-    plan: &CompactionPlan,
-    group: SegmentGroup,
-    report: &mut CompactionReport,
-) -> Result<CopyStatus> {
-    let SegmentGroup {
-        start_index,
-        end_index,
-        last_non_empty,
-        output,
-        removed_markers,
-        records_kept,
-        records_dropped,
-        ..
-    } = group;
-    let old = plan.sources.get(start_index..end_index).unwrap_or_default();
-    let Some(source) = plan.sources.get(last_non_empty) else { return Ok(CopyStatus::Complete) };
-    let new = output.finish(source)?;
-    let end = plan.end_offsets.get(end_index - 1).copied().unwrap_or(plan.selection.first_uncleanable);
-    let mut writer = inner.writer.lock();
-    inner.check_writable()?;
-    if !plan.is_valid(inner, &writer, end) {
-        return Ok(CopyStatus::Interrupted);
-    }
-    let view = inner.published.view();
-    let index = view.segments.iter().position(|segment| old.first().is_some_and(|first| Arc::ptr_eq(first, segment)));
-    let is_unchanged = |index: usize| {
-        let current = view.segments.get(index..index + old.len()).unwrap_or_default();
-        current.len() == old.len() && current.iter().zip(old).all(|(a, b)| Arc::ptr_eq(a, b))
-    };
-    match index {
-        Some(index) if is_unchanged(index) => {
-            writer.snapshots.close_transactions(&inner.dir, &removed_markers)?;
-            inner.swap_segments(&mut writer, old, &new)?;
-            drop(writer);
-            update_report(report, old, &new, (records_kept, records_dropped));
-            Ok(CopyStatus::InProgress { bytes: 0 })
-        }
-        // The log start offset has moved past the whole group, so there is nothing to replace.
-        None if view.segments.first().is_some_and(|segment| segment.base_offset() >= end) => {
-            Ok(CopyStatus::InProgress { bytes: 0 })
-        }
-        _ => Ok(CopyStatus::Interrupted),
+impl SegmentGroup {
+    /// Seals and syncs the output.
+    fn finish(self, plan: &CompactionPlan) -> Result<CopyStatus<'_>> {
+        let Some(source) = plan.sources.get(self.last_non_empty) else { return Ok(CopyStatus::Complete) };
+        Ok(CopyStatus::GroupReady(CleanedGroup {
+            old: plan.sources.get(self.start_index..self.end_index).unwrap_or_default(),
+            new: self.output.finish(source)?,
+            end: plan.end_offsets.get(self.end_index - 1).copied().unwrap_or(plan.selection.first_uncleanable),
+            removed_markers: self.removed_markers,
+            records_kept: self.records_kept,
+            records_dropped: self.records_dropped,
+        }))
     }
 }
 
-fn update_report(
-    report: &mut CompactionReport,
-    old: &[Arc<SegmentReader>],
-    new: &[Segment],
-    (records_kept, records_dropped): (u64, u64),
-) {
-    report.segments_before += old.len();
-    report.segments_after += new.len();
-    report.bytes_before += old.iter().map(|segment| segment.size()).sum::<u64>();
-    report.bytes_after += new.iter().map(Segment::size).sum::<u64>();
-    report.records_kept += records_kept;
-    report.records_dropped += records_dropped;
+impl CleanedGroup<'_> {
+    pub(super) fn add_to(&self, report: &mut CompactionReport) {
+        report.segments_before += self.old.len();
+        report.segments_after += self.new.len();
+        report.bytes_before += self.old.iter().map(|segment| segment.size()).sum::<u64>();
+        report.bytes_after += self.new.iter().map(Segment::size).sum::<u64>();
+        report.records_kept += self.records_kept;
+        report.records_dropped += self.records_dropped;
+    }
 }

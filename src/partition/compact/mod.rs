@@ -2,7 +2,7 @@
 //!
 //! A round selects the cleanable range (`select`), captures its inputs (`plan`) and makes two passes. `map_pass` finds
 //! the latest offset of each dirty key. `copy_pass` rewrites the log up to the end of that map, applying
-//! `record_filter`, and replaces the old segments (`swap`).
+//! `record_filter`, and replaces the old segments (`segment_swap`).
 //!
 //! The work is split into bounded steps, and the caller can stop after any of them. Appends are only blocked during a
 //! swap: the writer lock is not held while segment data is read, written or synced. Readers see either the old segments
@@ -16,7 +16,7 @@
 //! - Truncation, reopening, closing, retention pins and config changes take priority. If they invalidate the plan
 //!   ([`CompactionPlan::is_valid`]), the round is abandoned and output that has not been swapped in is deleted.
 //! - Retriable failures are retried a limited number of times with increasing backoff. Other failures make the
-//!   partition uncleanable until it is reopened. [`Partition::compaction_error`] reports both.
+//!   partition uncleanable until it is reopened. [`crate::Partition::compaction_error`] reports both.
 
 mod copy_pass;
 mod grouping;
@@ -28,27 +28,35 @@ mod record_filter;
 mod report;
 mod segment_writer;
 mod select;
-mod swap;
 
 use std::cell::RefCell;
 use std::io;
 use std::path::PathBuf;
-use std::sync::atomic::Ordering;
+use std::sync::Arc;
 
-pub use report::{CompactionReport, CompactionStatus, CompactionStopReason};
-
-use super::offset_checkpoints::CheckpointKind;
-use super::{Inner, Partition};
+use super::flusher::Flusher;
+use super::handles::Handles;
+use super::health::{Health, Status};
+use super::high_watermark::HighWatermark;
+use super::partition_dir::PartitionDir;
+use super::pins::PinRegistry;
+use super::producer_state::ProducerState;
+use super::published::PublishedState;
+use super::settings::AtomicSettings;
+use super::writer::Writer;
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::config::CleanerConfig;
 use crate::error::{Error, ErrorKind, Result};
 use crate::random::Random;
+use crate::sync::{Mutex, MutexGuard};
 use crate::trace;
 use crate::types::Offset;
 
-use copy_pass::{CopyPass, CopyStatus};
+use copy_pass::{CleanedGroup, CopyPass, CopyStatus};
 use map_pass::{MapPass, MapStatus, RecordCounter};
 use plan::{CompactionPlan, Planner, TimestampCache};
+
+pub use report::{CompactionReport, CompactionStatus, CompactionStopReason};
 
 /// `compact_all` gives up after this many interrupted rounds.
 const MAX_INTERRUPTIONS: usize = 16;
@@ -57,9 +65,26 @@ const STEP_BYTES: u64 = 8 << 20;
 /// The partition becomes uncleanable after this many retriable failures in a row.
 const MAX_CONSECUTIVE_FAILURES: u32 = 10;
 
-/// Compaction state of one partition.
-#[derive(Debug)]
+/// Compacts one partition.
 pub(super) struct Cleaner {
+    /// The cleaner lock, held for the duration of each compaction step.
+    state: Mutex<CleanerState>,
+    /// Has its own lock, so that it can be read during a step.
+    failure: Mutex<Option<CleanerFailure>>,
+    writer: Arc<Mutex<Writer>>,
+    flusher: Arc<Flusher>,
+    dir: Arc<PartitionDir>,
+    settings: Arc<AtomicSettings>,
+    published: Arc<PublishedState>,
+    health: Arc<Health>,
+    high_watermark: Arc<HighWatermark>,
+    producers: Arc<Mutex<ProducerState>>,
+    pins: Arc<PinRegistry>,
+}
+
+/// The state guarded by the cleaner lock.
+#[derive(Debug)]
+pub(super) struct CleanerState {
     config: CleanerConfig,
     random: Random,
     round: Option<Round>,
@@ -74,7 +99,7 @@ pub(super) struct Cleaner {
 
 /// The most recent compaction failure.
 #[derive(Clone, Debug)]
-pub(super) struct CleanerFailure {
+struct CleanerFailure {
     error: Error,
     /// Number of consecutive failed attempts.
     attempts: u32,
@@ -113,19 +138,8 @@ enum StepResult {
     Finished(CompactionStopReason),
 }
 
-impl Round {
-    /// Returns whether the plan is still valid up to the end of the group being written.
-    fn is_valid(&self, inner: &Inner) -> bool {
-        let end = match &self.phase {
-            Phase::Copy(copy_pass) => copy_pass.group_end_offset(&self.plan),
-            Phase::Count(_) | Phase::Map(_) => Offset::ZERO,
-        };
-        self.plan.is_valid(inner, &inner.writer.lock(), end)
-    }
-}
-
-impl Cleaner {
-    pub(super) fn new(config: CleanerConfig) -> Self {
+impl CleanerState {
+    fn new(config: CleanerConfig) -> Self {
         let (random, timestamp_cache) = (Random::from_system(), RefCell::default());
         Self {
             config,
@@ -162,69 +176,54 @@ impl DirtyRatio {
     }
 }
 
-impl Partition {
-    /// Runs compaction for roughly `budget_bytes` of reads and writes.
-    ///
-    /// Continues the round in progress, or starts one if `min.cleanable.dirty.ratio` or `max.compaction.lag.ms` is
-    /// exceeded. Concurrent calls are serialized.
-    ///
-    /// The active segment is never compacted; use [`Partition::roll`] to seal it. Compaction also stops at the first
-    /// segment protected by an open transaction, a [`RetentionPin`](crate::partition::RetentionPin) or `min.compaction.lag.ms`.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`Error::Poisoned`], [`Error::Closed`] or [`Error::Forked`] if the partition is not writable.
-    ///
-    /// Other errors, such as [`Error::Io`] and [`Error::Corrupt`], are also reported by
-    /// [`Partition::compaction_error`]. After a retriable error, compaction pauses for an increasing multiple of
-    /// [`backoff`](crate::config::CleanerConfig::backoff). After any other error, or ten failures in a row, it is disabled
-    /// until the partition is reopened.
-    pub fn compact(&self, now: ClockReading, budget_bytes: u64) -> Result<CompactionStatus> {
-        self.inner.compact(now, budget_bytes, RoundTrigger::IfNeeded)
+impl Cleaner {
+    pub(super) fn new(
+        handles: &Handles,
+        writer: &Arc<Mutex<Writer>>,
+        flusher: &Arc<Flusher>,
+        config: CleanerConfig,
+    ) -> Self {
+        Self {
+            state: Mutex::new(CleanerState::new(config)),
+            failure: Mutex::new(None),
+            writer: Arc::clone(writer),
+            flusher: Arc::clone(flusher),
+            dir: Arc::clone(&handles.dir),
+            settings: Arc::clone(&handles.settings),
+            published: Arc::clone(&handles.published),
+            health: Arc::clone(&handles.health),
+            high_watermark: Arc::clone(&handles.high_watermark),
+            producers: Arc::clone(&handles.producers),
+            pins: Arc::clone(&handles.pins),
+        }
     }
 
-    /// Compacts everything that is currently cleanable, regardless of the dirty ratio.
-    ///
-    /// Finishes any round in progress first. Segments that are already clean are rewritten too, which removes expired
-    /// tombstones.
-    ///
-    /// ```
-    /// use taffrail::clock::{Clock, SystemClock};
-    /// use taffrail::config::CleanupPolicy;
-    /// use taffrail::{BatchBuilder, Partition, PartitionConfig, ReadOptions, Record};
-    /// # let directory = tempfile::tempdir()?;
-    /// # let path = directory.path().join("themes-0");
-    /// let partition = Partition::open(&path, PartitionConfig::new().cleanup_policy(CleanupPolicy::Compact))?;
-    /// for (user, theme) in [("ana", "dark"), ("bo", "light"), ("ana", "light")] {
-    ///     let mut batch = BatchBuilder::new();
-    ///     batch.push(&Record::new(theme).key(user))?;
-    ///     partition.append(&mut batch)?.wait()?;
-    /// }
-    /// partition.roll()?;
-    /// let report = partition.compact_all(SystemClock.now())?;
-    /// assert_eq!((report.records_kept, report.records_dropped), (2, 1));
-    /// let data = partition.read(partition.log_start_offset(), ReadOptions::default())?;
-    /// assert_eq!(data.records().next().and_then(|record| record.value_str()), Some("light"));
-    /// # partition.close()?;
-    /// # Ok::<(), Box<dyn std::error::Error>>(())
-    /// ```
-    ///
-    /// # Errors
-    ///
-    /// Returns [`Error::PolicyViolation`] if the cleanup policy does not include compaction. Otherwise fails like
-    /// [`Partition::compact`]. A full disk is reported as [`CompactionStopReason::DiskFull`] rather than as an error.
-    pub fn compact_all(&self, now: ClockReading) -> Result<CompactionReport> {
-        let inner = &*self.inner;
-        inner.check_writable()?;
-        if !inner.settings.is_compacted() {
+    /// Waits for the current step, and blocks compaction until the guard is dropped.
+    pub(super) fn pause(&self) -> MutexGuard<'_, CleanerState> {
+        self.state.lock()
+    }
+
+    pub(super) fn clear_failure(&self) {
+        *self.failure.lock() = None;
+    }
+
+    /// Implements [`crate::Partition::compact`].
+    pub(super) fn compact(&self, now: ClockReading, budget_bytes: u64) -> Result<CompactionStatus> {
+        self.compact_with(now, budget_bytes, RoundTrigger::IfNeeded)
+    }
+
+    /// Implements [`crate::Partition::compact_all`].
+    pub(super) fn compact_all(&self, now: ClockReading) -> Result<CompactionReport> {
+        self.health.check_writable()?;
+        if !self.settings.is_compacted() {
             return Err(Error::PolicyViolation("compact_all requires a cleanup policy that includes compact"));
         }
-        let mut total = inner.empty_compaction_report();
+        let mut total = self.empty_report();
         // A round that is already running may not cover segments sealed since it started.
-        let previous_round = inner.cleaner.lock().last_started_round;
+        let previous_round = self.state.lock().last_started_round;
         let mut interruptions = 0;
         loop {
-            let report = match inner.compact(now, STEP_BYTES, RoundTrigger::ForceAfter(previous_round))? {
+            let report = match self.compact_with(now, STEP_BYTES, RoundTrigger::ForceAfter(previous_round))? {
                 CompactionStatus::Idle => break,
                 CompactionStatus::InProgress { .. } => continue,
                 CompactionStatus::Finished(report) => *report,
@@ -240,7 +239,7 @@ impl Partition {
                 return Ok(total);
             }
         }
-        let stop_reason = if inner.settings.is_compacted() {
+        let stop_reason = if self.settings.is_compacted() {
             CompactionStopReason::Complete
         } else {
             CompactionStopReason::Interrupted
@@ -248,38 +247,30 @@ impl Partition {
         Ok(CompactionReport { stop_reason, ..total })
     }
 
-    /// Returns the most recent compaction error, if any.
-    ///
-    /// If its [kind](Error::kind) is [`ErrorKind::Retriable`], compaction is attempted up to ten times, and a
-    /// successful round clears the error. Otherwise compaction is disabled. [`Partition::reopen`] clears the error in
-    /// either case.
-    #[must_use]
-    pub fn compaction_error(&self) -> Option<Error> {
-        self.inner.cleaner_failure.lock().as_ref().map(|failure| failure.error.clone())
+    /// Implements [`crate::Partition::compaction_error`].
+    pub(super) fn compaction_error(&self) -> Option<Error> {
+        self.failure.lock().as_ref().map(|failure| failure.error.clone())
     }
 
-    /// Returns the dirty ratio, or `None` if the partition should not be compacted at `now`.
-    pub(crate) fn dirty_ratio(&self, now: ClockReading) -> Result<Option<DirtyRatio>> {
-        let inner = &*self.inner;
-        if !inner.settings.is_compacted() || inner.is_uncleanable() || !self.is_writable() {
+    /// Implements [`crate::Partition::dirty_ratio`].
+    pub(super) fn dirty_ratio(&self, now: ClockReading) -> Result<Option<DirtyRatio>> {
+        if !self.settings.is_compacted() || self.is_uncleanable() || self.health.status() != Status::Open {
             return Ok(None);
         }
-        let Some(mut cleaner) = inner.cleaner.try_lock() else { return Ok(None) };
-        if cleaner.retry_at.is_some_and(|retry_at| now.monotonic < retry_at) {
+        let Some(mut state) = self.state.try_lock() else { return Ok(None) };
+        if state.retry_at.is_some_and(|retry_at| now.monotonic < retry_at) {
             return Ok(None);
         }
-        let selected = inner.planner().select(inner, &cleaner.timestamp_cache, now.wall);
+        let selected = self.planner().select(&self.dir, &state.timestamp_cache, now.wall);
         // Compaction would hit the same error, so count it as a failure.
-        let selected = selected.inspect_err(|error| inner.record_cleaner_failure(&mut cleaner, now, error))?;
+        let selected = selected.inspect_err(|error| self.record_failure(&mut state, now, error))?;
         let selection = selected.filter(|selection| selection.needs_compaction);
         Ok(selection.map(|selection| {
             let (dirty_bytes, total_bytes) = selection.dirty_ratio();
             DirtyRatio { dirty_bytes, total_bytes }
         }))
     }
-}
 
-impl Inner {
     /// Runs one compaction step for a standalone partition, and returns the report if a round finished. Errors are
     /// recorded rather than returned.
     pub(super) fn compact_standalone(&self, now: ClockReading) -> Option<CompactionReport> {
@@ -287,107 +278,110 @@ impl Inner {
             return None;
         }
         // If compaction was disabled mid-round, run once more to abandon that round.
-        let is_in_progress = || self.cleaner.try_lock().is_some_and(|cleaner| cleaner.round.is_some());
+        let is_in_progress = || self.state.try_lock().is_some_and(|state| state.round.is_some());
         if !self.settings.is_compacted() && !is_in_progress() {
             return None;
         }
-        match self.compact(now, STEP_BYTES, RoundTrigger::IfNeeded) {
+        match self.compact_with(now, STEP_BYTES, RoundTrigger::IfNeeded) {
             Ok(CompactionStatus::Finished(report)) => Some(*report),
             Ok(CompactionStatus::Idle | CompactionStatus::InProgress { .. }) | Err(_) => None,
         }
     }
 
     fn is_uncleanable(&self) -> bool {
-        self.cleaner_failure.lock().as_ref().is_some_and(|failure| failure.is_permanent)
-    }
-
-    fn min_pinned_offset(&self) -> Option<Offset> {
-        self.pins.min_offset()
+        self.failure.lock().as_ref().is_some_and(|failure| failure.is_permanent)
     }
 
     fn planner(&self) -> Planner {
-        Planner::new(self, &self.writer.lock())
+        Planner::new(&self.writer.lock(), &self.published, &self.pins)
     }
 
-    fn empty_compaction_report(&self) -> CompactionReport {
-        let cleaned_offset = self.writer.lock().cleaned_offset.unwrap_or(self.published.view().log_start);
+    fn empty_report(&self) -> CompactionReport {
+        let cleaned_offset = self.writer.lock().metadata().cleaned_offset.unwrap_or(self.published.view().log_start);
         CompactionReport { cleaned_offset, ..CompactionReport::default() }
     }
 
-    /// Implements [`Partition::compact`], with `trigger` deciding whether to start a round.
-    fn compact(&self, now: ClockReading, budget_bytes: u64, trigger: RoundTrigger) -> Result<CompactionStatus> {
-        self.check_writable()?;
-        let mut cleaner = self.cleaner.lock();
-        self.check_writable()?;
-        if let Some(failure) = self.cleaner_failure.lock().as_ref().filter(|failure| failure.is_permanent) {
+    /// Compacts under the cleaner lock, with `trigger` deciding whether to start a round.
+    fn compact_with(&self, now: ClockReading, budget_bytes: u64, trigger: RoundTrigger) -> Result<CompactionStatus> {
+        self.health.check_writable()?;
+        let mut state = self.state.lock();
+        self.health.check_writable()?;
+        if let Some(failure) = self.failure.lock().as_ref().filter(|failure| failure.is_permanent) {
             return Err(failure.error.clone());
         }
-        let result = self.run_compaction(&mut cleaner, now, budget_bytes, trigger);
-        result.or_else(|error| self.handle_compaction_error(&mut cleaner, now, error))
+        let result = self.run_compaction(&mut state, now, budget_bytes, trigger);
+        result.or_else(|error| self.handle_error(&mut state, now, error))
     }
 
     fn run_compaction(
         &self,
-        cleaner: &mut Cleaner,
+        state: &mut CleanerState,
         now: ClockReading,
         budget_bytes: u64,
         trigger: RoundTrigger,
     ) -> Result<CompactionStatus> {
-        if cleaner.round.is_none() {
-            cleaner.round = self.begin_round(cleaner, now, trigger)?;
+        if state.round.is_none() {
+            state.round = self.begin_round(state, now, trigger)?;
         }
-        let Some(round) = &mut cleaner.round else { return Ok(CompactionStatus::Idle) };
+        let Some(round) = &mut state.round else { return Ok(CompactionStatus::Idle) };
         let mut processed_bytes = 0;
         while processed_bytes < budget_bytes.max(1) {
-            if !round.is_valid(self) {
-                return Ok(self.end_round(cleaner, CompactionStopReason::Interrupted));
+            if !self.is_round_valid(round) {
+                return Ok(self.end_round(state, CompactionStopReason::Interrupted));
             }
-            let step = self.step_round(round, &cleaner.config, &mut cleaner.random);
+            let step = self.step_round(round, &state.config, &mut state.random);
             // A concurrent truncation can remove or replace the bytes being read. That is not corruption.
-            let was_interrupted = step.is_err() && !round.is_valid(self);
+            let was_interrupted = step.is_err() && !self.is_round_valid(round);
             match if was_interrupted { Ok(StepResult::Finished(CompactionStopReason::Interrupted)) } else { step }? {
                 StepResult::InProgress { bytes } => processed_bytes += bytes.max(1),
-                StepResult::Finished(stop_reason) => return Ok(self.end_round(cleaner, stop_reason)),
+                StepResult::Finished(stop_reason) => return Ok(self.end_round(state, stop_reason)),
             }
         }
         Ok(CompactionStatus::InProgress { bytes: processed_bytes })
     }
 
-    fn end_round(&self, cleaner: &mut Cleaner, stop_reason: CompactionStopReason) -> CompactionStatus {
-        let Some(round) = cleaner.round.take() else { return CompactionStatus::Idle };
-        cleaner.reset();
-        if stop_reason == CompactionStopReason::Complete {
-            cleaner.last_completed_round = round.id;
-        }
-        if matches!(stop_reason, CompactionStopReason::Complete | CompactionStopReason::MapFull) {
-            *self.cleaner_failure.lock() = None;
-        }
-        CompactionStatus::Finished(Box::new(
-            self.log_compaction_report(CompactionReport { stop_reason, ..round.report }),
-        ))
+    /// Returns whether the plan is still valid up to the end of the group being written.
+    fn is_round_valid(&self, round: &Round) -> bool {
+        let end = match &round.phase {
+            Phase::Copy(copy_pass) => copy_pass.group_end_offset(&round.plan),
+            Phase::Count(_) | Phase::Map(_) => Offset::ZERO,
+        };
+        round.plan.is_valid(&self.writer.lock(), &self.pins, end)
     }
 
-    fn begin_round(&self, cleaner: &mut Cleaner, now: ClockReading, trigger: RoundTrigger) -> Result<Option<Round>> {
+    fn begin_round(&self, state: &mut CleanerState, now: ClockReading, trigger: RoundTrigger) -> Result<Option<Round>> {
         let is_forced = match trigger {
-            RoundTrigger::ForceAfter(previous_round) if cleaner.last_completed_round > previous_round => {
+            RoundTrigger::ForceAfter(previous_round) if state.last_completed_round > previous_round => {
                 return Ok(None);
             }
-            RoundTrigger::IfNeeded if cleaner.retry_at.is_some_and(|retry_at| now.monotonic < retry_at) => {
+            RoundTrigger::IfNeeded if state.retry_at.is_some_and(|retry_at| now.monotonic < retry_at) => {
                 return Ok(None);
             }
             RoundTrigger::ForceAfter(_) => true,
             RoundTrigger::IfNeeded => false,
         };
         let planner = self.planner();
-        let selected = planner.select(self, &cleaner.timestamp_cache, now.wall)?;
+        let selected = planner.select(&self.dir, &state.timestamp_cache, now.wall)?;
         let Some(selection) = selected.filter(|selection| selection.needs_compaction || is_forced) else {
             return Ok(None);
         };
-        let Some(plan) = planner.plan(self, selection, now.wall)? else { return Ok(None) };
-        cleaner.last_started_round += 1;
+        let Some(plan) = planner.plan(&self.producers, selection, now.wall)? else { return Ok(None) };
+        state.last_started_round += 1;
         let phase = Phase::Count(RecordCounter::new(&plan));
-        let report = CompactionReport { rounds: 1, ..self.empty_compaction_report() };
-        Ok(Some(Round { id: cleaner.last_started_round, plan, phase, report }))
+        let report = CompactionReport { rounds: 1, ..self.empty_report() };
+        Ok(Some(Round { id: state.last_started_round, plan, phase, report }))
+    }
+
+    fn end_round(&self, state: &mut CleanerState, stop_reason: CompactionStopReason) -> CompactionStatus {
+        let Some(round) = state.round.take() else { return CompactionStatus::Idle };
+        state.reset();
+        if stop_reason == CompactionStopReason::Complete {
+            state.last_completed_round = round.id;
+        }
+        if matches!(stop_reason, CompactionStopReason::Complete | CompactionStopReason::MapFull) {
+            *self.failure.lock() = None;
+        }
+        CompactionStatus::Finished(Box::new(self.log_report(CompactionReport { stop_reason, ..round.report })))
     }
 
     fn step_round(&self, round: &mut Round, config: &CleanerConfig, random: &mut Random) -> Result<StepResult> {
@@ -408,9 +402,9 @@ impl Inner {
                 MapStatus::Complete | MapStatus::Full => {
                     // The mapped records must be durable before the records they supersede are removed. So must their
                     // commit markers, which may be in the active segment.
-                    self.sync_sealed()?;
-                    if self.has_transactions.load(Ordering::Acquire) {
-                        self.flush()?;
+                    self.flusher.sync_sealed()?;
+                    if self.high_watermark.has_transactions() {
+                        self.flusher.flush()?;
                     }
                     report.keys = map_pass.map.key_count();
                     let end = map_pass.end;
@@ -418,11 +412,46 @@ impl Inner {
                     Ok(StepResult::InProgress { bytes: 0 })
                 }
             },
-            Phase::Copy(copy_pass) => match copy_pass.step(self, plan, io_buffer_size, report)? {
+            Phase::Copy(copy_pass) => match copy_pass.step(&self.dir, plan, io_buffer_size)? {
                 CopyStatus::InProgress { bytes } => Ok(StepResult::InProgress { bytes }),
-                CopyStatus::Interrupted => Ok(StepResult::Finished(CompactionStopReason::Interrupted)),
+                CopyStatus::GroupReady(group) => self.swap_group(plan, &group, report),
                 CopyStatus::Complete => self.checkpoint_cleaned_offset(plan, copy_pass.map_end, report),
             },
+        }
+    }
+
+    /// Swaps in a group's cleaned segments, unless the log has changed.
+    fn swap_group(
+        &self,
+        plan: &CompactionPlan,
+        group: &CleanedGroup<'_>,
+        report: &mut CompactionReport,
+    ) -> Result<StepResult> {
+        let CleanedGroup { old, end, .. } = *group;
+        let mut writer = self.writer.lock();
+        self.health.check_writable()?;
+        if !plan.is_valid(&writer, &self.pins, end) {
+            return Ok(StepResult::Finished(CompactionStopReason::Interrupted));
+        }
+        let view = self.published.view();
+        let index =
+            view.segments.iter().position(|segment| old.first().is_some_and(|first| Arc::ptr_eq(first, segment)));
+        let is_unchanged = |index: usize| {
+            let current = view.segments.get(index..index + old.len()).unwrap_or_default();
+            current.len() == old.len() && current.iter().zip(old).all(|(a, b)| Arc::ptr_eq(a, b))
+        };
+        match index {
+            Some(index) if is_unchanged(index) => {
+                writer.swap_segments(old, &group.new, &group.removed_markers)?;
+                drop(writer);
+                group.add_to(report);
+                Ok(StepResult::InProgress { bytes: 0 })
+            }
+            // The log start offset has moved past the whole group, so there is nothing to replace.
+            None if view.segments.first().is_some_and(|segment| segment.base_offset() >= end) => {
+                Ok(StepResult::InProgress { bytes: 0 })
+            }
+            _ => Ok(StepResult::Finished(CompactionStopReason::Interrupted)),
         }
     }
 
@@ -434,13 +463,12 @@ impl Inner {
         report: &mut CompactionReport,
     ) -> Result<StepResult> {
         let mut writer = self.writer.lock();
-        self.check_writable()?;
-        if !plan.is_valid(self, &writer, Offset::ZERO) {
+        self.health.check_writable()?;
+        if !plan.is_valid(&writer, &self.pins, Offset::ZERO) {
             return Ok(StepResult::Finished(CompactionStopReason::Interrupted));
         }
         let cleaned = end.max(plan.selection.first_dirty);
-        self.dir.stage_checkpoint(CheckpointKind::Cleaner, cleaned)?;
-        writer.cleaned_offset = Some(cleaned);
+        writer.set_cleaned_offset(cleaned)?;
         report.cleaned_offset = cleaned;
         let is_complete = end >= plan.selection.first_uncleanable;
         Ok(StepResult::Finished(if is_complete {
@@ -450,43 +478,38 @@ impl Inner {
         }))
     }
 
-    fn log_compaction_report(&self, report: CompactionReport) -> CompactionReport {
+    fn log_report(&self, report: CompactionReport) -> CompactionReport {
         trace::info(&self.dir.path, || format!("compaction finished: {report}"));
         report
     }
 
     /// Abandons the round. A full disk becomes a report; other errors are recorded and returned.
-    fn handle_compaction_error(
-        &self,
-        cleaner: &mut Cleaner,
-        now: ClockReading,
-        error: Error,
-    ) -> Result<CompactionStatus> {
-        let report = cleaner.round.take().map_or_else(|| self.empty_compaction_report(), |round| round.report);
-        cleaner.reset();
+    fn handle_error(&self, state: &mut CleanerState, now: ClockReading, error: Error) -> Result<CompactionStatus> {
+        let report = state.round.take().map_or_else(|| self.empty_report(), |round| round.report);
+        state.reset();
         if let Some(path) = disk_full_path(&error) {
-            cleaner.retry_at = Some(now.monotonic.after(cleaner.config.backoff));
+            state.retry_at = Some(now.monotonic.after(state.config.backoff));
             let report = CompactionReport { stop_reason: CompactionStopReason::DiskFull { path }, ..report };
-            return Ok(CompactionStatus::Finished(Box::new(self.log_compaction_report(report))));
+            return Ok(CompactionStatus::Finished(Box::new(self.log_report(report))));
         }
-        self.record_cleaner_failure(cleaner, now, &error);
+        self.record_failure(state, now, &error);
         Err(error)
     }
 
     /// Schedules a retry, or marks the partition as uncleanable.
-    fn record_cleaner_failure(&self, cleaner: &mut Cleaner, now: ClockReading, error: &Error) {
+    fn record_failure(&self, state: &mut CleanerState, now: ClockReading, error: &Error) {
         // These errors concern the whole partition, which reports them itself.
         if matches!(error, Error::Poisoned { .. } | Error::Closed { .. } | Error::Forked) {
             return;
         }
-        let mut failure = self.cleaner_failure.lock();
+        let mut failure = self.failure.lock();
         let attempts = failure.as_ref().map_or(0, |failure| failure.attempts) + 1;
         let is_permanent = error.kind() != ErrorKind::Retriable || attempts >= MAX_CONSECUTIVE_FAILURES;
         if is_permanent {
             trace::warn(&self.dir.path, || format!("compaction disabled until the partition is reopened: {error}"));
         } else {
-            let backoff = cleaner.config.backoff.saturating_mul(attempts);
-            cleaner.retry_at = Some(now.monotonic.after(backoff));
+            let backoff = state.config.backoff.saturating_mul(attempts);
+            state.retry_at = Some(now.monotonic.after(backoff));
             trace::warn(&self.dir.path, || format!("compaction failed, retrying in {backoff:?}: {error}"));
         }
         *failure = Some(CleanerFailure { error: error.clone(), attempts, is_permanent });

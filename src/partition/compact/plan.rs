@@ -5,15 +5,17 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use super::super::producer_state::LastRecord;
-use super::super::published::{LogOffsets, LogSegments};
-use super::super::{Inner, WriterState};
+use super::super::partition_dir::PartitionDir;
+use super::super::pins::PinRegistry;
+use super::super::producer_state::{LastRecord, ProducerState};
+use super::super::published::{LogOffsets, LogSegments, PublishedState};
+use super::super::writer::Writer;
 use super::record_filter::AbortedTransactions;
 use super::select::{self, CleanableRange, CleanerOffsets, CompactionPolicy, SegmentSize, SegmentTimestamps};
 use crate::config::PartitionConfig;
 use crate::error::Result;
 use crate::segment::{ReadBounds, SegmentConfig, SegmentReader};
-use crate::sync;
+use crate::sync::{self, Mutex};
 use crate::types::{LeaderEpoch, Offset, ProducerId, Timestamp};
 
 /// The inputs of a compaction round, fixed when it starts.
@@ -46,7 +48,6 @@ pub(super) struct Planner {
     offsets: LogOffsets,
     state: CleanerOffsets,
     config: PartitionConfig,
-    segment_config: SegmentConfig,
     rewind_count: u64,
 }
 
@@ -83,7 +84,7 @@ impl TimestampCache {
 
 /// Looks up segment timestamps through a [`TimestampCache`].
 struct TimestampLookup<'a> {
-    inner: &'a Inner,
+    dir: &'a PartitionDir,
     view: &'a LogSegments,
     cache: &'a RefCell<TimestampCache>,
     now: Timestamp,
@@ -99,7 +100,7 @@ impl SegmentTimestamps for TimestampLookup<'_> {
         if let Some(largest) = cached.largest {
             return Ok(largest);
         }
-        let largest = self.inner.largest_timestamp(self.view, index, self.cutoff, self.now)?;
+        let largest = self.view.largest_timestamp(self.dir, index, self.cutoff, self.now)?;
         // A value at or after the cutoff may come from the time index alone and be inexact, so it is not cached.
         cached.largest = Some(largest).filter(|largest| *largest < self.cutoff);
         Ok(largest)
@@ -122,23 +123,23 @@ impl SegmentTimestamps for TimestampLookup<'_> {
 }
 
 impl Planner {
-    pub(super) fn new(inner: &Inner, writer: &WriterState) -> Self {
+    pub(super) fn new(writer: &Writer, published: &PublishedState, pins: &PinRegistry) -> Self {
         // The offsets are loaded before the view, so its transaction indexes contain every abort below them.
-        let (view, offsets) = inner.published.load();
+        let (view, offsets) = published.load();
         let state = CleanerOffsets {
             log_start: view.log_start,
-            cleaned_offset: writer.cleaned_offset,
+            cleaned_offset: writer.metadata().cleaned_offset,
             last_stable: offsets.last_stable,
-            pinned: inner.min_pinned_offset(),
+            pinned: pins.min_offset(),
         };
-        let config = writer.config.clone();
-        Self { view, offsets, state, config, segment_config: writer.segment_config, rewind_count: writer.rewind_count }
+        let config = writer.config().clone();
+        Self { view, offsets, state, config, rewind_count: writer.rewind_count() }
     }
 
     /// Returns the cleanable range at `now`, or `None` if the cleanup policy does not compact.
     pub(super) fn select(
         &self,
-        inner: &Inner,
+        dir: &PartitionDir,
         cache: &RefCell<TimestampCache>,
         now: Timestamp,
     ) -> Result<Option<CleanableRange>> {
@@ -152,14 +153,14 @@ impl Planner {
         let min_lag_ms = i64::try_from(policy.min_lag.as_millis()).unwrap_or(i64::MAX);
         let cutoff = Timestamp(now.0.saturating_sub(min_lag_ms).saturating_add(1));
         cache.borrow_mut().prune();
-        let timestamps = TimestampLookup { inner, view: &self.view, cache, now, cutoff };
+        let timestamps = TimestampLookup { dir, view: &self.view, cache, now, cutoff };
         select::select(&segments, self.state, policy, now, &timestamps).map(Some)
     }
 
     /// Builds the plan for `selection`, or returns `None` if there is no data to compact.
     pub(super) fn plan(
         self,
-        inner: &Inner,
+        producers: &Mutex<ProducerState>,
         selection: CleanableRange,
         now: Timestamp,
     ) -> Result<Option<CompactionPlan>> {
@@ -190,11 +191,11 @@ impl Planner {
             min_lag: self.config.min_compaction_lag,
             delete_retention: self.config.delete_retention,
             epochs: self.view.epochs.clone(),
-            segment_config: self.segment_config,
+            segment_config: SegmentConfig::from(&self.config),
             now,
             delete_horizon: Timestamp(now.0.saturating_add(delete_retention_ms)),
             aborted: AbortedTransactions::new(entries),
-            producers: inner.active_producers(),
+            producers: producers.lock().last_records(),
         }))
     }
 }
@@ -204,13 +205,13 @@ impl CompactionPlan {
     ///
     /// A plan is invalidated by a truncation or reopen, a pin below `end`, or a config change that disables compaction
     /// or retains more data.
-    pub(super) fn is_valid(&self, inner: &Inner, writer: &WriterState, end: Offset) -> bool {
-        let config = &writer.config;
-        writer.rewind_count == self.rewind_count
+    pub(super) fn is_valid(&self, writer: &Writer, pins: &PinRegistry, end: Offset) -> bool {
+        let config = writer.config();
+        writer.rewind_count() == self.rewind_count
             && config.cleanup_policy.compacts()
             && config.min_compaction_lag <= self.min_lag
             && config.delete_retention <= self.delete_retention
-            && inner.min_pinned_offset().is_none_or(|pinned| pinned >= end)
+            && pins.min_offset().is_none_or(|pinned| pinned >= end)
     }
 
     /// Returns the bounds for validating the batches of a source segment.

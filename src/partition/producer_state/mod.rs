@@ -1,4 +1,4 @@
-//! Per-partition state of idempotent and transactional producers (KIP-98), like Kafka's `ProducerStateManager`.
+//! Per-partition state of idempotent and transactional producers (KIP-98).
 //!
 //! A batch is checked before the write and applied after it, so a failed write leaves the state unchanged. Recovery,
 //! truncation and follower appends apply batches without checking them.
@@ -11,7 +11,7 @@
 //! - While a transaction is open, its producer cannot append non-transactional batches or batches with a newer epoch.
 //!   This keeps the records of different transactions apart.
 //! - A transaction that the log coordinates needs a verification guard to start
-//!   ([`ProducerStateManager::set_verification_guard`], KIP-890). Its marker clears the guard, so a delayed batch
+//!   ([`ProducerState::set_verification_guard`], KIP-890). Its marker clears the guard, so a delayed batch
 //!   cannot follow the marker, even if the producer has expired.
 //! - A producer expires once both its last batch timestamp and the local time at which it was appended or loaded are
 //!   old enough. A producer with an open transaction never expires. Retention does not remove producers.
@@ -22,8 +22,11 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 
+use bytes::Bytes;
+
 use super::transactions::UnstableTransactions;
 use crate::error::{Error, Result};
+use crate::record::batches::Batches;
 use crate::record::control::{ControlRecord, EndTxnMarker, TransactionResult, TransactionVersion};
 use crate::record::header::BatchHeader;
 use crate::segment::AbortedTransaction;
@@ -31,7 +34,7 @@ use crate::types::{Offset, ProducerEpoch, ProducerId, Sequence, Timestamp};
 
 /// Tracks the producers and transactions of one partition.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct ProducerStateManager {
+pub(super) struct ProducerState {
     entries: BTreeMap<ProducerId, ProducerStateEntry>,
     transactions: UnstableTransactions,
     /// The epoch with which each verified producer may open a transaction.
@@ -106,7 +109,7 @@ pub(super) struct LastRecord {
     pub(super) last_data_offset: Option<Offset>,
 }
 
-impl ProducerStateManager {
+impl ProducerState {
     /// Fails if the producer has been fenced by a newer epoch.
     pub(super) fn check_epoch(&self, id: ProducerId, epoch: ProducerEpoch) -> Result<()> {
         match self.entries.get(&id) {
@@ -441,6 +444,19 @@ impl BatchMetadata {
         let first = Offset(self.last_offset.0.saturating_sub(self.offset_delta.into()));
         DuplicateBatch { offsets: first..self.last_offset.plus(1), timestamp: self.timestamp }
     }
+}
+
+/// Decompression limit for control batches, in case another implementation compressed one.
+const MAX_CONTROL_BATCH_BYTES: usize = 1 << 20;
+
+/// Returns the control record in `batch`, or `None` if there is none.
+pub(super) fn parse_control_record(header: &BatchHeader, batch: &[u8]) -> Option<ControlRecord> {
+    if !header.is_control() {
+        return None;
+    }
+    let mut batches = Batches::new(Bytes::copy_from_slice(batch));
+    batches.push(0, *header, MAX_CONTROL_BATCH_BYTES).ok()?;
+    batches.iter().next()?.control()
 }
 
 #[cfg(test)]

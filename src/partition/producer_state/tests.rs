@@ -9,7 +9,7 @@ const ID: ProducerId = ProducerId(7);
 /// Drives the producer state with batch headers, without storing records.
 #[derive(Default)]
 struct TestLog {
-    producers: ProducerStateManager,
+    producers: ProducerState,
     end: Offset,
     now: Timestamp,
 }
@@ -74,7 +74,8 @@ impl TestLog {
 
 fn is_out_of_order(result: &Result<Option<DuplicateBatch>>, expected_sequence: i32, found_sequence: i32) -> bool {
     let (expected_sequence, found_sequence) = (Sequence(expected_sequence), Sequence(found_sequence));
-    matches!(result, Err(Error::OutOfOrderSequence { producer_id: ID, expected, found }) if *expected == expected_sequence && *found == found_sequence)
+    matches!(result, Err(Error::OutOfOrderSequence { producer_id: ID, expected, found })
+        if *expected == expected_sequence && *found == found_sequence)
 }
 
 fn is_fenced(result: &Result<Option<DuplicateBatch>>, current_epoch: i16) -> bool {
@@ -311,8 +312,8 @@ fn commit_must_match_open_transaction() {
 /// A fenced producer's failed verification must not affect its successor.
 #[test]
 fn stale_epoch_cannot_clear_newer_guard() {
-    let mut producers = ProducerStateManager::default();
-    let can_open = |producers: &ProducerStateManager, epoch: i16| {
+    let mut producers = ProducerState::default();
+    let can_open = |producers: &ProducerState, epoch: i16| {
         producers.check_batch(&batch(epoch, 0, 1, true, 0), AppendOrigin::VerifiedClient).is_ok()
     };
     producers.set_verification_guard(ID, ProducerEpoch(4));

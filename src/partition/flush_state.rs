@@ -1,0 +1,153 @@
+//! Tracks how much of the log is synced and when the next flush is due. Performs no I/O.
+
+use std::fmt;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use super::published::PublishedState;
+use super::settings::AtomicSettings;
+use crate::clock::{Clock, MonotonicTime};
+use crate::segment::SegmentReader;
+use crate::sync::GroupCommit;
+use crate::types::Offset;
+
+/// The sync progress of a partition, accessible without the writer lock.
+pub(super) struct FlushState {
+    group_commit: GroupCommit,
+    /// The flush timer: monotonic time of the oldest unsynced append, in nanoseconds plus one. Zero if there is none.
+    unsynced_since: AtomicU64,
+    /// Notified when the flush timer starts.
+    listener: Option<Arc<dyn FlushListener>>,
+    dirty_flags: AtomicBool,
+    reopen_count: AtomicU64,
+    clock: Arc<dyn Clock>,
+    settings: Arc<AtomicSettings>,
+    published: Arc<PublishedState>,
+}
+
+/// Receives a notification when a partition needs a flush.
+pub(crate) trait FlushListener: Send + Sync + fmt::Debug {
+    /// Called on the first append after a sync. Runs under the writer lock, so it must not block or call into the
+    /// partition.
+    fn on_flush_needed(&self);
+}
+
+/// The files that one sync must cover.
+pub(super) struct PendingSync {
+    pub(super) end: Offset,
+    /// The group commit generation. A truncation or reopen starts a new one, which invalidates this sync.
+    pub(super) generation: u64,
+    pub(super) sealed: Vec<Arc<SegmentReader>>,
+    /// Producer snapshots, which spare recovery from replaying the log before them.
+    pub(super) snapshots: Vec<Offset>,
+    /// The active segment. Appends made during this sync are left to the next one.
+    pub(super) active: Option<Arc<SegmentReader>>,
+    /// Set if the directory needs a sync. The value changes whenever a segment is created or deleted.
+    pub(super) directory_version: Option<(Offset, u64)>,
+}
+
+impl FlushState {
+    pub(super) fn new(
+        synced_offset: Offset,
+        listener: Option<Arc<dyn FlushListener>>,
+        clock: &Arc<dyn Clock>,
+        settings: &Arc<AtomicSettings>,
+        published: &Arc<PublishedState>,
+    ) -> Self {
+        Self {
+            group_commit: GroupCommit::new(synced_offset.0),
+            unsynced_since: AtomicU64::new(0),
+            listener,
+            dirty_flags: AtomicBool::new(false),
+            reopen_count: AtomicU64::new(0),
+            clock: Arc::clone(clock),
+            settings: Arc::clone(settings),
+            published: Arc::clone(published),
+        }
+    }
+
+    pub(super) fn group_commit(&self) -> &GroupCommit {
+        &self.group_commit
+    }
+
+    /// Returns the group commit generation, which changes on truncation and reopen.
+    pub(super) fn generation(&self) -> u64 {
+        self.group_commit.generation()
+    }
+
+    pub(super) fn synced_offset(&self) -> Offset {
+        Offset(self.group_commit.synced_offset())
+    }
+
+    /// Returns the synced offset, capped at the log end offset.
+    pub(super) fn recovery_point(&self) -> Offset {
+        self.synced_offset().min(self.published.log_end())
+    }
+
+    /// Records that everything below `end` was synced outside the group commit.
+    pub(super) fn mark_synced(&self, end: Offset) {
+        self.group_commit.mark_synced(end.0);
+    }
+
+    /// Returns when the flush interval expires for the oldest unsynced append, or `None` if no sync is needed.
+    pub(super) fn flush_deadline(&self) -> Option<MonotonicTime> {
+        let since = self.unsynced_since.load(Ordering::Acquire);
+        let since = MonotonicTime(since.checked_sub(1)?);
+        Some(since.after(self.settings.flush_interval()))
+    }
+
+    /// Starts the flush timer after an append, unless it is already running.
+    pub(super) fn start_timer(&self) {
+        if self.unsynced_since.load(Ordering::Relaxed) == 0 {
+            self.set_timer();
+            if let Some(listener) = &self.listener {
+                listener.on_flush_needed();
+            }
+        }
+    }
+
+    /// Restarts the flush timer if it is running, so that a failed flush is not retried immediately.
+    pub(super) fn restart_timer(&self) {
+        if self.unsynced_since.load(Ordering::Relaxed) > 0 {
+            self.set_timer();
+        }
+    }
+
+    fn set_timer(&self) {
+        self.unsynced_since.store(self.clock.monotonic().0.saturating_add(1), Ordering::Release);
+    }
+
+    pub(super) fn clear_timer(&self) {
+        self.unsynced_since.store(0, Ordering::Release);
+    }
+
+    /// Returns whether the partition flags have a change that must be persisted before a sync completes.
+    pub(super) fn has_dirty_flags(&self) -> bool {
+        self.dirty_flags.load(Ordering::Acquire)
+    }
+
+    pub(super) fn set_dirty_flags(&self, dirty: bool) {
+        self.dirty_flags.store(dirty, Ordering::Release);
+    }
+
+    /// Starts a new generation for a log truncated to `new_end`.
+    pub(super) fn truncate(&self, new_end: Offset) {
+        self.group_commit.reset(self.synced_offset().min(new_end).0, new_end.0);
+        self.clear_timer();
+    }
+
+    /// Starts a new generation for a recovered log. Earlier appends stay valid only if they were already synced.
+    pub(super) fn reset(&self, synced_offset: Offset, log_end: Offset) {
+        self.clear_timer();
+        self.group_commit.reset(synced_offset.0, self.synced_offset().min(log_end).0);
+    }
+
+    /// Counts a reopen, once the recovered log has been published.
+    pub(super) fn record_reopen(&self) {
+        self.reopen_count.fetch_add(1, Ordering::AcqRel);
+    }
+
+    pub(super) fn reopen_count(&self) -> u64 {
+        self.reopen_count.load(Ordering::Acquire)
+    }
+}

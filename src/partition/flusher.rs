@@ -1,0 +1,195 @@
+//! Syncs the log without blocking appends.
+//!
+//! A sync extends the zero-filled preallocation under the writer lock, then releases the lock and syncs the segments
+//! and, if needed, the directory. The high watermark advances afterwards. The recovery point never passes the synced
+//! offset.
+
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use super::flush_state::{FlushState, PendingSync};
+use super::handles::Handles;
+use super::health::Health;
+use super::high_watermark::HighWatermark;
+use super::partition_dir::PartitionDir;
+use super::published::PublishedState;
+use super::settings::AtomicSettings;
+use super::snapshot_files;
+use super::writer::Writer;
+use crate::error::{Error, Result};
+use crate::sync::Mutex;
+use crate::trace;
+use crate::types::Offset;
+
+/// Runs syncs on the calling thread, which must not hold the writer lock.
+pub(super) struct Flusher {
+    state: Arc<FlushState>,
+    sync_count: AtomicU64,
+    writer: Arc<Mutex<Writer>>,
+    dir: Arc<PartitionDir>,
+    settings: Arc<AtomicSettings>,
+    published: Arc<PublishedState>,
+    health: Arc<Health>,
+    high_watermark: Arc<HighWatermark>,
+}
+
+impl Flusher {
+    pub(super) fn new(handles: &Handles, writer: &Arc<Mutex<Writer>>) -> Self {
+        Self {
+            state: Arc::clone(&handles.flush),
+            sync_count: AtomicU64::new(0),
+            writer: Arc::clone(writer),
+            dir: Arc::clone(&handles.dir),
+            settings: Arc::clone(&handles.settings),
+            published: Arc::clone(&handles.published),
+            health: Arc::clone(&handles.health),
+            high_watermark: Arc::clone(&handles.high_watermark),
+        }
+    }
+
+    pub(super) fn state(&self) -> &FlushState {
+        &self.state
+    }
+
+    pub(super) fn sync_count(&self) -> u64 {
+        self.sync_count.load(Ordering::Relaxed)
+    }
+
+    /// Returns whether some records are not durable until the next sync.
+    pub(super) fn needs_flush(&self) -> bool {
+        self.settings.requires_sync() && self.state.synced_offset() < self.published.log_end()
+    }
+
+    /// Returns the outcome of an append that ended at `end` in `generation`, or `None` if it still needs a sync.
+    pub(super) fn poll_durable(&self, end: Offset, generation: u64) -> Option<Result<()>> {
+        if !self.settings.requires_sync() {
+            return Some(Ok(()));
+        }
+        // Check the health before the synced offset, so that records synced by a concurrent close are reported as
+        // durable.
+        let readable = self.health.check_readable();
+        match self.state.group_commit().try_result(end.0, generation) {
+            Some(Ok(())) => Some(Ok(())),
+            other => readable.err().map(Err).or(other),
+        }
+    }
+
+    /// Syncs up to `offset`, which was observed in the given group commit generation.
+    pub(super) fn sync_to(&self, offset: Offset, generation: u64) -> Result<()> {
+        if self.state.has_dirty_flags() {
+            self.flush_flags_before_sync()?;
+        }
+        let publish = |end| {
+            self.on_synced(Offset(end));
+            self.published.changed().notify();
+        };
+        self.state.group_commit().sync_to(offset.0, generation, || self.run_sync(), publish, || self.writer.lock())
+    }
+
+    /// Persists deferred flags ahead of the sync, so that a full disk does not poison the partition.
+    fn flush_flags_before_sync(&self) -> Result<()> {
+        let writer = self.writer.lock();
+        if self.health.check_writable().is_err() {
+            return Ok(()); // a close may have synced the offset; the group commit decides
+        }
+        writer.flush_flags().map_err(|error| {
+            if !is_disk_full(&error) {
+                return self.health.poison(error);
+            }
+            self.state.restart_timer();
+            error
+        })
+    }
+
+    /// Syncs everything appended before this call that is not truncated in the meantime. Later appends are not waited
+    /// for, so concurrent writers cannot starve it.
+    pub(super) fn flush(&self) -> Result<()> {
+        let (mut target, mut generation, mut reopens) = self.flush_target();
+        loop {
+            match self.sync_to(target, generation) {
+                Err(Error::LogChanged { .. } | Error::LogEndOffsetMismatch { .. }) => {}
+                result => return result,
+            }
+            let _truncation_guard = self.writer.lock();
+            let (end, current_generation, current_reopens) = self.flush_target();
+            let retained_end =
+                self.state.group_commit().retained_since(generation).filter(|_| reopens == current_reopens);
+            // After a reopen it is unknown which records predate this call, so sync all of them.
+            target = retained_end.map_or(end, |retained_end| target.min(Offset(retained_end)).min(end));
+            (generation, reopens) = (current_generation, current_reopens);
+        }
+    }
+
+    /// Returns the log end offset, its group commit generation (or an earlier one), and the number of reopens.
+    fn flush_target(&self) -> (Offset, u64, u64) {
+        loop {
+            let reopens = self.state.reopen_count();
+            let generation = self.state.generation();
+            let end = self.published.log_end();
+            if self.state.generation() == generation {
+                return (end, generation, reopens);
+            }
+        }
+    }
+
+    /// Publishes a completed sync. The group commit cannot be reset while this runs.
+    fn on_synced(&self, end: Offset) {
+        if self.settings.requires_sync() {
+            self.high_watermark.mark_durable(end);
+        }
+    }
+
+    /// Syncs everything written so far and returns the synced offset.
+    fn run_sync(&self) -> Result<u64> {
+        let mut pending = {
+            let mut writer = self.writer.lock();
+            self.health.check_writable()?;
+            writer.prepare_sync()?
+        };
+        self.sync_pending(&mut pending)?;
+        self.sync_count.fetch_add(1, Ordering::Relaxed);
+        if !pending.sealed.is_empty() || !pending.snapshots.is_empty() || pending.directory_version.is_some() {
+            self.writer.lock().complete_sync(&pending);
+        }
+        Ok(pending.end.0)
+    }
+
+    /// Syncs the unsynced sealed segments outside the writer lock and advances the recovery point. Returns the number
+    /// of segments synced.
+    pub(super) fn sync_sealed(&self) -> Result<usize> {
+        let mut pending = {
+            let writer = self.writer.lock();
+            self.health.check_writable()?;
+            writer.prepare_sealed_sync()?
+        };
+        self.sync_pending(&mut pending)?;
+        let mut writer = self.writer.lock();
+        if writer.complete_sync(&pending) && !pending.sealed.is_empty() {
+            self.state.mark_synced(pending.end);
+        }
+        Ok(pending.sealed.len())
+    }
+
+    fn sync_pending(&self, pending: &mut PendingSync) -> Result<()> {
+        pending.snapshots.retain(|offset| {
+            let result = snapshot_files::sync(&self.dir, *offset);
+            if let Err(error) = &result {
+                trace::warn(&self.dir.path, || format!("failed to sync producer snapshot: {error}"));
+            }
+            result.is_ok()
+        });
+        for segment in pending.sealed.iter().chain(&pending.active) {
+            segment.sync().map_err(|error| self.health.poison(error))?;
+        }
+        if pending.directory_version.is_some() {
+            self.dir.sync_directory().map_err(|error| self.health.poison(error))?;
+        }
+        Ok(())
+    }
+}
+
+fn is_disk_full(error: &Error) -> bool {
+    let is_out_of_space = |kind| matches!(kind, io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded);
+    matches!(error, Error::Io { source, .. } if is_out_of_space(source.kind()))
+}

@@ -1,0 +1,51 @@
+//! Creates the components that work without the writer lock.
+
+use std::sync::Arc;
+
+use super::flush_state::{FlushListener, FlushState};
+use super::health::Health;
+use super::high_watermark::HighWatermark;
+use super::partition_dir::PartitionDir;
+use super::pending_deletes::PendingDeletes;
+use super::pins::PinRegistry;
+use super::producer_state::ProducerState;
+use super::published::PublishedState;
+use super::settings::AtomicSettings;
+use crate::clock::Clock;
+use crate::config::PartitionConfig;
+use crate::sync::Mutex;
+use crate::types::Offset;
+
+/// The argument of the other components' constructors. Each clones only the handles that it needs.
+pub(super) struct Handles {
+    pub(super) dir: Arc<PartitionDir>,
+    pub(super) clock: Arc<dyn Clock>,
+    pub(super) settings: Arc<AtomicSettings>,
+    pub(super) published: Arc<PublishedState>,
+    pub(super) health: Arc<Health>,
+    pub(super) flush: Arc<FlushState>,
+    pub(super) high_watermark: Arc<HighWatermark>,
+    pub(super) producers: Arc<Mutex<ProducerState>>,
+    pub(super) pins: Arc<PinRegistry>,
+    pub(super) pending_deletes: Arc<PendingDeletes>,
+}
+
+impl Handles {
+    pub(super) fn new(
+        dir: PartitionDir,
+        clock: Arc<dyn Clock>,
+        config: &PartitionConfig,
+        published: PublishedState,
+        producers: ProducerState,
+        synced_offset: Offset,
+        listener: Option<Arc<dyn FlushListener>>,
+    ) -> Self {
+        let (dir, published, producers) = (Arc::new(dir), Arc::new(published), Arc::new(Mutex::new(producers)));
+        let settings = Arc::new(AtomicSettings::new(config));
+        let flush = Arc::new(FlushState::new(synced_offset, listener, &clock, &settings, &published));
+        let health = Arc::new(Health::new(&dir, &published, &flush));
+        let high_watermark = Arc::new(HighWatermark::new(config.high_watermark_mode, &published, &producers));
+        let (pins, pending_deletes) = (Arc::new(PinRegistry::new()), Arc::new(PendingDeletes::new()));
+        Self { dir, clock, settings, published, health, flush, high_watermark, producers, pins, pending_deletes }
+    }
+}

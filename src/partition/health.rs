@@ -1,0 +1,142 @@
+//! Tracks whether a partition is open, poisoned or closed.
+//!
+//! After a failed fsync the state of the disk is unknown, so the partition is poisoned. Reads below the high watermark
+//! continue, but writers and waiters get an error until a reopen has recovered it. A marker file forces the same
+//! recovery in the next process.
+
+use std::sync::atomic::{AtomicU8, Ordering};
+use std::sync::{Arc, OnceLock};
+
+use super::flush_state::FlushState;
+use super::partition_dir::PartitionDir;
+use super::published::PublishedState;
+use crate::error::{CloseReason, Error, Result};
+use crate::sync::Mutex;
+use crate::trace;
+
+/// The status of a partition. Changing it wakes blocked readers and sync waiters.
+pub(super) struct Health {
+    status: AtomicU8,
+    /// Set before the status becomes `Closed`.
+    close_reason: OnceLock<CloseReason>,
+    poison_cause: Mutex<Option<Arc<Error>>>,
+    dir: Arc<PartitionDir>,
+    published: Arc<PublishedState>,
+    flush: Arc<FlushState>,
+}
+
+/// Determines which operations a partition accepts.
+#[repr(u8)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Status {
+    Open = 0,
+    /// A write or sync failed. Reads continue, but writes fail until the partition is reopened.
+    Poisoned = 1,
+    Closed = 2,
+}
+
+impl Health {
+    pub(super) fn new(dir: &Arc<PartitionDir>, published: &Arc<PublishedState>, flush: &Arc<FlushState>) -> Self {
+        Self {
+            status: AtomicU8::new(Status::Open as u8),
+            close_reason: OnceLock::new(),
+            poison_cause: Mutex::new(None),
+            dir: Arc::clone(dir),
+            published: Arc::clone(published),
+            flush: Arc::clone(flush),
+        }
+    }
+
+    pub(super) fn status(&self) -> Status {
+        match self.status.load(Ordering::Acquire) {
+            0 => Status::Open,
+            1 => Status::Poisoned,
+            _ => Status::Closed,
+        }
+    }
+
+    fn set_status(&self, status: Status) {
+        self.status.store(status as u8, Ordering::Release);
+        self.published.changed().notify();
+    }
+
+    /// Fails if the partition is closed or the process has forked.
+    pub(super) fn check_readable(&self) -> Result<()> {
+        if self.dir.storage.is_forked() {
+            return Err(Error::Forked);
+        }
+        match self.status() {
+            Status::Closed => Err(self.closed_error()),
+            Status::Open | Status::Poisoned => Ok(()),
+        }
+    }
+
+    /// Fails if the partition is closed or poisoned, or the process has forked.
+    pub(super) fn check_writable(&self) -> Result<()> {
+        self.check_readable()?;
+        self.check_open()
+    }
+
+    /// Fails if the partition is closed or poisoned. Sufficient for a recheck after acquiring the writer lock.
+    pub(super) fn check_open(&self) -> Result<()> {
+        match self.status() {
+            Status::Open => Ok(()),
+            Status::Poisoned => Err(self.poisoned_error()),
+            Status::Closed => Err(self.closed_error()),
+        }
+    }
+
+    /// Poisons the partition because its state on disk is unknown. Returns the error for the caller.
+    pub(super) fn poison(&self, cause: Error) -> Error {
+        let cause = match cause {
+            Error::Poisoned { cause, .. } => cause,
+            other => Arc::new(other),
+        };
+        let cause = Arc::clone(self.poison_cause.lock().get_or_insert(cause));
+        trace::warn(&self.dir.path, || format!("partition poisoned, rejecting writes until it is reopened: {cause}"));
+        let error = Error::Poisoned { path: self.dir.path.clone(), cause };
+        self.flush.group_commit().fail(&error);
+        if self.status() == Status::Open {
+            self.set_status(Status::Poisoned);
+        }
+        self.dir.mark_failed_sync();
+        self.published.changed().notify();
+        error
+    }
+
+    fn closed_error(&self) -> Error {
+        Error::closed(&self.dir.path, self.close_reason.get().copied().unwrap_or(CloseReason::PartitionClosed))
+    }
+
+    fn poisoned_error(&self) -> Error {
+        let cause = self
+            .poison_cause
+            .lock()
+            .clone()
+            .unwrap_or_else(|| Arc::new(Error::Internal("the cause was cleared by a concurrent reopen")));
+        Error::Poisoned { path: self.dir.path.clone(), cause }
+    }
+
+    /// Poisons the partition like [`Self::poison`], but replaces any earlier cause.
+    pub(super) fn poison_again(&self, cause: Error) -> Error {
+        *self.poison_cause.lock() = None;
+        self.poison(cause)
+    }
+
+    /// Returns the first error since the last reopen, if the partition is poisoned.
+    pub(super) fn poison_cause(&self) -> Option<Arc<Error>> {
+        let cause = self.poison_cause.lock().clone();
+        cause.filter(|_| self.status() == Status::Poisoned)
+    }
+
+    pub(super) fn mark_recovered(&self) {
+        *self.poison_cause.lock() = None;
+        self.set_status(Status::Open);
+    }
+
+    pub(super) fn mark_closed(&self, reason: CloseReason) {
+        self.close_reason.get_or_init(|| reason);
+        self.set_status(Status::Closed);
+        self.flush.group_commit().fail(&self.closed_error());
+    }
+}

@@ -1,0 +1,364 @@
+//! Creates, syncs, truncates, replaces and deletes segment files, like Kafka's `LocalLog`.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::flush_state::PendingSync;
+use super::handles::Handles;
+use super::health::Health;
+use super::partition_dir::{PartitionDir, parse_base_offset};
+use super::pending_deletes::PendingDeletes;
+use super::published::{LogSegments, PublishedState};
+use super::segment_swap;
+use crate::clock::{Clock, MonotonicTime};
+use crate::config::PartitionConfig;
+use crate::error::{Error, Result};
+use crate::mutants;
+use crate::record::header::BatchHeader;
+use crate::segment::{AbortedTransaction, RollParams, Segment, SegmentConfig, SegmentReader};
+use crate::trace;
+use crate::types::{Offset, Timestamp};
+
+/// Size of the zero-filled preallocation at the end of the active segment, if the partition requires syncs.
+const PREALLOCATION_BYTES: u64 = 512 << 10;
+
+/// A sync extends the preallocation once less than this remains.
+const MIN_PREALLOCATION_BYTES: u64 = PREALLOCATION_BYTES / 2;
+
+/// The write side of a partition's segments. Guarded by the writer lock.
+pub(super) struct LocalLog {
+    files: SegmentFiles,
+    segment_config: SegmentConfig,
+    /// Segments below the log start offset whose rename to `.deleted` must be retried.
+    failed_deletes: Vec<Arc<SegmentReader>>,
+    /// Makes the `.<n>.deleted` file names unique.
+    delete_sequence: u64,
+    /// The log end offset that maintenance last saw, and the time it first saw that value.
+    last_activity: (Offset, MonotonicTime),
+    index_unloaded: bool,
+    dir: Arc<PartitionDir>,
+    clock: Arc<dyn Clock>,
+    published: Arc<PublishedState>,
+    health: Arc<Health>,
+    pending_deletes: Arc<PendingDeletes>,
+}
+
+/// The files that may have unsynced changes.
+pub(super) struct SegmentFiles {
+    pub(super) active: Segment,
+    /// Sealed segments whose bytes may not all be synced.
+    pub(super) unsynced: Vec<Arc<SegmentReader>>,
+    /// Whether a file has been created, renamed or removed since the last directory sync.
+    pub(super) directory_dirty: bool,
+}
+
+impl LocalLog {
+    pub(super) fn new(handles: &Handles, files: SegmentFiles, config: &PartitionConfig, now: MonotonicTime) -> Self {
+        Self {
+            files,
+            segment_config: SegmentConfig::from(config),
+            failed_deletes: Vec::new(),
+            delete_sequence: 0,
+            last_activity: (handles.published.log_end(), now),
+            index_unloaded: false,
+            dir: Arc::clone(&handles.dir),
+            clock: Arc::clone(&handles.clock),
+            published: Arc::clone(&handles.published),
+            health: Arc::clone(&handles.health),
+            pending_deletes: Arc::clone(&handles.pending_deletes),
+        }
+    }
+
+    /// Replaces the files with the result of recovery.
+    pub(super) fn reload(&mut self, files: SegmentFiles) {
+        self.files = files;
+        self.failed_deletes.clear(); // recovery has removed them
+        self.index_unloaded = false;
+    }
+
+    pub(super) fn set_config(&mut self, config: &PartitionConfig) {
+        self.segment_config = SegmentConfig::from(config);
+        for segment in &self.published.view().segments {
+            segment.set_max_decompressed_bytes(config.max_decompressed_bytes);
+        }
+    }
+
+    pub(super) fn active(&self) -> &Arc<SegmentReader> {
+        self.files.active.reader()
+    }
+
+    pub(super) fn active_mut(&mut self) -> &mut Segment {
+        &mut self.files.active
+    }
+
+    /// Writes batches to the active segment. On failure, removes the transaction index entry `indexed`, which was
+    /// written ahead of them.
+    pub(super) fn append(
+        &mut self,
+        bytes: &[u8],
+        headers: &[BatchHeader],
+        indexed: Option<AbortedTransaction>,
+    ) -> Result<()> {
+        if let Err(error) = self.files.active.append(bytes, headers) {
+            if indexed.is_some() {
+                self.files.active.remove_last_txn_entry().map_err(|error| self.health.poison(error))?;
+            }
+            return Err(if matches!(error, Error::Poisoned { .. }) { self.health.poison(error) } else { error });
+        }
+        self.index_unloaded = false;
+        Ok(())
+    }
+
+    /// Returns whether the active segment cannot accept the batches.
+    pub(super) fn needs_roll(
+        &mut self,
+        base: Offset,
+        bytes: u64,
+        headers: &[BatchHeader],
+        max_age: Option<Duration>,
+    ) -> bool {
+        let Some(last) = headers.last() else { return false };
+        let max_timestamp = headers.iter().filter_map(BatchHeader::max_timestamp).max();
+        let roll_params = RollParams { bytes, max_timestamp, last_offset: last.last_offset() };
+        // The wall clock is only needed if the segment's first batch has no timestamp.
+        let needs_wall_clock = max_age.is_some() && self.files.active.first_timestamp().is_none();
+        let now = if needs_wall_clock { self.clock.wall() } else { Timestamp::default() };
+        // A failed append may have left an empty segment whose base offset is after this batch.
+        let starts_after_batch = self.files.active.base_offset() > base;
+        starts_after_batch || self.files.active.roll_reason(&roll_params, max_age, now).is_some()
+    }
+
+    /// Starts and publishes a new active segment. The previous one must have been sealed, or deleted if it was empty.
+    pub(super) fn start_segment(&mut self, base: Offset, requires_sync: bool) -> Result<()> {
+        let is_empty = self.files.active.reader().size() == 0;
+        let dir = &self.dir;
+        let created = self.clock.wall();
+        let next = Segment::create(&dir.storage, &dir.path, base, &self.segment_config, created);
+        // If the empty segment was deleted, no segment is left to append to.
+        let next = next.map_err(|error| if is_empty { self.health.poison(error) } else { error })?;
+        self.files.directory_dirty = true;
+        if requires_sync {
+            if !mutants::is_enabled(mutants::SKIPPED_DIRECTORY_SYNC) {
+                dir.sync_directory().map_err(|error| self.health.poison(error))?;
+            }
+            self.files.directory_dirty = false;
+        }
+        let reader = Arc::clone(next.reader());
+        self.files.active = next;
+        self.index_unloaded = false;
+        self.published.update_view(|view| view.segments.push(reader));
+        trace::info(&dir.path, || format!("rolled new segment at offset {base}"));
+        Ok(())
+    }
+
+    /// Deletes the empty active segment so that one with a different base offset can replace it.
+    pub(super) fn delete_empty_active(&mut self) -> Result<()> {
+        let empty = Arc::clone(self.files.active.reader());
+        self.mark_segments_deleted(std::slice::from_ref(&empty))?;
+        self.published.update_view(|view| view.segments.retain(|segment| !Arc::ptr_eq(segment, &empty)));
+        Ok(())
+    }
+
+    pub(super) fn unload_index_if_idle(&mut self, now: MonotonicTime, timeout: Duration) -> Result<bool> {
+        let end = self.published.log_end();
+        if self.last_activity.0 != end {
+            self.last_activity = (end, now);
+        }
+        if self.index_unloaded || now.since(self.last_activity.1) < timeout {
+            return Ok(false);
+        }
+        self.files.active.release_index_memory()?;
+        self.index_unloaded = true;
+        Ok(true)
+    }
+
+    /// Extends the zero-filled preallocation of the active segment if little of it remains.
+    pub(super) fn preallocate(&mut self) -> Result<()> {
+        // Preallocation is only an optimization. A full disk must not fail the sync of existing records.
+        let result = self.files.active.preallocate(MIN_PREALLOCATION_BYTES, PREALLOCATION_BYTES);
+        if let Err(error @ Error::Poisoned { .. }) = result {
+            return Err(self.health.poison(error));
+        }
+        Ok(())
+    }
+
+    /// Leaves the sync of the active segment, which has just been sealed, to a later flush.
+    pub(super) fn defer_active_sync(&mut self) {
+        self.files.unsynced.push(Arc::clone(self.files.active.reader()));
+    }
+
+    pub(super) fn unsynced_sealed(&self) -> &[Arc<SegmentReader>] {
+        &self.files.unsynced
+    }
+
+    pub(super) fn sync_sealed(&mut self) -> Result<()> {
+        self.files.unsynced.drain(..).try_for_each(|segment| segment.sync())
+    }
+
+    pub(super) fn sync_segments(&mut self) -> Result<()> {
+        self.sync_sealed()?;
+        self.active().sync()
+    }
+
+    /// Returns a value that changes whenever a segment is created or deleted, or `None` if the directory is synced.
+    pub(super) fn unsynced_directory_version(&self) -> Option<(Offset, u64)> {
+        self.files.directory_dirty.then(|| (self.files.active.base_offset(), self.delete_sequence))
+    }
+
+    pub(super) fn mark_directory_synced(&mut self) {
+        self.files.directory_dirty = false;
+    }
+
+    /// Marks the sealed segments in `pending` as synced, and the directory too unless it has changed since.
+    pub(super) fn mark_synced(&mut self, pending: &PendingSync) {
+        self.remove_from_unsynced(&pending.sealed);
+        if pending.directory_version == self.unsynced_directory_version() {
+            self.mark_directory_synced();
+        }
+    }
+
+    fn remove_from_unsynced(&mut self, segments: &[Arc<SegmentReader>]) {
+        self.files.unsynced.retain(|segment| !segments.iter().any(|other| Arc::ptr_eq(segment, other)));
+    }
+
+    /// Deletes segments that are no longer in the published view. Their deletion has already taken effect, so a failed
+    /// rename is retried later rather than returned.
+    pub(super) fn delete_segments(&mut self, deleted: Vec<Arc<SegmentReader>>) {
+        self.remove_from_unsynced(&deleted);
+        for segment in deleted {
+            if let Err(error) = self.mark_segments_deleted(std::slice::from_ref(&segment)) {
+                trace::warn(&self.dir.path, || format!("failed to rename deleted segment, will retry: {error}"));
+                self.failed_deletes.push(segment);
+            }
+        }
+    }
+
+    /// Retries renaming deleted segments. Skips those whose offsets are back in the log's range, since the truncation
+    /// that caused this already removed their files.
+    pub(super) fn retry_failed_deletes(&mut self) {
+        let start = self.published.view().segments.first().map_or(Offset::ZERO, |segment| segment.base_offset());
+        for segment in std::mem::take(&mut self.failed_deletes) {
+            self.delete_sequence += 1;
+            if segment.base_offset() >= start {
+                continue;
+            }
+            match segment.mark_deleted(self.delete_sequence) {
+                Ok(()) => self.files.directory_dirty = true,
+                Err(_) => self.failed_deletes.push(segment),
+            }
+        }
+    }
+
+    /// Renames the segments' files to `.deleted`, and returns the first error after trying all of them. Recovery
+    /// removes any that remain below the log start offset.
+    fn mark_segments_deleted(&mut self, deleted: &[Arc<SegmentReader>]) -> Result<()> {
+        self.files.directory_dirty |= !deleted.is_empty();
+        let now = self.clock.monotonic();
+        let mut result = Ok(());
+        for segment in deleted {
+            self.pending_deletes.add(segment, now);
+            self.delete_sequence += 1;
+            let base = segment.base_offset();
+            trace::info(&self.dir.path, || format!("deleting segment at offset {base}"));
+            result = result.and(segment.mark_deleted(self.delete_sequence));
+        }
+        self.pending_deletes.prune();
+        result
+    }
+
+    /// Returns the log end offset after truncating at `offset`: the end of the last valid batch before it, or `offset`
+    /// itself if it precedes all segments.
+    pub(super) fn truncation_point(&self, view: &LogSegments, offset: Offset) -> Result<Offset> {
+        let index = view.segment_index(offset);
+        let Some(segment) = view.segments.get(index).filter(|segment| segment.base_offset() <= offset) else {
+            return Ok(offset);
+        };
+        let limit = view.read_bounds(index, self.published.log_end());
+        match segment.header_for_offset(offset, &limit) {
+            Ok(batch) => segment.end_offset_before(batch.map_or(offset, |batch| batch.base_offset().min(offset))),
+            Err(Error::Corrupt { .. }) => Ok(segment.valid_end_offset(offset)?.max(view.log_start.min(offset))),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Durably removes the data at and after `new_end`. Returns the remaining segments for the caller to publish.
+    pub(super) fn truncate(&mut self, view: &LogSegments, new_end: Offset) -> Result<Vec<Arc<SegmentReader>>> {
+        let retained_count = view.segments.partition_point(|segment| segment.base_offset() <= new_end);
+        let (retained, deleted) = view.segments.split_at(retained_count);
+        self.remove_stray_segments(view)?;
+        self.delete_newest_first(deleted)?;
+        match retained.last() {
+            None => self.create_first_segment(new_end)?,
+            Some(new_active) => self.truncate_segment(new_active, new_end)?,
+        }
+        self.index_unloaded = false;
+        let sealed = retained.iter().take(retained_count.saturating_sub(1));
+        Ok(sealed.chain([self.active()]).cloned().collect())
+    }
+
+    /// Removes the files of deleted segments whose rename failed, so that they cannot reappear after the new log end.
+    fn remove_stray_segments(&self, view: &LogSegments) -> Result<()> {
+        let mut removed_any = false;
+        for entry in self.dir.list()? {
+            let base = parse_base_offset(&entry.name, ".log");
+            if base.is_some_and(|base| !view.segments.iter().any(|segment| segment.base_offset() == base)) {
+                self.dir.remove(&entry.name)?;
+                removed_any = true;
+            }
+        }
+        if removed_any { self.dir.sync_directory() } else { Ok(()) }
+    }
+
+    /// Deletes segments in descending order, syncing the directory after each.
+    fn delete_newest_first(&mut self, deleted: &[Arc<SegmentReader>]) -> Result<()> {
+        for segment in deleted.iter().rev() {
+            self.files.unsynced.retain(|other| !Arc::ptr_eq(segment, other));
+            self.mark_segments_deleted(std::slice::from_ref(segment))?;
+            self.dir.sync_directory()?;
+        }
+        Ok(())
+    }
+
+    /// Creates an empty segment at `new_end` after truncation has deleted all others.
+    fn create_first_segment(&mut self, new_end: Offset) -> Result<()> {
+        let dir = &self.dir;
+        self.files.active = Segment::create(&dir.storage, &dir.path, new_end, &self.segment_config, self.clock.wall())?;
+        dir.sync_directory()
+    }
+
+    /// Truncates a segment durably and makes it the active one.
+    fn truncate_segment(&mut self, reader: &Arc<SegmentReader>, new_end: Offset) -> Result<()> {
+        if !Arc::ptr_eq(reader, self.files.active.reader()) {
+            self.files.active = Segment::reopen_for_append(reader)?;
+        }
+        self.files.unsynced.retain(|other| !Arc::ptr_eq(reader, other));
+        self.files.active.truncate(new_end)?;
+        self.files.active.reader().sync()?;
+        self.dir.sync_directory()
+    }
+
+    /// Replaces `old`, which must be consecutive in the view, with `new`. See [`segment_swap`] for the steps.
+    pub(super) fn swap_segments(&mut self, old: &[Arc<SegmentReader>], new: &[Segment]) -> Result<()> {
+        segment_swap::remove_stale_files(&self.dir, new)?;
+        if let Err(error) = segment_swap::commit(&self.dir, new) {
+            let rollback = segment_swap::roll_back(&self.dir, new);
+            return Err(if rollback.is_ok() { error } else { self.health.poison(error) });
+        }
+        self.mark_segments_deleted(old)
+            .and_then(|()| segment_swap::install(&self.dir, new))
+            .map_err(|error| self.health.poison(error))?;
+        self.publish_swapped(old, new);
+        self.remove_from_unsynced(old);
+        self.mark_directory_synced();
+        Ok(())
+    }
+
+    fn publish_swapped(&self, old: &[Arc<SegmentReader>], new: &[Segment]) {
+        let is_old = |segment: &Arc<SegmentReader>| old.iter().any(|replaced| Arc::ptr_eq(segment, replaced));
+        self.published.update_view(|view| {
+            let index = view.segments.iter().position(is_old).unwrap_or_default();
+            view.segments.retain(|segment| !is_old(segment));
+            view.segments.splice(index..index, new.iter().map(|segment| Arc::clone(segment.reader())));
+        });
+    }
+}

@@ -1,0 +1,262 @@
+//! Maintains a partition's leader epochs, flags and cleaner checkpoint.
+//!
+//! A change is written before it takes effect in memory. The exception is the `has_producers` flag, which only has to
+//! be on disk when the next sync completes.
+
+use std::sync::Arc;
+
+use super::flush_state::FlushState;
+use super::handles::Handles;
+use super::health::Health;
+use super::high_watermark::HighWatermark;
+use super::offset_checkpoints::CheckpointKind;
+use super::partition_dir::{PartitionDir, PartitionFlags};
+use super::published::{LogSegments, PublishedState};
+use crate::epochs::LeaderEpochCache;
+use crate::error::{Corruption, Error, Result};
+use crate::record::header::BatchHeader;
+use crate::types::{LeaderEpoch, Offset};
+
+/// Keeps a [`LogMetadata`] consistent with its files. Guarded by the writer lock.
+pub(super) struct MetadataStore {
+    current: LogMetadata,
+    dir: Arc<PartitionDir>,
+    published: Arc<PublishedState>,
+    health: Arc<Health>,
+    flush: Arc<FlushState>,
+    high_watermark: Arc<HighWatermark>,
+}
+
+/// The persistent facts about a log that are stored outside its segments.
+pub(super) struct LogMetadata {
+    pub(super) epochs: LeaderEpochCache,
+    /// The leader epoch for new batches, which is the highest ever started.
+    pub(super) epoch: LeaderEpoch,
+    pub(super) flags: PartitionFlags,
+    /// The cleaner checkpoint: the offset below which the log is compacted.
+    pub(super) cleaned_offset: Option<Offset>,
+}
+
+impl MetadataStore {
+    pub(super) fn new(handles: &Handles, current: LogMetadata) -> Self {
+        let store = Self {
+            current,
+            dir: Arc::clone(&handles.dir),
+            published: Arc::clone(&handles.published),
+            health: Arc::clone(&handles.health),
+            flush: Arc::clone(&handles.flush),
+            high_watermark: Arc::clone(&handles.high_watermark),
+        };
+        store.publish_flags();
+        store
+    }
+
+    /// Replaces the metadata with the result of recovery.
+    pub(super) fn reload(&mut self, recovered: LogMetadata) {
+        self.current = recovered;
+        self.publish_flags();
+    }
+
+    pub(super) fn current(&self) -> &LogMetadata {
+        &self.current
+    }
+
+    pub(super) fn flags(&self) -> PartitionFlags {
+        self.current.flags
+    }
+
+    /// Persists and applies `flags` if they have changed.
+    pub(super) fn update_flags(&mut self, flags: PartitionFlags) -> Result<()> {
+        if flags == self.current.flags {
+            return Ok(());
+        }
+        self.dir.write_flags(flags)?;
+        self.current.flags = flags;
+        self.publish_flags();
+        if flags.has_gaps && self.published.view().contiguous {
+            self.published.update_view(|view| view.contiguous = false);
+        }
+        Ok(())
+    }
+
+    /// Updates the components that depend on the flags, which must match the file.
+    fn publish_flags(&self) {
+        self.flush.set_dirty_flags(false);
+        self.high_watermark.set_has_transactions(self.current.flags.has_transactions);
+    }
+
+    /// Sets `has_producers`, leaving it to [`Self::flush_flags`] to persist.
+    pub(super) fn set_has_producers(&mut self) {
+        self.current.flags.has_producers = true;
+        self.flush.set_dirty_flags(true);
+    }
+
+    /// Persists the deferred `has_producers` flag. Must run before any batch with a producer id counts as synced.
+    pub(super) fn flush_flags(&self) -> Result<()> {
+        if self.flush.has_dirty_flags() {
+            self.dir.write_flags(self.current.flags)?;
+            self.flush.set_dirty_flags(false);
+        }
+        Ok(())
+    }
+
+    /// Durably starts a leader epoch at the log end offset.
+    pub(super) fn begin_epoch(&mut self, epoch: LeaderEpoch) -> Result<()> {
+        if epoch <= self.current.epoch {
+            return Err(Error::PolicyViolation("a new leader epoch must be greater than the current one"));
+        }
+        let mut epochs = self.current.epochs.clone();
+        epochs.assign(epoch, self.published.log_end());
+        self.replace_epochs(epochs)?;
+        self.current.epoch = epoch;
+        Ok(())
+    }
+
+    /// Returns the epoch for a leader append at `start`, after checkpointing it if necessary.
+    pub(super) fn ensure_epoch(&mut self, start: Offset) -> Result<LeaderEpoch> {
+        let epoch = self.current.epoch;
+        let is_current = |(latest, latest_start): &(LeaderEpoch, Offset)| *latest == epoch && *latest_start <= start;
+        if !self.current.epochs.entries().last().is_some_and(is_current) {
+            let mut epochs = self.current.epochs.clone();
+            epochs.assign(epoch, start);
+            self.replace_epochs(epochs)?;
+        }
+        Ok(epoch)
+    }
+
+    /// Returns the leader epochs including those in `chunk`. A conflicting local epoch without records is dropped.
+    pub(super) fn epochs_after_append(&self, chunk: &[BatchHeader]) -> Result<LeaderEpochCache> {
+        let mut epochs = self.current.epochs.clone();
+        let first = chunk.iter().find_map(BatchHeader::leader_epoch);
+        // A failed append may have left an epoch that starts after the log end offset.
+        epochs.truncate_from_end(self.published.log_end().plus(1));
+        if first.is_some_and(|first| epochs.latest().is_some_and(|latest| first < latest)) {
+            epochs.truncate_from_end(self.end_of_records()?);
+        }
+        for header in chunk {
+            let is_later = |epoch: &LeaderEpoch| epochs.latest().is_none_or(|latest| *epoch > latest);
+            if let Some(epoch) = header.leader_epoch().filter(is_later) {
+                epochs.assign(epoch, header.base_offset());
+            }
+        }
+        for header in chunk.iter().filter(|header| header.leader_epoch().is_some()) {
+            let (found, expected) = (header.leader_epoch(), epochs.epoch_for_offset(header.base_offset()));
+            if found != expected {
+                let reason = Corruption::Epoch { found: found.map_or(-1, |epoch| epoch.0), expected };
+                return Err(Error::InvalidBatch { position: 0, reason });
+            }
+        }
+        Ok(epochs)
+    }
+
+    /// Returns the offset after the last record. This is below the log end offset if an empty active segment follows a
+    /// gap.
+    fn end_of_records(&self) -> Result<Offset> {
+        let (view, end) = (self.published.view(), self.published.log_end());
+        match view.segments.as_slice() {
+            [.., previous, active] if active.size() == 0 => Ok(previous.end_offset_before(end)?.max(view.log_start)),
+            _ => Ok(end),
+        }
+    }
+
+    /// Persists and applies the result of [`Self::epochs_after_append`].
+    pub(super) fn update_epochs(&mut self, epochs: LeaderEpochCache) -> Result<()> {
+        if epochs != self.current.epochs {
+            let latest = epochs.latest().unwrap_or_default();
+            self.replace_epochs(epochs)?;
+            self.current.epoch = self.current.epoch.max(latest);
+        }
+        Ok(())
+    }
+
+    /// Checkpoints `epochs` durably, then applies and publishes them.
+    fn replace_epochs(&mut self, epochs: LeaderEpochCache) -> Result<()> {
+        self.persist_highest_epoch(&epochs)?;
+        if let Err(error) = self.dir.write_epochs(epochs.entries()) {
+            // The failed write may still have reached the disk, so restore the old checkpoint.
+            return Err(match self.dir.write_epochs(self.current.epochs.entries()) {
+                Ok(()) => error,
+                Err(_) => self.health.poison(error),
+            });
+        }
+        self.current.epochs = epochs;
+        let entries = self.current.epochs.entries().to_vec();
+        self.published.update_view(|view| view.epochs = entries);
+        Ok(())
+    }
+
+    /// Saves the current leader epoch in the flags file if `epochs` lacks it, so that it is never reused.
+    pub(super) fn persist_highest_epoch(&mut self, epochs: &LeaderEpochCache) -> Result<()> {
+        if epochs.latest() >= Some(self.current.epoch) || self.current.flags.highest_epoch >= Some(self.current.epoch) {
+            return Ok(());
+        }
+        self.update_flags(PartitionFlags { highest_epoch: Some(self.current.epoch), ..self.current.flags })
+    }
+
+    /// Removes a trailing leader epoch without records, if the application manages epochs.
+    pub(super) fn remove_empty_epoch(&mut self, end: Offset) -> Result<()> {
+        let mut epochs = self.current.epochs.clone();
+        if self.high_watermark.is_manual() && epochs.truncate_from_end(end) {
+            self.replace_epochs(epochs)?;
+        }
+        Ok(())
+    }
+
+    /// Returns the leader epochs for a log truncated to `new_end`. In automatic mode, removing committed records starts
+    /// a new epoch.
+    pub(super) fn epochs_after_truncation(&self, new_end: Offset) -> LeaderEpochCache {
+        let mut epochs = self.current.epochs.clone();
+        epochs.truncate_from_end(new_end);
+        let truncates_committed = new_end.max(self.published.view().log_start) < self.published.high_watermark();
+        if let Some(next) =
+            self.current.epoch.0.checked_add(1).filter(|_| truncates_committed && !self.high_watermark.is_manual())
+        {
+            epochs.assign(LeaderEpoch(next), new_end);
+        }
+        epochs
+    }
+
+    /// Persists and applies the result of [`Self::epochs_after_truncation`]. The caller publishes it.
+    pub(super) fn set_truncated_epochs(&mut self, epochs: LeaderEpochCache) -> Result<()> {
+        self.dir.write_epochs(epochs.entries())?;
+        self.current.epoch = self.current.epoch.max(epochs.latest().unwrap_or_default());
+        self.current.epochs = epochs;
+        Ok(())
+    }
+
+    /// Durably advances the log start offset and drops the epochs below it. The caller publishes both.
+    pub(super) fn checkpoint_log_start(&mut self, previous: Offset, start: Offset) -> Result<()> {
+        let mut epochs = self.current.epochs.clone();
+        epochs.truncate_from_start(start);
+        let result = self
+            .dir
+            .write_checkpoint(CheckpointKind::LogStart, start)
+            .and_then(|()| self.dir.write_epochs(epochs.entries()));
+        if let Err(error) = result {
+            // The failed write may still have reached the disk, so restore the old checkpoints.
+            let rollback = self.dir.write_checkpoint(CheckpointKind::LogStart, previous);
+            let rollback = rollback.and_then(|()| self.dir.write_epochs(self.current.epochs.entries()));
+            return Err(if rollback.is_ok() { error } else { self.health.poison(error) });
+        }
+        self.current.epochs = epochs;
+        Ok(())
+    }
+
+    pub(super) fn set_cleaned_offset(&mut self, cleaned: Offset) -> Result<()> {
+        self.dir.stage_checkpoint(CheckpointKind::Cleaner, cleaned)?;
+        self.current.cleaned_offset = Some(cleaned);
+        Ok(())
+    }
+
+    /// Moves a cleaner checkpoint beyond `new_end` back to the base of the new active segment, so that later appends
+    /// count as dirty.
+    pub(super) fn truncate_cleaner_checkpoint(&mut self, view: &LogSegments, new_end: Offset) -> Result<()> {
+        if self.current.cleaned_offset.is_some_and(|cleaned| cleaned > new_end) {
+            let new_active = view.segments.iter().rev().find(|segment| segment.base_offset() <= new_end);
+            let lowered = new_active.map_or(new_end, |segment| segment.base_offset());
+            self.dir.write_checkpoint(CheckpointKind::Cleaner, lowered)?;
+            self.current.cleaned_offset = Some(lowered);
+        }
+        Ok(())
+    }
+}

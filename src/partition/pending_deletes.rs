@@ -1,0 +1,41 @@
+//! Accounts for deleted segments that stay on disk because readers still reference them.
+
+use std::sync::{Arc, Weak};
+
+use crate::clock::MonotonicTime;
+use crate::segment::SegmentReader;
+use crate::sync::Mutex;
+
+/// The deleted segments of a partition that may not have been unlinked yet.
+pub(super) struct PendingDeletes {
+    segments: Mutex<Vec<PendingDelete>>,
+}
+
+struct PendingDelete {
+    reader: Weak<SegmentReader>,
+    bytes: u64,
+    deleted_at: MonotonicTime,
+}
+
+impl PendingDeletes {
+    pub(super) fn new() -> Self {
+        Self { segments: Mutex::new(Vec::new()) }
+    }
+
+    pub(super) fn add(&self, segment: &Arc<SegmentReader>, now: MonotonicTime) {
+        let pending = PendingDelete { reader: Arc::downgrade(segment), bytes: segment.size(), deleted_at: now };
+        self.segments.lock().push(pending);
+    }
+
+    /// Forgets the segments whose last reader has been dropped.
+    pub(super) fn prune(&self) {
+        self.segments.lock().retain(|segment| segment.reader.strong_count() > 0);
+    }
+
+    /// Returns the total size of the segments that are still referenced, and when the oldest was deleted.
+    pub(super) fn size_and_oldest(&self) -> (u64, Option<MonotonicTime>) {
+        let segments = self.segments.lock();
+        let referenced = || segments.iter().filter(|segment| segment.reader.strong_count() > 0);
+        (referenced().map(|segment| segment.bytes).sum(), referenced().map(|segment| segment.deleted_at).min())
+    }
+}

@@ -1,0 +1,61 @@
+//! Retention pins, which protect records from deletion and compaction.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use crate::sync::Mutex;
+use crate::types::Offset;
+
+/// Protects the records at and after an offset from deletion and compaction until it is dropped.
+///
+/// Created by [`Partition::pin`](crate::Partition::pin). A pin does not prevent truncation.
+#[derive(Debug)]
+pub struct RetentionPin {
+    id: u64,
+    offset: Offset,
+    registry: Arc<PinRegistry>,
+}
+
+impl RetentionPin {
+    /// Returns the first pinned offset.
+    #[must_use]
+    pub fn offset(&self) -> Offset {
+        self.offset
+    }
+}
+
+impl Drop for RetentionPin {
+    fn drop(&mut self) {
+        self.registry.table.lock().offsets.remove(&self.id);
+    }
+}
+
+/// The live retention pins of a partition.
+#[derive(Debug)]
+pub(super) struct PinRegistry {
+    table: Mutex<PinTable>,
+}
+
+#[derive(Debug, Default)]
+struct PinTable {
+    next_id: u64,
+    offsets: BTreeMap<u64, Offset>,
+}
+
+impl PinRegistry {
+    pub(super) fn new() -> Self {
+        Self { table: Mutex::new(PinTable::default()) }
+    }
+
+    pub(super) fn add(self: &Arc<Self>, offset: Offset) -> RetentionPin {
+        let mut table = self.table.lock();
+        let id = table.next_id;
+        table.next_id += 1;
+        table.offsets.insert(id, offset);
+        RetentionPin { id, offset, registry: Arc::clone(self) }
+    }
+
+    pub(super) fn min_offset(&self) -> Option<Offset> {
+        self.table.lock().offsets.values().min().copied()
+    }
+}

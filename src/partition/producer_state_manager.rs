@@ -1,0 +1,255 @@
+//! Keeps the producer state, its snapshots and the transaction indexes consistent with the log.
+//!
+//! Validation depends on the origin of the batch, and runs before anything is rolled or written:
+//!
+//! - Client batches are checked for duplicates, producer epoch, sequence and transaction state. If the log coordinates
+//!   the transaction, it must also have been verified (KIP-890).
+//! - Coordinator batches are checked for producer epoch and transaction state.
+//! - Markers are checked for producer epoch and coordinator epoch, according to the transaction version.
+//! - Follower appends are not checked.
+//!
+//! The producer state is updated after the write.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::handles::Handles;
+use super::health::Health;
+use super::partition_dir::{PartitionDir, PartitionFlags};
+use super::producer_state::{AppendOrigin, DuplicateBatch, ProducerState, parse_control_record};
+use super::published::PublishedState;
+use super::replay::rebuild_producers;
+use super::snapshot_files::{self, RemovedMarker, SnapshotFiles};
+use super::txn_index_checksums::TxnIndexChecksums;
+use crate::clock::{Clock, ClockReading, MonotonicTime};
+use crate::error::Result;
+use crate::record::control::{EndTxnMarker, TransactionVersion};
+use crate::record::header::BatchHeader;
+use crate::segment::{AbortedTransaction, Segment, SegmentReader};
+use crate::sync::Mutex;
+use crate::types::Offset;
+
+/// Kafka's `producer.id.expiration.check.interval.ms`.
+const PRODUCER_EXPIRATION_CHECK_INTERVAL: Duration = Duration::from_secs(600);
+
+/// Validates and applies producer batches, like Kafka's class of the same name. Guarded by the writer lock.
+///
+/// The in-memory [`ProducerState`] has its own lock, because syncs and queries use it without the writer lock.
+pub(super) struct ProducerStateManager {
+    files: ProducerFiles,
+    last_expiration_check: MonotonicTime,
+    producers: Arc<Mutex<ProducerState>>,
+    dir: Arc<PartitionDir>,
+    clock: Arc<dyn Clock>,
+    published: Arc<PublishedState>,
+    health: Arc<Health>,
+}
+
+/// The files from which recovery restores the producer state and validates the transaction indexes.
+pub(super) struct ProducerFiles {
+    pub(super) snapshots: SnapshotFiles,
+    pub(super) txn_checksums: TxnIndexChecksums,
+}
+
+/// The producer validation to apply to a sealed batch.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum ProducerCheck<'a> {
+    Batch(AppendOrigin),
+    Marker(&'a EndTxnMarker, TransactionVersion),
+}
+
+impl ProducerStateManager {
+    pub(super) fn new(handles: &Handles, files: ProducerFiles, now: MonotonicTime) -> Self {
+        Self {
+            files,
+            last_expiration_check: now,
+            producers: Arc::clone(&handles.producers),
+            dir: Arc::clone(&handles.dir),
+            clock: Arc::clone(&handles.clock),
+            published: Arc::clone(&handles.published),
+            health: Arc::clone(&handles.health),
+        }
+    }
+
+    /// Replaces the state with the result of recovery.
+    pub(super) fn reload(&mut self, producers: ProducerState, files: ProducerFiles) {
+        *self.producers.lock() = producers;
+        self.files = files;
+    }
+
+    /// Validates a batch against the producer state. Returns the original if it is a duplicate.
+    pub(super) fn check(&self, check: ProducerCheck<'_>, header: &BatchHeader) -> Result<Option<DuplicateBatch>> {
+        match check {
+            ProducerCheck::Batch(_) if header.producer_id().is_none() => Ok(None),
+            ProducerCheck::Batch(origin) => self.producers.lock().check_batch(header, origin),
+            ProducerCheck::Marker(marker, version) => {
+                let mut producers = self.producers.lock();
+                // Even a rejected marker invalidates the coordinator's earlier confirmation.
+                producers.clear_verification_guard(marker.producer_id, version.max_ended_epoch(marker.producer_epoch));
+                let is_new = producers.check_marker(marker, version)?;
+                drop(producers);
+                let end = self.published.log_end();
+                Ok((!is_new).then_some(DuplicateBatch { offsets: end..end, timestamp: None }))
+            }
+        }
+    }
+
+    /// Writes the transaction index entry for an abort marker ahead of the marker itself, so that a failure leaves
+    /// neither.
+    pub(super) fn index_abort(
+        &self,
+        active: &mut Segment,
+        bytes: &[u8],
+        headers: &[BatchHeader],
+    ) -> Result<Option<AbortedTransaction>> {
+        let [header] = headers else { return Ok(None) };
+        if !header.is_control() {
+            return Ok(None);
+        }
+        let aborted = self.producers.lock().preview_abort(header, parse_control_record(header, bytes));
+        if let Some(aborted) = aborted
+            && let Err(error) = active.append_aborted_transaction(aborted)
+        {
+            let rollback = active.trim_txn_index_file();
+            return Err(if rollback.is_ok() { error } else { self.health.poison(error) });
+        }
+        Ok(aborted)
+    }
+
+    /// Applies written batches to the producer state and indexes their aborts, except `indexed`, which is already
+    /// written. Must run before the published offsets advance.
+    pub(super) fn apply(
+        &self,
+        active: &mut Segment,
+        bytes: &[u8],
+        headers: &[BatchHeader],
+        indexed: Option<AbortedTransaction>,
+    ) -> Result<()> {
+        let now = self.clock.wall();
+        let mut position = 0_usize;
+        let mut producers = self.producers.lock();
+        for header in headers {
+            let size = usize::try_from(header.size()).unwrap_or(usize::MAX);
+            let batch = bytes.get(position..position.saturating_add(size)).unwrap_or_default();
+            position = position.saturating_add(size);
+            let aborted = producers.apply(header, parse_control_record(header, batch), now);
+            if let Some(aborted) = aborted.filter(|aborted| Some(*aborted) != indexed) {
+                active.append_aborted_transaction(aborted).map_err(|error| self.health.poison(error))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Expires inactive producers if the check interval has elapsed. Returns the number expired.
+    pub(super) fn expire(&mut self, now: ClockReading, expiration: Duration) -> usize {
+        if now.monotonic < self.last_expiration_check.after(expiration.min(PRODUCER_EXPIRATION_CHECK_INTERVAL)) {
+            return 0;
+        }
+        self.last_expiration_check = now.monotonic;
+        self.producers.lock().expire(now.wall, expiration)
+    }
+
+    /// Restores the producer state as of `new_end`. Removing a marker reopens its transaction, so the last stable
+    /// offset is lowered before any data is truncated.
+    pub(super) fn truncate(&mut self, flags: PartitionFlags, new_end: Offset) -> Result<()> {
+        if !flags.has_producers {
+            return Ok(());
+        }
+        let (readers, now) = (&self.published.view().segments, self.clock.wall());
+        let mut producers = rebuild_producers(&self.dir, &mut self.files.snapshots, readers, new_end, now)?;
+        let last_stable = producers.update_last_stable(self.published.high_watermark().min(new_end));
+        *self.producers.lock() = producers;
+        if flags.has_transactions {
+            self.published.lower_last_stable(last_stable.max(self.published.view().log_start.min(new_end)));
+        }
+        Ok(())
+    }
+
+    /// Writes a snapshot at the log end offset and prunes old ones, if the partition has ever had a producer.
+    pub(super) fn write_snapshot(&mut self, flags: PartitionFlags) {
+        if flags.has_producers {
+            self.files.snapshots.write(&self.dir, self.published.log_end(), &self.producers.lock());
+            self.prune_snapshots();
+            self.record_txn_index_checksum(flags);
+        }
+    }
+
+    /// Writes an empty snapshot before the first batch with a producer id, so that earlier records never need
+    /// replaying.
+    pub(super) fn write_first_snapshot(&mut self) {
+        let end = self.published.log_end();
+        if self.published.view().log_start < end {
+            self.files.snapshots.write(&self.dir, end, &ProducerState::default());
+        }
+    }
+
+    /// Ensures that there is a synced snapshot at `start`, so that the producer state survives the deletion of earlier
+    /// segments.
+    pub(super) fn ensure_durable_snapshot(&mut self, start: Offset) -> Result<()> {
+        // An existing snapshot may come from a previous process that never synced it.
+        if !self.files.snapshots.contains(start) || !snapshot_files::sync(&self.dir, start)? {
+            self.files.snapshots.untrack(start);
+            let (view, now) = (self.published.view(), self.clock.wall());
+            let producers = rebuild_producers(&self.dir, &mut self.files.snapshots, &view.segments, start, now)?;
+            self.files.snapshots.write(&self.dir, start, &producers);
+            snapshot_files::sync(&self.dir, start)?;
+        }
+        self.dir.sync_directory()?;
+        self.files.snapshots.mark_synced(&[start]);
+        Ok(())
+    }
+
+    /// Makes all snapshots durable.
+    pub(super) fn sync_snapshots(&mut self) -> Result<()> {
+        let unsynced = self.files.snapshots.unsynced();
+        if unsynced.is_empty() {
+            return Ok(());
+        }
+        for offset in &unsynced {
+            snapshot_files::sync(&self.dir, *offset)?;
+        }
+        self.dir.sync_directory()?;
+        self.files.snapshots.mark_synced(&unsynced);
+        Ok(())
+    }
+
+    pub(super) fn unsynced_snapshots(&self) -> Vec<Offset> {
+        self.files.snapshots.unsynced()
+    }
+
+    pub(super) fn mark_snapshots_synced(&mut self, offsets: &[Offset]) {
+        self.files.snapshots.mark_synced(offsets);
+    }
+
+    pub(super) fn remove_snapshots_above(&mut self, end: Offset) -> Result<()> {
+        self.files.snapshots.remove_above(&self.dir, end)
+    }
+
+    /// Deletes the snapshots that the current segments no longer need.
+    pub(super) fn prune_snapshots(&mut self) {
+        self.files.snapshots.prune(&self.dir, &self.published.view().segments);
+    }
+
+    /// Records the checksum of the active segment's transaction index.
+    pub(super) fn record_txn_index_checksum(&mut self, flags: PartitionFlags) {
+        if flags.has_transactions {
+            self.files.txn_checksums.record_active(&self.dir, &self.published.view().segments);
+        }
+    }
+
+    /// Ends the transactions of `markers` in the snapshots, before compaction removes the markers from the log.
+    pub(super) fn close_transactions(&mut self, markers: &[RemovedMarker]) -> Result<()> {
+        self.files.snapshots.close_transactions(&self.dir, markers)
+    }
+
+    /// Drops the transaction index checksums of `old`, which do not apply to the segments that replace them.
+    pub(super) fn prepare_swap(&mut self, old: &[Arc<SegmentReader>]) {
+        self.files.txn_checksums.remove(&self.dir, old);
+    }
+
+    /// Updates the checksums and snapshots once `new` has been swapped in.
+    pub(super) fn complete_swap(&mut self, new: &[Segment]) {
+        self.files.txn_checksums.record_cleaned(&self.dir, new);
+        self.prune_snapshots();
+    }
+}

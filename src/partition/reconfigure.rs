@@ -1,0 +1,63 @@
+//! Reads and changes the configuration of an open partition.
+
+use super::Partition;
+#[cfg(doc)]
+use crate::config::Durability;
+use crate::config::PartitionConfig;
+use crate::error::{Error, Result};
+
+impl Partition {
+    /// Returns the current configuration.
+    pub fn config(&self) -> PartitionConfig {
+        self.inner.writer.lock().config().clone()
+    }
+
+    /// Replaces the configuration of a standalone partition.
+    ///
+    /// Segment and index settings apply from the next segment. Switching from [`Durability::Os`] to a stronger level
+    /// syncs the log before returning.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::InvalidConfig`] if the config is invalid, changes the high watermark mode, or holds records for
+    ///   groups.
+    /// - [`Error::PolicyViolation`] if the partition belongs to a [`Log`](crate::Log). Set the topic config instead.
+    /// - Any error from [`Partition::sync`]. A poisoned partition only fails if the change needs a sync, and still
+    ///   applies all settings except the durability.
+    pub fn set_config(&self, config: PartitionConfig) -> Result<()> {
+        if !self.inner.dir.is_standalone() {
+            return Err(Error::PolicyViolation(
+                "cannot configure a partition that belongs to a log; use `Log::set_topic_config`",
+            ));
+        }
+        check_no_group_hold(&config)?;
+        self.set_config_in_log(config)
+    }
+
+    /// Replaces the configuration without the checks for standalone partitions.
+    pub(crate) fn set_config_in_log(&self, config: PartitionConfig) -> Result<()> {
+        let inner = &*self.inner;
+        config.validate()?;
+        if config.high_watermark_mode != inner.settings.high_watermark_mode() {
+            let reason = "cannot be changed while the partition is open".to_owned();
+            return Err(Error::InvalidConfig { setting: "high_watermark_mode", reason });
+        }
+        inner.health.check_readable()?;
+        let mut writer = inner.writer.lock();
+        inner.health.check_readable()?;
+        let needs_flush = writer.set_config(config);
+        drop(writer);
+        inner.published.changed().notify();
+        // This also retries a flush that failed in an earlier call.
+        if needs_flush? { inner.flusher.flush() } else { Ok(()) }
+    }
+}
+
+/// Rejects `hold_for_groups`, because a standalone partition has no consumer groups.
+pub(super) fn check_no_group_hold(config: &PartitionConfig) -> Result<()> {
+    if config.retention.held_groups.is_empty() {
+        return Ok(());
+    }
+    let reason = "a standalone partition has no consumer groups; use hold_for_groups on a topic".to_owned();
+    Err(Error::InvalidConfig { setting: "retention", reason })
+}

@@ -1,0 +1,81 @@
+//! The report of what recovery found and repaired.
+
+use std::ops::Range;
+use std::path::PathBuf;
+
+use crate::error::Corruption;
+use crate::types::{LeaderEpoch, Offset};
+
+/// The problems found and the repairs made while opening a partition.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct RecoveryReport {
+    /// Whether the partition is new or was closed cleanly, and so needed no recovery.
+    pub clean_shutdown: bool,
+    /// Whether the directory came from elsewhere, such as a Kafka broker.
+    pub imported: bool,
+    /// Number of segments verified.
+    pub segments_verified: usize,
+    /// Number of log bytes verified.
+    pub bytes_verified: u64,
+    /// The invalid tail removed from the active segment. Zero-filled preallocation is not reported.
+    pub truncated_tail: Option<TruncatedTail>,
+    /// Corrupt ranges found in sealed segments. They are left in place.
+    pub corrupt_ranges: Vec<CorruptRange>,
+    /// Offsets that were synced but are now missing, because files were modified externally or the disk lost data.
+    ///
+    /// If no segment survived, the log continues after this range. Otherwise the offsets are reused under a new leader
+    /// epoch.
+    pub lost_offsets: Option<Range<Offset>>,
+    /// The log start offset, if the log ended below it and was restarted there as an empty log.
+    pub restarted_at: Option<Offset>,
+    /// The segment files set aside by such a restart. Later opens ignore them.
+    ///
+    /// To restore them, close the partition, move all other files out of its directory, and remove the `.kept` suffix.
+    pub quarantined: Vec<PathBuf>,
+    /// The leader epoch that was started because of an unclean shutdown.
+    pub new_leader_epoch: Option<LeaderEpoch>,
+}
+
+impl RecoveryReport {
+    /// Returns `true` if recovery found no missing or corrupt data. A torn write at the end of the log counts as
+    /// neither.
+    #[must_use]
+    pub fn is_intact(&self) -> bool {
+        let truncated_valid_batches = self.truncated_tail.as_ref().is_some_and(|tail| tail.saved_to.is_some());
+        !truncated_valid_batches
+            && self.corrupt_ranges.is_empty()
+            && self.lost_offsets.is_none()
+            && self.restarted_at.is_none()
+    }
+}
+
+/// Bytes that recovery removed from the end of the log.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct TruncatedTail {
+    /// Path of the segment file.
+    pub path: PathBuf,
+    /// Byte position at which the file was truncated.
+    pub position: u64,
+    /// Number of bytes removed.
+    pub bytes: u64,
+    /// The corruption found at `position`.
+    pub reason: Corruption,
+    /// Path of a copy of the removed bytes, saved if they contain valid batches.
+    pub saved_to: Option<PathBuf>,
+}
+
+/// A range of a sealed segment that cannot be read.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct CorruptRange {
+    /// Path of the segment file.
+    pub path: PathBuf,
+    /// Byte position at which the corruption starts.
+    pub position: u64,
+    /// The offsets that cannot be read.
+    pub offsets: Range<Offset>,
+    /// The kind of corruption.
+    pub reason: Corruption,
+}

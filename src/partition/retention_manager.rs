@@ -1,0 +1,255 @@
+//! Applies the retention rules and explicit deletion requests to the start of the log, subject to retention pins.
+
+use std::sync::Arc;
+
+use super::flusher::Flusher;
+use super::handles::Handles;
+use super::health::Health;
+use super::partition_dir::PartitionDir;
+use super::pending_deletes::PendingDeletes;
+use super::pins::{PinRegistry, RetentionPin};
+use super::published::{LogSegments, PublishedState};
+use super::retention::{
+    self, DeletedSegment, DeletionLimits, DeletionReason, GroupHold, GroupProgress, RetentionPolicy, SegmentSummary,
+};
+use super::writer::Writer;
+use crate::config::PartitionConfig;
+use crate::error::{Error, Result};
+use crate::mutants;
+use crate::segment::SegmentReader;
+use crate::sync::{self, Mutex, MutexGuard};
+use crate::trace;
+use crate::types::{Offset, Timestamp};
+
+/// Decides how far the log start offset advances, and has the [`Writer`] delete the segments below it.
+pub(super) struct RetentionManager {
+    pins: Arc<PinRegistry>,
+    pending_deletes: Arc<PendingDeletes>,
+    dir: Arc<PartitionDir>,
+    published: Arc<PublishedState>,
+    health: Arc<Health>,
+    writer: Arc<Mutex<Writer>>,
+    flusher: Arc<Flusher>,
+}
+
+impl RetentionManager {
+    pub(super) fn new(handles: &Handles, writer: &Arc<Mutex<Writer>>, flusher: &Arc<Flusher>) -> Self {
+        Self {
+            pins: Arc::clone(&handles.pins),
+            pending_deletes: Arc::clone(&handles.pending_deletes),
+            dir: Arc::clone(&handles.dir),
+            published: Arc::clone(&handles.published),
+            health: Arc::clone(&handles.health),
+            writer: Arc::clone(writer),
+            flusher: Arc::clone(flusher),
+        }
+    }
+
+    pub(super) fn pending_deletes(&self) -> &PendingDeletes {
+        &self.pending_deletes
+    }
+
+    /// Pins the whole log. The caller must hold the writer lock.
+    pub(super) fn pin_log_start(&self) -> RetentionPin {
+        self.pins.add(self.published.view().log_start)
+    }
+
+    /// Implements [`crate::Partition::pin`].
+    pub(super) fn pin(&self, offset: Offset) -> Result<RetentionPin> {
+        self.health.check_readable()?;
+        let _writer = self.writer.lock();
+        self.check_offset_in_range(offset)?;
+        Ok(self.pins.add(offset))
+    }
+
+    /// Implements [`crate::Partition::advance_log_start_offset`].
+    pub(super) fn advance_log_start_offset(&self, offset: Offset) -> Result<Offset> {
+        self.health.check_writable()?;
+        let mut writer = self.writer.lock();
+        self.health.check_writable()?;
+        let pinned = self.pins.min_offset().unwrap_or(Offset::MAX);
+        self.check_deletable(offset)?;
+        self.advance_log_start(&mut writer, offset.min(pinned))?;
+        Ok(self.published.view().log_start)
+    }
+
+    /// Implements [`crate::Partition::delete_records`].
+    pub(super) fn delete_records(&self, offset: Option<Offset>) -> Result<Offset> {
+        self.health.check_writable()?;
+        let mut writer = self.writer.lock();
+        self.health.check_writable()?;
+        if !writer.config().cleanup_policy.deletes() {
+            return Err(Error::PolicyViolation("delete_records requires a cleanup policy that includes delete"));
+        }
+        let requested = offset.unwrap_or_else(|| self.published.high_watermark());
+        self.check_deletable(requested)?;
+        if let Some(pinned) = self.pins.min_offset().filter(|pinned| *pinned < requested) {
+            return Err(Error::OffsetPinned { pinned, requested });
+        }
+        self.advance_log_start(&mut writer, requested)?;
+        Ok(self.published.view().log_start)
+    }
+
+    /// Implements [`crate::Partition::delete_segments_while`].
+    pub(super) fn delete_segments_while(
+        &self,
+        mut predicate: impl FnMut(&SegmentSummary) -> bool,
+    ) -> Result<Vec<DeletedSegment>> {
+        self.health.check_writable()?;
+        let (old_view, candidates) = self.deletable_segments()?;
+        let count = candidates.iter().take_while(|summary| predicate(summary)).count();
+        let mut writer = self.writer.lock();
+        self.health.check_writable()?;
+        let (view, deletable) = self.deletable_segments()?;
+        let pairs = candidates.iter().zip(&deletable).zip(old_view.segments.iter().zip(&view.segments));
+        let unchanged = pairs
+            .take_while(|((old_summary, summary), (old_segment, segment))| {
+                old_summary == summary && Arc::ptr_eq(old_segment, segment)
+            })
+            .count();
+        let count = count.min(unchanged);
+        self.delete_oldest_segments(&mut writer, &vec![DeletionReason::Manual; count], self.published.view().log_start)
+    }
+
+    /// Deletes the segments that exceed the retention limits.
+    pub(super) fn apply_retention(
+        &self,
+        writer: MutexGuard<'_, Writer>,
+        now: Timestamp,
+        progress: Option<GroupProgress<'_>>,
+    ) -> Result<Vec<DeletedSegment>> {
+        let mut writer = writer;
+        self.pending_deletes.prune();
+        let mut plan = self.deletion_plan(writer.config(), now, progress)?;
+        // Unsynced records must not displace synced ones, or a power loss would lose both.
+        if !plan.is_empty() && self.flusher.needs_flush() {
+            drop(writer);
+            self.flusher.flush()?;
+            writer = self.writer.lock();
+            self.health.check_writable()?;
+            let count = plan.len();
+            plan = self.deletion_plan(writer.config(), now, progress)?;
+            plan.truncate(count);
+        }
+        let start = self.published.view().log_start;
+        let deleted = self.delete_oldest_segments(&mut writer, &plan, start)?;
+        for DeletedSegment { base_offset, end_offset, bytes, .. } in
+            deleted.iter().filter(|segment| segment.is_unread())
+        {
+            trace::warn(&self.dir.path, || {
+                format!(
+                    "group hold limit exceeded, deleted unread offsets {base_offset}..{end_offset} ({bytes} \
+                         bytes)"
+                )
+            });
+        }
+        Ok(deleted)
+    }
+
+    /// Checks that all records before `requested` exist and are committed.
+    fn check_deletable(&self, requested: Offset) -> Result<()> {
+        let requested = requested.max(self.published.view().log_start);
+        self.check_offset_in_range(requested)?;
+        let high_watermark = self.published.high_watermark();
+        if requested > high_watermark {
+            return Err(Error::AboveHighWatermark { partition: self.dir.name.clone(), requested, high_watermark });
+        }
+        Ok(())
+    }
+
+    fn check_offset_in_range(&self, requested: Offset) -> Result<()> {
+        let log_end_offset = self.published.log_end();
+        let log_start_offset = self.published.view().log_start;
+        if requested < log_start_offset || requested > log_end_offset {
+            return Err(Error::OffsetOutOfRange {
+                partition: self.dir.name.clone(),
+                requested,
+                log_start_offset,
+                log_end_offset,
+            });
+        }
+        Ok(())
+    }
+
+    fn deletion_plan(
+        &self,
+        config: &PartitionConfig,
+        now: Timestamp,
+        progress: Option<GroupProgress<'_>>,
+    ) -> Result<retention::DeletionPlan> {
+        let view = self.published.view();
+        let summaries = self.segment_summaries();
+        let age = config.retention.age.unwrap_or_default();
+        let cutoff = now.0.saturating_sub(i64::try_from(age.as_millis()).unwrap_or(i64::MAX));
+        let largest = |index: usize| view.largest_timestamp(&self.dir, index, Timestamp(cutoff), now);
+        let limits = self.deletion_limits();
+        let limits =
+            DeletionLimits { group_hold: GroupHold::from_config(config, progress, limits.high_watermark), ..limits };
+        retention::plan(&summaries, RetentionPolicy::from(config), limits, now, largest)
+    }
+
+    /// Returns the current view and its leading segments that are eligible for deletion.
+    fn deletable_segments(&self) -> Result<(sync::Arc<LogSegments>, Vec<SegmentSummary>)> {
+        let (view, offsets) = self.published.load();
+        let mut summaries = summaries_of(&view, offsets.log_end);
+        let delete_all = RetentionPolicy { max_bytes: Some(0), max_age: None };
+        let count =
+            retention::plan(&summaries, delete_all, self.deletion_limits(), Timestamp(0), |_| Ok(Timestamp(0)))?.len();
+        summaries.truncate(count);
+        Ok((view, summaries))
+    }
+
+    fn deletion_limits(&self) -> DeletionLimits {
+        DeletionLimits {
+            log_start: self.published.view().log_start,
+            high_watermark: self.published.high_watermark(),
+            pinned: self.pins.min_offset().filter(|_| !mutants::is_enabled(mutants::RETENTION_IGNORES_PINS)),
+            group_hold: None,
+        }
+    }
+
+    fn segment_summaries(&self) -> Vec<SegmentSummary> {
+        summaries_of(&self.published.view(), self.published.log_end())
+    }
+
+    /// Advances the log start offset to `start` and deletes the segments below it.
+    fn advance_log_start(&self, writer: &mut Writer, start: Offset) -> Result<()> {
+        if start <= self.published.view().log_start {
+            return Ok(());
+        }
+        let summaries = self.segment_summaries();
+        let is_below_start = |summary: &&SegmentSummary| summary.end_offset <= start;
+        let mut count = summaries.iter().take_while(is_below_start).count();
+        if count == summaries.len() && summaries.last().is_some_and(|active| active.bytes == 0) {
+            count -= 1; // keep an empty active segment
+        }
+        self.delete_oldest_segments(writer, &vec![DeletionReason::BelowLogStart; count], start).map(drop)
+    }
+
+    /// Deletes one of the oldest segments for each entry in `reasons`.
+    fn delete_oldest_segments(
+        &self,
+        writer: &mut Writer,
+        reasons: &[DeletionReason],
+        start: Offset,
+    ) -> Result<Vec<DeletedSegment>> {
+        let summaries = self.segment_summaries();
+        writer.delete_oldest_segments(reasons.len(), start)?;
+        let to_deleted = |(summary, reason): (&SegmentSummary, &DeletionReason)| DeletedSegment {
+            base_offset: summary.base_offset,
+            end_offset: summary.end_offset,
+            bytes: summary.bytes,
+            reason: *reason,
+        };
+        Ok(summaries.iter().zip(reasons).map(to_deleted).collect())
+    }
+}
+
+fn summaries_of(view: &LogSegments, end: Offset) -> Vec<SegmentSummary> {
+    let summarize = |(index, segment): (usize, &Arc<SegmentReader>)| SegmentSummary {
+        base_offset: segment.base_offset(),
+        end_offset: view.next_base(index).unwrap_or(end),
+        bytes: segment.size(),
+    };
+    view.segments.iter().enumerate().map(summarize).collect()
+}

@@ -1,0 +1,87 @@
+//! Crash-safe replacement of segments by their cleaned versions, like Kafka's `replaceSegments`.
+//!
+//! 1. Rename the new segments from `.cleaned` to `.swap`. The first segment is renamed once the other renames are
+//!    durable. This is the commit point, after which recovery completes the swap.
+//! 2. Rename the old segments to `.<n>.deleted`.
+//! 3. Remove the `.swap` suffix from the new `.log` files and, once that is durable, from their indexes.
+//! 4. Publish the new view and delete the producer snapshots that no longer match a segment.
+//!
+//! A power loss can reorder unsynced renames, so a directory sync separates any two that depend on each other. Appends
+//! wait for these syncs, so there are normally at most five, regardless of the number of segments.
+//!
+//! Recovery discards the new segments while any file of the first one is still named `.cleaned`. Leftovers of earlier
+//! attempts are therefore removed before step 1: a stale `.cleaned` file with a lower base offset would make this swap
+//! look uncommitted.
+//!
+//! After a crash in step 3, recovery recognizes a new `.log` file by its index, which is still named `.swap`. If a
+//! segment has no index, the `.log` files are instead renamed in ascending order with a sync after each.
+//!
+//! A failure in step 1 is rolled back. A later failure poisons the partition, and reopening completes the swap. The old
+//! files are kept until their last reader is dropped.
+
+use super::partition_dir::{PartitionDir, file_base_offset};
+use crate::error::Result;
+use crate::segment::Segment;
+
+/// Removes all `.cleaned` and `.swap` files except the `.cleaned` files of `new`.
+pub(super) fn remove_stale_files(dir: &PartitionDir, new: &[Segment]) -> Result<()> {
+    for entry in dir.list()? {
+        let cleaned = entry.name.strip_suffix(".cleaned");
+        let base = cleaned.or_else(|| entry.name.strip_suffix(".swap")).and_then(file_base_offset);
+        let is_new_segment = base.is_some_and(|base| new.iter().any(|segment| segment.base_offset() == base));
+        if base.is_some() && !(is_new_segment && cleaned.is_some()) {
+            dir.remove(&entry.name)?;
+        }
+    }
+    Ok(())
+}
+
+/// Renames the new segments to `.swap` (step 1).
+pub(super) fn commit(dir: &PartitionDir, new: &[Segment]) -> Result<()> {
+    let Some((first, others)) = new.split_first() else { return Ok(()) };
+    if !others.is_empty() {
+        others.iter().rev().try_for_each(Segment::rename_to_swap)?;
+        dir.sync_directory()?;
+    }
+    first.rename_to_swap()?;
+    dir.sync_directory()
+}
+
+/// Undoes step 1. The first segment is renamed back before anything is removed, so that recovery never mistakes a
+/// partial set for a committed swap.
+pub(super) fn roll_back(dir: &PartitionDir, new: &[Segment]) -> Result<()> {
+    new.first().map_or(Ok(()), Segment::revert_to_cleaned)?;
+    dir.sync_directory()?;
+    for entry in dir.list()? {
+        if entry.name.strip_suffix(".swap").and_then(file_base_offset).is_some() {
+            dir.remove(&entry.name)?;
+        }
+    }
+    dir.sync_directory()
+}
+
+/// Makes step 2 durable, then gives the new segments their final names (step 3).
+pub(super) fn install(dir: &PartitionDir, new: &[Segment]) -> Result<()> {
+    dir.sync_directory()?;
+    let batch_renames = can_batch_renames(dir, new)?;
+    for segment in new {
+        segment.install_log()?;
+        if !batch_renames {
+            dir.sync_directory()?;
+        }
+    }
+    dir.sync_directory()?;
+    new.iter().try_for_each(Segment::install_indexes)?;
+    dir.sync_directory()
+}
+
+/// Returns whether the `.log` renames can share one directory sync. With several segments, each needs an index file
+/// for recovery to recognize it. An index that is empty or could not be written may have no file.
+fn can_batch_renames(dir: &PartitionDir, new: &[Segment]) -> Result<bool> {
+    let names: Vec<_> = dir.list()?.into_iter().map(|entry| entry.name).collect();
+    let has_index = |segment: &Segment| {
+        let swap_name = |extension: &str| format!("{:020}.{extension}.swap", segment.base_offset().0);
+        [swap_name("index"), swap_name("timeindex")].iter().any(|name| names.contains(name))
+    };
+    Ok(new.len() < 2 || new.iter().all(has_index))
+}

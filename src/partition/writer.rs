@@ -1,0 +1,604 @@
+//! Orders the steps of each change to the log across its segments, metadata and producer state.
+//!
+//! # Appends
+//!
+//! An append runs these steps under the writer lock:
+//!
+//! 1. **Validate** the partition's health, the producer state and the expected log end offset. A duplicate batch
+//!    returns here.
+//! 2. **Assign** the base offset and leader epoch. The checksum does not cover them, so they are patched in place. A
+//!    new epoch is checkpointed durably before the batch is written.
+//! 3. **Roll** if the batch does not fit in the active segment.
+//! 4. **Write** any changed [`PartitionFlags`], then all batches in a single write.
+//! 5. **Publish** the producer state, the log end offset and, if no fsync is required, the high watermark, in that
+//!    order.
+//!
+//! A failed write leaves only changes that are harmless on retry, such as an empty segment or a new epoch at the log
+//! end. The fsync happens outside the lock (see `flusher.rs`). Follower appends share steps 3 to 5.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use super::flush_state::{FlushState, PendingSync};
+use super::handles::Handles;
+use super::health::Health;
+use super::high_watermark::HighWatermark;
+use super::local_log::{LocalLog, SegmentFiles};
+use super::metadata_store::{LogMetadata, MetadataStore};
+use super::offset_checkpoints::CheckpointKind;
+use super::partition_dir::{PartitionDir, PartitionFlags};
+use super::producer_state::DuplicateBatch;
+use super::producer_state_manager::{ProducerCheck, ProducerFiles, ProducerStateManager};
+use super::published::{LogSegments, PublishedState};
+use super::recovery::LogLoader;
+use super::recovery_report::RecoveryReport;
+use super::settings::AtomicSettings;
+use super::snapshot_files::RemovedMarker;
+use crate::clock::{Clock, ClockReading, MonotonicTime};
+use crate::config::{Durability, PartitionConfig};
+use crate::error::{Error, Result};
+use crate::mutants;
+use crate::record::header::{self, BatchHeader};
+use crate::segment::{Segment, SegmentConfig, SegmentReader};
+use crate::trace;
+use crate::types::{LeaderEpoch, Offset};
+
+/// The log end offset must be representable too, so no record can have `Offset::MAX`.
+pub(super) const OFFSET_OVERFLOW: &str = "the log end offset would exceed the maximum offset, 2^63 - 1";
+
+/// Performs all changes to the log. The mutex around it is the writer lock.
+///
+/// Callers check the partition's health after acquiring the lock, and wake readers after releasing it.
+pub(super) struct Writer {
+    config: PartitionConfig,
+    log: LocalLog,
+    metadata: MetadataStore,
+    producers: ProducerStateManager,
+    rewind_count: u64,
+    last_checkpoint: MonotonicTime,
+    dir: Arc<PartitionDir>,
+    clock: Arc<dyn Clock>,
+    settings: Arc<AtomicSettings>,
+    published: Arc<PublishedState>,
+    health: Arc<Health>,
+    flush: Arc<FlushState>,
+    high_watermark: Arc<HighWatermark>,
+}
+
+/// Controls whether [`Partition::truncate_to`](crate::Partition::truncate_to) may remove committed records.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum TruncateMode {
+    /// Reject truncation below the high watermark.
+    #[default]
+    UncommittedOnly,
+    /// Allow truncation below the high watermark, even though readers may have seen the records.
+    Force,
+}
+
+impl Writer {
+    pub(super) fn new(
+        handles: &Handles,
+        config: PartitionConfig,
+        segment_files: SegmentFiles,
+        metadata: LogMetadata,
+        producer_files: ProducerFiles,
+    ) -> Self {
+        let now = handles.clock.monotonic();
+        Self {
+            log: LocalLog::new(handles, segment_files, &config, now),
+            metadata: MetadataStore::new(handles, metadata),
+            producers: ProducerStateManager::new(handles, producer_files, now),
+            config,
+            rewind_count: 0,
+            last_checkpoint: now,
+            dir: Arc::clone(&handles.dir),
+            clock: Arc::clone(&handles.clock),
+            settings: Arc::clone(&handles.settings),
+            published: Arc::clone(&handles.published),
+            health: Arc::clone(&handles.health),
+            flush: Arc::clone(&handles.flush),
+            high_watermark: Arc::clone(&handles.high_watermark),
+        }
+    }
+
+    pub(super) fn config(&self) -> &PartitionConfig {
+        &self.config
+    }
+
+    pub(super) fn metadata(&self) -> &LogMetadata {
+        self.metadata.current()
+    }
+
+    pub(super) fn active_size(&self) -> u64 {
+        self.log.active().size()
+    }
+
+    /// Returns the number of truncations and reopens. A change invalidates earlier observations of the log.
+    pub(super) fn rewind_count(&self) -> u64 {
+        self.rewind_count
+    }
+
+    /// Applies `config`, and returns whether the caller must flush. If a flush is needed but the partition is poisoned,
+    /// applies everything except the durability and fails.
+    pub(super) fn set_config(&mut self, mut config: PartitionConfig) -> Result<bool> {
+        let (required_sync, compacts) = (self.settings.requires_sync(), config.cleanup_policy.compacts());
+        let enables_sync = !required_sync && config.durability != Durability::Os;
+        // A poisoned partition cannot sync records that are already visible, so it keeps its old durability.
+        let has_visible_unsynced = self.published.high_watermark() > self.flush.synced_offset();
+        let needs_flush = config.durability != Durability::Os && (enables_sync || has_visible_unsynced);
+        let health_error = self.health.check_open().err().filter(|_| needs_flush);
+        if health_error.is_some() {
+            config.durability = self.config.durability;
+        }
+        self.log.set_config(&config);
+        self.settings.set(&config);
+        self.config = config;
+        if compacts && self.published.view().contiguous {
+            self.published.update_view(|view| view.contiguous = false);
+        }
+        if required_sync && !self.settings.requires_sync() {
+            self.flush.clear_timer();
+            self.high_watermark.mark_durable(self.published.log_end());
+        }
+        health_error.map_or(Ok(needs_flush), Err)
+    }
+
+    pub(super) fn begin_leader_epoch(&mut self, epoch: LeaderEpoch) -> Result<()> {
+        self.metadata.begin_epoch(epoch)
+    }
+
+    /// Advances a manual high watermark towards `offset`, as far as the log is durable.
+    pub(super) fn request_high_watermark(&self, offset: Offset) {
+        self.high_watermark.raise_requested(offset);
+        let durable = if self.settings.requires_sync() { self.flush.synced_offset() } else { self.published.log_end() };
+        self.high_watermark.mark_durable(durable);
+    }
+
+    // Appending
+
+    /// Validates a batch against the producer state. Returns the original if it is a duplicate.
+    pub(super) fn check_producer(
+        &self,
+        check: ProducerCheck<'_>,
+        header: &BatchHeader,
+    ) -> Result<Option<DuplicateBatch>> {
+        self.producers.check(check, header)
+    }
+
+    /// Appends a sealed batch that has passed producer validation.
+    pub(super) fn append_as_leader(
+        &mut self,
+        expected: Option<Offset>,
+        header: BatchHeader,
+        bytes: &mut [u8],
+    ) -> Result<Range<Offset>> {
+        let start = self.published.log_end();
+        if let Some(expected) = expected.filter(|expected| *expected != start) {
+            return Err(Error::LogEndOffsetMismatch { expected, actual: start });
+        }
+        let epoch = self.metadata.ensure_epoch(start)?;
+        header::set_base_offset(bytes, start);
+        header::set_leader_epoch(bytes, epoch);
+        let header = header.with_offset_and_epoch(start, Some(epoch));
+        if header.next_offset() > Offset::MAX {
+            return Err(Error::InvalidRecord(OFFSET_OVERFLOW));
+        }
+        self.maybe_roll(start, bytes.len() as u64, std::slice::from_ref(&header))?;
+        if header.producer_id().is_some() {
+            self.enable_producer_tracking();
+            let has_transactions = self.metadata.flags().has_transactions || header.is_transactional();
+            self.metadata.update_flags(PartitionFlags { has_transactions, ..self.metadata.flags() })?;
+        }
+        self.write_and_publish(bytes, std::slice::from_ref(&header))?;
+        Ok(start..header.next_offset())
+    }
+
+    /// Appends the batches in chunks that fit in a segment. Returns the first offset.
+    pub(super) fn append_as_follower(&mut self, bytes: &[u8], headers: &[BatchHeader]) -> Result<Offset> {
+        let actual = self.published.log_end();
+        let Some(first) = headers.first() else { return Ok(actual) };
+        let limit = u64::from(self.config.segment_bytes);
+        if let Some(oversized) = headers.iter().find(|header| header.size() > limit) {
+            return Err(Error::BatchTooLarge { size: oversized.size(), limit });
+        }
+        if first.base_offset() < actual && !self.restart_if_empty(first)? {
+            return Err(Error::LogEndOffsetMismatch { expected: first.base_offset(), actual });
+        }
+        let mut rest = bytes;
+        let mut pending = headers;
+        while !pending.is_empty() {
+            let (count, size) = next_chunk_size(pending, limit);
+            let (chunk, remaining) = pending.split_at(count);
+            let (chunk_bytes, rest_bytes) = rest.split_at(size);
+            self.prepare_follower_append(chunk, chunk_bytes.len() as u64)?;
+            self.write_and_publish(chunk_bytes, chunk)?;
+            (pending, rest) = (remaining, rest_bytes);
+        }
+        Ok(first.base_offset())
+    }
+
+    /// Restarts an empty log at the base offset of `first` if that batch spans the log end offset, and returns whether
+    /// it did. This happens when the leader's log starts mid-batch.
+    fn restart_if_empty(&mut self, first: &BatchHeader) -> Result<bool> {
+        let end = self.published.log_end();
+        let is_empty = self.published.view().log_start == end && self.active_size() == 0;
+        if !is_empty || first.last_offset() < end {
+            return Ok(false);
+        }
+        let view = self.published.view();
+        let new_end = self.log.truncation_point(&view, first.base_offset())?;
+        self.truncate(&view, new_end)?;
+        Ok(true)
+    }
+
+    /// Validates a chunk's leader epochs, then persists the flags and epochs and rolls if needed.
+    fn prepare_follower_append(&mut self, chunk: &[BatchHeader], bytes: u64) -> Result<()> {
+        let Some(first) = chunk.first() else { return Ok(()) };
+        let epochs = self.metadata.epochs_after_append(chunk)?;
+        let mut next_offset = self.published.log_end();
+        let mut flags = self.metadata.flags();
+        for header in chunk {
+            flags.has_gaps |= header.base_offset() != next_offset;
+            flags.has_transactions |= header.is_transactional();
+            next_offset = header.next_offset();
+        }
+        if chunk.iter().any(|header| header.producer_id().is_some()) {
+            self.enable_producer_tracking();
+            flags.has_producers = true;
+        }
+        self.metadata.update_flags(flags)?;
+        self.metadata.update_epochs(epochs)?;
+        self.maybe_roll(first.base_offset(), bytes, chunk)
+    }
+
+    /// Prepares for the first batch with a producer id. Persisting the flag is deferred until the next sync.
+    fn enable_producer_tracking(&mut self) {
+        if !self.metadata.flags().has_producers {
+            self.producers.write_first_snapshot();
+            self.metadata.set_has_producers();
+        }
+    }
+
+    /// Writes batches to the active segment, then updates the producer state and the published offsets.
+    fn write_and_publish(&mut self, bytes: &[u8], headers: &[BatchHeader]) -> Result<()> {
+        let Some(last) = headers.last() else { return Ok(()) };
+        let aborted = self.producers.index_abort(self.log.active_mut(), bytes, headers)?;
+        self.log.append(bytes, headers, aborted)?;
+        let end = last.next_offset();
+        if headers.iter().any(|header| header.producer_id().is_some()) {
+            self.producers.apply(self.log.active_mut(), bytes, headers, aborted)?;
+        }
+        let transactional = self.high_watermark.has_transactions();
+        if !transactional && !self.settings.requires_sync() && !self.high_watermark.is_manual() {
+            self.published.advance_all(end);
+            return Ok(());
+        }
+        self.published.advance_log_end(end);
+        if mutants::is_enabled(mutants::VISIBLE_BEFORE_DURABLE) {
+            self.high_watermark.mark_durable(end);
+        }
+        if self.settings.requires_sync() {
+            self.flush.start_timer();
+        } else {
+            self.high_watermark.mark_durable(end);
+        }
+        Ok(())
+    }
+
+    /// Rolls if the active segment cannot accept the batches.
+    fn maybe_roll(&mut self, base: Offset, bytes: u64, headers: &[BatchHeader]) -> Result<()> {
+        let max_age = self.config.effective_max_segment_age();
+        if self.log.needs_roll(base, bytes, headers, max_age) { self.roll(base) } else { Ok(()) }
+    }
+
+    /// Seals the active segment and starts a new one at `base`, which must be at or after the log end offset.
+    pub(super) fn roll(&mut self, base: Offset) -> Result<()> {
+        let is_empty = self.active_size() == 0;
+        if is_empty && self.log.active().base_offset() == base {
+            return Ok(());
+        }
+        if is_empty {
+            self.log.delete_empty_active()?;
+        } else {
+            self.log.active_mut().seal()?;
+            if self.settings.requires_sync() {
+                self.sync_before_roll()?;
+            } else {
+                self.log.defer_active_sync();
+            }
+        }
+        self.producers.write_snapshot(self.metadata.flags());
+        self.log.start_segment(base, self.settings.requires_sync())
+    }
+
+    /// Syncs all segments, so that they are durable before the next one receives a record.
+    fn sync_before_roll(&mut self) -> Result<()> {
+        let end = self.published.log_end();
+        self.flush_flags()?;
+        self.log.sync_segments().map_err(|error| self.health.poison(error))?;
+        self.flush.mark_synced(end);
+        self.flush.clear_timer();
+        self.high_watermark.mark_durable(end);
+        Ok(())
+    }
+
+    // Syncing
+
+    pub(super) fn flush_flags(&self) -> Result<()> {
+        self.metadata.flush_flags()
+    }
+
+    /// Collects the files to sync, and extends the preallocation so that the same fsync covers it.
+    pub(super) fn prepare_sync(&mut self) -> Result<PendingSync> {
+        if self.settings.requires_sync() {
+            self.log.preallocate()?;
+        }
+        self.flush_flags().map_err(|error| self.health.poison(error))?;
+        self.flush.clear_timer();
+        Ok(self.pending_sync(self.published.log_end(), Some(Arc::clone(self.log.active()))))
+    }
+
+    /// Collects the files to sync, except the active segment.
+    pub(super) fn prepare_sealed_sync(&self) -> Result<PendingSync> {
+        self.flush_flags()?;
+        // A failed append may have left an empty segment that starts after the log end offset.
+        Ok(self.pending_sync(self.log.active().base_offset().min(self.published.log_end()), None))
+    }
+
+    fn pending_sync(&self, end: Offset, active: Option<Arc<SegmentReader>>) -> PendingSync {
+        PendingSync {
+            end,
+            generation: self.flush.generation(),
+            sealed: self.log.unsynced_sealed().to_vec(),
+            snapshots: self.producers.unsynced_snapshots(),
+            active,
+            directory_version: self.log.unsynced_directory_version(),
+        }
+    }
+
+    /// Marks the files in `pending` as synced. Returns `false` if a truncation or reopen invalidated the sync.
+    ///
+    /// Files stay listed as unsynced until this point, so that a concurrent sync or close covers them too. If the
+    /// active segment was sealed in the meantime it stays listed, because it may have grown after its fsync.
+    pub(super) fn complete_sync(&mut self, pending: &PendingSync) -> bool {
+        self.producers.mark_snapshots_synced(&pending.snapshots);
+        if self.flush.generation() != pending.generation {
+            return false;
+        }
+        self.log.mark_synced(pending);
+        true
+    }
+
+    // Removing records
+
+    /// Implements [`Partition::truncate_to`](crate::Partition::truncate_to).
+    pub(super) fn truncate_to(&mut self, offset: Offset, mode: TruncateMode) -> Result<()> {
+        let end = self.published.log_end();
+        if offset >= end {
+            return self.metadata.remove_empty_epoch(end);
+        }
+        // An in-flight sync could otherwise advance the high watermark after the check below and acknowledge its
+        // waiters.
+        self.flush.group_commit().invalidate_in_flight(end.0);
+        let high_watermark = self.published.high_watermark();
+        let view = self.published.view();
+        let new_end = self.log.truncation_point(&view, offset)?;
+        if new_end < high_watermark && mode == TruncateMode::UncommittedOnly {
+            return Err(Error::BelowHighWatermark { requested: new_end, high_watermark });
+        }
+        self.truncate(&view, new_end).map_err(|error| self.health.poison(error))?;
+        trace::info(&self.dir.path, || format!("truncated log from offset {end} to {new_end}"));
+        Ok(())
+    }
+
+    /// Truncates the log to `new_end`, which must be a batch or segment boundary.
+    ///
+    /// The order of the steps ensures that a crash leaves a prefix of the log:
+    ///
+    /// 1. Lower the recovery point on disk, so that later appends are not mistaken for synced data.
+    /// 2. Lower the published offsets, so that readers stop at the new end.
+    /// 3. Delete whole segments from newest to oldest, each durably before the next.
+    /// 4. Truncate and sync the segment that contains the new end.
+    /// 5. Publish the new view. Bytes that readers already hold do not change.
+    fn truncate(&mut self, view: &LogSegments, new_end: Offset) -> Result<()> {
+        self.rewind_count += 1;
+        let epochs = self.metadata.epochs_after_truncation(new_end);
+        self.metadata.persist_highest_epoch(&epochs)?;
+        self.dir.write_checkpoint(CheckpointKind::RecoveryPoint, self.flush.recovery_point().min(new_end))?;
+        self.metadata.truncate_cleaner_checkpoint(view, new_end)?;
+        self.flush.truncate(new_end);
+        self.high_watermark.lower_requested(new_end);
+        self.producers.truncate(self.metadata.flags(), new_end)?;
+        self.published.lower_all(new_end);
+        if self.high_watermark.is_manual() {
+            self.dir.write_checkpoint(CheckpointKind::HighWatermark, self.published.high_watermark())?;
+        }
+        // The checkpoint can be ahead of the view if an earlier segment deletion failed partway.
+        self.dir.write_checkpoint(CheckpointKind::LogStart, view.log_start.min(new_end))?;
+        let segments = self.log.truncate(view, new_end)?;
+        self.producers.remove_snapshots_above(new_end)?;
+        self.metadata.set_truncated_epochs(epochs)?;
+        self.published.update_view(|view| {
+            view.segments = segments;
+            view.epochs = self.metadata().epochs.entries().to_vec();
+            view.log_start = view.log_start.min(new_end);
+        });
+        self.producers.record_txn_index_checksum(self.metadata.flags());
+        self.sync_after_truncation(new_end)
+    }
+
+    /// Updates the synced offset and high watermark. The truncated segment is already synced. If the partition requires
+    /// syncs, earlier segments are synced here, since no waiter may remain to trigger that.
+    fn sync_after_truncation(&mut self, new_end: Offset) -> Result<()> {
+        self.flush_flags()?;
+        if self.settings.requires_sync() {
+            self.log.sync_sealed()?;
+        }
+        if self.log.unsynced_sealed().is_empty() {
+            self.log.mark_directory_synced();
+            self.flush.mark_synced(new_end);
+        }
+        let durable = if self.settings.requires_sync() { new_end } else { self.published.high_watermark() };
+        self.high_watermark.mark_durable(durable);
+        Ok(())
+    }
+
+    /// Deletes the `count` oldest segments, rolling first if that includes the active one.
+    ///
+    /// The new log start offset is the greater of `start` and the first remaining base offset. If no segment is deleted
+    /// it is `start`, because the high watermark may not have passed a gap before the first segment.
+    ///
+    /// The order of the steps ensures that a crash leaves a suffix of the log:
+    ///
+    /// 1. Checkpoint the new log start offset. From here on, recovery deletes the segments below it.
+    /// 2. Publish a view without those segments.
+    /// 3. Rename their files, oldest first. Each is unlinked when its last reader is dropped.
+    pub(super) fn delete_oldest_segments(&mut self, count: usize, start: Offset) -> Result<()> {
+        if count == self.published.view().segments.len() {
+            self.roll(self.published.log_end())?;
+        }
+        let view = self.published.view();
+        let deleted: Vec<_> = view.segments.iter().take(count).cloned().collect();
+        if deleted.is_empty() && start <= view.log_start {
+            return Ok(());
+        }
+        // Persist `has_producers` first. Without it, recovery would not load producer state from below the log start
+        // offset.
+        self.flush_flags()?;
+        let first_kept = view.segments.get(deleted.len()).filter(|_| !deleted.is_empty());
+        if let Some(first) = first_kept
+            && self.metadata.flags().has_producers
+        {
+            self.producers.ensure_durable_snapshot(first.base_offset())?;
+        }
+        let start = first_kept.map_or(start, |segment| start.max(segment.base_offset()));
+        self.metadata.checkpoint_log_start(view.log_start, start)?;
+        let epochs = self.metadata().epochs.entries().to_vec();
+        self.published.update_view(|view| {
+            view.segments.drain(..deleted.len());
+            view.log_start = start;
+            view.epochs = epochs;
+        });
+        self.high_watermark.refresh_last_stable();
+        self.published.changed().notify();
+        self.log.delete_segments(deleted);
+        self.producers.prune_snapshots();
+        Ok(())
+    }
+
+    /// Replaces `old` with its compacted version `new`, which lacks the transaction markers in `removed_markers`.
+    pub(super) fn swap_segments(
+        &mut self,
+        old: &[Arc<SegmentReader>],
+        new: &[Segment],
+        removed_markers: &[RemovedMarker],
+    ) -> Result<()> {
+        self.producers.close_transactions(removed_markers)?;
+        self.metadata.update_flags(PartitionFlags { has_gaps: true, ..self.metadata.flags() })?;
+        self.producers.prepare_swap(old);
+        self.log.swap_segments(old, new)?;
+        self.producers.complete_swap(new);
+        Ok(())
+    }
+
+    pub(super) fn set_cleaned_offset(&mut self, cleaned: Offset) -> Result<()> {
+        self.metadata.set_cleaned_offset(cleaned)
+    }
+
+    // Maintenance, shutdown and recovery
+
+    pub(super) fn retry_failed_deletes(&mut self) {
+        self.log.retry_failed_deletes();
+    }
+
+    pub(super) fn expire_producers(&mut self, now: ClockReading) -> usize {
+        self.producers.expire(now, self.config.producer_id_expiration)
+    }
+
+    pub(super) fn unload_index_if_idle(&mut self, now: MonotonicTime) -> Result<bool> {
+        self.log.unload_index_if_idle(now, self.config.index_idle_timeout)
+    }
+
+    pub(super) fn is_checkpoint_due(&self, now: MonotonicTime) -> bool {
+        now >= self.last_checkpoint.after(self.config.checkpoint_interval)
+    }
+
+    /// Writes the recovery point and the high watermark.
+    pub(super) fn write_checkpoints(&mut self, now: MonotonicTime) -> Result<()> {
+        self.dir.stage_checkpoint(CheckpointKind::RecoveryPoint, self.flush.recovery_point())?;
+        self.dir.stage_checkpoint(CheckpointKind::HighWatermark, self.published.high_watermark())?;
+        self.last_checkpoint = now;
+        Ok(())
+    }
+
+    /// Syncs the log, writes the checkpoints and records a clean shutdown.
+    pub(super) fn shut_down(&mut self) -> Result<()> {
+        let end = self.published.log_end();
+        let was_trimmed = self.log.active_mut().trim_preallocation()?;
+        self.log.active_mut().seal()?;
+        self.producers.write_snapshot(self.metadata.flags());
+        self.flush_flags()?;
+        self.producers.sync_snapshots()?;
+        let is_synced = self.flush.synced_offset() >= end
+            && self.log.unsynced_sealed().is_empty()
+            && self.log.unsynced_directory_version().is_none();
+        // A log can have thousands of idle partitions, so skip the fsync if nothing changed.
+        if was_trimmed || !is_synced || self.dir.is_standalone() {
+            self.log.sync_segments()?;
+            self.dir.sync_directory()?;
+            self.dir.write_epochs(self.metadata().epochs.entries())?;
+        }
+        self.flush.mark_synced(end);
+        if self.settings.requires_sync() {
+            self.high_watermark.mark_durable(end);
+        }
+        self.write_checkpoints(self.clock.monotonic())?;
+        self.dir.stage_checkpoint(CheckpointKind::LogStart, self.published.view().log_start)?;
+        self.dir.write_clean_shutdown_file()
+    }
+
+    /// Recovers the log from disk and replaces the in-memory state with the result.
+    pub(super) fn reload(&mut self) -> Result<RecoveryReport> {
+        let previous_view = self.published.view();
+        let loaded = LogLoader {
+            dir: &self.dir,
+            config: &self.config,
+            segment_config: &SegmentConfig::from(&self.config),
+            clock: &*self.clock,
+            open_segments: &previous_view.segments,
+            clean_shutdown: false,
+            requested_high_watermark: Some(self.high_watermark.requested()),
+        }
+        .load()?;
+        self.rewind_count += 1;
+        self.log.reload(loaded.segment_files);
+        self.producers.reload(loaded.producers, loaded.producer_files);
+        self.metadata.reload(loaded.metadata);
+        self.high_watermark.lower_requested(loaded.offsets.log_end);
+        self.flush.reset(loaded.synced_offset, loaded.offsets.log_end);
+        self.published.replace(loaded.view, loaded.offsets);
+        self.high_watermark.mark_durable(loaded.offsets.high_watermark);
+        self.flush.record_reopen();
+        Ok(loaded.report)
+    }
+}
+
+/// Indexes store offsets relative to the segment's base offset, in 31 bits.
+const MAX_RELATIVE_OFFSET: u64 = i32::MAX.unsigned_abs() as u64;
+
+/// Returns the count and total size of the leading batches that fit in one segment. The first batch is always included.
+fn next_chunk_size(headers: &[BatchHeader], segment_bytes: u64) -> (usize, usize) {
+    let base = headers.first().map_or(Offset::ZERO, BatchHeader::base_offset);
+    let mut count = 0;
+    let mut size = 0_u64;
+    for header in headers {
+        let offset_overflows = header.last_offset().0 - base.0 > MAX_RELATIVE_OFFSET;
+        if count > 0 && (offset_overflows || size + header.size() > segment_bytes) {
+            break;
+        }
+        size += header.size();
+        count += 1;
+    }
+    (count, usize::try_from(size).unwrap_or(usize::MAX))
+}
