@@ -34,6 +34,11 @@ pub(crate) const FENCED_MEMBER_COMMITS: &str = "fenced-member-commits";
 /// A recreated topic inherits the committed offsets of the deleted topic.
 pub(crate) const OFFSETS_OUTLIVE_TOPIC: &str = "offsets-outlive-topic";
 
+/// Returns `true` if a coordinator should treat its records as committed before they are synced.
+pub(crate) fn commits_before_sync(is_group_coordinator: bool) -> bool {
+    is_enabled(TXN_COMMIT_NOT_DURABLE) || (is_group_coordinator && is_enabled(OFFSET_COMMIT_NOT_DURABLE))
+}
+
 /// Returns `false`, because mutants are compiled out.
 #[cfg(not(mutants))]
 #[inline]

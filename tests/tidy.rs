@@ -189,7 +189,12 @@ fn modules_import_only_from_lower_layers() {
         let Some(&module) = source.module().first() else { continue };
         let path = &source.path;
         let own_layer = layer(module).unwrap_or_else(|| panic!("add the module {module} to LAYERS"));
-        for imported in source.imports().iter().map(|import| import[0]).filter(|imported| *imported != module) {
+        let mut imports = source.imports();
+        if source.module().contains(&"tests") {
+            // Unit tests of the group coordinator and of lag need a real group member.
+            imports.retain(|import| import != &["consumer", "MembershipManager"]);
+        }
+        for imported in imports.iter().map(|import| import[0]).filter(|imported| *imported != module) {
             match layer(imported) {
                 Some(imported_layer) if imported_layer < own_layer => {}
                 Some(_) => violations.push(format!("{path} imports {imported}, which is not in a lower layer")),

@@ -252,12 +252,12 @@ impl ConsumerBuilder {
         } else {
             self.check_no_subscription()?;
             for (topic, partition) in &self.partitions {
-                fetcher.assignment_mut().assign_uninitialized(&*self.node.topic(topic)?, *partition)?;
+                fetcher.assignment_mut().assign_uninitialized(&*self.node.local_topics().get(topic)?, *partition)?;
             }
             None
         };
         // Take the topic snapshot after the manual assignment, so that it includes those partitions.
-        let mut initializer = PositionInitializer::new(self.start_offset, &self.node.topics());
+        let mut initializer = PositionInitializer::new(self.start_offset, &self.node.local_topics().snapshot());
         if settings.is_none() {
             initializer.schedule_now();
         }

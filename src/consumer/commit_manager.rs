@@ -109,7 +109,7 @@ impl CommitManager {
         self.wait_for_pending(fetcher, session);
         self.txn_offsets.apply_outcome(fetcher.assignment_mut());
         fetcher.refresh_metadata()?;
-        let topics = fetcher.node().topics();
+        let topics = fetcher.node().local_topics().snapshot();
         let topic_id_of = |(partition, _): &(TopicPartition, OffsetAndMetadata)| {
             let topic =
                 topics.get(&*partition.topic).ok_or_else(|| Error::UnknownTopic { name: partition.topic.clone() })?;
@@ -312,7 +312,8 @@ impl CommitRequest {
     fn send(&mut self, fetcher: &Fetcher, session: &GroupSession) -> Result<()> {
         self.member = session.member_identity()?;
         let offsets = (self.offsets.clone(), &*self.topic_ids);
-        self.response = Some(fetcher.node().commit_offsets_async(session.group(), self.member.clone(), offsets)?);
+        self.response =
+            Some(fetcher.node().groups().commit_offsets_async(session.group(), self.member.clone(), offsets)?);
         Ok(())
     }
 

@@ -13,13 +13,14 @@
 use std::sync::Arc;
 
 use super::consumer_records::ConsumerRecords;
+use super::membership::MembershipManager;
 use super::position::{FetchPosition, OffsetResetPolicy, Position, StartOffset};
 use super::subscription_state::{PartitionSelector, SubscriptionState, TopicPartitionState};
 use super::waker::PollWaker;
 use crate::clock::MonotonicTime;
 use crate::error::{Error, Result};
 use crate::group::PartitionSet;
-use crate::node::{MembershipManager, Node, Topic};
+use crate::node::{Node, Topic};
 use crate::partition::{FetchData, Partition, ReadOptions};
 use crate::sync::{self, Signal};
 use crate::types::{IsolationLevel, Offset, TopicPartition};
@@ -64,7 +65,7 @@ pub(super) enum FetchOutcome {
 
 impl Fetcher {
     pub(super) fn new(node: Arc<Node>, options: FetchOptions) -> Self {
-        let assignment = SubscriptionState::new(node.topics_version());
+        let assignment = SubscriptionState::new(node.local_topics().version());
         Self { node, assignment, options, waker: PollWaker::new(), membership: None, last_error_partition: None }
     }
 
@@ -117,9 +118,9 @@ impl Fetcher {
     pub(super) fn refresh_metadata(&mut self) -> Result<()> {
         self.node.check_open()?;
         // Read the version before the topics, so that a concurrent change triggers another refresh.
-        let version = self.node.topics_version();
+        let version = self.node.local_topics().version();
         if version != self.assignment.metadata_version() {
-            self.assignment.apply_metadata(version, &self.node.topics());
+            self.assignment.apply_metadata(version, &self.node.local_topics().snapshot());
         }
         Ok(())
     }
@@ -142,7 +143,7 @@ impl Fetcher {
     }
 
     fn not_assigned_error(&self, topic: &str, partition: Option<u32>) -> Error {
-        let lookup = self.node.topic(topic).and_then(|topic| match partition {
+        let lookup = self.node.local_topics().get(topic).and_then(|topic| match partition {
             Some(partition_index) => topic.partition(partition_index).map(drop),
             None => Ok(()),
         });
@@ -255,7 +256,7 @@ impl Fetcher {
                 Err(error) => {
                     self.last_error_partition = Some(self.assignment.states()[index].topic_partition());
                     if matches!(error, Error::UnknownTopic { .. }) {
-                        self.assignment.mark_deletion_reported(index, &self.node.topics());
+                        self.assignment.mark_deletion_reported(index, &self.node.local_topics().snapshot());
                     }
                     return Err(error);
                 }
@@ -295,7 +296,7 @@ impl Fetcher {
     /// Retries if the partition may have been closed by a topic change, and fails with `error` otherwise.
     fn handle_closed_partition(&self, error: Error) -> Result<FetchOutcome> {
         self.node.check_open()?;
-        if self.node.topics_version() == self.assignment.metadata_version() {
+        if self.node.local_topics().version() == self.assignment.metadata_version() {
             Err(error)
         } else {
             Ok(FetchOutcome::Retry)

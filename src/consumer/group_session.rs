@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::fetcher::Fetcher;
+use super::membership::MembershipManager;
 use crate::error::{Error, Result};
 use crate::group::{
     Epoch, MemberConfig, MemberDetails, MemberIdentity, PartitionSet, Subscription, check_details, check_timeout,
 };
-use crate::node::MembershipManager;
 use crate::types::TopicPartition;
 
 /// The group that a consumer commits to, and its membership if it subscribes to topics.
@@ -112,7 +112,7 @@ impl GroupSession {
 
     /// Returns whether there are unresolved partitions and the metadata has changed since they were checked.
     pub(super) fn should_retry_unresolved(&self, fetcher: &Fetcher) -> bool {
-        let version = fetcher.node().topics_version();
+        let version = fetcher.node().local_topics().version();
         self.subscription
             .as_ref()
             .is_some_and(|subscription| !subscription.unresolved.is_empty() && subscription.metadata_version != version)
@@ -127,8 +127,8 @@ impl GroupSession {
         subscription.member_id =
             identity.map_or_else(|| std::mem::take(&mut subscription.member_id), |identity| identity.member_id);
         // Read the version before the topics, so that a concurrent change triggers another check.
-        subscription.metadata_version = fetcher.node().topics_version();
-        let topics = fetcher.node().topics();
+        subscription.metadata_version = fetcher.node().local_topics().version();
+        let topics = fetcher.node().local_topics().snapshot();
         let mut assigned = Vec::new();
         for (topic_id, indexes) in std::mem::take(&mut subscription.unresolved).union(partitions).topics() {
             let topic = topics.values().find(|topic| topic.id == topic_id);

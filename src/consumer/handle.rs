@@ -239,7 +239,7 @@ impl Consumer {
                 if self.core.fetcher.waker().take_wakeup() {
                     return Ok(false);
                 }
-                self.core.fetcher.node().wait(self.core.fetcher.signal(), self.next_wakeup(deadline));
+                self.core.fetcher.node().scheduler().wait(self.core.fetcher.signal(), self.next_wakeup(deadline));
             }
         }
         self.initial_join_done = true;
@@ -368,7 +368,7 @@ impl Consumer {
         let node = self.core.fetcher.node();
         node.check_open()?;
         let partitions = partitions.into_iter().map(Into::into).collect();
-        let offsets = node.fetch_offsets(self.core.session.group(), Some(partitions), false)?;
+        let offsets = node.groups().fetch_offsets(self.core.session.group(), Some(partitions), false)?;
         Ok(offsets.into_iter().map(|(partition, committed)| (partition, committed.value.into())).collect())
     }
 

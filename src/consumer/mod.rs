@@ -24,6 +24,7 @@ mod core;
 mod fetcher;
 mod group_session;
 mod handle;
+mod membership;
 mod poll_waiter;
 mod position;
 mod position_initializer;
@@ -41,6 +42,8 @@ pub use builder::ConsumerBuilder;
 pub use committed_offset::CommittedOffset;
 pub use consumer_records::ConsumerRecords;
 pub use handle::Consumer;
+#[cfg(all(test, not(loom)))]
+pub(crate) use membership::MembershipManager;
 pub use position::{OffsetResetPolicy, Position, StartOffset};
 pub use reader::{Reader, ReaderBuilder};
 pub use rebalance::{RebalanceContext, RebalanceListener};

@@ -85,7 +85,7 @@ impl PollWaiter {
         let revision = fetcher.assignment().revision();
         match &self.listeners {
             Some(listeners) if listeners.revision == revision => {
-                fetcher.node().wait(fetcher.signal(), deadline);
+                fetcher.node().scheduler().wait(fetcher.signal(), deadline);
             }
             _ => self.listeners = Some(Listeners::register(fetcher)),
         }
@@ -98,7 +98,7 @@ impl Listeners {
         let partitions = unpaused.filter_map(|state: &TopicPartitionState| state.partition().ok());
         Self {
             revision: fetcher.assignment().revision(),
-            _node: fetcher.node().listen(fetcher.signal()),
+            _node: fetcher.node().scheduler().listen(fetcher.signal()),
             _partitions: partitions.map(|partition| partition.listen(fetcher.signal())).collect(),
         }
     }

@@ -122,7 +122,7 @@ fn fetch_stable_offsets(
     partitions: &mut Vec<TopicPartition>,
 ) -> Result<BTreeMap<TopicPartition, CommittedOffset>> {
     while !partitions.is_empty() {
-        match fetcher.node().fetch_offsets(group, Some(partitions.clone()), true) {
+        match fetcher.node().groups().fetch_offsets(group, Some(partitions.clone()), true) {
             Err(Error::UnstableOffsetCommit { partition, .. }) if partitions.contains(&partition) => {
                 partitions.retain(|candidate| *candidate != partition);
             }

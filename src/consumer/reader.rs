@@ -120,10 +120,10 @@ impl ReaderBuilder {
         }
         let mut fetcher = Fetcher::new(Arc::clone(&self.node), self.options);
         for name in &self.topics {
-            fetcher.assign_topic(&*self.node.topic(name)?, self.start_offset)?;
+            fetcher.assign_topic(&*self.node.local_topics().get(name)?, self.start_offset)?;
         }
         for (name, partition) in &self.partitions {
-            fetcher.assign_partition(&*self.node.topic(name)?, *partition, self.start_offset)?;
+            fetcher.assign_partition(&*self.node.local_topics().get(name)?, *partition, self.start_offset)?;
         }
         Ok(Reader { fetcher })
     }

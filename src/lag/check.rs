@@ -52,10 +52,12 @@ pub(super) struct LagCheck<'a> {
 
 impl<'a> LagCheck<'a> {
     pub(super) fn new(node: &'a Node, settings: &'a MonitorSettings, now: ClockReading) -> Self {
-        let topics = node.topics();
+        let topics = node.local_topics().snapshot();
         let groups = match &settings.groups {
             Some(groups) => Some(groups.clone()),
-            None => node.list_groups().ok().map(|listings| listings.into_iter().map(|listing| listing.group).collect()),
+            None => {
+                node.groups().list().ok().map(|listings| listings.into_iter().map(|listing| listing.group).collect())
+            }
         };
         let (appended, rates, offsets) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
         Self { node, settings, now, topics, appended, rates, offsets, groups }
@@ -73,7 +75,7 @@ impl<'a> LagCheck<'a> {
         let topics = sync::Arc::clone(&self.topics);
         let mut collector = LagCollector::new(self.node, &topics);
         for group in self.groups.iter().flatten() {
-            let Ok(offsets) = self.node.committed_offsets_with_metadata(group) else { continue };
+            let Ok(offsets) = self.node.groups().committed_offsets_with_metadata(group) else { continue };
             let cache = state.timestamps.for_group(group);
             let inputs = offsets.iter().filter_map(|(partition, committed)| {
                 collector.collect(group, partition, Some(committed), Some(&mut *cache))?.ok()

@@ -53,7 +53,7 @@ impl<'n> LagCollector<'n> {
     ) -> Option<Result<LagInputs>> {
         let topic = self.topics.get(topic_partition.topic.as_str())?;
         let partition = topic.partition(topic_partition.partition).ok()?;
-        self.held_offsets.fetch(self.node, topic);
+        self.held_offsets.fetch(self.node.groups(), topic);
         Some(self.collect_partition(group, topic, partition, committed, cache))
     }
 

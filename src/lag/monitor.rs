@@ -117,7 +117,7 @@ impl LagMonitorBuilder {
         self.settings.validate()?;
         self.node.check_open()?;
         let task = Arc::new(MonitorTask {
-            losses: self.node.subscribe_to_retention_losses(),
+            losses: self.node.retention().subscribe_to_losses(),
             samples: Mutex::new(RateSampler::new(self.settings.window)),
             state: Mutex::new(MonitorState::default()),
             callback: Mutex::new(self.callback),
@@ -128,7 +128,7 @@ impl LagMonitorBuilder {
         });
         self.monitors.register(&task);
         let weak_task: Weak<MonitorTask> = Arc::downgrade(&task);
-        task.node.register_task(weak_task);
+        task.node.scheduler().register(weak_task);
         Ok(LagMonitor { task })
     }
 }

@@ -13,9 +13,9 @@ use crate::node::{Node, TopicNames};
 /// Computes the current lag of `group`, using the rates sampled by `monitors`.
 pub(crate) fn group_lag(node: &Node, monitors: &MonitorRegistry, group: &str) -> Result<GroupLag> {
     node.check_open()?;
-    let topics = node.topics();
-    let offsets = node.committed_offsets_with_metadata(group)?;
-    let response = node.call_existing_group(group, Command::Describe { group: group.to_owned() });
+    let topics = node.local_topics().snapshot();
+    let offsets = node.groups().committed_offsets_with_metadata(group)?;
+    let response = node.groups().call_existing(group, Command::Describe { group: group.to_owned() });
     let assigned = match response {
         Ok(Reply::Description(description)) => {
             let members = description.members.iter();

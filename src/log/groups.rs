@@ -1,4 +1,4 @@
-//! Consumer group administration: listing, describing and deleting groups, and resetting their offsets.
+//! Consumer group administration: describing groups and resetting their offsets.
 
 use crate::consumer::{CommittedOffset, PartitionSelector};
 use crate::error::{Error, Result};
@@ -6,12 +6,11 @@ use crate::group::{
     Assignor, Command, GroupSnapshot, GroupState, MemberDescription, OffsetCommit, PartitionSet, ReconciliationPhase,
     Reply, Subscription,
 };
-use crate::log::Log;
-use crate::node::TopicNames;
+use crate::node::{Node, TopicNames};
 use crate::partition::Partition;
 use crate::types::{Offset, Timestamp, TopicPartition};
 
-/// A summary of a consumer group, returned by [`Log::list_groups`].
+/// A summary of a consumer group, returned by [`Log::list_groups`](crate::Log::list_groups).
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct GroupListing {
@@ -21,7 +20,8 @@ pub struct GroupListing {
     pub state: GroupState,
 }
 
-/// The members and committed offsets of a consumer group, returned by [`Log::describe_group`].
+/// The members and committed offsets of a consumer group, returned by
+/// [`Log::describe_group`](crate::Log::describe_group).
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct GroupDescription {
@@ -99,7 +99,7 @@ pub struct GroupOffset {
     pub timestamp: Timestamp,
 }
 
-/// The offset that [`Log::reset_group_offsets`] moves a group to.
+/// The offset that [`Log::reset_group_offsets`](crate::Log::reset_group_offsets) moves a group to.
 ///
 /// # Examples
 ///
@@ -127,185 +127,58 @@ pub enum OffsetResetTarget {
     Offset(Offset),
 }
 
-impl Log {
-    /// Returns all groups that have members or unexpired committed offsets, sorted by name.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`Error::Closed`] if the log is closed, or a storage error if `__consumer_offsets` cannot be loaded.
-    #[doc(alias = "listGroups")]
-    pub fn list_groups(&self) -> Result<Vec<GroupListing>> {
-        let listings = self.node().list_groups()?.into_iter();
-        Ok(listings.map(|listing| GroupListing { name: listing.group, state: listing.state }).collect())
-    }
+pub(super) fn describe(node: &Node, name: &str) -> Result<GroupDescription> {
+    let describe = Command::Describe { group: name.to_owned() };
+    let Reply::Description(description) = node.groups().call_existing(name, describe)? else {
+        return Err(Error::UnknownGroup { group: name.to_owned() });
+    };
+    let offsets = node.groups().fetch_offsets(name, None, false)?.into_iter();
+    let to_group_offset = |(partition, committed)| {
+        let OffsetCommit { value, commit_timestamp: timestamp, .. } = committed;
+        GroupOffset { partition, committed: value.into(), timestamp }
+    };
+    let topics = node.local_topics().snapshot();
+    Ok(group_description(*description, &TopicNames::new(&topics), offsets.map(to_group_offset).collect()))
+}
 
-    /// Returns a group's state, members and committed offsets.
-    ///
-    /// # Examples
-    ///
-    /// ```
-    /// use std::time::Duration;
-    /// use taffrail::{Log, Record, TopicConfig};
-    /// # let directory = tempfile::tempdir()?;
-    /// # let log = Log::open(directory.path().join("data"))?;
-    /// # log.ensure_topic("orders", TopicConfig::new().partitions(4))?;
-    /// # log.producer().open()?.send("orders", Record::new("placed").partition(2))?.wait()?;
-    /// let mut consumer = log.consumer("billing").subscribe(["orders"]).open()?;
-    /// consumer.poll(Duration::from_secs(1))?;
-    /// consumer.commit()?;
-    /// let group = log.describe_group("billing")?;
-    /// assert_eq!(group.members[0].assigned.len(), 4);
-    /// let entry = group.offsets.iter().find(|entry| entry.partition.partition == 2);
-    /// assert_eq!(entry.map(|entry| entry.committed.offset.0), Some(1));
-    /// # Ok::<(), Box<dyn std::error::Error>>(())
-    /// ```
-    ///
-    /// # Errors
-    ///
-    /// Returns [`Error::UnknownGroup`] if the group does not exist, [`Error::Closed`] if the log is closed, or a
-    /// storage error if `__consumer_offsets` cannot be loaded.
-    #[doc(alias = "describeConsumerGroups")]
-    pub fn describe_group(&self, name: &str) -> Result<GroupDescription> {
-        let describe = Command::Describe { group: name.to_owned() };
-        let Reply::Description(description) = self.node().call_existing_group(name, describe)? else {
-            return Err(Error::UnknownGroup { group: name.to_owned() });
-        };
-        let offsets = self.node().fetch_offsets(name, None, false)?.into_iter();
-        let to_group_offset = |(partition, committed)| {
-            let OffsetCommit { value, commit_timestamp: timestamp, .. } = committed;
-            GroupOffset { partition, committed: value.into(), timestamp }
-        };
-        let topics = self.node().topics();
-        Ok(group_description(*description, &TopicNames::new(&topics), offsets.map(to_group_offset).collect()))
-    }
-
-    /// Resets the committed offsets of a group that has no members, and returns the new offsets.
-    ///
-    /// `selector` is a topic (`"orders"`), one partition (`("orders", 2)`), or [`PartitionSelector::All`] for every
-    /// partition with a committed offset. Selecting a topic or partition creates the group if it does not exist.
-    ///
-    /// # Examples
-    ///
-    /// ```
-    /// use taffrail::admin::OffsetResetTarget;
-    /// use taffrail::consumer::PartitionSelector;
-    /// use taffrail::{Log, Offset, Record, TopicConfig};
-    /// # let directory = tempfile::tempdir()?;
-    /// # let log = Log::open(directory.path().join("data"))?;
-    /// # log.ensure_topic("orders", TopicConfig::new())?;
-    /// # let producer = log.producer().open()?;
-    /// # for _ in 0..10 { producer.send("orders", Record::new("placed"))?.wait()?; }
-    /// log.reset_group_offsets("billing", "orders", OffsetResetTarget::Latest)?;
-    /// let offsets = log.reset_group_offsets("billing", PartitionSelector::All, OffsetResetTarget::Shift(-4))?;
-    /// assert_eq!(offsets[0].1, Offset(6));
-    /// # Ok::<(), Box<dyn std::error::Error>>(())
-    /// ```
-    ///
-    /// # Errors
-    ///
-    /// No offset is changed after these errors:
-    ///
-    /// - [`Error::GroupNotEmpty`] if the group has members. Close its consumers first.
-    /// - [`Error::NoCommittedOffset`] if the target is a shift and a partition has no committed offset.
-    /// - [`Error::UnknownGroup`] if the selector is `All` and the group does not exist.
-    /// - [`Error::UnknownTopic`] or [`Error::UnknownPartition`] if a selected partition does not exist.
-    /// - [`Error::InvalidName`] if the group id is invalid.
-    /// - Any error from [`Partition::offset_for_timestamp`].
-    ///
-    /// Also fails if the log is closed or `__consumer_offsets` cannot be written.
-    #[doc(alias = "kafka-consumer-groups --reset-offsets")]
-    pub fn reset_group_offsets<'a>(
-        &self,
-        name: &str,
-        selector: impl Into<PartitionSelector<'a>>,
-        target: OffsetResetTarget,
-    ) -> Result<Vec<(TopicPartition, Offset)>> {
-        let mut new_offsets = Vec::new();
-        let current_offsets = self.node().committed_offsets(name)?;
-        let selected = match selector.into() {
-            PartitionSelector::All => {
-                // A group without offsets may not exist at all, which is an error.
-                if current_offsets.is_empty() {
-                    self.node().call_existing_group(name, Command::Describe { group: name.to_owned() })?;
-                }
-                current_offsets.keys().cloned().collect()
+pub(super) fn reset_offsets(
+    node: &Node,
+    name: &str,
+    selector: PartitionSelector<'_>,
+    target: OffsetResetTarget,
+) -> Result<Vec<(TopicPartition, Offset)>> {
+    let mut new_offsets = Vec::new();
+    let current_offsets = node.groups().committed_offsets(name)?;
+    let selected = match selector {
+        PartitionSelector::All => {
+            // A group without offsets may not exist at all, which is an error.
+            if current_offsets.is_empty() {
+                node.groups().call_existing(name, Command::Describe { group: name.to_owned() })?;
             }
-            PartitionSelector::Topic(topic) => {
-                let count = self.node().topic(topic)?.partitions.len();
-                (0..).take(count).map(|partition| TopicPartition { topic: topic.to_owned(), partition }).collect()
-            }
-            PartitionSelector::Partition(topic, partition) => {
-                vec![TopicPartition { topic: topic.to_owned(), partition }]
-            }
-        };
-        for partition in selected {
-            let topic = self.node().topic(&partition.topic)?;
-            let handle = topic.partition(partition.partition)?;
-            let offset = target.resolve(handle, || {
-                let no_offset = || Error::NoCommittedOffset { group: name.to_owned(), partition: partition.clone() };
-                current_offsets.get(&partition).copied().ok_or_else(no_offset)
-            })?;
-            new_offsets.push((partition, offset));
+            current_offsets.keys().cloned().collect()
         }
-        let to_commit =
-            |(partition, offset): &(TopicPartition, Offset)| (partition.clone(), CommittedOffset::from(*offset).into());
-        let reset =
-            Command::ResetOffsets { group: name.to_owned(), offsets: new_offsets.iter().map(to_commit).collect() };
-        self.node().call_group(name, reset)?;
-        Ok(new_offsets)
+        PartitionSelector::Topic(topic) => {
+            let count = node.local_topics().get(topic)?.partitions.len();
+            (0..).take(count).map(|partition| TopicPartition { topic: topic.to_owned(), partition }).collect()
+        }
+        PartitionSelector::Partition(topic, partition) => {
+            vec![TopicPartition { topic: topic.to_owned(), partition }]
+        }
+    };
+    for partition in selected {
+        let topic = node.local_topics().get(&partition.topic)?;
+        let handle = topic.partition(partition.partition)?;
+        let offset = target.resolve(handle, || {
+            let no_offset = || Error::NoCommittedOffset { group: name.to_owned(), partition: partition.clone() };
+            current_offsets.get(&partition).copied().ok_or_else(no_offset)
+        })?;
+        new_offsets.push((partition, offset));
     }
-
-    /// Deletes a group's committed offsets for `partitions` (KIP-496). Partitions without one are ignored.
-    ///
-    /// # Errors
-    ///
-    /// No offset is deleted after these errors:
-    ///
-    /// - [`Error::UnknownGroup`] if the group does not exist.
-    /// - [`Error::GroupSubscribedToTopic`] if a member subscribes to one of the topics.
-    /// - [`Error::UnstableOffsetCommit`] if a transactional offset commit is pending.
-    ///
-    /// Also fails if the log is closed or `__consumer_offsets` cannot be written.
-    #[doc(alias = "deleteConsumerGroupOffsets")]
-    pub fn delete_group_offsets(
-        &self,
-        name: &str,
-        partitions: impl IntoIterator<Item = (impl Into<String>, u32)>,
-    ) -> Result<()> {
-        let partitions = partitions.into_iter();
-        let partitions =
-            partitions.map(|(topic, partition)| TopicPartition { topic: topic.into(), partition }).collect();
-        let delete = Command::DeleteOffsets { group: name.to_owned(), partitions };
-        self.node().call_existing_group(name, delete).map(drop)
-    }
-
-    /// Deletes a group and its committed offsets.
-    ///
-    /// # Errors
-    ///
-    /// The group is unchanged after these errors:
-    ///
-    /// - [`Error::UnknownGroup`] if the group does not exist.
-    /// - [`Error::GroupNotEmpty`] if it has members.
-    /// - [`Error::UnstableOffsetCommit`] if a transactional offset commit is pending.
-    ///
-    /// Also fails if the log is closed or `__consumer_offsets` cannot be written.
-    #[doc(alias = "deleteConsumerGroups")]
-    pub fn delete_group(&self, name: &str) -> Result<()> {
-        self.node().call_existing_group(name, Command::DeleteGroup { group: name.to_owned() }).map(drop)
-    }
-
-    /// Returns an error for each corrupt record or range that was skipped while loading `__consumer_offsets`.
-    ///
-    /// A group that lost a commit this way resumes from an earlier commit, or from its configured start offset. If the
-    /// skipped record was the tombstone for an offset in a deleted topic, a new topic with the same name inherits that
-    /// offset.
-    ///
-    /// Records truncated during recovery are reported by [`Log::recovery_problems`] instead.
-    #[must_use]
-    pub fn group_load_errors(&self) -> Vec<Error> {
-        self.node().group_load_errors()
-    }
+    let to_commit =
+        |(partition, offset): &(TopicPartition, Offset)| (partition.clone(), CommittedOffset::from(*offset).into());
+    let reset = Command::ResetOffsets { group: name.to_owned(), offsets: new_offsets.iter().map(to_commit).collect() };
+    node.groups().call(name, reset)?;
+    Ok(new_offsets)
 }
 
 impl OffsetResetTarget {

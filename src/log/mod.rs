@@ -1,27 +1,30 @@
-//! [`Log`], the main entry point: topic administration and builders for producers, consumers and readers.
+//! [`Log`], the main entry point: administration, and builders for producers, consumers and readers.
 
 mod groups;
 mod stats;
+mod topics;
 
-use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use self::topics::topic_description;
 use crate::clock::{Clock, SystemClock};
-use crate::config::{CleanerConfig, ConfigDifference, GroupConfig, TopicConfig};
-use crate::consumer::{ConsumerBuilder, ReaderBuilder};
-use crate::controller::{Command, Reply, TopicImage, is_internal};
+use crate::config::{CleanerConfig, GroupConfig, TopicConfig};
+use crate::consumer::{ConsumerBuilder, PartitionSelector, ReaderBuilder};
+use crate::controller::{Command, Reply, is_internal};
 use crate::error::{CloseReason, Error, Result};
+use crate::group::Command as GroupCommand;
 use crate::lag::{GroupLag, LagMonitorBuilder, MonitorRegistry, group_lag};
 use crate::node::{Node, NodeOptions};
-use crate::partition::{CompactionReport, Partition, PartitionStats, RecoveryReport};
+use crate::partition::{CompactionReport, Partition, RecoveryReport};
 use crate::producer::{ProducerBuilder, TransactionalProducerBuilder};
 use crate::random::Random;
 use crate::storage::{FileStorage, Storage};
-use crate::types::{TopicId, TopicPartition};
+use crate::types::{Offset, TopicId, TopicPartition};
 
 pub use groups::{GroupDescription, GroupListing, GroupMember, GroupOffset, MemberState, OffsetResetTarget};
 pub use stats::LogStats;
+pub use topics::{EnsureTopicResult, PartitionsAdded, TopicDescription};
 
 /// A set of partitioned topics stored in one directory.
 ///
@@ -186,48 +189,6 @@ impl LogBuilder {
     }
 }
 
-/// The configuration and state of a topic, returned by [`Log::describe_topic`].
-#[derive(Clone, Debug)]
-#[non_exhaustive]
-pub struct TopicDescription {
-    /// The topic name.
-    pub name: String,
-    /// The unique topic id (KIP-516).
-    pub id: TopicId,
-    /// The current configuration.
-    pub config: TopicConfig,
-    /// Whether the topic was imported from existing directories and has not been configured since. Such a topic retains
-    /// all records.
-    pub imported: bool,
-    /// Statistics for each partition, in partition order.
-    pub partitions: Vec<PartitionStats>,
-    /// The partitions whose compaction failed, each with its error.
-    ///
-    /// Compaction is retried up to ten times after an [`ErrorKind::Retriable`](crate::ErrorKind::Retriable) error, and
-    /// stops after any other. [`Log::reopen_partition`] clears the error.
-    pub uncleanable: BTreeMap<u32, Error>,
-}
-
-/// The result of [`Log::ensure_topic`].
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct EnsureTopicResult {
-    /// Whether this call created the topic.
-    pub created: bool,
-    /// The settings of the existing topic that differ from the requested ones. They were not changed.
-    pub differences: Vec<ConfigDifference>,
-}
-
-/// The result of [`Log::add_partitions`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct PartitionsAdded {
-    /// The partition count before the call.
-    pub previous_count: u32,
-    /// The partition count after the call.
-    pub new_count: u32,
-}
-
 impl Log {
     /// Opens the log in `directory` with default settings, creating it if it does not exist.
     ///
@@ -332,9 +293,9 @@ impl Log {
     /// - [`Error::Io`] if a file operation fails. Creating the missing partitions is retried automatically.
     /// - [`Error::Poisoned`] if writing the metadata log fails. The next topic change reopens the metadata log.
     pub fn create_topic(&self, name: &str, config: TopicConfig) -> Result<TopicId> {
-        let id = self.node().new_topic_id();
+        let id = self.node().env().new_topic_id();
         let command = Command::CreateTopic { name: name.to_owned(), id, config };
-        self.node().execute_admin(name, command).map(|_| id)
+        self.node().admin().execute(name, command).map(|_| id)
     }
 
     /// Creates a topic unless it already exists.
@@ -348,9 +309,9 @@ impl Log {
     /// Returns [`Error::InvalidPartitions`] if the topic exists with a different partition count. See
     /// [`Log::create_topic`] for the other errors.
     pub fn ensure_topic(&self, name: &str, config: TopicConfig) -> Result<EnsureTopicResult> {
-        let id = self.node().new_topic_id();
+        let id = self.node().env().new_topic_id();
         let command = Command::EnsureTopic { name: name.to_owned(), id, config };
-        match self.node().execute_admin(name, command)? {
+        match self.node().admin().execute(name, command)? {
             Reply::AlreadyExists { differences, .. } => Ok(EnsureTopicResult { created: false, differences }),
             _ => Ok(EnsureTopicResult { created: true, differences: Vec::new() }),
         }
@@ -369,14 +330,14 @@ impl Log {
     /// - [`Error::Io`] or [`Error::Poisoned`] if a file operation fails. The topic may still have been deleted, in
     ///   which case removing its files is retried automatically.
     pub fn delete_topic(&self, name: &str) -> Result<()> {
-        self.node().execute_admin(name, Command::DeleteTopic { name: name.to_owned() }).map(drop)
+        self.node().admin().execute(name, Command::DeleteTopic { name: name.to_owned() }).map(drop)
     }
 
     /// Returns the recovery report of each partition whose last recovery found corrupt or missing data, or truncated
     /// the log. The list is empty if all partitions are intact.
     #[must_use]
     pub fn recovery_problems(&self) -> Vec<(TopicPartition, Arc<RecoveryReport>)> {
-        let topics = self.node().topics();
+        let topics = self.node().local_topics().snapshot();
         let partitions = topics.values().flat_map(|topic| &topic.partitions);
         let reports = partitions.map(|partition| (partition.name().clone(), partition.recovery()));
         reports.filter(|(_, recovery)| !recovery.is_intact()).collect()
@@ -393,7 +354,7 @@ impl Log {
     /// at least `total` partitions. See [`Log::create_topic`] for the other errors.
     pub fn add_partitions(&self, name: &str, total: u32) -> Result<PartitionsAdded> {
         let command = Command::AddPartitions { name: name.to_owned(), total };
-        match self.node().execute_admin(name, command)? {
+        match self.node().admin().execute(name, command)? {
             Reply::PartitionsAdded { previous_count } => Ok(PartitionsAdded { previous_count, new_count: total }),
             _ => Ok(PartitionsAdded { previous_count: total, new_count: total }),
         }
@@ -426,7 +387,7 @@ impl Log {
     /// - [`Error::Closed`] if the log is closed.
     /// - [`Error::Io`] or [`Error::Poisoned`] if a file operation fails. The change may still take effect.
     pub fn set_topic_config(&self, name: &str, config: TopicConfig) -> Result<()> {
-        self.node().execute_admin(name, Command::SetTopicConfig { name: name.to_owned(), config }).map(drop)
+        self.node().admin().execute(name, Command::SetTopicConfig { name: name.to_owned(), config }).map(drop)
     }
 
     /// Returns a topic's configuration and partition statistics.
@@ -436,9 +397,9 @@ impl Log {
     /// Returns [`Error::UnknownTopic`] if the topic does not exist, or [`Error::Closed`] if the log is closed.
     pub fn describe_topic(&self, name: &str) -> Result<TopicDescription> {
         self.node().check_open()?;
-        let image = self.node().metadata_image();
+        let image = self.node().metadata().image();
         let metadata = image.topic(name).ok_or_else(|| Error::UnknownTopic { name: name.to_owned() })?;
-        let local_topic = self.node().topic(name).ok().filter(|topic| topic.id == metadata.id);
+        let local_topic = self.node().local_topics().get(name).ok().filter(|topic| topic.id == metadata.id);
         let partitions = || local_topic.iter().flat_map(|topic| &topic.partitions);
         let uncleanable =
             (0..).zip(partitions()).filter_map(|(index, partition)| Some((index, partition.compaction_error()?)));
@@ -460,7 +421,7 @@ impl Log {
     }
 
     fn topic_names_matching(&self, predicate: impl Fn(&str) -> bool) -> Vec<String> {
-        let image = self.node().metadata_image();
+        let image = self.node().metadata().image();
         image.topics().map(|topic| &topic.name).filter(|name| predicate(name)).cloned().collect()
     }
 
@@ -474,7 +435,7 @@ impl Log {
     /// Returns [`Error::UnknownTopic`] or [`Error::UnknownPartition`] if the partition does not exist, or
     /// [`Error::Closed`] if the log is closed.
     pub fn partition(&self, topic: &str, partition: u32) -> Result<Partition> {
-        self.node().topic(topic)?.partition(partition).cloned()
+        self.node().local_topics().get(topic)?.partition(partition).cloned()
     }
 
     /// Recovers a partition that was poisoned by a failed write or sync.
@@ -495,20 +456,166 @@ impl Log {
     ///
     /// Returns the errors of [`Log::partition`] and [`Partition::compact_all`].
     pub fn compact(&self, topic: &str, partition: u32) -> Result<CompactionReport> {
-        self.node().compact(topic, partition)
+        self.node().log_manager().cleaner().compact(topic, partition)
+    }
+
+    /// Returns all groups that have members or unexpired committed offsets, sorted by name.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Closed`] if the log is closed, or a storage error if `__consumer_offsets` cannot be loaded.
+    #[doc(alias = "listGroups")]
+    pub fn list_groups(&self) -> Result<Vec<GroupListing>> {
+        let listings = self.node().groups().list()?.into_iter();
+        Ok(listings.map(|listing| GroupListing { name: listing.group, state: listing.state }).collect())
+    }
+
+    /// Returns a group's state, members and committed offsets.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use std::time::Duration;
+    /// use taffrail::{Log, Record, TopicConfig};
+    /// # let directory = tempfile::tempdir()?;
+    /// # let log = Log::open(directory.path().join("data"))?;
+    /// # log.ensure_topic("orders", TopicConfig::new().partitions(4))?;
+    /// # log.producer().open()?.send("orders", Record::new("placed").partition(2))?.wait()?;
+    /// let mut consumer = log.consumer("billing").subscribe(["orders"]).open()?;
+    /// consumer.poll(Duration::from_secs(1))?;
+    /// consumer.commit()?;
+    /// let group = log.describe_group("billing")?;
+    /// assert_eq!(group.members[0].assigned.len(), 4);
+    /// let entry = group.offsets.iter().find(|entry| entry.partition.partition == 2);
+    /// assert_eq!(entry.map(|entry| entry.committed.offset.0), Some(1));
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::UnknownGroup`] if the group does not exist, [`Error::Closed`] if the log is closed, or a
+    /// storage error if `__consumer_offsets` cannot be loaded.
+    #[doc(alias = "describeConsumerGroups")]
+    pub fn describe_group(&self, name: &str) -> Result<GroupDescription> {
+        groups::describe(self.node(), name)
+    }
+
+    /// Resets the committed offsets of a group that has no members, and returns the new offsets.
+    ///
+    /// `selector` is a topic (`"orders"`), one partition (`("orders", 2)`), or [`PartitionSelector::All`] for every
+    /// partition with a committed offset. Selecting a topic or partition creates the group if it does not exist.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use taffrail::admin::OffsetResetTarget;
+    /// use taffrail::consumer::PartitionSelector;
+    /// use taffrail::{Log, Offset, Record, TopicConfig};
+    /// # let directory = tempfile::tempdir()?;
+    /// # let log = Log::open(directory.path().join("data"))?;
+    /// # log.ensure_topic("orders", TopicConfig::new())?;
+    /// # let producer = log.producer().open()?;
+    /// # for _ in 0..10 { producer.send("orders", Record::new("placed"))?.wait()?; }
+    /// log.reset_group_offsets("billing", "orders", OffsetResetTarget::Latest)?;
+    /// let offsets = log.reset_group_offsets("billing", PartitionSelector::All, OffsetResetTarget::Shift(-4))?;
+    /// assert_eq!(offsets[0].1, Offset(6));
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// No offset is changed after these errors:
+    ///
+    /// - [`Error::GroupNotEmpty`] if the group has members. Close its consumers first.
+    /// - [`Error::NoCommittedOffset`] if the target is a shift and a partition has no committed offset.
+    /// - [`Error::UnknownGroup`] if the selector is `All` and the group does not exist.
+    /// - [`Error::UnknownTopic`] or [`Error::UnknownPartition`] if a selected partition does not exist.
+    /// - [`Error::InvalidName`] if the group id is invalid.
+    /// - Any error from [`Partition::offset_for_timestamp`].
+    ///
+    /// Also fails if the log is closed or `__consumer_offsets` cannot be written.
+    #[doc(alias = "kafka-consumer-groups --reset-offsets")]
+    pub fn reset_group_offsets<'a>(
+        &self,
+        name: &str,
+        selector: impl Into<PartitionSelector<'a>>,
+        target: OffsetResetTarget,
+    ) -> Result<Vec<(TopicPartition, Offset)>> {
+        groups::reset_offsets(self.node(), name, selector.into(), target)
+    }
+
+    /// Deletes a group's committed offsets for `partitions` (KIP-496). Partitions without one are ignored.
+    ///
+    /// # Errors
+    ///
+    /// No offset is deleted after these errors:
+    ///
+    /// - [`Error::UnknownGroup`] if the group does not exist.
+    /// - [`Error::GroupSubscribedToTopic`] if a member subscribes to one of the topics.
+    /// - [`Error::UnstableOffsetCommit`] if a transactional offset commit is pending.
+    ///
+    /// Also fails if the log is closed or `__consumer_offsets` cannot be written.
+    #[doc(alias = "deleteConsumerGroupOffsets")]
+    pub fn delete_group_offsets(
+        &self,
+        name: &str,
+        partitions: impl IntoIterator<Item = (impl Into<String>, u32)>,
+    ) -> Result<()> {
+        let partitions = partitions.into_iter();
+        let partitions =
+            partitions.map(|(topic, partition)| TopicPartition { topic: topic.into(), partition }).collect();
+        let delete = GroupCommand::DeleteOffsets { group: name.to_owned(), partitions };
+        self.node().groups().call_existing(name, delete).map(drop)
+    }
+
+    /// Deletes a group and its committed offsets.
+    ///
+    /// # Errors
+    ///
+    /// The group is unchanged after these errors:
+    ///
+    /// - [`Error::UnknownGroup`] if the group does not exist.
+    /// - [`Error::GroupNotEmpty`] if it has members.
+    /// - [`Error::UnstableOffsetCommit`] if a transactional offset commit is pending.
+    ///
+    /// Also fails if the log is closed or `__consumer_offsets` cannot be written.
+    #[doc(alias = "deleteConsumerGroups")]
+    pub fn delete_group(&self, name: &str) -> Result<()> {
+        self.node().groups().call_existing(name, GroupCommand::DeleteGroup { group: name.to_owned() }).map(drop)
+    }
+
+    /// Returns an error for each corrupt record or range that was skipped while loading `__consumer_offsets`.
+    ///
+    /// A group that lost a commit this way resumes from an earlier commit, or from its configured start offset. If the
+    /// skipped record was the tombstone for an offset in a deleted topic, a new topic with the same name inherits that
+    /// offset.
+    ///
+    /// Records truncated during recovery are reported by [`Log::recovery_problems`] instead.
+    #[must_use]
+    pub fn group_load_errors(&self) -> Vec<Error> {
+        self.node().groups().load_errors()
+    }
+
+    /// Returns statistics summed over all partitions. This reads from disk only if the groups are not loaded yet.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Closed`] if the log is closed.
+    pub fn stats(&self) -> Result<LogStats> {
+        LogStats::collect(self.node(), &self.inner.monitors)
     }
 
     /// Runs the background tasks whose deadline has passed, on the calling thread.
     ///
     /// If [background threads](LogBuilder::background_threads) are disabled, call this every few milliseconds.
     pub fn tick(&self) {
-        self.node().tick();
+        self.node().scheduler().tick();
     }
 
     /// Returns the id of the cluster that this log belongs to.
     #[must_use]
     pub fn cluster_id(&self) -> String {
-        self.node().metadata_image().cluster_id().unwrap_or_default().to_owned()
+        self.node().metadata().image().cluster_id().unwrap_or_default().to_owned()
     }
 
     /// Shuts the log down cleanly.
@@ -523,20 +630,5 @@ impl Log {
     /// recovers it. In a forked child process, returns [`Error::Forked`] without closing anything.
     pub fn close(self) -> Result<()> {
         self.node().close()
-    }
-}
-
-fn topic_description(
-    metadata: &TopicImage,
-    partitions: Vec<PartitionStats>,
-    uncleanable: BTreeMap<u32, Error>,
-) -> TopicDescription {
-    TopicDescription {
-        name: metadata.name.clone(),
-        id: metadata.id,
-        config: metadata.config.clone(),
-        imported: metadata.imported,
-        partitions,
-        uncleanable,
     }
 }

@@ -1,10 +1,10 @@
 //! Statistics for a whole log.
 
-use super::Log;
 use crate::error::Result;
-use crate::lag::Rate;
+use crate::lag::{MonitorRegistry, Rate};
+use crate::node::Node;
 
-/// A snapshot of a log's statistics, returned by [`Log::stats`].
+/// A snapshot of a log's statistics, returned by [`Log::stats`](crate::Log::stats).
 ///
 /// Totals include internal topics but not the metadata log. Cumulative counters do not decrease when a topic is
 /// deleted.
@@ -30,8 +30,8 @@ pub struct LogStats {
     /// The number of bytes appended since the log was opened. It is sampled once per second, so data that is compacted
     /// or deleted sooner is not counted.
     pub appended_bytes: u64,
-    /// The recent append rate of all non-internal topics, or `None` until a [`LagMonitor`](crate::lag::LagMonitor) has taken
-    /// two samples.
+    /// The recent append rate of all non-internal topics, or `None` until a [`LagMonitor`](crate::lag::LagMonitor) has
+    /// taken two samples.
     pub produce_rate: Option<Rate>,
     /// The number of syncs of appended records since the log was opened.
     pub syncs: u64,
@@ -41,17 +41,11 @@ pub struct LogStats {
     pub open_files: Option<usize>,
 }
 
-impl Log {
-    /// Returns statistics summed over all partitions. This reads from disk only if the groups are not loaded yet.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`Error::Closed`](crate::Error::Closed) if the log is closed.
-    pub fn stats(&self) -> Result<LogStats> {
-        let node = self.node();
+impl LogStats {
+    pub(super) fn collect(node: &Node, monitors: &MonitorRegistry) -> Result<Self> {
         node.check_open()?;
-        let totals = node.totals();
-        Ok(LogStats {
+        let totals = node.log_manager().metrics().totals();
+        Ok(Self {
             topics: totals.topics,
             internal_topics: totals.internal_topics,
             partitions: totals.partitions,
@@ -61,10 +55,10 @@ impl Log {
             pending_delete_bytes: totals.pending_delete_bytes,
             appended_records: totals.counters.appended.records,
             appended_bytes: totals.counters.appended.bytes,
-            produce_rate: self.inner.monitors.total_produce_rate(node.clock().monotonic()),
+            produce_rate: monitors.total_produce_rate(node.clock().monotonic()),
             syncs: totals.counters.syncs,
-            groups: node.list_groups().ok().map(|groups| groups.len()),
-            open_files: node.open_files(),
+            groups: node.groups().list().ok().map(|groups| groups.len()),
+            open_files: node.log_manager().open_files(),
         })
     }
 }

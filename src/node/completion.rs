@@ -7,7 +7,7 @@ use crate::sync::{Mutex, Signal};
 
 /// A value that is set once and taken once.
 #[derive(Debug)]
-pub(super) struct Completion<T> {
+pub(crate) struct Completion<T> {
     value: Mutex<Option<T>>,
     signal: Signal,
     completed: AtomicBool,
@@ -31,12 +31,12 @@ impl<T> Completion<T> {
     }
 
     /// Takes the value if it is available.
-    pub(super) fn try_take(&self) -> Option<T> {
+    pub(crate) fn try_take(&self) -> Option<T> {
         self.value.lock().take()
     }
 
     /// Blocks until the value is available, and takes it.
-    pub(super) fn wait(&self) -> T {
+    pub(crate) fn wait(&self) -> T {
         loop {
             if let Some(value) = self.try_take() {
                 return value;

@@ -14,16 +14,16 @@ use std::sync::Arc;
 
 use super::completion::Completion;
 use super::log_dir::LogDir;
+use super::metadata_cache::MetadataCache;
 use super::metadata_log::MetadataLog;
 use super::runner::{StateMachineRunner, encode_entry, replay_entry};
-use crate::clock::{Clock, ClockReading, MonotonicTime};
-use crate::controller::{Action, Command, MetadataImage, Reply};
+use crate::clock::{Clock, ClockReading};
+use crate::controller::{Command, MetadataImage, Reply};
 use crate::error::{Error, Result};
 use crate::partition::{AppendTicket, OffsetCheckpoints, Partition};
 use crate::quorum::record::RaftRecord;
 use crate::quorum::{MetadataQuorum, Output, PersistSeq, RaftLog, SingleNodeQuorum};
-use crate::state_machine::{EventContext, RaftStateMachine, StateMachine};
-use crate::sync::{self, ArcCell};
+use crate::state_machine::{EventContext, RaftStateMachine};
 use crate::trace;
 use crate::types::{LeaderEpoch, NodeId, Offset};
 
@@ -71,8 +71,7 @@ pub(super) struct QuorumController {
     generation: u64,
     /// The error that invalidated the state machine and the quorum, if any.
     failure: Option<Error>,
-    /// The committed image, which is readable without the controller lock.
-    image: Arc<ArcCell<MetadataImage>>,
+    cache: Arc<MetadataCache>,
 }
 
 impl QuorumController {
@@ -85,7 +84,7 @@ impl QuorumController {
     ) -> Result<Self> {
         let metadata_log = MetadataLog::open(log_dir, checkpoints, clock)?;
         let (state, raft_log) = load(&metadata_log)?;
-        let image = Arc::new(ArcCell::new(sync::Arc::new(state.clone())));
+        let cache = Arc::new(MetadataCache::new(state.clone()));
         let quorum = restore_quorum(&metadata_log, node_id, &raft_log)?;
         let runner = StateMachineRunner::for_raft_log(state, raft_log.end_index(), clock.now());
         Ok(Self {
@@ -97,7 +96,7 @@ impl QuorumController {
             leader_epoch: None,
             generation: 0,
             failure: None,
-            image,
+            cache,
         })
     }
 
@@ -106,24 +105,14 @@ impl QuorumController {
         self.metadata_log.partition()
     }
 
-    /// Returns the cell in which committed images are published.
-    pub(super) const fn image(&self) -> &Arc<ArcCell<MetadataImage>> {
-        &self.image
+    /// Returns the cache in which committed images are published.
+    pub(super) const fn cache(&self) -> &Arc<MetadataCache> {
+        &self.cache
     }
 
     /// Starts the election and returns the tasks that must finish before a command can commit.
     pub(super) fn start(&mut self) -> Vec<Task> {
         self.drain()
-    }
-
-    /// Returns the actions of the committed image, even while the controller has failed.
-    pub(super) fn actions(&self, now: ClockReading) -> Vec<Action> {
-        self.image.load().actions(now)
-    }
-
-    /// Returns the time at which the state machine's next timer expires.
-    pub(super) fn deadline(&self) -> Option<MonotonicTime> {
-        self.runner.deadline()
     }
 
     /// Processes one input and returns the tasks that the caller must run.
@@ -230,7 +219,7 @@ impl QuorumController {
     fn on_committed(&mut self, end: Offset) {
         self.runner.on_committed(end);
         if self.runner.is_fully_committed() {
-            self.image.store(sync::Arc::new(self.runner.state_machine().clone()));
+            self.cache.publish(self.runner.state_machine().clone());
         }
         self.release_replies();
     }

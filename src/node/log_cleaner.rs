@@ -6,8 +6,10 @@
 
 use std::sync::Arc;
 
+use super::environment::Environment;
+use super::local_topics::{LocalTopics, Topic};
 use super::metrics::report_compaction_metrics;
-use super::{Node, Topic};
+use super::scheduler::Worker;
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::config::CleanerConfig;
 use crate::error::{Error, Result};
@@ -23,8 +25,9 @@ const STEPS_PER_SECOND: u64 = 20;
 const MIN_STEP_BYTES: u64 = 64 << 10;
 
 /// Schedules compaction across all partitions, like Kafka's `LogCleaner`.
-#[derive(Debug)]
-pub(super) struct LogCleaner {
+pub(crate) struct LogCleaner {
+    env: Arc<Environment>,
+    topics: Arc<LocalTopics>,
     config: CleanerConfig,
     state: Mutex<CleanerState>,
 }
@@ -37,16 +40,20 @@ struct CleanerState {
 }
 
 impl LogCleaner {
-    pub(super) fn new(config: CleanerConfig, now: MonotonicTime) -> Self {
-        Self { config, state: Mutex::new(CleanerState { in_progress: None, next_run: now }) }
+    pub(super) fn new(env: Arc<Environment>, topics: Arc<LocalTopics>, config: CleanerConfig) -> Self {
+        let now = env.clock().monotonic();
+        Self { env, topics, config, state: Mutex::new(CleanerState { in_progress: None, next_run: now }) }
     }
 
     pub(super) const fn config(&self) -> CleanerConfig {
         self.config
     }
 
-    pub(super) fn next_run(&self) -> MonotonicTime {
-        self.state.lock().next_run
+    /// Compacts a partition immediately, regardless of its dirty ratio.
+    pub(crate) fn compact(&self, topic: &str, partition: u32) -> Result<CompactionReport> {
+        let report = self.topics.get(topic)?.partition(partition)?.compact_all(self.env.now())?;
+        report_compaction_metrics(topic, &report);
+        Ok(report)
     }
 
     fn step_bytes(&self) -> u64 {
@@ -62,15 +69,23 @@ impl LogCleaner {
     }
 }
 
-impl Node {
+impl Worker for LogCleaner {
+    fn thread_name(&self) -> &'static str {
+        "taffrail-cleaner"
+    }
+
+    fn next_run(&self) -> MonotonicTime {
+        self.state.lock().next_run
+    }
+
     /// Runs one compaction step, unless the cleaner is throttled or backing off.
-    pub(super) fn run_cleaner_step(&self, now: ClockReading) {
+    fn run(&self, now: ClockReading) {
         // Skip the step if another thread is already compacting.
-        let Some(mut state) = self.cleaner.state.try_lock() else { return };
+        let Some(mut state) = self.state.try_lock() else { return };
         if now.monotonic < state.next_run {
             return;
         }
-        let topics = self.topics.load();
+        let topics = self.topics.snapshot();
         let all_topics = || topics.values();
         let in_progress = state.in_progress.take();
         let resumed = in_progress.and_then(|(id, index)| {
@@ -78,28 +93,21 @@ impl Node {
             Some((topic, index, topic.partitions.get(index)?))
         });
         let Some((topic, index, partition)) = resumed.or_else(|| dirtiest_partition(all_topics(), now)) else {
-            state.next_run = now.monotonic.after(self.cleaner.config.backoff);
+            state.next_run = now.monotonic.after(self.config.backoff);
             return;
         };
-        match partition.compact(now, self.cleaner.step_bytes()) {
+        match partition.compact(now, self.step_bytes()) {
             Ok(CompactionStatus::InProgress { bytes }) => {
                 state.in_progress = Some((topic.id, index));
-                state.next_run = self.cleaner.throttled_until(now.monotonic, bytes);
+                state.next_run = self.throttled_until(now.monotonic, bytes);
             }
             // `next_run` is unchanged, so the next partition is selected without delay.
             Ok(CompactionStatus::Finished(report)) => report_compaction_metrics(&topic.name, &report),
             Ok(CompactionStatus::Idle) | Err(Error::Poisoned { .. } | Error::Closed { .. }) => {}
-            Err(error) => trace::warn(&self.log_dir.directory, || {
+            Err(error) => trace::warn(self.env.directory(), || {
                 format!("failed to compact partition {index} of topic {}: {error}", topic.name)
             }),
         }
-    }
-
-    /// Compacts a partition immediately, regardless of its dirty ratio.
-    pub(crate) fn compact(&self, topic: &str, partition: u32) -> Result<CompactionReport> {
-        let report = self.topic(topic)?.partition(partition)?.compact_all(self.clock.now())?;
-        report_compaction_metrics(topic, &report);
-        Ok(report)
     }
 }
 

@@ -26,6 +26,7 @@ use crate::storage::directory::{
 };
 use crate::storage::{DirEntry, LockMode, Storage, StorageLock};
 use crate::sync::Mutex;
+use crate::trace;
 use crate::types::{NodeId, TopicId, TopicPartition};
 
 const META_PROPERTIES_FILE: &str = "meta.properties";
@@ -97,6 +98,15 @@ impl LogDir {
 
     pub(super) fn write_clean_shutdown_file(&self) -> Result<()> {
         clean_shutdown_file::write(&*self.storage, &self.path(clean_shutdown_file::NAME))
+    }
+
+    /// Writes the clean-shutdown file back after a failed startup, to avoid an unnecessary recovery.
+    pub(super) fn restore_clean_shutdown_file(&self, was_clean: bool) {
+        if was_clean && let Err(error) = self.write_clean_shutdown_file() {
+            trace::warn(&self.directory, || {
+                format!("failed to restore the clean-shutdown file, the next open will run recovery: {error}")
+            });
+        }
     }
 
     /// Returns the partitions on disk, excluding the metadata log.

@@ -3,75 +3,161 @@
 //! Every operation is idempotent, so the next call resumes after a crash or an error at any point. A topic is published
 //! only when all its partitions are open.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use super::environment::Environment;
+use super::flush_queue::{FlushQueue, PartitionFlusher};
+use super::local_topics::{LocalTopics, Topic, Topics};
+use super::log_cleaner::LogCleaner;
 use super::log_dir::LogDir;
-use super::{Node, PartitionFlusher, Topic, Topics};
-use crate::config::PartitionConfig;
-use crate::controller::{Action, Command, MetadataImage, TopicImage};
+use super::metrics::LogMetrics;
+use super::scheduler::Scheduler;
+use crate::config::{CleanerConfig, PartitionConfig};
+use crate::controller::{MetadataImage, TopicImage};
 use crate::error::{CloseReason, Error, Result};
-use crate::partition::{LogContext, Partition};
-use crate::trace;
+use crate::partition::{LogContext, OffsetCheckpoints, Partition};
 use crate::types::{TopicId, TopicPartition};
 
 /// Reconciliation errors by topic name.
 pub(super) type TopicErrors = BTreeMap<String, Error>;
 
-struct PartitionToOpen<'c> {
-    metadata: &'c TopicImage,
-    index: u32,
+/// Owns the log directory and the partitions in it, like Kafka's `LogManager`.
+///
+/// After startup, callers must hold the admin lock to call a method that changes the directory.
+pub(crate) struct LogManager {
+    env: Arc<Environment>,
+    scheduler: Arc<Scheduler>,
+    log_dir: LogDir,
+    checkpoints: Arc<OffsetCheckpoints>,
+    /// The controller opens this partition, but it is checkpointed and closed with the others.
+    metadata_partition: Partition,
+    topics: Arc<LocalTopics>,
+    flush_queue: Arc<FlushQueue>,
+    cleaner: Arc<LogCleaner>,
+    metrics: LogMetrics,
 }
 
-impl Node {
-    /// Updates the local partitions to match the metadata, and returns the errors of the topics that need a retry.
-    /// Except during startup, the caller must hold the admin lock.
-    pub(super) fn apply_metadata(&self) -> TopicErrors {
-        let mut failures = self.remove_deleted_topics();
-        let image = self.image.load();
-        let current = self.topics.load();
-        let opened = self.open_missing_partitions(&image, &current, &mut failures);
-        let topics = build_topics(&image, &current, opened, &mut failures);
+impl LogManager {
+    pub(super) fn new(
+        env: Arc<Environment>,
+        scheduler: Arc<Scheduler>,
+        log_dir: LogDir,
+        checkpoints: Arc<OffsetCheckpoints>,
+        metadata_partition: Partition,
+        cleaner: CleanerConfig,
+    ) -> Self {
+        let topics = Arc::new(LocalTopics::new(Arc::clone(&env), Arc::clone(&scheduler)));
+        let flush_queue = Arc::new(FlushQueue::new());
+        let cleaner = Arc::new(LogCleaner::new(Arc::clone(&env), Arc::clone(&topics), cleaner));
+        let metrics = LogMetrics::new(Arc::clone(&topics));
+        Self { env, scheduler, log_dir, checkpoints, metadata_partition, topics, flush_queue, cleaner, metrics }
+    }
+
+    pub(super) const fn log_dir(&self) -> &LogDir {
+        &self.log_dir
+    }
+
+    pub(super) const fn metadata_partition(&self) -> &Partition {
+        &self.metadata_partition
+    }
+
+    pub(super) const fn topics(&self) -> &Arc<LocalTopics> {
+        &self.topics
+    }
+
+    pub(super) const fn flush_queue(&self) -> &Arc<FlushQueue> {
+        &self.flush_queue
+    }
+
+    pub(crate) const fn cleaner(&self) -> &Arc<LogCleaner> {
+        &self.cleaner
+    }
+
+    pub(crate) const fn metrics(&self) -> &LogMetrics {
+        &self.metrics
+    }
+
+    /// Returns the number of open files, if the storage backend reports it.
+    pub(crate) fn open_files(&self) -> Option<usize> {
+        self.log_dir.storage.open_file_count()
+    }
+
+    /// Checkpoints the recovered partitions, then deletes the files left over from their standalone use.
+    pub(super) fn finish_startup(&self) -> Result<()> {
+        let topics = self.topics.snapshot();
+        self.all_partitions(&topics).try_for_each(Partition::stage_checkpoints)?;
+        self.checkpoints.save()?;
+        self.all_partitions(&topics).try_for_each(Partition::remove_standalone_files)
+    }
+
+    pub(super) fn save_checkpoints(&self) -> Result<()> {
+        self.checkpoints.save()
+    }
+
+    /// Opens and reconfigures partitions to match `image`. Skips the topics in `failures`, and adds those that fail.
+    pub(super) fn apply_image(&self, image: &MetadataImage, failures: &mut TopicErrors) {
+        let current = self.topics.snapshot();
+        let opened = self.open_missing_partitions(image, &current, failures);
+        let topics = build_topics(image, &current, opened, failures);
         let is_changed = topics.len() != current.len()
             || topics.iter().zip(&*current).any(|((_, new), (_, old))| !Arc::ptr_eq(new, old));
         if is_changed {
-            self.publish_topics(topics);
+            self.topics.publish(topics);
         }
-        failures
     }
 
-    /// Closes the partitions of deleted topics and removes their directories.
-    fn remove_deleted_topics(&self) -> TopicErrors {
-        let mut failures = TopicErrors::new();
-        // Recording one removal can commit another deletion whose fsync had failed, so query again after each.
-        let mut attempted = BTreeSet::new();
-        let mut next_removal = || {
-            let actions = self.controller.lock().actions(self.clock.now());
-            actions.into_iter().find(|Action::DeleteTopicDirs { id, .. }| attempted.insert(*id))
-        };
-        while let Some(Action::DeleteTopicDirs { name, id, partitions }) = next_removal() {
-            let mut topics = Topics::clone(&self.topics.load());
-            if topics.get(name.as_str()).is_some_and(|topic| topic.id == id)
-                && let Some(topic) = topics.remove(name.as_str())
-            {
-                self.publish_topic_deletion(&topic, topics);
-                // Errors do not matter, because the files are about to be deleted.
-                topic.partitions.iter().for_each(|partition| drop(partition.close_in_log(CloseReason::TopicDeleted)));
-            }
-            let indexes: Vec<u32> = (0..partitions).collect();
-            let results = self.parallel_map(&indexes, |index| self.remove_partition(&name, id, *index));
-            let result = results.into_iter().fold(Ok(()), Result::and);
-            // Save the checkpoints now, so that a new topic with the same name cannot inherit the old entries.
-            let result = result.and_then(|()| self.log_dir.sync()).and_then(|()| self.checkpoints.save());
-            let result = result.and_then(|()| self.call_controller(Command::CompleteDeletion { id }).map(drop));
-            if let Err(error) = result {
-                trace::warn(&self.log_dir.directory, || {
-                    format!("failed to finish deleting topic {name}, will retry: {error}")
-                });
-                failures.insert(name, error);
-            }
+    /// Closes the partitions of a deleted topic and durably removes their directories.
+    pub(super) fn remove_topic(&self, name: &str, id: TopicId, partitions: u32) -> Result<()> {
+        let mut topics = Topics::clone(&self.topics.snapshot());
+        if topics.get(name).is_some_and(|topic| topic.id == id)
+            && let Some(topic) = topics.remove(name)
+        {
+            self.metrics.publish_topic_deletion(&topic, topics);
+            // Errors do not matter, because the files are about to be deleted.
+            topic.partitions.iter().for_each(|partition| drop(partition.close_in_log(CloseReason::TopicDeleted)));
         }
-        failures
+        let indexes: Vec<u32> = (0..partitions).collect();
+        let results = self.scheduler.parallel_map(&indexes, |index| self.remove_partition(name, id, *index));
+        results.into_iter().collect::<Result<()>>()?;
+        self.log_dir.sync()?;
+        // Save the checkpoints now, so that a new topic with the same name cannot inherit the old entries.
+        self.checkpoints.save()
+    }
+
+    /// Closes all partitions and unlocks the directory. Marks the shutdown as clean unless there was an error.
+    pub(super) fn close(&self, reason: CloseReason) -> Result<()> {
+        let result = self.close_partitions(reason).and_then(|()| self.mark_clean_shutdown());
+        self.scheduler.notify_listeners();
+        self.log_dir.unlock();
+        result
+    }
+
+    /// Like [`Self::close`], but after a failed startup. The shutdown is clean only if the previous one was, because
+    /// some partitions may not have been recovered.
+    pub(super) fn abort_startup(&self, was_clean: bool) {
+        if self.close_partitions(CloseReason::LogClosed).is_ok() && !self.checkpoints.has_unfinished_creations() {
+            self.log_dir.restore_clean_shutdown_file(was_clean);
+        }
+        self.log_dir.unlock();
+    }
+
+    /// Closes every partition, even after an error, and saves the checkpoints if there was none.
+    fn close_partitions(&self, reason: CloseReason) -> Result<()> {
+        let topics = self.topics.snapshot();
+        let partitions: Vec<_> = self.all_partitions(&topics).collect();
+        let results = self.scheduler.parallel_map(&partitions, |partition| partition.close_in_log(reason));
+        results.into_iter().collect::<Result<()>>()?;
+        self.checkpoints.save()
+    }
+
+    fn all_partitions<'a>(&'a self, topics: &'a Topics) -> impl Iterator<Item = &'a Partition> {
+        topics.values().flat_map(|topic| &topic.partitions).chain([&self.metadata_partition])
+    }
+
+    /// Writes the clean-shutdown file, unless a partially opened topic needs recovery on the next open.
+    fn mark_clean_shutdown(&self) -> Result<()> {
+        if self.checkpoints.has_unfinished_creations() { Ok(()) } else { self.log_dir.write_clean_shutdown_file() }
     }
 
     fn remove_partition(&self, topic: &str, id: TopicId, index: u32) -> Result<()> {
@@ -101,7 +187,7 @@ impl Node {
         if missing.is_empty() {
             return opened;
         }
-        let results = self.parallel_map(&missing, |request| self.open_partition(request));
+        let results = self.scheduler.parallel_map(&missing, |request| self.open_partition(request));
         // One sync makes all new directory entries durable.
         let synced = self.log_dir.sync();
         for (request, result) in missing.iter().zip(results) {
@@ -111,23 +197,6 @@ impl Node {
             }
         }
         opened
-    }
-
-    /// Applies `operation` to each item and returns the results in order. Runs in parallel only if background threads
-    /// are enabled.
-    pub(super) fn parallel_map<T: Sync, R: Send>(&self, items: &[T], operation: impl Fn(&T) -> R + Sync) -> Vec<R> {
-        let cores = std::thread::available_parallelism().map_or(1, usize::from);
-        // The work mostly waits for syncs, so use more threads than cores.
-        let threads = (cores * 4).min(items.len().div_ceil(8));
-        if threads <= 1 || !self.background_threads {
-            return items.iter().map(operation).collect();
-        }
-        let (operation, chunk_size) = (&operation, items.len().div_ceil(threads));
-        std::thread::scope(|scope| {
-            let run = |chunk| move || -> Vec<R> { <[T]>::iter(chunk).map(operation).collect() };
-            let handles: Vec<_> = items.chunks(chunk_size).map(|chunk| scope.spawn(run(chunk))).collect();
-            handles.into_iter().flat_map(|thread| thread.join().expect("partition worker thread panicked")).collect()
-        })
     }
 
     fn open_partition(&self, request: &PartitionToOpen<'_>) -> Result<Partition> {
@@ -142,13 +211,18 @@ impl Node {
         let partition = Partition::builder(self.log_dir.path(&name.to_string()))
             .config(partition_config(request.metadata))
             .storage(Arc::clone(&self.log_dir.storage))
-            .clock(Arc::clone(&self.clock))
+            .clock(Arc::clone(self.env.clock()))
             .cleaner(self.cleaner.config())
             .in_log(context)
             .open()?;
         flusher.attach(&partition);
         Ok(partition)
     }
+}
+
+struct PartitionToOpen<'c> {
+    metadata: &'c TopicImage,
+    index: u32,
 }
 
 fn partition_config(metadata: &TopicImage) -> PartitionConfig {
@@ -187,67 +261,4 @@ fn build_topics(
         topics.insert(name, Arc::new(topic));
     }
     topics
-}
-
-/// A topic with partition directories that are not in the cluster metadata.
-#[derive(Debug, PartialEq, Eq)]
-pub(super) struct TopicImport {
-    pub(super) topic: String,
-    /// The topic id from `partition.metadata`, if any directory has one.
-    pub(super) id: Option<TopicId>,
-    /// The partition count after the import.
-    pub(super) partitions: u32,
-}
-
-/// Returns the topics to import from the log directory, ignoring directories that are pending deletion.
-///
-/// # Errors
-///
-/// Returns [`Error::InvalidLogDir`] if a directory is named like a partition but is not one, or
-/// [`Error::InconsistentTopicId`] if the directories of a topic have different topic ids.
-pub(super) fn find_imports(log_dir: &LogDir, image: &MetadataImage) -> Result<Vec<TopicImport>> {
-    let mut by_topic: BTreeMap<String, Vec<TopicPartition>> = BTreeMap::new();
-    let is_in_metadata = |name: &TopicPartition| {
-        image.topic(&name.topic).is_some_and(|existing| name.partition < existing.config.partitions)
-    };
-    for name in log_dir.list_partitions()?.into_iter().filter(|name| !is_in_metadata(name)) {
-        if !is_pending_deletion(log_dir, image, &name)? {
-            by_topic.entry(name.topic.clone()).or_default().push(name);
-        }
-    }
-    by_topic.into_iter().map(|(topic, names)| plan_import(log_dir, image, topic, &names)).collect()
-}
-
-fn plan_import(
-    log_dir: &LogDir,
-    image: &MetadataImage,
-    topic: String,
-    names: &[TopicPartition],
-) -> Result<TopicImport> {
-    let existing = image.topic(&topic).map(|existing| existing.id);
-    let mut id = existing;
-    for name in names {
-        log_dir.check_is_partition(name)?;
-        let found = log_dir.read_topic_id(name)?;
-        // Additional partitions of an existing topic must have its id. Those of a new topic may have none.
-        if let Some(expected) = id
-            && found != id
-            && (found.is_some() || existing.is_some())
-        {
-            return Err(Error::InconsistentTopicId { path: log_dir.path(&name.to_string()), found, expected });
-        }
-        id = id.or(found);
-    }
-    let partitions = names.iter().map(|name| name.partition.saturating_add(1)).max().unwrap_or(1);
-    Ok(TopicImport { topic, id, partitions })
-}
-
-/// Returns `true` if the directory is left over from a deleted topic.
-fn is_pending_deletion(log_dir: &LogDir, image: &MetadataImage, name: &TopicPartition) -> Result<bool> {
-    let mut deletions = image.pending_deletions().iter().filter(|(_, deletion)| deletion.name == name.topic).peekable();
-    if deletions.peek().is_none() {
-        return Ok(false);
-    }
-    let topic_id = log_dir.read_topic_id(name)?;
-    Ok(deletions.any(|(id, _)| topic_id.is_none_or(|topic_id| topic_id == *id)))
 }

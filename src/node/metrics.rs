@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::{Node, Topic, Topics};
+use super::local_topics::{LocalTopics, Topic, Topics};
 use crate::controller::is_internal;
 use crate::metrics;
 use crate::partition::{AppendTotals, CompactionReport, DeletedSegment, DeletionReason, Partition, PartitionStats};
@@ -60,14 +60,6 @@ impl LogTotals {
     }
 }
 
-/// State that keeps counters monotonic and resets gauges when topics are deleted.
-#[derive(Debug, Default)]
-pub(super) struct MetricsState {
-    deleted: Mutex<DeletedTopics>,
-    /// The counter values last reported for each topic. The lock also serializes reporting.
-    reported: Mutex<BTreeMap<TopicId, Counters>>,
-}
-
 /// Topics that were deleted since the log was opened.
 #[derive(Debug, Default)]
 struct DeletedTopics {
@@ -85,13 +77,25 @@ struct DeletedTopic {
     counters: Counters,
 }
 
-impl Node {
+/// Reports on the open partitions. When a topic is deleted, its counters stay in the totals and its gauges are reset.
+pub(crate) struct LogMetrics {
+    topics: Arc<LocalTopics>,
+    deleted: Mutex<DeletedTopics>,
+    /// The counter values last reported for each topic. The lock also serializes reporting.
+    reported: Mutex<BTreeMap<TopicId, Counters>>,
+}
+
+impl LogMetrics {
+    pub(super) fn new(topics: Arc<LocalTopics>) -> Self {
+        Self { topics, deleted: Mutex::default(), reported: Mutex::default() }
+    }
+
     /// Returns the totals for all topics. The metadata log is excluded.
     pub(crate) fn totals(&self) -> LogTotals {
         // Hold the lock throughout, so that a topic deleted concurrently is counted exactly once.
-        let deleted = self.metrics.deleted.lock();
+        let deleted = self.deleted.lock();
         let mut totals = LogTotals { counters: deleted.counters, ..LogTotals::default() };
-        for topic in self.topics.load().values() {
+        for topic in self.topics.snapshot().values() {
             let count = if is_internal(&topic.name) { &mut totals.internal_topics } else { &mut totals.topics };
             *count += 1;
             for partition in &topic.partitions {
@@ -104,28 +108,23 @@ impl Node {
     /// Publishes `topics`, from which `topic` was removed, and keeps that topic's counters in the totals.
     pub(super) fn publish_topic_deletion(&self, topic: &Topic, topics: Topics) {
         let counters = Counters::for_topic(topic);
-        let mut deleted = self.metrics.deleted.lock();
+        let mut deleted = self.deleted.lock();
         deleted.counters = deleted.counters.plus(counters);
         if metrics::ENABLED {
             let (name, partitions) = (Arc::clone(&topic.name), topic.partitions.len());
             deleted.unreported.push(DeletedTopic { name, id: topic.id, partitions, counters });
         }
-        self.publish_topics(topics);
-    }
-
-    /// Returns the number of open files, if the storage backend reports it.
-    pub(crate) fn open_files(&self) -> Option<usize> {
-        self.log_dir.storage.open_file_count()
+        self.topics.publish(topics);
     }
 
     /// Updates the gauges and counters of every topic.
-    pub(super) fn report_topic_metrics(&self) {
+    pub(super) fn report_topics(&self) {
         if !metrics::ENABLED {
             return;
         }
-        let mut reported = self.metrics.reported.lock();
+        let mut reported = self.reported.lock();
         // Take the deleted topics before loading the active ones, so that no topic is in both.
-        let deleted = std::mem::take(&mut self.metrics.deleted.lock().unreported);
+        let deleted = std::mem::take(&mut self.deleted.lock().unreported);
         for topic in deleted {
             let previous = reported.remove(&topic.id);
             report_counter_deltas(&topic.name, previous.unwrap_or_default(), topic.counters);
@@ -133,7 +132,7 @@ impl Node {
                 reset_topic_gauges(&topic);
             }
         }
-        for topic in self.topics.load().values() {
+        for topic in self.topics.snapshot().values() {
             let previous = reported.entry(topic.id).or_default();
             let counters = report_topic_gauges(topic);
             report_counter_deltas(&topic.name, std::mem::replace(previous, counters), counters);
@@ -141,12 +140,12 @@ impl Node {
     }
 
     /// Counts the partitions by the outcome of their recovery.
-    pub(super) fn report_recovery_metrics(&self) {
+    pub(super) fn report_recoveries(&self) {
         if !metrics::ENABLED {
             return;
         }
         metrics::describe();
-        for partition in self.topics.load().values().flat_map(|topic| &topic.partitions) {
+        for partition in self.topics.snapshot().values().flat_map(|topic| &topic.partitions) {
             let recovery = partition.recovery();
             let outcome = match () {
                 () if !recovery.is_intact() => "corrupt",

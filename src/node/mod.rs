@@ -1,279 +1,358 @@
 //! The runtime of a log: open partitions, the controller, the coordinators and background tasks.
 //!
-//! - Storage: `log_dir`, `log_manager`, `log_cleaner` and `retention_holds`.
-//! - Cluster metadata: `controller`, `metadata_log`, `admin` and `producer_ids`.
-//! - Coordinators: `group_coordinator` and `txn_coordinator`, built on `runtime`, `shard_driver` and `runner`.
-//! - Startup, shutdown and background threads: `lifecycle` and `scheduler`.
+//! # Components
 //!
-//! Clients look up topics with [`Node::topic`], register a [`ScheduledTask`] for timed work, and block in
-//! [`Node::wait`].
+//! [`Node`] creates, starts and stops the components. Each one owns its state and locks, and holds only components
+//! that are above it in this table.
 //!
-//! Lock order: `producer_ids`, `admin_lock`, `controller`, then a partition. None of these is held while calling into a
-//! client.
+//! | Component | Responsibility |
+//! |---|---|
+//! | [`Environment`] | the clock, random numbers and the closed flag |
+//! | [`Scheduler`] | background threads, deadlines and blocking waits |
+//! | [`MetadataCache`] | the committed cluster metadata, without partition handles |
+//! | [`LocalTopics`] | handles to the open partitions |
+//! | [`LogManager`] | the log directory, checkpoints, the flush queue, the log cleaner and metrics |
+//! | [`ControllerClient`] | commands to the [`QuorumController`], each followed by reconciliation |
+//! | [`ProducerIdManager`] | the current block of producer ids |
+//! | [`GroupCoordinator`] | consumer groups and their offsets, on a `CoordinatorRuntime` |
+//! | [`TransactionCoordinator`] | transactions and their markers, on a `CoordinatorRuntime` |
+//! | [`RetentionManager`] | retention, subject to the holds of consumer groups |
+//! | [`Maintenance`] | the intervals of reconciliation, retention, metrics and checkpoints |
+//! | [`Admin`] | requests to create, change and delete topics |
+//!
+//! Calls in the other direction, and calls to clients, go through weak references to traits such as [`ScheduledTask`]
+//! and [`LocalMember`]. There are no reference cycles, so dropping the node frees every component.
+//!
+//! # Lock order
+//!
+//! 1. The node's close lock.
+//! 2. The available ids of the [`ProducerIdManager`].
+//! 3. The admin lock of the [`ControllerClient`].
+//! 4. The [`QuorumController`], the log cleaner, the flush queue, the metrics, or one transaction context.
+//! 5. One group context.
+//! 6. A partition's locks.
+//!
+//! The remaining locks are held only briefly, and never while acquiring one of these. The only exception to the order
+//! is at startup, before other threads exist: the transaction coordinator skips producer ids with a context locked.
 
 mod admin;
 mod completion;
 mod controller;
+mod controller_client;
+mod environment;
+mod flush_queue;
 mod group_coordinator;
-mod groups;
-mod lifecycle;
+mod local_topics;
 mod log_cleaner;
 mod log_dir;
 mod log_manager;
-mod membership;
+mod maintenance;
+mod metadata_cache;
 mod metadata_log;
 mod metrics;
 mod next_deadline;
 mod producer_ids;
-mod retention_holds;
+mod retention;
 mod runner;
 mod runtime;
 mod scheduler;
 mod shard_driver;
 mod shard_loader;
+mod topic_import;
 mod txn_coordinator;
-mod txn_markers;
+mod txn_marker;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::path::Path;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock, Weak};
-use std::thread::ThreadId;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
-use crate::clock::{Clock, ClockReading, MonotonicTime};
-use crate::config::TopicConfig;
-use crate::controller::MetadataImage;
+use self::admin::Admin;
+use self::controller::QuorumController;
+use self::controller_client::ControllerClient;
+use self::environment::{Environment, mix_seed};
+use self::group_coordinator::GroupCoordinator;
+use self::local_topics::LocalTopics;
+use self::log_dir::{LogDir, check_meta_properties};
+use self::log_manager::LogManager;
+use self::maintenance::Maintenance;
+use self::metadata_cache::MetadataCache;
+use self::producer_ids::ProducerIdManager;
+use self::retention::RetentionManager;
+use self::scheduler::{NodeTasks, Scheduler};
+use self::txn_coordinator::TransactionCoordinator;
+use crate::clock::Clock;
+use crate::config::{CleanerConfig, GroupConfig};
+use crate::controller::check_cluster_id;
 use crate::error::{CloseReason, Error, Result};
-use crate::partition::{OffsetCheckpoints, Partition};
-use crate::random::Random;
-use crate::sync::{self, ArcCell, Event, Mutex, MutexGuard, Signal};
-use crate::types::{NodeId, TopicId, TopicPartition};
+use crate::partition::OffsetCheckpoints;
+use crate::storage::Storage;
+use crate::storage::checkpoint::properties::MetaProperties;
+use crate::sync::Mutex;
+use crate::trace;
+use crate::types::NodeId;
 
-pub(crate) use groups::PendingOffsetCommit;
-pub(crate) use lifecycle::NodeOptions;
-pub(crate) use membership::MembershipManager;
-pub(crate) use retention_holds::{HeldGroupOffsets, RetentionLoss, RetentionLossQueue};
+pub(crate) use group_coordinator::{LocalMember, PendingOffsetCommit};
+pub(crate) use local_topics::{Topic, TopicNames, Topics};
+pub(crate) use next_deadline::NextDeadline;
+pub(crate) use retention::{HeldGroupOffsets, RetentionLoss, RetentionLossQueue};
+pub(crate) use scheduler::{COMPLETION_POLL_INTERVAL, NodeListenerGuard, ScheduledTask};
+pub(crate) use shard_driver::Responder;
 
-use controller::QuorumController;
-use group_coordinator::GroupCoordinator;
-use log_cleaner::LogCleaner;
-use log_dir::LogDir;
-use metrics::MetricsState;
-use producer_ids::ProducerIdManager;
-use retention_holds::RetentionLossSubscribers;
-use runtime::CoordinatorRuntime;
-use scheduler::{BackgroundThreads, FlushQueue, LastRuns, PartitionFlusher, TimerWaker};
-use txn_coordinator::TransactionContext;
-
-/// A topic and its open partitions.
+/// Options for [`Node::open`].
 #[derive(Debug)]
-pub(crate) struct Topic {
-    pub(crate) name: Arc<str>,
-    pub(crate) id: TopicId,
-    pub(crate) config: TopicConfig,
-    /// All partitions, in index order.
-    pub(crate) partitions: Vec<Partition>,
+pub(crate) struct NodeOptions {
+    pub(crate) directory: PathBuf,
+    pub(crate) storage: Arc<dyn Storage>,
+    pub(crate) clock: Arc<dyn Clock>,
+    pub(crate) background_threads: bool,
+    /// The cluster id that an existing directory must have, and that a new one is given.
+    pub(crate) cluster_id: Option<String>,
+    pub(crate) cleaner: CleanerConfig,
+    pub(crate) groups: GroupConfig,
+    pub(crate) seed: u64,
 }
 
-impl Topic {
-    /// Returns a partition, or [`Error::UnknownPartition`] if `index` is out of range.
-    pub(crate) fn partition(&self, index: u32) -> Result<&Partition> {
-        self.partitions.get(index as usize).ok_or_else(|| Error::UnknownPartition {
-            topic: self.name.to_string(),
-            partition: index,
-            partitions: u32::try_from(self.partitions.len()).unwrap_or(u32::MAX),
-        })
-    }
-}
-
-/// All topics, by name.
-pub(crate) type Topics = BTreeMap<Arc<str>, Arc<Topic>>;
-
-/// Maps topic ids to names.
-pub(crate) struct TopicNames<'t>(BTreeMap<TopicId, &'t str>);
-
-impl<'t> TopicNames<'t> {
-    pub(crate) fn new(topics: &'t Topics) -> Self {
-        Self(topics.values().map(|topic| (topic.id, &*topic.name)).collect())
-    }
-
-    /// Replaces topic ids with names, omitting the partitions of unknown topics.
-    pub(crate) fn resolve(&self, partitions: impl Iterator<Item = (TopicId, u32)>) -> BTreeSet<TopicPartition> {
-        let name = |(id, partition)| Some(TopicPartition { topic: (*self.0.get(&id)?).to_owned(), partition });
-        partitions.filter_map(name).collect()
-    }
-}
-
-/// A task that the scheduler runs at its deadline.
-pub(crate) trait ScheduledTask: Send + Sync {
-    /// Returns the next time to run, or `None` if idle. The task must call [`Node::wake_scheduler`] whenever this
-    /// becomes earlier.
-    fn deadline(&self) -> Option<MonotonicTime>;
-
-    /// Runs the task. It must not block on other nodes or on readers.
-    fn run(&self, now: ClockReading);
-
-    /// Flushes pending work at shutdown. Later client calls must return [`Error::Closed`].
-    fn close(&self);
-}
-
-/// The state shared by a log and all its clients.
+/// The components shared by a log and all its clients.
 pub(crate) struct Node {
-    clock: Arc<dyn Clock>,
-    log_dir: LogDir,
-    checkpoints: Arc<OffsetCheckpoints>,
-    id: NodeId,
-    background_threads: bool,
-    random: Mutex<Random>,
-    controller: Mutex<QuorumController>,
-    metadata_partition: Partition,
-    /// The committed cluster metadata.
-    image: Arc<ArcCell<MetadataImage>>,
-    /// Serializes changes to the log directory by admin commands, maintenance and shutdown.
-    admin_lock: Mutex<()>,
+    env: Arc<Environment>,
+    scheduler: Arc<Scheduler>,
+    metadata: Arc<MetadataCache>,
+    log_manager: Arc<LogManager>,
+    controller: Arc<ControllerClient>,
+    producer_ids: Arc<ProducerIdManager>,
+    groups: Arc<GroupCoordinator>,
+    transactions: Arc<TransactionCoordinator>,
+    maintenance: Arc<Maintenance>,
     /// Held for the duration of [`Node::close`].
     close_lock: Mutex<()>,
-    /// The image that the local partitions match, or `None` if the last reconciliation failed.
-    reconciled_image: Mutex<Option<sync::Arc<MetadataImage>>>,
-    topics: ArcCell<Topics>,
-    producer_ids: Mutex<ProducerIdManager>,
-    txn_runtime: CoordinatorRuntime<TransactionContext>,
-    group_coordinator: GroupCoordinator,
-    /// Incremented whenever `topics` changes.
-    topics_version: AtomicU64,
-    changed: Event,
-    scheduled_tasks: Mutex<Vec<Weak<dyn ScheduledTask>>>,
-    flush_queue: FlushQueue,
-    cleaner: LogCleaner,
-    loss_subscribers: RetentionLossSubscribers,
-    metrics: MetricsState,
-    timer_waker: TimerWaker,
-    last_runs: Mutex<LastRuns>,
-    threads: Mutex<Option<BackgroundThreads>>,
-    /// The ids of the background threads.
-    thread_ids: OnceLock<Vec<ThreadId>>,
-    stopping: AtomicBool,
-    closed: OnceLock<CloseReason>,
+}
+
+impl Node {
+    /// Opens a log directory, creating it if necessary.
+    ///
+    /// 1. Validate and lock the directory, and check `meta.properties`.
+    /// 2. Delete the clean-shutdown file, and load the checkpoints and the cluster metadata.
+    /// 3. Finish pending deletions, recover the known partitions, and import unknown ones.
+    /// 4. Save the checkpoints, then delete the files left over from standalone use of a partition.
+    /// 5. Load the coordinators and start the background threads.
+    ///
+    /// If startup fails after a clean shutdown, the clean-shutdown file is restored, unless a partition now needs
+    /// recovery.
+    pub(crate) fn open(options: NodeOptions) -> Result<Arc<Self>> {
+        let NodeOptions { directory, storage, clock, background_threads, cluster_id, cleaner, groups, seed } = options;
+        cleaner.validate()?;
+        groups.validate()?;
+        if let Some(name) = cluster_id.as_deref() {
+            check_cluster_id(name).map_err(|reason| Error::InvalidName { name: name.to_owned(), reason })?;
+        }
+        let log_dir = LogDir::open(Arc::clone(&storage), &directory, cluster_id.as_deref())?;
+        let meta = log_dir.read_meta_properties()?;
+        check_meta_properties(&log_dir.directory, meta.as_ref(), cluster_id.as_deref())?;
+        let was_clean = log_dir.remove_clean_shutdown_file()?;
+        let restore = |_: &Error| log_dir.restore_clean_shutdown_file(was_clean);
+        let checkpoints =
+            Arc::new(OffsetCheckpoints::open(Arc::clone(&storage), &directory, was_clean).inspect_err(restore)?);
+        let id = meta.as_ref().map_or(NodeId(0), |meta| meta.node_id);
+        let controller = QuorumController::open(&log_dir, &checkpoints, &clock, id).inspect_err(restore)?;
+        let image = controller.cache().image();
+        check_cluster_ids_match(&log_dir.directory, image.cluster_id(), meta.as_ref(), cluster_id.as_deref())
+            .inspect_err(restore)?;
+
+        // Mix in the metadata version so that reopening with the same seed does not repeat topic ids.
+        let env = Arc::new(Environment::new(directory, storage, clock, mix_seed(seed, image.version())));
+        let scheduler = Arc::new(Scheduler::new(Arc::clone(&env), background_threads));
+        let partition = controller.partition().clone();
+        let log_manager =
+            LogManager::new(Arc::clone(&env), Arc::clone(&scheduler), log_dir, checkpoints, partition, cleaner);
+        let node = Self::assemble(env, scheduler, Arc::new(log_manager), controller, groups);
+        if let Err(error) = node.start(id, meta.as_ref(), cluster_id) {
+            node.env.mark_closed(CloseReason::LogClosed);
+            node.log_manager.abort_startup(was_clean);
+            return Err(error);
+        }
+        Ok(Arc::new(node))
+    }
+
+    /// Creates the components that build on the log manager and the controller. Performs no I/O.
+    fn assemble(
+        env: Arc<Environment>,
+        scheduler: Arc<Scheduler>,
+        log_manager: Arc<LogManager>,
+        controller: QuorumController,
+        group_config: GroupConfig,
+    ) -> Self {
+        let (metadata, topics) = (Arc::clone(controller.cache()), log_manager.topics());
+        let controller = Arc::new(ControllerClient::new(Arc::clone(&env), controller, Arc::clone(&log_manager)));
+        let producer_ids =
+            Arc::new(ProducerIdManager::new(Arc::clone(&env), Arc::clone(topics), Arc::clone(&controller)));
+        let groups = Arc::new(GroupCoordinator::new(
+            Arc::clone(&env),
+            Arc::clone(&scheduler),
+            Arc::clone(&metadata),
+            Arc::clone(topics),
+            Arc::clone(&controller),
+            group_config,
+        ));
+        let transactions = Arc::new(TransactionCoordinator::new(
+            Arc::clone(&env),
+            Arc::clone(&scheduler),
+            Arc::clone(&metadata),
+            Arc::clone(topics),
+            Arc::clone(&controller),
+            Arc::clone(&producer_ids),
+            Arc::clone(&groups),
+        ));
+        let retention = RetentionManager::new(Arc::clone(&env), Arc::clone(topics), Arc::clone(&groups));
+        let maintenance =
+            Arc::new(Maintenance::new(Arc::clone(&env), Arc::clone(&controller), Arc::clone(&log_manager), retention));
+        Self {
+            env,
+            scheduler,
+            metadata,
+            log_manager,
+            controller,
+            producer_ids,
+            groups,
+            transactions,
+            maintenance,
+            close_lock: Mutex::new(()),
+        }
+    }
+
+    fn start(&self, id: NodeId, meta: Option<&MetaProperties>, cluster_id: Option<String>) -> Result<()> {
+        self.controller.start(id, meta, cluster_id)?;
+        self.log_manager.finish_startup()?;
+        self.producer_ids.skip_known();
+        self.groups.start();
+        self.transactions.start();
+        self.log_manager.metrics().report_recoveries();
+        self.scheduler.start(NodeTasks {
+            coordinators: vec![Arc::downgrade(&self.groups) as _, Arc::downgrade(&self.transactions) as _],
+            flush_queue: Arc::clone(self.log_manager.flush_queue()),
+            workers: vec![Arc::downgrade(&self.maintenance) as _, Arc::downgrade(self.log_manager.cleaner()) as _],
+        })
+    }
+
+    /// Flushes the producers, stops the threads, closes all partitions and writes the clean-shutdown file.
+    ///
+    /// After an error, the remaining partitions are still closed and the directory is unlocked, but the shutdown is not
+    /// marked clean. The first error is returned.
+    ///
+    /// A concurrent call blocks until the node is closed. On a background thread it returns immediately instead,
+    /// because the first caller joins that thread.
+    pub(crate) fn close(&self) -> Result<()> {
+        self.close_with(CloseReason::LogClosed)
+    }
+
+    /// Like [`Self::close`], with the reason that later calls report.
+    pub(crate) fn close_with(&self, reason: CloseReason) -> Result<()> {
+        self.env.check_not_forked()?;
+        let _close_guard = match self.close_lock.try_lock() {
+            Some(guard) => guard,
+            None if self.scheduler.is_background_thread() => return Ok(()),
+            None => self.close_lock.lock(),
+        };
+        if !self.env.mark_closed(reason) {
+            return Ok(());
+        }
+        self.scheduler.close();
+        // Wait for any running admin operation. Later ones fail because the node is marked as closed.
+        let admin_guard = self.controller.lock_even_if_closed();
+        let result = self.log_manager.close(reason);
+        drop(admin_guard);
+        if let Err(error) = &result {
+            trace::warn(self.env.directory(), || format!("failed to shut down cleanly: {error}"));
+        }
+        result
+    }
+
+    pub(crate) fn check_open(&self) -> Result<()> {
+        self.env.check_open()
+    }
+
+    pub(crate) fn clock(&self) -> &Arc<dyn Clock> {
+        self.env.clock()
+    }
+
+    pub(crate) fn directory(&self) -> &Path {
+        self.env.directory()
+    }
+
+    pub(crate) fn env(&self) -> &Environment {
+        &self.env
+    }
+
+    pub(crate) fn scheduler(&self) -> &Arc<Scheduler> {
+        &self.scheduler
+    }
+
+    pub(crate) fn metadata(&self) -> &MetadataCache {
+        &self.metadata
+    }
+
+    pub(crate) fn local_topics(&self) -> &LocalTopics {
+        self.log_manager.topics()
+    }
+
+    pub(crate) fn log_manager(&self) -> &LogManager {
+        &self.log_manager
+    }
+
+    pub(crate) fn producer_ids(&self) -> &ProducerIdManager {
+        &self.producer_ids
+    }
+
+    pub(crate) fn groups(&self) -> &Arc<GroupCoordinator> {
+        &self.groups
+    }
+
+    pub(crate) fn transactions(&self) -> &TransactionCoordinator {
+        &self.transactions
+    }
+
+    pub(crate) fn retention(&self) -> &RetentionManager {
+        self.maintenance.retention()
+    }
+
+    pub(crate) fn admin(&self) -> Admin<'_> {
+        Admin { controller: &self.controller, groups: &self.groups, log_dir: self.log_manager.log_dir() }
+    }
+}
+
+impl Drop for Node {
+    fn drop(&mut self) {
+        if self.check_open().is_ok() {
+            drop(self.close_with(CloseReason::LogDropped));
+        }
+    }
 }
 
 impl fmt::Debug for Node {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Node").field("directory", &self.log_dir.directory).finish_non_exhaustive()
+        f.debug_struct("Node").field("directory", &self.directory()).finish_non_exhaustive()
     }
 }
 
-impl Node {
-    pub(crate) fn clock(&self) -> &Arc<dyn Clock> {
-        &self.clock
-    }
-
-    pub(crate) fn directory(&self) -> &Path {
-        &self.log_dir.directory
-    }
-
-    /// Returns a seed for a new random number generator.
-    pub(crate) fn next_seed(&self) -> u64 {
-        self.random.lock().below(u64::MAX)
-    }
-
-    /// Returns a snapshot of a topic. Callers that cache it must refresh it when [`Self::topics_version`] changes.
-    pub(crate) fn topic(&self, name: &str) -> Result<Arc<Topic>> {
-        self.check_open()?;
-        let unknown = || Error::UnknownTopic { name: name.to_owned() };
-        self.topics.load().get(name).cloned().ok_or_else(unknown)
-    }
-
-    pub(crate) fn topics(&self) -> sync::Arc<Topics> {
-        self.topics.load()
-    }
-
-    /// Returns a counter that increases whenever the topics change.
-    pub(crate) fn topics_version(&self) -> u64 {
-        self.topics_version.load(Ordering::Acquire)
-    }
-
-    /// Replaces the topics and notifies the listeners and the scheduler.
-    pub(crate) fn publish_topics(&self, topics: Topics) {
-        self.topics.store(sync::Arc::new(topics));
-        self.topics_version.fetch_add(1, Ordering::AcqRel);
-        self.changed.notify();
-        self.wake_scheduler();
-    }
-
-    /// Raises `signal` on every topic change and at shutdown, until the guard is dropped. Check the state after this
-    /// call, because earlier changes are not signalled.
-    pub(crate) fn listen(self: &Arc<Self>, signal: &sync::Arc<Signal>) -> NodeListenerGuard {
-        self.changed.listen(|| true, signal);
-        NodeListenerGuard { node: Arc::clone(self), signal: sync::Arc::clone(signal) }
-    }
-
-    /// Acquires the lock that serializes changes to the log directory. Returns [`Error::Closed`] if the log is closed.
-    fn lock_admin(&self) -> Result<MutexGuard<'_, ()>> {
-        let guard = self.admin_lock.lock();
-        self.check_open()?;
-        Ok(guard)
-    }
-
-    pub(crate) fn check_open(&self) -> Result<()> {
-        if self.log_dir.storage.is_forked() {
-            return Err(Error::Forked);
+/// Checks the cluster id in the metadata log against `meta.properties` and the configured id. Missing ids are ignored.
+fn check_cluster_ids_match(
+    directory: &Path,
+    metadata_id: Option<&str>,
+    meta: Option<&MetaProperties>,
+    configured_id: Option<&str>,
+) -> Result<()> {
+    let Some(metadata_id) = metadata_id else { return Ok(()) };
+    let mismatch = |found: String, expected: String| {
+        Err(Error::InconsistentClusterId { path: directory.to_owned(), found, expected })
+    };
+    let describe_metadata_id = || format!("cluster {metadata_id} (from the metadata log)");
+    match (meta.and_then(|meta| meta.cluster_id.as_deref()), configured_id) {
+        (Some(properties_id), _) if properties_id != metadata_id => {
+            mismatch(format!("cluster {properties_id} (from meta.properties)"), describe_metadata_id())
         }
-        self.closed.get().map_or(Ok(()), |reason| Err(Error::closed(self.directory(), *reason)))
-    }
-
-    /// Returns the error for a closed client. If the log is closed too, the log's reason replaces `reason`.
-    pub(crate) fn client_closed_error(&self, reason: CloseReason) -> Error {
-        Error::closed(self.directory(), self.closed.get().copied().unwrap_or(reason))
-    }
-
-    /// Runs `task` at each of its deadlines until it is dropped.
-    pub(crate) fn register_task(&self, task: Weak<dyn ScheduledTask>) {
-        self.scheduled_tasks.lock().push(task);
-        self.wake_scheduler();
-    }
-
-    /// Notifies the scheduler that a deadline has become earlier. This is cheap if the timer thread is awake.
-    ///
-    /// Without background threads, it wakes the node's listeners, which run the tasks in [`Self::wait`].
-    pub(crate) fn wake_scheduler(&self) {
-        if self.background_threads {
-            self.timer_waker.wake();
-        } else {
-            self.changed.notify();
+        (_, Some(expected_id)) if expected_id != metadata_id => {
+            mismatch(describe_metadata_id(), format!("cluster {expected_id}"))
         }
-    }
-
-    /// Blocks until `signal` is raised or `deadline` passes, and returns `true` if it was raised. Without background
-    /// threads, runs scheduled tasks while waiting.
-    pub(crate) fn wait(&self, signal: &Signal, deadline: MonotonicTime) -> bool {
-        if self.background_threads {
-            return signal.wait(deadline.since(self.clock.monotonic()));
-        }
-        loop {
-            self.tick();
-            let now = self.clock.monotonic();
-            let wake_at = self.next_tick().min(deadline);
-            if signal.wait(wake_at.since(now)) {
-                return true;
-            }
-            if self.clock.monotonic() >= deadline {
-                return false;
-            }
-        }
-    }
-}
-
-/// Unregisters a signal from the node when dropped.
-#[derive(Debug)]
-pub(crate) struct NodeListenerGuard {
-    node: Arc<Node>,
-    signal: sync::Arc<Signal>,
-}
-
-impl Drop for NodeListenerGuard {
-    fn drop(&mut self) {
-        self.node.changed.unlisten(&self.signal);
+        _ => Ok(()),
     }
 }
 
@@ -304,7 +383,37 @@ impl Node {
     #[cfg(not(loom))]
     /// Makes later calls return [`Error::Closed`], without performing the rest of [`Self::close`].
     pub(crate) fn mark_closed(&self) {
-        self.closed.get_or_init(|| CloseReason::LogClosed);
-        self.changed.notify();
+        self.env.mark_closed(CloseReason::LogClosed);
+        self.scheduler.notify_listeners();
+    }
+}
+
+#[cfg(all(test, not(loom)))]
+mod tests {
+    use super::*;
+    use crate::clock::SystemClock;
+    use crate::storage::MemoryStorage;
+
+    #[test]
+    fn dropping_the_node_frees_all_components() {
+        for background_threads in [false, true] {
+            // The environment and the partitions hold the clock, and the other components hold the environment.
+            let clock: Arc<dyn Clock> = Arc::new(SystemClock);
+            let options = NodeOptions {
+                directory: "/log".into(),
+                storage: MemoryStorage::new(1).shared(),
+                clock: Arc::clone(&clock),
+                background_threads,
+                cluster_id: None,
+                cleaner: CleanerConfig::new(),
+                groups: GroupConfig::new(),
+                seed: 7,
+            };
+            let node = Node::open(options).unwrap();
+            node.groups().ensure_offsets_topic().unwrap();
+            node.transactions().wait_for_markers("id").unwrap();
+            drop(node);
+            assert_eq!(Arc::strong_count(&clock), 1);
+        }
     }
 }

@@ -12,25 +12,25 @@ const NEVER: u64 = u64::MAX;
 
 /// The earliest scheduled [`MonotonicTime`], in nanoseconds.
 #[derive(Debug)]
-pub(super) struct NextDeadline(AtomicU64);
+pub(crate) struct NextDeadline(AtomicU64);
 
 impl NextDeadline {
-    pub(super) const fn never() -> Self {
+    pub(crate) const fn never() -> Self {
         Self(AtomicU64::new(NEVER))
     }
 
     /// Records a deadline. Returns `true` if it is earlier than the current one.
-    pub(super) fn schedule(&self, deadline: MonotonicTime) -> bool {
+    pub(crate) fn schedule(&self, deadline: MonotonicTime) -> bool {
         deadline.0 < self.0.fetch_min(deadline.0, Ordering::AcqRel)
     }
 
-    pub(super) fn get(&self) -> Option<MonotonicTime> {
+    pub(crate) fn get(&self) -> Option<MonotonicTime> {
         let deadline = self.0.load(Ordering::Acquire);
         (deadline != NEVER).then_some(MonotonicTime(deadline))
     }
 
     /// Clears the deadline and returns `true` if it has been reached.
-    pub(super) fn clear_if_expired(&self, now: MonotonicTime) -> bool {
+    pub(crate) fn clear_if_expired(&self, now: MonotonicTime) -> bool {
         let is_expired = self.get().is_some_and(|deadline| deadline <= now);
         if is_expired {
             self.0.swap(NEVER, Ordering::AcqRel);

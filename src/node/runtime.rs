@@ -1,22 +1,25 @@
 //! The runtime shared by the group and transaction coordinators.
 //!
 //! Each [`CoordinatorKind`] has a state topic, with one shard and one locked context per partition. A group id or
-//! transactional id hashes to one of them ([`Node::context_for`]).
+//! transactional id hashes to one of them ([`CoordinatorRuntime::context_for`]).
 //!
-//! The runtime has no threads. A caller that needs a reply waits for the shard's pending writes itself
-//! ([`drive_until_complete`]), while other callers sleep. Once it has its reply, it wakes another caller to take over,
-//! so no thread works longer than its own request takes. The timer thread polls the writes that no caller waits for.
+//! The runtime has no threads. A caller that needs a reply waits for the shard's pending writes itself, while other
+//! callers sleep. Once it has its reply, it wakes another caller to take over, so no thread works longer than its own
+//! request takes. The flush threads sync the writes that no caller waits for, and the timer thread polls them.
 //!
-//! Each context reports its deadline with [`Node::schedule_context`]. At the earliest one, the timer thread services
-//! all contexts of that kind and schedules them again.
+//! Each context reports its deadline with [`CoordinatorRuntime::schedule_context`]. At the earliest one, the timer
+//! thread services all contexts of that kind and schedules them again.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use super::completion::Completion;
+use super::controller_client::ControllerClient;
+use super::environment::Environment;
+use super::local_topics::{LocalTopics, Topic};
 use super::next_deadline::NextDeadline;
+use super::scheduler::{COMPLETION_POLL_INTERVAL, Scheduler};
 use super::shard_driver::{Input, PendingWrite, Responder, ShardDriver};
-use super::{Node, Topic};
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::config::{CleanupPolicy, TopicConfig};
 use crate::controller::Command;
@@ -28,22 +31,29 @@ use crate::sync::Mutex;
 
 /// The delay before a failed load is retried.
 const RELOAD_BACKOFF: Duration = Duration::from_millis(100);
-/// The interval for polling writes that no caller waits for. The flush threads sync them.
-const WRITE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Kafka's default for `offsets.topic.segment.bytes` and `transaction.state.log.segment.bytes`.
 const SEGMENT_BYTES: u32 = 100 << 20;
 
-/// The contexts of one kind of coordinator, indexed by partition. Empty until the state topic exists.
-#[derive(Debug)]
+/// Creates, finds, drives and schedules the contexts of one kind of coordinator.
 pub(super) struct CoordinatorRuntime<K> {
+    env: Arc<Environment>,
+    scheduler: Arc<Scheduler>,
+    topics: Arc<LocalTopics>,
+    controller: Arc<ControllerClient>,
+    /// Indexed by partition. Unset until the state topic exists.
     contexts: OnceLock<Vec<Mutex<K>>>,
     /// The earliest deadline of any context.
-    pub(super) next_deadline: NextDeadline,
+    next_deadline: NextDeadline,
 }
 
 impl<K: CoordinatorKind> CoordinatorRuntime<K> {
-    pub(super) const fn new() -> Self {
-        Self { contexts: OnceLock::new(), next_deadline: NextDeadline::never() }
+    pub(super) fn new(
+        env: Arc<Environment>,
+        scheduler: Arc<Scheduler>,
+        topics: Arc<LocalTopics>,
+        controller: Arc<ControllerClient>,
+    ) -> Self {
+        Self { env, scheduler, topics, controller, contexts: OnceLock::new(), next_deadline: NextDeadline::never() }
     }
 
     pub(super) fn contexts(&self) -> &[Mutex<K>] {
@@ -56,8 +66,97 @@ impl<K: CoordinatorKind> CoordinatorRuntime<K> {
         contexts.get(shard_index(key, contexts.len()) as usize)
     }
 
-    fn get_or_init(&self, node: &Node, topic: &Topic) -> &[Mutex<K>] {
-        let new_driver = |partition: &Partition| ShardDriver::new(partition.clone(), Arc::clone(&node.clock));
+    /// Returns the coordinator's state topic, creating it if necessary.
+    pub(super) fn ensure_state_topic(&self) -> Result<Arc<Topic>> {
+        if let Ok(topic) = self.topics.get(K::TOPIC) {
+            return Ok(topic);
+        }
+        let config = TopicConfig::new().partitions(K::PARTITIONS).cleanup_policy(CleanupPolicy::Compact);
+        let config = config.segment_bytes(SEGMENT_BYTES).max_message_bytes(K::MAX_MESSAGE_BYTES);
+        let (name, id) = (K::TOPIC.to_owned(), self.env.new_topic_id());
+        self.controller.lock()?.execute_for_topic(K::TOPIC, Command::EnsureInternalTopic { name, id, config })?;
+        self.topics.get(K::TOPIC)
+    }
+
+    /// Returns the coordinator's contexts, creating the state topic if necessary.
+    pub(super) fn ensure_contexts(&self) -> Result<&[Mutex<K>]> {
+        self.env.check_open()?;
+        match self.contexts() {
+            [] => Ok(self.get_or_init(&*self.ensure_state_topic()?)),
+            contexts => Ok(contexts),
+        }
+    }
+
+    /// Returns the coordinator's contexts, or none if the state topic does not exist. Also works during shutdown.
+    pub(super) fn existing_contexts(&self) -> &[Mutex<K>] {
+        match (self.contexts(), self.topics.snapshot().get(K::TOPIC)) {
+            ([], Some(topic)) => self.get_or_init(topic),
+            (contexts, _) => contexts,
+        }
+    }
+
+    /// Returns the context that owns `key`, creating the state topic if necessary.
+    pub(super) fn ensure_context_for(&self, key: &str) -> Result<&Mutex<K>> {
+        self.ensure_contexts()?;
+        self.context_for(key).ok_or(Error::Internal("the coordinator has not started"))
+    }
+
+    /// Calls [`Self::drive_until_complete`] and then schedules the context's remaining work.
+    pub(super) fn drive_and_schedule<T>(&self, context: &Mutex<K>, completion: &Completion<T>) {
+        self.drive_until_complete(context, completion);
+        self.schedule_context(context);
+    }
+
+    /// Reports the context's current deadline to the scheduler.
+    pub(super) fn schedule_context(&self, context: &Mutex<K>) {
+        let deadline = context.lock().deadline(self.env.now());
+        self.schedule(deadline);
+    }
+
+    /// Ensures that the scheduler services the runtime no later than `deadline`.
+    pub(super) fn schedule(&self, deadline: Option<MonotonicTime>) {
+        if deadline.is_some_and(|deadline| self.next_deadline.schedule(deadline)) {
+            self.scheduler.wake();
+        }
+    }
+
+    /// Returns the earliest deadline of any context.
+    pub(super) fn deadline(&self) -> Option<MonotonicTime> {
+        self.next_deadline.get()
+    }
+
+    /// Returns `true` if the deadline has passed. The caller must then service and schedule every context.
+    pub(super) fn clear_expired_deadline(&self, now: MonotonicTime) -> bool {
+        self.next_deadline.clear_if_expired(now)
+    }
+
+    /// Blocks until `completion` has a value, without taking it. Meanwhile, completes any pending writes that no
+    /// other thread has taken.
+    pub(super) fn drive_until_complete<T>(&self, context: &Mutex<K>, completion: &Completion<T>) {
+        completion.mark_awaited();
+        while !completion.is_complete() {
+            if !self.drive_one_write(context) {
+                completion.park();
+            }
+        }
+        wake_next_waiter(context);
+    }
+
+    /// Waits for one pending write, outside the lock, and reports its result. Returns `false` if there was none.
+    pub(super) fn drive_one_write(&self, context: &Mutex<K>) -> bool {
+        let write = {
+            let mut guard = context.lock();
+            let Some(write) = guard.inner_mut().pending_writes.pop() else { return false };
+            (write, guard.inner_mut().driver.partition().clone())
+        };
+        let (PendingWrite { token, ticket }, partition) = write;
+        let result = partition.wait_durable(ticket);
+        context.lock().inner_mut().step(self.env.now(), Input::WriteDone(token, result));
+        true
+    }
+
+    fn get_or_init(&self, topic: &Topic) -> &[Mutex<K>] {
+        let new_driver = |partition: &Partition| ShardDriver::new(partition.clone(), Arc::clone(self.env.clock()));
         let new_context = |partition| {
             Mutex::new(K::new(CoordinatorContext { driver: new_driver(partition), pending_writes: Vec::new() }))
         };
@@ -75,9 +174,6 @@ pub(super) trait CoordinatorKind: Sized {
     /// The partition count that the state topic is created with.
     const PARTITIONS: u32;
     const MAX_MESSAGE_BYTES: u32;
-
-    /// Returns the node's runtime for this kind of coordinator.
-    fn runtime(node: &Node) -> &CoordinatorRuntime<Self>;
 
     fn new(inner: CoordinatorContext<Self::Shard, Self::Reply>) -> Self;
 
@@ -127,105 +223,15 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> CoordinatorContext<M, 
     }
 
     pub(super) fn deadline(&self, now: ClockReading) -> Option<MonotonicTime> {
-        let next_poll = (!self.pending_writes.is_empty()).then(|| now.monotonic.after(WRITE_POLL_INTERVAL));
+        let next_poll = (!self.pending_writes.is_empty()).then(|| now.monotonic.after(COMPLETION_POLL_INTERVAL));
         let next_reload = self.driver.needs_load().then(|| now.monotonic.after(RELOAD_BACKOFF));
         next_poll.into_iter().chain(next_reload).chain(self.driver.deadline()).min()
-    }
-}
-
-/// Context lookup and scheduling.
-impl Node {
-    /// Returns the coordinator's state topic, creating it if necessary.
-    pub(super) fn ensure_state_topic<K: CoordinatorKind>(&self) -> Result<Arc<Topic>> {
-        if let Ok(topic) = self.topic(K::TOPIC) {
-            return Ok(topic);
-        }
-        let config = TopicConfig::new().partitions(K::PARTITIONS).cleanup_policy(CleanupPolicy::Compact);
-        let config = config.segment_bytes(SEGMENT_BYTES).max_message_bytes(K::MAX_MESSAGE_BYTES);
-        let (name, id) = (K::TOPIC.to_owned(), self.new_topic_id());
-        self.execute_admin(K::TOPIC, Command::EnsureInternalTopic { name, id, config })?;
-        self.topic(K::TOPIC)
-    }
-
-    /// Returns the coordinator's contexts, creating the state topic if necessary.
-    pub(super) fn ensure_contexts<K: CoordinatorKind>(&self) -> Result<&[Mutex<K>]> {
-        self.check_open()?;
-        match K::runtime(self).contexts() {
-            [] => Ok(K::runtime(self).get_or_init(self, &*self.ensure_state_topic::<K>()?)),
-            contexts => Ok(contexts),
-        }
-    }
-
-    /// Returns the coordinator's contexts, or none if the state topic does not exist. Also works during shutdown.
-    pub(super) fn existing_contexts<K: CoordinatorKind>(&self) -> &[Mutex<K>] {
-        match (K::runtime(self).contexts(), self.topics.load().get(K::TOPIC)) {
-            ([], Some(topic)) => K::runtime(self).get_or_init(self, topic),
-            (contexts, _) => contexts,
-        }
-    }
-
-    /// Returns the context that owns `key`, creating the state topic if necessary.
-    pub(super) fn context_for<K: CoordinatorKind>(&self, key: &str) -> Result<&Mutex<K>> {
-        self.ensure_contexts::<K>()?;
-        K::runtime(self).context_for(key).ok_or(Error::Internal("the coordinator has not started"))
-    }
-
-    /// Calls [`drive_until_complete`] and then schedules the context's remaining work.
-    pub(super) fn drive_and_schedule<K: CoordinatorKind, T>(&self, context: &Mutex<K>, completion: &Completion<T>) {
-        drive_until_complete(context, completion, || self.now());
-        self.schedule_context(context);
-    }
-
-    /// Reports the context's current deadline to the scheduler.
-    pub(super) fn schedule_context<K: CoordinatorKind>(&self, context: &Mutex<K>) {
-        let deadline = context.lock().deadline(self.now());
-        self.schedule_runtime::<K>(deadline);
-    }
-
-    /// Ensures that the scheduler services the runtime no later than `deadline`.
-    pub(super) fn schedule_runtime<K: CoordinatorKind>(&self, deadline: Option<MonotonicTime>) {
-        if deadline.is_some_and(|deadline| K::runtime(self).next_deadline.schedule(deadline)) {
-            self.wake_scheduler();
-        }
-    }
-
-    pub(super) fn now(&self) -> ClockReading {
-        self.clock.now()
     }
 }
 
 /// Returns the index of the state topic partition that owns `key`.
 pub(super) fn shard_index(key: &str, partition_count: usize) -> u32 {
     partition_for(key, u32::try_from(partition_count).unwrap_or(u32::MAX))
-}
-
-/// Blocks until `completion` has a value, without taking it. Meanwhile, completes any pending writes that no other
-/// thread has taken.
-pub(super) fn drive_until_complete<K: CoordinatorKind, T>(
-    context: &Mutex<K>,
-    completion: &Completion<T>,
-    now: impl Fn() -> ClockReading,
-) {
-    completion.mark_awaited();
-    while !completion.is_complete() {
-        if !drive_one_write(context, &now) {
-            completion.park();
-        }
-    }
-    wake_next_waiter(context);
-}
-
-/// Waits for one pending write, outside the lock, and reports its result. Returns `false` if there was none.
-pub(super) fn drive_one_write<K: CoordinatorKind>(context: &Mutex<K>, now: impl Fn() -> ClockReading) -> bool {
-    let write = {
-        let mut guard = context.lock();
-        let Some(write) = guard.inner_mut().pending_writes.pop() else { return false };
-        (write, guard.inner_mut().driver.partition().clone())
-    };
-    let (PendingWrite { token, ticket }, partition) = write;
-    let result = partition.wait_durable(ticket);
-    context.lock().inner_mut().step(now(), Input::WriteDone(token, result));
-    true
 }
 
 /// Wakes another waiting thread to take over the remaining writes.

@@ -23,7 +23,7 @@ use std::sync::Arc;
 use super::completion::Completion;
 use super::runner::{EventBatch, StateMachineRunner};
 use super::shard_loader::{LoadedShard, load_shard};
-use super::txn_markers::{MarkerResponder, TxnMarkerEntry};
+use super::txn_marker::{MarkerResponder, TxnMarkerEntry};
 use crate::clock::{Clock, ClockReading, MonotonicTime};
 use crate::error::{Error, Result};
 use crate::mutants;
@@ -34,7 +34,7 @@ use crate::trace;
 use crate::types::{LeaderEpoch, Offset, Sequence};
 
 /// Delivers the result of a request to its caller.
-pub(super) type Responder<R> = Arc<Completion<Result<R>>>;
+pub(crate) type Responder<R> = Arc<Completion<Result<R>>>;
 
 /// An input to [`ShardDriver::step`].
 pub(super) enum Input<C, R> {
@@ -202,7 +202,7 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
             Input::Load => match self.ensure_loaded(now) {
                 Ok(write) => writes.extend(write),
                 Err(error) => {
-                    trace::warn(self.partition.path(), || format!("failed to load coordinator state: {error}"))
+                    trace::warn(self.partition.path(), || format!("failed to load coordinator state: {error}"));
                 }
             },
             Input::WriteDone(token, result) if token.generation == self.generation => match result {
@@ -246,13 +246,8 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
     /// Handles the result of an append if it is already known, and otherwise returns it as a pending write.
     fn track_write(&mut self, end_offset: Offset, ticket: AppendTicket) -> Option<PendingWrite> {
         let token = WriteToken { generation: self.generation, end_offset };
-        // Only the group coordinator skips corrupt records, so this limits the mutant to it.
-        let commits_early = M::SKIPS_CORRUPT_RECORDS && mutants::is_enabled(mutants::OFFSET_COMMIT_NOT_DURABLE);
-        if commits_early || mutants::is_enabled(mutants::TXN_COMMIT_NOT_DURABLE) {
-            self.on_committed(end_offset);
-            return None;
-        }
         match self.partition.poll_durable(ticket) {
+            _ if mutants::commits_before_sync(M::SKIPS_CORRUPT_RECORDS) => self.on_committed(end_offset),
             Some(Ok(())) => self.on_committed(end_offset),
             Some(Err(error)) => self.fail(&error),
             None => return Some(PendingWrite { token, ticket }),

@@ -78,7 +78,7 @@ impl RecordAccumulator {
             if let Some(buffer) = self.reclaim_buffer(bytes, batch_size) {
                 return Ok(Some(buffer));
             }
-            if !self.context.node.wait(&signal, deadline) {
+            if !self.context.node.scheduler().wait(&signal, deadline) {
                 return Ok(self.reclaim_buffer(bytes, batch_size));
             }
         }

@@ -72,7 +72,7 @@ impl ProducerBuilder {
             buffer_full_policy: BufferFullPolicy::Block(Duration::from_secs(60)),
             compression: None,
             partitioner: Arc::new(DefaultPartitioner),
-            seed: node.next_seed(),
+            seed: node.env().next_seed(),
         };
         Self { node, config }
     }
@@ -178,7 +178,7 @@ impl ProducerBuilder {
     /// - Any error from the metadata log while allocating an id for an idempotent producer.
     pub fn open(self) -> Result<Producer> {
         let (node, config) = self.into_validated()?;
-        let producer_id = config.idempotent.then(|| node.allocate_producer_id()).transpose()?;
+        let producer_id = config.idempotent.then(|| node.producer_ids().allocate()).transpose()?;
         Ok(Producer::new(node, config, producer_id, None))
     }
 

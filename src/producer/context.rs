@@ -49,7 +49,7 @@ impl ProducerContext {
 
     #[cold]
     pub(super) fn closed_error(&self) -> Error {
-        self.node.client_closed_error(CloseReason::ProducerClosed)
+        self.node.env().client_closed_error(CloseReason::ProducerClosed)
     }
 
     /// Records a failed batch. This also fails the open transaction, if any.

@@ -44,13 +44,13 @@ pub(super) struct TopicRoute {
 
 impl ProducerMetadata {
     pub(super) fn new(accumulator: &Arc<RecordAccumulator>) -> Self {
-        let eviction_version = AtomicU64::new(accumulator.context.node.topics_version());
+        let eviction_version = AtomicU64::new(accumulator.context.node.local_topics().version());
         Self { accumulator: Arc::clone(accumulator), routes: RwLock::new(BTreeMap::new()), eviction_version }
     }
 
     /// Returns the route for a topic, refreshing it if the metadata has changed.
     pub(super) fn route(&self, name: &str) -> Result<Arc<TopicRoute>> {
-        let version = self.accumulator.context.node.topics_version();
+        let version = self.accumulator.context.node.local_topics().version();
         let cached = self.routes.read().get(name).filter(|route| route.version == version).cloned();
         cached.map_or_else(|| self.refresh(name, version), Ok)
     }
@@ -67,7 +67,7 @@ impl ProducerMetadata {
         if is_internal(name) {
             return Err(Error::InvalidName { name: name.to_owned(), reason: "cannot produce to an internal topic" });
         }
-        let topic = match self.accumulator.context.node.topic(name) {
+        let topic = match self.accumulator.context.node.local_topics().get(name) {
             Ok(topic) => topic,
             Err(error) => {
                 self.evict(name, version);
@@ -93,14 +93,14 @@ impl ProducerMetadata {
     }
 
     fn evict_deleted(&self) {
-        let version = self.accumulator.context.node.topics_version();
+        let version = self.accumulator.context.node.local_topics().version();
         if self.eviction_version.load(Ordering::Acquire) >= version {
             return;
         }
         let mut deleted = Vec::new();
         let mut routes = self.routes.write();
         // Read under the lock, so that no cached route is newer than this snapshot.
-        let topics = self.accumulator.context.node.topics();
+        let topics = self.accumulator.context.node.local_topics().snapshot();
         routes.retain(|name, route| {
             let exists = topics.get(name).is_some_and(|topic| topic.id == route.topic.id);
             if !exists {
@@ -192,7 +192,7 @@ impl TopicRoute {
 
 impl ScheduledTask for ProducerMetadata {
     fn deadline(&self) -> Option<MonotonicTime> {
-        (self.eviction_version.load(Ordering::Acquire) < self.accumulator.context.node.topics_version())
+        (self.eviction_version.load(Ordering::Acquire) < self.accumulator.context.node.local_topics().version())
             .then_some(MonotonicTime(0))
     }
 

@@ -102,7 +102,7 @@ impl Producer {
         let (linger_task, metadata_task) = (Arc::downgrade(&accumulator), Arc::downgrade(&metadata));
         let tasks: [Weak<dyn ScheduledTask>; 2] = [linger_task, metadata_task];
         for task in tasks {
-            context.node.register_task(task);
+            context.node.scheduler().register(task);
         }
         Self { context, accumulator, metadata }
     }
@@ -224,7 +224,7 @@ impl Producer {
             route.update_sticky(&self.context.config, partition, bytes, full_batch.is_some());
         }
         if is_deadline_earlier {
-            self.context.node.wake_scheduler();
+            self.context.node.scheduler().wake();
         }
         if let Some(batch_id) = full_batch {
             // A failure is reported through the batch's deliveries.

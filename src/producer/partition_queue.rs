@@ -441,7 +441,7 @@ impl PartitionQueue {
 
     /// Fails if the topic was deleted, even if it has since been recreated.
     fn check_topic(&self, state: &mut SendState) -> Result<()> {
-        let version = self.context.node.topics_version();
+        let version = self.context.node.local_topics().version();
         if state.metadata_version != Some(version) {
             if self.is_topic_deleted() {
                 return Err(Error::UnknownTopic { name: self.topic.to_string() });
@@ -452,7 +452,7 @@ impl PartitionQueue {
     }
 
     fn is_topic_deleted(&self) -> bool {
-        self.context.node.topics().get(&self.topic).is_none_or(|topic| topic.id != self.topic_id)
+        self.context.node.local_topics().snapshot().get(&self.topic).is_none_or(|topic| topic.id != self.topic_id)
     }
 
     /// Maps `Closed` to `UnknownTopic` if the partition was closed because its topic was deleted.

@@ -39,7 +39,7 @@ impl Sequencer {
     pub(super) fn new(producer_id: ProducerId, node: &Node, partition: &Partition) -> Result<Self> {
         let mut producer_id = producer_id;
         while partition.has_producer(producer_id) {
-            producer_id = node.allocate_producer_id()?;
+            producer_id = node.producer_ids().allocate()?;
         }
         Ok(Self { producer_id, next_sequence: Sequence(0) })
     }
@@ -55,7 +55,7 @@ impl Sequencer {
         let base_sequence = self.assign_sequence(builder);
         let appended = match append(builder) {
             Err(error) if is_producer_state_mismatch(&error) => {
-                *self = Self::new(node.allocate_producer_id()?, node, partition)?;
+                *self = Self::new(node.producer_ids().allocate()?, node, partition)?;
                 return self.append(node, partition, builder, append);
             }
             Ok(appended) if appended.duplicate => Err(Error::InvalidRecord(UNEXPECTED_DUPLICATE)),

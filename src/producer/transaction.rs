@@ -265,7 +265,7 @@ impl TransactionalProducer {
     fn request_end(&self, outcome: TransactionResult) -> Result<ProducerIdentity> {
         let (id, producer) = (&self.txn_manager.id, self.txn_manager.producer());
         let command = |new_producer_id| Command::EndTxn { id: id.clone(), producer, outcome, new_producer_id };
-        expect_identity(retry_concurrent_txn(self.node(), id, || self.node().call_txn_coordinator(id, command))?)
+        expect_identity(retry_concurrent_txn(self.node(), id, || self.node().transactions().call(id, command))?)
     }
 
     fn reinitialize(&mut self) -> Result<ProducerIdentity> {
@@ -298,7 +298,7 @@ impl TransactionalProducer {
 
     fn verify_identity(&self) -> Result<Reply> {
         let (id, producer) = (&self.txn_manager.id, self.txn_manager.producer());
-        self.node().call_txn_coordinator(id, |_| Command::AddPartitions {
+        self.node().transactions().call(id, |_| Command::AddPartitions {
             id: id.clone(),
             producer,
             partitions: Vec::new(),
@@ -347,11 +347,11 @@ impl TransactionalProducer {
         if offsets.is_empty() {
             return Ok(());
         }
-        let (topic_id, name, partition) = self.node().offsets_partition_for(&group)?;
+        let (topic_id, name, partition) = self.node().groups().offsets_partition_for(&group)?;
         let txn_partition = || TxnPartition { topic_id, name, partition };
         let identity = self.txn_manager.maybe_add_partition(self.node(), None, txn_partition)?;
         // This rejects offsets that were read from another log, or before the topic was recreated.
-        self.node().commit_offsets(&group, member, (offsets, &topic_ids), Some(identity))
+        self.node().groups().commit_offsets(&group, member, (offsets, &topic_ids), Some(identity))
     }
 
     fn abort(&mut self) -> Result<()> {
@@ -559,7 +559,7 @@ fn init_producer_id(
     expected: Option<ProducerIdentity>,
 ) -> Result<ProducerIdentity> {
     let command = |new_producer_id| Command::InitProducerId { id: id.to_owned(), timeout, expected, new_producer_id };
-    expect_identity(retry_concurrent_txn(node, id, || node.call_txn_coordinator(id, command))?)
+    expect_identity(retry_concurrent_txn(node, id, || node.transactions().call(id, command))?)
 }
 
 fn expect_identity(reply: Reply) -> Result<ProducerIdentity> {

@@ -155,7 +155,7 @@ impl TransactionManager {
         let id = &self.id;
         let result = retry_concurrent_txn(node, id, || {
             let command = |_| Command::AddPartitions { id: id.clone(), producer, partitions: partitions.clone() };
-            node.call_txn_coordinator(id, command)
+            node.transactions().call(id, command)
         });
         let mut state = self.state.lock();
         match result {
@@ -200,7 +200,7 @@ pub(super) fn abortable_error(cause: &Error) -> Error {
 pub(super) fn retry_concurrent_txn(node: &Node, id: &str, request: impl Fn() -> Result<Reply>) -> Result<Reply> {
     for _ in 0..MAX_RETRIES {
         match request() {
-            Ok(Reply::Aborting) | Err(Error::ConcurrentTransactions) => node.wait_for_txn_markers(id)?,
+            Ok(Reply::Aborting) | Err(Error::ConcurrentTransactions) => node.transactions().wait_for_markers(id)?,
             other => return other,
         }
     }

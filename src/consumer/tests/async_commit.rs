@@ -72,7 +72,7 @@ fn record_result(offset: u64, events: &Events) -> impl FnOnce(Result<()>) + Send
 fn run_heartbeats(fixture: &GroupFixture) {
     for _ in 0..20 {
         fixture.clock.advance(Duration::from_millis(500));
-        fixture.node.tick();
+        fixture.node.scheduler().tick();
     }
 }
 
@@ -83,7 +83,7 @@ fn bump_member_epoch(fixture: &GroupFixture) -> Consumer {
     other.poll(Duration::ZERO).unwrap();
     // The member sends a heartbeat, whose response is delayed until the new epoch is durable.
     fixture.clock.advance(Duration::from_secs(5));
-    fixture.node.tick();
+    fixture.node.scheduler().tick();
     other
 }
 
@@ -121,7 +121,7 @@ fn commit_for_lost_partitions_is_not_retried() {
     }
     let recorded = events.take();
     assert_eq!(recorded, ["2 lost", "5 rejected: unknown member"]);
-    let committed = fixture.node.committed_offsets("g").unwrap();
+    let committed = fixture.node.groups().committed_offsets("g").unwrap();
     assert!(committed.values().all(|offset| *offset == Offset(1)), "{committed:?}");
 }
 
@@ -144,7 +144,7 @@ fn retry_does_not_overwrite_later_commit() {
     consumer.poll(Duration::ZERO).unwrap();
     consumer.close().unwrap();
     assert_eq!(events.take(), ["5 committed", "6 committed", "2 revoked"]);
-    let committed = fixture.node.committed_offsets("g").unwrap();
+    let committed = fixture.node.groups().committed_offsets("g").unwrap();
     assert!(committed.len() == 2 && committed.values().all(|offset| *offset == Offset(6)), "{committed:?}");
 }
 
@@ -154,11 +154,11 @@ fn retry_fails_after_topic_recreation() {
     let (fixture, mut consumer) = setup(&events);
     let _other = bump_member_epoch(&fixture);
     commit_at(&mut consumer, 5, &events);
-    fixture.node.execute_admin("t", ControllerCommand::DeleteTopic { name: "t".to_owned() }).unwrap();
+    fixture.node.admin().execute("t", ControllerCommand::DeleteTopic { name: "t".to_owned() }).unwrap();
     fixture.create_topic("t", 2);
     consumer.close().unwrap();
     assert_eq!(events.take().first().map(String::as_str), Some("5: there is no topic \"t\""));
-    assert_eq!(fixture.node.committed_offsets("g").unwrap().len(), 0);
+    assert_eq!(fixture.node.groups().committed_offsets("g").unwrap().len(), 0);
 }
 
 /// A retried commit must not overwrite the transaction's offsets.

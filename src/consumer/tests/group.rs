@@ -33,15 +33,15 @@ impl GroupFixture {
         let fixture = Self { node: Node::with_storage(&MemoryStorage::new(1), Arc::clone(&clock) as _), clock };
         fixture.create_topic("t", 2);
         for partition in 0..2 {
-            append(fixture.node.topic("t").unwrap().partition(partition).unwrap(), 10);
+            append(fixture.node.local_topics().get("t").unwrap().partition(partition).unwrap(), 10);
         }
         fixture
     }
 
     pub(super) fn create_topic(&self, name: &str, partitions: u32) {
         let config = TopicConfig::new().partitions(partitions).durability(Durability::Os);
-        let id = self.node.new_topic_id();
-        self.node.execute_admin(name, ControllerCommand::CreateTopic { name: name.to_owned(), id, config }).unwrap();
+        let id = self.node.env().new_topic_id();
+        self.node.admin().execute(name, ControllerCommand::CreateTopic { name: name.to_owned(), id, config }).unwrap();
     }
 
     pub(super) fn consumer(&self) -> ConsumerBuilder {
@@ -53,14 +53,14 @@ impl GroupFixture {
         let timeout = Duration::from_secs(60);
         let init =
             |new_producer_id| Command::InitProducerId { id: "x".to_owned(), timeout, expected: None, new_producer_id };
-        let TxnResponse::Identity(producer) = self.node.call_txn_coordinator("x", init).unwrap() else {
+        let TxnResponse::Identity(producer) = self.node.transactions().call("x", init).unwrap() else {
             panic!("expected a producer identity")
         };
         let partition = partition_for("g", OFFSETS_PARTITIONS);
         let partitions = vec![TopicPartition::from((OFFSETS_TOPIC, partition))];
         let add = |_| Command::AddPartitions { id: "x".to_owned(), producer, partitions: partitions.clone() };
-        self.node.ensure_offsets_topic().unwrap();
-        self.node.call_txn_coordinator("x", add).unwrap();
+        self.node.groups().ensure_offsets_topic().unwrap();
+        self.node.transactions().call("x", add).unwrap();
         self.commit(offset, Some(producer));
         producer
     }
@@ -68,7 +68,7 @@ impl GroupFixture {
     fn commit(&self, offset: u64, producer: Option<ProducerIdentity>) {
         let position =
             OffsetAndMetadata { offset: Offset(offset), leader_epoch: Some(LeaderEpoch(0)), metadata: String::new() };
-        self.node.commit_offsets("g", None, (vec![(("t", 0).into(), position)], &[]), producer).unwrap();
+        self.node.groups().commit_offsets("g", None, (vec![(("t", 0).into(), position)], &[]), producer).unwrap();
     }
 
     /// Removes a member from the group without notifying its consumer.
@@ -81,17 +81,17 @@ impl GroupFixture {
             details: MemberDetails::default(),
             report: MemberReport::default(),
         };
-        self.node.call_group("g", GroupCommand::Heartbeat(Box::new(leave))).unwrap();
+        self.node.groups().call("g", GroupCommand::Heartbeat(Box::new(leave))).unwrap();
     }
 
     pub(super) fn describe_group(&self) -> Reply {
-        self.node.call_group("g", GroupCommand::Describe { group: "g".to_owned() }).unwrap()
+        self.node.groups().call("g", GroupCommand::Describe { group: "g".to_owned() }).unwrap()
     }
 
     fn end_transaction(&self, producer: ProducerIdentity, outcome: TransactionResult) {
         let end = |new_producer_id| Command::EndTxn { id: "x".to_owned(), producer, outcome, new_producer_id };
-        self.node.call_txn_coordinator("x", end).unwrap();
-        self.node.wait_for_txn_markers("x").unwrap();
+        self.node.transactions().call("x", end).unwrap();
+        self.node.transactions().wait_for_markers("x").unwrap();
     }
 }
 
@@ -150,7 +150,11 @@ fn transaction_offsets_carry_member_and_positions() {
     let mut consumer = fixture.consumer().auto_commit(Duration::from_secs(60)).open().unwrap();
     assert!(consumer.transaction_offsets().auto_commit);
     let commit_error = |offsets: crate::group::TransactionOffsets| {
-        fixture.node.commit_offsets(&offsets.group, offsets.member, (offsets.offsets, &offsets.topic_ids), None).err()
+        fixture
+            .node
+            .groups()
+            .commit_offsets(&offsets.group, offsets.member, (offsets.offsets, &offsets.topic_ids), None)
+            .err()
     };
     // A consumer that has not joined is rejected, even if the group is empty.
     let before_join = commit_error(consumer.transaction_offsets());
@@ -196,14 +200,14 @@ fn rejoined_member_cannot_commit_lost_partitions() {
     fixture.remove_member(member);
     for _ in 0..20 {
         fixture.clock.advance(Duration::from_millis(500));
-        fixture.node.tick();
+        fixture.node.scheduler().tick();
     }
     let Reply::Description(description) = fixture.describe_group() else { panic!("expected a group description") };
     assert_eq!(description.members.len(), 1, "the member should have rejoined in the background");
     let error = consumer.commit().unwrap_err();
     assert!(matches!(error, Error::UnknownMemberId { .. }), "{error}");
     let offsets = consumer.transaction_offsets();
-    let result = fixture.node.commit_offsets("g", offsets.member, (offsets.offsets, &offsets.topic_ids), None);
+    let result = fixture.node.groups().commit_offsets("g", offsets.member, (offsets.offsets, &offsets.topic_ids), None);
     assert!(matches!(result, Err(Error::UnknownMemberId { .. })), "{result:?}");
     let first = consumer.try_poll().unwrap();
     let attempts = std::mem::take(&mut *listener.0.lock());

@@ -48,24 +48,24 @@ impl Fixture {
 
     /// Creates a topic, or adds partitions to it if it already exists with this id.
     fn ensure_topic(&self, name: &str, id: u8, partitions: usize) {
-        let mut topics = Topics::clone(&self.node.topics());
+        let mut topics = Topics::clone(&self.node.local_topics().snapshot());
         let existing = topics.get(name).filter(|topic| topic.id == TopicId([id; 16]));
         let mut handles = existing.map(|topic| topic.partitions.clone()).unwrap_or_default();
         for index in handles.len()..partitions {
             handles.push(self.open_partition(&self.storage, id, name, index));
         }
         insert_topic(&mut topics, name, id, handles);
-        self.node.publish_topics(topics);
+        self.node.local_topics().publish(topics);
     }
 
     fn delete_topic(&self, name: &str) {
-        let mut topics = Topics::clone(&self.node.topics());
+        let mut topics = Topics::clone(&self.node.local_topics().snapshot());
         topics.remove(name).unwrap();
-        self.node.publish_topics(topics);
+        self.node.local_topics().publish(topics);
     }
 
     fn partition(&self, topic: &str, index: u32) -> Partition {
-        self.node.topic(topic).unwrap().partition(index).unwrap().clone()
+        self.node.local_topics().get(topic).unwrap().partition(index).unwrap().clone()
     }
 
     /// Appends one batch of `records` records.

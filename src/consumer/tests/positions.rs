@@ -141,9 +141,9 @@ fn detects_consumed_records_lost_in_crash() {
         .map(|partition| (partition.log_end_offset().0, partition))
         .find(|(end, _)| *end < 11)
         .expect("at least one crash seed should lose records");
-    let mut topics = Topics::clone(&fixture.node.topics());
+    let mut topics = Topics::clone(&fixture.node.local_topics().snapshot());
     insert_topic(&mut topics, "t", 1, vec![recovered.clone()]);
-    fixture.node.publish_topics(topics);
+    fixture.node.local_topics().publish(topics);
 
     for append_count in [0, 20] {
         (0..append_count).for_each(|_| append(&recovered, 1));

@@ -106,12 +106,12 @@ fn topic_change_wakes_poll_at_any_point() {
         clock.set_hook(move |read_count| {
             if read_count == inject_at {
                 let (storage, id) = (&fixture.storage, 1);
-                let mut partitions = fixture.node.topic("t").unwrap().partitions.clone();
+                let mut partitions = fixture.node.local_topics().get("t").unwrap().partitions.clone();
                 partitions.push(fixture.open_partition(storage, id, "t", 3));
                 append(&partitions[3], 1);
-                let mut topics = Topics::clone(&fixture.node.topics());
+                let mut topics = Topics::clone(&fixture.node.local_topics().snapshot());
                 insert_topic(&mut topics, "t", id, partitions);
-                fixture.node.publish_topics(topics);
+                fixture.node.local_topics().publish(topics);
             }
         });
         assert_eq!(poll_expecting_wakeup(&mut reader).unwrap().partition(), 3, "{inject_at}");

@@ -183,7 +183,7 @@ fn size_headroom_shrinks_with_appends() {
     assert_eq!(fixture.partition("t", 0).stats().bytes, SEGMENT_BYTES);
     fixture.commit("billing", "t", 0, 0);
     let _monitor = fixture.start_monitor();
-    fixture.node.tick();
+    fixture.node.scheduler().tick();
     // One segment every 10 s. At 80 s, 8 of the 10 allowed segments are used, which is within the 25% margin.
     for records in 1..=8 {
         fixture.advance(9 * SECOND, SECOND);
@@ -203,7 +203,7 @@ fn hot_partition_alert_includes_shares() {
     let fixture = Fixture::new();
     fixture.create_topic_with("t", crate::config::TopicConfig::new().partitions(4));
     let _monitor = fixture.monitor_builder().hot_partition_threshold(2.0).window(10 * SECOND).start().unwrap();
-    fixture.node.tick();
+    fixture.node.scheduler().tick();
     let mut first_alert_second = None;
     for second in 1..=40 {
         fixture.advance(SECOND, SECOND);
@@ -249,9 +249,9 @@ fn callback_can_use_log_and_is_disabled_after_panic() {
         // would report on the second.
         for _ in 0..2 {
             clock.advance(30 * SECOND);
-            node.tick();
+            node.scheduler().tick();
         }
-        assert!(!node.committed_offsets("billing").unwrap().is_empty());
+        assert!(!node.groups().committed_offsets("billing").unwrap().is_empty());
         alerts.lock().push(alert.clone());
         panic!("intentional panic in alert callback");
     });

@@ -110,7 +110,7 @@ fn run_workload() -> Fixture {
         fixture.partition("keys", 0).append(&mut batch).unwrap().wait().unwrap();
     }
     fixture.partition("keys", 0).roll().unwrap();
-    fixture.node.compact("keys", 0).unwrap();
+    fixture.node.log_manager().cleaner().compact("keys", 0).unwrap();
     let fixture = fixture.reopen();
     let monitor = fixture.start_monitor();
     fixture.advance(20 * SECOND, SECOND);
@@ -170,7 +170,7 @@ fn metric_values_match_log_state() {
 }
 
 fn delete_topic(fixture: &Fixture, topic: &str) {
-    fixture.node.execute_admin(topic, Command::DeleteTopic { name: topic.to_owned() }).unwrap();
+    fixture.node.admin().execute(topic, Command::DeleteTopic { name: topic.to_owned() }).unwrap();
 }
 
 /// Deletes one group, a topic read by a second group, and the only committed offset of a third.
@@ -209,10 +209,10 @@ fn gauges_are_reset_once_after_deletion() {
         );
         assert_eq!(offset_gauges.each_ref().map(|gauge| recorder.gauge(gauge)), ["3", "3"]);
 
-        fixture.node.call_existing_group("audit", GroupCommand::DeleteGroup { group: "audit".to_owned() }).unwrap();
+        fixture.node.groups().call_existing("audit", GroupCommand::DeleteGroup { group: "audit".to_owned() }).unwrap();
         let partitions = vec![topic_partition("t", 0)];
         let delete_offsets = GroupCommand::DeleteOffsets { group: "mail".to_owned(), partitions };
-        fixture.node.call_existing_group("mail", delete_offsets).unwrap();
+        fixture.node.groups().call_existing("mail", delete_offsets).unwrap();
         delete_topic(&fixture, "u");
         fixture.advance(20 * SECOND, SECOND);
         let reset = (["0", "0", "0"].map(str::to_owned), "inf".to_owned());

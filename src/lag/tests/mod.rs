@@ -63,12 +63,12 @@ impl Fixture {
     }
 
     fn create_topic_with(&self, name: &str, config: TopicConfig) {
-        let id = self.node.new_topic_id();
-        self.node.execute_admin(name, Command::CreateTopic { name: name.to_owned(), id, config }).unwrap();
+        let id = self.node.env().new_topic_id();
+        self.node.admin().execute(name, Command::CreateTopic { name: name.to_owned(), id, config }).unwrap();
     }
 
     fn partition(&self, topic: &str, partition: u32) -> Partition {
-        self.node.topic(topic).unwrap().partition(partition).unwrap().clone()
+        self.node.local_topics().get(topic).unwrap().partition(partition).unwrap().clone()
     }
 
     /// Appends 900-byte records with the current timestamp, one per batch.
@@ -84,6 +84,7 @@ impl Fixture {
     fn commit(&self, group: &str, topic: &str, partition: u32, offset: u64) {
         let committed = OffsetAndMetadata { offset: Offset(offset), leader_epoch: None, metadata: String::new() };
         self.node
+            .groups()
             .commit_offsets(group, None, (vec![(topic_partition(topic, partition), committed)], &[]), None)
             .unwrap();
     }
@@ -92,6 +93,7 @@ impl Fixture {
         let committed =
             OffsetAndMetadata { offset: Offset(offset), leader_epoch: Some(epoch), metadata: String::new() };
         self.node
+            .groups()
             .commit_offsets(group, None, (vec![(topic_partition(topic, partition), committed)], &[]), None)
             .unwrap();
     }
@@ -108,8 +110,12 @@ impl Fixture {
             (operation.kind == OperationKind::Sync && is_offsets_topic(&operation.path)).then_some(Fault::SyncFailure)
         });
         let committed = OffsetAndMetadata { offset: Offset(0), leader_epoch: None, metadata: String::new() };
-        let result =
-            self.node.commit_offsets(group, None, (vec![(topic_partition("nothing", 0), committed)], &[]), None);
+        let result = self.node.groups().commit_offsets(
+            group,
+            None,
+            (vec![(topic_partition("nothing", 0), committed)], &[]),
+            None,
+        );
         assert!(result.is_err());
     }
 
@@ -127,7 +133,7 @@ impl Fixture {
     fn advance(&self, time: Duration, step: Duration) {
         for _ in 0..time.as_millis() / step.as_millis() {
             self.clock.advance(step);
-            self.node.tick();
+            self.node.scheduler().tick();
         }
     }
 

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use super::{Fixture, SECOND, SEGMENT_BYTES, retention_secs, topic_partition};
 use crate::config::{Retention, TopicConfig};
+use crate::consumer::MembershipManager;
 use crate::error::Error;
 use crate::group::{MemberConfig, MemberDetails, Subscription};
 use crate::metrics::to_f64;
-use crate::node::MembershipManager;
 use crate::record::builder::{BatchBuilder, Record};
 use crate::record::control::{EndTxnMarker, TransactionResult, marker_batch};
 use crate::record::header::{set_base_offset, set_leader_epoch};
@@ -73,12 +73,12 @@ fn rates_require_running_monitor() {
     fixture.append("t", 0, 300);
     fixture.commit("billing", "t", 0, 0);
     let monitor = fixture.start_monitor();
-    fixture.node.tick();
+    fixture.node.scheduler().tick();
     for second in 1..=10 {
         fixture.clock.advance(SECOND);
         fixture.append("t", 0, 20);
         fixture.commit("billing", "t", 0, 30 * second);
-        fixture.node.tick();
+        fixture.node.scheduler().tick();
     }
     let lag = fixture.lag("billing").unwrap().partitions.remove(0);
     let (produce_rate, consume_rate) = (lag.produce_rate.unwrap(), lag.consume_rate.unwrap());
@@ -101,17 +101,17 @@ fn healthy_partition_does_not_mask_catch_up_estimate() {
     fixture.commit("billing", "t", 0, 0);
     fixture.commit("billing", "t", 1, 0);
     let _monitor = fixture.start_monitor();
-    fixture.node.tick();
+    fixture.node.scheduler().tick();
     for second in 1..=12 {
         fixture.clock.advance(SECOND);
         fixture.append("t", 1, 4);
         fixture.commit("billing", "t", 0, 20 * second);
         fixture.commit("billing", "t", 1, 4 * (second / 4) * 4);
-        fixture.node.tick();
+        fixture.node.scheduler().tick();
     }
     fixture.clock.advance(SECOND);
     fixture.append("t", 1, 4);
-    fixture.node.tick();
+    fixture.node.scheduler().tick();
     let lag = fixture.lag("billing").unwrap();
     let [lagging, healthy] = &lag.partitions[..] else { panic!("{lag:?}") };
     assert_eq!((lagging.records, healthy.records), (160, 4));
@@ -124,7 +124,7 @@ fn healthy_partition_does_not_mask_catch_up_estimate() {
         fixture.clock.advance(SECOND);
         fixture.append("t", 1, 4);
         fixture.commit("billing", "t", 0, 20 * second.min(19));
-        fixture.node.tick();
+        fixture.node.scheduler().tick();
     }
     assert_eq!(fixture.lag("billing").unwrap().total.time_to_catch_up, None);
 }
@@ -134,7 +134,7 @@ fn unknown_group_fails_without_creating_offsets_topic() {
     let fixture = Fixture::new();
     fixture.create_topic("t", 1, retention_secs(1));
     assert!(matches!(fixture.lag("nobody"), Err(Error::UnknownGroup { group }) if group == "nobody"));
-    assert_eq!(fixture.node.topics().len(), 1, "the offsets topic should not be created");
+    assert_eq!(fixture.node.local_topics().snapshot().len(), 1, "the offsets topic should not be created");
     fixture.commit("billing", "t", 0, 0);
     assert!(matches!(fixture.lag("nobody"), Err(Error::UnknownGroup { .. })));
     fixture.node.close().unwrap();
@@ -167,7 +167,7 @@ fn omits_deleted_topics() {
     fixture.create_topic("u", 1, retention_secs(100));
     fixture.commit("billing", "t", 0, 0);
     fixture.commit("billing", "u", 0, 0);
-    fixture.node.execute_admin("t", crate::controller::Command::DeleteTopic { name: "t".to_owned() }).unwrap();
+    fixture.node.admin().execute("t", crate::controller::Command::DeleteTopic { name: "t".to_owned() }).unwrap();
     let lag = fixture.lag("billing").unwrap();
     assert_eq!(lag.partitions.iter().map(|lag| lag.partition.to_string()).collect::<Vec<_>>(), ["u-0"]);
 }

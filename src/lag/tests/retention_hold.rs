@@ -146,7 +146,7 @@ fn hold_survives_reopen() {
     let fixture = fixture.reopen();
     fixture.advance(200 * SECOND, SECOND);
     assert_eq!(log_start_offset(&fixture), 2);
-    let config = fixture.node.topic("t").unwrap().config.partition.retention.clone();
+    let config = fixture.node.local_topics().get("t").unwrap().config.partition.retention.clone();
     assert_eq!(config, retention_with_hold(5));
 }
 

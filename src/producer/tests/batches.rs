@@ -33,7 +33,7 @@ fn only_acks_all_waits_for_sync() {
     for acks in [Acks::Leader, Acks::None, Acks::All] {
         let producer = fixture.builder().acks(acks).open().unwrap();
         let delivery = producer.send("orders", Record::new("a")).unwrap();
-        fixture.node.tick();
+        fixture.node.scheduler().tick();
         assert_eq!(delivery.try_wait().is_some(), acks != Acks::All, "{acks:?}");
         let synced = fixture.partition(0).synced_offset();
         delivery.wait().unwrap();
@@ -47,7 +47,7 @@ fn zero_linger_appends_on_next_tick() {
     let producer = fixture.producer();
     let deliveries = [0, 1, 1].map(|partition| producer.send("orders", Record::new("a").partition(partition)));
     assert_eq!(fixture.record_counts(), [0, 0]);
-    fixture.node.tick();
+    fixture.node.scheduler().tick();
     assert_eq!(fixture.record_counts(), [1, 2]);
     assert!(deliveries.iter().flatten().all(|delivery| matches!(delivery.try_wait(), Some(Ok(_)))));
 }
@@ -62,13 +62,13 @@ fn batch_is_appended_when_linger_expires() {
     send(0);
     send(1);
     fixture.clock.advance(MS);
-    fixture.node.tick();
+    fixture.node.scheduler().tick();
     assert_eq!(fixture.record_counts(), [0, 0]);
     fixture.clock.advance(MS);
-    fixture.node.tick();
+    fixture.node.scheduler().tick();
     assert_eq!(fixture.record_counts(), [2, 0], "only the batch opened 5 ms ago should be appended");
     fixture.clock.advance(3 * MS);
-    fixture.node.tick();
+    fixture.node.scheduler().tick();
     assert_eq!(fixture.record_counts(), [2, 1]);
 }
 
@@ -158,7 +158,7 @@ fn deliveries_return_partition_and_offset() {
         sent.push((key.clone(), value.clone(), producer.send("orders", record).unwrap()));
         if random.one_in(10) {
             fixture.clock.advance(MS);
-            fixture.node.tick();
+            fixture.node.scheduler().tick();
         }
     }
     producer.flush().unwrap();

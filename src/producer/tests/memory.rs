@@ -75,7 +75,7 @@ impl Drop for StallGuard {
 fn block_policy_waits_for_in_flight_append() {
     let fixture = Fixture::unsynced(2);
     let node = Node::new(Arc::new(SystemClock));
-    node.publish_topics(fixture.topics.clone());
+    node.local_topics().publish(fixture.topics.clone());
     let open = |policy| {
         let builder = ProducerBuilder::new(Arc::clone(&node)).batch_size(100).buffer_memory(100).linger(HOUR);
         builder.buffer_full_policy(policy).open().unwrap()

@@ -69,7 +69,7 @@ impl Fixture {
 
     fn delete_topic(&mut self, name: &str) {
         self.topics.remove(name);
-        self.node.publish_topics(self.topics.clone());
+        self.node.local_topics().publish(self.topics.clone());
     }
 
     fn open_partition(&self, name: &str, id: u8, index: u32, config: &PartitionConfig) -> Partition {
@@ -86,7 +86,7 @@ impl Fixture {
         let topic =
             Topic { name: Arc::clone(&name), id: TopicId([id; 16]), config: TopicConfig::default(), partitions };
         self.topics.insert(name, Arc::new(topic));
-        self.node.publish_topics(self.topics.clone());
+        self.node.local_topics().publish(self.topics.clone());
     }
 
     fn builder(&self) -> ProducerBuilder {

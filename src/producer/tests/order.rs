@@ -38,7 +38,7 @@ fn assert_send_order(compression: Compression) {
             })
             .collect();
         while senders.iter().any(|sender| !sender.is_finished()) {
-            fixture.node.tick();
+            fixture.node.scheduler().tick();
         }
         for sender in senders {
             sender.join().unwrap();

@@ -86,7 +86,7 @@ fn deletion_before_sync_returns_unknown_topic() {
     let mut fixture = Fixture::new(1, &crate::config::PartitionConfig::new());
     let producer = fixture.producer();
     let delivery = producer.send("orders", Record::new("a")).unwrap();
-    fixture.node.tick();
+    fixture.node.scheduler().tick();
     let partition = fixture.partition(0).clone();
     fixture.storage.set_disk_full();
     fixture.storage.fail_when(|operation| {
@@ -103,7 +103,7 @@ fn deletion_before_sync_returns_unknown_topic() {
 fn deleted_topic_is_evicted() {
     type EvictionTrigger = fn(&Fixture, &crate::producer::Producer);
     let triggers: [EvictionTrigger; 3] = [
-        |fixture, _| fixture.node.tick(),
+        |fixture, _| fixture.node.scheduler().tick(),
         |_, producer| assert!(producer.flush().is_err_and(|error| matches!(error, Error::UnknownTopic { .. }))),
         |_, producer| drop(producer.send("refunds", Record::new("a")).unwrap()),
     ];
@@ -132,7 +132,7 @@ fn earlier_deadline_wakes_waiters_without_background_threads() {
     let fixture = Fixture::unsynced(1);
     let producer = fixture.lingering_producer();
     let signal = crate::sync::Arc::new(crate::sync::Signal::new());
-    let _listener = fixture.node.listen(&signal);
+    let _listener = fixture.node.scheduler().listen(&signal);
     assert!(!signal.wait(std::time::Duration::ZERO));
     drop(producer.send("orders", Record::new("a")).unwrap());
     assert!(signal.wait(std::time::Duration::ZERO));

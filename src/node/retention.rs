@@ -1,17 +1,89 @@
-//! Retention holds for consumer groups.
+//! Applies retention to the open partitions, subject to the retention holds of consumer groups.
 //!
-//! Supplies retention with the groups' committed offsets, and reports unread records that were deleted because a hold
-//! exceeded its size limit.
+//! Supplies each partition with the groups' committed offsets, and reports unread records that were deleted because a
+//! hold exceeded its size limit.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::ops::Range;
 use std::sync::{Arc, Weak};
 
-use super::{Node, Topic};
+use super::environment::Environment;
+use super::group_coordinator::GroupCoordinator;
+use super::local_topics::{LocalTopics, Topic};
+use super::metrics::report_retention_metrics;
+use crate::clock::ClockReading;
+use crate::error::Error;
 use crate::partition::{DeletedSegment, GroupProgress, Partition};
 use crate::sync::Mutex;
+use crate::trace;
 use crate::types::{Offset, TopicPartition};
+
+/// Runs retention, and notifies subscribers when it deletes records despite a hold.
+pub(crate) struct RetentionManager {
+    env: Arc<Environment>,
+    topics: Arc<LocalTopics>,
+    groups: Arc<GroupCoordinator>,
+    loss_subscribers: Mutex<Vec<Weak<RetentionLossQueue>>>,
+}
+
+impl RetentionManager {
+    pub(super) fn new(env: Arc<Environment>, topics: Arc<LocalTopics>, groups: Arc<GroupCoordinator>) -> Self {
+        Self { env, topics, groups, loss_subscribers: Mutex::new(Vec::new()) }
+    }
+
+    /// Returns a queue that receives all future losses until it is dropped.
+    pub(crate) fn subscribe_to_losses(&self) -> Arc<RetentionLossQueue> {
+        let queue = Arc::new(RetentionLossQueue::default());
+        self.loss_subscribers.lock().push(Arc::downgrade(&queue));
+        queue
+    }
+
+    /// Runs retention and the other periodic work of every open partition.
+    pub(super) fn maintain_partitions(&self, now: ClockReading) {
+        let topics = self.topics.snapshot();
+        let mut group_offsets = HeldGroupOffsets::default();
+        for topic in topics.values() {
+            group_offsets.fetch(&self.groups, topic);
+            for partition in &topic.partitions {
+                match partition.maintain_with_group_progress(now, group_offsets.min_committed(topic, partition)) {
+                    Ok(report) => {
+                        report_retention_metrics(topic, &report.deleted_segments);
+                        self.report_losses(&group_offsets, topic, partition, &report.deleted_segments);
+                    }
+                    Err(Error::Poisoned { .. } | Error::Closed { .. }) => {}
+                    Err(error) => {
+                        trace::warn(self.env.directory(), || format!("partition maintenance failed: {error}"));
+                    }
+                }
+                // Sample the appended bytes before compaction or retention removes them.
+                partition.append_totals();
+            }
+        }
+    }
+
+    /// Notifies the subscribers of any unread records in the deleted segments.
+    fn report_losses(
+        &self,
+        group_offsets: &HeldGroupOffsets,
+        topic: &Topic,
+        partition: &Partition,
+        deleted: &[DeletedSegment],
+    ) {
+        let unread = deleted.iter().filter(|deleted| deleted.is_unread());
+        let losses: Vec<_> = unread.flat_map(|deleted| group_offsets.losses(topic, partition, deleted)).collect();
+        if losses.is_empty() {
+            return;
+        }
+        let mut subscribers = self.loss_subscribers.lock();
+        subscribers.retain(|subscriber| subscriber.strong_count() > 0);
+        for subscriber in subscribers.iter().filter_map(Weak::upgrade) {
+            for (key, loss) in &losses {
+                subscriber.merge(key, loss);
+            }
+        }
+    }
+}
 
 type PartitionOffsets = BTreeMap<TopicPartition, Offset>;
 
@@ -24,10 +96,10 @@ pub(crate) struct HeldGroupOffsets {
 
 impl HeldGroupOffsets {
     /// Fetches the offsets of the groups that hold `topic`, unless they are already cached.
-    pub(crate) fn fetch(&mut self, node: &Node, topic: &Topic) {
+    pub(crate) fn fetch(&mut self, groups: &GroupCoordinator, topic: &Topic) {
         for group in &topic.config.partition.retention.held_groups {
             if let Entry::Vacant(entry) = self.by_group.entry(group.clone()) {
-                entry.insert(node.committed_offsets(group).ok());
+                entry.insert(groups.committed_offsets(group).ok());
             }
         }
     }
@@ -98,40 +170,6 @@ impl RetentionLossQueue {
                 existing.offsets =
                     existing.offsets.start.min(loss.offsets.start)..existing.offsets.end.max(loss.offsets.end);
                 existing.bytes += loss.bytes;
-            }
-        }
-    }
-}
-
-#[derive(Debug, Default)]
-pub(super) struct RetentionLossSubscribers(Mutex<Vec<Weak<RetentionLossQueue>>>);
-
-impl Node {
-    /// Returns a queue that receives all future losses until it is dropped.
-    pub(crate) fn subscribe_to_retention_losses(&self) -> Arc<RetentionLossQueue> {
-        let queue = Arc::new(RetentionLossQueue::default());
-        self.loss_subscribers.0.lock().push(Arc::downgrade(&queue));
-        queue
-    }
-
-    /// Notifies the subscribers of any unread records in the deleted segments.
-    pub(super) fn report_retention_losses(
-        &self,
-        group_offsets: &HeldGroupOffsets,
-        topic: &Topic,
-        partition: &Partition,
-        deleted: &[DeletedSegment],
-    ) {
-        let unread = deleted.iter().filter(|deleted| deleted.is_unread());
-        let losses: Vec<_> = unread.flat_map(|deleted| group_offsets.losses(topic, partition, deleted)).collect();
-        if losses.is_empty() {
-            return;
-        }
-        let mut subscribers = self.loss_subscribers.0.lock();
-        subscribers.retain(|subscriber| subscriber.strong_count() > 0);
-        for subscriber in subscribers.iter().filter_map(Weak::upgrade) {
-            for (key, loss) in &losses {
-                subscriber.merge(key, loss);
             }
         }
     }

@@ -4,46 +4,32 @@
 //! no marker if its topic was deleted or it has seen a later producer epoch. After a crash all markers are sent again,
 //! and partitions ignore duplicates.
 //!
-//! A log has only one coordinator per transactional id, so a partition with a higher coordinator epoch must have been
-//! copied from elsewhere. The marker is then written with that epoch, because read-committed consumers are blocked
-//! without it.
-//!
-//! A marker must end only its own transaction. After a power loss, an unsynced partition can keep the records of an
-//! aborted transaction but lose its marker and everything after it. That hanging transaction is aborted first, so the
-//! next marker does not commit it.
-//!
 //! Markers for `__consumer_offsets` are appended by the group coordinator, which tracks the partition's end offset and
 //! must apply each marker to its pending offsets.
 
-use std::sync::Arc;
 use std::time::Duration;
 
-use super::completion::Completion;
-use super::{Node, Topics};
 use crate::clock::{ClockReading, MonotonicTime};
-use crate::error::{Error, Result};
-use crate::partition::{AppendInfo, AppendTicket, Partition};
-use crate::record::control::{EndTxnMarker, TransactionResult, TransactionVersion};
+use crate::error::Result;
+use crate::node::group_coordinator::GroupCoordinator;
+use crate::node::local_topics::{LocalTopics, Topics};
+use crate::node::scheduler::COMPLETION_POLL_INTERVAL;
+use crate::node::txn_marker::{MarkerResponder, TxnMarkerEntry};
+use crate::partition::{AppendTicket, Partition};
+use crate::record::control::{TransactionResult, TransactionVersion};
 use crate::state_machine::ProducerIdentity;
 use crate::trace;
-use crate::types::{LeaderEpoch, ProducerEpoch, TopicPartition};
+use crate::types::{LeaderEpoch, TopicPartition};
 
 /// The delay before a failed marker write is retried.
 const RETRY_BACKOFF: Duration = Duration::from_millis(100);
-/// The interval for checking whether written markers are durable. The flush threads sync them.
-const WRITE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// The content of a transaction's markers.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct TxnMarkerEntry {
-    pub(super) producer: ProducerIdentity,
-    result: TransactionResult,
-    version: TransactionVersion,
-    coordinator_epoch: LeaderEpoch,
+/// The components that markers are written to.
+#[derive(Clone, Copy)]
+pub(super) struct MarkerTargets<'a> {
+    pub(super) topics: &'a LocalTopics,
+    pub(super) groups: &'a GroupCoordinator,
 }
-
-/// Delivers the result of a marker write by the group coordinator. `None` means that no marker was needed.
-pub(super) type MarkerResponder = Arc<Completion<Result<Option<AppendTicket>>>>;
 
 /// Tracks the markers of one transaction until all are durable.
 #[derive(Debug)]
@@ -74,18 +60,23 @@ impl PendingTxnMarkers {
     }
 
     /// Writes and polls the markers without waiting for syncs. Returns `true` once all are durable.
-    pub(super) fn advance(&mut self, node: &Node, coordinator_epoch: LeaderEpoch, now: ClockReading) -> bool {
-        let topics = node.topics();
+    pub(super) fn advance(
+        &mut self,
+        targets: MarkerTargets<'_>,
+        coordinator_epoch: LeaderEpoch,
+        now: ClockReading,
+    ) -> bool {
+        let topics = targets.topics.snapshot();
         let marker =
             TxnMarkerEntry { producer: self.producer, result: self.result, version: self.version, coordinator_epoch };
         let unsent = std::mem::take(&mut self.unsent);
-        self.deadline = now.monotonic.after(WRITE_POLL_INTERVAL);
+        self.deadline = now.monotonic.after(COMPLETION_POLL_INTERVAL);
         for name in unsent {
             let topic = topics.get(name.topic.as_str());
             let Some(partition) = topic.and_then(|topic| topic.partitions.get(name.partition as usize)) else {
                 continue; // The topic was deleted.
             };
-            match node.submit_offsets_marker(&name, marker, now) {
+            match targets.groups.submit_marker(&name, marker, now) {
                 Some(responder) => self.delegated.push((name, responder)),
                 None => self.on_write_result(&topics, name, now, marker.write(partition, now, |_, _| {})),
             }
@@ -144,68 +135,6 @@ impl PendingTxnMarkers {
                     self.deadline = now.monotonic.after(RETRY_BACKOFF);
                 }
             }
-        }
-    }
-}
-
-impl TxnMarkerEntry {
-    /// Appends the marker, after aborting any earlier hanging transaction of the producer. Calls `on_append` for each
-    /// marker.
-    ///
-    /// Returns the ticket to wait on, or `None` if the partition needs no marker.
-    pub(super) fn write(
-        self,
-        partition: &Partition,
-        now: ClockReading,
-        mut on_append: impl FnMut(&AppendInfo<'_>, TransactionResult),
-    ) -> Result<Option<AppendTicket>> {
-        if self.version == TransactionVersion::V2
-            && let Some(open_epoch) = partition.open_transaction_epoch(self.producer.id)
-        {
-            let abort_epoch = ProducerEpoch(open_epoch.0.saturating_add(1));
-            if abort_epoch < self.producer.epoch {
-                on_append(
-                    &self.append(partition, TransactionResult::Aborted, abort_epoch, now)?,
-                    TransactionResult::Aborted,
-                );
-            }
-        }
-        match self.append(partition, self.result, self.producer.epoch, now) {
-            Ok(appended) => {
-                on_append(&appended, self.result);
-                Ok(Some(appended.ticket()))
-            }
-            Err(Error::ProducerFenced { epoch, current, .. }) if epoch < current => Ok(None),
-            Err(Error::CoordinatorFenced { .. }) => Ok(None),
-            Err(error) => Err(error),
-        }
-    }
-
-    /// Appends one marker. If the partition has a higher coordinator epoch and the transaction is still open, retries
-    /// with that epoch.
-    fn append(
-        self,
-        partition: &Partition,
-        result: TransactionResult,
-        producer_epoch: ProducerEpoch,
-        now: ClockReading,
-    ) -> Result<AppendInfo<'_>> {
-        let producer_id = self.producer.id;
-        let mut marker = EndTxnMarker {
-            result,
-            producer_id,
-            producer_epoch,
-            coordinator_epoch: self.coordinator_epoch.0,
-            timestamp: now.wall,
-        };
-        match partition.append_marker(&marker, self.version) {
-            Err(Error::CoordinatorFenced { current, .. })
-                if partition.open_transaction_epoch(producer_id).is_some() =>
-            {
-                marker.coordinator_epoch = current;
-                partition.append_marker(&marker, self.version)
-            }
-            other => other,
         }
     }
 }

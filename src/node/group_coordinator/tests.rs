@@ -7,9 +7,10 @@ use std::time::Duration;
 use super::*;
 use crate::clock::{Clock, ManualClock};
 use crate::config::{Durability, TopicConfig};
+use crate::consumer::MembershipManager;
 use crate::controller::Command as AdminCommand;
 use crate::group::{MemberConfig, MemberDetails, OFFSETS_PARTITIONS, PartitionSet, Subscription};
-use crate::node::MembershipManager;
+use crate::node::Node;
 use crate::record::builder::{BatchBuilder, Record};
 use crate::record::control::TransactionResult;
 use crate::state_machine::partition_for::partition_for;
@@ -36,8 +37,8 @@ impl Fixture {
 
     fn create_topic(&self, name: &str, partitions: u32) {
         let config = TopicConfig::new().partitions(partitions);
-        let id = self.node.new_topic_id();
-        self.node.execute_admin(name, AdminCommand::CreateTopic { name: name.to_owned(), id, config }).unwrap();
+        let id = self.node.env().new_topic_id();
+        self.node.admin().execute(name, AdminCommand::CreateTopic { name: name.to_owned(), id, config }).unwrap();
     }
 
     fn join(&self, group: &str, topic: &str, instance: Option<&str>) -> Arc<MembershipManager> {
@@ -53,7 +54,7 @@ impl Fixture {
         let step = Duration::from_millis(500);
         for _ in 0..duration.as_millis().div_ceil(step.as_millis()) {
             self.clock.advance(step);
-            self.node.tick();
+            self.node.scheduler().tick();
             members.iter_mut().for_each(TestMember::poll);
             let owned = members.iter().map(|member| member.owned.len()).sum::<usize>();
             let distinct: BTreeSet<_> = members.iter().flat_map(|member| &member.owned).collect();
@@ -62,7 +63,7 @@ impl Fixture {
     }
 
     fn offsets_partition(&self, group: &str) -> Partition {
-        let topic = self.node.topic(OFFSETS_TOPIC).unwrap();
+        let topic = self.node.local_topics().get(OFFSETS_TOPIC).unwrap();
         topic.partitions[partition_for(group, OFFSETS_PARTITIONS) as usize].clone()
     }
 }
@@ -121,7 +122,11 @@ fn partitions_are_rebalanced_as_members_change() {
     assert_eq!(members[0].owned.len(), 6);
     drop(stalled);
     fixture.create_topic("more", 1);
-    fixture.node.execute_admin("orders", AdminCommand::AddPartitions { name: "orders".to_owned(), total: 9 }).unwrap();
+    fixture
+        .node
+        .admin()
+        .execute("orders", AdminCommand::AddPartitions { name: "orders".to_owned(), total: 9 })
+        .unwrap();
     fixture.run_for(&mut members, Duration::from_secs(6));
     assert_eq!(members[0].owned.len(), 9);
 }
@@ -162,7 +167,7 @@ fn close_removes_all_members() {
     fixture.node.close().unwrap();
     assert!(matches!(member.membership.on_poll(&PartitionSet::default()), Err(Error::Closed { .. })));
     let fixture = Fixture::open(fixture.storage.crash(1));
-    let description = fixture.node.call_group("g", Command::Describe { group: "g".to_owned() }).unwrap();
+    let description = fixture.node.groups().call("g", Command::Describe { group: "g".to_owned() }).unwrap();
     let Reply::Description(description) = description else { panic!() };
     assert_eq!(description.members, []);
 }
@@ -174,23 +179,29 @@ fn committed_offsets_survive_crash() {
     for offset in 1..=20 {
         fixture
             .node
+            .groups()
             .commit_offsets("g", None, (vec![(topic_partition("orders", 0), offset_entry(offset))], &[]), None)
             .unwrap();
     }
-    fixture.node.commit_offsets("g", None, (vec![(topic_partition("orders", 1), offset_entry(5))], &[]), None).unwrap();
+    fixture
+        .node
+        .groups()
+        .commit_offsets("g", None, (vec![(topic_partition("orders", 1), offset_entry(5))], &[]), None)
+        .unwrap();
     let pending = fixture
         .node
+        .groups()
         .commit_offsets_async("g", None, (vec![(topic_partition("orders", 1), offset_entry(6))], &[]))
         .unwrap();
     assert!(pending.try_take().is_none(), "the commit must not complete before the sync");
     let fixture = Fixture::open(fixture.storage.crash(1));
-    let offsets = fixture.node.fetch_offsets("g", None, true).unwrap();
+    let offsets = fixture.node.groups().fetch_offsets("g", None, true).unwrap();
     let offsets: Vec<_> =
         offsets.into_iter().map(|(partition, committed)| (partition.partition, committed.value)).collect();
     let last = &offsets[1].1.offset;
     assert_eq!(offsets[0], (0, offset_entry(20)));
     assert!([Offset(5), Offset(6)].contains(last), "{last:?}");
-    assert_eq!(fixture.node.committed_offsets("nobody").unwrap(), BTreeMap::new());
+    assert_eq!(fixture.node.groups().committed_offsets("nobody").unwrap(), BTreeMap::new());
 }
 
 #[test]
@@ -199,15 +210,17 @@ fn ticks_complete_async_commit() {
     fixture.create_topic("orders", 2);
     let pending = fixture
         .node
+        .groups()
         .commit_offsets_async("g", None, (vec![(topic_partition("orders", 1), offset_entry(6))], &[]))
         .unwrap();
     for _ in 0..3 {
         fixture.clock.advance(Duration::from_millis(6));
-        fixture.node.tick();
+        fixture.node.scheduler().tick();
     }
     assert!(matches!(pending.try_take(), Some(Ok(()))));
     let pending = fixture
         .node
+        .groups()
         .commit_offsets_async("g", None, (vec![(topic_partition("orders", 1), offset_entry(7))], &[]))
         .unwrap();
     pending.wait().unwrap();
@@ -222,14 +235,18 @@ fn rebalance_does_not_wait_for_heartbeat_interval() {
     let run_briefly = |members: &mut [TestMember]| {
         for _ in 0..10 {
             fixture.clock.advance(Duration::from_millis(50));
-            fixture.node.tick();
+            fixture.node.scheduler().tick();
             members.iter_mut().for_each(TestMember::poll);
         }
         members.iter().map(|member| member.owned.len()).collect::<Vec<_>>()
     };
     members.push(TestMember::new(fixture.join("g", "orders", None)));
     assert_eq!(run_briefly(&mut members), [3, 3], "after a member joined");
-    fixture.node.execute_admin("orders", AdminCommand::AddPartitions { name: "orders".to_owned(), total: 8 }).unwrap();
+    fixture
+        .node
+        .admin()
+        .execute("orders", AdminCommand::AddPartitions { name: "orders".to_owned(), total: 8 })
+        .unwrap();
     assert_eq!(run_briefly(&mut members), [4, 4], "after partitions were added");
     drop(members.pop());
     assert_eq!(run_briefly(&mut members), [8], "after a member left");
@@ -249,9 +266,9 @@ fn init_producer(fixture: &Fixture, id: &str) -> ProducerIdentity {
         new_producer_id,
     };
     loop {
-        match fixture.node.call_txn_coordinator(id, init).unwrap() {
+        match fixture.node.transactions().call(id, init).unwrap() {
             TransactionReply::Identity(identity) => return identity,
-            _ => fixture.node.wait_for_txn_markers(id).unwrap(),
+            _ => fixture.node.transactions().wait_for_markers(id).unwrap(),
         }
     }
 }
@@ -261,14 +278,12 @@ fn commit_in_transaction(fixture: &Fixture, id: &str, producer: ProducerIdentity
     let partitions = vec![topic_partition(OFFSETS_TOPIC, index)];
     fixture
         .node
-        .call_txn_coordinator(id, |_| TransactionCommand::AddPartitions {
-            id: id.to_owned(),
-            producer,
-            partitions: partitions.clone(),
-        })
+        .transactions()
+        .call(id, |_| TransactionCommand::AddPartitions { id: id.to_owned(), producer, partitions: partitions.clone() })
         .unwrap();
     fixture
         .node
+        .groups()
         .commit_offsets(group, None, (vec![(topic_partition("orders", 0), offset_entry(offset))], &[]), Some(producer))
         .unwrap();
 }
@@ -281,13 +296,13 @@ fn end_transaction(
 ) -> ProducerIdentity {
     let command =
         |new_producer_id| TransactionCommand::EndTxn { id: id.to_owned(), producer, outcome, new_producer_id };
-    let TransactionReply::Identity(next) = fixture.node.call_txn_coordinator(id, command).unwrap() else { panic!() };
-    fixture.node.wait_for_txn_markers(id).unwrap();
+    let TransactionReply::Identity(next) = fixture.node.transactions().call(id, command).unwrap() else { panic!() };
+    fixture.node.transactions().wait_for_markers(id).unwrap();
     next
 }
 
 fn committed_offset(fixture: &Fixture, group: &str) -> Option<u64> {
-    let offsets = fixture.node.fetch_offsets(group, None, false).unwrap();
+    let offsets = fixture.node.groups().fetch_offsets(group, None, false).unwrap();
     offsets.first().map(|(_, committed)| committed.value.offset.0)
 }
 
@@ -295,16 +310,20 @@ fn committed_offset(fixture: &Fixture, group: &str) -> Option<u64> {
 fn transactional_offsets_apply_on_commit() {
     let fixture = Fixture::new();
     fixture.create_topic("orders", 1);
-    fixture.node.ensure_offsets_topic().unwrap();
-    fixture.node.commit_offsets("g", None, (vec![(topic_partition("orders", 0), offset_entry(1))], &[]), None).unwrap();
+    fixture.node.groups().ensure_offsets_topic().unwrap();
+    fixture
+        .node
+        .groups()
+        .commit_offsets("g", None, (vec![(topic_partition("orders", 0), offset_entry(1))], &[]), None)
+        .unwrap();
     let producer = init_producer(&fixture, "t");
     commit_in_transaction(&fixture, "t", producer, "g", 10);
     assert_eq!(committed_offset(&fixture, "g"), Some(1));
-    let unstable = fixture.node.fetch_offsets("g", None, true).unwrap_err();
+    let unstable = fixture.node.groups().fetch_offsets("g", None, true).unwrap_err();
     assert!(matches!(unstable, Error::UnstableOffsetCommit { .. }), "{unstable:?}");
     // The commit is still pending after the coordinator reloads.
     let fixture = Fixture::open(fixture.storage.kill());
-    let unstable = fixture.node.fetch_offsets("g", None, true).unwrap_err();
+    let unstable = fixture.node.groups().fetch_offsets("g", None, true).unwrap_err();
     assert!(matches!(unstable, Error::UnstableOffsetCommit { .. }), "{unstable:?}");
     let producer = end_transaction(&fixture, "t", producer, TransactionResult::Committed);
     assert_eq!(committed_offset(&fixture, "g"), Some(10));
@@ -319,6 +338,7 @@ fn transactional_offsets_apply_on_commit() {
             .map(|_| {
                 fixture
                     .node
+                    .groups()
                     .commit_offsets_async("h", None, (vec![(topic_partition("orders", 0), offset_entry(offset))], &[]))
                     .unwrap()
             })
@@ -330,6 +350,7 @@ fn transactional_offsets_apply_on_commit() {
         }
         fixture
             .node
+            .groups()
             .commit_offsets("g", None, (vec![(topic_partition("orders", 0), offset_entry(offset - 1))], &[]), None)
             .unwrap();
         assert_eq!(committed_offset(&fixture, "g"), Some(offset - 1));
@@ -340,7 +361,7 @@ fn transactional_offsets_apply_on_commit() {
     assert_eq!(committed_offset(&fixture, "g"), Some(58));
     assert_eq!(committed_offset(&fixture, "h"), Some(59));
     assert_eq!(committed_offset(&fixture, "i"), Some(7));
-    let stable = fixture.node.fetch_offsets("i", None, true).unwrap();
+    let stable = fixture.node.groups().fetch_offsets("i", None, true).unwrap();
     assert_eq!(stable.len(), 1, "no offset commit should be pending");
 }
 
@@ -350,12 +371,13 @@ fn commit_acknowledged_during_marker_write_is_durable() {
     for seed in 0..20 {
         let fixture = Fixture::new();
         fixture.create_topic("orders", 3);
-        fixture.node.ensure_offsets_topic().unwrap();
+        fixture.node.groups().ensure_offsets_topic().unwrap();
         let producer = init_producer(&fixture, "t");
         commit_in_transaction(&fixture, "t", producer, "g", 10);
         let pending = [1, 2].map(|index| {
             fixture
                 .node
+                .groups()
                 .commit_offsets_async("g", None, (vec![(topic_partition("orders", index), offset_entry(5))], &[]))
                 .unwrap()
         });
@@ -364,7 +386,7 @@ fn commit_acknowledged_during_marker_write_is_durable() {
         first.wait().unwrap();
         let is_acknowledged = matches!(second.try_take(), Some(Ok(())));
         let fixture = Fixture::open(fixture.storage.crash(seed));
-        let offsets = fixture.node.committed_offsets("g").unwrap();
+        let offsets = fixture.node.groups().committed_offsets("g").unwrap();
         assert!(offsets.contains_key(&topic_partition("orders", 1)));
         assert!(
             !is_acknowledged || offsets.contains_key(&topic_partition("orders", 2)),
@@ -393,15 +415,16 @@ fn departed_static_member_expires() {
 fn fenced_producer_commit_fails_without_affecting_others() {
     let fixture = Fixture::new();
     fixture.create_topic("orders", 1);
-    fixture.node.ensure_offsets_topic().unwrap();
+    fixture.node.groups().ensure_offsets_topic().unwrap();
     let producer = init_producer(&fixture, "t");
     commit_in_transaction(&fixture, "t", producer, "g", 10);
     let successor = init_producer(&fixture, "t");
     let pending = fixture
         .node
+        .groups()
         .commit_offsets_async("g", None, (vec![(topic_partition("orders", 0), offset_entry(3))], &[]))
         .unwrap();
-    let stale_commit = fixture.node.commit_offsets(
+    let stale_commit = fixture.node.groups().commit_offsets(
         "g",
         None,
         (vec![(topic_partition("orders", 0), offset_entry(11))], &[]),
@@ -422,6 +445,7 @@ fn load_skips_and_reports_corrupt_records() {
     for index in 0..3 {
         fixture
             .node
+            .groups()
             .commit_offsets("g", None, (vec![(topic_partition("orders", index), offset_entry(7))], &[]), None)
             .unwrap();
     }
@@ -436,16 +460,20 @@ fn load_skips_and_reports_corrupt_records() {
     let second = batch_positions(&fixture.storage.contents(&segment_path).unwrap())[1];
     fixture.storage.flip_bit(&segment_path, second as u64 + 70, 3).unwrap();
     let fixture = Fixture::open(fixture.storage.kill());
-    let offsets = fixture.node.committed_offsets("g").unwrap();
+    let offsets = fixture.node.groups().committed_offsets("g").unwrap();
     assert_eq!(offsets.keys().map(|partition| partition.partition).collect::<Vec<_>>(), [0, 2]);
-    let errors = fixture.node.group_load_errors();
+    let errors = fixture.node.groups().load_errors();
     let error_offset = |error: &Error| match error {
         Error::Corrupt { offsets, .. } => Some(offsets.start),
         Error::CorruptCoordinatorState { offset, .. } => Some(*offset),
         _ => None,
     };
     assert_eq!(errors.iter().map(error_offset).collect::<Vec<_>>(), [Some(Offset(1)), Some(corrupt_offset)]);
-    fixture.node.commit_offsets("g", None, (vec![(topic_partition("orders", 1), offset_entry(8))], &[]), None).unwrap();
+    fixture
+        .node
+        .groups()
+        .commit_offsets("g", None, (vec![(topic_partition("orders", 1), offset_entry(8))], &[]), None)
+        .unwrap();
 }
 
 /// Returns the byte position of each batch in a segment.
@@ -468,9 +496,10 @@ fn corrupt_marker_aborts_transaction() {
     for (outcome, has_next_txn, corrupt_next_batch) in cases {
         let fixture = Fixture::new();
         fixture.create_topic("orders", 2);
-        fixture.node.ensure_offsets_topic().unwrap();
+        fixture.node.groups().ensure_offsets_topic().unwrap();
         fixture
             .node
+            .groups()
             .commit_offsets("g", None, (vec![(topic_partition("orders", 0), offset_entry(3))], &[]), None)
             .unwrap();
         let producer = init_producer(&fixture, "t");
@@ -487,17 +516,19 @@ fn corrupt_marker_aborts_transaction() {
                 producer: next,
                 partitions: partitions.clone(),
             };
-            fixture.node.call_txn_coordinator("t", add).unwrap();
-            fixture.node.commit_offsets("g", None, offsets, Some(next)).unwrap();
+            fixture.node.transactions().call("t", add).unwrap();
+            fixture.node.groups().commit_offsets("g", None, offsets, Some(next)).unwrap();
             end_transaction(&fixture, "t", next, TransactionResult::Committed);
         } else {
             // Append more records, because recovery would truncate a corrupt last batch.
             fixture
                 .node
+                .groups()
                 .commit_offsets("h", None, (vec![(topic_partition("orders", 0), offset_entry(1))], &[]), None)
                 .unwrap();
             fixture
                 .node
+                .groups()
                 .commit_offsets("g", None, (vec![(topic_partition("orders", 1), offset_entry(7))], &[]), None)
                 .unwrap();
         }
@@ -511,8 +542,8 @@ fn corrupt_marker_aborts_transaction() {
             fixture.storage.flip_bit(&segment_path, next_batch as u64 + 70, 3).unwrap();
         }
         let fixture = Fixture::open(fixture.storage.kill());
-        assert_eq!(fixture.node.group_load_errors().len(), 1, "{outcome:?}");
-        let offsets = fixture.node.fetch_offsets("g", None, true).unwrap();
+        assert_eq!(fixture.node.groups().load_errors().len(), 1, "{outcome:?}");
+        let offsets = fixture.node.groups().fetch_offsets("g", None, true).unwrap();
         let offsets: Vec<_> =
             offsets.into_iter().map(|(partition, offsets)| (partition.partition, offsets.value.offset.0)).collect();
         let expected = [(0, 3), (1, 7)];
@@ -537,7 +568,7 @@ fn coordinator_reloads_after_failed_sync() {
         is_target.then_some(Fault::Io)
     };
     fixture.storage.fail_when(fail_sync);
-    let result = fixture.node.commit_offsets(
+    let result = fixture.node.groups().commit_offsets(
         "g",
         identity.clone(),
         (vec![(topic_partition("orders", 0), offset_entry(9))], &[]),
@@ -551,6 +582,7 @@ fn coordinator_reloads_after_failed_sync() {
     let identity = members[0].membership.identity();
     fixture
         .node
+        .groups()
         .commit_offsets("g", identity, (vec![(topic_partition("orders", 0), offset_entry(10))], &[]), None)
         .unwrap();
     // The reloaded shard has the topic metadata, so it accepts heartbeats.
@@ -563,14 +595,16 @@ fn coordinator_reloads_after_failed_sync() {
 fn offsets_topic_durability_is_configurable() {
     let fixture = Fixture::new();
     fixture.create_topic("orders", 1);
-    fixture.node.ensure_offsets_topic().unwrap();
-    let config = fixture.node.topic(OFFSETS_TOPIC).unwrap().config.clone().durability(Durability::Os);
+    fixture.node.groups().ensure_offsets_topic().unwrap();
+    let config = fixture.node.local_topics().get(OFFSETS_TOPIC).unwrap().config.clone().durability(Durability::Os);
     fixture
         .node
-        .execute_admin(OFFSETS_TOPIC, AdminCommand::SetTopicConfig { name: OFFSETS_TOPIC.to_owned(), config })
+        .admin()
+        .execute(OFFSETS_TOPIC, AdminCommand::SetTopicConfig { name: OFFSETS_TOPIC.to_owned(), config })
         .unwrap();
     let pending = fixture
         .node
+        .groups()
         .commit_offsets_async("g", None, (vec![(topic_partition("orders", 0), offset_entry(6))], &[]))
         .unwrap();
     assert!(matches!(pending.try_take(), Some(Ok(()))), "the commit should complete without a sync");
@@ -581,15 +615,19 @@ fn offsets_topic_durability_is_configurable() {
 fn finished_caller_wakes_next_waiter() {
     let fixture = Fixture::new();
     fixture.create_topic("orders", 2);
-    fixture.node.ensure_offsets_topic().unwrap();
-    fixture.node.commit_offsets("g", None, (vec![(topic_partition("orders", 0), offset_entry(1))], &[]), None).unwrap();
+    fixture.node.groups().ensure_offsets_topic().unwrap();
+    fixture
+        .node
+        .groups()
+        .commit_offsets("g", None, (vec![(topic_partition("orders", 0), offset_entry(1))], &[]), None)
+        .unwrap();
     let (path, node) = (fixture.offsets_partition("g").path().to_owned(), Arc::clone(&fixture.node));
     let is_first = std::sync::atomic::AtomicBool::new(true);
     // Block the first sync until the second commit is waiting.
     fixture.storage.fail_when(move |operation| {
         let is_target = operation.kind == OperationKind::Sync && operation.path.starts_with(&path);
         while is_target && is_first.load(std::sync::atomic::Ordering::SeqCst) {
-            let context = node.group_coordinator.runtime.context_for("g").unwrap().lock();
+            let context = node.groups().runtime.context_for("g").unwrap().lock();
             if context.inner.driver.deferred_count() == 2 {
                 is_first.store(false, std::sync::atomic::Ordering::SeqCst);
             }
@@ -602,7 +640,8 @@ fn finished_caller_wakes_next_waiter() {
     for index in 0..2 {
         let (node, sender) = (Arc::clone(&fixture.node), sender.clone());
         std::thread::spawn(move || {
-            node.commit_offsets("g", None, (vec![(topic_partition("orders", index), offset_entry(2))], &[]), None)
+            node.groups()
+                .commit_offsets("g", None, (vec![(topic_partition("orders", index), offset_entry(2))], &[]), None)
                 .unwrap();
             sender.send(()).unwrap();
         });
@@ -639,9 +678,13 @@ fn dropped_member_leaves_immediately_with_advancing_clock() {
     };
     fixture.create_topic("orders", 1);
     let member = fixture.join("g", "orders", None);
-    (0..3).for_each(|_| fixture.node.tick());
-    assert!(!fixture.node.tick_groups(fixture.node.now()), "no work should be scheduled");
+    (0..3).for_each(|_| fixture.node.scheduler().tick());
+    let groups = fixture.node.groups();
+    let has_work = |now: ClockReading| groups.deadline().is_some_and(|deadline| deadline <= now.monotonic);
+    assert!(!has_work(groups.env.now()), "no work should be scheduled");
     drop(member);
-    assert!(fixture.node.tick_groups(fixture.node.now()));
-    assert!(fixture.node.group_coordinator.pending_leaves.lock().is_empty());
+    let now = groups.env.now();
+    assert!(has_work(now));
+    groups.run(now);
+    assert!(!groups.members.has_pending_leaves());
 }

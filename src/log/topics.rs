@@ -1,0 +1,66 @@
+//! The results of topic administration.
+
+use std::collections::BTreeMap;
+
+use crate::config::{ConfigDifference, TopicConfig};
+use crate::controller::TopicImage;
+use crate::error::Error;
+use crate::partition::PartitionStats;
+use crate::types::TopicId;
+
+/// The configuration and state of a topic, returned by [`Log::describe_topic`](crate::Log::describe_topic).
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct TopicDescription {
+    /// The topic name.
+    pub name: String,
+    /// The unique topic id (KIP-516).
+    pub id: TopicId,
+    /// The current configuration.
+    pub config: TopicConfig,
+    /// Whether the topic was imported from existing directories and has not been configured since. Such a topic retains
+    /// all records.
+    pub imported: bool,
+    /// Statistics for each partition, in partition order.
+    pub partitions: Vec<PartitionStats>,
+    /// The partitions whose compaction failed, each with its error.
+    ///
+    /// Compaction is retried up to ten times after an [`ErrorKind::Retriable`](crate::ErrorKind::Retriable) error, and
+    /// stops after any other. [`Log::reopen_partition`](crate::Log::reopen_partition) clears the error.
+    pub uncleanable: BTreeMap<u32, Error>,
+}
+
+/// The result of [`Log::ensure_topic`](crate::Log::ensure_topic).
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct EnsureTopicResult {
+    /// Whether this call created the topic.
+    pub created: bool,
+    /// The settings of the existing topic that differ from the requested ones. They were not changed.
+    pub differences: Vec<ConfigDifference>,
+}
+
+/// The result of [`Log::add_partitions`](crate::Log::add_partitions).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct PartitionsAdded {
+    /// The partition count before the call.
+    pub previous_count: u32,
+    /// The partition count after the call.
+    pub new_count: u32,
+}
+
+pub(super) fn topic_description(
+    metadata: &TopicImage,
+    partitions: Vec<PartitionStats>,
+    uncleanable: BTreeMap<u32, Error>,
+) -> TopicDescription {
+    TopicDescription {
+        name: metadata.name.clone(),
+        id: metadata.id,
+        config: metadata.config.clone(),
+        imported: metadata.imported,
+        partitions,
+        uncleanable,
+    }
+}

@@ -1,0 +1,74 @@
+//! The clock, the random number generator and the closed flag that all components of a node share.
+
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, OnceLock};
+
+use crate::clock::{Clock, ClockReading};
+use crate::error::{CloseReason, Error, Result};
+use crate::random::Random;
+use crate::storage::Storage;
+use crate::sync::Mutex;
+use crate::types::TopicId;
+
+/// Provides the time and random numbers, and tracks whether the node is open.
+pub(crate) struct Environment {
+    directory: PathBuf,
+    storage: Arc<dyn Storage>,
+    clock: Arc<dyn Clock>,
+    random: Mutex<Random>,
+    closed: OnceLock<CloseReason>,
+}
+
+impl Environment {
+    pub(super) fn new(directory: PathBuf, storage: Arc<dyn Storage>, clock: Arc<dyn Clock>, seed: u64) -> Self {
+        Self { directory, storage, clock, random: Mutex::new(Random::seeded(seed)), closed: OnceLock::new() }
+    }
+
+    pub(super) fn directory(&self) -> &Path {
+        &self.directory
+    }
+
+    pub(super) fn clock(&self) -> &Arc<dyn Clock> {
+        &self.clock
+    }
+
+    pub(super) fn now(&self) -> ClockReading {
+        self.clock.now()
+    }
+
+    /// Returns a seed for a new random number generator.
+    pub(crate) fn next_seed(&self) -> u64 {
+        self.random.lock().below(u64::MAX)
+    }
+
+    /// Generates a random topic id.
+    pub(crate) fn new_topic_id(&self) -> TopicId {
+        TopicId(self.random.lock().uuid())
+    }
+
+    /// Returns [`Error::Closed`] once shutdown has begun, or [`Error::Forked`] in a forked child process.
+    pub(super) fn check_open(&self) -> Result<()> {
+        self.check_not_forked()?;
+        self.closed.get().map_or(Ok(()), |reason| Err(Error::closed(self.directory(), *reason)))
+    }
+
+    /// Returns the error for a closed client. If the log is closed too, the log's reason replaces `reason`.
+    pub(crate) fn client_closed_error(&self, reason: CloseReason) -> Error {
+        Error::closed(self.directory(), self.closed.get().copied().unwrap_or(reason))
+    }
+
+    pub(super) fn check_not_forked(&self) -> Result<()> {
+        if self.storage.is_forked() { Err(Error::Forked) } else { Ok(()) }
+    }
+
+    /// Makes [`Self::check_open`] fail. Returns `false` if the node was already closed.
+    pub(super) fn mark_closed(&self, reason: CloseReason) -> bool {
+        self.closed.set(reason).is_ok()
+    }
+}
+
+/// Derives a different seed for each value of `counter`.
+pub(super) const fn mix_seed(seed: u64, counter: u64) -> u64 {
+    // Multiplying by 2^64 divided by the golden ratio spreads consecutive counters over the seed space.
+    seed ^ counter.wrapping_mul(0x9e37_79b9_7f4a_7c15)
+}

@@ -1,0 +1,173 @@
+//! Syncs the appends that no caller waits for, at each partition's flush deadline.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
+
+use crossbeam_channel::{Receiver, Sender, unbounded};
+
+use crate::clock::{Clock, MonotonicTime};
+use crate::partition::{FlushListener, Partition, WeakPartition};
+use crate::sync::Mutex;
+
+/// The queue of partitions with unsynced data.
+#[derive(Debug)]
+pub(super) struct FlushQueue {
+    sender: Sender<FlushMessage>,
+    receiver: Receiver<FlushMessage>,
+    /// Flushes that [`Self::tick`] received before their deadline.
+    pending: Mutex<PendingFlushes>,
+}
+
+impl FlushQueue {
+    pub(super) fn new() -> Self {
+        let (sender, receiver) = unbounded();
+        Self { sender, receiver, pending: Mutex::new(PendingFlushes::default()) }
+    }
+
+    /// Runs the flushes whose deadline has passed.
+    pub(super) fn tick(&self, now: MonotonicTime) {
+        loop {
+            let flusher = {
+                let mut pending = self.pending.lock();
+                while let Ok(FlushMessage::Partition(flusher)) = self.receiver.try_recv() {
+                    pending.schedule(flusher, now);
+                }
+                match pending.pop_expired(now) {
+                    Some(flusher) => flusher,
+                    None => return,
+                }
+            };
+            if let Some(deadline) = flusher.run(now) {
+                self.pending.lock().schedule_at(flusher, deadline);
+            }
+        }
+    }
+
+    /// Returns the earliest deadline of the flushes that [`Self::tick`] has postponed.
+    pub(super) fn next_deadline(&self) -> Option<MonotonicTime> {
+        self.pending.lock().next_deadline()
+    }
+
+    /// Makes one thread return from [`Self::run`].
+    pub(super) fn stop_one_thread(&self) {
+        drop(self.sender.send(FlushMessage::Stop));
+    }
+
+    /// Runs a flush thread until it is stopped.
+    pub(super) fn run(&self, clock: &dyn Clock) {
+        let mut pending = PendingFlushes::default();
+        loop {
+            let now = clock.monotonic();
+            while let Some(flusher) = pending.pop_expired(now) {
+                if let Some(deadline) = flusher.run(now) {
+                    pending.schedule_at(flusher, deadline);
+                }
+            }
+            let message = match pending.next_deadline() {
+                Some(deadline) => self.receiver.recv_timeout(deadline.since(clock.monotonic())).ok(),
+                None => self.receiver.recv().ok(),
+            };
+            match message {
+                Some(FlushMessage::Partition(flusher)) => pending.schedule(flusher, clock.monotonic()),
+                Some(FlushMessage::Stop) => return,
+                None => {}
+            }
+        }
+    }
+}
+
+#[derive(Debug)]
+enum FlushMessage {
+    Partition(Arc<PartitionFlusher>),
+    Stop,
+}
+
+/// Queues a partition for the flush threads when it has unsynced data.
+///
+/// A partition is queued at most once, from its first unsynced append until its flush deadline. If callers sync all
+/// appends themselves, it therefore costs only one wake-up per flush interval.
+#[derive(Debug)]
+pub(super) struct PartitionFlusher {
+    weak_self: Weak<Self>,
+    partition: OnceLock<WeakPartition>,
+    is_queued: AtomicBool,
+    queue: Sender<FlushMessage>,
+}
+
+impl PartitionFlusher {
+    pub(super) fn new(queue: &FlushQueue) -> Arc<Self> {
+        Arc::new_cyclic(|weak_self| Self {
+            weak_self: Weak::clone(weak_self),
+            partition: OnceLock::new(),
+            is_queued: AtomicBool::new(false),
+            queue: queue.sender.clone(),
+        })
+    }
+
+    pub(super) fn attach(&self, partition: &Partition) {
+        self.partition.get_or_init(|| partition.downgrade());
+    }
+
+    fn partition(&self) -> Option<Partition> {
+        self.partition.get()?.upgrade()
+    }
+
+    /// Syncs the partition if its flush deadline has passed. Returns the next deadline if the caller must reschedule
+    /// it.
+    fn run(&self, now: MonotonicTime) -> Option<MonotonicTime> {
+        let partition = self.partition()?;
+        if partition.flush_deadline().is_some_and(|deadline| deadline <= now) {
+            // A failed sync poisons the partition, which logs the error and returns it to later callers.
+            drop(partition.sync());
+        }
+        // Clear the flag before reading the deadline, so that a concurrent append queues the partition again.
+        self.is_queued.swap(false, Ordering::AcqRel);
+        let deadline = partition.flush_deadline().filter(|_| partition.is_writable())?;
+        let earliest = now.after(Duration::from_millis(1));
+        (!self.is_queued.swap(true, Ordering::AcqRel)).then_some(deadline.max(earliest))
+    }
+}
+
+impl FlushListener for PartitionFlusher {
+    fn on_flush_needed(&self) {
+        if !self.is_queued.swap(true, Ordering::AcqRel)
+            && let Some(flusher) = self.weak_self.upgrade()
+        {
+            // The receiver lives as long as the node.
+            drop(self.queue.send(FlushMessage::Partition(flusher)));
+        }
+    }
+}
+
+/// Flushes ordered by deadline. A sequence number breaks ties.
+#[derive(Debug, Default)]
+struct PendingFlushes {
+    by_deadline: BTreeMap<(MonotonicTime, u64), Arc<PartitionFlusher>>,
+    sequence: u64,
+}
+
+impl PendingFlushes {
+    /// Schedules a flusher at its partition's deadline. If the partition is already synced, uses `now` so that the
+    /// queued flag is cleared.
+    fn schedule(&mut self, flusher: Arc<PartitionFlusher>, now: MonotonicTime) {
+        let deadline = flusher.partition().and_then(|partition| partition.flush_deadline());
+        self.schedule_at(flusher, deadline.unwrap_or(now));
+    }
+
+    fn schedule_at(&mut self, flusher: Arc<PartitionFlusher>, deadline: MonotonicTime) {
+        self.sequence += 1;
+        self.by_deadline.insert((deadline, self.sequence), flusher);
+    }
+
+    fn next_deadline(&self) -> Option<MonotonicTime> {
+        self.by_deadline.keys().next().map(|(deadline, _)| *deadline)
+    }
+
+    /// Removes the earliest flusher if its deadline has passed.
+    fn pop_expired(&mut self, now: MonotonicTime) -> Option<Arc<PartitionFlusher>> {
+        let entry = self.by_deadline.first_entry().filter(|entry| entry.key().0 <= now)?;
+        Some(entry.remove())
+    }
+}

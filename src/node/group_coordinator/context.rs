@@ -1,0 +1,169 @@
+//! One shard of the group coordinator, and the metadata that it needs.
+//!
+//! Shards do not persist the group configuration or the topic metadata. Both are supplied after every load, and the
+//! topics again whenever they change.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use crate::clock::{ClockReading, MonotonicTime};
+use crate::config::GroupConfig;
+use crate::controller::{MetadataImage, TopicImage, is_internal};
+use crate::group::{
+    Action, AssignableTopic, Command, GroupCoordinatorShard, OFFSETS_PARTITIONS, OFFSETS_TOPIC, Reply, TopicsSnapshot,
+};
+use crate::node::metadata_cache::MetadataCache;
+use crate::node::runtime::{CoordinatorContext, CoordinatorKind};
+use crate::node::shard_driver::Input;
+use crate::state_machine::StateMachine;
+use crate::sync::{self, Mutex};
+
+/// The runtime state for one partition of `__consumer_offsets`.
+#[derive(Debug)]
+pub(super) struct GroupContext {
+    pub(super) inner: CoordinatorContext<GroupCoordinatorShard, Reply>,
+    applied_metadata: Option<AppliedMetadata>,
+}
+
+/// The topic metadata last supplied to a shard, and the shard's generation at that time.
+#[derive(Debug)]
+struct AppliedMetadata {
+    generation: u64,
+    topics: Arc<TopicsSnapshot>,
+}
+
+impl CoordinatorKind for GroupContext {
+    type Shard = GroupCoordinatorShard;
+    type Reply = Reply;
+
+    const TOPIC: &'static str = OFFSETS_TOPIC;
+    const PARTITIONS: u32 = OFFSETS_PARTITIONS;
+    /// Large enough for the concurrent commits of many members to fit in one batch.
+    const MAX_MESSAGE_BYTES: u32 = 64 << 20;
+
+    fn new(inner: CoordinatorContext<GroupCoordinatorShard, Reply>) -> Self {
+        Self { inner, applied_metadata: None }
+    }
+
+    fn deadline(&self, now: ClockReading) -> Option<MonotonicTime> {
+        self.inner.deadline(now)
+    }
+
+    fn inner_mut(&mut self) -> &mut CoordinatorContext<GroupCoordinatorShard, Reply> {
+        &mut self.inner
+    }
+}
+
+impl GroupContext {
+    /// Returns `true` if the partition may contain offsets for `topic`. This is assumed while the shard needs loading
+    /// or has uncommitted changes.
+    pub(super) fn may_have_offsets_for(&self, topic: &str) -> bool {
+        let driver = &self.inner.driver;
+        let has_uncommitted = driver.generation().is_some() && driver.committed_shard().is_none();
+        has_uncommitted || driver.needs_load() || self.has_offsets_for(topic)
+    }
+
+    pub(super) fn has_offsets_for(&self, topic: &str) -> bool {
+        self.inner.driver.shard().is_some_and(|shard| shard.has_offsets_for_topic(topic))
+    }
+
+    /// Loads the shard if necessary, and supplies the configuration and topic metadata.
+    pub(super) fn ensure_ready(&mut self, metadata: &ShardMetadata, now: ClockReading) {
+        let driver = &self.inner.driver;
+        if driver.generation().is_none() || driver.partition().is_poisoned() {
+            self.inner.step(now, Input::Load);
+        }
+        self.update_metadata(metadata, now);
+    }
+
+    fn update_metadata(&mut self, metadata: &ShardMetadata, now: ClockReading) {
+        // Refresh the cache even if the shard failed to load. A stale cache would keep the scheduler spinning.
+        let topics = metadata.topics();
+        let Some(generation) = self.inner.driver.generation() else { return };
+        let applied = self.applied_metadata.as_ref().filter(|applied| applied.generation == generation);
+        let is_newly_loaded = applied.is_none();
+        if applied.is_some_and(|applied| Arc::ptr_eq(&applied.topics, &topics)) {
+            return;
+        }
+        self.applied_metadata = Some(AppliedMetadata { generation, topics: Arc::clone(&topics) });
+        if is_newly_loaded {
+            self.inner.submit_detached(now, Command::Configure(metadata.config));
+        }
+        self.inner.submit_detached(now, Command::UpdateTopics(topics));
+    }
+
+    /// Processes one input after bringing the shard up to date.
+    pub(super) fn step(&mut self, metadata: &ShardMetadata, now: ClockReading, input: Input<Command, Reply>) {
+        self.ensure_ready(metadata, now);
+        self.inner.step(now, input);
+    }
+
+    pub(super) fn take_changed_groups(&mut self) -> BTreeSet<String> {
+        self.inner.driver.shard_mut().map(GroupCoordinatorShard::take_changed_groups).unwrap_or_default()
+    }
+
+    /// Completes finished writes and fires expired timers, without waiting for syncs.
+    pub(super) fn advance(&mut self, metadata: &ShardMetadata, now: ClockReading) {
+        if self.inner.driver.needs_load() {
+            self.ensure_ready(metadata, now);
+        } else {
+            self.update_metadata(metadata, now);
+        }
+        self.inner.poll_writes(now);
+        // Like other commands, timers act on uncommitted state, so they need not wait for writes in flight.
+        let actions = self.inner.driver.shard().map(|shard| shard.actions(now));
+        for action in actions.unwrap_or_default() {
+            let command = match action {
+                Action::Tick => Command::Tick,
+                Action::Expire => Command::Expire,
+            };
+            self.inner.submit_detached(now, command);
+        }
+    }
+}
+
+/// The configuration and topic metadata that are supplied to every shard.
+pub(super) struct ShardMetadata {
+    config: GroupConfig,
+    metadata: Arc<MetadataCache>,
+    /// The topic metadata, and the image that it was derived from.
+    topic_cache: Mutex<Option<(sync::Arc<MetadataImage>, Arc<TopicsSnapshot>)>>,
+}
+
+impl ShardMetadata {
+    pub(super) fn new(config: GroupConfig, metadata: Arc<MetadataCache>) -> Self {
+        Self { config, metadata, topic_cache: Mutex::new(None) }
+    }
+
+    /// Returns `true` if the cluster metadata has changed since a shard last asked for the topics.
+    pub(super) fn is_stale(&self) -> bool {
+        self.topic_cache.lock().as_ref().is_none_or(|(image, _)| !self.metadata.is_latest(image))
+    }
+
+    /// Returns the topic metadata for the shards. The same `Arc` is returned until the content changes.
+    fn topics(&self) -> Arc<TopicsSnapshot> {
+        let image = self.metadata.image();
+        let mut cache = self.topic_cache.lock();
+        if let Some((cached_image, topics)) = &mut *cache {
+            if !sync::Arc::ptr_eq(cached_image, &image) {
+                let latest = topics_from_image(&image);
+                *cached_image = image;
+                if **topics != latest {
+                    *topics = Arc::new(latest);
+                }
+            }
+            return Arc::clone(topics);
+        }
+        let topics = Arc::new(topics_from_image(&image));
+        *cache = Some((image, Arc::clone(&topics)));
+        topics
+    }
+}
+
+fn topics_from_image(image: &MetadataImage) -> TopicsSnapshot {
+    let topic = |metadata: &TopicImage| {
+        let (id, partitions, is_internal) = (metadata.id, metadata.config.partitions, is_internal(&metadata.name));
+        (metadata.name.clone(), AssignableTopic { id, partitions, racks: Vec::new(), is_internal })
+    };
+    TopicsSnapshot(image.topics().map(topic).collect())
+}

@@ -1,0 +1,96 @@
+//! Periodic work: reconciliation, retention, metrics reporting and checkpoints.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::controller_client::ControllerClient;
+use super::environment::Environment;
+use super::log_manager::LogManager;
+use super::retention::RetentionManager;
+use super::scheduler::Worker;
+use crate::clock::{Clock, ClockReading, MonotonicTime};
+use crate::sync::Mutex;
+use crate::trace;
+
+const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
+const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(5);
+const METRICS_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Runs each periodic job at its own interval.
+pub(super) struct Maintenance {
+    env: Arc<Environment>,
+    controller: Arc<ControllerClient>,
+    log_manager: Arc<LogManager>,
+    retention: RetentionManager,
+    last_runs: Mutex<LastRuns>,
+}
+
+/// The time at which each job last ran.
+struct LastRuns {
+    maintenance: MonotonicTime,
+    checkpoint: MonotonicTime,
+    metrics: MonotonicTime,
+}
+
+impl Maintenance {
+    pub(super) fn new(
+        env: Arc<Environment>,
+        controller: Arc<ControllerClient>,
+        log_manager: Arc<LogManager>,
+        retention: RetentionManager,
+    ) -> Self {
+        let now = env.clock().monotonic();
+        let last_runs = Mutex::new(LastRuns { maintenance: now, checkpoint: now, metrics: now });
+        Self { env, controller, log_manager, retention, last_runs }
+    }
+
+    pub(super) const fn retention(&self) -> &RetentionManager {
+        &self.retention
+    }
+}
+
+impl Worker for Maintenance {
+    fn thread_name(&self) -> &'static str {
+        "taffrail-maint"
+    }
+
+    fn next_run(&self) -> MonotonicTime {
+        self.last_runs.lock().maintenance.after(MAINTENANCE_INTERVAL)
+    }
+
+    /// Always a full interval, so that slow runs do not keep the thread busy.
+    fn pause(&self, _clock: &dyn Clock) -> Duration {
+        MAINTENANCE_INTERVAL
+    }
+
+    fn run(&self, now: ClockReading) {
+        let (should_maintain, should_checkpoint, should_report) = {
+            let mut last_runs = self.last_runs.lock();
+            let restart_if_elapsed = |last: &mut MonotonicTime, interval| {
+                let elapsed = now.monotonic >= last.after(interval);
+                *last = if elapsed { now.monotonic } else { *last };
+                elapsed
+            };
+            let should_maintain = restart_if_elapsed(&mut last_runs.maintenance, MAINTENANCE_INTERVAL);
+            let should_checkpoint = restart_if_elapsed(&mut last_runs.checkpoint, CHECKPOINT_INTERVAL);
+            (should_maintain, should_checkpoint, restart_if_elapsed(&mut last_runs.metrics, METRICS_INTERVAL))
+        };
+        if should_maintain {
+            // Apply pending configuration changes before retention deletes anything.
+            if let Ok(mut admin) = self.controller.lock() {
+                admin.reconcile();
+            }
+            self.retention.maintain_partitions(now);
+            if let Err(error) = self.log_manager.metadata_partition().maintain(now) {
+                trace::warn(self.env.directory(), || format!("metadata log maintenance failed: {error}"));
+            }
+        }
+        if should_report {
+            self.log_manager.metrics().report_topics();
+        }
+        let Ok(_admin_guard) = self.controller.lock() else { return };
+        if should_checkpoint && let Err(error) = self.log_manager.save_checkpoints() {
+            trace::warn(self.env.directory(), || format!("failed to write checkpoints: {error}"));
+        }
+    }
+}

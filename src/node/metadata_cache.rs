@@ -1,0 +1,31 @@
+//! Publishes the committed cluster metadata to the rest of the node.
+
+use crate::controller::MetadataImage;
+use crate::sync::{self, ArcCell};
+
+/// The latest committed [`MetadataImage`], readable without the controller's locks.
+///
+/// The image has no partition handles, and may list partitions that are not open yet.
+#[derive(Debug)]
+pub(crate) struct MetadataCache {
+    image: ArcCell<MetadataImage>,
+}
+
+impl MetadataCache {
+    pub(super) fn new(image: MetadataImage) -> Self {
+        Self { image: ArcCell::new(sync::Arc::new(image)) }
+    }
+
+    pub(crate) fn image(&self) -> sync::Arc<MetadataImage> {
+        self.image.load()
+    }
+
+    /// Returns `true` if no image has been published after `image`.
+    pub(super) fn is_latest(&self, image: &sync::Arc<MetadataImage>) -> bool {
+        sync::Arc::ptr_eq(image, &self.image())
+    }
+
+    pub(super) fn publish(&self, image: MetadataImage) {
+        self.image.store(sync::Arc::new(image));
+    }
+}

@@ -1,0 +1,109 @@
+//! One shard of the transaction coordinator, and the markers that it is writing.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use super::pending_markers::{MarkerTargets, PendingTxnMarkers};
+use crate::clock::{ClockReading, MonotonicTime};
+use crate::node::completion::Completion;
+use crate::node::runtime::{CoordinatorContext, CoordinatorKind};
+use crate::node::shard_driver::{Input, Responder};
+use crate::txn::{Action, Command, Reply, STATE_PARTITIONS, STATE_TOPIC, TransactionCoordinatorShard};
+
+/// The runtime state for one partition of `__transaction_state`.
+#[derive(Debug)]
+pub(super) struct TransactionContext {
+    pub(super) inner: CoordinatorContext<TransactionCoordinatorShard, Reply>,
+    /// The markers being written, by transactional id.
+    pub(super) pending_markers: BTreeMap<String, PendingTxnMarkers>,
+    /// The markers for hanging transactions found at startup.
+    pub(super) hanging_markers: Vec<PendingTxnMarkers>,
+}
+
+impl CoordinatorKind for TransactionContext {
+    type Shard = TransactionCoordinatorShard;
+    type Reply = Reply;
+
+    const TOPIC: &'static str = STATE_TOPIC;
+    const PARTITIONS: u32 = STATE_PARTITIONS;
+    /// Large enough for a record that lists every partition of the largest transaction.
+    const MAX_MESSAGE_BYTES: u32 = 16 << 20;
+
+    fn new(inner: CoordinatorContext<TransactionCoordinatorShard, Reply>) -> Self {
+        Self { inner, pending_markers: BTreeMap::new(), hanging_markers: Vec::new() }
+    }
+
+    fn deadline(&self, now: ClockReading) -> Option<MonotonicTime> {
+        let deadlines = self.pending_markers.values().chain(&self.hanging_markers).map(|markers| markers.deadline);
+        deadlines.chain(self.inner.deadline(now)).min()
+    }
+
+    fn inner_mut(&mut self) -> &mut CoordinatorContext<TransactionCoordinatorShard, Reply> {
+        &mut self.inner
+    }
+}
+
+impl TransactionContext {
+    /// Submits a client command. If the previous transaction's markers are durable, completes it in the same batch.
+    pub(super) fn submit(
+        &mut self,
+        targets: MarkerTargets<'_>,
+        now: ClockReading,
+        id: &str,
+        command: Command,
+        responder: &Responder<Reply>,
+    ) {
+        let epoch = self.inner.driver.epoch();
+        if let Some(markers) = self.pending_markers.get_mut(id)
+            && markers.advance(targets, epoch, now)
+        {
+            let complete = Command::Complete { id: id.to_owned(), producer: markers.producer };
+            self.pending_markers.remove(id);
+            self.inner.driver.submit(now, complete, Arc::new(Completion::new()));
+        }
+        self.inner.step(now, Input::Command(command, Arc::clone(responder)));
+    }
+
+    /// Completes finished writes, runs actions and writes markers, without waiting for syncs.
+    pub(super) fn advance(&mut self, targets: MarkerTargets<'_>, now: ClockReading) {
+        self.inner.reload(now);
+        self.inner.poll_writes(now);
+        self.run_actions(now);
+        self.write_markers(targets, now);
+    }
+
+    fn run_actions(&mut self, now: ClockReading) {
+        for action in self.inner.driver.actions(now) {
+            match action {
+                Action::WriteMarkers { id, producer, outcome: result, partitions, is_epoch_bumped: epoch_bumped } => {
+                    let in_progress = self.pending_markers.get(&id).is_some_and(|markers| markers.producer == producer);
+                    if !in_progress {
+                        self.pending_markers
+                            .insert(id, PendingTxnMarkers::new(producer, result, epoch_bumped, partitions));
+                    }
+                }
+                Action::AbortTimedOut { id, producer } => {
+                    self.inner.submit_detached(now, Command::AbortTimedOut { id, producer });
+                }
+                Action::Expire { ids } => {
+                    self.inner.submit_detached(now, Command::Expire { ids });
+                }
+            }
+        }
+    }
+
+    fn write_markers(&mut self, targets: MarkerTargets<'_>, now: ClockReading) {
+        let epoch = self.inner.driver.epoch();
+        self.hanging_markers.retain_mut(|markers| !markers.advance(targets, epoch, now));
+        let mut completed = Vec::new();
+        for (id, markers) in &mut self.pending_markers {
+            if markers.advance(targets, epoch, now) {
+                completed.push((id.clone(), markers.producer));
+            }
+        }
+        for (id, producer) in completed {
+            self.pending_markers.remove(&id);
+            self.inner.submit_detached(now, Command::Complete { id, producer });
+        }
+    }
+}

@@ -1,0 +1,93 @@
+//! Appends a commit or abort marker to one partition.
+//!
+//! A log has only one coordinator per transactional id, so a partition with a higher coordinator epoch must have been
+//! copied from elsewhere. The marker is then written with that epoch, because read-committed consumers are blocked
+//! without it.
+//!
+//! A marker must end only its own transaction. After a power loss, an unsynced partition can keep the records of an
+//! aborted transaction but lose its marker and everything after it. That hanging transaction is aborted first, so the
+//! next marker does not commit it.
+
+use std::sync::Arc;
+
+use super::completion::Completion;
+use crate::clock::ClockReading;
+use crate::error::{Error, Result};
+use crate::partition::{AppendInfo, AppendTicket, Partition};
+use crate::record::control::{EndTxnMarker, TransactionResult, TransactionVersion};
+use crate::state_machine::ProducerIdentity;
+use crate::types::{LeaderEpoch, ProducerEpoch};
+
+/// The content of a transaction's markers.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct TxnMarkerEntry {
+    pub(super) producer: ProducerIdentity,
+    pub(super) result: TransactionResult,
+    pub(super) version: TransactionVersion,
+    pub(super) coordinator_epoch: LeaderEpoch,
+}
+
+/// Delivers the result of a marker write by the group coordinator. `None` means that no marker was needed.
+pub(super) type MarkerResponder = Arc<Completion<Result<Option<AppendTicket>>>>;
+
+impl TxnMarkerEntry {
+    /// Appends the marker, after aborting any earlier hanging transaction of the producer. Calls `on_append` for each
+    /// marker.
+    ///
+    /// Returns the ticket to wait on, or `None` if the partition needs no marker.
+    pub(super) fn write(
+        self,
+        partition: &Partition,
+        now: ClockReading,
+        mut on_append: impl FnMut(&AppendInfo<'_>, TransactionResult),
+    ) -> Result<Option<AppendTicket>> {
+        if self.version == TransactionVersion::V2
+            && let Some(open_epoch) = partition.open_transaction_epoch(self.producer.id)
+        {
+            let abort_epoch = ProducerEpoch(open_epoch.0.saturating_add(1));
+            if abort_epoch < self.producer.epoch {
+                on_append(
+                    &self.append(partition, TransactionResult::Aborted, abort_epoch, now)?,
+                    TransactionResult::Aborted,
+                );
+            }
+        }
+        match self.append(partition, self.result, self.producer.epoch, now) {
+            Ok(appended) => {
+                on_append(&appended, self.result);
+                Ok(Some(appended.ticket()))
+            }
+            Err(Error::ProducerFenced { epoch, current, .. }) if epoch < current => Ok(None),
+            Err(Error::CoordinatorFenced { .. }) => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Appends one marker. If the partition has a higher coordinator epoch and the transaction is still open, retries
+    /// with that epoch.
+    fn append(
+        self,
+        partition: &Partition,
+        result: TransactionResult,
+        producer_epoch: ProducerEpoch,
+        now: ClockReading,
+    ) -> Result<AppendInfo<'_>> {
+        let producer_id = self.producer.id;
+        let mut marker = EndTxnMarker {
+            result,
+            producer_id,
+            producer_epoch,
+            coordinator_epoch: self.coordinator_epoch.0,
+            timestamp: now.wall,
+        };
+        match partition.append_marker(&marker, self.version) {
+            Err(Error::CoordinatorFenced { current, .. })
+                if partition.open_transaction_epoch(producer_id).is_some() =>
+            {
+                marker.coordinator_epoch = current;
+                partition.append_marker(&marker, self.version)
+            }
+            other => other,
+        }
+    }
+}
