@@ -75,6 +75,8 @@ impl Drop for StallGuard {
 fn block_policy_waits_for_in_flight_append() {
     let fixture = Fixture::unsynced(2);
     let node = Node::new(Arc::new(SystemClock));
+    // The first allocation reconciles with the controller, which would drop the topics published below.
+    node.producer_ids().allocate().unwrap();
     node.local_topics().publish(fixture.topics.clone());
     let open = |policy| {
         let builder = ProducerBuilder::new(Arc::clone(&node)).batch_size(100).buffer_memory(100).linger(HOUR);
