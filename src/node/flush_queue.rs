@@ -31,7 +31,12 @@ impl FlushQueue {
         loop {
             let flusher = {
                 let mut pending = self.pending.lock();
-                while let Ok(FlushMessage::Partition(flusher)) = self.receiver.try_recv() {
+                while let Ok(message) = self.receiver.try_recv() {
+                    let FlushMessage::Partition(flusher) = message else {
+                        // The node is closing, and waits for the flush thread that this message was meant for.
+                        self.stop_one_thread();
+                        return;
+                    };
                     pending.schedule(flusher, now);
                 }
                 match pending.pop_expired(now) {
@@ -169,5 +174,18 @@ impl PendingFlushes {
     fn pop_expired(&mut self, now: MonotonicTime) -> Option<Arc<PartitionFlusher>> {
         let entry = self.by_deadline.first_entry().filter(|entry| entry.key().0 <= now)?;
         Some(entry.remove())
+    }
+}
+
+#[cfg(all(test, not(loom)))]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn tick_leaves_stop_messages_for_the_flush_threads() {
+        let queue = FlushQueue::new();
+        queue.stop_one_thread();
+        queue.tick(MonotonicTime(0));
+        assert!(matches!(queue.receiver.try_recv(), Ok(FlushMessage::Stop)));
     }
 }
