@@ -157,7 +157,7 @@ fn retry_fails_after_topic_recreation() {
     fixture.node.admin().execute("t", ControllerCommand::DeleteTopic { name: "t".to_owned() }).unwrap();
     fixture.create_topic("t", 2);
     consumer.close().unwrap();
-    assert_eq!(events.take().first().map(String::as_str), Some("5: there is no topic \"t\""));
+    assert_eq!(events.take().first().map(String::as_str), Some("5: unknown topic \"t\""));
     assert_eq!(fixture.node.groups().committed_offsets("g").unwrap().len(), 0);
 }
 

@@ -222,9 +222,9 @@ fn rejects_oversized_records() {
     let next = producer.send("small", Record::new("fits")).unwrap().wait().unwrap();
     assert_eq!(next.offset, end);
     for (setting, builder) in [
-        ("batch_bytes", log.producer().batch_size(0)),
-        ("memory_bytes", log.producer().buffer_memory(1)),
-        ("batch_bytes", log.producer().batch_size(usize::MAX)),
+        ("batch_size", log.producer().batch_size(0)),
+        ("buffer_memory", log.producer().buffer_memory(1)),
+        ("batch_size", log.producer().batch_size(usize::MAX)),
     ] {
         let error = builder.open().unwrap_err();
         assert!(matches!(error, Error::InvalidConfig { setting: reported, .. } if reported == setting), "{error}");

@@ -238,8 +238,8 @@ fn rejects_invalid_config() {
     for (setting, config) in [
         ("segment_bytes", PartitionConfig::new().segment_bytes(10)),
         ("segment_bytes", PartitionConfig::new().segment_bytes(u32::MAX)),
-        ("batch_bytes_max", PartitionConfig::new().max_message_bytes(0)),
-        ("index_bytes_max", PartitionConfig::new().segment_index_bytes(20)),
+        ("max_message_bytes", PartitionConfig::new().max_message_bytes(0)),
+        ("segment_index_bytes", PartitionConfig::new().segment_index_bytes(20)),
         (
             "timestamp_type",
             PartitionConfig::new().timestamp_type(TimestampType::LogAppendTime).max_timestamp_after(second),

@@ -27,7 +27,7 @@ fn injected_error_identifies_operation() {
     write(&file, 0, b"abc").unwrap();
     let error = write(&file, 3, b"def").unwrap_err();
     assert_eq!(error.kind(), ErrorKind::PermissionDenied);
-    assert_eq!(error.to_string(), "permission is denied (operation 2: write log, bytes 3 to 6)");
+    assert_eq!(error.to_string(), "permission denied (operation 2: write log, bytes 3 to 6)");
     write(&file, 3, b"def").unwrap();
     assert_eq!(storage.contents("log").unwrap(), "abcdef");
     assert_eq!(storage.operation_count(), 4);
