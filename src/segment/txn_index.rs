@@ -188,14 +188,19 @@ impl TxnIndex {
 
     /// Appends like [`TxnIndex::append`] while readers share the index. There must be only one writer.
     pub(super) fn push(&self, entry: AbortedTransaction) -> bool {
+        let accepted = self.accepts(&entry);
+        if accepted {
+            self.entries.push(entry.as_words());
+        }
+        accepted
+    }
+
+    /// Returns `true` if `entry` is valid as the next entry.
+    pub(super) fn accepts(&self, entry: &AbortedTransaction) -> bool {
         let offsets = [entry.first_offset, entry.last_offset, entry.last_stable_offset];
         let in_order = self.last().is_none_or(|last| last.last_offset < entry.last_offset);
         let in_range = entry.last_offset >= self.base_offset && entry.first_offset <= entry.last_offset;
-        let is_valid = in_order && in_range && offsets.iter().all(|offset| *offset <= Offset::MAX);
-        if is_valid {
-            self.entries.push(entry.as_words());
-        }
-        is_valid
+        in_order && in_range && offsets.iter().all(|offset| *offset <= Offset::MAX)
     }
 
     /// Removes the transactions whose marker is at or after `offset`.

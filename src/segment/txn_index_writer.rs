@@ -22,12 +22,13 @@ impl TxnIndexWriter {
     pub(super) fn append(&mut self, log: &LogFile, cache: &TxnIndexCache, aborted: AbortedTransaction) -> Result<()> {
         let index = cache.get(log)?;
         let position = (index.len() * ENTRY_BYTES) as u64;
-        if index.last().is_some_and(|last| last.last_offset >= aborted.last_offset) {
-            return out_of_order_error();
+        if !index.accepts(&aborted) {
+            return Err(Error::InvalidRecord("aborted transaction is out of order in the transaction index"));
         }
         self.write_entry(log, position, &aborted).map_err(|e| log.files.io_error("write", FileKind::TxnIndex, e))?;
         log.files.mark_txn_index_dirty();
-        if index.push(aborted) { Ok(()) } else { out_of_order_error() }
+        index.push(aborted);
+        Ok(())
     }
 
     fn write_entry(&mut self, log: &LogFile, position: u64, aborted: &AbortedTransaction) -> io::Result<()> {
@@ -113,8 +114,4 @@ fn replace_entries(files: &SegmentFiles, length: u64, bytes: &[u8]) -> io::Resul
     files.mark_txn_index_dirty();
     files.sync_txn_index()?;
     files.sync_directory()
-}
-
-fn out_of_order_error() -> Result<()> {
-    Err(Error::InvalidRecord("aborted transaction is out of order in the transaction index"))
 }

@@ -373,3 +373,13 @@ fn recovery_mode_determines_valid_bytes() {
         assert_eq!(load_from_bytes(&dir, &bytes).recover(&options, &mut ()).unwrap().valid_bytes, valid);
     }
 }
+
+#[test]
+fn rejected_txn_index_entry_is_not_written() {
+    let dir = memory_dir();
+    let mut segment = dir.create_segment(0, &config(250));
+    segment.append_aborted_transaction(aborted(2)).unwrap();
+    let ends_before_start = AbortedTransaction { first_offset: Offset(9), ..aborted(4) };
+    assert!(segment.append_aborted_transaction(ends_before_start).is_err());
+    assert_eq!(*dir.load_segment(0, &config(250)).reader().aborted_transactions().unwrap(), [aborted(2)]);
+}
