@@ -44,6 +44,12 @@ impl LogFile {
         Self { files, base_offset, config, max_decompressed_bytes, size: AtomicU64::new(size) }
     }
 
+    /// Returns a separate view of the same file, with the current settings and the given size.
+    pub(super) fn with_size(&self, size: u64) -> Self {
+        let config = SegmentConfig { max_decompressed_bytes: self.max_decompressed_bytes(), ..self.config };
+        Self::new(Arc::clone(&self.files), self.base_offset, config, size)
+    }
+
     pub(super) fn file(&self) -> &dyn StorageFile {
         self.files.log().as_ref()
     }

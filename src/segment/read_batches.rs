@@ -284,7 +284,7 @@ pub(super) fn read_batches_strict(
             parsed => parsed.and_then(|header| validator.validate(&header, rest, expected).map(|()| header)),
         };
         let header = header.map_err(|reason| corruption_error_at(log, batch_position, expected.offset, reason))?;
-        let result = batches.push(start, header, log.config.max_decompressed_bytes);
+        let result = batches.push(start, header, log.max_decompressed_bytes());
         result.map_err(|error| {
             error.into_error(|reason| corruption_error_at(log, batch_position, expected.offset, reason))
         })?;

@@ -258,11 +258,7 @@ impl Segment {
     /// handles, so the data that they hold stays valid if the segment is truncated.
     pub(crate) fn reopen_for_append(reader: &Arc<SegmentReader>) -> Result<Self> {
         let len = reader.log.file().len().map_err(|e| reader.log.read_error(e))?;
-        let config = SegmentConfig { max_decompressed_bytes: reader.log.max_decompressed_bytes(), ..reader.log.config };
-        let new_reader = SegmentReader::new(
-            LogFile::new(Arc::clone(&reader.log.files), reader.log.base_offset, config, len),
-            LoadedIndexes::default(),
-        );
+        let new_reader = SegmentReader::new(reader.log.with_size(len), LoadedIndexes::default());
         Ok(Self::from_reader(Arc::new(new_reader), len))
     }
 
@@ -460,10 +456,7 @@ impl Segment {
             time_index: Some(Arc::new(time_index)),
             rebuilt: false,
         };
-        let reader = SegmentReader::new(
-            LogFile::new(Arc::clone(&self.reader.log.files), self.base_offset(), self.config, size),
-            indexes,
-        );
+        let reader = SegmentReader::new(self.reader.log.with_size(size), indexes);
         reader.log.files.mark_txn_index_dirty();
         let retained = txn_index.truncated(end_offset);
         let entries_removed = retained.len() < txn_index.len();

@@ -7,6 +7,8 @@
 )]
 
 mod corruption;
+#[cfg(feature = "gzip")]
+mod decompression_limit;
 mod indexes;
 mod kafka_compat;
 mod recovery;
