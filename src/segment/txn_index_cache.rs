@@ -22,10 +22,10 @@ pub(super) struct TxnIndexCache {
 }
 
 /// The loaded transaction index, and the last snapshot of its entries returned to readers.
-#[derive(Clone, Debug, Default)]
+#[derive(Debug, Default)]
 struct LoadedTxnIndex {
     index: Option<Arc<TxnIndex>>,
-    snapshot: Arc<Vec<AbortedTransaction>>,
+    snapshot: Mutex<Arc<Vec<AbortedTransaction>>>,
 }
 
 impl TxnIndexCache {
@@ -36,13 +36,16 @@ impl TxnIndexCache {
     /// Returns all entries. The same vector is returned until the index changes.
     pub(super) fn entries(&self, log: &LogFile) -> Result<Arc<Vec<AbortedTransaction>>> {
         let index = self.get(log)?;
-        let cached = self.loaded.load();
-        if cached.snapshot.len() == index.len() {
-            return Ok(Arc::clone(&cached.snapshot));
+        let loaded = self.loaded.load();
+        if !loaded.index.as_ref().is_some_and(|current| Arc::ptr_eq(current, &index)) {
+            // The writer has just replaced the index, so the snapshot belongs to its successor.
+            return Ok(Arc::new(index.entries()));
         }
-        let snapshot = Arc::new(index.entries());
-        self.loaded.store(sync::Arc::new(LoadedTxnIndex { index: Some(index), snapshot: Arc::clone(&snapshot) }));
-        Ok(snapshot)
+        let mut snapshot = loaded.snapshot.lock();
+        if snapshot.len() != index.len() {
+            *snapshot = Arc::new(index.entries());
+        }
+        Ok(Arc::clone(&snapshot))
     }
 
     /// Returns the transaction index, loading it on first use.
@@ -76,6 +79,6 @@ impl TxnIndexCache {
 
     /// Replaces the transaction index. With `None`, it is reloaded on next use.
     pub(super) fn replace(&self, index: Option<Arc<TxnIndex>>) {
-        self.loaded.store(sync::Arc::new(LoadedTxnIndex { index, snapshot: Arc::default() }));
+        self.loaded.store(sync::Arc::new(LoadedTxnIndex { index, snapshot: Mutex::default() }));
     }
 }

@@ -383,3 +383,21 @@ fn rejected_txn_index_entry_is_not_written() {
     assert!(segment.append_aborted_transaction(ends_before_start).is_err());
     assert_eq!(*dir.load_segment(0, &config(250)).reader().aborted_transactions().unwrap(), [aborted(2)]);
 }
+
+/// The index is large so that it is replaced while the reader is still copying its entries.
+#[test]
+fn concurrent_reader_does_not_restore_replaced_txn_index() {
+    let segment = memory_dir().create_segment(0, &config(250));
+    let reader = segment.reader();
+    let index = reader.txn_index().unwrap();
+    assert!((0..100_000).all(|i| index.push(aborted(i * 2))));
+    let idle_references = Arc::strong_count(&index);
+    std::thread::scope(|scope| {
+        let copying = scope.spawn(|| reader.aborted_transactions().unwrap());
+        while Arc::strong_count(&index) == idle_references && !copying.is_finished() {
+            std::hint::spin_loop();
+        }
+        reader.txn_cache.replace(Some(Arc::new(index.truncated(Offset(2)))));
+    });
+    assert_eq!(reader.aborted_transactions().unwrap().len(), 1);
+}
