@@ -19,7 +19,7 @@ use crate::error::{Error, Result};
 use crate::record::header::HEADER_BYTES;
 use crate::storage::{Storage, StorageFile};
 use crate::sync::Mutex;
-use crate::sync::atomic::{AtomicBool, Ordering};
+use crate::sync::atomic::{AtomicU64, Ordering};
 use crate::trace;
 use crate::types::Offset;
 
@@ -53,7 +53,10 @@ pub(super) struct SegmentFiles {
     log: Arc<dyn StorageFile>,
     indexes: [OnceLock<Arc<dyn StorageFile>>; 3],
     max_index_bytes: u64,
-    txn_index_dirty: AtomicBool,
+    /// Incremented whenever the transaction index needs another sync.
+    txn_index_version: AtomicU64,
+    /// The latest version that a completed sync covers.
+    synced_txn_index_version: AtomicU64,
     state: Mutex<FileState>,
 }
 
@@ -108,9 +111,11 @@ impl SegmentFiles {
         } else {
             storage.open(&path, capacity).map_err(|e| Error::io("open", path, e))?
         };
-        let mut files = Self::from_log(storage, directory, base_offset, log, max_index_bytes, state);
+        let files = Self::from_log(storage, directory, base_offset, log, max_index_bytes, state);
         // The previous process may not have synced an existing transaction index.
-        files.txn_index_dirty = AtomicBool::new(!create);
+        if !create {
+            files.mark_txn_index_dirty();
+        }
         Ok(files)
     }
 
@@ -150,7 +155,8 @@ impl SegmentFiles {
             log,
             indexes: [const { OnceLock::new() }; 3],
             max_index_bytes,
-            txn_index_dirty: AtomicBool::new(false),
+            txn_index_version: AtomicU64::new(0),
+            synced_txn_index_version: AtomicU64::new(0),
             state: Mutex::new(state),
         }
     }
@@ -217,19 +223,20 @@ impl SegmentFiles {
     }
 
     pub(super) fn mark_txn_index_dirty(&self) {
-        self.txn_index_dirty.store(true, Ordering::Release);
+        self.txn_index_version.fetch_add(1, Ordering::AcqRel);
     }
 
-    /// Syncs the transaction index if it is dirty.
+    /// Syncs the transaction index if it is dirty. It stays dirty while another sync is still in flight.
     pub(super) fn sync_txn_index(&self) -> io::Result<()> {
-        if !self.txn_index_dirty.swap(false, Ordering::AcqRel) {
+        let version = self.txn_index_version.load(Ordering::Acquire);
+        if self.synced_txn_index_version.load(Ordering::Acquire) >= version {
             return Ok(());
         }
-        let result = self.open_index(FileKind::TxnIndex).and_then(|file| file.map_or(Ok(()), |file| file.sync()));
-        if result.is_err() {
-            self.mark_txn_index_dirty();
+        if let Some(file) = self.open_index(FileKind::TxnIndex)? {
+            file.sync()?;
         }
-        result
+        self.synced_txn_index_version.fetch_max(version, Ordering::AcqRel);
+        Ok(())
     }
 
     fn index_slot(&self, kind: FileKind) -> Option<&OnceLock<Arc<dyn StorageFile>>> {

@@ -12,5 +12,6 @@ mod partition;
 mod producer;
 mod record;
 mod recovery;
+mod segment;
 mod storage;
 mod transactions;
