@@ -22,8 +22,10 @@ use program::AppResult;
 use taffrail::partition::RetentionPin;
 use taffrail::{BatchBuilder, Partition, PartitionConfig, ReadOptions, Record};
 
-const USAGE: &str = "usage: embedded_wal [--rounds N]\n\nKills a process that writes to a key-value store N times (default 20), \
-     and checks that no acknowledged change is lost.";
+const USAGE: &str = "\
+usage: embedded_wal [--rounds N]
+
+Kills a process that writes to a key-value store N times (default 20), and checks that no acknowledged change is lost.";
 
 type Map = BTreeMap<String, String>;
 

@@ -23,8 +23,10 @@ use std::process::{Command, ExitCode};
 
 use program::AppResult;
 
-pub(crate) const USAGE: &str = "usage: exactly_once [--rounds N]\n\nCounts the flights in examples/data in a child process that is killed N \
-     times (default 12), then checks the totals.";
+pub(crate) const USAGE: &str = "\
+usage: exactly_once [--rounds N]
+
+Counts the flights in examples/data in a child process that is killed N times (default 12), then checks the totals.";
 
 const FLIGHTS_PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/examples/data/flights.jsonl");
 const DEFAULT_ROUNDS: u64 = 12;

@@ -25,9 +25,11 @@ use std::time::Duration;
 use fan_out::{Simulation, table};
 use program::AppResult;
 
-const USAGE: &str = "usage: fan_out [--rounds NUMBER] [--follow]\n\nStops one of four consumer groups for a simulated day, \
-     NUMBER times (default 1), and checks that nothing is lost.\n--follow slows the simulation down so that you \
-     can watch it.";
+const USAGE: &str = "\
+usage: fan_out [--rounds NUMBER] [--follow]
+
+Stops one of four consumer groups for a simulated day, NUMBER times (default 1), and checks that nothing is lost.
+--follow slows the simulation down so that you can watch it.";
 /// Pause between table updates with `--follow`.
 const FRAME_DELAY: Duration = Duration::from_millis(150);
 

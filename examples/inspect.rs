@@ -34,9 +34,14 @@ use taffrail::record::RecordView;
 use taffrail::types::Compression;
 use taffrail::{BatchBuilder, Offset, Partition, PartitionConfig, Record, Timestamp};
 
-pub(crate) const USAGE: &str = "usage: inspect [DIR [--json | --export TARGET]]\n\nDumps the partition directory DIR, or a generated sample \
-     partition.\n--json prints one JSON object per batch.\n--export copies the partition to TARGET for use by a \
-     Kafka broker.\n\nDIR is never modified. The exit status is non-zero if a problem is found.";
+pub(crate) const USAGE: &str = "\
+usage: inspect [DIR [--json | --export TARGET]]
+
+Dumps the partition directory DIR, or a generated sample partition.
+--json prints one JSON object per batch.
+--export copies the partition to TARGET for use by a Kafka broker.
+
+DIR is never modified. The exit status is non-zero if a problem is found.";
 
 fn main() -> ExitCode {
     program::run(USAGE, std::env::args().skip(1), try_main)

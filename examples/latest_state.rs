@@ -23,8 +23,11 @@ use program::AppResult;
 use taffrail::config::CleanupPolicy;
 use taffrail::{Log, Record, TopicConfig};
 
-pub(crate) const USAGE: &str = "usage: latest_state [PATH]\n\nPublishes the flights in PATH (JSON Lines, default: examples/data) to a \
-     compacted topic,\nthen rebuilds the latest flight of each aircraft from the compacted log.";
+pub(crate) const USAGE: &str = "\
+usage: latest_state [PATH]
+
+Publishes the flights in PATH (JSON Lines, default: examples/data) to a compacted topic,
+then rebuilds the latest flight of each aircraft from the compacted log.";
 
 const FLIGHTS_PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/examples/data/flights.jsonl");
 const TOPIC: &str = "aircraft";

@@ -30,9 +30,11 @@ use taffrail::config::Retention;
 use taffrail::record::RecordView;
 use taffrail::{Log, Offset, Reader, Record, TopicConfig, TopicPartition};
 
-pub(crate) const USAGE: &str = "usage: quickstart [PATH] [--data DIR]\n\nPublishes the flights in PATH (JSON Lines, default: \
-     examples/data), reads them back and checks them.\nThe log is stored in DIR, or in a temporary directory that \
-     is deleted on exit.";
+pub(crate) const USAGE: &str = "\
+usage: quickstart [PATH] [--data DIR]
+
+Publishes the flights in PATH (JSON Lines, default: examples/data), reads them back and checks them.
+The log is stored in DIR, or in a temporary directory that is deleted on exit.";
 
 const FLIGHTS_PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/examples/data/flights.jsonl");
 const TOPIC: &str = "flights";

@@ -34,10 +34,12 @@ use taffrail::config::Retention;
 use taffrail::{Log, Offset, Reader, Record, TopicConfig};
 use tail::Arguments;
 
-pub(crate) const USAGE: &str = "usage: tail [--data DIR SOURCE... [--since MILLIS | --latest] [--follow]]\n\nPrints the topic, partition, \
-     offset, timestamp, key and value of each record, separated by tabs.\nSOURCE is TOPIC, TOPIC:PARTITION or \
-     TOPIC:PARTITION@OFFSET. Without --follow, stops at the end of the log.\nWithout arguments, publishes flights \
-     to a temporary log while tailing it.";
+pub(crate) const USAGE: &str = "\
+usage: tail [--data DIR SOURCE... [--since MILLIS | --latest] [--follow]]
+
+Prints the topic, partition, offset, timestamp, key and value of each record, separated by tabs.
+SOURCE is TOPIC, TOPIC:PARTITION or TOPIC:PARTITION@OFFSET. Without --follow, stops at the end of the log.
+Without arguments, publishes flights to a temporary log while tailing it.";
 
 const FLIGHTS_PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/examples/data/flights.jsonl");
 const TOPIC: &str = "flights";

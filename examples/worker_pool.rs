@@ -20,8 +20,10 @@ use std::process::ExitCode;
 use program::AppResult;
 use worker_pool::{Pool, Scenario};
 
-const USAGE: &str = "usage: worker_pool [--rounds NUMBER]\n\nStarts and stops workers while publishing jobs for NUMBER rounds \
-     (default 2), and checks that no job is lost.";
+const USAGE: &str = "\
+usage: worker_pool [--rounds NUMBER]
+
+Starts and stops workers while publishing jobs for NUMBER rounds (default 2), and checks that no job is lost.";
 const DEFAULT_ROUNDS: u32 = 2;
 
 fn main() -> ExitCode {

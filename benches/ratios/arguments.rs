@@ -12,7 +12,7 @@ pub(crate) struct Arguments {
     pub(crate) quick: bool,
     /// Compares the baseline with itself, to measure noise.
     pub(crate) noise: bool,
-    /// Fully preallocates the files of the synced baselines.
+    /// Fully preallocates the baseline files of the `sync` rows.
     pub(crate) filled: bool,
     /// Prints a Markdown table.
     pub(crate) markdown: bool,

@@ -51,7 +51,7 @@ pub(crate) fn workload(
     background: Background,
 ) -> Workload {
     let config = PartitionConfig::new().durability(Durability::Os).segment_bytes(SEGMENT_BYTES);
-    let partition = Partition::open(directory.join("beside-0"), config).expect("failed to open the partition");
+    let partition = Partition::open(directory.join("contention-0"), config).expect("failed to open the partition");
     write_log(&partition, RECORD_BYTES, old_bytes);
     partition.roll().expect("failed to roll the segment");
     let old_end = partition.log_end_offset();

@@ -7,7 +7,7 @@
 //! cargo bench --bench ratios -- --row 'read 1 KiB'  run the named row (repeatable)
 //! cargo bench --bench ratios -- --noise             compare each baseline with itself
 //! cargo bench --bench ratios -- --markdown          print a Markdown table
-//! cargo bench --bench ratios -- --filled            fully preallocate the files of synced baselines
+//! cargo bench --bench ratios -- --filled            fully preallocate the baseline files of the sync rows
 //! ```
 //!
 //! Each row shows the median rate of both sides, followed by the median and quartiles of the per-round ratios. `raw.rs`
@@ -53,13 +53,13 @@ fn main() -> ExitCode {
         if arguments.is_selected(row.name) {
             found = true;
             let is_compaction = row.name == compaction::NAME;
-            let is_synced = row.name == transactions::SYNCED_ROW;
+            let is_synced_transaction = row.name == transactions::SYNCED_ROW;
             let measurement = row.measure(&arguments);
             println!("{}", measurement.format_row(arguments.markdown));
             if is_compaction && !arguments.markdown {
                 println!("  {:.1} bytes of memory per key", compaction::bytes_per_key(100_000));
             }
-            if is_synced && !arguments.markdown {
+            if is_synced_transaction && !arguments.markdown {
                 println!("{}", transactions::sync_summary(measurement.ratio()));
             }
         }

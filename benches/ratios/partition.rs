@@ -48,7 +48,7 @@ pub(crate) fn append_idempotent(directory: &Path, params: AppendParams) -> Workl
 }
 
 fn append_as(directory: &Path, params: AppendParams, producer: Option<ProducerId>) -> Workload {
-    let path = directory.join("ours-0");
+    let path = directory.join("subject-0");
     let mut source = RecordSource::new(params.record_bytes);
     let mut batch = BatchBuilder::with_capacity(batch_bytes(params.record_bytes, params.batch_records));
     fill(&mut batch, &mut source, params.batch_records);
@@ -77,7 +77,7 @@ fn append_as(directory: &Path, params: AppendParams, producer: Option<ProducerId
 /// Appends one record at a time from each thread, and waits for each to be synced.
 pub(crate) fn synced_appends(directory: PathBuf, params: SyncParams) -> Workload {
     Box::new(move || {
-        let paths: Vec<_> = (0..params.files).map(|index| directory.join(format!("ours-{index}"))).collect();
+        let paths: Vec<_> = (0..params.files).map(|index| directory.join(format!("subject-{index}"))).collect();
         let partitions: Vec<_> = paths.iter().map(|path| create(path, SYNC)).collect();
         let elapsed = time_concurrently(params.threads, |thread| {
             let partition = &partitions[thread % partitions.len()];

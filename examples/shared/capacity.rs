@@ -174,6 +174,7 @@ pub(crate) struct Plan {
     pub(crate) lost_hours: u128,
     pub(crate) lost_events: u128,
     pub(crate) lost_bytes: u128,
+    /// The rate at which the lag shrinks after the outage.
     pub(crate) drain_events: u128,
     /// `None` if the consumers never catch up.
     pub(crate) catch_up_seconds: Option<u128>,

@@ -174,7 +174,7 @@ fn process_batch(
 fn write_aborted_transaction(producer: &mut TransactionalProducer, consumer: &mut Consumer) -> AppResult<()> {
     let transaction = producer.begin()?;
     let value = "{\"flights\":1000000,\"minutes\":1000000}";
-    transaction.send(OUTPUT_TOPIC, Record::new(value).key("given up"))?.wait()?;
+    transaction.send(OUTPUT_TOPIC, Record::new(value).key("aborted"))?.wait()?;
     transaction.send_offsets(consumer.transaction_offsets())?;
     transaction.abort()?;
     Ok(())

@@ -104,7 +104,7 @@ impl World {
     }
 }
 
-/// Records that compaction has removed since the previous scan.
+/// The records removed by compaction since the previous scan.
 #[derive(Default)]
 struct RemovedRecords {
     offsets: Vec<u64>,

@@ -98,7 +98,11 @@ impl World {
                 let members = self.groups[group_index].members.iter().filter(|member| !member.is_stalled);
                 let mut assigned = members.filter_map(|member| member.assignment.get(&((*name).to_owned(), index)));
                 let is_caught_up = assigned.any(|assigned| {
-                    assigned.topic == topic.id && matches!(assigned.position, ExpectedPosition::Offset(offset) | ExpectedPosition::LogStart(offset) if offset == end)
+                    assigned.topic == topic.id
+                        && matches!(
+                            assigned.position,
+                            ExpectedPosition::Offset(offset) | ExpectedPosition::LogStart(offset) if offset == end
+                        )
                 });
                 if !is_caught_up {
                     lagging.insert(format!("{name}-{index}"));

@@ -31,8 +31,7 @@ pub(super) struct Model {
     pub(super) wall_time: Timestamp,
     /// The id of the latest offset commit, across all groups.
     pub(super) last_commit_id: u64,
-    /// Per partition, a power loss may have dropped the transaction markers of records with a lower serial number than
-    /// this.
+    /// Per partition, the serial number below which records may have lost their transaction markers in a power loss.
     pub(super) power_loss_serials: BTreeMap<PartitionId, u64>,
     /// The partition chosen for each topic, key and partition count.
     key_partitions: BTreeMap<(TopicId, String, u32), u32>,
@@ -142,7 +141,7 @@ impl Model {
         self.partitions.entry(partition_id).or_default()
     }
 
-    /// Records that record `serial` was acknowledged or read at `offset`. Panics if that contradicts the model.
+    /// Registers an acknowledgement or read of record `serial` at `offset`. Panics if that contradicts the model.
     pub(super) fn observe_record(
         &mut self,
         partition_id: PartitionId,

@@ -91,7 +91,7 @@ impl World {
             }
             let digest = digest.finish();
             self.trace.log(format_args!(
-                "  {}-{} has {start}, {high_watermark}, {end}: {digest:x}",
+                "  {}-{} has log start {start}, high watermark {high_watermark}, log end {end}, digest {digest:x}",
                 partition_id.0, partition_id.1
             ));
         }

@@ -291,7 +291,10 @@ impl World {
             Error::ProducerFenced { .. } | Error::InvalidProducerIdMapping { .. } => {
                 let txn_index = self.txn_producers[actor_index].instances[instance_index].open_txn.unwrap();
                 let may_have_timed_out = self.model.transactions[txn_index].may_have_timed_out(self.clock.monotonic());
-                assert!(fenced != Fenced::No || may_have_timed_out || self.errors_allowed, "the producer should not be fenced: {error}");
+                assert!(
+                    fenced != Fenced::No || may_have_timed_out || self.errors_allowed,
+                    "the producer should not be fenced: {error}"
+                );
             }
             Error::TransactionTimedOut { .. }
             | Error::OutOfOrderSequence { .. }
@@ -307,7 +310,8 @@ impl World {
             | Error::BufferExhausted { .. }
             | Error::BatchTooLarge { .. }
             | Error::RecordTooLarge { .. } => {}
-            Error::InvalidTransactionState(_) | Error::LogChanged { .. } if self.errors_allowed || self.partition_reopened => {}
+            Error::InvalidTransactionState(_) | Error::LogChanged { .. }
+                if self.errors_allowed || self.partition_reopened => {}
             error => {
                 let _ = (name, partition);
                 self.assert_error_allowed(error, "transactional send failed");

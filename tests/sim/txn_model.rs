@@ -89,7 +89,7 @@ impl Model {
         !matches!(state, Some(TxnState::Open | TxnState::InDoubt))
     }
 
-    /// Records that a `read_committed` read or a marker showed the record as committed. Panics if that contradicts the
+    /// Marks the record as committed, as shown by a `read_committed` read or a marker. Panics if that contradicts the
     /// model.
     pub(super) fn observe_committed(&mut self, partition_id: PartitionId, serial: u64) {
         let Some((txn_index, transaction)) = self.transaction_of(serial) else { return };
@@ -102,7 +102,7 @@ impl Model {
         transaction.state = TxnState::Committed;
     }
 
-    /// Records that a `read_committed` read or a marker showed the record as aborted. Panics if that contradicts the
+    /// Marks the record as aborted, as shown by a `read_committed` read or a marker. Panics if that contradicts the
     /// model.
     pub(super) fn observe_aborted(&mut self, partition_id: PartitionId, serial: u64, now: MonotonicTime) {
         let may_be_lost = self.was_exposed_to_power_loss(partition_id, serial);

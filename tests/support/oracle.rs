@@ -16,9 +16,9 @@ pub struct Oracle {
     /// Every attempted append, by base offset. An offset has several entries if it was reused after a truncation or
     /// crash.
     pub attempted: BTreeMap<u64, Vec<Values>>,
-    /// Records that were acknowledged as durable.
+    /// The records that were acknowledged as durable.
     pub acknowledged: BTreeMap<u64, Vec<u8>>,
-    /// Records that a reader fetched below the high watermark.
+    /// The records that a reader fetched below the high watermark.
     pub observed: BTreeMap<u64, Vec<u8>>,
     /// The highest log start offset ever requested.
     pub max_log_start: u64,

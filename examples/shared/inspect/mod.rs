@@ -41,7 +41,7 @@ pub(crate) enum Event<'a> {
     Corrupt { bytes: Range<u64>, reason: String },
     /// Zero-filled preallocation at the end of the file.
     Preallocated { bytes: Range<u64> },
-    /// The entries of those segment indexes that could be parsed.
+    /// The entries of the segment's indexes. An index that is missing or corrupt has none.
     Indexes { offsets: Vec<IndexEntry>, times: Vec<TimeIndexEntry>, aborted: Vec<AbortedTransaction> },
 }
 

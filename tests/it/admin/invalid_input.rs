@@ -378,7 +378,7 @@ fn log_owned_partition_rejects_close_and_set_config() {
     assert!(matches!(error, Error::PolicyViolation(_)), "{error}");
     let error = assert_rejected(&storage, &log, |_| partition.set_config(PartitionConfig::new()));
     assert!(matches!(error, Error::PolicyViolation(_)), "{error}");
-    append(&partition, "it goes on");
+    append(&partition, "still open");
 }
 
 #[test]
@@ -407,7 +407,7 @@ fn rejects_unrelated_subdirectory() {
             std::fs::remove_dir_all(&foreign).unwrap();
         }
         std::fs::create_dir_all(path.join("lost+found")).unwrap();
-        std::fs::write(path.join("notes.txt"), "files do not matter").unwrap();
+        std::fs::write(path.join("notes.txt"), "unrelated files are ignored").unwrap();
         Log::open(&path).unwrap().close().unwrap();
     }
 }

@@ -85,10 +85,10 @@ fn log_works_without_background_threads() {
     log.tick();
     let mut reader = log.reader().topics(["orders"]).open().unwrap();
     let mut batch = BatchBuilder::new();
-    batch.push(&Record::new("nobody waits")).unwrap();
+    batch.push(&Record::new("not awaited")).unwrap();
     drop(log.partition("orders", 1).unwrap().append(&mut batch).unwrap());
     let records = reader.poll(Duration::from_secs(10)).unwrap();
-    assert_eq!(records.records().next().unwrap().value_str(), Some("nobody waits"));
+    assert_eq!(records.records().next().unwrap().value_str(), Some("not awaited"));
     log.close().unwrap();
     let _ = Arc::new(storage);
 }

@@ -38,7 +38,7 @@ fn fill(partition: &Partition) {
         put(partition, &[(Some(&format!("k{n}")), Some("last"), 1)]);
     }
     partition.roll().unwrap();
-    put(partition, &[(Some("k0"), Some("in the active one"), 1)]);
+    put(partition, &[(Some("k0"), Some("in active segment"), 1)]);
 }
 
 fn initial_config(durability: Durability) -> PartitionConfig {
@@ -176,7 +176,7 @@ fn segment_split_is_atomic() {
         put_from_producer(&partition, 9, 1, true, &[(Some("k0"), Some("aborted"), 1)]);
         append_marker(&partition, 9, TransactionResult::Aborted, 1);
         partition.roll().unwrap();
-        put(&partition, &[(Some("z"), Some("in the active one"), 1)]);
+        put(&partition, &[(Some("z"), Some("in active segment"), 1)]);
         partition.set_config(config().segment_bytes(500)).unwrap();
         // A leftover from an earlier attempt.
         storage.set_contents(format!("{PATH}/00000000000000000000.timeindex.cleaned"), b"").unwrap();

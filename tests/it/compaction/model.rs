@@ -400,7 +400,7 @@ impl Model {
         let mut by_snapshots = open.iter().map(|base| stable_by(Some(*base)).min(by_batches));
         let stable = self.partition.last_stable_offset().0;
         let is_expected = stable == by_batches || by_snapshots.any(|candidate| candidate == stable);
-        assert!(is_expected, "last stable: {stable}, {by_batches}, {open:?}");
+        assert!(is_expected, "last stable offset is {stable}, expected {by_batches}; undecided batches: {open:?}");
         let committed: Vec<u64> =
             read(&self.partition, IsolationLevel::ReadCommitted).iter().map(|record| record.0).collect();
         let expected: Vec<u64> = actual
@@ -419,7 +419,11 @@ fn read_all(partition: &Partition) -> Vec<FetchedRecord> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { failure_persistence: None, max_shrink_iters: 3_000, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig {
+        failure_persistence: None,
+        max_shrink_iters: 3_000,
+        ..ProptestConfig::default()
+    })]
 
     #[test]
     fn compacted_partition_matches_model(steps in prop::collection::vec(step(), 1..120)) {

@@ -141,9 +141,8 @@ fn failed_partition_is_reported_as_uncleanable() {
     run();
     let uncleanable = log.describe_topic("a").unwrap().uncleanable;
     assert_eq!(uncleanable.keys().copied().collect::<Vec<_>>(), [1]);
-    assert!(
-        matches!(&uncleanable[&1], Error::Corrupt { path: corrupt_path, .. } if corrupt_path.ends_with("a-1/00000000000000000000.log"))
-    );
+    assert!(matches!(&uncleanable[&1], Error::Corrupt { path: corrupt_path, .. }
+            if corrupt_path.ends_with("a-1/00000000000000000000.log")));
     assert_eq!(
         [record_count(&partitions[0]), record_count(&partitions[2])],
         [5, 5],
@@ -197,7 +196,7 @@ fn unknown_cleaner_checkpoint_version_is_ignored() {
     let storage = fixture.storage.shared();
     drop(storage.remove(path));
     let file = storage.create(path, 0).unwrap();
-    file.write(0, &[std::io::IoSlice::new(b"1\n1\na 0 30 what is new\n")]).unwrap();
+    file.write(0, &[std::io::IoSlice::new(b"1\n1\na 0 30 extra field\n")]).unwrap();
     let log = fixture.builder().open().unwrap();
     log.compact("a", 0).unwrap();
     assert_eq!(record_count(&log.partition("a", 0).unwrap()), 5);

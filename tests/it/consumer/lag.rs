@@ -67,7 +67,11 @@ fn stopped_group_reports_lag_and_keeps_held_records() {
         Offset(4),
         "records read by billing should be deleted"
     );
-    assert_eq!(log.lag("billing").unwrap().total.time_to_deletion, None, "an idle log never fills the hold");
+    assert_eq!(
+        log.lag("billing").unwrap().total.time_to_deletion,
+        None,
+        "without new records, the size limit of the retention hold is never reached"
+    );
     let loss_alerts: Vec<_> =
         alerts.try_iter().filter(|alert| !matches!(alert, LagAlert::NearRetentionLimit { .. })).collect();
     assert_eq!(loss_alerts, [], "audit had already read the deleted records");

@@ -395,7 +395,7 @@ fn conflicting_path_is_reported_before_metadata_changes() {
     let path = temp_dir.path().join("data");
     create_log(&path);
     let log = Log::open(&path).unwrap();
-    std::fs::write(path.join("files-1"), "in the way").unwrap();
+    std::fs::write(path.join("files-1"), "not a directory").unwrap();
     std::fs::create_dir(path.join("orders-3")).unwrap();
     std::fs::copy(path.join("bills-0/partition.metadata"), path.join("orders-3/partition.metadata")).unwrap();
     let is_conflict = |error: &Error, name: &str| match error {

@@ -58,9 +58,9 @@ fn failed_rename_after_deletion_is_retried() {
             let (storage, mut partition) = setup(retention.clone());
             let before = segment_file_count(&storage);
             fail_renames(&storage);
-            assert!(deletion(&partition) > 0, "removal {index}");
+            assert!(deletion(&partition) > 0, "deletion {index}");
             let (start, segments) = (partition.log_start_offset(), partition.stats().segments);
-            assert!(start > Offset(0) && segments < before, "removal {index}");
+            assert!(start > Offset(0) && segments < before, "deletion {index}");
             storage.clear_faults();
             if reopened {
                 partition.close().unwrap();
@@ -71,7 +71,7 @@ fn failed_rename_after_deletion_is_retried() {
             assert_eq!(
                 (segment_file_count(&storage), partition.log_start_offset()),
                 (segments, start),
-                "removal {index}, {reopened}"
+                "deletion {index}, reopened: {reopened}"
             );
         }
     }

@@ -71,7 +71,7 @@ fn rejected_append_has_no_effect() {
             assert_eq!(*position, expected_position);
         }
         assert_eq!((partition.log_start_offset(), partition.log_end_offset()), (Offset(10), Offset(10)), "{error}");
-        let longer = [&bytes[..], &leader_batch(11, "behind", 9)].concat();
+        let longer = [&bytes[..], &leader_batch(11, "suffix", 9)].concat();
         append_as_follower(&partition, &longer).unwrap_err();
         assert_eq!((partition.log_start_offset(), partition.log_end_offset()), (Offset(10), Offset(10)), "{error}");
     }

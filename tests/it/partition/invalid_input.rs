@@ -99,7 +99,11 @@ fn rejects_out_of_range_offsets() {
     for invalid in [0, 1, 6, u64::MAX] {
         let error = partition.read(Offset(invalid), ReadOptions::new()).unwrap_err();
         assert!(
-            matches!(error, Error::OffsetOutOfRange { requested, log_start_offset: Offset(2), log_end_offset: Offset(5), .. } if requested.0 == invalid),
+            matches!(
+                error,
+                Error::OffsetOutOfRange { requested, log_start_offset: Offset(2), log_end_offset: Offset(5), .. }
+                    if requested.0 == invalid
+            ),
             "{error}"
         );
         assert_eq!(error.kind(), ErrorKind::NonRetriable);

@@ -164,7 +164,8 @@ proptest! {
                 prop_assert_eq!(epochs.epoch_for_offset(Offset(probe)), model.epoch_at(probe).map(LeaderEpoch));
             }
             for requested in 0..10 {
-                let expected = model.end_offset_for(requested, 50).map(|(epoch, end)| (LeaderEpoch(epoch), Offset(end)));
+                let expected =
+                    model.end_offset_for(requested, 50).map(|(epoch, end)| (LeaderEpoch(epoch), Offset(end)));
                 prop_assert_eq!(epochs.end_offset_for(LeaderEpoch(requested), Offset(50)), expected);
             }
         }

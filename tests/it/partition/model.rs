@@ -339,7 +339,11 @@ fn records_of(batch: &ModelBatch) -> impl Iterator<Item = (u64, i64, Vec<u8>)> +
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { failure_persistence: None, max_shrink_iters: 2_000, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig {
+        failure_persistence: None,
+        max_shrink_iters: 2_000,
+        ..ProptestConfig::default()
+    })]
 
     #[test]
     fn partition_matches_model_with_sync_durability(steps in prop::collection::vec(step(), 1..80)) {

@@ -80,7 +80,7 @@ fn sync_completes_despite_repeated_truncations() {
                 let recovered = Partition::builder("data/wal-0").storage(storage.shared()).open().unwrap();
                 assert!(
                     recovered.log_end_offset() >= synced,
-                    "{durability:?}: {name}: {} of {synced}",
+                    "{durability:?}: {name}: log end offset {} is below synced offset {synced}",
                     recovered.log_end_offset()
                 );
             }

@@ -168,7 +168,12 @@ fn clean_open_reads_one_snapshot() {
         .map(ToString::to_string)
         .filter(|text| text.contains("read"))
         .count();
-    assert_eq!(sealed_segment_reads, 0, "{} operations on logs", count_operations(".log"));
+    assert_eq!(
+        sealed_segment_reads,
+        0,
+        "a sealed segment was read ({} operations on .log files)",
+        count_operations(".log")
+    );
     assert_producer_state(&partition, "opened");
 }
 

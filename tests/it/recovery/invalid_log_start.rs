@@ -71,7 +71,7 @@ fn corrupt_log_start_offset_quarantines_segments() {
             let logs = quarantined_files(&storage).iter().filter(|name| name.contains(".log.kept")).count();
             assert_eq!(logs, segments + usize::try_from(round).unwrap() - 1);
         }
-        // Follow the documented restore procedure: rename the files back and remove the checkpoint.
+        // Restore as `RecoveryReport::quarantined` describes: keep only those files, without the `.kept` suffix.
         let names = quarantined_files(&storage).into_iter().filter(|name| !name.contains("000900"));
         let names: Vec<_> = names.collect();
         let restored = MemoryStorage::new(2);

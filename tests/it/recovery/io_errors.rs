@@ -187,7 +187,7 @@ fn failed_sync_poisons_until_reopen() {
     let partition = open(&storage, Durability::Sync).unwrap();
     append(&partition, "safe").unwrap();
     fail_syncs(&storage);
-    let error = append(&partition, "lost or not").unwrap_err();
+    let error = append(&partition, "may be lost").unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Poisoned, "{error}");
     storage.clear_faults();
     for result in [append(&partition, "more").map(drop), partition.sync(), partition.roll()] {
@@ -234,7 +234,7 @@ fn failed_sync_wakes_every_waiter() {
         for _ in 0..THREADS {
             scope.spawn(|| {
                 barrier.wait();
-                let error = append(&partition, "lost or not").unwrap_err();
+                let error = append(&partition, "may be lost").unwrap_err();
                 assert!(matches!(error, Error::Poisoned { .. }), "{error}");
             });
         }
@@ -262,7 +262,7 @@ fn poisoned_partition_writes_no_clean_shutdown_file() {
     let storage = MemoryStorage::new(1);
     let partition = open(&storage, Durability::Sync).unwrap();
     fail_syncs(&storage);
-    append(&partition, "lost or not").unwrap_err();
+    append(&partition, "may be lost").unwrap_err();
     storage.clear_faults();
     assert!(matches!(partition.close(), Err(Error::Poisoned { .. })));
     let partition = open(&storage, Durability::Sync).unwrap();

@@ -84,7 +84,7 @@ fn unsynced_writes_survive_independently() {
         write(&file, position, b"w");
     }
     let recovered = crash_outcomes(&storage, |recovered| recovered.contents("/log").unwrap().to_vec());
-    assert_eq!(recovered.len(), 16, "every subset of four writes");
+    assert_eq!(recovered.len(), 16, "each subset of the four writes should survive with some seed");
 }
 
 #[test]
@@ -462,9 +462,14 @@ proptest! {
             longest = longest.max(file.len().unwrap());
         }
         let recovered = storage.crash(seed).contents("/log").unwrap();
-        prop_assert!((shortest..=longest).contains(&(recovered.len() as u64)), "{} of {shortest} to {longest}", recovered.len());
+        prop_assert!(
+            (shortest..=longest).contains(&(recovered.len() as u64)),
+            "length {} is outside {shortest}..={longest}",
+            recovered.len()
+        );
         for (position, byte) in recovered.iter().enumerate() {
-            let written = unsynced.iter().any(|(from, count, b)| b == byte && (*from..from + count).contains(&position));
+            let written =
+                unsynced.iter().any(|(from, count, b)| b == byte && (*from..from + count).contains(&position));
             let grown = *byte == 0 && (position as u64) >= shortest;
             prop_assert!(written || grown || durable.get(position) == Some(byte), "byte {position} is {byte}");
         }

@@ -244,7 +244,11 @@ fn handles_follow_renames() {
     first.rename(Path::new("/b")).unwrap();
     second.rename(Path::new("/c")).unwrap();
     assert_eq!(storage.paths(), [PathBuf::from("/c")]);
-    assert_eq!(error_kind(first.rename(Path::new("/d/c"))), Some(ErrorKind::InvalidInput), "another directory");
+    assert_eq!(
+        error_kind(first.rename(Path::new("/d/c"))),
+        Some(ErrorKind::InvalidInput),
+        "a handle cannot move its file to another directory"
+    );
     assert_eq!(error_kind(storage.rename(Path::new("/c"), Path::new("/d"))), Some(ErrorKind::ResourceBusy));
     drop((first, second));
     storage.set_contents("/d", b"replaced").unwrap();

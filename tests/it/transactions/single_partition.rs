@@ -110,7 +110,8 @@ fn transaction_v1_state_transitions() {
     let fenced = append_data(&partition, 0, 2, 2, true);
     let (epoch, current) = (ProducerEpoch(0), ProducerEpoch(1));
     assert!(
-        matches!(fenced, Err(Error::ProducerFenced { producer_id: PRODUCER_ID, epoch: e, current: c }) if (e, c) == (epoch, current)),
+        matches!(fenced, Err(Error::ProducerFenced { producer_id: PRODUCER_ID, epoch: e, current: c })
+            if (e, c) == (epoch, current)),
         "{fenced:?}"
     );
     let restart = append_data(&partition, 1, 2, 2, true);
