@@ -29,8 +29,8 @@ use crate::types::{Timestamp, TopicPartition};
 /// during its polls and notifies its [`RebalanceListener`]. Partitions that stay assigned are unaffected.
 ///
 /// The log's background threads send the heartbeats, but the consumer must still poll at least once per
-/// [`max_poll_interval`](crate::consumer::ConsumerBuilder::max_poll_interval). Otherwise it is removed from the group and rejoins
-/// on its next poll.
+/// [`max_poll_interval`](crate::consumer::ConsumerBuilder::max_poll_interval). Otherwise it is removed from the group
+/// and rejoins on its next poll.
 ///
 /// Each poll returns records from one partition and advances the position past them. Partitions are polled in
 /// round-robin order, including those that return errors. [`Consumer::commit`] saves the positions, and the next owner
@@ -107,9 +107,9 @@ use crate::types::{Timestamp, TopicPartition};
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 ///
-/// [`auto_commit`](crate::consumer::ConsumerBuilder::auto_commit) is at-least-once if all records are processed before the next
-/// poll. It gives neither guarantee if records are passed to other threads, because an offset may then be committed
-/// before its record is processed.
+/// [`auto_commit`](crate::consumer::ConsumerBuilder::auto_commit) is at-least-once if all records are processed before
+/// the next poll. It gives neither guarantee if records are passed to other threads, because an offset may then be
+/// committed before its record is processed.
 ///
 /// **Exactly-once** processing is possible when the output goes to the same log. Commit the offsets in the transaction
 /// that writes the output, so that both take effect atomically:
@@ -145,8 +145,8 @@ use crate::types::{Timestamp, TopicPartition};
 /// ```
 ///
 /// A transaction may span several polls. If a later poll revokes a partition that an earlier one read,
-/// [`Transaction::send_offsets`](crate::producer::Transaction::send_offsets) returns [`Error::RevokedBeforeCommit`]. Abort the
-/// transaction and call [`Consumer::seek_to_committed`].
+/// [`Transaction::send_offsets`](crate::producer::Transaction::send_offsets) returns [`Error::RevokedBeforeCommit`].
+/// Abort the transaction and call [`Consumer::seek_to_committed`].
 ///
 /// If the output goes to an external system, store the position there together with the output, and seek to it when the
 /// partition is assigned.
@@ -180,8 +180,8 @@ impl Consumer {
     /// [`Reader::poll`](crate::Reader::poll).
     ///
     /// Every poll applies assignment changes (see [`RebalanceListener`]) and then runs any scheduled
-    /// [`auto_commit`](crate::consumer::ConsumerBuilder::auto_commit), including while it waits. It never returns records from a
-    /// partition that another member may own.
+    /// [`auto_commit`](crate::consumer::ConsumerBuilder::auto_commit), including while it waits. It never returns
+    /// records from a partition that another member may own.
     ///
     /// # Errors
     ///
@@ -378,7 +378,8 @@ impl Consumer {
     /// The transaction commits them atomically with its records. It rejects them if:
     ///
     /// - The consumer has left the group or was replaced.
-    /// - [`auto_commit`](crate::consumer::ConsumerBuilder::auto_commit) is enabled, because that commits outside the transaction.
+    /// - [`auto_commit`](crate::consumer::ConsumerBuilder::auto_commit) is enabled, because that commits outside the
+    ///   transaction.
     /// - A partition was revoked or lost before its consumed offsets were committed
     ///   ([`Error::RevokedBeforeCommit`]). Its new owner reads those records again,
     ///   so the transaction must abort. Any poll can revoke partitions, so this affects transactions that span several
@@ -416,8 +417,7 @@ impl Consumer {
     ///
     /// # Errors
     ///
-    /// - [`Error::UnknownTopic`] or
-    ///   [`Error::UnknownPartition`] if the partition does not exist.
+    /// - [`Error::UnknownTopic`] or [`Error::UnknownPartition`] if the partition does not exist.
     /// - [`Error::NotAssigned`] if it is not currently assigned to this consumer.
     /// - [`Error::OffsetOutOfRange`] if the offset is 2^63 or greater.
     /// - [`Error::Closed`] if the log is closed.
@@ -459,8 +459,8 @@ impl Consumer {
         self.core.fetcher.seek_to(partitions.into(), StartOffset::Time(timestamp))
     }
 
-    /// Seeks to the group's committed offsets, or to the [`start_offset`](crate::consumer::ConsumerBuilder::start_offset) for
-    /// partitions that have none.
+    /// Seeks to the group's committed offsets, or to the
+    /// [`start_offset`](crate::consumer::ConsumerBuilder::start_offset) for partitions that have none.
     ///
     /// Use this to read records again after aborting a transaction. A partition with a pending transactional offset
     /// commit is not read until that transaction ends.

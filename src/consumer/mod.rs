@@ -1,7 +1,7 @@
 //! Clients that read from many partitions through one handle.
 //!
 //! A [`Reader`] keeps its positions in memory. A [`Consumer`] adds group membership (`rebalance`) and committed offsets
-//! (`commit_manager`, `position_initializer`, `transaction_offsets`). Both read through `fetcher` and block in
+//! (`commit_manager`, `position_initializer`, `txn_offset_tracker`). Both read through `fetcher` and block in
 //! `poll_waiter`.
 //!
 //! Invariants:
@@ -14,7 +14,7 @@
 //!   yet.
 //!
 //! `poll` takes `&mut self`, so only one thread uses a client at a time. Appends from other threads wake it. The node's
-//! background thread sends a consumer's heartbeats, which report the partitions it owned at its last poll.
+//! timer thread sends a consumer's heartbeats, which report the partitions it owned at its last poll.
 
 mod builder;
 mod commit_manager;

@@ -10,8 +10,8 @@ use crate::types::{IsolationLevel, LeaderEpoch, Offset, Timestamp};
 /// A fetch position: the next offset to read from a partition.
 ///
 /// A position does not identify its topic. If the topic is deleted and recreated, seeking to a saved position may skip
-/// records of the new topic. To detect this, store [`TopicDescription::id`](crate::admin::TopicDescription::id) with the
-/// position and start over if it changes.
+/// records of the new topic. To detect this, store [`TopicDescription::id`](crate::admin::TopicDescription::id) with
+/// the position and start over if it changes.
 ///
 /// ```
 /// use taffrail::consumer::Position;

@@ -19,10 +19,11 @@ use crate::error::Result;
 use crate::group::{AssignmentChanges, PartitionSet};
 use crate::types::TopicPartition;
 
-/// Callbacks for changes to a [`Consumer`](crate::Consumer)'s assignment. Equivalent to Kafka's `ConsumerRebalanceListener`.
+/// Callbacks for changes to a [`Consumer`](crate::Consumer)'s assignment. Equivalent to Kafka's
+/// `ConsumerRebalanceListener`.
 ///
-/// The callbacks run during a poll or [`Consumer::close`](crate::Consumer::close). An error does not stop the rebalance: the change is applied,
-/// and the call then returns the error.
+/// The callbacks run during a poll or [`Consumer::close`](crate::Consumer::close). An error does not stop the
+/// rebalance: the change is applied, and the call then returns the error.
 ///
 /// ```
 /// use std::time::Duration;
@@ -125,7 +126,8 @@ impl RebalanceContext<'_> {
     ///
     /// # Errors
     ///
-    /// Returns the same errors as [`Consumer::commit`](crate::Consumer::commit). Always fails in [`RebalanceListener::on_partitions_lost`].
+    /// Returns the same errors as [`Consumer::commit`](crate::Consumer::commit). Always fails in
+    /// [`RebalanceListener::on_partitions_lost`].
     pub fn commit(&mut self) -> Result<()> {
         self.check_not_lost()?;
         self.core.commit()

@@ -10,7 +10,7 @@ use super::subscription_state::{SubscriptionState, TopicPartitionState};
 use crate::group::TxnOffsetsStatus;
 use crate::types::TopicPartition;
 
-/// Tracks the consumed offsets that a transaction commits, and those that it no longer can.
+/// Tracks a transaction's offset commit, and detects partitions that are revoked before their offsets are committed.
 #[derive(Default)]
 pub(super) struct TxnOffsetTracker {
     /// The offsets most recently returned by `Consumer::transaction_offsets`.

@@ -95,8 +95,8 @@ pub enum LagAlert {
         /// The shares of all partitions of the topic, indexed by partition.
         shares: Vec<f64>,
     },
-    /// Unread records held by [`Retention::hold_for_groups`](crate::config::Retention::hold_for_groups) were deleted because
-    /// the hold exceeded its byte limit.
+    /// Unread records held by [`Retention::hold_for_groups`](crate::config::Retention::hold_for_groups) were deleted
+    /// because the hold exceeded its byte limit.
     ///
     /// Raised on every check that finds new deletions.
     #[non_exhaustive]

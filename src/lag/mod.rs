@@ -97,9 +97,9 @@ pub struct PartitionLag {
     /// - By age: the segment's largest indexed timestamp plus `retention.ms`, minus the current time.
     /// - By size: `retention.bytes` minus the size of all later segments, divided by the produce rate.
     ///
-    /// If [`Retention::hold_for_groups`](crate::config::Retention::hold_for_groups) covers the record, the time until the hold
-    /// is full is used when it is longer. The record may survive longer than estimated, because earlier segments with
-    /// newer timestamps and [`Partition::pin`](crate::Partition::pin) are ignored.
+    /// If [`Retention::hold_for_groups`](crate::config::Retention::hold_for_groups) covers the record, the time until
+    /// the hold is full is used when it is longer. The record may survive longer than estimated, because earlier
+    /// segments with newer timestamps and [`Partition::pin`](crate::Partition::pin) are ignored.
     ///
     /// `None` if nothing is unread, retention is unlimited, or the estimate depends on a produce rate that is zero or
     /// unknown.

@@ -1,6 +1,6 @@
 //! Checks consumer lag periodically and alerts the application before unread records are deleted.
 //!
-//! Checks run on the node's scheduler thread or in `Log::tick`. They never overlap or nest. The callback runs at the
+//! Checks run on the scheduler's timer thread or in `Log::tick`. They never overlap or nest. The callback runs at the
 //! end of a check, with no lock held except its own.
 
 use std::fmt;

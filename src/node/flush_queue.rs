@@ -33,7 +33,7 @@ impl FlushQueue {
                 let mut pending = self.pending.lock();
                 while let Ok(message) = self.receiver.try_recv() {
                     let FlushMessage::Partition(flusher) = message else {
-                        // The node is closing, and waits for the flush thread that this message was meant for.
+                        // Put the stop message back. Shutdown blocks until every flush thread has received one.
                         self.stop_one_thread();
                         return;
                     };

@@ -26,14 +26,18 @@
 //! # Lock order
 //!
 //! 1. The node's close lock.
-//! 2. The available ids of the [`ProducerIdManager`].
-//! 3. The admin lock of the [`ControllerClient`].
-//! 4. The [`QuorumController`], the log cleaner, the flush queue, the metrics, or one transaction context.
-//! 5. One group context.
-//! 6. A partition's locks.
+//! 2. A producer's send lock, under which it may allocate a producer id or call the transaction coordinator.
+//! 3. The available ids of the [`ProducerIdManager`].
+//! 4. The admin lock of the [`ControllerClient`].
+//! 5. The [`QuorumController`], the log cleaner, the flush queue, the metrics, or one transaction context.
+//! 6. One group context.
+//! 7. A partition's locks.
 //!
 //! The remaining locks are held only briefly, and never while acquiring one of these. The only exception to the order
 //! is at startup, before other threads exist: the transaction coordinator skips producer ids with a context locked.
+//!
+//! The timer thread appends producers' batches, so it can block on the admin lock. A thread that holds the admin lock
+//! must therefore never wait for the timer thread.
 
 mod admin;
 mod completion;

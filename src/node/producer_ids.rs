@@ -42,8 +42,8 @@ impl ProducerIdManager {
         Self { env, topics, controller, available: Mutex::default() }
     }
 
-    /// Returns an id that this log has never assigned. Waits for a metadata log sync once per
-    /// [`PRODUCER_ID_BLOCK_SIZE`] calls.
+    /// Returns an id that this log has never assigned. Once per [`PRODUCER_ID_BLOCK_SIZE`] calls, acquires the admin
+    /// lock and waits for a metadata log sync.
     pub(crate) fn allocate(&self) -> Result<ProducerId> {
         self.env.check_open()?;
         let mut available = self.available.lock();

@@ -110,7 +110,7 @@ impl Scheduler {
         if self.background_threads { self.start_threads(tasks).inspect_err(|_| self.stop_threads()) } else { Ok(()) }
     }
 
-    /// Closes the coordinators and the client tasks, then stops the threads.
+    /// Closes the coordinators and the client tasks, then stops the threads. The caller must not hold the admin lock.
     pub(super) fn close(&self) {
         self.coordinators().for_each(|coordinator| coordinator.close());
         self.live_client_tasks().iter().for_each(|task| task.close());

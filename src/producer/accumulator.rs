@@ -1,6 +1,6 @@
 //! Flushes a producer's open batches across partitions: on linger expiry, to reclaim memory, and on close.
 //!
-//! The accumulator is a [`ScheduledTask`]. The node runs it to append batches whose linger time has expired.
+//! The accumulator is a [`ScheduledTask`]. The scheduler runs it to append batches whose linger time has expired.
 
 use std::sync::Arc;
 

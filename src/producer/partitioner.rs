@@ -165,8 +165,9 @@ impl Partitioner for KeySpreadPartitioner {
 /// Kafka's result is signed, and equals `murmur2(bytes).cast_signed()`.
 ///
 /// ```
-/// let partition = |key: &str, partitions: u32| (taffrail::producer::murmur2(key.as_bytes()) & 0x7fff_ffff) % partitions;
-/// assert_eq!(taffrail::producer::murmur2(b"foobar").cast_signed(), -790_332_482);
+/// use taffrail::producer::murmur2;
+/// let partition = |key: &str, partitions: u32| (murmur2(key.as_bytes()) & 0x7fff_ffff) % partitions;
+/// assert_eq!(murmur2(b"foobar").cast_signed(), -790_332_482);
 /// assert_eq!(partition("abc", 10), 7);
 /// ```
 #[must_use]
