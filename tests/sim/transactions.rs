@@ -272,20 +272,13 @@ impl World {
                     Error::TransactionAbortable { cause } => (**cause).clone(),
                     other => other.clone(),
                 };
-                self.check_txn_send_error(actor_index, instance_index, name, partition, &cause);
+                self.check_txn_send_error(actor_index, instance_index, &cause);
             }
         }
         self.model.sent.push(sent);
     }
 
-    pub(super) fn check_txn_send_error(
-        &mut self,
-        actor_index: usize,
-        instance_index: usize,
-        name: &str,
-        partition: Option<u32>,
-        error: &Error,
-    ) {
+    pub(super) fn check_txn_send_error(&mut self, actor_index: usize, instance_index: usize, error: &Error) {
         let fenced = self.txn_producers[actor_index].instances[instance_index].fenced;
         match error {
             Error::ProducerFenced { .. } | Error::InvalidProducerIdMapping { .. } => {
@@ -312,10 +305,7 @@ impl World {
             | Error::RecordTooLarge { .. } => {}
             Error::InvalidTransactionState(_) | Error::LogChanged { .. }
                 if self.errors_allowed || self.partition_reopened => {}
-            error => {
-                let _ = (name, partition);
-                self.assert_error_allowed(error, "transactional send failed");
-            }
+            error => self.assert_error_allowed(error, "transactional send failed"),
         }
     }
 

@@ -52,7 +52,7 @@ impl World {
             | Error::FencedInstanceId { .. }
             | Error::RevokedBeforeCommit { .. } => self.trace.count("rejected commits"),
             Error::TransactionAborted if fenced != Fenced::No => {}
-            cause => self.check_txn_send_error(actor_index, instance_index, "__consumer_offsets", None, cause),
+            cause => self.check_txn_send_error(actor_index, instance_index, cause),
         }
     }
 }

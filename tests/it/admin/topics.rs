@@ -1,6 +1,5 @@
 //! Basic tests for `Log`: opening, closing, topic administration, producing and reading.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use taffrail::config::Retention;
@@ -90,7 +89,6 @@ fn log_works_without_background_threads() {
     let records = reader.poll(Duration::from_secs(10)).unwrap();
     assert_eq!(records.records().next().unwrap().value_str(), Some("not awaited"));
     log.close().unwrap();
-    let _ = Arc::new(storage);
 }
 
 #[test]

@@ -3,45 +3,18 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use taffrail::clock::ManualClock;
 use taffrail::config::{Durability, HighWatermarkMode};
 use taffrail::partition::TruncateMode;
 use taffrail::record::{EndTxnMarker, TransactionResult, marker_batch, set_base_offset, set_leader_epoch};
 use taffrail::storage::{Fault, FileStorage, MemoryStorage, OperationKind};
 use taffrail::types::{IsolationLevel, LeaderEpoch, ProducerEpoch, ProducerId, Sequence};
-use taffrail::{BatchBuilder, Error, Offset, Partition, PartitionConfig, ReadOptions, Record, Result, Timestamp};
+use taffrail::{Error, Offset, Partition, PartitionConfig, ReadOptions, Result, Timestamp};
 
 use crate::support::oracle::read_content;
-
-const DIRECTORY: &str = "data/wal-0";
-
-fn config() -> PartitionConfig {
-    PartitionConfig::new().segment_bytes(1_500).index_interval_bytes(200)
-}
-
-fn open_with(storage: &MemoryStorage, config: PartitionConfig) -> Result<Partition> {
-    let clock = Arc::new(ManualClock::at(Timestamp(1_000_000)));
-    Partition::builder(DIRECTORY).config(config).storage(storage.shared()).clock(clock).open()
-}
+use crate::support::wal::{self, DIRECTORY, append, batch, config, far_future, leader_batch, try_open};
 
 fn open(storage: &MemoryStorage) -> Partition {
-    open_with(storage, config()).unwrap()
-}
-
-fn batch(records: u64, value: &str) -> BatchBuilder {
-    let mut batch = BatchBuilder::new();
-    for _ in 0..records {
-        batch.push(&Record::new(value).key("k").timestamp(Timestamp(1))).unwrap();
-    }
-    batch
-}
-
-fn append(partition: &Partition, records: u64, value: &str) -> Offset {
-    let mut batch = batch(records, value);
-    let appended = partition.append(&mut batch).unwrap();
-    let start = appended.offsets.start;
-    appended.wait().unwrap();
-    start
+    wal::open(storage, config())
 }
 
 fn append_transactional(partition: &Partition, producer: i64, records: u64, value: &str) {
@@ -64,15 +37,7 @@ fn append_marker(partition: &Partition, producer: i64, result: TransactionResult
     partition.append_as_follower(&bytes, partition.leader_epoch())?.wait()
 }
 
-/// Encodes a one-record batch as a leader would send it to a follower.
-fn leader_batch(base: u64, value: &str) -> Vec<u8> {
-    let mut batch = batch(1, value);
-    batch.base_offset(Offset(base));
-    batch.leader_epoch(LeaderEpoch(0));
-    batch.encode().unwrap().to_vec()
-}
-
-/// Returns every record up to the log end offset. Offsets may have gaps.
+/// Returns every record up to the log end offset. Unlike [`wal::read_all`], panics if a read stops before that offset.
 fn read_all(partition: &Partition) -> Vec<(u64, Vec<u8>)> {
     let options = ReadOptions::new()
         .isolation_level(IsolationLevel::ReadUncommitted)
@@ -109,7 +74,7 @@ fn committed_record_offsets(partition: &Partition) -> Vec<u64> {
 #[test]
 fn truncating_marker_reopens_transaction() {
     for durability in [Durability::Sync, Durability::Os] {
-        let partition = open_with(&MemoryStorage::new(1), config().durability(durability)).unwrap();
+        let partition = try_open(&MemoryStorage::new(1), DIRECTORY, config().durability(durability)).unwrap();
         append_transactional(&partition, 7, 3, "t");
         append(&partition, 2, "x");
         append_marker(&partition, 7, TransactionResult::Aborted).unwrap();
@@ -127,7 +92,7 @@ fn truncating_marker_reopens_transaction() {
 fn append_succeeds_after_failed_append_across_gap() {
     let config = || config().segment_bytes(200);
     let setup = |storage: &MemoryStorage| {
-        let partition = open_with(storage, config()).unwrap();
+        let partition = try_open(storage, DIRECTORY, config()).unwrap();
         for _ in 0..3 {
             append(&partition, 1, &"v".repeat(100));
         }
@@ -137,7 +102,7 @@ fn append_succeeds_after_failed_append_across_gap() {
         let storage = MemoryStorage::new(1);
         let partition = setup(&storage);
         storage.fail_at(storage.operation_count() + fault_point, Fault::NoSpace);
-        let failed = partition.append_as_follower(&leader_batch(20, "far"), LeaderEpoch(0)).is_err();
+        let failed = partition.append_as_follower(&leader_batch(20, "far", 0), LeaderEpoch(0)).is_err();
         storage.clear_faults();
         if !failed {
             continue;
@@ -152,7 +117,7 @@ fn append_succeeds_after_failed_append_across_gap() {
             partition.read(Offset(2), ReadOptions::new().up_to(taffrail::partition::ReadLimit::LogEnd)).unwrap();
         assert!(fetched.next_offset() <= partition.log_end_offset(), "operation {fault_point}");
         let offset = append(&partition, 1, "near");
-        let partition = open_with(&storage.kill(), config()).unwrap();
+        let partition = try_open(&storage.kill(), DIRECTORY, config()).unwrap();
         assert!(partition.recovery().corrupt_ranges.is_empty(), "operation {fault_point}: {:?}", partition.recovery());
         let options = ReadOptions::new().isolation_level(IsolationLevel::ReadUncommitted);
         let recovered = partition.read(offset, options).unwrap();
@@ -174,12 +139,7 @@ fn corrupt_transaction_indexes_are_rebuilt() {
         append_marker(&partition, producer, TransactionResult::Aborted).unwrap();
         append(&partition, 2, "x");
     }
-    partition
-        .maintain(taffrail::clock::ClockReading {
-            monotonic: taffrail::clock::MonotonicTime(u64::MAX / 2),
-            ..Default::default()
-        })
-        .unwrap();
+    partition.maintain(far_future()).unwrap();
     append(&partition, 1, "after");
     let expected = committed_record_offsets(&partition);
     let killed = storage.snapshot();
@@ -239,7 +199,7 @@ fn truncation_after_failed_deletion_is_consistent() {
 fn appends_do_not_modify_exported_segment() {
     let check = |partition: Partition, storage: Arc<dyn taffrail::storage::Storage>, copy: &std::path::Path| {
         for base in [0, 1, 1 << 33] {
-            let _ = partition.append_as_follower(&leader_batch(base, "old"), LeaderEpoch(0)).unwrap();
+            let _ = partition.append_as_follower(&leader_batch(base, "old", 0), LeaderEpoch(0)).unwrap();
         }
         partition.export(copy).unwrap();
         partition.truncate_to(Offset(15), TruncateMode::Force).unwrap();
@@ -265,7 +225,7 @@ fn appends_do_not_modify_exported_segment() {
 fn export_survives_power_loss() {
     for seed in 0..20 {
         let storage = MemoryStorage::new(seed);
-        let partition = open_with(&storage, config().durability(Durability::Os)).unwrap();
+        let partition = try_open(&storage, DIRECTORY, config().durability(Durability::Os)).unwrap();
         for _ in 0..12 {
             append(&partition, 5, &"v".repeat(50));
         }
@@ -279,7 +239,8 @@ fn export_survives_power_loss() {
 /// Otherwise an unforced truncation could remove records that readers have seen.
 #[test]
 fn reopen_preserves_manual_high_watermark() {
-    let partition = open_with(&MemoryStorage::new(1), config().high_watermark_mode(HighWatermarkMode::Manual)).unwrap();
+    let partition =
+        try_open(&MemoryStorage::new(1), DIRECTORY, config().high_watermark_mode(HighWatermarkMode::Manual)).unwrap();
     append(&partition, 10, "v");
     partition.advance_high_watermark(Offset(10)).unwrap();
     partition.reopen().unwrap();
@@ -296,14 +257,14 @@ fn lost_epoch_is_not_reused() {
     let os_config = || config().durability(Durability::Os);
     let lost = (0..64).find_map(|seed| {
         let storage = MemoryStorage::new(seed);
-        let partition = open_with(&storage, os_config()).unwrap();
+        let partition = try_open(&storage, DIRECTORY, os_config()).unwrap();
         append(&partition, 3, "v");
         partition.sync().unwrap();
         let storage = storage.kill();
-        let partition = open_with(&storage, os_config()).unwrap();
+        let partition = try_open(&storage, DIRECTORY, os_config()).unwrap();
         assert_eq!(partition.leader_epoch(), LeaderEpoch(1));
         append(&partition, 5, "w");
-        let partition = open_with(&storage.crash(seed), os_config()).unwrap();
+        let partition = try_open(&storage.crash(seed), DIRECTORY, os_config()).unwrap();
         Some(partition).filter(|partition| partition.log_end_offset() == Offset(3))
     });
     let partition = lost.unwrap();
@@ -316,20 +277,20 @@ fn lost_epoch_is_not_reused() {
 fn empty_epoch_survives_clean_shutdown() {
     let storage = MemoryStorage::new(1);
     let manual_commit_config = || config().high_watermark_mode(HighWatermarkMode::Manual);
-    let partition = open_with(&storage, manual_commit_config()).unwrap();
+    let partition = try_open(&storage, DIRECTORY, manual_commit_config()).unwrap();
     append(&partition, 2, "v");
     partition.begin_leader_epoch(LeaderEpoch(5)).unwrap();
     partition.close().unwrap();
-    assert_eq!(open_with(&storage, manual_commit_config()).unwrap().leader_epoch(), LeaderEpoch(5));
+    assert_eq!(try_open(&storage, DIRECTORY, manual_commit_config()).unwrap().leader_epoch(), LeaderEpoch(5));
 }
 
 /// Recovery would truncate any record beyond the maximum offset.
 #[test]
 fn append_rejects_offset_overflow() {
     let partition = open(&MemoryStorage::new(1));
-    let error = partition.append_as_follower(&leader_batch(Offset::MAX.0, "v"), LeaderEpoch(0)).unwrap_err();
+    let error = partition.append_as_follower(&leader_batch(Offset::MAX.0, "v", 0), LeaderEpoch(0)).unwrap_err();
     assert!(matches!(error, Error::InvalidRecord(_)), "{error}");
-    let _ = partition.append_as_follower(&leader_batch(Offset::MAX.0 - 1, "v"), LeaderEpoch(0)).unwrap();
+    let _ = partition.append_as_follower(&leader_batch(Offset::MAX.0 - 1, "v", 0), LeaderEpoch(0)).unwrap();
     let error = partition.append(&mut batch(1, "v")).unwrap_err();
     assert!(matches!(error, Error::InvalidRecord(_)), "{error}");
 }
@@ -412,7 +373,7 @@ fn truncation_after_gap_matches_recovery() {
     let storage = MemoryStorage::new(1);
     let partition = open(&storage);
     for base in [0, 5] {
-        let _ = partition.append_as_follower(&leader_batch(base, "v"), LeaderEpoch(0)).unwrap();
+        let _ = partition.append_as_follower(&leader_batch(base, "v", 0), LeaderEpoch(0)).unwrap();
     }
     let end = partition.truncate_to(Offset(5), TruncateMode::Force).unwrap();
     assert_eq!(end, Offset(1));
@@ -430,7 +391,7 @@ fn deletion_passes_empty_segment() {
     let partition = open(&MemoryStorage::new(1));
     let far = 1_u64 << 33;
     for base in [far, far + 1, far + 2] {
-        let _ = partition.append_as_follower(&leader_batch(base, &"v".repeat(1_000)), LeaderEpoch(0)).unwrap();
+        let _ = partition.append_as_follower(&leader_batch(base, &"v".repeat(1_000), 0), LeaderEpoch(0)).unwrap();
     }
     partition.sync().unwrap();
     partition.advance_log_start_offset(Offset(far + 2)).unwrap();
@@ -487,9 +448,9 @@ fn truncation_during_sync_keeps_acknowledged_records() {
 fn truncation_into_gap_below_log_start_survives_crash() {
     for durability in [Durability::Sync, Durability::Os] {
         let storage = MemoryStorage::new(1);
-        let partition = open_with(&storage, config().durability(durability)).unwrap();
+        let partition = try_open(&storage, DIRECTORY, config().durability(durability)).unwrap();
         append(&partition, 3, "v");
-        partition.append_as_follower(&leader_batch(20, "far"), LeaderEpoch(0)).unwrap().wait().unwrap();
+        partition.append_as_follower(&leader_batch(20, "far", 0), LeaderEpoch(0)).unwrap().wait().unwrap();
         partition.advance_log_start_offset(Offset(10)).unwrap();
         let end = partition.truncate_to(Offset(15), TruncateMode::Force).unwrap();
         assert_eq!(append(&partition, 1, "a"), end);
@@ -507,11 +468,11 @@ fn truncation_into_gap_below_log_start_survives_crash() {
 fn appends_after_failed_operation_are_durable() {
     type Operation = fn(&Partition) -> Result<()>;
     let append_after_gap: Operation =
-        |partition| partition.append_as_follower(&leader_batch(20, "far"), LeaderEpoch(0)).map(drop);
+        |partition| partition.append_as_follower(&leader_batch(20, "far", 0), LeaderEpoch(0)).map(drop);
     let append_after_large_gap: Operation =
-        |partition| partition.append_as_follower(&leader_batch(3 + (1 << 32), "far"), LeaderEpoch(0)).map(drop);
+        |partition| partition.append_as_follower(&leader_batch(3 + (1 << 32), "far", 0), LeaderEpoch(0)).map(drop);
     let later_epoch: Operation = |partition| {
-        let mut bytes = leader_batch(20, "far");
+        let mut bytes = leader_batch(20, "far", 0);
         set_leader_epoch(&mut bytes, LeaderEpoch(3));
         partition.append_as_follower(&bytes, LeaderEpoch(3)).map(drop)
     };
@@ -532,7 +493,7 @@ fn appends_after_failed_operation_are_durable() {
                         format!("operation {index}, {durability:?}, {fault:?} at {fault_point}, rolled {rolled}");
                     let storage = MemoryStorage::new(1);
                     let config = || config().segment_bytes(400).durability(durability);
-                    let partition = open_with(&storage, config()).unwrap();
+                    let partition = try_open(&storage, DIRECTORY, config()).unwrap();
                     append(&partition, 3, "v");
                     if rolled {
                         partition.roll().unwrap();
@@ -548,8 +509,8 @@ fn appends_after_failed_operation_are_durable() {
                     partition.sync().unwrap();
                     let (expected, end) = (read_all(&partition), partition.log_end_offset());
                     for storage in [storage.snapshot(), storage.crash(fault_point)] {
-                        let partition =
-                            open_with(&storage, config()).unwrap_or_else(|error| panic!("{context}: {error}"));
+                        let partition = try_open(&storage, DIRECTORY, config())
+                            .unwrap_or_else(|error| panic!("{context}: {error}"));
                         assert!(
                             partition.recovery().corrupt_ranges.is_empty(),
                             "{context}: {:?}",
@@ -572,16 +533,15 @@ fn appends_after_failed_operation_are_durable() {
 fn truncation_lowers_high_watermark_checkpoint() {
     let storage = MemoryStorage::new(1);
     let manual_commit_config = || config().high_watermark_mode(HighWatermarkMode::Manual);
-    let partition = open_with(&storage, manual_commit_config()).unwrap();
+    let partition = try_open(&storage, DIRECTORY, manual_commit_config()).unwrap();
     append(&partition, 1, "v");
     append(&partition, 3, "v");
     partition.advance_high_watermark(Offset(4)).unwrap();
-    let far_future =
-        taffrail::clock::ClockReading { monotonic: taffrail::clock::MonotonicTime(u64::MAX / 2), ..Default::default() };
+    let far_future = far_future();
     assert!(partition.maintain(far_future).unwrap().checkpointed);
     partition.truncate_to(Offset(1), TruncateMode::Force).unwrap();
     append(&partition, 4, "new");
-    let partition = open_with(&storage.kill(), manual_commit_config()).unwrap();
+    let partition = try_open(&storage.kill(), DIRECTORY, manual_commit_config()).unwrap();
     assert_eq!((partition.high_watermark(), partition.log_end_offset()), (Offset(1), Offset(5)));
 }
 
@@ -592,11 +552,11 @@ fn gap_flag_is_persisted_before_segment() {
         for fault_point in 0..20 {
             let storage = MemoryStorage::new(seed);
             let config = || config().segment_bytes(230);
-            let partition = open_with(&storage, config()).unwrap();
+            let partition = try_open(&storage, DIRECTORY, config()).unwrap();
             append(&partition, 3, "v");
             storage.crash_at(storage.operation_count() + fault_point);
-            let _ = partition.append_as_follower(&leader_batch(20, &"far".repeat(20)), LeaderEpoch(0));
-            let partition = open_with(&storage.crash(seed), config()).unwrap();
+            let _ = partition.append_as_follower(&leader_batch(20, &"far".repeat(20), 0), LeaderEpoch(0));
+            let partition = try_open(&storage.crash(seed), DIRECTORY, config()).unwrap();
             assert!(
                 partition.recovery().corrupt_ranges.is_empty(),
                 "operation {fault_point}: {:?}",
@@ -614,7 +574,7 @@ fn sync_after_failed_sync_is_durable_with_os_durability() {
     for seed in 0..16 {
         let storage = MemoryStorage::new(seed);
         let os_config = || config().durability(Durability::Os);
-        let partition = open_with(&storage, os_config()).unwrap();
+        let partition = try_open(&storage, DIRECTORY, os_config()).unwrap();
         append(&partition, 1, "a");
         partition.sync().unwrap();
         append(&partition, 1, "b");
@@ -624,7 +584,11 @@ fn sync_after_failed_sync_is_durable_with_os_durability() {
         partition.reopen().unwrap();
         append(&partition, 1, "c");
         partition.sync().unwrap();
-        assert_eq!(open_with(&storage.crash(seed), os_config()).unwrap().log_end_offset(), Offset(3), "seed {seed}");
+        assert_eq!(
+            try_open(&storage.crash(seed), DIRECTORY, os_config()).unwrap().log_end_offset(),
+            Offset(3),
+            "seed {seed}"
+        );
     }
 }
 

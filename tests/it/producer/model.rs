@@ -352,7 +352,6 @@ impl Model {
                 Expected::Duplicate { must_detect: false, .. } | Expected::OutOfOrder { .. },
                 Err(Error::OutOfOrderSequence { expected, .. }),
             ) => {
-                assert!(prediction != Expected::Duplicate { base: 0, must_detect: true });
                 if let Expected::OutOfOrder { expected: predicted_sequence } = prediction {
                     assert_eq!(expected.0, predicted_sequence, "{request:?}");
                 }

@@ -148,7 +148,7 @@ fn survives_power_loss_at_every_operation() {
             storage.crash_at(operation);
             let mut oracle = Oracle::default();
             let result = run_workload(&storage, Durability::Sync, &mut oracle);
-            assert!(result.is_err() || operation >= total, "operation {operation} did not crash");
+            assert!(result.is_err(), "operation {operation} did not crash");
             let survivor = storage.crash(seed);
             let context = format!("power loss at operation {operation} of {total} (seed {seed})");
             let content = check(&survivor.kill(), Durability::Sync, &oracle, &context);

@@ -357,7 +357,7 @@ fn rebuilt_transaction_index_survives_power_loss() {
         let storage = storage.kill();
         let partition = open(&storage);
         partition.advance_high_watermark(partition.log_end_offset()).unwrap();
-        drop(partition);
+        // The partition must still be open, because closing it would sync its files.
         let storage = storage.crash(seed);
         drop(storage.shared().remove(std::path::Path::new(&format!("{DIRECTORY}/aborted.taffrail"))));
         let partition = open(&storage);
