@@ -1,6 +1,7 @@
 //! Helpers shared by the test binaries.
 //!
 //! `TAFFRAIL_SEEDS=5000` runs every seeded test with that many seeds. `TAFFRAIL_SEED=17` runs a single seed.
+//! `PROPTEST_RNG_SEED` seeds the property tests. Its default is in `.cargo/config.toml`.
 #![allow(dead_code, unreachable_pub, reason = "each test binary uses only some of these helpers")]
 
 pub(crate) mod child;
@@ -14,6 +15,20 @@ pub(crate) mod trees;
 pub(crate) mod wal;
 
 use std::ops::Range;
+use std::time::{Duration, Instant};
+
+/// Turns a hang into a failure. No passing test comes close to this, even on a busy machine.
+pub(crate) const WATCHDOG: Duration = Duration::from_secs(60);
+
+/// Waits for another thread to make `condition` true, and panics after [`WATCHDOG`].
+#[track_caller]
+pub(crate) fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
+    let started = Instant::now();
+    while !condition() {
+        assert!(started.elapsed() < WATCHDOG, "timed out waiting until {description}");
+        std::thread::sleep(Duration::from_millis(1));
+    }
+}
 
 /// Returns the number in the environment variable `name`, or `default` if it is not set.
 ///

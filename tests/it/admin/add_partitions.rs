@@ -8,6 +8,8 @@ use std::time::{Duration, Instant};
 use taffrail::consumer::ConsumerRecords;
 use taffrail::{Error, Log, Reader, Record, TopicConfig};
 
+use crate::support::{WATCHDOG, wait_until};
+
 const THREADS: u64 = 4;
 const KEYS: u64 = 40;
 const INITIAL_PARTITIONS: u32 = 8;
@@ -28,7 +30,9 @@ fn collect_records(records: &ConsumerRecords, received: &mut Received) {
 fn produce(log: &Log, thread: u64, stop: &AtomicBool) -> BTreeMap<String, u64> {
     let producer = log.producer().batch_size(500).open().unwrap();
     let mut sent = BTreeMap::new();
+    let started = Instant::now();
     for iteration in 0.. {
+        assert!(started.elapsed() < WATCHDOG, "the producer was never stopped");
         let key = format!("{thread}-{}", iteration % KEYS);
         let sequence = sent.entry(key.clone()).or_insert(0_u64);
         let delivery = producer.send("orders", Record::new(&sequence.to_string()).key(&key)).unwrap();
@@ -51,12 +55,17 @@ fn read(mut reader: Reader, total: impl Fn() -> Option<u64>) -> Received {
         let records = reader.poll(Duration::from_millis(50)).unwrap();
         count += records.records().count() as u64;
         collect_records(&records, &mut received);
-        assert!(started.elapsed() < Duration::from_secs(60), "timed out after {count} of {:?} records", total());
+        assert!(started.elapsed() < WATCHDOG, "timed out after {count} of {:?} records", total());
     }
     let expected: Vec<_> = (0..FINAL_PARTITIONS).collect();
     let assigned: Vec<_> = reader.assignment().iter().map(|assigned| assigned.partition).collect();
     assert_eq!(assigned, expected, "the reader must discover the new partitions");
     received
+}
+
+fn wait_for_records(log: &Log, partitions: u32) {
+    let has_records = |index| log.partition("orders", index).unwrap().log_end_offset().0 >= 200;
+    wait_until("every partition has records", || (0..partitions).all(has_records));
 }
 
 #[test]
@@ -79,10 +88,10 @@ fn partitions_can_be_added_under_load() {
                 scope.spawn(move || produce(log, thread, stop))
             })
             .collect();
-        std::thread::sleep(Duration::from_millis(300));
+        wait_for_records(&log, INITIAL_PARTITIONS);
         let added = log.add_partitions("orders", FINAL_PARTITIONS).unwrap();
         assert_eq!((added.previous_count, added.new_count), (INITIAL_PARTITIONS, FINAL_PARTITIONS));
-        std::thread::sleep(Duration::from_millis(300));
+        wait_for_records(&log, FINAL_PARTITIONS);
         stop.store(true, Ordering::Relaxed);
         let mut sent = BTreeMap::new();
         for producer in producers {

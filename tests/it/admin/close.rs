@@ -11,7 +11,7 @@ use taffrail::{Error, Log, Timestamp, TopicConfig};
 
 fn open(storage: &MemoryStorage, clock: &Arc<ManualClock>, background: bool) -> Log {
     let builder = Log::builder("data").storage(storage.shared()).clock(Arc::clone(clock) as Arc<_>);
-    builder.background_threads(background).open().unwrap()
+    builder.background_threads(background).seed(1).open().unwrap()
 }
 
 /// A leftover handle must not retry a partition creation that failed before the close.

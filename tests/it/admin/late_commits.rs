@@ -7,7 +7,7 @@ use taffrail::storage::{Fault, MemoryStorage, OperationKind};
 use taffrail::{BatchBuilder, Error, Log, Record, TopicConfig};
 
 fn open_with_topic(storage: &MemoryStorage) -> Log {
-    let log = Log::builder("data").storage(storage.shared()).background_threads(false).open().unwrap();
+    let log = Log::builder("data").storage(storage.shared()).background_threads(false).seed(1).open().unwrap();
     log.create_topic("orders", TopicConfig::new()).unwrap();
     log
 }

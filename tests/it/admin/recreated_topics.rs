@@ -12,7 +12,7 @@ use taffrail::{Acks, Error, Log, Offset, Record, Timestamp, TopicConfig};
 fn open(storage: &MemoryStorage, clock: &Arc<ManualClock>) -> Log {
     let clock: Arc<dyn Clock> = Arc::clone(clock) as _;
     let builder = Log::builder("data").storage(storage.shared()).clock(clock);
-    builder.background_threads(false).open().unwrap()
+    builder.background_threads(false).seed(1).open().unwrap()
 }
 
 fn send(log: &Log, count: u64) {

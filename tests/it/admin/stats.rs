@@ -11,7 +11,7 @@ use taffrail::{Error, Log, Record, Timestamp, TopicConfig};
 
 fn open(storage: &MemoryStorage, clock: &Arc<ManualClock>) -> Log {
     let builder =
-        Log::builder("/data").storage(storage.shared()).clock(Arc::clone(clock) as _).background_threads(false);
+        Log::builder("/data").storage(storage.shared()).clock(Arc::clone(clock) as _).background_threads(false).seed(1);
     builder.seed(1).open().unwrap()
 }
 
@@ -135,7 +135,7 @@ fn produce_rate_requires_monitor() {
 #[test]
 fn open_files_are_counted_for_file_storage() {
     let temp_dir = tempfile::tempdir().unwrap();
-    let log = Log::builder(temp_dir.path().join("data")).background_threads(false).open().unwrap();
+    let log = Log::builder(temp_dir.path().join("data")).background_threads(false).seed(1).open().unwrap();
     log.create_topic("orders", TopicConfig::new().partitions(3)).unwrap();
     let before = log.stats().unwrap().open_files.unwrap();
     assert!(before >= 3, "{before}");

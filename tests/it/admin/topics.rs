@@ -79,7 +79,7 @@ fn log_directory_is_locked_exclusively() {
 #[test]
 fn log_works_without_background_threads() {
     let storage = MemoryStorage::new(1);
-    let log = Log::builder("data").storage(storage.shared()).background_threads(false).open().unwrap();
+    let log = Log::builder("data").storage(storage.shared()).background_threads(false).seed(1).open().unwrap();
     log.create_topic("orders", TopicConfig::new().partitions(2)).unwrap();
     log.tick();
     let mut reader = log.reader().topics(["orders"]).open().unwrap();

@@ -16,6 +16,7 @@ use taffrail::{
 
 use crate::support::compacted::{at_millis, batch_layout, headers, read, record_lines};
 use crate::support::kafka::{check_content, copy_fixture};
+use crate::support::wait_until;
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -31,7 +32,7 @@ impl Fixture {
 
     fn builder(&self) -> LogBuilder {
         let clock = Arc::clone(&self.clock) as Arc<_>;
-        Log::builder("data").storage(self.storage.shared()).clock(clock).background_threads(false)
+        Log::builder("data").storage(self.storage.shared()).clock(clock).background_threads(false).seed(1)
     }
 }
 
@@ -236,12 +237,12 @@ fn background_compaction_runs_during_appends() {
         let fetched = partition.try_read(Offset(0), ReadOptions::new()).unwrap();
         fetched.records().next().map_or(0, |record| record.offset().0)
     };
-    // Keep appending until the background cleaner has removed records.
-    while first_offset() < 10 {
+    // Keep appending until the background cleaner has removed records, or has several segments to work on.
+    while first_offset() < 10 && appended < 200_000 {
         append(&partition, 10, 100);
         appended += 100;
-        assert!(appended < 5_000_000, "the cleaner made no progress");
     }
+    wait_until("the cleaner has removed records", || first_offset() >= 10);
     let visible = read(&partition, IsolationLevel::ReadCommitted);
     let latest: BTreeMap<_, _> = visible.iter().map(|(offset, key, _)| (key.clone(), *offset)).collect();
     let expected: Vec<u64> = (appended - 10..appended).collect();

@@ -311,7 +311,7 @@ impl Clock for CountingClock {
 fn zero_auto_commit_interval_does_not_spin() {
     let clock = Arc::new(CountingClock::default());
     let builder = Log::builder("data").storage(MemoryStorage::new(1).shared()).clock(Arc::clone(&clock) as _);
-    let log = builder.background_threads(false).open().unwrap();
+    let log = builder.background_threads(false).seed(1).open().unwrap();
     log.create_topic("orders", TopicConfig::new()).unwrap();
     log.producer().open().unwrap().send("orders", Record::new("v")).unwrap().wait().unwrap();
     let mut consumer = log.consumer("g").subscribe(["orders"]).auto_commit(Duration::ZERO).open().unwrap();

@@ -10,6 +10,8 @@ use taffrail::lag::{LagAlert, RetentionMargin};
 use taffrail::storage::MemoryStorage;
 use taffrail::{Log, Offset, Record, Timestamp, TopicConfig};
 
+use crate::support::wait_until;
+
 const DAY: Duration = Duration::from_secs(86_400);
 
 fn produce(log: &Log, count: u64, timestamp: Timestamp) {
@@ -37,8 +39,11 @@ fn consume(log: &Log, group: &str, count: usize) {
 fn stopped_group_reports_lag_and_keeps_held_records() {
     let storage = MemoryStorage::new(1);
     let clock = Arc::new(ManualClock::at(Timestamp(1_000_000)));
-    let builder =
-        Log::builder("/data").storage(storage.shared()).clock(Arc::clone(&clock) as _).background_threads(false);
+    let builder = Log::builder("/data")
+        .storage(storage.shared())
+        .clock(Arc::clone(&clock) as _)
+        .background_threads(false)
+        .seed(1);
     let log = builder.seed(1).open().unwrap();
     let retention = Retention::forever().age(DAY).hold_for_groups(["billing"], 1 << 20);
     log.create_topic("orders", TopicConfig::new().segment_bytes(100).retention(retention)).unwrap();
@@ -98,8 +103,11 @@ fn monitor_runs_in_background() {
     let LagAlert::NearRetentionLimit { group, lag, time_to_deletion, .. } = &alert else { panic!("{alert:?}") };
     assert_eq!((group.as_str(), lag.committed, lag.records), ("billing", Some(Offset(2)), 3));
     assert!(*time_to_deletion < Duration::from_secs(6_401), "{time_to_deletion:?}");
-    std::thread::sleep(Duration::from_millis(100));
-    let consume_rate = log.lag("billing").unwrap().partitions.remove(0).consume_rate;
+    let mut consume_rate = None;
+    wait_until("the monitor has enough samples for a rate", || {
+        consume_rate = log.lag("billing").unwrap().partitions.remove(0).consume_rate;
+        consume_rate.is_some()
+    });
     assert!(consume_rate.is_some_and(|rate| rate.records < 0.1), "{consume_rate:?}");
     drop(monitor);
     assert!(alerts.recv().is_err(), "the callback should be dropped without further alerts");

@@ -77,7 +77,7 @@ fn lease_is_checked_before_and_after_read() {
         let time = ManualClock::at(Timestamp(1_000_000));
         let clock = Arc::new(StallingClock { time, reads: AtomicU64::new(0), stall_at: AtomicU64::new(0) });
         let builder = Log::builder("data").storage(MemoryStorage::new(1).shared()).clock(Arc::clone(&clock) as _);
-        let log = builder.background_threads(false).open().unwrap();
+        let log = builder.background_threads(false).seed(1).open().unwrap();
         log.create_topic("orders", TopicConfig::new()).unwrap();
         let mut consumer = log.consumer("g").subscribe(["orders"]).open().unwrap();
         assert!(join_and_drain(&mut consumer).is_empty());

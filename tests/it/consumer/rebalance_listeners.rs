@@ -1,15 +1,18 @@
 //! Tests rebalance listener callbacks, their order, and the consumer state that survives a rebalance.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
+use taffrail::clock::{Clock, ManualClock, MonotonicTime};
 use taffrail::consumer::{RebalanceContext, RebalanceListener};
-use taffrail::{Consumer, Error, Offset, Result, TopicPartition};
+use taffrail::storage::{MemoryStorage, OperationKind};
+use taffrail::{Consumer, Error, Log, Offset, Record, Result, Timestamp, TopicConfig, TopicPartition};
 
 use crate::support::consumers::{
     ConsumerFixture, RecordingListener, assigned_names, committed_offset, drain, join_and_drain,
 };
+use crate::support::wait_until;
 
 /// Joins two consumers, of which the first uses `listener`. The rebalance is still pending on return.
 fn join_two_members(fixture: &ConsumerFixture, listener: &RecordingListener) -> (Consumer, Consumer) {
@@ -203,8 +206,8 @@ fn retained_partitions_keep_their_state() {
 fn blocked_poll_takes_part_in_rebalance() {
     let directory = tempfile::tempdir().unwrap();
     let groups = taffrail::config::GroupConfig::new().heartbeat_interval(Duration::from_millis(50));
-    let log = taffrail::Log::builder(directory.path().join("data")).groups(groups).open().unwrap();
-    log.create_topic("orders", taffrail::TopicConfig::new().partitions(2)).unwrap();
+    let log = Log::builder(directory.path().join("data")).groups(groups).open().unwrap();
+    log.create_topic("orders", TopicConfig::new().partitions(2)).unwrap();
     let mut first = log.consumer("g").subscribe(["orders"]).open().unwrap();
     first.poll(Duration::ZERO).unwrap();
     assert_eq!(assigned_names(&first).len(), 2);
@@ -222,82 +225,92 @@ fn blocked_poll_takes_part_in_rebalance() {
         }
         let retained = 1 - second.assignment()[0].partition;
         let producer = log.producer().open().unwrap();
-        producer.send("orders", taffrail::Record::new("v").partition(retained)).unwrap().wait().unwrap();
+        producer.send("orders", Record::new("v").partition(retained)).unwrap().wait().unwrap();
         assert_eq!(receiver.recv_timeout(Duration::from_secs(60)), Ok(retained));
         poller.join().unwrap();
     });
 }
 
+/// A clock that advances only when it is read. A blocked poll sees the same times however slow the machine is.
+#[derive(Debug, Default)]
+struct AutoAdvancingClock(ManualClock);
+
+impl Clock for AutoAdvancingClock {
+    fn wall(&self) -> Timestamp {
+        self.0.wall()
+    }
+
+    fn monotonic(&self) -> MonotonicTime {
+        self.0.advance(Duration::from_micros(50));
+        self.0.monotonic()
+    }
+}
+
+fn open_with_auto_advancing_clock(storage: &MemoryStorage) -> (Log, Arc<AutoAdvancingClock>) {
+    let clock = Arc::new(AutoAdvancingClock::default());
+    let builder = Log::builder("data").storage(storage.shared()).clock(Arc::clone(&clock) as _);
+    let log = builder.background_threads(false).seed(1).open().unwrap();
+    log.create_topic("orders", TopicConfig::new()).unwrap();
+    (log, clock)
+}
+
 /// The poll blocks for longer than the maximum poll interval.
 #[test]
 fn blocked_poll_keeps_membership_alive() {
-    let directory = tempfile::tempdir().unwrap();
-    let log = taffrail::Log::open(directory.path().join("data")).unwrap();
-    log.create_topic("orders", taffrail::TopicConfig::new()).unwrap();
-    let listener = RecordingListener::default();
-    let builder = log.consumer("g").subscribe(["orders"]).max_poll_interval(Duration::from_secs(1));
+    let (log, _) = open_with_auto_advancing_clock(&MemoryStorage::new(1));
+    let (listener, interval) = (RecordingListener::default(), Duration::from_millis(20));
+    let builder = log.consumer("g").subscribe(["orders"]).max_poll_interval(interval);
     let mut consumer = builder.rebalance_listener(listener.clone()).open().unwrap();
-    consumer.poll(Duration::from_secs(4)).unwrap();
+    consumer.poll(4 * interval).unwrap();
     assert_eq!(listener.take_events(), ["assigned orders-0"]);
 }
 
 /// Records from earlier polls count as processed, so they are committed while the next poll blocks.
 #[test]
 fn blocked_poll_auto_commits() {
-    let directory = tempfile::tempdir().unwrap();
-    let log = taffrail::Log::open(directory.path().join("data")).unwrap();
-    log.create_topic("orders", taffrail::TopicConfig::new()).unwrap();
-    let producer = log.producer().open().unwrap();
-    let send = || {
-        let _ = producer.send("orders", taffrail::Record::new("v")).unwrap().wait().unwrap();
-    };
-    send();
-    let builder = log.consumer("g").subscribe(["orders"]).auto_commit(Duration::from_millis(100));
-    let mut consumer = builder.open().unwrap();
+    let (storage, interval) = (MemoryStorage::new(1), Duration::from_millis(15));
+    let (log, clock) = open_with_auto_advancing_clock(&storage);
+    log.producer().open().unwrap().send("orders", Record::new("v")).unwrap().wait().unwrap();
+    let mut consumer = log.consumer("g").subscribe(["orders"]).auto_commit(interval).open().unwrap();
     assert_eq!(consumer.poll(Duration::ZERO).unwrap().records().count(), 1);
-    std::thread::scope(|scope| {
-        let poller = scope.spawn(move || consumer.poll(Duration::MAX).unwrap().records().count());
-        let observer = log.consumer("g").assign([("orders", 0)]).open().unwrap();
-        let start = std::time::Instant::now();
-        while committed_offset(&observer, "orders", 0).is_none() && start.elapsed() < Duration::from_secs(4) {
-            std::thread::sleep(Duration::from_millis(10));
+    assert!(consumer.try_poll().unwrap().is_empty());
+    assert_eq!(committed_offset(&consumer, "orders", 0), None);
+
+    let committed_at = Arc::new(OnceLock::new());
+    let (hook_committed_at, hook_clock) = (Arc::clone(&committed_at), Arc::clone(&clock));
+    storage.fail_when(move |operation| {
+        let is_segment_write = operation.kind == OperationKind::Write && operation.path.extension()? == "log";
+        if is_segment_write {
+            hook_committed_at.get_or_init(|| hook_clock.monotonic());
         }
-        let offset = committed_offset(&observer, "orders", 0);
-        send();
-        assert_eq!(
-            (poller.join().unwrap(), offset),
-            (1, Some(1)),
-            "auto-commit should not wait for the next heartbeat"
-        );
+        None
     });
+    let start = clock.monotonic();
+    assert!(consumer.poll(3 * interval).unwrap().is_empty());
+    assert!(clock.monotonic().since(start) >= 3 * interval, "the commit should not end the poll");
+    assert_eq!(committed_offset(&consumer, "orders", 0), Some(1));
+    let delay = committed_at.get().unwrap().since(start);
+    assert!(delay < 2 * interval, "auto-commit should not wait for a heartbeat or the timeout: {delay:?}");
 }
 
 #[test]
 fn blocked_poll_wakes_for_newly_assigned_partition() {
-    let directory = tempfile::tempdir().unwrap();
-    let log = taffrail::Log::open(directory.path().join("data")).unwrap();
+    let fixture = ConsumerFixture::open(MemoryStorage::new(1));
     let listener = RecordingListener::default();
-    let mut consumer = log.consumer("g").subscribe(["orders"]).rebalance_listener(listener.clone()).open().unwrap();
+    let mut consumer = fixture.member("orders").rebalance_listener(listener.clone()).open().unwrap();
     consumer.poll(Duration::ZERO).unwrap();
-    std::thread::scope(|scope| {
-        let poller = scope.spawn(move || {
-            let count = consumer.poll(Duration::from_secs(60)).unwrap().records().count();
-            (count, std::time::Instant::now())
-        });
-        log.create_topic("orders", taffrail::TopicConfig::new()).unwrap();
-        while listener.events.lock().unwrap().is_empty() {
-            std::thread::sleep(Duration::from_millis(1));
-        }
-        std::thread::sleep(Duration::from_millis(300));
-        let sent_at = std::time::Instant::now();
-        let _ = log.producer().open().unwrap().send("orders", taffrail::Record::new("v")).unwrap().wait().unwrap();
-        let (count, woken_at) = poller.join().unwrap();
-        assert_eq!(count, 1);
-        assert!(
-            woken_at - sent_at < Duration::from_secs(3),
-            "the poll should be woken by the append, not by the next heartbeat"
-        );
-    });
+    let poller = std::thread::spawn(move || consumer.poll(Duration::MAX).unwrap().records().count());
+    // The test passes without these pauses. They make it likely that the poll is blocked at each step.
+    let pause = || std::thread::sleep(Duration::from_millis(100));
+    pause();
+    fixture.create_topic("orders", 1);
+    fixture.poll_for(&mut [], 10);
+    wait_until("the partition is assigned", || !listener.take_events().is_empty());
+    pause();
+    // The clock no longer advances, so no heartbeat can wake the poll.
+    fixture.send("orders", 0, 1);
+    wait_until("the append wakes the poll", || poller.is_finished());
+    assert_eq!(poller.join().unwrap(), 1);
 }
 
 /// Lost partitions have a new owner and must not be read, even after a panic.

@@ -3,8 +3,8 @@
 //! Every record must be processed at least once, no partition may have two live owners, and each owner must see a key's
 //! records in order and without gaps.
 //!
-//! A member that does not poll for 500 ms is removed from the group. That can happen to any member on a busy machine,
-//! so such a member no longer counts as live and does not fail the test.
+//! Only a member that is about to hang has short timeouts. The others keep the defaults, so a busy machine cannot make
+//! them expire.
 //!
 //! `TAFFRAIL_GROUP_RECORDS` sets the number of records, and `TAFFRAIL_GROUP_CHANGES` the number of membership changes.
 
@@ -18,14 +18,14 @@ use taffrail::config::{Durability, GroupConfig};
 use taffrail::consumer::{ConsumerRecords, RebalanceContext, RebalanceListener};
 use taffrail::{Consumer, Error, Log, Record, Result, TopicConfig, TopicPartition};
 
-use crate::support::env_count;
+use crate::support::{env_count, wait_until};
 
 const TOPIC: &str = "orders";
 const GROUP: &str = "workers";
 const PARTITIONS: u32 = 64;
 const WORKERS: usize = 8;
 const KEYS: u64 = 200;
-/// The session timeout and maximum poll interval.
+/// The session timeout and maximum poll interval of a member that hangs.
 const MEMBER_TIMEOUT: Duration = Duration::from_millis(500);
 /// Maximum number of records that are produced but not yet processed.
 const MAX_BACKLOG: u64 = 5_000;
@@ -37,9 +37,9 @@ struct SharedState {
     /// The number of times each record was processed, indexed by record id.
     processed: Vec<AtomicUsize>,
     distinct: AtomicU64,
-    published: AtomicU64,
     owners: Mutex<BTreeMap<u32, usize>>,
-    members: Mutex<BTreeMap<usize, Arc<Member>>>,
+    /// When each hanging worker joined with short timeouts.
+    hanging_since: Mutex<BTreeMap<usize, Instant>>,
     start: Instant,
     shutdown: AtomicBool,
     takeovers: AtomicU64,
@@ -47,8 +47,6 @@ struct SharedState {
 
 /// The state of a worker that other threads can access.
 struct Member {
-    /// Start of the last poll, in nanoseconds since the test started. The group's timer cannot start earlier.
-    last_poll: AtomicU64,
     exit: Mutex<Option<ExitMode>>,
 }
 
@@ -56,8 +54,8 @@ struct Member {
 enum ExitMode {
     Close,
     Drop,
-    /// The consumer stops polling but is never dropped.
-    Leak,
+    /// See [`join_and_hang`].
+    Hang,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -65,11 +63,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl SharedState {
-    fn now(&self) -> u64 {
-        u64::try_from(self.start.elapsed().as_nanos()).unwrap()
-    }
-
-    /// Waits until `condition` holds for the number of processed records. Dumps the group state and aborts if
+    /// Waits until `condition` holds for the number of processed records. Dumps the group state and panics if
     /// processing stalls.
     fn wait_until(&self, log: &Log, condition: impl Fn(u64) -> bool) {
         let (mut last, mut since) = (0, Instant::now());
@@ -83,19 +77,16 @@ impl SharedState {
             }
             if since.elapsed() > STALL_TIMEOUT {
                 let remaining = self.processed.iter().filter(|count| count.load(Ordering::SeqCst) == 0).count();
-                eprintln!("stalled with {remaining} unprocessed records: {:#?}", log.describe_group(GROUP));
+                eprintln!("{:#?}", log.describe_group(GROUP));
                 eprintln!("{:#?} {:?}", log.describe_topic(TOPIC).map(|topic| topic.partitions), lock(&self.owners));
-                std::process::abort();
+                panic!("stalled with {remaining} unprocessed records");
             }
             std::thread::sleep(Duration::from_millis(1));
         }
     }
 
-    /// Returns whether the member has gone long enough without polling to have been removed.
-    fn may_have_expired(&self, member: usize) -> bool {
-        let members = lock(&self.members);
-        let Some(member) = members.get(&member) else { return true };
-        Duration::from_nanos(self.now() - member.last_poll.load(Ordering::SeqCst)) >= MEMBER_TIMEOUT
+    fn may_have_expired(&self, worker_id: usize) -> bool {
+        lock(&self.hanging_since).get(&worker_id).is_some_and(|since| since.elapsed() >= MEMBER_TIMEOUT)
     }
 }
 
@@ -141,13 +132,11 @@ fn run_worker(log: &Log, shared: &Arc<SharedState>, worker_id: usize, member: &M
     let last_sequences = Arc::new(Mutex::new(BTreeMap::new()));
     let listener =
         OwnershipListener { shared: Arc::clone(shared), worker_id, last_sequences: Arc::clone(&last_sequences) };
-    let builder =
-        log.consumer(GROUP).subscribe([TOPIC]).max_poll_interval(MEMBER_TIMEOUT).session_timeout(MEMBER_TIMEOUT);
+    let builder = log.consumer(GROUP).subscribe([TOPIC]);
     let mut consumer = builder.max_bytes(2_000).rebalance_listener(listener).open()?;
     loop {
-        member.last_poll.store(shared.now(), Ordering::SeqCst);
         let records = consumer.poll(Duration::from_millis(20))?;
-        process(shared, worker_id, member, &records, &last_sequences);
+        process(shared, worker_id, &records, &last_sequences);
         commit(&mut consumer, worker_id)?;
         let exit = if shared.shutdown.load(Ordering::SeqCst) { Some(ExitMode::Close) } else { *lock(&member.exit) };
         match exit {
@@ -159,12 +148,38 @@ fn run_worker(log: &Log, shared: &Arc<SharedState>, worker_id: usize, member: &M
                     Ok(())
                 });
             }
-            Some(ExitMode::Leak) => {
-                std::mem::forget(consumer);
-                return Ok(());
+            Some(ExitMode::Hang) => {
+                leave(shared, worker_id, || consumer.close())?;
+                return join_and_hang(log, shared, worker_id);
             }
         }
     }
+}
+
+/// Joins with short timeouts and polls until it owns a partition. Then stops polling without leaving the group.
+fn join_and_hang(log: &Log, shared: &SharedState, worker_id: usize) -> Result<()> {
+    lock(&shared.hanging_since).insert(worker_id, Instant::now());
+    let builder = log.consumer(GROUP).subscribe([TOPIC]);
+    let mut consumer = builder.max_poll_interval(MEMBER_TIMEOUT).session_timeout(MEMBER_TIMEOUT).open()?;
+    wait_until("the member owns a partition", || {
+        // These records are neither processed nor committed, so the next owner must read them again.
+        consumer.try_poll().unwrap();
+        let assignment = consumer.assignment();
+        let mut owners = lock(&shared.owners);
+        for TopicPartition { partition, .. } in assignment {
+            let owner = owners.entry(partition).or_insert(worker_id);
+            if shared.may_have_expired(*owner) {
+                *owner = worker_id;
+            }
+            assert!(
+                *owner == worker_id || shared.may_have_expired(worker_id),
+                "partition {partition} was assigned to worker {worker_id} while worker {owner} still owns it"
+            );
+        }
+        owners.values().any(|owner| *owner == worker_id)
+    });
+    std::mem::forget(consumer);
+    Ok(())
 }
 
 /// Clears the worker's ownership before it leaves, and so before its partitions can be reassigned.
@@ -176,16 +191,13 @@ fn leave(shared: &SharedState, worker_id: usize, leave_group: impl FnOnce() -> R
 fn process(
     shared: &SharedState,
     worker_id: usize,
-    member: &Member,
     records: &ConsumerRecords,
     last_sequences: &Mutex<BTreeMap<u32, BTreeMap<u64, u64>>>,
 ) {
-    let may_have_expired =
-        || Duration::from_nanos(shared.now() - member.last_poll.load(Ordering::SeqCst)) >= MEMBER_TIMEOUT;
     for record in records {
         let owner = lock(&shared.owners).get(&records.partition()).copied();
         assert!(
-            owner == Some(worker_id) || may_have_expired(),
+            owner == Some(worker_id),
             "worker {worker_id} processed partition {}, which is owned by {owner:?}",
             records.partition()
         );
@@ -211,7 +223,7 @@ fn commit(consumer: &mut Consumer, worker_id: usize) -> Result<()> {
         return Ok(());
     }
     match consumer.commit() {
-        // The member was removed, which the next poll handles.
+        // A rebalance rejected the commit, which the next poll handles.
         Err(Error::UnknownMemberId { .. } | Error::FencedMemberEpoch { .. } | Error::StaleMemberEpoch { .. }) => Ok(()),
         other => other,
     }
@@ -228,23 +240,9 @@ impl WorkerPool {
     fn spawn(&mut self) {
         let worker_id = self.spawned;
         self.spawned += 1;
-        let member = Arc::new(Member { last_poll: AtomicU64::new(self.shared.now()), exit: Mutex::new(None) });
-        lock(&self.shared.members).insert(worker_id, Arc::clone(&member));
+        let member = Arc::new(Member { exit: Mutex::new(None) });
         let (log, shared, thread_member) = (self.log.clone(), Arc::clone(&self.shared), Arc::clone(&member));
-        let thread = std::thread::spawn(move || {
-            // A failure in any worker aborts the test.
-            let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
-                run_worker(&log, &shared, worker_id, &thread_member)
-            }));
-            match result {
-                Ok(Ok(())) => {}
-                Ok(Err(error)) => {
-                    eprintln!("{worker_id}: {error}");
-                    std::process::abort();
-                }
-                Err(_) => std::process::abort(),
-            }
-        });
+        let thread = std::thread::spawn(move || run_worker(&log, &shared, worker_id, &thread_member).unwrap());
         self.threads.push((member, thread));
     }
 
@@ -260,16 +258,15 @@ fn all_records_are_processed_under_member_churn() {
     let records = env_count("TAFFRAIL_GROUP_RECORDS", 60_000);
     let changes = env_count("TAFFRAIL_GROUP_CHANGES", 12);
     let directory = tempfile::tempdir().unwrap();
-    let groups = GroupConfig::new().session_timeout(MEMBER_TIMEOUT).heartbeat_interval(Duration::from_millis(50));
+    let groups = GroupConfig::new().heartbeat_interval(Duration::from_millis(50));
     let log = Log::builder(directory.path().join("data")).groups(groups).open().unwrap();
     let config = TopicConfig::new().partitions(PARTITIONS).durability(Durability::Os);
     log.create_topic(TOPIC, config).unwrap();
     let shared = Arc::new(SharedState {
         processed: (0..records).map(|_| AtomicUsize::new(0)).collect(),
         distinct: AtomicU64::new(0),
-        published: AtomicU64::new(0),
         owners: Mutex::new(BTreeMap::new()),
-        members: Mutex::new(BTreeMap::new()),
+        hanging_since: Mutex::new(BTreeMap::new()),
         start: Instant::now(),
         shutdown: AtomicBool::new(false),
         takeovers: AtomicU64::new(0),
@@ -277,7 +274,7 @@ fn all_records_are_processed_under_member_churn() {
     let mut pool = WorkerPool { log: log.clone(), shared: Arc::clone(&shared), threads: Vec::new(), spawned: 0 };
     (0..WORKERS).for_each(|_| pool.spawn());
     let producer = log.producer().open().unwrap();
-    let mut exit_modes = [ExitMode::Leak, ExitMode::Drop, ExitMode::Close].into_iter().cycle();
+    let mut exit_modes = [ExitMode::Hang, ExitMode::Drop, ExitMode::Close].into_iter().cycle();
     let (mut sequences, mut next_change) = (BTreeMap::<u64, u64>::new(), 0);
     for record_id in 0..records {
         let key = record_id * record_id % KEYS;
@@ -285,7 +282,6 @@ fn all_records_are_processed_under_member_churn() {
         *sequence += 1;
         let record = format!("{key}:{sequence}:{record_id}");
         producer.send(TOPIC, Record::new(&record).key(&format!("key-{key}"))).unwrap();
-        shared.published.store(record_id + 1, Ordering::SeqCst);
         if record_id >= next_change {
             next_change += records / changes + 1;
             if record_id > 0 {
@@ -297,6 +293,7 @@ fn all_records_are_processed_under_member_churn() {
     }
     producer.flush().unwrap();
     shared.wait_until(&log, |distinct| distinct == records);
+    wait_until("a partition is taken over from an expired member", || shared.takeovers.load(Ordering::Relaxed) > 0);
     shared.shutdown.store(true, Ordering::SeqCst);
     for (_, thread) in pool.threads {
         thread.join().unwrap();
@@ -310,6 +307,5 @@ fn all_records_are_processed_under_member_churn() {
         total as u64 - records,
         shared.start.elapsed().as_secs_f64()
     );
-    assert!(takeovers > 0, "expected a takeover from an expired member");
     log.close().unwrap();
 }

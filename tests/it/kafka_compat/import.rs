@@ -26,7 +26,7 @@ const FAR_FUTURE: Timestamp = Timestamp(20_000_000_000_000);
 
 fn open_in_far_future(path: &Path) -> (Log, Arc<ManualClock>) {
     let clock = Arc::new(ManualClock::at(FAR_FUTURE));
-    let builder = Log::builder(path).clock(Arc::clone(&clock) as Arc<_>).background_threads(false);
+    let builder = Log::builder(path).clock(Arc::clone(&clock) as Arc<_>).background_threads(false).seed(1);
     (builder.open().unwrap(), clock)
 }
 

@@ -1,8 +1,8 @@
 //! Tests that a waiting reader takes no lock that the writer holds during I/O. Otherwise a slow sync would make it
 //! overrun its `max_wait`.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 use taffrail::config::Durability;
@@ -12,6 +12,7 @@ use taffrail::types::LeaderEpoch;
 use taffrail::{BatchBuilder, Offset, Partition, PartitionConfig, ReadOptions, Record};
 
 use crate::support::hooked_storage::{HookPoint, HookedStorage};
+use crate::support::{WATCHDOG, wait_until};
 
 fn append(partition: &Partition) {
     let mut batch = BatchBuilder::new();
@@ -21,33 +22,29 @@ fn append(partition: &Partition) {
 
 #[test]
 fn read_times_out_while_roll_is_syncing() {
-    let stall_syncs = Arc::new(AtomicBool::new(false));
-    let is_stalled = Arc::clone(&stall_syncs);
     let storage = HookedStorage::new(MemoryStorage::new(1).shared());
-    storage.set_hook(HookPoint::BeforeSync, move |_| {
-        let started = Instant::now();
-        while is_stalled.load(Ordering::Relaxed) && started.elapsed() < Duration::from_secs(20) {
-            std::thread::sleep(Duration::from_millis(1));
-        }
-        Ok(())
-    });
     let config = PartitionConfig::new().durability(Durability::Sync);
     let partition = Partition::builder("data/wal-0").config(config).storage(storage.shared()).open().unwrap();
     append(&partition);
-    stall_syncs.store(true, Ordering::Relaxed);
+    let (stalled_tx, stalled_rx) = mpsc::channel();
+    let released = Arc::new(AtomicBool::new(false));
+    let hook_released = Arc::clone(&released);
+    storage.set_hook(HookPoint::BeforeSync, move |_| {
+        let _ = stalled_tx.send(());
+        wait_until("the reader has returned", || hook_released.load(Ordering::Relaxed));
+        Ok(())
+    });
     let handle = partition.clone();
     let roll = std::thread::spawn(move || handle.roll());
-    std::thread::sleep(Duration::from_millis(100));
+    stalled_rx.recv_timeout(WATCHDOG).unwrap();
 
-    let started = Instant::now();
+    // The sync stays blocked until all of these calls have returned.
     let options = ReadOptions::new().max_wait(Duration::from_millis(10));
     assert!(partition.read(Offset(1), options).unwrap().is_empty());
-    assert!(started.elapsed() < Duration::from_secs(5), "a wait of 10 ms took {:?}", started.elapsed());
     let _ = partition.stats();
     assert_eq!(partition.end_offset_for_epoch(LeaderEpoch(0)), Some((LeaderEpoch(0), Offset(1))));
-    assert!(started.elapsed() < Duration::from_secs(5), "reading the statistics took {:?}", started.elapsed());
     assert!(!roll.is_finished(), "the roll should still be blocked in its sync");
-    stall_syncs.store(false, Ordering::Relaxed);
+    released.store(true, Ordering::Relaxed);
     roll.join().unwrap().unwrap();
 }
 
@@ -68,12 +65,12 @@ fn waiting_reader_misses_no_wakeup() {
             }
         });
         let options = ReadOptions::new().up_to(ReadLimit::HighWatermark).max_bytes(1).max_wait(Duration::from_secs(30));
-        let started = Instant::now();
         let mut offset = Offset(0);
         while offset < Offset(2_000) {
+            let started = Instant::now();
             offset = partition.read(offset, options).unwrap().next_offset();
+            assert!(started.elapsed() < Duration::from_secs(25), "the reader missed a wakeup before offset {offset}");
         }
-        assert!(started.elapsed() < Duration::from_secs(25), "the reader missed a wakeup: {:?}", started.elapsed());
         writer.join().unwrap();
     }
 }

@@ -14,6 +14,8 @@ use taffrail::storage::{FileStorage, ReadMode};
 use taffrail::types::IsolationLevel;
 use taffrail::{BatchBuilder, Error, Offset, Partition, PartitionConfig, ReadOptions, Record, Timestamp};
 
+use crate::support::wait_until;
+
 const RECORDS_PER_BATCH: u64 = 4;
 
 fn open(directory: &tempfile::TempDir, read_mode: ReadMode, max_open_files: usize) -> Partition {
@@ -104,6 +106,7 @@ impl Workload {
             fill_batch(end.0, generation, &mut builder);
             self.partition.append(&mut builder).unwrap().wait().unwrap();
             match round % 50 {
+                0 => wait_until("the readers keep up", || self.records.load(Ordering::Relaxed) >= round),
                 11 => drop(self.partition.maintain(SystemClock.now()).unwrap()),
                 23 => self.partition.roll().unwrap(),
                 37 => {

@@ -8,7 +8,7 @@ use taffrail::partition::TruncateMode;
 use taffrail::record::{EndTxnMarker, TransactionResult, marker_batch, set_base_offset, set_leader_epoch};
 use taffrail::storage::{Fault, FileStorage, MemoryStorage, OperationKind};
 use taffrail::types::{IsolationLevel, LeaderEpoch, ProducerEpoch, ProducerId, Sequence};
-use taffrail::{Error, Offset, Partition, PartitionConfig, ReadOptions, Result, Timestamp};
+use taffrail::{Error, Offset, Partition, ReadOptions, Result, Timestamp};
 
 use crate::support::oracle::read_content;
 use crate::support::wal::{self, DIRECTORY, append, batch, config, far_future, leader_batch, try_open};

@@ -4,7 +4,7 @@ use taffrail::storage::{Fault, MemoryStorage};
 use taffrail::{Log, TopicConfig};
 
 fn open(storage: &MemoryStorage) -> taffrail::Result<Log> {
-    Log::builder("data").storage(storage.shared()).background_threads(false).open()
+    Log::builder("data").storage(storage.shared()).background_threads(false).seed(1).open()
 }
 
 /// Guards against a command that never completes because the metadata log failed while the node was becoming leader.

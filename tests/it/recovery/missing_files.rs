@@ -6,7 +6,7 @@ use taffrail::storage::MemoryStorage;
 use taffrail::{BatchBuilder, Error, Log, Offset, Partition, PartitionConfig, Record, TopicConfig};
 
 fn open(storage: &MemoryStorage) -> Log {
-    Log::builder("data").storage(storage.shared()).background_threads(false).open().unwrap()
+    Log::builder("data").storage(storage.shared()).background_threads(false).seed(1).open().unwrap()
 }
 
 fn append(partition: &Partition, value: &str) -> Offset {

@@ -260,16 +260,16 @@ fn run(seed: u64) -> Coverage {
     simulation.coverage
 }
 
-/// `TAFFRAIL_GROUP_SEEDS` sets the number of seeds, and `TAFFRAIL_GROUP_FIRST` the first seed.
+/// `TAFFRAIL_GROUP_SEEDS` sets the number of seeds, and `TAFFRAIL_FIRST_SEED` the first seed.
 #[test]
 fn ownership_stays_exclusive_and_group_converges() {
     let number = |name: &str| std::env::var(name).ok().and_then(|number| number.parse::<u64>().ok());
-    let first = number("TAFFRAIL_GROUP_FIRST").unwrap_or(0);
+    let first = number("TAFFRAIL_FIRST_SEED").unwrap_or(0);
     let seeds = number("TAFFRAIL_GROUP_SEEDS").unwrap_or(300);
     let mut coverage = Coverage::new();
     for seed in first..first + seeds {
         let command =
-            format!("TAFFRAIL_GROUP_FIRST={seed} TAFFRAIL_GROUP_SEEDS=1 cargo test --lib group::tests::simulation");
+            format!("TAFFRAIL_FIRST_SEED={seed} TAFFRAIL_GROUP_SEEDS=1 cargo test --lib group::tests::simulation");
         let Ok(seed_coverage) = std::panic::catch_unwind(|| run(seed)) else {
             panic!("seed {seed} failed; reproduce with: {command}");
         };
