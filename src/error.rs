@@ -158,6 +158,39 @@ pub enum CloseReason {
     ConsumerClosed,
 }
 
+/// The reason for an [`Error::UnknownMemberId`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum MembershipProblem {
+    /// The consumer has not joined the group yet.
+    #[error("it has not joined yet; poll first")]
+    NotJoined,
+    /// The consumer's partitions are assigned manually, and the group has members.
+    #[error("only members can commit while the group has members; subscribe, or use another group")]
+    NotSubscribed,
+    /// The consumer did not poll within this interval (Kafka: `max.poll.interval.ms`).
+    #[error(
+        "it was removed because it did not poll within `max_poll_interval` ({0:?}); poll to rejoin, and poll more \
+         often or raise the interval"
+    )]
+    MaxPollInterval(Duration),
+    /// No heartbeat succeeded within this timeout (Kafka: `session.timeout.ms`).
+    #[error("it was removed because no heartbeat succeeded within `session_timeout` ({0:?}); poll to rejoin")]
+    SessionTimeout(Duration),
+    /// The consumer did not release its revoked partitions within this timeout.
+    #[error(
+        "it was removed because it did not release revoked partitions within the rebalance timeout \
+         (`max_poll_interval`, {0:?}); poll to rejoin"
+    )]
+    RebalanceTimeout(Duration),
+    /// A commit had to be retried, but one of its partitions is no longer assigned to the consumer.
+    #[error("a partition was reassigned before its offset commit could be retried")]
+    PartitionReassigned,
+    /// The coordinator does not know the member, and the cause is not known.
+    #[error("it has left or was removed from the group; poll to rejoin")]
+    Removed,
+}
+
 /// The error type for all operations in this crate.
 ///
 /// ```
@@ -331,17 +364,20 @@ pub enum Error {
         /// The limit in bytes.
         limit: u64,
     },
-    /// A record exceeds the limits of the record format or the producer's buffer memory.
+    /// A record exceeds the limits of the record format or the producer's buffer memory, or an offset commit is too
+    /// large.
     ///
     /// The format limits the size of a key, value or header, and the number of headers, to 2^31 − 1. In a producer, a
     /// batch containing only this record must fit in
     /// [`ProducerBuilder::buffer_memory`](crate::producer::ProducerBuilder::buffer_memory).
-    #[error("record of {size} bytes is too large: the record format or the producer's `buffer_memory` allows {limit}")]
+    #[error("cannot write {size} bytes: {container} is limited to {limit} bytes")]
     RecordTooLarge {
-        /// The size in bytes of the record or, in a producer, of its batch.
+        /// The size in bytes of the record or, in a producer or an offset commit, of its batch.
         size: u64,
         /// The limit in bytes.
         limit: u64,
+        /// A description of what the limit applies to.
+        container: &'static str,
     },
     /// A record without a key was written to a compacted log.
     #[error("record {index} of the batch has no key, which a compacted log requires")]
@@ -432,15 +468,16 @@ pub enum Error {
     /// The transaction was aborted or had already ended. Its unwritten records are discarded.
     #[error("the transaction was aborted or has already ended; begin a new one")]
     TransactionAborted,
-    /// The member id is not in the group. A member is removed if its session expires or if it fails to revoke
-    /// partitions in time.
-    #[error("group {} has no member {}", Abbreviated(group), describe_member(member))]
+    /// The consumer is not a member of the group, usually because it exceeded a timeout.
+    #[error("group {} rejected a request from {}: {reason}", Abbreviated(group), describe_member(member))]
     #[doc(alias = "UNKNOWN_MEMBER_ID")]
     UnknownMemberId {
         /// The group id.
         group: String,
-        /// The member id. Empty if a request without a member id was made to a non-empty group.
+        /// The member id. Empty if the consumer has none.
         member: String,
+        /// Why the group does not accept the consumer.
+        reason: MembershipProblem,
     },
     /// The member's epoch is fenced, so its assignment is no longer valid. It must rejoin the group.
     #[error("member {member} of group {group:?} is fenced at epoch {epoch} and must rejoin")]
@@ -917,8 +954,8 @@ fn describe_epoch(epoch: Option<LeaderEpoch>) -> String {
     epoch.map_or("no such epoch".to_owned(), |epoch| format!("epoch {epoch}"))
 }
 
-fn describe_member(member: &str) -> &str {
-    if member.is_empty() { "for this consumer: it has not joined yet, or was removed from the group" } else { member }
+fn describe_member(member: &str) -> String {
+    if member.is_empty() { "this consumer".to_owned() } else { format!("member {member}") }
 }
 
 #[cfg(test)]
@@ -936,9 +973,7 @@ mod tests {
 
     #[test]
     fn empty_member_id_is_explained() {
-        let message =
-            |member: &str| Error::UnknownMemberId { group: "g".to_owned(), member: member.to_owned() }.to_string();
-        assert_eq!(message("a-1"), r#"group "g" has no member a-1"#);
-        assert!(message("").ends_with("was removed from the group"));
+        assert_eq!(describe_member("a-1"), "member a-1");
+        assert_eq!(describe_member(""), "this consumer");
     }
 }

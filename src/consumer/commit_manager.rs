@@ -23,7 +23,7 @@ use super::group_session::GroupSession;
 use super::subscription_state::{SubscriptionState, TopicPartitionState};
 use super::txn_offset_tracker::TxnOffsetTracker;
 use crate::clock::MonotonicTime;
-use crate::error::{Error, Result};
+use crate::error::{Error, MembershipProblem, Result};
 use crate::group::{MemberIdentity, OffsetAndMetadata, TransactionOffsets};
 use crate::node::PendingOffsetCommit;
 use crate::types::{TopicId, TopicPartition};
@@ -164,6 +164,7 @@ impl CommitManager {
         TransactionOffsets {
             group: session.group().to_owned(),
             member,
+            membership_error: session.member_identity().err(),
             status: self.txn_offsets.track(offsets.clone()),
             offsets,
             topic_ids,
@@ -330,6 +331,7 @@ impl CommitRequest {
             self.response = None;
             match result {
                 Err(Error::StaleMemberEpoch { .. }) if self.retries_left > 0 => self.retries_left -= 1,
+                Err(Error::UnknownMemberId { member, .. }) => return Some(Err(session.unknown_member_error(member))),
                 result => return Some(result),
             }
         }
@@ -339,7 +341,11 @@ impl CommitRequest {
     /// known yet.
     fn try_resend(&mut self, fetcher: &Fetcher, session: &GroupSession, blocking: bool) -> Result<bool> {
         if self.is_cancelled {
-            return Err(session.not_a_member_error());
+            let mut error = session.not_a_member_error();
+            if let Error::UnknownMemberId { reason: reason @ MembershipProblem::Removed, .. } = &mut error {
+                *reason = MembershipProblem::PartitionReassigned;
+            }
+            return Err(error);
         }
         if let Some(membership) = session.membership().filter(|_| blocking) {
             membership.wait_for_responses();

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::fetcher::Fetcher;
 use super::membership::MembershipManager;
-use crate::error::{Error, Result};
+use crate::error::{Error, MembershipProblem, Result};
 use crate::group::{
     Epoch, MemberConfig, MemberDetails, MemberIdentity, PartitionSet, Subscription, check_details, check_timeout,
 };
@@ -92,8 +92,18 @@ impl GroupSession {
         let failure = self.membership().and_then(|membership| membership.fatal_error());
         failure.unwrap_or_else(|| {
             let member = subscription.map(|subscription| subscription.member_id.clone()).unwrap_or_default();
-            Error::UnknownMemberId { group: self.group.clone(), member }
+            self.unknown_member_error(member)
         })
+    }
+
+    /// Returns `UnknownMemberId` with the cause that the membership has observed.
+    pub(super) fn unknown_member_error(&self, member: String) -> Error {
+        let reason = match self.membership() {
+            Some(membership) => membership.diagnose(&member),
+            None if self.subscription.is_some() => MembershipProblem::NotJoined,
+            None => MembershipProblem::NotSubscribed,
+        };
+        Error::UnknownMemberId { group: self.group.clone(), member, reason }
     }
 
     /// Validates `subscription` and replaces the current one with it.

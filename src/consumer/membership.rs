@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use crate::clock::MonotonicTime;
-use crate::error::{CloseReason, Error, Result};
+use crate::error::{CloseReason, Error, MembershipProblem, Result};
 use crate::group::{
     AssignmentChanges, HeartbeatIntent, HeartbeatRequest, MemberConfig, MemberIdentity, MemberStateMachine,
     PartitionSet, Reply, Subscription,
@@ -78,6 +78,11 @@ impl MembershipManager {
     /// Returns the error that permanently ended the membership, if any.
     pub(crate) fn fatal_error(&self) -> Option<Error> {
         self.member.lock().fatal_error().cloned()
+    }
+
+    /// Returns why the group does not accept `member_id`.
+    pub(crate) fn diagnose(&self, member_id: &str) -> MembershipProblem {
+        self.member.lock().diagnose(self.now(), member_id)
     }
 
     /// Replaces the subscription.

@@ -7,7 +7,7 @@ use super::state::{GroupCoordinatorShard, GroupEntry};
 use super::validation::check_group_id;
 use super::{CommandResult, Event, MAX_OFFSET_METADATA_BYTES, Reply};
 use crate::clock::ClockReading;
-use crate::error::{Error, Result};
+use crate::error::{Error, MembershipProblem, Result};
 use crate::mutants;
 use crate::types::{Offset, TopicPartition, check_topic_name};
 
@@ -108,7 +108,15 @@ fn commit_events(now: ClockReading, group: &str, offsets: Vec<(TopicPartition, O
 fn check_committer(group: &str, entry: Option<&GroupEntry>, identity: Option<&MemberIdentity>) -> Result<()> {
     let Some(identity) = identity else {
         let has_members = entry.is_some_and(|entry| entry.consumer_group.has_members());
-        return if has_members { Err(unknown_member_error(group, "")) } else { Ok(()) };
+        return if has_members {
+            Err(Error::UnknownMemberId {
+                group: group.to_owned(),
+                member: String::new(),
+                reason: MembershipProblem::NotSubscribed,
+            })
+        } else {
+            Ok(())
+        };
     };
     let MemberIdentity { member_id, instance_id, epoch } = identity;
     let Some(entry) = entry else { return Err(unknown_member_error(group, member_id)) };
@@ -142,7 +150,7 @@ fn check_offsets(group: &str, offsets: &[(TopicPartition, OffsetAndMetadata)]) -
         bytes += group.len() + topic.len() + size + RECORD_OVERHEAD_BYTES;
     }
     let (size, limit) = (bytes as u64, MAX_COMMIT_BYTES as u64);
-    if size > limit { Err(Error::RecordTooLarge { size, limit }) } else { Ok(()) }
+    if size > limit { Err(Error::RecordTooLarge { size, limit, container: "an offset commit" }) } else { Ok(()) }
 }
 
 fn check_empty(group: &str, entry: Option<&GroupEntry>) -> Result<()> {

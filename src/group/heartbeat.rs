@@ -14,7 +14,7 @@ use super::state::{GroupCoordinatorShard, MemberTimers, TransientState};
 use super::validation::{check_details, check_group_id, check_name, check_timeout};
 use super::{CommandResult, Event, Reply};
 use crate::clock::ClockReading;
-use crate::error::{Error, Result};
+use crate::error::{Error, MembershipProblem, Result};
 
 /// Maximum number of departed members remembered in order to reject delayed joins.
 const MAX_DEPARTED_MEMBERS: usize = 10_000;
@@ -38,7 +38,7 @@ fn join(state: &mut GroupCoordinatorShard, now: ClockReading, request: Heartbeat
         return handle_duplicate_join(state, &group, &member_id, &member, &report, session_timeout);
     }
     if state.transient.has_left(&group, &member_id) {
-        return Err(Error::UnknownMemberId { group, member: member_id });
+        return Err(unknown_member_error(&group, &member_id));
     }
     check_details(&details)?;
     let session_timeout = negotiate_session_timeout(&details, &state.transient)?;
@@ -363,7 +363,7 @@ fn fenced_instance_error(group: &str, member: &ConsumerGroupMember) -> Error {
 }
 
 pub(super) fn unknown_member_error(group: &str, member_id: &str) -> Error {
-    Error::UnknownMemberId { group: group.to_owned(), member: member_id.to_owned() }
+    Error::UnknownMemberId { group: group.to_owned(), member: member_id.to_owned(), reason: MembershipProblem::Removed }
 }
 
 pub(super) fn fenced_epoch_error(group: &str, member_id: &str, epoch: Epoch) -> Error {

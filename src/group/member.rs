@@ -35,7 +35,7 @@ use super::protocol::{
 };
 use super::stepped_clock::SteppedClock;
 use crate::clock::MonotonicTime;
-use crate::error::{Error, Result};
+use crate::error::{Error, MembershipProblem, Result};
 use crate::random::Random;
 use crate::types::TopicId;
 
@@ -113,8 +113,10 @@ pub(crate) struct MemberStateMachine {
     /// An unsent leave request, for the current or a previous member id.
     pending_leave: Option<HeartbeatRequest>,
     heartbeat_interval: Duration,
-    /// Cap on the time to wait for a response: half the session timeout.
-    max_response_wait: Duration,
+    /// The session timeout from the latest response. Half of it caps the time to wait for a response.
+    session_timeout: Duration,
+    /// Why the member was last out of the group.
+    last_problem: MembershipProblem,
     next_heartbeat: MonotonicTime,
     clock: SteppedClock,
     /// Time of the last poll, on `clock`.
@@ -164,7 +166,8 @@ impl MemberStateMachine {
             revocation_deadline: None,
             pending_leave: None,
             heartbeat_interval: INITIAL_HEARTBEAT_INTERVAL,
-            max_response_wait: INITIAL_HEARTBEAT_INTERVAL,
+            session_timeout: 2 * INITIAL_HEARTBEAT_INTERVAL,
+            last_problem: MembershipProblem::NotJoined,
             next_heartbeat: now,
             clock: SteppedClock::new(now),
             last_poll: Duration::ZERO,
@@ -198,8 +201,12 @@ impl MemberStateMachine {
         let Some(in_flight) = self.in_flight.take_if(|in_flight| in_flight.sequence == sequence) else { return };
         match response {
             Ok(response) => self.apply_response(now, in_flight, response),
-            Err(Error::UnknownMemberId { .. }) => self.rejoin(now),
+            Err(Error::UnknownMemberId { .. }) => {
+                self.last_problem = self.diagnose(now, &self.id);
+                self.rejoin(now);
+            }
             Err(Error::FencedMemberEpoch { .. }) => {
+                self.last_problem = MembershipProblem::Removed;
                 self.queue_leave(HeartbeatIntent::Leave);
                 self.rejoin(now);
             }
@@ -274,6 +281,22 @@ impl MemberStateMachine {
         Some(MemberIdentity { member_id: self.id.clone(), instance_id: self.config.details.instance_id.clone(), epoch })
     }
 
+    /// Returns why the group does not accept `member_id`, which is the current id or an earlier one.
+    ///
+    /// The coordinator does not remember why it removed a member, so the cause is inferred from the lease that expired
+    /// first.
+    pub(crate) fn diagnose(&self, now: MonotonicTime, member_id: &str) -> MembershipProblem {
+        if member_id != self.id || !matches!(self.state, State::Joined(_)) {
+            return self.last_problem;
+        }
+        let leases = [
+            (self.lease_expiry, MembershipProblem::SessionTimeout(self.session_timeout)),
+            (self.revocation_lease_expiry, MembershipProblem::RebalanceTimeout(self.config.details.rebalance_timeout)),
+        ];
+        let expired = leases.into_iter().filter(|(expiry, _)| expiry.is_some_and(|expiry| expiry <= now));
+        expired.min_by_key(|(expiry, _)| *expiry).map_or(MembershipProblem::Removed, |(_, problem)| problem)
+    }
+
     /// Returns the fatal error that ended the membership, if any.
     pub(crate) fn fatal_error(&self) -> Option<&Error> {
         if let State::Failed(error) = &self.state { Some(error) } else { None }
@@ -305,6 +328,7 @@ impl MemberStateMachine {
         }
         self.mark_partitions_lost();
         self.state = State::Closed(error);
+        self.last_problem = MembershipProblem::Removed;
         self.pending_leave.take()
     }
 
@@ -327,9 +351,11 @@ impl MemberStateMachine {
             self.queue_leave(HeartbeatIntent::LeaveTemporarily);
             self.mark_partitions_lost();
             self.state = State::Stale;
+            self.last_problem = MembershipProblem::MaxPollInterval(self.config.max_poll_interval);
         } else if self.revocation_deadline.is_some_and(|deadline| deadline <= self.clock.elapsed())
             && !self.owned.is_subset(&self.offered)
         {
+            self.last_problem = MembershipProblem::RebalanceTimeout(self.config.details.rebalance_timeout);
             self.queue_leave(HeartbeatIntent::Leave);
             self.rejoin(now);
         }
@@ -339,7 +365,7 @@ impl MemberStateMachine {
         match &self.in_flight {
             Some(in_flight) => {
                 let backoff = self.heartbeat_interval.saturating_mul(1 << self.retries.min(MAX_BACKOFF_EXPONENT));
-                in_flight.sent_at.after(backoff.min(self.max_response_wait).max(self.heartbeat_interval))
+                in_flight.sent_at.after(backoff.min(self.session_timeout / 2).max(self.heartbeat_interval))
             }
             None => self.next_heartbeat,
         }
@@ -366,7 +392,7 @@ impl MemberStateMachine {
         self.state = State::Joined(response.epoch);
         self.last_incarnation = Some(response.incarnation);
         self.heartbeat_interval = response.heartbeat_interval;
-        self.max_response_wait = response.session_timeout / 2;
+        self.session_timeout = response.session_timeout;
         self.lease_expiry = Some(sent_at.after(response.session_timeout));
         self.clock.step(now);
         self.revocation_lease_expiry = response.revocation_timeout.map(|remaining| sent_at.after(remaining));

@@ -8,6 +8,7 @@ use std::time::Duration;
 use super::offsets::OffsetAndMetadata;
 use super::partition_set::PartitionSet;
 use crate::clock::ClockReading;
+use crate::error::Error;
 use crate::types::{TopicId, TopicPartition};
 
 /// A group, target assignment or member epoch. The initial value is 0.
@@ -158,6 +159,8 @@ pub struct TransactionOffsets {
     pub(crate) group: String,
     /// `None` if the partitions were assigned manually.
     pub(crate) member: Option<MemberIdentity>,
+    /// Set if the consumer knows that it is not a member. Has the cause, which the coordinator's rejection lacks.
+    pub(crate) membership_error: Option<Error>,
     pub(crate) offsets: Vec<(TopicPartition, OffsetAndMetadata)>,
     /// The topic id of each entry in `offsets`.
     pub(crate) topic_ids: Vec<TopicId>,

@@ -56,7 +56,8 @@ impl RecordAccumulator {
     /// available in time, and [`Error::Closed`] if the producer closes while waiting.
     pub(super) fn allocate_buffer(&self, bytes: u64, batch_size: usize, policy: BufferFullPolicy) -> Result<Buffer> {
         let limit = self.context.buffer_pool.limit();
-        let too_large = Error::RecordTooLarge { size: bytes, limit: limit as u64 };
+        let too_large =
+            Error::RecordTooLarge { size: bytes, limit: limit as u64, container: "the producer's `buffer_memory`" };
         let bytes = usize::try_from(bytes).ok().filter(|bytes| *bytes <= limit).ok_or(too_large)?;
         let exhausted = Error::BufferExhausted { limit };
         match (self.context.buffer_pool.try_allocate(bytes, batch_size), policy) {

@@ -351,7 +351,11 @@ impl TransactionalProducer {
         let txn_partition = || TxnPartition { topic_id, name, partition };
         let identity = self.txn_manager.maybe_add_partition(self.node(), None, txn_partition)?;
         // This rejects offsets that were read from another log, or before the topic was recreated.
-        self.node().groups().commit_offsets(&group, member, (offsets, &topic_ids), Some(identity))
+        let result = self.node().groups().commit_offsets(&group, member, (offsets, &topic_ids), Some(identity));
+        match (result, txn_offsets.membership_error) {
+            (Err(Error::UnknownMemberId { .. }), Some(error @ Error::UnknownMemberId { .. })) => Err(error),
+            (result, _) => result,
+        }
     }
 
     fn abort(&mut self) -> Result<()> {

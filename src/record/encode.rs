@@ -159,7 +159,7 @@ impl BatchEncoder {
     fn reserve(&mut self, size: u64) -> Result<()> {
         let limit = MAX_BATCH_BYTES - self.used as u64;
         if size > limit {
-            return Err(Error::RecordTooLarge { size, limit });
+            return Err(Error::RecordTooLarge { size, limit, container: "the remaining space in the batch" });
         }
         grow(&mut self.uncompressed, self.used + usize::try_from(size).unwrap_or(usize::MAX));
         Ok(())
@@ -177,7 +177,11 @@ impl BatchEncoder {
             &mut self.compression_buffer.compressed[..end]
         };
         if batch.len() as u64 > MAX_BATCH_BYTES {
-            return Err(Error::RecordTooLarge { size: batch.len() as u64, limit: MAX_BATCH_BYTES });
+            return Err(Error::RecordTooLarge {
+                size: batch.len() as u64,
+                limit: MAX_BATCH_BYTES,
+                container: "a record batch",
+            });
         }
         Ok(self.sealed.insert(write_header(batch, header)))
     }

@@ -7,6 +7,7 @@ mod support;
 mod admin;
 mod compaction;
 mod consumer;
+mod error_messages;
 mod kafka_compat;
 mod partition;
 mod producer;

@@ -1,7 +1,7 @@
 //! Tests the member state machine in isolation, with scripted coordinator responses.
 
 use super::*;
-use crate::group::tests::closed_error;
+use crate::error::MembershipProblem;
 use crate::random::Random;
 
 struct TestClient {
@@ -86,7 +86,7 @@ impl TestClient {
 }
 
 fn unknown_member_error() -> Error {
-    Error::UnknownMemberId { group: GROUP.to_owned(), member: "m".to_owned() }
+    Error::UnknownMemberId { group: GROUP.to_owned(), member: "m".to_owned(), reason: MembershipProblem::Removed }
 }
 
 fn fenced_epoch_error() -> Error {
@@ -409,4 +409,34 @@ fn subscription_change_triggers_heartbeat() {
     assert_eq!(client.heartbeat(), None);
     client.member.subscribe(client.now, subscription_to(&["bills"]));
     assert_eq!(client.heartbeat().unwrap().details.subscription, subscription_to(&["bills"]));
+}
+
+#[test]
+fn removal_is_attributed_to_the_timeout_that_expired_first() {
+    let cases = [
+        (None, 5 * SECOND, MembershipProblem::Removed),
+        (None, SESSION_TIMEOUT, MembershipProblem::SessionTimeout(SESSION_TIMEOUT)),
+        (Some(10 * SECOND), SESSION_TIMEOUT, MembershipProblem::RebalanceTimeout(POLL_TIMEOUT)),
+    ];
+    for (revocation_timeout, silence, expected) in cases {
+        let mut client = TestClient::owning(&partition_set("orders", 0..2));
+        client.advance_clock(5 * SECOND);
+        let id = client.heartbeat().unwrap().member_id;
+        client.respond(1, None, revocation_timeout);
+        client.advance_clock(silence);
+        assert_eq!(client.member.diagnose(client.now, &id), expected);
+        client.heartbeat().unwrap();
+        client.reject(unknown_member_error());
+        assert_eq!(client.member.diagnose(client.now, &id), expected, "the cause should survive the rejoin");
+    }
+}
+
+#[test]
+fn missed_revocation_is_reported_as_rebalance_timeout() {
+    let mut client = TestClient::owning(&partition_set("orders", 0..2));
+    client.advance_clock(5 * SECOND);
+    let id = client.heartbeat().unwrap().member_id;
+    client.respond(1, Some(partition_set("orders", 0..1)), Some(2 * SECOND));
+    assert!(client.run_for(3 * SECOND).contains(&HeartbeatIntent::Leave));
+    assert_eq!(client.member.diagnose(client.now, &id), MembershipProblem::RebalanceTimeout(POLL_TIMEOUT));
 }

@@ -213,7 +213,7 @@ fn rejects_oversized_records() {
     let (value, end) = (vec![b'v'; 70_000], log.partition("small", 0).unwrap().log_end_offset());
     let producer = log.producer().buffer_memory(64 << 10).open().unwrap();
     let error = assert_rejected(&storage, &log, |_| producer.send("orders", Record::new(&value)));
-    assert!(matches!(error, Error::RecordTooLarge { size: 70_000.., limit: 65_536 }), "{error}");
+    assert!(matches!(error, Error::RecordTooLarge { size: 70_000.., limit: 65_536, .. }), "{error}");
     let error = assert_rejected(&storage, &log, |_| {
         producer.send("small", Record::new(&value[..2_000])).and_then(taffrail::producer::Delivery::wait)
     });
