@@ -6,7 +6,7 @@ use std::io::IoSlice;
 use std::path::{Path, PathBuf};
 
 use taffrail::storage::{FileStorage, LockMode, ReadMode, Storage};
-use taffrail::{BatchBuilder, Error, Log, Offset, Record, TopicConfig};
+use taffrail::{BatchBuilder, Error, Log, Offset, Record, Timestamp, TopicConfig};
 use tempfile::TempDir;
 
 use crate::support::child::isolated;
@@ -63,7 +63,8 @@ fn check_storage_operations(original_dir: &Path, other_dir: &Path) {
     drop((file, other));
     storage.rename(two, Path::new("./data/five")).unwrap();
     storage.sync_directory(data).unwrap();
-    storage.modified(three).unwrap();
+    storage.set_modified(three, Timestamp(2_000)).unwrap();
+    assert_eq!(storage.modified(three).unwrap(), Timestamp(2_000));
     let names = |directory: &str| -> Vec<_> {
         storage.list(Path::new(directory)).unwrap().into_iter().map(|entry| entry.name).collect()
     };

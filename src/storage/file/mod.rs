@@ -203,7 +203,8 @@ impl Storage for FileStorage {
     }
 
     fn set_modified(&self, path: &Path, time: Timestamp) -> io::Result<()> {
-        let file = retry_with_eviction(&self.pool, || fs::OpenOptions::new().append(true).open(path))?;
+        let path = self.base_dir.resolve(path);
+        let file = retry_with_eviction(&self.pool, || fs::OpenOptions::new().append(true).open(&path))?;
         let from_epoch = Duration::from_millis(time.0.unsigned_abs());
         let epoch = UNIX_EPOCH;
         let time = if time.0 < 0 { epoch.checked_sub(from_epoch) } else { epoch.checked_add(from_epoch) };
