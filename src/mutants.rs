@@ -9,8 +9,7 @@ pub(crate) const VISIBLE_BEFORE_DURABLE: &str = "visible-before-durable";
 pub(crate) const SKIPPED_DIRECTORY_SYNC: &str = "skipped-directory-sync";
 /// Crash recovery truncates the log to the recovery point, so later offsets are reused.
 pub(crate) const REUSED_OFFSET: &str = "reused-offset";
-/// A producer appends two consecutive batches in reverse order.
-#[cfg(mutants)]
+/// A non-transactional producer replaces its partition queues on a metadata change, which can reorder its batches.
 pub(crate) const REORDERED_BATCHES: &str = "reordered-batches";
 /// Retention ignores pins.
 pub(crate) const RETENTION_IGNORES_PINS: &str = "retention-ignores-pins";

@@ -18,6 +18,7 @@ use super::sticky::StickyPartition;
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::controller::is_internal;
 use crate::error::{Error, Result};
+use crate::mutants::{self, REORDERED_BATCHES};
 use crate::node::{ScheduledTask, Topic};
 use crate::random::Random;
 use crate::record::builder::Record;
@@ -130,18 +131,20 @@ impl ProducerMetadata {
 impl TopicRoute {
     /// Creates a route, reusing the queues and sticky partition of the same topic's `previous` route.
     fn new(accumulator: &RecordAccumulator, topic: Arc<Topic>, version: u64, previous: Option<&Self>) -> Self {
+        let context = &accumulator.context;
+        let previous = previous.filter(|_| !mutants::is_enabled(REORDERED_BATCHES) || context.txn_manager.is_some());
         let mut queues = previous.map_or_else(Vec::new, |previous| previous.queues.clone());
         let added = (0_u32..).zip(&topic.partitions).skip(queues.len());
         queues.extend(added.map(|(index, partition)| accumulator.new_queue(&topic, index, partition)));
         let count = partition_count(&queues);
         let sticky = previous.map_or_else(
             || {
-                let seed = accumulator.context.config.seed ^ u64::from(murmur2(topic.name.as_bytes()));
+                let seed = context.config.seed ^ u64::from(murmur2(topic.name.as_bytes()));
                 Arc::new(StickyPartition::new(Random::seeded(seed), count))
             },
             |previous| Arc::clone(&previous.sticky),
         );
-        let compression = accumulator.context.config.compression.or(topic.config.compression).unwrap_or_default();
+        let compression = context.config.compression.or(topic.config.compression).unwrap_or_default();
         Self { topic, version, queues, sticky, compression }
     }
 

@@ -23,8 +23,6 @@ use super::linger_queue::{BatchId, LingerQueue};
 use super::sequencer::Sequencer;
 use super::transaction_manager::TxnPartition;
 use crate::error::{Error, Result};
-#[cfg(mutants)]
-use crate::mutants;
 use crate::node::Topic;
 use crate::partition::{AppendInfo, AppendTicket, Partition};
 use crate::record::builder::{BatchBuilder, Record};
@@ -67,9 +65,6 @@ struct SendState {
     txn_sequence: Option<(ProducerIdentity, Sequence)>,
     /// Created for the first batch of an idempotent producer.
     sequencer: Option<Sequencer>,
-    /// A batch held back until the next one has been appended.
-    #[cfg(mutants)]
-    delayed: Option<ProducerBatch>,
 }
 
 /// The result of adding a record to the open batch.
@@ -259,14 +254,7 @@ impl PartitionQueue {
     }
 
     fn flush_locked(&self, state: &mut SendState, batch_id: Option<BatchId>) -> Result<()> {
-        let batch = self.take_batch(batch_id);
-        #[cfg(mutants)]
-        let batch = self.delay(state, batch_id, batch);
-        let Some(batch) = batch else { return Ok(()) };
-        self.append_and_complete(state, batch)
-    }
-
-    fn append_and_complete(&self, state: &mut SendState, batch: ProducerBatch) -> Result<()> {
+        let Some(batch) = self.take_batch(batch_id) else { return Ok(()) };
         self.linger_queue.mark_in_flight(batch.completion.id);
         let mut in_flight = InFlightBatch {
             queue: self,
@@ -277,32 +265,6 @@ impl PartitionQueue {
         let result = in_flight.result.as_ref().map(drop).map_err(Clone::clone);
         drop(in_flight);
         result
-    }
-
-    /// Swaps consecutive batches if the `REORDERED_BATCHES` mutant is enabled. Returns the batch for the caller to
-    /// append.
-    #[cfg(mutants)]
-    fn delay(
-        &self,
-        state: &mut SendState,
-        batch_id: Option<BatchId>,
-        batch: Option<ProducerBatch>,
-    ) -> Option<ProducerBatch> {
-        let should_delay =
-            mutants::is_enabled(mutants::REORDERED_BATCHES) && batch_id.is_some() && state.delayed.is_none();
-        match batch {
-            Some(batch) if should_delay => {
-                state.delayed = Some(batch);
-                None
-            }
-            batch => {
-                let Some(delayed) = state.delayed.take() else { return batch };
-                if let Some(batch) = batch {
-                    drop(self.append_and_complete(state, batch));
-                }
-                Some(delayed)
-            }
-        }
     }
 
     /// Takes the open batch, so that the next record starts a new one.
@@ -571,8 +533,6 @@ impl BatchCompletion {
     pub(super) fn wait_appended(&self) -> Result<BatchMetadata> {
         if self.result.get().is_none() {
             // A failure is stored in `self.result`.
-            drop(self.queue.flush_batch(Some(self.id)));
-            #[cfg(mutants)]
             drop(self.queue.flush_batch(Some(self.id)));
         }
         self.result.get_or_init(|| Err(Error::Internal("the batch was flushed but has no result"))).clone()
