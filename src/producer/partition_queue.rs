@@ -292,11 +292,19 @@ impl PartitionQueue {
         else {
             return;
         };
-        match self.try_wait_durable(previous).filter(|_| self.acks() == Acks::All) {
+        if self.acks() != Acks::All {
+            return;
+        }
+        match self.try_wait_durable(previous) {
             Some(Ok(())) => {}
             Some(Err(error)) => self.context.record_failure(&error),
             None => state.stale_tickets.push(previous),
         }
+    }
+
+    #[cfg(test)]
+    pub(super) fn stale_ticket_count(&self) -> usize {
+        self.send_state.lock().stale_tickets.len()
     }
 
     /// Appends a batch, with the next sequence number if the producer is idempotent or transactional.

@@ -188,3 +188,17 @@ fn incompressible_oversized_record_is_reported_once() {
     before.wait().unwrap();
     assert_eq!(producer.accumulator.memory_used(), 0);
 }
+
+#[test]
+fn reopen_leaves_no_tickets_unless_acks_is_all() {
+    for acks in [Acks::Leader, Acks::None] {
+        let fixture = Fixture::unsynced(1);
+        let producer = fixture.builder().acks(acks).open().unwrap();
+        for _ in 0..3 {
+            send(&producer, "a").wait().unwrap();
+            fixture.partition(0).reopen().unwrap();
+        }
+        producer.flush().unwrap();
+        assert_eq!(producer.metadata.queues()[0].stale_ticket_count(), 0);
+    }
+}
