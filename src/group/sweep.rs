@@ -33,7 +33,10 @@ pub(super) fn update_topics(
             removed.map(|(name, _)| name.clone()).collect()
         }
     };
-    state.transient.deleted_topics.extend(deleted);
+    // A topic is recreated only after its old offsets are gone. An unfinished sweep must not delete the new ones.
+    let mut unfinished = std::mem::take(&mut state.transient.deleted_topics);
+    unfinished.retain(|name| !topics.0.contains_key(name) || state.has_offsets_for_topic(name));
+    state.transient.deleted_topics.extend(unfinished.into_iter().chain(deleted));
     state.transient.resolver = Some(TopicResolver::new(topics));
     state.transient.needs_sweep = true;
     let events = sweep(state, now.wall, MAX_RECORDS_PER_COMMAND);

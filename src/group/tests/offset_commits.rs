@@ -242,3 +242,22 @@ fn deletes_topic_offsets_without_topic_metadata() {
     assert_eq!(harness.run(Command::DeleteTopicOffsets { topic: "orders".to_owned() }).unwrap(), Reply::Done);
     assert_eq!(harness.committed_offset("orders"), None);
 }
+
+#[test]
+fn unfinished_sweep_keeps_offsets_of_recreated_topic() {
+    // Deleting the offsets of `orders` takes three commands.
+    let partitions = u32::try_from(2 * MAX_RECORDS_PER_COMMAND).unwrap();
+    let mut harness = Harness::new(&[("bills", 1), ("orders", partitions)]);
+    let entry = |index| (TopicPartition { partition: index, ..partition("orders") }, offset_and_metadata(1));
+    let offsets = (0..partitions).map(entry).collect();
+    harness.run(Command::ResetOffsets { group: GROUP.to_owned(), offsets }).unwrap();
+    harness.commit(None, "bills", 1).unwrap();
+    harness.set_topics(&[]);
+    assert_eq!(harness.committed_offset("bills"), None);
+
+    harness.set_topics(&[("bills", 1)]);
+    harness.commit(None, "bills", 7).unwrap();
+    assert!(harness.coordinator.transient.needs_sweep);
+    harness.run_due_actions();
+    assert_eq!((harness.committed_offset("bills"), harness.committed_offset("orders")), (Some(7), None));
+}
