@@ -77,6 +77,7 @@ impl<'a> LagCheck<'a> {
         for group in self.groups.iter().flatten() {
             let Ok(offsets) = self.node.groups().committed_offsets_with_metadata(group) else { continue };
             let cache = state.timestamps.for_group(group);
+            cache.retain(|partition, _| offsets.contains_key(partition));
             let inputs = offsets.iter().filter_map(|(partition, committed)| {
                 collector.collect(group, partition, Some(committed), Some(&mut *cache))?.ok()
             });

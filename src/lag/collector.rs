@@ -7,13 +7,14 @@ use crate::error::Result;
 use crate::group::OffsetAndMetadata;
 use crate::node::{HeldGroupOffsets, Node, Topic, Topics};
 use crate::partition::{Partition, ReadOptions};
-use crate::types::{Offset, Timestamp, TopicPartition};
+use crate::types::{Offset, Timestamp, TopicId, TopicPartition};
 
 /// Maximum number of reads spent skipping aborted batches in search of the next visible record.
 const MAX_TIMESTAMP_READS: usize = 8;
 
 /// Caches a group's resume offset and the timestamp of its next unread record, to avoid reading it on every check.
-pub(super) type TimestampCache = BTreeMap<TopicPartition, (Offset, Timestamp)>;
+/// The topic id invalidates an entry when the topic is recreated.
+pub(super) type TimestampCache = BTreeMap<TopicPartition, (TopicId, Offset, Timestamp)>;
 
 /// One timestamp cache per group.
 #[derive(Debug, Default)]
@@ -69,16 +70,18 @@ impl<'n> LagCollector<'n> {
             (committed.map(|commit| commit.offset), committed.and_then(|commit| commit.leader_epoch));
         let location = partition.locate(committed.unwrap_or(Offset::ZERO), epoch)?;
         let position = resume_offset(committed, &location);
-        let cached =
-            cache.as_ref().and_then(|cache| cache.get(partition.name())).filter(|(offset, _)| *offset == position);
+        let cached = cache
+            .as_ref()
+            .and_then(|cache| cache.get(partition.name()))
+            .filter(|(id, offset, _)| (*id, *offset) == (topic.id, position));
         let next_timestamp = match cached {
-            Some((_, timestamp)) => Some(*timestamp),
+            Some((.., timestamp)) => Some(*timestamp),
             None if position >= location.last_stable_offset => None,
             None => read_next_timestamp(partition, position),
         };
         // Do not cache a miss, because a record may be appended later.
         if let (Some(cache), Some(timestamp)) = (cache, next_timestamp) {
-            cache.insert(partition.name().clone(), (position, timestamp));
+            cache.insert(partition.name().clone(), (topic.id, position, timestamp));
         }
         let limits = self.retention_limits(group, topic, partition, position);
         Ok(LagInputs { partition: partition.name().clone(), committed, location, next_timestamp, limits })

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use super::{Fixture, MILLISECOND, SECOND, SEGMENT_BYTES, retention_secs, topic_partition};
 use crate::config::{Ratio, Retention};
+use crate::controller::Command;
 use crate::error::Error;
 use crate::lag::{InvalidOffset, LagAlert, LagMonitor, RetentionMargin};
 use crate::metrics;
@@ -296,4 +297,23 @@ fn rejects_invalid_settings() {
     fixture.node.close().unwrap();
     assert!(matches!(fixture.monitor_builder().start(), Err(Error::Closed { .. })));
     drop(monitor);
+}
+
+#[test]
+fn time_lag_ignores_records_of_deleted_topic() {
+    let fixture = Fixture::new();
+    let create_topic = || {
+        fixture.create_topic("t", 1, retention_secs(100));
+        fixture.append("t", 0, 1);
+        fixture.commit("billing", "t", 0, 0);
+    };
+    create_topic();
+    let _monitor = fixture.start_monitor();
+    fixture.advance(10 * SECOND, SECOND);
+    fixture.node.admin().execute("t", Command::DeleteTopic { name: "t".to_owned() }).unwrap();
+    create_topic();
+    fixture.advance(75 * SECOND, SECOND);
+    let alerts = fixture.alerts.lock().clone();
+    let [LagAlert::NearRetentionLimit { lag, .. }] = &alerts[..] else { panic!("{alerts:?}") };
+    assert_eq!(lag.time, Some(75 * SECOND));
 }
