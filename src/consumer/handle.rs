@@ -280,6 +280,11 @@ impl Consumer {
     /// Positions set by a seek or resolved from the start offset are committed too, even if no record was read. The
     /// next owner of the partition starts there.
     ///
+    /// If no position has changed, nothing is sent and group membership is not checked.
+    ///
+    /// Do not call this while a transaction is processing this consumer's records, because it resets the check for
+    /// [`Error::RevokedBeforeCommit`].
+    ///
     /// Equivalent to Kafka's `commitSync`.
     ///
     /// # Errors
@@ -464,6 +469,9 @@ impl Consumer {
     ///
     /// Use this to read records again after aborting a transaction. A partition with a pending transactional offset
     /// commit is not read until that transaction ends.
+    ///
+    /// Abort the transaction first. This call resets the check for [`Error::RevokedBeforeCommit`] for all partitions,
+    /// so an open transaction could then commit output for a revoked one.
     ///
     /// # Errors
     ///

@@ -1,20 +1,23 @@
-//! Clients that read from many partitions through one handle.
+//! Reading records from topics.
 //!
-//! A [`Reader`] keeps its positions in memory. A [`Consumer`] adds group membership (`rebalance`) and committed offsets
-//! (`commit_manager`, `position_initializer`, `txn_offset_tracker`). Both read through `fetcher` and block in
-//! `poll_waiter`.
+//! - A [`Consumer`], created with [`Log::consumer`](crate::Log::consumer), shares partitions with the other members of
+//!   its group and resumes from the group's committed offsets.
+//! - A [`Reader`], created with [`Log::reader`](crate::Log::reader), has no group and keeps its positions in memory.
+//!   Use it to replay a topic, or if the application stores positions itself.
 //!
-//! Invariants:
+//! Each poll returns [`ConsumerRecords`] from one partition and advances the position past them. Between seeks, a
+//! partition's records are returned in order and without duplicates.
 //!
-//! - Between seeks, a partition's records are returned in order, without gaps or duplicates. The position advances when
-//!   a poll returns them.
-//! - An out-of-range position, corruption or log truncation fails every fetch from that partition until the application
-//!   seeks. Other partitions are unaffected.
-//! - A consumer returns no records from a partition that another member may own, or whose position is not initialized
-//!   yet.
+//! By default, records are never skipped silently. An out-of-range position, corruption or log truncation fails every
+//! fetch from that partition until the application seeks. Other partitions are unaffected. [`OffsetResetPolicy`] can
+//! reset out-of-range positions automatically.
 //!
-//! `poll` takes `&mut self`, so only one thread uses a client at a time. Appends from other threads wake it. The node's
-//! timer thread sends a consumer's heartbeats, which report the partitions it owned at its last poll.
+//! Both clients are used by one thread at a time. Another thread can interrupt a blocked poll with a [`PollWaker`].
+
+// Both clients read through a `Fetcher` and block in `poll_waiter`. A consumer adds a `GroupSession`, a
+// `CommitManager`, a `PositionInitializer` and a `Rebalancer`. It returns no records from a partition that another
+// member may own, or whose position is not initialized yet. The scheduler sends its heartbeats, which report the
+// partitions it owned at its last poll.
 
 mod builder;
 mod commit_manager;

@@ -31,6 +31,7 @@ impl TxnOffsetTracker {
         self.revoked_before_commit.as_ref()
     }
 
+    /// Forgets the revocation. The consumer cannot observe an abort, so a commit or rewind is taken to imply one.
     pub(super) fn clear_revoked(&mut self) {
         self.revoked_before_commit = None;
     }

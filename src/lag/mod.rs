@@ -6,11 +6,17 @@
 //!       deleted    │◄──── headroom ───►│◄─────── lag ──────►│
 //! ```
 //!
-//! `collector` reads the inputs from the node, and `compute` turns them into a [`PartitionLag`]. A [`LagMonitor`] does
-//! this periodically, and also samples rates, raises alerts and updates gauges.
+//! [`Log::lag`](crate::Log::lag) returns a group's current lag as a [`GroupLag`].
+//!
+//! A [`LagMonitor`], created with [`Log::monitor`](crate::Log::monitor), checks lag periodically. It raises a
+//! [`LagAlert`] when retention is about to delete unread records, and updates gauges if the `metrics` feature is
+//! enabled. Rates, and the estimates based on them, are available only while a monitor is running.
 //!
 //! None of this adds work to the append or fetch paths. Byte positions come from the offset indexes and appended volume
 //! from segment sizes. Record data is read only to find the timestamp of the next unread record.
+
+// `collector` reads the inputs from the node, and `compute` turns them into a `PartitionLag`. `query` does this on
+// demand, and `check` does it for a monitor.
 
 mod alert;
 mod alert_tracker;

@@ -1,19 +1,27 @@
-//! The producer, which batches records per partition and appends them to the log.
+//! Writing records to topics.
 //!
-//! `send` looks up the topic (`metadata`), chooses a partition (`partitioner`), and encodes the record into that
-//! partition's open batch (`partition_queue`). A new batch gets its memory from the `buffer_pool` and its deadline from
-//! the `linger_queue`. It receives sequence numbers when it is appended (`sequencer`), and its result is reported
-//! through each record's [`Delivery`].
+//! - A [`Producer`], created with [`Log::producer`](crate::Log::producer), sends individual records.
+//! - A [`TransactionalProducer`], created with [`Log::transactional_producer`](crate::Log::transactional_producer),
+//!   writes to several partitions atomically. A [`Transaction`] can also commit a consumer's offsets.
 //!
-//! A producer starts no threads, and its methods can be called from any thread. A batch is appended by the thread that
-//! fills it, waits on one of its records, flushes, or needs its memory. Otherwise, the node appends it when its linger
-//! time expires.
+//! A [`Partitioner`] chooses each record's partition, and the record joins that partition's open batch. Sending returns
+//! a [`Delivery`] before the record is durable. Call [`Delivery::wait`] or [`Producer::flush`] to wait for the
+//! acknowledgement that [`ProducerBuilder::acks`] selects.
 //!
-//! Invariants:
-//!
-//! - Records for a partition are appended in the order in which their `send` calls returned.
-//! - Every delivery resolves to metadata or an error.
-//! - Open batches never exceed the buffer memory limit.
+//! A producer starts no threads and can be shared between threads. A batch is appended by the thread that fills it,
+//! waits on one of its records, flushes, or needs its memory. Otherwise, the log appends it when its [linger
+//! time](ProducerBuilder::linger) expires.
+
+// `send` looks up the topic (`metadata`), chooses a partition (`partitioner`), and encodes the record into that
+// partition's open batch (`partition_queue`). A new batch gets its memory from the `buffer_pool` and its deadline from
+// the `linger_queue`. It receives sequence numbers when it is appended (`sequencer`). The `accumulator` flushes batches
+// across partitions.
+//
+// Invariants:
+//
+// - Records for a partition are appended in the order in which their `send` calls returned.
+// - Every delivery resolves to metadata or an error.
+// - Open batches never exceed the buffer memory limit.
 
 mod accumulator;
 mod buffer_pool;
