@@ -55,7 +55,7 @@ impl Arguments {
                 "--follow" => follow = true,
                 "--latest" => starts.push(StartOffset::Latest),
                 "--since" => {
-                    starts.push(StartOffset::Time(Timestamp(parse_number("--since", arguments.next().as_deref())?)))
+                    starts.push(StartOffset::Time(Timestamp(parse_number("--since", arguments.next().as_deref())?)));
                 }
                 flag if flag.starts_with("--") => return Err(format!("unknown flag {flag}").into()),
                 source => sources.push(Source::parse(source)?),

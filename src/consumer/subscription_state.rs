@@ -156,7 +156,7 @@ impl TopicPartitionState {
         let current = topic.and_then(|topic| Some((topic.id, topic.partition(self.partition_index).ok()?.clone())));
         match (&mut self.source, topic, current) {
             (PartitionSource::Open(partition), _, Some((current_id, handle))) if self.topic_id == current_id => {
-                *partition = handle
+                *partition = handle;
             }
             (PartitionSource::Open(_), ..) => self.source = PartitionSource::TopicDeleted { reported: false },
             (PartitionSource::TopicDeleted { reported: false }, ..) => {}

@@ -202,7 +202,7 @@ impl ConsumerGroup {
                 self.update_member(member_id, |member| member.target.clone_from(partitions));
             }
             Event::CurrentAssignment { member_id, current, .. } => {
-                self.update_member(member_id, |member| member.current.clone_from(current))
+                self.update_member(member_id, |member| member.current.clone_from(current));
             }
             Event::OffsetCommit { .. }
             | Event::UnusedRecordTombstone {

@@ -502,7 +502,7 @@ fn apply_abort_markers(fetched: &FetchData, aborted: &mut [bool]) {
         let Some(producer) = batch.header().producer_id() else { continue };
         match batch.control() {
             Some(ControlRecord::Abort { .. }) if !aborted_producers.contains(&producer) => {
-                aborted_producers.push(producer)
+                aborted_producers.push(producer);
             }
             Some(ControlRecord::Commit { .. }) => aborted_producers.retain(|other| *other != producer),
             Some(_) => {}

@@ -152,7 +152,7 @@ impl SnapshotFiles {
                 self.unsynced.insert(offset);
             }
             Err(error) => {
-                trace::warn(&file_path(dir, offset), || format!("failed to write producer snapshot: {error}"))
+                trace::warn(&file_path(dir, offset), || format!("failed to write producer snapshot: {error}"));
             }
         }
     }
@@ -183,7 +183,7 @@ impl SnapshotFiles {
         match dir.remove(&file_name(offset)) {
             Ok(()) => self.untrack(offset),
             Err(error) => {
-                trace::warn(&file_path(dir, offset), || format!("failed to delete producer snapshot: {error}"))
+                trace::warn(&file_path(dir, offset), || format!("failed to delete producer snapshot: {error}"));
             }
         }
     }

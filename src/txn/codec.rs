@@ -125,10 +125,10 @@ fn decode_value(value: &[u8]) -> DecodeResult<TransactionMetadata> {
     reader.tagged_fields(|tag, field| {
         match tag {
             TAG_PREVIOUS_PRODUCER_ID => {
-                metadata.previous_producer_id = decode_optional_producer_id(field.i64("previous producer id")?)?
+                metadata.previous_producer_id = decode_optional_producer_id(field.i64("previous producer id")?)?;
             }
             TAG_NEXT_PRODUCER_ID => {
-                metadata.next_producer_id = decode_optional_producer_id(field.i64("next producer id")?)?
+                metadata.next_producer_id = decode_optional_producer_id(field.i64("next producer id")?)?;
             }
             TAG_TRANSACTION_VERSION => metadata.version = field.i16("transaction version")?,
             _ => return Ok(false),

@@ -232,7 +232,7 @@ fn corruption_that_prevents_open_is_reported() {
             // A flip can yield another valid version, or another valid topic id. `inspect` can detect neither.
             match Log::open(temp_dir.path()) {
                 Err(Error::InconsistentTopicId { .. }) => {
-                    assert_eq!(problems(), Vec::<String>::new(), "byte {position}")
+                    assert_eq!(problems(), Vec::<String>::new(), "byte {position}");
                 }
                 Err(error) => {
                     assert!(

@@ -46,7 +46,7 @@ impl World {
                 self.resolve_topic(name);
             }
             Err(Error::TopicExists { .. }) => {
-                assert!(!topic.is_certainly_absent(), "{name} is reported to exist, but should not")
+                assert!(!topic.is_certainly_absent(), "{name} is reported to exist, but should not");
             }
             Err(error) => self.on_create_error(name, config, &error),
         }
@@ -66,7 +66,7 @@ impl World {
             }
             Ok(_) => self.resolve_topic(name),
             Err(Error::InvalidPartitions { .. }) => {
-                assert!(!topic.is_certainly_absent(), "{name} is reported to exist, but should not")
+                assert!(!topic.is_certainly_absent(), "{name} is reported to exist, but should not");
             }
             Err(error) => self.on_create_error(name, config, &error),
         }
@@ -93,7 +93,7 @@ impl World {
                 self.trace.count("topics deleted");
             }
             Err(Error::UnknownTopic { .. }) => {
-                assert!(topic.may_be_absent, "{name} is reported as unknown, but should exist")
+                assert!(topic.may_be_absent, "{name} is reported as unknown, but should exist");
             }
             Err(error) => {
                 topic.may_be_absent = true;
@@ -138,7 +138,7 @@ impl World {
         match result {
             Ok(()) => self.on_config_change(name, config, true),
             Err(Error::InvalidPartitions { .. }) => {
-                self.assert_error_allowed(&Error::TimedOut, "partition count mismatch")
+                self.assert_error_allowed(&Error::TimedOut, "partition count mismatch");
             }
             Err(Error::UnknownTopic { .. }) => {
                 assert!(self.model.topic(name).may_be_absent, "{name} is reported as unknown, but should exist");

@@ -24,7 +24,7 @@ impl World {
                 Err(_) => {}
                 Ok(actual) => match assigned.position {
                     ExpectedPosition::Unknown => {
-                        self.check_initial_position(group_index, member_index, &topic_partition, Some(actual.offset.0))
+                        self.check_initial_position(group_index, member_index, &topic_partition, Some(actual.offset.0));
                     }
                     ExpectedPosition::LogStart(_) => self.set_expected_position(
                         group_index,
@@ -77,7 +77,7 @@ impl World {
     pub(super) fn process_member_event(&mut self, group_index: usize, member_index: usize, event: MemberEvent) {
         match event {
             MemberEvent::Committed(commit_id, result) => {
-                self.on_async_commit_result(group_index, member_index, commit_id, &result)
+                self.on_async_commit_result(group_index, member_index, commit_id, &result);
             }
             MemberEvent::Revoked(partitions, positions, commit_result) => {
                 self.trace_rebalance(group_index, member_index, "revokes", &partitions);

@@ -34,7 +34,7 @@ impl World {
             let topic_partition = TopicPartition { topic: topic.clone(), partition: *partition };
             match assigned.position {
                 ExpectedPosition::Offset(offset) if include_unchanged || assigned.committed != Some(offset) => {
-                    definite.push((topic_partition, value(offset)))
+                    definite.push((topic_partition, value(offset)));
                 }
                 ExpectedPosition::LogStart(offset) => optional.push((topic_partition, value(offset))),
                 ExpectedPosition::Offset(_) | ExpectedPosition::Unknown => {}

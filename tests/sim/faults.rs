@@ -79,7 +79,7 @@ impl World {
         match result {
             Ok(()) => self.trace.count("reopened partitions"),
             Err(error) => {
-                assert!(self.faults_active, "failed to reopen {name}-{index} without an active fault: {error}")
+                assert!(self.faults_active, "failed to reopen {name}-{index} without an active fault: {error}");
             }
         }
     }

@@ -148,7 +148,7 @@ impl Model {
                 CommitOutcome::Unknown => candidates[index].state = CandidateState::Unknown,
                 CommitOutcome::InTxn(transaction) => candidates[index].state = CandidateState::InTxn(transaction),
                 CommitOutcome::MaybeInTxn(transaction) => {
-                    candidates[index].state = CandidateState::MaybeInTxn(transaction)
+                    candidates[index].state = CandidateState::MaybeInTxn(transaction);
                 }
             }
         }

@@ -193,10 +193,10 @@ impl World {
         let topic = self.model.topic(name);
         match error {
             Error::UnknownTopic { .. } => {
-                assert!(!topic.is_certainly_present() || self.errors_allowed, "{name} should exist: {error}")
+                assert!(!topic.is_certainly_present() || self.errors_allowed, "{name} should exist: {error}");
             }
             Error::UnknownPartition { .. } => {
-                assert!(partition.is_some(), "the partitioner chose an unknown partition: {error}")
+                assert!(partition.is_some(), "the partitioner chose an unknown partition: {error}");
             }
             Error::NullKey { .. } => assert!(topic.is_compacted, "{name} requires keys, but is not compacted: {error}"),
             Error::BufferExhausted { .. } | Error::BatchTooLarge { .. } | Error::RecordTooLarge { .. } => {}

@@ -414,7 +414,7 @@ impl World {
                 self.readers[index].close();
             }
             Error::Corrupt { path, offsets, .. } => {
-                self.on_reader_corruption(index, states, path, offsets.start.0..offsets.end.0)
+                self.on_reader_corruption(index, states, path, offsets.start.0..offsets.end.0);
             }
             error => {
                 self.check_read_error(error);

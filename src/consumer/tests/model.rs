@@ -269,7 +269,7 @@ impl Model {
             Ok(position) if position.offset.0 < model.start => model.position = ExpectedPosition::At(position.offset.0),
             Ok(_) => {}
             Err(error) => {
-                assert!(matches!(error, Error::NotAssigned { .. }) && model.position == ExpectedPosition::Earliest)
+                assert!(matches!(error, Error::NotAssigned { .. }) && model.position == ExpectedPosition::Earliest);
             }
         }
     }

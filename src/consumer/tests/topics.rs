@@ -129,7 +129,7 @@ fn removing_partition_preserves_fetch_order() {
     fixture.delete_topic("a");
     fixture.ensure_topic("a", 9, 1);
     (0..3).for_each(|_| {
-        ["b"].iter().for_each(|topic| [0, 1].iter().for_each(|partition| fixture.append(topic, *partition, 1)))
+        ["b"].iter().for_each(|topic| [0, 1].iter().for_each(|partition| fixture.append(topic, *partition, 1)));
     });
     assert!(poll_once(&mut reader).is_err() && poll_once(&mut reader).is_err());
     let next: Vec<_> = (0..2).map(|_| poll_once(&mut reader).unwrap().unwrap().1).collect();

@@ -222,7 +222,7 @@ fn replay(log: &[LogEntry]) -> GroupCoordinatorShard {
                 }
             }
             LogEntry::Marker(marker_offset, producer, result) => {
-                coordinator.end_transaction(*marker_offset, *producer, *result)
+                coordinator.end_transaction(*marker_offset, *producer, *result);
             }
         }
     }

@@ -88,7 +88,7 @@ impl Workload {
                     }
                 }
                 Err(Error::OffsetOutOfRange { log_start_offset, log_end_offset, .. }) => {
-                    offset = log_start_offset.min(log_end_offset)
+                    offset = log_start_offset.min(log_end_offset);
                 }
                 Err(error) => panic!("read at offset {offset} failed: {error}"),
             }

@@ -287,7 +287,7 @@ impl Model {
                 assert!(offset > self.high_watermark);
             }
             Err(Error::OffsetPinned { pinned, .. }) => {
-                assert!(pinned.0 == self.pinned_offset() && self.pinned_offset() < offset)
+                assert!(pinned.0 == self.pinned_offset() && self.pinned_offset() < offset);
             }
             Err(error) => panic!("{error}"),
         }

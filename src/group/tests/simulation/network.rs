@@ -42,7 +42,7 @@ impl Simulation {
             match packet {
                 Packet::Heartbeat(client, request) => self.deliver_heartbeat(client, request),
                 Packet::Response { client, member_id, sequence, response } => {
-                    self.deliver_response(client, &member_id, sequence, response)
+                    self.deliver_response(client, &member_id, sequence, response);
                 }
                 Packet::Commit(identity, offset) => self.deliver_commit(identity, offset),
             }
