@@ -1,6 +1,7 @@
 //! Checks the structure of `src`: layering, import cycles, restricted APIs and module layout.
 //!
 //! The checks work on the source text and rely on it being formatted by rustfmt.
+#![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

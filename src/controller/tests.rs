@@ -89,9 +89,8 @@ fn internal_topic_is_created_once_and_protected() {
         |id_byte| Command::EnsureInternalTopic { name: name.to_owned(), id: id(id_byte), config: config.clone() };
     let mut image = MetadataImage::default();
     assert_eq!(run(&mut image, ensure(1)).unwrap(), Reply::Created { id: id(1) });
-    assert!(
-        matches!(run(&mut image, ensure(2)).unwrap(), Reply::AlreadyExists { id: existing_id, .. } if existing_id == id(1))
-    );
+    assert!(matches!(run(&mut image, ensure(2)).unwrap(), Reply::AlreadyExists { id: existing_id, .. }
+            if existing_id == id(1)));
     assert!(matches!(expect_rejected(&image, delete(name)), Error::InvalidName { .. }));
     let add = Command::AddPartitions { name: name.to_owned(), total: 60 };
     assert!(matches!(expect_rejected(&image, add), Error::InvalidName { .. }));
@@ -430,12 +429,15 @@ fn any_command() -> impl Strategy<Value = Command> {
     prop_oneof![
         1 => proptest::sample::select(vec![CLUSTER_ID, "AAAAAAAAAAAAAAAAAAAAAQ", "x"])
             .prop_map(|cluster_id| Command::Format { cluster_id: cluster_id.to_owned() }),
-        4 => (any_name(), id(), small_config()).prop_map(|(name, id, config)| Command::CreateTopic { name, id, config }),
-        2 => (any_name(), id(), small_config()).prop_map(|(name, id, config)| Command::EnsureTopic { name, id, config }),
+        4 => (any_name(), id(), small_config())
+            .prop_map(|(name, id, config)| Command::CreateTopic { name, id, config }),
+        2 => (any_name(), id(), small_config())
+            .prop_map(|(name, id, config)| Command::EnsureTopic { name, id, config }),
         3 => any_name().prop_map(|name| Command::DeleteTopic { name }),
         2 => (any_name(), 0..6_u32).prop_map(|(name, total)| Command::AddPartitions { name, total }),
         2 => (any_name(), small_config()).prop_map(|(name, config)| Command::SetTopicConfig { name, config }),
-        2 => (any_name(), id(), 0..4_u32).prop_map(|(name, id, partitions)| Command::ImportTopic { name, id, partitions }),
+        2 => (any_name(), id(), 0..4_u32)
+            .prop_map(|(name, id, partitions)| Command::ImportTopic { name, id, partitions }),
         2 => id().prop_map(|id| Command::CompleteDeletion { id }),
         1 => (0..5000_i64).prop_map(|min_id| Command::AllocateProducerIds { min_id: ProducerId(min_id) }),
         1 => any_name().prop_map(|name| Command::CountPartitions { name }),

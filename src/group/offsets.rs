@@ -22,7 +22,6 @@ pub(crate) struct OffsetAndMetadata {
 
 /// A committed offset as stored in the offsets topic.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[expect(clippy::struct_field_names, reason = "field names follow Kafka's OffsetCommitValue")]
 pub(crate) struct OffsetCommit {
     pub(crate) value: OffsetAndMetadata,
     pub(crate) commit_timestamp: Timestamp,

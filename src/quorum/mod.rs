@@ -233,7 +233,10 @@ pub enum Role {
 
 /// The error returned when a node is not the leader of a proposal's epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("this node is not the leader of the requested epoch; the current epoch is {epoch}{}", leader.map(|id| format!(", led by node {id}")).unwrap_or_default())]
+#[error(
+    "this node is not the leader of the requested epoch; the current epoch is {epoch}{}",
+    leader.map(|id| format!(", led by node {id}")).unwrap_or_default()
+)]
 pub struct NotLeader {
     /// The latest epoch known to this node.
     pub epoch: LeaderEpoch,

@@ -138,7 +138,7 @@ impl World {
         match result {
             Ok(()) => self.on_config_change(name, config, true),
             Err(Error::InvalidPartitions { .. }) => {
-                self.assert_error_allowed(&Error::TimedOut, "partition count mismatch");
+                assert!(self.errors_allowed, "partition count mismatch (no fault was injected)");
             }
             Err(Error::UnknownTopic { .. }) => {
                 assert!(self.model.topic(name).may_be_absent, "{name} is reported as unknown, but should exist");

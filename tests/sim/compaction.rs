@@ -40,7 +40,7 @@ impl World {
                     self.trace.count("compactions");
                 }
                 if matches!(report.stop_reason, CompactionStopReason::DiskFull { .. }) {
-                    self.assert_error_allowed(&Error::TimedOut, "compaction ran out of disk space");
+                    assert!(self.errors_allowed, "compaction ran out of disk space (no fault was injected)");
                 }
             }
             Err(Error::PolicyViolation(_)) => {}

@@ -167,7 +167,7 @@ impl World {
             Ok(delivery) => {
                 let Some(topic) = description else {
                     // A deletion of the topic returned an error, but has since taken effect.
-                    self.assert_error_allowed(&Error::TimedOut, "a nonexistent topic accepted a record");
+                    assert!(self.errors_allowed, "a nonexistent topic accepted a record (no fault was injected)");
                     self.model.sent.push(sent);
                     return;
                 };

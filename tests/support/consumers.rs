@@ -53,12 +53,12 @@ impl ConsumerFixture {
     /// Advances the clock by `seconds`, polling every 500 ms, and returns each consumer's records. Asserts that no
     /// partition has two owners.
     pub(crate) fn poll_for(&self, consumers: &mut [&mut Consumer], seconds: u64) -> Vec<Vec<ConsumedRecord>> {
-        let mut consumed = vec![Vec::new(); consumers.len()];
+        let mut received = vec![Vec::new(); consumers.len()];
         for _ in 0..seconds * 2 {
             self.clock.advance(Duration::from_millis(500));
             self.log.tick();
-            for (consumer, consumed) in consumers.iter_mut().zip(&mut consumed) {
-                consumed.extend(drain(consumer));
+            for (consumer, received) in consumers.iter_mut().zip(&mut received) {
+                received.extend(drain(consumer));
             }
             let assigned: Vec<_> = consumers.iter().flat_map(|consumer| consumer.assignment()).collect();
             assert_eq!(
@@ -67,20 +67,20 @@ impl ConsumerFixture {
                 "a partition has two owners: {assigned:?}"
             );
         }
-        consumed
+        received
     }
 }
 
 /// Polls until no records are left.
 pub(crate) fn drain(consumer: &mut Consumer) -> Vec<ConsumedRecord> {
-    let mut consumed = Vec::new();
+    let mut received = Vec::new();
     loop {
         let records = consumer.try_poll().unwrap();
         if records.is_empty() {
-            return consumed;
+            return received;
         }
         let name = format!("{}-{}", records.topic(), records.partition());
-        consumed.extend(records.records().map(|record| (name.clone(), record.offset().0)));
+        received.extend(records.records().map(|record| (name.clone(), record.offset().0)));
     }
 }
 
@@ -88,9 +88,9 @@ pub(crate) fn drain(consumer: &mut Consumer) -> Vec<ConsumedRecord> {
 pub(crate) fn join_and_drain(consumer: &mut Consumer) -> Vec<ConsumedRecord> {
     let records = consumer.poll(Duration::ZERO).unwrap();
     let name = format!("{}-{}", records.topic(), records.partition());
-    let mut consumed: Vec<_> = records.records().map(|record| (name.clone(), record.offset().0)).collect();
-    consumed.extend(drain(consumer));
-    consumed
+    let mut received: Vec<_> = records.records().map(|record| (name.clone(), record.offset().0)).collect();
+    received.extend(drain(consumer));
+    received
 }
 
 pub(crate) fn assigned_names(consumer: &Consumer) -> Vec<String> {

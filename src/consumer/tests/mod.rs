@@ -147,5 +147,6 @@ fn offsets(drained: &[(String, u32, u64)], topic: &str, index: u32) -> Vec<u64> 
 
 fn is_out_of_range(error: &Error, requested: u64, start: u64, end: u64) -> bool {
     let expected = (Offset(requested), Offset(start), Offset(end));
-    matches!(error, Error::OffsetOutOfRange { requested, log_start_offset, log_end_offset, .. } if (*requested, *log_start_offset, *log_end_offset) == expected)
+    matches!(error, Error::OffsetOutOfRange { requested, log_start_offset, log_end_offset, .. }
+        if (*requested, *log_start_offset, *log_end_offset) == expected)
 }

@@ -206,7 +206,8 @@ fn validates_position_against_epoch_history() {
         (position_at(25, 5), 24),
     ] {
         reader.seek("t", 0, invalid).unwrap();
-        let detected = matches!(poll_once(&mut reader), Err(Error::LogTruncation { divergent_offset: reported_end, .. }) if reported_end == Offset(end));
+        let detected = matches!(poll_once(&mut reader), Err(Error::LogTruncation { divergent_offset: reported_end, .. })
+            if reported_end == Offset(end));
         assert!(detected, "{invalid:?}");
     }
     partition.advance_log_start_offset(Offset(22)).unwrap();

@@ -128,9 +128,10 @@ fn removing_partition_preserves_fetch_order() {
     let mut reader = fixture.reader().topics(["a", "b"]).max_bytes(1).open().unwrap();
     fixture.delete_topic("a");
     fixture.ensure_topic("a", 9, 1);
-    (0..3).for_each(|_| {
-        ["b"].iter().for_each(|topic| [0, 1].iter().for_each(|partition| fixture.append(topic, *partition, 1)));
-    });
+    for _ in 0..3 {
+        fixture.append("b", 0, 1);
+        fixture.append("b", 1, 1);
+    }
     assert!(poll_once(&mut reader).is_err() && poll_once(&mut reader).is_err());
     let next: Vec<_> = (0..2).map(|_| poll_once(&mut reader).unwrap().unwrap().1).collect();
     assert_eq!((assignment(&reader), next), (["a-0", "b-0", "b-1"].map(str::to_owned).to_vec(), vec![0, 1]));

@@ -96,9 +96,8 @@ fn membership_records_match_kafka() {
 
     let partitions_hex = "02 6f726465727300000000000000000000 03 00000001 00000002 00";
     let target = round_trip("0007 0003677270 00026d31", Some(&format!("0000 {partitions_hex} 00")));
-    assert!(
-        matches!(target, Event::TargetAssignment { partitions: Some(partitions), .. } if partitions == partition_set("orders", 1..3))
-    );
+    assert!(matches!(target, Event::TargetAssignment { partitions: Some(partitions), .. }
+            if partitions == partition_set("orders", 1..3)));
     let current = "0008 0003677270 00026d31";
     let bytes = format!("0000 00000007 00000006 01 01 {partitions_hex} 00");
     let expected = CurrentAssignment {
@@ -108,9 +107,8 @@ fn membership_records_match_kafka() {
         assigned: PartitionSet::default(),
         revoking: partition_set("orders", 1..3),
     };
-    assert!(
-        matches!(round_trip(current, Some(&bytes)), Event::CurrentAssignment { current: Some(current), .. } if current == expected)
-    );
+    assert!(matches!(round_trip(current, Some(&bytes)), Event::CurrentAssignment { current: Some(current), .. }
+            if current == expected));
     let temporarily_left = round_trip(current, Some("0000 fffffffe 00000006 00 01 01 00"));
     assert!(matches!(
         temporarily_left,
@@ -120,9 +118,8 @@ fn membership_records_match_kafka() {
     // A partition that is both assigned and pending revocation would block its member until the rebalance timeout.
     let overlapping =
         decode_hex(current, Some(&format!("0000 00000007 00000006 01 {partitions_hex} {partitions_hex} 00"))).unwrap();
-    assert!(
-        matches!(overlapping, Some(Event::CurrentAssignment { current: Some(current), .. }) if current.revoking.is_empty())
-    );
+    assert!(matches!(overlapping, Some(Event::CurrentAssignment { current: Some(current), .. })
+            if current.revoking.is_empty()));
 }
 
 #[test]
@@ -257,7 +254,11 @@ proptest! {
     }
 
     #[test]
-    fn truncation_is_detected_and_bit_flips_do_not_panic(event in any_event(), index in any::<usize>(), mask in 1_u8..) {
+    fn truncation_is_detected_and_bit_flips_do_not_panic(
+        event in any_event(),
+        index in any::<usize>(),
+        mask in 1_u8..,
+    ) {
         let CoordinatorRecord { mut key, value } = GroupCoordinatorShard::encode(&event);
         if let Some(mut value) = value {
             let index = index % value.len();

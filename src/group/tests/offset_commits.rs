@@ -197,9 +197,8 @@ fn cannot_delete_offsets_of_subscribed_topics() {
     let pattern = Subscription { pattern: Some("b.*".to_owned()), ..subscription_to(&["orders"]) };
     TestMember::join(&mut harness, "a", MemberDetails { subscription: pattern, ..details(&[]) });
     for topic in ["orders", "bills"] {
-        assert!(
-            matches!(harness.run(delete(topic)), Err(Error::GroupSubscribedToTopic { topic: actual, .. }) if actual == topic)
-        );
+        assert!(matches!(harness.run(delete(topic)), Err(Error::GroupSubscribedToTopic { topic: actual, .. })
+                if actual == topic));
     }
     assert_eq!(harness.run_counting_records(delete("parcels")), 1);
     assert_eq!((harness.committed_offset("parcels"), harness.committed_offset("bills")), (None, Some(1)));

@@ -216,7 +216,10 @@ proptest! {
     }
 
     #[test]
-    fn decodes_reference_member_records(details in any_details(), payload in proptest::collection::vec(any::<u8>(), 0..200)) {
+    fn decodes_reference_member_records(
+        details in any_details(),
+        payload in proptest::collection::vec(any::<u8>(), 0..200),
+    ) {
         let key = hex("0005 0003677270 00026d31");
         for tag in [None, Some((0, payload.as_slice())), Some((700, payload.as_slice()))] {
             let decoded = GroupCoordinatorShard::decode(&key, Some(&encode_member(&details, tag)));

@@ -140,7 +140,9 @@ mod tests {
     proptest! {
         /// Also checks that clones are unaffected by later changes.
         #[test]
-        fn behaves_like_byte_vector(steps in prop::collection::vec((0_u8..4, 0_usize..20_000, 0_usize..9_000, any::<u8>()), 0..24)) {
+        fn behaves_like_byte_vector(
+            steps in prop::collection::vec((0_u8..4, 0_usize..20_000, 0_usize..9_000, any::<u8>()), 0..24),
+        ) {
             let (mut content, mut model) = (Content::default(), Vec::<u8>::new());
             let mut snapshots = Vec::new();
             for (kind, position, count, byte) in steps {

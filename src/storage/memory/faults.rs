@@ -37,7 +37,8 @@ pub enum OperationKind {
     Remove,
     /// [`Storage::remove_directory`](crate::storage::Storage::remove_directory).
     RemoveDirectory,
-    /// [`Storage::rename`](crate::storage::Storage::rename), [`StorageFile::rename`](crate::storage::StorageFile::rename).
+    /// [`Storage::rename`](crate::storage::Storage::rename),
+    /// [`StorageFile::rename`](crate::storage::StorageFile::rename).
     Rename,
     /// [`Storage::link`](crate::storage::Storage::link).
     Link,

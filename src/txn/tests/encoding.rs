@@ -193,7 +193,11 @@ proptest! {
     }
 
     #[test]
-    fn truncation_is_detected_and_corruption_does_not_panic(metadata in any_metadata(), position in any::<usize>(), mask in 1_u8..) {
+    fn truncation_is_detected_and_corruption_does_not_panic(
+        metadata in any_metadata(),
+        position in any::<usize>(),
+        mask in 1_u8..,
+    ) {
         let event = Event::Updated { id: "tx".to_owned(), metadata, bump: None };
         let CoordinatorRecord { key, value } = TransactionCoordinatorShard::encode(&event);
         let mut value = value.unwrap();

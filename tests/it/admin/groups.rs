@@ -119,8 +119,8 @@ fn resets_offsets_to_each_target() {
     assert_eq!(reset(orders(), OffsetResetTarget::Offset(Offset(2))), [(0, 5), (1, 2)]);
     // A new consumer starts from the reset offsets.
     let mut consumer = fixture.member("orders").open().unwrap();
-    let consumed = join_and_drain(&mut consumer);
-    let first_offset = |name: &str| consumed.iter().find(|(partition, _)| partition == name).map(|(_, offset)| *offset);
+    let received = join_and_drain(&mut consumer);
+    let first_offset = |name: &str| received.iter().find(|(partition, _)| partition == name).map(|(_, offset)| *offset);
     assert_eq!([first_offset("orders-0"), first_offset("orders-1")], [Some(5), Some(2)]);
     // A group with members cannot be reset.
     let result = fixture.log.reset_group_offsets("g", PartitionSelector::All, OffsetResetTarget::Earliest);

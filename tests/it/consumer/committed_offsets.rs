@@ -13,8 +13,8 @@ use taffrail::{Consumer, Error, Log, Offset, Record, Timestamp, TopicConfig};
 
 use crate::support::consumers::{ConsumerFixture, committed_offset, drain, join_and_drain};
 
-fn offsets(consumed: &[(String, u64)]) -> Vec<u64> {
-    consumed.iter().map(|(_, offset)| *offset).collect()
+fn offsets(received: &[(String, u64)]) -> Vec<u64> {
+    received.iter().map(|(_, offset)| *offset).collect()
 }
 
 #[test]
@@ -285,8 +285,8 @@ fn recreated_topic_has_no_committed_offset() {
     // The position in the deleted topic is not committed.
     consumer.commit().unwrap();
     assert_eq!(committed_offset(&consumer, "orders", 0), None);
-    let consumed = fixture.poll_for(&mut [&mut consumer], 10);
-    assert_eq!(offsets(&consumed[0]), [0, 1, 2]);
+    let received = fixture.poll_for(&mut [&mut consumer], 10);
+    assert_eq!(offsets(&received[0]), [0, 1, 2]);
     consumer.commit().unwrap();
     assert_eq!(committed_offset(&consumer, "orders", 0), Some(3));
 }

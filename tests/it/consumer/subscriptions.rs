@@ -18,8 +18,8 @@ fn missing_topic_is_assigned_once_created() {
     assert!(assigned_names(&consumer).is_empty());
     fixture.create_topic("bills", 2);
     fixture.send("bills", 1, 2);
-    let consumed = fixture.poll_for(&mut [&mut consumer], 8);
-    assert_eq!((assigned_names(&consumer), consumed[0].len()), (vec!["bills-0".to_owned(), "bills-1".to_owned()], 2));
+    let received = fixture.poll_for(&mut [&mut consumer], 8);
+    assert_eq!((assigned_names(&consumer), received[0].len()), (vec!["bills-0".to_owned(), "bills-1".to_owned()], 2));
 }
 
 #[test]
@@ -46,9 +46,9 @@ fn added_partitions_are_assigned_and_read() {
     join_and_drain(&mut consumer);
     fixture.log.add_partitions("orders", 3).unwrap();
     fixture.send("orders", 2, 2);
-    let consumed = fixture.poll_for(&mut [&mut consumer], 8);
+    let received = fixture.poll_for(&mut [&mut consumer], 8);
     assert_eq!(
-        (assigned_names(&consumer).len(), &consumed[0][..]),
+        (assigned_names(&consumer).len(), &received[0][..]),
         (3, &[("orders-2".to_owned(), 0), ("orders-2".to_owned(), 1)][..])
     );
 }

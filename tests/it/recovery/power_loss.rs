@@ -102,11 +102,11 @@ fn run_workload(storage: &MemoryStorage, durability: Durability, oracle: &mut Or
 /// Recovers the partition, checks it against the oracle and verifies that it accepts appends.
 fn check(survivor: &MemoryStorage, durability: Durability, oracle: &Oracle, context: &str) -> Content {
     let partition = open(survivor, durability).unwrap_or_else(|error| panic!("{context}: reopen failed: {error}"));
-    let content = oracle.check(&partition);
+    let recovered_log = oracle.check(&partition);
     let mut oracle = oracle.clone();
     append(&partition, &mut oracle, 2, 40, true).unwrap_or_else(|error| panic!("{context}: append failed: {error}"));
     oracle.check(&partition);
-    content
+    recovered_log
 }
 
 /// Interrupts recovery at each of its operations and checks that the final content is the same.
@@ -127,7 +127,7 @@ fn crash_during_recovery(survivor: &MemoryStorage, seeds: u64, oracle: &Oracle, 
             let context = format!("{context}, then at operation {crash_point} of the recovery (seed {seed})");
             let partition = open(&crashed_twice, Durability::Sync).unwrap_or_else(|error| panic!("{context}: {error}"));
             oracle.check(&partition);
-            assert_eq!(&read_content(&partition), expected, "{context}: the recovered content differs");
+            assert_eq!(&read_content(&partition), expected, "{context}: the recovered recovered_log differs");
         }
     }
 }
@@ -151,9 +151,9 @@ fn survives_power_loss_at_every_operation() {
             assert!(result.is_err(), "operation {operation} did not crash");
             let survivor = storage.crash(seed);
             let context = format!("power loss at operation {operation} of {total} (seed {seed})");
-            let content = check(&survivor.kill(), Durability::Sync, &oracle, &context);
+            let recovered_log = check(&survivor.kill(), Durability::Sync, &oracle, &context);
             if (operation + seed) % stride == 0 {
-                crash_during_recovery(&survivor, 2, &oracle, &content, &context);
+                crash_during_recovery(&survivor, 2, &oracle, &recovered_log, &context);
             }
         }
     }

@@ -83,8 +83,8 @@ fn new_owner_waits_for_pending_transaction() {
         } else {
             drop(transaction);
         }
-        let consumed = fixture.poll_for(&mut [&mut other], 3);
-        assert_eq!(consumed[0].len(), if is_committed { 0 } else { 5 });
+        let received = fixture.poll_for(&mut [&mut other], 3);
+        assert_eq!(received[0].len(), if is_committed { 0 } else { 5 });
         consumer = other;
     }
 }
