@@ -89,7 +89,7 @@ impl FlushState {
         self.group_commit.mark_synced(end.0);
     }
 
-    /// Returns when the flush interval expires for the oldest unsynced append, or `None` if no sync is needed.
+    /// Returns the time at which the oldest unsynced append must be flushed, or `None` if no sync is needed.
     pub(super) fn flush_deadline(&self) -> Option<MonotonicTime> {
         let since = self.unsynced_since.load(Ordering::Acquire);
         let since = MonotonicTime(since.checked_sub(1)?);

@@ -16,7 +16,7 @@ use crate::config::PartitionConfig;
 use crate::sync::Mutex;
 use crate::types::Offset;
 
-/// The argument of the other components' constructors. Each clones only the handles that it needs.
+/// Shared state for constructing the writer, flusher, retention manager and cleaner. Each clones the handles it needs.
 pub(super) struct Handles {
     pub(super) dir: Arc<PartitionDir>,
     pub(super) clock: Arc<dyn Clock>,

@@ -118,7 +118,7 @@ impl Health {
     }
 
     /// Poisons the partition like [`Self::poison`], but replaces any earlier cause.
-    pub(super) fn poison_again(&self, cause: Error) -> Error {
+    pub(super) fn poison_replacing_cause(&self, cause: Error) -> Error {
         *self.poison_cause.lock() = None;
         self.poison(cause)
     }

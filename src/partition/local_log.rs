@@ -27,7 +27,7 @@ const MIN_PREALLOCATION_BYTES: u64 = PREALLOCATION_BYTES / 2;
 
 /// The write side of a partition's segments. Guarded by the writer lock.
 pub(super) struct LocalLog {
-    files: SegmentFiles,
+    files: LocalLogFiles,
     segment_config: SegmentConfig,
     /// Segments below the log start offset whose rename to `.deleted` must be retried.
     failed_deletes: Vec<Arc<SegmentReader>>,
@@ -44,7 +44,7 @@ pub(super) struct LocalLog {
 }
 
 /// The files that may have unsynced changes.
-pub(super) struct SegmentFiles {
+pub(super) struct LocalLogFiles {
     pub(super) active: Segment,
     /// Sealed segments whose bytes may not all be synced.
     pub(super) unsynced: Vec<Arc<SegmentReader>>,
@@ -53,7 +53,7 @@ pub(super) struct SegmentFiles {
 }
 
 impl LocalLog {
-    pub(super) fn new(handles: &Handles, files: SegmentFiles, config: &PartitionConfig, now: MonotonicTime) -> Self {
+    pub(super) fn new(handles: &Handles, files: LocalLogFiles, config: &PartitionConfig, now: MonotonicTime) -> Self {
         Self {
             files,
             segment_config: SegmentConfig::from(config),
@@ -70,7 +70,7 @@ impl LocalLog {
     }
 
     /// Replaces the files with the result of recovery.
-    pub(super) fn reload(&mut self, files: SegmentFiles) {
+    pub(super) fn reload(&mut self, files: LocalLogFiles) {
         self.files = files;
         self.failed_deletes.clear(); // recovery has removed them
         self.index_unloaded = false;
@@ -159,17 +159,18 @@ impl LocalLog {
         Ok(())
     }
 
-    pub(super) fn unload_index_if_idle(&mut self, now: MonotonicTime, timeout: Duration) -> Result<bool> {
+    /// Unloads the active segment's indexes after `timeout` without an append. Returns whether this call did so.
+    pub(super) fn unload_index_if_idle(&mut self, now: MonotonicTime, timeout: Duration) -> bool {
         let end = self.published.log_end();
         if self.last_activity.0 != end {
             self.last_activity = (end, now);
         }
         if self.index_unloaded || now.since(self.last_activity.1) < timeout {
-            return Ok(false);
+            return false;
         }
-        self.files.active.release_index_memory()?;
+        self.files.active.release_index_memory();
         self.index_unloaded = true;
-        Ok(true)
+        true
     }
 
     /// Extends the zero-filled preallocation of the active segment if little of it remains.

@@ -100,7 +100,7 @@ impl Partition {
             report.checkpointed = true;
         }
         report.producers_expired = writer.expire_producers(now);
-        report.index_unloaded = writer.unload_index_if_idle(now.monotonic)?;
+        report.index_unloaded = writer.unload_index_if_idle(now.monotonic);
         report.deleted_segments = inner.retention.apply_retention(writer, now.wall, progress)?;
         report.compaction = inner.cleaner.compact_standalone(now);
         Ok(report)

@@ -290,8 +290,8 @@ impl Components {
         }
     }
 
-    /// Acquires the writer lock if the partition is writable. Checks first too, because in a forked process the lock
-    /// may never be released.
+    /// Acquires the writer lock if the partition is writable. The health is also checked before locking, because in a
+    /// forked process the lock may never be released.
     fn lock_writer(&self) -> Result<MutexGuard<'_, Writer>> {
         self.health.check_writable()?;
         let writer = self.writer.lock();
@@ -306,7 +306,7 @@ impl Components {
         self.health.check_readable()?;
         // Delete unfinished compaction output before recovery lists the directory.
         cleaner.reset();
-        let report = writer.reload().map_err(|error| self.health.poison_again(error))?;
+        let report = writer.reload().map_err(|error| self.health.poison_replacing_cause(error))?;
         *self.recovery.lock() = Arc::new(report);
         self.cleaner.clear_failure();
         self.health.mark_recovered();

@@ -24,7 +24,7 @@ use crate::types::{LeaderEpoch, Offset, Timestamp};
 /// An immutable view of a partition's segments, log start offset and leader epochs.
 #[derive(Clone, Debug, Default)]
 pub(super) struct LogSegments {
-    /// Ascending by base offset; never empty once a partition is open.
+    /// Ascending by base offset; empty only if a roll has deleted the sole, empty segment and not yet replaced it.
     pub(super) segments: Vec<Arc<SegmentReader>>,
     /// The first offset that may be read.
     pub(super) log_start: Offset,

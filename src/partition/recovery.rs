@@ -20,7 +20,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use super::leftover_files::{DirectoryContents, clean_up_directory};
-use super::local_log::SegmentFiles;
+use super::local_log::LocalLogFiles;
 use super::metadata_store::LogMetadata;
 use super::offset_checkpoints::CheckpointKind;
 use super::partition_dir::{CheckpointedOffsets, PartitionDir, PartitionFlags};
@@ -48,7 +48,7 @@ pub(super) struct LoadedLog {
     pub(super) view: LogSegments,
     pub(super) offsets: LogOffsets,
     pub(super) synced_offset: Offset,
-    pub(super) segment_files: SegmentFiles,
+    pub(super) segment_files: LocalLogFiles,
     pub(super) metadata: LogMetadata,
     pub(super) producers: ProducerState,
     pub(super) producer_files: ProducerFiles,
@@ -520,7 +520,7 @@ impl LogLoader<'_> {
             view,
             offsets,
             synced_offset,
-            segment_files: SegmentFiles { active, unsynced, directory_dirty },
+            segment_files: LocalLogFiles { active, unsynced, directory_dirty },
             metadata: LogMetadata { epochs, epoch, flags, cleaned_offset },
             producers,
             producer_files: ProducerFiles { snapshots, txn_checksums },

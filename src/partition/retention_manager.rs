@@ -146,7 +146,7 @@ impl RetentionManager {
         Ok(deleted)
     }
 
-    /// Checks that all records before `requested` exist and are committed.
+    /// Rejects an offset above the log end offset or the high watermark. One below the log start offset is accepted.
     fn check_deletable(&self, requested: Offset) -> Result<()> {
         let requested = requested.max(self.published.view().log_start);
         self.check_offset_in_range(requested)?;

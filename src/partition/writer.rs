@@ -23,7 +23,7 @@ use super::flush_state::{FlushState, PendingSync};
 use super::handles::Handles;
 use super::health::Health;
 use super::high_watermark::HighWatermark;
-use super::local_log::{LocalLog, SegmentFiles};
+use super::local_log::{LocalLog, LocalLogFiles};
 use super::metadata_store::{LogMetadata, MetadataStore};
 use super::offset_checkpoints::CheckpointKind;
 use super::partition_dir::{PartitionDir, PartitionFlags};
@@ -49,6 +49,7 @@ pub(super) const OFFSET_OVERFLOW: &str = "the log end offset would exceed the ma
 /// Performs all changes to the log. The mutex around it is the writer lock.
 ///
 /// Callers check the partition's health after acquiring the lock, and wake readers after releasing it.
+/// [`Self::delete_oldest_segments`] wakes them itself.
 pub(super) struct Writer {
     config: PartitionConfig,
     log: LocalLog,
@@ -80,7 +81,7 @@ impl Writer {
     pub(super) fn new(
         handles: &Handles,
         config: PartitionConfig,
-        segment_files: SegmentFiles,
+        segment_files: LocalLogFiles,
         metadata: LogMetadata,
         producer_files: ProducerFiles,
     ) -> Self {
@@ -516,7 +517,7 @@ impl Writer {
         self.producers.expire(now, self.config.producer_id_expiration)
     }
 
-    pub(super) fn unload_index_if_idle(&mut self, now: MonotonicTime) -> Result<bool> {
+    pub(super) fn unload_index_if_idle(&mut self, now: MonotonicTime) -> bool {
         self.log.unload_index_if_idle(now, self.config.index_idle_timeout)
     }
 

@@ -226,7 +226,8 @@ impl SegmentFiles {
         self.txn_index_version.fetch_add(1, Ordering::AcqRel);
     }
 
-    /// Syncs the transaction index if it is dirty. It stays dirty while another sync is still in flight.
+    /// Syncs the transaction index if it is dirty. It stays dirty until a sync completes, so a concurrent caller
+    /// cannot return before the entries are durable.
     pub(super) fn sync_txn_index(&self) -> io::Result<()> {
         let version = self.txn_index_version.load(Ordering::Acquire);
         if self.synced_txn_index_version.load(Ordering::Acquire) >= version {

@@ -24,7 +24,8 @@ use crate::sync::{self, ArcCell, Mutex};
 #[derive(Debug)]
 pub(super) struct IndexCache {
     indexes: ArcCell<LoadedIndexes>,
-    /// Serializes loading, rebuilding and replacing the indexes. Only the first append takes it.
+    /// Serializes loading, rebuilding and replacing the indexes. Held during I/O, but not needed to use or append to
+    /// indexes that are already loaded.
     load_lock: Mutex<()>,
     /// Set while the writer appends to the indexes. Readers must not rebuild them during that time.
     is_active: AtomicBool,

@@ -6,7 +6,7 @@
 //!
 //! If that leaves the result empty, the slow path (`locate`) scans from the last valid index entry, verifying every CRC
 //! and skipping corruption. This determines which offsets are unreadable and where reading can resume. It returns
-//! [`Error::Corrupt`] only if the requested offset is in that range.
+//! [`Error::Corrupt`](crate::Error::Corrupt) only if the requested offset is in that range.
 
 use std::io;
 use std::sync::Arc;

@@ -25,6 +25,7 @@ pub(super) struct TxnIndexCache {
 #[derive(Debug, Default)]
 struct LoadedTxnIndex {
     index: Option<Arc<TxnIndex>>,
+    /// Locked while the entries are copied in memory, never during I/O.
     snapshot: Mutex<Arc<Vec<AbortedTransaction>>>,
 }
 

@@ -23,7 +23,9 @@ impl TxnIndexWriter {
         let index = cache.get(log)?;
         let position = (index.len() * ENTRY_BYTES) as u64;
         if !index.accepts(&aborted) {
-            return Err(Error::InvalidRecord("aborted transaction is out of order in the transaction index"));
+            return Err(Error::InvalidRecord(
+                "aborted transaction is out of order or out of range for the transaction index",
+            ));
         }
         self.write_entry(log, position, &aborted).map_err(|e| log.files.io_error("write", FileKind::TxnIndex, e))?;
         log.files.mark_txn_index_dirty();

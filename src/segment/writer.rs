@@ -405,16 +405,12 @@ impl Segment {
 
     /// Writes the indexes to disk and releases their memory. Later lookups search the files.
     ///
-    /// # Errors
-    ///
-    /// Currently never fails. An index that cannot be written stays in memory.
-    #[expect(clippy::unnecessary_wraps, reason = "callers treat it like the other I/O operations")]
-    pub(crate) fn release_index_memory(&mut self) -> Result<()> {
+    /// An index that cannot be written stays in memory.
+    pub(crate) fn release_index_memory(&mut self) {
         if let Some(indexes) = &mut self.active_indexes {
             indexes.release_memory(&self.reader.indexes);
         }
         self.txn_writer.release_memory(&self.reader.txn_cache);
-        Ok(())
     }
 
     /// Removes the batch that contains `offset` and all later batches, along with their index entries. If `offset` is
@@ -481,14 +477,13 @@ impl Segment {
 
     /// Verifies the batches from `options.start_position` to the end of the file, and rebuilds all three indexes.
     ///
-    /// The `.log` is not modified. In [`RecoveryMode::Active`], pass [`SegmentRecovery::valid_bytes`] to
-    /// [`Segment::truncate_bytes`] before appending.
+    /// The `.log` is not modified. In [`RecoveryMode::Active`](super::RecoveryMode::Active), pass
+    /// [`SegmentRecovery::valid_bytes`] to [`Segment::truncate_bytes`] before appending.
     ///
     /// # Errors
     ///
     /// - [`Error::Io`] if the log cannot be read or the transaction index cannot be updated.
-    /// - [`Error::CorruptFile`] if `start_position` is not 0 and the existing transaction
-    ///   index is corrupt.
+    /// - [`Error::CorruptFile`] if `start_position` is not 0 and the existing transaction index is corrupt.
     pub(crate) fn recover(
         &mut self,
         options: &RecoveryOptions,

@@ -158,7 +158,7 @@ fn lookup_spans_disk_and_memory() {
         for i in 0..1300_u64 {
             append(&mut segment, &batch(500 + i * 3, 1, 70, T0 + i as i64));
             if i == 600 || i == 1200 {
-                segment.release_index_memory().unwrap();
+                segment.release_index_memory();
             }
         }
         let (index, time_index) = (segment.offset_index(), segment.time_index());
@@ -224,7 +224,7 @@ proptest! {
                     segment.seal().unwrap();
                     segment = dir.load_segment(40, &config);
                 }
-                1 => segment.release_index_memory().unwrap(),
+                1 => segment.release_index_memory(),
                 2 => segment.seal().unwrap(),
                 3 if !model.is_empty() => {
                     model.truncate(model.len() * size / 400);

@@ -356,7 +356,7 @@ fn reads_run_concurrently_with_appends() {
             for (i, bytes) in batches.iter().enumerate() {
                 append(&mut segment, bytes);
                 if i % 100 == 50 {
-                    segment.release_index_memory().unwrap();
+                    segment.release_index_memory();
                 }
             }
         });
