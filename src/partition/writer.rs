@@ -229,7 +229,7 @@ impl Writer {
         }
         let view = self.published.view();
         let new_end = self.log.truncation_point(&view, first.base_offset())?;
-        self.truncate(&view, new_end)?;
+        self.truncate(&view, new_end).map_err(|error| self.health.poison(error))?;
         Ok(true)
     }
 

@@ -3,7 +3,7 @@
 use taffrail::config::HighWatermarkMode;
 use taffrail::partition::ReadLimit;
 use taffrail::record::BatchHeader;
-use taffrail::storage::MemoryStorage;
+use taffrail::storage::{Fault, MemoryStorage, OperationKind};
 use taffrail::types::LeaderEpoch;
 use taffrail::{Error, ErrorKind, Offset, ReadOptions};
 
@@ -143,4 +143,27 @@ fn log_start_offset_does_not_skip_gap() {
     partition.advance_high_watermark(Offset(7)).unwrap();
     assert_eq!(partition.advance_log_start_offset(Offset(3)).unwrap(), Offset(3));
     assert_eq!(partition.high_watermark(), Offset(7));
+}
+
+/// Restarting an empty log deletes its only segment, so no append can succeed if the restart then fails.
+#[test]
+fn failed_restart_poisons_partition() {
+    let storage = MemoryStorage::new(1);
+    let partition = open(&storage, config());
+    append(&partition, 10, "v");
+    partition.advance_log_start_offset(Offset(10)).unwrap();
+    let mut spanning = wal::batch(4, "v");
+    spanning.base_offset(Offset(8));
+    spanning.leader_epoch(LeaderEpoch(0));
+    let bytes = spanning.encode().unwrap().to_vec();
+    storage.fail_when(|operation| {
+        let is_segment = operation.path.extension().is_some_and(|extension| extension == "log");
+        (operation.kind == OperationKind::Create && is_segment).then_some(Fault::Io)
+    });
+    let error = append_as_follower(&partition, &bytes).unwrap_err();
+    assert!(matches!(error, Error::Poisoned { .. }), "{error}");
+    storage.clear_faults();
+    partition.reopen().unwrap();
+    append_as_follower(&partition, &bytes).unwrap();
+    assert_eq!(offsets(&partition).unwrap(), [8, 9, 10, 11]);
 }
