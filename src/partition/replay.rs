@@ -189,7 +189,14 @@ impl RecoveryState {
             let aborted = replay_segment(&mut producers, reader, snapshot_offset..end, self.now)?;
             if self.flags.has_transactions && !is_indexed(reader, &aborted)? {
                 trace::warn(&reader.path(), || "rebuilding transaction index from the log");
-                segment.rebuild_txn_index(0, &aborted)?;
+                let mut entries = Vec::new();
+                if reader.base_offset() < snapshot_offset {
+                    // The replay started inside this segment, so it has not seen the earlier aborts.
+                    let indexed = reader.aborted_transactions()?;
+                    entries.extend(indexed.iter().copied().filter(|entry| entry.last_offset < snapshot_offset));
+                }
+                entries.extend(aborted);
+                segment.rebuild_txn_index(0, &entries)?;
             }
         }
         self.producers = producers;

@@ -431,3 +431,30 @@ fn failed_abort_append_has_no_effect() {
         assert_eq!(committed_record_offsets(&partition, 0), visible, "{kind:?}, {fault:?}, recovered");
     }
 }
+
+/// Closing writes a snapshot in the middle of the segment. A replay from there does not see the earlier aborts.
+#[test]
+fn rebuilt_transaction_index_keeps_aborts_before_snapshot() {
+    let abort_transaction = |partition: &Partition, epoch| {
+        append_data(partition, epoch, 0, 1, true).unwrap();
+        append_marker(partition, TransactionResult::Aborted, epoch + 1, 3, TransactionVersion::V2).unwrap();
+    };
+    let storage = MemoryStorage::new(1);
+    let partition = open_at_offset_100(&storage);
+    abort_transaction(&partition, 0);
+    partition.close().unwrap();
+    let partition = open(&storage);
+    abort_transaction(&partition, 1);
+    // Move the recovery point well past the second abort, so that recovery replays it without verifying it.
+    for _ in 0..4 {
+        partition.append(&mut batch(1_000)).unwrap().wait().unwrap();
+    }
+    partition.sync().unwrap();
+    assert!(partition.maintain(crate::support::wal::far_future()).unwrap().checkpointed);
+    let storage = storage.kill();
+    let path = format!("{DIRECTORY}/00000000000000000000.txnindex");
+    let first_entry = storage.contents(&path).unwrap()[..34].to_vec();
+    storage.set_contents(&path, &first_entry).unwrap();
+    let _recovered = open(&storage);
+    assert_eq!(txn_index_entries(&storage), [[7, 100, 102, 103], [7, 103, 105, 106]]);
+}
