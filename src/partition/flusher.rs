@@ -4,7 +4,6 @@
 //! and, if needed, the directory. The high watermark advances afterwards. The recovery point never passes the synced
 //! offset.
 
-use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -12,7 +11,7 @@ use super::flush_state::{FlushState, PendingSync};
 use super::handles::Handles;
 use super::health::Health;
 use super::high_watermark::HighWatermark;
-use super::partition_dir::PartitionDir;
+use super::partition_dir::{PartitionDir, is_disk_full};
 use super::published::PublishedState;
 use super::settings::AtomicSettings;
 use super::snapshot_files;
@@ -187,9 +186,4 @@ impl Flusher {
         }
         Ok(())
     }
-}
-
-fn is_disk_full(error: &Error) -> bool {
-    let is_out_of_space = |kind| matches!(kind, io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded);
-    matches!(error, Error::Io { source, .. } if is_out_of_space(source.kind()))
 }

@@ -516,3 +516,9 @@ pub(super) fn is_leftover(name: &str) -> bool {
     }
     name.strip_suffix(".cleaned").is_some_and(|file| file_base_offset(file).is_some())
 }
+
+/// Returns whether `error` was caused by a full disk or an exceeded quota.
+pub(super) fn is_disk_full(error: &Error) -> bool {
+    let is_out_of_space = |kind| matches!(kind, io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded);
+    matches!(error, Error::Io { source, .. } if is_out_of_space(source.kind()))
+}

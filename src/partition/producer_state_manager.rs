@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use super::handles::Handles;
 use super::health::Health;
-use super::partition_dir::{PartitionDir, PartitionFlags};
+use super::partition_dir::{PartitionDir, PartitionFlags, is_disk_full};
 use super::producer_state::{AppendOrigin, DuplicateBatch, ProducerState, parse_control_record};
 use super::published::PublishedState;
 use super::replay::rebuild_producers;
@@ -191,7 +191,12 @@ impl ProducerStateManager {
             self.files.snapshots.untrack(start);
             let (view, now) = (self.published.view(), self.clock.wall());
             let producers = rebuild_producers(&self.dir, &mut self.files.snapshots, &view.segments, start, now)?;
-            self.files.snapshots.write(&self.dir, start, &producers);
+            // On a full disk, freeing space takes priority over the producer state.
+            if let Err(error) = self.files.snapshots.try_write(&self.dir, start, &producers)
+                && !is_disk_full(&error)
+            {
+                return Err(error);
+            }
             snapshot_files::sync(&self.dir, start)?;
         }
         self.dir.sync_directory()?;

@@ -143,18 +143,20 @@ impl SnapshotFiles {
 
     /// Writes a snapshot at `offset` unless one exists. Errors are only logged.
     pub(super) fn write(&mut self, dir: &PartitionDir, offset: Offset, producers: &ProducerState) {
+        drop(self.try_write(dir, offset, producers));
+    }
+
+    /// Writes a snapshot like [`Self::write`], but also returns the error.
+    pub(super) fn try_write(&mut self, dir: &PartitionDir, offset: Offset, producers: &ProducerState) -> Result<()> {
         if self.offsets.contains(&offset) {
-            return;
+            return Ok(());
         }
-        match dir.write_unsynced(&file_name(offset), &snapshot_codec::encode(producers)) {
-            Ok(()) => {
-                self.offsets.insert(offset);
-                self.unsynced.insert(offset);
-            }
-            Err(error) => {
-                trace::warn(&file_path(dir, offset), || format!("failed to write producer snapshot: {error}"));
-            }
-        }
+        dir.write_unsynced(&file_name(offset), &snapshot_codec::encode(producers)).inspect_err(|error| {
+            trace::warn(&file_path(dir, offset), || format!("failed to write producer snapshot: {error}"));
+        })?;
+        self.offsets.insert(offset);
+        self.unsynced.insert(offset);
+        Ok(())
     }
 
     /// Deletes the snapshots above `end`, which would not match future appends.

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use taffrail::clock::{Clock, ManualClock};
 use taffrail::config::Durability;
-use taffrail::storage::MemoryStorage;
+use taffrail::storage::{Fault, MemoryStorage, OperationKind};
 use taffrail::types::{ProducerEpoch, ProducerId, Sequence};
 use taffrail::{BatchBuilder, Error, Offset, Partition, PartitionConfig, Record, Result, Timestamp};
 
@@ -218,4 +218,21 @@ fn producer_state_below_log_start_survives_crash() {
     std::mem::forget(partition);
     let partition = open(&storage);
     assert_eq!(send(&partition, 7, 0).unwrap(), (0, true));
+}
+
+/// Without a snapshot, the segments hold the only copy of the producer state.
+#[test]
+fn failed_snapshot_write_prevents_segment_deletion() {
+    let storage = MemoryStorage::new(1);
+    let partition = open(&storage);
+    send(&partition, 7, 19).unwrap();
+    send(&partition, 8, 19).unwrap();
+    storage.fail_when(|operation| {
+        let is_snapshot = operation.path.extension().is_some_and(|extension| extension == "snapshot");
+        (operation.kind == OperationKind::Create && is_snapshot).then_some(Fault::Io)
+    });
+    let result = partition.advance_log_start_offset(Offset(2));
+    storage.clear_faults();
+    assert_sequences_known(&open(&storage.kill()));
+    assert!(matches!(result, Err(Error::Io { .. })), "{result:?}");
 }
