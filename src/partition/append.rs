@@ -33,6 +33,9 @@ impl AppendInfo<'_> {
     /// Blocks until the records are durable under the partition's [`Durability`](crate::config::Durability). Concurrent
     /// waiters share one fsync.
     ///
+    /// Under `Durability::Os` the append itself made the records durable, so this always returns `Ok` immediately, even
+    /// if they have been truncated since.
+    ///
     /// # Errors
     ///
     /// Returns [`Error::LogChanged`] if the log was truncated or reopened in the meantime, in which case the outcome is
