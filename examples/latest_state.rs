@@ -95,7 +95,7 @@ fn publish(log: &Log, path: &Path) -> AppResult<(usize, LatestFlights)> {
     let mut latest = LatestFlights::new();
     let mut count = 0;
     for flight in flights::read(path)? {
-        let Some(tail) = flight.tail else { continue };
+        let Some(tail) = flight.tail_number else { continue };
         drop(producer.send(TOPIC, Record::new(&flight.line).key(&tail).timestamp(flight.scheduled))?);
         latest.insert(tail, flight.line);
         count += 1;

@@ -150,7 +150,7 @@ fn publish<'f>(log: &Log, flights: &'f [Flight]) -> AppResult<FlightsByPartition
     let mut deliveries = Vec::with_capacity(flights.len());
     for flight in flights {
         let record = Record::new(&flight.line).timestamp(flight.scheduled);
-        deliveries.push(match &flight.tail {
+        deliveries.push(match &flight.tail_number {
             Some(tail) => producer.send(TOPIC, record.key(tail))?,
             None => producer.send(TOPIC, record)?,
         });
@@ -178,7 +178,7 @@ fn log_end_offsets(log: &Log) -> AppResult<Vec<Offset>> {
 /// Checks that exactly the published records are read back, in send order per key.
 fn read_and_verify(log: &Log, published: &FlightsByPartition<'_>, flights: &[Flight]) -> AppResult<Summary> {
     let mut expected: BTreeMap<&str, Vec<&Flight>> = BTreeMap::new();
-    for (tail, flight) in flights.iter().filter_map(|flight| Some((flight.tail.as_deref()?, flight))) {
+    for (tail, flight) in flights.iter().filter_map(|flight| Some((flight.tail_number.as_deref()?, flight))) {
         expected.entry(tail).or_default().push(flight);
     }
     let mut count_by_key: BTreeMap<String, usize> = BTreeMap::new();
@@ -253,7 +253,7 @@ fn read_from(
 }
 
 fn matches_flight(record: &RecordView<'_>, flight: &Flight) -> bool {
-    record.key() == flight.tail.as_deref().map(str::as_bytes)
+    record.key() == flight.tail_number.as_deref().map(str::as_bytes)
         && record.value_str() == Some(&flight.line)
         && record.timestamp() == Some(flight.scheduled)
 }

@@ -106,8 +106,8 @@ fn publish(log: &Log, flights: &[Flight]) -> AppResult<ValuesByPartition> {
         let mut deliveries = Vec::new();
         for flight in flights {
             let record = Record::new(&flight.line).timestamp(flight.scheduled);
-            deliveries.push(match &flight.tail {
-                Some(tail) => producer.send(TOPIC, record.key(tail))?,
+            deliveries.push(match &flight.tail_number {
+                Some(tail_number) => producer.send(TOPIC, record.key(tail_number))?,
                 None => producer.send(TOPIC, record)?,
             });
         }

@@ -119,7 +119,7 @@ fn publish(path: &Path, directory: &Path) -> AppResult<Totals> {
     let mut totals = Totals::new();
     for flight in &flights {
         let record = Record::new(&flight.line).timestamp(flight.scheduled);
-        producer.send(INPUT_TOPIC, flight.tail.as_ref().map_or(record.clone(), |tail| record.key(tail)))?;
+        producer.send(INPUT_TOPIC, flight.tail_number.as_ref().map_or(record.clone(), |tail| record.key(tail)))?;
         add_flight(&flight.line, &mut totals)?;
     }
     producer.close()?;

@@ -10,7 +10,7 @@ use taffrail::Timestamp;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Flight {
     /// The aircraft's tail number, if known.
-    pub(crate) tail: Option<String>,
+    pub(crate) tail_number: Option<String>,
     /// The scheduled departure.
     pub(crate) scheduled: Timestamp,
     /// The original line of JSON.
@@ -21,14 +21,14 @@ impl Flight {
     /// Parses a JSON object with the fields `tail` (string or null) and `scheduled` (RFC 3339 timestamp).
     pub(crate) fn parse(line: &str) -> Result<Self, Box<dyn Error + Send + Sync>> {
         let event: serde_json::Value = serde_json::from_str(line)?;
-        let tail = match &event["tail"] {
+        let tail_number = match &event["tail"] {
             serde_json::Value::Null => None,
             serde_json::Value::String(tail) => Some(tail.clone()),
             other => return Err(format!("tail is {other}, expected a string or null").into()),
         };
         let text = event["scheduled"].as_str().ok_or("scheduled is missing or not a string")?;
         let millis = unix_millis(text).ok_or_else(|| format!("{text:?} is not an RFC 3339 timestamp"))?;
-        Ok(Self { tail, scheduled: Timestamp(millis), line: line.to_owned() })
+        Ok(Self { tail_number, scheduled: Timestamp(millis), line: line.to_owned() })
     }
 }
 

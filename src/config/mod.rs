@@ -314,7 +314,7 @@ impl PartitionConfig {
         self
     }
 
-    /// Sets how long after the last append maintenance releases a partition's in-memory indexes. Default: 10 s.
+    /// Sets how long a partition must go without appends before its in-memory indexes are released. Default: 10 s.
     pub const fn index_idle_timeout(mut self, timeout: Duration) -> Self {
         self.index_idle_timeout = timeout;
         self

@@ -252,7 +252,7 @@ partition_setters! {
     flush_interval: Duration;
     /// Sets how often maintenance checkpoints the recovery point and the high watermark. Default: 5 s.
     checkpoint_interval: Duration;
-    /// Sets how long after the last append maintenance releases a partition's in-memory indexes. Default: 10 s.
+    /// Sets how long a partition must go without appends before its in-memory indexes are released. Default: 10 s.
     index_idle_timeout: Duration;
     /// Sets how long the state of an inactive producer is kept (Kafka's broker-wide `producer.id.expiration.ms`). Must
     /// be at least 1 ms. Default: 24 hours.

@@ -106,12 +106,12 @@ fn internal_topic_is_created_once_and_protected() {
 
 #[test]
 fn single_node_rejects_multiple_replicas() {
-    let image = image_after([create("there", 1, TopicConfig::new())]);
+    let image = image_after([create("existing", 1, TopicConfig::new())]);
     for config in
         [TopicConfig::new().replication_factor(2), TopicConfig::new().replication_factor(2).min_insync_replicas(2)]
     {
         assert!(matches!(expect_rejected(&image, create("new", 2, config.clone())), Error::InvalidConfig { .. }));
-        let configure = Command::SetTopicConfig { name: "there".to_owned(), config };
+        let configure = Command::SetTopicConfig { name: "existing".to_owned(), config };
         assert!(matches!(expect_rejected(&image, configure), Error::InvalidConfig { .. }));
     }
 }
@@ -254,6 +254,7 @@ fn restores_version_0_snapshot() {
         apply(&mut image, event);
     }
     let mut content = image.snapshot().split_off(10);
+    // Version 0 lacks the last field, the next producer id.
     content.truncate(content.len() - 8);
     assert_eq!(MetadataImage::restore(&framed::frame(0, &content)), Ok(image));
 }

@@ -133,7 +133,7 @@ pub(crate) struct HeartbeatResponse {
     pub(crate) epoch: Epoch,
     pub(crate) incarnation: Incarnation,
     pub(crate) heartbeat_interval: Duration,
-    /// The lease duration, measured from when the request was sent.
+    /// How long the member may use its partitions without another response, measured from when the request was sent.
     pub(crate) session_timeout: Duration,
     /// The member's assignment, or `None` if it equals the reported partitions.
     pub(crate) assignment: Option<PartitionSet>,
@@ -159,7 +159,8 @@ pub struct TransactionOffsets {
     pub(crate) group: String,
     /// `None` if the partitions were assigned manually.
     pub(crate) member: Option<MemberIdentity>,
-    /// Set if the consumer knows that it is not a member. Has the cause, which the coordinator's rejection lacks.
+    /// The reason that the consumer is not a member, if it knows that it is not. The coordinator's rejection does not
+    /// include this reason.
     pub(crate) membership_error: Option<Error>,
     pub(crate) offsets: Vec<(TopicPartition, OffsetAndMetadata)>,
     /// The topic id of each entry in `offsets`.

@@ -23,7 +23,7 @@ pub(crate) fn group_lag(node: &Node, monitors: &MonitorRegistry, group: &str) ->
             TopicNames::new(&topics).resolve(assigned)
         }
         Ok(_) => BTreeSet::new(),
-        // The group was deleted or became unavailable after its offsets were fetched. Report the lag of those.
+        // The group was deleted or became unavailable, but the offsets fetched above still give its lag.
         Err(_) if !offsets.is_empty() => BTreeSet::new(),
         Err(error) => return Err(error),
     };

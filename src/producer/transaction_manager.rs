@@ -140,8 +140,8 @@ impl TransactionManager {
 
     /// Asks the coordinator to add partitions to the transaction.
     ///
-    /// The partitions start expecting the transaction before the request is sent, so that a marker written after the
-    /// response always clears that expectation.
+    /// Each partition's verification guard (KIP-890) is set before the request is sent, so that a marker written after
+    /// the response always clears the guard.
     pub(super) fn add_partitions(
         &self,
         node: &Node,

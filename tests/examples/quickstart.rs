@@ -53,7 +53,10 @@ fn invalid_timestamps_are_rejected() {
 fn flight_without_tail_number_has_no_key() {
     let line = r#"{"tail":null,"scheduled":"2013-01-01T05:15:00-05:00"}"#;
     let flight = Flight::parse(line).unwrap();
-    assert_eq!((flight.tail, flight.scheduled, flight.line.as_str()), (None, Timestamp(1_357_035_300_000), line));
+    assert_eq!(
+        (flight.tail_number, flight.scheduled, flight.line.as_str()),
+        (None, Timestamp(1_357_035_300_000), line)
+    );
 }
 
 #[test]

@@ -200,7 +200,7 @@ fn many_open_partitions_use_little_memory() {
     });
 }
 
-/// Otherwise, opening all partitions in a directory would take quadratic time.
+/// If each open listed the parent directory, opening all of its partitions would take quadratic time.
 #[test]
 fn open_does_not_list_parent_directory() {
     let storage = MemoryStorage::new(1);

@@ -131,9 +131,9 @@ impl Model {
         let Some(partition) = self.partitions.get(&partition_id) else { return records };
         let is_last = |(offset, record): &(u64, KnownRecord)| {
             let key = self.key(record.serial);
-            let later = |later: &KnownRecord| self.key(later.serial) == key;
+            let has_same_key = |other: &KnownRecord| self.key(other.serial) == key;
             let is_live = !self.is_aborted(record.serial) && key.is_some() && !self.is_tombstone(record.serial);
-            let is_superseded = partition.records.range(offset + 1..).any(|(_, record)| later(record));
+            let is_superseded = partition.records.range(offset + 1..).any(|(_, record)| has_same_key(record));
             is_live
                 && !is_superseded
                 && key.is_none_or(|key| self.unobserved_records(partition_id, key).next().is_none())

@@ -14,6 +14,7 @@ pub(super) enum MemberEvent {
     /// The revoked partitions, the positions of all assigned partitions, and the result of the callback's commit, if
     /// any.
     Revoked(Vec<TopicPartition>, Positions, Option<Result<()>>),
+    /// The lost partitions, and the result of the commit that the callback attempted.
     Lost(Vec<TopicPartition>, Result<()>),
     /// The id and result of an asynchronous commit.
     Committed(u64, Result<()>),

@@ -21,6 +21,7 @@ pub(super) struct Plan {
     pub(super) kills: bool,
     /// On average, one in this many steps injects or clears a fault. 0 disables these steps.
     pub(super) one_fault_in: u64,
+    /// On average, one in this many of the other steps restarts the log.
     pub(super) one_restart_in: u64,
     pub(super) bit_flips: bool,
     /// The number of transactional ids.

@@ -9,7 +9,8 @@ use super::world::World;
 
 impl World {
     /// Sends `offsets` to a random producer's transaction, beginning one if necessary. Returns the transaction's index
-    /// and the result, or `None` if no transaction could begin.
+    /// and the result, or `None` if no transaction could begin. `has_offsets` is `true` if the model knows that
+    /// `offsets` is not empty.
     pub(super) fn send_offsets_to_txn(
         &mut self,
         offsets: TransactionOffsets,

@@ -31,8 +31,9 @@ struct BatchSummary {
 /// Checks one segment, batch by batch.
 pub(super) struct SegmentChecker<'c> {
     segment: &'c SegmentFile,
+    /// The base offset of the next segment, or `None` if this is the last one.
     next_base: Option<Offset>,
-    contents: &'c PartitionFiles,
+    files: &'c PartitionFiles,
     end: Option<LogEnd>,
     batches: Vec<BatchSummary>,
     is_corrupt: bool,
@@ -43,10 +44,10 @@ impl<'c> SegmentChecker<'c> {
     pub(super) fn new(
         segment: &'c SegmentFile,
         next_base: Option<Offset>,
-        contents: &'c PartitionFiles,
+        files: &'c PartitionFiles,
         end: Option<LogEnd>,
     ) -> Self {
-        Self { segment, next_base, contents, end, batches: Vec::new(), is_corrupt: false, problems: Vec::new() }
+        Self { segment, next_base, files, end, batches: Vec::new(), is_corrupt: false, problems: Vec::new() }
     }
 
     /// Returns the state from which to check the next segment.
@@ -65,7 +66,7 @@ impl<'c> SegmentChecker<'c> {
 
     /// Checks trailing zeros. Only the active segment of an unclosed partition may have them.
     pub(super) fn check_preallocation(&mut self, bytes: &Range<u64>) {
-        if self.next_base.is_some() || self.contents.is_clean {
+        if self.next_base.is_some() || self.files.is_clean {
             self.report(bytes.start, &format!("{} zeros at the end of a closed segment", bytes.end - bytes.start));
         }
     }
@@ -96,7 +97,7 @@ impl<'c> SegmentChecker<'c> {
                 );
             }
         }
-        let expected = self.contents.epochs.epoch_for_offset(base);
+        let expected = self.files.epochs.epoch_for_offset(base);
         if expected.is_some() && epoch.is_some() && epoch != expected {
             self.report(position, &format!("leader epoch is {epoch:?}, but the checkpoint has {expected:?}"));
         }
@@ -137,7 +138,7 @@ impl<'c> SegmentChecker<'c> {
     ) -> Result<Option<I>> {
         let name = Path::new(&self.segment.name).with_extension(extension);
         let path = directory.join(&name);
-        let is_closed = self.next_base.is_some() || self.contents.is_clean;
+        let is_closed = self.next_base.is_some() || self.files.is_clean;
         if !path.exists() {
             if is_closed && extension != "txnindex" {
                 self.problems.push(format!("{} is missing", name.display()));

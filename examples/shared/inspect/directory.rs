@@ -88,7 +88,7 @@ impl PartitionFiles {
         let path = fs::canonicalize(directory).map_err(|error| io_error("open", directory, error))?;
         let directory_name = path.file_name().unwrap_or_default().to_string_lossy();
         let name = TopicPartition::from_directory_name(&directory_name)?;
-        let mut contents = Self {
+        let mut files = Self {
             path,
             name,
             segments: Vec::new(),
@@ -100,12 +100,12 @@ impl PartitionFiles {
             unknown_files: Vec::new(),
             problems: Vec::new(),
         };
-        for name in list_files(&contents.path)? {
-            contents.add_file(&name)?;
+        for name in list_files(&files.path)? {
+            files.add_file(&name)?;
         }
-        contents.read_checkpoints()?;
-        contents.is_clean = contents.is_clean();
-        Ok(contents)
+        files.read_checkpoints()?;
+        files.is_clean = files.is_clean();
+        Ok(files)
     }
 
     fn add_file(&mut self, name: &str) -> Result<()> {

@@ -28,35 +28,35 @@ const CLEAN_SHUTDOWN_FILE: &str = ".kafka_cleanshutdown";
 /// Fails on an I/O error, if `target` is `source` or already contains records, or if there is corruption before the
 /// tail of the log. A broker would truncate the log at that corruption.
 pub(crate) fn export(source: &Path, target: &Path) -> Result<Notes, Box<dyn Error + Send + Sync>> {
-    let contents = PartitionFiles::read(source)?;
+    let files = PartitionFiles::read(source)?;
     let mut notes = Notes::new();
-    let lengths = valid_lengths(&contents, &mut notes)?;
+    let lengths = valid_lengths(&files, &mut notes)?;
     fs::create_dir_all(target)?;
     let target = fs::canonicalize(target)?;
-    if target == contents.path {
+    if target == files.path {
         return Err("source and target are the same directory".into());
     }
     clear_target(&target)?;
-    for (segment, length) in contents.segments.iter().zip(lengths) {
-        copy_segment(&contents, segment, length, &target)?;
+    for (segment, length) in files.segments.iter().zip(lengths) {
+        copy_segment(&files, segment, length, &target)?;
     }
-    for snapshot in &contents.snapshots {
-        copy_file(&contents.path.join(&snapshot.name), &target, u64::MAX)?;
+    for snapshot in &files.snapshots {
+        copy_file(&files.path.join(&snapshot.name), &target, u64::MAX)?;
     }
-    if contents.path.join(LEADER_EPOCH_FILE).exists() {
-        copy_file(&contents.path.join(LEADER_EPOCH_FILE), &target, u64::MAX)?;
+    if files.path.join(LEADER_EPOCH_FILE).exists() {
+        copy_file(&files.path.join(LEADER_EPOCH_FILE), &target, u64::MAX)?;
     }
     report_metadata_file(&target, &mut notes);
     remove_clean_shutdown_file(&target, &mut notes)?;
-    report_log_start(&contents, &mut notes);
+    report_log_start(&files, &mut notes);
     File::open(&target)?.sync_all()?;
     Ok(notes)
 }
 
 /// Returns the number of valid bytes in each segment.
-fn valid_lengths(contents: &PartitionFiles, notes: &mut Notes) -> Result<Vec<u64>, Box<dyn Error + Send + Sync>> {
+fn valid_lengths(files: &PartitionFiles, notes: &mut Notes) -> Result<Vec<u64>, Box<dyn Error + Send + Sync>> {
     let mut lengths = Vec::new();
-    for (index, segment) in contents.segments.iter().enumerate() {
+    for (index, segment) in files.segments.iter().enumerate() {
         let (mut length, mut corruption) = (0, None);
         for region in LogFile::open(&segment.path)?.regions() {
             let batch_end = match region? {
@@ -73,7 +73,7 @@ fn valid_lengths(contents: &PartitionFiles, notes: &mut Notes) -> Result<Vec<u64
             }
             length = batch_end;
         }
-        let is_last = index + 1 == contents.segments.len();
+        let is_last = index + 1 == files.segments.len();
         match corruption {
             Some(corruption) if is_last => notes.push(format!("{corruption}; the export is truncated there")),
             Some(corruption) => return Err(format!("{corruption}; a broker would drop the later segments").into()),
@@ -104,12 +104,12 @@ fn clear_target(target: &Path) -> Result<(), Box<dyn Error + Send + Sync>> {
 }
 
 /// Copies a segment. The indexes of an unclosed segment may be stale, so they are left for the broker to rebuild.
-fn copy_segment(contents: &PartitionFiles, segment: &SegmentFile, length: u64, target: &Path) -> io::Result<()> {
+fn copy_segment(files: &PartitionFiles, segment: &SegmentFile, length: u64, target: &Path) -> io::Result<()> {
     copy_file(&segment.path, target, length)?;
-    let is_last = contents.segments.last().is_some_and(|last| last.base == segment.base);
+    let is_last = files.segments.last().is_some_and(|last| last.base == segment.base);
     for extension in ["index", "timeindex", "txnindex"] {
         let index = segment.path.with_extension(extension);
-        if index.exists() && (contents.is_clean || !is_last) {
+        if index.exists() && (files.is_clean || !is_last) {
             copy_file(&index, target, u64::MAX)?;
         }
     }
@@ -143,9 +143,9 @@ fn remove_clean_shutdown_file(target: &Path, notes: &mut Notes) -> io::Result<()
     Ok(())
 }
 
-fn report_log_start(contents: &PartitionFiles, notes: &mut Notes) {
-    let first = contents.segments.first().map(|segment| segment.base);
-    if let Some(start) = contents.log_start().filter(|start| first.is_some_and(|first| *start > first)) {
+fn report_log_start(files: &PartitionFiles, notes: &mut Notes) {
+    let first = files.segments.first().map(|segment| segment.base);
+    if let Some(start) = files.log_start().filter(|start| first.is_some_and(|first| *start > first)) {
         notes.push(format!("the first segment still contains deleted records below log start offset {start}"));
     }
 }

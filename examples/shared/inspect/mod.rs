@@ -59,14 +59,14 @@ pub(crate) struct Summary {
 
 /// Scans a partition directory, calling `on_event` for each item.
 pub(crate) fn inspect(directory: &Path, mut on_event: impl FnMut(Event<'_>)) -> taffrail::Result<Summary> {
-    let contents = PartitionFiles::read(directory)?;
+    let files = PartitionFiles::read(directory)?;
     let mut summary =
-        Summary { segments: contents.segments.len(), problems: contents.problems.clone(), ..Summary::default() };
-    on_event(Event::Directory(&contents));
+        Summary { segments: files.segments.len(), problems: files.problems.clone(), ..Summary::default() };
+    on_event(Event::Directory(&files));
     let mut previous_end = None;
-    for (index, segment) in contents.segments.iter().enumerate() {
-        let next_base = contents.segments.get(index + 1).map(|next| next.base);
-        let mut checker = SegmentChecker::new(segment, next_base, &contents, previous_end.take());
+    for (index, segment) in files.segments.iter().enumerate() {
+        let next_base = files.segments.get(index + 1).map(|next| next.base);
+        let mut checker = SegmentChecker::new(segment, next_base, &files, previous_end.take());
         on_event(Event::Segment(segment));
         inspect_segment(segment, &mut checker, &mut summary, &mut on_event)?;
         on_event(checker.check_indexes(directory)?);

@@ -48,7 +48,7 @@ impl<W: Write> Printer<W> {
     fn write_event(&mut self, event: &Event<'_>) -> io::Result<()> {
         let out = &mut self.out;
         match event {
-            Event::Directory(contents) => write_directory(out, contents),
+            Event::Directory(files) => write_directory(out, files),
             Event::Segment(segment) => {
                 writeln!(out, "\n{}  base offset {}, {} bytes", segment.name, segment.base, segment.len)?;
                 let (position, size, offsets) = ("position", "size", "offsets");
@@ -86,21 +86,21 @@ impl<W: Write> Printer<W> {
     }
 }
 
-fn write_directory(out: &mut impl Write, contents: &PartitionFiles) -> io::Result<()> {
-    writeln!(out, "{}", contents.path.display())?;
-    let closed = if contents.is_clean { "closed cleanly" } else { "open, or not closed cleanly" };
-    writeln!(out, "topic {}, partition {}, {closed}", contents.name.topic, contents.name.partition)?;
-    if let Some(id) = &contents.topic_id {
+fn write_directory(out: &mut impl Write, files: &PartitionFiles) -> io::Result<()> {
+    writeln!(out, "{}", files.path.display())?;
+    let closed = if files.is_clean { "closed cleanly" } else { "open, or not closed cleanly" };
+    writeln!(out, "topic {}, partition {}, {closed}", files.name.topic, files.name.partition)?;
+    if let Some(id) = &files.topic_id {
         writeln!(out, "topic id {id}")?;
     }
-    for checkpoint in &contents.checkpoints {
+    for checkpoint in &files.checkpoints {
         let source = if checkpoint.in_partition_dir { "" } else { " (from the parent directory)" };
         writeln!(out, "{} {}{source}", checkpoint.label, checkpoint.offset)?;
     }
-    for (epoch, start) in contents.epochs.entries() {
+    for (epoch, start) in files.epochs.entries() {
         writeln!(out, "leader epoch {epoch} from offset {start}")?;
     }
-    for snapshot in &contents.snapshots {
+    for snapshot in &files.snapshots {
         writeln!(out, "{}  {} producers", snapshot.name, snapshot.producers.len())?;
         for producer in &snapshot.producers {
             let open = producer
@@ -111,7 +111,7 @@ fn write_directory(out: &mut impl Write, contents: &PartitionFiles) -> io::Resul
             writeln!(out, "  producer {id} epoch {epoch}, last sequence {sequence} at offset {offset}{open}")?;
         }
     }
-    for name in &contents.unknown_files {
+    for name in &files.unknown_files {
         writeln!(out, "{name}: leftover or unrecognized file")?;
     }
     Ok(())

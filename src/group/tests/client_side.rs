@@ -221,8 +221,7 @@ fn removed_member_loses_partitions_and_rejoins_with_new_id() {
     }
 }
 
-/// Guards against a consumer that rejoined between polls reading lost partitions and committing them under its new
-/// member id.
+/// A consumer that rejoined between polls must not read lost partitions or commit them under its new member id.
 #[test]
 fn unreported_loss_blocks_reads_and_commits() {
     let mut client = TestClient::owning(&partition_set("orders", 0..2));

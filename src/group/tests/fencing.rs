@@ -60,7 +60,7 @@ fn accepts_only_current_or_previous_epoch() {
     a.heartbeat(&mut harness).unwrap();
 }
 
-/// Otherwise two consecutive lost responses would leave the member two epochs behind.
+/// If reconciliation did not wait, two consecutive lost responses would leave the member two epochs behind.
 #[test]
 fn reconciliation_waits_for_epoch_acknowledgement() {
     let mut harness = Harness::new(&[("orders", 4), ("bills", 2)]);

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{Fixture, MILLISECOND, SECOND, SEGMENT_BYTES, retention_secs, topic_partition};
+use super::{BATCH_BYTES, Fixture, MILLISECOND, SECOND, retention_secs, topic_partition};
 use crate::config::{Ratio, Retention};
 use crate::controller::Command;
 use crate::error::Error;
@@ -138,7 +138,7 @@ fn invalid_committed_offset_raises_alert() {
     let [partition_lag] = &lag.partitions[..] else { panic!("{lag:?}") };
     assert_eq!(
         (partition_lag.invalid_offset, partition_lag.records, partition_lag.bytes, partition_lag.time_to_catch_up),
-        (Some(truncated), 8, 8 * SEGMENT_BYTES, None)
+        (Some(truncated), 8, 8 * BATCH_BYTES, None)
     );
     assert_eq!(
         (partition_lag.lost.clone(), partition_lag.time, lag.total.invalid_offsets),
@@ -179,9 +179,9 @@ fn monitors_only_configured_groups() {
 #[test]
 fn size_headroom_shrinks_with_appends() {
     let fixture = Fixture::new();
-    fixture.create_topic("t", 1, Retention::forever().bytes(10 * SEGMENT_BYTES));
+    fixture.create_topic("t", 1, Retention::forever().bytes(10 * BATCH_BYTES));
     fixture.append("t", 0, 1);
-    assert_eq!(fixture.partition("t", 0).stats().bytes, SEGMENT_BYTES);
+    assert_eq!(fixture.partition("t", 0).stats().bytes, BATCH_BYTES);
     fixture.commit("billing", "t", 0, 0);
     let _monitor = fixture.start_monitor();
     fixture.node.scheduler().tick();
@@ -193,7 +193,7 @@ fn size_headroom_shrinks_with_appends() {
         let lag = fixture.lag("billing").unwrap().partitions.remove(0);
         let byte_rate = lag.produce_rate.unwrap().bytes;
         let remaining = lag.time_to_deletion.unwrap().as_secs_f64();
-        let expected = f64::from(10 - records) * metrics::to_f64(SEGMENT_BYTES) / byte_rate;
+        let expected = f64::from(10 - records) * metrics::to_f64(BATCH_BYTES) / byte_rate;
         assert!((remaining - expected).abs() < 1e-6, "{remaining} {expected}");
         assert_eq!(fixture.take_alerts().len(), usize::from(records == 8), "{records}");
     }

@@ -9,7 +9,7 @@ use ::metrics::{
     with_local_recorder,
 };
 
-use super::{Fixture, SECOND, SEGMENT_BYTES, retention_secs, topic_partition};
+use super::{BATCH_BYTES, Fixture, SECOND, retention_secs, topic_partition};
 use crate::config::{CleanupPolicy, TopicConfig};
 use crate::controller::Command;
 use crate::group::Command as GroupCommand;
@@ -100,7 +100,7 @@ impl Recorder for TestRecorder {
 /// Runs a workload that emits every metric at least once.
 fn run_workload() -> Fixture {
     let fixture = Fixture::new();
-    fixture.create_topic("t", 2, retention_secs(100).hold_for_groups(["billing"], 3 * SEGMENT_BYTES));
+    fixture.create_topic("t", 2, retention_secs(100).hold_for_groups(["billing"], 3 * BATCH_BYTES));
     fixture.append("t", 1, 4);
     fixture.commit("billing", "t", 1, 1);
     fixture.create_topic_with("keys", TopicConfig::new().cleanup_policy(CleanupPolicy::Compact));
@@ -151,17 +151,17 @@ fn metric_values_match_log_state() {
     assert_eq!(recorder.gauge("taffrail_topic_bytes{topic=t}"), partition.stats().bytes.to_string());
     // No metrics were collected before the log was reopened.
     assert_eq!(recorder.counter("taffrail_records_in_total{topic=t}"), 1);
-    assert_eq!(recorder.counter("taffrail_bytes_in_total{topic=t}"), SEGMENT_BYTES);
+    assert_eq!(recorder.counter("taffrail_bytes_in_total{topic=t}"), BATCH_BYTES);
     assert_eq!(recorder.gauge("taffrail_group_lag_records{group=billing,topic=t,partition=1}"), "3");
     assert_eq!(
         recorder.gauge("taffrail_group_lag_bytes{group=billing,topic=t,partition=1}"),
-        (3 * SEGMENT_BYTES).to_string()
+        (3 * BATCH_BYTES).to_string()
     );
     assert_eq!(recorder.gauge("taffrail_group_lag_seconds{group=billing,topic=t,partition=1}"), "110");
     assert_eq!(recorder.gauge("taffrail_groups{}"), "1");
     assert_eq!(recorder.counter("taffrail_retention_segments_total{topic=t,reason=age}"), 1);
     assert_eq!(recorder.counter("taffrail_retention_segments_total{topic=t,reason=hold_exceeded}"), 1);
-    assert_eq!(recorder.counter("taffrail_retention_bytes_total{topic=t,reason=hold_exceeded}"), SEGMENT_BYTES);
+    assert_eq!(recorder.counter("taffrail_retention_bytes_total{topic=t,reason=hold_exceeded}"), BATCH_BYTES);
     assert_eq!(recorder.counter("taffrail_alerts_total{kind=hold_exceeded}"), 1);
     assert_eq!(recorder.counter("taffrail_compactions_total{topic=keys}"), 1);
     assert!(recorder.counter("taffrail_compaction_bytes_total{topic=keys}") > 0);
@@ -199,13 +199,13 @@ fn gauges_are_reset_once_after_deletion() {
         fixture.commit("audit", "t", 0, 1);
         fixture.commit("mail", "t", 0, 1);
         fixture.advance(20 * SECOND, SECOND);
-        let lagging = (["2".to_owned(), (2 * SEGMENT_BYTES).to_string(), "20".to_owned()], "980".to_owned());
+        let lagging = (["2".to_owned(), (2 * BATCH_BYTES).to_string(), "20".to_owned()], "980".to_owned());
         for labels in &deleted {
             assert_eq!(lag_gauges(labels), lagging, "{labels}");
         }
         assert_eq!(
             topic_gauges("u").map(|gauge| recorder.gauge(&gauge)),
-            [(3 * SEGMENT_BYTES).to_string(), "3".to_owned()]
+            [(3 * BATCH_BYTES).to_string(), "3".to_owned()]
         );
         assert_eq!(offset_gauges.each_ref().map(|gauge| recorder.gauge(gauge)), ["3", "3"]);
 
@@ -223,7 +223,7 @@ fn gauges_are_reset_once_after_deletion() {
         assert_eq!(offset_gauges.each_ref().map(|gauge| recorder.gauge(gauge)), ["0", "0"]);
         assert_eq!(
             lag_gauges(&labels_for("billing", "t")).0,
-            ["2".to_owned(), (2 * SEGMENT_BYTES).to_string(), "40".to_owned()]
+            ["2".to_owned(), (2 * BATCH_BYTES).to_string(), "40".to_owned()]
         );
 
         // The gauges are reset only once, so values set afterwards are kept.
@@ -264,15 +264,15 @@ fn counters_continue_after_topic_recreation() {
         fixture.append("t", 0, 5);
         fixture.advance(20 * SECOND, SECOND);
         let syncs = total("syncs");
-        assert_eq!((total("records_in"), total("bytes_in"), syncs > 0), (5, 5 * SEGMENT_BYTES, true));
+        assert_eq!((total("records_in"), total("bytes_in"), syncs > 0), (5, 5 * BATCH_BYTES, true));
         fixture.append("t", 0, 2);
         delete_topic(&fixture, "t");
         fixture.create_topic("t", 1, retention_secs(1_000));
         fixture.append("t", 0, 3);
         fixture.advance(20 * SECOND, SECOND);
-        assert_eq!((total("records_in"), total("bytes_in")), (10, 10 * SEGMENT_BYTES));
+        assert_eq!((total("records_in"), total("bytes_in")), (10, 10 * BATCH_BYTES));
         assert!(total("syncs") > syncs);
-        assert_eq!(recorder.gauge("taffrail_topic_bytes{topic=t}"), (3 * SEGMENT_BYTES).to_string());
+        assert_eq!(recorder.gauge("taffrail_topic_bytes{topic=t}"), (3 * BATCH_BYTES).to_string());
         assert_eq!(recorder.gauge("taffrail_partition_log_end_offset{topic=t,partition=0}"), "3");
     });
 }

@@ -26,7 +26,7 @@ use crate::types::{LeaderEpoch, Offset, Timestamp, TopicPartition};
 
 const START_TIME_MS: i64 = 1_000_000;
 /// Size of one batch written by [`Fixture::append`], and so of each single-record segment.
-const SEGMENT_BYTES: u64 = 970;
+const BATCH_BYTES: u64 = 970;
 const SECOND: Duration = Duration::from_secs(1);
 const MILLISECOND: Duration = Duration::from_millis(1);
 

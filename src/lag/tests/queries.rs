@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::{Fixture, SECOND, SEGMENT_BYTES, retention_secs, topic_partition};
+use super::{BATCH_BYTES, Fixture, SECOND, retention_secs, topic_partition};
 use crate::config::{Retention, TopicConfig};
 use crate::consumer::MembershipManager;
 use crate::error::Error;
@@ -32,7 +32,7 @@ fn reports_lag_per_partition() {
         (&first.partition, first.committed, first.last_stable_offset),
         (&topic_partition("t", 0), Some(Offset(2)), Offset(5))
     );
-    assert_eq!((first.records, first.bytes, first.time), (3, 3 * SEGMENT_BYTES, Some(2 * SECOND)));
+    assert_eq!((first.records, first.bytes, first.time), (3, 3 * BATCH_BYTES, Some(2 * SECOND)));
     assert_eq!(
         (first.produce_rate, first.consume_rate, first.time_to_catch_up),
         (None, None, None),
@@ -41,7 +41,7 @@ fn reports_lag_per_partition() {
     assert_eq!(first.time_to_deletion, Some(998 * SECOND));
     assert_eq!((second.records, second.bytes, second.time, second.time_to_deletion), (0, 0, None, None));
     assert_eq!(second.time_to_catch_up, Some(Duration::ZERO));
-    assert_eq!((lag.group.as_str(), lag.total.records, lag.total.bytes), ("billing", 3, 3 * SEGMENT_BYTES));
+    assert_eq!((lag.group.as_str(), lag.total.records, lag.total.bytes), ("billing", 3, 3 * BATCH_BYTES));
     assert_eq!(
         (lag.total.time, lag.total.time_to_deletion, lag.total.time_to_catch_up),
         (Some(2 * SECOND), Some(998 * SECOND), None)
@@ -60,9 +60,9 @@ fn byte_lag_precision_depends_on_index_interval() {
     }
     let lag = fixture.lag("billing").unwrap();
     let [coarse, exact] = &lag.partitions[..] else { panic!("{lag:?}") };
-    assert_eq!((exact.records, exact.bytes), (10, 10 * SEGMENT_BYTES));
-    let max_bytes = 10 * SEGMENT_BYTES + 4096 + SEGMENT_BYTES;
-    assert!((10 * SEGMENT_BYTES..=max_bytes).contains(&coarse.bytes), "{}", coarse.bytes);
+    assert_eq!((exact.records, exact.bytes), (10, 10 * BATCH_BYTES));
+    let max_bytes = 10 * BATCH_BYTES + 4096 + BATCH_BYTES;
+    assert!((10 * BATCH_BYTES..=max_bytes).contains(&coarse.bytes), "{}", coarse.bytes);
 }
 
 /// With 20 records/s produced and 30 consumed, the lag falls from 300 to 200 in 10 s.
@@ -83,8 +83,8 @@ fn rates_require_running_monitor() {
     let lag = fixture.lag("billing").unwrap().partitions.remove(0);
     let (produce_rate, consume_rate) = (lag.produce_rate.unwrap(), lag.consume_rate.unwrap());
     assert_eq!((lag.records, produce_rate.records, consume_rate.records), (200, 20.0, 30.0));
-    assert!((produce_rate.bytes - 20.0 * to_f64(SEGMENT_BYTES)).abs() < 1e-6, "{produce_rate:?}");
-    assert!((consume_rate.bytes / (30.0 * to_f64(SEGMENT_BYTES)) - 1.0).abs() < 0.05, "{consume_rate:?}");
+    assert!((produce_rate.bytes - 20.0 * to_f64(BATCH_BYTES)).abs() < 1e-6, "{produce_rate:?}");
+    assert!((consume_rate.bytes / (30.0 * to_f64(BATCH_BYTES)) - 1.0).abs() < 0.05, "{consume_rate:?}");
     assert_eq!(lag.time_to_catch_up, Some(20 * SECOND));
     fixture.advance(61 * SECOND, 61 * SECOND);
     assert_eq!(fixture.lag("billing").unwrap().partitions[0].time_to_catch_up, None, "the group stopped consuming");
@@ -185,7 +185,7 @@ fn corrupt_record_has_no_time_lag() {
     let lag = fixture.lag("billing").unwrap().partitions.remove(0);
     assert_eq!(
         (lag.records, lag.bytes, lag.time, lag.time_to_deletion),
-        (2, 2 * SEGMENT_BYTES, None, Some(100 * SECOND))
+        (2, 2 * BATCH_BYTES, None, Some(100 * SECOND))
     );
 }
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{Fixture, SECOND, SEGMENT_BYTES, retention_secs};
+use super::{BATCH_BYTES, Fixture, SECOND, retention_secs};
 use crate::config::{PartitionConfig, Retention};
 use crate::error::Error;
 use crate::lag::LagAlert;
@@ -10,7 +10,7 @@ use crate::partition::{Partition, ReadOptions};
 use crate::types::Offset;
 
 fn retention_with_hold(segments: u64) -> Retention {
-    retention_secs(100).hold_for_groups(["billing", "audit"], segments * SEGMENT_BYTES)
+    retention_secs(100).hold_for_groups(["billing", "audit"], segments * BATCH_BYTES)
 }
 
 fn log_start_offset(fixture: &Fixture) -> u64 {
@@ -58,7 +58,7 @@ fn hold_keeps_unread_records_up_to_limit() {
         group: group.clone(),
         partition: partition.clone(),
         lost: lost.clone(),
-        bytes: SEGMENT_BYTES,
+        bytes: BATCH_BYTES,
     };
     assert_eq!(
         alerts,
@@ -74,7 +74,7 @@ fn hold_keeps_unread_records_up_to_limit() {
     let (group, partition, lost) = ("audit".to_owned(), super::topic_partition("t", 0), Offset(3)..Offset(5));
     assert_eq!(
         audit,
-        Some(&LagAlert::HoldExceeded { group, partition, lost, bytes: 2 * SEGMENT_BYTES }),
+        Some(&LagAlert::HoldExceeded { group, partition, lost, bytes: 2 * BATCH_BYTES }),
         "one alert covers both segments"
     );
     assert_eq!(

@@ -25,7 +25,8 @@ pub(super) struct GroupContext {
     applied_metadata: Option<AppliedMetadata>,
 }
 
-/// The topic metadata last supplied to a shard, and the shard's generation at that time.
+/// The topic metadata last supplied to a shard, and the shard's generation at that time. The generation changes
+/// whenever the shard is reloaded, and is unrelated to Kafka's group generation.
 #[derive(Debug)]
 struct AppliedMetadata {
     generation: u64,

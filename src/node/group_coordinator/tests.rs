@@ -666,8 +666,8 @@ impl Clock for AutoAdvancingClock {
     }
 }
 
-/// Guards against scheduling urgent work at the current time. That is always later than the timer thread's own clock
-/// reading, so the thread would spin without running it.
+/// Urgent work must not use a fresh clock reading as its deadline. That deadline is always later than the timer
+/// thread's own reading, so the thread would spin without running the work.
 #[test]
 fn dropped_member_leaves_immediately_with_advancing_clock() {
     let storage = MemoryStorage::new(1);

@@ -41,6 +41,7 @@ pub(super) struct CopyPass {
     rewriter: BatchRewriter,
     /// Index of the first source segment that has not been grouped yet.
     next_source: usize,
+    /// Number of source segments that start below `map_end`. Only these are rewritten.
     source_count: usize,
     group: Option<SegmentGroup>,
 }

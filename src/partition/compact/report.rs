@@ -21,7 +21,7 @@ pub struct CompactionReport {
     pub records_kept: u64,
     /// Number of records removed.
     pub records_dropped: u64,
-    /// Largest number of distinct keys mapped in one round.
+    /// Largest number of distinct keys in the offset map in one round.
     pub keys: u64,
     /// Peak size of the offset map in bytes.
     pub map_bytes: u64,

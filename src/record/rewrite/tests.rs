@@ -15,8 +15,8 @@ fn golden(name: &str) -> Vec<u8> {
     (0..text.len()).step_by(2).map(|i| u8::from_str_radix(&text[i..i + 2], 16).unwrap()).collect()
 }
 
-/// Builds the uncompacted form of golden batch L or M: up to ten records starting at offset `base` and time `T0`. The
-/// third record is a tombstone.
+/// Builds the uncompacted form of the golden batch `L_compacted_gap_delete_horizon` or `M_empty_retained`: up to ten
+/// records starting at offset `base` and time `T0`. The third record is a tombstone.
 fn uncompacted_batch(base: u64, count: usize, base_sequence: Sequence) -> Vec<u8> {
     let mut builder = BatchBuilder::new();
     builder.base_offset(Offset(base));

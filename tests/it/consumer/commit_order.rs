@@ -1,6 +1,6 @@
 //! Tests that asynchronous commits take effect in order while the member epoch changes.
 //!
-//! Guards against a commit that is retried after a stale epoch overwriting later commits.
+//! A commit that is retried because of a stale member epoch must not overwrite later commits.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};

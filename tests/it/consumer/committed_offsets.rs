@@ -343,7 +343,7 @@ fn start_offset_error_affects_only_its_partition() {
     assert!(consumer.poll(Duration::ZERO).unwrap().is_empty());
 }
 
-/// Guards against a position that cannot be encoded making every later commit fail.
+/// A position above `i64::MAX` cannot be encoded, so accepting one would make every later commit fail.
 #[test]
 fn rejects_offsets_above_i64_max() {
     let fixture = ConsumerFixture::with_topic("orders", 1);

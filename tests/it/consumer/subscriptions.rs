@@ -165,7 +165,7 @@ fn latest_reads_new_partitions_from_beginning() {
     assert_eq!(fixture.poll_for(&mut [&mut consumer], 8)[0], expected_records("orders-0", 4));
 }
 
-/// This holds even if the topic is created before the consumer's first poll.
+/// A topic created after the consumer was opened counts as new, even if the consumer has not polled yet.
 #[test]
 fn latest_reads_new_topics_from_beginning() {
     let fixture = ConsumerFixture::with_topic("orders-a", 1);

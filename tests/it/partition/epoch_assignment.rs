@@ -9,7 +9,7 @@ use taffrail::{Offset, Partition, PartitionConfig};
 
 use crate::support::wal::{append, append_as_follower, append_unsynced, config, leader_batch, open};
 
-fn manual_commit_config() -> PartitionConfig {
+fn manual_watermark_config() -> PartitionConfig {
     config().high_watermark_mode(HighWatermarkMode::Manual)
 }
 
@@ -99,26 +99,26 @@ fn empty_epoch_is_not_reused() {
     let mut lost = 0;
     for seed in 0..32 {
         let storage = MemoryStorage::new(seed);
-        let partition = open(&storage, manual_commit_config());
+        let partition = open(&storage, manual_watermark_config());
         append(&partition, 2, "a");
         append_unsynced(&partition, 2, "b");
         partition.begin_leader_epoch(LeaderEpoch(5)).unwrap();
         append_unsynced(&partition, 2, "c");
         let storage = storage.crash(seed);
-        let partition = open(&storage, manual_commit_config());
+        let partition = open(&storage, manual_watermark_config());
         lost += u32::from(partition.log_end_offset() < Offset(4));
         // The epoch must also survive a second recovery.
-        let partition = restart(&storage, partition, "killed", manual_commit_config());
+        let partition = restart(&storage, partition, "killed", manual_watermark_config());
         assert_eq!(partition.leader_epoch(), LeaderEpoch(5), "seed {seed}, end {}", partition.log_end_offset());
     }
     assert!(lost > 0);
     for kind in RESTART_KINDS {
         let storage = MemoryStorage::new(1);
-        let partition = open(&storage, manual_commit_config());
+        let partition = open(&storage, manual_watermark_config());
         append(&partition, 2, "a");
         partition.begin_leader_epoch(LeaderEpoch(5)).unwrap();
         append_as_follower(&partition, &leader_batch(2, "b", 3)).unwrap();
-        let partition = restart(&storage, partition, kind, manual_commit_config());
+        let partition = restart(&storage, partition, kind, manual_watermark_config());
         assert_eq!(partition.leader_epoch(), LeaderEpoch(5), "{kind}");
         assert_eq!(partition.end_offset_for_epoch(LeaderEpoch(3)), Some((LeaderEpoch(3), Offset(3))), "{kind}");
         assert_eq!(partition.end_offset_for_epoch(LeaderEpoch(5)), None, "{kind}: epoch 5 has no records");
@@ -130,13 +130,13 @@ fn empty_epoch_is_not_reused() {
 fn truncation_at_log_end_removes_empty_epoch() {
     for kind in RESTART_KINDS {
         let storage = MemoryStorage::new(1);
-        let partition = open(&storage, manual_commit_config());
+        let partition = open(&storage, manual_watermark_config());
         append(&partition, 2, "a");
         partition.begin_leader_epoch(LeaderEpoch(5)).unwrap();
         assert_eq!(partition.end_offset_for_epoch(LeaderEpoch(5)), Some((LeaderEpoch(5), Offset(2))));
         assert_eq!(partition.truncate_to(Offset(2), TruncateMode::UncommittedOnly).unwrap(), Offset(2));
         assert_eq!(partition.end_offset_for_epoch(LeaderEpoch(5)), None);
-        let partition = restart(&storage, partition, kind, manual_commit_config());
+        let partition = restart(&storage, partition, kind, manual_watermark_config());
         assert_eq!(partition.leader_epoch(), LeaderEpoch(5), "{kind}");
         append(&partition, 2, "b");
         assert_eq!(partition.end_offset_for_epoch(LeaderEpoch(5)), Some((LeaderEpoch(5), Offset(4))), "{kind}");

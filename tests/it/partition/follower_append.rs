@@ -81,8 +81,8 @@ fn rejected_append_has_no_effect() {
 /// or the follower would reject every batch.
 #[test]
 fn earlier_epoch_replaces_empty_epoch_after_gap() {
-    let manual_commit_config = || config().high_watermark_mode(HighWatermarkMode::Manual);
-    let partition = open(&MemoryStorage::new(1), manual_commit_config());
+    let manual_watermark_config = || config().high_watermark_mode(HighWatermarkMode::Manual);
+    let partition = open(&MemoryStorage::new(1), manual_watermark_config());
     append(&partition, 4, "v");
     partition.begin_leader_epoch(LeaderEpoch(5)).unwrap();
     append_as_follower(&partition, &leader_batch(20 + (1 << 32), "x", 6)).unwrap();

@@ -236,7 +236,7 @@ fn export_survives_power_loss() {
     }
 }
 
-/// Otherwise an unforced truncation could remove records that readers have seen.
+/// If the high watermark were reset, an unforced truncation could remove records that readers have seen.
 #[test]
 fn reopen_preserves_manual_high_watermark() {
     let partition =
@@ -276,12 +276,12 @@ fn lost_epoch_is_not_reused() {
 #[test]
 fn empty_epoch_survives_clean_shutdown() {
     let storage = MemoryStorage::new(1);
-    let manual_commit_config = || config().high_watermark_mode(HighWatermarkMode::Manual);
-    let partition = try_open(&storage, DIRECTORY, manual_commit_config()).unwrap();
+    let manual_watermark_config = || config().high_watermark_mode(HighWatermarkMode::Manual);
+    let partition = try_open(&storage, DIRECTORY, manual_watermark_config()).unwrap();
     append(&partition, 2, "v");
     partition.begin_leader_epoch(LeaderEpoch(5)).unwrap();
     partition.close().unwrap();
-    assert_eq!(try_open(&storage, DIRECTORY, manual_commit_config()).unwrap().leader_epoch(), LeaderEpoch(5));
+    assert_eq!(try_open(&storage, DIRECTORY, manual_watermark_config()).unwrap().leader_epoch(), LeaderEpoch(5));
 }
 
 /// Recovery would truncate any record beyond the maximum offset.
@@ -326,6 +326,7 @@ fn recovery_deletes_snapshots_beyond_log_end() {
     append_marker(&partition, 1, TransactionResult::Committed).unwrap();
     append(&partition, 2, "x");
     let storage = storage.kill();
+    // A snapshot at offset 10 with one entry: producer 77 has a transaction open since offset 5.
     let mut snapshot = Vec::new();
     snapshot.extend_from_slice(&1_i32.to_be_bytes());
     snapshot.extend_from_slice(&77_i64.to_be_bytes());
@@ -387,7 +388,7 @@ fn truncation_after_gap_matches_recovery() {
 /// The first segment is empty because the first batch's offset is too far above its base offset. It must not block
 /// deletion.
 #[test]
-fn deletion_passes_empty_segment() {
+fn empty_segment_does_not_block_deletion() {
     let partition = open(&MemoryStorage::new(1));
     let far = 1_u64 << 33;
     for base in [far, far + 1, far + 2] {
@@ -532,8 +533,8 @@ fn appends_after_failed_operation_are_durable() {
 #[test]
 fn truncation_lowers_high_watermark_checkpoint() {
     let storage = MemoryStorage::new(1);
-    let manual_commit_config = || config().high_watermark_mode(HighWatermarkMode::Manual);
-    let partition = try_open(&storage, DIRECTORY, manual_commit_config()).unwrap();
+    let manual_watermark_config = || config().high_watermark_mode(HighWatermarkMode::Manual);
+    let partition = try_open(&storage, DIRECTORY, manual_watermark_config()).unwrap();
     append(&partition, 1, "v");
     append(&partition, 3, "v");
     partition.advance_high_watermark(Offset(4)).unwrap();
@@ -541,7 +542,7 @@ fn truncation_lowers_high_watermark_checkpoint() {
     assert!(partition.maintain(far_future).unwrap().checkpointed);
     partition.truncate_to(Offset(1), TruncateMode::Force).unwrap();
     append(&partition, 4, "new");
-    let partition = try_open(&storage.kill(), DIRECTORY, manual_commit_config()).unwrap();
+    let partition = try_open(&storage.kill(), DIRECTORY, manual_watermark_config()).unwrap();
     assert_eq!((partition.high_watermark(), partition.log_end_offset()), (Offset(1), Offset(5)));
 }
 

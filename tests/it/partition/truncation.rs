@@ -12,13 +12,13 @@ use crate::support::wal::{
     append, append_as_follower, append_unsynced, config, far_future, leader_batch, offsets, open,
 };
 
-fn manual_commit_config() -> PartitionConfig {
+fn manual_watermark_config() -> PartitionConfig {
     config().high_watermark_mode(HighWatermarkMode::Manual)
 }
 
 /// Creates a partition with records at offsets 0 to 3 and 19, and a high watermark of 16.
 fn open_with_high_watermark_in_gap(storage: &MemoryStorage) -> Partition {
-    let partition = open(storage, manual_commit_config());
+    let partition = open(storage, manual_watermark_config());
     append(&partition, 4, "v");
     append_as_follower(&partition, &leader_batch(19, "x", 0)).unwrap();
     partition.advance_high_watermark(Offset(16)).unwrap();
@@ -58,7 +58,7 @@ fn truncation_into_gap_lowers_high_watermark() {
     assert_eq!(partition.truncate_to(Offset(18), TruncateMode::Force).unwrap(), Offset(4));
     append(&partition, 5, "not committed");
     assert_eq!((partition.high_watermark(), partition.log_end_offset()), (Offset(4), Offset(9)));
-    let partition = open(&storage.kill(), manual_commit_config());
+    let partition = open(&storage.kill(), manual_watermark_config());
     assert_eq!((partition.high_watermark(), partition.log_end_offset()), (Offset(4), Offset(9)));
 }
 

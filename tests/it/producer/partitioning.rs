@@ -23,7 +23,7 @@ fn partition_for(key: &str, partitions: u32) -> u32 {
 fn adding_partitions_moves_documented_number_of_keys() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("examples/data/flights.jsonl");
     let flights = flights::read(&path).unwrap();
-    let aircraft: BTreeSet<String> = flights.into_iter().filter_map(|flight| flight.tail).collect();
+    let aircraft: BTreeSet<String> = flights.into_iter().filter_map(|flight| flight.tail_number).collect();
     assert_eq!(aircraft.len(), 2048);
     let moved =
         |new_count| aircraft.iter().filter(|tail| partition_for(tail, 8) != partition_for(tail, new_count)).count();

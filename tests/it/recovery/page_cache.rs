@@ -72,10 +72,10 @@ fn segment_appended_to_during_sync_is_synced_again() {
 /// records.
 #[test]
 fn new_segment_directory_entry_is_synced_after_recovery() {
-    for (manual_commits, reopens) in [(true, true), (true, false), (false, true), (false, false)] {
+    for (manual_watermark, reopens) in [(true, true), (true, false), (false, true), (false, false)] {
         for seed in 0..60 {
             let config = || {
-                if manual_commits { os_config().high_watermark_mode(HighWatermarkMode::Manual) } else { os_config() }
+                if manual_watermark { os_config().high_watermark_mode(HighWatermarkMode::Manual) } else { os_config() }
             };
             let storage = MemoryStorage::new(seed);
             let partition = open(&storage, config());
@@ -94,7 +94,7 @@ fn new_segment_directory_entry_is_synced_after_recovery() {
             append(&partition, 1, "acknowledged");
             partition.sync().unwrap();
             let end = open(&storage.crash(seed), config()).log_end_offset();
-            assert_eq!(end, Offset(4), "manual commits: {manual_commits}, reopened: {reopens}, seed {seed}");
+            assert_eq!(end, Offset(4), "manual watermark: {manual_watermark}, reopened: {reopens}, seed {seed}");
         }
     }
 }

@@ -26,11 +26,11 @@ impl Simulation {
         match self.topics.get_mut(name) {
             Some(topic) if self.random.one_in(2) => {
                 topic.partitions = (topic.partitions + added).min(9);
-                self.cover("partitions added");
+                self.mark_covered("partitions added");
             }
             Some(_) => {
                 self.topics.remove(name);
-                self.cover("topic deleted");
+                self.mark_covered("topic deleted");
             }
             None => {
                 self.topics_created += 1;
@@ -53,7 +53,7 @@ impl Simulation {
         let candidate_ends: Vec<_> = self.batch_boundaries.range(self.high_watermark..).copied().collect();
         let end = candidate_ends[self.below(candidate_ends.len())];
         if end < self.harness.log.len() {
-            self.cover("uncommitted records lost");
+            self.mark_covered("uncommitted records lost");
         } else {
             assert!(
                 replay(&self.harness.log).has_same_groups(&self.harness.coordinator),
@@ -76,7 +76,7 @@ impl Simulation {
         self.harness.coordinator.on_loaded(self.harness.now);
         self.submit(Command::Configure(self.config)).unwrap();
         self.needs_topics = true;
-        self.cover("coordinator restarted");
+        self.mark_covered("coordinator restarted");
     }
 
     pub(super) fn end_transactions(&mut self) {
@@ -108,7 +108,7 @@ impl Simulation {
                 group.is_some_and(|group| group.consumer_group.member(&member).is_some()),
                 "{member} expired during a suspension"
             );
-            self.cover("member survived suspension");
+            self.mark_covered("member survived suspension");
         }
         self.run_due_work();
     }

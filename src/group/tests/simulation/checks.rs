@@ -70,9 +70,9 @@ impl Simulation {
                 }
                 Some(Event::CurrentAssignment { current: Some(current), .. }) => {
                     match (current.presence, current.phase) {
-                        (Presence::TemporarilyLeft, _) => self.cover("temporary leave"),
-                        (_, ReconciliationPhase::Unrevoked) => self.cover("unrevoked partitions"),
-                        (_, ReconciliationPhase::Unreleased) => self.cover("unreleased partitions"),
+                        (Presence::TemporarilyLeft, _) => self.mark_covered("temporary leave"),
+                        (_, ReconciliationPhase::Unrevoked) => self.mark_covered("unrevoked partitions"),
+                        (_, ReconciliationPhase::Unreleased) => self.mark_covered("unreleased partitions"),
                         (_, ReconciliationPhase::Stable) => {}
                     }
                 }
@@ -120,11 +120,11 @@ impl Simulation {
             Assignor::Uniform => {
                 let is_homogeneous = shares.iter().all(|(topics, _)| *topics == shares[0].0);
                 check_uniform(&shares, is_homogeneous);
-                self.cover(if is_homogeneous { "uniform, homogeneous" } else { "uniform, heterogeneous" });
+                self.mark_covered(if is_homogeneous { "uniform, homogeneous" } else { "uniform, heterogeneous" });
             }
             Assignor::Range => {
                 check_range(&shares);
-                self.cover("range");
+                self.mark_covered("range");
             }
         }
     }
@@ -212,7 +212,7 @@ impl Simulation {
         } else {
             assert!(moved.is_empty(), "{moved:?}");
         }
-        self.cover("single membership change, homogeneous");
+        self.mark_covered("single membership change, homogeneous");
     }
 
     /// Asserts that a heartbeat reports every partition that the consumer still owns.
@@ -228,11 +228,11 @@ impl Simulation {
 
     pub(super) fn cover_errors(&mut self, result: &Result<Reply>) {
         match result {
-            Err(Error::FencedMemberEpoch { .. }) => self.cover("fenced member epoch"),
-            Err(Error::UnknownMemberId { .. }) => self.cover("unknown member id"),
-            Err(Error::FencedInstanceId { .. }) => self.cover("fenced instance id"),
-            Err(Error::StaleMemberEpoch { .. }) => self.cover("stale member epoch"),
-            Err(Error::CoordinatorLoading { .. }) => self.cover("coordinator loading"),
+            Err(Error::FencedMemberEpoch { .. }) => self.mark_covered("fenced member epoch"),
+            Err(Error::UnknownMemberId { .. }) => self.mark_covered("unknown member id"),
+            Err(Error::FencedInstanceId { .. }) => self.mark_covered("fenced instance id"),
+            Err(Error::StaleMemberEpoch { .. }) => self.mark_covered("stale member epoch"),
+            Err(Error::CoordinatorLoading { .. }) => self.mark_covered("coordinator loading"),
             _ => {}
         }
     }
@@ -244,8 +244,8 @@ impl Simulation {
             let is_member = self.harness.coordinator.transient.member_timers(GROUP, member).is_some();
             match timers.session_deadline <= elapsed {
                 _ if is_member => {}
-                true => self.cover("session timeout"),
-                false => self.cover("rebalance timeout"),
+                true => self.mark_covered("session timeout"),
+                false => self.mark_covered("rebalance timeout"),
             }
         }
     }

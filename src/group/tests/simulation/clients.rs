@@ -155,7 +155,9 @@ impl Simulation {
             _ => return,
         }
         client.has_failed = true;
-        self.cover(["paused permanently", "disconnected permanently", "stopped polling permanently"][failure_mode]);
+        self.mark_covered(
+            ["paused permanently", "disconnected permanently", "stopped polling permanently"][failure_mode],
+        );
     }
 
     pub(super) fn pause_client(&mut self) {

@@ -134,7 +134,7 @@ impl Simulation {
         Duration::from_millis(self.below(bound) as u64)
     }
 
-    fn cover(&mut self, scenario: &'static str) {
+    fn mark_covered(&mut self, scenario: &'static str) {
         *self.coverage.entry(scenario).or_default() += 1;
     }
 
@@ -155,7 +155,7 @@ impl Simulation {
         if consumer_group.is_some_and(|consumer_group| {
             consumer_group.members().any(|(member, _)| consumer_group.is_replaced(member))
         }) {
-            self.cover("static member replaced");
+            self.mark_covered("static member replaced");
         }
         reply
     }

@@ -21,7 +21,7 @@ impl Simulation {
         };
         let is_disconnected = client.is_some_and(|client| self.clients[client].disconnected_until > self.now());
         if is_disconnected || !self.faults_stopped && self.one_in(12) {
-            return self.cover("packet dropped");
+            return self.mark_covered("packet dropped");
         }
         let copies = if !self.faults_stopped && self.one_in(10) { 2 } else { 1 };
         for packet in vec![packet; copies] {
@@ -58,8 +58,8 @@ impl Simulation {
             .member_timers(&request.group, &member_id)
             .map(|timers| timers.last_sequence);
         match last_sequence {
-            Some(last_sequence) if last_sequence == sequence => self.cover("duplicate heartbeat"),
-            Some(last_sequence) if last_sequence > sequence => self.cover("stale heartbeat"),
+            Some(last_sequence) if last_sequence == sequence => self.mark_covered("duplicate heartbeat"),
+            Some(last_sequence) if last_sequence > sequence => self.mark_covered("stale heartbeat"),
             _ => {}
         }
         let response = match self.submit(Command::Heartbeat(Box::new(request))) {
