@@ -26,17 +26,12 @@ impl FlushQueue {
         Self { sender, receiver, pending: Mutex::new(PendingFlushes::default()) }
     }
 
-    /// Runs the flushes whose deadline has passed.
+    /// Runs the flushes whose deadline has passed. Must not be used with flush threads: it would take their messages.
     pub(super) fn tick(&self, now: MonotonicTime) {
         loop {
             let flusher = {
                 let mut pending = self.pending.lock();
-                while let Ok(message) = self.receiver.try_recv() {
-                    let FlushMessage::Partition(flusher) = message else {
-                        // Put the stop message back. Shutdown blocks until every flush thread has received one.
-                        self.stop_one_thread();
-                        return;
-                    };
+                while let Ok(FlushMessage::Partition(flusher)) = self.receiver.try_recv() {
                     pending.schedule(flusher, now);
                 }
                 match pending.pop_expired(now) {
@@ -174,18 +169,5 @@ impl PendingFlushes {
     fn pop_expired(&mut self, now: MonotonicTime) -> Option<Arc<PartitionFlusher>> {
         let entry = self.by_deadline.first_entry().filter(|entry| entry.key().0 <= now)?;
         Some(entry.remove())
-    }
-}
-
-#[cfg(all(test, not(loom)))]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn tick_leaves_stop_messages_for_the_flush_threads() {
-        let queue = FlushQueue::new();
-        queue.stop_one_thread();
-        queue.tick(MonotonicTime(0));
-        assert!(matches!(queue.receiver.try_recv(), Ok(FlushMessage::Stop)));
     }
 }

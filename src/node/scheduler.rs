@@ -174,7 +174,9 @@ impl Scheduler {
         let (Ok(()), Some(tasks)) = (self.env.check_open(), self.node_tasks.get()) else { return };
         let now = self.env.now();
         self.run_expired_timers(now);
-        tasks.flush_queue.tick(now.monotonic);
+        if !self.background_threads {
+            tasks.flush_queue.tick(now.monotonic);
+        }
         tasks.workers.iter().filter_map(Weak::upgrade).for_each(|worker| worker.run(now));
     }
 
@@ -346,5 +348,31 @@ impl TimerWaker {
     fn force_wake(&self) {
         self.awake.store(true, Ordering::Release);
         self.signal.raise();
+    }
+}
+
+#[cfg(all(test, not(loom)))]
+mod tests {
+    use super::super::flush_queue::PartitionFlusher;
+    use super::*;
+    use crate::clock::SystemClock;
+    use crate::partition::FlushListener;
+    use crate::storage::MemoryStorage;
+
+    /// Taking a partition from a flush thread would postpone its flush, and taking a stop message would hang shutdown.
+    #[test]
+    fn tick_drains_the_flush_queue_only_without_background_threads() {
+        for background_threads in [false, true] {
+            let env = Environment::new("/log".into(), MemoryStorage::new(1).shared(), Arc::new(SystemClock), 0);
+            let scheduler = Scheduler::new(Arc::new(env), background_threads);
+            let flush_queue = Arc::new(FlushQueue::new());
+            let flusher = PartitionFlusher::new(&flush_queue);
+            scheduler.node_tasks.get_or_init(|| NodeTasks { coordinators: vec![], flush_queue, workers: vec![] });
+
+            flusher.on_flush_needed();
+            scheduler.tick();
+            let is_queued = Arc::strong_count(&flusher) > 1;
+            assert_eq!(is_queued, background_threads);
+        }
     }
 }
