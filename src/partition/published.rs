@@ -8,8 +8,7 @@
 //! - Last stable offset ≤ high watermark ≤ log end offset.
 //! - The view contains everything below the offsets. Appends, rolls and recovery publish data before advancing the
 //!   offsets. Truncation lowers the offsets before publishing its view.
-//! - A reader loads the offsets before and after the view and uses the minimum, so they do not exceed its view whether
-//!   the log grew or shrank in between.
+//! - A reader loads the offsets while the view cannot be replaced, so they never exceed its view.
 //! - Reads stop at the high watermark or last stable offset, unless they request [`ReadLimit::LogEnd`].
 
 use std::sync::Arc;
@@ -112,17 +111,11 @@ pub(super) struct LogOffsets {
 }
 
 impl LogOffsets {
-    fn min(self, other: Self) -> Self {
-        Self {
-            log_end: self.log_end.min(other.log_end),
-            high_watermark: self.high_watermark.min(other.high_watermark),
-            last_stable: self.last_stable.min(other.last_stable),
-        }
-    }
-
     /// Returns whether every offset is at least its counterpart in `other`.
     pub(super) fn all_at_least(self, other: Self) -> bool {
-        self.min(other) == other
+        self.log_end >= other.log_end
+            && self.high_watermark >= other.high_watermark
+            && self.last_stable >= other.last_stable
     }
 }
 
@@ -154,9 +147,7 @@ impl<V> PublishedState<V> {
 
     /// Returns the view and offsets that do not exceed it.
     pub(super) fn load(&self) -> (sync::Arc<V>, LogOffsets) {
-        let before = self.offsets();
-        let view = self.view.load();
-        (view, before.min(self.offsets()))
+        self.view.load_with(|| self.offsets())
     }
 
     pub(super) fn view(&self) -> sync::Arc<V> {
@@ -255,8 +246,8 @@ mod loom_tests {
         LogOffsets { log_end: Offset(offset), high_watermark: Offset(offset), last_stable: Offset(offset) }
     }
 
-    /// Models the view as its number of offsets. While a writer grows the log to 2 and truncates it to 1, a reader must
-    /// never see an offset beyond its view.
+    /// Models the view as its number of offsets. While a writer grows the log to 2, truncates it to 1 and grows it again,
+    /// a reader must never see an offset beyond its view.
     #[test]
     fn loom_offsets_never_exceed_view() {
         loom::model(|| {
@@ -269,6 +260,8 @@ mod loom_tests {
                 writer.advance_last_stable(Offset(2));
                 writer.lower_all(Offset(1));
                 writer.publish(1);
+                writer.publish(3);
+                writer.advance_log_end(Offset(3));
             });
             let (view, offsets) = published.load();
             assert!(offsets.log_end.0 <= *view);

@@ -1,6 +1,6 @@
 //! A cell for publishing immutable snapshots to concurrent readers.
 //!
-//! The lock is held only to clone or replace the `Arc`, never during I/O or while dropping the old value.
+//! The lock is held only briefly, never during I/O or while dropping the old value.
 
 use super::{Arc, RwLock};
 
@@ -16,6 +16,13 @@ impl<T> ArcCell<T> {
     /// Returns the current value.
     pub(crate) fn load(&self) -> Arc<T> {
         Arc::clone(&self.0.read())
+    }
+
+    /// Returns the current value and the result of `read`, which runs while the value cannot be replaced. `read` must
+    /// not block.
+    pub(crate) fn load_with<R>(&self, read: impl FnOnce() -> R) -> (Arc<T>, R) {
+        let value = self.0.read();
+        (Arc::clone(&value), read())
     }
 
     /// Replaces the value and returns the previous one.
