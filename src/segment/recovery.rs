@@ -267,13 +267,15 @@ impl RecoveryScan<'_> {
     }
 
     fn is_zero_filled(&mut self, from: u64) -> io::Result<bool> {
+        static ZEROS: [u8; 4096] = [0; 4096];
         let mut position = from;
         while position < self.end {
             let bytes = self.cursor.read_bytes(position, RECOVERY_CHUNK_BYTES)?;
             if bytes.is_empty() {
                 break;
             }
-            if bytes.iter().any(|byte| *byte != 0) {
+            // Comparing slices is much faster than testing each byte.
+            if bytes.chunks(ZEROS.len()).any(|chunk| !ZEROS.starts_with(chunk)) {
                 return Ok(false);
             }
             position += bytes.len() as u64;
