@@ -30,7 +30,7 @@ mod query;
 mod sampler;
 mod series;
 mod settings;
-#[cfg(test)]
+#[cfg(all(test, not(loom)))]
 mod tests;
 
 use std::ops::Range;

@@ -14,16 +14,8 @@ const TIMESTAMP: Timestamp = Timestamp(1_700_000_000_000);
 /// Pairs of value size in bytes and records per batch.
 const SHAPES: [(usize, usize); 6] = [(100, 1), (100, 100), (1024, 1), (1024, 100), (10_240, 1), (10_240, 10)];
 
-fn codecs() -> Vec<Compression> {
-    let codecs = [
-        (true, Compression::None),
-        (cfg!(feature = "gzip"), Compression::Gzip),
-        (cfg!(feature = "snappy"), Compression::Snappy),
-        (cfg!(feature = "lz4"), Compression::Lz4),
-        (cfg!(feature = "zstd"), Compression::Zstd),
-    ];
-    codecs.into_iter().filter(|(is_enabled, _)| *is_enabled).map(|(_, codec)| codec).collect()
-}
+const CODECS: [Compression; 5] =
+    [Compression::None, Compression::Gzip, Compression::Snappy, Compression::Lz4, Compression::Zstd];
 
 /// Generates event-like values from a small vocabulary. They compress about 3:1.
 fn values(size: usize, count: usize) -> Vec<Vec<u8>> {
@@ -76,7 +68,7 @@ struct Case {
 
 fn cases() -> Vec<Case> {
     let mut cases = Vec::new();
-    for codec in codecs() {
+    for codec in CODECS {
         for (size, count) in SHAPES {
             let values = values(size, count);
             let mut builder = BatchBuilder::new().compression(codec);

@@ -34,10 +34,8 @@ impl Case {
             case(1024, 200, Compression::None),
             case(10_240, 1, Compression::None),
         ];
-        let lz4 = || case(1024, 1, Compression::Lz4);
-        cases.extend(cfg!(feature = "lz4").then(lz4));
-        let zstd = || case(1024, 1, Compression::Zstd);
-        cases.extend(cfg!(feature = "zstd").then(zstd));
+        cases.push(case(1024, 1, Compression::Lz4));
+        cases.push(case(1024, 1, Compression::Zstd));
         cases
     }
 

@@ -25,16 +25,8 @@ const LOG_BYTES: usize = 64 << 20;
 /// The value bytes read per fetch iteration.
 const FETCH_BYTES: usize = 4 << 20;
 
-fn codecs() -> Vec<Compression> {
-    let codecs = [
-        (true, Compression::None),
-        (cfg!(feature = "gzip"), Compression::Gzip),
-        (cfg!(feature = "snappy"), Compression::Snappy),
-        (cfg!(feature = "lz4"), Compression::Lz4),
-        (cfg!(feature = "zstd"), Compression::Zstd),
-    ];
-    codecs.into_iter().filter(|(is_enabled, _)| *is_enabled).map(|(_, codec)| codec).collect()
-}
+const CODECS: [Compression; 5] =
+    [Compression::None, Compression::Gzip, Compression::Snappy, Compression::Lz4, Compression::Zstd];
 
 /// The parameters of one benchmark.
 #[derive(Clone, Copy)]
@@ -49,7 +41,7 @@ impl Case {
         let shapes = SHAPES.iter();
         let case =
             |codec| shapes.clone().map(move |(record_bytes, batch_records)| (*record_bytes, *batch_records, codec));
-        let cases = codecs().into_iter().flat_map(case);
+        let cases = CODECS.into_iter().flat_map(case);
         // Compression works on whole batches, so skip compressed single-record cases.
         let is_useful = |(_, records, codec): &(usize, usize, Compression)| *records > 1 || *codec == Compression::None;
         let make = |(record_bytes, batch_records, codec)| Self { record_bytes, batch_records, codec };

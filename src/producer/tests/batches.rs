@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use super::{Fixture, HOUR, START, batch_sizes, read_all, unsynced_config};
+use super::{Fixture, HOUR, START, batch_sizes, unsynced_config};
 use crate::clock::MonotonicTime;
 use crate::config::TimestampType;
 use crate::node::ScheduledTask;
 use crate::partition::ReadOptions;
 use crate::random::Random;
 use crate::record::builder::Record;
-use crate::types::{Acks, Compression, Offset, Timestamp};
+use crate::types::{Acks, Offset, Timestamp};
 
 const MS: Duration = Duration::from_millis(1);
 
@@ -202,6 +202,8 @@ fn delivery_returns_log_append_time() {
 #[cfg(feature = "lz4")]
 #[test]
 fn falls_back_to_uncompressed_if_compressed_batch_is_too_large() {
+    use crate::types::Compression;
+
     let mut random = Random::seeded(5);
     let noise: Vec<u8> = (0..900).map(|_| u8::try_from(random.below(256)).unwrap()).collect();
     let size = Record::new(&noise).batch_size_bytes();
@@ -214,7 +216,7 @@ fn falls_back_to_uncompressed_if_compressed_batch_is_too_large() {
     let fetched = fixture.partition(0).try_read(Offset::ZERO, ReadOptions::default()).unwrap();
     let codecs: Vec<_> = fetched.batches().iter().map(|batch| batch.header().compression()).collect();
     assert_eq!(codecs, [Compression::Lz4, Compression::None]);
-    assert_eq!(read_all(fixture.partition(0))[0].1, text);
+    assert_eq!(fixture.records(0)[0].1, text);
     let oversized = [noise.as_slice(), b"!"].concat();
     let result = producer.send("orders", Record::new(&oversized));
     assert!(matches!(result, Err(crate::error::Error::BatchTooLarge { .. })), "{result:?}");
