@@ -6,8 +6,8 @@
 //! ```
 //!
 //! Each round spawns a child process that updates the store and prints every acknowledged change. The parent sends
-//! SIGKILL at a random time and reopens the store. It must contain all acknowledged changes, plus at most the one that
-//! was in flight.
+//! SIGKILL at a random time and reopens the store. The store must contain all acknowledged changes, plus at most the
+//! one that was in flight.
 
 #[path = "shared/program.rs"]
 mod program;

@@ -1,8 +1,8 @@
 //! Fan-out: four consumer groups read the same stream of payments independently.
 //!
 //! The groups are a fraud check, a ledger, a warehouse loader and a dashboard. The loader stops for a day, and the lag
-//! monitor warns that its unread records are nearing the retention limit. It then restarts and catches up at six times
-//! the produce rate while new payments keep arriving.
+//! monitor warns that its unread records are nearing the retention limit. The loader then restarts and catches up at
+//! six times the produce rate while new payments keep arriving.
 //!
 //! ```text
 //! cargo run --release --example fan_out                  # one 24-hour outage
@@ -56,6 +56,7 @@ fn try_main(arguments: Vec<String>) -> AppResult<()> {
     Ok(writeln!(out, "{}", simulation.verify()?)?)
 }
 
+/// Returns the number of rounds and whether `--follow` was given.
 fn parse_args(arguments: Vec<String>) -> AppResult<(u32, bool)> {
     let (mut rounds, mut follow) = (1, false);
     let mut arguments = arguments.into_iter();

@@ -1,4 +1,4 @@
-//! Maps leader epochs to their start offsets. Replicas compare them to find where their logs diverge (KIP-101).
+//! Maps leader epochs to their start offsets. Replicas compare these maps to find where their logs diverge (KIP-101).
 //!
 //! ```text
 //!  epochs   2@6        3@8                 5@20              log end 30

@@ -504,7 +504,7 @@ pub enum Error {
     /// A partition was revoked or lost before the offsets consumed from it were committed, so another consumer will
     /// process the same records.
     ///
-    /// Abort the transaction that contains their results, then call
+    /// Abort the transaction that contains the results of processing those records, then call
     /// [`Consumer::seek_to_committed`](crate::Consumer::seek_to_committed).
     #[error(
         "{partition} was revoked or lost before its consumed offsets were committed (group {group:?}); abort \
@@ -638,8 +638,8 @@ pub enum Error {
         /// The name of the existing topic.
         existing: String,
     },
-    /// Two topics have the same id. Either a directory was copied along with its `partition.metadata`, or it belongs to
-    /// a deleted topic whose files have not been removed yet.
+    /// Two topics have the same id. Either a directory was copied along with its `partition.metadata`, or the id
+    /// belongs to a deleted topic whose files have not been removed yet.
     #[error(
         "topic {name:?} has the same id {id} as topic {existing:?}; remove `partition.metadata` from the copied \
          directories"

@@ -2,7 +2,7 @@
 //!
 //! Nothing here is called per record. The maintenance thread and lag monitors update gauges and totals periodically,
 //! and rare events are counted as they occur. Counters start when the log is opened and continue if a topic is
-//! recreated. Gauges of deleted topics and groups are reset one last time.
+//! recreated. Gauges of deleted topics and groups are reset and then no longer updated.
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum MetricKind {

@@ -1,4 +1,4 @@
-//! Deliberate bugs that verify the simulator's ability to find them.
+//! Deliberate bugs (mutants), used to check that the simulator detects real ones.
 //!
 //! In a build with `--cfg mutants`, the `MUTANT` environment variable enables one of them. In any other build,
 //! [`is_enabled`] is a constant `false`.
@@ -11,7 +11,7 @@ pub(crate) const SKIPPED_DIRECTORY_SYNC: &str = "skipped-directory-sync";
 pub(crate) const REUSED_OFFSET: &str = "reused-offset";
 /// A non-transactional producer replaces its partition queues on a metadata change, which can reorder its batches.
 pub(crate) const REORDERED_BATCHES: &str = "reordered-batches";
-/// Retention ignores pins.
+/// Retention deletes records that `Partition::pin` protects.
 pub(crate) const RETENTION_IGNORES_PINS: &str = "retention-ignores-pins";
 /// The last stable offset advances past an open transaction.
 pub(crate) const LSO_IGNORES_OPEN_TXN: &str = "lso-ignores-open-txn";

@@ -338,7 +338,7 @@ pub enum Compression {
 }
 
 impl Compression {
-    /// Returns Kafka's name for the codec, which is also its Cargo feature, or `"none"`.
+    /// Returns Kafka's name for the codec. Except for `"none"`, this is also the name of its Cargo feature.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {

@@ -2,8 +2,8 @@
 //! a new file, and syncs.
 //!
 //! Records have 16-byte keys and 1 KiB values. Each key occurs twice, so half of the records are removed. Throughput is
-//! measured in input bytes. Unlike the baseline, compaction reads the retained records twice and deletes the old files
-//! while timed. Recreating the log is not timed.
+//! measured in input bytes. Unlike the baseline, compaction reads the retained records twice and its time includes
+//! deleting the old files. Recreating the log is not timed.
 
 use std::fs::{self, File};
 use std::io::Write as _;
@@ -22,7 +22,7 @@ use crate::data::RecordSource;
 use crate::measure::Workload;
 use crate::raw::crc;
 
-/// The name of the row.
+/// The name of this benchmark's row in the output table.
 pub(crate) const NAME: &str = "compact 1 KiB";
 const RECORD_BYTES: usize = 1024;
 const BLOCK_BYTES: usize = 1 << 20;

@@ -1,6 +1,7 @@
 //! Record data and parameters shared by the workloads and their baselines.
 
-/// Yields fixed-size records from 1 MiB of random bytes, so that both sides copy from warm memory.
+/// Yields fixed-size records from 1 MiB of random bytes, so that a workload and its baseline both copy from warm
+/// memory.
 pub(crate) struct RecordSource {
     bytes: Vec<u8>,
     record_bytes: usize,
@@ -45,7 +46,7 @@ pub(crate) struct AppendParams {
 /// Returns the encoded size of a batch. The header is 61 bytes. Each record adds its length, attributes, timestamp and
 /// offset deltas, key and value lengths, value, and header count.
 pub(crate) fn batch_bytes(record_bytes: usize, batch_records: usize) -> usize {
-    let varint = |value: usize| {
+    let varint_bytes = |value: usize| {
         if value < 64 {
             1
         } else if value < 8192 {
@@ -55,8 +56,8 @@ pub(crate) fn batch_bytes(record_bytes: usize, batch_records: usize) -> usize {
         }
     };
     let record = |index: usize| {
-        let body = 1 + 1 + varint(index) + 1 + varint(record_bytes) + record_bytes + 1;
-        varint(body) + body
+        let body = 1 + 1 + varint_bytes(index) + 1 + varint_bytes(record_bytes) + record_bytes + 1;
+        varint_bytes(body) + body
     };
     61 + (0..batch_records).map(record).sum::<usize>()
 }

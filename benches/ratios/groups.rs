@@ -1,8 +1,8 @@
 //! Consumer group workloads, on a [`Log`] with background threads.
 //!
 //! - Reading as the only member of a group is compared with a plain reader.
-//! - Synchronous commits are compared with synced writes of the same size to a preallocated file. With 32 threads, they
-//!   share one group or one file.
+//! - Synchronous commits are compared with synced writes of the same size to a preallocated file. In the 32-thread
+//!   case, all threads commit to one group or write to one file.
 //! - Asynchronous commits are compared with single-threaded synced writes.
 
 use std::path::{Path, PathBuf};

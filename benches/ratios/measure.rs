@@ -61,10 +61,11 @@ impl Row {
     }
 }
 
-/// The subject and baseline rates of each round.
+/// The results of one benchmark.
 pub(crate) struct Measurement {
     name: &'static str,
     unit: Unit,
+    /// The `(subject, baseline)` rates of each round, in units per second.
     rounds: Vec<(f64, f64)>,
 }
 

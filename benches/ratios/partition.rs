@@ -158,6 +158,7 @@ pub(crate) fn iterate(log: &Path, read_mode: ReadMode) -> Workload {
 /// A partition with one sealed segment below the recovery point, followed by a tail that needs recovery.
 pub(crate) struct CrashedPartition {
     directory: PathBuf,
+    /// The base offset of the segment that needs recovery.
     tail: Offset,
 }
 

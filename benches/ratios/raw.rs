@@ -41,6 +41,7 @@ impl Block {
         for slot in self.bytes.chunks_exact_mut(self.record_bytes) {
             slot.copy_from_slice(source.next_record());
         }
+        // As in a batch header, the checksum is at bytes 17..21 and covers everything after it.
         let sum = crc(&self.bytes[21..]);
         self.bytes[17..21].copy_from_slice(&sum.to_be_bytes()[4..]);
         &self.bytes

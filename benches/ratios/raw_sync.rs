@@ -7,8 +7,8 @@
 //!
 //! Writes go to zero-filled, preallocated space, so that few syncs change the file length. With one thread, the whole
 //! file is preallocated before timing starts. With several, preallocation is incremental, as in taffrail: if less than
-//! half remains, the leader extends it before its sync. Both sides therefore write the same bytes. `--filled`
-//! preallocates these files fully too, which a log of unknown final size cannot do.
+//! half of the space remains, the leader extends it before its sync. The baseline and taffrail therefore write the same
+//! bytes. `--filled` preallocates these files fully too, which a log of unknown final size cannot do.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;

@@ -1,4 +1,6 @@
 //! Defines the benchmark rows: their names, sizes, workloads and baselines.
+//!
+//! If `noise` is set, a row compares its baseline with itself, which shows the measurement noise.
 
 use std::fs;
 use std::path::{Path, PathBuf};

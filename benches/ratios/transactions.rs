@@ -19,10 +19,11 @@ use crate::measure::Workload;
 
 const TOPIC: &str = "events";
 const RECORD_BYTES: usize = 1024;
-const RECORDS: usize = 1000;
+const RECORDS_PER_TRANSACTION: usize = 1000;
 /// The name of the row that is followed by [`sync_summary`].
 pub(crate) const SYNCED_ROW: &str = "transaction of 1 record, synced";
 
+/// Creates the topic and opens a transactional producer. `durability` also applies to the internal topics.
 fn prepare(log: &Log, durability: Durability) -> TransactionalProducer {
     log.create_topic(TOPIC, TopicConfig::new().durability(durability)).expect("failed to create the topic");
     let producer = log
@@ -47,7 +48,7 @@ pub(crate) fn transactions(directory: &Path, count: usize) -> Workload {
         let started = Instant::now();
         for _ in 0..count {
             let transaction = producer.begin().expect("failed to begin a transaction");
-            for _ in 0..RECORDS {
+            for _ in 0..RECORDS_PER_TRANSACTION {
                 let _delivery =
                     transaction.send(TOPIC, Record::new(source.next_record())).expect("failed to send a record");
             }
@@ -70,7 +71,7 @@ pub(crate) fn plain(directory: &Path, count: usize) -> Workload {
         let producer = log.producer().open().expect("failed to open the producer");
         let started = Instant::now();
         for _ in 0..count {
-            for _ in 0..RECORDS {
+            for _ in 0..RECORDS_PER_TRANSACTION {
                 let _delivery =
                     producer.send(TOPIC, Record::new(source.next_record())).expect("failed to send a record");
             }

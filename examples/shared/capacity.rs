@@ -130,7 +130,8 @@ impl Workload {
         by_events.max(by_bytes).max(self.consumers.into())
     }
 
-    /// Returns the group's throughput in bytes per second. Events per second could round to zero for large events.
+    /// Returns the group's throughput in bytes per second. A rate in events per second could round to zero for large
+    /// events.
     fn consume_rate(&self) -> u128 {
         let size = u128::from(self.event_bytes);
         let by_events = self.consumer_events_per_second.map(|per_consumer| u128::from(per_consumer) * size);
@@ -161,10 +162,12 @@ pub(crate) struct Plan {
     pub(crate) nodes: u128,
     pub(crate) disk_bytes_per_node: u128,
     pub(crate) partitions: u128,
+    /// The rate at which one partition receives events.
     pub(crate) partition_events: u128,
     pub(crate) partition_bytes: u128,
     /// Seconds between events in one partition, or 0 if less than a second.
     pub(crate) partition_event_seconds: u128,
+    /// Seconds that one partition takes to fill a segment.
     pub(crate) segment_seconds: u128,
     pub(crate) retained_bytes_per_partition: u128,
     /// Events produced during the outage that are still retained when it ends.
@@ -178,6 +181,7 @@ pub(crate) struct Plan {
     pub(crate) drain_events: u128,
     /// `None` if the consumers never catch up.
     pub(crate) catch_up_seconds: Option<u128>,
+    /// The rate at which one group reads while it catches up.
     pub(crate) read_bytes: u128,
 }
 

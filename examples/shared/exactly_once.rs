@@ -170,7 +170,7 @@ fn process_batch(
     Ok(())
 }
 
-/// Sends a bogus result and the offsets, then aborts. Neither may take effect.
+/// Sends a bogus result and the offsets, then aborts. The abort must discard both.
 fn write_aborted_transaction(producer: &mut TransactionalProducer, consumer: &mut Consumer) -> AppResult<()> {
     let transaction = producer.begin()?;
     let value = "{\"flights\":1000000,\"minutes\":1000000}";

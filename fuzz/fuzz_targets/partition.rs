@@ -122,6 +122,7 @@ impl Model {
         assert_eq!(actual.is_empty(), from == self.log_end_offset());
     }
 
+    /// Runs one operation. `a` and `b` are arbitrary bytes from which the operation derives its arguments.
     fn run(&mut self, operation: u8, a: u8, b: u8) {
         let result = match operation % 12 {
             0..=2 => return self.append(a, b),

@@ -57,7 +57,7 @@ impl CleanerConfig {
     /// MiB, enough for 5 million keys.
     ///
     /// Each key uses 24 bytes, at a load factor of 90%. The map is only as large as the dirty records require. If it
-    /// fills up, the compaction stops at that point and the next one continues from there.
+    /// fills up, the compaction stops at that point and the next compaction continues from there.
     #[doc(alias = "log.cleaner.dedupe.buffer.size")]
     pub const fn dedupe_buffer_size(mut self, bytes: usize) -> Self {
         self.dedupe_buffer_size = bytes;

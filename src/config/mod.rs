@@ -85,10 +85,10 @@ pub enum HighWatermarkMode {
     /// The partition commits records as soon as they are durable.
     #[default]
     Automatic,
-    /// The application runs its own replication and calls `advance_high_watermark`. Records are still not visible until
-    /// they are durable.
+    /// The application runs its own replication and calls `advance_high_watermark`. Even so, records become visible
+    /// only once they are durable.
     ///
-    /// The application also manages leader epochs: recovery after an unclean shutdown does not begin a new one.
+    /// The application also manages leader epochs: recovery after an unclean shutdown does not begin a new epoch.
     Manual,
 }
 
@@ -301,8 +301,8 @@ impl PartitionConfig {
         self
     }
 
-    /// Sets the delay before a batch is synced, and so becomes visible, if no caller waits for it. Default: 5 ms. Kafka
-    /// leaves flushing to the operating system.
+    /// Sets the delay before a batch is synced if no caller waits for it. The sync makes the batch visible.
+    /// Default: 5 ms. Kafka leaves flushing to the operating system.
     pub const fn flush_interval(mut self, interval: Duration) -> Self {
         self.flush_interval = interval;
         self
@@ -323,9 +323,9 @@ impl PartitionConfig {
     /// Sets how long the state of an inactive producer is kept (Kafka's broker-wide `producer.id.expiration.ms`). Must
     /// be at least 1 ms. Default: 24 hours.
     ///
-    /// Inactivity is measured from the latest of the producer's record timestamps, its last append, and the time the
-    /// partition was opened. A producer with an open transaction never expires. After expiration, a retried batch is no
-    /// longer recognized as a duplicate.
+    /// Inactivity is measured from whichever is latest: the producer's newest record timestamp, its last append, or the
+    /// time the partition was opened. A producer with an open transaction never expires. After expiration, a retried
+    /// batch is no longer recognized as a duplicate.
     #[doc(alias = "producer.id.expiration.ms")]
     pub const fn producer_id_expiration(mut self, expiration: Duration) -> Self {
         self.producer_id_expiration = expiration;

@@ -64,17 +64,18 @@ impl Retention {
     /// is reported by [`DeletionReason::HoldExceeded`](crate::partition::DeletionReason::HoldExceeded),
     /// [`LagAlert::HoldExceeded`](crate::lag::LagAlert::HoldExceeded) and a logged warning.
     ///
-    /// If a group does not exist, has no committed offset for a partition, or its offsets are unavailable, the whole
-    /// partition is held, up to `max_bytes`. Note that the offsets of an inactive group expire.
+    /// The whole partition is held, up to `max_bytes`, if a group does not exist or has no committed offset for the
+    /// partition. The same applies while the group's offsets are unavailable. Note that the offsets of an inactive
+    /// group expire.
     ///
     /// Compaction, [`delete_records`](crate::Partition::delete_records),
     /// [`advance_log_start_offset`](crate::Partition::advance_log_start_offset) and
     /// [`delete_segments_while`](crate::Partition::delete_segments_while) ignore the hold. A standalone partition has
     /// no groups and rejects this setting.
     ///
-    /// No groups and a `max_bytes` of 0 is the default, and removes the hold. Otherwise, creating or reconfiguring the
-    /// topic fails with [`Error::InvalidConfig`](crate::Error::InvalidConfig) if `groups` is empty, a name is empty,
-    /// the names exceed 32 KiB in total, or `max_bytes` is 0 or above 2<sup>63</sup> - 1.
+    /// To remove the hold, pass no groups and a `max_bytes` of 0. With any other arguments, creating or reconfiguring
+    /// the topic fails with [`Error::InvalidConfig`](crate::Error::InvalidConfig) if `groups` is empty, a name is
+    /// empty, the names exceed 32 KiB in total, or `max_bytes` is 0 or above 2<sup>63</sup> - 1.
     #[must_use]
     pub fn hold_for_groups<G: Into<String>>(mut self, groups: impl IntoIterator<Item = G>, max_bytes: u64) -> Self {
         self.held_groups = groups.into_iter().map(Into::into).collect();

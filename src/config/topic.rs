@@ -125,7 +125,7 @@ impl TopicConfig {
         self.partition_config().validate()
     }
 
-    /// Validates the partition and replica counts.
+    /// Validates the partition and replica counts. An error holds the setting's name and the reason.
     pub(crate) fn validate_counts(&self) -> std::result::Result<(), (&'static str, String)> {
         let (replicas, min_isr) = (self.replication_factor, self.min_insync_replicas);
         match () {
@@ -143,7 +143,8 @@ impl TopicConfig {
         }
     }
 
-    /// Checks that every duration and size can be represented as a Kafka setting.
+    /// Checks that every duration and size can be represented as a Kafka setting. An error holds the setting's name and
+    /// the reason.
     fn validate_representable(&self) -> std::result::Result<(), (&'static str, String)> {
         for (setting, duration) in self.durations() {
             let millis = duration.as_millis();
@@ -247,8 +248,8 @@ partition_setters! {
     /// `None` (unlimited).
     #[doc(alias = "message.timestamp.after.max.ms")]
     max_timestamp_after: Option<Duration>;
-    /// Sets the delay before a batch is synced, and so becomes visible, if no caller waits for it. Default: 5 ms. Kafka
-    /// leaves flushing to the operating system.
+    /// Sets the delay before a batch is synced if no caller waits for it. The sync makes the batch visible.
+    /// Default: 5 ms. Kafka leaves flushing to the operating system.
     flush_interval: Duration;
     /// Sets how often maintenance checkpoints the recovery point and the high watermark. Default: 5 s.
     checkpoint_interval: Duration;
@@ -257,9 +258,9 @@ partition_setters! {
     /// Sets how long the state of an inactive producer is kept (Kafka's broker-wide `producer.id.expiration.ms`). Must
     /// be at least 1 ms. Default: 24 hours.
     ///
-    /// Inactivity is measured from the latest of the producer's record timestamps, its last append, and the time the
-    /// partition was opened. A producer with an open transaction never expires. After expiration, a retried batch is no
-    /// longer recognized as a duplicate.
+    /// Inactivity is measured from whichever is latest: the producer's newest record timestamp, its last append, or the
+    /// time the partition was opened. A producer with an open transaction never expires. After expiration, a retried
+    /// batch is no longer recognized as a duplicate.
     #[doc(alias = "producer.id.expiration.ms")]
     producer_id_expiration: Duration;
     /// Sets the fraction of cleanable bytes that must be dirty to trigger compaction (Kafka:

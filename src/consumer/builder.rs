@@ -140,7 +140,7 @@ impl ConsumerBuilder {
     /// Sets how long the coordinator waits for a heartbeat before it removes the consumer from the group.
     ///
     /// The log's background threads send at least three heartbeats per timeout, so this detects crashed or stalled
-    /// processes. With a short timeout, a brief stall under load is enough to be removed.
+    /// processes. With a short timeout, a brief stall under load can get the consumer removed.
     ///
     /// Default and maximum: the coordinator's session timeout (45 seconds unless configured). Kafka:
     /// `session.timeout.ms`.
@@ -154,7 +154,8 @@ impl ConsumerBuilder {
     /// Sets the maximum time between polls. A consumer that exceeds it is removed from the group and loses its
     /// partitions.
     ///
-    /// Time spent blocked in a poll does not count. The same limit applies to releasing revoked partitions.
+    /// Time spent blocked in a poll does not count. The consumer must also release revoked partitions within
+    /// `interval`.
     ///
     /// Default: 5 minutes. Kafka: `max.poll.interval.ms`.
     #[doc(alias = "max.poll.interval.ms")]

@@ -1,7 +1,8 @@
 //! Synchronous, asynchronous and automatic offset commits.
 //!
 //! A synchronous or automatic commit waits for earlier commits, sends the changed positions and blocks until they are
-//! durable. An asynchronous commit only sends them, and a later call on the consumer invokes its callback.
+//! durable. An asynchronous commit only sends the positions, and a later call on the consumer invokes the commit's
+//! callback.
 //!
 //! Invariants:
 //!
@@ -12,7 +13,7 @@
 //!
 //! A request with a stale member epoch is retried. The coordinator may already have accepted later requests, which the
 //! retry would overwrite. All later requests are therefore resent as well, one at a time, and their callbacks are
-//! delayed until then.
+//! delayed until the resent requests complete.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -91,7 +92,7 @@ impl CommitManager {
 
     /// Commits the changed fetch positions and waits for the result.
     pub(super) fn commit(&mut self, fetcher: &mut Fetcher, session: &GroupSession) -> Result<()> {
-        // Wait first, so that this commit includes the offsets of any that fail.
+        // Wait first, so that this commit includes the offsets of any earlier commits that fail.
         self.wait_for_pending(fetcher, session);
         fetcher.refresh_metadata()?;
         let offsets = self.uncommitted_offsets(fetcher.assignment_mut());
@@ -294,7 +295,7 @@ struct CommitRequest {
     /// `None` while the request is waiting to be sent or resent.
     response: Option<PendingOffsetCommit>,
     retries_left: u32,
-    /// Set once any of its partitions is unassigned. A cancelled request is not resent.
+    /// Set once any of the request's partitions is unassigned. A cancelled request is not resent.
     is_cancelled: bool,
 }
 
@@ -318,6 +319,7 @@ impl CommitRequest {
         Ok(())
     }
 
+    /// Returns the request's result, or `None` if it is still outstanding. Retries if the member epoch was stale.
     fn poll(&mut self, fetcher: &Fetcher, session: &GroupSession, blocking: bool) -> Option<Result<()>> {
         loop {
             if self.response.is_none() {
@@ -337,8 +339,8 @@ impl CommitRequest {
         }
     }
 
-    /// Resends the request with the current member epoch. Unless `blocking`, returns `false` if the new epoch is not
-    /// known yet.
+    /// Resends the request with the current member epoch. Returns `false` without sending if `blocking` is not set and
+    /// the new epoch is not known yet.
     fn try_resend(&mut self, fetcher: &Fetcher, session: &GroupSession, blocking: bool) -> Result<bool> {
         if self.is_cancelled {
             let mut error = session.not_a_member_error();

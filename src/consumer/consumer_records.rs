@@ -13,7 +13,7 @@ use crate::types::Offset;
 /// This value keeps the underlying bytes and segment files alive, so later changes to the log do not affect it. The
 /// records are already validated, so iteration cannot fail.
 ///
-/// It is [empty](Self::is_empty) if the poll found no records.
+/// The value is [empty](Self::is_empty) if the poll found no records.
 #[derive(Clone, Debug, Default)]
 #[doc(alias = "poll")]
 pub struct ConsumerRecords {

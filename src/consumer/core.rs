@@ -39,7 +39,7 @@ impl ConsumerCore {
 
     /// Clears the selected positions, so that they are initialized again from the committed offsets.
     pub(super) fn seek_to_committed(&mut self, selector: PartitionSelector<'_>) -> Result<()> {
-        // The lookup must see the commits that are still in flight.
+        // The lookup of committed offsets must see the commits that are still in flight.
         self.wait_for_pending_commits();
         self.fetcher.clear_positions(selector)?;
         self.commits.txn_offsets.clear_revoked();

@@ -6,7 +6,8 @@
 //!   the others.
 //! - A position advances only past returned records or invisible offsets (transaction markers, aborted records, gaps).
 //!   Errors leave it unchanged. Only a seek or the offset reset policy moves it elsewhere.
-//! - A group member neither returns records nor advances positions while another member may own its partitions.
+//! - A group member returns records and advances positions only during its lease: the period in which the coordinator
+//!   cannot have reassigned its partitions to another member.
 //! - An idle poll registers its listeners, fetches once more and only then blocks, so it cannot miss a wake-up.
 //!   Listeners exist only during an idle poll (see `poll_waiter`).
 
@@ -183,8 +184,8 @@ impl Fetcher {
 
     /// Sets the position of all selected partitions, or of none if an error occurs.
     ///
-    /// Deleted partitions are skipped, because a poll reports them. They are an error here only if the selector names a
-    /// topic or partition and everything it matches is deleted.
+    /// Deleted partitions are skipped, because a poll reports them. They cause an error here only if the selector names
+    /// a topic or partition and all of the selected partitions are deleted.
     fn set_positions(
         &mut self,
         selector: PartitionSelector<'_>,

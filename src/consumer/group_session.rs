@@ -77,7 +77,8 @@ impl GroupSession {
         identity.map(Some).ok_or_else(|| self.not_a_member_error())
     }
 
-    /// Returns the member identity, or one that the coordinator will reject if the consumer may not commit.
+    /// Returns the member identity. If the consumer is not allowed to commit, returns an identity that the coordinator
+    /// will reject.
     pub(super) fn identity_for_transaction(&self) -> Option<MemberIdentity> {
         let invalid_identity = |subscription: &GroupSubscription| {
             let instance_id = subscription.settings.details.instance_id.clone();
@@ -128,7 +129,8 @@ impl GroupSession {
             .is_some_and(|subscription| !subscription.unresolved.is_empty() && subscription.metadata_version != version)
     }
 
-    /// Assigns those of `partitions` and of the unresolved partitions that are open on this node.
+    /// Assigns `partitions` and retries the unresolved partitions. Any partition that is not open on this node is left
+    /// unresolved.
     ///
     /// Returns the newly assigned partitions in sorted order. Their positions are not initialized yet.
     pub(super) fn assign(&mut self, fetcher: &mut Fetcher, partitions: &PartitionSet) -> Vec<TopicPartition> {

@@ -144,7 +144,7 @@ use crate::types::{Timestamp, TopicPartition};
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 ///
-/// A transaction may span several polls. If a later poll revokes a partition that an earlier one read,
+/// A transaction may span several polls. If a later poll revokes a partition that an earlier poll read from,
 /// [`Transaction::send_offsets`](crate::producer::Transaction::send_offsets) returns [`Error::RevokedBeforeCommit`].
 /// Abort the transaction and call [`Consumer::seek_to_committed`].
 ///
@@ -272,10 +272,10 @@ impl Pollable for Consumer {
 
 /// Offset commits.
 impl Consumer {
-    /// Commits the position of every assigned partition where it has changed since the last commit.
+    /// Commits every fetch position that has changed since the last commit.
     ///
-    /// Waits for earlier asynchronous commits, then blocks until the offsets are durable under the setting of
-    /// `__consumer_offsets` ([`Durability::Auto`](crate::config::Durability::Auto) by default).
+    /// Waits for earlier asynchronous commits, then blocks until the offsets are durable according to the durability
+    /// setting of `__consumer_offsets` ([`Durability::Auto`](crate::config::Durability::Auto) by default).
     ///
     /// Positions set by a seek or resolved from the start offset are committed too, even if no record was read. The
     /// next owner of the partition starts there.
@@ -380,7 +380,7 @@ impl Consumer {
     /// Returns the offsets that [`Consumer::commit`] would commit, for use with
     /// [`Transaction::send_offsets`](crate::producer::Transaction::send_offsets).
     ///
-    /// The transaction commits them atomically with its records. It rejects them if:
+    /// The transaction commits the offsets atomically with its records. It rejects them if:
     ///
     /// - The consumer has left the group or was replaced.
     /// - [`auto_commit`](crate::consumer::ConsumerBuilder::auto_commit) is enabled, because that commits outside the
@@ -417,8 +417,8 @@ impl Consumer {
 
     /// Sets a partition's fetch position to an [`Offset`](crate::Offset) or a saved [`Position`].
     ///
-    /// The next fetch checks that the position is in range, and the next commit includes it. It is discarded if the
-    /// partition is unassigned first.
+    /// The next fetch checks that the position is in range, and the next commit includes it. The position is discarded
+    /// if the partition is unassigned first.
     ///
     /// # Errors
     ///
@@ -471,7 +471,7 @@ impl Consumer {
     /// commit is not read until that transaction ends.
     ///
     /// Abort the transaction first. This call resets the check for [`Error::RevokedBeforeCommit`] for all partitions,
-    /// so an open transaction could then commit output for a revoked one.
+    /// so an open transaction could then commit output for a revoked partition.
     ///
     /// # Errors
     ///

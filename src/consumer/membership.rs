@@ -1,8 +1,8 @@
 //! Connects a consumer to the group coordinator.
 //!
 //! A [`MembershipManager`] wraps the client side of the group protocol. Both the consumer's polls and the scheduler
-//! send its heartbeats and process the responses. Dropping it queues a leave request, which is sent by the next
-//! scheduler run or join.
+//! send its heartbeats and process the responses. Dropping it queues a leave request, which is sent when the scheduler
+//! next runs or another member joins.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -111,8 +111,8 @@ impl MembershipManager {
 
     /// Reports the member's current deadline to the scheduler.
     fn schedule(&self, now: MonotonicTime) {
-        let next_poll = (!self.in_flight.lock().is_empty()).then(|| now.after(COMPLETION_POLL_INTERVAL));
-        let deadline = self.member.lock().deadline().into_iter().chain(next_poll).min();
+        let next_response_check = (!self.in_flight.lock().is_empty()).then(|| now.after(COMPLETION_POLL_INTERVAL));
+        let deadline = self.member.lock().deadline().into_iter().chain(next_response_check).min();
         if let Some(deadline) = deadline {
             self.node.groups().members().schedule(self, deadline);
         }

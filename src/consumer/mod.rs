@@ -15,9 +15,9 @@
 //! Both clients are used by one thread at a time. Another thread can interrupt a blocked poll with a [`PollWaker`].
 
 // Both clients read through a `Fetcher` and block in `poll_waiter`. A consumer adds a `GroupSession`, a
-// `CommitManager`, a `PositionInitializer` and a `Rebalancer`. It returns no records from a partition that another
-// member may own, or whose position is not initialized yet. The scheduler sends its heartbeats, which report the
-// partitions it owned at its last poll.
+// `CommitManager`, a `PositionInitializer` and a `Rebalancer`. The consumer does not read a partition if another member
+// may own it or its position is not initialized yet. The scheduler sends the consumer's heartbeats, which report the
+// partitions owned at the last poll.
 
 mod builder;
 mod commit_manager;

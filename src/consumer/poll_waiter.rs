@@ -72,7 +72,7 @@ struct PollWaiter {
 
 /// Registrations that raise the fetcher's signal until they are dropped.
 struct Listeners {
-    /// The assignment revision at the time of registration.
+    /// The assignment's change counter at the time of registration. The listeners are stale once it advances.
     revision: u64,
     _node: NodeListenerGuard,
     _partitions: Vec<ListenerGuard>,

@@ -33,7 +33,7 @@ pub(super) struct PositionInitializer {
 }
 
 impl PositionInitializer {
-    /// Records the partition counts of `topics` without retaining any handles.
+    /// Records the partition counts of `topics` without retaining any topic or partition handles.
     pub(super) fn new(start_offset: StartOffset, topics: &Topics) -> Self {
         let count = |topic: &Topic| u32::try_from(topic.partitions.len()).unwrap_or(u32::MAX);
         let topics = topics.values().filter(|_| start_offset == StartOffset::Latest);
@@ -115,7 +115,8 @@ impl PositionInitializer {
     }
 }
 
-/// Returns the committed offsets of `partitions`, after removing from it those with a pending transactional commit.
+/// Removes each partition with a pending transactional commit from `partitions`, and returns the committed offsets of
+/// the rest.
 fn fetch_stable_offsets(
     fetcher: &Fetcher,
     group: &str,

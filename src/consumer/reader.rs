@@ -209,7 +209,8 @@ impl Reader {
     ///   policy does not apply, because records that were already returned are no longer in the log.
     /// - [`Error::Corrupt`] if a batch is corrupt. Seek to the end of the reported offset range to skip it.
     /// - [`Error::UnknownTopic`] if the topic was deleted. Once this is reported, a recreated topic is read from the
-    ///   beginning. Partitions that it lacks are unassigned if they came from [`ReaderBuilder::topics`].
+    ///   beginning. Partitions that the recreated topic lacks are unassigned if they came from
+    ///   [`ReaderBuilder::topics`].
     /// - [`Error::UnknownPartition`] if a recreated topic lacks a partition passed to [`ReaderBuilder::partitions`].
     /// - [`Error::Io`], [`Error::CodecDisabled`], [`Error::DecompressedSizeExceeded`] or [`Error::LegacyFormat`] if a
     ///   batch cannot be read or decoded.

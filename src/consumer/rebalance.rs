@@ -118,6 +118,7 @@ pub trait RebalanceListener: Send {
 /// The consumer operations available to a [`RebalanceListener`] callback.
 pub struct RebalanceContext<'c> {
     core: &'c mut ConsumerCore,
+    /// Whether the callback is for lost partitions, in which case commits are rejected.
     is_lost: bool,
 }
 

@@ -6,8 +6,8 @@
 //! - An entry keeps its position while its topic id is unchanged, even if the partition handle is replaced.
 //! - A deleted topic is reported at least once per partition. Only then does the entry switch to a recreated topic of
 //!   the same name, at its log start offset.
-//! - If the recreated topic has fewer partitions, the surplus entries are removed when the whole topic is assigned.
-//!   Otherwise every fetch from them fails with `UnknownPartition`.
+//! - A recreated topic may have fewer partitions. If the topic was assigned as a whole, the surplus entries are
+//!   removed. If they were assigned individually, every fetch from them fails with `UnknownPartition`.
 //! - Group members do not report deletions. Their entries are removed when the group revokes them.
 //! - A partition assigned by a group has no position until its committed offset has been fetched.
 
@@ -304,8 +304,8 @@ impl SubscriptionState {
         self.revision += 1;
     }
 
-    /// Applies replaced handles, deleted topics and added partitions. Added partitions are read from their log start
-    /// offset.
+    /// Updates the entries to reflect replaced partition handles, deleted topics and added partitions. Added partitions
+    /// are read from their log start offset.
     pub(super) fn apply_metadata(&mut self, version: u64, topics: &Topics) {
         self.metadata_version = version;
         self.bump_revision();
@@ -391,6 +391,7 @@ impl SubscriptionState {
         (0..self.states.len()).filter(|&index| selector.matches(&self.states[index])).collect()
     }
 
+    /// Returns `Ok` with the entry's index, or `Err` with the index at which to insert it.
     fn search(&self, topic: &str, partition_index: u32) -> std::result::Result<usize, usize> {
         self.states.binary_search_by(|state| state.key().cmp(&(topic, partition_index)))
     }

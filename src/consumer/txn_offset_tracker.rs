@@ -49,7 +49,7 @@ impl TxnOffsetTracker {
     }
 
     /// Records whether a partition that is about to be unassigned has consumed but uncommitted records. A transaction
-    /// must not commit their output without their offsets.
+    /// must not commit the output produced from those records without also committing their offsets.
     pub(super) fn track_revoked(
         &mut self,
         assignment: &mut SubscriptionState,

@@ -8,7 +8,7 @@ use crate::types::{ProducerId, TopicId, check_topic_name};
 type ControllerResult = Result<(Vec<Event>, Reply)>;
 
 /// The coordinators' state topics, which are created on demand. They must stay compacted, and their partition count
-/// must not change because group ids and transactional ids are hashed onto it.
+/// must not change because group ids and transactional ids are mapped to partitions by hash.
 const INTERNAL_TOPICS: &[&str] = &["__consumer_offsets", "__transaction_state"];
 /// Prefixes reserved for taffrail's own directories and for Kafka's metadata log.
 const RESERVED_PREFIXES: &[&str] = &["__taffrail_", "__cluster_metadata"];

@@ -10,7 +10,7 @@
 //!  8  first unallocated producer id
 //! ```
 //!
-//! Version 0 is also readable. It has no producer id field, which means that none were allocated.
+//! Version 0 is also readable. It has no producer id field, which means that no ids were allocated.
 //!
 //! `string` and `config` are encoded as in the `codec` module.
 
@@ -45,16 +45,16 @@ pub(super) fn encode(image: &MetadataImage) -> Vec<u8> {
 
 pub(super) fn decode(bytes: &[u8]) -> DecodeResult<MetadataImage> {
     let bytes = Bytes::copy_from_slice(bytes);
-    let (version, content) = unframe(&bytes)?;
-    let has_producer_ids = version > VERSION_WITHOUT_PRODUCER_IDS;
+    let (format_version, content) = unframe(&bytes)?;
+    let has_producer_ids = format_version > VERSION_WITHOUT_PRODUCER_IDS;
     let mut reader = FieldReader::new(&content);
-    let version = reader.u64("the image version")?;
+    let image_version = reader.u64("the image version")?;
     let cluster_id = reader.flag("the cluster id flag")?.then(|| read_cluster_id(&mut reader)).transpose()?;
     let topics = read_array(&mut reader, "the topic count", read_topic)?;
     let pending_deletions = read_array(&mut reader, "the pending deletion count", read_pending_deletion)?;
     let next_producer_id = if has_producer_ids { read_producer_id(&mut reader)? } else { ProducerId(0) };
     reader.finish()?;
-    MetadataImage::from_parts(version, cluster_id, topics, pending_deletions, next_producer_id)
+    MetadataImage::from_parts(image_version, cluster_id, topics, pending_deletions, next_producer_id)
 }
 
 /// Verifies the frame and returns the format version and the content.

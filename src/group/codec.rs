@@ -297,7 +297,7 @@ fn decode_current_assignment(value: &[u8]) -> DecodeResult<CurrentAssignment> {
         STATIC_LEAVE_EPOCH => Presence::TemporarilyLeft,
         epoch => Presence::Active(Epoch(non_negative(epoch, "the epoch")?)),
     };
-    // Kafka's initial value is -1.
+    // Kafka writes -1 if the member has no previous epoch.
     let previous_epoch = Epoch(u32::try_from(reader.i32("the previous epoch")?).unwrap_or(0));
     let phase = match reader.i8("the state")? {
         0 => ReconciliationPhase::Stable,

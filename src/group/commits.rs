@@ -158,6 +158,7 @@ fn check_empty(group: &str, entry: Option<&GroupEntry>) -> Result<()> {
     if has_members { Err(Error::GroupNotEmpty { group: group.to_owned() }) } else { Ok(()) }
 }
 
+/// Fails if any of `partitions` has a pending transactional offset.
 fn check_stable(group: &str, entry: &GroupEntry, partitions: &[TopicPartition]) -> Result<()> {
     let pending = partitions.iter().find(|partition| entry.offsets.is_pending(partition));
     pending.map_or(Ok(()), |partition| {

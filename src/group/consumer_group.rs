@@ -19,7 +19,8 @@ pub(super) struct ConsumerGroup {
     epoch_timestamp: Option<Timestamp>,
     target_epoch: Option<Epoch>,
     members: BTreeMap<String, ConsumerGroupMember>,
-    /// Maps each instance id to its owner: the member with that id whose metadata record is the latest.
+    /// Maps each instance id to the member id of its owner. If several members have the same instance id, the owner is
+    /// the one with the latest metadata record.
     static_members: BTreeMap<String, String>,
 }
 

@@ -16,7 +16,7 @@ use super::{CommandResult, Event, Reply};
 use crate::clock::ClockReading;
 use crate::error::{Error, MembershipProblem, Result};
 
-/// Maximum number of departed members remembered in order to reject delayed joins.
+/// Maximum number of departed members that the coordinator remembers so that it can reject their delayed joins.
 const MAX_DEPARTED_MEMBERS: usize = 10_000;
 const MIN_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(1);
 
@@ -59,13 +59,13 @@ fn join(state: &mut GroupCoordinatorShard, now: ClockReading, request: Heartbeat
         details: Some(Arc::new(details.clone())),
     };
     staged.push(event);
-    let (has_changed, removed) = if let Some(previous_id) = &previous_id {
+    let (needs_rebalance, removed) = if let Some(previous_id) = &previous_id {
         replace_static_member(&mut staged, previous_id, &member_id, &details)
     } else {
         init_assignment(&mut staged, &member_id, PartitionSet::default());
         (true, None)
     };
-    if has_changed {
+    if needs_rebalance {
         staged.bump_group_epoch();
     }
     staged.update_target_assignment(resolver);
@@ -85,7 +85,7 @@ fn join(state: &mut GroupCoordinatorShard, now: ClockReading, request: Heartbeat
     Ok((staged.into_events(), reply))
 }
 
-/// Handles a join from an existing member, which is either delayed or a retry after a lost response.
+/// Handles a join from an existing member. The request was either delayed, or retried after a lost response.
 fn handle_duplicate_join(
     state: &mut GroupCoordinatorShard,
     group: &str,
@@ -125,7 +125,7 @@ fn replace_static_member(
 ) -> (bool, Option<String>) {
     let old = staged.consumer_group.member(previous_id).cloned().unwrap_or_default();
     let partitions = Some(old.target()).filter(|target| !target.is_empty());
-    let has_changed = old.details.as_deref().is_none_or(|old| affects_target(old, details));
+    let needs_rebalance = old.details.as_deref().is_none_or(|old| affects_target(old, details));
     let can_remove = old.has_left_temporarily() || !old.holds_partitions();
     if can_remove {
         staged.remove_member(previous_id);
@@ -141,7 +141,7 @@ fn replace_static_member(
     }
     let assigned = old.current.filter(|_| can_remove).map(|current| current.assigned).unwrap_or_default();
     init_assignment(staged, member_id, assigned);
-    (has_changed, can_remove.then(|| previous_id.to_owned()))
+    (needs_rebalance, can_remove.then(|| previous_id.to_owned()))
 }
 
 /// Sets the assignment that a new member's first reconciliation step starts from.
@@ -174,7 +174,8 @@ fn keep_alive(
         return Ok((Vec::new(), build_response(&state.transient, &group, &member_id, Some(current), &report)));
     }
     let missed_epoch_bump = check_epoch(&group, &member_id, current, epoch, &report)?;
-    // A member that reports partitions not assigned to it dates from before the group was deleted and recreated.
+    // If a member reports partitions that are not assigned to it, then it joined before the group was deleted and
+    // recreated.
     let owns_unassigned = !report.owned.is_subset(&current.assigned.union(&current.revoking));
     if old_details.instance_id != details.instance_id || owns_unassigned {
         return Err(fenced_epoch_error(&group, &member_id, epoch));
@@ -185,8 +186,8 @@ fn keep_alive(
     if has_changed {
         check_details(&details)?;
     }
-    // Trust the owned partitions only if the member has had a response from this incarnation. Otherwise the heartbeat
-    // may be stale.
+    // Trust the owned partitions only if the member has had a response from this incarnation, that is, since the
+    // coordinator was last loaded. Any other heartbeat may be stale.
     let owned = (report.last_incarnation == Some(state.transient.incarnation)).then_some(&report.owned);
     if missed_epoch_bump || !has_changed && consumer_group.is_target_current() {
         let next_assignment = if missed_epoch_bump { None } else { consumer_group.next_assignment(&member_id, owned) };
@@ -398,7 +399,8 @@ impl TransientState {
     fn renew_session(&mut self, group: &str, member_id: &str, report: &MemberReport, session_timeout: Duration) {
         let group_timers = self.timers.entry(group.to_owned()).or_default();
         let previous = group_timers.get(member_id);
-        // An earlier response may have granted a longer lease, which the member uses until this response arrives.
+        // An earlier response may have granted a longer session, which the member relies on until this response
+        // arrives.
         let granted_deadline = previous.map_or(Duration::ZERO, |timers| timers.session_deadline);
         let session_deadline = granted_deadline.max(self.clock.elapsed() + session_timeout);
         let revocation_deadline = previous.and_then(|timers| timers.revocation_deadline);

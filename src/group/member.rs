@@ -23,8 +23,9 @@
 //! Only a poll revokes a partition. A heartbeat reports the partitions owned at the last poll plus those that the next
 //! poll may acquire. A partition that is offered and withdrawn between two polls is never owned.
 //!
-//! The readable partitions are always among those that the last accepted response assigned or asked to revoke. Reading
-//! stops when the lease expires, before the coordinator can reassign them.
+//! The readable partitions are always among those that the last accepted response assigned or asked to revoke. Each
+//! response grants a *lease*: a period during which the coordinator cannot reassign those partitions. Reading stops
+//! when the lease expires.
 
 use std::time::Duration;
 
@@ -55,7 +56,7 @@ const MAX_BACKOFF_EXPONENT: u32 = 10;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct MemberConfig {
     pub(crate) group: String,
-    /// Its `rebalance_timeout` is overwritten with [`Self::max_poll_interval`].
+    /// The details sent with each heartbeat. Their `rebalance_timeout` is overwritten with [`Self::max_poll_interval`].
     pub(crate) details: MemberDetails,
     /// The member leaves the group if the consumer does not poll within this interval.
     pub(crate) max_poll_interval: Duration,
@@ -90,6 +91,7 @@ pub(crate) struct MemberStateMachine {
     has_sent_id: bool,
     state: State,
     sequence: u64,
+    /// Identifies the coordinator instance that sent the latest response.
     last_incarnation: Option<Incarnation>,
     in_flight: Option<InFlightHeartbeat>,
     /// Number of consecutive heartbeats resent for lack of a response.
@@ -113,9 +115,9 @@ pub(crate) struct MemberStateMachine {
     /// An unsent leave request, for the current or a previous member id.
     pending_leave: Option<HeartbeatRequest>,
     heartbeat_interval: Duration,
-    /// The session timeout from the latest response. Half of it caps the time to wait for a response.
+    /// The session timeout from the latest response. The wait for a response backs off to at most half of this timeout.
     session_timeout: Duration,
-    /// Why the member was last out of the group.
+    /// The most recent reason for not being in the group.
     last_problem: MembershipProblem,
     next_heartbeat: MonotonicTime,
     clock: SteppedClock,
@@ -271,8 +273,8 @@ impl MemberStateMachine {
 
     /// Returns the identity to commit offsets with, or `None` if the member has not joined.
     ///
-    /// Also returns `None` while a loss is unreported, because the consumer would otherwise commit lost partitions
-    /// under its new member id.
+    /// Also returns `None` until lost partitions have been reported, because the consumer would otherwise commit lost
+    /// partitions under its new member id.
     pub(crate) fn identity(&self) -> Option<MemberIdentity> {
         let State::Joined(epoch) = self.state else { return None };
         if !self.lost.is_empty() {

@@ -22,14 +22,14 @@
 //!
 //! The network can delay, duplicate and reorder heartbeats, and the coordinator can be reloaded. A heartbeat therefore
 //! releases partitions only if its sequence number is the highest so far and it follows a response from the
-//! coordinator's current `Incarnation`.
+//! coordinator's current `Incarnation`. Each reload starts a new incarnation.
 //!
 //! # Leases
 //!
-//! A member may read for one session timeout from when its last answered heartbeat was *sent*. The coordinator measures
-//! the session from when that heartbeat *arrived*, so a member has always stopped reading by the time it is removed. A
-//! disconnected member resumes reading after a successful heartbeat, which shows that its partitions were not
-//! reassigned.
+//! A member may read for one session timeout from when its last answered heartbeat was *sent*. This period is its
+//! lease. The coordinator measures the session from when that heartbeat *arrived*, so a member has always stopped
+//! reading by the time it is removed. A disconnected member resumes reading after a successful heartbeat, which shows
+//! that its partitions were not reassigned.
 //!
 //! # Time
 //!

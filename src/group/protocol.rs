@@ -159,15 +159,15 @@ pub struct TransactionOffsets {
     pub(crate) group: String,
     /// `None` if the partitions were assigned manually.
     pub(crate) member: Option<MemberIdentity>,
-    /// The reason that the consumer is not a member, if it knows that it is not. The coordinator's rejection does not
-    /// include this reason.
+    /// Set if the consumer knows that it is not a group member. The error gives the reason, which the coordinator's
+    /// rejection does not include.
     pub(crate) membership_error: Option<Error>,
     pub(crate) offsets: Vec<(TopicPartition, OffsetAndMetadata)>,
     /// The topic id of each entry in `offsets`.
     pub(crate) topic_ids: Vec<TopicId>,
     /// Whether the consumer uses auto-commit, which is incompatible with transactions.
     pub(crate) auto_commit: bool,
-    /// A partition that was revoked or lost while it had consumed records not covered by a commit.
+    /// A partition that was revoked or lost before the offsets consumed from it were committed.
     pub(crate) revoked_before_commit: Option<TopicPartition>,
     pub(crate) status: TxnOffsetsStatus,
 }

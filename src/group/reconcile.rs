@@ -13,7 +13,8 @@ use crate::mutants;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct CurrentAssignment {
     pub(crate) presence: Presence,
-    /// Still accepted from a member that missed the response carrying its current epoch.
+    /// The previous member epoch. The coordinator still accepts it from a member that missed the response carrying its
+    /// current epoch.
     pub(crate) previous_epoch: Epoch,
     pub(crate) phase: ReconciliationPhase,
     pub(crate) assigned: PartitionSet,

@@ -37,11 +37,13 @@ pub(super) struct GroupEntry {
 pub(super) struct TransientState {
     pub(super) config: GroupConfig,
     pub(super) clock: SteppedClock,
+    /// Identifies this coordinator instance. Each load of the partition starts a new incarnation.
     pub(super) incarnation: Incarnation,
     /// Keyed by group id, then member id.
     pub(super) timers: BTreeMap<String, BTreeMap<String, MemberTimers>>,
     /// Recently departed members, with the time on `clock` until which their heartbeats may still arrive.
     pub(super) departed: BTreeMap<String, Duration>,
+    /// The topic metadata, or `None` until the first `Command::UpdateTopics`.
     pub(super) resolver: Option<TopicResolver>,
     /// Deleted topics whose offsets have yet to be removed.
     pub(super) deleted_topics: BTreeSet<String>,

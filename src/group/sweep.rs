@@ -1,4 +1,5 @@
-//! Background work: removes expired members, and updates groups and offsets after topic changes.
+//! Background work: removes expired members, and updates groups and offsets after topic changes. Such an update is
+//! called a *sweep*, and may be spread over several commands.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -33,7 +34,8 @@ pub(super) fn update_topics(
             removed.map(|(name, _)| name.clone()).collect()
         }
     };
-    // A topic is recreated only after its old offsets are gone. An unfinished sweep must not delete the new ones.
+    // A topic is recreated only after its old offsets are gone. An unfinished sweep must not delete offsets committed
+    // for the new topic.
     let mut unfinished = std::mem::take(&mut state.transient.deleted_topics);
     unfinished.retain(|name| !topics.0.contains_key(name) || state.has_offsets_for_topic(name));
     state.transient.deleted_topics.extend(unfinished.into_iter().chain(deleted));

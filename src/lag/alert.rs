@@ -12,15 +12,16 @@ use crate::types::{Offset, TopicPartition};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum RetentionMargin {
-    /// A fraction of the topic's retention time or retention size, whichever is reached first. If records are held for
-    /// groups, they must also be within this fraction of the hold's byte limit.
+    /// A fraction of the topic's retention time or retention size, whichever is reached first. With
+    /// `Retention::hold_for_groups`, the size of the held records must also be within this fraction of the hold's byte
+    /// limit.
     Fraction(Ratio),
     /// A fixed time before the next unread record can be deleted.
     Duration(Duration),
 }
 
 impl RetentionMargin {
-    /// Returns the margin widened by 25%, which a group must leave to clear an alert.
+    /// Returns the margin widened by 25%. An alert clears only when the group is outside this wider margin.
     pub(super) fn with_hysteresis(self) -> Self {
         match self {
             Self::Fraction(fraction) => Self::Fraction(Ratio::new((fraction.value() * 1.25).min(1.0))),

@@ -3,8 +3,9 @@
 //! `NearRetentionLimit` is raised only when a healthy partition enters the margin. `UnreadRecordsDeleted` and
 //! `InvalidOffset` are raised on entry from any other state. Recovery is silent.
 //!
-//! Retention deletes whole segments, so the headroom changes in steps and a group that is catching up may cross the
-//! margin repeatedly. To avoid flapping, the alert clears only when the headroom exceeds the margin by 25%.
+//! A group's *headroom* is the retention left before its next unread record can be deleted. Retention deletes whole
+//! segments, so the headroom changes in steps and a group that is catching up may cross the margin repeatedly. To avoid
+//! flapping, the alert clears only when the headroom exceeds the margin by 25%.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,7 +24,7 @@ enum AlertState {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum MarginZone {
     Inside,
-    /// Outside the margin by less than 25% of it.
+    /// Outside the margin, but within 1.25 times the margin. An active `NearRetentionLimit` alert stays active.
     Hysteresis,
     Outside,
 }

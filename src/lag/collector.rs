@@ -12,8 +12,8 @@ use crate::types::{Offset, Timestamp, TopicId, TopicPartition};
 /// Maximum number of reads spent skipping aborted batches in search of the next visible record.
 const MAX_TIMESTAMP_READS: usize = 8;
 
-/// Caches a group's resume offset and the timestamp of its next unread record, to avoid reading it on every check.
-/// The topic id invalidates an entry when the topic is recreated.
+/// Caches a group's resume offset and the timestamp of its next unread record, so that the record is not read again on
+/// every check. The topic id invalidates an entry when the topic is recreated.
 pub(super) type TimestampCache = BTreeMap<TopicPartition, (TopicId, Offset, Timestamp)>;
 
 /// One timestamp cache per group.
@@ -32,7 +32,7 @@ impl TimestampCaches {
 
 pub(super) type CommittedOffsets = BTreeMap<TopicPartition, OffsetAndMetadata>;
 
-/// Collects lag inputs, fetching the offsets of groups with a retention hold only once.
+/// Collects lag inputs. The committed offsets of each group that has a retention hold are fetched only once.
 pub(super) struct LagCollector<'n> {
     node: &'n Node,
     topics: &'n Topics,
@@ -44,7 +44,8 @@ impl<'n> LagCollector<'n> {
         Self { node, topics, held_offsets: HeldGroupOffsets::default() }
     }
 
-    /// Returns the lag inputs for one partition, or `None` if it does not exist.
+    /// Returns the lag inputs for one partition, or `None` if the partition does not exist. The inner error means that
+    /// the committed offset could not be located in the log.
     pub(super) fn collect(
         &mut self,
         group: &str,

@@ -27,7 +27,8 @@ pub(super) struct LagInputs {
 pub(super) struct RetentionLimits {
     pub(super) age: Option<Duration>,
     pub(super) bytes: Option<u64>,
-    /// Byte limit of the retention hold, if one covers this offset.
+    /// Byte limit of the retention hold, if one covers this offset. A hold keeps records past the other limits until
+    /// certain groups have read them.
     pub(super) max_held_bytes: Option<u64>,
 }
 

@@ -1,4 +1,4 @@
-//! Publishes consumer lag as gauges, and resets the gauges of deleted groups and partitions once.
+//! Publishes consumer lag as gauges. When a group or partition is deleted, its gauges are reset and no longer updated.
 
 use std::collections::BTreeSet;
 

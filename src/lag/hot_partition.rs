@@ -8,7 +8,7 @@ use crate::clock::MonotonicTime;
 use crate::metrics::to_f64;
 use crate::types::TopicPartition;
 
-/// Below this rate a topic counts as idle, because its partition shares are not meaningful.
+/// Below this rate a topic counts as idle, because it has too few records to compare its partitions.
 const MIN_RECORDS_PER_SECOND: f64 = 10.0;
 
 #[derive(Clone, Copy, Debug)]

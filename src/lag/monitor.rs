@@ -1,7 +1,7 @@
 //! Checks consumer lag periodically and alerts the application before unread records are deleted.
 //!
 //! Checks run on the scheduler's timer thread or in `Log::tick`. They never overlap or nest. The callback runs at the
-//! end of a check, with no lock held except its own.
+//! end of a check, and the only lock held then is the mutex around the callback.
 
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -74,7 +74,7 @@ impl LagMonitorBuilder {
 
     /// Sets the remaining retention at which [`LagAlert::NearRetentionLimit`] is raised.
     ///
-    /// The alert is not repeated until the group has recovered to more than 1.25 times the margin.
+    /// The alert is not repeated until the remaining retention has risen above 1.25 times the margin.
     ///
     /// Default: 25% of the retention limit.
     pub const fn margin(mut self, margin: RetentionMargin) -> Self {
@@ -97,7 +97,7 @@ impl LagMonitorBuilder {
     /// Sets the callback for alerts.
     ///
     /// The callback runs on the log's background thread, where it delays lingering producer batches, or in
-    /// [`Log::tick`](crate::Log::tick). It may use or close the log. If it panics, it is not called again.
+    /// [`Log::tick`](crate::Log::tick). The callback may use or close the log. If it panics, it is not called again.
     ///
     /// Default: none. With the `tracing` and `metrics` features, alerts are logged and counted either way.
     pub fn on_alert(mut self, callback: impl FnMut(&LagAlert) + Send + 'static) -> Self {
@@ -170,6 +170,7 @@ pub(super) struct MonitorTask {
     samples: Mutex<RateSampler>,
     state: Mutex<MonitorState>,
     callback: Mutex<Option<AlertCallback>>,
+    /// The `MonotonicTime` of the next check, or `NEVER` once the monitor is stopped.
     next_check: AtomicU64,
     running: AtomicBool,
 }

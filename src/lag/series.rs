@@ -17,7 +17,7 @@ const SAMPLES_PER_WINDOW: u32 = 12;
 pub(super) struct Sample {
     pub(super) time: MonotonicTime,
     pub(super) records: u64,
-    /// May be negative, because only differences are used.
+    /// The count may be negative. Only differences between samples are meaningful.
     pub(super) bytes: i64,
 }
 
@@ -39,7 +39,7 @@ impl Series {
             self.samples.pop_back();
         }
         self.samples.push_back(sample);
-        while self.samples.get(1).is_some_and(|second| second.time.after(window) <= sample.time) {
+        while self.samples.get(1).is_some_and(|next_oldest| next_oldest.time.after(window) <= sample.time) {
             self.samples.pop_front();
         }
     }
@@ -56,8 +56,8 @@ impl Series {
         Some(Rate { records: records / seconds, bytes: bytes / seconds })
     }
 
-    /// Returns the growth of the record count over the last two sampling periods, or since the first sample if there
-    /// are fewer.
+    /// Returns the growth of the record count over the last two sampling periods, or since the first sample if the
+    /// series is shorter than that.
     pub(super) fn recent_records(&self) -> u64 {
         let baseline =
             self.samples.len().checked_sub(3).and_then(|index| self.samples.get(index)).or(self.samples.front());

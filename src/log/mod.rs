@@ -66,7 +66,7 @@ struct LogInner {
 
 impl Drop for LogInner {
     fn drop(&mut self) {
-        // The node logs any error. Callers that need it use `Log::close`.
+        // The node logs any error. Callers that need the error use `Log::close`.
         drop(self.node.close_with(CloseReason::LogDropped));
     }
 }
@@ -164,7 +164,7 @@ impl LogBuilder {
     ///
     /// # Errors
     ///
-    /// - [`Error::Locked`] if the log is already open, or one of its partitions is open standalone.
+    /// - [`Error::Locked`] if the log is already open, or one of its partitions is open as a standalone `Partition`.
     /// - [`Error::InvalidLogDir`] if the path is a partition directory, or a subdirectory is not a topic partition.
     ///   This includes a broker's `__cluster_metadata-0`.
     /// - [`Error::InvalidName`] or [`Error::InvalidConfig`] if the cluster id or a setting is invalid.

@@ -26,7 +26,7 @@ pub struct TopicDescription {
     /// The partitions whose compaction failed, each with its error.
     ///
     /// Compaction is retried up to ten times after an [`ErrorKind::Retriable`](crate::ErrorKind::Retriable) error, and
-    /// stops after any other. [`Log::reopen_partition`](crate::Log::reopen_partition) clears the error.
+    /// stops after any other error. [`Log::reopen_partition`](crate::Log::reopen_partition) clears the error.
     pub uncleanable: BTreeMap<u32, Error>,
 }
 

@@ -24,8 +24,8 @@ impl Admin<'_> {
     /// Prepares for a command that creates partitions.
     ///
     /// The directories and committed offsets of a deleted topic with the same name must be gone before the new topic is
-    /// visible. The new directory names must also be free, because once the metadata lists the partitions, every open
-    /// tries to create them.
+    /// visible. The new directory names must also be free, because once the metadata lists the partitions, the log
+    /// tries to create their directories every time it is opened.
     fn prepare_new_partitions(&self, guard: &mut AdminGuard<'_>, topic: &str, command: &Command) -> Result<()> {
         let total = match command {
             Command::CreateTopic { config, .. } | Command::EnsureTopic { config, .. } => config.partitions,
@@ -49,6 +49,7 @@ impl Admin<'_> {
         } else {
             Ok(())
         };
+        // A directory may be left over from a failed deletion. If so, that failure is the more useful error.
         available.map_err(|conflict| failures.remove(topic).unwrap_or(conflict))
     }
 }

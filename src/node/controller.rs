@@ -42,7 +42,8 @@ pub(super) enum Input {
     SyncFailed(SyncToken, Error),
 }
 
-/// Identifies a write. It includes the generation because a rebuilt quorum restarts its sequence numbers.
+/// Identifies a write. A rebuilt quorum restarts its sequence numbers, so the token includes `generation`, the number
+/// of rebuilds so far.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct SyncToken {
     generation: u64,
@@ -52,7 +53,7 @@ pub(super) struct SyncToken {
 /// Blocking work that the caller of [`QuorumController::step`] must perform.
 #[derive(Debug)]
 pub(super) enum Task {
-    /// Wait until this append is synced, and report the result.
+    /// Wait until the append that the ticket identifies is synced, and report the result.
     Sync(SyncToken, AppendTicket),
     /// Call [`QuorumController::maybe_snapshot`].
     Snapshot,
@@ -132,7 +133,7 @@ impl QuorumController {
             },
             Input::Synced(token) if token.generation == self.generation => self.quorum.on_synced(token.seq),
             Input::SyncFailed(token, error) if token.generation == self.generation => self.fail(error),
-            // The write belongs to an earlier generation, whose requests have already failed.
+            // The write was made before the quorum was rebuilt, so its requests have already failed.
             Input::Synced(_) | Input::SyncFailed(..) => {}
         }
         tasks.extend(self.drain());
@@ -167,6 +168,7 @@ impl QuorumController {
         self.failure.get_or_insert(error);
     }
 
+    /// Proposes pending events and handles the quorum's outputs until none remain. Returns the resulting tasks.
     fn drain(&mut self) -> Vec<Task> {
         let mut tasks = Vec::new();
         loop {
@@ -234,8 +236,8 @@ impl QuorumController {
         self.raft_log.entries().len() >= ENTRIES_PER_SNAPSHOT && self.runner.is_fully_committed()
     }
 
-    /// Takes a snapshot if enough entries have accumulated. Snapshots are optional, so a failure is only logged, and
-    /// retried after the next commit.
+    /// Takes a snapshot if enough entries have accumulated. Snapshots are optional, so a failure is only logged. The
+    /// snapshot is attempted again after the next commit.
     pub(super) fn maybe_snapshot(&mut self) {
         let Some(last_included) =
             self.raft_log.last_entry_id().filter(|_| self.failure.is_none() && self.needs_snapshot())

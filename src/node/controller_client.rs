@@ -191,8 +191,8 @@ impl AdminGuard<'_> {
         failures.remove(topic).map_or(Ok(reply), Err)
     }
 
-    /// Updates the local partitions unless they already match the metadata. Returns the errors of the topics that the
-    /// next call will retry.
+    /// Updates the local partitions unless they already match the metadata. Returns an error for each topic that could
+    /// not be updated. The next call retries those topics.
     pub(super) fn reconcile(&mut self) -> TopicErrors {
         let ControllerClient { metadata, log_manager, .. } = self.client;
         if self.reconciled.as_ref().is_some_and(|image| metadata.is_latest(image)) {

@@ -87,7 +87,7 @@ enum FlushMessage {
 /// Queues a partition for the flush threads when it has unsynced data.
 ///
 /// A partition is queued at most once, from its first unsynced append until its flush deadline. If callers sync all
-/// appends themselves, it therefore costs only one wake-up per flush interval.
+/// appends themselves, the partition therefore costs only one wake-up per flush interval.
 #[derive(Debug)]
 pub(super) struct PartitionFlusher {
     weak_self: Weak<Self>,
@@ -114,8 +114,8 @@ impl PartitionFlusher {
         self.partition.get()?.upgrade()
     }
 
-    /// Syncs the partition if its flush deadline has passed. Returns the next deadline if the caller must reschedule
-    /// it.
+    /// Syncs the partition if its flush deadline has passed. Returns the next deadline if the caller must schedule this
+    /// flusher again.
     fn run(&self, now: MonotonicTime) -> Option<MonotonicTime> {
         let partition = self.partition()?;
         if partition.flush_deadline().is_some_and(|deadline| deadline <= now) {

@@ -100,7 +100,8 @@ impl LogDir {
         clean_shutdown_file::write(&*self.storage, &self.path(clean_shutdown_file::NAME))
     }
 
-    /// Writes the clean-shutdown file back after a failed startup, to avoid an unnecessary recovery.
+    /// Writes the clean-shutdown file back after a failed startup, if the last shutdown was clean. This avoids an
+    /// unnecessary recovery.
     pub(super) fn restore_clean_shutdown_file(&self, was_clean: bool) {
         if was_clean && let Err(error) = self.write_clean_shutdown_file() {
             trace::warn(&self.directory, || {
@@ -142,13 +143,14 @@ impl LogDir {
         Ok(partition_metadata::read(&*self.storage, &path)?.map(TopicId))
     }
 
-    /// Deletes a partition directory and its files. Returns `false` and keeps it if it belongs to another topic id.
+    /// Deletes a partition directory and its files. If the directory belongs to another topic id, leaves it unchanged
+    /// and returns `false`.
     ///
     /// The name must not be reused until this succeeds. Call [`Self::sync`] to make the deletion durable.
     pub(super) fn remove_partition(&self, name: &TopicPartition, topic_id: TopicId) -> Result<bool> {
         let directory = self.path(&name.to_string());
         let entries = match self.storage.list(&directory) {
-            // The process that deleted it may have been killed before syncing the parent.
+            // The process that deleted the directory may have been killed before syncing the parent.
             Err(error) if error.kind() == io::ErrorKind::NotFound => return self.sync().map(|()| true),
             entries => entries.map_err(|error| Error::io("list", &directory, error))?,
         };
@@ -241,8 +243,8 @@ fn check_directories(directory: &Path, entries: &[DirEntry]) -> Result<()> {
     Ok(())
 }
 
-/// Parses the name of a partition directory. Returns `None` for files and ignored directories, and the violated rule
-/// for any other directory.
+/// Parses the name of a partition directory. Returns `None` for files and ignored directories. If the name is invalid,
+/// the error is the rule that it violates.
 fn parse_partition_dir(entry: &DirEntry) -> std::result::Result<Option<TopicPartition>, &'static str> {
     let name = entry.name.as_str();
     let has_ignored_suffix = name.contains('.') && IGNORED_SUFFIXES.iter().any(|suffix| name.ends_with(suffix));

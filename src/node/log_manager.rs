@@ -24,7 +24,7 @@ pub(super) type TopicErrors = BTreeMap<String, Error>;
 
 /// Owns the log directory and the partitions in it, like Kafka's `LogManager`.
 ///
-/// After startup, callers must hold the admin lock to call a method that changes the directory.
+/// After startup, callers must hold the `ControllerClient`'s admin lock to call a method that changes the directory.
 pub(crate) struct LogManager {
     env: Arc<Environment>,
     scheduler: Arc<Scheduler>,
@@ -83,7 +83,8 @@ impl LogManager {
         self.log_dir.storage.open_file_count()
     }
 
-    /// Checkpoints the recovered partitions, then deletes the files left over from their standalone use.
+    /// Checkpoints the recovered partitions, then deletes the files left over from any earlier use of a partition
+    /// outside a log.
     pub(super) fn finish_startup(&self) -> Result<()> {
         let topics = self.topics.snapshot();
         self.all_partitions(&topics).try_for_each(Partition::stage_checkpoints)?;
@@ -142,7 +143,7 @@ impl LogManager {
         self.log_dir.unlock();
     }
 
-    /// Closes every partition, even after an error, and saves the checkpoints if there was none.
+    /// Closes every partition, even if some fail. Saves the checkpoints only if all of them closed successfully.
     fn close_partitions(&self, reason: CloseReason) -> Result<()> {
         let topics = self.topics.snapshot();
         let partitions: Vec<_> = self.all_partitions(&topics).collect();

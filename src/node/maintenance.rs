@@ -1,4 +1,4 @@
-//! Periodic work: reconciliation, retention, metrics reporting and checkpoints.
+//! Periodic work: updating the local partitions to match the metadata, retention, metrics reporting and checkpoints.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -58,7 +58,7 @@ impl Worker for Maintenance {
         self.last_runs.lock().maintenance.after(MAINTENANCE_INTERVAL)
     }
 
-    /// Always a full interval, so that slow runs do not keep the thread busy.
+    /// Always returns a full interval, so that slow runs do not keep the thread busy.
     fn pause(&self, _clock: &dyn Clock) -> Duration {
         MAINTENANCE_INTERVAL
     }

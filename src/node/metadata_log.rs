@@ -33,7 +33,7 @@ const SNAPSHOT_FILE: &str = "catalogue.taffrail";
 const SNAPSHOT_VERSION: u16 = 0;
 /// Enough for 100,000 topics with long names and every setting.
 const MAX_SNAPSHOT_BYTES: u64 = 256 << 20;
-/// Ends in 1, like the id of Kafka's metadata topic.
+/// This id ends in 1, like the id of Kafka's metadata topic.
 const METADATA_TOPIC_ID: TopicId = TopicId(*b"taffrail\0\0\0\0\0\0\0\x01");
 const SEGMENT_BYTES: u32 = 16 << 20;
 /// The approximate batch size for rewriting the Raft log after a snapshot.
@@ -141,7 +141,8 @@ impl MetadataLog {
         }
     }
 
-    /// Appends the quorum's records as one batch. The caller must wait for the sync.
+    /// Appends the quorum's records as one batch. The caller must wait for the sync by passing the returned ticket to
+    /// `Partition::wait_durable`.
     pub(super) fn append(&mut self, persist: &Persist) -> Result<AppendTicket> {
         let records: Vec<_> = RaftRecord::from_persist(persist).collect();
         self.append_records(&records)

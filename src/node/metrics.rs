@@ -43,7 +43,7 @@ pub(crate) struct LogTotals {
     pub(crate) segments: usize,
     pub(crate) bytes: u64,
     pub(crate) pending_delete_bytes: u64,
-    /// Includes deleted topics.
+    /// The counters of all topics, including deleted ones.
     pub(crate) counters: Counters,
 }
 

@@ -34,7 +34,8 @@
 //! 7. A partition's locks.
 //!
 //! The remaining locks are held only briefly, and never while acquiring one of these. The only exception to the order
-//! is at startup, before other threads exist: the transaction coordinator skips producer ids with a context locked.
+//! is at startup, before other threads exist: the transaction coordinator locks the available producer ids while it
+//! holds a transaction context's lock.
 //!
 //! The timer thread appends producers' batches, so it can block on the admin lock. A thread that holds the admin lock
 //! must therefore never wait for the timer thread.
@@ -137,7 +138,7 @@ impl Node {
     /// 1. Validate and lock the directory, and check `meta.properties`.
     /// 2. Delete the clean-shutdown file, and load the checkpoints and the cluster metadata.
     /// 3. Finish pending deletions, recover the known partitions, and import unknown ones.
-    /// 4. Save the checkpoints, then delete the files left over from standalone use of a partition.
+    /// 4. Save the checkpoints, then delete the files left over from using a partition outside a log.
     /// 5. Load the coordinators and start the background threads.
     ///
     /// If startup fails after a clean shutdown, the clean-shutdown file is restored, unless a partition now needs
@@ -248,7 +249,7 @@ impl Node {
         self.close_with(CloseReason::LogClosed)
     }
 
-    /// Like [`Self::close`], with the reason that later calls report.
+    /// Like [`Self::close`], but sets the reason that later calls report in `Error::Closed`.
     pub(crate) fn close_with(&self, reason: CloseReason) -> Result<()> {
         self.env.check_not_forked()?;
         let _close_guard = match self.close_lock.try_lock() {

@@ -1,8 +1,8 @@
 //! Tracks the earliest deadline of several components, so the scheduler need not lock each one to find it.
 //!
 //! The value is never later than any deadline scheduled since it was last cleared. It may be earlier than necessary,
-//! because deadlines cannot be cancelled. The thread that clears it must then visit every component and schedule its
-//! deadline again. Deadlines scheduled during that visit are preserved.
+//! because deadlines cannot be cancelled. The thread that clears the value must then visit every component and schedule
+//! that component's deadline again. Deadlines scheduled during that visit are preserved.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -29,7 +29,7 @@ impl NextDeadline {
         (deadline != NEVER).then_some(MonotonicTime(deadline))
     }
 
-    /// Clears the deadline and returns `true` if it has been reached.
+    /// If the deadline has been reached, clears it and returns `true`.
     pub(crate) fn clear_if_expired(&self, now: MonotonicTime) -> bool {
         let is_expired = self.get().is_some_and(|deadline| deadline <= now);
         if is_expired {

@@ -16,8 +16,8 @@ use crate::error::{Error, Result};
 use crate::sync::Mutex;
 use crate::types::ProducerId;
 
-/// Ids from this value up are skipped individually rather than as a range. Otherwise an application that appends with
-/// one huge producer id would exhaust the id space.
+/// `skip_known` ignores ids at or above this value, so that an application that appends with one huge producer id
+/// cannot exhaust the id space. `allocate_unused` skips such ids individually.
 const MAX_SKIPPED_ID: i64 = 1 << 62;
 
 /// Assigns producer ids, and requests a new block when the current one is used up.
@@ -33,7 +33,8 @@ pub(crate) struct ProducerIdManager {
 struct AvailableIds {
     /// The unused part of the current block.
     block: Range<i64>,
-    /// Lower ids may have been assigned elsewhere, for example by the broker that wrote an imported topic.
+    /// The lowest id to assign. Lower ids may have been assigned elsewhere, for example by the broker that wrote an
+    /// imported topic.
     min_id: i64,
 }
 

@@ -1,7 +1,8 @@
 //! Applies retention to the open partitions, subject to the retention holds of consumer groups.
 //!
-//! Supplies each partition with the groups' committed offsets, and reports unread records that were deleted because a
-//! hold exceeded its size limit.
+//! A hold keeps records until certain groups have read them, up to a size limit. This module supplies each partition
+//! with the groups' committed offsets, and reports unread records that were deleted because a hold exceeded its size
+//! limit.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -109,7 +110,7 @@ impl HeldGroupOffsets {
     }
 
     /// Returns the lowest committed offset of the groups that hold the partition, or `None` if the topic has no holds.
-    /// The offset is unknown if any group lacks one.
+    /// `min_offset` is `None` if any of the groups has no known committed offset.
     pub(crate) fn min_committed<'t>(&self, topic: &'t Topic, partition: &Partition) -> Option<GroupProgress<'t>> {
         let groups = &topic.config.partition.retention.held_groups;
         if groups.is_empty() {
@@ -121,7 +122,8 @@ impl HeldGroupOffsets {
         Some(GroupProgress { groups, min_offset: lowest.flatten() })
     }
 
-    /// Returns the part of a deleted segment that each holding group had not consumed.
+    /// Returns the part of a deleted segment that each group with a hold had not consumed, keyed by partition and group
+    /// id.
     fn losses(
         &self,
         topic: &Topic,

@@ -43,8 +43,9 @@ pub(super) struct StateMachineRunner<M: StateMachine, A> {
     state_machine: M,
     log_kind: LogKind,
     next_batch_offset: Offset,
-    /// Events that are applied but not yet in a batch.
+    /// Events that are applied but not yet in a batch, each with its producer if it is transactional.
     pending_events: VecDeque<(Option<ProducerIdentity>, M::Event)>,
+    /// Whether a batch has been taken for appending and is not committed yet.
     in_flight: bool,
     /// Replies waiting for `committed_end` to reach their required offset.
     deferred: VecDeque<DeferredReply<M::Reply, A>>,
@@ -114,7 +115,7 @@ impl<M: StateMachine, A> StateMachineRunner<M, A> {
         self.pending_events.is_empty() && !self.in_flight
     }
 
-    /// Decides a command, applies its events and defers its reply.
+    /// Passes a command to the state machine, applies the resulting events and defers the reply.
     pub(super) fn submit(&mut self, now: ClockReading, command: M::Command, responder: A) {
         self.submit_checked(now, command, responder, |_| None);
     }
@@ -192,7 +193,7 @@ impl<M: StateMachine, A> StateMachineRunner<M, A> {
         self.in_flight = true;
     }
 
-    /// Returns the first responder of a deferred reply that satisfies `predicate`.
+    /// Searches the deferred replies in order, and returns the first responder that satisfies `predicate`.
     pub(super) fn find_responder(&self, predicate: impl Fn(&A) -> bool) -> Option<&A> {
         self.deferred.iter().map(|deferred| &deferred.responder).find(|responder| predicate(responder))
     }

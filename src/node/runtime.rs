@@ -1,7 +1,7 @@
 //! The runtime shared by the group and transaction coordinators.
 //!
-//! Each [`CoordinatorKind`] has a state topic, with one shard and one locked context per partition. A group id or
-//! transactional id hashes to one of them ([`CoordinatorRuntime::context_for`]).
+//! Each [`CoordinatorKind`] has a state topic. Each of its partitions has one state machine (a shard), kept in a
+//! mutex-protected context. A group id or transactional id hashes to one context ([`CoordinatorRuntime::context_for`]).
 //!
 //! The runtime has no threads. A caller that needs a reply waits for the shard's pending writes itself, while other
 //! callers sleep. Once it has its reply, it wakes another caller to take over, so no thread works longer than its own
@@ -204,8 +204,8 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> CoordinatorContext<M, 
         responder
     }
 
-    /// Loads the shard if it has records but is not loaded, for example after a write failure. Its actions and timeouts
-    /// must proceed even if no request arrives.
+    /// Loads the shard if it has records but is not loaded, for example after a write failure. The shard's actions and
+    /// timeouts must proceed even if no request arrives.
     pub(super) fn reload(&mut self, now: ClockReading) {
         if self.driver.needs_load() {
             self.step(now, Input::Load);

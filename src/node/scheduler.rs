@@ -9,7 +9,8 @@
 //!
 //! Without background threads, [`Scheduler::tick`] does all of this.
 //!
-//! Tasks hold the scheduler in order to wake it, so it refers to them weakly. It holds no lock while a task runs.
+//! Tasks hold a strong reference to the scheduler in order to wake it. To avoid a cycle, the scheduler holds only weak
+//! references to tasks. It holds no lock while a task runs.
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -29,8 +30,8 @@ use crate::trace;
 /// The interval at which a task checks on a write or a response that no thread waits for.
 pub(crate) const COMPLETION_POLL_INTERVAL: Duration = Duration::from_millis(5);
 const FLUSH_THREADS: usize = 2;
-/// The timer thread's pause between runs while it is busy. It counts as awake during the pause, which saves producers a
-/// wake-up that costs more than appending a record.
+/// The timer thread's pause between runs while it is busy. The thread counts as awake during the pause, so producers
+/// need not wake it. A wake-up costs more than appending a record.
 const COALESCE_DELAY: Duration = Duration::from_micros(200);
 
 /// A task that the scheduler runs at its deadline.
@@ -110,7 +111,8 @@ impl Scheduler {
         if self.background_threads { self.start_threads(tasks).inspect_err(|_| self.stop_threads()) } else { Ok(()) }
     }
 
-    /// Closes the coordinators and the client tasks, then stops the threads. The caller must not hold the admin lock.
+    /// Closes the coordinators and the client tasks, then stops the threads. The caller must not hold the
+    /// `ControllerClient`'s admin lock, because the threads may be waiting for it.
     pub(super) fn close(&self) {
         self.coordinators().for_each(|coordinator| coordinator.close());
         self.live_client_tasks().iter().for_each(|task| task.close());

@@ -47,7 +47,7 @@ pub(super) enum Input<C, R> {
     Marker(TxnMarkerEntry, MarkerResponder),
 }
 
-/// Identifies an append, and the load of the shard that made it.
+/// Identifies an append. `generation` counts the loads of the shard, so that results from before a reload are ignored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct WriteToken {
     generation: u64,
@@ -58,6 +58,7 @@ pub(super) struct WriteToken {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct PendingWrite {
     pub(super) token: WriteToken,
+    /// Identifies the append to `Partition::wait_durable` and `Partition::poll_durable`.
     pub(super) ticket: AppendTicket,
 }
 
@@ -125,8 +126,8 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
         Some(self.active.as_mut()?.runner.state_machine_mut())
     }
 
-    /// Returns the load generation, or `None` if the shard is not loaded. Transient state must be supplied again after
-    /// it changes.
+    /// Returns how many times the shard has been loaded, or `None` if it is not loaded now. When this number changes,
+    /// the caller must supply any state that is not stored in the partition again.
     pub(super) fn generation(&self) -> Option<u64> {
         self.active.as_ref().map(|_| self.generation)
     }
@@ -209,7 +210,7 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
                 Ok(()) => self.on_committed(token.end_offset),
                 Err(error) => self.fail(&error),
             },
-            // The write belongs to an earlier generation, whose requests have already failed.
+            // The write was made before the shard was reloaded, so its requests have already failed.
             Input::WriteDone(..) => {}
             Input::Marker(marker, responder) => match self.ensure_loaded(now) {
                 Ok(write) => {
@@ -275,6 +276,7 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
         }
     }
 
+    /// Appends the batches and markers that are ready, and sends committed replies. Returns the new pending writes.
     fn drain(&mut self, now: ClockReading) -> Vec<PendingWrite> {
         let mut writes = Vec::new();
         loop {
@@ -330,6 +332,7 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
         self.track_write(end_offset, ticket)
     }
 
+    /// Appends `batch`, and returns its end offset and the ticket for awaiting its durability.
     fn append(&mut self, batch: &EventBatch<M::Event>) -> Result<(Offset, AppendTicket)> {
         let Some(ActiveShard { builder, .. }) = &mut self.active else {
             return Err(Error::Internal("the coordinator shard is not loaded"));

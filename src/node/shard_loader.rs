@@ -3,9 +3,9 @@
 //! A shard that skips corrupt records can miss a transaction marker. The transaction is then treated as aborted, so it
 //! neither stays pending nor commits with the producer's next transaction.
 //!
-//! Detecting this relies on KIP-890: each transaction has its own producer epoch, and its marker has that epoch or the
-//! next. In imported topics written with the older protocol, transactions share an epoch, so a later marker can still
-//! commit the records.
+//! Detecting a missed marker relies on KIP-890: each transaction has its own producer epoch, and its marker has that
+//! epoch or the next. In imported topics written with the older protocol, transactions share an epoch, so a later
+//! marker can still commit the records.
 
 use std::collections::BTreeMap;
 

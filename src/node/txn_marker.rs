@@ -2,7 +2,7 @@
 //!
 //! A log has only one coordinator per transactional id, so a partition with a higher coordinator epoch must have been
 //! copied from elsewhere. The marker is then written with that epoch, because read-committed consumers are blocked
-//! without it.
+//! until the transaction ends.
 //!
 //! A marker must end only its own transaction. After a power loss, an unsynced partition can keep the records of an
 //! aborted transaction but lose its marker and everything after it. That hanging transaction is aborted first, so the
@@ -34,7 +34,7 @@ impl TxnMarkerEntry {
     /// Appends the marker, after aborting any earlier hanging transaction of the producer. Calls `on_append` for each
     /// marker.
     ///
-    /// Returns the ticket to wait on, or `None` if the partition needs no marker.
+    /// Returns the ticket to pass to `Partition::wait_durable`, or `None` if the partition needs no marker.
     pub(super) fn write(
         self,
         partition: &Partition,

@@ -23,7 +23,7 @@ pub struct AppendInfo<'p> {
     /// batch.
     pub duplicate: bool,
     pub(super) partition: &'p Partition,
-    /// The group commit generation in which the offsets were assigned.
+    /// The flusher's generation when the offsets were assigned. It changes when the log is truncated or reopened.
     pub(super) generation: u64,
     /// The timestamp of all records, if the partition uses `LogAppendTime`.
     pub(crate) append_time: Option<Timestamp>,
@@ -39,7 +39,7 @@ impl AppendInfo<'_> {
     /// # Errors
     ///
     /// Returns [`Error::LogChanged`] if the log was truncated or reopened in the meantime, in which case the outcome is
-    /// unknown. Otherwise fails like [`Partition::sync`].
+    /// unknown. Also returns the errors of [`Partition::sync`].
     pub fn wait(self) -> Result<()> {
         self.partition.wait_durable(self.ticket())
     }
@@ -73,7 +73,7 @@ impl Partition {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::LogEndOffsetMismatch`], without appending, if the offsets differ. Otherwise fails like
+    /// Returns [`Error::LogEndOffsetMismatch`], without appending, if the offsets differ. Also returns the errors of
     /// [`Partition::append`].
     pub fn append_at(&self, expected_end: Offset, batch: &mut BatchBuilder) -> Result<AppendInfo<'_>> {
         self.append_builder(ProducerCheck::Batch(AppendOrigin::Client), Some(expected_end), batch)

@@ -90,6 +90,7 @@ impl Partition {
 
 /// A snapshot of the partition. Only a truncation can change the bytes it refers to.
 struct ExportSource {
+    /// The list of segments and the log start offset.
     view: sync::Arc<LogSegments>,
     end: Offset,
     high_watermark: Offset,
@@ -98,6 +99,7 @@ struct ExportSource {
     /// Encoded producer state at `end`, if the partition has ever had a producer.
     producer_snapshot: Option<Vec<u8>>,
     flags: PartitionFlags,
+    /// The number of truncations and reopens when the snapshot was taken.
     rewind_count: u64,
 }
 

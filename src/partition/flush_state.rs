@@ -18,6 +18,7 @@ pub(super) struct FlushState {
     unsynced_since: AtomicU64,
     /// Notified when the flush timer starts.
     listener: Option<Arc<dyn FlushListener>>,
+    /// Whether the `PartitionFlags` have a change that is not yet on disk.
     dirty_flags: AtomicBool,
     reopen_count: AtomicU64,
     clock: Arc<dyn Clock>,
@@ -38,7 +39,7 @@ pub(super) struct PendingSync {
     /// The group commit generation. A truncation or reopen starts a new one, which invalidates this sync.
     pub(super) generation: u64,
     pub(super) sealed: Vec<Arc<SegmentReader>>,
-    /// Producer snapshots, which spare recovery from replaying the log before them.
+    /// Offsets of the unsynced producer snapshots.
     pub(super) snapshots: Vec<Offset>,
     /// The active segment. Appends made during this sync are left to the next one.
     pub(super) active: Option<Arc<SegmentReader>>,

@@ -3,6 +3,9 @@
 //! A sync extends the zero-filled preallocation under the writer lock, then releases the lock and syncs the segments
 //! and, if needed, the directory. The high watermark advances afterwards. The recovery point never passes the synced
 //! offset.
+//!
+//! Each truncation or reopen starts a new *generation* of the group commit. Offsets can be reused afterwards, so a
+//! request to sync names both an offset and the generation in which that offset was observed.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -101,8 +104,8 @@ impl Flusher {
         })
     }
 
-    /// Syncs everything appended before this call that is not truncated in the meantime. Later appends are not waited
-    /// for, so concurrent writers cannot starve it.
+    /// Syncs all records appended before this call, unless they are truncated in the meantime. Later appends are not
+    /// waited for, so concurrent writers cannot starve the caller.
     pub(super) fn flush(&self) -> Result<()> {
         let (mut target, mut generation, mut reopens) = self.flush_target();
         loop {

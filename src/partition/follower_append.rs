@@ -2,7 +2,7 @@
 //!
 //! All batches are parsed and validated first, then split into chunks that fit in a segment. For each chunk, the flags
 //! and leader epochs are persisted before the roll and the write. A chunk is a single write, so readers see all of it
-//! or none. If one fails, earlier chunks remain in the log.
+//! or none. If a write fails, earlier chunks remain in the log.
 
 use super::Partition;
 use super::append::AppendInfo;

@@ -16,6 +16,7 @@ use crate::types::{Offset, ProducerEpoch, ProducerId, Timestamp};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct AppendTicket {
     end: Offset,
+    /// Changes on each truncation or reopen, after which `end` may refer to different records.
     generation: u64,
 }
 

@@ -5,8 +5,8 @@
 //!   removed, and then the `.cleaned` file.
 //! - Remaining `.log.swap` files belong to a committed swap. They replace the segments that share a base offset with
 //!   them or start within their combined offset range.
-//! - An index named `.swap` is renamed after its log. If there is no matching `.log.swap`, the log has been renamed
-//!   already.
+//! - An index named `.swap` is renamed only once its log has been renamed. If there is no matching `.log.swap`, the log
+//!   has been renamed already.
 //! - Indexes without a log are removed.
 //! - Unrecognized files are left alone.
 //!

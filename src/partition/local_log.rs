@@ -1,4 +1,6 @@
 //! Creates, syncs, truncates, replaces and deletes segment files, like Kafka's `LocalLog`.
+//!
+//! The *view* (`LogSegments`) is the immutable list of segments that is published to readers.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -234,8 +236,8 @@ impl LocalLog {
         }
     }
 
-    /// Retries renaming deleted segments. Skips those whose offsets are back in the log's range, since the truncation
-    /// that caused this already removed their files.
+    /// Retries renaming deleted segments. Skips a segment if a truncation has moved the start of the log back to or
+    /// below it, because that truncation already removed its files.
     pub(super) fn retry_failed_deletes(&mut self) {
         let start = self.published.view().segments.first().map_or(Offset::ZERO, |segment| segment.base_offset());
         for segment in std::mem::take(&mut self.failed_deletes) {

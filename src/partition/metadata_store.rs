@@ -79,7 +79,7 @@ impl MetadataStore {
         Ok(())
     }
 
-    /// Updates the components that depend on the flags, which must match the file.
+    /// Updates the components that depend on the flags. The current flags must already be on disk.
     fn publish_flags(&self) {
         self.flush.set_dirty_flags(false);
         self.high_watermark.set_has_transactions(self.current.flags.has_transactions);
@@ -202,8 +202,8 @@ impl MetadataStore {
         Ok(())
     }
 
-    /// Returns the leader epochs for a log truncated to `new_end`. In automatic mode, removing committed records starts
-    /// a new epoch.
+    /// Returns the leader epochs for a log truncated to `new_end`. With an automatic high watermark, removing committed
+    /// records starts a new epoch.
     pub(super) fn epochs_after_truncation(&self, new_end: Offset) -> LeaderEpochCache {
         let mut epochs = self.current.epochs.clone();
         epochs.truncate_from_end(new_end);
@@ -248,8 +248,8 @@ impl MetadataStore {
         Ok(())
     }
 
-    /// Moves a cleaner checkpoint beyond `new_end` back to the base of the new active segment, so that later appends
-    /// count as dirty.
+    /// If the cleaner checkpoint is beyond `new_end`, moves it back to the base of the new active segment, so that
+    /// later appends count as dirty.
     pub(super) fn truncate_cleaner_checkpoint(&mut self, view: &LogSegments, new_end: Offset) -> Result<()> {
         if self.current.cleaned_offset.is_some_and(|cleaned| cleaned > new_end) {
             let new_active = view.segments.iter().rev().find(|segment| segment.base_offset() <= new_end);

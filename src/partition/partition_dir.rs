@@ -37,8 +37,8 @@
 //! ```
 //!
 //! Bits 0 and 1 are synced before the first such batch is written. Bit 2 is synced before the recovery point passes the
-//! batch, since recovery scans everything after that. If there are segments but no file, as in a directory copied from
-//! a broker, all bits count as set.
+//! batch, which is early enough because recovery scans everything above the recovery point. If there are segments but
+//! no file, as in a directory copied from a broker, all bits count as set.
 //!
 //! As in Kafka, truncation drops epochs without records from the epoch checkpoint. The highest epoch is saved here
 //! first, so that it is never reused.

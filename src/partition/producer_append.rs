@@ -18,9 +18,9 @@ impl Partition {
     /// as a duplicate with an empty offset range.
     ///
     /// A [`Log`](crate::Log) writes the markers for its own transactions, so this method is for applications that
-    /// coordinate transactions themselves. Inside a log, they must use producer ids that the log never allocates. On
-    /// open, a log that uses transactions ends any open transaction that has one of its ids but is unknown to its
-    /// coordinators. Imported topics are exempt until their config is set.
+    /// coordinate transactions themselves. Inside a log, such applications must use producer ids that the log never
+    /// allocates. On open, a log that uses transactions ends every open transaction that its coordinators do not know,
+    /// if the producer id is one of the log's own. Imported topics are exempt until their config is set.
     ///
     /// # Errors
     ///

@@ -95,7 +95,7 @@ impl ProducerStateManager {
     }
 
     /// Writes the transaction index entry for an abort marker ahead of the marker itself, so that a failure leaves
-    /// neither.
+    /// neither on disk. Returns the entry, if one was written.
     pub(super) fn index_abort(
         &self,
         active: &mut Segment,

@@ -1,7 +1,8 @@
 //! The read path: fetching batches, waiting for new records and searching by timestamp.
 //!
-//! A read works on the published view without taking the writer lock. It returns whole batches from one segment,
-//! without copying them, after validating their framing and checksums. The returned bytes never change.
+//! A read takes no writer lock. It works on a *view*: the immutable list of segments (`LogSegments`) that the writer
+//! last published. A read returns whole batches from one segment, without copying them, after validating their framing
+//! and checksums. The returned bytes never change.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -416,7 +417,8 @@ fn read_view(
     Ok(fetched)
 }
 
-/// Returns the leader epoch of the last batch read. If the read ended after a gap, looks it up in the view instead.
+/// Returns the leader epoch of the last batch read. If the read ended after a gap, looks up the epoch in the view
+/// instead.
 fn last_fetched_epoch(view: &LogSegments, fetched: &FetchData) -> Option<LeaderEpoch> {
     if fetched.next_offset == fetched.fetch_offset {
         return None;

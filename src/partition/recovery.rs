@@ -134,8 +134,9 @@ impl LogLoader<'_> {
         self.finish(state, &checkpoints, verified_from, (end, synced, cleaned))
     }
 
-    /// Returns the log start offset and splits off the segments entirely below it, always keeping the last one. They
-    /// are only deleted once the log is known to reach its start offset.
+    /// Returns the log start offset and splits off the segments entirely below it, always keeping the last one. The
+    /// split-off segments are returned as `(base offset, file size)`. They are only deleted once the log is known to
+    /// reach its start offset.
     fn split_at_log_start(
         segment_files: &mut Vec<(Offset, u64)>,
         checkpoints: &CheckpointedOffsets,
@@ -157,10 +158,10 @@ impl LogLoader<'_> {
 
     /// Renames a segment to `.kept` because the log ends below its start offset.
     ///
-    /// There are two possible causes. Under `Durability::Os`, a power loss can drop records that a durable log start
-    /// offset had already passed. Or the checkpoint, which has no checksum, is corrupt. Kafka deletes the segments in
-    /// both cases. The cases are indistinguishable and the second would lose the whole log, so the files are kept and
-    /// reported.
+    /// There are two possible causes. Under `Durability::Os`, a power loss can drop unsynced records below a log start
+    /// offset that was already durable. Alternatively, the checkpoint, which has no checksum, may be corrupt. Kafka
+    /// deletes the segments in both cases. The cases are indistinguishable and the second would lose the whole log, so
+    /// the files are kept and reported.
     fn quarantine(&self, base: Offset, quarantined: &mut Vec<PathBuf>) -> Result<()> {
         let names: Vec<_> = self.dir.list()?.into_iter().map(|entry| entry.name).collect();
         for extension in ["log", "txnindex"] {
@@ -401,6 +402,8 @@ impl LogLoader<'_> {
     }
 
     /// Makes the recovered data durable if the partition requires syncs. Returns the synced offset.
+    ///
+    /// `from` is the segment index and byte position where verification started.
     fn sync_recovered(&self, state: &mut RecoveryState, from: (usize, u64), end: Offset) -> Result<Offset> {
         if state.report.clean_shutdown {
             return Ok(end);
@@ -445,7 +448,7 @@ impl LogLoader<'_> {
     }
 
     /// Trims the leader epochs to the recovered log. Starts an epoch if there has never been one, or after an unclean
-    /// shutdown in automatic mode.
+    /// shutdown if the high watermark is automatic.
     fn recover_leader_epoch(&self, state: &mut RecoveryState, end: Offset) -> Result<()> {
         let previous_entries = state.epochs.entries().to_vec();
         // Readers may have seen an epoch whose records were lost, so it must not be reused. An epoch that starts
@@ -474,6 +477,7 @@ impl LogLoader<'_> {
         if state.epochs.entries() == previous_entries { Ok(()) } else { self.dir.write_epochs(state.epochs.entries()) }
     }
 
+    /// Assembles the result of recovery. `from` is the segment index and byte position where verification started.
     fn finish(
         self,
         state: RecoveryState,

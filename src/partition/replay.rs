@@ -24,6 +24,7 @@ pub(super) struct RecoveryState {
     /// The offset after the last batch seen so far.
     pub(super) end: Offset,
     pub(super) recovery_point: Offset,
+    /// Whether the log is expected to have no offset gaps between batches.
     pub(super) contiguous: bool,
     pub(super) epochs: LeaderEpochCache,
     /// Whether epochs missing from the checkpoint are taken from the batches rather than treated as corruption.
@@ -62,7 +63,8 @@ impl RecoveryState {
         Ok(header.map_or(segment.base_offset(), |header| header.base_offset()))
     }
 
-    /// Discards the active segment's batches from `start` onwards after an unclean shutdown. Only a mutant does this.
+    /// Discards the active segment's batches from `start` onwards after an unclean shutdown. This is a deliberate bug,
+    /// used only by the `REUSED_OFFSET` mutant to check that the tests detect it.
     pub(super) fn discard_verified(&mut self, start: (usize, u64)) -> Result<()> {
         if !self.report.clean_shutdown && start.0 + 1 == self.segments.len() {
             self.end = self.offset_at(start)?;
@@ -114,7 +116,7 @@ impl RecoveryState {
     }
 }
 
-/// Checks the leader epoch of each well-formed batch and applies it to the producer state.
+/// Checks the leader epoch of each well-formed batch and applies the batch to the producer state.
 struct BatchReplayer<'a> {
     epochs: &'a mut LeaderEpochCache,
     rebuild_epochs: bool,

@@ -5,8 +5,8 @@
 //! the caller rolls first.
 //!
 //! Two mechanisms delay deletion. A [`RetentionPin`](super::RetentionPin) protects records unconditionally. A
-//! [`GroupHold`] protects a segment that consumer groups have not finished reading, as long as it and all later
-//! segments fit within a size limit.
+//! [`GroupHold`] protects a segment that consumer groups have not finished reading, as long as that segment and all
+//! later segments fit within a size limit.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -47,7 +47,7 @@ pub struct DeletedSegment {
 }
 
 impl DeletedSegment {
-    /// Returns whether a group that the segment was held for had not finished reading it.
+    /// Returns whether the segment was deleted before a group in `hold_for_groups` had finished reading it.
     pub(crate) fn is_unread(&self) -> bool {
         self.reason == DeletionReason::HoldExceeded
     }

@@ -121,7 +121,7 @@ impl RetentionManager {
         let mut writer = writer;
         self.pending_deletes.prune();
         let mut plan = self.deletion_plan(writer.config(), now, progress)?;
-        // Unsynced records must not displace synced ones, or a power loss would lose both.
+        // Sync the new records before deleting old ones, or a power loss could leave the log with neither.
         if !plan.is_empty() && self.flusher.needs_flush() {
             drop(writer);
             self.flusher.flush()?;
@@ -188,7 +188,7 @@ impl RetentionManager {
         retention::plan(&summaries, RetentionPolicy::from(config), limits, now, largest)
     }
 
-    /// Returns the current view and its leading segments that are eligible for deletion.
+    /// Returns the current list of segments, and summaries of the leading ones that are eligible for deletion.
     fn deletable_segments(&self) -> Result<(sync::Arc<LogSegments>, Vec<SegmentSummary>)> {
         let (view, offsets) = self.published.load();
         let mut summaries = summaries_of(&view, offsets.log_end);
@@ -226,7 +226,8 @@ impl RetentionManager {
         self.delete_oldest_segments(writer, &vec![DeletionReason::BelowLogStart; count], start).map(drop)
     }
 
-    /// Deletes one of the oldest segments for each entry in `reasons`.
+    /// Deletes one of the oldest segments for each entry in `reasons`, and advances the log start offset to at least
+    /// `start`.
     fn delete_oldest_segments(
         &self,
         writer: &mut Writer,

@@ -4,7 +4,7 @@
 //!    durable. This is the commit point, after which recovery completes the swap.
 //! 2. Rename the old segments to `.<n>.deleted`.
 //! 3. Remove the `.swap` suffix from the new `.log` files and, once that is durable, from their indexes.
-//! 4. Publish the new view and delete the producer snapshots that no longer match a segment.
+//! 4. Publish the new segments to readers, and delete the producer snapshots that no longer match a segment.
 //!
 //! A power loss can reorder unsynced renames, so a directory sync separates any two that depend on each other. Appends
 //! wait for these syncs, so there are normally at most five, regardless of the number of segments.

@@ -73,8 +73,8 @@ impl AtomicSettings {
         self.flags.load(Ordering::Acquire) & flag != 0
     }
 
-    /// Returns whether records must be synced before they become visible. With a single replica, `Auto` behaves as
-    /// `Sync`.
+    /// Returns whether records must be synced before they become visible. With a single replica, `Durability::Auto`
+    /// behaves as `Durability::Sync`.
     pub(super) fn requires_sync(&self) -> bool {
         self.has_flag(REQUIRES_SYNC)
     }

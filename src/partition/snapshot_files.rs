@@ -3,8 +3,8 @@
 //! - A snapshot is **written** on roll and on close. An empty one precedes the first batch with a producer id if the
 //!   log already has records. Recovery and retention write missing ones at segment boundaries.
 //! - The newest valid snapshot at or below the target offset is **read**, and the log is replayed from there.
-//! - A snapshot that lists a transaction as open is **rewritten** before compaction removes its marker. Otherwise
-//!   replay would never end the transaction.
+//! - A snapshot that lists a transaction as open is **rewritten** before compaction removes that transaction's marker.
+//!   Otherwise replay would never end the transaction.
 //! - A snapshot is **deleted** when the log is truncated below it or its segment is deleted. One that is not at a
 //!   segment boundary is deleted once a newer one is synced.
 //!
@@ -110,8 +110,8 @@ impl SnapshotFiles {
         Ok(None)
     }
 
-    /// Durably rewrites the snapshots that list a transaction ended by one of `markers` as open. Must run before the
-    /// markers are removed. The transactions have no records left at that point.
+    /// Durably rewrites the snapshots so that the transactions that `markers` end are no longer listed as open. Must
+    /// run before the markers are removed. The transactions have no records left at that point.
     pub(super) fn close_transactions(&mut self, dir: &PartitionDir, markers: &[RemovedMarker]) -> Result<()> {
         let Some(last) = markers.iter().map(|marker| marker.offset).max() else { return Ok(()) };
         let offsets: Vec<_> = self.offsets.range(..=last).copied().collect();

@@ -1,5 +1,7 @@
 //! Orders the steps of each change to the log across its segments, metadata and producer state.
 //!
+//! Readers see the log through the published offsets and the *view*, an immutable list of segments (`LogSegments`).
+//!
 //! # Appends
 //!
 //! An append runs these steps under the writer lock:
@@ -123,8 +125,8 @@ impl Writer {
     /// Applies `config`, and returns whether the caller must flush. If a flush is needed but the partition is poisoned,
     /// applies everything except the durability and fails.
     pub(super) fn set_config(&mut self, mut config: PartitionConfig) -> Result<bool> {
-        let (required_sync, compacts) = (self.settings.requires_sync(), config.cleanup_policy.compacts());
-        let enables_sync = !required_sync && config.durability != Durability::Os;
+        let (was_sync_required, compacts) = (self.settings.requires_sync(), config.cleanup_policy.compacts());
+        let enables_sync = !was_sync_required && config.durability != Durability::Os;
         // A poisoned partition cannot sync records that are already visible, so it keeps its old durability.
         let has_visible_unsynced = self.published.high_watermark() > self.flush.synced_offset();
         let needs_flush = config.durability != Durability::Os && (enables_sync || has_visible_unsynced);
@@ -138,7 +140,7 @@ impl Writer {
         if compacts && self.published.view().contiguous {
             self.published.update_view(|view| view.contiguous = false);
         }
-        if required_sync && !self.settings.requires_sync() {
+        if was_sync_required && !self.settings.requires_sync() {
             self.flush.clear_timer();
             self.high_watermark.mark_durable(self.published.log_end());
         }
@@ -167,7 +169,8 @@ impl Writer {
         self.producers.check(check, header)
     }
 
-    /// Appends a sealed batch that has passed producer validation.
+    /// Appends a sealed batch that has passed producer validation. If `expected` is given, it must equal the log end
+    /// offset.
     pub(super) fn append_as_leader(
         &mut self,
         expected: Option<Offset>,
@@ -430,7 +433,7 @@ impl Writer {
     }
 
     /// Updates the synced offset and high watermark. The truncated segment is already synced. If the partition requires
-    /// syncs, earlier segments are synced here, since no waiter may remain to trigger that.
+    /// syncs, earlier segments are synced here, because there may be no waiter left to trigger a sync.
     fn sync_after_truncation(&mut self, new_end: Offset) -> Result<()> {
         self.flush_flags()?;
         if self.settings.requires_sync() {

@@ -172,6 +172,7 @@ mod tests {
     use super::BufferPool;
     use crate::sync::{Arc, Signal};
 
+    /// Returns the number of pooled buffers and their total capacity.
     fn pooled(pool: &BufferPool) -> (usize, usize) {
         let state = pool.state.lock();
         (state.free_lists.values().map(Vec::len).sum(), state.pooled)

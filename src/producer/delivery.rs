@@ -4,9 +4,9 @@
 //!   open ──(full, waited on, flushed, linger expired)──▶ in flight ──▶ appended or failed
 //! ```
 //!
-//! A batch's result is set exactly once, before its partition queue's send lock is released. A thread that acquires
-//! that lock therefore finds each batch either open or complete, and has nothing else to wait for. Dropping an
-//! in-flight batch completes it with an error.
+//! A batch's result is set exactly once, while the appending thread holds the partition queue's send lock. A thread
+//! that acquires that lock therefore finds each batch either open or complete, and has nothing else to wait for.
+//! Dropping an in-flight batch completes it with an error.
 
 use std::fmt;
 use std::sync::Arc;

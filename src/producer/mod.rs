@@ -9,7 +9,7 @@
 //! acknowledgement that [`ProducerBuilder::acks`] selects.
 //!
 //! A producer starts no threads and can be shared between threads. A batch is appended by the thread that fills it,
-//! waits on one of its records, flushes, or needs its memory. Otherwise, the log appends it when its [linger
+//! waits on one of its records, flushes, or needs its memory. If no thread does, the log appends it when its [linger
 //! time](ProducerBuilder::linger) expires.
 
 // `send` looks up the topic (`metadata`), chooses a partition (`partitioner`), and encodes the record into that
@@ -117,7 +117,7 @@ impl Producer {
 
     /// Adds a record to its partition's open batch, and appends the batch if it is full.
     ///
-    /// Otherwise, the batch is appended when its linger time expires, or earlier by [`Delivery::wait`] or
+    /// A batch that is not full is appended when its linger time expires, or earlier by [`Delivery::wait`] or
     /// [`Self::flush`]. A record without a timestamp gets the current time.
     ///
     /// # Errors

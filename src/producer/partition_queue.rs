@@ -9,6 +9,8 @@
 //! the order in which they were filled, by any thread, while `send` fills the next one. The lock order is send, fill,
 //! then linger queue or buffer pool.
 //!
+//! Each append yields a *ticket* (`AppendTicket`), which is used later to check whether that append is durable.
+//!
 //! Invariants:
 //!
 //! - Records keep their push order, within a batch and across batches.
@@ -59,7 +61,7 @@ struct SendState {
     metadata_version: Option<u64>,
     /// The latest append, until it is known to be durable.
     last_ticket: Option<AppendTicket>,
-    /// Appends from before a reopen or truncation whose result is not yet known.
+    /// Appends that preceded a reopen or truncation and are not yet known to be durable or lost.
     stale_tickets: Vec<AppendTicket>,
     /// The identity of the transaction that this partition was added to, and its next sequence number.
     txn_sequence: Option<(ProducerIdentity, Sequence)>,
@@ -206,6 +208,7 @@ impl PartitionQueue {
         self.batch_size(batch.compression).min(batch.buffer.capacity())
     }
 
+    /// Opens a batch. Also returns whether the batch moved the linger deadline earlier.
     fn new_batch(self: &Arc<Self>, mut buffer: Buffer, compression: Compression) -> Result<(ProducerBatch, bool)> {
         buffer.builder = std::mem::take(&mut buffer.builder).compression(compression);
         let now = self.context.node.clock().monotonic();
@@ -481,7 +484,7 @@ impl PartitionQueue {
         }
     }
 
-    /// Logs a batch failure that no caller may be left to observe.
+    /// Logs a batch failure, because there may be no caller left to observe it.
     pub(super) fn log_failure(&self, error: &Error) {
         let path = std::path::Path::new(&*self.topic);
         trace::warn(path, || format!("failed to append a producer batch to partition {}: {error}", self.index));

@@ -10,8 +10,8 @@
 //! - After [`Error::OutOfOrderSequence`] or another producer state mismatch, the batch was not written. It is retried
 //!   at sequence 0, with a producer id that the partition has never seen.
 //!
-//! A mismatch has two causes. Either a reopen or truncation removed batches whose deliveries failed or were never
-//! checked, or the partition was copied from a log in which another producer used the same id.
+//! A mismatch has two possible causes. Either a reopen or truncation removed batches whose deliveries failed or were
+//! never checked, or the partition was copied from a log in which another producer used the same id.
 //!
 //! As a result, records are never duplicated, reordered, or lost without an error. Only a poisoned partition needs
 //! intervention, through [`Log::reopen_partition`](crate::Log::reopen_partition).

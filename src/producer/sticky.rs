@@ -1,8 +1,8 @@
 //! Sticky partitioning for records without a key (KIP-794).
 //!
 //! The partition switches once it has received `batch_size` bytes and its batch is ready (full or already appended).
-//! While the batch is still open, it receives up to twice that amount. The next partition is chosen uniformly at
-//! random, so it may be the same one.
+//! While the batch is still open, the partition receives up to twice that amount. The next partition is chosen
+//! uniformly at random, so it may be the same one.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 

@@ -226,7 +226,7 @@ impl TransactionalProducer {
         };
         self.state = SessionState::Ready;
         self.txn_manager.begin(identity);
-        Ok(Transaction { producer: self, is_ended: false, confirmations: Mutex::default() })
+        Ok(Transaction { producer: self, is_ended: false, offset_statuses: Mutex::default() })
     }
 
     /// Closes the producer. No records are buffered between transactions.
@@ -281,11 +281,11 @@ impl TransactionalProducer {
     ///
     /// A partition cannot distinguish fencing from a timeout, so the coordinator is asked for the actual reason.
     fn handle_commit_failure(&mut self, cause: Error) -> Error {
-        let is_fenced = |cause: &Error| match cause {
+        let has_txn_ended = |cause: &Error| match cause {
             Error::TransactionAbortable { cause } => is_fenced_or_aborted(cause),
             other => is_fenced_or_aborted(other),
         };
-        let error = if is_fenced(&cause) { self.verify_identity().err().unwrap_or(cause) } else { cause };
+        let error = if has_txn_ended(&cause) { self.verify_identity().err().unwrap_or(cause) } else { cause };
         match &error {
             Error::TransactionTimedOut { .. } | Error::TransactionAborted => self.state = SessionState::NeedsReinit,
             Error::ProducerFenced { .. } | Error::InvalidProducerIdMapping { .. } => {
@@ -296,6 +296,7 @@ impl TransactionalProducer {
         error
     }
 
+    /// Checks that the coordinator still accepts this producer id and epoch, by adding an empty list of partitions.
     fn verify_identity(&self) -> Result<Reply> {
         let (id, producer) = (&self.txn_manager.id, self.txn_manager.producer());
         self.node().transactions().call(id, |_| Command::AddPartitions {
@@ -395,13 +396,13 @@ impl fmt::Debug for TransactionalProducer {
     }
 }
 
-/// An open transaction. Dropping it aborts it.
+/// An open transaction. It is aborted when dropped.
 #[must_use = "a transaction is aborted when dropped"]
 pub struct Transaction<'p> {
     producer: &'p mut TransactionalProducer,
     is_ended: bool,
     /// Notifies consumers when the offsets sent in this transaction are committed.
-    confirmations: Mutex<Vec<TxnOffsetsStatus>>,
+    offset_statuses: Mutex<Vec<TxnOffsetsStatus>>,
 }
 
 impl Transaction<'_> {
@@ -469,18 +470,18 @@ impl Transaction<'_> {
     /// - Any error that [`Transaction::send`] returns.
     #[doc(alias = "sendOffsetsToTransaction")]
     pub fn send_offsets(&self, txn_offsets: TransactionOffsets) -> Result<()> {
-        let confirmation = txn_offsets.status.clone();
+        let status = txn_offsets.status.clone();
         let result = match self.producer.txn_manager.failure() {
             Some(failure) => Err(abortable_error(&failure)),
             None => self.producer.send_offsets(txn_offsets),
         };
         match &result {
             Ok(()) => {
-                confirmation.mark_accepted();
-                self.confirmations.lock().push(confirmation);
+                status.mark_accepted();
+                self.offset_statuses.lock().push(status);
             }
             Err(error) => {
-                confirmation.mark_rejected();
+                status.mark_rejected();
                 self.producer.txn_manager.record_failure(error);
             }
         }
@@ -519,7 +520,7 @@ impl Transaction<'_> {
         // If the commit failed, `drop` cleans up.
         self.is_ended = result.is_ok();
         if self.is_ended {
-            self.confirmations.lock().iter().for_each(TxnOffsetsStatus::mark_committed);
+            self.offset_statuses.lock().iter().for_each(TxnOffsetsStatus::mark_committed);
         }
         result
     }

@@ -57,7 +57,7 @@ enum Phase {
     Open,
 }
 
-/// The number of times to wait for the previous transaction. Each wait writes and syncs its markers.
+/// The number of times to wait for the previous transaction. Each wait writes and syncs that transaction's markers.
 const MAX_RETRIES: usize = 3;
 
 impl TransactionManager {
@@ -117,9 +117,9 @@ impl TransactionManager {
         self.state.lock().failure.clone()
     }
 
-    /// Adds a partition to the open transaction if necessary, and returns the transaction's identity.
+    /// Adds a partition to the open transaction if necessary, and returns the transaction's producer id and epoch.
     ///
-    /// `added_as` is the identity under which the caller last added this partition.
+    /// `added_as` is the producer id and epoch under which the caller last added this partition.
     pub(super) fn maybe_add_partition(
         &self,
         node: &Node,
@@ -196,7 +196,7 @@ pub(super) fn abortable_error(cause: &Error) -> Error {
     }
 }
 
-/// Runs `request`. If the id's previous transaction is still completing, drives it to completion and retries.
+/// Runs `request`. If the previous transaction of `id` is still completing, finishes that transaction and retries.
 pub(super) fn retry_concurrent_txn(node: &Node, id: &str, request: impl Fn() -> Result<Reply>) -> Result<Reply> {
     for _ in 0..MAX_RETRIES {
         match request() {

@@ -51,8 +51,8 @@ pub use single_node::SingleNodeQuorum;
 /// 6. **Storage errors are fatal.** After [`on_storage_error`](Self::on_storage_error), the quorum emits and accepts
 ///    nothing, and [`status`](Self::status) reports the cause. An invalid message from a peer only returns an error and
 ///    changes nothing.
-/// 7. **A proposal may be lost.** After an epoch change, its outcome is unknown until it, or another entry at its
-///    index, is committed.
+/// 7. **A proposal may be lost.** After an epoch change, its outcome is unknown until some entry is committed at its
+///    index.
 pub trait MetadataQuorum: fmt::Debug + Send {
     /// Returns `true` if messages between two nodes must arrive in the order sent. Defaults to `false`.
     fn requires_fifo(&self) -> bool {
@@ -196,7 +196,7 @@ impl fmt::Display for EntryId {
 pub struct HardState {
     /// The latest epoch that the node has seen.
     pub epoch: LeaderEpoch,
-    /// The node that it voted for in that epoch, if any.
+    /// The candidate that the node voted for in that epoch, if any.
     pub vote: Option<NodeId>,
 }
 

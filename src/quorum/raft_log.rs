@@ -353,8 +353,8 @@ mod tests {
         assert_eq!(raft_log.apply(vote(Some(NodeId(2)))), Err("conflicting votes in epoch 4".to_owned()));
         assert_eq!(raft_log.apply(vote(None)), Err("conflicting votes in epoch 4".to_owned()));
         assert_eq!(raft_log.apply(entry(0, 4)), Ok(()));
-        let existing = Entry { index: Offset(0), epoch: LeaderEpoch(4), payload: Bytes::from_static(b"other") };
-        assert!(raft_log.apply(RaftRecord::Entry(existing)).is_err());
+        let conflicting = Entry { index: Offset(0), epoch: LeaderEpoch(4), payload: Bytes::from_static(b"other") };
+        assert!(raft_log.apply(RaftRecord::Entry(conflicting)).is_err());
     }
 
     #[test]

@@ -1,7 +1,8 @@
 //! Records to be produced, and the builder that encodes them into a batch.
 //!
-//! A [`Record`] borrows its data. [`BatchBuilder::push`] encodes it directly into the batch buffer, which is the only
-//! copy on the write path. Sealing the batch compresses it if configured, and writes the header and checksum.
+//! A [`Record`] borrows its data. [`BatchBuilder::push`] encodes the record directly into the batch buffer, and nothing
+//! else on the write path copies the data. Sealing the batch compresses it if configured, and writes the header and
+//! checksum.
 //!
 //! A failed push leaves the builder unchanged. Sealing an unchanged builder again yields the same bytes.
 //! [`BatchBuilder::clear`] keeps the buffers for reuse.
@@ -396,7 +397,7 @@ mod tests {
 
     const T0: i64 = 1_700_000_000_000;
 
-    /// Golden batch K from `tests/data/batches.json`.
+    /// The golden batch `K_log_append_time` from `tests/data/batches.json`.
     const LOG_APPEND_TIME: &str = "000000000000000a0000004300000001027f123d680008000000010000018bcfe568000000018bcfe56cd2\
         ffffffffffffffffffffffffffff00000002100000000261023100100012020262023200";
 

@@ -23,8 +23,8 @@ use crate::record::header::{BatchHeader, CRC_DATA_START, HEADER_BYTES, LOG_OVERH
 use crate::record::varint;
 use crate::types::Compression;
 
-/// Enough for the longest run of fields between payloads: length (5 bytes), attributes (1), timestamp delta (10),
-/// offset delta (5) and key length (5).
+/// Spare bytes after the records, enough for the longest run of fields between payloads: length (5 bytes), attributes
+/// (1), timestamp delta (10), offset delta (5) and key length (5).
 const SLACK_BYTES: usize = 32;
 
 /// The maximum batch size plus slack.
@@ -318,7 +318,7 @@ struct RecordLayout {
     /// Attributes, timestamp delta, offset delta and key length.
     prefix: [u8; SLACK_BYTES],
     prefix_size: usize,
-    /// Zigzag-encoded, as is `header_count`.
+    /// The value length. This field and `header_count` are zigzag-encoded.
     value_length: u64,
     header_count: u64,
     /// Size of the record without its length prefix.

@@ -4,15 +4,15 @@
 //!  0        8      12     16 17    21   23     27              35             43         51   53    57    61
 //!  ┌────────┬──────┬──────┬─┬──────┬────┬──────┬───────────────┬──────────────┬──────────┬────┬─────┬─────┬────────
 //!  │ base   │length│leader│2│ CRC  │attr│ last │ base timestamp│ max timestamp│ producer │prod│base │count│ records
-//!  │ offset │      │epoch │ │      │    │delta │ or horizon    │              │ id       │ept │seq  │     │ …
+//!  │ offset │      │epoch │ │      │    │delta │ or horizon    │              │ id       │ep. │seq  │     │ …
 //!  └────────┴──────┴──────┴─┴──────┴────┴──────┴───────────────┴──────────────┴──────────┴────┴─────┴─────┴────────
 //!   i64      i32    i32    i8 u32   i16  i32    i64             i64            i64        i16  i32   i32
 //! ```
 //!
 //! All fields are big-endian. `length` counts the bytes that follow it, so a batch occupies `12 + length` bytes. The
 //! CRC-32C covers the bytes from the attributes to the end of the batch. A partition can therefore assign the base
-//! offset and leader epoch in place without recomputing it. For the same reason, readers must validate those two fields
-//! against the neighbouring batches.
+//! offset and leader epoch in place without recomputing the CRC. For the same reason, readers must validate those two
+//! fields against the neighbouring batches.
 //!
 //! Attribute bits: 0–2 codec, 3 log append time, 4 transactional, 5 control batch, 6 delete horizon.
 //!
@@ -216,7 +216,7 @@ impl BatchHeader {
 
     /// Returns the time from which compaction may remove the batch's tombstones and transaction markers (KIP-534).
     ///
-    /// The first compaction that encounters them sets it.
+    /// The horizon is set by the first compaction that encounters such a record.
     #[must_use]
     pub const fn delete_horizon(&self) -> Option<Timestamp> {
         if self.attributes & DELETE_HORIZON == 0 { None } else { Timestamp::from_i64(self.base_timestamp) }

@@ -13,9 +13,9 @@ use crate::error::Corruption;
 /// Size of the offset and size fields.
 const PREFIX_BYTES: usize = 12;
 const MAGIC_POSITION: usize = 16;
-/// CRC, magic, attributes, key length and value length.
+/// Combined size of the CRC, magic, attributes, key length and value length.
 const MIN_SIZE_V0: i32 = 14;
-/// The v0 fields plus the timestamp.
+/// Combined size of the v0 fields and the timestamp.
 const MIN_SIZE_V1: i32 = 22;
 
 /// Validates the framing and checksum of the message at the start of `bytes`, and returns its size in bytes.

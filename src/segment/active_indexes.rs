@@ -63,7 +63,7 @@ impl ActiveIndexes {
             time_index: Some(Arc::clone(&self.time_index)),
             rebuilt: false,
         };
-        cache.replace(indexes, true);
+        cache.replace(indexes, /* is_active */ true);
         self
     }
 
@@ -87,13 +87,15 @@ impl ActiveIndexes {
     /// Adds the final time index entry, and moves the indexes from memory to disk.
     pub(super) fn seal(self, cache: &IndexCache) {
         self.indexer.append_time_entry(&self.time_index);
-        cache.replace(spill_indexes(self.offset_index, self.time_index, false), false);
+        let indexes = spill_indexes(self.offset_index, self.time_index, /* rebuilt */ false);
+        cache.replace(indexes, /* is_active */ false);
     }
 
     /// Moves the current entries from memory to disk. Appending can continue.
     pub(super) fn release_memory(&mut self, cache: &IndexCache) {
-        let indexes = spill_indexes(Arc::clone(&self.offset_index), Arc::clone(&self.time_index), false);
-        cache.replace(indexes.clone(), true);
+        let indexes =
+            spill_indexes(Arc::clone(&self.offset_index), Arc::clone(&self.time_index), /* rebuilt */ false);
+        cache.replace(indexes.clone(), /* is_active */ true);
         if let (Some(offset_index), Some(time_index)) = (indexes.offset_index, indexes.time_index) {
             (self.offset_index, self.time_index) = (offset_index, time_index);
         }

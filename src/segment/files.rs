@@ -51,11 +51,12 @@ pub(super) struct SegmentFiles {
     directory: PathBuf,
     base_offset: Offset,
     log: Arc<dyn StorageFile>,
+    /// The offset, time and transaction index files, in that order.
     indexes: [OnceLock<Arc<dyn StorageFile>>; 3],
     max_index_bytes: u64,
-    /// Incremented whenever the transaction index needs another sync.
+    /// A counter that is incremented whenever the transaction index needs another sync.
     txn_index_version: AtomicU64,
-    /// The latest version that a completed sync covers.
+    /// The latest `txn_index_version` that a completed sync covers.
     synced_txn_index_version: AtomicU64,
     state: Mutex<FileState>,
 }

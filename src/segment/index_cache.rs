@@ -24,8 +24,8 @@ use crate::sync::{self, ArcCell, Mutex};
 #[derive(Debug)]
 pub(super) struct IndexCache {
     indexes: ArcCell<LoadedIndexes>,
-    /// Serializes loading, rebuilding and replacing the indexes. Held during I/O, but not needed to use or append to
-    /// indexes that are already loaded.
+    /// Serializes loading, rebuilding and replacing the indexes. The lock is held during I/O, but not needed to use or
+    /// append to indexes that are already loaded.
     load_lock: Mutex<()>,
     /// Set while the writer appends to the indexes. Readers must not rebuild them during that time.
     is_active: AtomicBool,
@@ -139,7 +139,7 @@ fn build_indexes(log: &LogFile, validator: &BatchValidator<'_>) -> Result<Loaded
         (offset_index, time_index) = empty_indexes();
         build_skipping_corruption(file, end, interval, validator, &offset_index, &time_index).map_err(read_error)?;
     }
-    Ok(spill_indexes(Arc::new(offset_index), Arc::new(time_index), true))
+    Ok(spill_indexes(Arc::new(offset_index), Arc::new(time_index), /* rebuilt */ true))
 }
 
 /// Writes the indexes to disk and releases their memory. An index that cannot be written stays in memory.

@@ -1,9 +1,9 @@
 //! Checks that an index file matches its `.log` file.
 //!
 //! Loading has already verified that the entries are complete and increasing. This module compares the first and last
-//! entries with the batch headers. Each must point to the start of a batch that ends at the entry's offset, or to a run
-//! of batches that does, because Kafka can write one entry for a multi-batch append. No entry may be missing after the
-//! last one.
+//! entries with the batch headers. Each must point to the start of a batch that ends at the entry's offset. It may
+//! instead point to a run of batches that ends there, because Kafka can write one entry for a multi-batch append. No
+//! entry may be missing after the last one.
 //!
 //! Corruption in the log after the last entry does not invalidate the index. Every entry is verified again when it is
 //! used.
@@ -68,12 +68,12 @@ pub(super) fn time_index_matches_log(log: &LogFile, index: &TimeIndex, offset_in
         return Ok(false);
     }
     if let Some(first) = first
-        && !time_entry_matches_log(log, first, offset_index, false)?
+        && !time_entry_matches_log(log, first, offset_index, /* is_last */ false)?
     {
         return Ok(false);
     }
     let sentinel = TimeIndexEntry { timestamp: Timestamp(-1), offset: log.base_offset };
-    time_entry_matches_log(log, last.unwrap_or(sentinel), offset_index, true)
+    time_entry_matches_log(log, last.unwrap_or(sentinel), offset_index, /* is_last */ true)
 }
 
 /// Returns `true` if the batch that ends at the entry's offset has the entry's timestamp. With `is_last`, also requires

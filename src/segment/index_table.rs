@@ -36,8 +36,10 @@ const BLOCK_BYTES: usize = 4096;
 #[derive(Debug)]
 pub(super) struct IndexTable<E, const WORDS: usize> {
     file: Option<(Arc<SegmentFiles>, FileKind)>,
+    /// The number of leading entries that are only in the file.
     on_disk: usize,
     memory: AppendOnlyVec<WORDS>,
+    /// The number of entries written to the file, including those that are also in memory.
     written: AtomicUsize,
     entry: PhantomData<E>,
 }
@@ -130,7 +132,7 @@ impl<E: TableEntry, const WORDS: usize> IndexTable<E, WORDS> {
         E::from_words(padded)
     }
 
-    /// Writes as many unwritten entries as fill complete blocks.
+    /// Writes the pending entries in whole blocks. Any remainder stays unwritten.
     pub(super) fn write_full_blocks(&self) -> io::Result<()> {
         let entries_per_block = BLOCK_BYTES / E::BYTES;
         let unwritten = self.len() - self.written.load(Ordering::Relaxed);

@@ -26,7 +26,7 @@ pub(super) struct LogFile {
     pub(super) files: Arc<SegmentFiles>,
     pub(super) base_offset: Offset,
     pub(super) config: SegmentConfig,
-    /// Overrides the value in `config`, because it can change while the segment is open.
+    /// The current limit. It overrides the value in `config`, because the limit can change while the segment is open.
     max_decompressed_bytes: AtomicUsize,
     size: AtomicU64,
 }
@@ -44,7 +44,7 @@ impl LogFile {
         Self { files, base_offset, config, max_decompressed_bytes, size: AtomicU64::new(size) }
     }
 
-    /// Returns a separate view of the same file, with the current settings and the given size.
+    /// Returns another `LogFile` for the same file, with the current settings and the given size.
     pub(super) fn with_size(&self, size: u64) -> Self {
         let config = SegmentConfig { max_decompressed_bytes: self.max_decompressed_bytes(), ..self.config };
         Self::new(Arc::clone(&self.files), self.base_offset, config, size)

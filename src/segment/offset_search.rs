@@ -4,9 +4,10 @@
 //! to the requested offset, then validates the offsets, CRC and record framing of each batch. The result ends before
 //! the first invalid batch.
 //!
-//! If that leaves the result empty, the slow path (`locate`) scans from the last valid index entry, verifying every CRC
-//! and skipping corruption. This determines which offsets are unreadable and where reading can resume. It returns
-//! [`Error::Corrupt`](crate::Error::Corrupt) only if the requested offset is in that range.
+//! If the fast path returns no batches because of corruption, the slow path (`locate`) scans from the last valid index
+//! entry, verifying every CRC and skipping corruption. This determines which offsets are unreadable and where reading
+//! can resume. It returns [`Error::Corrupt`](crate::Error::Corrupt) only if the requested offset is one of the
+//! unreadable offsets.
 
 use std::io;
 use std::sync::Arc;
@@ -141,6 +142,8 @@ impl OffsetSearch<'_> {
 
     /// Finds where to start scanning for `from`: at the nearest index entry that matches a valid batch, or at the start
     /// of the segment. The first mismatch triggers an index rebuild.
+    ///
+    /// Returns the current offset index, the byte position to scan from, and the base offset expected there.
     fn find_scan_start(
         &self,
         from: Offset,
@@ -177,6 +180,8 @@ impl OffsetSearch<'_> {
     }
 
     /// Validates the batch at `position`. Its records are validated too if a read at `from` would return it.
+    ///
+    /// The outer error is a failed read. The inner error means that the batch is corrupt.
     fn validate_batch(
         &self,
         cursor: &mut BatchCursor<'_>,

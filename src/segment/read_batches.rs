@@ -60,7 +60,7 @@ struct BatchCollector<'a> {
     chunk_start: u64,
     position: u64,
     expected: ExpectedOffset,
-    /// The offset of the index entry that the read started from, until a batch that ends there confirms it.
+    /// The offset of the index entry that the read started from. It is cleared once a batch is found to end there.
     indexed_offset: Option<Offset>,
     batches: Batches,
     /// File position of the first batch in `batches`.
@@ -123,8 +123,8 @@ impl BatchCollector<'_> {
         Ok(())
     }
 
-    /// Buffers the next `len` bytes, or the rest of the segment. Collected batches share the current chunk, so once
-    /// there are any, this stops the read instead of loading another chunk.
+    /// Buffers the next `len` bytes, or the rest of the segment. All collected batches must share one chunk, so once
+    /// a batch has been collected, this stops the read instead of loading another chunk.
     #[inline]
     fn fill(&mut self, len: u64) -> std::result::Result<(), StopReason> {
         if self.buffered().len() as u64 >= len.min(self.request.segment_size - self.position) {
@@ -133,8 +133,8 @@ impl BatchCollector<'_> {
         if !self.batches.is_empty() {
             return Err(StopReason::LimitReached);
         }
-        let skipped = u64::from(self.log.config.index_interval_bytes).min(VERIFY_CHUNK_BYTES);
-        let read_size = (self.request.max_bytes as u64).saturating_add(skipped + READ_AHEAD_BYTES).max(len);
+        let max_skipped = u64::from(self.log.config.index_interval_bytes).min(VERIFY_CHUNK_BYTES);
+        let read_size = (self.request.max_bytes as u64).saturating_add(max_skipped + READ_AHEAD_BYTES).max(len);
         let read_end = self.position.saturating_add(read_size).min(self.request.segment_size);
         let result = self.log.file().read(self.position..read_end);
         self.chunk = result.map_err(|e| StopReason::Io(self.log.read_error(e)))?;

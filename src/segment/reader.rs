@@ -212,7 +212,7 @@ impl SegmentReader {
     }
 
     /// Returns the end offset that truncating to `offset` would leave: the offset after the last batch entirely below
-    /// it, or the base offset. Skips corrupt data, as truncation does.
+    /// `offset`, or the base offset if there is no such batch. Skips corrupt data, as truncation does.
     pub(crate) fn end_offset_before(&self, offset: Offset) -> Result<Offset> {
         let position = match self.position_of(offset, &ReadBounds::default()) {
             Ok(Some(position)) | Err(Error::Corrupt { position, .. } | Error::LegacyFormat { position, .. }) => {

@@ -180,7 +180,7 @@ pub(super) fn recover_log(
     let RecoveryScan { offset_index, time_index, aborted, mut report, indexer, .. } = scan;
     indexer.append_time_entry(&time_index);
     report.max_timestamp = indexer.max_time_entry.map(|entry| entry.timestamp);
-    let indexes = spill_indexes(Arc::new(offset_index), Arc::new(time_index), true);
+    let indexes = spill_indexes(Arc::new(offset_index), Arc::new(time_index), /* rebuilt */ true);
     Ok(RecoveryOutput { report, indexes, aborted })
 }
 
@@ -237,6 +237,8 @@ impl RecoveryScan<'_> {
         Ok((position, expected))
     }
 
+    /// Verifies the batch at `position` and runs `checks` on it. The outer error is a failed read. The inner error
+    /// means that the batch is corrupt.
     fn verify(
         &mut self,
         position: u64,

@@ -6,7 +6,8 @@
 //! After a corrupt batch, [`find_next_valid_batch`] tries these positions in order:
 //!
 //! 1. The declared end of the corrupt batch, assuming that only its payload is corrupt. If a chain of valid batches
-//!    inside it leads exactly to that end, its length is corrupt and the start of the chain is used instead.
+//!    starts inside the corrupt batch and leads exactly to that end, the length field is wrong, and the start of the
+//!    chain is used instead.
 //! 2. Every byte up to the next anchor, which is a position from the offset index or the end of the segment.
 //! 3. The anchor itself.
 //!
@@ -37,6 +38,8 @@ pub(super) const RECOVERY_CHUNK_BYTES: u64 = 4 << 20;
 const MAX_CHAIN_LENGTH: usize = 1024;
 
 /// A buffered reader for the batches in a `.log` file.
+///
+/// Where a method returns a nested `Result`, the outer error is a failed read and the inner error is a corrupt batch.
 #[derive(Debug)]
 pub(super) struct BatchCursor<'a> {
     file: &'a dyn StorageFile,
@@ -190,7 +193,8 @@ pub(super) fn find_next_valid_batch(
     if let Ok(header) = probe.parse_header(position)? {
         let declared_end = position + header.size();
         if declared_end == end || probe.verify_batch(declared_end, validator, expected)?.is_ok() {
-            let nested = search_range(&mut probe, position + 1..declared_end, validator, expected, true)?;
+            let interior = position + 1..declared_end;
+            let nested = search_range(&mut probe, interior, validator, expected, /* ends_at_anchor */ true)?;
             return Ok(nested.or((declared_end < end).then_some(declared_end)));
         }
     }
@@ -221,6 +225,7 @@ fn search_range(
     let end = probe.end;
     let mut scanner = BatchCursor::new(probe.file, end, VERIFY_CHUNK_BYTES);
     let mut fallback = None;
+    // Limit the bytes spent on checking candidates, so that crafted data cannot make the search quadratic.
     let mut budget = (range.end - range.start).saturating_mul(8).saturating_add(VERIFY_CHUNK_BYTES);
     let mut position = range.start;
     while position < range.end && budget > 0 {
@@ -265,7 +270,7 @@ fn could_start_batch(bytes: &[u8], available: u64, validator: &BatchValidator<'_
     (expected.offset.0..=max_base_offset).contains(&base_offset) && length >= 49 && length < available
 }
 
-/// Returns `true` if valid headers lead from `position` exactly to `target`.
+/// Returns `true` if valid headers lead from `position` exactly to `target`. Subtracts the bytes read from `budget`.
 fn chain_reaches(
     probe: &mut BatchCursor<'_>,
     position: u64,

@@ -21,6 +21,8 @@ pub(super) struct TimestampSearch<'a> {
 
 impl TimestampSearch<'_> {
     /// Finds the first record at or after offset `from` whose timestamp is at or after `timestamp`.
+    ///
+    /// Returns the record's timestamp, offset and leader epoch.
     pub(super) fn find(
         &self,
         timestamp: Timestamp,

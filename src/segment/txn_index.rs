@@ -12,8 +12,8 @@
 //! Last offsets are strictly increasing. The file is created by the first abort. Rebuilding it requires replaying
 //! batches against the producer state, so it is synced with the `.log`, and corruption is an error.
 //!
-//! Kafka's format has no checksum. The partition stores one separately (`TxnIndexChecksums`) when the segment is sealed
-//! or closed.
+//! Kafka's format has no checksum. The partition stores a checksum separately (`TxnIndexChecksums`) when the segment is
+//! sealed or closed.
 
 use super::append_only_vec::AppendOnlyVec;
 use crate::error::Corruption;
@@ -180,8 +180,8 @@ impl TxnIndex {
 
     /// Appends an entry and returns whether it was accepted.
     ///
-    /// Its last offset must be greater than that of the previous entry, and not less than its first offset or the
-    /// segment's base offset.
+    /// The entry's last offset must be greater than that of the previous entry. It must not be less than the entry's
+    /// first offset or the segment's base offset.
     pub fn append(&mut self, entry: AbortedTransaction) -> bool {
         self.push(entry)
     }

@@ -25,7 +25,7 @@ pub(super) struct TxnIndexCache {
 #[derive(Debug, Default)]
 struct LoadedTxnIndex {
     index: Option<Arc<TxnIndex>>,
-    /// Locked while the entries are copied in memory, never during I/O.
+    /// The lock is held while the entries are copied in memory, never during I/O.
     snapshot: Mutex<Arc<Vec<AbortedTransaction>>>,
 }
 
@@ -39,7 +39,7 @@ impl TxnIndexCache {
         let index = self.get(log)?;
         let loaded = self.loaded.load();
         if !loaded.index.as_ref().is_some_and(|current| Arc::ptr_eq(current, &index)) {
-            // The writer has just replaced the index, so the snapshot belongs to its successor.
+            // The writer has just replaced the index, so the snapshot belongs to the new index.
             return Ok(Arc::new(index.entries()));
         }
         let mut snapshot = loaded.snapshot.lock();
@@ -59,6 +59,7 @@ impl TxnIndexCache {
             return Ok(Arc::clone(index));
         }
         let corrupt_error = |reason| Error::CorruptFile { path: log.files.path(FileKind::TxnIndex), reason };
+        // The outer error is a failed read. The inner error means that the file is too large to be valid.
         let bytes = log.files.open_index(FileKind::TxnIndex).and_then(|file| {
             let Some(file) = file else { return Ok(Ok(Bytes::new())) };
             let max_len =

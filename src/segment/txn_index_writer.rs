@@ -1,4 +1,4 @@
-//! Updates a segment's transaction index. Unlike the other indexes, its entries are written to the file immediately.
+//! Updates a segment's transaction index. Unlike the other indexes, it is written to disk as each entry is added.
 
 use std::io::{self, IoSlice};
 use std::sync::Arc;

@@ -107,7 +107,7 @@ impl Segment {
         config: &SegmentConfig,
         created: Timestamp,
     ) -> Result<Self> {
-        let segment = Self::new(storage, directory, base_offset, 0, config, true)?;
+        let segment = Self::new(storage, directory, base_offset, 0, config, /* create */ true)?;
         Ok(segment.init_empty(created))
     }
 
@@ -142,7 +142,7 @@ impl Segment {
         len: u64,
         config: &SegmentConfig,
     ) -> Result<Self> {
-        Self::new(storage, directory, base_offset, len, config, false)
+        Self::new(storage, directory, base_offset, len, config, /* create */ false)
     }
 
     /// Returns the reader. Clone the `Arc` to read from other threads.
@@ -254,8 +254,8 @@ impl Segment {
         Ok(Self::from_files(files, base_offset, 0, config).init_empty(Timestamp::default()))
     }
 
-    /// Creates a writer for a segment that already has readers, using the file length as its size. It shares their file
-    /// handles, so the data that they hold stays valid if the segment is truncated.
+    /// Creates a writer for a segment that already has readers, using the file length as its size. The writer shares
+    /// the readers' file handles, so the data that they hold stays valid if the segment is truncated.
     pub(crate) fn reopen_for_append(reader: &Arc<SegmentReader>) -> Result<Self> {
         let len = reader.log.file().len().map_err(|e| reader.log.read_error(e))?;
         let new_reader = SegmentReader::new(reader.log.with_size(len), LoadedIndexes::default());
@@ -366,7 +366,7 @@ impl Segment {
         *self.created.get_or_insert_with(|| self.reader.modified().unwrap_or(now))
     }
 
-    /// Extends the zero-filled space after the data to `bytes` bytes if fewer than `min_remaining` bytes are left.
+    /// Preallocates zero-filled space after the data. If less than `min_remaining` is left, grows the space to `bytes`.
     /// Never extends the file beyond `segment_bytes`. Returns `true` if the file grew.
     ///
     /// # Errors
@@ -491,7 +491,7 @@ impl Segment {
     ) -> Result<SegmentRecovery> {
         let RecoveryOutput { report, indexes, aborted } = recover_log(&self.reader.log, options, checks)?;
         self.active_indexes = None;
-        self.reader.indexes.replace(indexes, false);
+        self.reader.indexes.replace(indexes, /* is_active */ false);
         self.rebuild_txn_index(options.start_position, &aborted)?;
         Ok(report)
     }

@@ -2,7 +2,8 @@
 //!
 //! Integers are big-endian. A string is an unsigned 2-byte length followed by that many bytes of UTF-8.
 //!
-//! Reading never panics or sizes an allocation by the input. Errors name the field that could not be read.
+//! Reading never panics, and never allocates based on a length in the input. Errors name the field that could not be
+//! read.
 
 /// Reads consecutive fields from untrusted bytes.
 #[derive(Clone, Copy, Debug)]

@@ -10,7 +10,7 @@
 //!
 //! A uvarint is unsigned LEB128 of at most 5 bytes. Unknown tags are skipped.
 //!
-//! Reading never panics or sizes an allocation by the input.
+//! Reading never panics, and never allocates based on a length in the input.
 
 use crate::state_machine::field_reader::FieldReader;
 

@@ -8,8 +8,8 @@
 //! ```
 //!
 //! The runtime applies the events of a decision immediately and appends them as one batch. It defers the reply and any
-//! resulting actions until the batch is committed. If the append fails or leadership is lost, it discards the state
-//! machine and rebuilds it from the log.
+//! resulting actions until the batch is committed. If the append fails or leadership is lost, the runtime discards the
+//! state machine and rebuilds it from the log.
 //!
 //! Events are persisted in one of two ways:
 //!
@@ -38,7 +38,7 @@ use crate::types::{Offset, ProducerEpoch, ProducerId, Timestamp};
 /// 4. **Actions depend only on the state.** They are idempotent and reappear after a replay. They run once the events
 ///    that caused them are committed, and repeat until an event records their completion.
 /// 5. **Deadlines are not persisted.** `on_loaded` restarts them after a replay.
-/// 6. **Input bytes are untrusted.** `decode` and `restore` never panic or size an allocation by an unchecked length.
+/// 6. **Input bytes are untrusted.** `decode` and `restore` never panic or allocate based on an unchecked length.
 ///    Any value that they accept survives another encode and decode unchanged.
 pub(crate) trait StateMachine {
     /// A request to the state machine.
@@ -75,7 +75,7 @@ pub(crate) trait StateMachine {
 
 /// A state machine that is persisted as Raft log entries and snapshots.
 pub(crate) trait RaftStateMachine: StateMachine {
-    /// Appends the encoded event to `buffer`.
+    /// Appends the encoded event to `into`.
     fn encode(event: &Self::Event, into: &mut Vec<u8>);
 
     /// Decodes an event, or describes why it is invalid.

@@ -21,11 +21,11 @@
 //! - `leased_end` is lowered only when no reader holds the current map and no earlier map is alive.
 //!
 //! If the affected bytes may be leased, the writer switches to a copy of the file with a new extent
-//! ([`MmapSlot::replace`]). The old extent stays lowered, so a reader that already holds the old map cannot lease
-//! truncated bytes.
+//! ([`MmapSlot::replace`]). The old extent keeps its lowered `stable_end`, so a reader that already holds the old map
+//! cannot lease truncated bytes.
 //!
-//! The slot's lock protects only pointers and is never held during I/O. The writer's methods must be called by one
-//! thread at a time. The types are generic over the map so that loom can check the protocol.
+//! The lock in `MmapSlot` protects only pointers and is never held during I/O. The writer's methods must be called by
+//! one thread at a time. The types are generic over the map so that loom can check the protocol.
 
 use std::ops::Range;
 
@@ -201,8 +201,8 @@ impl<M> MmapSlot<M> {
         self.state.write().map.take()
     }
 
-    /// Prevents new leases beyond `position`, and returns `true` if no existing lease can extend beyond it. Writer
-    /// only.
+    /// Prevents new leases beyond `position`, and returns `true` if no existing lease can extend beyond it. Only the
+    /// writer may call this.
     pub(super) fn try_reclaim_from(&self, extent: &Extent, position: u64) -> bool {
         if position < extent.stable_end.load(Ordering::Relaxed) {
             extent.stable_end.store(position, Ordering::Release);
@@ -210,7 +210,8 @@ impl<M> MmapSlot<M> {
         !extent.is_leased_beyond(position) || self.try_reset_leased_end(extent, position)
     }
 
-    /// Lowers `leased_end` to `position` and returns `true` if no reader holds any map of the file. Writer only.
+    /// Lowers `leased_end` to `position` and returns `true` if no reader holds any map of the file. Only the writer may
+    /// call this.
     fn try_reset_leased_end(&self, extent: &Extent, position: u64) -> bool {
         let mut state = self.state.write();
         let is_held = state.map.as_mut().is_some_and(|map| Arc::get_mut(map).is_none());
@@ -222,7 +223,7 @@ impl<M> MmapSlot<M> {
         is_unleased
     }
 
-    /// Switches to the extent of a replacement file and clears the map. Writer only.
+    /// Switches to the extent of a replacement file and clears the map. Only the writer may call this.
     pub(super) fn replace(&self, extent: Arc<Extent>) {
         let _old = {
             let mut state = self.state.write();
@@ -333,6 +334,8 @@ mod loom_tests {
         (extent, Inode::new(40, 0))
     }
 
+    /// Races a reader with a truncation. `remap` replaces the map before the truncation, and `write_again` writes new
+    /// bytes to the truncated range afterwards.
     fn model(write_again: bool, remap: bool) {
         loom::model(move || {
             let inode = Inode::new(60, 1);

@@ -3,7 +3,7 @@
 //! # Soundness
 //!
 //! A mapped `&[u8]` is backed by the page cache. Rust requires it to stay readable and unchanged while it is borrowed,
-//! which these rules guarantee:
+//! so readers access it only through a *lease*, which reserves a byte range of the file. These rules make that sound:
 //!
 //! 1. *The bytes stay mapped.* An [`MmapLease`] holds a counted reference to its map, which is unmapped when the last
 //!    reference is dropped.
@@ -104,8 +104,8 @@ pub(super) fn lease_into_bytes(lease: MmapLease<FileMap>) -> Bytes {
 
 /// Detects whether the current process is a fork of the one that created this value.
 ///
-/// On Linux it uses a `MADV_WIPEONFORK` page, which a child sees as zeros, so a check costs one load. Otherwise, and on
-/// kernels without that feature, it compares process ids.
+/// On Linux it uses a `MADV_WIPEONFORK` page, which a child sees as zeros, so a check costs one load. On other systems,
+/// and on kernels without that feature, it compares process ids.
 #[derive(Debug)]
 pub(super) struct ForkDetector {
     page: Option<memmap2::MmapMut>,

@@ -9,8 +9,8 @@
 //! a *handshake*: it acquires that lock once after registering, and checks the state afterwards. It uses `try_lock`
 //! with a short backoff, so its timeout is honoured even if the publisher holds the lock during slow I/O.
 //!
-//! To wait for several events, register one [`Signal`] with each, check the state, and wait on the signal. A listener
-//! costs the publisher as much as a waiter.
+//! To wait for several events, register one [`Signal`] with each, check the state, and wait on the signal. Such a
+//! *listener* costs the publisher as much as a waiter.
 
 use std::fmt;
 use std::time::Duration;
@@ -46,8 +46,8 @@ impl Signal {
         self.changed.notify_all();
     }
 
-    /// Blocks until the signal is raised or `timeout` passes, and resets it. Returns `true` if it was raised, and may
-    /// also do so spuriously.
+    /// Blocks until the signal is raised or `timeout` passes, and resets it. Returns `true` if the signal was raised.
+    /// It may also return `true` spuriously.
     pub(crate) fn wait(&self, timeout: Duration) -> bool {
         let (had_pending, all_done) = self.retry_handshakes();
         let mut raised = self.raised.lock();
@@ -103,8 +103,8 @@ impl Event {
         }
     }
 
-    /// Returns `true` if there are waiters or listeners. The caller must hold the handshake lock: a waiter that it
-    /// misses acquires that lock later, and so sees the change.
+    /// Returns `true` if there are waiters or listeners. The caller must hold the publisher's lock. A waiter that this
+    /// call misses acquires that lock later in its handshake, and so sees the change.
     pub(crate) fn has_waiters(&self) -> bool {
         self.waiters.load(Ordering::Relaxed) > 0
     }

@@ -16,10 +16,11 @@
 //!   that was reached still succeeds, even for the leader of the failed sync.
 //! - The synced offset does not advance after a failure, because a successful sync of one file proves nothing about the
 //!   file that failed.
-//! - A truncation or reopen can happen during a sync, and starts a new generation. Targets and sync results from
-//!   earlier generations are valid only up to the offset that every later reset retained.
-//! - The leader publishes such a result under the lock that serializes resets, so no truncation is in progress. Syncs
-//!   therefore make progress even during repeated truncations.
+//! - A truncation or reopen can happen during a sync. Each is a *reset*, and the period between two resets is a
+//!   *generation*. Targets and sync results from earlier generations are valid only for the offsets that every later
+//!   reset retained.
+//! - The leader publishes a result from an earlier generation under the lock that serializes resets, so no truncation
+//!   can run at the same time. Syncs therefore make progress even during repeated truncations.
 
 use std::collections::VecDeque;
 use std::io;
@@ -267,20 +268,21 @@ mod loom_tests {
     #[test]
     fn loom_sync_covers_earlier_writes() {
         loom::model(|| {
-            let group_commit = Arc::new((GroupCommit::new(0), AtomicU64::new(0), AtomicU64::new(0)));
-            let write_and_sync = |group_commit: Arc<(GroupCommit, AtomicU64, AtomicU64)>| {
-                let target = group_commit.1.fetch_add(1, Ordering::AcqRel) + 1;
+            // The atomics are the written end offset and the end offset on disk.
+            let shared = Arc::new((GroupCommit::new(0), AtomicU64::new(0), AtomicU64::new(0)));
+            let write_and_sync = |shared: Arc<(GroupCommit, AtomicU64, AtomicU64)>| {
+                let target = shared.1.fetch_add(1, Ordering::AcqRel) + 1;
                 let sync = || {
-                    let end = group_commit.1.load(Ordering::Acquire);
-                    group_commit.2.fetch_max(end, Ordering::AcqRel);
+                    let end = shared.1.load(Ordering::Acquire);
+                    shared.2.fetch_max(end, Ordering::AcqRel);
                     Ok(end)
                 };
-                group_commit.0.sync_to(target, 0, sync, |_| (), || ()).unwrap();
-                assert!(group_commit.2.load(Ordering::Acquire) >= target);
+                shared.0.sync_to(target, 0, sync, |_| (), || ()).unwrap();
+                assert!(shared.2.load(Ordering::Acquire) >= target);
             };
-            let other = Arc::clone(&group_commit);
+            let other = Arc::clone(&shared);
             let thread = loom::thread::spawn(move || write_and_sync(other));
-            write_and_sync(Arc::clone(&group_commit));
+            write_and_sync(Arc::clone(&shared));
             thread.join().unwrap();
         });
     }
@@ -301,25 +303,26 @@ mod loom_tests {
     #[test]
     fn loom_nothing_is_published_after_a_failure() {
         loom::model(|| {
-            let group_commit = Arc::new((GroupCommit::new(0), AtomicU64::new(0)));
-            let other = Arc::clone(&group_commit);
+            // The atomic is 1 once the failure has been recorded.
+            let shared = Arc::new((GroupCommit::new(0), AtomicU64::new(0)));
+            let other = Arc::clone(&shared);
             let thread = loom::thread::spawn(move || {
                 other.0.fail(&Error::TimedOut);
                 other.1.store(1, Ordering::Release);
             });
-            let failed_before = group_commit.1.load(Ordering::Acquire) == 1;
-            let result = group_commit.0.sync_to(2, 0, || Ok(2), |_| (), || ());
+            let failed_before = shared.1.load(Ordering::Acquire) == 1;
+            let result = shared.0.sync_to(2, 0, || Ok(2), |_| (), || ());
             assert!(!failed_before || result.is_err());
-            assert_eq!(result.is_ok(), group_commit.0.synced_offset() >= 2);
+            assert_eq!(result.is_ok(), shared.0.synced_offset() >= 2);
             thread.join().unwrap();
-            let end = group_commit.0.synced_offset();
-            group_commit.0.mark_synced(9);
-            assert_eq!(group_commit.0.synced_offset(), end);
+            let end = shared.0.synced_offset();
+            shared.0.mark_synced(9);
+            assert_eq!(shared.0.synced_offset(), end);
             assert!(
-                group_commit.0.sync_to(end, 0, || Ok(9), |_| (), || ()).is_ok(),
+                shared.0.sync_to(end, 0, || Ok(9), |_| (), || ()).is_ok(),
                 "offsets synced before the failure must stay synced"
             );
-            assert!(group_commit.0.sync_to(end + 1, 0, || Ok(9), |_| (), || ()).is_err());
+            assert!(shared.0.sync_to(end + 1, 0, || Ok(9), |_| (), || ()).is_err());
         });
     }
 
@@ -327,19 +330,20 @@ mod loom_tests {
     #[test]
     fn loom_truncated_offsets_are_never_published() {
         loom::model(|| {
-            let group_commit = Arc::new((GroupCommit::new(0), AtomicU64::new(2), AtomicU64::new(0)));
-            let other = Arc::clone(&group_commit);
+            // The atomics are the log end offset and the last published offset.
+            let shared = Arc::new((GroupCommit::new(0), AtomicU64::new(2), AtomicU64::new(0)));
+            let other = Arc::clone(&shared);
             let thread = loom::thread::spawn(move || {
                 let sync = || Ok(other.1.load(Ordering::Acquire));
                 other.0.sync_to(2, 0, sync, |end| other.2.store(end, Ordering::Release), || ()).is_ok()
             });
-            group_commit.1.store(1, Ordering::Release);
-            group_commit.0.reset(0, 1);
-            let published_before = group_commit.2.swap(0, Ordering::AcqRel);
+            shared.1.store(1, Ordering::Release);
+            shared.0.reset(0, 1);
+            let published_before = shared.2.swap(0, Ordering::AcqRel);
             let reached = thread.join().unwrap();
-            assert!(group_commit.2.load(Ordering::Acquire) <= 1, "published a truncated offset");
+            assert!(shared.2.load(Ordering::Acquire) <= 1, "published a truncated offset");
             assert!(!reached || published_before == 2, "acknowledged a truncated record");
-            assert!(group_commit.0.synced_offset() <= 1);
+            assert!(shared.0.synced_offset() <= 1);
         });
     }
 
@@ -368,16 +372,17 @@ mod loom_tests {
     #[test]
     fn loom_reached_target_overrides_failure() {
         loom::model(|| {
-            let group_commit = Arc::new((GroupCommit::new(0), AtomicU64::new(0)));
-            let other = Arc::clone(&group_commit);
+            // The atomic is 1 once the log is closed.
+            let shared = Arc::new((GroupCommit::new(0), AtomicU64::new(0)));
+            let other = Arc::clone(&shared);
             let thread = loom::thread::spawn(move || {
                 other.0.mark_synced(1);
                 other.1.store(1, Ordering::Release);
                 other.0.fail(&Error::Forked);
             });
-            let is_closed = || group_commit.1.load(Ordering::Acquire) == 1;
+            let is_closed = || shared.1.load(Ordering::Acquire) == 1;
             let sync = || if is_closed() { Err(Error::Forked) } else { Ok(1) };
-            assert!(group_commit.0.sync_to(1, 0, sync, |_| (), || ()).is_ok());
+            assert!(shared.0.sync_to(1, 0, sync, |_| (), || ()).is_ok());
             thread.join().unwrap();
         });
     }

@@ -28,6 +28,7 @@ struct Member {
     id: String,
     intent: HeartbeatIntent,
     sequence: u64,
+    /// Identifies the coordinator instance that answered the latest heartbeat.
     incarnation: Option<Incarnation>,
     owned: PartitionSet,
 }
@@ -107,8 +108,8 @@ impl SimulatedGroup {
         records
     }
 
-    /// Triggers a pending target assignment with one heartbeat, and returns the number of resulting records. They are
-    /// not applied, so each call repeats the computation.
+    /// Triggers a pending target assignment with one heartbeat, and returns the number of resulting records. The
+    /// records are not applied, so each call repeats the computation.
     ///
     /// # Panics
     ///
@@ -133,6 +134,7 @@ impl SimulatedGroup {
         HeartbeatRequest { group: "billing".to_owned(), member_id: id.clone(), intent: *intent, details, report }
     }
 
+    /// Runs `command` and applies its events. Returns the number of records produced, and the reply.
     fn execute(&mut self, command: Command) -> (usize, Reply) {
         let decision = self.coordinator.decide(self.now, command);
         for event in &decision.events {

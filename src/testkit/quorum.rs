@@ -1,7 +1,7 @@
 //! Single-node conformance suite for [`MetadataQuorum`].
 //!
-//! A seeded harness drives the engine through writes, syncs, crashes, storage faults and restarts, and checks every
-//! output. Each write passes through three stages:
+//! A seeded harness drives the implementation under test (the *engine*) through writes, syncs, crashes, storage faults
+//! and restarts, and checks every output. Each write passes through three stages:
 //!
 //! 1. `pending_writes`: requested by the engine. A crash keeps only a prefix of these.
 //! 2. `disk`: durable, even if the node crashes before notifying the engine.
@@ -64,19 +64,22 @@ struct Harness<'a> {
     synced_log: RaftLog,
     /// The log including all pending writes.
     requested_log: RaftLog,
+    /// The sequence number of the latest write that the engine requested.
     seq: PersistSeq,
     /// Accepted proposals that have not yet appeared in a write.
     proposed: VecDeque<Entry>,
     proposal_count: u64,
-    /// The next index to be committed since the last restart.
+    /// The index that the engine must report as committed next. A restart resets it to the start of the log.
     next_commit: Offset,
     /// The end of the log at the last restart.
     recovered_end: Offset,
     /// Every entry committed so far, across restarts, from index 0.
     committed: Vec<Entry>,
+    /// The epoch that this node currently leads, if any.
     leader_epoch: Option<LeaderEpoch>,
     /// The latest epoch in which this node was leader, across restarts.
     last_led_epoch: Option<LeaderEpoch>,
+    /// The epoch and leader in the latest `Output::Leadership`.
     announced: Option<(LeaderEpoch, Option<NodeId>)>,
     max_epoch_seen: LeaderEpoch,
 }

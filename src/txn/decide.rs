@@ -196,7 +196,8 @@ fn handle_end_retry(
 ) -> CommandResult {
     let metadata = &transaction.metadata;
     match metadata.state {
-        // After a timeout, a commit reports the timeout. An abort continues below, since it matches the result.
+        // After a timeout, a commit reports the timeout. An abort is handled by the arms below, because the timeout
+        // also aborted the transaction.
         _ if outcome == TransactionResult::Committed && is_timed_out(transaction, producer) => {
             Err(timed_out_error(id, metadata))
         }
@@ -383,6 +384,7 @@ fn find_transaction<'a>(shard: &'a TransactionCoordinatorShard, id: &str) -> Res
     shard.transaction(id).ok_or_else(|| Error::InvalidProducerIdMapping { id: id.to_owned() })
 }
 
+/// Checks that `producer` currently holds the transactional id. The error tells the producer why it does not.
 fn check_owner(id: &str, transaction: &TransactionEntry, producer: ProducerIdentity) -> Result<()> {
     let metadata = &transaction.metadata;
     if identity(metadata) == producer {

@@ -20,7 +20,7 @@
 //!
 //! **Completion.** The result of a prepared transaction is final, so the caller gets its reply before the markers are
 //! written. Marker writes are idempotent. They are repeated, also after a crash, until [`Command::Complete`] confirms
-//! that they are durable. A takeover or a timeout aborts a transaction in the same way.
+//! that they are durable. The same steps abort a transaction that times out, or whose id is acquired by a new producer.
 //!
 //! Transactional offset commits need no special handling. The group's offsets partition is added to the transaction and
 //! receives a marker like any other.

@@ -190,8 +190,8 @@ impl TransactionMetadata {
         is_next_epoch || is_rotated_id
     }
 
-    /// Returns the marker to write for a transaction of `producer` that is open in `partition`. Returns `None` if the
-    /// coordinator still tracks the transaction and will end it.
+    /// Decides whether to commit or abort the transaction that `producer` has left open in `partition`. Returns `None`
+    /// if the coordinator still tracks the transaction and will end it.
     pub(crate) fn resolve_hanging_txn(
         &self,
         producer: ProducerIdentity,

@@ -44,7 +44,7 @@ enum Defect {
     AppliesInvalidMessages,
     LosesEntries,
     ReordersEntries,
-    SplitsBatches,
+    TruncatesPayloads,
     ReportsUnsyncedEpoch,
     NeverLeads,
     RepeatsPersistSeq,
@@ -62,6 +62,7 @@ struct FaultyQuorum {
     queued: VecDeque<Output>,
     last_seq: PersistSeq,
     failed: bool,
+    /// Added to the epoch in the status, to simulate a state change caused by an invalid message.
     epoch_skew: i32,
 }
 
@@ -79,7 +80,7 @@ impl FaultyQuorum {
             Defect::OmitsVote => persist.hard_state = None,
             Defect::LosesEntries => drop(persist.entries.pop()),
             Defect::ReordersEntries => swap_payloads(&mut persist.entries),
-            Defect::SplitsBatches => {
+            Defect::TruncatesPayloads => {
                 persist.entries.iter_mut().for_each(|entry| entry.payload = entry.payload.slice(1..));
             }
             Defect::ReusesEpoch => persist.entries.iter_mut().for_each(|entry| entry.epoch = REUSED_EPOCH),
@@ -218,7 +219,7 @@ fn suite_detects_each_defect() {
         (Defect::AppliesInvalidMessages, "6: a malformed peer message"),
         (Defect::LosesEntries, "1: an entry must be synced"),
         (Defect::ReordersEntries, "7: proposals must be persisted unchanged"),
-        (Defect::SplitsBatches, "7: proposals must be persisted unchanged"),
+        (Defect::TruncatesPayloads, "7: proposals must be persisted unchanged"),
         (Defect::NeverLeads, "a single voter must become leader"),
         (Defect::RepeatsPersistSeq, "persist sequence numbers must be consecutive"),
     ];

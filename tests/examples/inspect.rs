@@ -106,19 +106,21 @@ fn broker_batches_match_kafka_dump() {
 
 #[test]
 fn broker_indexes_match_kafka_dump() {
-    let (mut names, mut indexes) = (Vec::new(), Vec::new());
+    let (mut segments, mut indexes) = (Vec::new(), Vec::new());
     let summary = inspect::inspect(&Path::new(FIXTURE).join("orders-0"), |event| match event {
-        Event::Segment(segment) => names.push((segment.name.clone(), segment.base.0, segment.len)),
+        Event::Segment(segment) => segments.push((segment.name.clone(), segment.base.0, segment.len)),
         Event::Indexes { offsets, times, aborted } => indexes.push((offsets, times, aborted)),
         _ => {}
     });
     summary.unwrap();
     let expected = expected();
     let expected = expected["segments"].as_array().unwrap();
-    assert_eq!((names.len(), indexes.len()), (expected.len(), expected.len()));
-    for ((name, (offsets, times, aborted)), expected) in names.into_iter().zip(indexes).zip(expected) {
+    assert_eq!((segments.len(), indexes.len()), (expected.len(), expected.len()));
+    for (((name, base_offset, size), (offsets, times, aborted)), expected) in
+        segments.into_iter().zip(indexes).zip(expected)
+    {
         assert_eq!(
-            json!([name.0, name.1, name.2]),
+            json!([name, base_offset, size]),
             json!([expected["file"], expected["base_offset"], expected["size"]])
         );
         let offsets: Vec<Value> =

@@ -13,6 +13,7 @@ use crate::support::child::{self, isolated};
 const BLOCKED: i32 = 10;
 const ACQUIRED: i32 = 11;
 
+/// Returns `ACQUIRED` or `BLOCKED`. An acquired lock is released immediately.
 fn try_lock(path: &Path, mode: LockMode) -> i32 {
     match FileStorage::new().lock(path, mode) {
         Ok(_) => ACQUIRED,
@@ -141,8 +142,8 @@ fn surviving_fork_does_not_retain_lock() {
         let code = in_fork(|| {
             #[expect(unsafe_code, reason = "fork has no safe wrapper")]
             // SAFETY: As in `in_fork`. The grandchild also terminates with `_exit` when this closure returns.
-            let grandchild = unsafe { libc::fork() } == 0;
-            if grandchild {
+            let is_grandchild = unsafe { libc::fork() } == 0;
+            if is_grandchild {
                 drop(writer.try_clone());
                 wait_for_eof(&reader, &writer);
             }

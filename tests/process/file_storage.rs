@@ -1,5 +1,7 @@
 //! Tests for the guarantees that `FileStorage` adds to the `Storage` contract: a bounded number of descriptors,
 //! detection of replaced files, and copy-on-write only when borrowed bytes would change.
+//!
+//! Bytes are borrowed while the result of a read still refers to the memory mapping of the file.
 
 use std::fs;
 use std::io::{ErrorKind, IoSlice};
@@ -182,7 +184,7 @@ fn copy_on_write_keeps_permissions_and_cleans_up() {
     assert_eq!((borrowed, fs::read(&path).unwrap()), ("0123456789".into(), b"0123!".to_vec()));
 }
 
-/// Recovery rewrites bytes while it has them borrowed.
+/// Recovery writes back bytes that it has just read and still borrows. That must not copy the file.
 #[test]
 fn rewriting_identical_bytes_does_not_copy() {
     let temp_dir = tempfile::tempdir().unwrap();

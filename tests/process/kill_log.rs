@@ -138,7 +138,7 @@ fn check(directory: &Path, round: u64, acknowledged: &BTreeSet<SentRecord>) -> D
         }
     }
     assert!(missing.is_empty(), "round {round}: {} acknowledged records were lost: {missing:?}", missing.len());
-    // Two out of three checks also end in an unclean shutdown.
+    // Two out of three checks skip the close, so that the next round also starts after an unclean shutdown.
     if round.is_multiple_of(3) {
         log.close().unwrap();
     } else {

@@ -21,7 +21,7 @@ fn durability_of(round: u64) -> Durability {
     if round.is_multiple_of(2) { Durability::Sync } else { Durability::Os }
 }
 
-/// Appends until it is killed. The value of each record is its offset.
+/// Appends until the process is killed. The value of each record is its offset.
 fn run_child(directory: &str, round: u64) -> Result<()> {
     let partition = Partition::open(directory, config(durability_of(round)))?;
     let mut out = std::io::stdout().lock();
@@ -95,7 +95,8 @@ fn check(directory: &Path, round: u64, (reported_start, reported_end): (u64, u64
         offset = fetched.next_offset();
     }
     assert_eq!(expected, partition.log_end_offset().0);
-    // Two out of three checks also end in an unclean shutdown. Dropping the partition would close it.
+    // Two out of three checks skip the close, so that the next round also starts after an unclean shutdown. The
+    // partition is leaked because dropping it would close it.
     if round.is_multiple_of(3) {
         partition.close().unwrap();
     } else {

@@ -154,12 +154,12 @@ fn idle_partition_needs_few_storage_operations() {
         syncs(&opened) == 0 && !opened.keys().any(|kind| kind.is_mutating()),
         "a clean open must not write or sync: {opened:?}"
     );
-    assert!(opened.values().sum::<u64>() <= MAX_OPEN_OPERATIONS, "{opened:?}");
+    assert!(opened.values().sum::<u64>() <= MAX_OPERATIONS_TO_OPEN, "{opened:?}");
     assert!(syncs(&created) <= MAX_CREATE_SYNCS, "{created:?}");
     assert!(closed.is_empty(), "closing a new partition must do no I/O: {closed:?}");
 }
 
 /// The limit on storage operations per partition for an open after a clean shutdown.
-const MAX_OPEN_OPERATIONS: u64 = 15;
+const MAX_OPERATIONS_TO_OPEN: u64 = 15;
 /// The limit on file and directory syncs for creating one partition.
 const MAX_CREATE_SYNCS: u64 = 4;

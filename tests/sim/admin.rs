@@ -161,8 +161,9 @@ impl World {
         self.resolve_topic(name);
         let topic = self.model.topic(name);
         if let Some(id) = topic.id.filter(|_| !was_synced && topic.is_synced()) {
-            // Switching to synced durability fsyncs all existing records. The topic may have been synced all along with
-            // an fsync still pending, so only records below the high watermark are known to be durable.
+            // Switching away from `Durability::Os` fsyncs all existing records. However, an earlier failed call may
+            // already have made the switch, so an fsync may still be pending. Only the records below the high watermark
+            // are known to be durable.
             self.model.mark_committed_durable(id);
         }
     }

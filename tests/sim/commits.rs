@@ -11,6 +11,7 @@ use super::world::World;
 
 impl World {
     /// Returns the offsets that a commit would definitely include, and those it might include. Skips deleted topics.
+    /// Offsets that the member believes it has already committed are left out unless `include_unchanged` is set.
     fn offsets_to_commit(
         &self,
         group_index: usize,
@@ -173,7 +174,8 @@ impl World {
         self.end_commit(group_index, &commit, outcome);
     }
 
-    /// Checks the result of a synchronous commit and records it in the model.
+    /// Checks the result of a synchronous commit and records it in the model. `has_offsets` is `true` if the commit is
+    /// known to be non-empty, so that the coordinator must have validated it.
     pub(super) fn on_commit_result(
         &mut self,
         group_index: usize,
@@ -294,6 +296,7 @@ impl World {
     }
 }
 
+/// Returns whether `error` means that the commit certainly did not take effect.
 fn is_rejection(error: &Error) -> bool {
     matches!(
         error,

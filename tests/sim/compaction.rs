@@ -1,5 +1,7 @@
 //! Simulated compaction and its invariants: offsets are preserved, the latest record of each key survives, and
 //! tombstones are removed only after `delete.retention.ms`.
+//!
+//! The model identifies each record by its serial number, which is its index in `Model::sent`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -304,7 +306,8 @@ impl PartitionModel {
         }
     }
 
-    /// Returns the superseded records whose successor is missing too. Ignores those below the log start offset.
+    /// Returns the key and offset of each superseded record whose successor is missing too. Forgets the records below
+    /// `start`, the log start offset.
     fn superseded_without_successor(&mut self, latest: &BTreeMap<String, u64>, start: u64) -> Vec<(String, u64)> {
         self.superseded.retain(|_, offset| *offset >= start);
         let is_lost = |(key, offset): &(&String, &u64)| {

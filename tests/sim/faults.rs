@@ -84,6 +84,7 @@ impl World {
         }
     }
 
+    /// Schedules `crash` at a random upcoming storage operation. The number in a `Kill` argument is ignored.
     fn schedule_crash(&mut self, crash: ScheduledCrash) {
         if self.scheduled_crash.is_some() {
             return;
@@ -106,7 +107,7 @@ impl World {
         }
     }
 
-    /// Flips a bit in the records of a sealed segment of a synced topic.
+    /// Flips a bit in the records of a sealed segment. Only topics that fsync before acknowledging are affected.
     fn corrupt_segment(&mut self) {
         let Some((name, partition_id, partition)) = self.random_partition() else { return };
         if !self.model.survives_power_loss(partition_id) || !self.model.topic(name).is_certainly_present() {

@@ -42,7 +42,7 @@ impl World {
         }
     }
 
-    /// Drops some members and resumes all paused partitions. Stalled members stay stalled.
+    /// Drops some members and resumes all paused partitions. Members that have stopped polling remain stopped.
     fn prune_and_resume_members(&mut self, group_index: usize) {
         for member_index in (0..self.groups[group_index].members.len()).rev() {
             let is_stalled = self.groups[group_index].members[member_index].is_stalled;

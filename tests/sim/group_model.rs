@@ -56,7 +56,7 @@ pub(super) struct OffsetValue {
     pub(super) offset: u64,
     /// Whether the records before the offset must survive a power loss.
     pub(super) durable: bool,
-    /// Whether records before the offset may have been lost since.
+    /// Whether a power loss may have dropped records before the offset.
     pub(super) may_be_truncated: bool,
 }
 
@@ -85,7 +85,9 @@ pub(super) enum CommitOutcome {
     Committed,
     Rejected,
     Unknown,
+    /// The offsets were added to the transaction with this index.
     InTxn(usize),
+    /// Like `InTxn`, but the offsets may not have been sent at all.
     MaybeInTxn(usize),
 }
 
@@ -209,8 +211,8 @@ impl Model {
         value.map(|value| OffsetValue { may_be_truncated, ..value })
     }
 
-    /// Accepts no offset, or any offset that was ever sent. That includes offsets for a deleted topic of the same name,
-    /// because their tombstone may be the corrupt record.
+    /// Like `observe_offset`, but `observed` may be `None` or any offset that was ever sent. That includes offsets for
+    /// a deleted topic of the same name, because their tombstone may be the corrupt record.
     fn observe_offset_after_corruption(
         &mut self,
         group: usize,

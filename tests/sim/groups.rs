@@ -243,7 +243,8 @@ impl World {
         self.exceeds_offsets_retention(last_used) || is_subscribed && committed_at <= group.expiry_cutoff
     }
 
-    /// Errs towards `true`, because the wall clock can go backwards and a member can be removed before it notices.
+    /// Returns whether an offset last used at `last_used` may be old enough to expire. The result errs towards `true`,
+    /// because the wall clock can go backwards and a member can be removed before it notices.
     fn exceeds_offsets_retention(&self, last_used: Timestamp) -> bool {
         self.max_wall_time.0 - last_used.0 >= self.min_offsets_retention_ms()
     }
@@ -377,13 +378,13 @@ impl World {
     /// Checks that no active member owns a partition.
     fn check_group_empty(&mut self, group_index: usize) {
         let now = self.clock.monotonic();
-        let is_corrupt = self.model.groups[group_index].is_corrupt || self.errors_allowed;
+        let had_fault = self.model.groups[group_index].is_corrupt || self.errors_allowed;
         let members = &self.groups[group_index].members;
         let active_member = members
             .iter()
             .find(|member| !member.assignment.is_empty() && !member.may_have_timed_out(now) && !member.may_be_fenced());
         assert!(
-            active_member.is_none() || is_corrupt,
+            active_member.is_none() || had_fault,
             "the group was treated as empty, but {} owns partitions",
             active_member.unwrap()
         );

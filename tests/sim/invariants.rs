@@ -149,9 +149,9 @@ impl World {
             let expired_count = deleted.iter().rev().take_while(|(_, record)| is_old(record)).count();
             // Size-based retention runs first. Time-based retention can then shrink the log below the size limit,
             // possibly by deleting records that the model has not seen.
-            let is_unknown = deleted.last().is_some_and(|(offset, _)| offset + 1 < start);
+            let has_unseen = deleted.last().is_some_and(|(offset, _)| offset + 1 < start);
             let exceeded_size_limit =
-                |retention_bytes| expired_count > 0 || is_unknown || stats.bytes >= retention_bytes || may_have_shrunk;
+                |retention_bytes| expired_count > 0 || has_unseen || stats.bytes >= retention_bytes || may_have_shrunk;
             expired_count == deleted.len() || retention.bytes.is_some_and(exceeded_size_limit)
         };
         let configs = self.model.configs(partition_id.0);
@@ -163,8 +163,8 @@ impl World {
         );
     }
 
-    /// Saves the configs in effect when a partition is poisoned. Reopening completes an interrupted deletion even if
-    /// the config has changed since.
+    /// Saves the configs in effect when a partition is poisoned, that is, rejects writes after an I/O failure.
+    /// Reopening the partition completes an interrupted deletion even if the config has changed since.
     fn track_poisoning(&mut self, topic: &TopicDescription, index: u32) {
         let poison_cause = self.partition(&topic.name, topic.id, index).and_then(|partition| partition.poison_cause());
         let configs = self.model.configs(topic.id).to_vec();

@@ -50,6 +50,8 @@ impl World {
         assert!(recovered, "the log did not recover within {MAX_RECOVERY_TICKS} ticks");
     }
 
+    /// Reopens the partitions that an I/O error left unwritable or uncleanable. Returns whether every topic has all of
+    /// its partitions open.
     fn try_recover(&mut self) -> bool {
         let mut all_open = true;
         for name in self.topic_names() {

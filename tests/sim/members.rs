@@ -51,7 +51,8 @@ pub(super) struct MemberActor {
 pub(super) struct Commit {
     /// Offsets that are committed if the commit succeeds.
     pub(super) definite: CommitRequest,
-    /// Offsets that may be included too: a position at the log start is committed only once a fetch has resolved it.
+    /// Offsets that the commit may or may not include. These are positions at the log start, which the consumer commits
+    /// only after a fetch has resolved them to an offset.
     pub(super) optional: CommitRequest,
 }
 
@@ -97,7 +98,7 @@ pub(super) struct RevokedUncommitted {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ExpectedPosition {
     Unknown,
-    /// The log start offset at the time of the next fetch. Holds the last observed value.
+    /// The log start offset at the time of the next fetch. The field is the position last observed.
     LogStart(u64),
     Offset(u64),
 }
@@ -230,8 +231,8 @@ impl World {
         self.shrink_internal_segments("__consumer_offsets", 8_000);
     }
 
-    /// Updates membership after a poll. A member that has joined since its previous poll fences others with its
-    /// instance id.
+    /// Updates membership after a poll. If the member has joined since its previous poll, it fences the other members
+    /// that have the same instance id.
     pub(super) fn track_membership(&mut self, group_index: usize, member_index: usize) {
         self.poll_count += 1;
         let (poll_seq, last_commit_id) = (self.poll_count, self.model.last_commit_id);

@@ -2,6 +2,8 @@
 //!
 //! Once an offset has been acknowledged or read, it identifies the same record forever. The only exception is a power
 //! loss before the record was fsynced.
+//!
+//! The model identifies each record by its serial number, which is its index in `Model::sent`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -54,7 +56,8 @@ pub(super) struct PartitionModel {
     pub(super) log_start_offset: u64,
     /// The highest offset below which deletion was explicitly requested.
     pub(super) requested_start_offset: u64,
-    /// The configs in effect when the partition was poisoned. A deletion under them may complete when it is reopened.
+    /// The configs in effect when an I/O failure poisoned the partition. Reopening the partition may complete a
+    /// deletion that began under these configs.
     pub(super) configs_when_poisoned: Vec<TopicConfig>,
     /// The highest high watermark observed.
     pub(super) high_watermark: u64,
@@ -77,11 +80,11 @@ pub(super) struct PartitionModel {
     pub(super) may_be_torn: bool,
     /// Whether a power loss since the last check may have dropped records that justified deleting older ones.
     pub(super) may_be_truncated: bool,
-    /// Whether later fsyncs may fail to cover existing records.
+    /// Whether existing records may remain non-durable even after a later fsync succeeds.
     ///
-    /// This happens if an fsync may have failed, the process exited without persisting that failure, and the topic was
-    /// unsynced. The next process then does not rewrite the data, even if the topic later becomes synced. A power loss
-    /// clears the flag.
+    /// The flag is set if the process exits without recording a possible fsync failure on disk, while the topic may use
+    /// `Durability::Os`. The next process then does not rewrite the data, even if the topic later switches to
+    /// `Durability::Sync`. A power loss clears the flag.
     tainted: bool,
 }
 

@@ -37,10 +37,10 @@ impl World {
         member.last_poll_was_late = member.may_have_timed_out(now);
         member.last_poll_time = now;
         self.track_membership(group_index, member_index);
-        let is_lost = self.groups[group_index].members[member_index].listener.has_lost_partitions();
+        let lost_partitions = self.groups[group_index].members[member_index].listener.has_lost_partitions();
         self.process_member_events(group_index, member_index);
         if let Some((commit, (interval, deadline))) = commit.zip(auto_commit) {
-            let is_committed = result.is_ok() && deadline <= now && !is_lost && !self.storage.has_lost_power();
+            let is_committed = result.is_ok() && deadline <= now && !lost_partitions && !self.storage.has_lost_power();
             self.end_commit(
                 group_index,
                 &commit,
@@ -136,8 +136,7 @@ impl World {
         }
     }
 
-    /// Checks the order and contents of polled records. Returns the offset at which the fetch started and the record
-    /// offsets.
+    /// Checks the order and contents of polled records. Returns the fetch's start offset and the offset of each record.
     fn check_member_records(
         &mut self,
         group_index: usize,
@@ -302,6 +301,7 @@ impl World {
         true
     }
 
+    /// Returns the state of the partition that an error refers to.
     fn member_error_state<'b>(
         &mut self,
         group_index: usize,
@@ -319,11 +319,7 @@ impl World {
     }
 
     fn on_member_corruption(&mut self, group_index: usize, member_index: usize, path: &Path, offsets: Range<u64>) {
-        let directory = path
-            .parent()
-            .and_then(Path::file_name)
-            .and_then(|topic_partition| topic_partition.to_str())
-            .unwrap_or_default();
+        let directory = path.parent().and_then(Path::file_name).and_then(|name| name.to_str()).unwrap_or_default();
         let topic_partition = TopicPartition::from_directory_name(directory).unwrap();
         let assigned = self.assigned_partition(group_index, member_index, &topic_partition);
         self.model.observe_corruption((assigned.topic, topic_partition.partition), &offsets);

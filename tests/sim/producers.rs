@@ -1,4 +1,6 @@
 //! Simulated producers, and checks on their delivery results.
+//!
+//! The model identifies each record by its serial number, which is its index in `Model::sent`.
 
 use std::time::Duration;
 
@@ -21,7 +23,7 @@ pub(super) struct ProducerActor {
     buffer_memory: usize,
     compression: Option<Compression>,
     producer: Option<Producer>,
-    /// Incremented whenever `producer` is dropped.
+    /// The number of times that `producer` has been reset, which distinguishes successive producers of this actor.
     generation: u64,
     pending: Vec<PendingDelivery>,
 }
@@ -29,7 +31,7 @@ pub(super) struct ProducerActor {
 /// A sent record whose result has not been observed yet.
 struct PendingDelivery {
     serial: u64,
-    /// The generation of the producer that sent the record.
+    /// The actor's `generation` when the record was sent.
     generation: u64,
     delivery: Delivery,
 }
@@ -211,7 +213,7 @@ impl World {
         let actor = &self.producers[index];
         let mut current = actor.pending.iter().filter(|pending| pending.generation == actor.generation);
         let incomplete = current.find(|pending| pending.delivery.try_wait().is_none());
-        // If only a full disk prevents the sync, the delivery stays pending until a later one.
+        // If the fsync fails only because the disk is full, the delivery stays pending until a later fsync succeeds.
         let may_be_incomplete = result.is_err() && self.errors_allowed;
         assert!(
             incomplete.is_none() || may_be_incomplete,

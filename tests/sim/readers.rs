@@ -29,7 +29,7 @@ struct SavedPosition {
     position: Position,
     /// Whether the records before the position must survive a power loss.
     durable: bool,
-    /// Whether records before the position may have been lost since.
+    /// Whether a power loss may have dropped records before the position.
     may_be_truncated: bool,
 }
 

@@ -2,6 +2,8 @@
 //!
 //! No record may be lost, changed or duplicated. A `read_committed` read must return exactly the committed and
 //! non-transactional records.
+//!
+//! The model identifies each record by its serial number, which is its index in `Model::sent`.
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -129,7 +131,7 @@ impl World {
         Some(snapshot)
     }
 
-    /// Adds all entries in `range` to `snapshot`, skipping corrupt batches. Returns `false` if a read fails otherwise.
+    /// Adds all entries in `range` to `snapshot`, skipping corrupt batches. Returns `false` on any other read error.
     fn scan_range(
         &mut self,
         partition_id: PartitionId,
@@ -227,6 +229,7 @@ impl World {
         let mut open_txns: BTreeMap<ProducerId, OpenTxn> = BTreeMap::new();
         let mut first_unstable = snapshot.high_watermark;
         for (offset, entry) in &snapshot.entries {
+            // The transaction that this entry ends, if any, with its last offset and whether it committed.
             let ended = match *entry {
                 Entry::Record { producer: None, .. } => continue,
                 Entry::Record { serial, producer: Some((producer, epoch)) } => {
@@ -257,7 +260,7 @@ impl World {
         }
         let first_unstable = open_txns.values().map(|txn| txn.first_offset).fold(first_unstable, u64::min);
         let last_stable = snapshot.last_stable_offset;
-        // A transaction that began before the log start offset holds the last stable offset there.
+        // If an open transaction began before the log start offset, the last stable offset stays at the log start.
         let is_clamped = last_stable <= snapshot.start && snapshot.start > 0;
         let is_valid = last_stable == first_unstable || last_stable < first_unstable && is_clamped;
         assert!(

@@ -38,6 +38,7 @@ pub(super) struct ProducerInstance {
     pub(super) open_txn: Option<usize>,
     /// The index of the previous transaction, if its outcome is unknown.
     in_doubt_txn: Option<usize>,
+    /// The serial number (index in `Model::sent`) and delivery of each record whose result has not been observed yet.
     pending: Vec<(u64, Delivery)>,
     pub(super) fenced: Fenced,
     /// The number of consecutive failures to begin a transaction.
@@ -172,6 +173,7 @@ impl World {
         }
     }
 
+    /// Begins a transaction and returns whether that succeeded.
     pub(super) fn begin_txn(&mut self, actor_index: usize, instance_index: usize) -> bool {
         let (id, timeout) = (self.txn_producers[actor_index].transactional_id, self.txn_producers[actor_index].timeout);
         let now = self.clock.monotonic();

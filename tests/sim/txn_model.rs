@@ -1,11 +1,13 @@
 //! The model of transactions, which checks atomicity.
 //!
 //! - A successful commit makes a transaction `Committed`. `read_committed` readers see all of its records.
-//! - An abort, a drop, a process exit, fencing or a timeout makes it `Aborted`. They see none of its records.
+//! - An abort, a drop, a process exit, fencing or a timeout makes it `Aborted`. Those readers see none of its records.
 //! - A commit with an unknown outcome leaves it `InDoubt`, until the next `begin` or a read reveals the outcome.
 //!
-//! All partitions must agree on the outcome. The exception is a power loss in an unsynced topic, which may drop a
-//! committed transaction's records or its marker. Aborted records stay invisible even then.
+//! All partitions must agree on the outcome. The exception is a topic with `Durability::Os`, where a power loss may
+//! drop a committed transaction's records or its marker. Aborted records stay invisible even then.
+//!
+//! The model identifies each record by its serial number, which is its index in `Model::sent`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -148,8 +150,9 @@ impl Model {
     /// Saves the log start offsets of a transaction's partitions just before it commits.
     pub(super) fn prepare_commit(&mut self, txn_index: usize) {
         let partition_of = |sent: &super::record::SentRecord| (sent.topic, sent.partition);
-        let sent = |serial: &u64| partition_of(&self.sent[usize::try_from(*serial).unwrap()]);
-        let partitions: Vec<PartitionId> = self.transactions[txn_index].records.iter().map(sent).collect();
+        let partition_of_serial = |serial: &u64| partition_of(&self.sent[usize::try_from(*serial).unwrap()]);
+        let partitions: Vec<PartitionId> =
+            self.transactions[txn_index].records.iter().map(partition_of_serial).collect();
         let start = |partition_id: PartitionId| {
             (partition_id, self.partitions.get(&partition_id).map_or(0, |partition| partition.log_start_offset))
         };

@@ -117,7 +117,7 @@ impl World {
             self.step();
             self.restart_if_crashed();
             self.check_invariants();
-            // The checks perform storage operations too, so they can trigger the crash.
+            // The checks perform storage operations too, so they can trigger a scheduled crash.
             self.restart_if_crashed();
         }
         self.trace.step += 1;

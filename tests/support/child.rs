@@ -8,7 +8,8 @@ use std::io::Read as _;
 use std::process::{Child, Command, Stdio};
 
 const INPUT_ENV: &str = "TAFFRAIL_TEST_CHILD_INPUT";
-/// Proves that the child entered the test. The harness also reports success if its filter matches nothing.
+/// The line that a child prints when it enters the test. The exit status is not enough, because the harness also
+/// reports success if its filter matches nothing.
 const STARTED: &str = "child started\n";
 
 /// Runs the body of the current test in a process of its own. Use it to measure or change process-wide state.
@@ -16,7 +17,7 @@ pub(crate) fn isolated(body: impl FnOnce()) {
     if enter().is_some() { body() } else { run("") }
 }
 
-/// In a child, notifies the parent and returns the input that it passed. Returns `None` in a normal test run.
+/// In a child, notifies the parent and returns the parent's input. Returns `None` in a normal test run.
 pub(crate) fn enter() -> Option<String> {
     std::env::var(INPUT_ENV).ok().inspect(|_| print!("{STARTED}"))
 }
@@ -33,7 +34,7 @@ pub(crate) fn command(test: &str, input: impl AsRef<OsStr>) -> Command {
     command
 }
 
-/// Starts a child and waits until it calls [`enter`]. Its piped stdout contains only what it prints afterwards.
+/// Starts a child and waits until it calls [`enter`]. The child's piped stdout contains only later output.
 pub(crate) fn spawn(command: &mut Command) -> Child {
     let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
     let (mut output, mut byte) = (Vec::new(), [0]);

@@ -17,7 +17,7 @@ pub(crate) mod wal;
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
-/// Turns a hang into a failure. No passing test comes close to this, even on a busy machine.
+/// The timeout that turns a hang into a failure. No passing test comes close to it, even on a busy machine.
 pub(crate) const WATCHDOG: Duration = Duration::from_secs(60);
 
 /// Waits for another thread to make `condition` true, and panics after [`WATCHDOG`].

@@ -63,7 +63,7 @@ pub fn append_as_follower(partition: &Partition, bytes: &[u8]) -> Result<()> {
     partition.append_as_follower(bytes, LeaderEpoch(i32::MAX))?.wait()
 }
 
-/// Reads from `from` to the limit. Returns the records and the next fetch offset.
+/// Reads from `from` up to `limit`. Returns the offset and value of each record, and the next fetch offset.
 pub fn read_from(partition: &Partition, from: Offset, limit: ReadLimit) -> Result<(Vec<(u64, String)>, Offset)> {
     let options = ReadOptions::new().isolation_level(IsolationLevel::ReadUncommitted).up_to(limit);
     let (mut records, mut offset) = (Vec::new(), from);

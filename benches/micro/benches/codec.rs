@@ -61,6 +61,7 @@ fn bench_cases(criterion: &mut Criterion, name: &str, mut run: impl FnMut(&mut c
 
 struct Case {
     codec: Compression,
+    /// The size of each value in bytes.
     size: usize,
     values: Vec<Vec<u8>>,
     batch: Bytes,

@@ -46,8 +46,8 @@ fn whole_group(criterion: &mut Criterion) {
     group.finish();
 }
 
-/// Times one heartbeat per member after a topic change. The first computes the target assignment, and each member
-/// receives its partition.
+/// Times one heartbeat per member after a topic change. The first heartbeat computes the target assignment, and each
+/// member receives its partition.
 fn time_reconciliation() -> Duration {
     let mut members = SimulatedGroup::stable(MEMBERS, 0);
     members.set_partition_count(PARTITIONS);

@@ -179,7 +179,7 @@ fn create_closed_partition(directory: &Path, segments: usize) -> PathBuf {
     path
 }
 
-/// One iteration opens a partition. After an unclean shutdown, that validates the whole log.
+/// One iteration opens a partition. After an unclean shutdown, opening validates the whole log.
 fn startup(criterion: &mut Criterion) {
     for (name, is_clean) in [("clean", true), ("after a crash", false)] {
         let mut group = criterion.benchmark_group(format!("open/{name}"));

@@ -8,7 +8,7 @@ use super::TOPIC;
 use super::payments::{ConsumedPayments, PaymentGenerator};
 use crate::program::AppResult;
 
-/// One simulation step, so the committed offsets of a group that keeps up are at most two monitor samples old.
+/// Equal to one simulation step. If a group keeps up, the lag monitor therefore sees its progress within two samples.
 const COMMIT_INTERVAL: Duration = Duration::from_secs(120);
 
 pub(crate) struct Group {

@@ -29,8 +29,9 @@ const LOADER_SPEEDUP: u64 = 6;
 const OUTAGE: Duration = Duration::from_secs(24 * 3600);
 /// Period of normal operation before the outage and after the catch-up.
 const STEADY_PERIOD: Duration = Duration::from_secs(3600);
-/// Leaves a margin of six hours when the loader restarts.
+/// Six hours longer than the outage, so that the loader restarts before its unread payments are deleted.
 const RETENTION: Duration = Duration::from_secs(30 * 3600);
+/// Steps between updates of the lag table.
 const STEPS_PER_FRAME: u64 = 5;
 const LOADER: &str = "warehouse-loader";
 

@@ -129,7 +129,8 @@ impl<'c> SegmentChecker<'c> {
         Ok(Event::Indexes { offsets, times, aborted })
     }
 
-    /// Reads an index file. A closed segment must have its offset and time indexes; the transaction index is optional.
+    /// Reads an index file. A closed segment must have an offset index and a time index; the transaction index is
+    /// optional.
     fn read_index<I>(
         &mut self,
         directory: &Path,

@@ -50,6 +50,7 @@ pub(crate) struct Snapshot {
 pub(crate) struct Checkpoint {
     pub(crate) label: &'static str,
     pub(crate) offset: Offset,
+    /// `false` if the file is in the parent directory.
     pub(crate) in_partition_dir: bool,
 }
 
@@ -64,11 +65,13 @@ pub(crate) struct PartitionFiles {
     pub(crate) checkpoints: Vec<Checkpoint>,
     pub(crate) epochs: LeaderEpochCache,
     pub(crate) topic_id: Option<TopicId>,
+    /// Whether the partition was shut down cleanly.
     pub(crate) is_clean: bool,
     pub(crate) unknown_files: Vec<String>,
     pub(crate) problems: Vec<String>,
 }
 
+/// The file name and display label of each offset checkpoint.
 const CHECKPOINTS: [(&str, &str); 4] = [
     ("recovery-point-offset-checkpoint", "recovery point"),
     ("replication-offset-checkpoint", "high watermark"),
@@ -183,8 +186,8 @@ impl PartitionFiles {
         Ok(())
     }
 
-    /// Returns whether the clean-shutdown file exists. A standalone partition, which has its own lock file, ignores the
-    /// one in the parent directory.
+    /// Returns whether the clean-shutdown file exists. A standalone partition, which has its own lock file, ignores a
+    /// clean-shutdown file in the parent directory.
     fn is_clean(&self) -> bool {
         let is_standalone = self.path.join(".lock").exists();
         self.path.join(CLEAN_SHUTDOWN_FILE).exists()

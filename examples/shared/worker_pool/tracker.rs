@@ -14,9 +14,12 @@ pub(crate) struct Tracker {
 
 #[derive(Default)]
 struct State {
+    /// The `(customer, job)` pairs processed so far.
     completed: BTreeSet<(u64, u64)>,
     duplicates: u64,
+    /// The number of jobs by worker id.
     job_counts: BTreeMap<usize, u64>,
+    /// The id of the worker that owns each partition.
     owners: BTreeMap<u32, usize>,
     last_poll: BTreeMap<usize, Instant>,
     first_violation: Option<String>,

@@ -82,8 +82,8 @@ pub(crate) fn run(log: &Log, tracker: &Arc<Tracker>, worker_id: usize, stop_sign
     }
 }
 
-/// Ignores a commit that was rejected because the worker timed out, as can happen on a busy machine. Its jobs are
-/// processed again.
+/// Ignores a commit that was rejected because the worker timed out, as can happen on a busy machine. The uncommitted
+/// jobs are processed again.
 fn ignore_fenced(result: Result<()>) -> Result<()> {
     match result {
         Err(Error::UnknownMemberId { .. } | Error::FencedMemberEpoch { .. } | Error::StaleMemberEpoch { .. }) => Ok(()),

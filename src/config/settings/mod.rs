@@ -8,8 +8,8 @@
 //! | group list | comma-separated names, with commas and backslashes escaped by a backslash |
 //! | enum | Kafka's value, or a kebab-case name |
 //!
-//! Applying the settings of a valid configuration to the default configuration reproduces it, except for the partition
-//! count and replication factor, which are not settings.
+//! A valid configuration can be rebuilt by applying its settings to the default configuration. The exceptions are the
+//! partition count and replication factor, which are not settings.
 
 use std::num::{IntErrorKind, ParseIntError};
 use std::str::FromStr;

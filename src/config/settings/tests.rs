@@ -89,7 +89,7 @@ fn any_change() -> impl Strategy<Value = Change> {
 pub(crate) fn any_config() -> impl Strategy<Value = TopicConfig> {
     let changed = vec(any_change(), 0..12).prop_map(|changes| {
         let config = changes.iter().fold(TopicConfig::new(), |config, change| (change.0)(config));
-        // These two settings cause most conflicts.
+        // The cleanup policy and timestamp type cause most conflicts, so reset them if validation fails.
         if config.validate().is_ok() {
             config
         } else {

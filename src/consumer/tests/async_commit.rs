@@ -76,7 +76,8 @@ fn run_heartbeats(fixture: &GroupFixture) {
     }
 }
 
-/// Makes the coordinator bump the member epoch without the member learning of it yet.
+/// Makes the coordinator bump the member epoch without the member learning of it yet. Returns the second consumer,
+/// which caused the bump by joining the group.
 fn bump_member_epoch(fixture: &GroupFixture) -> Consumer {
     fixture.create_topic("other", 1);
     let mut other = fixture.consumer().subscribe(["other"]).open().unwrap();

@@ -6,6 +6,7 @@ use crate::error::Error;
 use crate::record::control::TransactionResult;
 use crate::types::{IsolationLevel, Offset, Timestamp};
 
+/// Returns the topic and partition index from a result of `poll_once`.
 fn partition_of(records: Option<(String, u32, Vec<u64>)>) -> (String, u32) {
     let (topic, partition, _) = records.unwrap();
     (topic, partition)

@@ -108,7 +108,8 @@ fn first_offsets(consumer: &mut Consumer) -> Vec<(u32, u64)> {
     offsets
 }
 
-/// A partition with a pending transactional commit is not read until the transaction ends. Other partitions are.
+/// A partition with a pending transactional commit is not read until the transaction ends. It does not block other
+/// partitions.
 #[test]
 fn waits_for_unstable_offset() {
     for (outcome, first) in [(TransactionResult::Committed, 6), (TransactionResult::Aborted, 4)] {

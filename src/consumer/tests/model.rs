@@ -264,7 +264,8 @@ impl Model {
         let model = &mut self.partitions[index];
         let to = model.start + u64::from(to) % (model.end() - model.start + 1);
         model.start = model.partition.advance_log_start_offset(Offset(to)).unwrap().0;
-        // A fetch may have resolved `Earliest` already. The reader may not know about a new partition yet.
+        // A fetch may already have resolved `Earliest` to an offset that is now deleted. `position` fails if the
+        // partition is so new that the reader has not discovered it.
         match self.reader.position(model.topic, model.index) {
             Ok(position) if position.offset.0 < model.start => model.position = ExpectedPosition::At(position.offset.0),
             Ok(_) => {}
@@ -275,6 +276,7 @@ impl Model {
     }
 
     fn seek(&mut self, step: &Step) {
+        // `isolation` is `Some` for a seek to the end, and `None` for a seek to the beginning.
         let (selected, isolation) = match *step {
             Step::Seek { partition, to } => {
                 let index = self.pick(partition);

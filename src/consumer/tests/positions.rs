@@ -17,7 +17,7 @@ fn position_at(offset: u64, epoch: i32) -> Position {
     Position { offset: Offset(offset), leader_epoch: Some(LeaderEpoch(epoch)) }
 }
 
-/// Appends one record as a follower. It is large enough to fill a segment.
+/// Appends one record as a follower. The record is large enough to fill a segment.
 fn append_as_follower(partition: &Partition, offset: u64, epoch: i32) {
     let mut batch = BatchBuilder::new();
     batch.push(&Record::new(&[0_u8; 500]).timestamp(Timestamp(1))).unwrap();
@@ -92,7 +92,7 @@ fn seeks_to_offset_time_and_beginning() {
     assert_eq!(drain(&mut reader).len(), 20);
 }
 
-/// After the first fetch, deletion of unread records is an error, even if the log was empty at the time.
+/// After the first fetch, deletion of unread records is an error, even if that fetch found an empty log.
 #[test]
 fn earliest_is_resolved_by_first_fetch() {
     let fixture = fixture_with_20_records();

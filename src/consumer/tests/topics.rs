@@ -94,7 +94,8 @@ fn recreated_topic_is_read_from_beginning() {
     }
 }
 
-/// Surplus partitions are unassigned after reporting the deletion. The others remain readable and seekable.
+/// The reader reports the deletion, then unassigns the partitions that the new topic lacks. The others remain readable
+/// and seekable.
 #[test]
 fn recreated_smaller_topic_drops_surplus_partitions() {
     let fixture = Fixture::new();

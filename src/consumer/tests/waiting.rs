@@ -61,7 +61,7 @@ impl Clock for HookedClock {
     }
 }
 
-/// Returns a hooked clock, a fixture with a three-partition topic, and a reader for it.
+/// Returns a hooked clock, a fixture with a three-partition topic, and a reader for that topic.
 fn hooked_fixture() -> (Arc<HookedClock>, Arc<Fixture>, Reader) {
     let clock = Arc::new(HookedClock::default());
     let fixture = Arc::new(Fixture { node: Node::new(Arc::clone(&clock) as Arc<dyn Clock>), ..system_clock_fixture() });
@@ -70,7 +70,8 @@ fn hooked_fixture() -> (Arc<HookedClock>, Arc<Fixture>, Reader) {
     (clock, fixture, reader)
 }
 
-/// Polls and asserts an early return. The final fetch at the timeout would otherwise hide a lost wake-up.
+/// Polls and asserts that the poll returns before its timeout. The result alone would not reveal a lost wake-up,
+/// because a poll fetches once more when it times out.
 fn poll_expecting_wakeup(reader: &mut Reader) -> Result<ConsumerRecords> {
     let start = SystemClock.monotonic();
     let result = reader.poll(LONG_TIMEOUT);

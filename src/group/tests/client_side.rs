@@ -1,4 +1,5 @@
-//! Tests the member state machine in isolation, with scripted coordinator responses.
+//! Tests the member state machine in isolation, with scripted coordinator responses. Each response grants a *lease*:
+//! the period during which the member may read its partitions.
 
 use super::*;
 use crate::error::MembershipProblem;
@@ -235,7 +236,8 @@ fn unreported_loss_blocks_reads_and_commits() {
     assert!(client.readable().is_some() && client.member.identity().is_some());
 }
 
-/// A revocation that arrives after `pending_changes` has no committed offsets yet, so it waits for the next poll.
+/// If a revocation arrives after `pending_changes`, the consumer has not committed the affected offsets yet. The
+/// revocation therefore waits for the next poll.
 #[test]
 fn poll_revokes_only_prepared_partitions() {
     let mut client = TestClient::owning(&partition_set("orders", 0..4));

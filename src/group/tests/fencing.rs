@@ -115,7 +115,8 @@ fn stale_heartbeat_releases_no_partitions() {
         b.heartbeat(&mut harness).unwrap();
         assert_eq!(b.assigned.count(), 0, "member a has not revoked its partitions");
         assert_eq!(harness.member("a").unwrap().phase, ReconciliationPhase::Unrevoked);
-        // After a restart, the first heartbeat only discovers the new incarnation.
+        // After a restart, the first heartbeat releases nothing, because the member has had no response from the
+        // reloaded coordinator yet.
         a.heartbeat(&mut harness).unwrap();
         a.owned = a.assigned.clone();
         a.heartbeat(&mut harness).unwrap();

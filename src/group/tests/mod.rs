@@ -62,7 +62,7 @@ impl Harness {
         reply
     }
 
-    /// Like [`Self::run`], without the ownership check that corrupt records would fail.
+    /// Like [`Self::run`], but skips the ownership check, which can fail if records are corrupt.
     fn run_unchecked(&mut self, command: Command) -> Result<Reply> {
         let decision = self.coordinator.decide(self.now, command);
         assert!(decision.reply.is_ok() || decision.events.is_empty(), "a rejected command must not produce events");
@@ -288,6 +288,7 @@ impl TestMember {
         }
     }
 
+    /// Sends a heartbeat and applies the response. A successful leave is returned as `Error::Closed`.
     fn send(&mut self, harness: &mut Harness, intent: HeartbeatIntent) -> Result<HeartbeatResponse> {
         let request = self.build_request(intent);
         let reported = request.report.owned.clone();

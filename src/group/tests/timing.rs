@@ -52,7 +52,7 @@ fn removes_member_after_rebalance_timeout() {
         a.reconcile(&mut harness);
         let mut b = TestMember::join(&mut harness, "b", details(&["orders"]));
         a.heartbeat(&mut harness).unwrap();
-        // The deadline is never before the end of the lease, since the member may have missed the revocation.
+        // The deadline is never before the end of the session, since the member may have missed the revocation.
         assert_eq!(a.revocation_timeout, Some(removed_after * SECOND));
         for second in 0..removed_after {
             assert_eq!(a.revocation_timeout, Some((removed_after - second) * SECOND));
@@ -213,7 +213,8 @@ fn group_survives_process_suspension() {
     assert_eq!((harness.log.len(), owned(&harness, &members)), (records, before));
 }
 
-/// The member may still rely on an earlier, longer lease. Expiring it early would give its partitions two readers.
+/// The member may still rely on its lease: the longer session that an earlier response granted. Removing the member
+/// early would give its partitions two readers.
 #[test]
 fn shorter_session_timeout_honors_earlier_lease() {
     let mut harness = Harness::new(ORDERS);

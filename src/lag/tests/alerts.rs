@@ -247,7 +247,7 @@ fn callback_can_use_log_and_is_disabled_after_panic() {
     let (node, clock, alerts) = (fixture.node.clone(), fixture.clock.clone(), fixture.alerts.clone());
     let builder = fixture.monitor_builder().on_alert(move |alert| {
         // The callback holds no node lock, and checks do not nest. The first tick deletes records, which a nested check
-        // would report on the second.
+        // would report during the second tick.
         for _ in 0..2 {
             clock.advance(30 * SECOND);
             node.scheduler().tick();

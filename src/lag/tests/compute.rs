@@ -324,7 +324,7 @@ fn alerts_once_per_state_change() {
     let steps = [&hysteresis, &near, &hysteresis, &near, &healthy, &hysteresis, &near, &deleted, &hysteresis, &near];
     let kinds = alert_kinds(&steps.map(Clone::clone));
     assert_eq!(kinds, [None, near_alert, None, None, None, None, near_alert, deleted_alert, None, near_alert]);
-    // Recovering from deleted records into the margin raises no alert.
+    // After a deletion alert, a group that recovers but is still inside the margin gets no new alert.
     assert_eq!(alert_kinds(&[deleted.clone(), near.clone(), deleted]), [deleted_alert, None, deleted_alert]);
 }
 

@@ -178,7 +178,8 @@ fn standalone_partition_rejects_hold() {
     assert!(partition.set_config(config).is_err_and(|error| is_invalid_retention(&error)));
 }
 
-/// The records have expired, so only the hold keeps them. It uses four of five segments until one more is appended.
+/// The records have expired, so only the hold keeps them. The hold allows five segments and contains four, so one more
+/// append fills it.
 #[test]
 fn hold_limit_determines_time_to_deletion() {
     let fixture = Fixture::new();

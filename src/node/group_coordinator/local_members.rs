@@ -57,12 +57,12 @@ impl LocalMembers {
         }
     }
 
-    /// Services `member` until it is dropped.
+    /// Sends the heartbeats of `member` until it is dropped.
     pub(crate) fn register(&self, member: Weak<dyn LocalMember>) {
         self.members.lock().push(member);
     }
 
-    /// Ensures that `member` is serviced no later than `deadline`.
+    /// Ensures that `member.send_heartbeats` is called no later than `deadline`.
     pub(crate) fn schedule(&self, member: &dyn LocalMember, deadline: MonotonicTime) {
         // Updating the member first lets the scheduler scan the members without locking them or missing a change.
         if member.next_deadline().schedule(deadline) && self.next_deadline.schedule(deadline) {
@@ -75,7 +75,7 @@ impl LocalMembers {
         self.next_deadline.get()
     }
 
-    /// Queues the leave request of a dropped member for the next scheduler run or join.
+    /// Queues the leave request of a dropped member. It is sent when the scheduler next runs or a member joins.
     pub(crate) fn queue_leave(&self, leave: HeartbeatRequest) {
         self.pending_leaves.lock().push(leave);
         self.scheduler.wake();
@@ -95,7 +95,7 @@ impl LocalMembers {
         members.iter().filter_map(Weak::upgrade).collect()
     }
 
-    /// Services the members whose deadline has passed, and reschedules the others.
+    /// Sends the heartbeats of the members whose deadline has passed, and reschedules the others.
     pub(super) fn send_heartbeats(&self, now: MonotonicTime) {
         if !self.next_deadline.clear_if_expired(now) {
             return;

@@ -1,5 +1,6 @@
 //! The group coordinator: offset commits and fetches, heartbeats, admin calls and transaction markers.
 //!
+//! Each partition of `__consumer_offsets` has one state machine (a shard), kept in a mutex-protected `GroupContext`.
 //! Each request is routed to the shard that owns the group. The caller either blocks until the reply is committed, or
 //! receives a handle to poll.
 //!
@@ -127,7 +128,8 @@ impl GroupCoordinator {
         Ok(PendingOffsetCommit { coordinator: Arc::clone(self), group: group.to_owned(), responder })
     }
 
-    /// Returns the group's committed offsets for `partitions`, or all of them for `None`.
+    /// Returns the group's committed offsets for `partitions`, or for all partitions if it is `None`. With
+    /// `require_stable`, fails if a transactional commit of one of those offsets is pending.
     pub(crate) fn fetch_offsets(
         &self,
         group: &str,
@@ -182,7 +184,7 @@ impl GroupCoordinator {
         Ok(groups)
     }
 
-    /// Returns the corruption that was skipped while loading the shards.
+    /// Returns an error for each corrupt record or range that was skipped while loading the shards.
     pub(crate) fn load_errors(&self) -> Vec<Error> {
         let contexts = self.runtime.contexts().iter();
         contexts.flat_map(|context| context.lock().inner.driver.load_errors().to_vec()).collect()
@@ -193,7 +195,8 @@ impl GroupCoordinator {
         self.runtime.ensure_contexts().map(drop)
     }
 
-    /// Returns the `__consumer_offsets` partition that stores a group, creating the topic if necessary.
+    /// Returns the topic id, name and handle of the `__consumer_offsets` partition that stores a group, creating the
+    /// topic if necessary.
     pub(crate) fn offsets_partition_for(&self, group: &str) -> Result<(TopicId, TopicPartition, Partition)> {
         let topic = self.runtime.ensure_state_topic()?;
         let index = shard_index(group, topic.partitions.len());
@@ -342,7 +345,7 @@ impl GroupCoordinator {
 
 impl ScheduledTask for GroupCoordinator {
     fn deadline(&self) -> Option<MonotonicTime> {
-        // Urgent work gets time zero. The current time could be later than the caller's own clock reading.
+        // Urgent work gets a deadline of zero. The current time could be later than the caller's own clock reading.
         let is_urgent =
             self.members.has_pending_leaves() || !self.runtime.contexts().is_empty() && self.shard_metadata.is_stale();
         let urgent = is_urgent.then(MonotonicTime::default);

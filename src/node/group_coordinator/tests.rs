@@ -491,7 +491,8 @@ fn batch_positions(bytes: &[u8]) -> Vec<usize> {
 #[test]
 fn corrupt_marker_aborts_transaction() {
     use TransactionResult::{Aborted, Committed};
-    // Each case: the result, whether another transaction follows, and whether its offset commit is also corrupt.
+    // Each case lists the transaction's outcome, whether a second transaction follows, and whether the second one's
+    // offset commit is also corrupt.
     let cases = [(Aborted, true, false), (Committed, true, false), (Committed, true, true), (Committed, false, false)];
     for (outcome, has_next_txn, corrupt_next_batch) in cases {
         let fixture = Fixture::new();

@@ -16,7 +16,7 @@ pub(super) struct TransactionContext {
     pub(super) inner: CoordinatorContext<TransactionCoordinatorShard, Reply>,
     /// The markers being written, by transactional id.
     pub(super) pending_markers: BTreeMap<String, PendingTxnMarkers>,
-    /// The markers for hanging transactions found at startup.
+    /// The markers for hanging transactions: those found open in a partition at startup that no shard would end.
     pub(super) hanging_markers: Vec<PendingTxnMarkers>,
 }
 
@@ -44,7 +44,8 @@ impl CoordinatorKind for TransactionContext {
 }
 
 impl TransactionContext {
-    /// Submits a client command. If the previous transaction's markers are durable, completes it in the same batch.
+    /// Submits a client command. If the previous transaction's markers are durable, completes that transaction in the
+    /// same batch.
     pub(super) fn submit(
         &mut self,
         targets: MarkerTargets<'_>,

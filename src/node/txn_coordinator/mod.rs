@@ -99,15 +99,15 @@ impl TransactionCoordinator {
         self.advance(context);
         let written = context.lock().pending_markers.get(id).map(PendingTxnMarkers::written).unwrap_or_default();
         for (partition, ticket) in &written {
-            // The next advance sees the error and writes the marker again.
+            // If the sync fails, the next call to `advance` sees the error and writes the marker again.
             drop(partition.wait_durable(*ticket));
         }
         self.runtime.schedule_context(context);
         Ok(())
     }
 
-    /// Loads all non-empty shards and resumes their prepared transactions. Also skips their producer ids, because the
-    /// state topic may have been imported from a broker.
+    /// Loads all non-empty shards and resumes their prepared transactions. Also prevents their producer ids from being
+    /// allocated again, because the state topic may have been imported from a broker.
     pub(super) fn start(&self) {
         let (contexts, now) = (self.runtime.existing_contexts(), self.env.now());
         for context in contexts {

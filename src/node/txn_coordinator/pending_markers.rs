@@ -41,7 +41,7 @@ pub(super) struct PendingTxnMarkers {
     unsent: Vec<TopicPartition>,
     /// Markers submitted to the group coordinator that have no result yet.
     delegated: Vec<(TopicPartition, MarkerResponder)>,
-    /// Markers that are appended but not known to be durable.
+    /// Markers that are appended but not known to be durable, each with the ticket for polling its durability.
     written: Vec<(Partition, AppendTicket)>,
     /// The time at which [`Self::advance`] must be called again.
     pub(super) deadline: MonotonicTime,
@@ -99,7 +99,8 @@ impl PendingTxnMarkers {
         self.delegated.clone()
     }
 
-    /// Records the result of a marker write, and schedules a retry if it failed.
+    /// Records the result of a marker write, and schedules a retry if it failed. `Ok(None)` means that the partition
+    /// needed no marker.
     fn on_write_result(
         &mut self,
         topics: &Topics,

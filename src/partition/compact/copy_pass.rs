@@ -201,7 +201,8 @@ impl CopyPass {
         Ok(Some(group))
     }
 
-    /// Filters `batches` into the group's output. Returns the number of bytes written.
+    /// Filters `batches` into the group's output. Returns the number of bytes written. `ends_source` is `true` if
+    /// `batches` includes the last batch of its source segment.
     fn write_retained(
         &mut self,
         plan: &CompactionPlan,

@@ -5,8 +5,8 @@
 //! by record. On a 268 MB log with half of its 100-record batches obsolete, this reduces the copy pass from 147 ms to
 //! 97 ms of CPU time.
 //!
-//! A batch is tracked only if all its records are dirty and have both a key and a value, up to [`MAX_BATCHES`].
-//! Tracking a partly mapped batch is safe, because its unmapped records always count as live.
+//! A batch is tracked only if all its records are dirty and have both a key and a value. At most [`MAX_BATCHES`] are
+//! tracked. If the offset map fills up in the middle of a tracked batch, the remaining records always count as live.
 
 use crate::record::batches::Batch;
 use crate::record::header::{BatchHeader, HEADER_BYTES, crc32c};
@@ -19,7 +19,7 @@ const MAX_BATCHES: usize = 1 << 16;
 struct TrackedBatch {
     base: Offset,
     last: Offset,
-    /// Covers the entire header, to detect a batch that was replaced or corrupted after it was counted.
+    /// A checksum of the entire header, to detect a batch that was replaced or corrupted after it was counted.
     header_checksum: u32,
     /// Number of records that are the latest for their key.
     live_records: u32,
@@ -42,7 +42,7 @@ impl LiveRecordCounts {
         self.push(batch.header(), batch.bytes());
     }
 
-    /// Returns `false` if the limit is reached.
+    /// Adds a batch with all its records live. Returns `false` if `MAX_BATCHES` are already tracked.
     fn push(&mut self, header: &BatchHeader, bytes: &[u8]) -> bool {
         let has_capacity = self.0.len() < MAX_BATCHES;
         if has_capacity {

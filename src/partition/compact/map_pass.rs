@@ -29,7 +29,7 @@ impl RecordCounter {
         let Some(source) = plan.sources.get(self.index) else { return Ok(None) };
         self.records = self.records.saturating_add(source.count_records(plan.selection.first_dirty)?);
         self.index += 1;
-        // Only batch headers were read.
+        // Only batch headers were read, so count a small fraction of the segment's size.
         Ok(Some(source.size() / 64))
     }
 

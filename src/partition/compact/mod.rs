@@ -60,7 +60,7 @@ pub use report::{CompactionReport, CompactionStatus, CompactionStopReason};
 
 /// `compact_all` gives up after this many interrupted rounds.
 const MAX_INTERRUPTIONS: usize = 16;
-/// I/O budget per step for `compact_all` and standalone maintenance.
+/// I/O budget per step for `compact_all` and `compact_standalone`.
 const STEP_BYTES: u64 = 8 << 20;
 /// The partition becomes uncleanable after this many retriable failures in a row.
 const MAX_CONSECUTIVE_FAILURES: u32 = 10;
@@ -69,7 +69,7 @@ const MAX_CONSECUTIVE_FAILURES: u32 = 10;
 pub(super) struct Cleaner {
     /// The cleaner lock, held for the duration of each compaction step.
     state: Mutex<CleanerState>,
-    /// Has its own lock, so that it can be read during a step.
+    /// The most recent failure. It has its own lock, so that it can be read during a step.
     failure: Mutex<Option<CleanerFailure>>,
     writer: Arc<Mutex<Writer>>,
     flusher: Arc<Flusher>,
@@ -271,8 +271,8 @@ impl Cleaner {
         }))
     }
 
-    /// Runs one compaction step for a standalone partition, and returns the report if a round finished. Errors are
-    /// recorded rather than returned.
+    /// Runs one compaction step for a standalone partition (one that is not part of a `Log`), and returns the report if
+    /// a round finished. Errors are recorded rather than returned.
     pub(super) fn compact_standalone(&self, now: ClockReading) -> Option<CompactionReport> {
         if !self.dir.is_standalone() || self.is_uncleanable() {
             return None;
@@ -340,7 +340,7 @@ impl Cleaner {
         Ok(CompactionStatus::InProgress { bytes: processed_bytes })
     }
 
-    /// Returns whether the plan is still valid up to the end of the group being written.
+    /// Returns whether the plan is still valid up to the end of the segment group being written.
     fn is_round_valid(&self, round: &Round) -> bool {
         let end = match &round.phase {
             Phase::Copy(copy_pass) => copy_pass.group_end_offset(&round.plan),
@@ -483,7 +483,8 @@ impl Cleaner {
         report
     }
 
-    /// Abandons the round. A full disk becomes a report; other errors are recorded and returned.
+    /// Abandons the round. A full disk is returned as a report with stop reason `DiskFull`. Other errors are recorded
+    /// and returned.
     fn handle_error(&self, state: &mut CleanerState, now: ClockReading, error: Error) -> Result<CompactionStatus> {
         let report = state.round.take().map_or_else(|| self.empty_report(), |round| round.report);
         state.reset();

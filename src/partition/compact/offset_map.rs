@@ -6,8 +6,8 @@
 //! Keys are not stored, so a hash collision would merge two keys. The hash (SipHash-1-3) is randomly keyed to stop
 //! producers from constructing collisions.
 //!
-//! The capacity is fixed at creation from the record count and the memory limit. The table is zero-allocated, so
-//! untouched pages use no physical memory.
+//! The capacity is fixed at creation from the record count and the memory limit. The table is allocated as zeroed
+//! memory, so untouched pages use no physical memory.
 //!
 //! Almost every lookup is a cache miss. Callers hash all keys of a batch and call [`OffsetMap::prefetch`] first, so
 //! that the misses overlap.
@@ -24,6 +24,7 @@ const MAX_LOAD_TENTHS: u64 = 9;
 /// Load factor used if memory allows, for shorter probe sequences.
 const TARGET_LOAD_TENTHS: u64 = 7;
 
+/// The two halves of the key hash, followed by `offset + 1`.
 type Slot = [u64; SLOT_BYTES / 8];
 
 #[derive(Clone, Copy, Debug)]

@@ -57,7 +57,7 @@ pub(super) struct TimestampCache(BTreeMap<Offset, CachedTimestamps>);
 
 #[derive(Debug)]
 struct CachedTimestamps {
-    /// Identifies the segment together with `size`, which detects truncation and later appends.
+    /// The segment that was scanned. If its size no longer equals `size`, it was truncated or appended to since.
     segment: Weak<SegmentReader>,
     size: u64,
     largest: Option<Timestamp>,
@@ -124,7 +124,8 @@ impl SegmentTimestamps for TimestampLookup<'_> {
 
 impl Planner {
     pub(super) fn new(writer: &Writer, published: &PublishedState, pins: &PinRegistry) -> Self {
-        // The offsets are loaded before the view, so its transaction indexes contain every abort below them.
+        // `load` reads the offsets before the segment list (`view`), so the segments' transaction indexes contain every
+        // abort below those offsets.
         let (view, offsets) = published.load();
         let state = CleanerOffsets {
             log_start: view.log_start,
@@ -201,10 +202,10 @@ impl Planner {
 }
 
 impl CompactionPlan {
-    /// Returns whether the plan still applies to the offsets below `end`. Must be checked before acting on it.
+    /// Returns whether the plan still applies to the offsets below `end`. Check this before acting on the plan.
     ///
-    /// A plan is invalidated by a truncation or reopen, a pin below `end`, or a config change that disables compaction
-    /// or retains more data.
+    /// A plan is invalidated by a truncation or reopen, a retention pin below `end`, or a config change that disables
+    /// compaction or retains more data.
     pub(super) fn is_valid(&self, writer: &Writer, pins: &PinRegistry, end: Offset) -> bool {
         let config = writer.config();
         writer.rewind_count() == self.rewind_count

@@ -89,7 +89,7 @@ impl TransactionTracker {
         }
     }
 
-    /// Tracks the decision for a batch. Returns the transaction marker that it removes, if any.
+    /// Tracks the decision for a batch. Returns the transaction marker that the decision removes, if any.
     fn on_batch_filtered(
         &mut self,
         header: &BatchHeader,
@@ -148,12 +148,12 @@ pub(super) struct RecordFilter<'a> {
 }
 
 impl RecordFilter<'_> {
-    /// Decides what to retain of a batch. If `is_last` is set, at least the header is retained.
+    /// Decides what to retain of a batch. If `must_keep_header` is set, at least the header is retained.
     pub(super) fn filter_batch(
         &self,
         batch: &Batch<'_>,
         transactions: &mut TransactionTracker,
-        is_last: bool,
+        must_keep_header: bool,
     ) -> FilterDecision {
         let header = batch.header();
         let control = batch.control();
@@ -176,13 +176,14 @@ impl RecordFilter<'_> {
         } else {
             self.filter_data_batch(batch)
         };
-        let needs_header = is_last || self.is_last_of_producer(header);
+        let needs_header = must_keep_header || self.is_last_of_producer(header);
         let retention =
             if retention == BatchRetention::Delete && needs_header { BatchRetention::RetainEmpty } else { retention };
         let removed_marker = transactions.on_batch_filtered(header, control, &retention);
         FilterDecision { retention, aborted: aborted_txn().filter(|_| is_abort_marker && had_data), removed_marker }
     }
 
+    /// Decides what to retain of a control batch. `had_data` is whether this pass saw data from its transaction.
     fn filter_control_batch(
         &self,
         header: &BatchHeader,
@@ -237,7 +238,7 @@ impl RecordFilter<'_> {
             retain
         };
         let retained: Vec<bool> = batch.records().zip(&hashes).map(filter_record).collect();
-        // A partly mapped batch is still partly dirty, so its tombstones must not start to expire yet.
+        // A batch that extends past `map_end` is still partly dirty, so its tombstones must not start to expire yet.
         let needs_horizon = keeps_tombstone && header.delete_horizon().is_none() && header.last_offset() < self.map_end;
         match count {
             0 => BatchRetention::Delete,

@@ -1,8 +1,8 @@
 //! Writes the cleaned segments for one group of source segments.
 //!
-//! The first segment takes the group's base offset, regardless of its first batch. If it fills up, which recompression
-//! can cause, another starts at the next batch. Writes are buffered, and synced periodically to keep the final fsync
-//! short.
+//! The first segment takes the group's base offset, regardless of its first batch. Recompression can make the output
+//! outgrow that segment, in which case a new segment starts at the next batch. Writes are buffered, and synced
+//! periodically to keep the final fsync short.
 
 use std::path::Path;
 use std::sync::Arc;

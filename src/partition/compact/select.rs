@@ -197,6 +197,7 @@ mod tests {
         }
     }
 
+    /// Returns `(first_dirty, first_uncleanable, clean_bytes, dirty_bytes, needs_compaction)` for the test segments.
     fn select_at(state: CleanerOffsets, policy: CompactionPolicy, now: i64) -> (u64, u64, u64, u64, bool) {
         let range = select(&segments(), state, policy, Timestamp(now), &AscendingTimestamps).unwrap();
         (range.first_dirty.0, range.first_uncleanable.0, range.clean_bytes, range.dirty_bytes, range.needs_compaction)

@@ -11,10 +11,11 @@
 //! - While a transaction is open, its producer cannot append non-transactional batches or batches with a newer epoch.
 //!   This keeps the records of different transactions apart.
 //! - A transaction that the log coordinates needs a verification guard to start
-//!   ([`ProducerState::set_verification_guard`], KIP-890). Its marker clears the guard, so a delayed batch
-//!   cannot follow the marker, even if the producer has expired.
-//! - A producer expires once both its last batch timestamp and the local time at which it was appended or loaded are
-//!   old enough. A producer with an open transaction never expires. Retention does not remove producers.
+//!   ([`ProducerState::set_verification_guard`], KIP-890). The transaction's marker clears the guard, so a delayed
+//!   batch cannot follow the marker, even if the producer has expired.
+//! - A producer expires once two times are both old enough: the timestamp of its last batch, and the local time at
+//!   which that batch was appended or loaded. A producer with an open transaction never expires. Retention does not
+//!   remove producers.
 //!
 //! This module performs no I/O. Each producer uses less than 512 bytes.
 

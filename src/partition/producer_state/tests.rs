@@ -14,6 +14,7 @@ struct TestLog {
     now: Timestamp,
 }
 
+/// Returns the header of a batch of `count` records whose base sequence is `first`.
 fn batch(epoch: i16, first: i32, count: u32, transactional: bool, timestamp: i64) -> BatchHeader {
     let mut builder = BatchBuilder::new();
     for _ in 0..count {
@@ -41,6 +42,7 @@ impl TestLog {
         self.push(origin, &batch(epoch, first, count.cast_unsigned(), false, 0))
     }
 
+    /// Validates and applies a batch. An `origin` of `None` skips validation, as a follower append does.
     fn push(&mut self, origin: Option<AppendOrigin>, batch: &BatchHeader) -> Result<Option<DuplicateBatch>> {
         let before = self.producers.clone();
         let result = origin.map_or(Ok(None), |origin| self.producers.check_batch(batch, origin));

@@ -21,9 +21,9 @@ fn rejects_invalid_config() {
 #[cfg(not(feature = "zstd"))]
 #[test]
 fn open_rejects_disabled_codec() {
-    let house = Fixture::unsynced(1);
-    let outcome = house.builder().compression(crate::types::Compression::Zstd).open();
-    assert!(matches!(outcome, Err(Error::CodecDisabled { codec: "zstd" })));
+    let fixture = Fixture::unsynced(1);
+    let result = fixture.builder().compression(crate::types::Compression::Zstd).open();
+    assert!(matches!(result, Err(Error::CodecDisabled { codec: "zstd" })));
 }
 
 #[test]

@@ -7,7 +7,7 @@ use crate::types::Compression;
 
 const KEYS: usize = 6;
 const THREADS: usize = 4;
-const RECORDS: u64 = 1500;
+const RECORDS_PER_THREAD: u64 = 1500;
 
 #[test]
 fn preserves_send_order_per_key() {
@@ -31,7 +31,7 @@ fn assert_send_order(compression: Compression) {
             .map(|thread| {
                 let (producer, counters) = (&producer, &counters);
                 scope.spawn(move || {
-                    for round in 0..RECORDS {
+                    for round in 0..RECORDS_PER_THREAD {
                         send_next(producer, counters, thread, round);
                     }
                 })
@@ -51,7 +51,7 @@ fn assert_send_order(compression: Compression) {
         assert_eq!(value.parse(), Ok(expected[key]), "key {key}");
         expected[key] += 1;
     }
-    assert_eq!(expected.iter().sum::<u64>(), RECORDS * THREADS as u64);
+    assert_eq!(expected.iter().sum::<u64>(), RECORDS_PER_THREAD * THREADS as u64);
 }
 
 /// Sends the next counter value for one key. Some calls also wait, which flushes the open batch.

@@ -6,7 +6,7 @@
 //! ```
 //!
 //! With a single voter, every durable entry is committed. Each restart begins a new epoch. Proposals made between two
-//! polls share one [`Persist`], and several of those may be in flight.
+//! polls share one [`Persist`], and several writes may be in flight.
 //!
 //! Invariant: `high_watermark <= synced_end <= next_index`.
 
@@ -120,7 +120,7 @@ impl SingleNodeQuorum {
         self.next_persist().map(Output::Persist)
     }
 
-    /// Returns `true` once the vote is durable. That sync also covers the restored entries.
+    /// Returns `true` once the vote is durable. The sync of the vote also covers the restored entries.
     const fn can_commit(&self) -> bool {
         matches!(self.state, ElectionState::Elected | ElectionState::Leader)
     }

@@ -12,7 +12,7 @@
 //! ```
 //!
 //! All fields are little-endian, and blocks must be independent. Kafka ignores data after the end mark and so misses
-//! the records of a second frame; this decoder rejects such data. Like Kafka, it verifies the header and block
+//! the records of a second frame; this decoder rejects such data. Like Kafka, the decoder verifies the header and block
 //! checksums, and skips the content size and content checksum because the batch has its own CRC.
 //!
 //! The encoder writes FLG `0x60` and BD `0x40`: independent 64 KiB blocks without checksums.

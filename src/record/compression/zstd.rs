@@ -1,8 +1,8 @@
 //! The zstd codec. The encoder writes one frame at level 3, and the decoder accepts concatenated frames.
 //!
 //! Decompression is single-shot rather than streaming, so that an untrusted frame header cannot force a large window
-//! allocation. If the output buffer is too small, decompression restarts with one four times the size. Together, the
-//! discarded buffers add up to about a third of the final one.
+//! allocation. If the output buffer is too small, decompression restarts with a buffer four times as large. Together,
+//! the discarded buffers add up to about a third of the final one.
 
 use std::cell::RefCell;
 
@@ -20,7 +20,8 @@ const MAX_SIZE_HINT: usize = 1 << 20;
 const GROWTH_FACTOR: usize = 4;
 
 thread_local! {
-    /// Cached because a context is about 100 KiB, and creating one takes longer than decompressing a small batch.
+    /// The decompression context. It is cached because a context is about 100 KiB, and creating one takes longer than
+    /// decompressing a small batch.
     static DECODER: RefCell<Option<DCtx<'static>>> = const { RefCell::new(None) };
 }
 

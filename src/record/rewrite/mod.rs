@@ -4,11 +4,11 @@
 //! numbers, leader epoch, flags and codec are also preserved. The record count, base timestamp and timestamp deltas are
 //! recomputed, as is the max timestamp unless the batch uses log append time.
 //!
-//! The first compaction that encounters a tombstone or transaction marker sets the delete horizon (KIP-534). It
-//! replaces the base timestamp and never changes afterwards.
+//! The first compaction that encounters a tombstone or transaction marker sets the delete horizon (KIP-534). The
+//! horizon replaces the base timestamp and never changes afterwards.
 //!
 //! A batch with no remaining records is just a 61-byte header, with no codec or delete horizon, base timestamp −1, and
-//! its original max timestamp. Compaction retains it if its sequence number or last offset is still needed.
+//! its original max timestamp. Compaction retains such a batch if its sequence number or last offset is still needed.
 
 use crate::error::Result;
 use crate::record::decode::RecordView;

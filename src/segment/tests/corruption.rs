@@ -37,6 +37,7 @@ fn bounds(count: u64) -> ReadBounds<'static> {
     }
 }
 
+/// Returns the byte position, unreadable offsets and reason of an `Error::Corrupt`. Panics on any other result.
 fn expect_corrupt(result: crate::error::Result<SegmentBatches>) -> (u64, Range<Offset>, Corruption) {
     match result {
         Err(Error::Corrupt { position, offsets, reason, .. }) => (position, offsets, reason),
@@ -152,8 +153,8 @@ fn unwritable_index_stays_in_memory() {
     dir.remove_file(BASE, "index");
     let segment = dir.load_segment(BASE, &config(INTERVAL));
     storage.fail_when(|operation| {
-        let index = operation.path.extension().is_some_and(|e| e == "index");
-        index.then_some(Fault::PermissionDenied)
+        let is_index = operation.path.extension().is_some_and(|e| e == "index");
+        is_index.then_some(Fault::PermissionDenied)
     });
     assert_eq!(read_all(segment.reader(), Offset(BASE), 400, &bounds(40)).unwrap(), batches);
     assert!(dir.read_file(BASE, "index").is_none());
@@ -214,8 +215,8 @@ fn following_batches_reveal_corrupt_base_offset() {
     assert!(readable.iter().all(|bytes| batches.contains(bytes)));
 }
 
-/// The checksum does not cover the base offset. Guards against a power loss that tears both the start of a segment and
-/// a later batch's base offset, which could make that batch appear to be the first.
+/// The checksum does not cover the base offset. This test guards against a power loss that tears both the start of a
+/// segment and a later batch's base offset, which could make that batch appear to be the first.
 #[test]
 fn torn_base_offset_after_corruption_is_rejected() {
     for dir in all_backends() {

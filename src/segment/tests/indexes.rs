@@ -178,7 +178,7 @@ fn lookup_spans_disk_and_memory() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
-    /// Also checks that both indexes round-trip through their file formats.
+    /// This test also checks that both indexes round-trip through their file formats.
     #[test]
     fn lookups_match_linear_scan(steps in prop::collection::vec((1_u64..50, 1_u64..5000, 0_i64..3), 0..200)) {
         let (mut offset_index, mut time_index) = (OffsetIndex::new(Offset(7)), TimeIndex::new(Offset(7)));

@@ -30,6 +30,7 @@ fn load_from_bytes(dir: &SegmentDir, bytes: &[u8]) -> Segment {
 /// Records each batch, rejects the one at byte `reject_at`, and reports an aborted transaction for every second batch.
 #[derive(Default)]
 struct RecordingChecks {
+    /// The byte position, base offset and size of each accepted batch.
     seen: Vec<(u64, Offset, usize)>,
     reject_at: Option<u64>,
 }

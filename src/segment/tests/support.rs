@@ -73,8 +73,8 @@ impl SegmentDir {
 
     pub(super) fn load_segment(&self, base: u64, config: &SegmentConfig) -> Segment {
         let path = self.path(base, "log");
-        let len = self.storage.list(&self.directory).unwrap().into_iter();
-        let len = len.filter(|e| Path::new(&e.name) == path.file_name().unwrap()).map(|e| e.len).sum();
+        let entries = self.storage.list(&self.directory).unwrap().into_iter();
+        let len = entries.filter(|e| Path::new(&e.name) == path.file_name().unwrap()).map(|e| e.len).sum();
         Segment::load(&self.storage, &self.directory, Offset(base), len, config).unwrap()
     }
 }

@@ -5,8 +5,8 @@
 //! topic_id: ASNFZ4mrze_-3LqYdlQyEA     16 bytes as 22 base64url characters, no final newline
 //! ```
 //!
-//! The existence of `.kafka_cleanshutdown` means that everything in the directory was synced and closed. It contains
-//! what Kafka writes when there is no broker epoch. Older Kafka releases leave it empty.
+//! The existence of `.kafka_cleanshutdown` means that everything in the directory was synced and closed. The file
+//! contains what Kafka writes when there is no broker epoch. Older Kafka releases leave it empty.
 
 use std::io;
 use std::path::Path;
@@ -29,7 +29,7 @@ pub(crate) mod partition_metadata {
         parse(&bytes).map(Some).map_err(|error| error.with_path(path))
     }
 
-    /// Accepts any non-negative version, as Kafka does, because later versions only add lines.
+    /// Parses the topic id. Accepts any non-negative version, as Kafka does, because later versions only add lines.
     pub(crate) fn parse(bytes: &[u8]) -> ParseResult<[u8; 16]> {
         let text = std::str::from_utf8(bytes).map_err(|error| malformed(error.to_string()))?;
         let mut lines = text.lines();

@@ -184,7 +184,7 @@ pub(crate) fn render_epochs(epochs: &[(LeaderEpoch, Offset)]) -> String {
     text
 }
 
-/// Parses entries of `N` fields each. The declared entry count never sizes an allocation.
+/// Parses entries of `N` fields each. The declared entry count is untrusted, so it is not used to preallocate.
 fn parse_entries<T, const N: usize>(
     bytes: &[u8],
     parse: impl Fn([&str; N]) -> ParseResult<T, String>,

@@ -25,7 +25,7 @@ const MAX_FILE_BYTES: u64 = 64 << 10;
 /// The cluster and node that own a log directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct MetaProperties {
-    /// Absent in files written by old brokers.
+    /// The cluster id, which is absent from files written by old brokers.
     pub(crate) cluster_id: Option<String>,
     pub(crate) node_id: NodeId,
 }

@@ -1,7 +1,8 @@
 //! Resolves relative paths against the working directory at the time the storage was created.
 //!
-//! Otherwise, changing the working directory would split a log across two locations. Every path must be resolved here
-//! before it reaches the operating system. Paths reported to the application stay as it supplied them.
+//! This prevents a later change of working directory from splitting a log across two locations. Every path must be
+//! resolved here before it reaches the operating system. Paths reported back to the application keep their original
+//! form.
 
 use std::borrow::Cow;
 use std::path::Path;

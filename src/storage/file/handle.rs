@@ -1,6 +1,10 @@
 //! The file handle of [`FileStorage`](super::FileStorage).
 //!
 //! The descriptor and memory map are opened on demand, and the [pool](super::pool) may close them between operations.
+//!
+//! A mapped read returns a *lease*: a reference to bytes in the memory map, which must not change while it is held.
+//! Only bytes before the *stable end* can be leased. An `Extent` tracks that position and the file's length.
+//!
 //! Locks are acquired in this order:
 //!
 //! | Lock | Guards | Held during |
@@ -13,7 +17,7 @@
 //!
 //! A closed file is reopened at its current path and must have the same identity. The operating system may report a
 //! writeback error only once, to one descriptor. For that reason a file with unsynced writes is never closed, and an
-//! error from a sync by the pool is saved for the owner's next sync.
+//! error that occurs when the pool syncs the file is saved. The handle's owner receives it from its next `sync` call.
 
 use std::fmt;
 use std::fs;
@@ -50,13 +54,13 @@ pub(super) struct FileHandle {
     use_mmap: bool,
     /// Whether the file was writable when it was last opened.
     is_writable: AtomicBool,
-    /// The pool's tick at the last use.
+    /// The value of the pool's logical clock when the file was last used.
     last_used: AtomicU64,
     /// Counts modifications. The file is dirty while this differs from `synced_changes`.
     changes: AtomicU64,
     synced_changes: AtomicU64,
     /// The OS error code of a failed sync by the pool, not yet returned to the owner. The lock is held during that
-    /// sync, so the owner cannot check between the error being reported and being stored.
+    /// sync, so the owner cannot miss an error that the OS has reported but the pool has not yet stored.
     deferred_sync_error: Mutex<Option<i32>>,
     location: Mutex<FileLocation>,
     file: RwLock<Option<Arc<fs::File>>>,
@@ -275,8 +279,8 @@ impl FileHandle {
 
     /// Prevents new leases beyond `position`, and returns whether those bytes can be modified in place.
     ///
-    /// They cannot if this handle has leased them, or if a map from an earlier handle is alive, since that may cover
-    /// any range.
+    /// Returns `false` if this handle has leased those bytes, or if an earlier handle's map still exists, since that
+    /// map may cover any range.
     fn try_reclaim_from(&self, writer: &Writer, metadata: &fs::Metadata, position: u64) -> bool {
         self.mmap_slot.try_reclaim_from(&writer.extent, position)
             && process_map_count(metadata) <= writer.extent.map_count()

@@ -4,8 +4,8 @@
 //! reordered only on eviction: files used since they were enqueued move to the back, and the first unused file is
 //! closed.
 //!
-//! A dirty file is never closed, because a later writeback error could go unreported. If no clean file can be closed,
-//! the least recently used dirty file is synced first.
+//! A dirty file (one with unsynced writes) is never closed, because a later writeback error could go unreported. If no
+//! clean file can be closed, the least recently used dirty file is synced first.
 //!
 //! Every open file is either in the queue exactly once, or held by a thread that is trying to close it. The pool's lock
 //! is never held while a file is opened, synced or closed. Concurrent opens can exceed the limit by one file per
@@ -41,7 +41,7 @@ pub(super) trait PooledFile: Send + Sync {
 
 struct QueueEntry {
     file: Weak<dyn PooledFile>,
-    /// The tick at which the file was enqueued.
+    /// The tick at which the file was enqueued. It is raised when the entry moves to the back of the queue.
     enqueued_at: u64,
 }
 

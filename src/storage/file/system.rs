@@ -1,6 +1,7 @@
 //! Queries the operating system for file system types, the open file limit and the boot id.
 //!
-//! File system types and the boot id are known only on Linux. A failed query means unknown, and is never an error.
+//! File system types and the boot id are known only on Linux. If a query fails, the value is treated as unknown and no
+//! error is returned.
 
 use std::fs;
 use std::path::Path;
@@ -8,7 +9,7 @@ use std::path::Path;
 use rustix::process::{Resource, getrlimit};
 
 /// Linux's `statfs` magic numbers for file systems that store data locally and keep memory maps coherent with writes.
-/// Network file systems, FUSE and anything unreviewed are excluded.
+/// Network file systems, FUSE and file systems that have not been checked for this are excluded.
 const LOCAL_FILE_SYSTEMS: &[i128] = &[
     0xca45_1a4e, // bcachefs
     0x9123_683e, // btrfs

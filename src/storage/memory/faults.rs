@@ -198,7 +198,7 @@ type FaultFn = Arc<dyn Fn(&Operation) -> Option<Fault> + Send + Sync>;
 
 #[derive(Clone)]
 pub(super) enum FaultRule {
-    /// Fails every operation in the range that the fault targets.
+    /// Fails each operation whose number is in the range, if the fault targets that kind of operation.
     During(Range<u64>, Fault),
     At(u64, Fault),
     Custom(FaultFn),
@@ -278,7 +278,7 @@ impl Fault {
         }
     }
 
-    /// Returns whether a range rule with this fault selects operations of `kind`.
+    /// Returns whether a `FaultRule::During` with this fault selects operations of `kind`.
     const fn targets(self, kind: OperationKind) -> bool {
         match self {
             Self::Io => true,

@@ -23,7 +23,7 @@ enum RunState {
     PowerLost,
 }
 
-/// An open file's inode, and the path that a rename through this handle moves.
+/// An open file's inode, and its path. The path is the source of a rename through this handle.
 #[derive(Clone, Debug)]
 pub(super) struct Handle {
     pub(super) inode: u64,
@@ -43,6 +43,7 @@ pub(super) struct SimulatedMachine {
     boot_count: u64,
     run_state: RunState,
     pub(super) random: Random,
+    /// The sequence number of the latest change to a file or directory.
     last_sequence: u64,
     pub(super) namespace: Namespace,
     inodes: BTreeMap<u64, Arc<Inode>>,
@@ -51,6 +52,7 @@ pub(super) struct SimulatedMachine {
     gc_threshold: usize,
     pub(super) handles: BTreeMap<u64, Handle>,
     next_handle: u64,
+    /// The held locks, by inode number.
     pub(super) locks: BTreeMap<u64, LockState>,
     pub(super) faults: FaultInjector,
     pub(super) time: Timestamp,

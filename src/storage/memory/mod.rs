@@ -12,8 +12,8 @@
 //!    the rest unless they are rewritten. A later successful sync does persist lengths and directory entries.
 //! 5. Writes are visible immediately, including to the next process ([`MemoryStorage::kill`]).
 //!
-//! The same seeds and sequence of operations always produce the same bytes. State is copy-on-write, so a crash costs
-//! little more than the bytes it tears.
+//! The same seeds and sequence of operations always produce the same bytes. State is copy-on-write, so simulating a
+//! crash copies little more than the unsynced data.
 
 mod content;
 mod crash_outcomes;
@@ -163,8 +163,8 @@ impl MemoryStorage {
         self.add_rule(FaultRule::During(numbers, fault));
     }
 
-    /// Makes every operation fail for which `rule` returns an applicable fault. `rule` must not call the storage, which
-    /// would deadlock.
+    /// Calls `rule` for each operation, and fails the operation if `rule` returns an applicable fault. Calling the
+    /// storage from `rule` deadlocks.
     pub fn fail_when(&self, rule: impl Fn(&Operation) -> Option<Fault> + Send + Sync + 'static) {
         self.add_rule(FaultRule::Custom(Arc::new(rule)));
     }

@@ -18,7 +18,7 @@ use super::namespace::{NamespaceChange, Node, parent};
 use crate::storage::{DirEntry, LockMode};
 use crate::types::Timestamp;
 
-/// Operations on paths.
+/// Operations on paths. `open` and `create` return a handle number.
 impl SimulatedMachine {
     pub(super) fn open(&mut self, path: &str) -> io::Result<u64> {
         self.begin_operation(&PendingOperation::new(OperationKind::Open, path))?;
@@ -255,6 +255,8 @@ impl SimulatedMachine {
         }
     }
 
+    /// Returns a snapshot of the whole file, which the caller reads after unlocking the machine. `range` is used only
+    /// for fault rules and the history.
     pub(super) fn read(&mut self, handle: u64, range: Range<u64>) -> io::Result<Content> {
         let Handle { inode, path } = self.handle(handle)?;
         self.begin_operation(&PendingOperation::new(OperationKind::Read, &path).with_range(range))?;

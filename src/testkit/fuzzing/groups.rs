@@ -65,6 +65,7 @@ struct SimulatedMember {
     intent: HeartbeatIntent,
     details: MemberDetails,
     sequence: u64,
+    /// Identifies the coordinator instance that answered the latest heartbeat.
     incarnation: Option<Incarnation>,
     owned: PartitionSet,
 }

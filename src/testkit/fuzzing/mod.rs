@@ -129,16 +129,16 @@ pub fn transaction_state(mut bytes: &[u8]) {
 pub fn control(bytes: &[u8]) {
     let Some((length, rest)) = bytes.split_first() else { return };
     let (key, value) = rest.split_at(rest.len().min(usize::from(*length)));
-    let parsed = match ControlRecord::parse(Some(key), Some(value)) {
+    let (result, coordinator_epoch) = match ControlRecord::parse(Some(key), Some(value)) {
         Ok(ControlRecord::Commit { coordinator_epoch }) => (TransactionResult::Committed, coordinator_epoch),
         Ok(ControlRecord::Abort { coordinator_epoch }) => (TransactionResult::Aborted, coordinator_epoch),
         _ => return,
     };
     let marker = EndTxnMarker {
-        result: parsed.0,
+        result,
         producer_id: ProducerId(1),
         producer_epoch: ProducerEpoch(0),
-        coordinator_epoch: parsed.1,
+        coordinator_epoch,
         timestamp: Timestamp(0),
     };
     let batch = marker_batch(&marker);

@@ -310,8 +310,8 @@ fn timeout_aborts_transaction_and_is_reported() {
     assert!(matches!(fixture.add(first, "orders", 0), Err(Error::ProducerFenced { .. })));
 }
 
-/// The bump reason is not persisted. Guards against the owner of a timed-out transaction getting
-/// `InvalidTransactionState` forever after a reload.
+/// The bump reason is not persisted. After a reload, the producer of a timed-out transaction must still be able to
+/// recover, rather than get `InvalidTransactionState` forever.
 #[test]
 fn timeout_is_reported_as_abort_after_reload() {
     for is_last_epoch in [false, true] {

@@ -9,9 +9,9 @@ use taffrail::clock::ManualClock;
 use taffrail::storage::{Fault, MemoryStorage, OperationKind};
 use taffrail::{Error, Log, Timestamp, TopicConfig};
 
-fn open(storage: &MemoryStorage, clock: &Arc<ManualClock>, background: bool) -> Log {
+fn open(storage: &MemoryStorage, clock: &Arc<ManualClock>, use_background_threads: bool) -> Log {
     let builder = Log::builder("data").storage(storage.shared()).clock(Arc::clone(clock) as Arc<_>);
-    builder.background_threads(background).seed(1).open().unwrap()
+    builder.background_threads(use_background_threads).seed(1).open().unwrap()
 }
 
 /// A leftover handle must not retry a partition creation that failed before the close.
@@ -37,7 +37,7 @@ fn tick_after_close_does_no_io() {
     assert_eq!(storage.operation_count(), operations);
 }
 
-/// Guards against creating a topic in a directory that already has a new owner.
+/// Guards against creating a topic after `close` returns, when another log may already have opened the directory.
 #[test]
 fn close_waits_for_in_flight_admin_calls() {
     for round in 0..60_u64 {

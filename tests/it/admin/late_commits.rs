@@ -1,5 +1,5 @@
-//! A metadata change whose fsync failed may still commit when the controller reloads its log. The call that causes the
-//! reload must also apply the change to the open partitions.
+//! A metadata change whose fsync failed may still commit when the controller reloads its log. These tests call such a
+//! change *late*. The call that causes the reload must also apply the change to the open partitions.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -20,7 +20,8 @@ fn fail_next_metadata_sync(storage: &MemoryStorage) {
     });
 }
 
-/// Fails `change` and then allocates a producer id. Returns one log per seed; the seed decides if the change survives.
+/// Runs `change` with a failing metadata sync, and then allocates a producer id. `change` returns whether it succeeded.
+/// Yields one log per seed, because the seed decides whether the change commits late.
 fn after_failed_change(change: impl Fn(&Log) -> bool) -> impl Iterator<Item = Log> {
     (0..16).map(move |seed| {
         let storage = MemoryStorage::new(seed);

@@ -223,8 +223,9 @@ fn run_until_error(log: &Log, model: &Model, commands: &[Command]) -> Vec<Model>
     vec![model]
 }
 
-/// Repeats an open and `command_count` commands with a power loss at each storage operation, and checks that the
-/// recovered log is consistent and usable. Returns the storage and model from the run without a crash.
+/// Opens the log and runs `command_count` commands. Then repeats that run with a power loss at each storage operation
+/// in turn, and checks that the recovered log is consistent and usable. Returns the storage and model from the run
+/// without a crash.
 fn crash_at_each_operation(
     base: &MemoryStorage,
     model: &Model,

@@ -67,10 +67,11 @@ fn recreated_topic_keeps_records_after_crash() {
     }
 }
 
-/// The remaining directories must neither be imported as a new topic nor fail the open.
+/// Directories left by an interrupted deletion must not be imported as a new topic or prevent the log from opening.
 #[test]
 fn interrupted_deletion_resumes_on_open() {
     let clock = Arc::new(ManualClock::at(Timestamp(0)));
+    // Returns the storage, whether the deletion succeeded, and the operation count before the deletion.
     let run_deletion = |crash_point: Option<u64>| {
         let storage = MemoryStorage::new(1);
         let log = open(&storage, &clock);
@@ -150,7 +151,7 @@ fn recreated_topic_has_no_committed_offsets() {
     assert_eq!(consumer.try_poll().unwrap().records().count(), 8);
 }
 
-/// A topic created later would inherit the offset.
+/// If the commit were accepted, a topic created later with that name would inherit the offset.
 #[test]
 fn commit_for_unknown_topic_is_rejected() {
     let log = open(&MemoryStorage::new(1), &Arc::new(ManualClock::at(Timestamp(0))));

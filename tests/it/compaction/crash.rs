@@ -1,6 +1,7 @@
 //! Simulates a power loss or process crash at every storage operation of a compaction.
 //!
-//! After recovery, each segment group must be entirely old or entirely new, never mixed or missing.
+//! Compaction rewrites consecutive segments together as a *group*. After recovery, each group must be entirely old or
+//! entirely new, never mixed or missing.
 
 use std::sync::Arc;
 
@@ -16,8 +17,8 @@ use taffrail::{Offset, Partition, PartitionConfig, Timestamp};
 use crate::support::compacted::*;
 use crate::support::env_count;
 
-/// Writes data that produces both multi-segment groups whose last segment is fully superseded, and groups that are
-/// split into several segments.
+/// Writes data that produces two kinds of segment group. Some have several segments, the last of which is fully
+/// superseded. Others are split into several segments by compaction.
 fn fill(partition: &Partition) {
     for round in 0..4_u64 {
         for n in 0..4_u64 {
@@ -161,7 +162,7 @@ fn segment_split_is_atomic() {
     let long_value = "v".repeat(150);
     let prepare = || {
         let (storage, clock) = (MemoryStorage::new(3), Arc::new(ManualClock::at(Timestamp(1000))));
-        // The map holds three keys, so the round ends before the aborted record and retains it.
+        // The cleaner's offset map holds three keys, so the round ends before the aborted record and retains it.
         let cleaner = CleanerConfig::new().dedupe_buffer_size(24 * 4);
         let partition = builder(&storage, &clock, config()).cleaner(cleaner).open().unwrap();
         put(&partition, &[(Some("gone"), Some("before"), 1)]);

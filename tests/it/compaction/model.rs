@@ -26,14 +26,17 @@ use crate::support::compacted::*;
 
 const DELETE_RETENTION_MS: u16 = 500;
 
+/// A key number, and whether the record written for that key is a tombstone.
+type KeyWrite = (u8, bool);
+
 #[derive(Clone, Debug)]
 enum Step {
     Append {
-        keys: Vec<(u8, bool)>,
+        keys: Vec<KeyWrite>,
     },
     Transactional {
         producer: u8,
-        keys: Vec<(u8, bool)>,
+        keys: Vec<KeyWrite>,
     },
     EndTransaction {
         producer: u8,
@@ -59,26 +62,29 @@ enum Step {
     /// Writes a transaction across two segments, with a producer snapshot between its data and its marker.
     SplitTransaction {
         producer: u8,
-        keys: Vec<(u8, bool)>,
+        keys: Vec<KeyWrite>,
         commits: bool,
     },
     /// Expires producers and compacts until the delete horizons of all tombstones and markers have passed.
     ExpireAll,
     Configure {
         segment_bytes: u32,
+        /// `min.compaction.lag.ms`.
         lag: u16,
+        /// `delete.retention.ms`.
         retention: u16,
         compacts: bool,
     },
     /// Runs maintenance, which writes checkpoints and expires producers.
     Maintain,
+    /// Runs compaction and loses power during it. `after` is the delay in storage operations.
     PowerLoss {
         after: u8,
         seed: u64,
     },
 }
 
-fn keys() -> impl Strategy<Value = Vec<(u8, bool)>> {
+fn keys() -> impl Strategy<Value = Vec<KeyWrite>> {
     prop::collection::vec((0..6_u8, prop::bool::weighted(0.25)), 1..5)
 }
 
@@ -133,13 +139,15 @@ struct Model {
     storage: MemoryStorage,
     clock: Arc<ManualClock>,
     partition: Partition,
-    map_bytes: usize,
+    offset_map_bytes: usize,
     config: PartitionConfig,
     /// The lowest `delete.retention.ms` configured so far.
     min_delete_retention: i64,
     records: BTreeMap<u64, ModelRecord>,
     events: BTreeMap<u64, TxnEvent>,
+    /// The next sequence number, by producer id.
     sequences: BTreeMap<i64, i32>,
+    /// A counter that gives each record a unique value.
     value: u64,
 }
 
@@ -152,26 +160,42 @@ fn base_config() -> PartitionConfig {
         .checkpoint_interval(Duration::from_millis(100))
 }
 
-fn open(storage: &MemoryStorage, clock: &Arc<ManualClock>, map_bytes: usize, config: &PartitionConfig) -> Partition {
-    let cleaner = CleanerConfig::new().dedupe_buffer_size(map_bytes).io_buffer_size(150);
+fn open(
+    storage: &MemoryStorage,
+    clock: &Arc<ManualClock>,
+    offset_map_bytes: usize,
+    config: &PartitionConfig,
+) -> Partition {
+    let cleaner = CleanerConfig::new().dedupe_buffer_size(offset_map_bytes).io_buffer_size(150);
     builder(storage, clock, config.clone()).cleaner(cleaner).open().unwrap()
 }
 
 impl Model {
-    fn new(map_bytes: usize) -> Self {
+    fn new(offset_map_bytes: usize) -> Self {
         let (storage, clock) = (MemoryStorage::new(5), Arc::new(ManualClock::at(Timestamp(1000))));
         let (config, min_delete_retention) = (base_config(), DELETE_RETENTION_MS.into());
-        let partition = open(&storage, &clock, map_bytes, &config);
+        let partition = open(&storage, &clock, offset_map_bytes, &config);
         let (records, events, sequences) = Default::default();
         let value = 0;
-        Self { storage, clock, partition, map_bytes, config, min_delete_retention, records, events, sequences, value }
+        Self {
+            storage,
+            clock,
+            partition,
+            offset_map_bytes,
+            config,
+            min_delete_retention,
+            records,
+            events,
+            sequences,
+            value,
+        }
     }
 
     fn now(&self) -> i64 {
         self.clock.wall().0
     }
 
-    fn append(&mut self, producer: Option<i64>, keys: &[(u8, bool)]) {
+    fn append(&mut self, producer: Option<i64>, keys: &[KeyWrite]) {
         let rows: Vec<(String, Option<String>)> = keys
             .iter()
             .map(|(key, is_tombstone)| {
@@ -291,7 +315,7 @@ impl Model {
     }
 
     fn open(&mut self) {
-        self.partition = open(&self.storage, &self.clock, self.map_bytes, &self.config);
+        self.partition = open(&self.storage, &self.clock, self.offset_map_bytes, &self.config);
     }
 
     fn run_all(&mut self, steps: &[Step]) {
@@ -336,6 +360,7 @@ impl Model {
         (aborted, open.into_values().flatten().collect(), markers)
     }
 
+    /// Returns the base offset of the batch that contains the transactional record at `offset`.
     fn batch_of(&self, offset: u64) -> u64 {
         self.events.range(..=offset).next_back().map_or(offset, |(base, _)| *base)
     }
@@ -390,17 +415,20 @@ impl Model {
         if open.iter().any(|base| *base < start) {
             return actual;
         }
-        let stable_by = |undecided: Option<u64>| {
+        let stable_offset_for = |undecided: Option<u64>| {
             let stable = undecided.unwrap_or(u64::MAX).min(self.partition.high_watermark().0);
             stable.max(start)
         };
-        let by_batches = stable_by(open.iter().filter(|base| bases.contains(base)).min().copied());
+        let stable_from_batches = stable_offset_for(open.iter().filter(|base| bases.contains(base)).min().copied());
         // If compaction removed a transaction's data and truncation then removed its marker, a snapshot may still list
         // it as open. This can apply to any open transaction.
-        let mut by_snapshots = open.iter().map(|base| stable_by(Some(*base)).min(by_batches));
+        let mut stable_from_snapshots = open.iter().map(|base| stable_offset_for(Some(*base)).min(stable_from_batches));
         let stable = self.partition.last_stable_offset().0;
-        let is_expected = stable == by_batches || by_snapshots.any(|candidate| candidate == stable);
-        assert!(is_expected, "last stable offset is {stable}, expected {by_batches}; undecided batches: {open:?}");
+        let is_expected = stable == stable_from_batches || stable_from_snapshots.any(|candidate| candidate == stable);
+        assert!(
+            is_expected,
+            "last stable offset is {stable}, expected {stable_from_batches}; undecided batches: {open:?}"
+        );
         let committed: Vec<u64> =
             read(&self.partition, IsolationLevel::ReadCommitted).iter().map(|record| record.0).collect();
         let expected: Vec<u64> = actual
@@ -456,7 +484,7 @@ proptest! {
         // Reaching the fixed point takes three passes: remove the data, remove its empty batch, and set the marker's
         // delete horizon.
         (0..3).for_each(|_| drop(compact(&model)));
-        let settled = compact(&model);
-        prop_assert_eq!(compact(&model), settled);
+        let fixed_point = compact(&model);
+        prop_assert_eq!(compact(&model), fixed_point);
     }
 }

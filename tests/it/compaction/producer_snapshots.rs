@@ -83,7 +83,7 @@ fn completed_transaction_stays_closed_after_crash() {
     }
 }
 
-/// Here the producer is still active, and the truncation removes its next transaction.
+/// The producer has not expired, and the truncation removes its next transaction.
 #[test]
 fn completed_transaction_stays_closed_after_truncation() {
     let (partition, ..) =
@@ -117,16 +117,17 @@ fn completed_transaction_stays_closed_after_interrupted_compaction() {
         compact(&partition);
         let count = storage.operation_count() - first_operation;
         for crash_point in 0..=count {
-            let seed = crash_point % 3;
+            // Kind 0 is a process crash. The other kinds are power losses.
+            let crash_kind = crash_point % 3;
             let (partition, storage, clock) = setup(Durability::Sync, outcome);
             let first_operation = storage.operation_count();
-            match seed {
+            match crash_kind {
                 0 => storage.fail_from(first_operation + crash_point, Fault::Io),
                 _ => storage.crash_at(first_operation + crash_point),
             }
             compact(&partition);
             drop(partition);
-            let survivor = if seed == 0 { storage.kill() } else { storage.crash(crash_point) };
+            let survivor = if crash_kind == 0 { storage.kill() } else { storage.crash(crash_point) };
             let context = format!("{outcome:?}, operation {crash_point}");
             let partition = builder(&survivor, &clock, base_config(Durability::Sync)).open().unwrap();
             assert_eq!(partition.last_stable_offset(), partition.high_watermark(), "{context}");

@@ -111,6 +111,7 @@ fn compact_all_continues_after_in_flight_round() {
 /// A swap blocks appends, so its number of directory syncs must not grow with the number of segments.
 #[test]
 fn segment_swap_uses_bounded_directory_syncs() {
+    // Returns the number of segments after compaction and the number of directory syncs.
     let syncs = |segment_bytes: u32| {
         let (partition, storage, _) = new_partition(config());
         for n in 0..60_u64 {

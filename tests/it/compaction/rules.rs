@@ -466,7 +466,7 @@ fn existing_fetches_keep_old_data_and_new_reads_see_compacted_data() {
     assert!(compacted.iter().all(|record| original.contains(record)));
 }
 
-/// These operations discard an in-flight round, and the next round starts from scratch.
+/// Each of the four operations discards an in-flight round, and the next round starts from scratch.
 #[test]
 fn truncation_deletion_reopen_and_close_interrupt_compaction() {
     let prepare = || {
@@ -578,7 +578,7 @@ fn records_appended_after_truncation_are_dirty() {
             partition.roll().unwrap();
         }
     }
-    // Too small for segments to be merged.
+    // This segment size is too small for segments to be merged.
     partition.set_config(config().segment_bytes(200)).unwrap();
     assert_eq!(compact(&partition, 1).cleaned_offset, Offset(6));
     assert_eq!(partition.truncate_to(Offset(5), TruncateMode::Force).unwrap(), Offset(5));
@@ -621,6 +621,7 @@ fn full_disk_leaves_old_segments_intact() {
 /// Fails each file creation and write in turn with `ENOSPC`.
 #[test]
 fn briefly_full_disk_loses_no_records() {
+    // Returns the numbers of the operations that need disk space, and whether compaction reported a full disk.
     let run = |fail_at: Option<u64>| {
         let (partition, storage, clock) = new_partition(config());
         for n in 0..8_u64 {
@@ -650,7 +651,7 @@ fn briefly_full_disk_loses_no_records() {
     assert!(disk_full_runs >= 3, "only {disk_full_runs} of {} operations reported a full disk", operations.len());
 }
 
-/// Appends and other maintenance continue in the meantime.
+/// Appends and other maintenance continue while the partition is uncleanable.
 #[test]
 fn corrupt_partition_is_uncleanable_until_reopened() {
     let (partition, storage, clock) = new_partition(config());
@@ -680,6 +681,7 @@ fn corrupt_partition_is_uncleanable_until_reopened() {
 /// A failed segment swap is either rolled back or completed by the next reopen.
 #[test]
 fn compaction_survives_io_error_at_every_operation() {
+    // Returns the number of storage operations in the first compaction, and whether that compaction succeeded.
     let run = |fault: Option<u64>| {
         let (partition, storage, clock) = new_partition(config());
         for n in 0..8_u64 {

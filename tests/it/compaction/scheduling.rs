@@ -185,7 +185,7 @@ fn failed_eligibility_check_is_reported_as_uncleanable() {
     assert!(matches!(&uncleanable[&1], Error::Corrupt { path, .. } if path.ends_with("a-1/00000000000000000010.log")));
 }
 
-/// The checkpoint only saves work. If it is unreadable, partitions are compacted from the start.
+/// The checkpoint is only an optimization. If it is unreadable, partitions are compacted from the start.
 #[test]
 fn unknown_cleaner_checkpoint_version_is_ignored() {
     let fixture = Fixture::new();
@@ -263,20 +263,20 @@ fn range_compacted_by_kafka_is_preserved() {
     check_content(&partition);
     let pin = partition.pin(Offset(167)).unwrap();
     let (before, layout) = (read(&partition, IsolationLevel::ReadCommitted), batch_layout(&partition));
-    // Before every delete horizon in the fixture.
+    // This time is before every delete horizon in the fixture.
     let report = partition.compact_all(at_millis(1_600_000_000_000)).unwrap();
     assert_eq!((report.stop_reason.clone(), report.records_dropped), (CompactionStopReason::Complete, 0), "{report}");
     assert_eq!(read(&partition, IsolationLevel::ReadCommitted), before);
     let retained: Vec<_> = batch_layout(&partition).into_iter().filter(|batch| batch.2 > 0).collect();
     assert_eq!(retained, layout.into_iter().filter(|batch| batch.2 > 0).collect::<Vec<_>>());
-    // After every delete horizon, so the tombstones are removed.
+    // This time is after every delete horizon, so the tombstones are removed.
     let report = partition.compact_all(at_millis(1_900_000_000_000)).unwrap();
     let tombstones = before.iter().filter(|(offset, _, value)| *offset < 167 && value.is_none()).count();
     assert_eq!(report.records_dropped, tombstones as u64);
     drop(pin);
     let report = partition.compact_all(at_millis(1_900_000_000_000)).unwrap();
     assert!(report.records_dropped > 0 && partition.log_end_offset() == Offset(354), "{report}");
-    let keys: Vec<_> =
+    let remaining: Vec<_> =
         read(&partition, IsolationLevel::ReadCommitted).into_iter().filter(|record| record.0 < 346).collect();
     let mut latest = BTreeMap::new();
     for (offset, key, value) in before.iter().filter(|(offset, key, _)| *offset < 346 && key.is_some()) {
@@ -286,6 +286,6 @@ fn range_compacted_by_kafka_is_preserved() {
     latest.retain(|_, (_, is_removed)| !*is_removed);
     let latest: BTreeMap<_, _> = latest.into_iter().map(|(key, (offset, _))| (key, offset)).collect();
     let expected: Vec<u64> = latest.values().copied().collect::<std::collections::BTreeSet<_>>().into_iter().collect();
-    assert_eq!(keys.iter().map(|record| record.0).collect::<Vec<_>>(), expected);
+    assert_eq!(remaining.iter().map(|record| record.0).collect::<Vec<_>>(), expected);
     assert!(!record_lines(&partition).is_empty());
 }

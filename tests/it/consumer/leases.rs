@@ -1,4 +1,7 @@
 //! Tests that a disconnected or stalled consumer stops returning records once another member could own its partitions.
+//!
+//! A consumer's lease is the period in which it may return records from its assignment. Successful heartbeats renew the
+//! lease.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

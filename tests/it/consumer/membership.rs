@@ -156,7 +156,7 @@ fn static_member_keeps_partitions_across_restart() {
     let mut restarted = static_member();
     join_and_drain(&mut restarted);
     assert_eq!(assigned_names(&restarted), owned);
-    // The reservation ends with the session timeout.
+    // The static member's partitions are reassigned once its session times out.
     drop(restarted);
     fixture.poll_for(&mut [&mut other], 60);
     assert_eq!(assigned_names(&other).len(), 4);
@@ -207,7 +207,7 @@ fn manual_assignment_commits_only_while_group_is_empty() {
     fixture.send("orders", 2, 1);
     let mut second = open();
     assert_eq!(drain(&mut second), [("orders-2".to_owned(), 2)]);
-    // Only members can commit while the group has any.
+    // While the group has members, only they can commit.
     let mut member = fixture.member("orders").open().unwrap();
     join_and_drain(&mut member);
     assert!(matches!(second.commit(), Err(Error::UnknownMemberId { member, .. }) if member.is_empty()));
@@ -273,7 +273,8 @@ fn heartbeats_keep_short_session_alive() {
     assert_eq!(listener.take_events(), ["assigned orders-0"]);
 }
 
-/// Also covers the first poll's wait to join, which stalls here because the coordinator cannot write.
+/// The waker also interrupts a poll that is waiting to join the group. The join stalls here because the coordinator
+/// cannot write.
 #[test]
 fn waker_interrupts_poll() {
     let fixture = ConsumerFixture::with_topic("orders", 1);

@@ -74,8 +74,8 @@ fn auto_commit_runs_before_revocation() {
     assert_eq!((assigned_names(&second).len(), consumed[1].len()), (1, 0));
 }
 
-/// Releasing a partition bumps the member epoch. A commit must succeed while that heartbeat response is still in
-/// flight.
+/// Releasing a partition bumps the member epoch. A commit must succeed while the heartbeat response with the new epoch
+/// is still in flight.
 #[test]
 fn commit_retries_with_new_member_epoch() {
     for synchronous in [true, false] {
@@ -110,7 +110,8 @@ fn commit_retries_with_new_member_epoch() {
     }
 }
 
-/// Checks positions, seeks and pauses on assignment, and commits an explicit offset on revocation.
+/// On assignment, this listener checks each position, seeks to offset 1 and pauses partition 1. On revocation, it
+/// commits offset 2.
 struct SeekingListener;
 
 impl RebalanceListener for SeekingListener {

@@ -30,18 +30,21 @@ const MEMBER_TIMEOUT: Duration = Duration::from_millis(500);
 /// Maximum number of records that are produced but not yet processed.
 const MAX_BACKLOG: u64 = 5_000;
 
-/// Much longer than any rebalance should take.
+/// How long processing may stall before the test fails. This is much longer than any rebalance should take.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 struct SharedState {
     /// The number of times each record was processed, indexed by record id.
     processed: Vec<AtomicUsize>,
+    /// The number of records that were processed at least once.
     distinct: AtomicU64,
+    /// The id of the worker that owns each partition.
     owners: Mutex<BTreeMap<u32, usize>>,
     /// When each hanging worker joined with short timeouts.
     hanging_since: Mutex<BTreeMap<usize, Instant>>,
     start: Instant,
     shutdown: AtomicBool,
+    /// The number of partitions that were taken over from expired members.
     takeovers: AtomicU64,
 }
 
@@ -156,7 +159,7 @@ fn run_worker(log: &Log, shared: &Arc<SharedState>, worker_id: usize, member: &M
     }
 }
 
-/// Joins with short timeouts and polls until it owns a partition. Then stops polling without leaving the group.
+/// Joins with short timeouts and polls until the member owns a partition. Then stops polling without leaving the group.
 fn join_and_hang(log: &Log, shared: &SharedState, worker_id: usize) -> Result<()> {
     lock(&shared.hanging_since).insert(worker_id, Instant::now());
     let builder = log.consumer(GROUP).subscribe([TOPIC]);
@@ -223,7 +226,7 @@ fn commit(consumer: &mut Consumer, worker_id: usize) -> Result<()> {
         return Ok(());
     }
     match consumer.commit() {
-        // A rebalance rejected the commit, which the next poll handles.
+        // A rebalance rejected the commit. The next poll handles the rebalance.
         Err(Error::UnknownMemberId { .. } | Error::FencedMemberEpoch { .. } | Error::StaleMemberEpoch { .. }) => Ok(()),
         other => other,
     }

@@ -208,6 +208,7 @@ fn values(partition: &Partition) -> Vec<String> {
 /// Returns storage in which `orders-0` was opened standalone and left with offsets 7 to 9.
 ///
 /// If `created_by_log` is set, a `Log` creates the topic and writes the first 6 records, so its checkpoints are stale.
+/// If `clean` is set, the standalone partition is closed before the process is killed.
 fn storage_after_standalone_use(created_by_log: bool, clean: bool) -> MemoryStorage {
     let storage = MemoryStorage::new(1);
     if created_by_log {
@@ -252,7 +253,7 @@ fn assert_imported(storage: &MemoryStorage, context: &str) {
     assert_eq!(values(&partition), ["7", "8", "9", "10"], "{context}: after reopening from the log's checkpoints");
 }
 
-/// Simulates a power loss at every storage operation of the importing open.
+/// Simulates a power loss at every storage operation of the `open` call that imports the partition.
 fn check_import_at_every_crash_point(created_by_log: bool, clean: bool) {
     let before = storage_after_standalone_use(created_by_log, clean);
     assert!(standalone_files(&before).contains(&".lock".to_owned()) && standalone_files(&before).len() >= 2);

@@ -88,7 +88,8 @@ fn transaction_indexes_are_rebuilt() {
     }
 }
 
-/// Closing adds a snapshot at the new log end offset. The next open deletes the snapshot at the previous one.
+/// Closing adds a snapshot at the new log end offset. The next open deletes the snapshot at the previous log end
+/// offset.
 #[test]
 fn open_preserves_snapshots_and_partition_metadata() {
     let directory = tempfile::tempdir().unwrap();
@@ -113,6 +114,7 @@ fn open_preserves_snapshots_and_partition_metadata() {
     let snapshot_name = |offset: u64| format!("{offset:020}.snapshot");
     let last = before.iter().find(|(name, _)| *name == snapshot_name(354)).unwrap().1.clone();
     let expected = before.iter().cloned().chain([(snapshot_name(355), last)]).collect();
+    // Snapshots may list producers in any order, so skip the 10-byte header and sort the 46-byte entries.
     let normalize = |files: BTreeSet<(String, Vec<u8>)>| -> BTreeSet<(String, Vec<Vec<u8>>)> {
         let sorted = |bytes: &[u8]| {
             let mut entries: Vec<_> = bytes[10..].chunks(46).map(<[u8]>::to_vec).collect();

@@ -150,7 +150,7 @@ fn concurrent_buffered_reads_are_consistent() {
     run(ReadMode::Buffered, 1_000);
 }
 
-/// The limit forces segment files to be evicted and reopened during the test.
+/// The low `max_open_files` limit forces segment files to be evicted and reopened during the test.
 #[test]
 fn concurrent_reads_survive_file_eviction() {
     run(ReadMode::Mapped, 4);

@@ -43,6 +43,7 @@ fn fail_renames(storage: &MemoryStorage) {
 
 #[test]
 fn failed_rename_after_deletion_is_retried() {
+    /// Deletes segments and returns a non-zero number on success.
     type Deletion = fn(&Partition) -> usize;
     let forever = Retention::forever;
     let deletions: [(Retention, Deletion); 4] = [

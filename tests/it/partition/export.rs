@@ -32,7 +32,7 @@ struct Race {
     point: HookPoint,
     /// The zero-based occurrence of that operation.
     occurrence: usize,
-    /// The time that a link waits for the truncation, which is expected to block.
+    /// How long the `BeforeLink` hook waits for the truncation. The truncation is expected to stay blocked.
     timeout: Duration,
 }
 
@@ -69,8 +69,8 @@ impl Race {
                         drop(done_tx);
                     }));
                     // Copying does not block the truncation, so wait for it to finish. Linking holds the lock that the
-                    // truncation needs, so wait only long enough for the lock to be handed to the waiting thread on
-                    // release.
+                    // truncation needs, so wait only long enough for the truncating thread to become next in line for
+                    // that lock.
                     let timeout = if point == HookPoint::BeforeLink { timeout } else { Duration::MAX };
                     let _: Result<(), _> = done_rx.recv_timeout(timeout);
                 }
@@ -171,12 +171,12 @@ fn interrupted_export_cannot_be_opened() {
             match try_open(&storage, EXPORT_PATH, config()) {
                 Ok(copy) => {
                     let actual = read_all(&copy).unwrap();
-                    let is_new = copy.log_end_offset() == Offset(0) && crash_point < 30;
+                    let is_empty_copy = copy.log_end_offset() == Offset(0) && crash_point < 30;
                     assert!(
-                        actual == expected && copy.log_start_offset() == Offset(3) || is_new,
+                        actual == expected && copy.log_start_offset() == Offset(3) || is_empty_copy,
                         "{crash_point}, {seed}: {actual:?}"
                     );
-                    complete += u64::from(!is_new);
+                    complete += u64::from(!is_empty_copy);
                 }
                 Err(error) => {
                     assert!(

@@ -114,7 +114,7 @@ fn read_does_not_skip_gap_above_high_watermark() {
     assert_eq!(received.iter().map(|(offset, _)| *offset).collect::<Vec<_>>(), (0..12).collect::<Vec<_>>());
 }
 
-/// Here the records after the gap are hidden because they are not synced yet.
+/// The records after the gap are hidden because they are not synced yet.
 #[test]
 fn read_does_not_skip_gap_before_unsynced_records() {
     let partition = open(&MemoryStorage::new(1), config());
@@ -145,7 +145,8 @@ fn log_start_offset_does_not_skip_gap() {
     assert_eq!(partition.high_watermark(), Offset(7));
 }
 
-/// Restarting an empty log deletes its only segment, so no append can succeed if the restart then fails.
+/// Restarting an empty log at another offset deletes its only segment, so no append can succeed if the restart then
+/// fails.
 #[test]
 fn failed_restart_poisons_partition() {
     let storage = MemoryStorage::new(1);

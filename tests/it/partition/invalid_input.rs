@@ -164,11 +164,11 @@ fn rejects_legacy_message_formats() {
         body.extend_from_slice(&(-1_i32).to_be_bytes());
         body.extend_from_slice(&5_i32.to_be_bytes());
         body.extend_from_slice(b"value");
-        let mut crc = crc32(&body).to_be_bytes().to_vec();
-        crc.extend_from_slice(&body);
+        let mut crc_and_body = crc32(&body).to_be_bytes().to_vec();
+        crc_and_body.extend_from_slice(&body);
         let mut message = 0_i64.to_be_bytes().to_vec();
-        message.extend_from_slice(&i32::try_from(crc.len()).unwrap().to_be_bytes());
-        message.extend_from_slice(&crc);
+        message.extend_from_slice(&i32::try_from(crc_and_body.len()).unwrap().to_be_bytes());
+        message.extend_from_slice(&crc_and_body);
         storage.set_contents("data/wal-0/00000000000000000000.log", &message).unwrap();
         let error = open_on(&storage, PartitionConfig::new()).unwrap_err();
         assert!(

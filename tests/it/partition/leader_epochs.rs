@@ -102,7 +102,7 @@ fn non_increasing_entries_are_corrupt() {
     assert_eq!(LeaderEpochCache::from_entries(entries(&[(0, 0)])).unwrap().entries(), entries(&[(0, 0)]));
 }
 
-/// A direct implementation of Kafka's rules that uses linear search.
+/// A direct implementation of Kafka's rules that uses linear search. Each entry is an epoch and its start offset.
 #[derive(Clone, Debug, Default)]
 struct Model(Vec<(i32, u64)>);
 

@@ -14,7 +14,7 @@ use taffrail::{BatchBuilder, Error, Offset, Partition, PartitionConfig, ReadOpti
 
 #[derive(Clone, Debug)]
 enum Step {
-    Append { records: u8, bytes: u16, compression: u8, age: i16 },
+    Append { records: u8, bytes: u16, compression: u8, time_shift: i16 },
     AppendAt { shift: u8 },
     Read { offset: u16, max_bytes: u16 },
     FindTimestamp { timestamp: i16 },
@@ -35,7 +35,9 @@ enum Step {
 fn step() -> impl Strategy<Value = Step> {
     prop_oneof![
         8 => (1..6_u8, 0..240_u16, 0..5_u8, any::<i16>())
-            .prop_map(|(records, bytes, compression, age)| Step::Append { records, bytes, compression, age }),
+            .prop_map(|(records, bytes, compression, time_shift)| {
+                Step::Append { records, bytes, compression, time_shift }
+            }),
         1 => (0..3_u8).prop_map(|shift| Step::AppendAt { shift }),
         6 => (any::<u16>(), any::<u16>()).prop_map(|(offset, max_bytes)| Step::Read { offset, max_bytes }),
         2 => any::<i16>().prop_map(|timestamp| Step::FindTimestamp { timestamp }),
@@ -57,6 +59,7 @@ fn step() -> impl Strategy<Value = Step> {
 #[derive(Clone, Debug)]
 struct ModelBatch {
     base: u64,
+    /// The timestamp and value of each record.
     records: Vec<(i64, Vec<u8>)>,
 }
 
@@ -112,7 +115,7 @@ impl Model {
         self.log.last().map_or(self.start, ModelBatch::end).max(self.start)
     }
 
-    fn batch(&mut self, records: u8, bytes: u16, compression: u8, age: i16) -> (BatchBuilder, ModelBatch) {
+    fn batch(&mut self, records: u8, bytes: u16, compression: u8, time_shift: i16) -> (BatchBuilder, ModelBatch) {
         let codec = [Compression::None, Compression::Gzip, Compression::Snappy, Compression::Lz4, Compression::Zstd];
         let enabled = cfg!(all(feature = "gzip", feature = "snappy", feature = "lz4", feature = "zstd"));
         let codec = if enabled { codec[usize::from(compression)] } else { Compression::None };
@@ -120,7 +123,7 @@ impl Model {
         let mut batch = ModelBatch { base: self.end(), records: Vec::new() };
         for index in 0..records {
             self.next_value += 1;
-            let timestamp = 1_000_000 + i64::from(age) + i64::from(index % 2) * 7;
+            let timestamp = 1_000_000 + i64::from(time_shift) + i64::from(index % 2) * 7;
             let mut value = self.next_value.to_string().into_bytes();
             value.resize(value.len().max(usize::from(bytes)), b'v');
             builder.push(&Record::new(&value).key("k").timestamp(Timestamp(timestamp))).unwrap();
@@ -142,8 +145,8 @@ impl Model {
 
     fn run(&mut self, step: &Step) {
         match *step {
-            Step::Append { records, bytes, compression, age } => {
-                let (mut builder, batch) = self.batch(records, bytes, compression, age);
+            Step::Append { records, bytes, compression, time_shift } => {
+                let (mut builder, batch) = self.batch(records, bytes, compression, time_shift);
                 let offsets = self.partition.append(&mut builder).unwrap().offsets;
                 assert_eq!(offsets, Offset(batch.base)..Offset(batch.end()));
                 self.push(batch);

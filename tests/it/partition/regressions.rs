@@ -317,7 +317,8 @@ fn reopen_is_invisible_to_readers() {
     });
 }
 
-/// Once its offsets are reused, a stale snapshot could introduce an open transaction that does not exist.
+/// Once the log grows past the offset of a stale snapshot, that snapshot could introduce an open transaction that does
+/// not exist.
 #[test]
 fn recovery_deletes_snapshots_beyond_log_end() {
     let storage = MemoryStorage::new(1);
@@ -385,8 +386,8 @@ fn truncation_after_gap_matches_recovery() {
     assert_eq!(partition.log_end_offset(), Offset(2), "the append after the truncation must be durable");
 }
 
-/// The first segment is empty because the first batch's offset is too far above its base offset. It must not block
-/// deletion.
+/// The first segment is empty because the first batch's offset is too far above its base offset. The empty segment must
+/// not block deletion.
 #[test]
 fn empty_segment_does_not_block_deletion() {
     let partition = open(&MemoryStorage::new(1));
@@ -593,7 +594,8 @@ fn sync_after_failed_sync_is_durable_with_os_durability() {
     }
 }
 
-/// If the failed call left its offset in the checkpoint, a reopen would apply it despite a pin created since.
+/// If the failed call left its offset in the checkpoint, a reopen would apply it even if the records had been pinned in
+/// the meantime.
 #[test]
 fn failed_log_start_advance_is_rolled_back() {
     for fault_point in 0..20 {

@@ -1,7 +1,7 @@
 //! Tests that repeated truncations cannot starve a sync.
 //!
 //! A sync is complete once the records appended before it started are either synced or truncated. If each truncation
-//! restarted it with a new target, syncs, exports and durability waits could block forever.
+//! restarted the sync with a new target, syncs, exports and durability waits could block forever.
 
 use std::cell::Cell;
 use std::sync::{Arc, Mutex};

@@ -246,14 +246,14 @@ fn custom_predicate_deletes_segments() {
 /// Uses five segments of equal size with one record each.
 #[test]
 fn retention_by_size() {
-    for (keep_halves, expected_start) in [(5, 2), (0, 5), (10, 0)] {
+    for (half_segments, expected_start) in [(5, 2), (0, 5), (10, 0)] {
         let storage = MemoryStorage::new(1);
         let segment_bytes = 300;
         let config = PartitionConfig::new().segment_bytes(segment_bytes).durability(Durability::Os);
         let probe = open_on(&storage, config.clone());
         append(&probe, 1, 150);
         let segment = probe.stats().bytes;
-        let keep = segment * keep_halves / 2;
+        let keep = segment * half_segments / 2;
         let storage = MemoryStorage::new(1);
         let partition = open_on(&storage, config.retention(Retention::forever().bytes(keep)));
         for _ in 0..5 {
@@ -265,7 +265,7 @@ fn retention_by_size() {
         assert_eq!(
             partition.log_start_offset(),
             Offset(expected_start),
-            "retention limit of {keep_halves} half segments"
+            "retention limit of {half_segments} half segments"
         );
         assert_eq!(report.deleted_segments.len() as u64, expected_start);
         assert_eq!(partition.log_end_offset(), Offset(5));

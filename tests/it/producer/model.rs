@@ -118,6 +118,7 @@ struct Model {
     durability: Durability,
     partition: Partition,
     log: Vec<Entry>,
+    /// The log start offset.
     start: u64,
     /// The length of `log` when the partition last rebuilt its producer state from disk.
     loaded_at: usize,
@@ -126,7 +127,7 @@ struct Model {
     sent: Vec<Request>,
     coordinator_epoch: i32,
     value_counter: u64,
-    /// The number of results of each kind, to verify that the test covers them all.
+    /// The number of results for each `Expected` variant, to verify that the test covers them all.
     result_counts: [u64; 7],
 }
 
@@ -232,7 +233,7 @@ impl Model {
             Request::Marker { epoch, coordinator_epoch, version, aborts, .. } => match () {
                 () if *epoch < state.epoch => Expected::ProducerFenced,
                 () if *coordinator_epoch < state.coordinator_epoch => Expected::CoordinatorFenced,
-                // A power loss removed the open transaction's marker, and this is a retried commit of a later
+                // A power loss removed the open transaction's marker, and the request is a retried commit of a later
                 // transaction.
                 () if state.in_transaction && !aborts && *epoch > state.epoch + 1 => Expected::InvalidTransactionState,
                 () if *version == TransactionVersion::V1 || *epoch > state.epoch => Expected::New,
@@ -291,17 +292,17 @@ impl Model {
 
     fn next_marker(&mut self, producer: u64, epoch: i16) -> Request {
         let version = if self.rng.one_in(2) { TransactionVersion::V1 } else { TransactionVersion::V2 };
-        let bumps = version == TransactionVersion::V2 && !self.rng.one_in(8) || self.rng.one_in(8);
+        let bumps_epoch = version == TransactionVersion::V2 && !self.rng.one_in(8) || self.rng.one_in(8);
         if self.rng.one_in(6) {
             self.coordinator_epoch += 1;
         }
-        let coordinator = self.coordinator_epoch - i32::from(self.rng.one_in(10));
+        let coordinator_epoch = self.coordinator_epoch - i32::from(self.rng.one_in(10));
         let aborts = self.rng.one_in(2);
         Request::Marker {
             producer,
-            epoch: epoch + i16::from(bumps),
+            epoch: epoch + i16::from(bumps_epoch),
             aborts,
-            coordinator_epoch: coordinator.max(0),
+            coordinator_epoch: coordinator_epoch.max(0),
             version,
         }
     }

@@ -123,7 +123,7 @@ fn corrupt_snapshots_fall_back_to_log_replay() {
     }
 }
 
-/// The snapshot describes batches that were lost in the crash, and whose offsets are then reused.
+/// The snapshot describes batches that were lost in a crash. New batches then reuse their offsets.
 #[test]
 fn snapshot_beyond_log_end_is_ignored() {
     let storage = MemoryStorage::new(1);

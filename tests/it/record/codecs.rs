@@ -209,7 +209,7 @@ fn zstd_rejects_huge_declared_size() {
 #[test]
 fn codecs_round_trip_around_block_boundaries() {
     for codec in [Compression::Gzip, Compression::Snappy, Compression::Lz4, Compression::Zstd] {
-        // Around each codec's block size.
+        // The sizes include values around each codec's block size.
         for size in [0, 1, 20, 32 << 10, (32 << 10) + 1, 65_534, 65_535, 65_536, 65_537, 200_000] {
             let mut builder = BatchBuilder::new().compression(codec);
             for _ in 0..2 {

@@ -19,6 +19,7 @@ const MAX_DECOMPRESSED_BYTES: usize = 1 << 20;
 
 struct TestVector {
     bytes: Vec<u8>,
+    /// The Java client's encoding of the same batch, if it is recorded separately.
     alternative: Option<Vec<u8>>,
     matches_java_client: bool,
 }

@@ -90,8 +90,8 @@ fn corrupt_last_offset_delta_is_reported() {
     }
 }
 
-/// The checksum does not cover the base offset. In a log with gaps, it can only be checked against the following
-/// batches or the log end offset.
+/// The checksum does not cover the base offset. In a log with gaps, the base offset can only be checked against the
+/// following batches or the log end offset.
 #[test]
 fn corrupt_base_offset_is_reported_in_log_with_gaps() {
     for last in [false, true] {

@@ -190,10 +190,10 @@ fn torn_tail_is_truncated() {
                 header.base_offset(),
                 "{len} bytes of the last batch, then {filler:?}"
             );
-            let torn_bytes = contents[usize::try_from(position).unwrap()..].iter().any(|byte| *byte != 0);
+            let has_nonzero_tail = contents[usize::try_from(position).unwrap()..].iter().any(|byte| *byte != 0);
             assert_eq!(
                 partition.recovery().truncated_tail.is_some(),
-                torn_bytes,
+                has_nonzero_tail,
                 "only a non-zero tail should be reported: {len} {filler:?}"
             );
             assert!(partition.recovery().truncated_tail.as_ref().is_none_or(|tail| tail.saved_to.is_none()));
@@ -207,12 +207,12 @@ fn corrupt_indexes_are_rebuilt() {
     let (storage, _) = setup(true);
     let expected = read_content(&open(&storage.kill()).unwrap());
     let segments = layout(&storage);
-    let index_of = |index: usize, suffix: &str| segments[index].0.replace(".log", suffix);
+    let index_path = |index: usize, suffix: &str| segments[index].0.replace(".log", suffix);
     for suffix in [".index", ".timeindex"] {
         for index in 0..segments.len() {
-            let path = index_of(index, suffix);
+            let path = index_path(index, suffix);
             let valid = storage.contents(&path).unwrap().to_vec();
-            let other = storage.contents(index_of((index + 1) % segments.len(), suffix)).unwrap().to_vec();
+            let other = storage.contents(index_path((index + 1) % segments.len(), suffix)).unwrap().to_vec();
             let short = valid[..valid.len() / 2].to_vec();
             let long = [&valid[..], &valid[..]].concat();
             let padded = [&valid[..], &[0; 240]].concat();
@@ -281,7 +281,7 @@ fn corrupt_checkpoints_lose_no_records() {
                 corrupted.set_contents(format!("{DIRECTORY}/{name}"), bytes).unwrap();
                 let Ok(partition) = open(&corrupted) else { panic!("{name}: {}", String::from_utf8_lossy(bytes)) };
                 if name == "leader-epoch-checkpoint" && bytes == b"0\n1\n9 0\n" {
-                    continue; // Well-formed but wrong. The next test covers this case.
+                    continue; // `mismatched_epoch_checkpoint_is_reported` covers this well-formed file.
                 }
                 oracle.check(&partition);
                 assert_eq!(read_content(&partition), expected, "{name}: {}", String::from_utf8_lossy(bytes));

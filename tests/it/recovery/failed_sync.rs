@@ -83,7 +83,7 @@ fn open_with_sync_durability_repairs_failed_sync() {
     assert_survives_power_loss(std::mem::forget, &config().durability(Durability::Sync));
 }
 
-/// The file must remain until a recovery has rewritten the data successfully.
+/// `sync-failed.taffrail` must remain until a recovery has rewritten the data successfully.
 #[test]
 fn failed_recovery_keeps_sync_failed_file() {
     let storage = storage_after_failed_sync(1, fail_sync_then_crash);

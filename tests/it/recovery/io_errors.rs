@@ -130,6 +130,7 @@ impl Workload {
 }
 
 fn inject_at_every_operation(durability: Durability, fault: Fault) {
+    // Returns the number of storage operations and the number of failed calls.
     let run = |fail_at: Option<u64>| {
         let storage = MemoryStorage::new(fail_at.unwrap_or_default());
         if let Some(operation) = fail_at {

@@ -18,6 +18,7 @@ fn config(retention_bytes: u64) -> TopicConfig {
     TopicConfig::new().partitions(2).retention(Retention::forever().bytes(retention_bytes))
 }
 
+/// Each topic's id, configuration and `imported` flag, by name.
 type Topics = BTreeMap<String, (TopicId, TopicConfig, bool)>;
 
 fn describe_topics(log: &Log) -> Topics {
@@ -79,6 +80,7 @@ fn assert_locates_corruption(error: &Error, path: &str, position: u64) {
     assert!(has_location, "byte {position} of {path}: {error}");
 }
 
+/// Corrupts every `step`th byte of `path` in turn. Returns how many opens succeeded and how many were rejected.
 fn corrupt_each_byte(storage: &MemoryStorage, path: &str, step: usize, expected: &Topics) -> (u64, u64) {
     let end = storage.contents(path).unwrap().len() as u64;
     let (mut opened, mut rejected) = (0, 0);
@@ -172,7 +174,8 @@ fn corruption_after_kill_loses_only_last_record() {
     assert!(torn > 0 && torn < 400, "{torn} byte positions were treated as a torn write");
 }
 
-/// Guards against new entries reusing indexes that the snapshot covers, which every later open would skip.
+/// If the open succeeded, new metadata entries would reuse indexes that the snapshot covers. Every later open would
+/// skip those entries.
 #[test]
 fn snapshot_with_missing_or_truncated_log_is_rejected() {
     let (storage, log) = populated_log(1_010);

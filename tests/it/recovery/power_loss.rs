@@ -127,7 +127,7 @@ fn crash_during_recovery(survivor: &MemoryStorage, seeds: u64, oracle: &Oracle, 
             let context = format!("{context}, then at operation {crash_point} of the recovery (seed {seed})");
             let partition = open(&crashed_twice, Durability::Sync).unwrap_or_else(|error| panic!("{context}: {error}"));
             oracle.check(&partition);
-            assert_eq!(&read_content(&partition), expected, "{context}: the recovered recovered_log differs");
+            assert_eq!(&read_content(&partition), expected, "{context}: the recovered log differs");
         }
     }
 }

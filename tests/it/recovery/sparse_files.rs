@@ -1,7 +1,7 @@
 //! Tests that an implausible file length never determines the size of an allocation.
 //!
-//! With `ReadMode::Buffered`, reading a multi-terabyte sparse file in full would abort the process. Such an index is
-//! rebuilt, and such a checkpoint is treated as corrupt.
+//! With `ReadMode::Buffered`, reading a multi-terabyte sparse file in full would abort the process. An oversized index
+//! is rebuilt, and an oversized checkpoint is treated as corrupt.
 
 use std::fs;
 use std::path::Path;
@@ -10,7 +10,7 @@ use std::sync::Arc;
 use taffrail::storage::{FileStorage, ReadMode};
 use taffrail::{BatchBuilder, ErrorKind, Offset, Partition, PartitionConfig, ReadOptions, Record};
 
-const LENGTH: u64 = 1 << 43;
+const SPARSE_FILE_BYTES: u64 = 1 << 43;
 
 fn open(path: &Path, read_mode: ReadMode) -> taffrail::Result<Partition> {
     Partition::builder(path)
@@ -22,7 +22,7 @@ fn open(path: &Path, read_mode: ReadMode) -> taffrail::Result<Partition> {
 #[test]
 fn huge_sparse_file_is_not_read_into_memory() {
     let temp_dir = tempfile::tempdir().unwrap();
-    let names = [
+    let cases = [
         ("recovery-point-offset-checkpoint", true),
         ("log-start-offset-checkpoint", true),
         ("leader-epoch-checkpoint", true),
@@ -31,7 +31,7 @@ fn huge_sparse_file_is_not_read_into_memory() {
         ("00000000000000000000.timeindex", true),
         ("00000000000000000000.txnindex", false),
     ];
-    for (index, (name, must_recover)) in names.into_iter().enumerate() {
+    for (index, (name, must_recover)) in cases.into_iter().enumerate() {
         for read_mode in [ReadMode::Buffered, ReadMode::Mapped] {
             for clean in [true, false] {
                 let path = temp_dir.path().join(format!("wal{read_mode:?}{clean}-{index}"));
@@ -44,7 +44,7 @@ fn huge_sparse_file_is_not_read_into_memory() {
                     fs::remove_file(path.join(".kafka_cleanshutdown")).unwrap();
                 }
                 let file = fs::File::options().create(true).truncate(false).write(true).open(path.join(name));
-                file.unwrap().set_len(LENGTH).unwrap();
+                file.unwrap().set_len(SPARSE_FILE_BYTES).unwrap();
                 let result = open(&path, read_mode).and_then(|partition| {
                     let records = partition.read(Offset(0), ReadOptions::new())?.records().count();
                     partition.offset_for_timestamp(taffrail::Timestamp(1))?;

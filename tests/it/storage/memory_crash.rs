@@ -370,7 +370,7 @@ fn power_loss_can_occur_at_every_operation() {
     replace_checkpoints(&reference, 3).unwrap();
     assert_eq!(reference.operation_count(), 15);
     for crash_point in 0..15 {
-        let mut torn_or_lost = BTreeSet::new();
+        let mut temp_file_outcomes = BTreeSet::new();
         for seed in 0..40 {
             let storage = MemoryStorage::new(0);
             storage.crash_at(crash_point);
@@ -385,10 +385,10 @@ fn power_loss_can_occur_at_every_operation() {
                 "operation {crash_point}, seed {seed}"
             );
             assert!(current.is_none_or(|bytes| bytes == vec![version; 600]), "operation {crash_point}, seed {seed}");
-            torn_or_lost.insert(recovered.contents("/it.tmp"));
+            temp_file_outcomes.insert(recovered.contents("/it.tmp"));
         }
         if crash_point % 5 == 1 {
-            assert!(torn_or_lost.len() > 4, "the interrupted write should sometimes be torn");
+            assert!(temp_file_outcomes.len() > 4, "the interrupted write should sometimes be torn");
         }
     }
 }
@@ -434,6 +434,7 @@ proptest! {
         let file = create_log_file(&storage);
         let mut durable = Vec::new();
         let (mut shortest, mut longest) = (0, 0);
+        // The position, length and fill byte of each change since the last sync.
         let mut unsynced: Vec<(usize, usize, u8)> = Vec::new();
         for (index, (kind, position, count)) in steps.into_iter().enumerate() {
             let (len, byte) = (file.len().unwrap(), u8::try_from(index + 1).unwrap());

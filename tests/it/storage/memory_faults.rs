@@ -35,6 +35,7 @@ fn injected_error_identifies_operation() {
 
 #[test]
 fn every_operation_is_counted_and_can_fail() {
+    // Performs every kind of operation and returns how many of them hit the injected fault.
     let run = |storage: &MemoryStorage| {
         let file = storage.create(Path::new("/a"), 0);
         let errors = [
@@ -161,8 +162,8 @@ fn fault_range_affects_only_applicable_operations() {
 fn fault_predicate_selects_by_kind_and_path() {
     let storage = MemoryStorage::new(1);
     storage.fail_when(|operation| {
-        let index = operation.path.extension().is_some_and(|extension| extension == "index");
-        (index && operation.kind == OperationKind::Write && operation.range.end > 8).then_some(Fault::NoSpace)
+        let is_index = operation.path.extension().is_some_and(|extension| extension == "index");
+        (is_index && operation.kind == OperationKind::Write && operation.range.end > 8).then_some(Fault::NoSpace)
     });
     let (log, index) = (create(&storage, "0.log"), create(&storage, "0.index"));
     write(&log, 0, &[0; 100]).unwrap();

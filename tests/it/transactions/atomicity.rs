@@ -335,8 +335,8 @@ fn timestamp_lookup_stops_at_last_stable_offset() {
     assert_eq!(reader.try_poll().unwrap().records().count(), 1);
 }
 
-/// Starts a transaction, fences its producer or lets it time out, and then runs `action`. Asserts that the commit fails
-/// and that the next transaction succeeds.
+/// Starts a transaction, then fences its producer if `is_fenced`, or else lets the transaction time out. Runs `action`
+/// on that transaction, and asserts that the commit fails and that the next transaction succeeds.
 fn with_zombie_transaction(
     fixture: &Fixture,
     producer: &mut TransactionalProducer,
@@ -366,8 +366,8 @@ fn with_zombie_transaction(
     assert_eq!(fixture.committed_values("orders"), set(&["next"]));
 }
 
-/// A recreated topic is not part of the old transaction. A write to it would block read-committed readers, and a later
-/// transaction would commit it.
+/// A recreated topic is not part of the old transaction. A record written there would block read-committed readers
+/// until a later transaction wrongly committed that record.
 #[test]
 fn zombie_cannot_write_to_recreated_topic() {
     for is_fenced in [false, true] {
@@ -406,7 +406,7 @@ fn zombie_cannot_write_after_producer_state_expires() {
     }
 }
 
-/// Committing the remaining records would break atomicity.
+/// Truncation removes part of the transaction, so committing its remaining records would break atomicity.
 #[test]
 fn truncated_transaction_cannot_commit() {
     let fixture = Fixture::new(Durability::Os);

@@ -84,7 +84,7 @@ fn last_commit_wins() {
         let transaction = producer.begin().unwrap();
         transaction.send_offsets(consumer.transaction_offsets()).unwrap();
         seek_all(&mut consumer, 4);
-        let earlier = if direct_commit_last {
+        let earlier_offset = if direct_commit_last {
             transaction.commit().unwrap();
             consumer.commit().unwrap();
             1
@@ -94,9 +94,9 @@ fn last_commit_wins() {
             4
         };
         // Seek back to the offset of the commit that completed first.
-        seek_all(&mut consumer, earlier);
+        seek_all(&mut consumer, earlier_offset);
         consumer.commit().unwrap();
-        assert_eq!(committed_offsets(&consumer), [Some(earlier); 2], "{direct_commit_last}");
+        assert_eq!(committed_offsets(&consumer), [Some(earlier_offset); 2], "{direct_commit_last}");
     }
 }
 

@@ -64,7 +64,8 @@ fn output_and_offsets_commit_atomically() {
     );
 }
 
-/// A new owner does not read until the transaction ends. Dropping the transaction discards its offsets.
+/// A partition's new owner does not read while a transaction has pending offsets for that partition. Dropping the
+/// transaction discards those offsets.
 #[test]
 fn new_owner_waits_for_pending_transaction() {
     let fixture = setup();

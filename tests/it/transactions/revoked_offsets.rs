@@ -1,6 +1,6 @@
 //! Tests that a transaction cannot commit if a partition was revoked before its consumed offsets were sent.
 //!
-//! The new owner reads those records again, so committing would duplicate the output.
+//! The partition's new owner reads the consumed records again, so committing would duplicate the output.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

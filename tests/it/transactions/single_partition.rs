@@ -36,6 +36,7 @@ fn open_at_offset_100(storage: &MemoryStorage) -> Partition {
     partition
 }
 
+/// Appends a batch with sequence numbers `first..=last`. Returns its start offset and exclusive end offset.
 fn append_data(partition: &Partition, epoch: i16, first: i32, last: i32, transactional: bool) -> Result<(u64, u64)> {
     let mut batch = batch((last - first + 1).cast_unsigned());
     batch.producer(PRODUCER_ID, ProducerEpoch(epoch), Sequence(first));
@@ -43,6 +44,7 @@ fn append_data(partition: &Partition, epoch: i16, first: i32, last: i32, transac
     partition.append(&mut batch).map(|appended| offset_range(&appended))
 }
 
+/// Appends a transaction marker. Returns its start and exclusive end offsets, which are equal if nothing was written.
 fn append_marker(
     partition: &Partition,
     result: TransactionResult,
@@ -77,6 +79,7 @@ fn lso_and_high_watermark(partition: &Partition) -> (u64, u64) {
     (partition.last_stable_offset().0, partition.high_watermark().0)
 }
 
+/// Returns the record offsets from one read at offset 100.
 fn offsets(partition: &Partition, isolation: IsolationLevel) -> Vec<u64> {
     let fetched = partition.read(Offset(100), ReadOptions::new().isolation_level(isolation)).unwrap();
     fetched.records().map(|record| record.offset().0).collect()
@@ -273,7 +276,7 @@ fn corrupt_transaction_index_exposes_no_aborted_records() {
     assert!(flips > 1000, "{flips}");
 }
 
-/// An abort marker in the same fetch is enough to filter out its records.
+/// A reader can filter out aborted records without the index if their abort marker is in the same fetch.
 #[test]
 fn fetched_abort_marker_hides_records_without_index() {
     let storage = MemoryStorage::new(1);
@@ -432,7 +435,8 @@ fn failed_abort_append_has_no_effect() {
     }
 }
 
-/// Closing writes a snapshot in the middle of the segment. A replay from there does not see the earlier aborts.
+/// Closing the partition takes a producer state snapshot at an offset in the middle of the segment. A replay from that
+/// offset does not see the earlier aborts.
 #[test]
 fn rebuilt_transaction_index_keeps_aborts_before_snapshot() {
     let abort_transaction = |partition: &Partition, epoch| {

@@ -143,7 +143,7 @@ const KAFKA_CASES: [(&[u32], &[&[Share]]); 8] = [
             &[(true, &[], &[2]), (true, &[], &[])],
         ],
     ),
-    // A new member outnumbers the partitions.
+    // A member is added, so that there are more members than partitions.
     (
         &[2, 2],
         &[

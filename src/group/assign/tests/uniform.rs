@@ -63,6 +63,8 @@ fn brute_force_optimum(group: &TestGroup) -> (usize, usize) {
     best
 }
 
+/// Tries every assignment and stores the lowest `(imbalance, moves)` in `best`. Each entry of `partitions` holds a
+/// partition's subscribers and its previous owner, as member indexes.
 fn try_all(partitions: &[(Vec<usize>, Option<usize>)], loads: &mut [usize], moves: usize, best: &mut (usize, usize)) {
     let Some(((members, previous_owner), rest)) = partitions.split_first() else {
         *best = (*best).min((imbalance(loads), moves));
@@ -124,7 +126,7 @@ fn minimizes_moves_among_balanced_assignments() {
     }
 }
 
-/// No transfer path may lead from a member to one with at least two partitions fewer.
+/// No chain of possible partition transfers may lead from a member to one with at least two partitions fewer.
 #[test]
 fn is_as_balanced_as_subscriptions_allow() {
     for seed in 0..seed_count() {

@@ -1,7 +1,8 @@
 //! Undoes unnecessary partition moves after balancing.
 //!
-//! With different subscriptions, transfer paths can cross, so balancing may move more partitions than the final loads
-//! require. Each possible saving is a negative cycle in this graph:
+//! With different subscriptions, balancing may move more partitions than the final loads require. A member's *load* is
+//! its partition count, and a *class* is a set of topics with the same subscribers. Each possible saving is a negative
+//! cycle in this graph:
 //!
 //! ```text
 //!  edge                  cost     meaning

@@ -48,6 +48,7 @@ pub(super) struct Plan {
     classes: Vec<Vec<usize>>,
     /// The partitions assigned to each member, by topic class.
     assigned: Vec<BTreeMap<usize, BTreeSet<usize>>>,
+    /// The number of partitions assigned to each member.
     load: Vec<usize>,
     /// The rack of each member.
     racks: Vec<Option<usize>>,
@@ -129,7 +130,7 @@ impl Plan {
     }
 
     pub(super) fn balance(&mut self) {
-        // Marks members that have no path to a less loaded member, and all members reachable from them.
+        // A member is settled once a failed path search has visited it. Later searches skip settled members.
         let mut is_settled = vec![false; self.load.len()];
         loop {
             let unsettled = || (0..self.load.len()).filter(|member| !is_settled[*member]);
@@ -189,8 +190,8 @@ impl Plan {
         }
     }
 
-    /// Prefers a partition that `to` owned previously, then one that has already moved, then one with no replica in the
-    /// rack of `from`.
+    /// Chooses the partition of `class` to move. Prefers one that `to` owned previously, then one that has already
+    /// moved, then one with no replica in the rack of `from`.
     fn pick_for_transfer(&self, from: usize, class: usize, to: usize) -> Option<usize> {
         let rank = |partition: &usize| {
             let PlannedPartition { previous_owner, racks, .. } = &self.partitions[*partition];

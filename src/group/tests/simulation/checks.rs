@@ -251,7 +251,8 @@ impl Simulation {
     }
 }
 
-/// Asserts that no transfer path leads from a member to one with at least two partitions fewer.
+/// Asserts that no chain of possible partition transfers leads from a member to one with at least two partitions fewer.
+/// `shares` holds each member's subscribed topics and readable partitions.
 fn check_uniform(shares: &[(BTreeSet<TopicId>, PartitionSet)], is_homogeneous: bool) {
     let load = |index: usize| shares[index].1.count();
     for from in 0..shares.len() {

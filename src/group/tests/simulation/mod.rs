@@ -23,12 +23,8 @@ enum Packet {
     /// A heartbeat from the client with this index.
     Heartbeat(usize, HeartbeatRequest),
     /// The response to a heartbeat that the client sent as `member_id`.
-    Response {
-        client: usize,
-        member_id: String,
-        sequence: u64,
-        response: Result<HeartbeatResponse>,
-    },
+    Response { client: usize, member_id: String, sequence: u64, response: Result<HeartbeatResponse> },
+    /// A member's request to commit the given offset.
     Commit(MemberIdentity, u64),
 }
 
@@ -55,13 +51,14 @@ struct Simulation {
     harness: Harness,
     random: Random,
     clients: Vec<Client>,
+    /// The packets in flight, as `(arrival time, send order, packet)`.
     network: Vec<(MonotonicTime, u64, Packet)>,
     packets_sent: u64,
     /// Log entries below this index are committed.
     high_watermark: usize,
     /// The log index at which each decision's records end.
     batch_boundaries: BTreeSet<usize>,
-    /// Responses waiting for their records to commit.
+    /// Responses waiting for their records to commit, each with the log index at which those records end.
     deferred_responses: Vec<(usize, Packet)>,
     next_commit: MonotonicTime,
     topics: BTreeMap<String, AssignableTopic>,
@@ -139,7 +136,7 @@ impl Simulation {
     }
 
     /// Runs a command and applies its events immediately, like `StateMachineRunner`. The caller defers the response
-    /// until they commit.
+    /// until the events commit.
     fn submit(&mut self, command: Command) -> Result<Reply> {
         let before = checks::held_partitions(&self.harness.coordinator);
         let timers = match &command {

@@ -99,7 +99,7 @@ impl Simulation {
         }
     }
 
-    /// Submits a commit, asserting that it succeeds exactly if it comes from an active member at its current epoch.
+    /// Submits a commit, asserting that it succeeds if and only if it comes from an active member at its current epoch.
     pub(super) fn deliver_commit(&mut self, identity: MemberIdentity, offset: u64) {
         let consumer_group =
             self.harness.coordinator.group(GROUP).map(|group| group.consumer_group.clone()).unwrap_or_default();

@@ -12,6 +12,7 @@ use taffrail::types::{Compression, LeaderEpoch, ProducerEpoch, ProducerId, Seque
 use taffrail::{BatchBuilder, Offset, Record, Timestamp};
 
 type Headers = std::collections::BTreeMap<String, Option<Vec<u8>>>;
+/// A record's key, value, headers and timestamp.
 type OwnedRecord = (Option<Vec<u8>>, Vec<u8>, Headers, i64);
 
 fn arb_record() -> impl Strategy<Value = OwnedRecord> {
