@@ -201,7 +201,7 @@ pub(super) fn report_retention_metrics(topic: &Topic, deleted: &[DeletedSegment]
             DeletionReason::BelowLogStart => "below_start",
             DeletionReason::Size => "size",
             DeletionReason::Age => "age",
-            DeletionReason::Manual => "host",
+            DeletionReason::Manual => "manual",
             DeletionReason::HoldExceeded => "hold_exceeded",
         };
         metrics::RETENTION_SEGMENTS.increment(&[&topic.name, reason], 1);

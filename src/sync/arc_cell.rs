@@ -54,8 +54,7 @@ mod loom_tests {
         });
     }
 
-    /// A truncation lowers the end offset before it publishes the snapshot. The lower of the offsets read before and
-    /// after loading the snapshot is therefore within it.
+    /// A truncation lowers the end offset before it publishes the shorter snapshot.
     #[test]
     fn loom_reader_never_reads_past_truncation() {
         loom::model(|| {
@@ -65,10 +64,8 @@ mod loom_tests {
                 writer.1.store(5, Ordering::Release);
                 writer.0.store(Arc::new(5));
             });
-            let before = shared.1.load(Ordering::Acquire);
-            let snapshot = shared.0.load();
-            let after = shared.1.load(Ordering::Acquire);
-            assert!(before.min(after) <= *snapshot);
+            let (snapshot, end_offset) = shared.0.load_with(|| shared.1.load(Ordering::Acquire));
+            assert!(end_offset <= *snapshot);
             thread.join().unwrap();
         });
     }

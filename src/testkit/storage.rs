@@ -518,8 +518,9 @@ fn run_writer(file: &dyn StorageFile, directory: &Path, progress: &WriterProgres
         }
         if round % 4 == 3 {
             end = end / 2 / RECORD_BYTES * RECORD_BYTES;
-            progress.truncations.fetch_add(1, Ordering::SeqCst);
+            // Lower the end first, so that a reader that sees the new count also sees the new end.
             progress.end.store(end, Ordering::SeqCst);
+            progress.truncations.fetch_add(1, Ordering::SeqCst);
             file.truncate(end).expect("truncate failed");
         }
     }

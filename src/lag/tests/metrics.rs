@@ -187,7 +187,7 @@ fn gauges_are_reset_once_after_deletion() {
     let topic_gauges =
         |name| ["topic_bytes", "topic_segments"].map(|gauge| format!("taffrail_{gauge}{{topic={name}}}"));
     let offset_gauges =
-        ["end", "high_watermark"].map(|gauge| format!("taffrail_partition_{gauge}{{topic=u,partition=0}}"));
+        ["log_end_offset", "high_watermark"].map(|gauge| format!("taffrail_partition_{gauge}{{topic=u,partition=0}}"));
     with_local_recorder(&recorder, || {
         let fixture = Fixture::new();
         let _monitor = fixture.start_monitor();

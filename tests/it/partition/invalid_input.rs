@@ -52,7 +52,7 @@ fn rejects_oversized_batch() {
     let partition = open(PartitionConfig::new().max_message_bytes(1_000));
     let value = vec![0; 2_000];
     let error = assert_rejected(&partition, &mut batch(&[Record::new(&value)]));
-    assert!(matches!(error, Error::BatchTooLarge { size: 2_0.., limit: 1_000 }), "{error}");
+    assert!(matches!(error, Error::BatchTooLarge { size: 2_000.., limit: 1_000 }), "{error}");
     let partition = open(PartitionConfig::new().segment_bytes(500));
     let error = assert_rejected(&partition, &mut batch(&[Record::new(&value)]));
     assert!(matches!(error, Error::BatchTooLarge { limit: 500, .. }), "{error}");
