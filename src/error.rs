@@ -654,8 +654,8 @@ pub enum Error {
     },
     /// The requested partition count conflicts with the topic's current count, which can only increase.
     #[error(
-        "topic {topic:?} has {partitions} partitions, but {requested} were requested; the count can only be \
-         increased, with `add_partitions`"
+        "cannot set the partition count of topic {topic:?} to {requested}: it is {partitions}, and only changes by \
+         passing a larger total to `add_partitions`"
     )]
     InvalidPartitions {
         /// The topic name.

@@ -299,7 +299,8 @@ fn finish_heartbeat(
     if let Some(timers) = transient.timers.get_mut(group).and_then(|group_timers| group_timers.get_mut(member_id)) {
         let details = member.and_then(|member| member.details.as_ref());
         let rebalance_timeout = details.map_or(Duration::ZERO, |details| details.rebalance_timeout);
-        // The member may stay unaware of the revocation until its session expires.
+        // If this response is lost, the member keeps its partitions until its session expires, so the deadline must
+        // not be earlier.
         let deadline = timers.session_deadline.max(elapsed + rebalance_timeout);
         timers.revocation_deadline = match timers.revocation_deadline {
             _ if !member.is_some_and(ConsumerGroupMember::is_revoking) => None,

@@ -116,7 +116,7 @@ impl LogManager {
         {
             self.metrics.publish_topic_deletion(&topic, topics);
             // Errors do not matter, because the files are about to be deleted.
-            topic.partitions.iter().for_each(|partition| drop(partition.close_in_log(CloseReason::TopicDeleted)));
+            topic.partitions.iter().for_each(|partition| drop(partition.close_with_reason(CloseReason::TopicDeleted)));
         }
         let indexes: Vec<u32> = (0..partitions).collect();
         let results = self.scheduler.parallel_map(&indexes, |index| self.remove_partition(name, id, *index));
@@ -147,7 +147,7 @@ impl LogManager {
     fn close_partitions(&self, reason: CloseReason) -> Result<()> {
         let topics = self.topics.snapshot();
         let partitions: Vec<_> = self.all_partitions(&topics).collect();
-        let results = self.scheduler.parallel_map(&partitions, |partition| partition.close_in_log(reason));
+        let results = self.scheduler.parallel_map(&partitions, |partition| partition.close_with_reason(reason));
         results.into_iter().collect::<Result<()>>()?;
         self.checkpoints.save()
     }
@@ -247,8 +247,7 @@ fn build_topics(
         let current_partitions = existing.map_or(&[][..], |existing| &existing.partitions);
         if !is_unchanged && !failures.contains_key(name) {
             // Update every partition even if one fails, because the new retention settings are already committed.
-            let results =
-                current_partitions.iter().map(|partition| partition.set_config_in_log(partition_config(metadata)));
+            let results = current_partitions.iter().map(|partition| partition.apply_config(partition_config(metadata)));
             let result = results.fold(Ok(()), Result::and);
             failures.extend(result.err().map(|error| (name.clone(), error)));
         }

@@ -59,7 +59,7 @@ impl Worker for Maintenance {
     }
 
     /// Always returns a full interval, so that slow runs do not keep the thread busy.
-    fn pause(&self, _clock: &dyn Clock) -> Duration {
+    fn sleep_duration(&self, _clock: &dyn Clock) -> Duration {
         MAINTENANCE_INTERVAL
     }
 

@@ -55,7 +55,7 @@ pub(super) trait Worker: Send + Sync {
     fn next_run(&self) -> MonotonicTime;
 
     /// Returns how long the worker's thread sleeps before the next run.
-    fn pause(&self, clock: &dyn Clock) -> Duration {
+    fn sleep_duration(&self, clock: &dyn Clock) -> Duration {
         self.next_run().since(clock.monotonic())
     }
 
@@ -267,7 +267,7 @@ impl Scheduler {
             let stop_receiver = stop_receiver.clone();
             self.spawn(worker.thread_name(), move |scheduler| {
                 let clock = &**scheduler.env.clock();
-                while stop_receiver.recv_timeout(worker.pause(clock)) == Err(RecvTimeoutError::Timeout) {
+                while stop_receiver.recv_timeout(worker.sleep_duration(clock)) == Err(RecvTimeoutError::Timeout) {
                     worker.run(clock.now());
                 }
             })?;
@@ -361,7 +361,7 @@ mod tests {
     use crate::partition::FlushListener;
     use crate::storage::MemoryStorage;
 
-    /// Taking a partition from a flush thread would postpone its flush, and taking a stop message would hang shutdown.
+    /// If `tick` consumed the flush threads' messages, it would delay a flush or hang shutdown.
     #[test]
     fn tick_drains_the_flush_queue_only_without_background_threads() {
         for background_threads in [false, true] {

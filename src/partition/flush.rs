@@ -108,7 +108,7 @@ impl Partition {
     }
 
     /// Closes a partition on behalf of the log that owns it.
-    pub(crate) fn close_in_log(&self, reason: CloseReason) -> Result<()> {
+    pub(crate) fn close_with_reason(&self, reason: CloseReason) -> Result<()> {
         self.inner.close(reason)
     }
 }

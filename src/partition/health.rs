@@ -61,6 +61,7 @@ impl Health {
     }
 
     /// Fails if the partition is closed or the process has forked.
+    #[inline]
     pub(super) fn check_readable(&self) -> Result<()> {
         if self.dir.storage.is_forked() {
             return Err(Error::Forked);
@@ -72,12 +73,14 @@ impl Health {
     }
 
     /// Fails if the partition is closed or poisoned, or the process has forked.
+    #[inline]
     pub(super) fn check_writable(&self) -> Result<()> {
         self.check_readable()?;
         self.check_open()
     }
 
     /// Fails if the partition is closed or poisoned. Sufficient for a recheck after acquiring the writer lock.
+    #[inline]
     pub(super) fn check_open(&self) -> Result<()> {
         match self.status() {
             Status::Open => Ok(()),

@@ -22,8 +22,8 @@ impl Partition {
     /// - [`Error::InvalidConfig`] if the config is invalid, changes the high watermark mode, or holds records for
     ///   groups.
     /// - [`Error::PolicyViolation`] if the partition belongs to a [`Log`](crate::Log). Set the topic config instead.
-    /// - Any error from [`Partition::sync`]. A poisoned partition only fails if the change needs a sync, and still
-    ///   applies all settings except the durability.
+    /// - Any error from [`Partition::sync`]. On a poisoned partition, the call fails only if the change needs a sync.
+    ///   All settings except the durability are still applied.
     pub fn set_config(&self, config: PartitionConfig) -> Result<()> {
         if !self.inner.dir.is_standalone() {
             return Err(Error::PolicyViolation(
@@ -31,11 +31,11 @@ impl Partition {
             ));
         }
         check_no_group_hold(&config)?;
-        self.set_config_in_log(config)
+        self.apply_config(config)
     }
 
     /// Replaces the configuration without the checks for standalone partitions.
-    pub(crate) fn set_config_in_log(&self, config: PartitionConfig) -> Result<()> {
+    pub(crate) fn apply_config(&self, config: PartitionConfig) -> Result<()> {
         let inner = &*self.inner;
         config.validate()?;
         if config.high_watermark_mode != inner.settings.high_watermark_mode() {

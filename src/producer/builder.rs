@@ -92,8 +92,8 @@ impl ProducerBuilder {
     /// Sets whether batches carry sequence numbers, so that retries cannot duplicate or reorder them (Kafka:
     /// `enable.idempotence`). Default: `true`. Unlike in Kafka, this works with any [`Acks`].
     ///
-    /// The overhead is negligible, except that the first idempotent batch in a partition waits for a small file to be
-    /// synced.
+    /// The overhead is up to 10% for batches of one small record. The first idempotent batch in a partition also
+    /// waits for a small file to be synced.
     #[doc(alias = "enable.idempotence")]
     pub fn idempotent(mut self, idempotent: bool) -> Self {
         self.config.idempotent = idempotent;

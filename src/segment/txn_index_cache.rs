@@ -39,7 +39,7 @@ impl TxnIndexCache {
         let index = self.get(log)?;
         let loaded = self.loaded.load();
         if !loaded.index.as_ref().is_some_and(|current| Arc::ptr_eq(current, &index)) {
-            // The writer has just replaced the index, so the snapshot belongs to the new index.
+            // The writer has just replaced the index. Do not cache the old entries for the new one.
             return Ok(Arc::new(index.entries()));
         }
         let mut snapshot = loaded.snapshot.lock();

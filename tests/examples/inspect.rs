@@ -152,7 +152,7 @@ fn broker_metadata_files_are_printed() {
         "leader epoch 5 from offset 245",
         "00000000000000000082.snapshot  4 producers",
         "  producer 4003 epoch 1, last sequence 1 at offset 61",
-        "7 segments, 115 batches, 237 records, offsets 0 to 354",
+        "7 segments, 115 batches, 237 records, first offset 0, next offset 354",
         "no problems found",
     ] {
         assert!(text.lines().any(|actual| actual == line), "{line:?} is missing in\n{text}");

@@ -30,10 +30,9 @@ impl<W: Write> Printer<W> {
     pub(crate) fn finish(mut self, summary: &Summary) -> io::Result<()> {
         self.result?;
         let Summary { segments, batches, records, .. } = summary;
-        let offsets = summary
-            .offsets
-            .as_ref()
-            .map_or("no offsets".to_owned(), |range| format!("offsets {} to {}", range.start, range.end));
+        let offsets = summary.offsets.as_ref().map_or("no offsets".to_owned(), |range| {
+            format!("first offset {}, next offset {}", range.start, range.end)
+        });
         writeln!(self.out, "\n{segments} segments, {batches} batches, {records} records, {offsets}")?;
         for problem in &summary.problems {
             writeln!(self.out, "problem: {problem}")?;

@@ -199,7 +199,7 @@ impl Cleaner {
     }
 
     /// Waits for the current step, and blocks compaction until the guard is dropped.
-    pub(super) fn pause(&self) -> MutexGuard<'_, CleanerState> {
+    pub(super) fn sleep_duration(&self) -> MutexGuard<'_, CleanerState> {
         self.state.lock()
     }
 
@@ -216,7 +216,7 @@ impl Cleaner {
     pub(super) fn compact_all(&self, now: ClockReading) -> Result<CompactionReport> {
         self.health.check_writable()?;
         if !self.settings.is_compacted() {
-            return Err(Error::PolicyViolation("compact_all requires a cleanup policy that includes compact"));
+            return Err(Error::PolicyViolation("cannot compact: cleanup.policy does not include compact"));
         }
         let mut total = self.empty_report();
         // A round that is already running may not cover segments sealed since it started.

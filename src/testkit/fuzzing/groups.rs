@@ -214,7 +214,7 @@ impl SimulatedMember {
         let topics = BTreeSet::from(["orders".to_owned()]);
         Self {
             group: group.to_owned(),
-            member_id: "\u{1f6a2} comes".to_owned(),
+            member_id: "\u{1f6a2} new-member".to_owned(),
             intent: HeartbeatIntent::Join,
             details: MemberDetails {
                 subscription: Subscription { topics, pattern: None },

@@ -271,7 +271,7 @@ fn crash_at_each_operation(
 /// Returns a fraction of the configured seeds, for expensive tests.
 fn reduced_seeds(divisor: u64) -> std::ops::Range<u64> {
     let range = seeds();
-    if range.end - range.start == 1 { range } else { 0..range.end.div_ceil(divisor) }
+    range.start..range.start + (range.end - range.start).div_ceil(divisor)
 }
 
 #[test]
