@@ -182,7 +182,7 @@ fn disabled_codec_error_names_feature() {
             Ok(_) => assert!(enabled_codecs().contains(&codec)),
             Err(error) => {
                 assert!(!enabled_codecs().contains(&codec), "{error}");
-                assert!(error.to_string().contains(&format!("feature `{}`", codec.name())), "{error}");
+                assert!(error.to_string().contains(&format!("`{}` crate feature", codec.name())), "{error}");
             }
         }
     }
