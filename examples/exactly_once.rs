@@ -37,7 +37,7 @@ fn main() -> ExitCode {
 
 fn try_main(arguments: &[String]) -> AppResult<()> {
     match arguments.iter().map(String::as_str).collect::<Vec<_>>()[..] {
-        ["--count", directory] => exactly_once::run_processor(Path::new(directory)),
+        ["--child", directory] => exactly_once::run_processor(Path::new(directory)),
         ["--rounds", rounds] => run(rounds.parse().map_err(|_| "--rounds needs a number")?),
         [] => run(DEFAULT_ROUNDS),
         _ => Err("unexpected arguments; see --help".into()),
@@ -50,7 +50,7 @@ fn run(rounds: u64) -> AppResult<()> {
     let executable = std::env::current_exe()?;
     let child_command = |directory: &Path| {
         let mut command = Command::new(&executable);
-        command.arg("--count").arg(directory);
+        command.arg("--child").arg(directory);
         command
     };
     let summary = exactly_once::run(Path::new(FLIGHTS_PATH), &directory, rounds, &child_command)?;

@@ -110,7 +110,8 @@ pub(crate) struct MemberStateMachine {
     lease_expiry: Option<MonotonicTime>,
     /// Reading must stop at this time while a revocation is pending.
     revocation_lease_expiry: Option<MonotonicTime>,
-    /// The revocation deadline on `clock`, which matches how the coordinator measures it.
+    /// The member leaves and rejoins if a revocation is still pending when `clock.elapsed()` reaches this.
+    /// Unlike `revocation_lease_expiry`, it is postponed by a suspension, as the coordinator's deadline is.
     revocation_deadline: Option<Duration>,
     /// An unsent leave request, for the current or a previous member id.
     pending_leave: Option<HeartbeatRequest>,
@@ -120,6 +121,7 @@ pub(crate) struct MemberStateMachine {
     /// The most recent reason for not being in the group.
     last_problem: MembershipProblem,
     next_heartbeat: MonotonicTime,
+    /// Measures timeouts. It skips time during which the process was suspended or stalled.
     clock: SteppedClock,
     /// Time of the last poll, on `clock`.
     last_poll: Duration,

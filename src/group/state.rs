@@ -36,6 +36,7 @@ pub(super) struct GroupEntry {
 #[derive(Debug, Default)]
 pub(super) struct TransientState {
     pub(super) config: GroupConfig,
+    /// Measures timeouts. It skips time during which the process was suspended or stalled.
     pub(super) clock: SteppedClock,
     /// Identifies this coordinator instance. Each load of the partition starts a new incarnation.
     pub(super) incarnation: Incarnation,

@@ -213,7 +213,7 @@ impl QuorumController {
 
     fn persist(&mut self, persist: &crate::quorum::Persist) -> Result<AppendTicket> {
         let append_ticket = self.metadata_log.append(persist)?;
-        let result = self.raft_log.persist(persist);
+        let result = self.raft_log.apply_write(persist);
         result.map_err(|reason| self.metadata_log.corruption_error(self.raft_log.end_index(), reason))?;
         Ok(append_ticket)
     }

@@ -301,7 +301,7 @@ impl Components {
 
     fn reopen(&self) -> Result<()> {
         self.health.check_readable()?;
-        let mut cleaner = self.cleaner.sleep_duration();
+        let mut cleaner = self.cleaner.pause();
         let mut writer = self.writer.lock();
         self.health.check_readable()?;
         // Delete unfinished compaction output before recovery lists the directory.
@@ -318,7 +318,7 @@ impl Components {
         if self.dir.storage.is_forked() {
             return Err(Error::Forked);
         }
-        let mut cleaner = self.cleaner.sleep_duration();
+        let mut cleaner = self.cleaner.pause();
         let mut writer = self.writer.lock();
         // Delete unfinished compaction output while the directory is still locked.
         cleaner.reset();

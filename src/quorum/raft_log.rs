@@ -85,7 +85,7 @@ impl RaftLog {
     }
 
     /// Applies a write requested by the quorum. After an error, the quorum must be stopped.
-    pub(crate) fn persist(&mut self, persist: &Persist) -> Result<(), String> {
+    pub(crate) fn apply_write(&mut self, persist: &Persist) -> Result<(), String> {
         if let Some(first) = persist.entries.first().filter(|first| first.index > self.end_index()) {
             return Err(format!("entry {} leaves a gap: expected index {}", first.id(), self.end_index()));
         }
@@ -358,14 +358,17 @@ mod tests {
     }
 
     #[test]
-    fn persist_rejects_gaps() {
+    fn apply_write_rejects_gaps() {
         let persist = |index| {
             let entry = Entry { index: Offset(index), epoch: LeaderEpoch(0), payload: Bytes::from_static(b"x") };
             Persist { seq: super::super::PersistSeq(1), hard_state: None, entries: vec![entry] }
         };
         let mut raft_log = RaftLog::default();
-        assert_eq!(raft_log.persist(&persist(1)), Err("entry 1 (epoch 0) leaves a gap: expected index 0".to_owned()));
-        assert_eq!(raft_log.persist(&persist(0)), Ok(()));
-        assert_eq!(raft_log.persist(&persist(1)), Ok(()));
+        assert_eq!(
+            raft_log.apply_write(&persist(1)),
+            Err("entry 1 (epoch 0) leaves a gap: expected index 0".to_owned())
+        );
+        assert_eq!(raft_log.apply_write(&persist(0)), Ok(()));
+        assert_eq!(raft_log.apply_write(&persist(1)), Ok(()));
     }
 }

@@ -172,7 +172,7 @@ impl<'a> Harness<'a> {
             let proposed = self.proposed.pop_front();
             self.check(proposed.as_ref() == Some(entry), "7: proposals must be persisted unchanged and in order");
         }
-        let result = self.requested_log.persist(&persist);
+        let result = self.requested_log.apply_write(&persist);
         self.check(result.is_ok(), &format!("a write must be consistent with the log: {result:?}"));
         self.pending_writes.push_back(persist);
     }
@@ -225,7 +225,7 @@ impl<'a> Harness<'a> {
             let Some(persist) = self.pending_writes.pop_front() else { break };
             self.write_to_disk(&persist);
             if !crashes {
-                let result = self.synced_log.persist(&persist);
+                let result = self.synced_log.apply_write(&persist);
                 self.check(result.is_ok(), "a write must be consistent with the log");
             }
         }
@@ -384,7 +384,7 @@ impl<'a> Harness<'a> {
             self.drain();
             while let Some(persist) = self.pending_writes.pop_front() {
                 self.write_to_disk(&persist);
-                let result = self.synced_log.persist(&persist);
+                let result = self.synced_log.apply_write(&persist);
                 self.check(result.is_ok(), "a write must be consistent with the log");
             }
             self.report_synced();

@@ -199,7 +199,7 @@ impl Cleaner {
     }
 
     /// Waits for the current step, and blocks compaction until the guard is dropped.
-    pub(super) fn sleep_duration(&self) -> MutexGuard<'_, CleanerState> {
+    pub(super) fn pause(&self) -> MutexGuard<'_, CleanerState> {
         self.state.lock()
     }
 

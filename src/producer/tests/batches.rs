@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{Fixture, HOUR, START, batch_sizes, unsynced_config};
+use super::{Fixture, HOUR, START, records_per_batch, unsynced_config};
 use crate::clock::MonotonicTime;
 use crate::config::TimestampType;
 use crate::node::ScheduledTask;
@@ -104,7 +104,7 @@ fn send_appends_full_batch() {
     let value = "v".repeat(100);
     let deliveries: Vec<_> = (0..10).map(|_| producer.send("orders", Record::new(&value)).unwrap()).collect();
     assert_eq!(fixture.record_counts(), [9], "the tenth record should still be in an open batch");
-    assert_eq!(batch_sizes(fixture.partition(0)), [3, 3, 3]);
+    assert_eq!(records_per_batch(fixture.partition(0)), [3, 3, 3]);
     assert!(deliveries.iter().enumerate().all(|(index, delivery)| delivery.try_wait().is_some() == (index < 9)));
 }
 
@@ -126,7 +126,7 @@ fn batch_size_limit_is_exact() {
             assert_eq!(fixture.record_counts(), [6], "a full batch should be appended immediately");
         }
         producer.flush().unwrap();
-        assert_eq!(batch_sizes(fixture.partition(0)), sizes, "{bytes}");
+        assert_eq!(records_per_batch(fixture.partition(0)), sizes, "{bytes}");
     }
 }
 
@@ -138,7 +138,7 @@ fn oversized_record_gets_own_batch_in_order() {
     for value in ["a", "b", large.as_str(), "c"] {
         producer.send("orders", Record::new(value)).unwrap();
     }
-    assert_eq!(batch_sizes(fixture.partition(0)), [2, 1]);
+    assert_eq!(records_per_batch(fixture.partition(0)), [2, 1]);
     producer.flush().unwrap();
     assert_eq!(fixture.values(0), ["a", "b", &large, "c"]);
     assert_eq!(producer.accumulator.memory_used(), 0);

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use super::{Fixture, HOUR, START, batch_sizes, unsynced_config};
+use super::{Fixture, HOUR, START, records_per_batch, unsynced_config};
 use crate::clock::{Clock as _, SystemClock};
 use crate::error::Error;
 use crate::node::Node;
@@ -188,6 +188,6 @@ fn buffer_capacity_is_capped_by_topic_limit() {
         producer.send("orders", Record::new(&value)).unwrap();
     }
     producer.flush().unwrap();
-    let sizes = batch_sizes(fixture.partition(0));
+    let sizes = records_per_batch(fixture.partition(0));
     assert!(sizes[0] < 10 && sizes[1] > 30, "{sizes:?}");
 }

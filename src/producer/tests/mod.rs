@@ -144,7 +144,7 @@ fn read_all(partition: &Partition) -> Vec<(String, String)> {
 }
 
 /// Returns the record count of each batch.
-fn batch_sizes(partition: &Partition) -> Vec<u32> {
+fn records_per_batch(partition: &Partition) -> Vec<u32> {
     let mut sizes = Vec::new();
     let mut offset = Offset::ZERO;
     while offset < partition.high_watermark() {

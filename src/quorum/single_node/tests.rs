@@ -112,7 +112,7 @@ fn is_reelected_after_resigning() {
     let persist = expect_vote(&mut quorum);
     assert_eq!((persist.entries.len(), quorum.poll()), (2, None));
     let mut raft_log = log_with(1, 0);
-    assert_eq!(raft_log.persist(&persist), Ok(()));
+    assert_eq!(raft_log.apply_write(&persist), Ok(()));
     quorum.on_synced(persist.seq);
     assert_eq!(quorum.poll(), Some(Output::Committed(Offset(0)..Offset(2))));
     assert_eq!(quorum.poll(), Some(Output::Leadership { epoch: LeaderEpoch(2), leader: Some(NodeId(0)) }));
