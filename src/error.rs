@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::types::{
-    LeaderEpoch, Offset, ParseError, ProducerEpoch, ProducerId, Sequence, Timestamp, TopicId, TopicPartition,
+    LeaderEpoch, NodeId, Offset, ParseError, ProducerEpoch, ProducerId, Sequence, Timestamp, TopicId, TopicPartition,
 };
 
 /// A result whose error type is [`Error`].
@@ -811,6 +811,172 @@ pub enum Error {
     /// All producer ids up to 2^63 - 1 have been allocated.
     #[error("producer ids are exhausted")]
     ProducerIdsExhausted,
+    /// The node does not lead the partition. Nothing was written.
+    #[error("the node is not the leader of {partition}; use a producer or consumer, which finds the leader")]
+    #[doc(alias = "NOT_LEADER_OR_FOLLOWER")]
+    NotLeader {
+        /// The affected partition.
+        partition: TopicPartition,
+    },
+    /// The partition has no leader, because none of the replicas that can be elected is running.
+    #[error("{partition} has no leader; retry, and restart its replicas if they are down")]
+    #[doc(alias = "LEADER_NOT_AVAILABLE")]
+    LeaderNotAvailable {
+        /// The affected partition.
+        partition: TopicPartition,
+    },
+    /// The leader changed before an append was committed. The records may or may not be in the log.
+    #[error("the leader of {partition} changed before the write was committed; its outcome is unknown")]
+    LeadershipLost {
+        /// The affected partition.
+        partition: TopicPartition,
+    },
+    /// The request's leader epoch is older than the receiver's.
+    #[error("leader epoch {epoch} of {partition} is older than the current epoch {current}; retry")]
+    #[doc(alias = "FENCED_LEADER_EPOCH")]
+    FencedLeaderEpoch {
+        /// The affected partition.
+        partition: TopicPartition,
+        /// The leader epoch in the request.
+        epoch: LeaderEpoch,
+        /// The leader epoch known to the receiver.
+        current: LeaderEpoch,
+    },
+    /// The request's leader epoch is newer than the receiver's.
+    #[error("leader epoch {epoch} of {partition} is newer than the receiver's epoch {current}; retry")]
+    #[doc(alias = "UNKNOWN_LEADER_EPOCH")]
+    UnknownLeaderEpoch {
+        /// The affected partition.
+        partition: TopicPartition,
+        /// The leader epoch in the request.
+        epoch: LeaderEpoch,
+        /// The leader epoch known to the receiver.
+        current: LeaderEpoch,
+    },
+    /// The ISR is smaller than `min_insync_replicas`. Nothing was written.
+    #[error("{partition} has {in_sync} in-sync replicas but needs {required}; restart the missing nodes")]
+    #[doc(alias = "NOT_ENOUGH_REPLICAS")]
+    NotEnoughReplicas {
+        /// The affected partition.
+        partition: TopicPartition,
+        /// The size of the ISR.
+        in_sync: u32,
+        /// The topic's `min_insync_replicas`.
+        required: u32,
+    },
+    /// The ISR shrank below `min_insync_replicas` after an append. The records may still be committed later.
+    #[error("{partition} has {in_sync} in-sync replicas but needs {required}; the outcome of the write is unknown")]
+    #[doc(alias = "NOT_ENOUGH_REPLICAS_AFTER_APPEND")]
+    NotEnoughReplicasAfterAppend {
+        /// The affected partition.
+        partition: TopicPartition,
+        /// The size of the ISR.
+        in_sync: u32,
+        /// The topic's `min_insync_replicas`.
+        required: u32,
+    },
+    /// A new leader does not know the latest committed offset yet (KIP-207).
+    #[error("the new leader of {partition} does not know its high watermark yet; retry")]
+    #[doc(alias = "OFFSET_NOT_AVAILABLE")]
+    OffsetNotAvailable {
+        /// The affected partition.
+        partition: TopicPartition,
+    },
+    /// The topic id is not in the receiver's metadata, which may be out of date.
+    #[error("unknown topic id {id}")]
+    #[doc(alias = "UNKNOWN_TOPIC_ID")]
+    UnknownTopicId {
+        /// The topic id.
+        id: TopicId,
+    },
+    /// The node is not, or is no longer, the coordinator. A request that was in progress may have taken effect.
+    #[error("the node is not the coordinator for {partition}; retry")]
+    #[doc(alias = "NOT_COORDINATOR")]
+    NotCoordinator {
+        /// The partition that stores the coordinator's state.
+        partition: TopicPartition,
+    },
+    /// The node is not the active controller.
+    #[error("node {node} is not the active controller; retry")]
+    #[doc(alias = "NOT_CONTROLLER")]
+    NotController {
+        /// The id of the node.
+        node: NodeId,
+    },
+    /// Another node is starting, stopping or overloaded. The request may have taken effect.
+    #[error("node {node} is unavailable; retry")]
+    #[doc(alias = "BROKER_NOT_AVAILABLE")]
+    NodeUnavailable {
+        /// The id of the node.
+        node: NodeId,
+    },
+    /// Another node did not respond in time. The request may have taken effect.
+    #[error("node {node} did not respond in time; check that it is running and reachable")]
+    #[doc(alias = "REQUEST_TIMED_OUT")]
+    RequestTimedOut {
+        /// The id of the node.
+        node: NodeId,
+    },
+    /// A request does not belong to the node's current registration.
+    #[error("the registration of node {node} is not current; it must register again")]
+    #[doc(alias = "STALE_BROKER_EPOCH")]
+    StaleNodeEpoch {
+        /// The id of the node.
+        node: NodeId,
+    },
+    /// An ISR change is based on an outdated partition state.
+    #[error("the ISR change for {partition} is based on an outdated partition epoch")]
+    #[doc(alias = "INVALID_UPDATE_VERSION")]
+    StalePartitionEpoch {
+        /// The affected partition.
+        partition: TopicPartition,
+    },
+    /// An ISR change includes a node that is fenced or has restarted (KIP-903).
+    #[error("node {node} cannot be in the ISR of {partition}: it is fenced or has restarted")]
+    #[doc(alias = "INELIGIBLE_REPLICA")]
+    IneligibleReplica {
+        /// The affected partition.
+        partition: TopicPartition,
+        /// The id of the node.
+        node: NodeId,
+    },
+    /// The leader does not know a follower's fetch session, or expected another session epoch (KIP-227).
+    #[error("the fetch session is unknown or out of sequence; start a new one")]
+    #[doc(alias = "FETCH_SESSION_ID_NOT_FOUND")]
+    InvalidFetchSession,
+    /// A running node with another directory has the same id.
+    #[error("another running node has the id {node}; give each node its own id")]
+    #[doc(alias = "DUPLICATE_BROKER_REGISTRATION")]
+    DuplicateNodeId {
+        /// The id of the node.
+        node: NodeId,
+    },
+    /// A topic needs more replicas than the cluster has nodes.
+    #[error("cannot place {requested} replicas on {nodes} nodes; start more nodes or lower `replication_factor`")]
+    #[doc(alias = "INVALID_REPLICATION_FACTOR")]
+    InvalidReplicationFactor {
+        /// The replication factor.
+        requested: u32,
+        /// The number of nodes that can hold replicas.
+        nodes: u32,
+    },
+    /// A message between nodes is malformed or violates the protocol.
+    #[error("invalid message between nodes: {reason}")]
+    #[doc(alias = "INVALID_REQUEST")]
+    InvalidRequest {
+        /// A description of the problem.
+        reason: String,
+    },
+    /// Another node reported an error that has no more specific variant.
+    #[error("another node reported an error (Kafka error code {code}): {message}")]
+    Remote {
+        /// Kafka's error code.
+        code: i16,
+        /// The category of the error.
+        kind: ErrorKind,
+        /// The error message.
+        message: String,
+    },
     /// A thread panicked during the operation, or an internal invariant does not hold. The outcome is unknown.
     #[error("internal error: {0}")]
     Internal(&'static str),
@@ -857,8 +1023,26 @@ impl Error {
             | Self::StaleMemberEpoch { .. }
             | Self::UnstableOffsetCommit { .. }
             | Self::CoordinatorLoading { .. }
+            | Self::NotLeader { .. }
+            | Self::LeaderNotAvailable { .. }
+            | Self::LeadershipLost { .. }
+            | Self::FencedLeaderEpoch { .. }
+            | Self::UnknownLeaderEpoch { .. }
+            | Self::NotEnoughReplicas { .. }
+            | Self::NotEnoughReplicasAfterAppend { .. }
+            | Self::OffsetNotAvailable { .. }
+            | Self::UnknownTopicId { .. }
+            | Self::NotCoordinator { .. }
+            | Self::NotController { .. }
+            | Self::NodeUnavailable { .. }
+            | Self::RequestTimedOut { .. }
+            | Self::StaleNodeEpoch { .. }
+            | Self::StalePartitionEpoch { .. }
+            | Self::IneligibleReplica { .. }
+            | Self::InvalidFetchSession
             | Self::TimedOut => ErrorKind::Retriable,
             Self::Poisoned { .. } => ErrorKind::Poisoned,
+            Self::Remote { kind, .. } => *kind,
             Self::InvalidBatch { .. }
             | Self::UnsupportedVersion { .. }
             | Self::LegacyFormat { .. }
@@ -909,6 +1093,9 @@ impl Error {
             | Self::InvalidTransactionState(_)
             | Self::CoordinatorFenced { .. }
             | Self::ProducerIdsExhausted
+            | Self::DuplicateNodeId { .. }
+            | Self::InvalidReplicationFactor { .. }
+            | Self::InvalidRequest { .. }
             | Self::Internal(_) => ErrorKind::NonRetriable,
         }
     }

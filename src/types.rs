@@ -308,6 +308,32 @@ impl fmt::Display for NodeId {
     }
 }
 
+/// The replicas and leader of a partition, as recorded by the controller.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct PartitionState {
+    /// The nodes that store the partition. The first is the preferred leader.
+    pub replicas: Vec<NodeId>,
+    /// The in-sync replicas (ISR). A record is committed once all of them have it.
+    pub isr: Vec<NodeId>,
+    /// The replicas outside the ISR that still have every committed record, and so can be elected (KIP-966).
+    pub eligible_leaders: Vec<NodeId>,
+    /// The leader, or `None` if the partition is offline.
+    pub leader: Option<NodeId>,
+    /// Increases whenever the leader changes.
+    pub leader_epoch: LeaderEpoch,
+    /// Increases with every change to this state.
+    pub partition_epoch: u32,
+}
+
+impl PartitionState {
+    /// Creates the state of a new partition, in which all replicas are in sync and the first is the leader.
+    #[must_use]
+    pub fn new(replicas: Vec<NodeId>) -> Self {
+        Self { leader: replicas.first().copied(), isr: replicas.clone(), replicas, ..Self::default() }
+    }
+}
+
 /// Controls which transactional records are visible to a reader (Kafka: `isolation.level`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]

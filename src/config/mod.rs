@@ -7,6 +7,7 @@
 //! | [`Retention`] | the age and size limits of either |
 //! | [`CleanerConfig`] | the memory and I/O that compaction may use |
 //! | [`GroupConfig`] | the timeouts and limits of consumer groups |
+//! | [`ClusterConfig`] | the id, voters and timeouts of a cluster |
 //!
 //! Start from the defaults and chain setters. Each setter documents its default and the equivalent Kafka property.
 //! [`TopicConfig::setting`] accepts Kafka's property names and values as text.
@@ -16,6 +17,7 @@
 //! range or conflicts with another.
 
 mod cleaner;
+mod cluster;
 mod groups;
 mod retention;
 pub(crate) mod settings;
@@ -27,6 +29,7 @@ use crate::error::{Error, Result};
 
 pub(crate) use cleaner::SLOT_BYTES;
 pub use cleaner::{CleanerConfig, Ratio};
+pub use cluster::ClusterConfig;
 pub use groups::GroupConfig;
 pub use retention::Retention;
 pub use settings::ConfigDifference;

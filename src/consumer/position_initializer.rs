@@ -35,7 +35,7 @@ pub(super) struct PositionInitializer {
 impl PositionInitializer {
     /// Records the partition counts of `topics` without retaining any topic or partition handles.
     pub(super) fn new(start_offset: StartOffset, topics: &Topics) -> Self {
-        let count = |topic: &Topic| u32::try_from(topic.partitions.len()).unwrap_or(u32::MAX);
+        let count = |topic: &Topic| topic.partition_count();
         let topics = topics.values().filter(|_| start_offset == StartOffset::Latest);
         Self {
             start_offset,

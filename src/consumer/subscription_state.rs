@@ -171,7 +171,7 @@ impl TopicPartitionState {
                 self.committed = None;
             }
             (PartitionSource::TopicDeleted { .. } | PartitionSource::PartitionMissing { .. }, Some(topic), None) => {
-                let partitions = u32::try_from(topic.partitions.len()).unwrap_or(u32::MAX);
+                let partitions = topic.partition_count();
                 self.source = PartitionSource::PartitionMissing { partitions };
             }
             (PartitionSource::TopicDeleted { .. } | PartitionSource::PartitionMissing { .. }, None, None) => {
@@ -256,7 +256,7 @@ impl SubscriptionState {
         topic: &Topic,
         initial_position: impl Fn(&Partition) -> Result<FetchPosition>,
     ) -> Result<()> {
-        for partition_index in (0..).take(topic.partitions.len()) {
+        for partition_index in (0..).take(topic.routes.len()) {
             self.assign_partition(topic, partition_index, &initial_position)?;
         }
         self.assigned_topics.insert(Arc::clone(&topic.name));
@@ -313,7 +313,7 @@ impl SubscriptionState {
         self.remove_missing_partitions();
         let assigned_topics: Vec<_> = self.assigned_topics.iter().filter_map(|name| topics.get(name)).collect();
         for topic in assigned_topics {
-            for (partition_index, partition) in (0..).zip(&topic.partitions) {
+            for (partition_index, partition) in (0..).zip(topic.local_partitions()) {
                 if let Err(index) = self.search(&topic.name, partition_index) {
                     self.insert(index, topic, partition_index, partition.clone(), FetchPosition::Earliest);
                 }

@@ -69,7 +69,7 @@ impl<'a> LagCheck<'a> {
 
     /// Collects appended volumes and committed offsets, skipping groups and partitions that cannot be read.
     pub(super) fn collect(&mut self, state: &mut MonitorState) {
-        let partitions = self.user_topics().flat_map(|topic| &topic.partitions);
+        let partitions = self.user_topics().flat_map(|topic| topic.local_partitions());
         let appended = partitions.map(|partition| (partition.name().clone(), partition.append_totals())).collect();
         self.appended = appended;
         let topics = sync::Arc::clone(&self.topics);
@@ -101,7 +101,7 @@ impl<'a> LagCheck<'a> {
         }
         let rates = self.user_topics().map(|topic| {
             let rate_of = |partition: &crate::partition::Partition| samples.produce_rate(partition.name(), now);
-            (Arc::clone(&topic.name), topic.partitions.iter().map(rate_of).collect())
+            (Arc::clone(&topic.name), topic.local_partitions().map(rate_of).collect())
         });
         self.rates = rates.collect();
         samples.prune(now);

@@ -158,7 +158,7 @@ pub(super) fn reset_offsets(
             current_offsets.keys().cloned().collect()
         }
         PartitionSelector::Topic(topic) => {
-            let count = node.local_topics().get(topic)?.partitions.len();
+            let count = node.local_topics().get(topic)?.routes.len();
             (0..).take(count).map(|partition| TopicPartition { topic: topic.to_owned(), partition }).collect()
         }
         PartitionSelector::Partition(topic, partition) => {

@@ -338,7 +338,7 @@ impl Log {
     #[must_use]
     pub fn recovery_problems(&self) -> Vec<(TopicPartition, Arc<RecoveryReport>)> {
         let topics = self.node().local_topics().snapshot();
-        let partitions = topics.values().flat_map(|topic| &topic.partitions);
+        let partitions = topics.values().flat_map(|topic| topic.local_partitions());
         let reports = partitions.map(|partition| (partition.name().clone(), partition.recovery()));
         reports.filter(|(_, recovery)| !recovery.is_intact()).collect()
     }
@@ -400,7 +400,7 @@ impl Log {
         let image = self.node().metadata().image();
         let metadata = image.topic(name).ok_or_else(|| Error::UnknownTopic { name: name.to_owned() })?;
         let local_topic = self.node().local_topics().get(name).ok().filter(|topic| topic.id == metadata.id);
-        let partitions = || local_topic.iter().flat_map(|topic| &topic.partitions);
+        let partitions = || local_topic.iter().flat_map(|topic| topic.local_partitions());
         let uncleanable =
             (0..).zip(partitions()).filter_map(|(index, partition)| Some((index, partition.compaction_error()?)));
         Ok(topic_description(metadata, partitions().map(Partition::stats).collect(), uncleanable.collect()))

@@ -4,14 +4,17 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
 use crate::clock::{Clock, ClockReading};
+use crate::config::ClusterConfig;
 use crate::error::{CloseReason, Error, Result};
 use crate::random::Random;
 use crate::storage::Storage;
 use crate::sync::Mutex;
-use crate::types::TopicId;
+use crate::types::{NodeId, TopicId};
 
 /// Provides the time and random numbers, and tracks whether the node is open.
 pub(crate) struct Environment {
+    node_id: NodeId,
+    cluster: Option<ClusterConfig>,
     directory: PathBuf,
     storage: Arc<dyn Storage>,
     clock: Arc<dyn Clock>,
@@ -20,8 +23,32 @@ pub(crate) struct Environment {
 }
 
 impl Environment {
-    pub(super) fn new(directory: PathBuf, storage: Arc<dyn Storage>, clock: Arc<dyn Clock>, seed: u64) -> Self {
-        Self { directory, storage, clock, random: Mutex::new(Random::seeded(seed)), closed: OnceLock::new() }
+    pub(super) fn new(
+        node_id: NodeId,
+        cluster: Option<ClusterConfig>,
+        directory: PathBuf,
+        storage: Arc<dyn Storage>,
+        clock: Arc<dyn Clock>,
+        seed: u64,
+    ) -> Self {
+        Self {
+            node_id,
+            cluster,
+            directory,
+            storage,
+            clock,
+            random: Mutex::new(Random::seeded(seed)),
+            closed: OnceLock::new(),
+        }
+    }
+
+    pub(crate) const fn node_id(&self) -> NodeId {
+        self.node_id
+    }
+
+    /// Returns the cluster configuration, or `None` if the log is standalone.
+    pub(crate) const fn cluster(&self) -> Option<&ClusterConfig> {
+        self.cluster.as_ref()
     }
 
     pub(super) fn directory(&self) -> &Path {

@@ -1,28 +1,38 @@
-//! The topics whose partitions are open on this node.
+//! This node's view of the topics: the leader of each partition, and the local replicas.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::environment::Environment;
+use super::replica::Replica;
 use super::scheduler::Scheduler;
 use crate::config::TopicConfig;
 use crate::error::{Error, Result};
 use crate::partition::Partition;
-use crate::sync::{self, ArcCell};
-use crate::types::{TopicId, TopicPartition};
+use crate::sync::{self, ArcCell, Notify};
+use crate::types::{NodeId, PartitionState, TopicId, TopicPartition};
 
-/// Maps topic names to partition handles. The log manager updates it, and clients and other components read it.
+/// Maps topic names to routes. The log manager updates it, and clients and other components read it.
 pub(crate) struct LocalTopics {
     env: Arc<Environment>,
     scheduler: Arc<Scheduler>,
     topics: ArcCell<Topics>,
+    by_id: ArcCell<BTreeMap<TopicId, Arc<Topic>>>,
     version: AtomicU64,
+    changed: Notify,
 }
 
 impl LocalTopics {
     pub(super) fn new(env: Arc<Environment>, scheduler: Arc<Scheduler>) -> Self {
-        Self { env, scheduler, topics: ArcCell::new(sync::Arc::default()), version: AtomicU64::new(0) }
+        Self {
+            env,
+            scheduler,
+            topics: ArcCell::new(sync::Arc::default()),
+            by_id: ArcCell::new(sync::Arc::default()),
+            version: AtomicU64::new(0),
+            changed: Notify::default(),
+        }
     }
 
     /// Returns a snapshot of a topic. Callers that cache it must refresh it when [`Self::version`] changes.
@@ -30,6 +40,15 @@ impl LocalTopics {
         self.env.check_open()?;
         let unknown = || Error::UnknownTopic { name: name.to_owned() };
         self.topics.load().get(name).cloned().ok_or_else(unknown)
+    }
+
+    pub(crate) fn get_by_id(&self, id: TopicId) -> Result<Arc<Topic>> {
+        self.by_id.load().get(&id).cloned().ok_or(Error::UnknownTopicId { id })
+    }
+
+    /// Fires whenever [`Self::version`] increases.
+    pub(crate) const fn changed(&self) -> &Notify {
+        &self.changed
     }
 
     /// Returns all topics. Also works after shutdown.
@@ -44,31 +63,89 @@ impl LocalTopics {
 
     /// Replaces the topics and notifies the listeners and the scheduler.
     pub(crate) fn publish(&self, topics: Topics) {
+        self.by_id.store(sync::Arc::new(topics.values().map(|topic| (topic.id, Arc::clone(topic))).collect()));
         self.topics.store(sync::Arc::new(topics));
         self.version.fetch_add(1, Ordering::AcqRel);
+        self.changed.notify();
         self.scheduler.notify_listeners();
         self.scheduler.wake();
     }
 }
 
-/// A topic and its open partitions.
+/// A topic and the routes to its partitions.
 #[derive(Debug)]
 pub(crate) struct Topic {
     pub(crate) name: Arc<str>,
     pub(crate) id: TopicId,
     pub(crate) config: TopicConfig,
-    /// All partitions, in index order.
-    pub(crate) partitions: Vec<Partition>,
+    /// One route per partition, in index order.
+    pub(crate) routes: Vec<Route>,
 }
 
 impl Topic {
-    /// Returns a partition, or [`Error::UnknownPartition`] if `index` is out of range.
-    pub(crate) fn partition(&self, index: u32) -> Result<&Partition> {
-        self.partitions.get(index as usize).ok_or_else(|| Error::UnknownPartition {
+    pub(crate) fn partition_count(&self) -> u32 {
+        u32::try_from(self.routes.len()).unwrap_or(u32::MAX)
+    }
+
+    /// Returns the route to a partition, or [`Error::UnknownPartition`] if `index` is out of range.
+    pub(crate) fn route(&self, index: u32) -> Result<&Route> {
+        self.routes.get(index as usize).ok_or_else(|| Error::UnknownPartition {
             topic: self.name.to_string(),
             partition: index,
-            partitions: u32::try_from(self.partitions.len()).unwrap_or(u32::MAX),
+            partitions: self.partition_count(),
         })
+    }
+
+    /// Returns this node's replica of a partition, or [`Error::NotLeader`] if it has none.
+    pub(crate) fn replica(&self, index: u32) -> Result<&Arc<Replica>> {
+        self.route(index)?.replica.as_ref().ok_or_else(|| Error::NotLeader { partition: (&*self.name, index).into() })
+    }
+
+    /// Returns the log of [`Self::replica`].
+    pub(crate) fn partition(&self, index: u32) -> Result<&Partition> {
+        Ok(self.replica(index)?.partition())
+    }
+
+    /// Returns the partitions that this node stores, as leader or follower.
+    pub(crate) fn local_partitions(&self) -> impl Iterator<Item = &Partition> {
+        self.routes.iter().filter_map(|route| Some(route.replica.as_ref()?.partition()))
+    }
+}
+
+/// The location of a partition, according to one version of the metadata.
+#[derive(Clone, Debug)]
+pub(crate) struct Route {
+    local_node: NodeId,
+    pub(crate) state: PartitionState,
+    /// This node's replica, if it has one that is open.
+    pub(crate) replica: Option<Arc<Replica>>,
+}
+
+/// The leader of a partition.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Target<'a> {
+    Local(&'a Arc<Replica>),
+    Remote(NodeId),
+    NoLeader,
+}
+
+impl Route {
+    pub(super) const fn new(local_node: NodeId, state: PartitionState, replica: Option<Arc<Replica>>) -> Self {
+        Self { local_node, state, replica }
+    }
+
+    /// Creates the route to a partition of a standalone log.
+    pub(crate) fn standalone(partition: Partition) -> Self {
+        Self::new(NodeId(0), PartitionState::new(vec![NodeId(0)]), Some(Replica::standalone(partition)))
+    }
+
+    #[inline]
+    pub(crate) fn target(&self) -> Target<'_> {
+        match (self.state.leader, &self.replica) {
+            (Some(leader), _) if leader != self.local_node => Target::Remote(leader),
+            (Some(_), Some(replica)) => Target::Local(replica),
+            _ => Target::NoLeader,
+        }
     }
 }
 

@@ -35,7 +35,7 @@ pub(crate) struct LogCleaner {
 #[derive(Debug)]
 struct CleanerState {
     /// The topic id and index of the partition being compacted.
-    in_progress: Option<(TopicId, usize)>,
+    in_progress: Option<(TopicId, u32)>,
     next_run: MonotonicTime,
 }
 
@@ -90,7 +90,7 @@ impl Worker for LogCleaner {
         let in_progress = state.in_progress.take();
         let resumed = in_progress.and_then(|(id, index)| {
             let topic = all_topics().find(|topic| topic.id == id)?;
-            Some((topic, index, topic.partitions.get(index)?))
+            Some((topic, index, topic.partition(index).ok()?))
         });
         let Some((topic, index, partition)) = resumed.or_else(|| dirtiest_partition(all_topics(), now)) else {
             state.next_run = now.monotonic.after(self.config.backoff);
@@ -115,14 +115,14 @@ impl Worker for LogCleaner {
 fn dirtiest_partition<'t>(
     topics: impl Iterator<Item = &'t Arc<Topic>>,
     now: ClockReading,
-) -> Option<(&'t Arc<Topic>, usize, &'t Partition)> {
-    let mut dirtiest: Option<(DirtyRatio, &Arc<Topic>, usize, &Partition)> = None;
+) -> Option<(&'t Arc<Topic>, u32, &'t Partition)> {
+    let mut dirtiest: Option<(DirtyRatio, &Arc<Topic>, u32, &Partition)> = None;
     for topic in topics.filter(|topic| topic.config.partition.cleanup_policy.compacts()) {
-        for (index, partition) in topic.partitions.iter().enumerate() {
+        for partition in topic.local_partitions() {
             // On failure, the partition records the error itself.
             let Ok(Some(dirtiness)) = partition.dirty_ratio(now) else { continue };
             if dirtiest.is_none_or(|(highest, ..)| dirtiness.exceeds(highest)) {
-                dirtiest = Some((dirtiness, topic, index, partition));
+                dirtiest = Some((dirtiness, topic, partition.name().partition, partition));
             }
         }
     }

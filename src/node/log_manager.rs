@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use super::environment::Environment;
 use super::flush_queue::{FlushQueue, PartitionFlusher};
-use super::local_topics::{LocalTopics, Topic, Topics};
+use super::local_topics::{LocalTopics, Route, Topic, Topics};
 use super::log_cleaner::LogCleaner;
 use super::log_dir::LogDir;
 use super::metrics::LogMetrics;
@@ -116,7 +116,7 @@ impl LogManager {
         {
             self.metrics.publish_topic_deletion(&topic, topics);
             // Errors do not matter, because the files are about to be deleted.
-            topic.partitions.iter().for_each(|partition| drop(partition.close_with_reason(CloseReason::TopicDeleted)));
+            topic.local_partitions().for_each(|partition| drop(partition.close_with_reason(CloseReason::TopicDeleted)));
         }
         let indexes: Vec<u32> = (0..partitions).collect();
         let results = self.scheduler.parallel_map(&indexes, |index| self.remove_partition(name, id, *index));
@@ -153,7 +153,7 @@ impl LogManager {
     }
 
     fn all_partitions<'a>(&'a self, topics: &'a Topics) -> impl Iterator<Item = &'a Partition> {
-        topics.values().flat_map(|topic| &topic.partitions).chain([&self.metadata_partition])
+        topics.values().flat_map(|topic| topic.local_partitions()).chain([&self.metadata_partition])
     }
 
     /// Writes the clean-shutdown file, unless a partially opened topic needs recovery on the next open.
@@ -180,7 +180,7 @@ impl LogManager {
         // Skip a topic until the deletion of its predecessor with the same name has finished.
         for metadata in image.topics().filter(|metadata| !failures.contains_key(&metadata.name)) {
             let existing = current.get(metadata.name.as_str()).filter(|existing| existing.id == metadata.id);
-            let open_count = existing.map_or(0, |existing| existing.partitions.len());
+            let open_count = existing.map_or(0, |existing| existing.routes.len());
             let open_count = u32::try_from(open_count).unwrap_or(u32::MAX);
             missing.extend((open_count..metadata.config.partitions).map(|index| PartitionToOpen { metadata, index }));
         }
@@ -244,10 +244,11 @@ fn build_topics(
         let existing = current.get(name.as_str()).filter(|existing| existing.id == metadata.id);
         let added = opened.remove(name).unwrap_or_default();
         let is_unchanged = existing.is_some_and(|existing| added.is_empty() && existing.config == metadata.config);
-        let current_partitions = existing.map_or(&[][..], |existing| &existing.partitions);
+        let current_routes = existing.map_or(&[][..], |existing| &existing.routes);
         if !is_unchanged && !failures.contains_key(name) {
             // Update every partition even if one fails, because the new retention settings are already committed.
-            let results = current_partitions.iter().map(|partition| partition.apply_config(partition_config(metadata)));
+            let partitions = existing.into_iter().flat_map(|existing| existing.local_partitions());
+            let results = partitions.map(|partition| partition.apply_config(partition_config(metadata)));
             let result = results.fold(Ok(()), Result::and);
             failures.extend(result.err().map(|error| (name.clone(), error)));
         }
@@ -255,9 +256,9 @@ fn build_topics(
             topics.extend(existing.map(|existing| (Arc::clone(&existing.name), Arc::clone(existing))));
             continue;
         }
-        let partitions = current_partitions.iter().cloned().chain(added).collect();
+        let routes = current_routes.iter().cloned().chain(added.into_iter().map(Route::standalone)).collect();
         let name: Arc<str> = Arc::from(name.as_str());
-        let topic = Topic { name: Arc::clone(&name), id: metadata.id, config: metadata.config.clone(), partitions };
+        let topic = Topic { name: Arc::clone(&name), id: metadata.id, config: metadata.config.clone(), routes };
         topics.insert(name, Arc::new(topic));
     }
     topics

@@ -19,7 +19,7 @@ pub(crate) struct Counters {
 
 impl Counters {
     fn for_topic(topic: &Topic) -> Self {
-        topic.partitions.iter().fold(Self::default(), Self::plus_partition)
+        topic.local_partitions().fold(Self::default(), Self::plus_partition)
     }
 
     fn plus_partition(self, partition: &Partition) -> Self {
@@ -98,7 +98,7 @@ impl LogMetrics {
         for topic in self.topics.snapshot().values() {
             let count = if is_internal(&topic.name) { &mut totals.internal_topics } else { &mut totals.topics };
             *count += 1;
-            for partition in &topic.partitions {
+            for partition in topic.local_partitions() {
                 totals.add_partition(partition);
             }
         }
@@ -111,7 +111,7 @@ impl LogMetrics {
         let mut deleted = self.deleted.lock();
         deleted.counters = deleted.counters.plus(counters);
         if metrics::ENABLED {
-            let (name, partitions) = (Arc::clone(&topic.name), topic.partitions.len());
+            let (name, partitions) = (Arc::clone(&topic.name), topic.routes.len());
             deleted.unreported.push(DeletedTopic { name, id: topic.id, partitions, counters });
         }
         self.topics.publish(topics);
@@ -145,7 +145,7 @@ impl LogMetrics {
             return;
         }
         metrics::describe();
-        for partition in self.topics.snapshot().values().flat_map(|topic| &topic.partitions) {
+        for partition in self.topics.snapshot().values().flat_map(|topic| topic.local_partitions()) {
             let recovery = partition.recovery();
             let outcome = match () {
                 () if !recovery.is_intact() => "corrupt",
@@ -161,9 +161,9 @@ impl LogMetrics {
 fn report_topic_gauges(topic: &Topic) -> Counters {
     let name: &str = &topic.name;
     let mut totals = LogTotals::default();
-    for (index, partition) in topic.partitions.iter().enumerate() {
+    for partition in topic.local_partitions() {
         let PartitionStats { log_end_offset, high_watermark, .. } = totals.add_partition(partition);
-        let index = index.to_string();
+        let index = partition.name().partition.to_string();
         metrics::PARTITION_LOG_END_OFFSET.set(&[name, &index], metrics::to_f64(log_end_offset.0));
         metrics::PARTITION_HIGH_WATERMARK.set(&[name, &index], metrics::to_f64(high_watermark.0));
     }

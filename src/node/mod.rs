@@ -45,6 +45,7 @@ mod completion;
 mod controller;
 mod controller_client;
 mod environment;
+pub(crate) mod executor;
 mod flush_queue;
 mod group_coordinator;
 mod local_topics;
@@ -57,6 +58,7 @@ mod metadata_log;
 mod metrics;
 mod next_deadline;
 mod producer_ids;
+mod replica;
 mod retention;
 mod runner;
 mod runtime;
@@ -97,8 +99,9 @@ use crate::trace;
 use crate::types::NodeId;
 
 pub(crate) use group_coordinator::{LocalMember, PendingOffsetCommit};
-pub(crate) use local_topics::{Topic, TopicNames, Topics};
+pub(crate) use local_topics::{Route, Target, Topic, TopicNames, Topics};
 pub(crate) use next_deadline::NextDeadline;
+pub(crate) use replica::Replica;
 pub(crate) use retention::{HeldGroupOffsets, RetentionLoss, RetentionLossQueue};
 pub(crate) use scheduler::{COMPLETION_POLL_INTERVAL, NodeListenerGuard, ScheduledTask};
 pub(crate) use shard_driver::Responder;
@@ -164,7 +167,7 @@ impl Node {
             .inspect_err(restore)?;
 
         // Mix in the metadata version so that reopening with the same seed does not repeat topic ids.
-        let env = Arc::new(Environment::new(directory, storage, clock, mix_seed(seed, image.version())));
+        let env = Arc::new(Environment::new(id, None, directory, storage, clock, mix_seed(seed, image.version())));
         let scheduler = Arc::new(Scheduler::new(Arc::clone(&env), background_threads));
         let partition = controller.partition().clone();
         let log_manager =
@@ -172,6 +175,7 @@ impl Node {
         let node = Self::assemble(env, scheduler, Arc::new(log_manager), controller, groups);
         if let Err(error) = node.start(id, meta.as_ref(), cluster_id) {
             node.env.mark_closed(CloseReason::LogClosed);
+            node.scheduler.executor().shut_down();
             node.log_manager.abort_startup(was_clean);
             return Err(error);
         }
@@ -234,6 +238,7 @@ impl Node {
         self.scheduler.start(NodeTasks {
             coordinators: vec![Arc::downgrade(&self.groups) as _, Arc::downgrade(&self.transactions) as _],
             flush_queue: Arc::clone(self.log_manager.flush_queue()),
+            network: None,
             workers: vec![Arc::downgrade(&self.maintenance) as _, Arc::downgrade(self.log_manager.cleaner()) as _],
         })
     }
@@ -257,6 +262,7 @@ impl Node {
             None if self.scheduler.is_background_thread() => return Ok(()),
             None => self.close_lock.lock(),
         };
+        self.scheduler.drain();
         if !self.env.mark_closed(reason) {
             return Ok(());
         }

@@ -70,7 +70,7 @@ impl ProducerIdManager {
         loop {
             let id = self.allocate()?;
             let topics = self.topics.snapshot();
-            if !topics.values().flat_map(|topic| &topic.partitions).any(|partition| partition.has_producer(id)) {
+            if !topics.values().flat_map(|topic| topic.local_partitions()).any(|partition| partition.has_producer(id)) {
                 return Ok(id);
             }
         }
@@ -79,7 +79,7 @@ impl ProducerIdManager {
     /// Skips past the highest producer id in any partition, which may have been copied from another log.
     pub(super) fn skip_known(&self) {
         let topics = self.topics.snapshot();
-        let partitions = topics.values().flat_map(|topic| &topic.partitions);
+        let partitions = topics.values().flat_map(|topic| topic.local_partitions());
         let max_id = partitions.filter_map(|partition| partition.max_producer_id(|id| id.0 < MAX_SKIPPED_ID)).max();
         self.skip_below(ProducerId(max_id.map_or(0, |id| id.0.saturating_add(1))));
     }

@@ -46,7 +46,7 @@ impl RetentionManager {
         let mut group_offsets = HeldGroupOffsets::default();
         for topic in topics.values() {
             group_offsets.fetch(&self.groups, topic);
-            for partition in &topic.partitions {
+            for partition in topic.local_partitions() {
                 match partition.maintain_with_group_progress(now, group_offsets.min_committed(topic, partition)) {
                     Ok(report) => {
                         report_retention_metrics(topic, &report.deleted_segments);

@@ -160,7 +160,7 @@ impl<K: CoordinatorKind> CoordinatorRuntime<K> {
         let new_context = |partition| {
             Mutex::new(K::new(CoordinatorContext { driver: new_driver(partition), pending_writes: Vec::new() }))
         };
-        self.contexts.get_or_init(|| topic.partitions.iter().map(new_context).collect())
+        self.contexts.get_or_init(|| topic.local_partitions().map(new_context).collect())
     }
 }
 

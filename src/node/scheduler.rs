@@ -3,9 +3,11 @@
 //! | Thread | Woken by | Work |
 //! |---|---|---|
 //! | flush (2) | a partition with unsynced data | syncs appends that no caller waits for |
-//! | timer | a deadline or [`Scheduler::wake`] | runs scheduled tasks and the coordinators |
+//! | timer | a deadline or [`Scheduler::wake`] | runs scheduled tasks, the coordinators and the [`Executor`] |
 //! | cleaner | its backoff or throttle expiring | compaction |
 //! | maintenance | a fixed interval | reconciliation, retention, checkpoints, metrics |
+//! | network (in a cluster) | a frame | dispatches it, then runs the [`Executor`] |
+//! | blocking (3, in a cluster) | [`Executor::run_blocking`] | slow disk operations |
 //!
 //! Without background threads, [`Scheduler::tick`] does all of this.
 //!
@@ -13,23 +15,34 @@
 //! references to tasks. It holds no lock while a task runs.
 
 use std::fmt;
+use std::pin::{Pin, pin};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
+use std::task::{Context, Poll, Waker};
 use std::thread::{JoinHandle, ThreadId};
 use std::time::Duration;
 
 use crossbeam_channel::{RecvTimeoutError, Sender, bounded};
 
 use super::environment::Environment;
+use super::executor::Executor;
 use super::flush_queue::FlushQueue;
 use crate::clock::{Clock, ClockReading, MonotonicTime};
 use crate::error::{Error, Result};
-use crate::sync::{self, Event, Mutex, Signal};
+use crate::sync::{self, Event, Mutex, Signal, signal_waker};
 use crate::trace;
 
 /// The interval at which a task checks on a write or a response that no thread waits for.
 pub(crate) const COMPLETION_POLL_INTERVAL: Duration = Duration::from_millis(5);
 const FLUSH_THREADS: usize = 2;
+/// One each for applying metadata, syncing the metadata log and loading coordinators.
+const BLOCKING_THREADS: usize = 3;
+/// The longest that the network thread waits for a frame before it checks for shutdown.
+const NETWORK_THREAD_WAIT: Duration = Duration::from_millis(100);
+/// The longest that a blocking call waits for a frame if there is no network thread. Signals cannot interrupt the wait.
+const CALLER_NETWORK_WAIT: Duration = Duration::from_millis(20);
+/// Bounds the duration of [`Scheduler::tick`] under continuous traffic.
+const MAX_FRAMES_PER_TICK: usize = 1024;
 /// The timer thread's pause between runs while it is busy. The thread counts as awake during the pause, so producers
 /// need not wake it. A wake-up costs more than appending a record.
 const COALESCE_DELAY: Duration = Duration::from_micros(200);
@@ -42,6 +55,10 @@ pub(crate) trait ScheduledTask: Send + Sync {
 
     /// Runs the task. It must not block on other nodes or on readers.
     fn run(&self, now: ClockReading);
+
+    /// Finishes work that needs other nodes, blocking at most until `deadline`. Called only in a cluster, before the
+    /// node is marked as closed.
+    fn drain(&self, _deadline: MonotonicTime) {}
 
     /// Flushes pending work at shutdown. Later client calls must return [`Error::Closed`].
     fn close(&self) {}
@@ -63,10 +80,20 @@ pub(super) trait Worker: Send + Sync {
     fn run(&self, now: ClockReading);
 }
 
+/// Receives frames from other nodes.
+pub(super) trait NetworkPoller: Send + Sync {
+    /// Waits up to `timeout` for one frame and dispatches it. Returns `false` if none arrived.
+    fn poll(&self, timeout: Duration) -> bool;
+
+    /// Interrupts [`Self::poll`] at shutdown.
+    fn close(&self);
+}
+
 /// The background work of the node's own components. Each list is in the order in which it runs.
 pub(super) struct NodeTasks {
     pub(super) coordinators: Vec<Weak<dyn ScheduledTask>>,
     pub(super) flush_queue: Arc<FlushQueue>,
+    pub(super) network: Option<Weak<dyn NetworkPoller>>,
     pub(super) workers: Vec<Weak<dyn Worker>>,
 }
 
@@ -76,8 +103,9 @@ pub(crate) struct Scheduler {
     background_threads: bool,
     client_tasks: Mutex<Vec<Weak<dyn ScheduledTask>>>,
     node_tasks: OnceLock<NodeTasks>,
-    listeners: Event,
-    timer_waker: TimerWaker,
+    executor: Arc<Executor>,
+    listeners: Arc<Event>,
+    timer_waker: Arc<TimerWaker>,
     threads: Mutex<Threads>,
     stopping: AtomicBool,
 }
@@ -93,13 +121,25 @@ struct Threads {
 
 impl Scheduler {
     pub(super) fn new(env: Arc<Environment>, background_threads: bool) -> Self {
+        let (listeners, timer_waker) = (Arc::new(Event::new()), Arc::new(TimerWaker::new()));
+        let executor = Executor::new(Arc::clone(env.clock()), {
+            let (listeners, timer_waker) = (Arc::clone(&listeners), Arc::clone(&timer_waker));
+            move || {
+                if background_threads {
+                    timer_waker.force_wake();
+                } else {
+                    listeners.notify();
+                }
+            }
+        });
         Self {
             env,
             background_threads,
             client_tasks: Mutex::new(Vec::new()),
             node_tasks: OnceLock::new(),
-            listeners: Event::new(),
-            timer_waker: TimerWaker::new(),
+            executor,
+            listeners,
+            timer_waker,
             threads: Mutex::new(Threads::default()),
             stopping: AtomicBool::new(false),
         }
@@ -111,11 +151,23 @@ impl Scheduler {
         if self.background_threads { self.start_threads(tasks).inspect_err(|_| self.stop_threads()) } else { Ok(()) }
     }
 
+    pub(crate) const fn executor(&self) -> &Arc<Executor> {
+        &self.executor
+    }
+
+    /// In a cluster, lets the clients and then the node's own tasks finish the work that needs other nodes.
+    pub(super) fn drain(&self) {
+        let (Ok(()), Some(cluster)) = (self.env.check_open(), self.env.cluster()) else { return };
+        let deadline = self.executor.now().after(cluster.shutdown_timeout);
+        self.live_client_tasks().into_iter().chain(self.coordinators()).for_each(|task| task.drain(deadline));
+    }
+
     /// Closes the coordinators and the client tasks, then stops the threads. The caller must not hold the
     /// `ControllerClient`'s admin lock, because the threads may be waiting for it.
     pub(super) fn close(&self) {
         self.coordinators().for_each(|coordinator| coordinator.close());
         self.live_client_tasks().iter().for_each(|task| task.close());
+        self.notify_listeners();
         self.stop_threads();
     }
 
@@ -162,7 +214,7 @@ impl Scheduler {
             self.tick();
             let now = self.env.clock().monotonic();
             let wake_at = self.next_tick().map_or(deadline, |next_tick| next_tick.min(deadline));
-            if signal.wait(wake_at.since(now)) {
+            if self.wait_or_receive(signal, wake_at.since(now)) {
                 return true;
             }
             if self.env.clock().monotonic() >= deadline {
@@ -171,19 +223,60 @@ impl Scheduler {
         }
     }
 
+    /// Waits for `signal` or, in a cluster, for a frame. Returns `true` if the signal was raised.
+    fn wait_or_receive(&self, signal: &Signal, timeout: Duration) -> bool {
+        let Some(network) = self.network().filter(|_| self.env.check_open().is_ok()) else {
+            return signal.wait(timeout);
+        };
+        signal.wait(Duration::ZERO) || {
+            network.poll(timeout.min(CALLER_NETWORK_WAIT));
+            signal.wait(Duration::ZERO)
+        }
+    }
+
+    /// Runs `future` on the calling thread, which must belong to the application and hold no locks. Fails if the node
+    /// closes first.
+    pub(crate) fn block_on<T>(self: &Arc<Self>, future: impl Future<Output = T>) -> Result<T> {
+        self.block_on_pinned(pin!(future))
+    }
+
+    fn block_on_pinned<T>(self: &Arc<Self>, mut future: Pin<&mut (dyn Future<Output = T> + '_)>) -> Result<T> {
+        // Local requests usually finish without waiting.
+        if let Poll::Ready(output) = future.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
+            return Ok(output);
+        }
+        let signal = sync::Arc::new(Signal::new());
+        let (waker, _listener) = (signal_waker(&signal), self.listen(&signal));
+        loop {
+            if let Poll::Ready(output) = future.as_mut().poll(&mut Context::from_waker(&waker)) {
+                return Ok(output);
+            }
+            self.env.check_open()?;
+            self.wait(&signal, MonotonicTime(u64::MAX));
+        }
+    }
+
     /// Runs all background work whose deadline has passed, on the calling thread.
     pub(crate) fn tick(&self) {
         let (Ok(()), Some(tasks)) = (self.env.check_open(), self.node_tasks.get()) else { return };
+        if let Some(network) = self.network().filter(|_| !self.background_threads) {
+            for _ in 0..MAX_FRAMES_PER_TICK {
+                if !network.poll(Duration::ZERO) {
+                    break;
+                }
+            }
+        }
         let now = self.env.now();
         self.run_expired_timers(now);
         if !self.background_threads {
             tasks.flush_queue.tick(now.monotonic);
+            self.executor.run(now.monotonic);
         }
         tasks.workers.iter().filter_map(Weak::upgrade).for_each(|worker| worker.run(now));
     }
 
     /// Returns the next time at which [`Self::tick`] has work.
-    fn next_tick(&self) -> Option<MonotonicTime> {
+    pub(crate) fn next_tick(&self) -> Option<MonotonicTime> {
         let tasks = self.node_tasks.get()?;
         let workers = tasks.workers.iter().filter_map(Weak::upgrade).map(|worker| worker.next_run());
         workers.chain(tasks.flush_queue.next_deadline()).chain(self.next_timer_deadline()).min()
@@ -216,11 +309,16 @@ impl Scheduler {
         self.node_tasks.get().into_iter().flat_map(|tasks| &tasks.coordinators).filter_map(Weak::upgrade)
     }
 
-    fn next_timer_deadline(&self) -> Option<MonotonicTime> {
-        self.live_client_tasks().into_iter().chain(self.coordinators()).filter_map(|task| task.deadline()).min()
+    fn network(&self) -> Option<Arc<dyn NetworkPoller>> {
+        self.node_tasks.get()?.network.as_ref()?.upgrade()
     }
 
-    /// Runs the tasks and coordinators whose deadline has passed. Returns `true` if any ran.
+    fn next_timer_deadline(&self) -> Option<MonotonicTime> {
+        let tasks = self.live_client_tasks().into_iter().chain(self.coordinators());
+        tasks.filter_map(|task| task.deadline()).chain(self.executor.deadline()).min()
+    }
+
+    /// Runs the tasks and coordinators whose deadline has passed. Returns `true` if any ran. Also runs the executor.
     fn run_expired_timers(&self, now: ClockReading) -> bool {
         let is_expired =
             |task: &Arc<dyn ScheduledTask>| task.deadline().is_some_and(|deadline| deadline <= now.monotonic);
@@ -234,6 +332,7 @@ impl Scheduler {
             coordinator.run(now);
             any_ran = true;
         }
+        self.executor.run(now.monotonic);
         any_ran
     }
 
@@ -260,6 +359,17 @@ impl Scheduler {
             let queue = Arc::clone(&tasks.flush_queue);
             self.spawn("taffrail-flush", move |scheduler| queue.run(&**scheduler.env.clock()))?;
         }
+        if let Some(network) = self.network() {
+            let jobs = self.executor.enable_blocking_pool();
+            for jobs in std::iter::repeat_n(jobs, BLOCKING_THREADS) {
+                self.spawn("taffrail-block", move |_| jobs.iter().for_each(|job| job()))?;
+            }
+            self.spawn("taffrail-net", move |scheduler| {
+                while !scheduler.stopping.load(Ordering::Acquire) {
+                    network.poll(NETWORK_THREAD_WAIT);
+                }
+            })?;
+        }
         self.spawn("taffrail-timer", Self::timer_loop)?;
         let (stop_sender, stop_receiver) = bounded(0);
         self.threads.lock().stop_sender = Some(stop_sender);
@@ -285,15 +395,19 @@ impl Scheduler {
         Ok(())
     }
 
-    /// Stops the threads and joins them.
+    /// Stops the executor, the network and the threads, and joins the threads.
     fn stop_threads(&self) {
+        self.stopping.store(true, Ordering::Release);
+        self.executor.shut_down();
+        if let Some(network) = self.network() {
+            network.close();
+        }
         let Some(tasks) = self.node_tasks.get().filter(|_| self.background_threads) else { return };
         let handles = {
             let mut threads = self.threads.lock();
             threads.stop_sender = None;
             std::mem::take(&mut threads.handles)
         };
-        self.stopping.store(true, Ordering::Release);
         for _ in 0..FLUSH_THREADS {
             tasks.flush_queue.stop_one_thread();
         }
@@ -365,11 +479,23 @@ mod tests {
     #[test]
     fn tick_drains_the_flush_queue_only_without_background_threads() {
         for background_threads in [false, true] {
-            let env = Environment::new("/log".into(), MemoryStorage::new(1).shared(), Arc::new(SystemClock), 0);
+            let env = Environment::new(
+                crate::types::NodeId(0),
+                None,
+                "/log".into(),
+                MemoryStorage::new(1).shared(),
+                Arc::new(SystemClock),
+                0,
+            );
             let scheduler = Scheduler::new(Arc::new(env), background_threads);
             let flush_queue = Arc::new(FlushQueue::new());
             let flusher = PartitionFlusher::new(&flush_queue);
-            scheduler.node_tasks.get_or_init(|| NodeTasks { coordinators: vec![], flush_queue, workers: vec![] });
+            scheduler.node_tasks.get_or_init(|| NodeTasks {
+                network: None,
+                coordinators: vec![],
+                flush_queue,
+                workers: vec![],
+            });
 
             flusher.on_flush_needed();
             scheduler.tick();

@@ -134,7 +134,7 @@ impl TopicRoute {
         let context = &accumulator.context;
         let previous = previous.filter(|_| !mutants::is_enabled(REORDERED_BATCHES) || context.txn_manager.is_some());
         let mut queues = previous.map_or_else(Vec::new, |previous| previous.queues.clone());
-        let added = (0_u32..).zip(&topic.partitions).skip(queues.len());
+        let added = (0_u32..).zip(topic.local_partitions()).skip(queues.len());
         queues.extend(added.map(|(index, partition)| accumulator.new_queue(&topic, index, partition)));
         let count = partition_count(&queues);
         let sticky = previous.map_or_else(

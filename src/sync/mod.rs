@@ -6,14 +6,18 @@
 //! - [`Event`] waits for a condition on atomic state, and [`Signal`] waits for any of several events.
 //! - [`GroupCommit`] shares one fsync among concurrent waiters.
 //! - [`ArcCell`] publishes immutable snapshots.
+//!
+//! [`Notify`] is the counterpart of [`Event`] for futures.
 
 mod arc_cell;
 mod event;
 mod group_commit;
+mod notify;
 
 pub(crate) use arc_cell::ArcCell;
 pub(crate) use event::{Event, Signal};
 pub(crate) use group_commit::GroupCommit;
+pub(crate) use notify::{Notify, NotifyGuard, signal_waker};
 
 #[cfg(not(loom))]
 mod primitives {

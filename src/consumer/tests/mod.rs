@@ -50,7 +50,8 @@ impl Fixture {
     fn ensure_topic(&self, name: &str, id: u8, partitions: usize) {
         let mut topics = Topics::clone(&self.node.local_topics().snapshot());
         let existing = topics.get(name).filter(|topic| topic.id == TopicId([id; 16]));
-        let mut handles = existing.map(|topic| topic.partitions.clone()).unwrap_or_default();
+        let mut handles =
+            existing.map(|topic| topic.local_partitions().cloned().collect::<Vec<_>>()).unwrap_or_default();
         for index in handles.len()..partitions {
             handles.push(self.open_partition(&self.storage, id, name, index));
         }
@@ -80,7 +81,12 @@ impl Fixture {
 
 fn insert_topic(topics: &mut Topics, name: &str, id: u8, partitions: Vec<Partition>) {
     let (name, config): (Arc<str>, _) = (Arc::from(name), TopicConfig::default());
-    let topic = Topic { name: Arc::clone(&name), id: TopicId([id; 16]), config, partitions };
+    let topic = Topic {
+        name: Arc::clone(&name),
+        id: TopicId([id; 16]),
+        config,
+        routes: partitions.into_iter().map(crate::node::Route::standalone).collect(),
+    };
     topics.insert(name, Arc::new(topic));
 }
 

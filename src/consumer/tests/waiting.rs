@@ -107,7 +107,8 @@ fn topic_change_wakes_poll_at_any_point() {
         clock.set_hook(move |read_count| {
             if read_count == inject_at {
                 let (storage, id) = (&fixture.storage, 1);
-                let mut partitions = fixture.node.local_topics().get("t").unwrap().partitions.clone();
+                let mut partitions =
+                    fixture.node.local_topics().get("t").unwrap().local_partitions().cloned().collect::<Vec<_>>();
                 partitions.push(fixture.open_partition(storage, id, "t", 3));
                 append(&partitions[3], 1);
                 let mut topics = Topics::clone(&fixture.node.local_topics().snapshot());

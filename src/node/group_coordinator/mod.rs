@@ -199,7 +199,7 @@ impl GroupCoordinator {
     /// topic if necessary.
     pub(crate) fn offsets_partition_for(&self, group: &str) -> Result<(TopicId, TopicPartition, Partition)> {
         let topic = self.runtime.ensure_state_topic()?;
-        let index = shard_index(group, topic.partitions.len());
+        let index = shard_index(group, topic.routes.len());
         let name = TopicPartition { topic: OFFSETS_TOPIC.to_owned(), partition: index };
         Ok((topic.id, name, topic.partition(index)?.clone()))
     }

@@ -64,7 +64,7 @@ impl Fixture {
 
     fn offsets_partition(&self, group: &str) -> Partition {
         let topic = self.node.local_topics().get(OFFSETS_TOPIC).unwrap();
-        topic.partitions[partition_for(group, OFFSETS_PARTITIONS) as usize].clone()
+        topic.partition(partition_for(group, OFFSETS_PARTITIONS)).unwrap().clone()
     }
 }
 

@@ -140,7 +140,7 @@ impl TransactionCoordinator {
         let is_managed = |topic: &&Arc<Topic>| image.topic(&topic.name).is_some_and(|metadata| !metadata.imported);
         let mut open_transactions = Vec::new();
         for topic in topics.values().filter(is_managed) {
-            for (index, partition) in (0..).zip(&topic.partitions) {
+            for (index, partition) in (0..).zip(topic.local_partitions()) {
                 let name = || TopicPartition { topic: topic.name.to_string(), partition: index };
                 let transactions = partition.open_transactions().into_iter();
                 let transactions =

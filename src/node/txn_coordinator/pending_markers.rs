@@ -73,7 +73,7 @@ impl PendingTxnMarkers {
         self.deadline = now.monotonic.after(COMPLETION_POLL_INTERVAL);
         for name in unsent {
             let topic = topics.get(name.topic.as_str());
-            let Some(partition) = topic.and_then(|topic| topic.partitions.get(name.partition as usize)) else {
+            let Some(partition) = topic.and_then(|topic| topic.partition(name.partition).ok()) else {
                 continue; // The topic was deleted.
             };
             match targets.groups.submit_marker(&name, marker, now) {
@@ -109,7 +109,7 @@ impl PendingTxnMarkers {
         result: Result<Option<AppendTicket>>,
     ) {
         let topic = topics.get(name.topic.as_str());
-        let partition = topic.and_then(|topic| topic.partitions.get(name.partition as usize));
+        let partition = topic.and_then(|topic| topic.partition(name.partition).ok());
         match (result, partition) {
             (Ok(Some(ticket)), Some(partition)) => self.written.push((partition.clone(), ticket)),
             (Ok(_), _) => {}
@@ -143,7 +143,7 @@ impl PendingTxnMarkers {
 /// Returns the partition's name, or `None` if its topic was deleted.
 fn find_topic_partition(topics: &Topics, partition: &Partition) -> Option<TopicPartition> {
     topics.values().find_map(|topic| {
-        let index = topic.partitions.iter().position(|other| other.path() == partition.path())?;
+        let index = topic.local_partitions().position(|other| other.path() == partition.path())?;
         let index = u32::try_from(index).ok()?;
         Some(TopicPartition { topic: topic.name.to_string(), partition: index })
     })

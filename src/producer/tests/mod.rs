@@ -59,7 +59,7 @@ impl Fixture {
     /// Increases a topic's partition count to `partitions`.
     fn grow_topic(&mut self, name: &str, partitions: u32) {
         let topic = Arc::clone(&self.topics[name]);
-        let mut handles = topic.partitions.clone();
+        let mut handles = topic.local_partitions().cloned().collect::<Vec<_>>();
         let old_count = u32::try_from(handles.len()).unwrap();
         handles.extend(
             (old_count..partitions).map(|index| self.open_partition(name, topic.id.0[0], index, &unsynced_config())),
@@ -83,8 +83,12 @@ impl Fixture {
 
     fn publish(&mut self, name: &str, id: u8, partitions: Vec<Partition>) {
         let name: Arc<str> = name.into();
-        let topic =
-            Topic { name: Arc::clone(&name), id: TopicId([id; 16]), config: TopicConfig::default(), partitions };
+        let topic = Topic {
+            name: Arc::clone(&name),
+            id: TopicId([id; 16]),
+            config: TopicConfig::default(),
+            routes: partitions.into_iter().map(crate::node::Route::standalone).collect(),
+        };
         self.topics.insert(name, Arc::new(topic));
         self.node.local_topics().publish(self.topics.clone());
     }
@@ -103,7 +107,7 @@ impl Fixture {
     }
 
     fn partition(&self, index: usize) -> &Partition {
-        &self.topics["orders"].partitions[index]
+        self.topics["orders"].local_partitions().nth(index).unwrap()
     }
 
     /// Returns the keys and values in a partition of `orders`.
@@ -118,7 +122,7 @@ impl Fixture {
 
     /// Returns the number of records in each partition of `orders`.
     fn record_counts(&self) -> Vec<u64> {
-        self.topics["orders"].partitions.iter().map(|partition| partition.log_end_offset().0).collect()
+        self.topics["orders"].local_partitions().map(|partition| partition.log_end_offset().0).collect()
     }
 }
 

@@ -122,7 +122,11 @@ fn deleted_topic_is_evicted() {
         drop(pending);
         assert!(partitions.iter().all(|partition| partition.upgrade().is_none()));
         drop(producer.flush());
-        assert_eq!(read_all(&fixture.topics["refunds"].partitions[0])[0].1, "a", "other topics should be unaffected");
+        assert_eq!(
+            read_all(fixture.topics["refunds"].partition(0).unwrap())[0].1,
+            "a",
+            "other topics should be unaffected"
+        );
     }
 }
 

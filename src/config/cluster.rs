@@ -1,0 +1,141 @@
+//! Cluster membership and timeouts.
+
+use std::time::Duration;
+
+use crate::error::{Error, Result};
+use crate::types::NodeId;
+
+/// Identifies a cluster and sets its timeouts. Use the same configuration on every node.
+///
+/// ```
+/// use std::time::Duration;
+/// use taffrail::config::ClusterConfig;
+/// use taffrail::types::NodeId;
+/// let cluster = ClusterConfig::new("shop", [NodeId(1)]).session_timeout(Duration::from_secs(6));
+/// assert_eq!(cluster.voters, [NodeId(1)]);
+/// ```
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[must_use]
+#[non_exhaustive]
+pub struct ClusterConfig {
+    /// The cluster id (Kafka: `cluster.id`). Requests from other clusters are rejected.
+    pub id: String,
+    /// The nodes that store the cluster metadata and run the controller (Kafka: `controller.quorum.voters`).
+    pub voters: Vec<NodeId>,
+    /// See [`heartbeat_interval()`](Self::heartbeat_interval()).
+    pub heartbeat_interval: Duration,
+    /// See [`session_timeout()`](Self::session_timeout()).
+    pub session_timeout: Duration,
+    /// See [`max_replica_lag()`](Self::max_replica_lag()).
+    pub max_replica_lag: Duration,
+    /// See [`max_fetch_wait()`](Self::max_fetch_wait()).
+    pub max_fetch_wait: Duration,
+    /// See [`request_timeout()`](Self::request_timeout()).
+    pub request_timeout: Duration,
+    /// See [`api_timeout()`](Self::api_timeout()).
+    pub api_timeout: Duration,
+    /// See [`retry_backoff()`](Self::retry_backoff()).
+    pub retry_backoff: Duration,
+    /// See [`shutdown_timeout()`](Self::shutdown_timeout()).
+    pub shutdown_timeout: Duration,
+}
+
+impl ClusterConfig {
+    /// Creates a configuration with the default timeouts. There must be exactly one voter. Other nodes need not be
+    /// listed: they register with the controller when they start.
+    pub fn new(id: impl Into<String>, voters: impl IntoIterator<Item = NodeId>) -> Self {
+        Self {
+            id: id.into(),
+            voters: voters.into_iter().collect(),
+            heartbeat_interval: Duration::from_secs(2),
+            session_timeout: Duration::from_secs(9),
+            max_replica_lag: Duration::from_secs(30),
+            max_fetch_wait: Duration::from_millis(500),
+            request_timeout: Duration::from_secs(30),
+            api_timeout: Duration::from_secs(60),
+            retry_backoff: Duration::from_millis(100),
+            shutdown_timeout: Duration::from_secs(5),
+        }
+    }
+
+    /// Sets the interval between this node's heartbeats to the controller.
+    /// Default: 2 s. Kafka: `broker.heartbeat.interval.ms`.
+    #[doc(alias = "broker.heartbeat.interval.ms")]
+    pub const fn heartbeat_interval(mut self, duration: Duration) -> Self {
+        self.heartbeat_interval = duration;
+        self
+    }
+
+    /// Sets how long the controller waits for a heartbeat before it fences a node and elects other leaders.
+    /// Default: 9 s. Kafka: `broker.session.timeout.ms`.
+    #[doc(alias = "broker.session.timeout.ms")]
+    pub const fn session_timeout(mut self, duration: Duration) -> Self {
+        self.session_timeout = duration;
+        self
+    }
+
+    /// Sets how long a follower may lag behind this node before it is removed from the ISR.
+    /// Default: 30 s. Kafka: `replica.lag.time.max.ms`.
+    #[doc(alias = "replica.lag.time.max.ms")]
+    pub const fn max_replica_lag(mut self, duration: Duration) -> Self {
+        self.max_replica_lag = duration;
+        self
+    }
+
+    /// Sets how long a leader may hold a fetch from this node while it has no new records.
+    /// Default: 500 ms. Kafka: `replica.fetch.wait.max.ms`.
+    #[doc(alias = "replica.fetch.wait.max.ms")]
+    pub const fn max_fetch_wait(mut self, duration: Duration) -> Self {
+        self.max_fetch_wait = duration;
+        self
+    }
+
+    /// Sets how long this node waits for the response to one request.
+    /// Default: 30 s. Kafka: `request.timeout.ms`.
+    #[doc(alias = "request.timeout.ms")]
+    pub const fn request_timeout(mut self, duration: Duration) -> Self {
+        self.request_timeout = duration;
+        self
+    }
+
+    /// Sets how long a blocking call keeps retrying, unless the call has a timeout of its own.
+    /// Default: 60 s. Kafka: `default.api.timeout.ms`.
+    #[doc(alias = "default.api.timeout.ms")]
+    pub const fn api_timeout(mut self, duration: Duration) -> Self {
+        self.api_timeout = duration;
+        self
+    }
+
+    /// Sets the initial delay before a failed request is retried.
+    /// Default: 100 ms. Kafka: `retry.backoff.ms`.
+    #[doc(alias = "retry.backoff.ms")]
+    pub const fn retry_backoff(mut self, duration: Duration) -> Self {
+        self.retry_backoff = duration;
+        self
+    }
+
+    /// Sets how long [`Log::close`](crate::Log::close) waits for other nodes to acknowledge pending work.
+    /// Default: 5 s.
+    pub const fn shutdown_timeout(mut self, duration: Duration) -> Self {
+        self.shutdown_timeout = duration;
+        self
+    }
+
+    pub(crate) fn validate(&self) -> Result<()> {
+        let invalid = |setting, reason| Err(Error::InvalidConfig { setting, reason });
+        if self.voters.len() != 1 {
+            return invalid("voters", format!("expected exactly one voter, found {}", self.voters.len()));
+        }
+        for (setting, value, limit_setting, limit) in [
+            ("heartbeat_interval", self.heartbeat_interval, "session_timeout", self.session_timeout),
+            ("max_fetch_wait", self.max_fetch_wait, "max_replica_lag", self.max_replica_lag),
+            ("max_fetch_wait", self.max_fetch_wait, "request_timeout", self.request_timeout),
+            ("retry_backoff", self.retry_backoff, "api_timeout", self.api_timeout),
+        ] {
+            if value < Duration::from_millis(1) || value >= limit {
+                return invalid(setting, format!("must be at least 1 ms and less than `{limit_setting}` ({limit:?})"));
+            }
+        }
+        Ok(())
+    }
+}

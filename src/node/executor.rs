@@ -1,0 +1,445 @@
+//! Runs the futures that wait for other nodes.
+//!
+//! Retries, long polls and requests with several steps are written as `async` functions. The executor has no threads:
+//! the timer thread, the network thread or a caller of `Log::tick` polls the tasks that are ready. Only one thread does
+//! so at a time, in the order in which the tasks were woken, so a run without background threads is deterministic.
+//!
+//! A task delays all others while it runs. It must pass slow work to [`Executor::run_blocking`].
+
+use std::collections::{BTreeMap, VecDeque};
+use std::fmt;
+use std::future::poll_fn;
+use std::pin::{Pin, pin};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
+use std::task::{Context, Poll, Wake, Waker};
+use std::time::Duration;
+
+use crossbeam_channel::{Receiver, Sender, unbounded};
+
+use super::next_deadline::NextDeadline;
+use crate::clock::{Clock, MonotonicTime};
+use crate::sync::Mutex;
+
+/// The number of polls after which a thread returns to its other work, such as receiving frames.
+const MAX_POLLS_PER_RUN: usize = 128;
+
+pub(crate) type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
+pub(super) type BlockingJob = Box<dyn FnOnce() + Send>;
+
+/// A set of tasks and their timers.
+pub(crate) struct Executor {
+    clock: Arc<dyn Clock>,
+    queue: Arc<RunQueue>,
+    tasks: Mutex<Tasks>,
+    timers: Mutex<BTreeMap<(MonotonicTime, u64), Waker>>,
+    next_timer: NextDeadline,
+    next_id: AtomicU64,
+    blocking_jobs: Mutex<Option<Sender<BlockingJob>>>,
+}
+
+#[derive(Default)]
+struct Tasks {
+    /// A value is `None` while its task is being polled.
+    by_id: BTreeMap<u64, Option<BoxFuture<'static, ()>>>,
+    is_shut_down: bool,
+}
+
+impl Executor {
+    /// Creates an executor that calls `wake_driver` whenever [`Self::deadline`] becomes earlier.
+    pub(super) fn new(clock: Arc<dyn Clock>, wake_driver: impl Fn() + Send + Sync + 'static) -> Arc<Self> {
+        Arc::new(Self {
+            clock,
+            queue: Arc::new(RunQueue { state: Mutex::default(), wake_driver: Box::new(wake_driver) }),
+            tasks: Mutex::default(),
+            timers: Mutex::default(),
+            next_timer: NextDeadline::never(),
+            next_id: AtomicU64::new(0),
+            blocking_jobs: Mutex::new(None),
+        })
+    }
+
+    pub(crate) fn now(&self) -> MonotonicTime {
+        self.clock.monotonic()
+    }
+
+    /// Queues `future` as a new task. A task that has not finished at shutdown is dropped and never has a result.
+    pub(crate) fn spawn<T: Send + 'static>(
+        self: &Arc<Self>,
+        future: impl Future<Output = T> + Send + 'static,
+    ) -> Task<T> {
+        self.spawn_boxed(Box::pin(future))
+    }
+
+    fn spawn_boxed<T: Send + 'static>(self: &Arc<Self>, future: BoxFuture<'static, T>) -> Task<T> {
+        let output = TaskOutput::new();
+        let sender = Arc::clone(&output);
+        let id = self.insert(Box::pin(async move { sender.set(future.await) }));
+        Task { executor: Arc::downgrade(self), id, output }
+    }
+
+    fn insert(&self, future: BoxFuture<'static, ()>) -> u64 {
+        let id = self.next_id.fetch_add(1, Ordering::Relaxed);
+        let mut tasks = self.tasks.lock();
+        if !tasks.is_shut_down {
+            tasks.by_id.insert(id, Some(future));
+            drop(tasks);
+            Arc::new(TaskWaker { queue: Arc::downgrade(&self.queue), id, is_queued: AtomicBool::new(false) }).wake();
+        }
+        id
+    }
+
+    /// Runs `work` on the blocking pool, or on the current thread if there is no pool.
+    pub(crate) async fn run_blocking<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
+        let pool = self.blocking_jobs.lock().clone();
+        let output = TaskOutput::new();
+        let sender = Arc::clone(&output);
+        let job: BlockingJob = Box::new(move || sender.set(work()));
+        let unsent = match pool {
+            Some(pool) => pool.send(job).err().map(|error| error.0),
+            None => Some(job),
+        };
+        if let Some(job) = unsent {
+            job();
+        }
+        poll_fn(|context| output.poll(context)).await
+    }
+
+    pub(crate) fn sleep(&self, duration: Duration) -> Sleep<'_> {
+        self.sleep_until(self.now().after(duration))
+    }
+
+    pub(crate) const fn sleep_until(&self, deadline: MonotonicTime) -> Sleep<'_> {
+        Sleep { executor: self, deadline, id: None }
+    }
+
+    /// Returns the output of `future`, or `None` if `deadline` passes first. The future is polled at least once.
+    pub(crate) async fn timeout_at<T>(&self, deadline: MonotonicTime, future: impl Future<Output = T>) -> Option<T> {
+        let (mut future, mut timeout) = (pin!(future), self.sleep_until(deadline));
+        poll_fn(|context| match future.as_mut().poll(context) {
+            Poll::Ready(output) => Poll::Ready(Some(output)),
+            Poll::Pending => Pin::new(&mut timeout).poll(context).map(|()| None),
+        })
+        .await
+    }
+
+    /// Calls `wake_tasks`, then polls the ready tasks on this thread unless another thread is doing so. This saves
+    /// waking the timer thread. The caller must hold no locks.
+    pub(crate) fn run_with<T>(&self, wake_tasks: impl FnOnce() -> T) -> T {
+        let runner = self.queue.try_start();
+        let output = wake_tasks();
+        if let Some(runner) = runner {
+            std::iter::from_fn(|| runner.pop()).take(MAX_POLLS_PER_RUN).for_each(|task| self.poll_task(task));
+        }
+        output
+    }
+
+    /// Fires the expired timers and polls the ready tasks.
+    pub(super) fn run(&self, now: MonotonicTime) {
+        self.run_with(|| self.fire_timers(now));
+    }
+
+    /// Returns the time at which [`Self::run`] must next be called.
+    pub(super) fn deadline(&self) -> Option<MonotonicTime> {
+        if self.queue.needs_runner() { Some(MonotonicTime::default()) } else { self.next_timer.get() }
+    }
+
+    /// Returns the queue from which the threads of the blocking pool must take their jobs. It ends at shutdown.
+    pub(super) fn enable_blocking_pool(&self) -> Receiver<BlockingJob> {
+        let (sender, receiver) = unbounded();
+        *self.blocking_jobs.lock() = Some(sender);
+        receiver
+    }
+
+    /// Drops all tasks, which releases the components that they hold.
+    pub(super) fn shut_down(&self) {
+        let tasks = std::mem::replace(&mut *self.tasks.lock(), Tasks { is_shut_down: true, ..Tasks::default() });
+        drop(tasks);
+        *self.blocking_jobs.lock() = None;
+    }
+
+    fn fire_timers(&self, now: MonotonicTime) {
+        if !self.next_timer.clear_if_expired(now) {
+            return;
+        }
+        let mut timers = self.timers.lock();
+        while let Some(timer) = timers.first_entry() {
+            let (deadline, _) = *timer.key();
+            if deadline > now {
+                return self.schedule_timer(deadline);
+            }
+            timer.remove().wake();
+        }
+    }
+
+    fn schedule_timer(&self, deadline: MonotonicTime) {
+        if self.next_timer.schedule(deadline) {
+            (self.queue.wake_driver)();
+        }
+    }
+
+    fn poll_task(&self, task: Arc<TaskWaker>) {
+        let id = task.id;
+        // Unlike a store, a swap acquires the changes made before wake-ups that found the task already queued.
+        task.is_queued.swap(false, Ordering::AcqRel);
+        let Some(mut future) = self.tasks.lock().by_id.get_mut(&id).and_then(Option::take) else { return };
+        let poll = future.as_mut().poll(&mut Context::from_waker(&Waker::from(task)));
+        // The lock is released before `future` is dropped, which can cancel other tasks.
+        let mut tasks = self.tasks.lock();
+        match tasks.by_id.get_mut(&id) {
+            Some(slot) if poll.is_pending() => *slot = Some(future),
+            _ => drop(tasks.by_id.remove(&id)),
+        }
+    }
+
+    fn cancel(&self, id: u64) {
+        let _dropped_after_unlock = self.tasks.lock().by_id.remove(&id);
+    }
+}
+
+impl fmt::Debug for Executor {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Executor").finish_non_exhaustive()
+    }
+}
+
+/// A handle to a task, which resolves to the task's output. Dropping it cancels the task.
+#[must_use = "dropping the handle cancels the task"]
+pub(crate) struct Task<T> {
+    executor: Weak<Executor>,
+    id: u64,
+    output: Arc<TaskOutput<T>>,
+}
+
+impl<T> Task<T> {
+    /// Lets the task continue without a handle.
+    pub(crate) fn detach(mut self) {
+        self.executor = Weak::new();
+    }
+
+    /// Takes the output if the task has finished.
+    pub(crate) fn try_take(&self) -> Option<T> {
+        self.output.0.lock().0.take()
+    }
+}
+
+impl<T> Future for Task<T> {
+    type Output = T;
+
+    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<T> {
+        self.output.poll(context)
+    }
+}
+
+impl<T> Drop for Task<T> {
+    fn drop(&mut self) {
+        if let Some(executor) = self.executor.upgrade() {
+            executor.cancel(self.id);
+        }
+    }
+}
+
+impl<T> fmt::Debug for Task<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Task").field("id", &self.id).finish_non_exhaustive()
+    }
+}
+
+/// A task's output, and the waker of the future that waits for it.
+struct TaskOutput<T>(Mutex<(Option<T>, Option<Waker>)>);
+
+impl<T> TaskOutput<T> {
+    fn new() -> Arc<Self> {
+        Arc::new(Self(Mutex::new((None, None))))
+    }
+
+    fn set(&self, value: T) {
+        let (_, waker) = std::mem::replace(&mut *self.0.lock(), (Some(value), None));
+        if let Some(waker) = waker {
+            waker.wake();
+        }
+    }
+
+    fn poll(&self, context: &Context<'_>) -> Poll<T> {
+        let (value, _) = std::mem::replace(&mut *self.0.lock(), (None, Some(context.waker().clone())));
+        value.map_or(Poll::Pending, Poll::Ready)
+    }
+}
+
+/// A future that completes at a deadline.
+#[must_use]
+pub(crate) struct Sleep<'a> {
+    executor: &'a Executor,
+    deadline: MonotonicTime,
+    /// Set once the timer is registered.
+    id: Option<u64>,
+}
+
+impl Future for Sleep<'_> {
+    type Output = ();
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
+        let (executor, deadline) = (self.executor, self.deadline);
+        if executor.now() >= deadline {
+            return Poll::Ready(());
+        }
+        let id = *self.id.get_or_insert_with(|| executor.next_id.fetch_add(1, Ordering::Relaxed));
+        executor.timers.lock().insert((deadline, id), context.waker().clone());
+        executor.schedule_timer(deadline);
+        Poll::Pending
+    }
+}
+
+impl Drop for Sleep<'_> {
+    fn drop(&mut self) {
+        if let Some(id) = self.id {
+            self.executor.timers.lock().remove(&(self.deadline, id));
+        }
+    }
+}
+
+/// Lets the other ready tasks run before the current one continues.
+pub(crate) async fn yield_now() {
+    let mut has_yielded = false;
+    poll_fn(|context| {
+        if std::mem::replace(&mut has_yielded, true) {
+            return Poll::Ready(());
+        }
+        context.waker().wake_by_ref();
+        Poll::Pending
+    })
+    .await;
+}
+
+/// Returns the output of the future that finishes first, preferring `first`, and drops the other.
+pub(crate) async fn race<T>(first: impl Future<Output = T>, second: impl Future<Output = T>) -> T {
+    let (mut first, mut second) = (pin!(first), pin!(second));
+    poll_fn(|context| match first.as_mut().poll(context) {
+        Poll::Pending => second.as_mut().poll(context),
+        ready @ Poll::Ready(_) => ready,
+    })
+    .await
+}
+
+/// The tasks that have been woken.
+struct RunQueue {
+    state: Mutex<RunQueueState>,
+    wake_driver: Box<dyn Fn() + Send + Sync>,
+}
+
+#[derive(Default)]
+struct RunQueueState {
+    ready: VecDeque<Arc<TaskWaker>>,
+    has_runner: bool,
+}
+
+impl RunQueue {
+    fn push(&self, task: Arc<TaskWaker>) {
+        let mut state = self.state.lock();
+        let was_idle = state.ready.is_empty() && !state.has_runner;
+        state.ready.push_back(task);
+        drop(state);
+        if was_idle {
+            (self.wake_driver)();
+        }
+    }
+
+    fn needs_runner(&self) -> bool {
+        let state = self.state.lock();
+        !state.ready.is_empty() && !state.has_runner
+    }
+
+    fn try_start(&self) -> Option<Runner<'_>> {
+        let had_runner = std::mem::replace(&mut self.state.lock().has_runner, true);
+        if had_runner { None } else { Some(Runner(self)) }
+    }
+}
+
+/// The exclusive right to poll tasks.
+struct Runner<'a>(&'a RunQueue);
+
+impl Runner<'_> {
+    fn pop(&self) -> Option<Arc<TaskWaker>> {
+        self.0.state.lock().ready.pop_front()
+    }
+}
+
+impl Drop for Runner<'_> {
+    fn drop(&mut self) {
+        self.0.state.lock().has_runner = false;
+        if self.0.needs_runner() {
+            (self.0.wake_driver)();
+        }
+    }
+}
+
+struct TaskWaker {
+    queue: Weak<RunQueue>,
+    id: u64,
+    is_queued: AtomicBool,
+}
+
+impl Wake for TaskWaker {
+    fn wake(self: Arc<Self>) {
+        if !self.is_queued.swap(true, Ordering::AcqRel)
+            && let Some(queue) = self.queue.upgrade()
+        {
+            queue.push(self);
+        }
+    }
+}
+
+#[cfg(all(test, not(loom)))]
+mod tests {
+    use super::*;
+    use crate::clock::ManualClock;
+    use crate::sync::Notify;
+    use crate::types::Timestamp;
+
+    fn executor() -> (Arc<Executor>, Arc<ManualClock>) {
+        let clock = Arc::new(ManualClock::at(Timestamp(0)));
+        (Executor::new(Arc::clone(&clock) as _, || {}), clock)
+    }
+
+    #[test]
+    fn timeout_fires_at_its_deadline() {
+        let (executor, clock) = executor();
+        let (timers, deadline) = (Arc::clone(&executor), executor.now().after(Duration::from_secs(1)));
+        let task = executor.spawn(async move { timers.timeout_at(deadline, std::future::pending::<()>()).await });
+        executor.run(executor.now());
+        assert_eq!((task.try_take(), executor.deadline()), (None, Some(deadline)));
+        clock.advance(Duration::from_secs(1));
+        executor.run(executor.now());
+        assert_eq!((task.try_take(), executor.deadline()), (Some(None), None));
+    }
+
+    #[test]
+    fn notification_wakes_a_waiting_task() {
+        let (executor, _) = executor();
+        let shared = Arc::new((Notify::default(), Mutex::new(None)));
+        let waiter = Arc::clone(&shared);
+        let task = executor.spawn(async move { waiter.0.until(|| *waiter.1.lock()).await });
+        executor.run(executor.now());
+        *shared.1.lock() = Some(7);
+        executor.run_with(|| shared.0.notify());
+        assert_eq!(task.try_take(), Some(7));
+    }
+
+    #[test]
+    fn cancellation_and_shutdown_release_what_tasks_hold() {
+        let ((executor, _), held) = (executor(), Arc::new(()));
+        let [cancelled, detached] = [Arc::clone(&held), Arc::clone(&held)].map(|held| {
+            executor.spawn(async move {
+                while Arc::strong_count(&held) > 0 {
+                    yield_now().await;
+                }
+            })
+        });
+        executor.run(executor.now());
+        drop(cancelled);
+        detached.detach();
+        assert_eq!(Arc::strong_count(&held), 2);
+        executor.shut_down();
+        assert_eq!(Arc::strong_count(&held), 1);
+    }
+}
