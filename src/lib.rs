@@ -75,6 +75,7 @@ mod mutants;
 mod node;
 pub mod partition;
 pub mod producer;
+mod protocol;
 pub mod quorum;
 mod random;
 pub mod record;

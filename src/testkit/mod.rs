@@ -39,6 +39,8 @@ pub mod fuzzing;
 pub mod group_bench;
 #[doc(hidden)]
 pub mod group_records;
+#[doc(hidden)]
+pub mod messages;
 
 pub use quorum::quorum_suite;
 pub use storage::storage_suite;

@@ -1,11 +1,13 @@
 //! Entry points that expose internal parsers to the fuzz targets. Not part of the public API.
 
 mod groups;
+mod protocol;
 mod segment;
 
 use bytes::Bytes;
 
 pub use groups::group_state;
+pub use protocol::messages;
 pub use segment::segment_recovery;
 
 use crate::clock::ClockReading;

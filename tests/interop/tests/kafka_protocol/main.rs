@@ -3,3 +3,4 @@
 
 mod assignments;
 mod batches;
+mod messages;

@@ -1,0 +1,63 @@
+//! The key, the response and the versions of every request.
+
+#[cfg(feature = "testkit")]
+use super::message::MessageType;
+use super::{messages, request};
+
+macro_rules! apis {
+    ($($key:literal: $request:ident => $response:ident, $versions:expr $(, flexible $flexible:literal)?;)*) => {
+        $(request!($key: messages::$request => messages::$response, $versions $(, flexible $flexible)?);)*
+
+        // Rejects a duplicate key at compile time.
+        #[deny(unreachable_patterns)]
+        const _: () = match 0 {
+            $($key)|* => {}
+            _ => unreachable!(),
+        };
+
+        /// Every request, followed by its response.
+        #[cfg(feature = "testkit")]
+        pub(crate) static MESSAGE_TYPES: &[MessageType] = &[$(
+            MessageType::of::<messages::$request>($key, stringify!($request)),
+            MessageType::of::<messages::$response>($key, stringify!($response)),
+        )*];
+    };
+}
+
+apis! {
+    // Records
+    0: ProduceRequest => ProduceResponse, 13..=13, flexible 9;
+    1: FetchRequest => FetchResponse, 18..=18, flexible 12;
+    2: ListOffsetsRequest => ListOffsetsResponse, 10..=10, flexible 6;
+
+    // Groups
+    8: OffsetCommitRequest => OffsetCommitResponse, 9..=9, flexible 8;
+    9: OffsetFetchRequest => OffsetFetchResponse, 9..=9, flexible 6;
+    16: ListGroupsRequest => ListGroupsResponse, 5..=5, flexible 3;
+    42: DeleteGroupsRequest => DeleteGroupsResponse, 2..=2, flexible 2;
+    47: OffsetDeleteRequest => OffsetDeleteResponse, 0..=0;
+    68: ConsumerGroupHeartbeatRequest => ConsumerGroupHeartbeatResponse, 1..=1, flexible 0;
+    69: ConsumerGroupDescribeRequest => ConsumerGroupDescribeResponse, 1..=1, flexible 0;
+
+    // Transactions
+    22: InitProducerIdRequest => InitProducerIdResponse, 5..=5, flexible 2;
+    24: AddPartitionsToTxnRequest => AddPartitionsToTxnResponse, 5..=5, flexible 3;
+    25: AddOffsetsToTxnRequest => AddOffsetsToTxnResponse, 4..=4, flexible 3;
+    26: EndTxnRequest => EndTxnResponse, 5..=5, flexible 3;
+    27: WriteTxnMarkersRequest => WriteTxnMarkersResponse, 1..=1, flexible 1;
+    28: TxnOffsetCommitRequest => TxnOffsetCommitResponse, 5..=5, flexible 3;
+
+    // Topic administration
+    19: CreateTopicsRequest => CreateTopicsResponse, 7..=7, flexible 5;
+    20: DeleteTopicsRequest => DeleteTopicsResponse, 6..=6, flexible 4;
+    33: AlterConfigsRequest => AlterConfigsResponse, 2..=2, flexible 2;
+    37: CreatePartitionsRequest => CreatePartitionsResponse, 3..=3, flexible 2;
+    43: ElectLeadersRequest => ElectLeadersResponse, 2..=2, flexible 2;
+
+    // Controller
+    56: AlterPartitionRequest => AlterPartitionResponse, 3..=3, flexible 0;
+    59: FetchSnapshotRequest => FetchSnapshotResponse, 1..=1, flexible 0;
+    62: BrokerRegistrationRequest => BrokerRegistrationResponse, 4..=4, flexible 0;
+    63: BrokerHeartbeatRequest => BrokerHeartbeatResponse, 1..=1, flexible 0;
+    67: AllocateProducerIdsRequest => AllocateProducerIdsResponse, 0..=0, flexible 0;
+}

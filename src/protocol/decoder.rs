@@ -1,0 +1,217 @@
+//! Reads Kafka's primitive types from untrusted input.
+//!
+//! Every length is checked against the remaining input before anything is allocated. An array element can be far larger
+//! in memory than on the wire, so allocations are also charged to a budget that is proportional to the input.
+
+use std::fmt;
+
+use bytes::Bytes;
+
+use super::encoder::LengthType;
+use super::error_details::DetailReader;
+
+/// Enough for the densest valid input: arrays of empty strings, or of little more than error codes.
+const BUDGET_PER_INPUT_BYTE: usize = 32;
+const BASE_BUDGET: usize = 256 << 10;
+
+/// The reason why a message is malformed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct DecodeError {
+    reason: &'static str,
+    /// The innermost field that was being decoded.
+    field: Option<&'static str>,
+}
+
+impl DecodeError {
+    pub(crate) const fn new(reason: &'static str) -> Self {
+        Self { reason, field: None }
+    }
+
+    pub(super) fn in_field(self, name: &'static str) -> Self {
+        Self { field: self.field.or(Some(name)), ..self }
+    }
+}
+
+impl fmt::Display for DecodeError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.reason)?;
+        self.field.map_or(Ok(()), |field| write!(f, " in field {field}"))
+    }
+}
+
+const TRUNCATED: DecodeError = DecodeError::new("unexpected end of input");
+
+/// Decodes one message.
+#[derive(Debug)]
+pub(crate) struct Decoder<'a> {
+    version: i16,
+    is_flexible: bool,
+    input: Cursor<'a>,
+    /// The number of bytes that may still be allocated.
+    budget: usize,
+    error_details: DetailReader<'a>,
+}
+
+impl<'a> Decoder<'a> {
+    pub(super) fn new(version: i16, is_flexible: bool, chunks: &'a [Bytes], error_details: DetailReader<'a>) -> Self {
+        let remaining: usize = chunks.iter().map(Bytes::len).sum();
+        let budget = remaining.saturating_mul(BUDGET_PER_INPUT_BYTE).saturating_add(BASE_BUDGET);
+        Self { version, is_flexible, input: Cursor { chunks, position: 0, remaining }, budget, error_details }
+    }
+
+    pub(super) fn version(&self) -> i16 {
+        self.version
+    }
+
+    pub(super) fn is_flexible(&self) -> bool {
+        self.is_flexible
+    }
+
+    pub(super) fn error_details(&mut self) -> &mut DetailReader<'a> {
+        &mut self.error_details
+    }
+
+    pub(super) fn fixed<const N: usize>(&mut self) -> Result<[u8; N], DecodeError> {
+        let mut bytes = [0; N];
+        self.input.copy_to(&mut bytes)?;
+        Ok(bytes)
+    }
+
+    /// Consumes `prefix` if the input starts with it.
+    pub(super) fn skip_prefix(&mut self, mut prefix: &[u8]) -> bool {
+        let mut input = self.input;
+        while !prefix.is_empty() {
+            let Some(rest) = input.take(prefix.len()).ok().and_then(|part| prefix.strip_prefix(part)) else {
+                return false;
+            };
+            prefix = rest;
+        }
+        self.input = input;
+        true
+    }
+
+    pub(super) fn unsigned_varint(&mut self) -> Result<usize, DecodeError> {
+        let mut value = 0;
+        for shift in [0, 7, 14, 21, 28] {
+            let [byte] = self.fixed()?;
+            if shift == 28 && byte > 0x0f {
+                break;
+            }
+            value |= usize::from(byte & 0x7f) << shift;
+            if byte < 0x80 {
+                return Ok(value);
+            }
+        }
+        Err(DecodeError::new("varint exceeds 32 bits"))
+    }
+
+    /// Reads a number of bytes or elements, which is at most the number of remaining bytes.
+    pub(super) fn length(&mut self, length_type: LengthType) -> Result<usize, DecodeError> {
+        let length = match length_type {
+            _ if self.is_flexible => self.unsigned_varint()?.checked_sub(1),
+            LengthType::Int16 => usize::try_from(i16::from_be_bytes(self.fixed()?)).ok(),
+            LengthType::Int32 => usize::try_from(i32::from_be_bytes(self.fixed()?)).ok(),
+        };
+        let length = length.ok_or(DecodeError::new("invalid length"))?;
+        if length <= self.input.remaining { Ok(length) } else { Err(TRUNCATED) }
+    }
+
+    pub(super) fn string(&mut self) -> Result<String, DecodeError> {
+        let length = self.length(LengthType::Int16)?;
+        String::from_utf8(self.copy(length)?).map_err(|_| DecodeError::new("invalid UTF-8"))
+    }
+
+    /// Reads a byte string, and copies it only if it spans chunks.
+    pub(super) fn bytes(&mut self) -> Result<Bytes, DecodeError> {
+        let length = self.length(LengthType::Int32)?;
+        if length == 0 {
+            return Ok(Bytes::new());
+        }
+        let chunk = self.input.chunk()?;
+        if length <= chunk.len() - self.input.position {
+            Ok(chunk.slice_ref(self.input.take(length)?))
+        } else {
+            self.copy(length).map(Bytes::from)
+        }
+    }
+
+    /// Reads a size, and calls `read` with exactly that much input, all of which it must consume.
+    pub(super) fn sized(&mut self, read: impl FnOnce(&mut Self) -> Result<(), DecodeError>) -> Result<(), DecodeError> {
+        let size = self.unsigned_varint()?;
+        let after = self.input.remaining.checked_sub(size).ok_or(TRUNCATED)?;
+        self.input.remaining = size;
+        read(self)?;
+        self.expect_end()?;
+        self.input.remaining = after;
+        Ok(())
+    }
+
+    pub(super) fn skip_to_end(&mut self) -> Result<(), DecodeError> {
+        while self.input.remaining > 0 {
+            self.input.take(self.input.remaining)?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn expect_end(&self) -> Result<(), DecodeError> {
+        if self.input.remaining == 0 { Ok(()) } else { Err(DecodeError::new("trailing bytes")) }
+    }
+
+    /// Must be called before allocating `bytes`.
+    pub(super) fn charge(&mut self, bytes: usize) -> Result<(), DecodeError> {
+        self.budget = self.budget.checked_sub(bytes).ok_or(DecodeError::new("memory limit exceeded"))?;
+        Ok(())
+    }
+
+    fn copy(&mut self, length: usize) -> Result<Vec<u8>, DecodeError> {
+        self.charge(length)?;
+        let mut bytes = vec![0; length];
+        self.input.copy_to(&mut bytes)?;
+        Ok(bytes)
+    }
+}
+
+/// A position in a list of chunks.
+#[derive(Clone, Copy, Debug)]
+struct Cursor<'a> {
+    chunks: &'a [Bytes],
+    /// The position in the first chunk.
+    position: usize,
+    /// The number of bytes left in the message, or in the current tagged field.
+    remaining: usize,
+}
+
+impl<'a> Cursor<'a> {
+    /// Moves to the chunk that holds the next byte, and returns it.
+    fn chunk(&mut self) -> Result<&'a Bytes, DecodeError> {
+        loop {
+            let (chunk, rest) = self.chunks.split_first().ok_or(TRUNCATED)?;
+            if self.position < chunk.len() {
+                return Ok(chunk);
+            }
+            (self.chunks, self.position) = (rest, 0);
+        }
+    }
+
+    /// Consumes as many of the next `length` bytes as are contiguous.
+    fn take(&mut self, length: usize) -> Result<&'a [u8], DecodeError> {
+        if length > self.remaining {
+            return Err(TRUNCATED);
+        }
+        let unread = self.chunk()?.get(self.position..).ok_or(TRUNCATED)?;
+        let part = unread.get(..length).unwrap_or(unread);
+        self.position += part.len();
+        self.remaining -= part.len();
+        Ok(part)
+    }
+
+    fn copy_to(&mut self, mut out: &mut [u8]) -> Result<(), DecodeError> {
+        while !out.is_empty() {
+            let part = self.take(out.len())?;
+            let (head, rest) = out.split_at_mut(part.len());
+            head.copy_from_slice(part);
+            out = rest;
+        }
+        Ok(())
+    }
+}

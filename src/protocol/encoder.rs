@@ -1,0 +1,109 @@
+//! Writes Kafka's primitive types.
+
+use bytes::Bytes;
+
+/// Shorter byte strings are cheaper to copy than to send as chunks of their own.
+const MIN_SHARED_BYTES: usize = 512;
+
+/// An encoded message.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Encoded {
+    /// The message in Kafka's layout, as non-empty chunks.
+    pub(crate) body: Vec<Bytes>,
+    /// The errors behind the non-zero error codes of the body, in order.
+    pub(crate) error_details: Vec<u8>,
+}
+
+/// The type of a length prefix in versions that are not flexible.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum LengthType {
+    Int16,
+    Int32,
+}
+
+/// Encodes one message.
+#[derive(Debug)]
+pub(crate) struct Encoder {
+    version: i16,
+    is_flexible: bool,
+    buffer: Vec<u8>,
+    /// Byte strings that are not copied, each with the position in `buffer` where it belongs.
+    shared: Vec<(usize, Bytes)>,
+    error_details: Vec<u8>,
+}
+
+impl Encoder {
+    pub(super) fn new(version: i16, is_flexible: bool) -> Self {
+        Self { version, is_flexible, buffer: Vec::with_capacity(256), shared: Vec::new(), error_details: Vec::new() }
+    }
+
+    pub(super) fn version(&self) -> i16 {
+        self.version
+    }
+
+    pub(super) fn is_flexible(&self) -> bool {
+        self.is_flexible
+    }
+
+    pub(super) fn error_details(&mut self) -> &mut Vec<u8> {
+        &mut self.error_details
+    }
+
+    pub(super) fn put(&mut self, bytes: &[u8]) {
+        self.buffer.extend_from_slice(bytes);
+    }
+
+    pub(super) fn put_shared(&mut self, bytes: &Bytes) {
+        if bytes.len() < MIN_SHARED_BYTES {
+            self.put(bytes);
+        } else {
+            self.shared.push((self.buffer.len(), bytes.clone()));
+        }
+    }
+
+    pub(super) fn put_unsigned_varint(&mut self, mut value: usize) {
+        while value >= 0x80 {
+            self.buffer.push(value.to_le_bytes()[0] | 0x80);
+            value >>= 7;
+        }
+        self.buffer.push(value.to_le_bytes()[0]);
+    }
+
+    /// A length that does not fit is written as an invalid one, so that the receiver rejects the message.
+    pub(super) fn put_length(&mut self, length: usize, length_type: LengthType) {
+        match length_type {
+            _ if self.is_flexible => self.put_unsigned_varint(length + 1),
+            LengthType::Int16 => self.put(&i16::try_from(length).unwrap_or(i16::MIN).to_be_bytes()),
+            LengthType::Int32 => self.put(&i32::try_from(length).unwrap_or(i32::MIN).to_be_bytes()),
+        }
+    }
+
+    /// Prefixes the output of `write` with its size.
+    pub(super) fn put_sized(&mut self, write: impl FnOnce(&mut Self)) {
+        let (start, first_shared) = (self.buffer.len(), self.shared.len());
+        write(self);
+        let end = self.buffer.len();
+        let shared_size: usize = self.shared[first_shared..].iter().map(|(_, bytes)| bytes.len()).sum();
+        self.put_unsigned_varint(end - start + shared_size);
+        let prefix_size = self.buffer.len() - end;
+        self.buffer[start..].rotate_right(prefix_size);
+        for (position, _) in &mut self.shared[first_shared..] {
+            *position += prefix_size;
+        }
+    }
+
+    pub(super) fn finish(self) -> Encoded {
+        let mut rest = Bytes::from(self.buffer);
+        let mut body = Vec::with_capacity(2 * self.shared.len() + 1);
+        let mut start = 0;
+        for (position, bytes) in self.shared {
+            body.push(rest.split_to(position - start));
+            body.push(bytes);
+            start = position;
+        }
+        if !rest.is_empty() {
+            body.push(rest);
+        }
+        Encoded { body, error_details: self.error_details }
+    }
+}

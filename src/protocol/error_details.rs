@@ -1,0 +1,295 @@
+//! Encodes the fields of errors.
+//!
+//! Unlike the fields of messages, these keep their full range, because an error often reports an invalid value. Numbers
+//! are varints, strings have a length prefix, and an enum is the name of its variant followed by the fields.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::ops::Range;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::error::{Corruption, Error, ErrorKind, LogDirProblem, MembershipProblem};
+use crate::record::varint;
+use crate::sync::StaticMutex;
+use crate::types::{
+    LeaderEpoch, NodeId, Offset, ProducerEpoch, ProducerId, Sequence, Timestamp, TopicId, TopicPartition,
+};
+
+/// An error, or a part of one.
+pub(super) trait Detail {
+    fn put(&self, out: &mut Vec<u8>);
+
+    /// Returns `None` if the input is malformed or names an unknown variant.
+    fn take(input: &mut DetailReader<'_>) -> Option<Self>
+    where
+        Self: Sized;
+}
+
+#[derive(Debug)]
+pub(super) struct DetailReader<'a> {
+    pub(super) rest: &'a [u8],
+    /// The node that sent the details.
+    pub(super) from: NodeId,
+    /// The number of errors that enclose the input.
+    pub(super) depth: u8,
+}
+
+impl<'a> DetailReader<'a> {
+    pub(super) fn bytes(&mut self) -> Option<&'a [u8]> {
+        let length = usize::take(self)?;
+        self.rest.split_off(..length)
+    }
+
+    pub(super) fn text(&mut self) -> Option<&'a str> {
+        str::from_utf8(self.bytes()?).ok()
+    }
+}
+
+pub(super) fn put_bytes(bytes: &[u8], out: &mut Vec<u8>) {
+    bytes.len().put(out);
+    out.extend_from_slice(bytes);
+}
+
+#[inline(never)]
+pub(super) fn put_variant(name: &'static str, fields: &[&dyn Detail], out: &mut Vec<u8>) {
+    name.put(out);
+    for field in fields {
+        field.put(out);
+    }
+}
+
+/// Implements [`Detail`] for an enum. Variants that match the pattern after `except` are encoded as nothing.
+macro_rules! variants {
+    ($type:ty { $($variant:ident $({ $($field:ident),* })? $(($value:ident))?,)* } $(except $other:pat)?) => {
+        impl Detail for $type {
+            fn put(&self, out: &mut Vec<u8>) {
+                match self {
+                    $(Self::$variant $({ $($field),* })? $(($value))? => {
+                        put_variant(stringify!($variant), &[$($($field),*)? $($value)?], out);
+                    })*
+                    $($other => {})?
+                }
+            }
+
+            fn take(input: &mut DetailReader<'_>) -> Option<Self> {
+                match input.text()? {
+                    $(stringify!($variant) => {
+                        $($(let $field = Detail::take(input)?;)*)?
+                        $(let $value = Detail::take(input)?;)?
+                        Some(Self::$variant $({ $($field),* })? $(($value))?)
+                    })*
+                    _ => None,
+                }
+            }
+        }
+    };
+}
+pub(super) use variants;
+
+variants! {
+    ErrorKind { NonRetriable, Retriable, Poisoned, Corruption, }
+}
+
+variants! {
+    Corruption {
+        Truncated { needed, available },
+        Length(length),
+        Magic(magic),
+        Checksum { stored, computed },
+        Header { field, value },
+        Record { index, reason },
+        Compression { codec, reason },
+        UnexpectedBaseOffset { found, expected },
+        Epoch { found, expected },
+        Malformed(reason),
+    }
+}
+
+variants! {
+    LogDirProblem {
+        PathExists,
+        IsPartition,
+        NotAPartition(reason),
+        UnfinishedExport,
+    }
+}
+
+variants! {
+    MembershipProblem {
+        NotJoined,
+        NotSubscribed,
+        MaxPollInterval(interval),
+        SessionTimeout(timeout),
+        RebalanceTimeout(timeout),
+        PartitionReassigned,
+        Removed,
+    }
+}
+
+/// Implements [`Detail`] by converting to and from another type.
+macro_rules! conversions {
+    ($($type:ty as $other:ty, |$value:ident| $to:expr, $from:expr;)*) => {$(
+        impl Detail for $type {
+            fn put(&self, out: &mut Vec<u8>) {
+                let $value = self;
+                <$other as Detail>::put(&$to, out);
+            }
+
+            fn take(input: &mut DetailReader<'_>) -> Option<Self> {
+                let $value = <$other as Detail>::take(input)?;
+                $from
+            }
+        }
+    )*};
+}
+
+conversions! {
+    bool as i64, |v| (*v).into(), Some(v != 0);
+    i8 as i64, |v| (*v).into(), v.try_into().ok();
+    i16 as i64, |v| (*v).into(), v.try_into().ok();
+    i32 as i64, |v| (*v).into(), v.try_into().ok();
+    u32 as i64, |v| (*v).into(), v.try_into().ok();
+    u64 as i64, |v| v.cast_signed(), Some(v.cast_unsigned());
+    usize as u64, |v| *v as u64, v.try_into().ok();
+    Offset as u64, |v| v.0, Some(Self(v));
+    Timestamp as i64, |v| v.0, Some(Self(v));
+    LeaderEpoch as i32, |v| v.0, Some(Self(v));
+    ProducerId as i64, |v| v.0, Some(Self(v));
+    ProducerEpoch as i16, |v| v.0, Some(Self(v));
+    Sequence as i32, |v| v.0, Some(Self(v));
+    NodeId as u32, |v| v.0, Some(Self(v));
+    TopicId as String, |v| v.to_string(), v.parse().ok();
+    PathBuf as String, |v| v.display().to_string(), Some(v.into());
+    TopicPartition as (String, u32), |v| (v.topic.clone(), v.partition), Some(v.into());
+    Range<Offset> as (Offset, Offset), |v| (v.start, v.end), Some(v.0..v.1);
+    Duration as (u64, u32), |v| (v.as_secs(), v.subsec_nanos()), (v.1 < 1_000_000_000).then(|| Self::new(v.0, v.1));
+    Arc<io::Error> as (usize, String),
+        |v| (io_kind_index(v), v.to_string()),
+        IO_KINDS.get(v.0).map(|kind| Self::new(io::Error::new(*kind, v.1)));
+}
+
+/// Kinds are sent as indexes into this list, because error numbers differ between operating systems.
+const IO_KINDS: &[io::ErrorKind] = &[
+    io::ErrorKind::Other,
+    io::ErrorKind::InvalidInput,
+    io::ErrorKind::NotFound,
+    io::ErrorKind::AlreadyExists,
+    io::ErrorKind::PermissionDenied,
+    io::ErrorKind::ReadOnlyFilesystem,
+    io::ErrorKind::StorageFull,
+    io::ErrorKind::QuotaExceeded,
+    io::ErrorKind::FileTooLarge,
+    io::ErrorKind::OutOfMemory,
+    io::ErrorKind::UnexpectedEof,
+    io::ErrorKind::InvalidData,
+    io::ErrorKind::TimedOut,
+];
+
+/// A kind that is not listed becomes `Other` or `InvalidInput`, whichever preserves [`Error::kind`].
+fn io_kind_index(source: &Arc<io::Error>) -> usize {
+    IO_KINDS.iter().position(|kind| *kind == source.kind()).unwrap_or_else(|| {
+        let error = Error::Io { operation: "", path: PathBuf::new(), source: Arc::clone(source) };
+        usize::from(error.kind() != ErrorKind::Retriable)
+    })
+}
+
+impl Detail for i64 {
+    fn put(&self, out: &mut Vec<u8>) {
+        let mut buffer = [0; 10];
+        let end = varint::put(&mut buffer, 0, varint::zigzag64(*self));
+        out.extend_from_slice(&buffer[..end]);
+    }
+
+    #[inline(never)]
+    fn take(input: &mut DetailReader<'_>) -> Option<Self> {
+        varint::read_i64(&mut input.rest)
+    }
+}
+
+impl<A: Detail, B: Detail> Detail for (A, B) {
+    fn put(&self, out: &mut Vec<u8>) {
+        self.0.put(out);
+        self.1.put(out);
+    }
+
+    fn take(input: &mut DetailReader<'_>) -> Option<Self> {
+        Some((A::take(input)?, B::take(input)?))
+    }
+}
+
+impl<T: Detail> Detail for Option<T> {
+    fn put(&self, out: &mut Vec<u8>) {
+        self.is_some().put(out);
+        if let Some(value) = self {
+            value.put(out);
+        }
+    }
+
+    fn take(input: &mut DetailReader<'_>) -> Option<Self> {
+        if bool::take(input)? { T::take(input).map(Some) } else { Some(None) }
+    }
+}
+
+impl Detail for String {
+    fn put(&self, out: &mut Vec<u8>) {
+        put_bytes(self.as_bytes(), out);
+    }
+
+    #[inline(never)]
+    fn take(input: &mut DetailReader<'_>) -> Option<Self> {
+        input.text().map(str::to_owned)
+    }
+}
+
+impl Detail for &'static str {
+    fn put(&self, out: &mut Vec<u8>) {
+        put_bytes(self.as_bytes(), out);
+    }
+
+    fn take(input: &mut DetailReader<'_>) -> Option<Self> {
+        static TABLE: StaticMutex<InternTable> = StaticMutex::new(InternTable(BTreeSet::new()));
+        input.text().map(|text| TABLE.lock().intern(text))
+    }
+}
+
+/// Gives received strings a static lifetime by leaking each distinct one once.
+///
+/// A correct peer sends only the literals in its source code, which fit within the limits.
+struct InternTable(BTreeSet<&'static str>);
+
+impl InternTable {
+    const MAX_ENTRIES: usize = 1024;
+    const MAX_ENTRY_BYTES: usize = 512;
+    const FALLBACK: &str = "(details omitted)";
+
+    fn intern(&mut self, text: &str) -> &'static str {
+        if let Some(known) = self.0.get(text) {
+            return known;
+        }
+        if self.0.len() >= Self::MAX_ENTRIES || text.len() > Self::MAX_ENTRY_BYTES {
+            return Self::FALLBACK;
+        }
+        let leaked: &str = text.to_owned().leak();
+        self.0.insert(leaked);
+        leaked
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn intern_table_is_bounded() {
+        let mut table = InternTable(BTreeSet::new());
+        assert_eq!(table.intern(&"x".repeat(InternTable::MAX_ENTRY_BYTES + 1)), InternTable::FALLBACK);
+        let first = table.intern("0");
+        for text in (0..InternTable::MAX_ENTRIES).map(|number| number.to_string()) {
+            assert_eq!(table.intern(&text), text);
+        }
+        assert_eq!(table.intern("one more"), InternTable::FALLBACK);
+        assert!(std::ptr::eq(table.intern("0"), first));
+    }
+}

@@ -1,0 +1,223 @@
+//! Converts between [`Error`] and Kafka's error codes.
+//!
+//! A code does not identify the variant or its fields, so each non-zero code in a message has an entry in a side table:
+//! the code again, and the length-prefixed details. An error whose details are missing or not understood becomes
+//! [`Error::Remote`].
+//!
+//! Entries are matched to codes by their order. Adding an error code to a released message therefore needs a new
+//! version, even in a tagged field.
+
+use std::sync::Arc;
+
+use super::decoder::{DecodeError, Decoder};
+use super::encoder::Encoder;
+use super::error_details::{Detail, DetailReader, put_bytes, put_variant, variants};
+use super::field::Field;
+#[cfg(feature = "testkit")]
+use super::sampler::Sampler;
+use crate::error::{Error, ErrorKind};
+use crate::types::NodeId;
+
+/// Causes that are nested more deeply keep only their code.
+const MAX_DEPTH: u8 = 4;
+/// Once the side table has this size, further errors keep only their code.
+const MAX_TABLE_BYTES: usize = 4 << 20;
+
+/// The codes that Kafka retries, and those whose variants are retriable here.
+const RETRIABLE_CODES: &[i16] = &[
+    2, 3, 5, 6, 7, 8, 9, 13, 14, 15, 16, 19, 20, 41, 51, 56, 70, 71, 72, 74, 75, 77, 78, 80, 83, 84, 88, 89, 95, 100,
+    103, 106, 107, 113, 122, 123, 133,
+];
+
+/// Encodes the failure of a whole request.
+pub(crate) fn encode_error(error: &Error) -> Vec<u8> {
+    let mut out = Vec::new();
+    put_entry(error, &mut out);
+    out
+}
+
+/// Decodes an error that the node `from` encoded with [`encode_error`].
+pub(crate) fn decode_error(from: NodeId, bytes: &[u8]) -> Result<Error, DecodeError> {
+    let mut input = DetailReader { rest: bytes, from, depth: 0 };
+    take_entry(&mut input).filter(|_| input.rest.is_empty()).ok_or(DecodeError::new("malformed error"))
+}
+
+impl From<DecodeError> for Error {
+    fn from(error: DecodeError) -> Self {
+        Self::InvalidRequest { reason: error.to_string() }
+    }
+}
+
+impl Field for Option<Error> {
+    fn initial() -> Self {
+        None
+    }
+
+    fn is_initial(&self) -> bool {
+        self.is_none()
+    }
+
+    fn write(&self, encoder: &mut Encoder) {
+        self.as_ref().map_or(0, error_code).write(encoder);
+        if let Some(error) = self
+            && encoder.error_details().len() < MAX_TABLE_BYTES
+        {
+            put_entry(error, encoder.error_details());
+        }
+    }
+
+    fn read(&mut self, decoder: &mut Decoder<'_>) -> Result<(), DecodeError> {
+        let code = i16::from_be_bytes(decoder.fixed()?);
+        if code != 0 {
+            let table = decoder.error_details();
+            let detailed = take_entry(table).filter(|error| error_code(error) == code);
+            *self = Some(detailed.unwrap_or_else(|| from_code(table.from, code)));
+        }
+        Ok(())
+    }
+
+    #[cfg(feature = "testkit")]
+    fn randomize(&mut self, sampler: &mut Sampler) {
+        let mut code = 0_i16;
+        code.randomize(sampler);
+        *self = (code != 0).then(|| from_code(NodeId(0), code));
+    }
+}
+
+/// The cause of another error.
+impl Detail for Arc<Error> {
+    fn put(&self, out: &mut Vec<u8>) {
+        put_entry(self, out);
+    }
+
+    fn take(input: &mut DetailReader<'_>) -> Option<Self> {
+        take_entry(input).map(Self::new)
+    }
+}
+
+fn put_entry(error: &Error, out: &mut Vec<u8>) {
+    let mut details = Vec::new();
+    error.put(&mut details);
+    error_code(error).put(out);
+    put_bytes(&details, out);
+}
+
+fn take_entry(input: &mut DetailReader<'_>) -> Option<Error> {
+    let code = i16::take(input).filter(|code| *code != 0)?;
+    let mut details = DetailReader { rest: input.bytes()?, from: input.from, depth: input.depth + 1 };
+    let detailed = if details.depth <= MAX_DEPTH { Error::take(&mut details) } else { None };
+    Some(detailed.unwrap_or_else(|| from_code(input.from, code)))
+}
+
+fn from_code(from: NodeId, code: i16) -> Error {
+    if code == BROKER_NOT_AVAILABLE {
+        return Error::NodeUnavailable { node: from };
+    }
+    let kind = if RETRIABLE_CODES.contains(&code) { ErrorKind::Retriable } else { ErrorKind::NonRetriable };
+    Error::Remote { code, kind, message: "no details".to_owned() }
+}
+
+/// Declares Kafka's error codes, each with its variants and their fields in wire order.
+macro_rules! error_codes {
+    ($($name:ident = $code:literal: $($variant:ident $({ $($field:ident),* })? $(($value:ident))?),+;)*) => {
+        $(const $name: i16 = $code;)*
+
+        /// Returns Kafka's error code, which is never 0.
+        #[allow(clippy::match_same_arms, reason = "the special cases share codes with the table")]
+        fn error_code(error: &Error) -> i16 {
+            match error {
+                $($(Error::$variant { .. })|+ => $name,)*
+                // The receiver would mistake these for the state of its own log. They have no details, so they arrive
+                // as `NodeUnavailable`.
+                Error::Closed { .. } | Error::Forked | Error::Locked { .. } => BROKER_NOT_AVAILABLE,
+                Error::Remote { code: 0, .. } => UNKNOWN_SERVER_ERROR,
+                Error::Remote { code, .. } => *code,
+            }
+        }
+
+        variants! {
+            Error { $($($variant $({ $($field),* })? $(($value))?,)+)* Remote { code, kind, message }, }
+            except Error::Closed { .. } | Error::Forked | Error::Locked { .. }
+        }
+    };
+}
+
+error_codes! {
+    UNKNOWN_SERVER_ERROR = -1:
+        LogEndOffsetMismatch { expected, actual },
+        NoCommittedOffset { group, partition },
+        CorruptCoordinatorState { path, offset, reason },
+        NotAssigned { topic, partition },
+        BufferExhausted { limit },
+        ProducerIdsExhausted,
+        Internal(reason);
+    OFFSET_OUT_OF_RANGE = 1:
+        OffsetOutOfRange { partition, requested, log_start_offset, log_end_offset },
+        BelowHighWatermark { requested, high_watermark },
+        AboveHighWatermark { partition, requested, high_watermark },
+        LogTruncation { partition, epoch, position, divergent_offset };
+    CORRUPT_MESSAGE = 2: Corrupt { path, position, offsets, reason }, InvalidBatch { position, reason };
+    UNKNOWN_TOPIC_OR_PARTITION = 3: UnknownTopic { name }, UnknownPartition { topic, partition, partitions };
+    LEADER_NOT_AVAILABLE = 5: LeaderNotAvailable { partition };
+    NOT_LEADER_OR_FOLLOWER = 6: LogChanged { offset }, NotLeader { partition }, LeadershipLost { partition };
+    REQUEST_TIMED_OUT = 7: TimedOut, RequestTimedOut { node };
+    BROKER_NOT_AVAILABLE = 8: NodeUnavailable { node };
+    MESSAGE_TOO_LARGE = 10:
+        DecompressedSizeExceeded { codec, limit },
+        BatchTooLarge { size, limit },
+        RecordTooLarge { size, limit, container };
+    OFFSET_METADATA_TOO_LARGE = 12: OffsetMetadataTooLarge { partition, size, limit };
+    COORDINATOR_LOAD_IN_PROGRESS = 14: CoordinatorLoading { group };
+    NOT_COORDINATOR = 16: NotCoordinator { partition };
+    INVALID_TOPIC_EXCEPTION = 17: InvalidName { name, reason }, TopicNameCollision { name, existing };
+    NOT_ENOUGH_REPLICAS = 19: NotEnoughReplicas { partition, in_sync, required };
+    NOT_ENOUGH_REPLICAS_AFTER_APPEND = 20: NotEnoughReplicasAfterAppend { partition, in_sync, required };
+    ILLEGAL_GENERATION = 22: RevokedBeforeCommit { group, partition };
+    UNKNOWN_MEMBER_ID = 25: UnknownMemberId { group, member, reason };
+    INVALID_TIMESTAMP = 32: InvalidTimestamp { timestamp, reason };
+    TOPIC_ALREADY_EXISTS = 36: TopicExists { name }, DuplicateTopicId { name, id, existing };
+    INVALID_PARTITIONS = 37: InvalidPartitions { topic, partitions, requested };
+    INVALID_REPLICATION_FACTOR = 38: InvalidReplicationFactor { requested, nodes };
+    INVALID_CONFIG = 40: InvalidConfig { setting, reason }, UnknownSetting { name };
+    NOT_CONTROLLER = 41: NotController { node };
+    INVALID_REQUEST = 42: InvalidRequest { reason };
+    UNSUPPORTED_FOR_MESSAGE_FORMAT = 43: LegacyFormat { path, position, magic };
+    POLICY_VIOLATION = 44: OffsetPinned { pinned, requested }, PolicyViolation(reason);
+    OUT_OF_ORDER_SEQUENCE_NUMBER = 45: OutOfOrderSequence { producer_id, expected, found };
+    INVALID_PRODUCER_EPOCH = 47: TransactionTimedOut { id, timeout };
+    INVALID_TXN_STATE = 48: TransactionAborted, InvalidTransactionState(reason);
+    INVALID_PRODUCER_ID_MAPPING = 49: InvalidProducerIdMapping { id };
+    CONCURRENT_TRANSACTIONS = 51: ConcurrentTransactions;
+    TRANSACTION_COORDINATOR_FENCED = 52: CoordinatorFenced { producer_id, epoch, current };
+    KAFKA_STORAGE_ERROR = 56:
+        Io { operation, path, source },
+        CorruptFile { path, reason },
+        UnsupportedVersion { path, found, supported },
+        InvalidLogDir { path, reason },
+        CorruptMetadataLog { path, offset, reason },
+        Poisoned { path, cause };
+    NON_EMPTY_GROUP = 68: GroupNotEmpty { group };
+    GROUP_ID_NOT_FOUND = 69: UnknownGroup { group };
+    FETCH_SESSION_ID_NOT_FOUND = 70: InvalidFetchSession;
+    FENCED_LEADER_EPOCH = 74: FencedLeaderEpoch { partition, epoch, current };
+    UNKNOWN_LEADER_EPOCH = 75: UnknownLeaderEpoch { partition, epoch, current };
+    UNSUPPORTED_COMPRESSION_TYPE = 76: CodecDisabled { codec };
+    STALE_BROKER_EPOCH = 77: StaleNodeEpoch { node };
+    OFFSET_NOT_AVAILABLE = 78: OffsetNotAvailable { partition };
+    GROUP_MAX_SIZE_REACHED = 81: GroupMaxSizeReached { group, limit };
+    FENCED_INSTANCE_ID = 82: FencedInstanceId { group, instance };
+    GROUP_SUBSCRIBED_TO_TOPIC = 86: GroupSubscribedToTopic { group, topic };
+    INVALID_RECORD = 87: NullKey { index }, InvalidRecord(reason);
+    UNSTABLE_OFFSET_COMMIT = 88: UnstableOffsetCommit { group, partition };
+    PRODUCER_FENCED = 90: ProducerFenced { producer_id, epoch, current };
+    INVALID_UPDATE_VERSION = 95: StalePartitionEpoch { partition };
+    UNKNOWN_TOPIC_ID = 100: UnknownTopicId { id };
+    DUPLICATE_BROKER_REGISTRATION = 101: DuplicateNodeId { node };
+    INCONSISTENT_TOPIC_ID = 103: InconsistentTopicId { path, found, expected };
+    INCONSISTENT_CLUSTER_ID = 104: InconsistentClusterId { path, found, expected };
+    INELIGIBLE_REPLICA = 107: IneligibleReplica { partition, node };
+    FENCED_MEMBER_EPOCH = 110: FencedMemberEpoch { group, member, epoch };
+    STALE_MEMBER_EPOCH = 113: StaleMemberEpoch { group, member, epoch };
+    TRANSACTION_ABORTABLE = 120: TransactionAbortable { cause };
+    INVALID_REGULAR_EXPRESSION = 128: InvalidPattern { pattern, reason };
+}

@@ -1,0 +1,293 @@
+//! The types that a field can have, and their encodings.
+
+use std::fmt::Debug;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::decoder::{DecodeError, Decoder};
+use super::encoder::{Encoder, LengthType};
+#[cfg(feature = "testkit")]
+use super::sampler::Sampler;
+use crate::types::{Acks, IsolationLevel, LeaderEpoch, NodeId, Offset, ProducerEpoch, ProducerId, Timestamp, TopicId};
+
+/// A value in a message.
+pub(crate) trait Field: Debug {
+    /// Returns the default value. Ids have one here, although they do not implement `Default`.
+    fn initial() -> Self
+    where
+        Self: Sized;
+
+    /// Returns `true` if a tagged field with this value can be omitted.
+    fn is_initial(&self) -> bool {
+        false
+    }
+
+    fn write(&self, encoder: &mut Encoder);
+
+    /// Replaces the default value with the one from the input.
+    fn read(&mut self, decoder: &mut Decoder<'_>) -> Result<(), DecodeError>;
+
+    fn write_tagged(&self, encoder: &mut Encoder) {
+        self.write(encoder);
+    }
+
+    fn read_tagged(&mut self, decoder: &mut Decoder<'_>) -> Result<(), DecodeError> {
+        self.read(decoder)
+    }
+
+    /// Replaces the default value with a random one.
+    #[cfg(feature = "testkit")]
+    fn randomize(&mut self, _: &mut Sampler) {}
+}
+
+/// A type `T` for which `Option<T>` is a field.
+pub(crate) trait Nullable: Field + Sized {
+    const NULL: Null = Null::Marker;
+}
+
+/// The encoding of `None`.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Null {
+    /// A reserved value.
+    Sentinel(&'static [u8]),
+    /// A length of −1.
+    Length(LengthType),
+    /// A byte that is −1, or 1 if a value follows. A tagged field has no such byte, because it is omitted instead.
+    Marker,
+}
+
+impl Null {
+    fn bytes(self, is_flexible: bool) -> &'static [u8] {
+        match self {
+            Self::Sentinel(bytes) => bytes,
+            Self::Length(_) if is_flexible => &[0],
+            Self::Length(LengthType::Int16) => &[0xff; 2],
+            Self::Length(LengthType::Int32) => &[0xff; 4],
+            Self::Marker => &[0xff],
+        }
+    }
+}
+
+const OUT_OF_RANGE: DecodeError = DecodeError::new("value out of range");
+
+/// Declares types that are encoded as integers. Each row has the default, the byte that is repeated for `None`, and the
+/// conversions to and from the integer.
+macro_rules! scalars {
+    ($($type:ty as $wire:ty = $initial:expr, $null:literal, |$value:ident| $encode:expr, $decode:expr;)*) => {$(
+        impl Field for $type {
+            fn initial() -> Self {
+                $initial
+            }
+
+            fn is_initial(&self) -> bool {
+                *self == Self::initial()
+            }
+
+            fn write(&self, encoder: &mut Encoder) {
+                let $value = *self;
+                encoder.put(&<$wire>::to_be_bytes($encode));
+            }
+
+            fn read(&mut self, decoder: &mut Decoder<'_>) -> Result<(), DecodeError> {
+                let $value = <$wire>::from_be_bytes(decoder.fixed()?);
+                let decoded: Option<Self> = $decode;
+                *self = decoded.ok_or(OUT_OF_RANGE)?;
+                Ok(())
+            }
+
+            #[cfg(feature = "testkit")]
+            fn randomize(&mut self, sampler: &mut Sampler) {
+                sampler.integer(&mut |candidate| {
+                    let $value = <$wire>::try_from(candidate).ok()?;
+                    let decoded: Option<Self> = $decode;
+                    *self = decoded?;
+                    Some(())
+                });
+            }
+        }
+
+        impl Nullable for $type {
+            const NULL: Null = Null::Sentinel(&[$null; size_of::<$wire>()]);
+        }
+    )*};
+}
+
+scalars! {
+    bool as u8 = false, 0xff, |v| v.into(), (v <= 1).then_some(v == 1);
+    i8 as i8 = 0, 0xff, |v| v, Some(v);
+    i16 as i16 = 0, 0xff, |v| v, Some(v);
+    u16 as u16 = 0, 0xff, |v| v, Some(v);
+    i32 as i32 = 0, 0xff, |v| v, Some(v);
+    u32 as i32 = 0, 0xff, |v| v.try_into().unwrap_or(i32::MAX), v.try_into().ok();
+    i64 as i64 = 0, 0xff, |v| v, Some(v);
+    u64 as u64 = 0, 0xff, |v| v, Some(v);
+    usize as i64 = 0, 0xff, |v| v.try_into().unwrap_or(i64::MAX), v.try_into().ok();
+    [u8; 16] as u128 = [0; 16], 0, |v| u128::from_be_bytes(v), Some(v.to_be_bytes());
+    TopicId as u128 = Self([0; 16]), 0, |v| u128::from_be_bytes(v.0), Some(Self(v.to_be_bytes()));
+    NodeId as i32 = Self(0), 0xff, |v| v.0.try_into().unwrap_or(i32::MAX), v.try_into().ok().map(Self);
+    Offset as i64 = Self(0), 0xff, |v| v.min(Self::MAX).to_i64(), Self::from_i64(v);
+    Timestamp as i64 = Self(0), 0xff, |v| v.0, Some(Self(v));
+    LeaderEpoch as i32 = Self(0), 0xff, |v| v.0, Self::from_i32(v);
+    ProducerId as i64 = Self(0), 0xff, |v| v.0, (v >= 0).then_some(Self(v));
+    ProducerEpoch as i16 = Self(0), 0xff, |v| v.0, (v >= 0).then_some(Self(v));
+    Duration as i32 = Self::ZERO, 0xff,
+        |v| v.as_nanos().div_ceil(1_000_000).try_into().unwrap_or(i32::MAX),
+        v.try_into().ok().map(Self::from_millis);
+    Acks as i16 = Self::All, 0x80,
+        |v| match v { Self::All => -1, Self::None => 0, Self::Leader => 1 },
+        match v { -1 => Some(Self::All), 0 => Some(Self::None), 1 => Some(Self::Leader), _ => None };
+    IsolationLevel as i8 = Self::ReadUncommitted, 0xff,
+        |v| match v { Self::ReadUncommitted => 0, Self::ReadCommitted => 1 },
+        match v { 0 => Some(Self::ReadUncommitted), 1 => Some(Self::ReadCommitted), _ => None };
+}
+
+impl Field for String {
+    fn initial() -> Self {
+        Self::new()
+    }
+
+    fn is_initial(&self) -> bool {
+        self.is_empty()
+    }
+
+    fn write(&self, encoder: &mut Encoder) {
+        encoder.put_length(self.len(), LengthType::Int16);
+        encoder.put(self.as_bytes());
+    }
+
+    fn read(&mut self, decoder: &mut Decoder<'_>) -> Result<(), DecodeError> {
+        *self = decoder.string()?;
+        Ok(())
+    }
+
+    #[cfg(feature = "testkit")]
+    fn randomize(&mut self, sampler: &mut Sampler) {
+        *self = sampler.text();
+    }
+}
+
+impl Nullable for String {
+    const NULL: Null = Null::Length(LengthType::Int16);
+}
+
+impl Field for Bytes {
+    fn initial() -> Self {
+        Self::new()
+    }
+
+    fn is_initial(&self) -> bool {
+        self.is_empty()
+    }
+
+    fn write(&self, encoder: &mut Encoder) {
+        encoder.put_length(self.len(), LengthType::Int32);
+        encoder.put_shared(self);
+    }
+
+    fn read(&mut self, decoder: &mut Decoder<'_>) -> Result<(), DecodeError> {
+        // Null records mean the same as empty ones.
+        if !decoder.skip_prefix(Self::NULL.bytes(decoder.is_flexible())) {
+            *self = decoder.bytes()?;
+        }
+        Ok(())
+    }
+
+    #[cfg(feature = "testkit")]
+    fn randomize(&mut self, sampler: &mut Sampler) {
+        *self = sampler.text().into();
+    }
+}
+
+impl Nullable for Bytes {
+    const NULL: Null = Null::Length(LengthType::Int32);
+}
+
+impl<T: Field> Field for Vec<T> {
+    fn initial() -> Self {
+        Self::new()
+    }
+
+    fn is_initial(&self) -> bool {
+        self.is_empty()
+    }
+
+    fn write(&self, encoder: &mut Encoder) {
+        encoder.put_length(self.len(), LengthType::Int32);
+        for element in self {
+            element.write(encoder);
+        }
+    }
+
+    fn read(&mut self, decoder: &mut Decoder<'_>) -> Result<(), DecodeError> {
+        let length = decoder.length(LengthType::Int32)?;
+        decoder.charge(length.saturating_mul(size_of::<T>()))?;
+        *self = Self::with_capacity(length);
+        for _ in 0..length {
+            let mut element = T::initial();
+            element.read(decoder)?;
+            self.push(element);
+        }
+        Ok(())
+    }
+
+    #[cfg(feature = "testkit")]
+    fn randomize(&mut self, sampler: &mut Sampler) {
+        for index in 0..sampler.array_length() {
+            let mut element = T::initial();
+            sampler.nested(&index, &mut |sampler| element.randomize(sampler));
+            self.push(element);
+        }
+    }
+}
+
+impl<T: Field> Nullable for Vec<T> {
+    const NULL: Null = Null::Length(LengthType::Int32);
+}
+
+impl<T: Nullable> Field for Option<T> {
+    fn initial() -> Self {
+        None
+    }
+
+    fn is_initial(&self) -> bool {
+        self.is_none()
+    }
+
+    fn write(&self, encoder: &mut Encoder) {
+        if self.is_some() && matches!(T::NULL, Null::Marker) {
+            encoder.put(&[1]);
+        }
+        self.write_tagged(encoder);
+    }
+
+    fn read(&mut self, decoder: &mut Decoder<'_>) -> Result<(), DecodeError> {
+        if decoder.skip_prefix(T::NULL.bytes(decoder.is_flexible())) {
+            *self = None;
+            return Ok(());
+        }
+        if matches!(T::NULL, Null::Marker) && decoder.fixed()? != [1] {
+            return Err(OUT_OF_RANGE);
+        }
+        self.insert(T::initial()).read(decoder)
+    }
+
+    fn write_tagged(&self, encoder: &mut Encoder) {
+        match self {
+            Some(value) => value.write(encoder),
+            None => encoder.put(T::NULL.bytes(encoder.is_flexible())),
+        }
+    }
+
+    fn read_tagged(&mut self, decoder: &mut Decoder<'_>) -> Result<(), DecodeError> {
+        if matches!(T::NULL, Null::Marker) { self.insert(T::initial()).read(decoder) } else { self.read(decoder) }
+    }
+
+    #[cfg(feature = "testkit")]
+    fn randomize(&mut self, sampler: &mut Sampler) {
+        *self = None;
+        if !sampler.is_null() {
+            self.insert(T::initial()).randomize(sampler);
+        }
+    }
+}

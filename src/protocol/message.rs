@@ -1,0 +1,114 @@
+//! The traits of whole requests and responses.
+
+use std::ops::RangeInclusive;
+
+use bytes::Bytes;
+
+use super::decoder::{DecodeError, Decoder};
+use super::encoder::{Encoded, Encoder};
+use super::error_details::DetailReader;
+use super::field::Field;
+use crate::types::NodeId;
+
+/// A request or a response.
+pub(crate) trait Message: Field + Default + Clone + Send + Sync + 'static {
+    const FORMAT: Format;
+    /// The version that peers use, which is the newest.
+    const VERSION: i16 = *Self::FORMAT.versions.end();
+
+    /// Encodes the message in [`Self::VERSION`].
+    fn encode(&self) -> Encoded {
+        Self::FORMAT.encode(self, Self::VERSION)
+    }
+
+    /// Decodes a message of [`Self::VERSION`]. `body` may be split anywhere, and `error_details` may be empty.
+    fn decode(from: NodeId, body: &[Bytes], error_details: &[u8]) -> Result<Self, DecodeError> {
+        let mut message = Self::default();
+        Self::FORMAT.decode(&mut message, Self::VERSION, from, body, error_details)?;
+        Ok(message)
+    }
+}
+
+/// A message that has a response.
+pub(crate) trait Request: Message {
+    const API_KEY: i16;
+    type Response: Message;
+}
+
+/// The versions of a message.
+#[derive(Debug)]
+pub(crate) struct Format {
+    pub(crate) versions: RangeInclusive<i16>,
+    /// The first version with compact lengths and tagged fields (KIP-482).
+    pub(crate) flexible_since: Option<i16>,
+}
+
+impl Format {
+    pub(crate) fn encode(&self, message: &dyn Field, version: i16) -> Encoded {
+        debug_assert!(self.versions.contains(&version));
+        let mut encoder = Encoder::new(version, self.is_flexible(version));
+        message.write(&mut encoder);
+        encoder.finish()
+    }
+
+    /// Decodes into `message`, which must have its default value.
+    pub(crate) fn decode(
+        &self,
+        message: &mut dyn Field,
+        version: i16,
+        from: NodeId,
+        body: &[Bytes],
+        error_details: &[u8],
+    ) -> Result<(), DecodeError> {
+        if !self.versions.contains(&version) {
+            return Err(DecodeError::new("unsupported version"));
+        }
+        let error_details = DetailReader { rest: error_details, from, depth: 0 };
+        let mut decoder = Decoder::new(version, self.is_flexible(version), body, error_details);
+        message.read(&mut decoder)?;
+        decoder.expect_end()
+    }
+
+    fn is_flexible(&self, version: i16) -> bool {
+        self.flexible_since.is_some_and(|first| version >= first)
+    }
+}
+
+/// Implements [`Request`] and [`Message`]: `request!(10000: PingRequest => PingResponse, 0..=0, flexible 0)`.
+macro_rules! request {
+    ($key:literal: $request:ty => $response:ty, $versions:expr $(, flexible $flexible:literal)?) => {
+        impl $crate::protocol::Request for $request {
+            const API_KEY: i16 = $key;
+            type Response = $response;
+        }
+
+        impl $crate::protocol::Message for $request {
+            const FORMAT: $crate::protocol::Format = $crate::protocol::Format {
+                versions: $versions,
+                flexible_since: $crate::protocol::structs!(@first $(Some($flexible),)? None),
+            };
+        }
+
+        impl $crate::protocol::Message for $response {
+            const FORMAT: $crate::protocol::Format = <$request as $crate::protocol::Message>::FORMAT;
+        }
+    };
+}
+pub(crate) use request;
+
+/// Describes a type of message, for tests that cover all of them.
+#[cfg(feature = "testkit")]
+pub(crate) struct MessageType {
+    pub(crate) api_key: i16,
+    pub(crate) name: &'static str,
+    pub(crate) format: Format,
+    pub(crate) version: i16,
+    pub(crate) new: fn() -> Box<dyn Field>,
+}
+
+#[cfg(feature = "testkit")]
+impl MessageType {
+    pub(super) const fn of<M: Message>(api_key: i16, name: &'static str) -> Self {
+        Self { api_key, name, format: M::FORMAT, version: M::VERSION, new: || Box::new(M::default()) }
+    }
+}

@@ -1,0 +1,29 @@
+//! Structs that several messages share.
+
+use crate::error::Error;
+use crate::protocol::structs;
+use crate::types::{LeaderEpoch, Offset};
+
+structs! {
+    struct TopicErrors {
+        name: String,
+        partitions: Vec<PartitionError>,
+    }
+
+    struct PartitionError {
+        partition_index: u32,
+        error: Option<Error>,
+    }
+
+    struct OffsetCommitRequestTopic {
+        name: String,
+        partitions: Vec<OffsetCommitRequestPartition>,
+    }
+
+    struct OffsetCommitRequestPartition {
+        partition_index: u32,
+        committed_offset: Offset,
+        committed_leader_epoch: Option<LeaderEpoch>,
+        committed_metadata: Option<String>,
+    }
+}

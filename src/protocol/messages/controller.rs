@@ -1,0 +1,155 @@
+//! Messages that nodes send to the controller.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::fetch::{LeaderIdAndEpoch, SnapshotId};
+use crate::error::Error;
+use crate::protocol::structs;
+use crate::types::{LeaderEpoch, NodeId, ProducerId, TopicId};
+
+structs! {
+    struct BrokerRegistrationRequest {
+        broker_id: NodeId,
+        cluster_id: String,
+        incarnation_id: [u8; 16],
+        listeners: Vec<Listener>,
+        features: Vec<Feature>,
+        rack: Option<String>,
+        is_migrating_zk_broker: bool,
+        log_dirs: Vec<[u8; 16]>,
+        previous_broker_epoch: Option<u64>,
+    }
+
+    struct Listener {
+        name: String,
+        host: String,
+        port: u16,
+        security_protocol: i16,
+    }
+
+    struct Feature {
+        name: String,
+        min_supported_version: i16,
+        max_supported_version: i16,
+    }
+
+    struct BrokerRegistrationResponse {
+        throttle_time: Duration,
+        error: Option<Error>,
+        broker_epoch: Option<u64>,
+    }
+
+    struct BrokerHeartbeatRequest {
+        broker_id: NodeId,
+        broker_epoch: u64,
+        current_metadata_offset: Option<u64>,
+        want_fence: bool,
+        want_shut_down: bool,
+    }
+
+    struct BrokerHeartbeatResponse {
+        throttle_time: Duration,
+        error: Option<Error>,
+        is_caught_up: bool,
+        is_fenced: bool = true,
+        should_shut_down: bool,
+    }
+
+    struct AlterPartitionRequest {
+        broker_id: NodeId,
+        broker_epoch: u64,
+        topics: Vec<AlterPartitionTopic>,
+    }
+
+    struct AlterPartitionTopic {
+        topic_id: TopicId,
+        partitions: Vec<AlterPartitionData>,
+    }
+
+    struct AlterPartitionData {
+        partition_index: u32,
+        leader_epoch: LeaderEpoch,
+        new_isr_with_epochs: Vec<BrokerState>,
+        leader_recovery_state: i8,
+        partition_epoch: u32,
+    }
+
+    struct BrokerState {
+        broker_id: NodeId,
+        broker_epoch: Option<u64>,
+    }
+
+    struct AlterPartitionResponse {
+        throttle_time: Duration,
+        error: Option<Error>,
+        topics: Vec<AlterPartitionTopicResult>,
+    }
+
+    struct AlterPartitionTopicResult {
+        topic_id: TopicId,
+        partitions: Vec<AlterPartitionResult>,
+    }
+
+    struct AlterPartitionResult {
+        partition_index: u32,
+        error: Option<Error>,
+        leader_id: Option<NodeId>,
+        leader_epoch: LeaderEpoch,
+        isr: Vec<NodeId>,
+        leader_recovery_state: i8,
+        partition_epoch: u32,
+    }
+
+    struct AllocateProducerIdsRequest {
+        broker_id: NodeId,
+        broker_epoch: u64,
+    }
+
+    struct AllocateProducerIdsResponse {
+        throttle_time: Duration,
+        error: Option<Error>,
+        producer_id_start: ProducerId,
+        producer_id_len: u32,
+    }
+
+    struct FetchSnapshotRequest {
+        replica_id: Option<NodeId>,
+        max_bytes: u32 = 0x7fff_ffff,
+        topics: Vec<FetchSnapshotTopic>,
+    }
+
+    struct FetchSnapshotTopic {
+        name: String,
+        partitions: Vec<FetchSnapshotPartition>,
+    }
+
+    struct FetchSnapshotPartition {
+        partition: u32,
+        current_leader_epoch: Option<LeaderEpoch>,
+        snapshot_id: SnapshotId,
+        position: usize,
+    }
+
+    struct FetchSnapshotResponse {
+        throttle_time: Duration,
+        error: Option<Error>,
+        topics: Vec<FetchSnapshotTopicResult>,
+    }
+
+    struct FetchSnapshotTopicResult {
+        name: String,
+        partitions: Vec<FetchSnapshotPartitionResult>,
+    }
+
+    struct FetchSnapshotPartitionResult {
+        index: u32,
+        error: Option<Error>,
+        snapshot_id: SnapshotId,
+        size: usize,
+        position: usize,
+        unaligned_records: Bytes,
+        current_leader: Option<LeaderIdAndEpoch> [tag 0],
+    }
+}

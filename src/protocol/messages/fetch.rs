@@ -1,0 +1,138 @@
+//! Messages that read records and look up offsets.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use crate::error::Error;
+use crate::protocol::structs;
+use crate::types::{IsolationLevel, LeaderEpoch, NodeId, Offset, ProducerId, Timestamp, TopicId};
+
+structs! {
+    struct FetchRequest {
+        max_wait: Duration,
+        min_bytes: u32,
+        max_bytes: u32 = 0x7fff_ffff,
+        isolation_level: IsolationLevel,
+        /// The fetch session (KIP-227), or 0 for none.
+        session_id: i32,
+        /// 0 creates a session, and −1 fetches without one.
+        session_epoch: i32 = -1,
+        topics: Vec<FetchTopic>,
+        forgotten_topics_data: Vec<ForgottenTopic>,
+        rack_id: String,
+        /// `None` for a consumer.
+        replica_state: Option<ReplicaState> [tag 1],
+    }
+
+    struct ReplicaState {
+        replica_id: NodeId,
+        replica_epoch: Option<u64>,
+    }
+
+    struct FetchTopic {
+        topic_id: TopicId,
+        partitions: Vec<FetchPartition>,
+    }
+
+    struct FetchPartition {
+        partition: u32,
+        current_leader_epoch: Option<LeaderEpoch>,
+        fetch_offset: Offset,
+        last_fetched_epoch: Option<LeaderEpoch>,
+        log_start_offset: Option<Offset>,
+        partition_max_bytes: u32,
+        /// The high watermark that the follower knows (KIP-1166).
+        high_watermark: Option<Offset> [tag 1] = Some(Offset::MAX),
+        /// The offset below which the follower has synced its log.
+        durable_offset: Option<Offset> [tag 10000],
+    }
+
+    struct ForgottenTopic {
+        topic_id: TopicId,
+        partitions: Vec<u32>,
+    }
+
+    struct FetchResponse {
+        throttle_time: Duration,
+        error: Option<Error>,
+        session_id: i32,
+        responses: Vec<FetchableTopicResponse>,
+    }
+
+    struct FetchableTopicResponse {
+        topic_id: TopicId,
+        partitions: Vec<FetchPartitionData>,
+    }
+
+    struct FetchPartitionData {
+        partition_index: u32,
+        error: Option<Error>,
+        high_watermark: Option<Offset>,
+        last_stable_offset: Option<Offset>,
+        log_start_offset: Option<Offset>,
+        aborted_transactions: Option<Vec<AbortedTransaction>>,
+        preferred_read_replica: Option<NodeId>,
+        records: Bytes,
+        diverging_epoch: Option<EpochEndOffset> [tag 0],
+        current_leader: Option<LeaderIdAndEpoch> [tag 1],
+        snapshot_id: Option<SnapshotId> [tag 2],
+    }
+
+    struct AbortedTransaction {
+        producer_id: ProducerId,
+        first_offset: Offset,
+    }
+
+    struct EpochEndOffset {
+        epoch: Option<LeaderEpoch>,
+        end_offset: Offset,
+    }
+
+    struct LeaderIdAndEpoch {
+        leader_id: Option<NodeId>,
+        leader_epoch: Option<LeaderEpoch>,
+    }
+
+    struct SnapshotId {
+        end_offset: Offset,
+        epoch: LeaderEpoch,
+    }
+
+    struct ListOffsetsRequest {
+        replica_id: Option<NodeId>,
+        isolation_level: IsolationLevel,
+        topics: Vec<ListOffsetsTopic>,
+        timeout: Duration,
+    }
+
+    struct ListOffsetsTopic {
+        name: String,
+        partitions: Vec<ListOffsetsPartition>,
+    }
+
+    struct ListOffsetsPartition {
+        partition_index: u32,
+        current_leader_epoch: Option<LeaderEpoch>,
+        /// A timestamp, or −1 for the latest offset, −2 for the earliest, and −3 for the largest timestamp.
+        timestamp: i64,
+    }
+
+    struct ListOffsetsResponse {
+        throttle_time: Duration,
+        topics: Vec<ListOffsetsTopicResponse>,
+    }
+
+    struct ListOffsetsTopicResponse {
+        name: String,
+        partitions: Vec<ListOffsetsPartitionResponse>,
+    }
+
+    struct ListOffsetsPartitionResponse {
+        partition_index: u32,
+        error: Option<Error>,
+        timestamp: Option<Timestamp>,
+        offset: Option<Offset>,
+        leader_epoch: Option<LeaderEpoch>,
+    }
+}

@@ -1,0 +1,196 @@
+//! Messages for the group coordinator.
+
+use std::time::Duration;
+
+use super::common::{OffsetCommitRequestTopic, TopicErrors};
+use crate::error::Error;
+use crate::protocol::structs;
+use crate::types::{LeaderEpoch, Offset, TopicId};
+
+structs! {
+    struct ConsumerGroupHeartbeatRequest {
+        group_id: String,
+        member_id: String,
+        /// 0 to join, −1 to leave, and −2 to leave temporarily as a static member.
+        member_epoch: i32,
+        instance_id: Option<String>,
+        rack_id: Option<String>,
+        rebalance_timeout: Option<Duration>,
+        subscribed_topic_names: Option<Vec<String>>,
+        subscribed_topic_regex: Option<String>,
+        server_assignor: Option<String>,
+        topic_partitions: Option<Vec<TopicPartitions>>,
+    }
+
+    struct TopicPartitions {
+        topic_id: TopicId,
+        partitions: Vec<u32>,
+    }
+
+    struct ConsumerGroupHeartbeatResponse {
+        throttle_time: Duration,
+        error: Option<Error>,
+        error_message: Option<String>,
+        member_id: Option<String>,
+        member_epoch: i32,
+        heartbeat_interval: Duration,
+        assignment: Option<Assignment>,
+    }
+
+    struct Assignment {
+        topic_partitions: Vec<TopicPartitions>,
+    }
+
+    struct ConsumerGroupDescribeRequest {
+        group_ids: Vec<String>,
+        include_authorized_operations: bool,
+    }
+
+    struct ConsumerGroupDescribeResponse {
+        throttle_time: Duration,
+        groups: Vec<DescribedGroup>,
+    }
+
+    struct DescribedGroup {
+        error: Option<Error>,
+        error_message: Option<String>,
+        group_id: String,
+        group_state: String,
+        group_epoch: u32,
+        assignment_epoch: u32,
+        assignor_name: String,
+        members: Vec<DescribedMember>,
+        authorized_operations: i32 = i32::MIN,
+    }
+
+    struct DescribedMember {
+        member_id: String,
+        instance_id: Option<String>,
+        rack_id: Option<String>,
+        member_epoch: i32,
+        client_id: String,
+        client_host: String,
+        subscribed_topic_names: Vec<String>,
+        subscribed_topic_regex: Option<String>,
+        assignment: DescribedAssignment,
+        target_assignment: DescribedAssignment,
+        member_type: i8 = -1,
+    }
+
+    struct DescribedAssignment {
+        topic_partitions: Vec<DescribedTopicPartitions>,
+    }
+
+    struct DescribedTopicPartitions {
+        topic_id: TopicId,
+        topic_name: String,
+        partitions: Vec<u32>,
+    }
+
+    struct ListGroupsRequest {
+        states_filter: Vec<String>,
+        types_filter: Vec<String>,
+    }
+
+    struct ListGroupsResponse {
+        throttle_time: Duration,
+        error: Option<Error>,
+        groups: Vec<ListedGroup>,
+    }
+
+    struct ListedGroup {
+        group_id: String,
+        protocol_type: String,
+        group_state: String,
+        group_type: String,
+    }
+
+    struct DeleteGroupsRequest {
+        groups_names: Vec<String>,
+    }
+
+    struct DeleteGroupsResponse {
+        throttle_time: Duration,
+        results: Vec<DeletableGroupResult>,
+    }
+
+    struct DeletableGroupResult {
+        group_id: String,
+        error: Option<Error>,
+    }
+
+    struct OffsetDeleteRequest {
+        group_id: String,
+        topics: Vec<OffsetDeleteRequestTopic>,
+    }
+
+    struct OffsetDeleteRequestTopic {
+        name: String,
+        partitions: Vec<OffsetDeleteRequestPartition>,
+    }
+
+    struct OffsetDeleteRequestPartition {
+        partition_index: u32,
+    }
+
+    struct OffsetDeleteResponse {
+        error: Option<Error>,
+        throttle_time: Duration,
+        topics: Vec<TopicErrors>,
+    }
+
+    struct OffsetCommitRequest {
+        group_id: String,
+        generation_id_or_member_epoch: Option<u32>,
+        member_id: String,
+        group_instance_id: Option<String>,
+        topics: Vec<OffsetCommitRequestTopic>,
+    }
+
+    struct OffsetCommitResponse {
+        throttle_time: Duration,
+        topics: Vec<TopicErrors>,
+    }
+
+    struct OffsetFetchRequest {
+        groups: Vec<OffsetFetchRequestGroup>,
+        require_stable: bool,
+    }
+
+    struct OffsetFetchRequestGroup {
+        group_id: String,
+        member_id: Option<String>,
+        member_epoch: Option<u32>,
+        /// `None` for all topics.
+        topics: Option<Vec<OffsetFetchRequestTopic>>,
+    }
+
+    struct OffsetFetchRequestTopic {
+        name: String,
+        partition_indexes: Vec<u32>,
+    }
+
+    struct OffsetFetchResponse {
+        throttle_time: Duration,
+        groups: Vec<OffsetFetchResponseGroup>,
+    }
+
+    struct OffsetFetchResponseGroup {
+        group_id: String,
+        topics: Vec<OffsetFetchResponseTopic>,
+        error: Option<Error>,
+    }
+
+    struct OffsetFetchResponseTopic {
+        name: String,
+        partitions: Vec<OffsetFetchResponsePartition>,
+    }
+
+    struct OffsetFetchResponsePartition {
+        partition_index: u32,
+        committed_offset: Option<Offset>,
+        committed_leader_epoch: Option<LeaderEpoch>,
+        metadata: Option<String>,
+        error: Option<Error>,
+    }
+}

@@ -1,0 +1,19 @@
+//! The layouts of all messages.
+//!
+//! Fields have Kafka's names, without the suffixes `_ms` and `_code`. Tagged fields that are not declared are skipped.
+
+mod admin;
+mod common;
+mod controller;
+mod fetch;
+mod groups;
+mod produce;
+mod transactions;
+
+pub(crate) use admin::*;
+pub(crate) use common::*;
+pub(crate) use controller::*;
+pub(crate) use fetch::*;
+pub(crate) use groups::*;
+pub(crate) use produce::*;
+pub(crate) use transactions::*;

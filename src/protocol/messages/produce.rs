@@ -1,0 +1,53 @@
+//! Messages that append records.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use crate::error::Error;
+use crate::protocol::structs;
+use crate::types::{Acks, Offset, Timestamp, TopicId};
+
+structs! {
+    struct ProduceRequest {
+        transactional_id: Option<String>,
+        acks: Acks,
+        timeout: Duration,
+        topic_data: Vec<TopicProduceData>,
+    }
+
+    struct TopicProduceData {
+        topic_id: TopicId,
+        partition_data: Vec<PartitionProduceData>,
+    }
+
+    struct PartitionProduceData {
+        index: u32,
+        records: Bytes,
+    }
+
+    struct ProduceResponse {
+        responses: Vec<TopicProduceResponse>,
+        throttle_time: Duration,
+    }
+
+    struct TopicProduceResponse {
+        topic_id: TopicId,
+        partition_responses: Vec<PartitionProduceResponse>,
+    }
+
+    struct PartitionProduceResponse {
+        index: u32,
+        error: Option<Error>,
+        base_offset: Option<Offset>,
+        log_append_time: Option<Timestamp>,
+        log_start_offset: Option<Offset>,
+        record_errors: Vec<BatchIndexAndErrorMessage>,
+        error_message: Option<String>,
+    }
+
+    struct BatchIndexAndErrorMessage {
+        batch_index: u32,
+        batch_index_error_message: Option<String>,
+    }
+}

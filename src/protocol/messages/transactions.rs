@@ -1,0 +1,126 @@
+//! Messages for producer ids and transactions.
+
+use std::time::Duration;
+
+use super::common::{OffsetCommitRequestTopic, PartitionError, TopicErrors};
+use crate::error::Error;
+use crate::protocol::structs;
+use crate::types::{ProducerEpoch, ProducerId};
+
+structs! {
+    struct InitProducerIdRequest {
+        transactional_id: Option<String>,
+        transaction_timeout: Duration,
+        producer_id: Option<ProducerId>,
+        producer_epoch: Option<ProducerEpoch>,
+    }
+
+    struct InitProducerIdResponse {
+        throttle_time: Duration,
+        error: Option<Error>,
+        producer_id: Option<ProducerId>,
+        producer_epoch: Option<ProducerEpoch>,
+    }
+
+    struct AddPartitionsToTxnRequest {
+        transactions: Vec<AddPartitionsToTxnTransaction>,
+    }
+
+    struct AddPartitionsToTxnTransaction {
+        transactional_id: String,
+        producer_id: ProducerId,
+        producer_epoch: ProducerEpoch,
+        verify_only: bool,
+        topics: Vec<AddPartitionsToTxnTopic>,
+    }
+
+    struct AddPartitionsToTxnTopic {
+        name: String,
+        partitions: Vec<u32>,
+    }
+
+    struct AddPartitionsToTxnResponse {
+        throttle_time: Duration,
+        error: Option<Error>,
+        results_by_transaction: Vec<AddPartitionsToTxnResult>,
+    }
+
+    struct AddPartitionsToTxnResult {
+        transactional_id: String,
+        topic_results: Vec<AddPartitionsToTxnTopicResult>,
+    }
+
+    struct AddPartitionsToTxnTopicResult {
+        name: String,
+        results_by_partition: Vec<PartitionError>,
+    }
+
+    struct AddOffsetsToTxnRequest {
+        transactional_id: String,
+        producer_id: ProducerId,
+        producer_epoch: ProducerEpoch,
+        group_id: String,
+    }
+
+    struct AddOffsetsToTxnResponse {
+        throttle_time: Duration,
+        error: Option<Error>,
+    }
+
+    struct TxnOffsetCommitRequest {
+        transactional_id: String,
+        group_id: String,
+        producer_id: ProducerId,
+        producer_epoch: ProducerEpoch,
+        generation_id: Option<u32>,
+        member_id: String,
+        group_instance_id: Option<String>,
+        topics: Vec<OffsetCommitRequestTopic>,
+    }
+
+    struct TxnOffsetCommitResponse {
+        throttle_time: Duration,
+        topics: Vec<TopicErrors>,
+    }
+
+    struct EndTxnRequest {
+        transactional_id: String,
+        producer_id: ProducerId,
+        producer_epoch: ProducerEpoch,
+        committed: bool,
+    }
+
+    struct EndTxnResponse {
+        throttle_time: Duration,
+        error: Option<Error>,
+        producer_id: Option<ProducerId>,
+        producer_epoch: Option<ProducerEpoch>,
+    }
+
+    struct WriteTxnMarkersRequest {
+        markers: Vec<WritableTxnMarker>,
+    }
+
+    struct WritableTxnMarker {
+        producer_id: ProducerId,
+        producer_epoch: ProducerEpoch,
+        /// `true` to commit, `false` to abort.
+        transaction_result: bool,
+        topics: Vec<WritableTxnMarkerTopic>,
+        coordinator_epoch: i32,
+    }
+
+    struct WritableTxnMarkerTopic {
+        name: String,
+        partition_indexes: Vec<u32>,
+    }
+
+    struct WriteTxnMarkersResponse {
+        markers: Vec<WritableTxnMarkerResult>,
+    }
+
+    struct WritableTxnMarkerResult {
+        producer_id: ProducerId,
+        topics: Vec<TopicErrors>,
+    }
+}

@@ -1,0 +1,44 @@
+//! The requests and responses that nodes exchange, in Kafka's layouts.
+//!
+//! Each struct is declared once with [`structs!`], and `apis` pairs requests with their responses, keys and versions.
+//! Additions to Kafka's protocol use tags and API keys from 10000.
+//!
+//! Fields have the crate's own types, so sentinel values and range checks stay in the codec:
+//!
+//! | Field type | Kafka's type |
+//! |---|---|
+//! | `bool`, `i8`, `i16`, `u16`, `i32`, `i64`, `String`, `Vec<T>` | the same |
+//! | `u32`, `NodeId`, `LeaderEpoch` | `int32`, not negative |
+//! | `Offset`, `ProducerId`, `usize` | `int64`, not negative |
+//! | `ProducerEpoch` | `int16`, not negative |
+//! | `u64`, `Timestamp` | `int64`, any bits |
+//! | `Duration` | `int32` milliseconds, rounded up |
+//! | `Acks`, `IsolationLevel` | `int16`, `int8` |
+//! | `TopicId`, `[u8; 16]` | `uuid` |
+//! | `Bytes` | `bytes` or `records`, shared instead of copied |
+//! | `Option<T>` | −1, null, the zero `uuid`, or an absent tagged field |
+//! | `Option<Error>` | `int16` error code, with the variant and its fields in [`Encoded::error_details`] |
+//!
+//! A number that is too large for its field is encoded as the field's maximum.
+
+mod apis;
+mod decoder;
+mod encoder;
+mod error_details;
+mod errors;
+mod field;
+mod message;
+mod messages;
+#[cfg(feature = "testkit")]
+pub(crate) mod sampler;
+pub(crate) mod schema;
+
+#[cfg(feature = "testkit")]
+pub(crate) use apis::MESSAGE_TYPES;
+pub(crate) use decoder::{DecodeError, Decoder};
+pub(crate) use encoder::{Encoded, Encoder};
+pub(crate) use errors::{decode_error, encode_error};
+pub(crate) use field::{Field, Nullable};
+pub(crate) use message::{Format, Message, Request, request};
+pub(crate) use messages::*;
+pub(crate) use schema::structs;

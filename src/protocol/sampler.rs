@@ -1,0 +1,71 @@
+//! Generates random messages for tests, and records the value of each field for comparison with another codec.
+
+use std::fmt::Display;
+
+use crate::random::Random;
+
+pub(crate) struct Sampler {
+    random: Random,
+    path: Vec<String>,
+    values: Vec<(String, String)>,
+}
+
+impl Sampler {
+    pub(crate) fn new(seed: u64) -> Self {
+        Self { random: Random::seeded(seed), path: Vec::new(), values: Vec::new() }
+    }
+
+    /// Returns each recorded value with its path, such as `topics.0.name`.
+    pub(crate) fn into_values(self) -> Vec<(String, String)> {
+        self.values
+    }
+
+    pub(super) fn nested(&mut self, name: &dyn Display, generate: &mut dyn FnMut(&mut Self)) {
+        self.path.push(name.to_string());
+        generate(self);
+        self.path.pop();
+    }
+
+    pub(super) fn unrecorded(&mut self, generate: impl FnOnce(&mut Self)) {
+        let count = self.values.len();
+        generate(self);
+        self.values.truncate(count);
+    }
+
+    /// Offers ever smaller integers until `accept` returns `Some`.
+    pub(super) fn integer(&mut self, accept: &mut dyn FnMut(i128) -> Option<()>) {
+        for bits in [63, 31, 15, 7, 1] {
+            let candidate = self.random.below(1 << bits).into();
+            if accept(candidate).is_some() {
+                return self.record(&candidate);
+            }
+        }
+    }
+
+    pub(super) fn text(&mut self) -> String {
+        let repeats = if self.random.below(16) == 0 { 200 } else { 1 };
+        let text = format!("s{}", self.random.below(1000)).repeat(repeats);
+        self.record(&text);
+        text
+    }
+
+    pub(super) fn array_length(&mut self) -> u64 {
+        let length = self.random.below(3);
+        if length == 0 {
+            self.record(&"[]");
+        }
+        length
+    }
+
+    pub(super) fn is_null(&mut self) -> bool {
+        let is_null = self.random.below(4) == 0;
+        if is_null {
+            self.record(&"None");
+        }
+        is_null
+    }
+
+    fn record(&mut self, value: &dyn Display) {
+        self.values.push((self.path.join("."), value.to_string()));
+    }
+}

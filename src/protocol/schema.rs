@@ -1,0 +1,171 @@
+//! Declares structs. The macro generates only a table of fields, which the functions here interpret.
+
+use std::ops::RangeInclusive;
+
+use super::decoder::{DecodeError, Decoder};
+use super::encoder::Encoder;
+use super::field::Field;
+#[cfg(feature = "testkit")]
+use super::sampler::Sampler;
+
+/// The first tag and the first API key of additions to Kafka's protocol.
+#[cfg(feature = "testkit")]
+pub(crate) const FIRST_EXTENSION: u16 = 10_000;
+
+/// Declares structs with their fields in wire order.
+///
+/// ```text
+/// structs! {
+///     struct Example {
+///         name: Option<String>,
+///         session_epoch: i32 [versions 7..=12] = -1,
+///         durable_offset: Option<Offset> [tag 10000],
+///     }
+/// }
+/// ```
+///
+/// Tags must ascend. A field has its default when its tag is absent or the version does not include it.
+macro_rules! structs {
+    ($(
+        $(#[$attribute:meta])*
+        struct $name:ident {$(
+            $(#[$field_attribute:meta])*
+            $field:ident: $type:ty $([versions $versions:expr])? $([tag $tag:literal])? $(= $default:expr)?
+        ),* $(,)?}
+    )*) => {$(
+        $(#[$attribute])*
+        #[derive(Clone, Debug)]
+        pub(crate) struct $name {
+            $($(#[$field_attribute])* pub(crate) $field: $type,)*
+        }
+
+        const _: () = {
+            use $crate::protocol::schema::{FieldSpec, Schema};
+            use $crate::protocol::{DecodeError, Decoder, Encoder, Field, Nullable, structs};
+
+            const SCHEMA: Schema = Schema::new(&[$(FieldSpec {
+                name: stringify!($field),
+                versions: structs!(@first $($versions,)? 0..=i16::MAX),
+                tag: structs!(@first $(Some($tag),)? None),
+                has_custom_default: structs!(@is_present $($default)?),
+            }),*]);
+
+            impl Default for $name {
+                fn default() -> Self {
+                    Self { $($field: structs!(@first $($default,)? Field::initial())),* }
+                }
+            }
+
+            impl Field for $name {
+                fn initial() -> Self {
+                    Self::default()
+                }
+
+                fn write(&self, encoder: &mut Encoder) {
+                    SCHEMA.write(&[$(&self.$field),*], encoder);
+                }
+
+                fn read(&mut self, decoder: &mut Decoder<'_>) -> ::std::result::Result<(), DecodeError> {
+                    SCHEMA.read(&mut [$(&mut self.$field),*], decoder)
+                }
+
+                #[cfg(feature = "testkit")]
+                fn randomize(&mut self, sampler: &mut $crate::protocol::sampler::Sampler) {
+                    SCHEMA.randomize(&mut [$(&mut self.$field),*], sampler);
+                }
+            }
+
+            impl Nullable for $name {}
+        };
+    )*};
+    (@first $first:expr $(, $rest:expr)?) => { $first };
+    (@is_present) => { false };
+    (@is_present $value:expr) => { true };
+}
+pub(crate) use structs;
+
+/// The fields of a struct. The methods take the values of the fields in the same order.
+#[derive(Debug)]
+pub(crate) struct Schema(&'static [FieldSpec]);
+
+#[derive(Debug)]
+pub(crate) struct FieldSpec {
+    pub(crate) name: &'static str,
+    pub(crate) versions: RangeInclusive<i16>,
+    pub(crate) tag: Option<usize>,
+    /// Such a tagged field is never omitted, because its value is not compared with the default.
+    pub(crate) has_custom_default: bool,
+}
+
+impl Schema {
+    pub(crate) const fn new(fields: &'static [FieldSpec]) -> Self {
+        let (mut rest, mut min_tag) = (fields, 0);
+        while let [field, tail @ ..] = rest {
+            if let Some(tag) = field.tag {
+                assert!(tag >= min_tag, "tags must be unique and in ascending order");
+                min_tag = tag + 1;
+            }
+            rest = tail;
+        }
+        Self(fields)
+    }
+
+    #[inline(never)]
+    pub(crate) fn write(&self, values: &[&dyn Field], encoder: &mut Encoder) {
+        let version = encoder.version();
+        let fields = self.0.iter().zip(values).filter(|(field, _)| field.versions.contains(&version));
+        for (_, value) in fields.clone().filter(|(field, _)| field.tag.is_none()) {
+            value.write(encoder);
+        }
+        if encoder.is_flexible() {
+            let tagged = fields.filter_map(|(field, value)| {
+                let tag = field.tag?;
+                (field.has_custom_default || !value.is_initial()).then_some((tag, value))
+            });
+            encoder.put_unsigned_varint(tagged.clone().count());
+            for (tag, value) in tagged {
+                encoder.put_unsigned_varint(tag);
+                encoder.put_sized(|encoder| value.write_tagged(encoder));
+            }
+        }
+    }
+
+    #[inline(never)]
+    pub(crate) fn read(&self, values: &mut [&mut dyn Field], decoder: &mut Decoder<'_>) -> Result<(), DecodeError> {
+        for (field, value) in self.0.iter().zip(&mut *values) {
+            if field.tag.is_none() && field.versions.contains(&decoder.version()) {
+                value.read(decoder).map_err(|error| error.in_field(field.name))?;
+            }
+        }
+        if decoder.is_flexible() { self.read_tagged(values, decoder) } else { Ok(()) }
+    }
+
+    fn read_tagged(&self, values: &mut [&mut dyn Field], decoder: &mut Decoder<'_>) -> Result<(), DecodeError> {
+        let mut previous = None;
+        for _ in 0..decoder.unsigned_varint()? {
+            let tag = Some(decoder.unsigned_varint()?);
+            if tag <= previous {
+                return Err(DecodeError::new("tags out of order"));
+            }
+            previous = tag;
+            match self.0.iter().zip(&mut *values).find(|(field, _)| field.tag == tag) {
+                Some((field, value)) if field.versions.contains(&decoder.version()) => {
+                    decoder.sized(|decoder| value.read_tagged(decoder)).map_err(|error| error.in_field(field.name))?;
+                }
+                _ => decoder.sized(Decoder::skip_to_end)?,
+            }
+        }
+        Ok(())
+    }
+
+    #[cfg(feature = "testkit")]
+    pub(crate) fn randomize(&self, values: &mut [&mut dyn Field], sampler: &mut Sampler) {
+        for (field, value) in self.0.iter().zip(values) {
+            if field.tag < Some(FIRST_EXTENSION.into()) {
+                sampler.nested(&field.name, &mut |sampler| value.randomize(sampler));
+            } else {
+                sampler.unrecorded(|sampler| value.randomize(sampler));
+            }
+        }
+    }
+}

@@ -1,0 +1,33 @@
+//! Fuzzes the codec of messages and error details.
+
+use bytes::Bytes;
+
+use crate::protocol::{MESSAGE_TYPES, decode_error, encode_error};
+use crate::types::NodeId;
+
+/// Parses `bytes` as an API key (2 bytes), a chunk size (1 byte), length-prefixed error details and a body.
+///
+/// The body is tried as a request and as a response. Checks that chunk boundaries do not matter, and that accepted
+/// input round-trips.
+pub fn messages(bytes: &[u8]) {
+    let Some((&[key_high, key_low, chunk_size, details_size], rest)) = bytes.split_first_chunk() else { return };
+    let (details, body) = rest.split_at(rest.len().min(details_size.into()));
+    if let Ok(error) = decode_error(NodeId(0), details) {
+        let decoded = decode_error(NodeId(0), &encode_error(&error)).expect("an encoded error should decode");
+        assert_eq!(decoded.to_string(), error.to_string());
+    }
+    let chunks: Vec<_> = body.chunks(usize::from(chunk_size) + 1).map(Bytes::copy_from_slice).collect();
+    for kind in MESSAGE_TYPES.iter().filter(|kind| kind.api_key == i16::from_be_bytes([key_high, key_low])) {
+        let reencode = |body: &[Bytes], details: &[u8]| {
+            let mut message = (kind.new)();
+            kind.format.decode(&mut *message, kind.version, NodeId(0), body, details).ok()?;
+            let encoded = kind.format.encode(&*message, kind.version);
+            Some((encoded.body, encoded.error_details))
+        };
+        let encoded = reencode(&[Bytes::copy_from_slice(body)], details);
+        assert_eq!(reencode(&chunks, details), encoded);
+        if let Some((body, details)) = &encoded {
+            assert_eq!(reencode(body, details), encoded);
+        }
+    }
+}

@@ -1,0 +1,49 @@
+//! Exposes the message codec for comparison with an independent one. Not part of the public API.
+
+use bytes::Bytes;
+
+use crate::protocol::MESSAGE_TYPES;
+use crate::protocol::sampler::Sampler;
+use crate::protocol::schema::FIRST_EXTENSION;
+use crate::types::NodeId;
+
+/// A message with random field values.
+#[derive(Debug)]
+pub struct Sample {
+    /// The name of the type, such as `FetchRequest`.
+    pub name: &'static str,
+    pub api_key: i16,
+    pub version: i16,
+    pub bytes: Bytes,
+    /// The path and value of each field that Kafka has too.
+    pub values: Vec<(String, String)>,
+    /// The `Debug` output of the message.
+    pub debug: String,
+}
+
+/// Returns a sample of every message that Kafka has too.
+#[must_use]
+pub fn samples(seed: u64) -> Vec<Sample> {
+    let types = MESSAGE_TYPES.iter().filter(|kind| kind.api_key < FIRST_EXTENSION.cast_signed());
+    let samples = types.map(|kind| {
+        let (mut message, mut sampler) = ((kind.new)(), Sampler::new(seed));
+        message.randomize(&mut sampler);
+        Sample {
+            name: kind.name,
+            api_key: kind.api_key,
+            version: kind.version,
+            bytes: kind.format.encode(&*message, kind.version).body.concat().into(),
+            values: sampler.into_values(),
+            debug: format!("{message:?}"),
+        }
+    });
+    samples.collect()
+}
+
+/// Decodes a message of the named type, and returns its `Debug` output.
+pub fn decode(name: &str, bytes: Bytes) -> Result<String, String> {
+    let kind = MESSAGE_TYPES.iter().find(|kind| kind.name == name).ok_or("unknown message")?;
+    let mut message = (kind.new)();
+    kind.format.decode(&mut *message, kind.version, NodeId(0), &[bytes], &[]).map_err(|error| error.to_string())?;
+    Ok(format!("{message:?}"))
+}

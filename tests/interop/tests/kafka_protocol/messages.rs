@@ -1,0 +1,121 @@
+//! Checks every request and response in both directions.
+//!
+//! A round trip alone would miss two swapped fields of the same type, so the values are also compared by field name.
+
+use std::collections::BTreeMap;
+use std::fmt::Debug;
+
+use kafka_protocol::messages as kafka;
+use kafka_protocol::protocol::{Decodable, Encodable, Request};
+use taffrail::testkit::messages::{Sample, decode, samples};
+
+macro_rules! checks {
+    ($($request:ident)*) => {
+        BTreeMap::from([$((kafka::$request::KEY, check_api::<kafka::$request> as fn(&Sample))),*])
+    };
+}
+
+#[test]
+fn messages_match_kafka_field_by_field() {
+    let checks = checks! {
+        ProduceRequest FetchRequest ListOffsetsRequest
+        ConsumerGroupHeartbeatRequest ConsumerGroupDescribeRequest ListGroupsRequest DeleteGroupsRequest
+        OffsetDeleteRequest OffsetCommitRequest OffsetFetchRequest
+        InitProducerIdRequest AddPartitionsToTxnRequest AddOffsetsToTxnRequest TxnOffsetCommitRequest EndTxnRequest
+        WriteTxnMarkersRequest
+        CreateTopicsRequest DeleteTopicsRequest CreatePartitionsRequest AlterConfigsRequest ElectLeadersRequest
+        BrokerRegistrationRequest BrokerHeartbeatRequest AlterPartitionRequest AllocateProducerIdsRequest
+        FetchSnapshotRequest
+    };
+    for sample in (0..100).flat_map(samples) {
+        checks.get(&sample.api_key).unwrap_or_else(|| panic!("add {} to this test", sample.name))(&sample);
+    }
+}
+
+#[test]
+#[should_panic(expected = "FetchRequest.min_bytes")]
+fn swapped_fields_are_detected() {
+    let mut sample = samples(0).into_iter().find(|sample| sample.name == "FetchRequest").unwrap();
+    let mut bytes = sample.bytes.to_vec();
+    bytes[4..12].rotate_left(4);
+    sample.bytes = bytes.into();
+    check::<kafka::FetchRequest>(&sample);
+}
+
+fn check_api<R: Request<Response: Debug> + Debug>(sample: &Sample) {
+    if sample.name.ends_with("Request") { check::<R>(sample) } else { check::<R::Response>(sample) }
+}
+
+fn check<M: Decodable + Encodable + Debug>(sample: &Sample) {
+    let name = sample.name;
+    let mut input = sample.bytes.clone();
+    let message = M::decode(&mut input, sample.version).unwrap_or_else(|error| panic!("{name}: {error}"));
+    assert!(input.is_empty(), "{name} has trailing bytes");
+    compare_values(sample, &format!("{message:#?}"));
+
+    let mut output = Vec::new();
+    message.encode(&mut output, sample.version).unwrap();
+    // Kafka omits a tagged struct whose fields all have their defaults.
+    let expected = sample.debug.replace("Some(LeaderIdAndEpoch { leader_id: None, leader_epoch: None })", "None");
+    assert_eq!(decode(name, output.into()), Ok(expected));
+}
+
+fn compare_values(sample: &Sample, debug: &str) {
+    assert!(debug.starts_with(sample.name), "{} has the wrong API key", sample.name);
+    let values = parse_debug(debug);
+    for (path, expected) in &sample.values {
+        // An absent tagged struct shows up as several fields.
+        let prefix = format!("{path}.");
+        let found: Vec<_> = values.iter().filter(|(other, _)| other == path || other.starts_with(&prefix)).collect();
+        let is_match = |value: &str| {
+            value == expected || (expected == "None" && value == if path.ends_with("topic_id") { "0" } else { "-1" })
+        };
+        assert!(
+            !found.is_empty() && found.iter().all(|(_, value)| is_match(value)),
+            "{}.{path} should be {expected}, but Kafka has {found:?}",
+            sample.name
+        );
+    }
+}
+
+/// Returns the path and value of each field in pretty-printed `Debug` output, in the notation of [`Sample::values`].
+fn parse_debug(debug: &str) -> Vec<(String, String)> {
+    let mut values = Vec::new();
+    // The path of each open bracket, with the next index if it is an array.
+    let mut open: Vec<(String, Option<usize>)> = vec![(String::new(), None)];
+    for line in debug.lines().map(|line| line.trim().trim_end_matches(',')) {
+        if matches!(line, "}" | "]" | ")") {
+            open.pop();
+            continue;
+        }
+        let (parent, index) = open.last_mut().unwrap();
+        let (path, value) = if let Some(index) = index {
+            *index += 1;
+            (format!("{parent}.{}", *index - 1), line)
+        } else if let Some((name, value)) = line.split_once(": ") {
+            let name = name.trim_end_matches("_ms").trim_end_matches("_code").replace("partition_error", "error");
+            (format!("{parent}.{name}"), value)
+        } else {
+            (parent.clone(), line)
+        };
+        if value.ends_with(['{', '[', '(']) {
+            open.push((path, value.ends_with('[').then_some(0)));
+        } else if !path.contains("unknown_tagged_fields") {
+            values.push((path[1..].to_owned(), normalize(value)));
+        }
+    }
+    values
+}
+
+/// Converts booleans and UUIDs to numbers, and removes quotes.
+fn normalize(value: &str) -> String {
+    if let Some(text) = value.split('"').nth(1) {
+        text.to_owned()
+    } else if let Ok(flag) = value.parse::<bool>() {
+        u8::from(flag).to_string()
+    } else if value.matches('-').count() == 4 {
+        u128::from_str_radix(&value.replace('-', ""), 16).unwrap().to_string()
+    } else {
+        value.to_owned()
+    }
+}
