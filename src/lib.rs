@@ -79,6 +79,7 @@ mod protocol;
 pub mod quorum;
 mod random;
 pub mod record;
+pub mod replication;
 pub mod segment;
 mod state_machine;
 pub mod storage;
@@ -96,6 +97,7 @@ pub use log::{Log, LogBuilder};
 pub use partition::{Partition, ReadOptions};
 pub use producer::Producer;
 pub use record::{BatchBuilder, Record};
+pub use replication::Replication;
 pub use segment::{OffsetIndex, Segment};
 pub use types::{Acks, Offset, Timestamp, TopicPartition};
 

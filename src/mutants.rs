@@ -22,6 +22,15 @@ pub(crate) const TXN_MARKER_REMOVED_EARLY: &str = "txn-marker-removed-early";
 /// Compaction removes a tombstone before its retention has expired.
 pub(crate) const TOMBSTONE_REMOVED_EARLY: &str = "tombstone-removed-early";
 
+/// The leader advances the high watermark without waiting for its followers.
+pub(crate) const CLUSTER_ACK_BEFORE_FOLLOWERS: &str = "cluster-ack-before-followers";
+/// A new follower truncates its log to its own high watermark before it fetches.
+pub(crate) const CLUSTER_TRUNCATE_TO_HIGH_WATERMARK: &str = "cluster-truncate-to-high-watermark";
+/// The leader counts and serves a diverging follower as if its log matched.
+pub(crate) const CLUSTER_COUNTS_DIVERGING_FOLLOWER: &str = "cluster-counts-diverging-follower";
+/// The leader counts the records that a follower has written but not synced.
+pub(crate) const CLUSTER_WRITTEN_AS_DURABLE: &str = "cluster-written-as-durable";
+
 /// A partition is assigned to a member while another member still owns it.
 pub(crate) const ASSIGNED_BEFORE_REVOKED: &str = "assigned-before-revoked";
 /// The group coordinator responds before its records are synced.
@@ -68,6 +77,10 @@ const ALL: &[&str] = &[
     TXN_COMMIT_NOT_DURABLE,
     TXN_MARKER_REMOVED_EARLY,
     TOMBSTONE_REMOVED_EARLY,
+    CLUSTER_ACK_BEFORE_FOLLOWERS,
+    CLUSTER_TRUNCATE_TO_HIGH_WATERMARK,
+    CLUSTER_COUNTS_DIVERGING_FOLLOWER,
+    CLUSTER_WRITTEN_AS_DURABLE,
     ASSIGNED_BEFORE_REVOKED,
     OFFSET_COMMIT_NOT_DURABLE,
     GROUP_IGNORES_TXN_MARKER,

@@ -18,6 +18,8 @@
 //! # Ok::<(), std::io::Error>(())
 //! ```
 //!
+//! To test a custom [`Replication`](crate::replication::Replication), run [`replication_suite`].
+//!
 //! To test a custom [`MetadataQuorum`](crate::quorum::MetadataQuorum), run [`quorum_suite`]:
 //!
 //! ```
@@ -31,6 +33,7 @@
 //! ```
 
 mod quorum;
+mod replication;
 mod storage;
 
 #[doc(hidden)]
@@ -43,4 +46,5 @@ pub mod group_records;
 pub mod messages;
 
 pub use quorum::quorum_suite;
+pub use replication::replication_suite;
 pub use storage::storage_suite;

@@ -1,0 +1,74 @@
+//! The parts of a follower's fetch and of the leader's response that a replication protocol sees.
+
+use crate::types::{LeaderEpoch, NodeId, Offset};
+
+/// A follower's fetch for one partition.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Fetch {
+    /// The node that sent the fetch.
+    pub follower: NodeId,
+    /// The follower's node epoch when it sent the fetch.
+    pub node_epoch: u64,
+    /// The state of the follower's log.
+    pub position: FetchPosition,
+}
+
+/// The state of a follower's log, as reported to the leader.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct FetchPosition {
+    /// The first offset to fetch.
+    pub offset: Offset,
+    /// The latest leader epoch in the follower's log, if any (KIP-595).
+    pub last_fetched_epoch: Option<LeaderEpoch>,
+    /// The offset below which the follower's records are durable.
+    pub durable_offset: Offset,
+    /// The follower's log start offset.
+    pub log_start_offset: Offset,
+}
+
+/// How the leader responds to a fetch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FetchDecision {
+    /// Send the records from the fetch offset onwards, as soon as there are any.
+    Serve,
+    /// Send no records, because the follower's log is not a prefix of the leader's.
+    Diverging {
+        /// The leader's latest epoch that is not above the follower's last fetched epoch.
+        epoch: LeaderEpoch,
+        /// The offset at which that epoch ends in the leader's log.
+        end_offset: Offset,
+    },
+    /// Send no records, because the position is outside the leader's log (Kafka: `OFFSET_OUT_OF_RANGE`).
+    OutOfRange,
+}
+
+/// The leader's response for one partition, without the records.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct FetchResponse {
+    /// The leader's decision.
+    pub decision: FetchDecision,
+    /// The leader's log start offset.
+    pub log_start_offset: Offset,
+    /// The leader's log end offset.
+    pub log_end_offset: Offset,
+    /// The leader's high watermark.
+    pub high_watermark: Offset,
+}
+
+/// What a follower does with a response before it fetches again.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FollowerAction {
+    /// Append the response's records, if any, and then advance two offsets.
+    Append {
+        /// The new high watermark. The node limits it to the local log.
+        high_watermark: Offset,
+        /// The new log start offset. The node limits it to the local high watermark.
+        log_start_offset: Offset,
+    },
+    /// Remove the records and leader epochs at and after this offset.
+    Truncate(Offset),
+    /// Remove all records and leader epochs, and continue with an empty log that starts at this offset.
+    Restart(Offset),
+    /// Discard the response and back off.
+    Retry,
+}

@@ -1,0 +1,91 @@
+//! Tracks how much of the leader's log a follower has, and how long it has lacked the rest.
+
+use std::time::Duration;
+
+use super::fetch::Fetch;
+use crate::clock::MonotonicTime;
+use crate::mutants;
+use crate::types::Offset;
+
+/// The leader's knowledge of one follower's log within one leader epoch.
+#[derive(Debug)]
+pub(super) struct FollowerProgress {
+    /// The node epoch of the latest fetch.
+    node_epoch: u64,
+    /// `None` unless the latest fetch matched the leader's log.
+    durable_offset: Option<Offset>,
+    /// `None` while the whole log is durable on the follower.
+    lag: Option<Lag>,
+}
+
+/// Bounds the age of the oldest record that a follower lacks, without storing the time of each append.
+#[derive(Clone, Copy, Debug)]
+struct Lag {
+    /// The follower is out of sync from `deadline` until it reaches `target`.
+    target: Offset,
+    deadline: MonotonicTime,
+    /// The deadline for the records from `target` onwards, set when the first of them is appended.
+    next_deadline: Option<MonotonicTime>,
+}
+
+impl Lag {
+    fn new(target: Offset, deadline: MonotonicTime) -> Self {
+        Self { target, deadline, next_deadline: None }
+    }
+}
+
+impl FollowerProgress {
+    /// Creates the progress of a follower that has not fetched yet and must reach `log_end` by `deadline`.
+    pub(super) fn new(log_end: Offset, deadline: MonotonicTime) -> Self {
+        Self { node_epoch: 0, durable_offset: None, lag: Some(Lag::new(log_end, deadline)) }
+    }
+
+    pub(super) fn node_epoch(&self) -> u64 {
+        self.node_epoch
+    }
+
+    pub(super) fn durable_offset(&self) -> Option<Offset> {
+        self.durable_offset
+    }
+
+    /// Returns the time at which the follower falls out of sync unless it makes progress.
+    pub(super) fn deadline(&self) -> Option<MonotonicTime> {
+        self.lag.map(|lag| lag.deadline)
+    }
+
+    pub(super) fn is_in_sync(&self, now: MonotonicTime) -> bool {
+        self.deadline().is_none_or(|deadline| now < deadline)
+    }
+
+    /// Records a fetch, unless it was sent before the follower's latest known restart.
+    pub(super) fn record_fetch(&mut self, fetch: &Fetch, is_prefix: bool, log_end: Offset, now: MonotonicTime) {
+        if fetch.node_epoch < self.node_epoch {
+            return;
+        }
+        let written = fetch.position.offset;
+        let durable = fetch.position.durable_offset.min(written);
+        let durable = if mutants::is_enabled(mutants::CLUSTER_WRITTEN_AS_DURABLE) { written } else { durable };
+        if self.durable_offset.is_some_and(|previous| written < previous) {
+            // The follower has lost records that may be committed, so it is out of sync immediately.
+            self.lag = Some(Lag::new(log_end, now));
+        }
+        self.node_epoch = fetch.node_epoch;
+        self.durable_offset = is_prefix.then_some(durable);
+    }
+
+    /// Updates the deadline after a fetch or an append.
+    pub(super) fn update_lag(&mut self, log_end: Offset, now: MonotonicTime, max_lag: Duration) {
+        if self.durable_offset >= Some(log_end) {
+            self.lag = None;
+            return;
+        }
+        let deadline = now.after(max_lag);
+        let lag = self.lag.get_or_insert(Lag::new(log_end, deadline));
+        if log_end > lag.target {
+            let next_deadline = *lag.next_deadline.get_or_insert(deadline);
+            if self.durable_offset >= Some(lag.target) {
+                *lag = Lag::new(log_end, next_deadline);
+            }
+        }
+    }
+}

@@ -1,0 +1,289 @@
+//! Kafka's replication protocol, based on a set of in-sync replicas (ISR).
+
+use std::time::Duration;
+
+use super::fetch::{Fetch, FetchDecision, FetchPosition};
+use super::follower_progress::FollowerProgress;
+use super::log_view::LogView;
+use super::{IsrChange, IsrOutcome, LeaderOutput, PartitionMetadata, Replication, ReplicationContext};
+use crate::clock::MonotonicTime;
+use crate::mutants;
+use crate::types::{LeaderEpoch, NodeId, Offset, PartitionState};
+
+/// The time between a failed ISR change and the next attempt.
+pub(super) const RETRY_BACKOFF: Duration = Duration::from_millis(100);
+
+/// Kafka's replication protocol: a record is committed once it is durable on every in-sync replica.
+///
+/// - A follower is removed from the ISR when it has lacked a record for [`ReplicationContext::max_lag`]. It returns
+///   when it is within that limit again and has every record that may be committed.
+/// - While a change is pending, the high watermark waits for the members of both the old and the new ISR (KIP-497). It
+///   also waits for other followers that are within the lag limit, so that they can join under continuous load.
+/// - The high watermark does not advance while the ISR is below its minimum size (KIP-966).
+///
+/// With a single replica, the high watermark is the durable offset.
+#[derive(Debug)]
+pub struct IsrReplication {
+    node_id: NodeId,
+    max_lag: Duration,
+    /// The leader epoch and partition epoch of the latest metadata.
+    epochs: Option<(LeaderEpoch, u32)>,
+    role: Role,
+}
+
+#[derive(Debug)]
+enum Role {
+    Leader(Leader),
+    Follower { has_fetched: bool },
+}
+
+impl IsrReplication {
+    /// Creates the protocol state of one replica.
+    #[must_use]
+    pub fn new(context: &ReplicationContext) -> Self {
+        let role = Role::Follower { has_fetched: false };
+        Self { node_id: context.node_id, max_lag: context.max_lag, epochs: None, role }
+    }
+}
+
+impl Replication for IsrReplication {
+    fn on_metadata(&mut self, metadata: &PartitionMetadata<'_>, log: &LogView<'_>, now: MonotonicTime) {
+        let state = metadata.state;
+        let epochs = Some((state.leader_epoch, state.partition_epoch));
+        if epochs < self.epochs {
+            return;
+        }
+        let previous = std::mem::replace(&mut self.epochs, epochs);
+        let is_leader = state.leader == Some(self.node_id);
+        let is_new_epoch = previous.is_none_or(|(leader_epoch, _)| leader_epoch != state.leader_epoch);
+        let is_new_role = is_new_epoch || is_leader != matches!(self.role, Role::Leader(_));
+        if is_new_role {
+            self.role = if is_leader {
+                Role::Leader(Leader::new(self.node_id, self.max_lag, log))
+            } else {
+                Role::Follower { has_fetched: false }
+            };
+        }
+        if let Role::Leader(leader) = &mut self.role {
+            if is_new_role || epochs != previous {
+                leader.apply_state(state, log, now);
+            }
+            leader.apply_metadata(metadata);
+        }
+    }
+
+    fn on_fetch(&mut self, fetch: &Fetch, log: &LogView<'_>, now: MonotonicTime) -> FetchDecision {
+        let mut position = fetch.position;
+        position.last_fetched_epoch.take_if(|_| mutants::is_enabled(mutants::CLUSTER_COUNTS_DIVERGING_FOLLOWER));
+        let decision = log.check_fetch(&position);
+        if let Role::Leader(leader) = &mut self.role
+            && let Some(follower) = leader.followers.iter_mut().find(|follower| follower.id == fetch.follower)
+        {
+            follower.progress.record_fetch(fetch, decision == FetchDecision::Serve, log.log_end_offset, now);
+        }
+        decision
+    }
+
+    fn on_isr_outcome(&mut self, change: &IsrChange, outcome: IsrOutcome, now: MonotonicTime) {
+        if let Role::Leader(leader) = &mut self.role
+            && self.epochs == Some((change.leader_epoch, change.partition_epoch))
+        {
+            leader.finish_proposal(outcome, now);
+        }
+    }
+
+    fn poll(&mut self, log: &LogView<'_>, now: MonotonicTime) -> LeaderOutput {
+        let (Role::Leader(leader), Some((leader_epoch, partition_epoch))) = (&mut self.role, self.epochs) else {
+            return LeaderOutput::default();
+        };
+        leader.update_timers(log, now);
+        let high_watermark = leader.advance_high_watermark(log, now);
+        let isr_change = leader.propose(now).map(|isr| IsrChange { leader_epoch, partition_epoch, isr });
+        LeaderOutput { high_watermark, isr_change, deadline: leader.deadline(now) }
+    }
+
+    fn fetch_position(&mut self, log: &LogView<'_>) -> FetchPosition {
+        if mutants::is_enabled(mutants::CLUSTER_TRUNCATE_TO_HIGH_WATERMARK)
+            && let Role::Follower { has_fetched } = &mut self.role
+            && !std::mem::replace(has_fetched, true)
+        {
+            return FetchPosition { offset: log.high_watermark, ..log.fetch_position() };
+        }
+        log.fetch_position()
+    }
+}
+
+/// The state of a leader within one leader epoch.
+#[derive(Debug)]
+struct Leader {
+    id: NodeId,
+    max_lag: Duration,
+    /// `None` if this node is not active.
+    node_epoch: Option<u64>,
+    /// An earlier leader may have committed any record below this offset.
+    epoch_start_offset: Offset,
+    /// The highest value returned so far, which the log may not reflect yet.
+    high_watermark: Offset,
+    has_min_isr: bool,
+    followers: Vec<Follower>,
+    proposal: Proposal,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Proposal {
+    Idle,
+    /// Waiting for the outcome, or for the next partition epoch.
+    Pending,
+    BackingOff {
+        until: MonotonicTime,
+    },
+}
+
+impl Leader {
+    fn new(id: NodeId, max_lag: Duration, log: &LogView<'_>) -> Self {
+        Self {
+            id,
+            max_lag,
+            node_epoch: None,
+            epoch_start_offset: log.log_end_offset,
+            high_watermark: log.high_watermark,
+            has_min_isr: false,
+            followers: Vec::new(),
+            proposal: Proposal::Idle,
+        }
+    }
+
+    /// Adopts the state of a new partition epoch, in which no earlier proposal can succeed.
+    fn apply_state(&mut self, state: &PartitionState, log: &LogView<'_>, now: MonotonicTime) {
+        self.proposal = Proposal::Idle;
+        self.followers.retain(|follower| state.replicas.contains(&follower.id));
+        for &id in state.replicas.iter().filter(|id| **id != self.id) {
+            let (membership, deadline) = if state.isr.contains(&id) {
+                (Membership::Member, now.after(self.max_lag))
+            } else {
+                (Membership::Outside, now)
+            };
+            if let Some(follower) = self.followers.iter_mut().find(|follower| follower.id == id) {
+                follower.membership = membership;
+            } else {
+                let progress = FollowerProgress::new(log.log_end_offset, deadline);
+                self.followers.push(Follower { id, node_epoch: None, membership, progress });
+            }
+        }
+    }
+
+    /// Applies the metadata that can change within a partition epoch.
+    fn apply_metadata(&mut self, metadata: &PartitionMetadata<'_>) {
+        self.has_min_isr = metadata.state.isr.len() >= metadata.min_insync_replicas.min(metadata.state.replicas.len());
+        self.node_epoch = metadata.active_nodes.get(&self.id).copied();
+        for follower in &mut self.followers {
+            follower.node_epoch = metadata.active_nodes.get(&follower.id).copied();
+        }
+    }
+
+    fn update_timers(&mut self, log: &LogView<'_>, now: MonotonicTime) {
+        for follower in &mut self.followers {
+            follower.progress.update_lag(log.log_end_offset, now, self.max_lag);
+        }
+        if matches!(self.proposal, Proposal::BackingOff { until } if until <= now) {
+            self.proposal = Proposal::Idle;
+        }
+    }
+
+    fn advance_high_watermark(&mut self, log: &LogView<'_>, now: MonotonicTime) -> Offset {
+        if self.has_min_isr {
+            let replicated = self
+                .followers
+                .iter()
+                .filter(|follower| follower.limits_high_watermark(now))
+                .filter(|_| !mutants::is_enabled(mutants::CLUSTER_ACK_BEFORE_FOLLOWERS))
+                .map(|follower| follower.progress.durable_offset().unwrap_or(Offset::ZERO))
+                .fold(log.durable_offset, Offset::min);
+            self.high_watermark = self.high_watermark.max(replicated);
+        }
+        self.high_watermark
+    }
+
+    /// Returns the ISR to propose, if a change is needed and none is pending.
+    fn propose(&mut self, now: MonotonicTime) -> Option<Vec<(NodeId, u64)>> {
+        let required = self.high_watermark.max(self.epoch_start_offset);
+        let needs_change = |follower: &Follower| match follower.membership {
+            Membership::Member => !follower.belongs_in_isr(required, now),
+            Membership::Outside => follower.belongs_in_isr(required, now),
+            // Only a new partition epoch removes the doubt, so even an unchanged ISR is proposed.
+            Membership::Proposed | Membership::InDoubt => true,
+        };
+        if self.proposal != Proposal::Idle || !self.followers.iter().any(needs_change) {
+            return None;
+        }
+        let mut isr = vec![(self.id, self.node_epoch?)];
+        for follower in self.followers.iter_mut().filter(|follower| follower.belongs_in_isr(required, now)) {
+            isr.extend(follower.node_epoch.map(|node_epoch| (follower.id, node_epoch)));
+            if follower.membership == Membership::Outside {
+                follower.membership = Membership::Proposed;
+            }
+        }
+        self.proposal = Proposal::Pending;
+        Some(isr)
+    }
+
+    fn finish_proposal(&mut self, outcome: IsrOutcome, now: MonotonicTime) {
+        let membership = match outcome {
+            IsrOutcome::Accepted | IsrOutcome::Stale => return,
+            IsrOutcome::Rejected => Membership::Outside,
+            IsrOutcome::Unknown => Membership::InDoubt,
+        };
+        for follower in self.followers.iter_mut().filter(|follower| follower.membership == Membership::Proposed) {
+            follower.membership = membership;
+        }
+        self.proposal = Proposal::BackingOff { until: now.after(RETRY_BACKOFF) };
+    }
+
+    fn deadline(&self, now: MonotonicTime) -> Option<MonotonicTime> {
+        let retry = if let Proposal::BackingOff { until } = self.proposal { Some(until) } else { None };
+        let awaited = self.followers.iter().filter(|follower| follower.limits_high_watermark(now));
+        awaited.filter_map(|follower| follower.progress.deadline()).chain(retry).filter(|time| *time > now).min()
+    }
+}
+
+#[derive(Debug)]
+struct Follower {
+    id: NodeId,
+    /// The node epoch in the metadata, or `None` if the node is not active.
+    node_epoch: Option<u64>,
+    membership: Membership,
+    progress: FollowerProgress,
+}
+
+/// A follower's relation to the ISR in the current partition epoch. All but `Outside` form Kafka's maximal ISR.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Membership {
+    Outside,
+    /// Added by the pending proposal only.
+    Proposed,
+    /// Added by a proposal whose outcome is unknown.
+    InDoubt,
+    Member,
+}
+
+impl Follower {
+    /// Returns `true` if the follower is within the lag limit and has shown so since it last registered.
+    fn is_candidate(&self, now: MonotonicTime) -> bool {
+        self.node_epoch == Some(self.progress.node_epoch())
+            && self.progress.durable_offset().is_some()
+            && self.progress.is_in_sync(now)
+    }
+
+    fn limits_high_watermark(&self, now: MonotonicTime) -> bool {
+        self.membership != Membership::Outside || self.is_candidate(now)
+    }
+
+    /// Returns `true` if the next proposal should include the follower. A new member must have reached `required`.
+    fn belongs_in_isr(&self, required: Offset, now: MonotonicTime) -> bool {
+        if self.membership == Membership::Member {
+            self.node_epoch.is_some() && self.progress.is_in_sync(now)
+        } else {
+            self.is_candidate(now) && self.progress.durable_offset() >= Some(required)
+        }
+    }
+}

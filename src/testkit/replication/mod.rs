@@ -1,0 +1,119 @@
+//! Conformance suite for [`Replication`]. The numbers in failure messages refer to the rules documented on the trait.
+
+mod harness;
+mod model_controller;
+mod model_log;
+
+use std::ops::Range;
+use std::time::Duration;
+
+use crate::random::Random;
+use crate::replication::{Replication, ReplicationContext};
+use harness::Step::{
+    AlterPartition, Append, ApplyMetadata, DeleteRecords, DeliverOutcome, DeliverResponse, DiskLoss, Elect, Fence,
+    Flush, InvalidFetches, PowerLoss, Replicate, SendFetch, TimeOut, Unfence, Wait,
+};
+use harness::{Factory, Harness, MAX_LAG, Step};
+
+const STEPS: u32 = 600;
+
+/// Checks that a protocol satisfies the [`Replication`] contract. `factory` creates the instance of one replica.
+///
+/// The suite first runs fixed scenarios. Each seed then runs one to five replicas through a random sequence of appends,
+/// elections, power losses, disk losses, stale metadata, lost responses and late ISR changes. It uses models of the
+/// logs and the controller, and does no I/O.
+///
+/// ```
+/// use taffrail::replication::IsrReplication;
+/// taffrail::testkit::replication_suite(0..10, &|context| Box::new(IsrReplication::new(context)));
+/// ```
+///
+/// # Panics
+///
+/// Panics at the first violation, naming the rule and the scenario or seed.
+pub fn replication_suite(seeds: Range<u64>, factory: &dyn Fn(&ReplicationContext) -> Box<dyn Replication>) {
+    run_scenarios(factory);
+    for seed in seeds {
+        let mut random = Random::seeded(seed);
+        let replicas = [1, 2, 3, 3, 3, 5][index(&mut random, 6)];
+        let min_isr = 1 + index(&mut random, replicas.min(3));
+        let mut harness = Harness::new(format!("seed {seed}"), factory, replicas, min_isr);
+        for _ in 0..STEPS {
+            harness.run(&[random_step(&mut random, replicas)]);
+        }
+        harness.settle();
+    }
+}
+
+/// Each scenario starts with three replicas in sync, one committed record, and node 0 as the leader.
+fn run_scenarios(factory: Factory<'_>) {
+    let scenario = |name: &str, phases: &[&[Step]]| {
+        let mut harness = Harness::new(format!("scenario \"{name}\""), factory, 3, 2);
+        harness.run(&[Append(0)]);
+        harness.settle();
+        harness.run(&phases.concat());
+        harness.settle();
+    };
+    let write_to_two = &[Append(0), Flush(0), Replicate(1)];
+    let remove_third = &[Fence(2), ApplyMetadata(0)];
+    let return_third = &[Unfence(2), ApplyMetadata(0)];
+    let elect_second = &[Elect, ApplyMetadata(0), ApplyMetadata(1), ApplyMetadata(2)];
+
+    scenario("unsynced leader", &[&[Append(0), Replicate(1), Replicate(2), PowerLoss(0)]]);
+    scenario("unsynced follower", &[write_to_two, &[SendFetch(2), DeliverResponse(2), SendFetch(2), PowerLoss(2)]]);
+    scenario("stalled follower", &[write_to_two, &[Wait(MAX_LAG), AlterPartition(0), ApplyMetadata(0)]]);
+    scenario("idle follower rejoins", &[remove_third, &[Wait(MAX_LAG * 2)], return_third]);
+    scenario("follower forgets its high watermark", &[&[PowerLoss(2), SendFetch(2)]]);
+    scenario("follower loses its disk", &[&[DiskLoss(2), ApplyMetadata(0), AlterPartition(0)]]);
+    scenario("follower falls behind the log start", &[remove_third, write_to_two, &[DeleteRecords(0)]]);
+    scenario("too few in-sync replicas", &[&[Fence(1)], remove_third, &[Append(0), Flush(0)]]);
+    scenario("invalid fetches", &[&[Append(0), Flush(0), InvalidFetches(0)]]);
+    scenario(
+        "former leader diverges",
+        &[&[Append(0), Flush(0)], elect_second, &[Append(1), Flush(1), Replicate(2), SendFetch(0)]],
+    );
+    scenario(
+        "new leader has a stale high watermark",
+        &[remove_third, write_to_two, &[Unfence(2)], elect_second, &[SendFetch(2)]],
+    );
+    scenario(
+        "ISR change succeeds after its retry is rejected",
+        &[
+            remove_third,
+            return_third,
+            &[TimeOut, Wait(Duration::from_secs(1))],
+            remove_third,
+            &[AlterPartition(1), DeliverOutcome],
+            write_to_two,
+            &[Unfence(2), AlterPartition(0)],
+        ],
+    );
+}
+
+fn random_step(random: &mut Random, replicas: usize) -> Step {
+    let node = index(random, replicas);
+    match random.below(200) {
+        0 => DiskLoss(node),
+        1 => InvalidFetches(node),
+        2..4 => PowerLoss(node),
+        4..6 => Fence(node),
+        6..9 => Elect,
+        9..13 => DeleteRecords(node),
+        13..17 => TimeOut,
+        17..20 => Wait(MAX_LAG),
+        20..30 => Wait(Duration::from_millis(random.below(2_000))),
+        30..40 => Unfence(node),
+        40..55 => AlterPartition(usize::from(random.one_in(3))),
+        55..65 => DeliverOutcome,
+        65..95 => ApplyMetadata(node),
+        95..120 => Append(node),
+        120..140 => Flush(node),
+        140..160 => SendFetch(node),
+        160..180 => DeliverResponse(node),
+        _ => Replicate(node),
+    }
+}
+
+fn index(random: &mut Random, len: usize) -> usize {
+    usize::try_from(random.below(len as u64)).unwrap_or_default()
+}

@@ -1,0 +1,92 @@
+//! A log without files or record contents.
+
+use crate::epochs::LeaderEpochCache;
+use crate::replication::LogView;
+use crate::types::{LeaderEpoch, Offset};
+
+/// A record's offset and leader epoch, which together identify it.
+pub(super) type ModelRecord = (Offset, LeaderEpoch);
+
+#[derive(Default)]
+pub(super) struct ModelLog {
+    start: Offset,
+    durable: Offset,
+    high_watermark: Offset,
+    records: Vec<ModelRecord>,
+    epochs: LeaderEpochCache,
+}
+
+impl ModelLog {
+    pub(super) fn starting_at(start: Offset) -> Self {
+        Self { start, durable: start, high_watermark: start, ..Self::default() }
+    }
+
+    pub(super) fn view(&self) -> LogView<'_> {
+        LogView {
+            log_start_offset: self.start,
+            log_end_offset: self.end(),
+            durable_offset: self.durable,
+            high_watermark: self.high_watermark,
+            leader_epochs: self.epochs.entries(),
+        }
+    }
+
+    pub(super) fn end(&self) -> Offset {
+        self.start.plus(self.records.len() as u64)
+    }
+
+    /// Returns the records that the log has from `start` up to `end`.
+    pub(super) fn read(&self, start: Offset, end: Offset) -> &[ModelRecord] {
+        let index = |offset| self.records.partition_point(|record| record.0 < offset);
+        self.records.get(index(start)..index(end)).unwrap_or_default()
+    }
+
+    /// Returns `true` if both logs reach `end` and agree on the records below it that neither has deleted.
+    pub(super) fn matches(&self, other: &Self, end: Offset) -> bool {
+        let start = self.start.max(other.start);
+        end <= self.end().min(other.end()) && self.read(start, end) == other.read(start, end)
+    }
+
+    pub(super) fn begin_epoch(&mut self, epoch: LeaderEpoch) {
+        self.epochs.assign(epoch, self.end());
+    }
+
+    pub(super) fn append(&mut self, epoch: LeaderEpoch) {
+        self.begin_epoch(epoch);
+        self.records.push((self.end(), epoch));
+    }
+
+    pub(super) fn extend(&mut self, records: &[ModelRecord]) {
+        for (_, epoch) in records {
+            self.append(*epoch);
+        }
+    }
+
+    pub(super) fn sync(&mut self) {
+        self.durable = self.end();
+    }
+
+    pub(super) fn truncate(&mut self, offset: Offset) {
+        self.records.retain(|record| record.0 < offset);
+        self.start = self.start.min(offset);
+        self.durable = self.durable.min(offset);
+        self.high_watermark = self.high_watermark.min(offset);
+        self.epochs.truncate_from_end(self.end());
+    }
+
+    /// Loses the unsynced records and the high watermark.
+    pub(super) fn lose_power(&mut self) {
+        self.truncate(self.durable);
+        self.high_watermark = self.start;
+    }
+
+    pub(super) fn advance_high_watermark(&mut self, offset: Offset) {
+        self.high_watermark = self.high_watermark.max(offset.min(self.durable));
+    }
+
+    pub(super) fn advance_start(&mut self, offset: Offset) {
+        self.start = self.start.max(offset.min(self.high_watermark));
+        self.records.retain(|record| record.0 >= self.start);
+        self.epochs.truncate_from_start(self.start);
+    }
+}
