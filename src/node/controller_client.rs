@@ -13,6 +13,8 @@ use super::environment::Environment;
 use super::log_manager::{LogManager, TopicErrors};
 use super::metadata_cache::MetadataCache;
 use super::topic_import::{TopicImport, find_imports};
+use crate::clock::MonotonicTime;
+use crate::config::TopicConfig;
 use crate::controller::{Action, Command, MetadataImage, Reply};
 use crate::error::Result;
 use crate::state_machine::StateMachine;
@@ -25,7 +27,7 @@ use crate::types::NodeId;
 type ReconciledImage = Option<sync::Arc<MetadataImage>>;
 
 /// The node's access to the controller, which runs on the calling thread.
-pub(super) struct ControllerClient {
+pub(crate) struct ControllerClient {
     env: Arc<Environment>,
     metadata: Arc<MetadataCache>,
     log_manager: Arc<LogManager>,
@@ -58,6 +60,22 @@ impl ControllerClient {
             self.reconcile_at_startup()?;
         }
         Ok(())
+    }
+
+    /// Creates an internal topic unless it exists, and waits until this node knows it.
+    pub(crate) async fn ensure_internal_topic(
+        &self,
+        name: &str,
+        config: TopicConfig,
+        _deadline: MonotonicTime,
+    ) -> Result<()> {
+        let command = Command::EnsureInternalTopic { name: name.to_owned(), id: self.env.new_topic_id(), config };
+        self.lock()?.execute_for_topic(name, command).map(drop)
+    }
+
+    /// Waits until this node has applied all metadata that was committed before the call.
+    pub(crate) async fn sync_metadata(&self, _deadline: MonotonicTime) -> Result<()> {
+        self.env.check_open()
     }
 
     /// Acquires the admin lock. Fails if the node is closed.

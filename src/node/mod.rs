@@ -309,7 +309,19 @@ impl Node {
         &self.log_manager
     }
 
-    pub(crate) fn producer_ids(&self) -> &ProducerIdManager {
+    pub(crate) const fn controller(&self) -> &Arc<ControllerClient> {
+        &self.controller
+    }
+
+    /// Catches up with the controller's metadata, or gives up if the controller does not respond soon.
+    pub(crate) fn sync_metadata(&self) {
+        if let Some(cluster) = self.env.cluster() {
+            let deadline = self.clock().monotonic().after(cluster.request_timeout);
+            drop(self.scheduler.block_on(self.controller.sync_metadata(deadline)));
+        }
+    }
+
+    pub(crate) fn producer_ids(&self) -> &Arc<ProducerIdManager> {
         &self.producer_ids
     }
 

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use super::controller_client::ControllerClient;
 use super::environment::Environment;
 use super::local_topics::LocalTopics;
+use crate::clock::MonotonicTime;
 use crate::controller::{Command, PRODUCER_ID_BLOCK_SIZE, Reply};
 use crate::error::{Error, Result};
 use crate::sync::Mutex;
@@ -62,6 +63,18 @@ impl ProducerIdManager {
             }
             _ => Err(Error::ProducerIdsExhausted),
         }
+    }
+
+    /// Like [`Self::allocate`], but for tasks. In a standalone log it completes on the first poll.
+    pub(crate) async fn allocate_async(&self, _deadline: MonotonicTime) -> Result<ProducerId> {
+        self.allocate()
+    }
+
+    /// Returns an id from the current block, without contacting the controller.
+    pub(crate) fn try_allocate(&self) -> Option<ProducerId> {
+        let mut available = self.available.lock();
+        available.block.start = available.block.start.max(available.min_id);
+        available.block.next().map(ProducerId)
     }
 
     /// Returns a new id for which no partition has producer state. Imported partitions, and those that the application
