@@ -21,6 +21,8 @@ pub(crate) const TXN_COMMIT_NOT_DURABLE: &str = "txn-commit-not-durable";
 pub(crate) const TXN_MARKER_REMOVED_EARLY: &str = "txn-marker-removed-early";
 /// Compaction removes a tombstone before its retention has expired.
 pub(crate) const TOMBSTONE_REMOVED_EARLY: &str = "tombstone-removed-early";
+/// A new leader does not start its leader epoch in the log, so its batches continue the previous one.
+pub(crate) const CLUSTER_SKIPPED_EPOCH_ENTRY: &str = "cluster-skipped-epoch-entry";
 
 /// The leader advances the high watermark without waiting for its followers.
 pub(crate) const CLUSTER_ACK_BEFORE_FOLLOWERS: &str = "cluster-ack-before-followers";
@@ -81,6 +83,7 @@ const ALL: &[&str] = &[
     CLUSTER_TRUNCATE_TO_HIGH_WATERMARK,
     CLUSTER_COUNTS_DIVERGING_FOLLOWER,
     CLUSTER_WRITTEN_AS_DURABLE,
+    CLUSTER_SKIPPED_EPOCH_ENTRY,
     ASSIGNED_BEFORE_REVOKED,
     OFFSET_COMMIT_NOT_DURABLE,
     GROUP_IGNORES_TXN_MARKER,

@@ -1,7 +1,7 @@
-//! Syncs the appends that no caller waits for, at each partition's flush deadline.
+//! Syncs the appends that no caller waits for, at each partition's flush deadline or on request.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
@@ -18,35 +18,39 @@ pub(super) struct FlushQueue {
     receiver: Receiver<FlushMessage>,
     /// Flushes that [`Self::tick`] received before their deadline.
     pending: Mutex<PendingFlushes>,
+    /// The number of [`FlushMessage::Request`]s in the channel.
+    request_count: Arc<AtomicUsize>,
 }
 
 impl FlushQueue {
     pub(super) fn new() -> Self {
         let (sender, receiver) = unbounded();
-        Self { sender, receiver, pending: Mutex::new(PendingFlushes::default()) }
+        Self { sender, receiver, pending: Mutex::new(PendingFlushes::default()), request_count: Arc::default() }
     }
 
     /// Runs the flushes whose deadline has passed. Must not be used with flush threads: it would take their messages.
     pub(super) fn tick(&self, now: MonotonicTime) {
         loop {
-            let flusher = {
-                let mut pending = self.pending.lock();
-                while let Ok(FlushMessage::Partition(flusher)) = self.receiver.try_recv() {
-                    pending.schedule(flusher, now);
+            while let Ok(message) = self.receiver.try_recv() {
+                match message {
+                    FlushMessage::Partition(flusher) => self.pending.lock().schedule(flusher, now),
+                    FlushMessage::Request(flusher) => flusher.run_request(),
+                    FlushMessage::Stop => break,
                 }
-                match pending.pop_expired(now) {
-                    Some(flusher) => flusher,
-                    None => return,
-                }
-            };
+            }
+            let Some(flusher) = self.pending.lock().pop_expired(now) else { return };
             if let Some(deadline) = flusher.run(now) {
                 self.pending.lock().schedule_at(flusher, deadline);
             }
         }
     }
 
-    /// Returns the earliest deadline of the flushes that [`Self::tick`] has postponed.
+    /// Returns the earliest deadline of the flushes that [`Self::tick`] has postponed, or a past time if a flush has
+    /// been requested.
     pub(super) fn next_deadline(&self) -> Option<MonotonicTime> {
+        if self.request_count.load(Ordering::Acquire) > 0 {
+            return Some(MonotonicTime(0));
+        }
         self.pending.lock().next_deadline()
     }
 
@@ -71,6 +75,7 @@ impl FlushQueue {
             };
             match message {
                 Some(FlushMessage::Partition(flusher)) => pending.schedule(flusher, clock.monotonic()),
+                Some(FlushMessage::Request(flusher)) => flusher.run_request(),
                 Some(FlushMessage::Stop) => return,
                 None => {}
             }
@@ -81,6 +86,8 @@ impl FlushQueue {
 #[derive(Debug)]
 enum FlushMessage {
     Partition(Arc<PartitionFlusher>),
+    /// Sync now. At most one request per partition is queued.
+    Request(Arc<PartitionFlusher>),
     Stop,
 }
 
@@ -93,7 +100,9 @@ pub(super) struct PartitionFlusher {
     weak_self: Weak<Self>,
     partition: OnceLock<WeakPartition>,
     is_queued: AtomicBool,
+    is_requested: AtomicBool,
     queue: Sender<FlushMessage>,
+    request_count: Arc<AtomicUsize>,
 }
 
 impl PartitionFlusher {
@@ -102,7 +111,9 @@ impl PartitionFlusher {
             weak_self: Weak::clone(weak_self),
             partition: OnceLock::new(),
             is_queued: AtomicBool::new(false),
+            is_requested: AtomicBool::new(false),
             queue: queue.sender.clone(),
+            request_count: Arc::clone(&queue.request_count),
         })
     }
 
@@ -112,6 +123,16 @@ impl PartitionFlusher {
 
     fn partition(&self) -> Option<Partition> {
         self.partition.get()?.upgrade()
+    }
+
+    fn run_request(&self) {
+        self.request_count.fetch_sub(1, Ordering::AcqRel);
+        // Clear the flag first, so that a request for records that this sync misses is queued again.
+        self.is_requested.swap(false, Ordering::AcqRel);
+        if let Some(partition) = self.partition() {
+            // A failed sync poisons the partition or is retried at the flush deadline.
+            drop(partition.sync());
+        }
     }
 
     /// Syncs the partition if its flush deadline has passed. Returns the next deadline if the caller must schedule this
@@ -137,6 +158,15 @@ impl FlushListener for PartitionFlusher {
         {
             // The receiver lives as long as the node.
             drop(self.queue.send(FlushMessage::Partition(flusher)));
+        }
+    }
+
+    fn on_flush_requested(&self) {
+        if !self.is_requested.swap(true, Ordering::AcqRel)
+            && let Some(flusher) = self.weak_self.upgrade()
+        {
+            self.request_count.fetch_add(1, Ordering::AcqRel);
+            drop(self.queue.send(FlushMessage::Request(flusher)));
         }
     }
 }

@@ -208,6 +208,7 @@ impl LogManager {
             topic_id: request.metadata.id,
             flush_listener: Some(Arc::clone(&flusher) as _),
             fail_on_corruption: false,
+            replicated: false,
         };
         let partition = Partition::builder(self.log_dir.path(&name.to_string()))
             .config(partition_config(request.metadata))

@@ -61,6 +61,7 @@ impl MetadataLog {
             topic_id: METADATA_TOPIC_ID,
             flush_listener: None,
             fail_on_corruption: true,
+            replicated: false,
         };
         let config = PartitionConfig::new()
             .durability(Durability::Sync)

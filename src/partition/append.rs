@@ -3,12 +3,16 @@
 use std::ops::Range;
 
 use super::Partition;
+use super::log_validator::{LogValidator, ValidatedBatch};
 use super::producer_state::AppendOrigin;
 use super::producer_state_manager::ProducerCheck;
-use crate::error::{Error, Result};
+use super::role::LeadershipId;
+#[cfg(doc)]
+use crate::error::Error;
+use crate::error::Result;
 use crate::record::builder::BatchBuilder;
 use crate::record::header::BatchHeader;
-use crate::types::{Offset, Timestamp};
+use crate::types::{LeaderEpoch, Offset, Timestamp};
 
 /// The result of a successful append.
 ///
@@ -25,8 +29,17 @@ pub struct AppendInfo<'p> {
     pub(super) partition: &'p Partition,
     /// The flusher's generation when the offsets were assigned. It changes when the log is truncated or reopened.
     pub(super) generation: u64,
+    pub(super) leadership: Option<LeadershipId>,
     /// The timestamp of all records, if the partition uses `LogAppendTime`.
     pub(crate) append_time: Option<Timestamp>,
+}
+
+/// The conditions of a leader append that are checked under the writer lock.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Expected {
+    pub(super) log_end: Option<Offset>,
+    /// Ignored unless the partition is replicated.
+    pub(super) leader_epoch: Option<LeaderEpoch>,
 }
 
 impl AppendInfo<'_> {
@@ -36,12 +49,23 @@ impl AppendInfo<'_> {
     /// Under `Durability::Os` the append itself made the records durable, so this always returns `Ok` immediately, even
     /// if they have been truncated since.
     ///
+    /// In a cluster this covers only the local replica, so a change of leader can still discard the records. To wait
+    /// until they are committed, send them with a [`Producer`](crate::Producer).
+    ///
     /// # Errors
     ///
     /// Returns [`Error::LogChanged`] if the log was truncated or reopened in the meantime, in which case the outcome is
     /// unknown. Also returns the errors of [`Partition::sync`].
     pub fn wait(self) -> Result<()> {
         self.partition.wait_durable(self.ticket())
+    }
+
+    /// Sets the time that was assigned to the batch, if any. A duplicate keeps the time of the original.
+    fn with_append_time(mut self, append_time: Option<Timestamp>) -> Self {
+        if append_time.is_none() || !self.duplicate {
+            self.append_time = append_time;
+        }
+        self
     }
 }
 
@@ -63,10 +87,11 @@ impl Partition {
     /// - [`Error::ProducerFenced`] if the partition has seen a newer producer epoch.
     /// - [`Error::OutOfOrderSequence`] if the sequence does not follow the previous batch.
     /// - [`Error::InvalidTransactionState`] if the producer has an open transaction that the batch does not belong to.
+    /// - [`Error::NotLeader`] if the partition is a follower in a cluster.
     /// - [`Error::Io`] if the write fails, for example on a full disk.
     /// - [`Error::Poisoned`], [`Error::Closed`] or [`Error::Forked`] if the partition is not writable.
     pub fn append(&self, batch: &mut BatchBuilder) -> Result<AppendInfo<'_>> {
-        self.append_builder(ProducerCheck::Batch(AppendOrigin::Client), None, batch)
+        self.append_builder(AppendOrigin::Client, None, batch)
     }
 
     /// Appends a batch only if the log end offset equals `expected_end`.
@@ -76,13 +101,59 @@ impl Partition {
     /// Returns [`Error::LogEndOffsetMismatch`], without appending, if the offsets differ. Also returns the errors of
     /// [`Partition::append`].
     pub fn append_at(&self, expected_end: Offset, batch: &mut BatchBuilder) -> Result<AppendInfo<'_>> {
-        self.append_builder(ProducerCheck::Batch(AppendOrigin::Client), Some(expected_end), batch)
+        self.append_builder(AppendOrigin::Client, Some(expected_end), batch)
     }
 
+    /// Appends like [`Partition::append`], but leaves the records in the builder so that they can be sent again.
+    ///
+    /// If `leader_epoch` is given, a replicated partition fails with [`Error::NotLeader`] unless it leads in that epoch.
+    pub(crate) fn append_sealed(
+        &self,
+        batch: &mut BatchBuilder,
+        origin: AppendOrigin,
+        leader_epoch: Option<LeaderEpoch>,
+    ) -> Result<AppendInfo<'_>> {
+        self.seal_and_append(origin, Expected { log_end: None, leader_epoch }, batch)
+    }
+
+    /// Appends one encoded batch from an untrusted client.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::InvalidBatch`] if it is corrupt, or [`Error::InvalidRecord`] if it is not a batch that a client
+    /// may send. Otherwise fails like [`Self::append_sealed`].
+    pub(crate) fn append_encoded(
+        &self,
+        batch: &[u8],
+        origin: AppendOrigin,
+        leader_epoch: Option<LeaderEpoch>,
+    ) -> Result<AppendInfo<'_>> {
+        let inner = &*self.inner;
+        inner.health.check_writable()?;
+        let validator = LogValidator { settings: &inner.settings, clock: &*inner.clock };
+        let ValidatedBatch { header, mut bytes, append_time } = validator.validate(batch)?;
+        let expected = Expected { log_end: None, leader_epoch };
+        let info = self.append_bytes(ProducerCheck::Batch(origin), expected, header, &mut bytes)?;
+        Ok(info.with_append_time(append_time))
+    }
+
+    /// Appends a batch and clears the builder.
     pub(super) fn append_builder(
         &self,
-        check: ProducerCheck<'_>,
+        origin: AppendOrigin,
         expected_end: Option<Offset>,
+        batch: &mut BatchBuilder,
+    ) -> Result<AppendInfo<'_>> {
+        let info = self.seal_and_append(origin, Expected { log_end: expected_end, leader_epoch: None }, batch)?;
+        batch.clear();
+        Ok(info)
+    }
+
+    #[inline]
+    fn seal_and_append(
+        &self,
+        origin: AppendOrigin,
+        expected: Expected,
         batch: &mut BatchBuilder,
     ) -> Result<AppendInfo<'_>> {
         let inner = &*self.inner;
@@ -90,42 +161,38 @@ impl Partition {
         let append_time = inner.settings.validate_client_batch(batch, &*inner.clock)?;
         let header = *batch.seal(append_time)?;
         inner.settings.check_decompressed_size(&header, batch.size_bytes())?;
-        let mut info = self.append_bytes(check, expected_end, header, batch.sealed_bytes_mut())?;
-        if append_time.is_none() || !info.duplicate {
-            info.append_time = append_time;
-        }
-        batch.clear();
-        Ok(info)
+        let info = self.append_bytes(ProducerCheck::Batch(origin), expected, header, batch.sealed_bytes_mut())?;
+        Ok(info.with_append_time(append_time))
     }
 
     /// Appends a sealed batch.
     pub(super) fn append_bytes(
         &self,
         check: ProducerCheck<'_>,
-        expected_end: Option<Offset>,
+        expected: Expected,
         header: BatchHeader,
         bytes: &mut [u8],
     ) -> Result<AppendInfo<'_>> {
         let inner = &*self.inner;
-        let limit = inner.settings.max_batch_bytes();
-        if header.size() > limit {
-            return Err(Error::BatchTooLarge { size: header.size(), limit });
-        }
+        inner.settings.check_batch_size(&header)?;
         let mut writer = inner.writer.lock();
         inner.health.check_open()?;
+        let leadership = writer.check_leader(expected.leader_epoch)?;
         let original = writer.check_producer(check, &header)?;
         let (duplicate, append_time) = (original.is_some(), original.as_ref().and_then(|original| original.timestamp));
         let offsets = match original {
-            Some(original) => original.offsets,
-            None => writer.append_as_leader(expected_end, header, bytes)?,
+            Some(original) => Ok(original.offsets),
+            None => writer.append_as_leader(expected.log_end, header, bytes),
         };
         let generation = inner.flusher.state().generation();
         let has_waiters = inner.published.changed().has_waiters();
         drop(writer);
+        // Even a failed append may have rolled, which syncs earlier records.
         if has_waiters && !duplicate {
             inner.published.changed().notify();
         }
-        Ok(AppendInfo { offsets, duplicate, partition: self, generation, append_time })
+        inner.published.notify_observer();
+        Ok(AppendInfo { offsets: offsets?, duplicate, partition: self, generation, leadership, append_time })
     }
 
     /// Seals the active segment and starts a new one at the log end offset. Does nothing if the active segment is
@@ -143,7 +210,7 @@ impl Partition {
         let end = self.inner.published.log_end();
         let result = writer.roll(end);
         drop(writer);
-        self.inner.published.changed().notify();
+        self.inner.published.notify();
         result
     }
 }

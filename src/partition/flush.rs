@@ -47,10 +47,11 @@ impl Partition {
     ///
     /// # Errors
     ///
-    /// - [`Error::PolicyViolation`] if the high watermark mode is automatic.
+    /// - [`Error::PolicyViolation`] if the high watermark mode is automatic, or the partition is part of a cluster.
     /// - [`Error::OffsetOutOfRange`] if `offset` is beyond the log end offset.
     /// - [`Error::Poisoned`], [`Error::Closed`] or [`Error::Forked`] if the partition is not writable.
     pub fn advance_high_watermark(&self, offset: Offset) -> Result<()> {
+        self.check_not_replicated()?;
         let inner = &*self.inner;
         inner.health.check_writable()?;
         if inner.settings.high_watermark_mode() != crate::config::HighWatermarkMode::Manual {
@@ -63,9 +64,9 @@ impl Partition {
             let (partition, log_start_offset) = (self.name().clone(), self.log_start_offset());
             return Err(Error::OffsetOutOfRange { partition, requested: offset, log_start_offset, log_end_offset });
         }
-        writer.request_high_watermark(offset);
+        inner.high_watermark.request(offset);
         drop(writer);
-        inner.published.changed().notify();
+        inner.published.notify();
         Ok(())
     }
 
@@ -74,10 +75,12 @@ impl Partition {
     ///
     /// # Errors
     ///
-    /// - [`Error::PolicyViolation`] if `epoch` is not greater than the current epoch.
+    /// - [`Error::PolicyViolation`] if `epoch` is not greater than the current epoch, or the partition is part of a
+    ///   cluster.
     /// - [`Error::Io`] if the epoch checkpoint cannot be written.
     /// - [`Error::Poisoned`], [`Error::Closed`] or [`Error::Forked`] if the partition is not writable.
     pub fn begin_leader_epoch(&self, epoch: LeaderEpoch) -> Result<()> {
+        self.check_not_replicated()?;
         self.inner.lock_writer()?.begin_leader_epoch(epoch)
     }
 

@@ -31,6 +31,9 @@ pub(crate) trait FlushListener: Send + Sync + fmt::Debug {
     /// Called on the first append after a sync. Runs under the writer lock, so it must not block or call into the
     /// partition.
     fn on_flush_needed(&self);
+
+    /// Called to have the partition synced now instead of at its flush deadline. Must not block.
+    fn on_flush_requested(&self);
 }
 
 /// The files that one sync must cover.
@@ -83,6 +86,17 @@ impl FlushState {
     /// Returns the synced offset, capped at the log end offset.
     pub(super) fn recovery_point(&self) -> Offset {
         self.synced_offset().min(self.published.log_end())
+    }
+
+    /// Returns the synced offset if the partition requires syncs, and otherwise the log end offset.
+    pub(super) fn durable_offset(&self) -> Offset {
+        if self.settings.requires_sync() { self.recovery_point() } else { self.published.log_end() }
+    }
+
+    pub(super) fn request_flush(&self) {
+        if let Some(listener) = &self.listener {
+            listener.on_flush_requested();
+        }
     }
 
     /// Records that everything below `end` was synced outside the group commit.

@@ -84,7 +84,7 @@ impl Flusher {
         }
         let publish = |end| {
             self.on_synced(Offset(end));
-            self.published.changed().notify();
+            self.published.notify();
         };
         self.state.group_commit().sync_to(offset.0, generation, || self.run_sync(), publish, || self.writer.lock())
     }
@@ -100,6 +100,10 @@ impl Flusher {
                 return self.health.poison(error);
             }
             self.state.restart_timer();
+            if self.needs_flush() {
+                // Records appended before syncs became required have not started the timer.
+                self.state.start_timer();
+            }
             error
         })
     }
@@ -169,6 +173,13 @@ impl Flusher {
         let mut writer = self.writer.lock();
         if writer.complete_sync(&pending) && !pending.sealed.is_empty() {
             self.state.mark_synced(pending.end);
+            if pending.end >= self.published.log_end() {
+                self.state.clear_timer();
+            }
+            // Syncs may have become required since the segments were sealed.
+            self.on_synced(self.state.recovery_point());
+            drop(writer);
+            self.published.notify();
         }
         Ok(pending.sealed.len())
     }

@@ -18,16 +18,25 @@ impl Partition {
     /// partial batch at the end is ignored. `epoch` is the leader epoch used for the fetch: the first batch with a
     /// newer epoch and everything after it are ignored too.
     ///
+    /// An empty log also accepts a first batch that contains its log start offset, which does not change. Size limits do
+    /// not apply, and records are not decompressed.
+    ///
     /// # Errors
     ///
     /// - [`Error::InvalidBatch`] if a batch is corrupt, or its offset or epoch goes backwards.
     /// - [`Error::InvalidRecord`] if the offsets would overflow.
     /// - [`Error::LogEndOffsetMismatch`] if the first batch starts below the log end offset.
-    /// - [`Error::BatchTooLarge`] if a batch does not fit in a segment.
+    /// - [`Error::PolicyViolation`] if the partition is part of a cluster.
     /// - [`Error::Io`], [`Error::Poisoned`], [`Error::Closed`] or [`Error::Forked`], as for [`Partition::append`].
     ///
     /// Invalid input appends nothing. After an I/O error, some leading batches may have been appended.
     pub fn append_as_follower(&self, batches: &[u8], epoch: LeaderEpoch) -> Result<AppendInfo<'_>> {
+        self.check_not_replicated()?;
+        self.append_from_leader(batches, epoch)
+    }
+
+    /// Implements [`Self::append_as_follower`]. A replicated partition must be a follower.
+    pub(crate) fn append_from_leader(&self, batches: &[u8], epoch: LeaderEpoch) -> Result<AppendInfo<'_>> {
         self.inner.health.check_writable()?;
         let headers = parse_fetched_batches(batches, epoch)?;
         let mut writer = self.inner.writer.lock();
@@ -36,9 +45,9 @@ impl Partition {
         let end = self.inner.published.log_end();
         let generation = self.inner.flusher.state().generation();
         drop(writer);
-        self.inner.published.changed().notify();
+        self.inner.published.notify();
         let offsets = first_offset?..end;
-        Ok(AppendInfo { offsets, duplicate: false, partition: self, generation, append_time: None })
+        Ok(AppendInfo { offsets, duplicate: false, partition: self, generation, leadership: None, append_time: None })
     }
 }
 

@@ -10,9 +10,9 @@ use super::pending_deletes::PendingDeletes;
 use super::pins::PinRegistry;
 use super::producer_state::ProducerState;
 use super::published::PublishedState;
+use super::role::Role;
 use super::settings::AtomicSettings;
 use crate::clock::Clock;
-use crate::config::PartitionConfig;
 use crate::sync::Mutex;
 use crate::types::Offset;
 
@@ -25,6 +25,8 @@ pub(super) struct Handles {
     pub(super) health: Arc<Health>,
     pub(super) flush: Arc<FlushState>,
     pub(super) high_watermark: Arc<HighWatermark>,
+    /// `None` unless the partition is replicated.
+    pub(super) role: Option<Arc<Role>>,
     pub(super) producers: Arc<Mutex<ProducerState>>,
     pub(super) pins: Arc<PinRegistry>,
     pub(super) pending_deletes: Arc<PendingDeletes>,
@@ -34,18 +36,20 @@ impl Handles {
     pub(super) fn new(
         dir: PartitionDir,
         clock: Arc<dyn Clock>,
-        config: &PartitionConfig,
+        settings: AtomicSettings,
         published: PublishedState,
         producers: ProducerState,
         synced_offset: Offset,
         listener: Option<Arc<dyn FlushListener>>,
     ) -> Self {
         let (dir, published, producers) = (Arc::new(dir), Arc::new(published), Arc::new(Mutex::new(producers)));
-        let settings = Arc::new(AtomicSettings::new(config));
+        let settings = Arc::new(settings);
         let flush = Arc::new(FlushState::new(synced_offset, listener, &clock, &settings, &published));
         let health = Arc::new(Health::new(&dir, &published, &flush));
-        let high_watermark = Arc::new(HighWatermark::new(config.high_watermark_mode, &published, &producers));
+        let high_watermark =
+            Arc::new(HighWatermark::new(settings.high_watermark_mode(), &published, &flush, &producers));
+        let role = settings.is_replicated().then(|| Arc::new(Role::new(&published)));
         let (pins, pending_deletes) = (Arc::new(PinRegistry::new()), Arc::new(PendingDeletes::new()));
-        Self { dir, clock, settings, published, health, flush, high_watermark, producers, pins, pending_deletes }
+        Self { dir, clock, settings, published, health, flush, high_watermark, role, producers, pins, pending_deletes }
     }
 }

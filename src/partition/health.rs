@@ -57,7 +57,7 @@ impl Health {
 
     fn set_status(&self, status: Status) {
         self.status.store(status as u8, Ordering::Release);
-        self.published.changed().notify();
+        self.published.notify();
     }
 
     /// Fails if the partition is closed or the process has forked.
@@ -103,7 +103,7 @@ impl Health {
             self.set_status(Status::Poisoned);
         }
         self.dir.mark_failed_sync();
-        self.published.changed().notify();
+        self.published.notify();
         error
     }
 

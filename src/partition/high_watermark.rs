@@ -1,8 +1,9 @@
 //! Decides how far the high watermark and the last stable offset may advance.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 
+use super::flush_state::FlushState;
 use super::producer_state::ProducerState;
 use super::published::PublishedState;
 use crate::config::HighWatermarkMode;
@@ -12,25 +13,43 @@ use crate::types::Offset;
 /// Publishes the high watermark and the last stable offset as records become durable.
 pub(super) struct HighWatermark {
     mode: HighWatermarkMode,
-    /// The high watermark that the application has requested in manual mode.
-    requested: AtomicU64,
+    /// Only used in manual mode, where the high watermark advances under this lock.
+    request: Mutex<Request>,
     /// Set once a transactional batch is in the log; until then the last stable offset is the high watermark.
     has_transactions: AtomicBool,
     published: Arc<PublishedState>,
+    flush: Arc<FlushState>,
     producers: Arc<Mutex<ProducerState>>,
+}
+
+struct Request {
+    /// The high watermark that the application or the node has requested.
+    offset: Offset,
+    is_suspended: bool,
+}
+
+/// Makes [`HighWatermark::request`] do nothing until it is dropped.
+pub(super) struct SuspendedRequests(Arc<HighWatermark>);
+
+impl Drop for SuspendedRequests {
+    fn drop(&mut self) {
+        self.0.request.lock().is_suspended = false;
+    }
 }
 
 impl HighWatermark {
     pub(super) fn new(
         mode: HighWatermarkMode,
         published: &Arc<PublishedState>,
+        flush: &Arc<FlushState>,
         producers: &Arc<Mutex<ProducerState>>,
     ) -> Self {
         Self {
             mode,
-            requested: AtomicU64::new(published.high_watermark().0),
+            request: Mutex::new(Request { offset: published.high_watermark(), is_suspended: false }),
             has_transactions: AtomicBool::new(false),
             published: Arc::clone(published),
+            flush: Arc::clone(flush),
             producers: Arc::clone(producers),
         }
     }
@@ -49,24 +68,54 @@ impl HighWatermark {
     }
 
     pub(super) fn requested(&self) -> Offset {
-        Offset(self.requested.load(Ordering::Acquire))
+        self.request.lock().offset
     }
 
-    pub(super) fn raise_requested(&self, offset: Offset) {
-        self.requested.fetch_max(offset.0, Ordering::AcqRel);
+    /// Advances a manual high watermark towards `offset`, as far as the log is durable. Returns whether it moved.
+    pub(super) fn request(&self, offset: Offset) -> bool {
+        let mut request = self.request.lock();
+        if request.is_suspended || !self.is_manual() {
+            return false;
+        }
+        request.offset = request.offset.max(offset.min(self.published.log_end()));
+        self.advance_if_durable(request.offset)
+    }
+
+    /// Ignores requests during a truncation or reopen, since their offsets may refer to removed records. The caller
+    /// must hold the writer lock.
+    pub(super) fn suspend_requests(self: &Arc<Self>) -> SuspendedRequests {
+        self.request.lock().is_suspended = true;
+        SuspendedRequests(Arc::clone(self))
     }
 
     pub(super) fn lower_requested(&self, offset: Offset) {
-        self.requested.fetch_min(offset.0, Ordering::AcqRel);
+        let mut request = self.request.lock();
+        request.offset = request.offset.min(offset);
     }
 
     /// Advances the high watermark and last stable offset now that everything below `end` is durable. In manual mode,
     /// the high watermark is capped at the offset that the application requested.
     pub(super) fn mark_durable(&self, end: Offset) {
-        let high_watermark = match self.mode {
-            HighWatermarkMode::Automatic => end,
-            HighWatermarkMode::Manual => end.min(self.requested()),
-        };
+        if self.is_manual() {
+            let request = self.request.lock();
+            self.advance_if_durable(end.min(request.offset));
+        } else {
+            self.advance(end);
+        }
+    }
+
+    /// Returns whether the high watermark moved. The caller must hold the lock on the request. The durable offset is
+    /// read under that lock, because syncs can become required at any time.
+    fn advance_if_durable(&self, offset: Offset) -> bool {
+        let offset = offset.min(self.flush.durable_offset());
+        let moves = offset > self.published.high_watermark();
+        if moves {
+            self.advance(offset);
+        }
+        moves
+    }
+
+    fn advance(&self, high_watermark: Offset) {
         self.published.advance_high_watermark(high_watermark);
         let high_watermark = self.published.high_watermark();
         let last_stable = if self.has_transactions() {
@@ -79,6 +128,6 @@ impl HighWatermark {
 
     /// Recomputes the last stable offset, which must not be below the log start offset.
     pub(super) fn refresh_last_stable(&self) {
-        self.mark_durable(self.published.high_watermark());
+        self.advance(self.published.high_watermark());
     }
 }

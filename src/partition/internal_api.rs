@@ -6,6 +6,7 @@ use std::sync::Weak;
 use super::append::AppendInfo;
 use super::health::Status;
 use super::producer_state::OpenTransaction;
+use super::role::LeadershipId;
 use super::{Components, Partition};
 use crate::clock::MonotonicTime;
 use crate::error::{Error, Result};
@@ -18,13 +19,20 @@ pub(crate) struct AppendTicket {
     end: Offset,
     /// Changes on each truncation or reopen, after which `end` may refer to different records.
     generation: u64,
+    /// `None` unless the partition was the leader in a cluster.
+    pub(super) leadership: Option<LeadershipId>,
 }
 
 impl AppendTicket {
-    /// Returns whether the log was truncated or reopened between the two appends. If so, the durability of one implies
-    /// nothing about the other.
+    /// Returns the offset after the append's last record.
+    pub(crate) fn end(self) -> Offset {
+        self.end
+    }
+
+    /// Returns whether the log was truncated or reopened, or its leader resigned, between the two appends. If so, the
+    /// outcome of one implies nothing about the other.
     pub(crate) fn has_different_generation(self, other: Self) -> bool {
-        self.generation != other.generation
+        self.generation != other.generation || self.leadership != other.leadership
     }
 }
 
@@ -42,7 +50,7 @@ impl WeakPartition {
 impl AppendInfo<'_> {
     /// Returns a ticket for checking the durability of this append later.
     pub(crate) fn ticket(&self) -> AppendTicket {
-        AppendTicket { end: self.offsets.end, generation: self.generation }
+        AppendTicket { end: self.offsets.end, generation: self.generation, leadership: self.leadership }
     }
 }
 
@@ -55,7 +63,11 @@ impl Partition {
     /// Returns a ticket that covers everything appended so far.
     pub(crate) fn log_end_ticket(&self) -> AppendTicket {
         let generation = self.inner.flusher.state().generation();
-        AppendTicket { end: self.log_end_offset(), generation }
+        let (leadership, end) = match &self.inner.role {
+            Some(role) => role.leadership_and_log_end(),
+            None => (None, self.log_end_offset()),
+        };
+        AppendTicket { end, generation, leadership }
     }
 
     /// Blocks until the append is durable, like [`AppendInfo::wait`].

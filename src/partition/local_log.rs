@@ -125,9 +125,11 @@ impl LocalLog {
         // The wall clock is only needed if the segment's first batch has no timestamp.
         let needs_wall_clock = max_age.is_some() && self.files.active.first_timestamp().is_none();
         let now = if needs_wall_clock { self.clock.wall() } else { Timestamp::default() };
-        // A failed append may have left an empty segment whose base offset is after this batch.
-        let starts_after_batch = self.files.active.base_offset() > base;
-        starts_after_batch || self.files.active.roll_reason(&roll_params, max_age, now).is_some()
+        // A failed append may have left an empty segment that starts after this batch, or below the log end offset.
+        let active = &self.files.active;
+        let is_misplaced = active.base_offset() > base
+            || active.size() == 0 && active.base_offset() < base.min(self.published.log_end());
+        is_misplaced || self.files.active.roll_reason(&roll_params, max_age, now).is_some()
     }
 
     /// Starts and publishes a new active segment. The previous one must have been sealed, or deleted if it was empty.
@@ -300,7 +302,7 @@ impl LocalLog {
     }
 
     /// Removes the files of deleted segments whose rename failed, so that they cannot reappear after the new log end.
-    fn remove_stray_segments(&self, view: &LogSegments) -> Result<()> {
+    pub(super) fn remove_stray_segments(&self, view: &LogSegments) -> Result<()> {
         let mut removed_any = false;
         for entry in self.dir.list()? {
             let base = parse_base_offset(&entry.name, ".log");
@@ -313,7 +315,7 @@ impl LocalLog {
     }
 
     /// Deletes segments in descending order, syncing the directory after each.
-    fn delete_newest_first(&mut self, deleted: &[Arc<SegmentReader>]) -> Result<()> {
+    pub(super) fn delete_newest_first(&mut self, deleted: &[Arc<SegmentReader>]) -> Result<()> {
         for segment in deleted.iter().rev() {
             self.files.unsynced.retain(|other| !Arc::ptr_eq(segment, other));
             self.mark_segments_deleted(std::slice::from_ref(segment))?;
@@ -323,7 +325,7 @@ impl LocalLog {
     }
 
     /// Creates an empty segment at `new_end` after truncation has deleted all others.
-    fn create_first_segment(&mut self, new_end: Offset) -> Result<()> {
+    pub(super) fn create_first_segment(&mut self, new_end: Offset) -> Result<()> {
         let dir = &self.dir;
         self.files.active = Segment::create(&dir.storage, &dir.path, new_end, &self.segment_config, self.clock.wall())?;
         dir.sync_directory()

@@ -34,6 +34,7 @@ impl Partition {
     ///
     /// - [`Error::OffsetOutOfRange`] if `offset` is above the log end offset.
     /// - [`Error::AboveHighWatermark`] if `offset` is in the log, but above the high watermark.
+    /// - [`Error::NotLeader`] if the partition is a follower in a cluster.
     /// - [`Error::Io`] if a file operation fails.
     /// - [`Error::Poisoned`], [`Error::Closed`] or [`Error::Forked`] if the partition is not writable.
     pub fn advance_log_start_offset(&self, offset: Offset) -> Result<Offset> {
@@ -64,7 +65,7 @@ impl Partition {
     /// # Errors
     ///
     /// Returns [`Error::Io`] if a file operation fails, or [`Error::Poisoned`], [`Error::Closed`] or [`Error::Forked`]
-    /// if the partition is not writable.
+    /// if the partition is not writable. Returns [`Error::NotLeader`] if it is a follower in a cluster.
     pub fn delete_segments_while(&self, predicate: impl FnMut(&SegmentSummary) -> bool) -> Result<Vec<DeletedSegment>> {
         self.inner.retention.delete_segments_while(predicate)
     }

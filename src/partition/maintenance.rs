@@ -60,7 +60,7 @@ impl Partition {
     /// 2. Syncs sealed segments and writes checkpoints, every `checkpoint_interval`.
     /// 3. Expires producers that have been inactive for `producer_id_expiration`.
     /// 4. Unloads the active segment's indexes after `index_idle_timeout` without an append.
-    /// 5. Deletes segments according to the retention settings.
+    /// 5. Deletes segments according to the retention settings, unless the partition is a follower in a cluster.
     /// 6. Runs about 8 MiB of compaction I/O, if the partition is standalone and needs it.
     ///
     /// A [`Log`](crate::Log) maintains its own partitions. A direct call does not know the committed offsets, so

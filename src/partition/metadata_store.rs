@@ -105,11 +105,20 @@ impl MetadataStore {
         if epoch <= self.current.epoch {
             return Err(Error::PolicyViolation("a new leader epoch must be greater than the current one"));
         }
-        let mut epochs = self.current.epochs.clone();
-        epochs.assign(epoch, self.published.log_end());
-        self.replace_epochs(epochs)?;
+        self.begin_or_resume_epoch(epoch).map(drop)
+    }
+
+    /// Like [`Self::begin_epoch`], but also accepts the current epoch. Returns the epoch's start offset.
+    pub(super) fn begin_or_resume_epoch(&mut self, epoch: LeaderEpoch) -> Result<Offset> {
+        if epoch < self.current.epoch {
+            return Err(Error::PolicyViolation("cannot lead in an epoch that is older than the current one"));
+        }
+        let (mut epochs, end) = (self.current.epochs.clone(), self.published.log_end());
+        if epochs.assign(epoch, end) {
+            self.replace_epochs(epochs)?;
+        }
         self.current.epoch = epoch;
-        Ok(())
+        Ok(self.current.epochs.entries().last().map_or(end, |(_, start)| *start))
     }
 
     /// Returns the epoch for a leader append at `start`, after checkpointing it if necessary.
@@ -133,14 +142,16 @@ impl MetadataStore {
         if first.is_some_and(|first| epochs.latest().is_some_and(|latest| first < latest)) {
             epochs.truncate_from_end(self.end_of_records()?);
         }
+        // The first batch of an empty log can start below the log start offset, where no epochs are kept.
+        let start_of = |header: &BatchHeader| header.base_offset().max(self.published.log_end());
         for header in chunk {
             let is_later = |epoch: &LeaderEpoch| epochs.latest().is_none_or(|latest| *epoch > latest);
             if let Some(epoch) = header.leader_epoch().filter(is_later) {
-                epochs.assign(epoch, header.base_offset());
+                epochs.assign(epoch, start_of(header));
             }
         }
         for header in chunk.iter().filter(|header| header.leader_epoch().is_some()) {
-            let (found, expected) = (header.leader_epoch(), epochs.epoch_for_offset(header.base_offset()));
+            let (found, expected) = (header.leader_epoch(), epochs.epoch_for_offset(start_of(header)));
             if found != expected {
                 let reason = Corruption::Epoch { found: found.map_or(-1, |epoch| epoch.0), expected };
                 return Err(Error::InvalidBatch { position: 0, reason });

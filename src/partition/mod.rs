@@ -23,6 +23,7 @@ mod internal_api;
 mod leftover_files;
 mod local_log;
 mod log_start;
+mod log_validator;
 mod maintenance;
 mod metadata_store;
 mod offset_checkpoints;
@@ -35,13 +36,16 @@ mod producer_append;
 mod producer_state;
 mod producer_state_manager;
 mod published;
+mod raw_fetch;
 mod read;
 mod reconfigure;
 mod recovery;
 mod recovery_report;
 mod replay;
+mod replica_api;
 mod retention;
 mod retention_manager;
+mod role;
 mod segment_swap;
 mod settings;
 mod snapshot_codec;
@@ -67,11 +71,13 @@ use compact::Cleaner;
 use flusher::Flusher;
 use handles::Handles;
 use health::{Health, Status};
+use high_watermark::HighWatermark;
 use offset_location::AppendCounter;
 use partition_dir::PartitionDir;
 use producer_state::ProducerState;
 use published::PublishedState;
 use retention_manager::RetentionManager;
+use role::Role;
 use settings::AtomicSettings;
 use writer::Writer;
 
@@ -88,10 +94,12 @@ pub(crate) use offset_location::{AppendTotals, OffsetLocation};
 pub(crate) use open::LogContext;
 pub use open::PartitionBuilder;
 pub use pins::RetentionPin;
-pub(crate) use producer_state::OpenTransaction;
+pub(crate) use producer_state::{AppendOrigin, OpenTransaction};
 pub use published::ReadLimit;
+pub(crate) use raw_fetch::{AbortedRange, RawFetch};
 pub use read::{FetchData, FetchedRecords, OffsetAndTimestamp, ReadOptions};
 pub use recovery_report::{CorruptRange, RecoveryReport, TruncatedTail};
+pub(crate) use replica_api::LogState;
 pub(crate) use retention::GroupProgress;
 pub use retention::{DeletedSegment, DeletionReason, SegmentSummary};
 #[cfg(feature = "testkit")]
@@ -102,6 +110,10 @@ pub use writer::TruncateMode;
 ///
 /// Clones are cheap handles to the same partition. Calling [`Partition::close`] or dropping the last handle syncs the
 /// log, writes its checkpoints and records a clean shutdown.
+///
+/// In a cluster, a partition is this node's replica. Appends and deletions fail with [`Error::NotLeader`] unless it is
+/// the leader. The methods for replicating, truncating and reopening it fail with [`Error::PolicyViolation`], because
+/// the cluster does that.
 ///
 /// ```
 /// use taffrail::{BatchBuilder, Partition, PartitionConfig, ReadOptions, Record};
@@ -236,6 +248,7 @@ impl Partition {
 ///   LocalLog                 segment files
 ///   MetadataStore            leader epochs, flags, cleaner checkpoint
 ///   ProducerStateManager     producer validation, snapshots, aborted transactions
+/// Role                     leader or follower, if the partition is replicated
 /// Health                   open, poisoned or closed
 /// HighWatermark            how far the high watermark and last stable offset advance
 /// FlushState               synced offset, group commit, flush timer
@@ -245,8 +258,9 @@ impl Partition {
 ///
 /// # Lock order
 ///
-/// Locks are acquired in this order: cleaner, writer, group commit, producer state. The locks on pins and pending
-/// deletes come last and are never held during I/O. Reads wait for none of these locks, unless a blocking read flushes.
+/// Locks are acquired in this order: cleaner, writer, group commit, high watermark, producer state. The locks on the
+/// role, pins and pending deletes come last and are never held during I/O. Reads wait for none of these locks, unless a
+/// blocking read flushes.
 ///
 /// A regular flush syncs outside the writer lock. Rolling, truncation, retention, compaction swaps, metadata updates,
 /// closing and reopening may sync while holding it.
@@ -256,6 +270,8 @@ struct Components {
     settings: Arc<AtomicSettings>,
     published: Arc<PublishedState>,
     health: Arc<Health>,
+    high_watermark: Arc<HighWatermark>,
+    role: Option<Arc<Role>>,
     producers: Arc<Mutex<ProducerState>>,
     writer: Arc<Mutex<Writer>>,
     flusher: Arc<Flusher>,
@@ -271,7 +287,7 @@ impl Components {
         let flusher = Arc::new(Flusher::new(&handles, &writer));
         let retention = RetentionManager::new(&handles, &writer, &flusher);
         let cleaner = Cleaner::new(&handles, &writer, &flusher, cleaner);
-        let Handles { dir, clock, settings, published, health, producers, .. } = handles;
+        let Handles { dir, clock, settings, published, health, high_watermark, role, producers, .. } = handles;
         let recovery = Mutex::new(Arc::new(report));
         let append_counter = Mutex::new(AppendCounter::new(&published.view(), published.log_end()));
         Self {
@@ -280,6 +296,8 @@ impl Components {
             settings,
             published,
             health,
+            high_watermark,
+            role,
             producers,
             writer,
             flusher,
@@ -306,6 +324,7 @@ impl Components {
         self.health.check_readable()?;
         // Delete unfinished compaction output before recovery lists the directory.
         cleaner.reset();
+        writer.become_follower();
         let report = writer.reload().map_err(|error| self.health.poison_replacing_cause(error))?;
         *self.recovery.lock() = Arc::new(report);
         self.cleaner.clear_failure();

@@ -72,6 +72,8 @@ pub(crate) struct OffsetCheckpoints {
     by_kind: [Mutex<CheckpointState>; 4],
     /// Partitions whose directory this process started to create but has not finished.
     creating: Mutex<BTreeSet<TopicPartition>>,
+    /// Partitions to which `clean_shutdown` no longer applies.
+    opened: Mutex<BTreeSet<TopicPartition>>,
 }
 
 #[derive(Debug, Default)]
@@ -93,12 +95,17 @@ impl OffsetCheckpoints {
             clean_shutdown,
             by_kind: states,
             creating: Mutex::default(),
+            opened: Mutex::default(),
         })
     }
 
     /// Returns whether the partition can skip recovery.
     pub(super) fn had_clean_shutdown(&self, partition: &TopicPartition) -> bool {
-        self.clean_shutdown && !self.is_creating(partition)
+        self.clean_shutdown && !self.is_creating(partition) && !self.opened.lock().contains(partition)
+    }
+
+    pub(super) fn forget_clean_shutdown(&self, partition: &TopicPartition) {
+        self.opened.lock().insert(partition.clone());
     }
 
     pub(super) fn is_creating(&self, partition: &TopicPartition) -> bool {
@@ -149,6 +156,7 @@ impl OffsetCheckpoints {
 
     /// Removes a deleted partition's entries in memory. The next write of each file persists the removal.
     pub(crate) fn remove(&self, partition: &TopicPartition) {
+        self.opened.lock().remove(partition);
         self.creating.lock().remove(partition);
         for kind in CheckpointKind::ALL {
             let mut state = self.state(kind).lock();

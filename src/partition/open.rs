@@ -11,10 +11,11 @@ use super::partition_dir::PartitionDir;
 use super::published::PublishedState;
 use super::reconfigure::check_no_group_hold;
 use super::recovery::LogLoader;
+use super::settings::AtomicSettings;
 use super::writer::Writer;
 use super::{Components, Partition};
 use crate::clock::{Clock, SystemClock};
-use crate::config::{CleanerConfig, PartitionConfig};
+use crate::config::{CleanerConfig, HighWatermarkMode, PartitionConfig};
 #[cfg(doc)]
 use crate::error::Error;
 use crate::error::Result;
@@ -58,6 +59,8 @@ pub(crate) struct LogContext {
     pub(crate) flush_listener: Option<Arc<dyn FlushListener>>,
     /// Makes opening fail, rather than truncate, if corruption is followed by valid batches or affects synced data.
     pub(crate) fail_on_corruption: bool,
+    /// Makes the partition a replica in a cluster. It starts as a follower, and its high watermark is always manual.
+    pub(crate) replicated: bool,
 }
 
 impl PartitionBuilder {
@@ -123,12 +126,16 @@ impl PartitionBuilder {
     /// # Errors
     ///
     /// Fails like [`Partition::open`].
-    pub fn open(self) -> Result<Partition> {
+    pub fn open(mut self) -> Result<Partition> {
         self.config.validate()?;
         if self.log.is_none() {
             check_no_group_hold(&self.config)?;
         }
         self.cleaner.validate()?;
+        let replicated = self.log.as_ref().is_some_and(|log| log.replicated);
+        if replicated {
+            self.config.high_watermark_mode = HighWatermarkMode::Manual;
+        }
         let storage = self.storage.unwrap_or_else(|| Arc::new(FileStorage::new()));
         let (dir, listener) = match self.log {
             None => (PartitionDir::open_standalone(storage, &self.directory)?, None),
@@ -139,6 +146,9 @@ impl PartitionBuilder {
             }
         };
         let clean_shutdown = dir.take_clean_shutdown_file()?;
+        if replicated {
+            dir.forget_clean_shutdown();
+        }
         let segment_config = SegmentConfig::from(&self.config);
         let loaded = LogLoader {
             dir: &dir,
@@ -147,12 +157,14 @@ impl PartitionBuilder {
             clock: &*self.clock,
             open_segments: &[],
             clean_shutdown,
+            replicated,
             requested_high_watermark: None,
         }
         .load()?;
         let published = PublishedState::new(loaded.view, loaded.offsets);
+        let settings = AtomicSettings::new(&self.config, replicated);
         let handles =
-            Handles::new(dir, self.clock, &self.config, published, loaded.producers, loaded.synced_offset, listener);
+            Handles::new(dir, self.clock, settings, published, loaded.producers, loaded.synced_offset, listener);
         let writer = Writer::new(&handles, self.config, loaded.segment_files, loaded.metadata, loaded.producer_files);
         handles.high_watermark.refresh_last_stable();
         let inner = Components::new(handles, writer, self.cleaner, loaded.report);
@@ -188,8 +200,15 @@ impl Partition {
     /// # Errors
     ///
     /// Returns [`Error::Closed`] or [`Error::Forked`] if the partition can no longer be used. If recovery fails,
-    /// returns [`Error::Poisoned`] with the new cause and leaves the partition poisoned.
+    /// returns [`Error::Poisoned`] with the new cause and leaves the partition poisoned. Returns
+    /// [`Error::PolicyViolation`] in a cluster, which recovers its replicas automatically.
     pub fn reopen(&self) -> Result<()> {
+        self.check_not_replicated()?;
+        self.recover()
+    }
+
+    /// Implements [`Self::reopen`]. A replicated partition becomes a follower, even if recovery fails.
+    pub(crate) fn recover(&self) -> Result<()> {
         self.inner.reopen()
     }
 }

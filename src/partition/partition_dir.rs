@@ -358,6 +358,13 @@ impl PartitionDir {
         }
     }
 
+    /// Makes any later open in the same log run recovery, because the log's clean-shutdown file predates this one.
+    pub(super) fn forget_clean_shutdown(&self) {
+        if let CheckpointStore::Log { checkpoints, .. } = &self.store {
+            checkpoints.forget_clean_shutdown(&self.name);
+        }
+    }
+
     /// Writes the clean-shutdown file if standalone. A log writes its own after closing all partitions.
     pub(super) fn write_clean_shutdown_file(&self) -> Result<()> {
         match &self.store {

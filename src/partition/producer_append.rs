@@ -1,14 +1,14 @@
 //! Appends transaction markers and coordinator batches, and manages transaction verification (KIP-890).
 
 use super::Partition;
-use super::append::AppendInfo;
+use super::append::{AppendInfo, Expected};
 use super::producer_state::AppendOrigin;
 use super::producer_state_manager::ProducerCheck;
 use crate::error::{Error, Result};
 use crate::record::builder::BatchBuilder;
 use crate::record::control::{EndTxnMarker, TransactionVersion, marker_batch};
 use crate::record::header::BatchHeader;
-use crate::types::{ProducerEpoch, ProducerId};
+use crate::types::{LeaderEpoch, ProducerEpoch, ProducerId};
 
 impl Partition {
     /// Appends a marker that commits or aborts a producer's transaction in this partition.
@@ -28,13 +28,25 @@ impl Partition {
     /// - [`Error::CoordinatorFenced`] if a newer coordinator has written a marker.
     /// - [`Error::InvalidTransactionState`] if a commit belongs to a later transaction than the open one.
     /// - [`Error::InvalidRecord`] if the producer id or epoch is negative.
+    /// - [`Error::NotLeader`] if the partition is a follower in a cluster.
     /// - [`Error::Io`], [`Error::Poisoned`], [`Error::Closed`] or [`Error::Forked`], as for [`Partition::append`].
     #[doc(alias = "WriteTxnMarkers")]
     pub fn append_marker(&self, marker: &EndTxnMarker, version: TransactionVersion) -> Result<AppendInfo<'_>> {
+        self.append_marker_in_epoch(marker, version, None)
+    }
+
+    /// Appends like [`Self::append_marker`], and checks `leader_epoch` like [`Self::append_sealed`].
+    pub(crate) fn append_marker_in_epoch(
+        &self,
+        marker: &EndTxnMarker,
+        version: TransactionVersion,
+        leader_epoch: Option<LeaderEpoch>,
+    ) -> Result<AppendInfo<'_>> {
         self.inner.health.check_writable()?;
         let mut bytes = marker_batch(marker);
         let header = BatchHeader::parse(&bytes).map_err(|_| INVALID_MARKER_PRODUCER)?;
-        self.append_bytes(ProducerCheck::Marker(marker, version), None, header, &mut bytes)
+        let expected = Expected { log_end: None, leader_epoch };
+        self.append_bytes(ProducerCheck::Marker(marker, version), expected, header, &mut bytes)
     }
 
     /// Appends a batch from a producer whose transactions this log coordinates.
@@ -44,7 +56,7 @@ impl Partition {
     /// Returns [`Error::TransactionAborted`], without writing, if the batch would open a transaction that has no
     /// verification guard. Otherwise fails like [`Partition::append`].
     pub(crate) fn append_verified(&self, batch: &mut BatchBuilder) -> Result<AppendInfo<'_>> {
-        self.append_builder(ProducerCheck::Batch(AppendOrigin::VerifiedClient), None, batch)
+        self.append_builder(AppendOrigin::VerifiedClient, None, batch)
     }
 
     /// Sets a verification guard that lets the producer open a transaction until its next marker arrives (KIP-890).
@@ -72,7 +84,7 @@ impl Partition {
     ///
     /// Fails like [`Partition::append`].
     pub(crate) fn append_as_coordinator(&self, batch: &mut BatchBuilder) -> Result<AppendInfo<'_>> {
-        self.append_builder(ProducerCheck::Batch(AppendOrigin::Coordinator), None, batch)
+        self.append_builder(AppendOrigin::Coordinator, None, batch)
     }
 }
 

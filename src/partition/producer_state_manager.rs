@@ -77,6 +77,16 @@ impl ProducerStateManager {
         self.files = files;
     }
 
+    /// Forgets all producers and deletes the snapshots. The caller syncs the directory.
+    pub(super) fn clear(&mut self) -> Result<()> {
+        *self.producers.lock() = ProducerState::default();
+        self.files.snapshots.remove_all(&self.dir)
+    }
+
+    pub(super) fn clear_verification_guards(&self) {
+        self.producers.lock().clear_verification_guards();
+    }
+
     /// Validates a batch against the producer state. Returns the original if it is a duplicate.
     pub(super) fn check(&self, check: ProducerCheck<'_>, header: &BatchHeader) -> Result<Option<DuplicateBatch>> {
         match check {
@@ -156,8 +166,10 @@ impl ProducerStateManager {
             return Ok(());
         }
         let (readers, now) = (&self.published.view().segments, self.clock.wall());
-        let mut producers = rebuild_producers(&self.dir, &mut self.files.snapshots, readers, new_end, now)?;
-        let last_stable = producers.update_last_stable(self.published.high_watermark().min(new_end));
+        let high_watermark = self.published.high_watermark().min(new_end);
+        let mut producers =
+            rebuild_producers(&self.dir, &mut self.files.snapshots, readers, new_end, high_watermark, now)?;
+        let last_stable = producers.update_last_stable(high_watermark);
         *self.producers.lock() = producers;
         if flags.has_transactions {
             self.published.lower_last_stable(last_stable.max(self.published.view().log_start.min(new_end)));
@@ -190,7 +202,7 @@ impl ProducerStateManager {
         if !self.files.snapshots.contains(start) || !snapshot_files::sync(&self.dir, start)? {
             self.files.snapshots.untrack(start);
             let (view, now) = (self.published.view(), self.clock.wall());
-            let producers = rebuild_producers(&self.dir, &mut self.files.snapshots, &view.segments, start, now)?;
+            let producers = rebuild_producers(&self.dir, &mut self.files.snapshots, &view.segments, start, start, now)?;
             // On a full disk, freeing space takes priority over the producer state.
             if let Err(error) = self.files.snapshots.try_write(&self.dir, start, &producers)
                 && !is_disk_full(&error)

@@ -11,7 +11,8 @@
 //! - A reader loads the offsets while the view cannot be replaced, so they never exceed its view.
 //! - Reads stop at the high watermark or last stable offset, unless they request [`ReadLimit::LogEnd`].
 
-use std::sync::Arc;
+use std::fmt;
+use std::sync::{Arc, OnceLock};
 
 use super::partition_dir::PartitionDir;
 use crate::error::{Error, Result};
@@ -127,6 +128,16 @@ pub(super) struct PublishedState<V = LogSegments> {
     high_watermark: AtomicU64,
     last_stable: AtomicU64,
     changed: Event,
+    observer: OnceLock<Observer>,
+}
+
+/// A function that is called after every change.
+struct Observer(Box<dyn Fn() + Send + Sync>);
+
+impl fmt::Debug for Observer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Observer").finish_non_exhaustive()
+    }
 }
 
 impl<V> PublishedState<V> {
@@ -137,12 +148,30 @@ impl<V> PublishedState<V> {
             high_watermark: AtomicU64::new(offsets.high_watermark.0),
             last_stable: AtomicU64::new(offsets.last_stable.0),
             changed: Event::new(),
+            observer: OnceLock::new(),
         }
     }
 
-    /// Returns the event to notify when records become readable or the partition's health changes.
+    /// Returns the event that fires when records become readable or the partition's health changes.
     pub(super) fn changed(&self) -> &Event {
         &self.changed
+    }
+
+    pub(super) fn set_observer(&self, observer: Box<dyn Fn() + Send + Sync>) {
+        self.observer.get_or_init(|| Observer(observer));
+    }
+
+    /// Wakes blocked readers and calls the observer.
+    pub(super) fn notify(&self) {
+        self.changed.notify();
+        self.notify_observer();
+    }
+
+    #[inline]
+    pub(super) fn notify_observer(&self) {
+        if let Some(Observer(observer)) = self.observer.get() {
+            observer();
+        }
     }
 
     /// Returns the view and offsets that do not exceed it.

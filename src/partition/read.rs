@@ -10,12 +10,13 @@ use std::time::Duration;
 use super::Partition;
 use super::health::Status;
 use super::published::{LogOffsets, LogSegments, ReadLimit};
+use super::raw_fetch::{AbortedRange, RawFetch};
 use crate::epochs::end_offset_for;
 use crate::error::{Error, Result};
 use crate::record::batches::{Batch, BatchIter, Batches};
 use crate::record::control::ControlRecord;
 use crate::record::decode::{RecordView, Records};
-use crate::segment::{AbortedTransaction, ReadBounds, SegmentReader};
+use crate::segment::{AbortedTransaction, Decoding, ReadBounds, SegmentReader};
 use crate::sync;
 use crate::types::{IsolationLevel, LeaderEpoch, Offset, ProducerId, Timestamp, TopicPartition};
 
@@ -127,6 +128,34 @@ pub struct FetchData {
 }
 
 impl FetchData {
+    /// Validates and decompresses the result of [`Partition::read_raw`] on another node, which is not trusted.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::InvalidBatch`], [`Error::CodecDisabled`] or [`Error::DecompressedSizeExceeded`] if the first
+    /// batch is unreadable. An unreadable batch after it ends the result.
+    pub(crate) fn from_raw(
+        raw: RawFetch,
+        fetch_offset: Offset,
+        isolation_level: IsolationLevel,
+        max_decompressed_bytes: usize,
+    ) -> Result<Self> {
+        let (batches, next_offset) = raw.decode(fetch_offset, isolation_level, max_decompressed_bytes)?;
+        let RawFetch { high_watermark, log_start_offset, .. } = raw;
+        let mut fetched =
+            Self { fetch_offset, next_offset, high_watermark, log_start_offset, batches, ..Self::default() };
+        fetched.leader_epoch =
+            last_fetched_epoch(&fetched, || raw.leader_epoch.filter(|_| next_offset == raw.next_offset));
+        if fetched.may_have_aborted_batches(isolation_level) {
+            fetched.aborted = aborted_batches(raw.aborted, &fetched);
+        }
+        Ok(fetched)
+    }
+
+    fn may_have_aborted_batches(&self, isolation_level: IsolationLevel) -> bool {
+        isolation_level == IsolationLevel::ReadCommitted && self.batches.iter().any(is_transactional_data)
+    }
+
     /// Returns the offset to pass to the next read. Equals the requested offset if this read made no progress.
     #[must_use]
     pub fn next_offset(&self) -> Offset {
@@ -316,6 +345,31 @@ impl Partition {
         })
     }
 
+    /// Reads like [`Self::try_read_with_epoch`], for another node. Verifies checksums, but does not decode or decompress
+    /// the records.
+    pub(crate) fn read_raw(
+        &self,
+        offset: Offset,
+        epoch: Option<LeaderEpoch>,
+        options: ReadOptions,
+    ) -> Result<RawFetch> {
+        self.with_view(|view, offsets| {
+            check_epoch(self.name(), view, offsets, offset, epoch)?;
+            check_range(self.name(), view, offsets, offset)?;
+            let fetched = read_segments(view, offsets, offset, options, Decoding::ChecksumOnly)?;
+            let may_have_aborted = fetched.may_have_aborted_batches(options.isolation_level);
+            Ok(RawFetch {
+                aborted: if may_have_aborted { collect_aborted_transactions(view, &fetched)? } else { Vec::new() },
+                records: fetched.batches.into_bytes(),
+                next_offset: fetched.next_offset,
+                leader_epoch: fetched.leader_epoch,
+                high_watermark: offsets.high_watermark,
+                last_stable_offset: offsets.last_stable,
+                log_start_offset: view.log_start,
+            })
+        })
+    }
+
     /// Returns the first record below the last stable offset whose timestamp is at or after `timestamp` (milliseconds
     /// since the Unix epoch), or `None` if there is none.
     ///
@@ -327,7 +381,17 @@ impl Partition {
     #[doc(alias = "offsetsForTimes")]
     #[doc(alias = "ListOffsets")]
     pub fn offset_for_timestamp(&self, timestamp: Timestamp) -> Result<Option<OffsetAndTimestamp>> {
-        self.with_view(|view, offsets| search_by_timestamp(view, offsets, timestamp))
+        self.offset_for_timestamp_with(timestamp, IsolationLevel::ReadCommitted)
+    }
+
+    /// Searches like [`Self::offset_for_timestamp`], up to the offset at which reads with `isolation_level` stop.
+    pub(crate) fn offset_for_timestamp_with(
+        &self,
+        timestamp: Timestamp,
+        isolation_level: IsolationLevel,
+    ) -> Result<Option<OffsetAndTimestamp>> {
+        let options = ReadOptions::new().isolation_level(isolation_level);
+        self.with_view(|view, offsets| search_by_timestamp(view, offsets, options.max_offset(offsets), timestamp))
     }
 
     /// Runs `read` on the current view, and retries on error if the log changed in the meantime.
@@ -378,7 +442,7 @@ impl Partition {
     }
 }
 
-/// Reads from the first segment in `view` that has batches at or after `offset`.
+/// Reads and decodes batches for a reader in this process.
 fn read_view(
     partition: &TopicPartition,
     view: &LogSegments,
@@ -387,6 +451,22 @@ fn read_view(
     options: ReadOptions,
 ) -> Result<FetchData> {
     check_range(partition, view, offsets, offset)?;
+    let mut fetched = read_segments(view, offsets, offset, options, Decoding::Records)?;
+    if fetched.may_have_aborted_batches(options.isolation_level) {
+        fetched.aborted = aborted_batches(collect_aborted_transactions(view, &fetched)?, &fetched);
+    }
+    Ok(fetched)
+}
+
+/// Reads from the first segment in `view` that has batches at or after `offset`.
+#[inline]
+fn read_segments(
+    view: &LogSegments,
+    offsets: LogOffsets,
+    offset: Offset,
+    options: ReadOptions,
+    decoding: Decoding,
+) -> Result<FetchData> {
     let max_offset = options.max_offset(offsets);
     let mut fetched = FetchData {
         fetch_offset: offset,
@@ -398,14 +478,11 @@ fn read_view(
     let mut index = view.segment_index(offset);
     while let Some(segment) = view.segments.get(index).filter(|_| fetched.next_offset < max_offset) {
         let limits = ReadBounds { log_end_offset: offsets.log_end, ..view.read_bounds(index, max_offset) };
-        let read = segment.read(fetched.next_offset, options.max_bytes, &limits)?;
+        let read = segment.read_with(fetched.next_offset, options.max_bytes, &limits, decoding)?;
         fetched.next_offset = read.next_offset.max(fetched.next_offset);
         if !read.batches.is_empty() {
             fetched.batches = read.batches;
             fetched.segment = Some(Arc::clone(segment));
-            if options.isolation_level == IsolationLevel::ReadCommitted {
-                fetched.aborted = aborted_batches(view, index, &fetched)?;
-            }
             break;
         }
         if !read.end_of_segment {
@@ -413,19 +490,18 @@ fn read_view(
         }
         index += 1;
     }
-    fetched.leader_epoch = last_fetched_epoch(view, &fetched);
+    fetched.leader_epoch = last_fetched_epoch(&fetched, || view.epoch_before(fetched.next_offset));
     Ok(fetched)
 }
 
-/// Returns the leader epoch of the last batch read. If the read ended after a gap, looks up the epoch in the view
-/// instead.
-fn last_fetched_epoch(view: &LogSegments, fetched: &FetchData) -> Option<LeaderEpoch> {
+/// Returns the leader epoch of the last batch read, or `epoch_of_gap` if the read ended after a gap.
+fn last_fetched_epoch(fetched: &FetchData, epoch_of_gap: impl FnOnce() -> Option<LeaderEpoch>) -> Option<LeaderEpoch> {
     if fetched.next_offset == fetched.fetch_offset {
         return None;
     }
     match fetched.batches.iter().next_back() {
         Some(batch) if batch.header().next_offset() == fetched.next_offset => batch.header().leader_epoch(),
-        _ => view.epoch_before(fetched.next_offset),
+        _ => epoch_of_gap(),
     }
 }
 
@@ -469,17 +545,15 @@ fn check_range(partition: &TopicPartition, view: &LogSegments, offsets: LogOffse
     Ok(())
 }
 
-/// Returns, for each fetched batch, whether it belongs to an aborted transaction. The result is empty if there is no
-/// transactional data.
-fn aborted_batches(view: &LogSegments, index: usize, fetched: &FetchData) -> Result<Vec<bool>> {
-    let transactional = |batch: Batch<'_>| batch.header().is_transactional() && !batch.header().is_control();
-    if !fetched.batches.iter().any(transactional) {
-        return Ok(Vec::new());
-    }
-    let mut entries = collect_aborted_transactions(view, index, fetched)?;
+fn is_transactional_data(batch: Batch<'_>) -> bool {
+    batch.header().is_transactional() && !batch.header().is_control()
+}
+
+/// Returns, for each fetched batch, whether it belongs to an aborted transaction.
+fn aborted_batches(mut entries: Vec<AbortedRange>, fetched: &FetchData) -> Vec<bool> {
     entries.sort_by_key(|entry| entry.first_offset);
     let mut pending = entries.into_iter().peekable();
-    let mut open: Vec<AbortedTransaction> = Vec::new();
+    let mut open: Vec<AbortedRange> = Vec::new();
     let mut aborted = Vec::with_capacity(fetched.batches.len());
     for batch in &fetched.batches {
         let header = batch.header();
@@ -489,10 +563,10 @@ fn aborted_batches(view: &LogSegments, index: usize, fetched: &FetchData) -> Res
         // A transaction ends at its marker or, if that was lost, at the producer's next batch.
         open.retain(|entry| header.base_offset() < entry.last_offset);
         let has_aborted_txn = |producer: ProducerId| open.iter().any(|entry| entry.producer_id == producer);
-        aborted.push(transactional(batch) && header.producer_id().is_some_and(has_aborted_txn));
+        aborted.push(is_transactional_data(batch) && header.producer_id().is_some_and(has_aborted_txn));
     }
     apply_abort_markers(fetched, &mut aborted);
-    Ok(aborted)
+    aborted
 }
 
 /// Flags the batches whose abort marker is in the same fetch, even if the transaction index lacks the entry.
@@ -514,17 +588,14 @@ fn apply_abort_markers(fetched: &FetchData, aborted: &mut [bool]) {
 }
 
 /// Returns the aborted transactions that overlap the fetched offsets.
-fn collect_aborted_transactions(
-    view: &LogSegments,
-    index: usize,
-    fetched: &FetchData,
-) -> Result<Vec<AbortedTransaction>> {
+fn collect_aborted_transactions(view: &LogSegments, fetched: &FetchData) -> Result<Vec<AbortedRange>> {
     let first_offset = fetched.batches.iter().next().map_or(fetched.fetch_offset, |batch| batch.header().base_offset());
     let mut entries = Vec::new();
-    for segment in view.segments.iter().skip(index) {
+    for segment in view.segments.iter().skip(view.segment_index(first_offset)) {
         for entry in segment.aborted_transactions()?.iter() {
             if entry.last_offset >= first_offset && entry.first_offset < fetched.next_offset {
-                entries.push(*entry);
+                let AbortedTransaction { producer_id, first_offset, last_offset, .. } = *entry;
+                entries.push(AbortedRange { producer_id, first_offset, last_offset });
             }
             if entry.last_stable_offset >= fetched.next_offset {
                 return Ok(entries);
@@ -537,9 +608,9 @@ fn collect_aborted_transactions(
 fn search_by_timestamp(
     view: &LogSegments,
     offsets: LogOffsets,
+    max_offset: Offset,
     timestamp: Timestamp,
 ) -> Result<Option<OffsetAndTimestamp>> {
-    let max_offset = offsets.last_stable;
     for (index, segment) in view.segments.iter().enumerate() {
         if segment.base_offset() >= max_offset {
             break;

@@ -35,9 +35,12 @@ impl Partition {
     }
 
     /// Replaces the configuration without the checks for standalone partitions.
-    pub(crate) fn apply_config(&self, config: PartitionConfig) -> Result<()> {
+    pub(crate) fn apply_config(&self, mut config: PartitionConfig) -> Result<()> {
         let inner = &*self.inner;
         config.validate()?;
+        if self.is_replicated() {
+            config.high_watermark_mode = inner.settings.high_watermark_mode();
+        }
         if config.high_watermark_mode != inner.settings.high_watermark_mode() {
             let reason = "cannot be changed while the partition is open".to_owned();
             return Err(Error::InvalidConfig { setting: "high_watermark_mode", reason });
@@ -47,7 +50,7 @@ impl Partition {
         inner.health.check_readable()?;
         let needs_flush = writer.set_config(config);
         drop(writer);
-        inner.published.changed().notify();
+        inner.published.notify();
         // This also retries a flush that failed in an earlier call.
         if needs_flush? { inner.flusher.flush() } else { Ok(()) }
     }

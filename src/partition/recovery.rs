@@ -65,6 +65,8 @@ pub(super) struct LogLoader<'a> {
     /// valid.
     pub(super) open_segments: &'a [Arc<SegmentReader>],
     pub(super) clean_shutdown: bool,
+    /// Whether a cluster assigns all leader epochs, including the first.
+    pub(super) replicated: bool,
     /// On reopen, the high watermark that the application last requested.
     pub(super) requested_high_watermark: Option<Offset>,
 }
@@ -129,9 +131,10 @@ impl LogLoader<'_> {
         state.snapshots.remove_above(self.dir, end)?;
         let synced = self.sync_recovered(&mut state, verified_from, end)?;
         let cleaned = self.repair_cleaner_checkpoint(&checkpoints, log_start, end)?;
+        self.repair_high_watermark_checkpoint(&checkpoints, end)?;
         self.recover_leader_epoch(&mut state, end)?;
         self.dir.finish_creation()?;
-        self.finish(state, &checkpoints, verified_from, (end, synced, cleaned))
+        self.finish(state, verified_from, (end, synced, cleaned))
     }
 
     /// Returns the log start offset and splits off the segments entirely below it, always keeping the last one. The
@@ -213,6 +216,7 @@ impl LogLoader<'_> {
             segments,
             log_start,
             end: log_start,
+            high_watermark: self.known_high_watermark(checkpoints).max(log_start),
             recovery_point: checkpoints.recovery_point.unwrap_or(log_start).max(log_start),
             contiguous: !flags.has_gaps
                 && checkpoints.cleaned_offset.is_none()
@@ -234,6 +238,25 @@ impl LogLoader<'_> {
                 ..RecoveryReport::default()
             },
         })
+    }
+
+    /// Returns the offset below which any recovered record is committed.
+    fn known_high_watermark(&self, checkpoints: &CheckpointedOffsets) -> Offset {
+        match self.config.high_watermark_mode {
+            HighWatermarkMode::Automatic => Offset::MAX,
+            HighWatermarkMode::Manual => {
+                self.requested_high_watermark.or(checkpoints.high_watermark).unwrap_or_default()
+            }
+        }
+    }
+
+    /// Lowers a manual high watermark on disk if it is beyond the log end, so that the next recovery does not treat new
+    /// records as committed.
+    fn repair_high_watermark_checkpoint(&self, checkpoints: &CheckpointedOffsets, end: Offset) -> Result<()> {
+        if self.config.high_watermark_mode == HighWatermarkMode::Manual && checkpoints.high_watermark > Some(end) {
+            self.dir.write_checkpoint(CheckpointKind::HighWatermark, end)?;
+        }
+        Ok(())
     }
 
     /// Returns whether the epoch checkpoint is valid. If not, it is rebuilt from the log.
@@ -393,6 +416,9 @@ impl LogLoader<'_> {
         for path in &state.report.quarantined {
             trace::warn(path, || "quarantined file because the log ends below its start offset");
         }
+        // An older snapshot would bring back transactions whose markers were lost.
+        state.snapshots.remove_all(self.dir)?;
+        self.dir.sync_directory()?;
         state.segments.push(self.create_segment(state.log_start)?);
         self.dir.sync_directory()?;
         state.end = state.log_start;
@@ -458,7 +484,7 @@ impl LogLoader<'_> {
         state.epochs.truncate_from_start(state.log_start);
         let manages_epochs = self.config.high_watermark_mode == HighWatermarkMode::Automatic;
         let next = match highest_epoch {
-            None => Some(LeaderEpoch(0)),
+            None => (!self.replicated).then_some(LeaderEpoch(0)),
             Some(LeaderEpoch(latest)) if manages_epochs && !state.report.clean_shutdown => {
                 latest.checked_add(1).map(LeaderEpoch)
             }
@@ -481,12 +507,12 @@ impl LogLoader<'_> {
     fn finish(
         self,
         state: RecoveryState,
-        checkpoints: &CheckpointedOffsets,
         from: (usize, u64),
         (log_end, synced_offset, cleaned_offset): (Offset, Offset, Option<Offset>),
     ) -> Result<LoadedLog> {
         let RecoveryState {
             mut segments,
+            high_watermark,
             log_start,
             contiguous,
             epochs,
@@ -507,14 +533,7 @@ impl LogLoader<'_> {
         // A clean shutdown syncs the directory, and so does `sync_recovered` except under `Durability::Os`.
         let directory_dirty = !report.clean_shutdown && self.config.durability == Durability::Os;
         let active = segments.pop().ok_or(Error::Internal("recovery left no active segment"))?;
-        let high_watermark = match self.config.high_watermark_mode {
-            HighWatermarkMode::Automatic => log_end,
-            HighWatermarkMode::Manual => self
-                .requested_high_watermark
-                .or(checkpoints.high_watermark)
-                .unwrap_or(log_start)
-                .clamp(log_start, log_end),
-        };
+        let high_watermark = high_watermark.min(log_end);
         let last_stable = producers.update_last_stable(high_watermark).max(log_start);
         let view = LogSegments { segments: readers, log_start, epochs: epochs.entries().to_vec(), contiguous };
         let offsets = LogOffsets { log_end, high_watermark, last_stable };

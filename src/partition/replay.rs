@@ -24,6 +24,8 @@ pub(super) struct RecoveryState {
     /// The offset after the last batch seen so far.
     pub(super) end: Offset,
     pub(super) recovery_point: Offset,
+    /// Records below this offset are committed. It can be beyond the end of the log.
+    pub(super) high_watermark: Offset,
     /// Whether the log is expected to have no offset gaps between batches.
     pub(super) contiguous: bool,
     pub(super) epochs: LeaderEpochCache,
@@ -183,6 +185,8 @@ impl RecoveryState {
         let (snapshot_offset, mut producers) =
             self.snapshots.read_newest(dir, max_snapshot_offset)?.unwrap_or_default();
         producers.reset_last_seen(self.now);
+        let uncommitted = self.high_watermark..snapshot_offset;
+        restore_uncommitted(&mut producers, dir, &mut self.snapshots, readers, uncommitted, self.now)?;
         for index in segment_index(readers, snapshot_offset)..readers.len() {
             let Some((segment, reader)) = self.segments.get_mut(index).zip(readers.get(index)) else { break };
             if index + 1 == readers.len() && (snapshot_offset..end).contains(&reader.base_offset()) {
@@ -256,14 +260,49 @@ pub(super) fn rebuild_producers(
     snapshots: &mut SnapshotFiles,
     readers: &[Arc<SegmentReader>],
     end: Offset,
+    high_watermark: Offset,
     now: Timestamp,
 ) -> Result<ProducerState> {
     let (snapshot_offset, mut producers) = snapshots.read_newest(dir, end)?.unwrap_or_default();
     producers.reset_last_seen(now);
+    restore_uncommitted(&mut producers, dir, snapshots, readers, high_watermark..snapshot_offset, now)?;
     for reader in readers.iter().skip(segment_index(readers, snapshot_offset)) {
         replay_segment(&mut producers, reader, snapshot_offset..end, now)?;
     }
     Ok(producers)
+}
+
+/// Adds what a snapshot omits about the batches in `range`, which runs from the high watermark to the snapshot: the
+/// completed transactions that still hold back the last stable offset, and the batches that producers may retry.
+fn restore_uncommitted(
+    producers: &mut ProducerState,
+    dir: &PartitionDir,
+    snapshots: &mut SnapshotFiles,
+    readers: &[Arc<SegmentReader>],
+    range: Range<Offset>,
+    now: Timestamp,
+) -> Result<()> {
+    if range.is_empty() {
+        return Ok(());
+    }
+    let replay = |from: Offset, mut state: ProducerState| -> Result<(ProducerState, bool)> {
+        let mut has_marker = false;
+        for reader in readers.iter().skip(segment_index(readers, from)) {
+            reader.for_each_batch(from, range.end, &mut |header, bytes| {
+                has_marker |= header.is_control();
+                state.apply(header, parse_control_record(header, bytes), now);
+            })?;
+        }
+        Ok((state, has_marker))
+    };
+    let (mut replayed, has_marker) = replay(range.start, ProducerState::default())?;
+    if has_marker {
+        // Its transaction may have started below the high watermark.
+        let (offset, state) = snapshots.read_newest(dir, range.start)?.unwrap_or_default();
+        (replayed, _) = replay(offset, state)?;
+    }
+    producers.restore_from_replay(replayed);
+    Ok(())
 }
 
 pub(super) fn readers_of(segments: &[Segment]) -> Vec<Arc<SegmentReader>> {

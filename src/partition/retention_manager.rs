@@ -13,7 +13,6 @@ use super::retention::{
     self, DeletedSegment, DeletionLimits, DeletionReason, GroupHold, GroupProgress, RetentionPolicy, SegmentSummary,
 };
 use super::writer::Writer;
-use crate::config::PartitionConfig;
 use crate::error::{Error, Result};
 use crate::mutants;
 use crate::segment::SegmentReader;
@@ -67,10 +66,21 @@ impl RetentionManager {
         self.health.check_writable()?;
         let mut writer = self.writer.lock();
         self.health.check_writable()?;
+        writer.check_leader(None)?;
         let pinned = self.pins.min_offset().unwrap_or(Offset::MAX);
         self.check_deletable(offset)?;
         self.advance_log_start(&mut writer, offset.min(pinned))?;
         Ok(self.published.view().log_start)
+    }
+
+    /// Implements [`crate::Partition::follow_log_start_offset`].
+    pub(super) fn follow_log_start_offset(&self, leader_start: Offset) -> Result<()> {
+        self.health.check_writable()?;
+        let mut writer = self.writer.lock();
+        self.health.check_writable()?;
+        writer.check_follower()?;
+        let pinned = self.pins.min_offset().unwrap_or(Offset::MAX);
+        self.advance_log_start(&mut writer, leader_start.min(self.published.high_watermark()).min(pinned))
     }
 
     /// Implements [`crate::Partition::delete_records`].
@@ -78,6 +88,7 @@ impl RetentionManager {
         self.health.check_writable()?;
         let mut writer = self.writer.lock();
         self.health.check_writable()?;
+        writer.check_leader(None)?;
         if !writer.config().cleanup_policy.deletes() {
             return Err(Error::PolicyViolation("delete_records requires a cleanup policy that includes delete"));
         }
@@ -100,6 +111,7 @@ impl RetentionManager {
         let count = candidates.iter().take_while(|summary| predicate(summary)).count();
         let mut writer = self.writer.lock();
         self.health.check_writable()?;
+        writer.check_leader(None)?;
         let (view, deletable) = self.deletable_segments()?;
         let pairs = candidates.iter().zip(&deletable).zip(old_view.segments.iter().zip(&view.segments));
         let unchanged = pairs
@@ -120,7 +132,7 @@ impl RetentionManager {
     ) -> Result<Vec<DeletedSegment>> {
         let mut writer = writer;
         self.pending_deletes.prune();
-        let mut plan = self.deletion_plan(writer.config(), now, progress)?;
+        let mut plan = self.deletion_plan(&writer, now, progress)?;
         // Sync the new records before deleting old ones, or a power loss could leave the log with neither.
         if !plan.is_empty() && self.flusher.needs_flush() {
             drop(writer);
@@ -128,7 +140,7 @@ impl RetentionManager {
             writer = self.writer.lock();
             self.health.check_writable()?;
             let count = plan.len();
-            plan = self.deletion_plan(writer.config(), now, progress)?;
+            plan = self.deletion_plan(&writer, now, progress)?;
             plan.truncate(count);
         }
         let start = self.published.view().log_start;
@@ -173,10 +185,13 @@ impl RetentionManager {
 
     fn deletion_plan(
         &self,
-        config: &PartitionConfig,
+        writer: &Writer,
         now: Timestamp,
         progress: Option<GroupProgress<'_>>,
     ) -> Result<retention::DeletionPlan> {
+        let config = writer.config();
+        // A follower deletes only what is below the leader's log start offset.
+        let policy = if writer.is_follower() { RetentionPolicy::default() } else { RetentionPolicy::from(config) };
         let view = self.published.view();
         let summaries = self.segment_summaries();
         let age = config.retention.age.unwrap_or_default();
@@ -185,7 +200,7 @@ impl RetentionManager {
         let limits = self.deletion_limits();
         let limits =
             DeletionLimits { group_hold: GroupHold::from_config(config, progress, limits.high_watermark), ..limits };
-        retention::plan(&summaries, RetentionPolicy::from(config), limits, now, largest)
+        retention::plan(&summaries, policy, limits, now, largest)
     }
 
     /// Returns the current list of segments, and summaries of the leading ones that are eligible for deletion.

@@ -10,19 +10,25 @@ use crate::config::{Durability, HighWatermarkMode, PartitionConfig, TimestampTyp
 use crate::error::{Error, Result};
 use crate::record::builder::BatchBuilder;
 use crate::record::header::{BatchHeader, HEADER_BYTES};
-use crate::sync::atomic::{AtomicI64, AtomicU32, AtomicU64, Ordering};
-use crate::types::{Compression, Timestamp};
+use crate::sync::atomic::{AtomicBool, AtomicI64, AtomicU32, AtomicU64, Ordering};
+use crate::types::{Compression, Offset, Timestamp};
 
-const REQUIRES_SYNC: u32 = 1;
+const DURABILITY_SYNC: u32 = 1;
 const COMPACTED: u32 = 2;
 const LOG_APPEND_TIME: u32 = 4;
 const HAS_TIMESTAMP_BOUNDS: u32 = 8;
+const DURABILITY_AUTO: u32 = 16;
 
 /// The settings that can be read without the writer lock.
 #[derive(Debug)]
 pub(super) struct AtomicSettings {
     /// Fixed while the partition is open.
     high_watermark_mode: HighWatermarkMode,
+    is_replicated: bool,
+    /// Whether no other replica is in sync. Always set if the partition is not replicated.
+    is_sole_replica: AtomicBool,
+    /// The offset below which every replica has the log.
+    fully_replicated_offset: AtomicU64,
     flags: AtomicU32,
     max_batch_bytes: AtomicU64,
     max_decompressed_bytes: AtomicU64,
@@ -32,9 +38,12 @@ pub(super) struct AtomicSettings {
 }
 
 impl AtomicSettings {
-    pub(super) fn new(config: &PartitionConfig) -> Self {
+    pub(super) fn new(config: &PartitionConfig, is_replicated: bool) -> Self {
         let settings = Self {
             high_watermark_mode: config.high_watermark_mode,
+            is_replicated,
+            is_sole_replica: AtomicBool::new(!is_replicated),
+            fully_replicated_offset: AtomicU64::new(if is_replicated { 0 } else { Offset::MAX.0 }),
             flags: AtomicU32::new(0),
             max_batch_bytes: AtomicU64::new(0),
             max_decompressed_bytes: AtomicU64::new(0),
@@ -50,7 +59,8 @@ impl AtomicSettings {
     pub(super) fn set(&self, config: &PartitionConfig) {
         let has_bounds = config.max_timestamp_before.is_some() || config.max_timestamp_after.is_some();
         let flag = |enabled: bool, flag: u32| if enabled { flag } else { 0 };
-        let flags = flag(config.durability != Durability::Os, REQUIRES_SYNC)
+        let flags = flag(config.durability == Durability::Sync, DURABILITY_SYNC)
+            | flag(config.durability == Durability::Auto, DURABILITY_AUTO)
             | flag(config.cleanup_policy.compacts(), COMPACTED)
             | flag(config.timestamp_type == TimestampType::LogAppendTime, LOG_APPEND_TIME)
             | flag(has_bounds, HAS_TIMESTAMP_BOUNDS);
@@ -76,7 +86,34 @@ impl AtomicSettings {
     /// Returns whether records must be synced before they become visible. With a single replica, `Durability::Auto`
     /// behaves as `Durability::Sync`.
     pub(super) fn requires_sync(&self) -> bool {
-        self.has_flag(REQUIRES_SYNC)
+        let flags = self.flags.load(Ordering::Acquire);
+        flags & DURABILITY_SYNC != 0 || flags & DURABILITY_AUTO != 0 && self.is_sole_replica.load(Ordering::Acquire)
+    }
+
+    /// Returns what [`Self::requires_sync`] would return under `durability`.
+    pub(super) fn would_require_sync(&self, durability: Durability) -> bool {
+        match durability {
+            Durability::Sync => true,
+            Durability::Auto => self.is_sole_replica.load(Ordering::Acquire),
+            Durability::Os => false,
+        }
+    }
+
+    pub(super) fn is_replicated(&self) -> bool {
+        self.is_replicated
+    }
+
+    /// Returns whether the value changed.
+    pub(super) fn set_sole_replica(&self, is_sole: bool) -> bool {
+        self.is_replicated && self.is_sole_replica.swap(is_sole, Ordering::AcqRel) != is_sole
+    }
+
+    pub(super) fn fully_replicated_offset(&self) -> Offset {
+        Offset(self.fully_replicated_offset.load(Ordering::Acquire))
+    }
+
+    pub(super) fn set_fully_replicated_offset(&self, offset: Offset) {
+        self.fully_replicated_offset.store(offset.0, Ordering::Release);
     }
 
     /// Returns whether the cleanup policy includes compaction.
@@ -107,6 +144,12 @@ impl AtomicSettings {
 
     pub(super) fn flush_interval(&self) -> Duration {
         Duration::from_nanos(self.flush_interval_nanos.load(Ordering::Acquire))
+    }
+
+    /// Rejects a batch that is too large for a leader append.
+    pub(super) fn check_batch_size(&self, header: &BatchHeader) -> Result<()> {
+        let (size, limit) = (header.size(), self.max_batch_bytes());
+        if size > limit { Err(Error::BatchTooLarge { size, limit }) } else { Ok(()) }
     }
 
     /// Rejects a compressed batch that would exceed the decompression limit when read.

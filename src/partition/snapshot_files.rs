@@ -168,6 +168,14 @@ impl SnapshotFiles {
         Ok(())
     }
 
+    pub(super) fn remove_all(&mut self, dir: &PartitionDir) -> Result<()> {
+        while let Some(offset) = self.newest() {
+            dir.remove(&file_name(offset))?;
+            self.untrack(offset);
+        }
+        Ok(())
+    }
+
     /// Deletes snapshots that are not at a segment's base offset. Keeps the newest, and also the newest synced one in
     /// case of a power loss. The next call retries failed deletions.
     pub(super) fn prune(&mut self, dir: &PartitionDir, segments: &[Arc<SegmentReader>]) {

@@ -36,6 +36,11 @@ impl UnstableTransactions {
         self.ongoing.iter().copied().find(|other| *other != first_offset).unwrap_or(marker_offset.plus(1))
     }
 
+    /// Takes the completed transactions from `replayed`, because snapshots do not store them.
+    pub(super) fn restore_unreplicated(&mut self, replayed: Self) {
+        self.unreplicated = replayed.unreplicated;
+    }
+
     /// Prunes transactions whose marker is below `high_watermark`, and returns the last stable offset.
     pub(super) fn update_last_stable(&mut self, high_watermark: Offset) -> Offset {
         self.unreplicated.retain(|(_, marker_offset)| *marker_offset >= high_watermark);

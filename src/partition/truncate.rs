@@ -27,13 +27,21 @@ impl Partition {
     ///
     /// - [`Error::BelowHighWatermark`] if the log would end below the high watermark and `mode` is not
     ///   [`TruncateMode::Force`].
+    /// - [`Error::PolicyViolation`] if the partition is part of a cluster.
     /// - [`Error::Io`] if a file operation fails before truncation starts.
     /// - [`Error::Poisoned`] if truncation fails partway or the partition was already poisoned. Reopening recovers a
     ///   prefix of the log.
     /// - [`Error::Closed`] or [`Error::Forked`] if the partition can no longer be used.
     pub fn truncate_to(&self, offset: Offset, mode: TruncateMode) -> Result<Offset> {
+        self.check_not_replicated()?;
+        self.truncate_as_follower(offset, mode)
+    }
+
+    /// Implements [`Self::truncate_to`]. A replicated partition must be a follower, and keeps its log start offset
+    /// unless `offset` is below it.
+    pub(crate) fn truncate_as_follower(&self, offset: Offset, mode: TruncateMode) -> Result<Offset> {
         self.inner.lock_writer()?.truncate_to(offset, mode)?;
-        self.inner.published.changed().notify();
+        self.inner.published.notify();
         Ok(self.log_end_offset())
     }
 }

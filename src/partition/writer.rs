@@ -6,8 +6,8 @@
 //!
 //! An append runs these steps under the writer lock:
 //!
-//! 1. **Validate** the partition's health, the producer state and the expected log end offset. A duplicate batch
-//!    returns here.
+//! 1. **Validate** the partition's health and role, the producer state and the expected log end offset. A duplicate
+//!    batch returns here.
 //! 2. **Assign** the base offset and leader epoch. The checksum does not cover them, so they are patched in place. A
 //!    new epoch is checkpointed durably before the batch is written.
 //! 3. **Roll** if the batch does not fit in the active segment.
@@ -31,13 +31,15 @@ use super::offset_checkpoints::CheckpointKind;
 use super::partition_dir::{PartitionDir, PartitionFlags};
 use super::producer_state::DuplicateBatch;
 use super::producer_state_manager::{ProducerCheck, ProducerFiles, ProducerStateManager};
-use super::published::{LogSegments, PublishedState};
+use super::published::{LogOffsets, LogSegments, PublishedState};
 use super::recovery::LogLoader;
 use super::recovery_report::RecoveryReport;
+use super::role::{LeadershipId, Role};
 use super::settings::AtomicSettings;
 use super::snapshot_files::RemovedMarker;
 use crate::clock::{Clock, ClockReading, MonotonicTime};
-use crate::config::{Durability, PartitionConfig};
+use crate::config::PartitionConfig;
+use crate::epochs::LeaderEpochCache;
 use crate::error::{Error, Result};
 use crate::mutants;
 use crate::record::header::{self, BatchHeader};
@@ -66,6 +68,7 @@ pub(super) struct Writer {
     health: Arc<Health>,
     flush: Arc<FlushState>,
     high_watermark: Arc<HighWatermark>,
+    role: Option<Arc<Role>>,
 }
 
 /// Controls whether [`Partition::truncate_to`](crate::Partition::truncate_to) may remove committed records.
@@ -102,11 +105,16 @@ impl Writer {
             health: Arc::clone(&handles.health),
             flush: Arc::clone(&handles.flush),
             high_watermark: Arc::clone(&handles.high_watermark),
+            role: handles.role.clone(),
         }
     }
 
     pub(super) fn config(&self) -> &PartitionConfig {
         &self.config
+    }
+
+    pub(super) fn settings(&self) -> &AtomicSettings {
+        &self.settings
     }
 
     pub(super) fn metadata(&self) -> &LogMetadata {
@@ -126,10 +134,11 @@ impl Writer {
     /// applies everything except the durability and fails.
     pub(super) fn set_config(&mut self, mut config: PartitionConfig) -> Result<bool> {
         let (was_sync_required, compacts) = (self.settings.requires_sync(), config.cleanup_policy.compacts());
-        let enables_sync = !was_sync_required && config.durability != Durability::Os;
+        let requires_sync = self.settings.would_require_sync(config.durability);
+        let enables_sync = !was_sync_required && requires_sync;
         // A poisoned partition cannot sync records that are already visible, so it keeps its old durability.
         let has_visible_unsynced = self.published.high_watermark() > self.flush.synced_offset();
-        let needs_flush = config.durability != Durability::Os && (enables_sync || has_visible_unsynced);
+        let needs_flush = requires_sync && (enables_sync || has_visible_unsynced);
         let health_error = self.health.check_open().err().filter(|_| needs_flush);
         if health_error.is_some() {
             config.durability = self.config.durability;
@@ -151,11 +160,48 @@ impl Writer {
         self.metadata.begin_epoch(epoch)
     }
 
-    /// Advances a manual high watermark towards `offset`, as far as the log is durable.
-    pub(super) fn request_high_watermark(&self, offset: Offset) {
-        self.high_watermark.raise_requested(offset);
-        let durable = if self.settings.requires_sync() { self.flush.synced_offset() } else { self.published.log_end() };
-        self.high_watermark.mark_durable(durable);
+    // Roles
+
+    /// Implements [`Partition::become_leader`](crate::Partition::become_leader).
+    pub(super) fn become_leader(&mut self, epoch: LeaderEpoch) -> Result<Offset> {
+        let role = self.role.as_ref().ok_or(Error::Internal("only a replicated partition has a role"))?;
+        let skips_entry = mutants::is_enabled(mutants::CLUSTER_SKIPPED_EPOCH_ENTRY);
+        let start = if skips_entry { self.published.log_end() } else { self.metadata.begin_or_resume_epoch(epoch)? };
+        if role.leadership().is_none() {
+            // Markers that arrive from another leader do not clear guards.
+            self.producers.clear_verification_guards();
+        }
+        role.become_leader(epoch);
+        Ok(start)
+    }
+
+    pub(super) fn become_follower(&mut self) {
+        if let Some(role) = &self.role {
+            role.become_follower();
+            self.producers.clear_verification_guards();
+        }
+    }
+
+    pub(super) fn is_follower(&self) -> bool {
+        self.role.as_ref().is_some_and(|role| role.leadership().is_none())
+    }
+
+    /// Fails if a replicated partition does not lead, or leads in an epoch other than `expected`.
+    #[inline]
+    pub(super) fn check_leader(&self, expected: Option<LeaderEpoch>) -> Result<Option<LeadershipId>> {
+        let Some(role) = &self.role else { return Ok(None) };
+        match role.leadership() {
+            Some((id, epoch)) if expected.is_none_or(|expected| expected == epoch) => Ok(Some(id)),
+            _ => Err(Error::NotLeader { partition: self.dir.name.clone() }),
+        }
+    }
+
+    /// Fails if a replicated partition leads.
+    pub(super) fn check_follower(&self) -> Result<()> {
+        if self.role.is_some() && !self.is_follower() {
+            return Err(Error::PolicyViolation("the leader of a partition cannot follow another replica"));
+        }
+        Ok(())
     }
 
     // Appending
@@ -198,15 +244,14 @@ impl Writer {
         Ok(start..header.next_offset())
     }
 
-    /// Appends the batches in chunks that fit in a segment. Returns the first offset.
+    /// Appends the batches in chunks that fit in a segment. A larger batch gets a segment of its own. Returns the first
+    /// offset.
     pub(super) fn append_as_follower(&mut self, bytes: &[u8], headers: &[BatchHeader]) -> Result<Offset> {
+        self.check_follower()?;
         let actual = self.published.log_end();
         let Some(first) = headers.first() else { return Ok(actual) };
         let limit = u64::from(self.config.segment_bytes);
-        if let Some(oversized) = headers.iter().find(|header| header.size() > limit) {
-            return Err(Error::BatchTooLarge { size: oversized.size(), limit });
-        }
-        if first.base_offset() < actual && !self.restart_if_empty(first)? {
+        if first.base_offset() < actual && !self.prepare_for_spanning_batch(first)? {
             return Err(Error::LogEndOffsetMismatch { expected: first.base_offset(), actual });
         }
         let mut rest = bytes;
@@ -222,17 +267,17 @@ impl Writer {
         Ok(first.base_offset())
     }
 
-    /// Restarts an empty log at the base offset of `first` if that batch spans the log end offset, and returns whether
-    /// it did. This happens when the leader's log starts mid-batch.
-    fn restart_if_empty(&mut self, first: &BatchHeader) -> Result<bool> {
-        let end = self.published.log_end();
-        let is_empty = self.published.view().log_start == end && self.active_size() == 0;
+    /// Returns whether the log is empty and `first` contains its start offset, as happens when the leader's log starts
+    /// mid-batch. If so, prepares for the roll that replaces the empty segment with one at the batch's base offset.
+    fn prepare_for_spanning_batch(&mut self, first: &BatchHeader) -> Result<bool> {
+        let (view, end) = (self.published.view(), self.published.log_end());
+        let is_empty = view.log_start == end && view.segments.len() == 1 && self.active_size() == 0;
         if !is_empty || first.last_offset() < end {
             return Ok(false);
         }
-        let view = self.published.view();
-        let new_end = self.log.truncation_point(&view, first.base_offset())?;
-        self.truncate(&view, new_end).map_err(|error| self.health.poison(error))?;
+        // The name of the first segment will no longer imply the log start offset.
+        self.dir.write_checkpoint(CheckpointKind::LogStart, end)?;
+        self.log.remove_stray_segments(&view)?;
         Ok(true)
     }
 
@@ -243,7 +288,7 @@ impl Writer {
         let mut next_offset = self.published.log_end();
         let mut flags = self.metadata.flags();
         for header in chunk {
-            flags.has_gaps |= header.base_offset() != next_offset;
+            flags.has_gaps |= header.base_offset() > next_offset;
             flags.has_transactions |= header.is_transactional();
             next_offset = header.next_offset();
         }
@@ -279,13 +324,13 @@ impl Writer {
             return Ok(());
         }
         self.published.advance_log_end(end);
-        if mutants::is_enabled(mutants::VISIBLE_BEFORE_DURABLE) {
+        if !self.settings.requires_sync() || mutants::is_enabled(mutants::VISIBLE_BEFORE_DURABLE) {
             self.high_watermark.mark_durable(end);
         }
+        // Read the setting again. A concurrent change of the ISR also calls `mark_durable`, so either it sees this
+        // append or this append sees it.
         if self.settings.requires_sync() {
             self.flush.start_timer();
-        } else {
-            self.high_watermark.mark_durable(end);
         }
         Ok(())
     }
@@ -296,7 +341,8 @@ impl Writer {
         if self.log.needs_roll(base, bytes, headers, max_age) { self.roll(base) } else { Ok(()) }
     }
 
-    /// Seals the active segment and starts a new one at `base`, which must be at or after the log end offset.
+    /// Seals the active segment and starts a new one at `base`, which must be at or after the log end offset unless the
+    /// log is empty.
     pub(super) fn roll(&mut self, base: Offset) -> Result<()> {
         let is_empty = self.active_size() == 0;
         if is_empty && self.log.active().base_offset() == base {
@@ -321,6 +367,10 @@ impl Writer {
         let end = self.published.log_end();
         self.flush_flags()?;
         self.log.sync_segments().map_err(|error| self.health.poison(error))?;
+        if self.flush.synced_offset() < end && self.log.unsynced_directory_version().is_some() {
+            // Segments may have been created before syncs became required.
+            self.dir.sync_directory().map_err(|error| self.health.poison(error))?;
+        }
         self.flush.mark_synced(end);
         self.flush.clear_timer();
         self.high_watermark.mark_durable(end);
@@ -378,22 +428,69 @@ impl Writer {
 
     /// Implements [`Partition::truncate_to`](crate::Partition::truncate_to).
     pub(super) fn truncate_to(&mut self, offset: Offset, mode: TruncateMode) -> Result<()> {
+        self.check_follower()?;
         let end = self.published.log_end();
         if offset >= end {
             return self.metadata.remove_empty_epoch(end);
         }
+        let _suspended = self.high_watermark.suspend_requests();
         // An in-flight sync could otherwise advance the high watermark after the check below and acknowledge its
         // waiters.
         self.flush.group_commit().invalidate_in_flight(end.0);
         let high_watermark = self.published.high_watermark();
         let view = self.published.view();
-        let new_end = self.log.truncation_point(&view, offset)?;
+        let boundary = self.log.truncation_point(&view, offset)?;
+        // The first segment can start below the log start offset. A replica must not fetch those records again.
+        let new_end = if self.role.is_some() { boundary.max(view.log_start.min(offset)) } else { boundary };
         if new_end < high_watermark && mode == TruncateMode::UncommittedOnly {
             return Err(Error::BelowHighWatermark { requested: new_end, high_watermark });
         }
-        self.truncate(&view, new_end).map_err(|error| self.health.poison(error))?;
+        let removes_all = self.role.is_some() && boundary < view.log_start;
+        let result = if removes_all { self.restart(&view, new_end) } else { self.truncate(&view, new_end) };
+        result.map_err(|error| self.health.poison(error))?;
         trace::info(&self.dir.path, || format!("truncated log from offset {end} to {new_end}"));
         Ok(())
+    }
+
+    /// Implements [`Partition::truncate_fully_and_start_at`](crate::Partition::truncate_fully_and_start_at).
+    pub(super) fn truncate_fully_and_start_at(&mut self, start: Offset) -> Result<()> {
+        self.check_follower()?;
+        if start > Offset::MAX {
+            return Err(Error::InvalidRecord(OFFSET_OVERFLOW));
+        }
+        let _suspended = self.high_watermark.suspend_requests();
+        self.restart(&self.published.view(), start).map_err(|error| self.health.poison(error))?;
+        trace::info(&self.dir.path, || format!("truncated the whole log and restarted at offset {start}"));
+        Ok(())
+    }
+
+    /// Replaces the log with an empty one at `start`.
+    ///
+    /// The log start offset changes on disk only after all segments, snapshots and epochs are gone. Until then, a crash
+    /// leaves a prefix of the old log, as in [`Self::truncate`].
+    fn restart(&mut self, view: &LogSegments, start: Offset) -> Result<()> {
+        self.rewind_count += 1;
+        let lowest = view.log_start.min(start);
+        self.flush_flags()?;
+        self.metadata.persist_highest_epoch(&LeaderEpochCache::new())?;
+        self.flush.truncate(lowest);
+        self.high_watermark.lower_requested(lowest);
+        self.published.lower_all(lowest);
+        self.dir.write_checkpoint(CheckpointKind::LogStart, view.log_start)?;
+        self.dir.write_checkpoint(CheckpointKind::RecoveryPoint, self.flush.recovery_point())?;
+        self.dir.write_checkpoint(CheckpointKind::HighWatermark, lowest)?;
+        self.metadata.truncate_cleaner_checkpoint(view, lowest)?;
+        self.log.remove_stray_segments(view)?;
+        self.log.delete_newest_first(&view.segments)?;
+        self.producers.clear()?;
+        self.metadata.set_truncated_epochs(LeaderEpochCache::new())?;
+        self.dir.write_checkpoint(CheckpointKind::LogStart, start)?;
+        self.log.create_first_segment(start)?;
+        let segments = vec![Arc::clone(self.log.active())];
+        let view = LogSegments { segments, log_start: start, epochs: Vec::new(), contiguous: view.contiguous };
+        self.published.replace(view, LogOffsets { log_end: start, high_watermark: start, last_stable: start });
+        self.producers.record_txn_index_checksum(self.metadata.flags());
+        self.sync_after_truncation(start)
     }
 
     /// Truncates the log to `new_end`, which must be a batch or segment boundary.
@@ -445,6 +542,7 @@ impl Writer {
         }
         let durable = if self.settings.requires_sync() { new_end } else { self.published.high_watermark() };
         self.high_watermark.mark_durable(durable);
+        self.high_watermark.refresh_last_stable();
         Ok(())
     }
 
@@ -485,7 +583,7 @@ impl Writer {
             view.epochs = epochs;
         });
         self.high_watermark.refresh_last_stable();
-        self.published.changed().notify();
+        self.published.notify();
         self.log.delete_segments(deleted);
         self.producers.prune_snapshots();
         Ok(())
@@ -564,6 +662,7 @@ impl Writer {
 
     /// Recovers the log from disk and replaces the in-memory state with the result.
     pub(super) fn reload(&mut self) -> Result<RecoveryReport> {
+        let _suspended = self.high_watermark.suspend_requests();
         let previous_view = self.published.view();
         let loaded = LogLoader {
             dir: &self.dir,
@@ -572,6 +671,7 @@ impl Writer {
             clock: &*self.clock,
             open_segments: &previous_view.segments,
             clean_shutdown: false,
+            replicated: self.role.is_some(),
             requested_high_watermark: Some(self.high_watermark.requested()),
         }
         .load()?;
@@ -582,7 +682,7 @@ impl Writer {
         self.high_watermark.lower_requested(loaded.offsets.log_end);
         self.flush.reset(loaded.synced_offset, loaded.offsets.log_end);
         self.published.replace(loaded.view, loaded.offsets);
-        self.high_watermark.mark_durable(loaded.offsets.high_watermark);
+        self.high_watermark.refresh_last_stable();
         self.flush.record_reopen();
         Ok(loaded.report)
     }

@@ -99,6 +99,21 @@ impl Batches {
         Ok(())
     }
 
+    /// Adds a batch like [`push`](Self::push), but verifies only its checksum. Its records must not be read.
+    pub(crate) fn push_undecoded(&mut self, start: usize, header: BatchHeader) -> std::result::Result<(), Corruption> {
+        let batch = batch_slice(&self.bytes, start, &header)?;
+        verify_checksum(batch, &header)?;
+        self.size_bytes += batch.len();
+        self.entries.push(BatchEntry { header, start, decompressed: None });
+        Ok(())
+    }
+
+    /// Returns the batches as stored. They must have been added consecutively from the start of the buffer.
+    pub(crate) fn into_bytes(mut self) -> Bytes {
+        self.bytes.truncate(self.size_bytes);
+        self.bytes
+    }
+
     /// Returns the number of batches.
     #[must_use]
     pub fn len(&self) -> usize {

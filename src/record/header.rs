@@ -261,6 +261,11 @@ impl BatchHeader {
         self.record_count
     }
 
+    /// Returns whether the batch has a log append time or a delete horizon, which only the log may set.
+    pub(crate) const fn has_log_attributes(&self) -> bool {
+        self.attributes & (LOG_APPEND_TIME | DELETE_HORIZON) != 0
+    }
+
     /// Returns the header that results from applying [`set_base_offset`] and [`set_leader_epoch`] to the encoded batch.
     #[inline]
     pub(crate) const fn with_offset_and_epoch(
@@ -452,4 +457,14 @@ pub fn set_base_offset(batch: &mut [u8], offset: Offset) {
 #[inline]
 pub fn set_leader_epoch(batch: &mut [u8], epoch: LeaderEpoch) {
     batch[LOG_OVERHEAD..16].copy_from_slice(&epoch.0.to_be_bytes());
+}
+
+/// Gives all records of an encoded batch the timestamp `time`, and updates `header` and the checksum to match.
+pub(crate) fn set_log_append_time(batch: &mut [u8], header: &mut BatchHeader, time: Timestamp) {
+    let Some(header_bytes) = batch.first_chunk_mut() else { return };
+    header.attributes |= LOG_APPEND_TIME;
+    header.max_timestamp = time.0;
+    header.write(header_bytes);
+    header.checksum = crc32c(&batch[CRC_DATA_START..]);
+    batch[17..CRC_DATA_START].copy_from_slice(&header.checksum.to_be_bytes());
 }

@@ -63,6 +63,15 @@ impl ReadBounds<'_> {
     }
 }
 
+/// How much of each batch a read validates.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Decoding {
+    /// Verify the checksum, then decompress and validate the records.
+    Records,
+    /// Verify the checksum. Only the headers and bytes of the batches may be used.
+    ChecksumOnly,
+}
+
 /// The result of [`SegmentReader::read`](super::SegmentReader::read).
 #[derive(Clone, Debug, Default)]
 pub struct SegmentBatches {

@@ -55,6 +55,7 @@ mod txn_index_writer;
 mod validator;
 mod writer;
 
+pub(crate) use bounds::Decoding;
 pub use bounds::{ReadBounds, SegmentBatches};
 pub use config::SegmentConfig;
 pub use offset_index::{IndexEntry, OffsetIndex};

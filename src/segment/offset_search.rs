@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::bounds::{ReadBounds, SegmentBatches};
+use super::bounds::{Decoding, ReadBounds, SegmentBatches};
 use super::index_cache::IndexCache;
 use super::log_file::LogFile;
 use super::offset_index::OffsetIndex;
@@ -42,7 +42,13 @@ pub(super) struct BatchLocation {
 
 impl OffsetSearch<'_> {
     /// Reads validated batches, starting with the first whose last offset is at or after `from`.
-    pub(super) fn read(&self, from: Offset, max_bytes: usize, bounds: &ReadBounds<'_>) -> Result<SegmentBatches> {
+    pub(super) fn read(
+        &self,
+        from: Offset,
+        max_bytes: usize,
+        bounds: &ReadBounds<'_>,
+        decoding: Decoding,
+    ) -> Result<SegmentBatches> {
         let from = from.max(self.log.base_offset);
         if from >= bounds.up_to {
             return Ok(SegmentBatches { next_offset: from, ..SegmentBatches::default() });
@@ -57,6 +63,7 @@ impl OffsetSearch<'_> {
             validator,
             from,
             max_bytes,
+            decoding,
             up_to: bounds.up_to,
             log_end_offset: bounds.log_end_offset,
             segment_size: self.log.size(),

@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 
-use super::bounds::{ReadBounds, SegmentBatches};
+use super::bounds::{Decoding, ReadBounds, SegmentBatches};
 use super::log_file::LogFile;
 use super::scan::{BatchCursor, VERIFY_CHUNK_BYTES, conflicts_with_successors};
 use super::validator::{BatchValidator, ExpectedOffset};
@@ -25,6 +25,7 @@ pub(super) struct ReadRequest<'a> {
     pub(super) validator: BatchValidator<'a>,
     pub(super) from: Offset,
     pub(super) max_bytes: usize,
+    pub(super) decoding: Decoding,
     pub(super) up_to: Offset,
     /// No valid batch at or after `from` extends past this offset.
     pub(super) log_end_offset: Offset,
@@ -194,7 +195,12 @@ impl BatchCollector<'_> {
             self.batches = Batches::new(self.chunk.slice(self.chunk.len() - self.buffered().len()..));
         }
         let start = usize::try_from(self.position - self.batches_start).unwrap_or(usize::MAX);
-        self.batches.push(start, header, self.log.max_decompressed_bytes()).map_err(StopReason::Rejected)?;
+        match self.request.decoding {
+            Decoding::Records => {
+                self.batches.push(start, header, self.log.max_decompressed_bytes()).map_err(StopReason::Rejected)?
+            }
+            Decoding::ChecksumOnly => self.batches.push_undecoded(start, header)?,
+        }
         self.next_offset = header.next_offset();
         Ok(())
     }

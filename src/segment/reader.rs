@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::bounds::{ReadBounds, SegmentBatches};
+use super::bounds::{Decoding, ReadBounds, SegmentBatches};
 use super::files::FileKind;
 use super::index_cache::{IndexCache, LoadedIndexes};
 use super::log_file::LogFile;
@@ -79,7 +79,18 @@ impl SegmentReader {
     /// - [`Error::CodecDisabled`] or [`Error::DecompressedSizeExceeded`] if the first batch cannot be decompressed.
     /// - [`Error::Io`] if the `.log` file cannot be read.
     pub fn read(&self, from: Offset, max_bytes: usize, bounds: &ReadBounds<'_>) -> Result<SegmentBatches> {
-        self.search().read(from, max_bytes, bounds)
+        self.read_with(from, max_bytes, bounds, Decoding::Records)
+    }
+
+    /// Reads like [`Self::read`], validating as much as `decoding` specifies.
+    pub(crate) fn read_with(
+        &self,
+        from: Offset,
+        max_bytes: usize,
+        bounds: &ReadBounds<'_>,
+        decoding: Decoding,
+    ) -> Result<SegmentBatches> {
+        self.search().read(from, max_bytes, bounds, decoding)
     }
 
     /// Returns the byte position of the first batch whose last offset is at or after `offset`, if any.

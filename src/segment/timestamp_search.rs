@@ -4,7 +4,7 @@
 //! timestamp reaches the target, and that batch is read. If a header is invalid, the search falls back to reading batch
 //! by batch, which reports the corruption.
 
-use super::bounds::ReadBounds;
+use super::bounds::{Decoding, ReadBounds};
 use super::index_cache::IndexCache;
 use super::log_file::{HeaderSearch, LogFile};
 use super::offset_search::OffsetSearch;
@@ -35,7 +35,8 @@ impl TimestampSearch<'_> {
         while next_offset < bounds.up_to {
             let Some(candidate) = self.next_candidate_offset(timestamp, next_offset, &validator)? else { break };
             next_offset = candidate;
-            let fetched = OffsetSearch { log: self.log, indexes: self.indexes }.read(next_offset, 1, bounds)?;
+            let search = OffsetSearch { log: self.log, indexes: self.indexes };
+            let fetched = search.read(next_offset, 1, bounds, Decoding::Records)?;
             for batch in &fetched.batches {
                 let header = batch.header();
                 let mut records = batch.records();

@@ -263,7 +263,17 @@ fn record_filter<'a>(
     map_end: Offset,
 ) -> RecordFilter<'a> {
     let CompactionPlan { now, delete_horizon, aborted, producers, .. } = plan;
-    RecordFilter { map, live_counts, map_end, now: *now, delete_horizon: *delete_horizon, aborted, producers }
+    RecordFilter {
+        map,
+        live_counts,
+        map_end,
+        now: *now,
+        delete_horizon: *delete_horizon,
+        fully_replicated: plan.fully_replicated,
+        preserved_epochs: plan.preserved_epochs(),
+        aborted,
+        producers,
+    }
 }
 
 /// Consecutive batches that are retained unchanged.

@@ -37,6 +37,9 @@ pub(super) struct CompactionPlan {
     pub(super) now: Timestamp,
     /// The delete horizon for batches that get one in this round.
     pub(super) delete_horizon: Timestamp,
+    /// Tombstones and transaction markers expire only below this offset.
+    pub(super) fully_replicated: Offset,
+    is_replicated: bool,
     pub(super) aborted: AbortedTransactions,
     /// The last record of each active producer.
     pub(super) producers: BTreeMap<ProducerId, LastRecord>,
@@ -48,6 +51,8 @@ pub(super) struct Planner {
     offsets: LogOffsets,
     state: CleanerOffsets,
     config: PartitionConfig,
+    fully_replicated: Offset,
+    is_replicated: bool,
     rewind_count: u64,
 }
 
@@ -134,7 +139,9 @@ impl Planner {
             pinned: pins.min_offset(),
         };
         let config = writer.config().clone();
-        Self { view, offsets, state, config, rewind_count: writer.rewind_count() }
+        let settings = writer.settings();
+        let (fully_replicated, is_replicated) = (settings.fully_replicated_offset(), settings.is_replicated());
+        Self { view, offsets, state, config, fully_replicated, is_replicated, rewind_count: writer.rewind_count() }
     }
 
     /// Returns the cleanable range at `now`, or `None` if the cleanup policy does not compact.
@@ -195,6 +202,8 @@ impl Planner {
             segment_config: SegmentConfig::from(&self.config),
             now,
             delete_horizon: Timestamp(now.0.saturating_add(delete_retention_ms)),
+            fully_replicated: self.fully_replicated,
+            is_replicated: self.is_replicated,
             aborted: AbortedTransactions::new(entries),
             producers: producers.lock().last_records(),
         }))
@@ -204,15 +213,21 @@ impl Planner {
 impl CompactionPlan {
     /// Returns whether the plan still applies to the offsets below `end`. Check this before acting on the plan.
     ///
-    /// A plan is invalidated by a truncation or reopen, a retention pin below `end`, or a config change that disables
-    /// compaction or retains more data.
+    /// A plan is invalidated by a truncation or reopen, a retention pin below `end`, a replica that has to fetch those
+    /// offsets again, or a config change that disables compaction or retains more data.
     pub(super) fn is_valid(&self, writer: &Writer, pins: &PinRegistry, end: Offset) -> bool {
         let config = writer.config();
         writer.rewind_count() == self.rewind_count
             && config.cleanup_policy.compacts()
             && config.min_compaction_lag <= self.min_lag
             && config.delete_retention <= self.delete_retention
+            && writer.settings().fully_replicated_offset() >= self.fully_replicated.min(end)
             && pins.min_offset().is_none_or(|pinned| pinned >= end)
+    }
+
+    /// Returns the leader epochs whose first batch must keep its header.
+    pub(super) fn preserved_epochs(&self) -> &[(LeaderEpoch, Offset)] {
+        if self.is_replicated { &self.epochs } else { &[] }
     }
 
     /// Returns the bounds for validating the batches of a source segment.

@@ -6,12 +6,14 @@
 //! - Empty control batches are removed. Other control records are retained.
 //! - Aborted records, records without a key, and records whose key has a later offset are removed.
 //! - A tombstone is retained until its batch's delete horizon, which is set by the first pass that retains it.
+//! - In a cluster, markers and tombstones are also retained until every replica has them.
 //! - All other records are retained.
 //!
 //! A batch with no remaining records is removed, but its header is kept if:
 //!
 //! - it is an active producer's last data batch, which carries the last sequence number;
-//! - it is a marker that carries the epoch of a producer with no data batches; or
+//! - it is a marker that carries the epoch of a producer with no data batches;
+//! - it starts a leader epoch in a cluster, where followers learn the epochs from the batches; or
 //! - it is the last batch of the pass, which preserves the next offset.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,7 +28,7 @@ use crate::record::control::ControlRecord;
 use crate::record::decode::RecordView;
 use crate::record::header::BatchHeader;
 use crate::segment::AbortedTransaction;
-use crate::types::{Offset, ProducerId, Timestamp};
+use crate::types::{LeaderEpoch, Offset, ProducerId, Timestamp};
 
 /// The aborted transactions of each producer, sorted by last offset.
 #[derive(Clone, Debug, Default)]
@@ -143,6 +145,9 @@ pub(super) struct RecordFilter<'a> {
     pub(super) now: Timestamp,
     /// The delete horizon for batches that get one in this pass.
     pub(super) delete_horizon: Timestamp,
+    /// The offset below which every replica has the log.
+    pub(super) fully_replicated: Offset,
+    pub(super) preserved_epochs: &'a [(LeaderEpoch, Offset)],
     pub(super) aborted: &'a AbortedTransactions,
     pub(super) producers: &'a BTreeMap<ProducerId, LastRecord>,
 }
@@ -176,7 +181,7 @@ impl RecordFilter<'_> {
         } else {
             self.filter_data_batch(batch)
         };
-        let needs_header = must_keep_header || self.is_last_of_producer(header);
+        let needs_header = must_keep_header || self.is_header_needed(header);
         let retention =
             if retention == BatchRetention::Delete && needs_header { BatchRetention::RetainEmpty } else { retention };
         let removed_marker = transactions.on_batch_filtered(header, control, &retention);
@@ -194,7 +199,7 @@ impl RecordFilter<'_> {
             None => BatchRetention::Delete,
             Some(ControlRecord::Abort { .. } | ControlRecord::Commit { .. }) if !had_data => {
                 match header.delete_horizon() {
-                    Some(horizon) if horizon <= self.now => BatchRetention::Delete,
+                    Some(_) if self.has_expired(header) => BatchRetention::Delete,
                     Some(_) => BatchRetention::Retain,
                     None => BatchRetention::Rewrite {
                         retained: retain_all(header),
@@ -211,7 +216,7 @@ impl RecordFilter<'_> {
     pub(super) fn try_skip(&self, header: &BatchHeader, bytes: &[u8], transactions: &mut TransactionTracker) -> bool {
         let skip = !header.is_control()
             && self.live_counts.liveness(header, bytes) == Some(BatchLiveness::AllSuperseded)
-            && !self.is_last_of_producer(header);
+            && !self.is_header_needed(header);
         if skip {
             transactions.on_batch_read(header, None);
         }
@@ -225,8 +230,7 @@ impl RecordFilter<'_> {
             Some(BatchLiveness::AllLive) => return BatchRetention::Retain,
             None => {}
         }
-        let is_past_horizon = header.delete_horizon().is_some_and(|horizon| horizon <= self.now)
-            || mutants::is_enabled(mutants::TOMBSTONE_REMOVED_EARLY);
+        let is_past_horizon = self.has_expired(header) || mutants::is_enabled(mutants::TOMBSTONE_REMOVED_EARLY);
         let mut count = 0_u32;
         let mut keeps_tombstone = false;
         let hashes: Vec<_> = batch.records().map(|record| record.key().map(|key| self.map.hash(key))).collect();
@@ -254,6 +258,17 @@ impl RecordFilter<'_> {
         let Some(key) = key else { return false };
         let is_latest = self.map.get(key).is_none_or(|last| last <= record.offset());
         is_latest && (record.value().is_some() || !is_past_horizon)
+    }
+
+    /// Returns whether the batch's tombstones or marker can be removed.
+    fn has_expired(&self, header: &BatchHeader) -> bool {
+        header.delete_horizon().is_some_and(|horizon| horizon <= self.now)
+            && header.next_offset() <= self.fully_replicated
+    }
+
+    fn is_header_needed(&self, header: &BatchHeader) -> bool {
+        let starts_epoch = self.preserved_epochs.binary_search_by_key(&header.base_offset(), |(_, start)| *start);
+        starts_epoch.is_ok() || self.is_last_of_producer(header)
     }
 
     fn is_last_of_producer(&self, header: &BatchHeader) -> bool {

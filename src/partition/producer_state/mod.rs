@@ -80,7 +80,7 @@ pub(super) struct BatchMetadata {
 
 /// The source of an append, which determines how it is validated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum AppendOrigin {
+pub(crate) enum AppendOrigin {
     Client,
     /// A client whose transactions are verified with one of this log's coordinators.
     VerifiedClient,
@@ -183,6 +183,10 @@ impl ProducerState {
         }
     }
 
+    pub(super) fn clear_verification_guards(&mut self) {
+        self.verification_guards.clear();
+    }
+
     /// Validates a marker. Returns `false` if it is a duplicate.
     pub(super) fn check_marker(&self, marker: &EndTxnMarker, version: TransactionVersion) -> Result<bool> {
         let (producer_id, epoch) = (marker.producer_id, marker.producer_epoch);
@@ -283,6 +287,18 @@ impl ProducerState {
             self.transactions.begin(first);
         }
         self.entries.insert(id, producer).is_none()
+    }
+
+    /// Completes the state from a snapshot with the completed transactions and recent batches of `replayed`, which is the
+    /// result of replaying part of the log up to the snapshot's offset.
+    pub(super) fn restore_from_replay(&mut self, replayed: Self) {
+        self.transactions.restore_unreplicated(replayed.transactions);
+        let last_batch = |entry: &ProducerStateEntry| entry.recent_batches.last().map(|batch| batch.last_offset);
+        for (id, replayed) in replayed.entries {
+            if let Some(entry) = self.entries.get_mut(&id).filter(|entry| last_batch(entry) == last_batch(&replayed)) {
+                entry.recent_batches = replayed.recent_batches;
+            }
+        }
     }
 
     /// Restarts every producer's expiration timer after loading a snapshot.

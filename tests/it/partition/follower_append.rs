@@ -166,5 +166,5 @@ fn failed_restart_poisons_partition() {
     storage.clear_faults();
     partition.reopen().unwrap();
     append_as_follower(&partition, &bytes).unwrap();
-    assert_eq!(offsets(&partition).unwrap(), [8, 9, 10, 11]);
+    assert_eq!(offsets(&partition).unwrap(), [10, 11]);
 }

@@ -1,0 +1,84 @@
+//! Validates an encoded batch from an untrusted client, like Kafka's `LogValidator`.
+//!
+//! The batch gets the checks of a local append, and those that a `BatchBuilder` satisfies by construction. Its base
+//! offset and leader epoch are ignored, because the append overwrites them.
+
+use bytes::Bytes;
+
+use super::settings::AtomicSettings;
+use crate::clock::Clock;
+use crate::error::{Error, Result};
+use crate::record::batches::{Batch, Batches};
+use crate::record::header::{self, BatchHeader};
+use crate::types::Timestamp;
+
+/// Checks client batches against the record format and a partition's settings.
+pub(super) struct LogValidator<'a> {
+    pub(super) settings: &'a AtomicSettings,
+    pub(super) clock: &'a dyn Clock,
+}
+
+/// A copy of a client's batch that is ready to be appended.
+pub(super) struct ValidatedBatch {
+    pub(super) header: BatchHeader,
+    pub(super) bytes: Vec<u8>,
+    /// The timestamp of all records, if the partition uses `LogAppendTime`.
+    pub(super) append_time: Option<Timestamp>,
+}
+
+impl LogValidator<'_> {
+    pub(super) fn validate(&self, bytes: &[u8]) -> Result<ValidatedBatch> {
+        let mut header = BatchHeader::parse(bytes).map_err(|reason| Error::InvalidBatch { position: 0, reason })?;
+        self.settings.check_batch_size(&header)?;
+        check_header(&header, bytes.len())?;
+        let append_time = self.settings.uses_log_append_time().then(|| self.clock.wall());
+        let copy = Bytes::copy_from_slice(bytes);
+        for batch in &Batches::parse(copy.clone(), self.settings.max_decompressed_bytes())? {
+            self.check_records(batch, append_time)?;
+        }
+        // This is the only handle by now, so the conversion reuses the buffer.
+        let mut bytes = Vec::from(copy);
+        if let Some(time) = append_time {
+            header::set_log_append_time(&mut bytes, &mut header, time);
+        }
+        Ok(ValidatedBatch { header, bytes, append_time })
+    }
+
+    /// Checks the keys and, unless `append_time` replaces them, the timestamps.
+    fn check_records(&self, batch: Batch<'_>, append_time: Option<Timestamp>) -> Result<()> {
+        let requires_keys = self.settings.is_compacted();
+        let mut range: Option<(Timestamp, Timestamp)> = None;
+        for (index, record) in (0..).zip(batch.records()) {
+            if requires_keys && record.key().is_none() {
+                return Err(Error::NullKey { index });
+            }
+            if let Some(time) = record.timestamp() {
+                range = Some(range.map_or((time, time), |(min, max)| (min.min(time), max.max(time))));
+            }
+        }
+        if append_time.is_some() {
+            return Ok(());
+        }
+        // Retention and the time index rely on the header.
+        if batch.header().max_timestamp() != range.map(|(_, max)| max) {
+            return Err(Error::InvalidRecord("the max timestamp of the batch does not match its records"));
+        }
+        range.map_or(Ok(()), |(min, max)| self.settings.check_timestamps(min, max, self.clock))
+    }
+}
+
+fn check_header(header: &BatchHeader, len: usize) -> Result<()> {
+    let offset_count = header.next_offset().0 - header.base_offset().0;
+    let reason = match () {
+        () if header.size() < len as u64 => "expected exactly one batch",
+        () if header.is_control() => "clients cannot append control batches",
+        () if header.has_log_attributes() => "clients cannot set the log append time or the delete horizon",
+        // Decoding checks that the offset deltas increase, so this makes them consecutive.
+        () if u64::from(header.record_count()) != offset_count => "the batch must have one record for each offset",
+        () if header.producer_id().is_some() && header.base_sequence().is_none() => {
+            "a batch with a producer id requires a sequence number"
+        }
+        () => return Ok(()),
+    };
+    Err(Error::InvalidRecord(reason))
+}

@@ -1,0 +1,76 @@
+//! The result of a read in the form that travels between nodes, and its validation on arrival.
+
+use bytes::Bytes;
+
+use crate::error::{Corruption, Error, Result};
+use crate::record::BatchError;
+use crate::record::batches::Batches;
+use crate::record::header::BatchHeader;
+use crate::types::{IsolationLevel, LeaderEpoch, Offset, ProducerId};
+
+/// Batches as they are stored, and the state of the log when they were read.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct RawFetch {
+    pub(crate) records: Bytes,
+    /// The offset for the next read. It can be after the last batch if compaction left a gap.
+    pub(crate) next_offset: Offset,
+    /// Leader epoch of the offset just before `next_offset`, if it is known and the read made progress.
+    pub(crate) leader_epoch: Option<LeaderEpoch>,
+    pub(crate) high_watermark: Offset,
+    pub(crate) last_stable_offset: Offset,
+    pub(crate) log_start_offset: Offset,
+    /// The aborted transactions that overlap the batches. Empty under `ReadUncommitted`.
+    pub(crate) aborted: Vec<AbortedRange>,
+}
+
+/// The offsets of an aborted transaction.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct AbortedRange {
+    pub(crate) producer_id: ProducerId,
+    pub(crate) first_offset: Offset,
+    /// The offset of the marker or, if that was lost, of the producer's next batch.
+    pub(crate) last_offset: Offset,
+}
+
+impl RawFetch {
+    /// Validates and decompresses the leading batches. Returns them and the offset for the next read.
+    ///
+    /// Like a local read, this stops once it holds `max_decompressed_bytes` or reaches an unreadable batch, and fails
+    /// only if the first batch is unreadable.
+    pub(super) fn decode(
+        &self,
+        fetch_offset: Offset,
+        isolation_level: IsolationLevel,
+        max_decompressed_bytes: usize,
+    ) -> Result<(Batches, Offset)> {
+        let max_offset = match isolation_level {
+            IsolationLevel::ReadCommitted => self.last_stable_offset,
+            IsolationLevel::ReadUncommitted => self.high_watermark,
+        };
+        let mut batches = Batches::new(self.records.clone());
+        let mut next_offset = fetch_offset;
+        while let Some(rest) = self.records.get(batches.size_bytes()..).filter(|rest| !rest.is_empty()) {
+            let is_first = batches.is_empty();
+            if !is_first && batches.decompressed_bytes() >= max_decompressed_bytes {
+                return Ok((batches, next_offset));
+            }
+            let pushed = BatchHeader::parse(rest).map_err(BatchError::from).and_then(|header| {
+                // Only the first batch can start below the requested offset.
+                let lowest = if is_first { header.last_offset() } else { header.base_offset() };
+                if lowest < next_offset || header.next_offset() > max_offset {
+                    let found = header.base_offset().to_i64();
+                    return Err(Corruption::UnexpectedBaseOffset { found, expected: next_offset }.into());
+                }
+                batches.push(batches.size_bytes(), header, max_decompressed_bytes).map(|()| header.next_offset())
+            });
+            match pushed {
+                Ok(end) => next_offset = end,
+                Err(error) if is_first => {
+                    return Err(error.into_error(|reason| Error::InvalidBatch { position: 0, reason }));
+                }
+                Err(_) => return Ok((batches, next_offset)),
+            }
+        }
+        Ok((batches, next_offset.max(self.next_offset.min(max_offset))))
+    }
+}

@@ -1,0 +1,190 @@
+//! Crate-internal API through which a node replicates a partition: roles, commits, durability and follower operations.
+//!
+//! A replicated partition decides nothing about replication. The node supplies its leader epochs and high watermark.
+
+use super::Partition;
+use super::internal_api::AppendTicket;
+use super::published::LogSegments;
+use crate::epochs::end_offset_for;
+use crate::error::{Error, Result};
+use crate::sync::Arc;
+use crate::types::{LeaderEpoch, Offset};
+
+/// A consistent snapshot of a partition's offsets and leader epochs. It delays the deletion of segments, so it should
+/// not be stored.
+#[derive(Clone, Debug)]
+pub(crate) struct LogState {
+    pub(crate) log_start: Offset,
+    pub(crate) log_end: Offset,
+    /// See [`Partition::durable_offset`].
+    pub(crate) durable: Offset,
+    pub(crate) high_watermark: Offset,
+    pub(crate) last_stable: Offset,
+    view: Arc<LogSegments>,
+}
+
+impl LogState {
+    /// Returns each leader epoch and its start offset, in ascending order.
+    pub(crate) fn epochs(&self) -> &[(LeaderEpoch, Offset)] {
+        &self.view.epochs
+    }
+
+    /// Returns the leader epoch of the last record, or `None` if the log is empty.
+    pub(crate) fn last_epoch(&self) -> Option<LeaderEpoch> {
+        self.epoch_before(self.log_end)
+    }
+
+    /// Returns the leader epoch of `offset - 1`, if known.
+    pub(crate) fn epoch_before(&self, offset: Offset) -> Option<LeaderEpoch> {
+        self.view.epoch_before(offset)
+    }
+
+    /// See [`Partition::end_offset_for_epoch`].
+    pub(crate) fn end_offset_for_epoch(&self, epoch: LeaderEpoch) -> Option<(LeaderEpoch, Offset)> {
+        end_offset_for(self.epochs(), epoch, self.log_end)
+    }
+}
+
+impl Partition {
+    /// Returns whether the partition is a replica in a cluster.
+    pub(crate) fn is_replicated(&self) -> bool {
+        self.inner.role.is_some()
+    }
+
+    /// Rejects a public call that would interfere with replication.
+    pub(super) fn check_not_replicated(&self) -> Result<()> {
+        if self.is_replicated() {
+            return Err(Error::PolicyViolation(
+                "the cluster manages the replication, truncation and recovery of this partition",
+            ));
+        }
+        Ok(())
+    }
+
+    /// Durably starts `epoch` at the log end offset, unless it has already started, and accepts leader appends. Returns
+    /// the epoch's start offset. The tickets of a partition that already leads stay valid.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::PolicyViolation`] if the partition has seen a later epoch, or an error from writing the epoch
+    /// checkpoint. The role is then unchanged.
+    pub(crate) fn become_leader(&self, epoch: LeaderEpoch) -> Result<Offset> {
+        let start = self.inner.lock_writer()?.become_leader(epoch)?;
+        self.inner.published.notify();
+        Ok(start)
+    }
+
+    /// Waits for an append in progress, and rejects all later leader appends.
+    pub(crate) fn become_follower(&self) {
+        if self.leading_epoch().is_some() {
+            self.inner.writer.lock().become_follower();
+            self.inner.published.notify();
+        }
+    }
+
+    /// Returns the epoch in which this replica leads, or `None` if it is a follower or not replicated.
+    pub(crate) fn leading_epoch(&self) -> Option<LeaderEpoch> {
+        self.inner.role.as_ref()?.leadership().map(|(_, epoch)| epoch)
+    }
+
+    /// Returns `Ok` if the high watermark passed an append before its leader resigned, or `None` if it still can.
+    /// Without replication, committed means durable.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::LeadershipLost`] if the leader resigned or was poisoned first, or [`Error::Closed`] if it was
+    /// closed. Another leader may still commit the records.
+    pub(crate) fn poll_committed(&self, ticket: AppendTicket) -> Option<Result<()>> {
+        let Some(role) = &self.inner.role else { return self.poll_durable(ticket) };
+        // Check the health first, so that records committed by a concurrent close are reported as committed.
+        let health = self.inner.health.check_writable();
+        match (ticket.leadership.map_or(Some(false), |id| role.has_committed(id, ticket.end())), health) {
+            (Some(true), _) => Some(Ok(())),
+            (None, Ok(())) => None,
+            (Some(false), _) | (None, Err(Error::Poisoned { .. })) => {
+                Some(Err(Error::LeadershipLost { partition: self.name().clone() }))
+            }
+            (None, Err(error)) => Some(Err(error)),
+        }
+    }
+
+    /// Advances the high watermark to `offset` or the log end offset, whichever is lower, as soon as those records are
+    /// durable here. Does not wait for the writer lock.
+    ///
+    /// Does nothing if the partition is not writable, or while it is being truncated or recovered.
+    pub(crate) fn update_high_watermark(&self, offset: Offset) {
+        if self.is_writable() && self.inner.high_watermark.request(offset) {
+            self.inner.published.notify();
+        }
+    }
+
+    /// Sets the offset below which every assigned replica, in sync or not, has the log. It starts at zero.
+    ///
+    /// Compaction keeps the tombstones and transaction markers from there on. A replica that missed one would keep the
+    /// deleted key, or never end the transaction.
+    pub(crate) fn set_fully_replicated_offset(&self, offset: Offset) {
+        self.inner.settings.set_fully_replicated_offset(offset);
+    }
+
+    /// Sets whether this is the only in-sync replica, in which case `Durability::Auto` requires syncs. The high
+    /// watermark then stops until a flush, which this call requests, has synced all earlier records.
+    pub(crate) fn set_sole_replica(&self, is_sole: bool) {
+        if self.inner.settings.set_sole_replica(is_sole) {
+            self.inner.high_watermark.mark_durable(self.durable_offset());
+            self.request_flush();
+            self.inner.published.notify();
+        }
+    }
+
+    /// Returns whether records currently need a sync to be durable.
+    pub(crate) fn requires_sync(&self) -> bool {
+        self.inner.settings.requires_sync()
+    }
+
+    /// Returns the offset below which records are durable here. It can decrease when syncs become required.
+    pub(crate) fn durable_offset(&self) -> Offset {
+        self.inner.flusher.state().durable_offset()
+    }
+
+    /// Has the log's flush threads sync now, if any record is not durable. Does not block.
+    pub(crate) fn request_flush(&self) {
+        if self.inner.flusher.needs_flush() && self.is_writable() {
+            self.inner.flusher.state().request_flush();
+        }
+    }
+
+    /// Returns the current offsets and leader epochs, without waiting for the writer lock.
+    pub(crate) fn log_state(&self) -> LogState {
+        let (view, offsets) = self.inner.published.load();
+        // A concurrent truncation changes the offsets one by one.
+        let log_end = offsets.log_end;
+        LogState {
+            log_start: view.log_start.min(log_end),
+            log_end,
+            durable: self.durable_offset().min(log_end),
+            high_watermark: offsets.high_watermark.min(log_end),
+            last_stable: offsets.last_stable.min(offsets.high_watermark).min(log_end),
+            view,
+        }
+    }
+
+    /// Sets the function to call after an offset, the role or the health has changed. Only the first call has an effect.
+    ///
+    /// The function may run under the partition's locks, so it must not block or call into the partition.
+    pub(crate) fn set_observer(&self, observer: Box<dyn Fn() + Send + Sync>) {
+        self.inner.published.set_observer(observer);
+    }
+
+    /// Durably discards a follower's records, leader epochs and producer state, and continues with an empty log at
+    /// `offset`. A crash leaves either that log or a prefix of the old one.
+    pub(crate) fn truncate_fully_and_start_at(&self, offset: Offset) -> Result<()> {
+        self.inner.lock_writer()?.truncate_fully_and_start_at(offset)?;
+        self.inner.published.notify();
+        Ok(())
+    }
+
+    /// Advances a follower's log start offset towards the leader's, as far as its high watermark and pins allow.
+    pub(crate) fn follow_log_start_offset(&self, leader_start: Offset) -> Result<()> {
+        self.inner.retention.follow_log_start_offset(leader_start)
+    }
+}

@@ -1,0 +1,77 @@
+//! Tracks whether a replicated partition is the leader, and how far each leadership committed the log.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use super::published::PublishedState;
+use crate::sync::Mutex;
+use crate::types::{LeaderEpoch, Offset};
+
+/// The number of past leaderships that are remembered. Appends from older ones have an unknown outcome.
+const MAX_PAST_LEADERSHIPS: usize = 16;
+
+/// The role of a replicated partition. It changes only under the writer lock, but can be read without it.
+pub(super) struct Role {
+    state: Mutex<RoleState>,
+    published: Arc<PublishedState>,
+}
+
+/// Identifies an uninterrupted period as the leader, during which the log is never truncated. It can span several
+/// leader epochs.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct LeadershipId(u32);
+
+#[derive(Default)]
+struct RoleState {
+    /// `None` on a follower.
+    epoch: Option<LeaderEpoch>,
+    /// The current leadership or, on a follower, the next one.
+    id: LeadershipId,
+    /// The high watermark at the end of each recent leadership.
+    past: VecDeque<(LeadershipId, Offset)>,
+}
+
+impl Role {
+    /// Creates the role of a follower.
+    pub(super) fn new(published: &Arc<PublishedState>) -> Self {
+        Self { state: Mutex::new(RoleState::default()), published: Arc::clone(published) }
+    }
+
+    /// Returns the current leadership and its latest epoch, or `None` on a follower.
+    pub(super) fn leadership(&self) -> Option<(LeadershipId, LeaderEpoch)> {
+        let state = self.state.lock();
+        state.epoch.map(|epoch| (state.id, epoch))
+    }
+
+    /// Returns the current leadership, if any, and a log end offset that was observed during it.
+    pub(super) fn leadership_and_log_end(&self) -> (Option<LeadershipId>, Offset) {
+        let state = self.state.lock();
+        (state.epoch.map(|_| state.id), self.published.log_end())
+    }
+
+    pub(super) fn become_leader(&self, epoch: LeaderEpoch) {
+        self.state.lock().epoch = Some(epoch);
+    }
+
+    pub(super) fn become_follower(&self) {
+        let mut state = self.state.lock();
+        if state.epoch.take().is_none() {
+            return;
+        }
+        if state.past.len() == MAX_PAST_LEADERSHIPS {
+            state.past.pop_front();
+        }
+        let id = state.id;
+        state.past.push_back((id, self.published.high_watermark()));
+        state.id = LeadershipId(id.0.wrapping_add(1));
+    }
+
+    /// Returns whether the high watermark reached `end` during leadership `id`, or `None` if it still can.
+    pub(super) fn has_committed(&self, id: LeadershipId, end: Offset) -> Option<bool> {
+        let state = self.state.lock();
+        if state.id == id {
+            return (self.published.high_watermark() >= end).then_some(true);
+        }
+        Some(state.past.iter().any(|(past, high_watermark)| *past == id && *high_watermark >= end))
+    }
+}
