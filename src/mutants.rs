@@ -44,6 +44,9 @@ pub(crate) const FENCED_MEMBER_COMMITS: &str = "fenced-member-commits";
 /// A recreated topic inherits the committed offsets of the deleted topic.
 pub(crate) const OFFSETS_OUTLIVE_TOPIC: &str = "offsets-outlive-topic";
 
+/// The controller elects a replica that is neither in sync nor an eligible leader.
+pub(crate) const CLUSTER_INELIGIBLE_LEADER: &str = "cluster-ineligible-leader";
+
 /// Returns `true` if a coordinator should treat its records as committed before they are synced.
 pub(crate) fn commits_before_sync(is_group_coordinator: bool) -> bool {
     is_enabled(TXN_COMMIT_NOT_DURABLE) || (is_group_coordinator && is_enabled(OFFSET_COMMIT_NOT_DURABLE))
@@ -89,4 +92,5 @@ const ALL: &[&str] = &[
     GROUP_IGNORES_TXN_MARKER,
     FENCED_MEMBER_COMMITS,
     OFFSETS_OUTLIVE_TOPIC,
+    CLUSTER_INELIGIBLE_LEADER,
 ];

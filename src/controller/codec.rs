@@ -15,6 +15,25 @@
 //!  5 DeletionCompleted      16 topic id
 //!  6 ProducerIdsAllocated   8 first unallocated producer id
 //!
+//!  Only in a cluster:
+//!  16 ClusterEnabled        16 metadata log id
+//!  17 NodeRegistered        registration, 8 node epoch
+//!  18 NodeStatusChanged     4 node id, 1 status (0 fenced, 1 active, 2 shut down)
+//!  19 PartitionsChanged     16 topic id, 4 count; for each: 4 index, partition
+//!
+//!  registration   4  node id
+//!                 16 incarnation id
+//!                 16 directory id
+//!                 1  1 if a string with the rack follows, otherwise 0
+//!                 1  client only (0 or 1)
+//!                 8  session timeout in nanoseconds
+//!
+//!  partition   4  leader epoch
+//!              4  partition epoch
+//!              4  epoch of the latest unclean election, or -1
+//!              4  last known leader, which is the leader unless the ISR is empty
+//!              4  replica count; for each: 4 node id, 1 state (0 out of sync, 1 in sync, 2 eligible, 3 offline)
+//!
 //!  config   4  partition count
 //!           4  replication factor, or 0 for the default
 //!           2  setting count
@@ -27,11 +46,14 @@
 //! Decoding validates names, ids, the partition count and the replication factor. The rest of the configuration is
 //! validated when partitions are opened, so a release with stricter checks can still read older events.
 
-use super::Event;
-use super::decide::{check_allowed_topic_name, check_cluster_id, check_topic_id};
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use super::names::{check_allowed_topic_name, check_cluster_id, check_topic_id};
+use super::{Event, NodeStatus, PartitionImage, Registration};
 use crate::config::TopicConfig;
 use crate::state_machine::field_reader::{FieldReader, put_string};
-use crate::types::{ProducerId, TopicId};
+use crate::types::{LeaderEpoch, NodeId, PartitionState, ProducerId, TopicId};
 
 type DecodeResult<T> = Result<T, String>;
 
@@ -43,6 +65,20 @@ const CONFIG_CHANGED: u8 = 3;
 const TOPIC_DELETED: u8 = 4;
 const DELETION_COMPLETED: u8 = 5;
 const PRODUCER_IDS_ALLOCATED: u8 = 6;
+const CLUSTER_ENABLED: u8 = 16;
+const NODE_REGISTERED: u8 = 17;
+const NODE_STATUS_CHANGED: u8 = 18;
+const PARTITIONS_CHANGED: u8 = 19;
+
+const OUT_OF_SYNC: u8 = 0;
+const IN_SYNC: u8 = 1;
+const ELIGIBLE: u8 = 2;
+const OFFLINE: u8 = 3;
+
+/// Returns the size of an [`Event::PartitionsChanged`] in a log entry, including its 4-byte length.
+pub(super) fn partitions_changed_bytes(partitions: u32, replication_factor: u32) -> u64 {
+    26 + u64::from(partitions) * (24 + 5 * u64::from(replication_factor))
+}
 
 pub(super) fn encode(event: &Event, into: &mut Vec<u8>) {
     into.push(VERSION);
@@ -71,6 +107,28 @@ pub(super) fn encode(event: &Event, into: &mut Vec<u8>) {
         Event::ProducerIdsAllocated { next } => {
             into.push(PRODUCER_IDS_ALLOCATED);
             into.extend_from_slice(&next.0.to_be_bytes());
+        }
+        Event::ClusterEnabled { log_id } => {
+            into.push(CLUSTER_ENABLED);
+            into.extend_from_slice(log_id);
+        }
+        Event::NodeRegistered { registration, epoch } => {
+            into.push(NODE_REGISTERED);
+            put_registration(registration, into);
+            into.extend_from_slice(&epoch.to_be_bytes());
+        }
+        Event::NodeStatusChanged { node, status } => {
+            into.push(NODE_STATUS_CHANGED);
+            into.extend_from_slice(&node.0.to_be_bytes());
+            into.push(*status as u8);
+        }
+        Event::PartitionsChanged { id, partitions } => {
+            put_kind_and_id(PARTITIONS_CHANGED, *id, into);
+            put_count(partitions.len(), into);
+            for (index, partition) in partitions {
+                into.extend_from_slice(&index.to_be_bytes());
+                put_partition(partition, into);
+            }
         }
     }
 }
@@ -101,6 +159,19 @@ fn decode_body(reader: &mut FieldReader<'_>) -> DecodeResult<Event> {
         TOPIC_DELETED => Ok(Event::TopicDeleted { id: read_topic_id(reader)? }),
         DELETION_COMPLETED => Ok(Event::DeletionCompleted { id: read_topic_id(reader)? }),
         PRODUCER_IDS_ALLOCATED => Ok(Event::ProducerIdsAllocated { next: read_producer_id(reader)? }),
+        CLUSTER_ENABLED => Ok(Event::ClusterEnabled { log_id: reader.array("the metadata log id")? }),
+        NODE_REGISTERED => {
+            Ok(Event::NodeRegistered { registration: read_registration(reader)?, epoch: reader.u64("the node epoch")? })
+        }
+        NODE_STATUS_CHANGED => {
+            Ok(Event::NodeStatusChanged { node: NodeId(reader.u32("the node id")?), status: read_node_status(reader)? })
+        }
+        PARTITIONS_CHANGED => Ok(Event::PartitionsChanged {
+            id: read_topic_id(reader)?,
+            partitions: read_array(reader, "the partition count", |reader| {
+                Ok((reader.u32("the partition index")?, read_partition(reader)?))
+            })?,
+        }),
         other => Err(format!("unknown event kind {other}")),
     }
 }
@@ -166,4 +237,90 @@ pub(super) fn read_producer_id(reader: &mut FieldReader<'_>) -> DecodeResult<Pro
         id @ 0.. => Ok(ProducerId(id)),
         other => Err(format!("invalid next producer id {other}")),
     }
+}
+
+pub(super) fn put_count(count: usize, into: &mut Vec<u8>) {
+    into.extend_from_slice(&u32::try_from(count).unwrap_or(u32::MAX).to_be_bytes());
+}
+
+/// Reads a count and that many elements. Each element consumes input, so the input size bounds the allocation.
+pub(super) fn read_array<T>(
+    reader: &mut FieldReader<'_>,
+    count_field: &str,
+    read_element: fn(&mut FieldReader<'_>) -> DecodeResult<T>,
+) -> DecodeResult<Vec<T>> {
+    let count = reader.u32(count_field)?;
+    (0..count).map(|_| read_element(reader)).collect()
+}
+
+pub(super) fn put_registration(registration: &Registration, into: &mut Vec<u8>) {
+    into.extend_from_slice(&registration.id.0.to_be_bytes());
+    into.extend_from_slice(&registration.incarnation_id);
+    into.extend_from_slice(&registration.directory_id);
+    into.push(u8::from(registration.rack.is_some()));
+    if let Some(rack) = &registration.rack {
+        put_string(rack, into);
+    }
+    into.push(u8::from(registration.client_only));
+    into.extend_from_slice(&u64::try_from(registration.session_timeout.as_nanos()).unwrap_or(u64::MAX).to_be_bytes());
+}
+
+pub(super) fn read_registration(reader: &mut FieldReader<'_>) -> DecodeResult<Registration> {
+    Ok(Registration {
+        id: NodeId(reader.u32("the node id")?),
+        incarnation_id: reader.array("the incarnation id")?,
+        directory_id: reader.array("the directory id")?,
+        rack: reader.flag("the rack flag")?.then(|| reader.string("the rack").map(str::to_owned)).transpose()?,
+        client_only: reader.flag("the client-only flag")?,
+        session_timeout: Duration::from_nanos(reader.u64("the session timeout")?),
+    })
+}
+
+pub(super) fn read_node_status(reader: &mut FieldReader<'_>) -> DecodeResult<NodeStatus> {
+    let code = reader.u8("the node status")?;
+    let mut statuses = [NodeStatus::Fenced, NodeStatus::Active, NodeStatus::ShutDown].into_iter();
+    statuses.find(|status| *status as u8 == code).ok_or_else(|| format!("unknown node status {code}"))
+}
+
+pub(super) fn put_partition(partition: &PartitionImage, into: &mut Vec<u8>) {
+    let state = &partition.state;
+    into.extend_from_slice(&state.leader_epoch.0.to_be_bytes());
+    into.extend_from_slice(&state.partition_epoch.to_be_bytes());
+    into.extend_from_slice(&partition.unclean_leader_epoch.map_or(-1, |epoch| epoch.0).to_be_bytes());
+    into.extend_from_slice(&partition.last_known_leader.0.to_be_bytes());
+    put_count(state.replicas.len(), into);
+    let sets = [(IN_SYNC, &state.isr), (ELIGIBLE, &state.eligible_leaders), (OFFLINE, &partition.offline_replicas)];
+    for node in &state.replicas {
+        into.extend_from_slice(&node.0.to_be_bytes());
+        into.push(sets.iter().find(|(_, members)| members.contains(node)).map_or(OUT_OF_SYNC, |(code, _)| *code));
+    }
+}
+
+pub(super) fn read_partition(reader: &mut FieldReader<'_>) -> DecodeResult<PartitionImage> {
+    let leader_epoch = LeaderEpoch::from_i32(reader.i32("the leader epoch")?).ok_or("the leader epoch is negative")?;
+    let partition_epoch = reader.u32("the partition epoch")?;
+    let unclean_leader_epoch = LeaderEpoch::from_i32(reader.i32("the unclean leader epoch")?);
+    let last_known_leader = NodeId(reader.u32("the last known leader")?);
+    let [mut replicas, mut isr, mut eligible_leaders, mut offline_replicas] = [const { Vec::new() }; 4];
+    let mut seen = BTreeSet::new();
+    for _ in 0..reader.u32("the replica count")? {
+        let node = NodeId(reader.u32("the replica id")?);
+        if !seen.insert(node) {
+            return Err(format!("duplicate replica {node}"));
+        }
+        replicas.push(node);
+        match reader.u8("the replica state")? {
+            OUT_OF_SYNC => {}
+            IN_SYNC => isr.push(node),
+            ELIGIBLE => eligible_leaders.push(node),
+            OFFLINE => offline_replicas.push(node),
+            other => return Err(format!("unknown replica state {other}")),
+        }
+    }
+    let (leader, candidates) = if isr.is_empty() { (None, &replicas) } else { (Some(last_known_leader), &isr) };
+    if !candidates.contains(&last_known_leader) {
+        return Err(format!("invalid last known leader {last_known_leader}"));
+    }
+    let state = PartitionState { replicas, isr, eligible_leaders, leader, leader_epoch, partition_epoch };
+    Ok(PartitionImage { state, last_known_leader, offline_replicas, unclean_leader_epoch })
 }

@@ -1,45 +1,47 @@
-//! Validates controller commands and turns them into events and a reply, without changing any state.
+//! Validates controller commands and turns them into events and a reply, without changing persistent state.
 
-use super::{Command, Event, MetadataImage, PRODUCER_ID_BLOCK_SIZE, Reply, TopicImage};
+use super::names::{check_allowed_topic_name, check_cluster_id, check_topic_id, is_internal, names_collide};
+use super::{
+    Command, ControllerResult, Event, MetadataImage, PRODUCER_ID_BLOCK_SIZE, Reply, TopicImage, leadership, membership,
+    replicated_topics,
+};
+use crate::clock::MonotonicTime;
 use crate::config::{CleanupPolicy, TopicConfig};
 use crate::error::{Error, Result};
-use crate::types::{ProducerId, TopicId, check_topic_name};
+use crate::types::{ProducerId, TopicId};
 
-type ControllerResult = Result<(Vec<Event>, Reply)>;
-
-/// The coordinators' state topics, which are created on demand. They must stay compacted, and their partition count
-/// must not change because group ids and transactional ids are mapped to partitions by hash.
-const INTERNAL_TOPICS: &[&str] = &["__consumer_offsets", "__transaction_state"];
-/// Prefixes reserved for taffrail's own directories and for Kafka's metadata log.
-const RESERVED_PREFIXES: &[&str] = &["__taffrail_", "__cluster_metadata"];
-
-pub(super) fn decide(image: &MetadataImage, command: Command) -> ControllerResult {
+pub(super) fn decide(image: &mut MetadataImage, now: MonotonicTime, command: Command) -> ControllerResult {
     match command {
         Command::Format { cluster_id } => format_cluster(image, cluster_id),
+        Command::EnableCluster { log_id, node, leader_epoch } => {
+            replicated_topics::enable_cluster(image, log_id, node, leader_epoch)
+        }
+        Command::CreateTopic { name, id, .. } | Command::EnsureTopic { name, id, .. }
+            if image.is_cluster() && image.topic_name(id) == Some(name.as_str()) =>
+        {
+            Ok((Vec::new(), Reply::Created { id }))
+        }
         Command::CreateTopic { name, id, config } => {
             check_available(image, &name, id)?;
             reject_internal(&name)?;
             create_topic(image, name, id, config)
         }
         Command::EnsureTopic { name, id, config } => match image.topic(&name) {
-            Some(topic) => compare_with_existing(topic, &config),
-            None => decide(image, Command::CreateTopic { name, id, config }),
+            Some(topic) => compare_with_existing(image, topic, config),
+            None => decide(image, now, Command::CreateTopic { name, id, config }),
         },
         Command::EnsureInternalTopic { name, id, config } => match image.topic(&name) {
             Some(topic) => Ok((Vec::new(), Reply::AlreadyExists { id: topic.id, differences: Vec::new() })),
             None => create_topic(image, name, id, config),
         },
-        Command::DeleteTopic { name } => {
-            let id = existing_topic(image, &name)?.id;
-            reject_internal(&name)?;
-            Ok((vec![Event::TopicDeleted { id }], Reply::Done))
-        }
+        Command::DeleteTopic { name } => delete_topic(existing_topic(image, &name)?),
+        Command::DeleteTopicById { id } => image.topic_by_id(id).map_or(Ok((Vec::new(), Reply::Done)), delete_topic),
         Command::AddPartitions { name, total } => {
             let topic = existing_topic(image, &name)?;
             reject_internal(&name)?;
-            add_partitions(topic, total)
+            add_partitions(image, topic, total)
         }
-        Command::SetTopicConfig { name, config } => set_topic_config(existing_topic(image, &name)?, config),
+        Command::SetTopicConfig { name, config } => set_topic_config(image, existing_topic(image, &name)?, config),
         Command::ImportTopic { name, id, partitions } => import_topic(image, name, id, partitions),
         Command::CompleteDeletion { id } => {
             let event = image.pending_deletions().contains_key(&id).then_some(Event::DeletionCompleted { id });
@@ -50,6 +52,20 @@ pub(super) fn decide(image: &MetadataImage, command: Command) -> ControllerResul
             let count = image.topic(&name).map_or(0, |topic| topic.config.partitions);
             Ok((Vec::new(), Reply::PartitionCount { count }))
         }
+        Command::RegisterNode { registration, may_have_lost_data } => {
+            membership::register(image, now, registration, may_have_lost_data)
+        }
+        Command::Heartbeat { node, node_epoch, metadata_version, shutting_down } => {
+            membership::heartbeat(image, now, node, node_epoch, metadata_version, shutting_down)
+        }
+        Command::FenceExpiredNodes => Ok((membership::fence_expired(image, now), Reply::Done)),
+        Command::AlterPartition { node, node_epoch, changes } => {
+            leadership::alter_partition(image, node, node_epoch, &changes)
+        }
+        Command::ReportReplicas { node, node_epoch, reports } => {
+            leadership::report_replicas(image, node, node_epoch, &reports)
+        }
+        Command::ElectPreferredLeaders => Ok(leadership::elect_preferred_leaders(image)),
     }
 }
 
@@ -67,32 +83,27 @@ fn format_cluster(image: &MetadataImage, cluster_id: String) -> ControllerResult
     }
 }
 
-/// Validates a cluster id. Kafka generates UUIDs, but accepts any text that fits on one line of `meta.properties`.
-pub(crate) fn check_cluster_id(cluster_id: &str) -> std::result::Result<(), &'static str> {
-    const MAX_LENGTH: usize = 255;
-    match cluster_id {
-        "" => Err("cluster id must not be empty"),
-        _ if cluster_id.len() > MAX_LENGTH => Err("cluster id must be at most 255 characters long"),
-        _ if !cluster_id.bytes().all(|byte| byte.is_ascii_graphic()) => {
-            Err("cluster id must be printable ASCII without spaces")
-        }
-        _ => Ok(()),
-    }
-}
-
 fn create_topic(image: &MetadataImage, name: String, id: TopicId, config: TopicConfig) -> ControllerResult {
     check_available(image, &name, id)?;
     if let Some(existing) = image.topics().find(|topic| names_collide(&topic.name, &name)) {
         return Err(Error::TopicNameCollision { name, existing: existing.name.clone() });
     }
     config.validate()?;
-    check_single_replica(&config)?;
-    Ok((vec![Event::TopicCreated { name, id, config, imported: false }], Reply::Created { id }))
+    let config = if image.is_cluster() {
+        replicated_topics::resolve_new_config(image, config)?
+    } else {
+        check_single_replica(&config)?;
+        config
+    };
+    let partitions = replicated_topics::create_partitions(image, id, &config, 0..config.partitions)?;
+    let mut events = vec![Event::TopicCreated { name, id, config, imported: false }];
+    events.extend(partitions);
+    Ok((events, Reply::Created { id }))
 }
 
-/// Returns `true` if `name` is one of the coordinators' state topics.
-pub(crate) fn is_internal(name: &str) -> bool {
-    INTERNAL_TOPICS.contains(&name)
+fn delete_topic(topic: &TopicImage) -> ControllerResult {
+    reject_internal(&topic.name)?;
+    Ok((vec![Event::TopicDeleted { id: topic.id }], Reply::Done))
 }
 
 fn reject_internal(name: &str) -> Result<()> {
@@ -114,6 +125,10 @@ fn check_single_replica(config: &TopicConfig) -> Result<()> {
 
 /// Registers a topic found on disk. As in Kafka, name collisions are allowed for topics that already exist.
 fn import_topic(image: &MetadataImage, name: String, id: TopicId, partitions: u32) -> ControllerResult {
+    if image.is_cluster() {
+        // The directories may belong to a topic that was deleted while their node was down.
+        return Err(Error::UnknownTopic { name });
+    }
     check_available(image, &name, id)?;
     let config = TopicConfig::with_unlimited_retention().partitions(partitions);
     config.validate()?;
@@ -121,25 +136,33 @@ fn import_topic(image: &MetadataImage, name: String, id: TopicId, partitions: u3
 }
 
 /// Requires the partition count to match `config`, and reports any other differences.
-fn compare_with_existing(topic: &TopicImage, config: &TopicConfig) -> ControllerResult {
+fn compare_with_existing(image: &MetadataImage, topic: &TopicImage, config: TopicConfig) -> ControllerResult {
     config.validate()?;
     check_partition_count(topic, config.partitions)?;
-    Ok((Vec::new(), Reply::AlreadyExists { id: topic.id, differences: topic.config.differences(config) }))
+    let config = if image.is_cluster() { replicated_topics::inherit_replica_counts(topic, config) } else { config };
+    Ok((Vec::new(), Reply::AlreadyExists { id: topic.id, differences: topic.config.differences(&config) }))
 }
 
-fn add_partitions(topic: &TopicImage, total: u32) -> ControllerResult {
+fn add_partitions(image: &MetadataImage, topic: &TopicImage, total: u32) -> ControllerResult {
     if total <= topic.config.partitions {
         return Err(invalid_partitions(topic, total));
     }
     topic.config.clone().partitions(total).validate()?;
     let previous_count = topic.config.partitions;
-    Ok((vec![Event::PartitionsAdded { id: topic.id, total }], Reply::PartitionsAdded { previous_count }))
+    let mut events = vec![Event::PartitionsAdded { id: topic.id, total }];
+    events.extend(replicated_topics::create_partitions(image, topic.id, &topic.config, previous_count..total)?);
+    Ok((events, Reply::PartitionsAdded { previous_count }))
 }
 
-fn set_topic_config(topic: &TopicImage, config: TopicConfig) -> ControllerResult {
+fn set_topic_config(image: &MetadataImage, topic: &TopicImage, config: TopicConfig) -> ControllerResult {
     config.validate()?;
     check_partition_count(topic, config.partitions)?;
-    check_single_replica(&config)?;
+    let config = if image.is_cluster() {
+        replicated_topics::resolve_changed_config(topic, config)?
+    } else {
+        check_single_replica(&config)?;
+        config
+    };
     if is_internal(&topic.name) && config.partition_config().cleanup_policy != CleanupPolicy::Compact {
         let reason = "internal topics must use the compact policy".to_owned();
         return Err(Error::InvalidConfig { setting: "cleanup.policy", reason });
@@ -147,7 +170,10 @@ fn set_topic_config(topic: &TopicImage, config: TopicConfig) -> ControllerResult
     if config == topic.config && !topic.imported {
         return Ok((Vec::new(), Reply::Done));
     }
-    Ok((vec![Event::ConfigChanged { id: topic.id, config }], Reply::Done))
+    let new_min_isr = config.min_insync_replicas.filter(|min_isr| *min_isr != topic.min_insync_replicas());
+    let mut events = vec![Event::ConfigChanged { id: topic.id, config }];
+    events.extend(new_min_isr.and_then(|min_isr| leadership::change_min_isr(image, topic, min_isr)));
+    Ok((events, Reply::Done))
 }
 
 fn existing_topic<'a>(image: &'a MetadataImage, name: &str) -> Result<&'a TopicImage> {
@@ -169,27 +195,12 @@ fn check_available(image: &MetadataImage, name: &str, id: TopicId) -> Result<()>
     if image.topic(name).is_some() {
         return Err(Error::TopicExists { name: name.to_owned() });
     }
+    if image.recently_deleted().contains(&id) {
+        // A retried creation must not revive a deleted topic, because some nodes may still have its records.
+        return Err(Error::UnknownTopic { name: name.to_owned() });
+    }
     match image.topic_name(id) {
         Some(existing) => Err(Error::DuplicateTopicId { name: name.to_owned(), id, existing: existing.to_owned() }),
         None => Ok(()),
     }
-}
-
-/// Checks a topic name against Kafka's rules and the reserved prefixes.
-pub(crate) fn check_allowed_topic_name(name: &str) -> std::result::Result<(), &'static str> {
-    if RESERVED_PREFIXES.iter().any(|prefix| name.starts_with(prefix)) {
-        return Err("the prefixes __taffrail_ and __cluster_metadata are reserved");
-    }
-    check_topic_name(name)
-}
-
-/// Rejects the zero UUID, which means "no id" in Kafka.
-pub(super) fn check_topic_id(id: TopicId) -> std::result::Result<(), &'static str> {
-    if id == TopicId([0; 16]) { Err("topic id must not be zero") } else { Ok(()) }
-}
-
-/// Returns `true` if the names are equal in Kafka's metric names, which treat `.` and `_` alike.
-fn names_collide(left: &str, right: &str) -> bool {
-    let normalize = |byte: u8| if byte == b'.' { b'_' } else { byte };
-    left.bytes().map(normalize).eq(right.bytes().map(normalize))
 }

@@ -3,22 +3,34 @@
 //! Invariants: `topic_ids` indexes exactly the entries of `topics`, and no id is in both `topics` and
 //! `pending_deletions`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 
-use super::Event;
-use crate::config::TopicConfig;
-use crate::types::{ProducerId, TopicId};
+use super::node::Sessions;
+use super::{Event, NodeImage, NodeStatus, PartitionImage};
+use crate::clock::MonotonicTime;
+use crate::config::{Durability, TopicConfig};
+use crate::error::Error;
+use crate::types::{NodeId, ProducerId, TopicId};
 
-/// The cluster metadata that results from applying a sequence of events.
+/// The number of deleted topic ids that a cluster remembers.
+const MAX_RECENTLY_DELETED: usize = 256;
+
+/// The cluster metadata that results from applying a sequence of events. Clones share their unchanged topics.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct MetadataImage {
     cluster_id: Option<String>,
-    topics: BTreeMap<TopicId, TopicImage>,
+    log_id: Option<[u8; 16]>,
+    nodes: BTreeMap<NodeId, NodeImage>,
+    topics: BTreeMap<TopicId, Arc<TopicImage>>,
     topic_ids: BTreeMap<String, TopicId>,
     pending_deletions: BTreeMap<TopicId, PendingDeletion>,
+    recently_deleted: VecDeque<TopicId>,
     /// The first unallocated producer id.
     next_producer_id: i64,
     version: u64,
+    /// The only state that is not persisted.
+    pub(super) sessions: Sessions,
 }
 
 /// The metadata of an active topic.
@@ -26,10 +38,44 @@ pub(crate) struct MetadataImage {
 pub(crate) struct TopicImage {
     pub(crate) name: String,
     pub(crate) id: TopicId,
-    /// The configuration, including the partition count.
+    /// The configuration, including the partition count. In a cluster, the replica counts are always set.
     pub(crate) config: TopicConfig,
     /// Whether the topic was found on disk and has not been configured since.
     pub(crate) imported: bool,
+    /// The state of each partition. Empty in a standalone log.
+    pub(crate) partitions: Vec<PartitionImage>,
+    /// Whether every configuration that the topic has had in a cluster syncs records before they are committed. If so,
+    /// a replica that loses its unsynced writes still has all committed records.
+    pub(super) always_synced: bool,
+}
+
+impl TopicImage {
+    pub(super) const fn new(name: String, id: TopicId, config: TopicConfig, imported: bool) -> Self {
+        Self { name, id, config, imported, partitions: Vec::new(), always_synced: false }
+    }
+
+    pub(crate) fn replication_factor(&self) -> u32 {
+        self.config.replication_factor.unwrap_or(1)
+    }
+
+    /// Returns the ISR size below which the high watermark does not advance. It never exceeds the replication factor.
+    pub(crate) fn min_insync_replicas(&self) -> u32 {
+        self.config.min_insync_replicas.unwrap_or(1).min(self.replication_factor())
+    }
+
+    fn syncs_before_commit(&self) -> bool {
+        let durability = self.config.partition.durability;
+        durability == Durability::Sync || (durability == Durability::Auto && self.replication_factor() == 1)
+    }
+
+    /// Replaces a partition, or adds the next one.
+    fn set_partition(&mut self, index: u32, partition: PartitionImage) {
+        if let Some(existing) = self.partitions.get_mut(index as usize) {
+            *existing = partition;
+        } else if index as usize == self.partitions.len() && index < self.config.partitions {
+            self.partitions.push(partition);
+        }
+    }
 }
 
 /// A deleted topic whose directories may still exist.
@@ -50,17 +96,83 @@ impl MetadataImage {
         self.version
     }
 
+    /// Returns the version that the image will have once `events` are applied.
+    pub(super) const fn version_after(&self, events: &[Event]) -> u64 {
+        self.version.saturating_add(events.len() as u64)
+    }
+
+    /// Returns `false` for a standalone log.
+    pub(crate) const fn is_cluster(&self) -> bool {
+        self.log_id.is_some()
+    }
+
+    /// Returns the random id of a cluster's metadata log. It distinguishes clusters that have the same cluster id.
+    pub(crate) const fn log_id(&self) -> Option<[u8; 16]> {
+        self.log_id
+    }
+
+    pub(crate) fn node(&self, id: NodeId) -> Option<&NodeImage> {
+        self.nodes.get(&id)
+    }
+
+    /// Returns the registered nodes in id order.
+    pub(crate) fn nodes(&self) -> impl Iterator<Item = &NodeImage> {
+        self.nodes.values()
+    }
+
+    /// Returns the registered nodes that can hold replicas, including fenced ones.
+    pub(crate) fn data_nodes(&self) -> impl Iterator<Item = &NodeImage> {
+        self.nodes().filter(|node| !node.registration.client_only)
+    }
+
+    /// Returns a node's epoch if the node is active.
+    pub(crate) fn active_node_epoch(&self, id: NodeId) -> Option<u64> {
+        self.node(id).filter(|node| node.is_active()).map(|node| node.epoch)
+    }
+
+    /// Returns the ids of the active nodes in ascending order.
+    pub(super) fn active_nodes(&self) -> Vec<NodeId> {
+        self.nodes().filter(|node| node.is_active()).map(|node| node.registration.id).collect()
+    }
+
+    /// Returns a node, or an error unless `epoch` is that of its current registration.
+    pub(super) fn node_in_epoch(&self, id: NodeId, epoch: u64) -> Result<&NodeImage, Error> {
+        self.node(id).filter(|node| node.epoch == epoch).ok_or(Error::StaleNodeEpoch { node: id })
+    }
+
+    /// Gives every active node a full session, because the time of its last heartbeat is unknown.
+    pub(super) fn restart_sessions(&mut self, now: MonotonicTime) {
+        self.sessions = Sessions::default();
+        for node in self.nodes.values().filter(|node| node.is_active()) {
+            self.sessions.renew(&node.registration, now);
+        }
+    }
+
     pub(crate) fn topic(&self, name: &str) -> Option<&TopicImage> {
-        self.topics.get(self.topic_ids.get(name)?)
+        self.topic_by_id(*self.topic_ids.get(name)?)
+    }
+
+    pub(crate) fn topic_by_id(&self, id: TopicId) -> Option<&TopicImage> {
+        self.topics.get(&id).map(Arc::as_ref)
+    }
+
+    /// Returns the state of a partition in a cluster.
+    pub(crate) fn partition(&self, id: TopicId, index: u32) -> Option<&PartitionImage> {
+        self.topic_by_id(id)?.partitions.get(index as usize)
     }
 
     /// Returns the active topics in name order.
     pub(crate) fn topics(&self) -> impl Iterator<Item = &TopicImage> {
-        self.topic_ids.values().filter_map(|id| self.topics.get(id))
+        self.topic_ids.values().filter_map(|id| self.topic_by_id(*id))
     }
 
     pub(crate) const fn pending_deletions(&self) -> &BTreeMap<TopicId, PendingDeletion> {
         &self.pending_deletions
+    }
+
+    /// Returns the ids of the topics that a cluster deleted last, oldest first.
+    pub(super) const fn recently_deleted(&self) -> &VecDeque<TopicId> {
+        &self.recently_deleted
     }
 
     /// Returns the first unallocated producer id.
@@ -74,23 +186,49 @@ impl MetadataImage {
         self.topics.get(&id).map(|topic| topic.name.as_str()).or_else(deleted_name)
     }
 
-    /// Applies an event. Changes to unknown topics are ignored.
+    /// Applies an event. Changes to unknown topics and nodes are ignored.
     pub(super) fn apply_event(&mut self, event: &Event) {
         self.version = self.version.saturating_add(1);
         match event {
             Event::Formatted { cluster_id } => self.cluster_id = Some(cluster_id.clone()),
             Event::TopicCreated { name, id, config, imported } => {
-                self.insert(TopicImage { name: name.clone(), id: *id, config: config.clone(), imported: *imported });
+                let mut topic = TopicImage::new(name.clone(), *id, config.clone(), *imported);
+                topic.always_synced = self.is_cluster() && topic.syncs_before_commit();
+                self.insert(topic);
             }
             Event::PartitionsAdded { id, total } => self.update(*id, |topic| topic.config.partitions = *total),
             Event::ConfigChanged { id, config } => self.update(*id, |topic| {
                 topic.config = config.clone();
                 topic.imported = false;
+                topic.always_synced &= topic.syncs_before_commit();
             }),
             Event::TopicDeleted { id } => self.delete(*id),
             Event::DeletionCompleted { id } => drop(self.pending_deletions.remove(id)),
             // Never move backwards, because lower ids may be in use.
             Event::ProducerIdsAllocated { next } => self.next_producer_id = self.next_producer_id.max(next.0),
+            Event::ClusterEnabled { log_id } => self.enable_cluster(*log_id),
+            Event::NodeRegistered { registration, epoch } => {
+                let node = NodeImage { registration: registration.clone(), epoch: *epoch, status: NodeStatus::Fenced };
+                self.nodes.insert(registration.id, node);
+            }
+            Event::NodeStatusChanged { node, status } => {
+                self.nodes.entry(*node).and_modify(|node| node.status = *status);
+            }
+            Event::PartitionsChanged { id, partitions } => self.update(*id, |topic| {
+                for (index, partition) in partitions {
+                    topic.set_partition(*index, partition.clone());
+                }
+            }),
+        }
+    }
+
+    fn enable_cluster(&mut self, log_id: [u8; 16]) {
+        self.log_id = Some(log_id);
+        self.pending_deletions.clear();
+        for topic in self.topics.values_mut().map(Arc::make_mut) {
+            topic.config.replication_factor = Some(1);
+            topic.config.min_insync_replicas = Some(1);
+            topic.always_synced = topic.syncs_before_commit();
         }
     }
 
@@ -99,21 +237,29 @@ impl MetadataImage {
         let is_available = self.topic_name(topic.id).is_none() && !self.topic_ids.contains_key(&topic.name);
         if is_available {
             self.topic_ids.insert(topic.name.clone(), topic.id);
-            self.topics.insert(topic.id, topic);
+            self.topics.insert(topic.id, Arc::new(topic));
         }
         is_available
     }
 
     fn update(&mut self, id: TopicId, update: impl FnOnce(&mut TopicImage)) {
         if let Some(topic) = self.topics.get_mut(&id) {
-            update(topic);
+            update(Arc::make_mut(topic));
         }
     }
 
     fn delete(&mut self, id: TopicId) {
-        let Some(TopicImage { name, config, .. }) = self.topics.remove(&id) else { return };
-        self.topic_ids.remove(&name);
-        self.pending_deletions.insert(id, PendingDeletion { name, partitions: config.partitions });
+        let Some(topic) = self.topics.remove(&id) else { return };
+        self.topic_ids.remove(&topic.name);
+        if self.is_cluster() {
+            if self.recently_deleted.len() >= MAX_RECENTLY_DELETED {
+                self.recently_deleted.pop_front();
+            }
+            self.recently_deleted.push_back(id);
+        } else {
+            let deletion = PendingDeletion { name: topic.name.clone(), partitions: topic.config.partitions };
+            self.pending_deletions.insert(id, deletion);
+        }
     }
 
     /// Builds an image from the fields of a snapshot, rejecting duplicate names and ids.
@@ -137,5 +283,22 @@ impl MetadataImage {
             }
         }
         Ok(image)
+    }
+
+    /// Adds the fields that only the snapshot of a cluster has, rejecting duplicate nodes.
+    pub(super) fn restore_cluster(
+        &mut self,
+        log_id: [u8; 16],
+        nodes: Vec<NodeImage>,
+        recently_deleted: Vec<TopicId>,
+    ) -> Result<(), String> {
+        self.log_id = Some(log_id);
+        self.recently_deleted = recently_deleted.into();
+        for node in nodes {
+            if let Some(duplicate) = self.nodes.insert(node.registration.id, node) {
+                return Err(format!("duplicate node id {}", duplicate.registration.id));
+            }
+        }
+        Ok(())
     }
 }

@@ -1,4 +1,4 @@
-//! The cluster metadata state machine: topics, their configuration, and producer id allocation.
+//! The cluster metadata state machine: nodes, topics, partition leaders, and producer id allocation.
 //!
 //! ```text
 //!          CreateTopic, EnsureTopic           DeleteTopic                    CompleteDeletion
@@ -12,72 +12,45 @@
 //! and deletes directories to match that state. [`Action::DeleteTopicDirs`] repeats until [`Command::CompleteDeletion`]
 //! confirms that the directories are gone.
 //!
+//! After [`Command::EnableCluster`], the image also has nodes and the replicas of each partition. Deletions are then
+//! never pending: each node deletes the directories whose topic id is not in the image. Events record the outcome of
+//! placements and elections, so a release that changes those rules still replays the same state.
+//!
 //! Invariants:
 //!
 //! - Topic names follow Kafka's rules and have no reserved prefix.
 //! - Topic ids are unique, including those of topics pending deletion.
 //! - Producer id blocks never overlap.
 //! - A rejected command changes nothing.
+//! - The events of one command take effect together. An image between two of them must not be published.
 
 mod codec;
+mod command;
 mod decide;
 mod image;
+mod leadership;
+mod membership;
+mod names;
+mod node;
+mod partition;
+mod placement;
+mod replicated_topics;
 mod snapshot;
 
 use crate::clock::{ClockReading, MonotonicTime};
-use crate::config::{ConfigDifference, TopicConfig};
+use crate::config::TopicConfig;
 use crate::error::Result;
 use crate::state_machine::{Decision, EventContext, RaftStateMachine, StateMachine};
-use crate::types::{ProducerId, TopicId};
+use crate::types::{NodeId, ProducerId, TopicId};
 
-pub(crate) use decide::{check_allowed_topic_name, check_cluster_id, is_internal};
+pub(crate) use command::{Command, IsrChange, IsrRejection, Registration, ReplicaReport, Reply};
 pub(crate) use image::{MetadataImage, PendingDeletion, TopicImage};
+pub(crate) use names::{check_allowed_topic_name, check_cluster_id, is_internal};
+pub(crate) use node::{NodeImage, NodeStatus};
+pub(crate) use partition::PartitionImage;
 
-/// A request to the controller.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Command {
-    /// Sets the cluster id, unless one is already set.
-    Format { cluster_id: String },
-    /// Creates a topic.
-    CreateTopic { name: String, id: TopicId, config: TopicConfig },
-    /// Creates a topic, or checks that the existing one has the same partition count.
-    EnsureTopic { name: String, id: TopicId, config: TopicConfig },
-    /// Creates an internal topic unless it already exists.
-    EnsureInternalTopic { name: String, id: TopicId, config: TopicConfig },
-    /// Deletes a topic and its records.
-    DeleteTopic { name: String },
-    /// Increases a topic's partition count to `total`.
-    AddPartitions { name: String, total: u32 },
-    /// Replaces a topic's configuration. The partition count must not change.
-    SetTopicConfig { name: String, config: TopicConfig },
-    /// Registers a topic found in the log directory. It retains all records until its configuration is set.
-    ImportTopic { name: String, id: TopicId, partitions: u32 },
-    /// Confirms that a deleted topic's directories are gone.
-    CompleteDeletion { id: TopicId },
-    /// Allocates a block of unused producer ids, starting at or after `min_id`.
-    AllocateProducerIds { min_id: ProducerId },
-    /// Reads a topic's partition count. The reply reflects all earlier commands.
-    CountPartitions { name: String },
-}
-
-/// The result of a successful [`Command`].
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Reply {
-    /// The cluster id in effect, whether new or existing.
-    Formatted { cluster_id: String },
-    /// The topic was created or imported.
-    Created { id: TopicId },
-    /// The topic exists and is unchanged. `differences` lists the settings that differ from the request.
-    AlreadyExists { id: TopicId, differences: Vec<ConfigDifference> },
-    /// The caller owns [`PRODUCER_ID_BLOCK_SIZE`] producer ids, starting at `first`.
-    ProducerIds { first: ProducerId },
-    /// The partition count was increased.
-    PartitionsAdded { previous_count: u32 },
-    /// The topic's partition count, or 0 if it does not exist.
-    PartitionCount { count: u32 },
-    /// The command succeeded and has no result.
-    Done,
-}
+/// The events and the reply of an accepted command.
+type ControllerResult = Result<(Vec<Event>, Reply)>;
 
 /// A change to the cluster metadata. Events refer to topics by id, because ids are never reused.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -109,6 +82,23 @@ pub(crate) enum Event {
     ProducerIdsAllocated {
         next: ProducerId,
     },
+    ClusterEnabled {
+        log_id: [u8; 16],
+    },
+    /// Replaces any earlier registration of the node. The node is fenced.
+    NodeRegistered {
+        registration: Registration,
+        epoch: u64,
+    },
+    NodeStatusChanged {
+        node: NodeId,
+        status: NodeStatus,
+    },
+    /// Sets the state of new or existing partitions, in index order.
+    PartitionsChanged {
+        id: TopicId,
+        partitions: Vec<(u32, PartitionImage)>,
+    },
 }
 
 /// The number of producer ids allocated at once, as in Kafka's `ProducerIdsBlock`.
@@ -128,8 +118,8 @@ impl StateMachine for MetadataImage {
     type Reply = Result<Reply>;
     type Action = Action;
 
-    fn decide(&mut self, _now: ClockReading, command: Command) -> Decision<Event, Result<Reply>> {
-        match decide::decide(self, command) {
+    fn decide(&mut self, now: ClockReading, command: Command) -> Decision<Event, Result<Reply>> {
+        match decide::decide(self, now.monotonic, command) {
             Ok((events, reply)) => Decision::events(events, Ok(reply)),
             Err(error) => Decision::reply(Err(error)),
         }
@@ -139,7 +129,9 @@ impl StateMachine for MetadataImage {
         self.apply_event(event);
     }
 
-    fn on_loaded(&mut self, _now: ClockReading) {}
+    fn on_loaded(&mut self, now: ClockReading) {
+        self.restart_sessions(now.monotonic);
+    }
 
     fn actions(&self, _now: ClockReading) -> Vec<Action> {
         let action = |(id, deletion): (&TopicId, &PendingDeletion)| Action::DeleteTopicDirs {
@@ -151,7 +143,7 @@ impl StateMachine for MetadataImage {
     }
 
     fn deadline(&self) -> Option<MonotonicTime> {
-        None
+        self.sessions.next_deadline()
     }
 }
 

@@ -10,16 +10,27 @@
 //!  8  first unallocated producer id
 //! ```
 //!
+//! A cluster writes version 2, which has more fields:
+//!
+//! ```text
+//!  after each topic   1  always synced (0 or 1)
+//!                     .. one partition for each partition in the config
+//!  at the end         16 metadata log id
+//!                     4  node count; for each, in id order: registration, 8 node epoch, 1 status
+//!                     4  count of recently deleted topics; for each, oldest first: 16 id
+//! ```
+//!
 //! Version 0 is also readable. It has no producer id field, which means that no ids were allocated.
 //!
-//! `string` and `config` are encoded as in the `codec` module.
+//! `string`, `config`, `partition` and `registration` are encoded as in the `codec` module.
 
 use bytes::Bytes;
 
 use super::codec::{
-    put_config, read_cluster_id, read_config, read_partition_count, read_producer_id, read_topic_id, read_topic_name,
+    put_config, put_count, put_partition, put_registration, read_array, read_cluster_id, read_config, read_node_status,
+    read_partition, read_partition_count, read_producer_id, read_registration, read_topic_id, read_topic_name,
 };
-use super::{MetadataImage, PendingDeletion, TopicImage};
+use super::{MetadataImage, NodeImage, PendingDeletion, TopicImage};
 use crate::state_machine::field_reader::{FieldReader, put_string};
 use crate::storage::checkpoint::{ParseError, framed};
 use crate::types::{ProducerId, TopicId};
@@ -28,6 +39,7 @@ type DecodeResult<T> = Result<T, String>;
 
 const VERSION: u16 = 1;
 const VERSION_WITHOUT_PRODUCER_IDS: u16 = 0;
+const CLUSTER_VERSION: u16 = 2;
 
 pub(super) fn encode(image: &MetadataImage) -> Vec<u8> {
     let mut content = image.version().to_be_bytes().to_vec();
@@ -36,36 +48,52 @@ pub(super) fn encode(image: &MetadataImage) -> Vec<u8> {
         put_string(cluster_id, &mut content);
     }
     put_count(image.topics().count(), &mut content);
-    image.topics().for_each(|topic| put_topic(topic, &mut content));
+    let put = if image.is_cluster() { put_cluster_topic } else { put_topic };
+    image.topics().for_each(|topic| put(topic, &mut content));
     put_count(image.pending_deletions().len(), &mut content);
     image.pending_deletions().iter().for_each(|(id, deletion)| put_pending_deletion(*id, deletion, &mut content));
     content.extend_from_slice(&image.next_producer_id().0.to_be_bytes());
-    framed::frame(VERSION, &content)
+    let Some(log_id) = image.log_id() else { return framed::frame(VERSION, &content) };
+    content.extend_from_slice(&log_id);
+    put_count(image.nodes().count(), &mut content);
+    image.nodes().for_each(|node| put_node(node, &mut content));
+    put_count(image.recently_deleted().len(), &mut content);
+    content.extend(image.recently_deleted().iter().flat_map(|id| id.0));
+    framed::frame(CLUSTER_VERSION, &content)
 }
 
 pub(super) fn decode(bytes: &[u8]) -> DecodeResult<MetadataImage> {
     let bytes = Bytes::copy_from_slice(bytes);
     let (format_version, content) = unframe(&bytes)?;
     let has_producer_ids = format_version > VERSION_WITHOUT_PRODUCER_IDS;
+    let is_cluster = format_version == CLUSTER_VERSION;
     let mut reader = FieldReader::new(&content);
     let image_version = reader.u64("the image version")?;
     let cluster_id = reader.flag("the cluster id flag")?.then(|| read_cluster_id(&mut reader)).transpose()?;
-    let topics = read_array(&mut reader, "the topic count", read_topic)?;
+    let topics = read_array(&mut reader, "the topic count", if is_cluster { read_cluster_topic } else { read_topic })?;
     let pending_deletions = read_array(&mut reader, "the pending deletion count", read_pending_deletion)?;
     let next_producer_id = if has_producer_ids { read_producer_id(&mut reader)? } else { ProducerId(0) };
-    reader.finish()?;
-    MetadataImage::from_parts(image_version, cluster_id, topics, pending_deletions, next_producer_id)
+    let mut image = MetadataImage::from_parts(image_version, cluster_id, topics, pending_deletions, next_producer_id)?;
+    if is_cluster {
+        let log_id = reader.array("the metadata log id")?;
+        let nodes = read_array(&mut reader, "the node count", read_node)?;
+        image.restore_cluster(log_id, nodes, read_array(&mut reader, "the deleted topic count", read_topic_id)?)?;
+    }
+    reader.finish().map(|()| image)
 }
 
 /// Verifies the frame and returns the format version and the content.
 fn unframe(bytes: &Bytes) -> DecodeResult<(u16, Bytes)> {
-    let try_previous_version = |error| match error {
-        ParseError::UnsupportedVersion { found, .. } if found == i64::from(VERSION_WITHOUT_PRODUCER_IDS) => {
-            framed::unframe(bytes, VERSION_WITHOUT_PRODUCER_IDS).map(|content| (VERSION_WITHOUT_PRODUCER_IDS, content))
-        }
-        other => Err(other),
+    let try_other_versions = |error| match error {
+        ParseError::UnsupportedVersion { found, .. } => match u16::try_from(found) {
+            Ok(version @ (VERSION_WITHOUT_PRODUCER_IDS | CLUSTER_VERSION)) => {
+                framed::unframe(bytes, version).map(|content| (version, content))
+            }
+            _ => Err(error),
+        },
+        ParseError::Malformed(_) => Err(error),
     };
-    framed::unframe(bytes, VERSION).map(|content| (VERSION, content)).or_else(try_previous_version).map_err(|error| {
+    framed::unframe(bytes, VERSION).map(|content| (VERSION, content)).or_else(try_other_versions).map_err(|error| {
         match error {
             ParseError::UnsupportedVersion { found, known: supported } => {
                 format!("unsupported snapshot version {found}: expected {supported}")
@@ -75,15 +103,23 @@ fn unframe(bytes: &Bytes) -> DecodeResult<(u16, Bytes)> {
     })
 }
 
-fn put_count(count: usize, into: &mut Vec<u8>) {
-    into.extend_from_slice(&u32::try_from(count).unwrap_or(u32::MAX).to_be_bytes());
-}
-
 fn put_topic(topic: &TopicImage, into: &mut Vec<u8>) {
     put_string(&topic.name, into);
     into.extend_from_slice(&topic.id.0);
     into.push(u8::from(topic.imported));
     put_config(&topic.config, into);
+}
+
+fn put_cluster_topic(topic: &TopicImage, into: &mut Vec<u8>) {
+    put_topic(topic, into);
+    into.push(u8::from(topic.always_synced));
+    topic.partitions.iter().for_each(|partition| put_partition(partition, into));
+}
+
+fn put_node(node: &NodeImage, into: &mut Vec<u8>) {
+    put_registration(&node.registration, into);
+    into.extend_from_slice(&node.epoch.to_be_bytes());
+    into.push(node.status as u8);
 }
 
 fn put_pending_deletion(id: TopicId, deletion: &PendingDeletion, into: &mut Vec<u8>) {
@@ -92,19 +128,22 @@ fn put_pending_deletion(id: TopicId, deletion: &PendingDeletion, into: &mut Vec<
     into.extend_from_slice(&deletion.partitions.to_be_bytes());
 }
 
-/// Reads a count and that many elements. Each element consumes input, so the input size bounds the allocation.
-fn read_array<T>(
-    reader: &mut FieldReader<'_>,
-    count_field: &str,
-    read_element: fn(&mut FieldReader<'_>) -> DecodeResult<T>,
-) -> DecodeResult<Vec<T>> {
-    let count = reader.u32(count_field)?;
-    (0..count).map(|_| read_element(reader)).collect()
-}
-
 fn read_topic(reader: &mut FieldReader<'_>) -> DecodeResult<TopicImage> {
     let (name, id) = (read_topic_name(reader)?, read_topic_id(reader)?);
-    Ok(TopicImage { name, id, imported: reader.flag("the imported flag")?, config: read_config(reader)? })
+    let imported = reader.flag("the imported flag")?;
+    Ok(TopicImage::new(name, id, read_config(reader)?, imported))
+}
+
+fn read_cluster_topic(reader: &mut FieldReader<'_>) -> DecodeResult<TopicImage> {
+    let mut topic = read_topic(reader)?;
+    topic.always_synced = reader.flag("the always synced flag")?;
+    topic.partitions = (0..topic.config.partitions).map(|_| read_partition(reader)).collect::<DecodeResult<_>>()?;
+    Ok(topic)
+}
+
+fn read_node(reader: &mut FieldReader<'_>) -> DecodeResult<NodeImage> {
+    let registration = read_registration(reader)?;
+    Ok(NodeImage { registration, epoch: reader.u64("the node epoch")?, status: read_node_status(reader)? })
 }
 
 fn read_pending_deletion(reader: &mut FieldReader<'_>) -> DecodeResult<(TopicId, PendingDeletion)> {

@@ -1,5 +1,11 @@
 //! Tests for controller commands, event encoding and snapshots.
 
+mod cluster;
+mod elections;
+mod invariants;
+mod membership;
+mod topics;
+
 use proptest::collection::vec;
 use proptest::prelude::*;
 
@@ -449,7 +455,7 @@ fn check_invariants(image: &MetadataImage) {
     let names: Vec<_> = image.topics().map(|topic| &topic.name).collect();
     assert!(names.is_sorted_by(|previous, next| previous < next));
     for topic in image.topics() {
-        assert!(decide::check_allowed_topic_name(&topic.name).is_ok() && topic.config.validate().is_ok());
+        assert!(check_allowed_topic_name(&topic.name).is_ok() && topic.config.validate().is_ok());
         assert!(image.topic(&topic.name) == Some(topic) && !image.pending_deletions().contains_key(&topic.id));
         assert_eq!(image.topic_name(topic.id), Some(topic.name.as_str()));
     }

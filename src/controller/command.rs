@@ -1,0 +1,160 @@
+//! Requests to the controller, and their results.
+
+use std::time::Duration;
+
+use crate::config::{ConfigDifference, TopicConfig};
+use crate::error::Error;
+use crate::types::{LeaderEpoch, NodeId, PartitionState, ProducerId, TopicId, TopicPartition};
+
+/// A request to the controller.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Command {
+    /// Sets the cluster id, unless one is already set.
+    Format { cluster_id: String },
+    /// Turns a standalone log into a cluster, unless it already is one. Existing partitions get `node` as their only
+    /// replica. `leader_epoch` must be at least the highest epoch in their logs. `log_id` must be random.
+    EnableCluster { log_id: [u8; 16], node: NodeId, leader_epoch: LeaderEpoch },
+    /// Creates a topic. In a cluster, a retry with the same name and id succeeds.
+    CreateTopic { name: String, id: TopicId, config: TopicConfig },
+    /// Creates a topic, or checks that the existing one has the same partition count.
+    EnsureTopic { name: String, id: TopicId, config: TopicConfig },
+    /// Creates an internal topic unless it already exists.
+    EnsureInternalTopic { name: String, id: TopicId, config: TopicConfig },
+    /// Deletes a topic and its records.
+    DeleteTopic { name: String },
+    /// Deletes a topic if it still exists. A retry cannot delete a newer topic with the same name.
+    DeleteTopicById { id: TopicId },
+    /// Increases a topic's partition count to `total`.
+    AddPartitions { name: String, total: u32 },
+    /// Replaces a topic's configuration. The partition count must not change. In a cluster, neither must the replication
+    /// factor, and replica counts that are unset keep their values.
+    SetTopicConfig { name: String, config: TopicConfig },
+    /// Registers a topic found in the log directory. It retains all records until its configuration is set.
+    ImportTopic { name: String, id: TopicId, partitions: u32 },
+    /// Confirms that a deleted topic's directories are gone.
+    CompleteDeletion { id: TopicId },
+    /// Allocates a block of unused producer ids, starting at or after `min_id`.
+    AllocateProducerIds { min_id: ProducerId },
+    /// Reads a topic's partition count. The reply reflects all earlier commands.
+    CountPartitions { name: String },
+    /// Registers a node, which stays fenced until it has caught up. A retry returns the same node epoch.
+    ///
+    /// `may_have_lost_data` means that unsynced writes may be gone, and a new directory id that all records are. The
+    /// affected replicas cannot be elected cleanly until they have rejoined the ISR.
+    RegisterNode { registration: Registration, may_have_lost_data: bool },
+    /// Extends a node's session. `metadata_version` is the version of the image that the node has applied.
+    ///
+    /// `shutting_down` moves the node's leaderships and fences it until it registers again.
+    Heartbeat { node: NodeId, node_epoch: u64, metadata_version: u64, shutting_down: bool },
+    /// Fences the nodes whose sessions have expired. Submit it at the state machine's deadline.
+    FenceExpiredNodes,
+    /// Changes the ISRs of partitions that `node` leads. Each change succeeds or fails on its own.
+    AlterPartition { node: NodeId, node_epoch: u64, changes: Vec<IsrChange> },
+    /// Reports replicas on `node` that may have lost data. Unknown replicas are ignored.
+    ReportReplicas { node: NodeId, node_epoch: u64, reports: Vec<ReplicaReport> },
+    /// Moves the leadership of every partition to its first replica, if that replica is in sync.
+    ElectPreferredLeaders,
+}
+
+/// The result of a successful [`Command`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Reply {
+    /// The cluster id in effect, whether new or existing.
+    Formatted { cluster_id: String },
+    /// The topic was created or imported.
+    Created { id: TopicId },
+    /// The topic exists and is unchanged. `differences` lists the settings that differ from the request.
+    AlreadyExists { id: TopicId, differences: Vec<ConfigDifference> },
+    /// The caller owns `PRODUCER_ID_BLOCK_SIZE` producer ids, starting at `first`.
+    ProducerIds { first: ProducerId },
+    /// The partition count was increased.
+    PartitionsAdded { previous_count: u32 },
+    /// The topic's partition count, or 0 if it does not exist.
+    PartitionCount { count: u32 },
+    /// The node is registered. Images whose version is at least `node_epoch` reflect the registration.
+    Registered { node_epoch: u64 },
+    /// The heartbeat was accepted. Images whose version is at least `metadata_version` reflect it.
+    Heartbeat { is_fenced: bool, metadata_version: u64 },
+    /// The new state of each partition, in request order.
+    PartitionsAltered { results: Vec<Result<PartitionState, IsrRejection>> },
+    /// Images whose version is at least `metadata_version` reflect the reports.
+    ReplicasReported { metadata_version: u64 },
+    /// The leaders of `count` partitions changed.
+    LeadersElected { count: usize },
+    /// The command succeeded and has no result.
+    Done,
+}
+
+/// A node's description of itself, like Kafka's `BrokerRegistration`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Registration {
+    pub(crate) id: NodeId,
+    /// A random id that changes whenever the node starts.
+    pub(crate) incarnation_id: [u8; 16],
+    /// A random id that is stored in the node's log directory.
+    pub(crate) directory_id: [u8; 16],
+    pub(crate) rack: Option<String>,
+    /// Whether the node holds no replicas.
+    pub(crate) client_only: bool,
+    /// How long the node may go without a heartbeat before it is fenced.
+    pub(crate) session_timeout: Duration,
+}
+
+/// A leader's proposal for a new ISR. The epochs are those of the state that it replaces.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct IsrChange {
+    pub(crate) topic_id: TopicId,
+    pub(crate) partition: u32,
+    pub(crate) leader_epoch: LeaderEpoch,
+    pub(crate) partition_epoch: u32,
+    /// Each member with the node epoch of its latest fetch (KIP-903). Only current members may omit the epoch.
+    pub(crate) isr: Vec<(NodeId, Option<u64>)>,
+}
+
+/// The reason why an [`IsrChange`] was rejected, named after Kafka's error code.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum IsrRejection {
+    UnknownPartition,
+    /// The leader epoch is older than the partition's.
+    FencedLeaderEpoch {
+        current: LeaderEpoch,
+    },
+    /// The leader epoch is newer than the partition's.
+    UnknownLeaderEpoch {
+        current: LeaderEpoch,
+    },
+    /// The partition epoch differs from the partition's. An earlier attempt may have succeeded.
+    InvalidUpdateVersion,
+    /// The sender is not the leader, or the ISR is not a set of replicas that contains the leader.
+    InvalidRequest,
+    /// A member is fenced or offline, or has registered again since its fetch.
+    IneligibleReplica(NodeId),
+}
+
+impl IsrRejection {
+    /// Converts the rejection of `change` to an error. `topic` is the topic's name, if it exists.
+    pub(crate) fn into_error(self, topic: Option<&str>, change: &IsrChange) -> Error {
+        let Some(topic) = topic else { return Error::UnknownTopicId { id: change.topic_id } };
+        let (partition, epoch) = (TopicPartition::from((topic, change.partition)), change.leader_epoch);
+        match self {
+            Self::UnknownPartition => Error::UnknownTopicId { id: change.topic_id },
+            Self::FencedLeaderEpoch { current } => Error::FencedLeaderEpoch { partition, epoch, current },
+            Self::UnknownLeaderEpoch { current } => Error::UnknownLeaderEpoch { partition, epoch, current },
+            Self::InvalidUpdateVersion => Error::StalePartitionEpoch { partition },
+            Self::InvalidRequest => Error::InvalidRequest {
+                reason: format!("the ISR of {partition} must come from its leader, contain it, and list only replicas"),
+            },
+            Self::IneligibleReplica(node) => Error::IneligibleReplica { partition, node },
+        }
+    }
+}
+
+/// A replica that may have lost data. It leaves the ISR and the eligible leader replicas, and stops leading.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct ReplicaReport {
+    pub(crate) topic_id: TopicId,
+    pub(crate) partition: u32,
+    /// Whether the replica is unusable. If so, it can neither lead nor join the ISR until another report clears this
+    /// flag or its node registers again.
+    pub(crate) is_offline: bool,
+}

@@ -1,0 +1,121 @@
+//! Decides node registrations, heartbeats and fencing.
+//!
+//! ```text
+//!           RegisterNode            Heartbeat, caught up            Heartbeat, shutting down
+//!  (any) ───────────────► fenced ────────────────────────► active ──────────────────────────► shut down
+//!                            ▲                                │
+//!                            └─────── FenceExpiredNodes ──────┘
+//! ```
+//!
+//! Only active nodes lead partitions or are members of ISRs.
+
+use std::time::Duration;
+
+use super::leadership::change_partitions;
+use super::{ControllerResult, Event, MetadataImage, NodeStatus, Registration, Reply};
+use crate::clock::MonotonicTime;
+use crate::error::{Error, Result};
+use crate::types::NodeId;
+
+/// The maximum number of registered nodes.
+const MAX_NODES: usize = 10_000;
+const MAX_RACK_BYTES: usize = 255;
+const MAX_SESSION_TIMEOUT: Duration = Duration::from_nanos(u64::MAX);
+
+pub(super) fn register(
+    image: &mut MetadataImage,
+    now: MonotonicTime,
+    mut registration: Registration,
+    may_have_lost_data: bool,
+) -> ControllerResult {
+    check_registration(image, &registration)?;
+    registration.session_timeout = registration.session_timeout.min(MAX_SESSION_TIMEOUT);
+    let node = registration.id;
+    let previous = image.node(node);
+    if let Some(previous) = previous.filter(|previous| previous.registration == registration) {
+        return Ok((Vec::new(), Reply::Registered { node_epoch: previous.epoch }));
+    }
+    // A directory is locked while it is in use, so the previous incarnation in the same directory has stopped.
+    let is_new_directory = previous.is_some_and(|node| node.registration.directory_id != registration.directory_id);
+    if is_new_directory && image.sessions.is_live(node, now) {
+        return Err(Error::DuplicateNodeId { node });
+    }
+    image.sessions.renew(&registration, now);
+
+    let node_epoch = image.version().saturating_add(1);
+    let mut active_nodes = image.active_nodes();
+    active_nodes.retain(|other| *other != node);
+    let mut events = vec![Event::NodeRegistered { registration, epoch: node_epoch }];
+    events.extend(change_partitions(image, &active_nodes, &|topic, change| {
+        change.set_offline(node, false);
+        if is_new_directory {
+            change.disqualify_empty(node);
+        } else if may_have_lost_data && !topic.always_synced {
+            change.disqualify(node);
+        }
+    }));
+    Ok((events, Reply::Registered { node_epoch }))
+}
+
+fn check_registration(image: &MetadataImage, registration: &Registration) -> Result<()> {
+    let id = registration.id;
+    let mut partitions = image.topics().flat_map(|topic| &topic.partitions);
+    let (setting, reason) = match () {
+        () if !image.is_cluster() => ("cluster", "nodes cannot join a standalone log".to_owned()),
+        () if image.node(id).is_none() && image.nodes().count() >= MAX_NODES => {
+            ("node_id", format!("the cluster already has the maximum of {MAX_NODES} nodes"))
+        }
+        () if registration.rack.as_ref().is_some_and(|rack| rack.len() > MAX_RACK_BYTES) => {
+            ("rack", format!("must be at most {MAX_RACK_BYTES} bytes long"))
+        }
+        () if registration.session_timeout.is_zero() => ("session_timeout", "must not be zero".to_owned()),
+        () if registration.client_only && partitions.any(|partition| partition.state.replicas.contains(&id)) => {
+            ("client_only", format!("node {id} holds replicas"))
+        }
+        () => return Ok(()),
+    };
+    Err(Error::InvalidConfig { setting, reason })
+}
+
+pub(super) fn heartbeat(
+    image: &mut MetadataImage,
+    now: MonotonicTime,
+    id: NodeId,
+    node_epoch: u64,
+    metadata_version: u64,
+    shutting_down: bool,
+) -> ControllerResult {
+    let node = image.node_in_epoch(id, node_epoch)?.clone();
+    let status = match node.status {
+        _ if shutting_down => NodeStatus::ShutDown,
+        NodeStatus::Fenced if metadata_version >= node.epoch => NodeStatus::Active,
+        unchanged => unchanged,
+    };
+    if status == NodeStatus::ShutDown {
+        image.sessions.end(id);
+    } else {
+        image.sessions.renew(&node.registration, now);
+    }
+    let events = if status == node.status { Vec::new() } else { set_status(image, &[id], status) };
+    let metadata_version = image.version_after(&events);
+    Ok((events, Reply::Heartbeat { is_fenced: status != NodeStatus::Active, metadata_version }))
+}
+
+/// Fences all expired nodes in one step, so that none of them is elected to replace another.
+pub(super) fn fence_expired(image: &mut MetadataImage, now: MonotonicTime) -> Vec<Event> {
+    image.sessions.end_expired(now);
+    let mut expired = image.active_nodes();
+    expired.retain(|node| !image.sessions.is_live(*node, now));
+    if expired.is_empty() { Vec::new() } else { set_status(image, &expired, NodeStatus::Fenced) }
+}
+
+fn set_status(image: &MetadataImage, nodes: &[NodeId], status: NodeStatus) -> Vec<Event> {
+    let mut active_nodes = image.active_nodes();
+    active_nodes.retain(|node| !nodes.contains(node));
+    if status == NodeStatus::Active {
+        active_nodes.extend(nodes);
+        active_nodes.sort_unstable();
+    }
+    let events = nodes.iter().map(|&node| Event::NodeStatusChanged { node, status });
+    events.chain(change_partitions(image, &active_nodes, &|_, _| {})).collect()
+}

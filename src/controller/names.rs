@@ -1,0 +1,46 @@
+//! Rules for topic names, topic ids and cluster ids.
+
+use crate::types::{TopicId, check_topic_name};
+
+/// The coordinators' state topics, which are created on demand. They must stay compacted, and their partition count
+/// must not change because group ids and transactional ids are mapped to partitions by hash.
+const INTERNAL_TOPICS: &[&str] = &["__consumer_offsets", "__transaction_state"];
+/// Prefixes reserved for taffrail's own directories and for Kafka's metadata log.
+const RESERVED_PREFIXES: &[&str] = &["__taffrail_", "__cluster_metadata"];
+
+/// Validates a cluster id. Kafka generates UUIDs, but accepts any text that fits on one line of `meta.properties`.
+pub(crate) fn check_cluster_id(cluster_id: &str) -> std::result::Result<(), &'static str> {
+    const MAX_LENGTH: usize = 255;
+    match cluster_id {
+        "" => Err("cluster id must not be empty"),
+        _ if cluster_id.len() > MAX_LENGTH => Err("cluster id must be at most 255 characters long"),
+        _ if !cluster_id.bytes().all(|byte| byte.is_ascii_graphic()) => {
+            Err("cluster id must be printable ASCII without spaces")
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Returns `true` if `name` is one of the coordinators' state topics.
+pub(crate) fn is_internal(name: &str) -> bool {
+    INTERNAL_TOPICS.contains(&name)
+}
+
+/// Checks a topic name against Kafka's rules and the reserved prefixes.
+pub(crate) fn check_allowed_topic_name(name: &str) -> std::result::Result<(), &'static str> {
+    if RESERVED_PREFIXES.iter().any(|prefix| name.starts_with(prefix)) {
+        return Err("the prefixes __taffrail_ and __cluster_metadata are reserved");
+    }
+    check_topic_name(name)
+}
+
+/// Rejects the zero UUID, which means "no id" in Kafka.
+pub(super) fn check_topic_id(id: TopicId) -> std::result::Result<(), &'static str> {
+    if id == TopicId([0; 16]) { Err("topic id must not be zero") } else { Ok(()) }
+}
+
+/// Returns `true` if the names are equal in Kafka's metric names, which treat `.` and `_` alike.
+pub(super) fn names_collide(left: &str, right: &str) -> bool {
+    let normalize = |byte: u8| if byte == b'.' { b'_' } else { byte };
+    left.bytes().map(normalize).eq(right.bytes().map(normalize))
+}

@@ -1,0 +1,61 @@
+//! Registered nodes and their heartbeat sessions.
+
+use std::collections::BTreeMap;
+
+use super::Registration;
+use crate::clock::MonotonicTime;
+use crate::types::NodeId;
+
+/// The metadata of a registered node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct NodeImage {
+    pub(crate) registration: Registration,
+    /// The version of the first image that contains this registration (Kafka's broker epoch).
+    pub(crate) epoch: u64,
+    pub(crate) status: NodeStatus,
+}
+
+impl NodeImage {
+    /// Returns `true` if the node may lead partitions and be a member of ISRs.
+    pub(crate) fn is_active(&self) -> bool {
+        self.status == NodeStatus::Active
+    }
+}
+
+/// The status of a registration. The discriminants are persisted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum NodeStatus {
+    /// The node has not caught up with its registration, or its session expired.
+    Fenced = 0,
+    Active = 1,
+    /// The node announced its shutdown. This is final, so that a delayed heartbeat cannot unfence it.
+    ShutDown = 2,
+}
+
+/// The time at which each node's session expires. Sessions exist only in the memory of the active controller.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Sessions {
+    deadlines: BTreeMap<NodeId, MonotonicTime>,
+}
+
+impl Sessions {
+    pub(super) fn renew(&mut self, registration: &Registration, now: MonotonicTime) {
+        self.deadlines.insert(registration.id, now.after(registration.session_timeout));
+    }
+
+    pub(super) fn end(&mut self, node: NodeId) {
+        self.deadlines.remove(&node);
+    }
+
+    pub(super) fn end_expired(&mut self, now: MonotonicTime) {
+        self.deadlines.retain(|_, deadline| now < *deadline);
+    }
+
+    pub(super) fn is_live(&self, node: NodeId, now: MonotonicTime) -> bool {
+        self.deadlines.get(&node).is_some_and(|deadline| now < *deadline)
+    }
+
+    pub(super) fn next_deadline(&self) -> Option<MonotonicTime> {
+        self.deadlines.values().min().copied()
+    }
+}

@@ -1,0 +1,146 @@
+//! The metadata of a replicated partition, and the rules for changing its ISR and electing its leader.
+//!
+//! Every member of the ISR and of the eligible leader replicas (ELR, KIP-966) has all committed records. A replica
+//! enters the ELR only by leaving an ISR that is then smaller than the minimum. A leader that knows about the change
+//! stops advancing the high watermark, and a leader that does not know still waits for that replica.
+//!
+//! Invariants:
+//!
+//! - The ISR, the ELR and the offline replicas are disjoint subsets of the replicas, in assignment order.
+//! - The leader is in the ISR. There is no leader only if the ISR is empty.
+//! - The ELR is empty unless the ISR is smaller than the minimum.
+
+use crate::mutants;
+use crate::types::{LeaderEpoch, NodeId, PartitionState};
+
+/// The metadata of a partition in a cluster.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct PartitionImage {
+    pub(crate) state: PartitionState,
+    /// The replica to elect if the ISR and the ELR are empty: the latest leader, unless its directory was replaced.
+    pub(crate) last_known_leader: NodeId,
+    /// The replicas that their nodes reported as unusable.
+    pub(crate) offline_replicas: Vec<NodeId>,
+    /// The epoch of the latest leader that was in neither the ISR nor the ELR when it was elected. Records that were
+    /// committed in earlier epochs may have been lost.
+    pub(crate) unclean_leader_epoch: Option<LeaderEpoch>,
+}
+
+impl PartitionImage {
+    /// Creates a partition whose replicas are all in sync.
+    pub(super) fn new(leader: NodeId, followers: &[NodeId], leader_epoch: LeaderEpoch) -> Self {
+        let state = PartitionState { leader_epoch, ..PartitionState::new([&[leader], followers].concat()) };
+        Self { state, last_known_leader: leader, offline_replicas: Vec::new(), unclean_leader_epoch: None }
+    }
+
+    /// Returns the replicas that satisfy `predicate`, in assignment order.
+    fn select(&self, predicate: impl Fn(&NodeId) -> bool) -> Vec<NodeId> {
+        self.state.replicas.iter().copied().filter(predicate).collect()
+    }
+}
+
+/// Computes the next state of a partition, like Kafka's `PartitionChangeBuilder`.
+pub(super) struct PartitionChange<'a> {
+    current: &'a PartitionImage,
+    next: PartitionImage,
+    min_isr: usize,
+    /// The nodes that are active once the command takes effect, in ascending order.
+    active_nodes: &'a [NodeId],
+}
+
+impl<'a> PartitionChange<'a> {
+    pub(super) fn new(current: &'a PartitionImage, min_isr: u32, active_nodes: &'a [NodeId]) -> Self {
+        Self { current, next: current.clone(), min_isr: min_isr as usize, active_nodes }
+    }
+
+    /// Replaces the ISR and updates the ELR to match.
+    pub(super) fn set_isr(&mut self, is_member: impl Fn(&NodeId) -> bool) {
+        let isr = self.next.select(is_member);
+        let state = &self.next.state;
+        let is_complete = |node: &NodeId| state.isr.contains(node) || state.eligible_leaders.contains(node);
+        self.next.state.eligible_leaders =
+            self.next.select(|node| isr.len() < self.min_isr && is_complete(node) && !isr.contains(node));
+        self.next.state.isr = isr;
+    }
+
+    /// Removes a replica that may lack committed records from the ISR and the ELR.
+    pub(super) fn disqualify(&mut self, node: NodeId) {
+        self.next.state.isr.retain(|member| *member != node);
+        self.next.state.eligible_leaders.retain(|member| *member != node);
+    }
+
+    /// Disqualifies a replica that lost all of its records. If it was the last known leader, another replica takes that
+    /// place, because electing the empty one would truncate the others.
+    pub(super) fn disqualify_empty(&mut self, node: NodeId) {
+        self.disqualify(node);
+        if self.next.last_known_leader == node {
+            let state = &self.next.state;
+            let rank = |other: &NodeId| (!state.eligible_leaders.contains(other), !self.is_available(*other));
+            let successor = state.replicas.iter().copied().filter(|other| *other != node).min_by_key(rank);
+            self.next.last_known_leader = successor.unwrap_or(node);
+        }
+    }
+
+    pub(super) fn set_offline(&mut self, node: NodeId, is_offline: bool) {
+        let offline = &self.next.offline_replicas;
+        self.next.offline_replicas =
+            self.next.select(|replica| if *replica == node { is_offline } else { offline.contains(replica) });
+    }
+
+    /// Makes the first replica the leader if it is in sync.
+    pub(super) fn elect_preferred(&mut self) {
+        let state = &mut self.next.state;
+        state.leader = state.replicas.first().copied().filter(|node| state.isr.contains(node)).or(state.leader);
+    }
+
+    /// Invalidates the fetches and ISR changes that are based on the current state.
+    pub(super) fn bump_leader_epoch(&mut self) {
+        self.next.state.leader_epoch = LeaderEpoch(self.current.state.leader_epoch.0.saturating_add(1));
+    }
+
+    /// Invalidates the ISR changes that are based on the current state.
+    pub(super) fn bump_partition_epoch(&mut self) {
+        self.next.state.partition_epoch = self.current.state.partition_epoch.saturating_add(1);
+    }
+
+    /// Removes unavailable replicas from the ISR, elects a leader if one is needed, and returns the resulting state.
+    pub(super) fn finish(mut self) -> PartitionImage {
+        let isr = self.next.select(|node| self.next.state.isr.contains(node) && self.is_available(*node));
+        self.set_isr(|node| isr.contains(node));
+        let leader = self.next.state.leader.filter(|leader| isr.contains(leader)).or_else(|| self.elect());
+        self.next.state.leader = leader;
+        self.next.last_known_leader = leader.unwrap_or(self.next.last_known_leader);
+        if leader != self.current.state.leader {
+            self.bump_leader_epoch();
+        }
+        if self.next != *self.current {
+            self.bump_partition_epoch();
+        }
+        self.next
+    }
+
+    /// Chooses a leader from the ISR, or else from the ELR. If both are empty, chooses the last known leader.
+    fn elect(&mut self) -> Option<NodeId> {
+        let state = &self.next.state;
+        let is_unclean = state.isr.is_empty() && state.eligible_leaders.is_empty();
+        let candidates = match () {
+            () if mutants::is_enabled(mutants::CLUSTER_INELIGIBLE_LEADER) => &state.replicas[..],
+            () if is_unclean => std::slice::from_ref(&self.next.last_known_leader),
+            () if state.isr.is_empty() => &state.eligible_leaders[..],
+            () => &state.isr[..],
+        };
+        let leader = candidates.iter().copied().find(|node| self.is_available(*node))?;
+        if !state.isr.contains(&leader) {
+            self.set_isr(|node| *node == leader);
+        }
+        self.bump_leader_epoch();
+        if is_unclean {
+            self.next.unclean_leader_epoch = Some(self.next.state.leader_epoch);
+        }
+        Some(leader)
+    }
+
+    fn is_available(&self, node: NodeId) -> bool {
+        self.active_nodes.binary_search(&node).is_ok() && !self.next.offline_replicas.contains(&node)
+    }
+}

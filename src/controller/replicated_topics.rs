@@ -1,0 +1,119 @@
+//! The parts of creating and configuring a topic that apply only in a cluster.
+
+use std::ops::Range;
+
+use super::partition::PartitionChange;
+use super::{ControllerResult, Event, MetadataImage, PartitionImage, Reply, TopicImage, codec, placement};
+use crate::config::{HighWatermarkMode, TopicConfig};
+use crate::error::{Error, Result};
+use crate::types::{LeaderEpoch, NodeId, TopicId};
+
+const DEFAULT_REPLICATION_FACTOR: u32 = 3;
+/// The largest batch that nodes can send to each other.
+const MAX_MESSAGE_BYTES: u32 = 64 << 20;
+/// The limit on the encoded state of all partitions. One command can change every partition, and its events must fit in
+/// one entry of the metadata log. The limit allows about 370,000 partitions with three replicas each.
+const MAX_PARTITION_STATE_BYTES: u64 = 14 << 20;
+
+/// Turns a standalone log into a cluster. Its partitions have no leader until `node` is active.
+pub(super) fn enable_cluster(
+    image: &MetadataImage,
+    log_id: [u8; 16],
+    node: NodeId,
+    leader_epoch: LeaderEpoch,
+) -> ControllerResult {
+    if image.is_cluster() {
+        return Ok((Vec::new(), Reply::Done));
+    }
+    check_capacity(image, 0)?;
+    let partition = PartitionChange::new(&PartitionImage::new(node, &[], leader_epoch), 1, &[]).finish();
+    let mut events = vec![Event::ClusterEnabled { log_id }];
+    for topic in image.topics() {
+        check_config(&topic.config)?;
+        let partitions = (0..topic.config.partitions).map(|index| (index, partition.clone())).collect();
+        events.push(Event::PartitionsChanged { id: topic.id, partitions });
+    }
+    Ok((events, Reply::Done))
+}
+
+/// Fills in the replica counts of a new topic. Fenced nodes count, so that an outage does not lower the defaults.
+pub(super) fn resolve_new_config(image: &MetadataImage, config: TopicConfig) -> Result<TopicConfig> {
+    let default = data_node_count(image).min(DEFAULT_REPLICATION_FACTOR).max(config.min_insync_replicas.unwrap_or(1));
+    let replication_factor = config.replication_factor.unwrap_or(default);
+    let min_isr = config.min_insync_replicas.unwrap_or(if replication_factor >= 3 { 2 } else { 1 });
+    let config = config.replication_factor(replication_factor).min_insync_replicas(min_isr);
+    check_config(&config).map(|()| config)
+}
+
+/// Fills in and validates the replacement for a topic's configuration.
+pub(super) fn resolve_changed_config(topic: &TopicImage, config: TopicConfig) -> Result<TopicConfig> {
+    let config = inherit_replica_counts(topic, config);
+    if config.replication_factor != topic.config.replication_factor {
+        let reason = format!("cannot be changed from {} after the topic is created", topic.replication_factor());
+        return Err(Error::InvalidConfig { setting: "replication_factor", reason });
+    }
+    check_config(&config).map(|()| config)
+}
+
+/// Replaces the replica counts that are unset in `config` with those of `topic`.
+pub(super) fn inherit_replica_counts(topic: &TopicImage, mut config: TopicConfig) -> TopicConfig {
+    config.replication_factor = config.replication_factor.or(topic.config.replication_factor);
+    config.min_insync_replicas = config.min_insync_replicas.or(topic.config.min_insync_replicas);
+    config
+}
+
+/// Places the partitions `indexes` of a topic whose replica counts are resolved. Returns `None` in a standalone log.
+pub(super) fn create_partitions(
+    image: &MetadataImage,
+    id: TopicId,
+    config: &TopicConfig,
+    indexes: Range<u32>,
+) -> Result<Option<Event>> {
+    if !image.is_cluster() {
+        return Ok(None);
+    }
+    let (requested, nodes) = (config.replication_factor.unwrap_or(1), data_node_count(image));
+    if requested > nodes {
+        return Err(Error::InvalidReplicationFactor { requested, nodes });
+    }
+    let count = indexes.end - indexes.start;
+    check_capacity(image, codec::partitions_changed_bytes(count, requested))?;
+    let (min_isr, active_nodes) = (config.min_insync_replicas.unwrap_or(1), image.active_nodes());
+    let partitions = placement::place(image, id, count, requested).into_iter().filter_map(|replicas| {
+        let (leader, followers) = replicas.split_first()?;
+        let partition = PartitionImage::new(*leader, followers, LeaderEpoch(0));
+        Some(PartitionChange::new(&partition, min_isr, &active_nodes).finish())
+    });
+    Ok(Some(Event::PartitionsChanged { id, partitions: indexes.zip(partitions).collect() }))
+}
+
+fn check_config(config: &TopicConfig) -> Result<()> {
+    let (setting, reason) = match () {
+        () if config.partition.high_watermark_mode == HighWatermarkMode::Manual => {
+            ("high_watermark_mode", "must be automatic in a cluster".to_owned())
+        }
+        () if config.partition.max_message_bytes > MAX_MESSAGE_BYTES => {
+            ("max_message_bytes", format!("must be at most {MAX_MESSAGE_BYTES} in a cluster"))
+        }
+        () => return config.validate(),
+    };
+    Err(Error::InvalidConfig { setting, reason })
+}
+
+fn check_capacity(image: &MetadataImage, added_bytes: u64) -> Result<()> {
+    let size =
+        |topic: &TopicImage| codec::partitions_changed_bytes(topic.config.partitions, topic.replication_factor());
+    let total = image.topics().map(size).fold(added_bytes, u64::saturating_add);
+    if total <= MAX_PARTITION_STATE_BYTES {
+        return Ok(());
+    }
+    let reason = format!(
+        "the cluster's partitions would need {total} bytes of metadata, but the limit is {MAX_PARTITION_STATE_BYTES}; \
+         use fewer partitions or replicas"
+    );
+    Err(Error::InvalidConfig { setting: "partitions", reason })
+}
+
+fn data_node_count(image: &MetadataImage) -> u32 {
+    u32::try_from(image.data_nodes().count()).unwrap_or(u32::MAX)
+}

@@ -1,0 +1,173 @@
+//! A test fixture: a controller with a manual clock, and an observer that replays its events.
+
+use std::time::Duration;
+
+use super::*;
+use crate::types::{LeaderEpoch, PartitionState};
+
+pub(super) const SESSION_TIMEOUT: Duration = Duration::from_secs(9);
+
+#[derive(Default)]
+pub(super) struct Cluster {
+    pub(super) image: MetadataImage,
+    pub(super) events: Vec<Event>,
+    pub(super) now: ClockReading,
+    observer: MetadataImage,
+}
+
+pub(super) fn registration(node: u32) -> Registration {
+    Registration {
+        id: NodeId(node),
+        incarnation_id: [0; 16],
+        directory_id: [0; 16],
+        rack: None,
+        client_only: false,
+        session_timeout: SESSION_TIMEOUT,
+    }
+}
+
+pub(super) fn enable_cluster(leader_epoch: i32) -> Command {
+    Command::EnableCluster { log_id: [7; 16], node: NodeId(1), leader_epoch: LeaderEpoch(leader_epoch) }
+}
+
+pub(super) fn numbers(nodes: &[NodeId]) -> Vec<u32> {
+    nodes.iter().map(|node| node.0).collect()
+}
+
+impl Cluster {
+    /// Creates a cluster with the active nodes `1..=nodes`.
+    pub(super) fn new(nodes: u32) -> Self {
+        let mut cluster = Self::default();
+        cluster.run(enable_cluster(0)).unwrap();
+        (1..=nodes).for_each(|node| cluster.join(registration(node)));
+        cluster
+    }
+
+    /// Creates three nodes and the topic `t`. The methods below refer to its first partition.
+    pub(super) fn with_topic(config: TopicConfig) -> Self {
+        let mut cluster = Self::new(3);
+        cluster.run(create("t", 1, config)).unwrap();
+        cluster
+    }
+
+    /// Runs a command, and checks that its events and a snapshot both reproduce the image.
+    pub(super) fn run(&mut self, command: Command) -> Result<Reply> {
+        let sessions = self.image.sessions.clone();
+        let Decision { events, reply, .. } = self.image.decide(self.now, command);
+        assert!(reply.is_ok() || (events.is_empty() && self.image.sessions == sessions));
+        for event in events {
+            apply(&mut self.image, &event);
+            apply(&mut self.observer, &MetadataImage::decode(&encoded(&event)).unwrap());
+            self.events.push(event);
+        }
+        let mut persistent = self.image.clone();
+        persistent.sessions = node::Sessions::default();
+        assert_eq!(self.observer, persistent);
+        assert_eq!(MetadataImage::restore(&self.image.snapshot()), Ok(persistent));
+        reply
+    }
+
+    pub(super) fn reload(&mut self) {
+        self.image = self.observer.clone();
+        self.image.on_loaded(self.now);
+    }
+
+    pub(super) fn advance(&mut self, duration: Duration) {
+        self.now.monotonic = self.now.monotonic.after(duration);
+    }
+
+    pub(super) fn node(&self, node: u32) -> &NodeImage {
+        self.image.node(NodeId(node)).unwrap()
+    }
+
+    pub(super) fn register(&mut self, registration: Registration) -> Result<Reply> {
+        self.run(Command::RegisterNode { registration, may_have_lost_data: false })
+    }
+
+    pub(super) fn join(&mut self, registration: Registration) {
+        let node = registration.id.0;
+        self.register(registration).unwrap();
+        self.heartbeat(node);
+    }
+
+    /// Registers a new incarnation with the same directory, and unfences it.
+    pub(super) fn restart(&mut self, node: u32, may_have_lost_data: bool) {
+        let mut registration = self.node(node).registration.clone();
+        registration.incarnation_id = u128::from(self.image.version()).to_be_bytes();
+        self.run(Command::RegisterNode { registration, may_have_lost_data }).unwrap();
+        self.heartbeat(node);
+    }
+
+    pub(super) fn replace_directory(&mut self, node: u32) {
+        self.fence(&[node]);
+        let new_id = u128::from(self.image.version()).to_be_bytes();
+        self.join(Registration { incarnation_id: new_id, directory_id: new_id, ..registration(node) });
+    }
+
+    pub(super) fn heartbeat(&mut self, node: u32) {
+        self.send_heartbeat(node, self.image.version(), false);
+    }
+
+    pub(super) fn shut_down(&mut self, node: u32) {
+        self.send_heartbeat(node, self.image.version(), true);
+    }
+
+    pub(super) fn send_heartbeat(&mut self, node: u32, metadata_version: u64, shutting_down: bool) -> Reply {
+        let node_epoch = self.node(node).epoch;
+        self.run(Command::Heartbeat { node: NodeId(node), node_epoch, metadata_version, shutting_down }).unwrap()
+    }
+
+    /// Lets the sessions of `nodes` expire.
+    pub(super) fn fence(&mut self, nodes: &[u32]) {
+        self.advance(SESSION_TIMEOUT);
+        for node in numbers(&self.image.active_nodes()).into_iter().filter(|node| !nodes.contains(node)) {
+            self.heartbeat(node);
+        }
+        self.run(Command::FenceExpiredNodes).unwrap();
+    }
+
+    pub(super) fn topic(&self) -> &TopicImage {
+        self.image.topic("t").unwrap()
+    }
+
+    pub(super) fn configure(&mut self, config: TopicConfig) -> Result<Reply> {
+        self.run(Command::SetTopicConfig { name: "t".to_owned(), config })
+    }
+
+    pub(super) fn partition(&self) -> &PartitionImage {
+        &self.topic().partitions[0]
+    }
+
+    #[track_caller]
+    pub(super) fn expect(&self, leader: Option<u32>, isr: &[u32], eligible_leaders: &[u32]) {
+        let state = &self.partition().state;
+        let actual = (state.leader, numbers(&state.isr), numbers(&state.eligible_leaders));
+        assert_eq!(actual, (leader.map(NodeId), isr.to_vec(), eligible_leaders.to_vec()));
+    }
+
+    /// Returns an ISR change with the current epochs.
+    pub(super) fn proposal(&self, isr: &[u32]) -> IsrChange {
+        let PartitionState { leader_epoch, partition_epoch, .. } = self.partition().state;
+        let isr = isr.iter().map(|node| (NodeId(*node), Some(self.node(*node).epoch))).collect();
+        IsrChange { topic_id: id(1), partition: 0, leader_epoch, partition_epoch, isr }
+    }
+
+    pub(super) fn alter(&mut self, node: u32, change: IsrChange) -> std::result::Result<PartitionState, IsrRejection> {
+        let (node_epoch, version) = (self.node(node).epoch, self.image.version());
+        let reply = self.run(Command::AlterPartition { node: NodeId(node), node_epoch, changes: vec![change] });
+        let Ok(Reply::PartitionsAltered { mut results }) = reply else { panic!("{reply:?}") };
+        assert_eq!(results[0].is_err(), self.image.version() == version);
+        results.remove(0)
+    }
+
+    pub(super) fn set_isr(&mut self, isr: &[u32]) {
+        self.alter(self.partition().state.leader.unwrap().0, self.proposal(isr)).unwrap();
+    }
+
+    pub(super) fn report(&mut self, node: u32, is_offline: bool) {
+        let reports = vec![ReplicaReport { topic_id: id(1), partition: 0, is_offline }];
+        let reply =
+            self.run(Command::ReportReplicas { node: NodeId(node), node_epoch: self.node(node).epoch, reports });
+        assert_eq!(reply.unwrap(), Reply::ReplicasReported { metadata_version: self.image.version() });
+    }
+}

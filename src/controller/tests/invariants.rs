@@ -1,0 +1,137 @@
+//! Checks a cluster's metadata under random commands and corrupt input.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::cluster::{Cluster, numbers, registration};
+use super::*;
+use crate::random::Random;
+use crate::storage::checkpoint::framed;
+use crate::types::PartitionState;
+
+const NODES: u32 = 4;
+
+/// One partition, whose replicas act on metadata of any age.
+struct Model {
+    cluster: Cluster,
+    random: Random,
+    /// The partition state and the minimum ISR size that each node last saw.
+    views: BTreeMap<u32, (PartitionState, u32)>,
+    /// The replicas that have every committed record.
+    complete: BTreeSet<u32>,
+}
+
+impl Model {
+    fn new(seed: u64) -> Self {
+        let mut cluster = Cluster::new(NODES);
+        cluster.run(create("t", 1, TopicConfig::new().replication_factor(NODES))).unwrap();
+        Self { cluster, random: Random::seeded(seed), views: BTreeMap::new(), complete: (1..=NODES).collect() }
+    }
+
+    fn step(&mut self) {
+        let node = u32::try_from(self.random.below(NODES.into())).unwrap() + 1;
+        let leader = self.cluster.partition().last_known_leader.0;
+        let view = (self.cluster.partition().state.clone(), self.cluster.topic().min_insync_replicas());
+        match self.random.below(24) {
+            0 => self.cluster.fence(&[node]),
+            1 => self.cluster.shut_down(node),
+            2 | 3 => self.cluster.restart(node, false),
+            4 => self.lose_data(node),
+            5 => self.cluster.reload(),
+            6 => drop(self.cluster.run(Command::ElectPreferredLeaders).unwrap()),
+            7 | 8 => drop(self.cluster.configure(TopicConfig::new().min_insync_replicas(node)).unwrap()),
+            9..=11 => self.cluster.heartbeat(node),
+            12..=16 => drop(self.views.insert(leader, view)),
+            _ => self.change_isr(leader, node),
+        }
+    }
+
+    fn lose_data(&mut self, node: u32) {
+        self.complete.remove(&node);
+        self.views.remove(&node);
+        match self.random.below(3) {
+            0 => self.cluster.restart(node, true),
+            1 => self.cluster.replace_directory(node),
+            _ => self.cluster.report(node, self.random.one_in(2)),
+        }
+    }
+
+    /// Adds or removes a follower. The leader learns the new state from the reply, but not the configuration.
+    fn change_isr(&mut self, leader: u32, follower: u32) {
+        let Some((view, _)) = self.views.get_mut(&leader) else { return };
+        let isr: Vec<_> = (1..=NODES).filter(|node| view.isr.contains(&NodeId(*node)) != (*node == follower)).collect();
+        let PartitionState { leader_epoch, partition_epoch, .. } = *view;
+        let change = IsrChange { leader_epoch, partition_epoch, ..self.cluster.proposal(&isr) };
+        if let Ok(state) = self.cluster.alter(leader, change) {
+            *view = state;
+            self.complete.insert(follower);
+            // The members fetch from this leader, so they no longer help an earlier one to commit.
+            self.views.retain(|node, _| *node == leader);
+        }
+    }
+
+    /// Lets every node that considers itself the leader commit a record on exactly the ISR that it knows.
+    fn commit(&mut self) {
+        for (node, (view, min_isr)) in &self.views {
+            if view.leader == Some(NodeId(*node)) && view.isr.len() >= *min_isr as usize {
+                self.complete.retain(|replica| view.isr.contains(&NodeId(*replica)));
+            }
+        }
+    }
+}
+
+#[test]
+fn clean_elections_never_lose_committed_records() {
+    for seed in 0..100 {
+        let mut model = Model::new(seed);
+        for _ in 0..200 {
+            let before = model.cluster.partition().clone();
+            model.step();
+            let after = model.cluster.partition().clone();
+            let (old, new) = (&before.state, &after.state);
+            if after.unclean_leader_epoch != before.unclean_leader_epoch {
+                assert!(old.isr.len() + old.eligible_leaders.len() <= 1, "seed {seed}: {before:?}");
+                model.complete = BTreeSet::from([after.last_known_leader.0]);
+                model.views.clear();
+            }
+            model.commit();
+            let electable = [numbers(&new.isr), numbers(&new.eligible_leaders)].concat();
+            let is_active = |node: &NodeId| model.cluster.node(node.0).is_active();
+            let invariants = [
+                electable.iter().all(|node| model.complete.contains(node)),
+                new.isr.iter().all(is_active),
+                new.leader.is_some() || !new.eligible_leaders.iter().any(is_active),
+                new.leader == old.leader || new.leader_epoch > old.leader_epoch,
+                after == before || new.partition_epoch > old.partition_epoch,
+            ];
+            assert_eq!(invariants, [true; 5], "seed {seed}: {before:?} became {after:?}");
+        }
+    }
+}
+
+#[test]
+fn corrupt_cluster_metadata_never_panics() {
+    let mut cluster = Cluster::with_topic(TopicConfig::new());
+    cluster.join(Registration { rack: Some("a".to_owned()), ..registration(4) });
+    cluster.report(2, true);
+    cluster.shut_down(1);
+    let corruptions = |bytes: &[u8], index: usize| {
+        [0x01, 0x02, 0x80].map(|bit| [&bytes[..index], &[bytes[index] ^ bit], &bytes[index + 1..]].concat())
+    };
+    for bytes in cluster.events.iter().map(encoded) {
+        for index in 0..bytes.len() {
+            assert!(MetadataImage::decode(&bytes[..index]).is_err());
+            for event in corruptions(&bytes, index).iter().flat_map(|bytes| MetadataImage::decode(bytes)) {
+                apply(&mut cluster.image.clone(), &event);
+                assert_eq!(MetadataImage::decode(&encoded(&event)), Ok(event));
+            }
+        }
+    }
+    let content = cluster.image.snapshot().split_off(10);
+    let restore = |content: &[u8]| MetadataImage::restore(&framed::frame(2, content));
+    for index in 0..content.len() {
+        assert!(restore(&content[..index]).is_err());
+        for image in corruptions(&content, index).iter().flat_map(|content| restore(content)) {
+            assert_eq!(MetadataImage::restore(&image.snapshot()), Ok(image));
+        }
+    }
+}

@@ -1,0 +1,97 @@
+//! Tests for registration, heartbeats and fencing.
+
+use super::cluster::{Cluster, SESSION_TIMEOUT, registration};
+use super::*;
+use crate::types::LeaderEpoch;
+
+#[test]
+fn node_is_fenced_until_it_has_caught_up() {
+    let mut cluster = Cluster::new(0);
+    assert_eq!(cluster.register(registration(1)).unwrap(), Reply::Registered { node_epoch: 2 });
+    assert_eq!(cluster.send_heartbeat(1, 1, false), Reply::Heartbeat { is_fenced: true, metadata_version: 2 });
+    assert_eq!(cluster.send_heartbeat(1, 2, false), Reply::Heartbeat { is_fenced: false, metadata_version: 3 });
+    // Delayed duplicates change nothing.
+    assert_eq!(cluster.register(registration(1)).unwrap(), Reply::Registered { node_epoch: 2 });
+    assert_eq!(cluster.send_heartbeat(1, 1, false), Reply::Heartbeat { is_fenced: false, metadata_version: 3 });
+}
+
+#[test]
+fn duplicate_node_id_is_rejected_while_the_session_is_live() {
+    let mut cluster = Cluster::new(1);
+    let other = Registration { incarnation_id: [9; 16], directory_id: [9; 16], ..registration(1) };
+    assert!(matches!(cluster.register(other.clone()), Err(Error::DuplicateNodeId { node: NodeId(1) })));
+    cluster.reload();
+    assert!(matches!(cluster.register(other.clone()), Err(Error::DuplicateNodeId { .. })));
+    cluster.advance(SESSION_TIMEOUT);
+    cluster.register(other).unwrap();
+}
+
+#[test]
+fn restart_ends_leaderships_without_waiting_for_the_session() {
+    let mut cluster = Cluster::with_topic(TopicConfig::new());
+    cluster.restart(1, false);
+    cluster.expect(Some(2), &[2, 3], &[]);
+    assert_eq!(cluster.partition().state.leader_epoch, LeaderEpoch(1));
+
+    let mut cluster = Cluster::with_topic(TopicConfig::new().replication_factor(1));
+    cluster.restart(1, false);
+    cluster.expect(Some(1), &[1], &[]);
+    assert_eq!(cluster.partition().state.leader_epoch, LeaderEpoch(2));
+}
+
+#[test]
+fn stale_and_future_node_epochs_are_rejected() {
+    let mut cluster = Cluster::with_topic(TopicConfig::new());
+    let stale = cluster.node(1).epoch;
+    cluster.restart(1, false);
+    for (node, node_epoch) in [(NodeId(1), stale), (NodeId(1), u64::MAX), (NodeId(9), stale)] {
+        for command in [
+            Command::Heartbeat { node, node_epoch, metadata_version: u64::MAX, shutting_down: true },
+            Command::AlterPartition { node, node_epoch, changes: vec![cluster.proposal(&[1])] },
+            Command::ReportReplicas { node, node_epoch, reports: Vec::new() },
+        ] {
+            assert!(matches!(cluster.run(command), Err(Error::StaleNodeEpoch { .. })));
+        }
+    }
+}
+
+#[test]
+fn sessions_restart_on_load_and_expire_at_the_deadline() {
+    let mut cluster = Cluster::new(1);
+    cluster.advance(SESSION_TIMEOUT * 10);
+    cluster.reload();
+    assert_eq!(cluster.image.deadline(), Some(cluster.now.monotonic.after(SESSION_TIMEOUT)));
+    for status in [NodeStatus::Active, NodeStatus::Fenced] {
+        cluster.advance(SESSION_TIMEOUT / 2);
+        cluster.run(Command::FenceExpiredNodes).unwrap();
+        assert_eq!(cluster.node(1).status, status);
+    }
+    assert_eq!(cluster.image.deadline(), None);
+    cluster.heartbeat(1);
+    assert!(cluster.node(1).is_active());
+}
+
+#[test]
+fn shutdown_moves_leaderships_and_outlasts_delayed_heartbeats() {
+    let mut cluster = Cluster::with_topic(TopicConfig::new());
+    cluster.shut_down(1);
+    cluster.expect(Some(2), &[2, 3], &[]);
+    cluster.heartbeat(1);
+    assert_eq!(cluster.node(1).status, NodeStatus::ShutDown);
+    // The id is free at once.
+    cluster.join(Registration { incarnation_id: [9; 16], directory_id: [9; 16], ..registration(1) });
+    assert!(cluster.node(1).is_active());
+}
+
+#[test]
+fn invalid_registrations_are_rejected() {
+    assert!(matches!(Cluster::default().register(registration(1)), Err(Error::InvalidConfig { .. })));
+    let mut cluster = Cluster::with_topic(TopicConfig::new());
+    for (name, invalid) in [
+        ("client_only", Registration { client_only: true, ..registration(1) }),
+        ("rack", Registration { rack: Some("r".repeat(256)), ..registration(4) }),
+        ("session_timeout", Registration { session_timeout: std::time::Duration::ZERO, ..registration(4) }),
+    ] {
+        assert!(matches!(cluster.register(invalid), Err(Error::InvalidConfig { setting, .. }) if setting == name));
+    }
+}

@@ -1,0 +1,157 @@
+//! Tests for the placement and configuration of topics in a cluster.
+
+use std::collections::BTreeSet;
+
+use super::cluster::{Cluster, enable_cluster, registration};
+use super::*;
+use crate::config::HighWatermarkMode;
+
+/// Returns, for each node, the number of partitions that list it among their first `positions` replicas.
+fn load(cluster: &Cluster, positions: usize) -> Vec<usize> {
+    let partitions = || cluster.image.topics().flat_map(|topic| &topic.partitions);
+    let count = |id| partitions().filter(|partition| partition.state.replicas[..positions].contains(&id)).count();
+    cluster.image.nodes().map(|node| count(node.registration.id)).collect()
+}
+
+fn with_racks(racks: &str) -> Cluster {
+    let mut cluster = Cluster::new(0);
+    for (node, rack) in (1..).zip(racks.chars()) {
+        cluster.join(Registration { rack: Some(rack.to_string()), ..registration(node) });
+    }
+    cluster
+}
+
+#[test]
+fn twenty_nodes_share_two_hundred_partitions_equally() {
+    for mut cluster in [Cluster::new(20), with_racks("aaaaabbbbbcccccddddd")] {
+        cluster.run(create("t", 1, TopicConfig::new().partitions(200))).unwrap();
+        assert_eq!((load(&cluster, 1), load(&cluster, 3)), (vec![10; 20], vec![30; 20]));
+        cluster.fence(&[1]);
+        let moved = cluster.topic().partitions.iter().filter(|partition| partition.state.replicas[0] == NodeId(1));
+        let successors: BTreeSet<_> = moved.map(|partition| partition.state.leader).collect();
+        assert!(successors.len() >= 8, "{successors:?}");
+    }
+}
+
+#[test]
+fn small_topics_and_added_partitions_are_balanced() {
+    let mut cluster = Cluster::new(5);
+    for topic in 1..=20 {
+        cluster.run(create(&format!("t{topic}"), topic, TopicConfig::new())).unwrap();
+    }
+    assert_eq!(load(&cluster, 1), [4; 5]);
+    let first = cluster.image.partition(id(1), 0).cloned();
+    for total in 2..=6 {
+        cluster.run(Command::AddPartitions { name: "t1".to_owned(), total }).unwrap();
+    }
+    assert_eq!(cluster.image.partition(id(1), 0).cloned(), first);
+    assert_eq!(load(&cluster, 1), [5; 5]);
+    assert!(load(&cluster, 3).iter().all(|replicas| (14..=16).contains(replicas)));
+}
+
+#[test]
+fn replicas_cover_as_many_racks_as_possible() {
+    for (racks, expected) in [("aabbcc", 3), ("aaaabc", 3), ("aaab", 2), ("aaa", 1)] {
+        let mut cluster = with_racks(racks);
+        cluster.run(create("t", 1, TopicConfig::new().partitions(17))).unwrap();
+        for PartitionImage { state, .. } in &cluster.topic().partitions {
+            let used: BTreeSet<_> = state.replicas.iter().map(|id| &cluster.node(id.0).registration.rack).collect();
+            assert_eq!((state.replicas.len(), used.len()), (3, expected), "{racks}");
+        }
+    }
+}
+
+#[test]
+fn defaults_depend_on_the_number_of_data_nodes() {
+    for (nodes, expected) in [(1, (1, 1)), (2, (2, 1)), (3, (3, 2)), (5, (3, 2))] {
+        let mut cluster = Cluster::new(nodes);
+        cluster.join(Registration { client_only: true, ..registration(9) });
+        let error = cluster.run(create("t", 1, TopicConfig::new().replication_factor(nodes + 1))).unwrap_err();
+        assert!(matches!(error, Error::InvalidReplicationFactor { nodes: found, .. } if found == nodes));
+        cluster.run(create("t", 1, TopicConfig::new().partitions(9))).unwrap();
+        assert_eq!((cluster.topic().replication_factor(), cluster.topic().min_insync_replicas()), expected);
+        assert_eq!(load(&cluster, expected.0 as usize).last(), Some(&0));
+    }
+    let error = Cluster::new(0).run(create("t", 1, TopicConfig::new())).unwrap_err();
+    assert!(matches!(error, Error::InvalidReplicationFactor { requested: 1, nodes: 0 }));
+}
+
+#[test]
+fn fenced_nodes_get_replicas_only_if_needed() {
+    for (nodes, expected) in [(3, vec![6, 6, 6]), (4, vec![0, 6, 6, 6])] {
+        let mut cluster = Cluster::new(nodes);
+        cluster.fence(&[1]);
+        cluster.run(create("t", 1, TopicConfig::new().partitions(6))).unwrap();
+        assert_eq!(load(&cluster, 3), expected);
+        assert!(cluster.topic().partitions.iter().all(|partition| !partition.state.isr.contains(&NodeId(1))));
+    }
+}
+
+#[test]
+fn unset_replica_counts_keep_their_values() {
+    let mut cluster = Cluster::with_topic(TopicConfig::new().replication_factor(2).min_insync_replicas(2));
+    let reply = cluster.run(ensure("t", 2, TopicConfig::new())).unwrap();
+    assert_eq!(reply, Reply::AlreadyExists { id: id(1), differences: Vec::new() });
+    cluster.configure(TopicConfig::new().segment_bytes(1 << 20)).unwrap();
+    assert_eq!((cluster.topic().replication_factor(), cluster.topic().min_insync_replicas()), (2, 2));
+}
+
+#[test]
+fn unsupported_settings_are_rejected() {
+    let mut cluster = Cluster::with_topic(TopicConfig::new());
+    for (name, config) in [
+        ("replication_factor", TopicConfig::new().replication_factor(4)),
+        ("min_insync_replicas", TopicConfig::new().min_insync_replicas(4)),
+        ("high_watermark_mode", TopicConfig::new().high_watermark_mode(HighWatermarkMode::Manual)),
+        ("max_message_bytes", TopicConfig::new().max_message_bytes((64 << 20) + 1)),
+    ] {
+        assert!(cluster.run(create("other", 2, config.clone())).is_err());
+        assert!(matches!(cluster.configure(config), Err(Error::InvalidConfig { setting, .. }) if setting == name));
+    }
+}
+
+#[test]
+fn creation_and_deletion_can_be_retried() {
+    let mut cluster = Cluster::with_topic(TopicConfig::new());
+    assert_eq!(cluster.run(create("t", 1, TopicConfig::new())).unwrap(), Reply::Created { id: id(1) });
+    assert!(matches!(cluster.run(create("t", 2, TopicConfig::new())), Err(Error::TopicExists { .. })));
+    cluster.run(Command::DeleteTopicById { id: id(1) }).unwrap();
+    assert!(cluster.image.actions(cluster.now).is_empty());
+    for revival in [create("t", 1, TopicConfig::new()), import("t", 3, 1)] {
+        assert!(matches!(cluster.run(revival), Err(Error::UnknownTopic { .. })));
+    }
+    cluster.run(create("t", 2, TopicConfig::new())).unwrap();
+    cluster.run(Command::DeleteTopicById { id: id(1) }).unwrap();
+    assert_eq!(cluster.topic().id, id(2));
+}
+
+#[test]
+fn standalone_topics_join_the_cluster_in_a_higher_epoch() {
+    let mut cluster = Cluster::default();
+    cluster.run(create("t", 1, TopicConfig::new())).unwrap();
+    cluster.run(enable_cluster(7)).unwrap();
+    cluster.expect(None, &[], &[1]);
+    cluster.join(registration(1));
+    cluster.run(enable_cluster(0)).unwrap();
+    cluster.expect(Some(1), &[1], &[]);
+    assert!(cluster.partition().state.leader_epoch.0 > 7 && cluster.partition().unclean_leader_epoch.is_none());
+}
+
+#[test]
+fn images_share_unchanged_topics() {
+    let mut cluster = Cluster::with_topic(TopicConfig::new().replication_factor(2));
+    let before = cluster.image.clone();
+    cluster.fence(&[3]);
+    assert!(std::ptr::eq(before.topic("t").unwrap(), cluster.topic()));
+}
+
+#[test]
+fn events_of_one_command_fit_in_an_entry() {
+    let Cluster { mut image, now, .. } = Cluster::new(30);
+    let largest = TopicConfig::new().partitions(100_000);
+    let error = expect_rejected(&image, create("t", 1, largest.clone().replication_factor(30)));
+    assert!(matches!(error, Error::InvalidConfig { setting: "partitions", .. }));
+    let events = image.decide(now, create("t", 1, largest)).events;
+    assert_eq!(4 + encoded(&events[1]).len() as u64, codec::partitions_changed_bytes(100_000, 3));
+    assert!(codec::partitions_changed_bytes(100_000, 3) < 4 << 20);
+}
