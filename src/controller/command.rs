@@ -26,8 +26,8 @@ pub(crate) enum Command {
     DeleteTopicById { id: TopicId },
     /// Increases a topic's partition count to `total`.
     AddPartitions { name: String, total: u32 },
-    /// Replaces a topic's configuration. The partition count must not change. In a cluster, neither must the replication
-    /// factor, and replica counts that are unset keep their values.
+    /// Replaces a topic's configuration. The partition count must not change. In a cluster, neither must the
+    /// replication factor, and replica counts that are unset keep their values.
     SetTopicConfig { name: String, config: TopicConfig },
     /// Registers a topic found in the log directory. It retains all records until its configuration is set.
     ImportTopic { name: String, id: TopicId, partitions: u32 },
