@@ -16,6 +16,8 @@ mod fetch;
 mod follower_progress;
 mod isr;
 mod log_view;
+#[cfg(test)]
+mod tests;
 
 use std::collections::BTreeMap;
 use std::fmt;

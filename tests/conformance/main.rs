@@ -5,4 +5,5 @@
 mod support;
 
 mod quorum;
+mod replication;
 mod storage;
