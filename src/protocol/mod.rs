@@ -32,6 +32,8 @@ mod messages;
 #[cfg(feature = "testkit")]
 pub(crate) mod sampler;
 pub(crate) mod schema;
+#[cfg(test)]
+mod tests;
 
 #[cfg(feature = "testkit")]
 pub(crate) use apis::MESSAGE_TYPES;

@@ -31,3 +31,31 @@ pub fn messages(bytes: &[u8]) {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::protocol::sampler::Sampler;
+    use crate::random::Random;
+
+    #[test]
+    fn every_message_round_trips_and_survives_corruption() {
+        let mut random = Random::seeded(1);
+        for (seed, kind) in (0..).zip(MESSAGE_TYPES.iter().flat_map(|kind| [kind; 8])) {
+            let (mut message, mut decoded) = ((kind.new)(), (kind.new)());
+            message.randomize(&mut Sampler::new(seed));
+            let encoded = kind.format.encode(&*message, kind.version);
+            kind.format.decode(&mut *decoded, kind.version, NodeId(0), &encoded.body, &encoded.error_details).unwrap();
+            assert_eq!(format!("{decoded:?}"), format!("{message:?}"));
+
+            let details_size = u8::try_from(encoded.error_details.len()).unwrap_or(u8::MAX);
+            let details = &encoded.error_details[..details_size.into()];
+            let input = [&kind.api_key.to_be_bytes(), &[2, details_size], details, &encoded.body.concat()].concat();
+            for _ in 0..20 {
+                let mut corrupted = input.clone();
+                corrupted[usize::try_from(random.below(input.len() as u64)).unwrap()] ^= 1 << random.below(8);
+                messages(&corrupted);
+            }
+        }
+    }
+}

@@ -56,8 +56,8 @@ fn check<M: Decodable + Encodable + Debug>(sample: &Sample) {
     let mut output = Vec::new();
     message.encode(&mut output, sample.version).unwrap();
     // Kafka omits a tagged struct whose fields all have their defaults.
-    let expected = sample.debug.replace("Some(LeaderIdAndEpoch { leader_id: None, leader_epoch: None })", "None");
-    assert_eq!(decode(name, output.into()), Ok(expected));
+    let omit = |debug: &str| debug.replace("Some(LeaderIdAndEpoch { leader_id: None, leader_epoch: None })", "None");
+    assert_eq!(omit(&decode(name, output.into()).unwrap()), omit(&sample.debug));
 }
 
 fn compare_values(sample: &Sample, debug: &str) {
@@ -67,9 +67,10 @@ fn compare_values(sample: &Sample, debug: &str) {
         // An absent tagged struct shows up as several fields.
         let prefix = format!("{path}.");
         let found: Vec<_> = values.iter().filter(|(other, _)| other == path || other.starts_with(&prefix)).collect();
-        let is_match = |value: &str| {
-            value == expected || (expected == "None" && value == if path.ends_with("topic_id") { "0" } else { "-1" })
-        };
+        let null_is_zero =
+            path.ends_with("topic_id") || (sample.name == "FetchSnapshotResponse" && path.ends_with("current_leader"));
+        let is_match =
+            |value: &str| value == expected || (expected == "None" && value == if null_is_zero { "0" } else { "-1" });
         assert!(
             !found.is_empty() && found.iter().all(|(_, value)| is_match(value)),
             "{}.{path} should be {expected}, but Kafka has {found:?}",

@@ -1,0 +1,187 @@
+//! Tests of the codec. `tests/interop` checks the layouts of the messages.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::*;
+use crate::error::{CloseReason, Corruption, Error, ErrorKind, MembershipProblem};
+use crate::types::{NodeId, Offset, TopicId};
+
+const PEER: NodeId = NodeId(7);
+
+structs! {
+    struct TestRequest {
+        name: Option<String>,
+        count: u32 [versions 1..=2] = 9,
+        offset: Option<Offset> [tag 1],
+        records: Vec<Bytes> [versions 2..=2] [tag 10000],
+    }
+
+    struct TestResponse {
+        errors: Vec<Option<Error>>,
+    }
+}
+request!(0: TestRequest => TestResponse, 0..=2, flexible 1);
+
+fn decode<M: Message>(bytes: &[u8]) -> Result<M, String> {
+    M::decode(PEER, &[Bytes::copy_from_slice(bytes)], &[]).map_err(|error| error.to_string())
+}
+
+fn round_trip<M: Message>(message: &M) -> M {
+    let encoded = message.encode();
+    M::decode(PEER, &encoded.body, &encoded.error_details).unwrap()
+}
+
+fn transfer(error: &Error) -> Error {
+    decode_error(PEER, &encode_error(error)).unwrap()
+}
+
+#[test]
+fn version_selects_fields_and_length_encoding() {
+    let request = TestRequest { name: Some("a".into()), count: 2, offset: None, records: vec!["b".into()] };
+    let layouts: [(i16, &[u8], u32); 3] = [
+        (0, &[0, 1, b'a'], 9),
+        (1, &[2, b'a', 0, 0, 0, 2, 0], 2),
+        (2, &[2, b'a', 0, 0, 0, 2, 1, 0x90, 0x4e, 3, 2, 2, b'b'], 2),
+    ];
+    for (version, bytes, count) in layouts {
+        let body = TestRequest::FORMAT.encode(&request, version).body;
+        assert_eq!(body.concat(), bytes);
+        let mut decoded = TestRequest::default();
+        TestRequest::FORMAT.decode(&mut decoded, version, PEER, &body, &[]).unwrap();
+        assert_eq!((decoded.name.as_deref(), decoded.count), (Some("a"), count));
+    }
+    let result = TestRequest::FORMAT.decode(&mut TestRequest::default(), 3, PEER, &request.encode().body, &[]);
+    assert_eq!(result, Err(DecodeError::new("unsupported version")));
+}
+
+#[test]
+fn unknown_tags_are_skipped() {
+    let request: TestRequest = decode(&[0, 0, 0, 0, 0, 2, 0, 2, 9, 9, 1, 8, 0, 0, 0, 0, 0, 0, 0, 5]).unwrap();
+    assert_eq!(request.offset, Some(Offset(5)));
+}
+
+#[test]
+fn malformed_messages_are_rejected() {
+    let cases: [(&[u8], &str); 9] = [
+        (&[0xff, 0xff, 0xff, 0xff, 0x0f], "unexpected end of input in field name"),
+        (&[0xff, 0xff, 0xff, 0xff, 0x10], "varint exceeds 32 bits in field name"),
+        (&[2, 0xff], "invalid UTF-8 in field name"),
+        (&[0, 0x80, 0, 0, 0, 0], "value out of range in field count"),
+        (&[0, 0, 0, 0, 0, 0, 0], "trailing bytes"),
+        (&[0, 0, 0, 0, 0, 2, 5, 0, 5, 0], "tags out of order"),
+        (&[0, 0, 0, 0, 0, 1, 1, 1, 0, 0, 0, 0, 0, 0, 0, 0], "unexpected end of input in field offset"),
+        (&[0, 0, 0, 0, 0, 1, 1, 9, 0, 0, 0, 0, 0, 0, 0, 0, 0], "trailing bytes in field offset"),
+        (&[0, 0, 0, 0, 0, 1, 0x90, 0x4e, 1, 0], "invalid length in field records"),
+    ];
+    for (bytes, expected) in cases {
+        assert_eq!(decode::<TestRequest>(bytes).unwrap_err(), expected);
+    }
+}
+
+#[test]
+fn decoded_memory_is_proportional_to_input() {
+    // Claims one group for each remaining byte.
+    let bytes = [&[0, 0, 0, 0, 0x80, 0x80, 0x04][..], &vec![0; 1 << 16]].concat();
+    assert_eq!(decode::<ConsumerGroupDescribeResponse>(&bytes).unwrap_err(), "memory limit exceeded in field groups");
+
+    let partitions = vec![PartitionError::default(); 50_000];
+    let topics = vec![TopicErrors { partitions, ..Default::default() }];
+    assert_eq!(round_trip(&OffsetDeleteResponse { topics, ..Default::default() }).topics[0].partitions.len(), 50_000);
+}
+
+#[test]
+fn oversized_values_never_wrap() {
+    let request = round_trip(&TestRequest { count: u32::MAX, offset: Some(Offset(u64::MAX)), ..Default::default() });
+    assert_eq!((request.count, request.offset), (0x7fff_ffff, Some(Offset::MAX)));
+    for (max_wait, millis) in [(Duration::MAX, 0x7fff_ffff), (Duration::from_nanos(1), 1)] {
+        assert_eq!(round_trip(&FetchRequest { max_wait, ..Default::default() }).max_wait.as_millis(), millis);
+    }
+    let body = OffsetDeleteRequest { group_id: "g".repeat(1 << 16), ..Default::default() }.encode().body;
+    assert_eq!(decode::<OffsetDeleteRequest>(&body.concat()).unwrap_err(), "invalid length in field group_id");
+}
+
+#[test]
+fn contiguous_records_are_not_copied() {
+    let records = Bytes::from(vec![1; 4096]);
+    let decoded = round_trip(&TestRequest { records: vec![records.clone(); 2], ..Default::default() });
+    assert!(decoded.records.iter().map(|bytes| bytes.as_ptr_range()).eq(vec![records.as_ptr_range(); 2]));
+}
+
+#[test]
+fn input_can_be_split_anywhere_but_not_truncated() {
+    let records = vec![vec![1; 600].into(), Bytes::new()];
+    let request = TestRequest { name: Some("\u{e4}".into()), count: 1, offset: Some(Offset(2)), records };
+    let bytes = Bytes::from(request.encode().body.concat());
+    for split in 0..bytes.len() {
+        let chunks = [bytes.slice(..split), Bytes::new(), bytes.slice(split..)];
+        assert_eq!(TestRequest::decode(PEER, &chunks, &[]).unwrap().encode().body.concat(), bytes);
+        assert!(TestRequest::decode(PEER, &chunks[..2], &[]).is_err());
+    }
+}
+
+#[test]
+fn errors_keep_their_variants_and_fields() {
+    let reason = Corruption::Checksum { stored: u32::MAX, computed: 1 };
+    let corrupt = Error::Corrupt { path: "a/b".into(), position: 3, offsets: Offset(1)..Offset(u64::MAX), reason };
+    let reason = MembershipProblem::SessionTimeout(Duration::MAX);
+    let errors = [
+        Error::Poisoned { path: "a".into(), cause: Arc::new(corrupt) },
+        Error::UnknownMemberId { group: "g".into(), member: "m".into(), reason },
+        Error::InconsistentTopicId { path: "a".into(), found: Some(TopicId([1; 16])), expected: TopicId([2; 16]) },
+        Error::NotLeader { partition: ("t", 1).into() },
+        Error::LeadershipLost { partition: ("t", 2).into() },
+        Error::InvalidRecord("reason"),
+        Error::ConcurrentTransactions,
+        Error::NodeUnavailable { node: NodeId(1) },
+        Error::Remote { code: 0, kind: ErrorKind::Poisoned, message: "m".into() },
+    ];
+    for error in &errors {
+        assert_eq!(format!("{:?}", transfer(error)), format!("{error:?}"));
+    }
+    let response = TestResponse { errors: errors.into_iter().flat_map(|error| [None, Some(error)]).collect() };
+    assert_eq!(format!("{:?}", round_trip(&response)), format!("{response:?}"));
+}
+
+#[test]
+fn io_errors_keep_their_message_and_category() {
+    for number in 1..100 {
+        let error = Error::io("write", "a", io::Error::from_raw_os_error(number));
+        let received = transfer(&error);
+        assert_eq!((received.to_string(), received.kind()), (error.to_string(), error.kind()));
+    }
+}
+
+#[test]
+fn errors_about_the_peers_process_become_node_unavailable() {
+    let locked = Error::Locked { path: "a".into(), owner: None };
+    for error in [Error::closed("a", CloseReason::LogClosed), Error::Forked, locked] {
+        assert!(matches!(transfer(&error), Error::NodeUnavailable { node: PEER }));
+        let response = round_trip(&TestResponse { errors: vec![Some(error), Some(Error::TimedOut)] });
+        assert!(matches!(response.errors[..], [Some(Error::NodeUnavailable { node: PEER }), Some(Error::TimedOut)]));
+    }
+}
+
+#[test]
+fn errors_without_usable_details_keep_their_code() {
+    let encoded = TestResponse { errors: vec![Some(Error::TimedOut)] }.encode();
+    let mut unknown_variant = encoded.error_details;
+    *unknown_variant.last_mut().unwrap() = b'x';
+    for details in [Vec::new(), vec![0xff], unknown_variant, encode_error(&Error::TransactionAborted)] {
+        let response = TestResponse::decode(PEER, &encoded.body, &details).unwrap();
+        assert!(matches!(response.errors[..], [Some(Error::Remote { code: 7, kind: ErrorKind::Retriable, .. })]));
+    }
+}
+
+#[test]
+fn error_details_are_bounded() {
+    let nested = (0..50).fold(Error::TimedOut, |cause, _| Error::TransactionAbortable { cause: Arc::new(cause) });
+    assert_eq!(format!("{:?}", transfer(&nested)).matches("TransactionAbortable").count(), 4);
+
+    let errors = vec![Some(Error::UnknownGroup { group: "g".repeat(1 << 20) }); 5];
+    let errors = round_trip(&TestResponse { errors }).errors;
+    assert!(matches!(errors[3..], [Some(Error::UnknownGroup { .. }), Some(Error::Remote { code: 69, .. })]));
+}
