@@ -87,6 +87,7 @@ mod sync;
 #[cfg(feature = "testkit")]
 pub mod testkit;
 mod trace;
+pub mod transport;
 mod txn;
 pub mod types;
 
@@ -99,6 +100,7 @@ pub use producer::Producer;
 pub use record::{BatchBuilder, Record};
 pub use replication::Replication;
 pub use segment::{OffsetIndex, Segment};
+pub use transport::Transport;
 pub use types::{Acks, Offset, Timestamp, TopicPartition};
 
 /// Compiles the code in the README. `tests/process/readme.rs` runs it.

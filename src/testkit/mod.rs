@@ -19,6 +19,20 @@
 //! ```
 //!
 //! To test a custom [`Replication`](crate::replication::Replication), run [`replication_suite`].
+//! ```
+//!
+//! To test a custom [`Transport`](crate::Transport), run [`transport_suite`]:
+//!
+//! ```no_run
+//! use std::sync::Arc;
+//! use taffrail::testkit;
+//! use taffrail::transport::InProcessNetwork;
+//!
+//! testkit::transport_suite(&|nodes| {
+//!     let network = InProcessNetwork::new();
+//!     nodes.map(|node| Arc::new(network.join(node)) as _)
+//! });
+//! ```
 //!
 //! To test a custom [`MetadataQuorum`](crate::quorum::MetadataQuorum), run [`quorum_suite`]:
 //!
@@ -35,6 +49,7 @@
 mod quorum;
 mod replication;
 mod storage;
+mod transport;
 
 #[doc(hidden)]
 pub mod fuzzing;
@@ -48,3 +63,4 @@ pub mod messages;
 pub use quorum::quorum_suite;
 pub use replication::replication_suite;
 pub use storage::storage_suite;
+pub use transport::transport_suite;

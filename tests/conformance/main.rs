@@ -7,3 +7,4 @@ mod support;
 mod quorum;
 mod replication;
 mod storage;
+mod transport;

@@ -1,0 +1,69 @@
+//! The network between the nodes of a cluster.
+//!
+//! The application connects its nodes by implementing [`Transport`] over the network that it already has.
+//! [`InProcessNetwork`] connects nodes that run in the same process.
+
+mod frame;
+mod in_process;
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::types::NodeId;
+
+pub use frame::Frame;
+pub use in_process::{InProcessNetwork, InProcessTransport};
+
+/// The largest `max_message_bytes` that a topic in a cluster can have: 64 MiB.
+pub const MAX_BATCH_BYTES: usize = 64 << 20;
+
+/// The size of the largest frame that a node sends or accepts: 128 MiB (Kafka: `socket.request.max.bytes`).
+///
+/// This leaves room for a batch of [`MAX_BATCH_BYTES`] that has grown during compaction. A transport that reads a
+/// frame's length from the network should check it against this limit before allocating memory.
+pub const MAX_FRAME_BYTES: usize = 2 * MAX_BATCH_BYTES;
+
+/// One node's connection to the other nodes of its cluster.
+///
+/// A transport moves opaque [`Frame`]s. It may lose, delay, duplicate and reorder them, because nodes retransmit and
+/// deduplicate their requests. It must follow these rules, which `testkit::transport_suite` checks:
+///
+/// 1. A frame arrives whole and unaltered, or not at all. Its division into chunks may change.
+/// 2. A frame arrives only at its destination, with the id of the node that sent it. Nodes trust this id, so the
+///    transport is responsible for authenticating peers.
+/// 3. A frame of up to [`MAX_FRAME_BYTES`] that is sent repeatedly to a reachable node eventually arrives.
+/// 4. [`send`](Self::send) never blocks. Queues are bounded, and frames that do not fit are dropped.
+/// 5. [`recv`](Self::recv) returns when a frame arrives or the timeout passes.
+///
+/// A node never sends an empty frame, or a frame to itself.
+pub trait Transport: Send + Sync + fmt::Debug + 'static {
+    /// Queues `frame` for the node `to`. Drops it if that node is unknown or unreachable, or if the queue is full.
+    ///
+    /// Any thread may call this method, also while another one is in [`recv`](Self::recv). It must not call back into
+    /// the [`Log`](crate::Log).
+    fn send(&self, to: NodeId, frame: Frame);
+
+    /// Returns the next frame and its sender, or `None` if none arrives within `timeout`. Does not block if `timeout`
+    /// is zero.
+    fn recv(&self, timeout: Duration) -> Option<(NodeId, Frame)>;
+
+    /// Makes current and later calls to [`recv`](Self::recv) return without waiting. Called when the node shuts down.
+    ///
+    /// The default implementation does nothing, so shutdown waits for the current call to time out.
+    fn close(&self) {}
+}
+
+impl<T: Transport + ?Sized> Transport for Arc<T> {
+    fn send(&self, to: NodeId, frame: Frame) {
+        (**self).send(to, frame);
+    }
+
+    fn recv(&self, timeout: Duration) -> Option<(NodeId, Frame)> {
+        (**self).recv(timeout)
+    }
+
+    fn close(&self) {
+        (**self).close();
+    }
+}

@@ -1,0 +1,109 @@
+//! Runs the transport conformance suite against correct and broken transports, and tests `InProcessNetwork`.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
+
+use taffrail::testkit::transport_suite;
+use taffrail::transport::{Frame, InProcessNetwork, InProcessTransport, Transport};
+use taffrail::types::NodeId;
+
+/// Sends a frame, given the number of earlier frames.
+type SendFn = fn(&InProcessTransport, u32, NodeId, Frame);
+
+#[derive(Debug)]
+struct HookedTransport {
+    inner: InProcessTransport,
+    count: AtomicU32,
+    send: SendFn,
+}
+
+impl Transport for HookedTransport {
+    fn send(&self, to: NodeId, frame: Frame) {
+        (self.send)(&self.inner, self.count.fetch_add(1, Ordering::Relaxed), to, frame);
+    }
+
+    fn recv(&self, timeout: Duration) -> Option<(NodeId, Frame)> {
+        self.inner.recv(timeout)
+    }
+}
+
+fn check_hooked(send: SendFn) {
+    transport_suite(&|nodes| {
+        let network = InProcessNetwork::new();
+        nodes.map(|node| Arc::new(HookedTransport { inner: network.join(node), count: 0.into(), send }) as _)
+    });
+}
+
+/// Sends `frame` from `sender` to node 2 `count` times, and returns the number of frames that `receiver` gets.
+fn transfer(sender: &InProcessTransport, receiver: &InProcessTransport, frame: &Frame, count: usize) -> usize {
+    (0..count).for_each(|_| sender.send(NodeId(2), frame.clone()));
+    std::iter::from_fn(|| receiver.recv(Duration::ZERO)).count()
+}
+
+#[test]
+fn in_process_transport_conforms() {
+    transport_suite(&|nodes| {
+        let network = InProcessNetwork::new();
+        nodes.map(|node| Arc::new(network.join(node)) as _)
+    });
+}
+
+#[test]
+fn suite_accepts_loss_and_duplication() {
+    check_hooked(|inner, count, to, frame| (0..count % 3).for_each(|_| inner.send(to, frame.clone())));
+}
+
+#[test]
+#[should_panic(expected = "rule 1")]
+fn suite_rejects_partial_frames() {
+    check_hooked(|inner, _, to, frame| inner.send(to, frame.chunks()[0].clone().into()));
+}
+
+#[test]
+#[should_panic(expected = "rule 2")]
+fn suite_rejects_delivery_to_the_wrong_node() {
+    check_hooked(|inner, _, to, frame| (to.0..3).for_each(|to| inner.send(NodeId(to), frame.clone())));
+}
+
+#[test]
+fn in_process_queues_are_bounded() {
+    let network = InProcessNetwork::new();
+    let (sender, receiver) = (network.join(NodeId(1)), network.join(NodeId(2)));
+    let mebibytes = |count| Frame::new(vec![vec![0; 1 << 20].into(); count]);
+    for _ in 0..2 {
+        assert_eq!(transfer(&sender, &receiver, &vec![0].into(), 5000), 4096);
+        assert_eq!(transfer(&sender, &receiver, &mebibytes(1), 300), 256);
+        assert_eq!(transfer(&sender, &receiver, &mebibytes(129), 1), 0);
+    }
+}
+
+#[test]
+fn disconnected_node_neither_sends_nor_receives() {
+    let network = InProcessNetwork::new();
+    let (sender, receiver) = (network.join(NodeId(1)), network.join(NodeId(2)));
+    for node in [NodeId(1), NodeId(2)] {
+        network.disconnect(node);
+        assert_eq!(transfer(&sender, &receiver, &vec![0].into(), 1), 0);
+        network.reconnect(node);
+        assert_eq!(transfer(&sender, &receiver, &vec![0].into(), 1), 1);
+    }
+}
+
+#[test]
+fn joining_again_replaces_the_previous_transport() {
+    let network = InProcessNetwork::new();
+    let [old, new, receiver] = [1, 1, 2].map(|id| network.join(NodeId(id)));
+    assert_eq!(transfer(&old, &receiver, &vec![0].into(), 1), 0);
+    drop(old);
+    assert_eq!(transfer(&new, &receiver, &vec![0].into(), 1), 1);
+}
+
+#[test]
+fn close_unblocks_recv() {
+    let transport = InProcessNetwork::new().join(NodeId(1));
+    std::thread::scope(|scope| {
+        scope.spawn(|| assert!(transport.recv(Duration::MAX).is_none()));
+        transport.close();
+    });
+}
