@@ -960,6 +960,22 @@ pub enum Error {
         /// The number of nodes that can hold replicas.
         nodes: u32,
     },
+    /// Another node runs an incompatible version of this library.
+    #[error("node {node} does not support {feature}; run compatible versions on all nodes")]
+    UnsupportedProtocol {
+        /// The id of the node.
+        node: NodeId,
+        /// The protocol version or the request that the node does not support.
+        feature: String,
+    },
+    /// A request or its response does not fit in a frame (Kafka: `socket.request.max.bytes`).
+    #[error("a message of {size} bytes exceeds the limit of {limit} bytes between nodes")]
+    RequestTooLarge {
+        /// The size of the message in bytes.
+        size: usize,
+        /// The limit in bytes.
+        limit: usize,
+    },
     /// A message between nodes is malformed or violates the protocol.
     #[error("invalid message between nodes: {reason}")]
     #[doc(alias = "INVALID_REQUEST")]
@@ -1095,6 +1111,8 @@ impl Error {
             | Self::ProducerIdsExhausted
             | Self::DuplicateNodeId { .. }
             | Self::InvalidReplicationFactor { .. }
+            | Self::UnsupportedProtocol { .. }
+            | Self::RequestTooLarge { .. }
             | Self::InvalidRequest { .. }
             | Self::Internal(_) => ErrorKind::NonRetriable,
         }

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use self::topics::topic_description;
-use crate::clock::{Clock, SystemClock};
+use crate::clock::{Clock, MonotonicTime, SystemClock};
 use crate::config::{CleanerConfig, GroupConfig, TopicConfig};
 use crate::consumer::{ConsumerBuilder, PartitionSelector, ReaderBuilder};
 use crate::controller::{Command, Reply, is_internal};
@@ -183,6 +183,7 @@ impl LogBuilder {
             cleaner: self.cleaner,
             groups: self.groups,
             seed: self.seed.unwrap_or_else(|| Random::from_system().below(u64::MAX)),
+            transport: None,
         };
         let node = Node::open(options)?;
         Ok(Log { inner: Arc::new(LogInner { node, monitors: Arc::default() }) })
@@ -610,6 +611,15 @@ impl Log {
     /// If [background threads](LogBuilder::background_threads) are disabled, call this every few milliseconds.
     pub fn tick(&self) {
         self.node().scheduler().tick();
+    }
+
+    /// Returns the time on the log's [`Clock`] at which [`Self::tick`] next has work, or `None` if the log is closed.
+    ///
+    /// The time may be in the past. Using the log or one of its clients can make it earlier. In a cluster, also call
+    /// `tick` whenever a frame has arrived.
+    #[must_use]
+    pub fn next_tick(&self) -> Option<MonotonicTime> {
+        self.node().check_open().ok().and_then(|()| self.node().scheduler().next_tick())
     }
 
     /// Returns the id of the cluster that this log belongs to.

@@ -39,6 +39,10 @@ pub struct LogStats {
     pub groups: Option<usize>,
     /// The number of open files, or `None` if the storage backend does not report it.
     pub open_files: Option<usize>,
+    /// The number of frames from other nodes that were dropped because they could not be decoded.
+    pub malformed_frames: u64,
+    /// The number of frames from other nodes that had another cluster id, or an unknown protocol version or API key.
+    pub rejected_frames: u64,
 }
 
 impl LogStats {
@@ -59,6 +63,8 @@ impl LogStats {
             syncs: totals.counters.syncs,
             groups: node.groups().list().ok().map(|groups| groups.len()),
             open_files: node.log_manager().open_files(),
+            malformed_frames: node.router().malformed_frames(),
+            rejected_frames: node.router().rejected_frames(),
         })
     }
 }

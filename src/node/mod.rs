@@ -11,6 +11,7 @@
 //! | [`Scheduler`] | background threads, deadlines and blocking waits |
 //! | [`MetadataCache`] | the committed cluster metadata, without partition handles |
 //! | [`LocalTopics`] | handles to the open partitions |
+//! | [`Router`] | requests to and from other nodes |
 //! | [`LogManager`] | the log directory, checkpoints, the flush queue, the log cleaner and metrics |
 //! | [`ControllerClient`] | commands to the [`QuorumController`], each followed by reconciliation |
 //! | [`ProducerIdManager`] | the current block of producer ids |
@@ -60,6 +61,7 @@ mod next_deadline;
 mod producer_ids;
 mod replica;
 mod retention;
+pub(crate) mod router;
 mod runner;
 mod runtime;
 mod scheduler;
@@ -85,6 +87,7 @@ use self::maintenance::Maintenance;
 use self::metadata_cache::MetadataCache;
 use self::producer_ids::ProducerIdManager;
 use self::retention::RetentionManager;
+use self::router::Router;
 use self::scheduler::{NodeTasks, Scheduler};
 use self::txn_coordinator::TransactionCoordinator;
 use crate::clock::Clock;
@@ -96,6 +99,7 @@ use crate::storage::Storage;
 use crate::storage::checkpoint::properties::MetaProperties;
 use crate::sync::Mutex;
 use crate::trace;
+use crate::transport::Transport;
 use crate::types::NodeId;
 
 pub(crate) use group_coordinator::{LocalMember, PendingOffsetCommit};
@@ -118,12 +122,15 @@ pub(crate) struct NodeOptions {
     pub(crate) cleaner: CleanerConfig,
     pub(crate) groups: GroupConfig,
     pub(crate) seed: u64,
+    /// `None` for a standalone log.
+    pub(crate) transport: Option<Arc<dyn Transport>>,
 }
 
 /// The components shared by a log and all its clients.
 pub(crate) struct Node {
     env: Arc<Environment>,
     scheduler: Arc<Scheduler>,
+    router: Arc<Router>,
     metadata: Arc<MetadataCache>,
     log_manager: Arc<LogManager>,
     controller: Arc<ControllerClient>,
@@ -147,7 +154,8 @@ impl Node {
     /// If startup fails after a clean shutdown, the clean-shutdown file is restored, unless a partition now needs
     /// recovery.
     pub(crate) fn open(options: NodeOptions) -> Result<Arc<Self>> {
-        let NodeOptions { directory, storage, clock, background_threads, cluster_id, cleaner, groups, seed } = options;
+        let NodeOptions { directory, storage, clock, background_threads, cluster_id, cleaner, groups, seed, transport } =
+            options;
         cleaner.validate()?;
         groups.validate()?;
         if let Some(name) = cluster_id.as_deref() {
@@ -169,13 +177,15 @@ impl Node {
         // Mix in the metadata version so that reopening with the same seed does not repeat topic ids.
         let env = Arc::new(Environment::new(id, None, directory, storage, clock, mix_seed(seed, image.version())));
         let scheduler = Arc::new(Scheduler::new(Arc::clone(&env), background_threads));
+        let router = Router::new(Arc::clone(&env), Arc::clone(scheduler.executor()), transport);
         let partition = controller.partition().clone();
         let log_manager =
             LogManager::new(Arc::clone(&env), Arc::clone(&scheduler), log_dir, checkpoints, partition, cleaner);
-        let node = Self::assemble(env, scheduler, Arc::new(log_manager), controller, groups);
+        let node = Self::assemble(env, scheduler, router, Arc::new(log_manager), controller, groups);
         if let Err(error) = node.start(id, meta.as_ref(), cluster_id) {
             node.env.mark_closed(CloseReason::LogClosed);
             node.scheduler.executor().shut_down();
+            node.router.shut_down();
             node.log_manager.abort_startup(was_clean);
             return Err(error);
         }
@@ -186,6 +196,7 @@ impl Node {
     fn assemble(
         env: Arc<Environment>,
         scheduler: Arc<Scheduler>,
+        router: Arc<Router>,
         log_manager: Arc<LogManager>,
         controller: QuorumController,
         group_config: GroupConfig,
@@ -217,6 +228,7 @@ impl Node {
         Self {
             env,
             scheduler,
+            router,
             metadata,
             log_manager,
             controller,
@@ -238,7 +250,7 @@ impl Node {
         self.scheduler.start(NodeTasks {
             coordinators: vec![Arc::downgrade(&self.groups) as _, Arc::downgrade(&self.transactions) as _],
             flush_queue: Arc::clone(self.log_manager.flush_queue()),
-            network: None,
+            network: self.router.poller(),
             workers: vec![Arc::downgrade(&self.maintenance) as _, Arc::downgrade(self.log_manager.cleaner()) as _],
         })
     }
@@ -267,6 +279,7 @@ impl Node {
             return Ok(());
         }
         self.scheduler.close();
+        self.router.shut_down();
         // Wait for any running admin operation. Later ones fail because the node is marked as closed.
         let admin_guard = self.controller.lock_even_if_closed();
         let result = self.log_manager.close(reason);
@@ -295,6 +308,10 @@ impl Node {
 
     pub(crate) fn scheduler(&self) -> &Arc<Scheduler> {
         &self.scheduler
+    }
+
+    pub(crate) fn router(&self) -> &Arc<Router> {
+        &self.router
     }
 
     pub(crate) fn metadata(&self) -> &MetadataCache {
@@ -399,6 +416,7 @@ impl Node {
             cleaner,
             groups,
             seed: 7,
+            transport: None,
         };
         Self::open(options).expect("the test node should open")
     }
@@ -431,6 +449,7 @@ mod tests {
                 cleaner: CleanerConfig::new(),
                 groups: GroupConfig::new(),
                 seed: 7,
+                transport: None,
             };
             let node = Node::open(options).unwrap();
             node.groups().ensure_offsets_topic().unwrap();

@@ -165,6 +165,7 @@ error_codes! {
     MESSAGE_TOO_LARGE = 10:
         DecompressedSizeExceeded { codec, limit },
         BatchTooLarge { size, limit },
+        RequestTooLarge { size, limit },
         RecordTooLarge { size, limit, container };
     OFFSET_METADATA_TOO_LARGE = 12: OffsetMetadataTooLarge { partition, size, limit };
     COORDINATOR_LOAD_IN_PROGRESS = 14: CoordinatorLoading { group };
@@ -175,6 +176,7 @@ error_codes! {
     ILLEGAL_GENERATION = 22: RevokedBeforeCommit { group, partition };
     UNKNOWN_MEMBER_ID = 25: UnknownMemberId { group, member, reason };
     INVALID_TIMESTAMP = 32: InvalidTimestamp { timestamp, reason };
+    UNSUPPORTED_VERSION = 35: UnsupportedProtocol { node, feature };
     TOPIC_ALREADY_EXISTS = 36: TopicExists { name }, DuplicateTopicId { name, id, existing };
     INVALID_PARTITIONS = 37: InvalidPartitions { topic, partitions, requested };
     INVALID_REPLICATION_FACTOR = 38: InvalidReplicationFactor { requested, nodes };

@@ -19,7 +19,6 @@
 //! ```
 //!
 //! To test a custom [`Replication`](crate::replication::Replication), run [`replication_suite`].
-//! ```
 //!
 //! To test a custom [`Transport`](crate::Transport), run [`transport_suite`]:
 //!

@@ -59,6 +59,11 @@ pub fn cluster_metadata(bytes: &[u8]) {
     check_raft_log(bytes);
 }
 
+/// Parses `bytes` as length-prefixed frames from another node.
+pub fn frames(bytes: &[u8]) {
+    crate::node::router::fuzzing::fuzz_frames(bytes);
+}
+
 /// Prefixes `payload` with a valid checksum.
 fn with_checksum(payload: &[u8]) -> Vec<u8> {
     let mut record = vec![0; 4];

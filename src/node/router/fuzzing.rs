@@ -1,0 +1,38 @@
+//! Exposes the envelope decoder and the session state to the fuzz target.
+
+use bytes::Bytes;
+
+use super::envelope::{Body, Decoded, decode, seal};
+use super::inbound::{Action, Inbound};
+use super::outbound::Outbound;
+use crate::clock::MonotonicTime;
+use crate::transport::Frame;
+use crate::types::NodeId;
+
+/// Processes `bytes` as a sequence of length-prefixed frames, each with and without a valid checksum added. Checks
+/// that accepted frames round-trip, and that no call runs twice.
+pub(crate) fn fuzz_frames(mut bytes: &[u8]) {
+    let (from, now) = (NodeId(1), MonotonicTime::default());
+    let (mut inbound, mut outbound, mut started) = (Inbound::new(0), Outbound::new(0), Vec::new());
+    while let Some((len, rest)) = bytes.split_first() {
+        let (contents, rest) = rest.split_at(rest.len().min(usize::from(*len)));
+        bytes = rest;
+        drop(decode(Frame::from(contents.to_vec()), ""));
+        let frame = seal(vec![0; 4], contents.chunks(7).map(Bytes::copy_from_slice).collect());
+        let Some(Decoded::Envelope(envelope)) = decode(frame.clone(), "") else { continue };
+        assert_eq!(envelope.clone().encode("").to_bytes(), frame.to_bytes());
+        let call = envelope.call;
+        match envelope.body {
+            Body::Reply(reply) => drop(outbound.on_reply(call, reply, now)),
+            Body::Query(query) => {
+                if let Some(Action::Run { request, .. }) = inbound.on_query(from, call, query, now) {
+                    assert!(!started.contains(&call), "{call:?} ran twice");
+                    started.push(call);
+                    // Give later replies a call to refer to.
+                    outbound.start(&request, now, now);
+                    inbound.complete(from, call, request.api_key, Ok(request.payload), now);
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,172 @@
+//! The callee's side of calls: sessions, deduplication and cached responses. Performs no I/O.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::envelope::{CallId, NO_SESSION, Query, RawRequest, RawResponse, Reply, Window, response_len};
+use crate::clock::MonotonicTime;
+use crate::transport::MAX_FRAME_BYTES;
+use crate::types::NodeId;
+
+/// Beyond this, the least recently used session is evicted.
+pub(super) const MAX_SESSIONS: usize = 1024;
+/// Beyond this, requests are dropped, and their callers retransmit them.
+pub(super) const MAX_HANDLERS_PER_API: usize = 4096;
+/// Cached responses keep deleted segments mapped, so they expire even if the caller never acknowledges them.
+pub(super) const RESPONSE_RETENTION: Duration = Duration::from_secs(5);
+/// The limit on the total size of a session's large responses.
+const MAX_CACHED_BYTES: usize = MAX_FRAME_BYTES;
+/// A response up to this size is always cached, and is repeated for every probe.
+pub(super) const SMALL_RESPONSE_BYTES: usize = 1024;
+
+/// The calls from all peers.
+pub(super) struct Inbound {
+    last_session_id: u64,
+    /// The sessions by caller and its incarnation.
+    sessions: BTreeMap<(NodeId, u64), Session>,
+    /// The number of running handlers by API key.
+    running: BTreeMap<i16, usize>,
+}
+
+#[derive(Debug)]
+pub(super) enum Action {
+    Reply(Reply),
+    /// Run the request's handler, then call [`Inbound::complete`].
+    Run {
+        request: RawRequest,
+        timeout: Duration,
+    },
+}
+
+impl Inbound {
+    /// Session ids count up from `incarnation`, which is random, so they do not repeat after a restart.
+    pub(super) const fn new(incarnation: u64) -> Self {
+        Self { last_session_id: incarnation, sessions: BTreeMap::new(), running: BTreeMap::new() }
+    }
+
+    pub(super) fn on_query(&mut self, from: NodeId, call: CallId, query: Query, now: MonotonicTime) -> Option<Action> {
+        let key = (from, call.incarnation);
+        let Some(session) = self.sessions.get_mut(&key) else {
+            return Some(Action::Reply(Reply::NewSession(self.open_session(key, now))));
+        };
+        session.last_used = now;
+        if session.id != call.session {
+            return Some(Action::Reply(Reply::NewSession(session.id)));
+        }
+        let id = call.correlation_id;
+        match query {
+            Query::Request { window, timeout, request } => {
+                session.apply(&window);
+                let state = session.calls.get_mut(&id).filter(|state| matches!(state, CallState::Expected))?;
+                let running = self.running.entry(request.api_key).or_default();
+                if *running >= MAX_HANDLERS_PER_API {
+                    return None;
+                }
+                *running += 1;
+                *state = CallState::Running;
+                Some(Action::Run { request, timeout })
+            }
+            Query::Probe { attempt } => session.status(id, attempt).map(Action::Reply),
+            Query::ResendResponse => match session.calls.get(&id)? {
+                CallState::Completed { response, .. } => Some(Action::Reply(Reply::Response(response.clone()))),
+                _ => None,
+            },
+        }
+    }
+
+    /// Records that a handler has finished, and caches its response unless the call was abandoned.
+    pub(super) fn complete(
+        &mut self,
+        from: NodeId,
+        call: CallId,
+        api_key: i16,
+        response: RawResponse,
+        now: MonotonicTime,
+    ) {
+        self.running.entry(api_key).and_modify(|running| *running -= 1);
+        let session = self.sessions.get_mut(&(from, call.incarnation)).filter(|session| session.id == call.session);
+        if let Some(session) = session {
+            session.cache(call.correlation_id, response, now);
+        }
+    }
+
+    /// Frees the responses that have been cached for [`RESPONSE_RETENTION`].
+    pub(super) fn expire(&mut self, now: MonotonicTime) {
+        for state in self.sessions.values_mut().flat_map(|session| session.calls.values_mut()) {
+            if matches!(state, CallState::Completed { expires_at, .. } if *expires_at <= now) {
+                *state = CallState::Expired;
+            }
+        }
+    }
+
+    fn open_session(&mut self, key: (NodeId, u64), now: MonotonicTime) -> u64 {
+        if self.sessions.len() >= MAX_SESSIONS
+            && let Some((&oldest, _)) = self.sessions.iter().min_by_key(|(_, session)| session.last_used)
+        {
+            self.sessions.remove(&oldest);
+        }
+        let id = self.last_session_id.wrapping_add(1).max(NO_SESSION + 1);
+        self.last_session_id = id;
+        self.sessions.insert(key, Session { id, last_used: now, next_id: 0, calls: BTreeMap::new() });
+        id
+    }
+}
+
+struct Session {
+    id: u64,
+    last_used: MonotonicTime,
+    /// The highest `next_id` of any window. A lower id that is not in `calls` never runs.
+    next_id: u64,
+    /// A subset of the newest window, which bounds its size.
+    calls: BTreeMap<u64, CallState>,
+}
+
+enum CallState {
+    /// A window listed the call, but its request has not been accepted.
+    Expected,
+    Running,
+    Completed {
+        response: RawResponse,
+        len: usize,
+        expires_at: MonotonicTime,
+    },
+    Expired,
+}
+
+impl Session {
+    /// Windows can be applied in any order, because a finished call never becomes outstanding again.
+    fn apply(&mut self, window: &Window) {
+        self.calls.retain(|id, _| *id >= window.next_id || window.outstanding.binary_search(id).is_ok());
+        let new_ids = window.outstanding.iter().filter(|id| **id >= self.next_id);
+        self.calls.extend(new_ids.map(|id| (*id, CallState::Expected)));
+        self.next_id = self.next_id.max(window.next_id);
+    }
+
+    fn status(&self, id: u64, attempt: u32) -> Option<Reply> {
+        match self.calls.get(&id) {
+            None if id < self.next_id => None,
+            None | Some(CallState::Expected) => Some(Reply::Missing { attempt }),
+            Some(CallState::Running) => None,
+            Some(CallState::Completed { response, len, .. }) if *len <= SMALL_RESPONSE_BYTES => {
+                Some(Reply::Response(response.clone()))
+            }
+            Some(CallState::Completed { .. }) => Some(Reply::Completed { attempt }),
+            Some(CallState::Expired) => Some(Reply::Expired),
+        }
+    }
+
+    fn cache(&mut self, id: u64, response: RawResponse, now: MonotonicTime) {
+        let len = response_len(&response);
+        let fits = len <= SMALL_RESPONSE_BYTES || self.cached_bytes() + len <= MAX_CACHED_BYTES;
+        let Some(state) = self.calls.get_mut(&id) else { return };
+        *state = if fits {
+            CallState::Completed { response, len, expires_at: now.after(RESPONSE_RETENTION) }
+        } else {
+            CallState::Expired
+        };
+    }
+
+    fn cached_bytes(&self) -> usize {
+        self.calls.values().map(|state| if let CallState::Completed { len, .. } = state { *len } else { 0 }).sum()
+    }
+}

@@ -1,0 +1,114 @@
+//! Retries an operation against the current leader of a partition.
+
+use std::future::pending;
+use std::sync::Arc;
+
+use super::backoff::Backoff;
+use crate::clock::MonotonicTime;
+use crate::error::{Error, Result};
+use crate::node::executor::{BoxFuture, Executor, race};
+use crate::node::local_topics::{LocalTopics, Target};
+use crate::node::replica::Replica;
+use crate::types::{LeaderEpoch, NodeId, TopicId};
+
+/// The leader of a partition, according to this node's metadata.
+#[derive(Clone, Debug)]
+pub(crate) struct Leader {
+    pub(crate) node: NodeId,
+    pub(crate) epoch: LeaderEpoch,
+    /// The leading replica, if it is on this node.
+    pub(crate) replica: Option<Arc<Replica>>,
+}
+
+/// Returns `true` if `error` means that a request went to the wrong node, or to one that is unreachable or not ready.
+/// The request may have taken effect.
+///
+/// This includes unknown topics and partitions, because the peer's metadata may be older. The caller must stop
+/// retrying once its own metadata no longer has the partition.
+pub(crate) const fn is_routing_error(error: &Error) -> bool {
+    matches!(
+        error,
+        Error::NotLeader { .. }
+            | Error::LeaderNotAvailable { .. }
+            | Error::LeadershipLost { .. }
+            | Error::FencedLeaderEpoch { .. }
+            | Error::UnknownLeaderEpoch { .. }
+            | Error::OffsetNotAvailable { .. }
+            | Error::UnknownTopic { .. }
+            | Error::UnknownTopicId { .. }
+            | Error::UnknownPartition { .. }
+            | Error::NotCoordinator { .. }
+            | Error::CoordinatorLoading { .. }
+            | Error::NotController { .. }
+            | Error::NodeUnavailable { .. }
+            | Error::RequestTimedOut { .. }
+    )
+}
+
+type Attempt<'a, T> = Box<dyn FnMut(Leader) -> BoxFuture<'a, Result<T>> + Send + 'a>;
+
+/// The arguments of `Router::call_leader`.
+pub(super) struct LeaderCall<'a> {
+    pub(super) executor: &'a Executor,
+    pub(super) topics: &'a LocalTopics,
+    pub(super) topic: TopicId,
+    pub(super) partition: u32,
+    pub(super) deadline: MonotonicTime,
+}
+
+impl<'a> LeaderCall<'a> {
+    pub(super) async fn run<T>(self, mut backoff: Backoff, mut attempt: Attempt<'a, T>) -> Result<T> {
+        loop {
+            let (tried, error) = match self.leader() {
+                Ok(leader) => {
+                    match race(attempt(leader.clone()), async { Err(self.give_up_on(&leader).await) }).await {
+                        // A standalone log has no other leader or newer metadata to wait for.
+                        result if leader.replica.as_ref().is_some_and(|replica| replica.is_standalone()) => {
+                            return result;
+                        }
+                        Err(error) if is_routing_error(&error) => (Some(leader), error),
+                        result => return result,
+                    }
+                }
+                Err(error @ Error::LeaderNotAvailable { .. }) => (None, error),
+                Err(error) => return Err(error),
+            };
+            let retry_at = self.executor.now().after(backoff.next_delay()).min(self.deadline);
+            let tried = tried.map(|leader| leader.epoch);
+            let new_epoch = self.wait_for(|leader| leader.map(|leader| leader.epoch) != tried);
+            if self.executor.timeout_at(retry_at, new_epoch).await.is_some() {
+                backoff.reset();
+            }
+            if self.executor.now() >= self.deadline {
+                return Err(error);
+            }
+        }
+    }
+
+    fn leader(&self) -> Result<Leader> {
+        let topic = self.topics.get_by_id(self.topic)?;
+        let route = topic.route(self.partition)?;
+        let epoch = route.state.leader_epoch;
+        match (route.target(), route.state.leader) {
+            (Target::Local(replica), Some(node)) => Ok(Leader { node, epoch, replica: Some(Arc::clone(replica)) }),
+            (Target::Remote(node), _) => Ok(Leader { node, epoch, replica: None }),
+            _ => Err(Error::LeaderNotAvailable { partition: (&*topic.name, self.partition).into() }),
+        }
+    }
+
+    /// Waits until an attempt must be abandoned. A local replica reports the loss of its leadership itself.
+    async fn give_up_on(&self, leader: &Leader) -> Error {
+        let replaced = async {
+            match leader.replica {
+                Some(_) => pending().await,
+                None => self.wait_for(|current| current.is_none_or(|current| current.node != leader.node)).await,
+            }
+        };
+        self.executor.timeout_at(self.deadline, replaced).await;
+        Error::RequestTimedOut { node: leader.node }
+    }
+
+    async fn wait_for(&self, condition: impl Fn(Option<Leader>) -> bool) {
+        self.topics.changed().until(|| condition(self.leader().ok()).then_some(())).await;
+    }
+}

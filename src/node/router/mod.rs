@@ -1,0 +1,409 @@
+//! Requests between nodes, over a transport that loses, duplicates and reorders frames.
+//!
+//! # Guarantees
+//!
+//! - A call runs at most once.
+//! - A call that finished or was abandoned before another was sent to the same node never starts after it. Concurrent
+//!   calls may be reordered.
+//! - [`Error::RequestTimedOut`] means that the outcome is unknown. It is returned before the deadline if the response
+//!   can no longer arrive, for example because the peer has restarted.
+//!
+//! # Protocol
+//!
+//! The callee gives each caller a *session*, in which it remembers the state of the caller's outstanding calls. It
+//! runs only requests that name a current session, so after a restart it never runs a frame from before.
+//!
+//! Calls have increasing ids, and each request lists the ids that the caller still waits for. The callee forgets all
+//! other calls, frees their cached responses, and ignores their frames from then on.
+//!
+//! While it waits, the caller sends small probes with exponential backoff. A large request or response is sent again
+//! only if a probe has overtaken it, so a slow link is not flooded with copies.
+
+mod backoff;
+mod envelope;
+#[cfg(feature = "testkit")]
+pub(crate) mod fuzzing;
+mod inbound;
+mod leader;
+mod outbound;
+#[cfg(all(test, not(loom)))]
+mod tests;
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::future::poll_fn;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
+use std::task::Waker;
+use std::time::Duration;
+
+use self::envelope::{
+    Body, CallId, Decoded, Envelope, MAX_PAYLOAD_BYTES, Query, RawRequest, RawResponse, Reply, VERSION, payload_len,
+};
+use self::inbound::{Action, Inbound};
+use self::outbound::{Outbound, Outcome};
+use super::environment::{Environment, mix_seed};
+use super::executor::{BoxFuture, Executor};
+use super::local_topics::LocalTopics;
+use super::scheduler::NetworkPoller;
+use crate::clock::MonotonicTime;
+use crate::error::{Error, Result};
+use crate::protocol::{Encoded, Message, Request, decode_error, encode_error};
+use crate::sync::{Mutex, Notify};
+use crate::transport::{Frame, Transport};
+use crate::types::{NodeId, TopicId};
+
+pub(crate) use backoff::Backoff;
+pub(crate) use leader::{Leader, is_routing_error};
+
+const EXPIRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Sends requests to other nodes, and dispatches their requests to handlers.
+pub(crate) struct Router {
+    this: Weak<Self>,
+    env: Arc<Environment>,
+    executor: Arc<Executor>,
+    /// `None` in a standalone log.
+    transport: Option<Arc<dyn Transport>>,
+    incarnation: u64,
+    /// The handlers by API key and version.
+    handlers: Mutex<BTreeMap<(i16, i16), Handler>>,
+    inbound: Mutex<Inbound>,
+    outbound: Mutex<BTreeMap<NodeId, Outbound>>,
+    call_ended: Notify,
+    is_closed: AtomicBool,
+    malformed_frames: AtomicU64,
+    rejected_frames: AtomicU64,
+}
+
+/// The sender and deadline of a request.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct RequestContext {
+    pub(crate) from: NodeId,
+    /// The time at which the handler's future is dropped. By then the caller has stopped waiting.
+    pub(crate) deadline: MonotonicTime,
+}
+
+/// Decodes a request and starts to handle it. Fails if the request is malformed.
+type Handler = Arc<dyn Fn(RequestContext, Encoded) -> Result<BoxFuture<'static, Result<Encoded>>> + Send + Sync>;
+
+impl Router {
+    pub(super) fn new(
+        env: Arc<Environment>,
+        executor: Arc<Executor>,
+        transport: Option<Arc<dyn Transport>>,
+    ) -> Arc<Self> {
+        let incarnation = if transport.is_some() { new_incarnation(&env) } else { 0 };
+        let router = Arc::new_cyclic(|this| Self {
+            this: Weak::clone(this),
+            env,
+            executor,
+            transport,
+            incarnation,
+            handlers: Mutex::default(),
+            inbound: Mutex::new(Inbound::new(incarnation)),
+            outbound: Mutex::default(),
+            call_ended: Notify::default(),
+            is_closed: AtomicBool::new(false),
+            malformed_frames: AtomicU64::new(0),
+            rejected_frames: AtomicU64::new(0),
+        });
+        if router.transport.is_some() {
+            router.executor.spawn(Arc::clone(&router).expire_responses()).detach();
+        }
+        router
+    }
+
+    /// Returns the receiver of frames for the scheduler, or `None` in a standalone log.
+    pub(super) fn poller(&self) -> Option<Weak<dyn NetworkPoller>> {
+        self.transport.as_ref().map(|_| Weak::clone(&self.this) as _)
+    }
+
+    /// Sets the handler for requests of type `R`. Call this before the scheduler starts. The handler is dropped at
+    /// shutdown.
+    pub(crate) fn register<R: Request, F>(&self, handler: impl Fn(RequestContext, R) -> F + Send + Sync + 'static)
+    where
+        F: Future<Output = Result<R::Response>> + Send + 'static,
+    {
+        let handler: Handler = Arc::new(move |context, payload| {
+            let response = handler(context, R::decode(context.from, &payload.body, &payload.error_details)?);
+            Ok(Box::pin(async move { Ok(response.await?.encode()) }))
+        });
+        let previous = self.handlers.lock().insert((R::API_KEY, R::VERSION), handler);
+        debug_assert!(previous.is_none(), "API key {} has two handlers", R::API_KEY);
+    }
+
+    /// Sends `request` to a node, which may be this one, and returns the response. Dropping the future abandons the
+    /// call.
+    pub(crate) async fn call<R: Request>(
+        &self,
+        to: NodeId,
+        request: &R,
+        deadline: MonotonicTime,
+    ) -> Result<R::Response> {
+        let request = RawRequest { api_key: R::API_KEY, api_version: R::VERSION, payload: request.encode() };
+        let response = self.call_raw(to, request, deadline).await?;
+        R::Response::decode(to, &response.body, &response.error_details).map_err(|error| self.malformed(error.into()))
+    }
+
+    /// Runs `attempt` against the current leader of a partition until it returns anything but a
+    /// [routing error](is_routing_error). At `deadline`, returns the last error.
+    ///
+    /// An attempt on another node is abandoned when the leader changes. Attempts with an unknown outcome are repeated,
+    /// so they must be idempotent. Fails at once if this node does not know the partition.
+    pub(crate) fn call_leader<'a, T: Send + 'a, F: Future<Output = Result<T>> + Send + 'a>(
+        &'a self,
+        topics: &'a LocalTopics,
+        topic: TopicId,
+        partition: u32,
+        deadline: MonotonicTime,
+        mut attempt: impl FnMut(Leader) -> F + Send + 'a,
+    ) -> BoxFuture<'a, Result<T>> {
+        let call = leader::LeaderCall { executor: &self.executor, topics, topic, partition, deadline };
+        Box::pin(call.run(self.backoff(), Box::new(move |leader| Box::pin(attempt(leader)))))
+    }
+
+    /// Returns a backoff that starts at the cluster's `retry_backoff`.
+    pub(crate) fn backoff(&self) -> Backoff {
+        self.env.cluster().map_or_else(Backoff::new, |cluster| Backoff::starting_at(cluster.retry_backoff))
+    }
+
+    /// Returns the number of received frames that could not be decoded.
+    pub(crate) fn malformed_frames(&self) -> u64 {
+        self.malformed_frames.load(Ordering::Relaxed)
+    }
+
+    /// Returns the number of received frames with another cluster id, or an unknown protocol version or API.
+    pub(crate) fn rejected_frames(&self) -> u64 {
+        self.rejected_frames.load(Ordering::Relaxed)
+    }
+
+    /// Drops the handlers and cached responses, fails the outstanding calls and closes the transport.
+    pub(super) fn shut_down(&self) {
+        if self.is_closed.swap(true, Ordering::AcqRel) {
+            return;
+        }
+        let _dropped_after_unlock = std::mem::take(&mut *self.handlers.lock());
+        self.inbound.lock().expire(MonotonicTime(u64::MAX));
+        let wakers: Vec<_> = self.outbound.lock().values_mut().flat_map(Outbound::fail_all).collect();
+        wakers.into_iter().for_each(Waker::wake);
+        if let Some(transport) = &self.transport {
+            transport.close();
+        }
+    }
+
+    fn call_raw(&self, to: NodeId, request: RawRequest, deadline: MonotonicTime) -> BoxFuture<'_, Result<Encoded>> {
+        Box::pin(async move {
+            self.env.check_open()?;
+            check_size(&request.payload)?;
+            if to == self.env.node_id() {
+                let handler = self.handler(&request)?;
+                return self.run_handler(&handler, RequestContext { from: to, deadline }, request.payload).await;
+            }
+            match self.exchange(to, &request, deadline).await {
+                Outcome::Response(Ok(response)) => Ok(response),
+                Outcome::Response(Err(bytes)) => {
+                    Err(decode_error(to, &bytes).unwrap_or_else(|error| self.malformed(error.into())))
+                }
+                Outcome::Unknown => self.env.check_open().and(Err(Error::RequestTimedOut { node: to })),
+                Outcome::Rejected { version: VERSION, cluster_id } => Err(Error::InconsistentClusterId {
+                    path: self.env.directory().to_owned(),
+                    found: format!("cluster {}", self.cluster_id()),
+                    expected: format!("cluster {cluster_id} (from node {to})"),
+                }),
+                Outcome::Rejected { version, .. } => Err(Error::UnsupportedProtocol {
+                    node: to,
+                    feature: format!("protocol version {VERSION} (it uses version {version})"),
+                }),
+            }
+        })
+    }
+
+    /// Sends a request once the limit on outstanding calls allows it, then probes until there is an outcome.
+    async fn exchange(&self, to: NodeId, request: &RawRequest, deadline: MonotonicTime) -> Outcome {
+        let start = || self.with_peer(to, |peer| peer.start(request, self.executor.now(), deadline));
+        let Some(first) = self.executor.timeout_at(deadline, self.call_ended.until(start)).await else {
+            return Outcome::Unknown;
+        };
+        let id = first.call.correlation_id;
+        let _guard = CallGuard { router: self, to, id };
+        self.send(to, first);
+        let mut backoff = Backoff::new();
+        loop {
+            let wake_at = self.executor.now().after(backoff.next_delay()).min(deadline);
+            let outcome = poll_fn(|context| self.with_peer(to, |peer| peer.poll(id, context.waker())));
+            if let Some(outcome) = self.executor.timeout_at(wake_at, outcome).await {
+                return outcome;
+            }
+            if wake_at == deadline {
+                return Outcome::Unknown;
+            }
+            if let Some(probe) = self.with_peer(to, |peer| peer.probe(id)) {
+                self.send(to, probe);
+            }
+        }
+    }
+
+    fn with_peer<T>(&self, node: NodeId, operation: impl FnOnce(&mut Outbound) -> T) -> T {
+        operation(self.outbound.lock().entry(node).or_insert_with(|| Outbound::new(self.incarnation)))
+    }
+
+    fn on_frame(&self, from: NodeId, frame: Option<Decoded>) {
+        match frame {
+            Some(Decoded::Envelope(Envelope { call, body: Body::Query(query) })) => self.on_query(from, call, query),
+            Some(Decoded::Envelope(Envelope { call, body: Body::Reply(reply) })) => self.on_reply(from, call, reply),
+            Some(Decoded::Incompatible(call)) => {
+                self.rejected_frames.fetch_add(1, Ordering::Relaxed);
+                self.send_frame(from, envelope::encode_rejection(call, self.cluster_id()));
+            }
+            Some(Decoded::Rejection { call, version, cluster_id }) => {
+                if call.incarnation == self.incarnation
+                    && let Some(peer) = self.outbound.lock().get_mut(&from)
+                    && let Some(waker) = peer.finish(call.correlation_id, Outcome::Rejected { version, cluster_id })
+                {
+                    waker.wake();
+                }
+            }
+            None => {
+                self.malformed_frames.fetch_add(1, Ordering::Relaxed);
+            }
+        }
+    }
+
+    fn on_reply(&self, from: NodeId, call: CallId, reply: Reply) {
+        let now = self.executor.now();
+        let Some(effects) = self.outbound.lock().get_mut(&from).map(|peer| peer.on_reply(call, reply, now)) else {
+            return;
+        };
+        effects.wake.into_iter().for_each(Waker::wake);
+        for envelope in effects.send {
+            self.send(from, envelope);
+        }
+    }
+
+    fn on_query(&self, from: NodeId, call: CallId, query: Query) {
+        let now = self.executor.now();
+        let mut inbound = self.inbound.lock();
+        match inbound.on_query(from, call, query, now) {
+            Some(Action::Reply(reply)) => {
+                drop(inbound);
+                self.send(from, Envelope { call, body: Body::Reply(reply) });
+            }
+            Some(Action::Run { request, timeout }) => {
+                let Some(router) = self.this.upgrade() else { return };
+                // Spawning under the lock starts the handlers in the order in which their requests were accepted.
+                let context = RequestContext { from, deadline: now.after(timeout) };
+                self.executor.spawn(router.serve(context, call, request)).detach();
+            }
+            None => {}
+        }
+    }
+
+    async fn serve(self: Arc<Self>, context: RequestContext, call: CallId, request: RawRequest) {
+        let result = match self.handler(&request) {
+            Ok(handler) => self.run_handler(&handler, context, request.payload).await,
+            Err(error) => Err(error),
+        };
+        let response: RawResponse = result.map_err(|error| match self.env.check_open() {
+            Ok(()) => encode_error(&error).into(),
+            // Errors during shutdown, such as a missing handler, must not stop the caller from retrying.
+            Err(_) => encode_error(&Error::NodeUnavailable { node: self.env.node_id() }).into(),
+        });
+        // Send first, so that the reply to a concurrent probe cannot overtake the response.
+        self.send(context.from, Envelope { call, body: Body::Reply(Reply::Response(response.clone())) });
+        self.inbound.lock().complete(context.from, call, request.api_key, response, self.executor.now());
+    }
+
+    fn handler(&self, request: &RawRequest) -> Result<Handler> {
+        let (key, version) = (request.api_key, request.api_version);
+        self.handlers.lock().get(&(key, version)).cloned().ok_or_else(|| {
+            self.rejected_frames.fetch_add(1, Ordering::Relaxed);
+            Error::UnsupportedProtocol {
+                node: self.env.node_id(),
+                feature: format!("version {version} of API key {key}"),
+            }
+        })
+    }
+
+    async fn run_handler(&self, handler: &Handler, context: RequestContext, payload: Encoded) -> Result<Encoded> {
+        let response = handler(context, payload).map_err(|error| self.malformed(error))?;
+        let response = self.executor.timeout_at(context.deadline, response).await;
+        let response = response.ok_or(Error::RequestTimedOut { node: self.env.node_id() })??;
+        check_size(&response).map(|()| response)
+    }
+
+    async fn expire_responses(self: Arc<Self>) {
+        loop {
+            self.executor.sleep(EXPIRY_INTERVAL).await;
+            self.inbound.lock().expire(self.executor.now());
+        }
+    }
+
+    fn send(&self, to: NodeId, envelope: Envelope) {
+        self.send_frame(to, envelope.encode(self.cluster_id()));
+    }
+
+    fn send_frame(&self, to: NodeId, frame: Frame) {
+        if let Some(transport) = &self.transport {
+            transport.send(to, frame);
+        }
+    }
+
+    fn cluster_id(&self) -> &str {
+        self.env.cluster().map_or("", |cluster| &cluster.id)
+    }
+
+    /// Counts a message that could not be decoded, and returns `error`.
+    fn malformed(&self, error: Error) -> Error {
+        self.malformed_frames.fetch_add(1, Ordering::Relaxed);
+        error
+    }
+}
+
+impl NetworkPoller for Router {
+    fn poll(&self, timeout: Duration) -> bool {
+        let Some((from, frame)) = self.transport.as_ref().and_then(|transport| transport.recv(timeout)) else {
+            return false;
+        };
+        let decoded = envelope::decode(frame, self.cluster_id());
+        self.executor.run_with(|| self.on_frame(from, decoded));
+        true
+    }
+
+    fn close(&self) {
+        self.shut_down();
+    }
+}
+
+impl fmt::Debug for Router {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Router").finish_non_exhaustive()
+    }
+}
+
+/// Ends an outstanding call when its future completes or is dropped.
+struct CallGuard<'a> {
+    router: &'a Router,
+    to: NodeId,
+    id: u64,
+}
+
+impl Drop for CallGuard<'_> {
+    fn drop(&mut self) {
+        self.router.with_peer(self.to, |peer| peer.abandon(self.id));
+        self.router.call_ended.notify();
+    }
+}
+
+/// Mixes in both clocks, because an application may open the log with the same seed every time.
+fn new_incarnation(env: &Environment) -> u64 {
+    let now = env.now();
+    mix_seed(mix_seed(env.next_seed(), now.wall.0.cast_unsigned()).rotate_left(32), now.monotonic.0)
+}
+
+fn check_size(payload: &Encoded) -> Result<()> {
+    match payload_len(payload) {
+        size if size > MAX_PAYLOAD_BYTES => Err(Error::RequestTooLarge { size, limit: MAX_PAYLOAD_BYTES }),
+        _ => Ok(()),
+    }
+}

@@ -1,0 +1,169 @@
+//! The caller's side of the calls to one peer. Performs no I/O.
+
+use std::collections::BTreeMap;
+use std::task::{Poll, Waker};
+
+use super::envelope::{
+    Body, CallId, Envelope, MAX_WINDOW_LEN, NO_SESSION, Query, RawRequest, RawResponse, Reply, Window,
+};
+use crate::clock::MonotonicTime;
+
+/// The limit is per API key, so that clients cannot starve heartbeats or replication, and so that a handler's own
+/// calls never wait for the calls that it serves.
+pub(super) const MAX_CALLS_PER_API: usize = 256;
+
+/// The outstanding calls to one peer.
+pub(super) struct Outbound {
+    incarnation: u64,
+    session: u64,
+    next_id: u64,
+    calls: BTreeMap<u64, Call>,
+}
+
+struct Call {
+    request: RawRequest,
+    deadline: MonotonicTime,
+    /// The number of retransmissions. Replies to earlier probes are ignored, so one loss causes one retransmission.
+    attempt: u32,
+    /// Once this is set, nothing more is sent for the call.
+    outcome: Option<Outcome>,
+    waker: Option<Waker>,
+}
+
+#[derive(Debug)]
+pub(super) enum Outcome {
+    Response(RawResponse),
+    /// The request may have run, but its response will not arrive.
+    Unknown,
+    /// The peer has another protocol version or cluster id.
+    Rejected {
+        version: u16,
+        cluster_id: String,
+    },
+}
+
+/// The work that remains after a reply has been processed and locks have been released.
+#[derive(Default)]
+pub(super) struct Effects {
+    pub(super) send: Vec<Envelope>,
+    pub(super) wake: Vec<Waker>,
+}
+
+impl Outbound {
+    pub(super) const fn new(incarnation: u64) -> Self {
+        Self { incarnation, session: NO_SESSION, next_id: 0, calls: BTreeMap::new() }
+    }
+
+    /// Starts a call and returns its first envelope, or `None` if too many calls are outstanding.
+    pub(super) fn start(
+        &mut self,
+        request: &RawRequest,
+        now: MonotonicTime,
+        deadline: MonotonicTime,
+    ) -> Option<Envelope> {
+        let same_api = self.calls.values().filter(|call| call.request.api_key == request.api_key);
+        if self.calls.len() >= MAX_WINDOW_LEN || same_api.count() >= MAX_CALLS_PER_API {
+            return None;
+        }
+        let id = self.next_id;
+        self.next_id += 1;
+        self.calls.insert(id, Call { request: request.clone(), deadline, attempt: 0, outcome: None, waker: None });
+        if self.session == NO_SESSION { self.probe(id) } else { self.request(id, now) }
+    }
+
+    /// Returns a probe for a call, or `None` if it has finished.
+    pub(super) fn probe(&self, id: u64) -> Option<Envelope> {
+        Some(self.envelope(id, Query::Probe { attempt: self.unfinished(id)?.attempt }))
+    }
+
+    /// Takes the outcome of a call, or stores `waker` until there is one.
+    pub(super) fn poll(&mut self, id: u64, waker: &Waker) -> Poll<Outcome> {
+        match self.calls.get_mut(&id) {
+            Some(call) if call.outcome.is_none() => {
+                call.waker = Some(waker.clone());
+                Poll::Pending
+            }
+            _ => Poll::Ready(self.calls.remove(&id).and_then(|call| call.outcome).unwrap_or(Outcome::Unknown)),
+        }
+    }
+
+    /// Forgets a call. The next request tells the peer not to start it.
+    pub(super) fn abandon(&mut self, id: u64) {
+        self.calls.remove(&id);
+    }
+
+    pub(super) fn on_reply(&mut self, call: CallId, reply: Reply, now: MonotonicTime) -> Effects {
+        let (id, mut effects) = (call.correlation_id, Effects::default());
+        if call.incarnation != self.incarnation || call.session != self.session {
+            return effects;
+        }
+        match reply {
+            Reply::Response(response) => effects.wake.extend(self.finish(id, Outcome::Response(response))),
+            Reply::Expired => effects.wake.extend(self.finish(id, Outcome::Unknown)),
+            Reply::Missing { attempt } => {
+                if self.begin_attempt_after(id, attempt) {
+                    effects.send.extend(self.request(id, now));
+                }
+            }
+            Reply::Completed { attempt } => {
+                if self.begin_attempt_after(id, attempt) {
+                    effects.send.push(self.envelope(id, Query::ResendResponse));
+                }
+            }
+            Reply::NewSession(session) => {
+                if std::mem::replace(&mut self.session, session) == NO_SESSION {
+                    effects.send.extend(self.calls.keys().filter_map(|id| self.request(*id, now)));
+                } else {
+                    // The peer may have run these calls before it forgot the old session.
+                    effects.wake = self.fail_all();
+                }
+            }
+        }
+        effects
+    }
+
+    /// Sets the outcome of a call, unless it has one, and returns its waker.
+    pub(super) fn finish(&mut self, id: u64, outcome: Outcome) -> Option<Waker> {
+        self.calls.get_mut(&id)?.finish(outcome)
+    }
+
+    /// Finishes all calls with an unknown outcome, and returns their wakers.
+    pub(super) fn fail_all(&mut self) -> Vec<Waker> {
+        self.calls.values_mut().filter_map(|call| call.finish(Outcome::Unknown)).collect()
+    }
+
+    /// Returns `false` if `attempt` is not the current attempt of an unfinished call.
+    fn begin_attempt_after(&mut self, id: u64, attempt: u32) -> bool {
+        match self.calls.get_mut(&id) {
+            Some(call) if call.outcome.is_none() && call.attempt == attempt => {
+                call.attempt = attempt.wrapping_add(1);
+                true
+            }
+            _ => false,
+        }
+    }
+
+    fn unfinished(&self, id: u64) -> Option<&Call> {
+        self.calls.get(&id).filter(|call| call.outcome.is_none())
+    }
+
+    fn request(&self, id: u64, now: MonotonicTime) -> Option<Envelope> {
+        let call = self.unfinished(id)?;
+        let outstanding = self.calls.iter().filter(|(_, call)| call.outcome.is_none()).map(|(id, _)| *id).collect();
+        let window = Window { next_id: self.next_id, outstanding };
+        let (timeout, request) = (call.deadline.since(now), call.request.clone());
+        Some(self.envelope(id, Query::Request { window, timeout, request }))
+    }
+
+    const fn envelope(&self, correlation_id: u64, query: Query) -> Envelope {
+        let call = CallId { incarnation: self.incarnation, session: self.session, correlation_id };
+        Envelope { call, body: Body::Query(query) }
+    }
+}
+
+impl Call {
+    fn finish(&mut self, outcome: Outcome) -> Option<Waker> {
+        self.outcome.get_or_insert(outcome);
+        self.waker.take()
+    }
+}
