@@ -42,6 +42,7 @@
 //! must therefore never wait for the timer thread.
 
 mod admin;
+mod apis;
 mod completion;
 mod controller;
 mod controller_client;
@@ -60,6 +61,7 @@ mod metrics;
 mod next_deadline;
 mod producer_ids;
 mod replica;
+mod replica_manager;
 mod retention;
 pub(crate) mod router;
 mod runner;

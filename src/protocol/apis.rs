@@ -30,6 +30,10 @@ apis! {
     1: FetchRequest => FetchResponse, 18..=18, flexible 12;
     2: ListOffsetsRequest => ListOffsetsResponse, 10..=10, flexible 6;
 
+    // Replication
+    10400: ReplicaFetchRequest => ReplicaFetchResponse, 18..=18, flexible 12;
+    10401: InterruptFetchRequest => InterruptFetchResponse, 0..=0, flexible 0;
+
     // Groups
     8: OffsetCommitRequest => OffsetCommitResponse, 9..=9, flexible 8;
     9: OffsetFetchRequest => OffsetFetchResponse, 9..=9, flexible 6;

@@ -1,5 +1,11 @@
 //! A partition that this node stores, and its role in replication.
 
+mod cluster_replica;
+mod follower;
+mod leader;
+mod replicated_log;
+mod work_queue;
+
 use std::sync::Arc;
 
 use crate::clock::MonotonicTime;
@@ -8,16 +14,31 @@ use crate::partition::{AppendTicket, Partition};
 use crate::sync::Notify;
 use crate::types::LeaderEpoch;
 
+pub(super) use cluster_replica::{Assignment, ClusterReplica, ControllerQueues};
+pub(super) use leader::SessionLink;
+pub(super) use replicated_log::{PartitionFetch, PartitionResponse};
+pub(super) use work_queue::{PartitionId, WorkQueue};
+
 /// A local replica. In a standalone log it is always the leader, and a record is committed once it is durable.
 #[derive(Debug)]
 pub(crate) struct Replica {
     partition: Partition,
     changed: Notify,
+    cluster: Option<Arc<ClusterReplica>>,
 }
 
 impl Replica {
     pub(crate) fn standalone(partition: Partition) -> Arc<Self> {
-        Arc::new(Self { partition, changed: Notify::default() })
+        Arc::new(Self { partition, changed: Notify::default(), cluster: None })
+    }
+
+    pub(super) fn in_cluster(replica: Arc<ClusterReplica>) -> Arc<Self> {
+        let (partition, changed) = (replica.partition().clone(), replica.changed().clone());
+        Arc::new(Self { partition, changed, cluster: Some(replica) })
+    }
+
+    pub(super) fn cluster(&self) -> Option<&ClusterReplica> {
+        self.cluster.as_deref()
     }
 
     #[inline]
@@ -27,41 +48,54 @@ impl Replica {
 
     #[inline]
     pub(crate) const fn is_standalone(&self) -> bool {
-        true
+        self.cluster.is_none()
     }
 
     /// Fails unless this replica is the leader, in the `expected` epoch if one is given.
-    pub(crate) fn check_leader(&self, _expected: Option<LeaderEpoch>) -> Result<()> {
-        Ok(())
+    #[inline]
+    pub(crate) fn check_leader(&self, expected: Option<LeaderEpoch>) -> Result<()> {
+        self.cluster().map_or(Ok(()), |replica| replica.check_leader(expected))
     }
 
-    /// Fails if the ISR is too small to commit records.
+    /// Fails unless this replica is the leader and its ISR is large enough to commit records.
+    #[inline]
     pub(crate) fn check_min_isr(&self) -> Result<()> {
-        Ok(())
+        self.cluster().map_or(Ok(()), ClusterReplica::check_min_isr)
     }
 
     /// Fails while the high watermark of a new leader may be below that of its predecessor (KIP-207).
     pub(crate) fn check_offsets_available(&self) -> Result<()> {
-        Ok(())
+        self.cluster().map_or(Ok(()), ClusterReplica::check_offsets_available)
     }
 
-    /// Returns whether an append was committed, or `None` if that is not decided yet.
+    /// Returns whether an append was committed, or `None` if that is not decided yet. In a cluster, the records may
+    /// still be committed after an error.
     pub(crate) fn poll_committed(&self, ticket: AppendTicket) -> Option<Result<()>> {
-        self.partition.poll_durable(ticket)
+        match self.cluster() {
+            Some(replica) => replica.poll_committed(ticket),
+            None => self.partition.poll_durable(ticket),
+        }
     }
 
     /// Waits until [`Self::poll_committed`] has a result. A standalone replica syncs on the calling thread.
     pub(crate) async fn committed(&self, ticket: AppendTicket) -> Result<()> {
-        self.partition.wait_durable(ticket)
+        if self.is_standalone() {
+            return self.partition.wait_durable(ticket);
+        }
+        if self.partition.durable_offset() < ticket.end() {
+            self.partition.request_flush();
+        }
+        self.changed.until(|| self.poll_committed(ticket)).await
     }
 
-    /// In a cluster, fires when the high watermark, the last stable offset, the role or the health changes.
+    /// In a cluster, fires when the log start offset, the high watermark, the last stable offset, the role, the ISR or
+    /// the health changes.
     pub(crate) const fn changed(&self) -> &Notify {
         &self.changed
     }
 
     /// Returns the latest time at which no other node can have been the leader, if any is known.
     pub(crate) fn leadership_confirmed_at(&self, now: MonotonicTime) -> Option<MonotonicTime> {
-        Some(now)
+        self.cluster().map_or(Some(now), |replica| replica.leadership_confirmed_at(now))
     }
 }

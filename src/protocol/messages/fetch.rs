@@ -25,6 +25,25 @@ structs! {
         replica_state: Option<ReplicaState> [tag 1],
     }
 
+    /// A follower's fetch. It has its own key, so that it never waits for consumers' fetches.
+    struct ReplicaFetchRequest {
+        fetch: FetchRequest,
+    }
+
+    struct ReplicaFetchResponse {
+        fetch: FetchResponse,
+    }
+
+    /// Asks the leader to respond to a follower's fetch without waiting for records.
+    struct InterruptFetchRequest {
+        session_id: i32,
+        session_epoch: i32,
+    }
+
+    struct InterruptFetchResponse {
+        throttle_time: Duration,
+    }
+
     struct ReplicaState {
         replica_id: NodeId,
         replica_epoch: Option<u64>,
@@ -77,6 +96,11 @@ structs! {
         diverging_epoch: Option<EpochEndOffset> [tag 0],
         current_leader: Option<LeaderIdAndEpoch> [tag 1],
         snapshot_id: Option<SnapshotId> [tag 2],
+        log_end_offset: Option<Offset> [tag 10010],
+        /// Every assigned replica has the records below this offset.
+        fully_replicated_offset: Option<Offset> [tag 10011],
+        /// Whether a follower's position is outside the leader's log. Unlike with an error, the offsets are set.
+        is_out_of_range: bool [tag 10012],
     }
 
     struct AbortedTransaction {

@@ -1,0 +1,3 @@
+//! Handlers for requests from other nodes.
+
+pub(super) mod replica_fetch;

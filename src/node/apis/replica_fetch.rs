@@ -1,0 +1,20 @@
+//! Handles the requests that followers send to their leaders.
+
+use std::sync::Arc;
+
+use crate::node::replica_manager::ReplicaManager;
+use crate::node::router::Router;
+use crate::protocol::{InterruptFetchRequest, InterruptFetchResponse, ReplicaFetchRequest, ReplicaFetchResponse};
+
+pub(crate) fn register(router: &Router, replicas: &ReplicaManager) {
+    let sessions = Arc::clone(replicas.sessions());
+    router.register(move |context, request: ReplicaFetchRequest| {
+        let sessions = Arc::clone(&sessions);
+        async move { Ok(ReplicaFetchResponse { fetch: sessions.fetch(context.from, request.fetch).await? }) }
+    });
+    let sessions = Arc::clone(replicas.sessions());
+    router.register(move |context, request: InterruptFetchRequest| {
+        sessions.interrupt(context.from, request.session_id, request.session_epoch);
+        std::future::ready(Ok(InterruptFetchResponse::default()))
+    });
+}

@@ -1,0 +1,399 @@
+//! Switches a replica between its roles, and passes fetches, responses and time to the current one.
+//!
+//! # Locking
+//!
+//! One lock guards the role and the replication protocol, and is acquired before the partition's locks. A follower
+//! holds it while it changes its log, so no response is applied after a role change. A leader does not hold it during
+//! appends or reads.
+
+use std::collections::BTreeMap;
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::sync::{Arc, OnceLock};
+use std::task::{Poll, Waker};
+use std::time::Duration;
+
+use super::follower::Follower;
+use super::leader::{Leader, SessionLink};
+use super::replicated_log::{PartitionFetch, PartitionResponse, ReplicatedLog, view};
+use super::work_queue::{PartitionId, WorkQueue};
+use crate::clock::MonotonicTime;
+use crate::error::{Error, Result};
+use crate::node::executor::Executor;
+use crate::partition::{AppendTicket, Partition, ReadLimit, ReadOptions, TruncateMode};
+use crate::replication::{FetchDecision, IsrChange, IsrOutcome, PartitionMetadata, Replication};
+use crate::sync::{Mutex, Notify};
+use crate::trace;
+use crate::types::{IsolationLevel, LeaderEpoch, NodeId, Offset, PartitionState};
+
+/// Replaces a deadline that has already passed, so that a faulty protocol cannot cause a busy loop.
+const OVERDUE_POLL_DELAY: Duration = Duration::from_millis(10);
+
+/// A replica in a cluster, like Kafka's `Partition`.
+#[derive(Debug)]
+pub(crate) struct ClusterReplica {
+    id: PartitionId,
+    partition: Partition,
+    executor: Arc<Executor>,
+    controller: Arc<ControllerQueues>,
+    state: Mutex<State>,
+    changed: Notify,
+    /// Wakes [`Self::run`].
+    waker: OnceLock<Waker>,
+}
+
+/// The replicas that need a request to the controller.
+#[derive(Debug, Default)]
+pub(crate) struct ControllerQueues {
+    pub(crate) isr_changes: WorkQueue,
+    pub(crate) failures: WorkQueue,
+}
+
+/// The metadata that determines a replica's role.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Assignment {
+    pub(crate) state: PartitionState,
+    pub(crate) min_isr: u32,
+    /// The node epochs of the nodes that are neither fenced nor shutting down.
+    pub(crate) active_nodes: Arc<BTreeMap<NodeId, u64>>,
+}
+
+#[derive(Debug)]
+struct State {
+    log: ReplicatedLog,
+    role: Role,
+    assignment: Option<Assignment>,
+    /// The log start offset, high watermark and last stable offset at the latest notification.
+    notified: [Offset; 3],
+}
+
+#[derive(Debug)]
+enum Role {
+    Inactive,
+    Leader(Box<Leader>),
+    Follower(Follower),
+    /// The replica may have lost records. It takes no role until the controller knows this and it has recovered.
+    Failed {
+        corrupt_offset: Option<Offset>,
+    },
+}
+
+impl ClusterReplica {
+    pub(crate) fn new(
+        id: PartitionId,
+        partition: Partition,
+        replication: Box<dyn Replication>,
+        executor: Arc<Executor>,
+        controller: Arc<ControllerQueues>,
+    ) -> Self {
+        let log = ReplicatedLog { id, partition: partition.clone(), replication };
+        let state = Mutex::new(State { log, role: Role::Inactive, assignment: None, notified: [Offset::ZERO; 3] });
+        Self { id, partition, executor, controller, state, changed: Notify::default(), waker: OnceLock::new() }
+    }
+
+    pub(crate) const fn id(&self) -> PartitionId {
+        self.id
+    }
+
+    pub(crate) const fn partition(&self) -> &Partition {
+        &self.partition
+    }
+
+    pub(super) const fn changed(&self) -> &Notify {
+        &self.changed
+    }
+
+    /// Polls the current role whenever the partition changes or a deadline passes. Must be spawned as its own task.
+    pub(crate) async fn run(self: Arc<Self>) {
+        let waker = poll_fn(|context| Poll::Ready(context.waker().clone())).await;
+        self.waker.get_or_init(|| waker.clone());
+        self.partition.set_observer(Box::new(move || waker.wake_by_ref()));
+        let mut timer = None;
+        poll_fn(|context| {
+            timer = self.poll().map(|deadline| self.executor.sleep_until(deadline));
+            if timer.as_mut().is_some_and(|timer| Pin::new(timer).poll(context).is_ready()) {
+                self.wake();
+            }
+            Poll::<()>::Pending
+        })
+        .await;
+    }
+
+    fn wake(&self) {
+        if let Some(waker) = self.waker.get() {
+            waker.wake_by_ref();
+        }
+    }
+
+    fn poll(&self) -> Option<MonotonicTime> {
+        let mut guard = self.state.lock();
+        let (state, now) = (&mut *guard, self.executor.now());
+        if !self.partition.is_writable()
+            && let Some(cause) = self.partition.poison_cause()
+        {
+            self.fail(state, &cause, None);
+        }
+        let (deadline, has_error) = match &mut state.role {
+            Role::Leader(leader) => {
+                (leader.poll(&mut state.log, &self.controller.isr_changes, now), leader.has_violation())
+            }
+            Role::Follower(follower) => (follower.poll(&state.log, now), false),
+            Role::Inactive | Role::Failed { .. } => (None, true),
+        };
+        let offsets = self.partition.log_state();
+        let offsets = [offsets.log_start, offsets.high_watermark, offsets.last_stable];
+        let has_changed = std::mem::replace(&mut state.notified, offsets) != offsets;
+        drop(guard);
+        if has_changed || has_error {
+            self.changed.notify();
+        }
+        deadline.map(|deadline| if deadline > now { deadline } else { now.after(OVERDUE_POLL_DELAY) })
+    }
+
+    // Role changes. Only the thread that applies metadata calls these.
+
+    pub(crate) fn has_assignment(&self, assignment: &Assignment) -> bool {
+        self.state.lock().assignment.as_ref() == Some(assignment)
+    }
+
+    /// Becomes or remains the leader. A new leader epoch is synced to disk.
+    pub(crate) fn lead(&self, assignment: &Assignment) {
+        let epoch = assignment.state.leader_epoch;
+        let mut state = self.state.lock();
+        let is_new_epoch = match &state.role {
+            Role::Leader(leader) => leader.epoch() != epoch,
+            Role::Failed { .. } => false,
+            Role::Inactive | Role::Follower(_) => {
+                state.set_role(Role::Inactive);
+                true
+            }
+        };
+        if is_new_epoch {
+            drop(state);
+            let result = self.partition.become_leader(epoch);
+            state = self.state.lock();
+            match result {
+                Ok(start_offset) => state.set_role(Role::Leader(Box::new(Leader::new(start_offset)))),
+                Err(error) => self.fail(&mut state, &error, None),
+            }
+        }
+        state.assign(assignment, self.executor.now());
+        drop(state);
+        self.publish_role();
+    }
+
+    /// Follows the leader whose fetcher takes its work from `fetcher`, or waits for a leader if there is none.
+    pub(crate) fn follow(&self, assignment: &Assignment, fetcher: Option<Arc<WorkQueue>>) {
+        let epoch = assignment.state.leader_epoch;
+        let mut state = self.state.lock();
+        if !matches!(&state.role, Role::Follower(follower) if follower.epoch() == epoch) {
+            state.set_role(fetcher.map_or(Role::Inactive, |fetcher| Role::Follower(Follower::new(epoch, fetcher))));
+        }
+        state.assign(assignment, self.executor.now());
+        drop(state);
+        self.publish_role();
+    }
+
+    /// Stops leading or following.
+    pub(crate) fn resign(&self) {
+        let mut state = self.state.lock();
+        state.set_role(Role::Inactive);
+        state.assignment = None;
+        drop(state);
+        self.publish_role();
+    }
+
+    /// Brings the high watermark up to date before clients see the new metadata.
+    fn publish_role(&self) {
+        self.poll();
+        self.wake();
+        self.changed.notify();
+    }
+
+    // Failures
+
+    fn fail(&self, state: &mut State, cause: &Error, corrupt_offset: Option<Offset>) {
+        if !matches!(state.role, Role::Failed { .. }) {
+            trace::warn(self.partition.path(), || format!("taking the replica offline to recover it: {cause}"));
+            state.set_role(Role::Failed { corrupt_offset });
+            self.controller.failures.push(self.id);
+            self.wake();
+        }
+    }
+
+    /// Reopens a failed replica, which takes a role again with the next metadata. This node must already have applied
+    /// metadata that reflects the failure.
+    pub(crate) fn recover(&self) -> Result<()> {
+        let state = self.state.lock();
+        let Role::Failed { corrupt_offset } = state.role else { return Ok(()) };
+        let has_leader = state.assignment.as_ref().is_some_and(|assignment| assignment.state.leader.is_some());
+        drop(state);
+        self.partition.recover()?;
+        // Without a leader, this replica may have the only copy of the records after the corrupt batch.
+        if let Some(offset) = corrupt_offset.filter(|_| has_leader) {
+            self.partition.truncate_as_follower(offset, TruncateMode::Force)?;
+        }
+        let mut state = self.state.lock();
+        (state.role, state.assignment) = (Role::Inactive, None);
+        self.wake();
+        Ok(())
+    }
+
+    // The leader
+
+    fn with_leader<T>(
+        &self,
+        expected: Option<LeaderEpoch>,
+        operation: impl FnOnce(&mut Leader, &mut ReplicatedLog) -> Result<T>,
+    ) -> Result<T> {
+        let state = &mut *self.state.lock();
+        state.check_epoch(expected)?;
+        match &mut state.role {
+            Role::Leader(leader) if self.partition.is_writable() => operation(leader, &mut state.log),
+            _ => Err(Error::NotLeader { partition: self.partition.name().clone() }),
+        }
+    }
+
+    pub(super) fn check_leader(&self, expected: Option<LeaderEpoch>) -> Result<()> {
+        self.with_leader(expected, |_, _| Ok(()))
+    }
+
+    pub(super) fn check_min_isr(&self) -> Result<()> {
+        self.with_leader(None, |leader, log| leader.check_min_isr(&log.partition))
+    }
+
+    pub(super) fn check_offsets_available(&self) -> Result<()> {
+        self.with_leader(None, |leader, log| leader.check_offsets_available(&log.partition))
+    }
+
+    pub(super) fn leadership_confirmed_at(&self, now: MonotonicTime) -> Option<MonotonicTime> {
+        self.with_leader(None, |leader, _| Ok(leader.confirmed_at(now))).ok()?
+    }
+
+    pub(super) fn poll_committed(&self, ticket: AppendTicket) -> Option<Result<()>> {
+        let error = || self.with_leader(None, |leader, log| Ok(leader.commit_error(&log.partition))).ok()?;
+        self.partition.poll_committed(ticket).or_else(|| error().map(Err))
+    }
+
+    pub(crate) fn take_isr_change(&self) -> Option<IsrChange> {
+        self.with_leader(None, |leader, _| Ok(leader.take_isr_change())).ok()?
+    }
+
+    pub(crate) fn on_isr_outcome(&self, change: &IsrChange, outcome: IsrOutcome) {
+        let mut state = self.state.lock();
+        if matches!(state.role, Role::Leader(_)) {
+            state.log.replication.on_isr_outcome(change, outcome, self.executor.now());
+            self.wake();
+        }
+    }
+
+    /// Records a follower's position. After an error, the partition is not in the session.
+    pub(crate) fn on_fetch(&self, session: &Arc<SessionLink>, fetch: PartitionFetch) -> Result<()> {
+        self.forget(session.follower);
+        self.with_leader(Some(fetch.leader_epoch), |leader, log| {
+            self.wake();
+            leader.on_fetch(log, session, fetch, self.executor.now())
+        })
+    }
+
+    /// Removes the partition from a follower's session.
+    pub(crate) fn forget(&self, follower: NodeId) {
+        if let Role::Leader(leader) = &mut self.state.lock().role {
+            leader.forget(follower);
+        }
+    }
+
+    /// Returns what `follower` has not been sent yet, if anything. The first batch may exceed `max_bytes`.
+    pub(crate) fn read_for(&self, follower: NodeId, max_bytes: usize) -> Result<Option<PartitionResponse>> {
+        let prepared = self.with_leader(None, |leader, log| Ok(leader.prepare_response(&log.partition, follower)))?;
+        let Some((fetch, mut response)) = prepared else { return Ok(None) };
+        let offset = fetch.position.offset;
+        if response.summary.decision == FetchDecision::Serve && offset != response.summary.log_end_offset {
+            let options = ReadOptions::new()
+                .up_to(ReadLimit::LogEnd)
+                .isolation_level(IsolationLevel::ReadUncommitted)
+                .max_bytes(max_bytes.min(fetch.max_bytes as usize));
+            let read = self.partition.read_raw(offset, None, options);
+            response.records = read.inspect_err(|error| self.on_read_error(offset, error))?.records;
+        }
+        if response.changes_position() {
+            // If the epoch has ended, the log may have been truncated and refilled before the read.
+            self.with_leader(Some(fetch.leader_epoch), |leader, _| {
+                leader.complete_fetch(follower);
+                Ok(())
+            })?;
+        }
+        Ok(Some(response))
+    }
+
+    /// Gives up the leadership of a corrupt log if another replica can take over and repair it.
+    fn on_read_error(&self, offset: Offset, error: &Error) {
+        let mut state = self.state.lock();
+        if matches!((error, &state.role), (Error::Corrupt { .. }, Role::Leader(leader)) if leader.isr_size() > 1) {
+            self.fail(&mut state, error, Some(offset));
+        }
+    }
+
+    // The follower
+
+    /// Returns the fetch that `fetcher` should send, or `None` if the partition must not be in its session.
+    pub(crate) fn next_fetch(&self, fetcher: &Arc<WorkQueue>) -> Option<PartitionFetch> {
+        self.with_follower(|follower, log| follower.next_fetch(log, fetcher, self.executor.now()))?
+    }
+
+    pub(crate) fn on_fetch_response(&self, fetch: &PartitionFetch, response: Result<PartitionResponse>) {
+        self.with_follower(|follower, log| follower.on_response(log, fetch, response, self.executor.now()));
+    }
+
+    fn with_follower<T>(&self, operation: impl FnOnce(&mut Follower, &mut ReplicatedLog) -> T) -> Option<T> {
+        let state = &mut *self.state.lock();
+        let (Role::Follower(follower), true) = (&mut state.role, self.partition.is_writable()) else { return None };
+        // The operation may set a deadline.
+        self.wake();
+        Some(operation(follower, &mut state.log))
+    }
+}
+
+impl State {
+    /// Replaces the role, unless the replica has failed.
+    fn set_role(&mut self, role: Role) {
+        if !matches!(self.role, Role::Failed { .. }) {
+            match std::mem::replace(&mut self.role, role) {
+                Role::Leader(leader) => leader.resign(self.log.id),
+                Role::Follower(follower) => follower.resign(self.log.id),
+                Role::Inactive | Role::Failed { .. } => {}
+            }
+        }
+        if !matches!(self.role, Role::Leader(_)) {
+            self.log.partition.become_follower();
+        }
+    }
+
+    fn assign(&mut self, assignment: &Assignment, now: MonotonicTime) {
+        self.assignment = Some(assignment.clone());
+        let (Assignment { state, min_isr, active_nodes }, partition) = (assignment, &self.log.partition);
+        match &mut self.role {
+            Role::Leader(leader) => leader.set_state(state, *min_isr),
+            Role::Inactive | Role::Follower(_) => {}
+            Role::Failed { .. } => return,
+        }
+        // `Durability::Auto` follows the committed ISR. A pending expansion may be rejected, and during a pending
+        // shrink the high watermark still waits for the old members.
+        partition.set_sole_replica(matches!(self.role, Role::Leader(_)) && state.isr.len() < 2);
+        let metadata = PartitionMetadata { state, min_insync_replicas: *min_isr as usize, active_nodes };
+        self.log.replication.on_metadata(&metadata, &view(&partition.log_state()), now);
+    }
+
+    fn check_epoch(&self, expected: Option<LeaderEpoch>) -> Result<()> {
+        let current = self.assignment.as_ref().map(|assignment| assignment.state.leader_epoch);
+        let Some((epoch, current)) = expected.zip(current).filter(|(epoch, current)| epoch != current) else {
+            return Ok(());
+        };
+        let partition = self.log.partition.name().clone();
+        Err(if epoch < current {
+            Error::FencedLeaderEpoch { partition, epoch, current }
+        } else {
+            Error::UnknownLeaderEpoch { partition, epoch, current }
+        })
+    }
+}

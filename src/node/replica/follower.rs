@@ -1,0 +1,197 @@
+//! A replica's state as a follower: reports its position, and applies the leader's responses to its log.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::replicated_log::{PartitionFetch, PartitionResponse, ReplicatedLog, view};
+use super::work_queue::{PartitionId, WorkQueue};
+use crate::clock::MonotonicTime;
+use crate::error::{Error, ErrorKind, Result};
+use crate::partition::{LogState, Partition, TruncateMode};
+use crate::replication::{FetchDecision, FetchPosition, FollowerAction};
+use crate::trace;
+use crate::types::{LeaderEpoch, Offset};
+
+/// Kafka: `replica.fetch.max.bytes`.
+const MAX_FETCH_BYTES: u32 = 1 << 20;
+/// Short, because the usual error is that the leader has not applied the latest metadata yet.
+const MIN_BACKOFF: Duration = Duration::from_millis(5);
+const MAX_BACKOFF: Duration = Duration::from_millis(500);
+
+/// A follower's state within one leader epoch.
+#[derive(Debug)]
+pub(super) struct Follower {
+    epoch: LeaderEpoch,
+    /// The queue of the task that fetches from the leader.
+    fetcher: Arc<WorkQueue>,
+    /// The state of the log at the latest fetch, or `None` if another fetch is needed in any case.
+    reported: Option<FetchPosition>,
+    /// The log start offset to adopt as soon as the local high watermark allows it.
+    target_log_start: Offset,
+    /// Set while a pin keeps the log start offset from advancing.
+    recheck_pins_at: Option<MonotonicTime>,
+    retry_at: Option<MonotonicTime>,
+    backoff: Duration,
+    has_logged_error: bool,
+}
+
+impl Follower {
+    pub(super) const fn new(epoch: LeaderEpoch, fetcher: Arc<WorkQueue>) -> Self {
+        Self {
+            epoch,
+            fetcher,
+            reported: None,
+            target_log_start: Offset::ZERO,
+            recheck_pins_at: None,
+            retry_at: None,
+            backoff: MIN_BACKOFF,
+            has_logged_error: false,
+        }
+    }
+
+    pub(super) const fn epoch(&self) -> LeaderEpoch {
+        self.epoch
+    }
+
+    /// Wakes the fetcher if the leader needs a new position. Returns the next time to poll.
+    pub(super) fn poll(&mut self, log: &ReplicatedLog, now: MonotonicTime) -> Option<MonotonicTime> {
+        self.retry_at.take_if(|time| *time <= now);
+        self.recheck_pins_at.take_if(|time| *time <= now);
+        let offsets = log.partition.log_state();
+        let has_changed =
+            self.reported != Some(view(&offsets).fetch_position()) || self.can_advance_log_start(&offsets);
+        if has_changed && self.retry_at.is_none() {
+            self.fetcher.push(log.id);
+        }
+        self.retry_at.or(self.recheck_pins_at)
+    }
+
+    /// Returns the fetch that `fetcher` should send, or `None` if the partition must not be in its session.
+    pub(super) fn next_fetch(
+        &mut self,
+        log: &mut ReplicatedLog,
+        fetcher: &Arc<WorkQueue>,
+        now: MonotonicTime,
+    ) -> Option<PartitionFetch> {
+        if self.retry_at.is_some() || !Arc::ptr_eq(&self.fetcher, fetcher) {
+            return None;
+        }
+        let position = self.position(log, now).inspect_err(|error| self.on_error(log, error, now)).ok()?;
+        Some(PartitionFetch { leader_epoch: self.epoch, position, max_bytes: MAX_FETCH_BYTES })
+    }
+
+    fn position(&mut self, log: &mut ReplicatedLog, now: MonotonicTime) -> Result<FetchPosition> {
+        if self.can_advance_log_start(&log.partition.log_state()) {
+            log.partition.follow_log_start_offset(self.target_log_start)?;
+            self.recheck_pins_at =
+                self.can_advance_log_start(&log.partition.log_state()).then(|| now.after(MAX_BACKOFF));
+        }
+        let mut offsets = log.partition.log_state();
+        let mut position = log.replication.fetch_position(&view(&offsets));
+        if position.offset < offsets.log_end {
+            truncate(&log.partition, position.offset)?;
+            offsets = log.partition.log_state();
+            position = log.replication.fetch_position(&view(&offsets));
+        }
+        if position.offset != offsets.log_end || position.durable_offset > offsets.durable {
+            return Err(Error::PolicyViolation(
+                "the `Replication` implementation returned a fetch position that does not match the log",
+            ));
+        }
+        log.partition.request_flush();
+        self.reported = Some(view(&offsets).fetch_position());
+        Ok(position)
+    }
+
+    fn can_advance_log_start(&self, offsets: &LogState) -> bool {
+        self.recheck_pins_at.is_none() && self.target_log_start.min(offsets.high_watermark) > offsets.log_start
+    }
+
+    /// Applies the response to `fetch`, unless the epoch or the log has changed since.
+    pub(super) fn on_response(
+        &mut self,
+        log: &mut ReplicatedLog,
+        fetch: &PartitionFetch,
+        response: Result<PartitionResponse>,
+        now: MonotonicTime,
+    ) {
+        if fetch.leader_epoch != self.epoch || fetch.position.offset != log.partition.log_end_offset() {
+            return;
+        }
+        match response.and_then(|response| self.apply(log, &response)) {
+            Ok(true) => (self.backoff, self.has_logged_error) = (MIN_BACKOFF, false),
+            Ok(false) => self.back_off(log.id, now),
+            Err(error) => self.on_error(log, &error, now),
+        }
+        // Queue the new position now, so that it is part of the very next request.
+        self.poll(log, now);
+    }
+
+    /// Returns `false` if fetching again immediately would only repeat the response.
+    fn apply(&mut self, log: &mut ReplicatedLog, response: &PartitionResponse) -> Result<bool> {
+        let (partition, summary) = (&log.partition, &response.summary);
+        let before = partition.log_state();
+        match log.replication.on_fetch_response(summary, &view(&before)) {
+            FollowerAction::Append { high_watermark, log_start_offset }
+                if summary.decision == FetchDecision::Serve
+                    && high_watermark <= summary.high_watermark
+                    && log_start_offset <= summary.log_start_offset =>
+            {
+                let appended = if response.records.is_empty() {
+                    Ok(())
+                } else {
+                    partition.append_from_leader(&response.records, self.epoch).map(drop)
+                };
+                // The offsets advance even if the disk is full, because that is how a follower frees space.
+                partition.update_high_watermark(high_watermark);
+                partition.set_fully_replicated_offset(response.fully_replicated_offset);
+                self.target_log_start = log_start_offset;
+                appended?;
+            }
+            FollowerAction::Truncate(offset) => truncate(partition, offset)?,
+            FollowerAction::Restart(offset) if offset <= summary.log_end_offset => {
+                partition.truncate_fully_and_start_at(offset)?;
+            }
+            FollowerAction::Retry => return Ok(false),
+            FollowerAction::Append { .. } | FollowerAction::Restart(_) => {
+                return Err(Error::PolicyViolation(
+                    "the `Replication` implementation returned an action that contradicts the leader's response",
+                ));
+            }
+        }
+        Ok(!response.changes_position()
+            || view(&partition.log_state()).fetch_position() != view(&before).fetch_position())
+    }
+
+    fn on_error(&mut self, log: &ReplicatedLog, error: &Error, now: MonotonicTime) {
+        let is_routine = error.kind() == ErrorKind::Retriable && !matches!(error, Error::Io { .. });
+        if !is_routine && !std::mem::replace(&mut self.has_logged_error, true) {
+            trace::warn(log.partition.path(), || format!("failed to replicate from the leader, retrying: {error}"));
+        }
+        self.back_off(log.id, now);
+    }
+
+    /// Takes the partition out of the fetch session for a while.
+    fn back_off(&mut self, id: PartitionId, now: MonotonicTime) {
+        self.retry_at = Some(now.after(self.backoff));
+        self.backoff = (self.backoff * 2).min(MAX_BACKOFF);
+        self.reported = None;
+        self.fetcher.push(id);
+    }
+
+    /// Takes the partition out of the next fetch, which would otherwise confirm the old leader.
+    pub(super) fn resign(self, id: PartitionId) {
+        self.fetcher.push(id);
+    }
+}
+
+fn truncate(partition: &Partition, offset: Offset) -> Result<()> {
+    let high_watermark = partition.high_watermark();
+    let end = partition.truncate_as_follower(offset, TruncateMode::Force)?;
+    if end < high_watermark {
+        trace::warn(partition.path(), || {
+            format!("removed the committed offsets {end}..{high_watermark} to match the leader's log")
+        });
+    }
+    Ok(())
+}

@@ -1,0 +1,286 @@
+//! A replica's state as the leader: carries out the protocol's decisions, and tracks what each follower has been sent.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::replicated_log::{PartitionFetch, PartitionResponse, ReplicatedLog, view};
+use super::work_queue::{PartitionId, WorkQueue};
+use crate::clock::MonotonicTime;
+use crate::error::{Error, Result};
+use crate::partition::{LogState, Partition};
+use crate::replication::{Fetch, FetchDecision, FetchResponse, IsrChange, IsrOutcome, LeaderOutput};
+use crate::sync::Mutex;
+use crate::trace;
+use crate::types::{LeaderEpoch, NodeId, Offset, PartitionState};
+
+/// The leader's state within one leader epoch.
+#[derive(Debug)]
+pub(super) struct Leader {
+    state: PartitionState,
+    min_isr: u32,
+    epoch_start_offset: Offset,
+    /// The highest value passed to the partition, which publishes it once it is durable.
+    high_watermark: Offset,
+    fully_replicated_offset: Offset,
+    followers: BTreeMap<NodeId, RemoteReplica>,
+    /// The members of all ISRs proposed in this partition epoch.
+    proposed_members: BTreeSet<NodeId>,
+    unsent_change: Option<IsrChange>,
+    /// Why the protocol's latest output was rejected.
+    violation: Option<&'static str>,
+}
+
+impl Leader {
+    pub(super) fn new(epoch_start_offset: Offset) -> Self {
+        Self {
+            state: PartitionState::default(),
+            min_isr: 1,
+            epoch_start_offset,
+            high_watermark: Offset::ZERO,
+            fully_replicated_offset: Offset::ZERO,
+            followers: BTreeMap::new(),
+            proposed_members: BTreeSet::new(),
+            unsent_change: None,
+            violation: None,
+        }
+    }
+
+    pub(super) const fn epoch(&self) -> LeaderEpoch {
+        self.state.leader_epoch
+    }
+
+    pub(super) fn set_state(&mut self, state: &PartitionState, min_isr: u32) {
+        if state.partition_epoch != self.state.partition_epoch {
+            self.proposed_members.clear();
+        }
+        self.followers.retain(|node, _| state.replicas.contains(node));
+        for &node in state.replicas.iter().filter(|node| Some(**node) != state.leader) {
+            self.followers.entry(node).or_default();
+        }
+        (self.state, self.min_isr) = (state.clone(), min_isr);
+    }
+
+    pub(super) fn isr_size(&self) -> u32 {
+        u32::try_from(self.state.isr.len()).unwrap_or(u32::MAX)
+    }
+
+    pub(super) fn check_min_isr(&self, partition: &Partition) -> Result<()> {
+        let (in_sync, required) = (self.isr_size(), self.min_isr);
+        if in_sync < required {
+            return Err(Error::NotEnoughReplicas { partition: partition.name().clone(), in_sync, required });
+        }
+        Ok(())
+    }
+
+    pub(super) fn check_offsets_available(&self, partition: &Partition) -> Result<()> {
+        if partition.high_watermark() < self.epoch_start_offset {
+            return Err(Error::OffsetNotAvailable { partition: partition.name().clone() });
+        }
+        Ok(())
+    }
+
+    /// Returns the error for appends that are waiting, if the high watermark cannot advance.
+    pub(super) fn commit_error(&self, partition: &Partition) -> Option<Error> {
+        if let Err(Error::NotEnoughReplicas { partition, in_sync, required }) = self.check_min_isr(partition) {
+            return Some(Error::NotEnoughReplicasAfterAppend { partition, in_sync, required });
+        }
+        self.violation.map(Error::PolicyViolation)
+    }
+
+    pub(super) const fn has_violation(&self) -> bool {
+        self.violation.is_some()
+    }
+
+    /// Returns the latest time at which every replica that can be elected was still following this leader.
+    pub(super) fn confirmed_at(&self, now: MonotonicTime) -> Option<MonotonicTime> {
+        let electable = self.state.isr.iter().chain(&self.state.eligible_leaders).chain(&self.proposed_members);
+        let mut followers = electable.filter_map(|node| self.followers.get(node));
+        followers.try_fold(now, |earliest, follower| Some(earliest.min(follower.confirmed_at()?)))
+    }
+
+    /// Polls the protocol and wakes the sessions that have something to send. Returns the next time to poll.
+    pub(super) fn poll(
+        &mut self,
+        log: &mut ReplicatedLog,
+        isr_changes: &WorkQueue,
+        now: MonotonicTime,
+    ) -> Option<MonotonicTime> {
+        let mut offsets = log.partition.log_state();
+        let output = log.replication.poll(&view(&offsets), now);
+        let violation = self.find_violation(&output, &offsets);
+        if let Some(violation) = violation.filter(|_| self.violation.is_none()) {
+            trace::warn(log.partition.path(), || violation);
+        }
+        self.violation = violation;
+        if violation.is_none() && output.high_watermark > self.high_watermark {
+            self.high_watermark = output.high_watermark;
+            log.partition.update_high_watermark(output.high_watermark);
+            offsets.high_watermark = log.partition.high_watermark();
+        }
+        let rejected = match output.isr_change {
+            Some(change) if violation.is_none() => {
+                self.proposed_members.extend(change.isr.iter().map(|(node, _)| *node));
+                isr_changes.push(log.id);
+                self.unsent_change.replace(change)
+            }
+            invalid => invalid,
+        };
+        self.update_followers(log, &offsets);
+        let Some(rejected) = rejected else { return output.deadline };
+        log.replication.on_isr_outcome(&rejected, IsrOutcome::Rejected, now);
+        Some(now)
+    }
+
+    fn find_violation(&self, output: &LeaderOutput, offsets: &LogState) -> Option<&'static str> {
+        if output.high_watermark > offsets.log_end {
+            return Some("the `Replication` implementation returned a high watermark beyond the log end offset");
+        }
+        let isr = &output.isr_change.as_ref()?.isr;
+        let is_member = |node: &NodeId| isr.iter().any(|(member, _)| member == node);
+        let is_valid = self.state.leader.iter().all(is_member)
+            && self.state.replicas.iter().filter(|node| is_member(node)).count() == isr.len();
+        (!is_valid)
+            .then_some("the `Replication` implementation must propose the leader and distinct replicas as the ISR")
+    }
+
+    fn update_followers(&mut self, log: &ReplicatedLog, offsets: &LogState) {
+        let replicated = self.followers.values().map(|follower| follower.replicated_offset);
+        self.fully_replicated_offset = replicated.fold(offsets.high_watermark, Offset::min);
+        log.partition.set_fully_replicated_offset(self.fully_replicated_offset);
+        let announcement = self.announcement(offsets);
+        for entry in self.session_entries().filter(|entry| entry.needs_response(offsets.log_end, announcement)) {
+            entry.session.changed.push(log.id);
+        }
+    }
+
+    pub(super) const fn take_isr_change(&mut self) -> Option<IsrChange> {
+        self.unsent_change.take()
+    }
+
+    /// Adds the partition to a follower's session, or updates its position there.
+    pub(super) fn on_fetch(
+        &mut self,
+        log: &mut ReplicatedLog,
+        session: &Arc<SessionLink>,
+        fetch: PartitionFetch,
+        now: MonotonicTime,
+    ) -> Result<()> {
+        let (node, position) = (session.follower, fetch.position);
+        let follower = self.followers.get_mut(&node).ok_or_else(|| Error::InvalidRequest {
+            reason: format!("node {node} is not a follower of {}", log.partition.name()),
+        })?;
+        let input = Fetch { follower: node, node_epoch: session.node_epoch, position };
+        let decision = log.replication.on_fetch(&input, &view(&log.partition.log_state()), now);
+        follower.replicated_offset =
+            if decision == FetchDecision::Serve { position.durable_offset } else { Offset::ZERO };
+        follower.entry =
+            Some(SessionEntry { session: Arc::clone(session), fetch, decision: Some(decision), announced: None });
+        session.changed.push(log.id);
+        Ok(())
+    }
+
+    /// Removes the partition from a follower's session.
+    pub(super) fn forget(&mut self, follower: NodeId) {
+        if let Some(follower) = self.followers.get_mut(&follower) {
+            follower.last_confirmed_at = follower.confirmed_at();
+            follower.entry = None;
+        }
+    }
+
+    /// Returns the follower's fetch and a response without records, if there is anything new to send.
+    pub(super) fn prepare_response(
+        &mut self,
+        partition: &Partition,
+        follower: NodeId,
+    ) -> Option<(PartitionFetch, PartitionResponse)> {
+        let offsets = partition.log_state();
+        let announcement = self.announcement(&offsets);
+        let entry = self.followers.get_mut(&follower)?.entry.as_mut()?;
+        let summary = FetchResponse {
+            decision: entry.decision.filter(|_| entry.needs_response(offsets.log_end, announcement))?,
+            log_start_offset: offsets.log_start,
+            log_end_offset: offsets.log_end,
+            high_watermark: offsets.high_watermark,
+        };
+        entry.announced = Some(announcement);
+        let fully_replicated_offset = self.fully_replicated_offset;
+        Some((entry.fetch, PartitionResponse { summary, fully_replicated_offset, records: Bytes::new() }))
+    }
+
+    /// Sends nothing more to the follower until it reports a new position.
+    pub(super) fn complete_fetch(&mut self, follower: NodeId) {
+        if let Some(entry) = self.followers.get_mut(&follower).and_then(|follower| follower.entry.as_mut()) {
+            entry.decision = None;
+        }
+    }
+
+    /// Wakes the sessions, so that they tell the followers if this replica no longer leads.
+    pub(super) fn resign(self, id: PartitionId) {
+        self.session_entries().for_each(|entry| entry.session.changed.push(id));
+    }
+
+    fn session_entries(&self) -> impl Iterator<Item = &SessionEntry> {
+        self.followers.values().filter_map(|follower| follower.entry.as_ref())
+    }
+
+    const fn announcement(&self, offsets: &LogState) -> Announcement {
+        [offsets.log_start, offsets.high_watermark, self.fully_replicated_offset]
+    }
+}
+
+/// The part of a fetch session that its partitions share.
+#[derive(Debug)]
+pub(crate) struct SessionLink {
+    pub(crate) follower: NodeId,
+    pub(crate) node_epoch: u64,
+    /// The partitions that may have something to send.
+    pub(crate) changed: WorkQueue,
+    confirmed_at: Mutex<Option<MonotonicTime>>,
+}
+
+impl SessionLink {
+    pub(crate) fn new(follower: NodeId, node_epoch: u64) -> Arc<Self> {
+        Arc::new(Self { follower, node_epoch, changed: WorkQueue::default(), confirmed_at: Mutex::new(None) })
+    }
+
+    /// Records that the node still followed all partitions in the session at `time`.
+    pub(crate) fn confirm(&self, time: MonotonicTime) {
+        *self.confirmed_at.lock() = Some(time);
+    }
+}
+
+/// The leader's knowledge of one follower.
+#[derive(Debug, Default)]
+struct RemoteReplica {
+    replicated_offset: Offset,
+    /// The value of [`Self::confirmed_at`] when the partition last left a session.
+    last_confirmed_at: Option<MonotonicTime>,
+    entry: Option<SessionEntry>,
+}
+
+impl RemoteReplica {
+    fn confirmed_at(&self) -> Option<MonotonicTime> {
+        self.entry.as_ref().and_then(|entry| *entry.session.confirmed_at.lock()).max(self.last_confirmed_at)
+    }
+}
+
+/// The offsets whose changes must reach a follower even if there are no new records.
+type Announcement = [Offset; 3];
+
+/// The partition's state in one fetch session.
+#[derive(Debug)]
+struct SessionEntry {
+    session: Arc<SessionLink>,
+    fetch: PartitionFetch,
+    /// `None` while waiting for the follower's next position.
+    decision: Option<FetchDecision>,
+    announced: Option<Announcement>,
+}
+
+impl SessionEntry {
+    fn needs_response(&self, log_end: Offset, announcement: Announcement) -> bool {
+        self.decision.is_some() && (self.fetch.position.offset < log_end || self.announced != Some(announcement))
+    }
+}

@@ -1,0 +1,224 @@
+//! The leader's side of the fetch sessions.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::messages::{decode_fetch, encode_response, group_by_topic, next_session_epoch, require};
+use super::registry::Registry;
+use super::time_slice::TimeSlice;
+use crate::clock::MonotonicTime;
+use crate::error::{Error, Result};
+use crate::node::executor::{Executor, race, yield_now};
+use crate::node::replica::{ClusterReplica, PartitionFetch, PartitionId, PartitionResponse, SessionLink};
+use crate::protocol::{FetchRequest, FetchResponse, FetchableTopicResponse};
+use crate::sync::{Mutex, Notify};
+use crate::types::NodeId;
+
+/// A response exceeds this size by at most one batch. Kafka: `replica.fetch.response.max.bytes`.
+pub(super) const MAX_RESPONSE_BYTES: u32 = 8 << 20;
+/// How long a response with only new offsets waits for records. If it were sent at once, the next append of a
+/// synchronous producer would find no fetch waiting, and take two round trips.
+const OFFSET_UPDATE_DELAY: Duration = Duration::from_millis(10);
+
+type Responses = BTreeMap<PartitionId, Result<PartitionResponse>>;
+
+/// Serves the followers' fetches. Each registered node has at most one session.
+pub(crate) struct FetchSessions {
+    executor: Arc<Executor>,
+    registry: Arc<Registry>,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    node_epochs: BTreeMap<NodeId, u64>,
+    sessions: BTreeMap<NodeId, Arc<Session>>,
+}
+
+impl FetchSessions {
+    pub(super) fn new(executor: Arc<Executor>, registry: Arc<Registry>) -> Self {
+        Self { executor, registry, state: Mutex::default() }
+    }
+
+    /// Sets the nodes that may fetch, and their latest known epochs.
+    pub(super) fn set_node_epochs(&self, node_epochs: BTreeMap<NodeId, u64>) {
+        self.state.lock().node_epochs = node_epochs;
+    }
+
+    /// Records the follower's positions, and responds when there is something to send or the wait is over.
+    pub(crate) async fn fetch(&self, from: NodeId, request: FetchRequest) -> Result<FetchResponse> {
+        let replica = require(request.replica_state.as_ref().filter(|state| state.replica_id == from), "replica id")?;
+        let node_epoch = require(replica.replica_epoch, "node epoch")?;
+        let mut fetches = Vec::new();
+        for topic in &request.topics {
+            for fetch in &topic.partitions {
+                fetches.push(((topic.topic_id, fetch.partition), decode_fetch(fetch)?));
+            }
+        }
+        let session = self.find_or_create(from, node_epoch, &request)?;
+        let previous_response = session.begin_fetch(request.session_epoch)?;
+        let mut responses = self.update_partitions(&session.link, &request, fetches);
+        // The follower built this request after that response, and would have removed the partitions that it leads.
+        if let Some(time) = previous_response {
+            session.link.confirm(time);
+        }
+        // Let the replicas advance their high watermarks first.
+        yield_now().await;
+        self.wait_for_responses(&session, &request, &mut responses).await?;
+        session.end_fetch(request.session_epoch, self.executor.now());
+
+        let partitions = responses.into_iter().map(|(id, response)| (id, encode_response(id.1, response)));
+        let topics =
+            group_by_topic(partitions).map(|(topic_id, partitions)| FetchableTopicResponse { topic_id, partitions });
+        Ok(FetchResponse { session_id: session.id, responses: topics.collect(), ..FetchResponse::default() })
+    }
+
+    /// Makes a fetch return without further waiting, even if it has not arrived yet.
+    pub(crate) fn interrupt(&self, from: NodeId, session_id: i32, session_epoch: i32) {
+        if let Some(session) = self.state.lock().sessions.get(&from).filter(|session| session.id == session_id) {
+            session.interrupt(session_epoch);
+        }
+    }
+
+    fn find_or_create(&self, from: NodeId, node_epoch: u64, request: &FetchRequest) -> Result<Arc<Session>> {
+        let mut state = self.state.lock();
+        let current = state.sessions.get(&from);
+        if state.node_epochs.get(&from).is_none_or(|registered| node_epoch < *registered) {
+            return Err(Error::StaleNodeEpoch { node: from });
+        }
+        if request.session_epoch != 0 {
+            let session =
+                current.filter(|session| (session.id, session.link.node_epoch) == (request.session_id, node_epoch));
+            return session.cloned().ok_or(Error::InvalidFetchSession);
+        }
+        let session = Arc::new(Session {
+            id: current.and_then(|session| session.id.checked_add(1)).unwrap_or(1),
+            link: SessionLink::new(from, node_epoch),
+            progress: Mutex::new(Progress { next_epoch: Some(0), ..Progress::default() }),
+            interrupted: Notify::default(),
+        });
+        if let Some(replaced) = state.sessions.insert(from, Arc::clone(&session)) {
+            replaced.close();
+        }
+        Ok(session)
+    }
+
+    /// Applies the request's changes to the session, and returns the errors.
+    fn update_partitions(
+        &self,
+        link: &Arc<SessionLink>,
+        request: &FetchRequest,
+        fetches: Vec<(PartitionId, PartitionFetch)>,
+    ) -> Responses {
+        for topic in &request.forgotten_topics_data {
+            for replica in topic.partitions.iter().filter_map(|index| self.registry.get((topic.topic_id, *index))) {
+                replica.forget(link.follower);
+            }
+        }
+        let update = |id, fetch| self.replica(id)?.on_fetch(link, fetch);
+        fetches.into_iter().filter_map(|(id, fetch)| Some((id, Err(update(id, fetch).err()?)))).collect()
+    }
+
+    async fn wait_for_responses(
+        &self,
+        session: &Session,
+        request: &FetchRequest,
+        responses: &mut Responses,
+    ) -> Result<()> {
+        let mut deadline = self.executor.now().after(request.max_wait);
+        let max_bytes = request.max_bytes.clamp(1, MAX_RESPONSE_BYTES) as usize;
+        let is_interrupted = || session.is_interrupted(request.session_epoch);
+        let has_errors = !responses.is_empty();
+        loop {
+            let is_urgent = self.read_changed(session, max_bytes, responses).await?;
+            let now = self.executor.now();
+            if is_urgent || has_errors || is_interrupted() || now >= deadline {
+                return session.check_open();
+            }
+            if !responses.is_empty() {
+                deadline = deadline.min(now.after(OFFSET_UPDATE_DELAY));
+            }
+            let interrupted = session.interrupted.until(|| is_interrupted().then_some(()));
+            self.executor.timeout_at(deadline, race(session.link.changed.ready(), interrupted)).await;
+        }
+    }
+
+    /// Reads the partitions that changed, and returns `true` if there is more to send than new offsets. Partitions
+    /// that do not fit stay at the front of the queue, so none can starve.
+    async fn read_changed(&self, session: &Session, mut max_bytes: usize, responses: &mut Responses) -> Result<bool> {
+        let mut is_urgent = false;
+        let mut slice = TimeSlice::start(&self.executor);
+        for id in session.link.changed.drain() {
+            slice.pause_if_expired().await;
+            session.check_open()?;
+            if responses.get(&id).is_some_and(Result::is_err) {
+                continue;
+            }
+            let response = self.replica(id).and_then(|replica| replica.read_for(session.link.follower, max_bytes));
+            let Some(response) = response.transpose() else { continue };
+            is_urgent |= response.as_ref().map_or(true, PartitionResponse::changes_position);
+            max_bytes = max_bytes.saturating_sub(response.as_ref().map_or(0, |response| response.records.len()));
+            responses.insert(id, response);
+            if max_bytes == 0 {
+                break;
+            }
+        }
+        Ok(is_urgent)
+    }
+
+    fn replica(&self, id: PartitionId) -> Result<Arc<ClusterReplica>> {
+        self.registry.get(id).ok_or(Error::UnknownTopicId { id: id.0 })
+    }
+}
+
+/// Orders one follower's fetches. The replicas store the state of the individual partitions.
+struct Session {
+    id: i32,
+    link: Arc<SessionLink>,
+    progress: Mutex<Progress>,
+    interrupted: Notify,
+}
+
+#[derive(Default)]
+struct Progress {
+    /// `None` while a fetch is being served.
+    next_epoch: Option<i32>,
+    /// Initially 0, because a follower cannot interrupt a fetch before it knows the session id.
+    interrupted_epoch: i32,
+    responded_at: Option<MonotonicTime>,
+    is_closed: bool,
+}
+
+impl Session {
+    /// Checks the session epoch, and returns the time of the previous response.
+    fn begin_fetch(&self, epoch: i32) -> Result<Option<MonotonicTime>> {
+        let mut progress = self.progress.lock();
+        progress.next_epoch.take_if(|next| *next == epoch).ok_or(Error::InvalidFetchSession)?;
+        Ok(progress.responded_at)
+    }
+
+    fn end_fetch(&self, epoch: i32, now: MonotonicTime) {
+        let mut progress = self.progress.lock();
+        (progress.next_epoch, progress.responded_at) = (Some(next_session_epoch(epoch)), Some(now));
+    }
+
+    fn interrupt(&self, epoch: i32) {
+        self.progress.lock().interrupted_epoch = epoch;
+        self.interrupted.notify();
+    }
+
+    fn is_interrupted(&self, epoch: i32) -> bool {
+        let progress = self.progress.lock();
+        progress.interrupted_epoch == epoch || progress.is_closed
+    }
+
+    fn close(&self) {
+        self.progress.lock().is_closed = true;
+        self.interrupted.notify();
+    }
+
+    fn check_open(&self) -> Result<()> {
+        if self.progress.lock().is_closed { Err(Error::InvalidFetchSession) } else { Ok(()) }
+    }
+}

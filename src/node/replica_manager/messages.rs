@@ -1,0 +1,95 @@
+//! Converts the partitions of follower fetches to and from Kafka's Fetch messages.
+
+use crate::error::{Error, Result};
+use crate::node::replica::{PartitionFetch, PartitionId, PartitionResponse};
+use crate::protocol::{EpochEndOffset, FetchPartition, FetchPartitionData};
+use crate::replication::{FetchDecision, FetchPosition, FetchResponse};
+use crate::types::TopicId;
+
+/// Returns the epoch of a session's next request. It wraps around to 1, because 0 creates a session.
+pub(super) fn next_session_epoch(epoch: i32) -> i32 {
+    epoch.checked_add(1).unwrap_or(1)
+}
+
+/// Groups adjacent entries of the same topic.
+pub(super) fn group_by_topic<T>(
+    entries: impl IntoIterator<Item = (PartitionId, T)>,
+) -> impl Iterator<Item = (TopicId, Vec<T>)> {
+    let mut topics: Vec<(TopicId, Vec<T>)> = Vec::new();
+    for ((topic_id, _), entry) in entries {
+        match topics.last_mut() {
+            Some((last, partitions)) if *last == topic_id => partitions.push(entry),
+            _ => topics.push((topic_id, vec![entry])),
+        }
+    }
+    topics.into_iter()
+}
+
+pub(super) fn encode_fetch(partition: u32, fetch: &PartitionFetch) -> FetchPartition {
+    FetchPartition {
+        partition,
+        current_leader_epoch: Some(fetch.leader_epoch),
+        fetch_offset: fetch.position.offset,
+        last_fetched_epoch: fetch.position.last_fetched_epoch,
+        log_start_offset: Some(fetch.position.log_start_offset),
+        partition_max_bytes: fetch.max_bytes,
+        durable_offset: Some(fetch.position.durable_offset),
+        ..FetchPartition::default()
+    }
+}
+
+pub(super) fn decode_fetch(fetch: &FetchPartition) -> Result<PartitionFetch> {
+    let position = FetchPosition {
+        offset: fetch.fetch_offset,
+        last_fetched_epoch: fetch.last_fetched_epoch,
+        durable_offset: require(fetch.durable_offset.filter(|offset| *offset <= fetch.fetch_offset), "durable offset")?,
+        log_start_offset: require(fetch.log_start_offset, "log start offset")?,
+    };
+    let leader_epoch = require(fetch.current_leader_epoch, "leader epoch")?;
+    Ok(PartitionFetch { leader_epoch, position, max_bytes: fetch.partition_max_bytes })
+}
+
+pub(super) fn encode_response(partition_index: u32, response: Result<PartitionResponse>) -> FetchPartitionData {
+    let empty = FetchPartitionData { partition_index, ..FetchPartitionData::default() };
+    let PartitionResponse { summary, fully_replicated_offset, records } = match response {
+        Ok(response) => response,
+        Err(error) => return FetchPartitionData { error: Some(error), ..empty },
+    };
+    let diverging_epoch = match summary.decision {
+        FetchDecision::Diverging { epoch, end_offset } => Some(EpochEndOffset { epoch: Some(epoch), end_offset }),
+        FetchDecision::Serve | FetchDecision::OutOfRange => None,
+    };
+    FetchPartitionData {
+        high_watermark: Some(summary.high_watermark),
+        log_start_offset: Some(summary.log_start_offset),
+        log_end_offset: Some(summary.log_end_offset),
+        fully_replicated_offset: Some(fully_replicated_offset),
+        is_out_of_range: summary.decision == FetchDecision::OutOfRange,
+        diverging_epoch,
+        records,
+        ..empty
+    }
+}
+
+pub(super) fn decode_response(data: FetchPartitionData) -> Result<PartitionResponse> {
+    let decision = match (data.error, data.diverging_epoch) {
+        (Some(error), _) => return Err(error),
+        (None, Some(EpochEndOffset { epoch, end_offset })) => {
+            FetchDecision::Diverging { epoch: require(epoch, "diverging epoch")?, end_offset }
+        }
+        (None, None) if data.is_out_of_range => FetchDecision::OutOfRange,
+        (None, None) => FetchDecision::Serve,
+    };
+    let summary = FetchResponse {
+        decision,
+        log_start_offset: require(data.log_start_offset, "log start offset")?,
+        log_end_offset: require(data.log_end_offset, "log end offset")?,
+        high_watermark: require(data.high_watermark, "high watermark")?,
+    };
+    let fully_replicated_offset = data.fully_replicated_offset.unwrap_or_default();
+    Ok(PartitionResponse { summary, fully_replicated_offset, records: data.records })
+}
+
+pub(super) fn require<T>(field: Option<T>, name: &str) -> Result<T> {
+    field.ok_or_else(|| Error::InvalidRequest { reason: format!("a follower fetch has no valid {name}") })
+}

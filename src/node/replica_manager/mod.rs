@@ -1,0 +1,171 @@
+//! Gives the local replicas their roles and connects them to the other nodes.
+//!
+//! ```text
+//!  follower node                             leader node                          controller
+//!  ClusterReplica ◀─▶ Fetcher ─── Fetch ───▶ FetchSessions ◀─▶ ClusterReplica
+//!                                                              Reporter ────────▶ ISR changes, failed replicas
+//! ```
+//!
+//! A node has one fetch session (KIP-227) with each node that it follows. Requests and responses contain only the
+//! partitions that changed. Replicas announce changes through work queues, so idle partitions cost nothing.
+
+mod fetch_sessions;
+mod fetcher;
+mod messages;
+mod registry;
+mod reporter;
+mod time_slice;
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::Arc;
+
+use super::environment::Environment;
+use super::replica::{Assignment, ClusterReplica, ControllerQueues, Replica, WorkQueue};
+use super::router::Router;
+use super::scheduler::Scheduler;
+use crate::config::ClusterConfig;
+use crate::controller::MetadataImage;
+use crate::partition::Partition;
+use crate::replication::{IsrReplication, Replication, ReplicationContext};
+use crate::sync::Mutex;
+use crate::types::{NodeId, TopicId};
+
+pub(super) use fetch_sessions::FetchSessions;
+use fetcher::Fetcher;
+use registry::Registry;
+pub(super) use reporter::ControllerChannel;
+use reporter::Reporter;
+
+/// Creates the replication protocol of one replica.
+#[derive(Clone)]
+pub(crate) struct ReplicationFactory(pub(crate) Arc<CreateReplication>);
+
+type CreateReplication = dyn Fn(&ReplicationContext) -> Box<dyn Replication> + Send + Sync;
+
+impl Default for ReplicationFactory {
+    fn default() -> Self {
+        Self(Arc::new(|context| Box::new(IsrReplication::new(context))))
+    }
+}
+
+impl fmt::Debug for ReplicationFactory {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ReplicationFactory").finish_non_exhaustive()
+    }
+}
+
+/// Owns the replicas of a node in a cluster, like Kafka's `ReplicaManager`.
+pub(crate) struct ReplicaManager {
+    env: Arc<Environment>,
+    config: ClusterConfig,
+    scheduler: Arc<Scheduler>,
+    router: Arc<Router>,
+    factory: ReplicationFactory,
+    registry: Arc<Registry>,
+    controller_queues: Arc<ControllerQueues>,
+    sessions: Arc<FetchSessions>,
+    /// The work queue of the fetcher for each leader.
+    fetchers: Mutex<BTreeMap<NodeId, Arc<WorkQueue>>>,
+}
+
+impl ReplicaManager {
+    pub(super) fn new(
+        env: Arc<Environment>,
+        config: ClusterConfig,
+        scheduler: Arc<Scheduler>,
+        router: Arc<Router>,
+        factory: ReplicationFactory,
+    ) -> Arc<Self> {
+        let registry = Arc::new(Registry::default());
+        let sessions = Arc::new(FetchSessions::new(Arc::clone(scheduler.executor()), Arc::clone(&registry)));
+        let (controller_queues, fetchers) = Default::default();
+        Arc::new(Self { env, config, scheduler, router, factory, registry, controller_queues, sessions, fetchers })
+    }
+
+    pub(super) const fn sessions(&self) -> &Arc<FetchSessions> {
+        &self.sessions
+    }
+
+    /// Starts sending ISR changes and failures to the controller.
+    pub(super) fn start(&self, controller: Arc<dyn ControllerChannel>) {
+        let reporter = Reporter {
+            executor: Arc::clone(self.scheduler.executor()),
+            registry: Arc::clone(&self.registry),
+            queues: Arc::clone(&self.controller_queues),
+            controller,
+            retry_backoff: self.config.retry_backoff,
+        };
+        reporter.start();
+    }
+
+    /// Adds a replica, which has no role until the next [`Self::apply_image`].
+    pub(super) fn create_replica(&self, topic_id: TopicId, partition: Partition) -> Arc<Replica> {
+        let (name, executor) = (partition.name().clone(), self.scheduler.executor());
+        let id = (topic_id, name.partition);
+        let replication =
+            (self.factory.0)(&ReplicationContext::new(self.env.node_id(), name, self.config.max_replica_lag));
+        let queues = Arc::clone(&self.controller_queues);
+        let replica = Arc::new(ClusterReplica::new(id, partition, replication, Arc::clone(executor), queues));
+        self.registry.insert(Arc::clone(&replica), executor.spawn(Arc::clone(&replica).run()));
+        Replica::in_cluster(replica)
+    }
+
+    /// Stops replicating a partition that is about to be closed.
+    pub(super) fn remove_replica(&self, replica: &Replica) {
+        if let Some(replica) = replica.cluster() {
+            self.registry.remove(replica.id());
+            replica.resign();
+        }
+    }
+
+    /// Gives each replica its role in `image`. Blocks while new leaders sync their epochs.
+    ///
+    /// `node_epoch` is `None` if the image lacks this node's current registration. All replicas then resign.
+    pub(super) fn apply_image(&self, image: &MetadataImage, node_epoch: Option<u64>) {
+        self.registry.set_node_epoch(node_epoch);
+        self.sessions.set_node_epochs(image.nodes().map(|node| (node.registration.id, node.epoch)).collect());
+        let active_nodes = image.nodes().filter(|node| node.is_active()).map(|node| (node.registration.id, node.epoch));
+        let active_nodes = Arc::new(active_nodes.collect());
+        let mut leaders = Vec::new();
+        for replica in self.registry.replicas() {
+            let (topic_id, index) = replica.id();
+            let (Some(topic), Some(partition), Some(_)) =
+                (image.topic_by_id(topic_id), image.partition(topic_id, index), node_epoch)
+            else {
+                replica.resign();
+                continue;
+            };
+            let assignment = Assignment {
+                state: partition.state.clone(),
+                min_isr: topic.min_insync_replicas().min(topic.replication_factor()),
+                active_nodes: Arc::clone(&active_nodes),
+            };
+            match assignment.state.leader {
+                _ if replica.has_assignment(&assignment) => {}
+                Some(leader) if leader == self.env.node_id() => leaders.push((replica, assignment)),
+                leader => replica.follow(&assignment, leader.map(|leader| self.fetcher(leader))),
+            }
+        }
+        self.scheduler.parallel_map(&leaders, |(replica, assignment)| replica.lead(assignment));
+    }
+
+    /// Returns the work queue of the fetcher for `leader`, starting the fetcher if needed.
+    fn fetcher(&self, leader: NodeId) -> Arc<WorkQueue> {
+        let start = || {
+            let (executor, changed) = (self.scheduler.executor(), Arc::default());
+            let fetcher = Fetcher {
+                node_id: self.env.node_id(),
+                leader,
+                config: self.config.clone(),
+                executor: Arc::clone(executor),
+                router: Arc::clone(&self.router),
+                registry: Arc::clone(&self.registry),
+                changed: Arc::clone(&changed),
+            };
+            executor.spawn(fetcher.run()).detach();
+            changed
+        };
+        Arc::clone(self.fetchers.lock().entry(leader).or_insert_with(start))
+    }
+}

@@ -1,0 +1,135 @@
+//! Sends ISR changes and replica failures to the controller, and recovers the failed replicas.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::registry::Registry;
+use crate::controller;
+use crate::error::{Error, Result};
+use crate::node::executor::{BoxFuture, Executor};
+use crate::node::replica::{ControllerQueues, PartitionId};
+use crate::replication::{IsrChange, IsrOutcome};
+use crate::trace;
+use crate::types::PartitionState;
+
+const MAX_CHANGES_PER_REQUEST: usize = 4096;
+/// Limits the rate of elections and recoveries that a broken disk causes.
+const RECOVERY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The requests that replicas send to the controller. Each call has a timeout.
+pub(crate) trait ControllerChannel: Send + Sync {
+    /// Sends the changes at most once, and returns their results in the same order.
+    fn alter_partition(
+        &self,
+        node_epoch: u64,
+        changes: Vec<controller::IsrChange>,
+    ) -> BoxFuture<'_, Result<Vec<Result<PartitionState>>>>;
+
+    /// Reports replicas that may have lost records. Succeeds once this node has applied the resulting metadata.
+    fn report_replicas(
+        &self,
+        node_epoch: u64,
+        partitions: Vec<PartitionId>,
+        is_offline: bool,
+    ) -> BoxFuture<'_, Result<()>>;
+}
+
+/// Works through the [`ControllerQueues`].
+pub(super) struct Reporter {
+    pub(super) executor: Arc<Executor>,
+    pub(super) registry: Arc<Registry>,
+    pub(super) queues: Arc<ControllerQueues>,
+    pub(super) controller: Arc<dyn ControllerChannel>,
+    pub(super) retry_backoff: Duration,
+}
+
+impl Reporter {
+    pub(super) fn start(self) {
+        let reporter = Arc::new(self);
+        reporter.executor.spawn(Arc::clone(&reporter).send_isr_changes()).detach();
+        reporter.executor.spawn(Arc::clone(&reporter).recover_replicas()).detach();
+    }
+
+    /// Sends one request at a time. The replication protocol decides whether to retry a change that failed.
+    async fn send_isr_changes(self: Arc<Self>) {
+        loop {
+            self.queues.isr_changes.ready().await;
+            let ids = self.queues.isr_changes.drain().take(MAX_CHANGES_PER_REQUEST);
+            let changes: Vec<_> = ids.filter_map(|id| Some((id, self.registry.get(id)?.take_isr_change()?))).collect();
+            let Some(node_epoch) = self.registry.node_epoch().filter(|_| !changes.is_empty()) else { continue };
+            let request = changes.iter().map(|(id, change)| to_command(*id, change)).collect();
+            let results = self.controller.alter_partition(node_epoch, request).await.unwrap_or_default();
+            for (index, (id, change)) in changes.iter().enumerate() {
+                if let Some(replica) = self.registry.get(*id) {
+                    replica.on_isr_outcome(change, results.get(index).map_or(IsrOutcome::Unknown, to_outcome));
+                }
+            }
+            if !results.iter().any(Result::is_ok) {
+                self.executor.sleep(self.retry_backoff).await;
+            }
+        }
+    }
+
+    /// Recovery can drop records, so a replica is reopened only after the controller has stopped relying on it.
+    async fn recover_replicas(self: Arc<Self>) {
+        let mut offline = BTreeSet::new();
+        loop {
+            if offline.is_empty() {
+                self.queues.failures.ready().await;
+            }
+            let failed: Vec<_> = self.queues.failures.drain().collect();
+            self.report(&failed, true).await;
+            offline.extend(&failed);
+            let mut recovered = Vec::new();
+            for id in std::mem::take(&mut offline) {
+                let Some(replica) = self.registry.get(id) else { continue };
+                let path = replica.partition().path().to_owned();
+                match self.executor.run_blocking(move || replica.recover()).await {
+                    Ok(()) => recovered.push(id),
+                    Err(error) => {
+                        if failed.contains(&id) {
+                            trace::warn(&path, || format!("failed to recover the replica, retrying: {error}"));
+                        }
+                        offline.insert(id);
+                    }
+                }
+            }
+            self.report(&recovered, false).await;
+            self.executor.sleep(RECOVERY_INTERVAL).await;
+        }
+    }
+
+    /// Retries until the controller has accepted the report.
+    async fn report(&self, partitions: &[PartitionId], is_offline: bool) {
+        for chunk in partitions.chunks(MAX_CHANGES_PER_REQUEST) {
+            loop {
+                if let Some(node_epoch) = self.registry.node_epoch()
+                    && self.controller.report_replicas(node_epoch, chunk.to_vec(), is_offline).await.is_ok()
+                {
+                    break;
+                }
+                self.executor.sleep(self.retry_backoff).await;
+            }
+        }
+    }
+}
+
+fn to_command((topic_id, partition): PartitionId, change: &IsrChange) -> controller::IsrChange {
+    controller::IsrChange {
+        topic_id,
+        partition,
+        leader_epoch: change.leader_epoch,
+        partition_epoch: change.partition_epoch,
+        isr: change.isr.iter().map(|&(node, epoch)| (node, Some(epoch))).collect(),
+    }
+}
+
+const fn to_outcome(result: &Result<PartitionState>) -> IsrOutcome {
+    match result {
+        Ok(_) => IsrOutcome::Accepted,
+        Err(Error::FencedLeaderEpoch { .. } | Error::StalePartitionEpoch { .. }) => IsrOutcome::Stale,
+        Err(Error::IneligibleReplica { .. }) => IsrOutcome::Rejected,
+        Err(_) => IsrOutcome::Unknown,
+    }
+}

@@ -1,0 +1,29 @@
+//! Keeps a task that accesses many partitions on disk from delaying heartbeats.
+
+use std::time::Duration;
+
+use crate::clock::MonotonicTime;
+use crate::node::executor::Executor;
+
+const SLICE: Duration = Duration::from_millis(10);
+/// Unlike a yield, a sleep also lets the executor's thread return to receiving frames and firing timers.
+const PAUSE: Duration = Duration::from_micros(100);
+
+/// The time for which a task may run without a pause.
+pub(super) struct TimeSlice<'a> {
+    executor: &'a Executor,
+    end: MonotonicTime,
+}
+
+impl<'a> TimeSlice<'a> {
+    pub(super) fn start(executor: &'a Executor) -> Self {
+        Self { executor, end: executor.now().after(SLICE) }
+    }
+
+    pub(super) async fn pause_if_expired(&mut self) {
+        if self.executor.now() >= self.end {
+            self.executor.sleep(PAUSE).await;
+            *self = Self::start(self.executor);
+        }
+    }
+}
