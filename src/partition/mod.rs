@@ -371,3 +371,6 @@ impl fmt::Debug for Components {
         f.debug_struct("Components").field("directory", &self.dir.path).finish_non_exhaustive()
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -287,6 +287,10 @@ impl BatchHeader {
         self.base_timestamp = horizon.0;
     }
 
+    pub(super) const fn set_uncompressed(&mut self) {
+        self.attributes &= !CODEC_MASK;
+    }
+
     /// Marks the batch as emptied by compaction, clearing its codec and delete horizon.
     pub(super) const fn set_empty(&mut self) {
         self.attributes &= !(CODEC_MASK | DELETE_HORIZON);

@@ -233,7 +233,8 @@ impl CopyPass {
                 continue;
             }
             run.write(&mut group.output)?;
-            let bytes = rewrite(&mut self.rewriter, &batch, &decision.retention)?;
+            let max_decompressed_bytes = plan.segment_config.max_decompressed_bytes;
+            let bytes = rewrite(&mut self.rewriter, &batch, &decision.retention, max_decompressed_bytes)?;
             let Some(bytes) = bytes else {
                 group.records_dropped += if batch.header().is_control() { 0 } else { records };
                 continue;
@@ -316,6 +317,7 @@ fn rewrite<'a>(
     rewriter: &'a mut BatchRewriter,
     batch: &Batch<'a>,
     retention: &BatchRetention,
+    max_decompressed_bytes: usize,
 ) -> Result<Option<&'a [u8]>> {
     match retention {
         BatchRetention::Retain => Ok(Some(batch.bytes())),
@@ -329,6 +331,7 @@ fn rewrite<'a>(
             for (record, _) in batch.records().zip(retained).filter(|(_, retain)| **retain) {
                 rewriter.push(&record)?;
             }
+            rewriter.skip_compression_above(max_decompressed_bytes);
             rewriter.finish().map(Some)
         }
     }

@@ -13,7 +13,7 @@
 use crate::error::Result;
 use crate::record::decode::RecordView;
 use crate::record::encode::{BatchEncoder, RecordParts};
-use crate::record::header::BatchHeader;
+use crate::record::header::{BatchHeader, HEADER_BYTES};
 use crate::types::Timestamp;
 
 /// Re-encodes batches with fewer records, reusing its buffers.
@@ -61,6 +61,16 @@ impl BatchRewriter {
         header.record_count += 1;
         self.max_timestamp = self.max_timestamp.max(timestamp);
         Ok(())
+    }
+
+    /// Leaves the batch uncompressed if its records exceed `max_decompressed_bytes`, since no read could decompress it.
+    /// The new timestamp deltas can make a batch grow.
+    pub(crate) fn skip_compression_above(&mut self, max_decompressed_bytes: usize) {
+        if let Some(header) = &mut self.header
+            && self.encoder.size_bytes().saturating_sub(HEADER_BYTES) > max_decompressed_bytes
+        {
+            header.set_uncompressed();
+        }
     }
 
     /// Seals the batch and returns its bytes.

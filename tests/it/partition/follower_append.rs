@@ -57,10 +57,10 @@ fn rejected_batch_does_not_disable_gap_detection() {
 /// A rejected call must neither restart an empty log at another offset nor append the batches before the invalid one.
 #[test]
 fn rejected_append_has_no_effect() {
-    let too_large = [leader_batch(3, "a", 0), leader_batch(4, &"x".repeat(2_000), 0)].concat();
+    let mut corrupt = [leader_batch(3, "a", 0), leader_batch(4, "x", 0)].concat();
+    *corrupt.last_mut().unwrap() ^= 1;
     let decreasing_epochs = [leader_batch(3, "a", 5), leader_batch(4, "b", 3)].concat();
-    for (bytes, expected_position) in
-        [(too_large, None), (decreasing_epochs, Some(leader_batch(3, "a", 5).len() as u64))]
+    for (bytes, expected_position) in [(corrupt, None), (decreasing_epochs, Some(leader_batch(3, "a", 5).len() as u64))]
     {
         let partition = open(&MemoryStorage::new(1), config());
         append_as_follower(&partition, &leader_batch(9, "gone", 0)).unwrap();

@@ -1,0 +1,249 @@
+//! Following a leader: restarts, truncation, the log start offset and compaction.
+
+use super::*;
+use crate::clock::ClockReading;
+use crate::types::Compression;
+
+fn after_days(days: i64) -> ClockReading {
+    ClockReading { wall: Timestamp(NOW.0 + days * 86_400_000), ..ClockReading::default() }
+}
+
+fn catch_up(follower: &Partition, leader: &Partition) {
+    while follower.log_end_offset() < leader.log_end_offset() {
+        let fetched = leader.read_raw(follower.log_end_offset(), None, TO_LOG_END).unwrap();
+        assert!(!fetched.records.is_empty());
+        follow(follower, &fetched.records).unwrap();
+    }
+    follower.update_high_watermark(leader.high_watermark());
+}
+
+fn commit_and_compact(partition: &Partition, days: i64) {
+    partition.roll().unwrap();
+    partition.update_high_watermark(partition.log_end_offset());
+    partition.compact_all(after_days(days)).unwrap();
+}
+
+fn tombstones(count: usize, compression: Compression) -> BatchBuilder {
+    let mut batch = batch(0).compression(compression);
+    for key in 0..count {
+        batch.push(&Record::tombstone(&key.to_string())).unwrap();
+    }
+    batch
+}
+
+#[test]
+fn uncommitted_marker_holds_last_stable_offset_after_snapshot_is_loaded() {
+    for event in ["close", "kill", "reopen", "truncate"] {
+        let storage = MemoryStorage::new(1);
+        let mut partition = open_manual(&storage, PartitionConfig::new());
+        append(&partition, transactional(0));
+        append(&partition, transactional(1));
+        end_transaction(&partition, TransactionResult::Committed).unwrap();
+        partition.advance_high_watermark(Offset(2)).unwrap();
+        if event != "close" {
+            partition.roll().unwrap();
+            partition.stage_checkpoints().unwrap();
+        }
+        match event {
+            "close" => {
+                partition.close().unwrap();
+                partition = open_manual(&storage, PartitionConfig::new());
+            }
+            "kill" => partition = open_manual(&storage.kill(), PartitionConfig::new()),
+            "reopen" => partition.reopen().unwrap(),
+            _ => {
+                append(&partition, batch(1));
+                partition.truncate_to(Offset(3), TruncateMode::UncommittedOnly).unwrap();
+            }
+        }
+        assert_eq!((partition.high_watermark(), partition.last_stable_offset()), (Offset(2), Offset(0)), "{event}");
+        assert!(read_offsets(&partition, ReadOptions::new()).is_empty(), "{event}");
+        partition.advance_high_watermark(Offset(3)).unwrap();
+        assert_eq!(read_offsets(&partition, ReadOptions::new()), [0, 1], "{event}");
+    }
+}
+
+#[test]
+fn uncommitted_batches_are_deduplicated_after_restart() {
+    let storage = MemoryStorage::new(1);
+    for is_retry in [false, true] {
+        let partition = open_manual(&storage, PartitionConfig::new());
+        for sequence in 0..5 {
+            assert_eq!(partition.append(&mut sequenced(sequence)).unwrap().duplicate, is_retry);
+        }
+    }
+}
+
+#[test]
+fn high_watermark_of_lost_records_does_not_commit_new_ones() {
+    let (storage, config) = (MemoryStorage::new(1), || PartitionConfig::new().durability(Durability::Os));
+    let partition = open_manual(&storage, config());
+    append(&partition, batch(3));
+    partition.advance_high_watermark(Offset(3)).unwrap();
+    partition.stage_checkpoints().unwrap();
+    let storage = storage.kill();
+    storage.set_contents("data/t-0/00000000000000000000.log", &[]).unwrap();
+    let partition = open_manual(&storage, config());
+    append(&partition, batch(3));
+    assert_eq!(open_manual(&storage.kill(), config()).high_watermark(), Offset(0));
+}
+
+#[test]
+fn batch_that_spans_log_start_does_not_move_it() {
+    for epoch in [0, 2] {
+        let storage = MemoryStorage::new(1);
+        let partition = open_manual(&storage, PartitionConfig::new());
+        follow(&partition, &stored(batch(5), 0, 0)).unwrap();
+        partition.advance_high_watermark(Offset(5)).unwrap();
+        partition.advance_log_start_offset(Offset(5)).unwrap();
+        follow(&partition, &stored(batch(10), 0, epoch)).unwrap();
+        assert_eq!(read_offsets(&partition, TO_LOG_END), [5, 6, 7, 8, 9]);
+        let restarted = open_manual(&storage.crash(1), PartitionConfig::new());
+        assert_eq!(read_offsets(&restarted, TO_LOG_END), [5, 6, 7, 8, 9]);
+        for partition in [partition, restarted] {
+            assert_eq!((bounds(&partition), partition.high_watermark()), ((5, 10), Offset(5)));
+            assert_eq!(partition.log_state().epochs(), [(LeaderEpoch(epoch), Offset(5))]);
+        }
+    }
+}
+
+#[test]
+fn truncating_batch_that_spans_log_start_does_not_move_it() {
+    let partition = follower(PartitionConfig::new());
+    partition.truncate_fully_and_start_at(Offset(5)).unwrap();
+    follow(&partition, &stored(batch(10), 0, 0)).unwrap();
+    assert_eq!(partition.truncate_as_follower(Offset(7), TruncateMode::UncommittedOnly).unwrap(), Offset(5));
+    assert_eq!((bounds(&partition), partition.log_state().last_epoch()), ((5, 5), None));
+    follow(&partition, &stored(batch(1), 8, 1)).unwrap();
+    assert_eq!((bounds(&partition), read_offsets(&partition, TO_LOG_END)), ((5, 9), vec![8]));
+}
+
+/// Loses power at each step of a full truncation and of the append that follows it.
+#[test]
+fn full_truncation_leaves_prefix_or_new_log_after_crash() {
+    let config = || PartitionConfig::new().durability(Durability::Sync);
+    for start in [1, 50] {
+        for step in 0.. {
+            let storage = MemoryStorage::new(1);
+            let partition = open_replica(&storage, config());
+            for (base, sequence) in (0..5).zip(0..) {
+                follow(&partition, &stored(transactional(sequence), base, 1)).unwrap();
+                partition.roll().unwrap();
+            }
+            partition.update_high_watermark(Offset(4));
+            partition.follow_log_start_offset(Offset(2)).unwrap();
+            storage.crash_at(storage.operation_count() + step);
+            let truncated = partition.truncate_fully_and_start_at(Offset(start));
+            let appended = follow(&partition, &stored(batch(2), start - 1, 2));
+            let restarted = open_replica(&storage.crash(step), config());
+            let (log_start, log_end) = bounds(&restarted);
+            assert_eq!(read_offsets(&restarted, TO_LOG_END), Vec::from_iter(log_start..log_end), "step {step}");
+            assert_eq!(restarted.recovery().lost_offsets, None, "step {step}");
+            if log_start == start {
+                assert!(log_end <= start + 1 && restarted.open_transactions().is_empty(), "step {step}");
+            } else {
+                assert!(log_start == 2 && truncated.is_err(), "step {step}");
+            }
+            if appended.is_ok() {
+                assert_eq!(log_end, start + 1);
+                break;
+            }
+            assert!(storage.has_lost_power(), "{appended:?}");
+        }
+    }
+}
+
+#[test]
+fn follower_deletes_only_below_leaders_log_start() {
+    let mut config = PartitionConfig::new();
+    config.retention.bytes = Some(1);
+    let partition = follower(config);
+    for base in 0..3 {
+        follow(&partition, &stored(batch(1), base, 0)).unwrap();
+        partition.roll().unwrap();
+    }
+    partition.update_high_watermark(Offset(1));
+    partition.follow_log_start_offset(Offset(2)).unwrap();
+    partition.update_high_watermark(Offset(3));
+    partition.maintain(after_days(100)).unwrap();
+    assert_eq!(bounds(&partition), (1, 3));
+    partition.become_leader(LeaderEpoch(1)).unwrap();
+    partition.maintain(after_days(100)).unwrap();
+    assert_eq!(bounds(&partition), (2, 3));
+}
+
+#[test]
+fn follower_accepts_batch_that_compaction_made_larger_than_segment() {
+    let (storage, config) = (MemoryStorage::new(1), || compacted().segment_bytes(4000));
+    let (leader, follower) = (leader(config()), open_replica(&storage, config()));
+    append(&leader, tombstones(350, Compression::None));
+    assert_eq!(leader.stats().bytes, 3_737);
+    commit_and_compact(&leader, 0);
+    assert_eq!(leader.stats().bytes, 4_787);
+    append(&leader, batch(1));
+    catch_up(&follower, &leader);
+    let follower = open_replica(&storage.kill(), config());
+    commit_and_compact(&follower, 0);
+    assert_eq!(read_offsets(&follower, TO_LOG_END).len(), 351);
+}
+
+#[cfg(feature = "lz4")]
+#[test]
+fn batch_that_compaction_made_larger_than_decompression_limit_is_readable() {
+    let partition = leader(compacted().max_message_bytes(4000).max_decompressed_bytes(4000));
+    append(&partition, tombstones(350, Compression::Lz4));
+    commit_and_compact(&partition, 0);
+    assert_eq!(read_offsets(&partition, TO_LOG_END).len(), 350);
+}
+
+/// The batch is labelled as zstd but not compressed, so any attempt to decompress it fails.
+#[test]
+fn replication_and_recovery_never_decompress() {
+    let bytes = patched(stored(transactional(0), 0, 0), 22, &[0x14]);
+    let storage = MemoryStorage::new(1);
+    let partition = open_replica(&storage, PartitionConfig::new());
+    follow(&partition, &bytes).unwrap();
+    let partition = open_replica(&storage.kill(), PartitionConfig::new());
+    assert_eq!(partition.read_raw(Offset(0), None, TO_LOG_END).unwrap().records, bytes);
+    partition.try_read(Offset(0), TO_LOG_END).unwrap_err();
+}
+
+#[test]
+fn compaction_keeps_tombstones_and_markers_for_lagging_follower() {
+    let (leader, follower) = (leader(compacted()), follower(compacted()));
+    append(&leader, batch(1));
+    append(&leader, transactional(0));
+    catch_up(&follower, &leader);
+    leader.set_fully_replicated_offset(Offset(2));
+    end_transaction(&leader, TransactionResult::Aborted).unwrap();
+    append(&leader, sequenced(1));
+    let mut tombstone = batch(0);
+    tombstone.push(&Record::tombstone("k")).unwrap();
+    append(&leader, tombstone);
+    for days in [0, 2, 4, 6] {
+        commit_and_compact(&leader, days);
+    }
+    catch_up(&follower, &leader);
+    assert_eq!(read_offsets(&follower, ReadOptions::new()), [0, 4]);
+    for partition in [leader, follower] {
+        partition.set_fully_replicated_offset(Offset(5));
+        commit_and_compact(&partition, 8);
+        assert!(read_offsets(&partition, TO_LOG_END).is_empty());
+    }
+}
+
+#[test]
+fn compaction_stops_at_high_watermark_and_preserves_epochs() {
+    let (leader, follower) = (leader(compacted()), follower(compacted()));
+    for epoch in 0..4 {
+        leader.become_leader(LeaderEpoch(epoch)).unwrap();
+        append(&leader, batch(1));
+        append(&leader, batch(1));
+        leader.roll().unwrap();
+    }
+    leader.update_high_watermark(Offset(7));
+    leader.compact_all(after_days(0)).unwrap();
+    catch_up(&follower, &leader);
+    assert_eq!(read_offsets(&follower, TO_LOG_END), [5, 6, 7]);
+    assert_eq!(follower.log_state().epochs(), leader.log_state().epochs());
+}

@@ -1,0 +1,134 @@
+//! Tests of partitions that are replicated, by a node or by the application.
+
+mod follower;
+mod remote_clients;
+mod roles;
+
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use super::*;
+use crate::clock::ManualClock;
+use crate::config::{CleanupPolicy, Durability, HighWatermarkMode};
+use crate::record::{BatchBuilder, EndTxnMarker, Record, TransactionResult, TransactionVersion};
+use crate::storage::MemoryStorage;
+use crate::types::{IsolationLevel, ProducerEpoch, ProducerId, Sequence, Timestamp, TopicId};
+
+const NOW: Timestamp = Timestamp(1_700_000_000_000);
+const UNCOMMITTED: ReadOptions = ReadOptions::new().isolation_level(IsolationLevel::ReadUncommitted);
+const TO_LOG_END: ReadOptions = UNCOMMITTED.up_to(ReadLimit::LogEnd);
+
+#[derive(Debug, Default)]
+struct FlushRequests(AtomicUsize);
+
+impl FlushListener for FlushRequests {
+    fn on_flush_needed(&self) {}
+
+    fn on_flush_requested(&self) {
+        self.0.fetch_add(1, Ordering::Relaxed);
+    }
+}
+
+fn builder(storage: &MemoryStorage, config: PartitionConfig) -> PartitionBuilder {
+    Partition::builder("data/t-0").config(config).storage(storage.shared()).clock(Arc::new(ManualClock::at(NOW)))
+}
+
+fn open_manual(storage: &MemoryStorage, config: PartitionConfig) -> Partition {
+    builder(storage, config.high_watermark_mode(HighWatermarkMode::Manual)).open().unwrap()
+}
+
+fn context(storage: &MemoryStorage, clean_shutdown: bool) -> LogContext {
+    crate::storage::directory::list_or_create(&*storage.shared(), Path::new("data/t-0")).unwrap();
+    let checkpoints = Arc::new(OffsetCheckpoints::open(storage.shared(), Path::new("data"), clean_shutdown).unwrap());
+    LogContext {
+        checkpoints,
+        topic_id: TopicId([7; 16]),
+        flush_listener: None,
+        fail_on_corruption: false,
+        replicated: true,
+    }
+}
+
+fn open_replica(storage: &MemoryStorage, config: PartitionConfig) -> Partition {
+    builder(storage, config).in_log(context(storage, false)).open().unwrap()
+}
+
+fn follower(config: PartitionConfig) -> Partition {
+    open_replica(&MemoryStorage::new(1), config)
+}
+
+fn leader(config: PartitionConfig) -> Partition {
+    let partition = follower(config);
+    partition.become_leader(LeaderEpoch(0)).unwrap();
+    partition
+}
+
+fn compacted() -> PartitionConfig {
+    PartitionConfig::new().cleanup_policy(CleanupPolicy::Compact)
+}
+
+fn batch(records: usize) -> BatchBuilder {
+    let mut batch = BatchBuilder::new();
+    batch.default_timestamp(NOW);
+    for _ in 0..records {
+        batch.push(&Record::new("v").key("k")).unwrap();
+    }
+    batch
+}
+
+fn sequenced(sequence: i32) -> BatchBuilder {
+    let mut batch = batch(1);
+    batch.producer(ProducerId(1), ProducerEpoch(0), Sequence(sequence));
+    batch
+}
+
+fn transactional(sequence: i32) -> BatchBuilder {
+    let mut batch = sequenced(sequence);
+    batch.transactional(true);
+    batch
+}
+
+fn append(partition: &Partition, mut batch: BatchBuilder) -> AppendTicket {
+    partition.append(&mut batch).unwrap().ticket()
+}
+
+fn end_transaction(partition: &Partition, result: TransactionResult) -> Result<()> {
+    let (producer_id, producer_epoch) = (ProducerId(1), ProducerEpoch(0));
+    let marker = EndTxnMarker { result, producer_id, producer_epoch, coordinator_epoch: 0, timestamp: NOW };
+    partition.append_marker(&marker, TransactionVersion::V1)?.wait()
+}
+
+/// Encodes a batch as a leader stores it.
+fn stored(mut batch: BatchBuilder, base: u64, epoch: i32) -> Vec<u8> {
+    batch.base_offset(Offset(base));
+    batch.leader_epoch(LeaderEpoch(epoch));
+    batch.encode().unwrap().to_vec()
+}
+
+/// Overwrites part of an encoded batch and corrects its checksum.
+fn patched(mut bytes: Vec<u8>, position: usize, patch: &[u8]) -> Vec<u8> {
+    bytes[position..position + patch.len()].copy_from_slice(patch);
+    let checksum = crate::record::header::crc32c(&bytes[21..]);
+    bytes[17..21].copy_from_slice(&checksum.to_be_bytes());
+    bytes
+}
+
+fn follow(partition: &Partition, bytes: &[u8]) -> Result<()> {
+    partition.append_from_leader(bytes, LeaderEpoch(i32::MAX))?.wait()
+}
+
+fn bounds(partition: &Partition) -> (u64, u64) {
+    (partition.log_start_offset().0, partition.log_end_offset().0)
+}
+
+fn read_offsets(partition: &Partition, options: ReadOptions) -> Vec<u64> {
+    let (mut offsets, mut next) = (Vec::new(), partition.log_start_offset());
+    loop {
+        let fetched = partition.try_read(next, options).unwrap();
+        offsets.extend(fetched.records().map(|record| record.offset().0));
+        if std::mem::replace(&mut next, fetched.next_offset()) == next {
+            return offsets;
+        }
+    }
+}
