@@ -2,6 +2,6 @@
 
 pub use crate::group::GroupState;
 pub use crate::log::{
-    EnsureTopicResult, GroupDescription, GroupListing, GroupMember, GroupOffset, LogStats, MemberState,
-    OffsetResetTarget, PartitionsAdded, TopicDescription,
+    ClusterDescription, EnsureTopicResult, GroupDescription, GroupListing, GroupMember, GroupOffset, LogStats,
+    MemberState, NodeDescription, OffsetResetTarget, PartitionsAdded, TopicDescription,
 };

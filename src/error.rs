@@ -132,6 +132,29 @@ pub enum LogDirProblem {
     /// The directory contains an interrupted export, so records are missing.
     #[error("it contains an unfinished export; remove the directory and export again")]
     UnfinishedExport,
+    /// A voter's directory has no metadata log.
+    #[error("this node is a voter, but the directory is not formatted; to create a new cluster, call `Log::format`")]
+    NotFormatted,
+    /// A directory that already belongs to a cluster was formatted.
+    #[error("it already belongs to a cluster; open it without formatting it again")]
+    AlreadyFormatted,
+    /// The directory of a node in a cluster was opened as a standalone log.
+    #[error("it belongs to a cluster; open it with `LogBuilder::cluster`")]
+    InCluster,
+    /// The directory of a standalone log was used for a node in a cluster.
+    #[error("it contains a standalone log, which cannot join a cluster; use an empty directory")]
+    Standalone,
+    /// The directory belongs to another node.
+    #[error("it belongs to node {found}, not to node {expected}")]
+    WrongNodeId {
+        /// The node id in `meta.properties`.
+        found: NodeId,
+        /// The configured node id.
+        expected: NodeId,
+    },
+    /// The controller lost its metadata or was formatted again, so it does not know the topics in this directory.
+    #[error("the cluster's metadata log was replaced; restore the voter's directory, or use an empty directory")]
+    MetadataLogReplaced,
 }
 
 /// The reason for an [`Error::Closed`].

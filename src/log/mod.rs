@@ -1,27 +1,31 @@
 //! [`Log`], the main entry point: administration, and builders for producers, consumers and readers.
 
+mod cluster;
 mod groups;
 mod stats;
 mod topics;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use self::topics::topic_description;
 use crate::clock::{Clock, MonotonicTime, SystemClock};
-use crate::config::{CleanerConfig, GroupConfig, TopicConfig};
+use crate::config::{CleanerConfig, ClusterConfig, GroupConfig, TopicConfig};
 use crate::consumer::{ConsumerBuilder, PartitionSelector, ReaderBuilder};
 use crate::controller::{Command, Reply, is_internal};
 use crate::error::{CloseReason, Error, Result};
 use crate::group::Command as GroupCommand;
 use crate::lag::{GroupLag, LagMonitorBuilder, MonitorRegistry, group_lag};
-use crate::node::{Node, NodeOptions};
+use crate::node::{MemberOptions, Node, NodeOptions, format_voter};
 use crate::partition::{CompactionReport, Partition, RecoveryReport};
 use crate::producer::{ProducerBuilder, TransactionalProducerBuilder};
 use crate::random::Random;
 use crate::storage::{FileStorage, Storage};
-use crate::types::{Offset, TopicId, TopicPartition};
+use crate::transport::Transport;
+use crate::types::{NodeId, Offset, TopicId, TopicPartition};
 
+pub use cluster::{ClusterDescription, NodeDescription};
 pub use groups::{GroupDescription, GroupListing, GroupMember, GroupOffset, MemberState, OffsetResetTarget};
 pub use stats::LogStats;
 pub use topics::{EnsureTopicResult, PartitionsAdded, TopicDescription};
@@ -100,6 +104,10 @@ pub struct LogBuilder {
     cleaner: CleanerConfig,
     groups: GroupConfig,
     seed: Option<u64>,
+    cluster: Option<(NodeId, ClusterConfig)>,
+    transport: Option<Arc<dyn Transport>>,
+    rack: Option<String>,
+    client_only: bool,
 }
 
 impl LogBuilder {
@@ -155,18 +163,81 @@ impl LogBuilder {
         self
     }
 
+    /// Makes the log node `node_id` of a cluster (Kafka: `node.id`). By default a log is standalone.
+    ///
+    /// The voter's directory must have been [formatted](Log::format). Other nodes start with an empty directory.
+    ///
+    /// [`open`](Self::open) returns without waiting for the controller; use [`Log::wait_for_nodes`] for that. If the
+    /// cluster refuses the node, that method and all later calls return the reason.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use std::time::Duration;
+    /// use taffrail::config::ClusterConfig;
+    /// use taffrail::transport::InProcessNetwork;
+    /// use taffrail::types::NodeId;
+    /// use taffrail::{Log, TopicConfig};
+    /// # let directory = tempfile::tempdir()?;
+    /// # let root = directory.path();
+    /// let network = InProcessNetwork::new();
+    /// let cluster = ClusterConfig::new("shop", [NodeId(1)]);
+    /// Log::format(root.join("1"), NodeId(1), &cluster)?;
+    ///
+    /// let open = |id: NodeId| {
+    ///     Log::builder(root.join(id.to_string())).cluster(id, cluster.clone(), network.join(id)).open()
+    /// };
+    /// let (first, second) = (open(NodeId(1))?, open(NodeId(2))?);
+    /// first.wait_for_nodes(2, Duration::from_secs(30))?;
+    /// second.create_topic("orders", TopicConfig::new().partitions(4).replication_factor(2))?;
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    #[doc(alias = "node.id")]
+    pub fn cluster(mut self, node_id: NodeId, config: ClusterConfig, transport: impl Transport) -> Self {
+        self.cluster = Some((node_id, config));
+        self.transport = Some(Arc::new(transport));
+        self
+    }
+
+    /// Sets the rack or availability zone of a node in a cluster (Kafka: `broker.rack`). The replicas of a new
+    /// partition are spread over as many racks as possible. By default a node has no rack.
+    #[doc(alias = "broker.rack")]
+    pub fn rack(mut self, rack: impl Into<String>) -> Self {
+        self.rack = Some(rack.into());
+        self
+    }
+
+    /// Sets whether a node in a cluster holds no replicas. Such a node can still run clients and be a voter. Defaults
+    /// to `false`.
+    pub const fn client_only(mut self, enabled: bool) -> Self {
+        self.client_only = enabled;
+        self
+    }
+
+    /// Like [`Log::format`], but uses this builder's storage, clock and seed.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`Log::format`].
+    pub fn format(self, node_id: NodeId, cluster: &ClusterConfig) -> Result<()> {
+        format_voter(&self.into_options(), node_id, cluster)
+    }
+
     /// Opens the log, creating the directory if it does not exist.
     ///
     /// After an unclean shutdown the partitions are recovered, in parallel if background threads are enabled.
     ///
     /// Topics that are in the directory but not in the cluster metadata, such as those copied from a Kafka broker, are
     /// imported. An imported topic retains all records until [`Log::set_topic_config`] is called for it.
+    /// A node in a cluster imports nothing, and deletes the partitions whose topic id the cluster does not know.
     ///
     /// # Errors
     ///
     /// - [`Error::Locked`] if the log is already open, or one of its partitions is open as a standalone `Partition`.
     /// - [`Error::InvalidLogDir`] if the path is a partition directory, or a subdirectory is not a topic partition.
     ///   This includes a broker's `__cluster_metadata-0`.
+    /// - [`Error::InvalidLogDir`] if a voter is not formatted, the directory belongs to another node id, or it was
+    ///   created as a standalone log and is opened in a cluster, or the reverse.
     /// - [`Error::InvalidName`] or [`Error::InvalidConfig`] if the cluster id or a setting is invalid.
     /// - [`Error::InconsistentClusterId`] if the directory belongs to another cluster.
     /// - [`Error::InconsistentTopicId`] if the partition directories of a topic have different topic ids.
@@ -174,7 +245,13 @@ impl LogBuilder {
     ///   corrupt.
     /// - [`Error::Io`] if a file operation fails.
     pub fn open(self) -> Result<Log> {
-        let options = NodeOptions {
+        let node = Node::open(self.into_options())?;
+        Ok(Log { inner: Arc::new(LogInner { node, monitors: Arc::default() }) })
+    }
+
+    fn into_options(self) -> NodeOptions {
+        let (rack, client_only) = (self.rack, self.client_only);
+        NodeOptions {
             directory: self.directory,
             storage: self.storage.unwrap_or_else(|| Arc::new(FileStorage::new())),
             clock: self.clock,
@@ -183,10 +260,9 @@ impl LogBuilder {
             cleaner: self.cleaner,
             groups: self.groups,
             seed: self.seed.unwrap_or_else(|| Random::from_system().below(u64::MAX)),
-            transport: None,
-        };
-        let node = Node::open(options)?;
-        Ok(Log { inner: Arc::new(LogInner { node, monitors: Arc::default() }) })
+            member: self.cluster.map(|(node_id, config)| MemberOptions { node_id, config, rack, client_only }),
+            transport: self.transport,
+        }
     }
 }
 
@@ -200,6 +276,22 @@ impl Log {
         Self::builder(directory).open()
     }
 
+    /// Creates a cluster by preparing the directory of its voter, like `kafka-storage format`.
+    ///
+    /// Call this once, before the voter is first opened with [`LogBuilder::cluster`]. Opening never formats a
+    /// directory, so that a voter that has lost its disk cannot silently start an empty cluster.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::InvalidLogDir`] if the directory is already formatted or contains a standalone log.
+    /// - [`Error::InconsistentClusterId`] if it belongs to another cluster.
+    /// - [`Error::InvalidConfig`] or [`Error::InvalidName`] if `cluster` is invalid or `node_id` is not its voter.
+    /// - [`Error::Locked`] if the directory is open.
+    /// - [`Error::Io`] or [`Error::Poisoned`] if a file operation fails. The call can be repeated.
+    pub fn format(directory: impl AsRef<Path>, node_id: NodeId, cluster: &ClusterConfig) -> Result<()> {
+        Self::builder(directory).format(node_id, cluster)
+    }
+
     /// Returns a builder for opening the log with custom storage, clock or configuration.
     pub fn builder(directory: impl AsRef<Path>) -> LogBuilder {
         LogBuilder {
@@ -211,6 +303,10 @@ impl Log {
             cleaner: CleanerConfig::new(),
             groups: GroupConfig::new(),
             seed: None,
+            cluster: None,
+            transport: None,
+            rack: None,
+            client_only: false,
         }
     }
 
@@ -286,6 +382,7 @@ impl Log {
     ///
     /// - [`Error::TopicExists`] or [`Error::TopicNameCollision`] if the name is in use.
     /// - [`Error::InvalidName`] or [`Error::InvalidConfig`] if an argument is invalid.
+    /// - [`Error::InvalidReplicationFactor`] if the cluster has too few nodes.
     /// - [`Error::InvalidLogDir`] if a file or a non-empty directory has the name of one of its partitions.
     /// - [`Error::Closed`] if the log is closed.
     ///
@@ -293,6 +390,8 @@ impl Log {
     ///
     /// - [`Error::Io`] if a file operation fails. Creating the missing partitions is retried automatically.
     /// - [`Error::Poisoned`] if writing the metadata log fails. The next topic change reopens the metadata log.
+    /// - [`Error::RequestTimedOut`] or [`Error::TimedOut`] if the controller of a cluster does not respond within
+    ///   [`ClusterConfig::api_timeout()`].
     pub fn create_topic(&self, name: &str, config: TopicConfig) -> Result<TopicId> {
         let id = self.node().env().new_topic_id();
         let command = Command::CreateTopic { name: name.to_owned(), id, config };
@@ -330,6 +429,8 @@ impl Log {
     /// - [`Error::Closed`] if the log is closed.
     /// - [`Error::Io`] or [`Error::Poisoned`] if a file operation fails. The topic may still have been deleted, in
     ///   which case removing its files is retried automatically.
+    /// - [`Error::RequestTimedOut`] or [`Error::TimedOut`] if the controller of a cluster does not respond within
+    ///   [`ClusterConfig::api_timeout()`]. The outcome is unknown.
     pub fn delete_topic(&self, name: &str) -> Result<()> {
         self.node().admin().execute(name, Command::DeleteTopic { name: name.to_owned() }).map(drop)
     }
@@ -387,6 +488,8 @@ impl Log {
     /// - [`Error::InvalidPartitions`] if `config` has a different partition count.
     /// - [`Error::Closed`] if the log is closed.
     /// - [`Error::Io`] or [`Error::Poisoned`] if a file operation fails. The change may still take effect.
+    /// - [`Error::RequestTimedOut`] or [`Error::TimedOut`] if the controller of a cluster does not respond within
+    ///   [`ClusterConfig::api_timeout()`]. The outcome is unknown.
     pub fn set_topic_config(&self, name: &str, config: TopicConfig) -> Result<()> {
         self.node().admin().execute(name, Command::SetTopicConfig { name: name.to_owned(), config }).map(drop)
     }
@@ -397,6 +500,9 @@ impl Log {
     ///
     /// Returns [`Error::UnknownTopic`] if the topic does not exist, or [`Error::Closed`] if the log is closed.
     pub fn describe_topic(&self, name: &str) -> Result<TopicDescription> {
+        if self.node().metadata().image().topic(name).is_none() {
+            self.node().sync_metadata();
+        }
         self.node().check_open()?;
         let image = self.node().metadata().image();
         let metadata = image.topic(name).ok_or_else(|| Error::UnknownTopic { name: name.to_owned() })?;
@@ -404,7 +510,12 @@ impl Log {
         let partitions = || local_topic.iter().flat_map(|topic| topic.local_partitions());
         let uncleanable =
             (0..).zip(partitions()).filter_map(|(index, partition)| Some((index, partition.compaction_error()?)));
-        Ok(topic_description(metadata, partitions().map(Partition::stats).collect(), uncleanable.collect()))
+        Ok(topic_description(
+            self.node().env().node_id(),
+            metadata,
+            partitions().map(Partition::stats).collect(),
+            uncleanable.collect(),
+        ))
     }
 
     /// Returns the sorted names of all topics, excluding [internal topics](Log::list_internal_topics).
@@ -434,18 +545,29 @@ impl Log {
     /// # Errors
     ///
     /// Returns [`Error::UnknownTopic`] or [`Error::UnknownPartition`] if the partition does not exist, or
-    /// [`Error::Closed`] if the log is closed.
+    /// [`Error::Closed`] if the log is closed. In a cluster, returns [`Error::NotLeader`] if this node has no open
+    /// replica of the partition.
     pub fn partition(&self, topic: &str, partition: u32) -> Result<Partition> {
-        self.node().local_topics().get(topic)?.partition(partition).cloned()
+        let find = || self.node().local_topics().get(topic)?.partition(partition).cloned();
+        match find() {
+            Err(Error::UnknownTopic { .. } | Error::UnknownPartition { .. }) => {
+                self.node().sync_metadata();
+                find()
+            }
+            result => result,
+        }
     }
 
     /// Recovers a partition that was poisoned by a failed write or sync.
+    ///
+    /// In a cluster this does nothing, because a poisoned replica is recovered automatically.
     ///
     /// # Errors
     ///
     /// Returns the errors of [`Log::partition`] and [`Partition::reopen`].
     pub fn reopen_partition(&self, topic: &str, partition: u32) -> Result<()> {
-        self.partition(topic, partition)?.reopen()
+        let partition = self.partition(topic, partition)?;
+        if partition.is_replicated() { Ok(()) } else { partition.reopen() }
     }
 
     /// Compacts a partition immediately, regardless of its dirty ratio, and returns a report.
@@ -625,7 +747,65 @@ impl Log {
     /// Returns the id of the cluster that this log belongs to.
     #[must_use]
     pub fn cluster_id(&self) -> String {
-        self.node().metadata().image().cluster_id().unwrap_or_default().to_owned()
+        match self.node().env().cluster() {
+            Some(cluster) => cluster.id.clone(),
+            None => self.node().metadata().image().cluster_id().unwrap_or_default().to_owned(),
+        }
+    }
+
+    /// Returns the nodes of the cluster and its unhealthy partitions. A standalone log is described as one node.
+    ///
+    /// This uses the node's own metadata, so it works while the controller is down. The metadata may be slightly out of
+    /// date, and is empty until the node has registered.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Closed`] if the log is closed.
+    #[doc(alias = "describeCluster")]
+    pub fn describe_cluster(&self) -> Result<ClusterDescription> {
+        self.node().check_open()?;
+        Ok(cluster::describe(self.node()))
+    }
+
+    /// Moves the leadership of each partition to its first replica, if that replica is in sync (KIP-183). Returns the
+    /// number of partitions whose leader changed.
+    ///
+    /// Call this after a restarted node has caught up, to spread the leaders evenly again.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::Closed`] if the log is closed.
+    /// - [`Error::RequestTimedOut`] or [`Error::TimedOut`] if the controller of a cluster does not respond within
+    ///   [`ClusterConfig::api_timeout()`].
+    #[doc(alias = "electLeaders")]
+    pub fn elect_preferred_leaders(&self) -> Result<usize> {
+        self.node().check_open()?;
+        let Some(member) = self.node().controller().cluster() else { return Ok(0) };
+        match member.execute_blocking(Command::ElectPreferredLeaders)? {
+            Reply::LeadersElected { count } => Ok(count),
+            _ => Ok(0),
+        }
+    }
+
+    /// Blocks until this node has joined the cluster and at least `count` nodes are unfenced. The count includes this
+    /// node and [client-only](LogBuilder::client_only) nodes.
+    ///
+    /// Call this before using a new cluster, because the default replication factor depends on the number of nodes.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::TimedOut`] if `timeout` passes first. A standalone log returns it at once if `count` exceeds 1.
+    /// - [`Error::DuplicateNodeId`] if another node keeps this node's id for two session timeouts.
+    /// - [`Error::InconsistentClusterId`] if the voter belongs to another cluster.
+    /// - [`Error::InvalidLogDir`] if the voter was formatted again after this node first joined.
+    /// - [`Error::Closed`] if the log is closed.
+    pub fn wait_for_nodes(&self, count: usize, timeout: Duration) -> Result<()> {
+        self.node().check_open()?;
+        match self.node().controller().cluster() {
+            Some(member) => member.wait_for_nodes(count, timeout),
+            None if count <= 1 => Ok(()),
+            None => Err(Error::TimedOut),
+        }
     }
 
     /// Shuts the log down cleanly.

@@ -6,7 +6,7 @@ use crate::config::{ConfigDifference, TopicConfig};
 use crate::controller::TopicImage;
 use crate::error::Error;
 use crate::partition::PartitionStats;
-use crate::types::TopicId;
+use crate::types::{NodeId, PartitionState, TopicId};
 
 /// The configuration and state of a topic, returned by [`Log::describe_topic`](crate::Log::describe_topic).
 #[derive(Clone, Debug)]
@@ -21,6 +21,8 @@ pub struct TopicDescription {
     /// Whether the topic was imported from existing directories and has not been configured since. Such a topic retains
     /// all records.
     pub imported: bool,
+    /// The replicas, leader and ISR of each partition, in partition order.
+    pub assignments: Vec<PartitionState>,
     /// Statistics for each partition, in partition order.
     pub partitions: Vec<PartitionStats>,
     /// The partitions whose compaction failed, each with its error.
@@ -51,15 +53,20 @@ pub struct PartitionsAdded {
 }
 
 pub(super) fn topic_description(
+    node_id: NodeId,
     metadata: &TopicImage,
     partitions: Vec<PartitionStats>,
     uncleanable: BTreeMap<u32, Error>,
 ) -> TopicDescription {
+    let mut assignments: Vec<_> = metadata.partitions.iter().map(|partition| partition.state.clone()).collect();
+    // The metadata of a standalone log has no assignments.
+    assignments.resize(metadata.config.partitions as usize, PartitionState::new(vec![node_id]));
     TopicDescription {
         name: metadata.name.clone(),
         id: metadata.id,
         config: metadata.config.clone(),
         imported: metadata.imported,
+        assignments,
         partitions,
         uncleanable,
     }

@@ -1,8 +1,9 @@
 //! Handles requests to create, change and delete topics.
 
-use super::controller_client::{AdminGuard, ControllerClient};
+use super::controller_client::{ControllerClient, ControllerMode};
 use super::group_coordinator::GroupCoordinator;
 use super::log_dir::LogDir;
+use super::standalone_controller::AdminGuard;
 use crate::controller::{Command, Reply, check_allowed_topic_name};
 use crate::error::Result;
 
@@ -16,7 +17,10 @@ pub(crate) struct Admin<'a> {
 impl Admin<'_> {
     /// Commits a controller command for `topic` and updates the local partitions to match.
     pub(crate) fn execute(&self, topic: &str, command: Command) -> Result<Reply> {
-        let mut guard = self.controller.lock()?;
+        let mut guard = match self.controller.mode() {
+            ControllerMode::Standalone(controller) => controller.lock()?,
+            ControllerMode::Cluster(member) => return member.execute_blocking(command),
+        };
         self.prepare_new_partitions(&mut guard, topic, &command)?;
         guard.execute_for_topic(topic, command)
     }

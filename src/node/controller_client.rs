@@ -1,65 +1,42 @@
-//! Sends commands to the controller, and reconciles the local partitions with the committed metadata.
-//!
-//! Any command can change any topic, even if it is rejected or only reads: it may reload the metadata log and so commit
-//! an earlier change whose fsync had failed. Every command must therefore be followed by reconciliation. Other modules
-//! can reach the controller only through [`AdminGuard::execute`], which does both.
+//! The node's access to the controller, wherever it runs.
 
-use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use super::completion::Completion;
-use super::controller::{Input, QuorumController, Task};
+use super::cluster::ClusterMember;
 use super::environment::Environment;
-use super::log_manager::{LogManager, TopicErrors};
-use super::metadata_cache::MetadataCache;
-use super::topic_import::{TopicImport, find_imports};
+use super::standalone_controller::StandaloneController;
 use crate::clock::MonotonicTime;
 use crate::config::TopicConfig;
-use crate::controller::{Action, Command, MetadataImage, Reply};
+use crate::controller::Command;
 use crate::error::Result;
-use crate::state_machine::StateMachine;
-use crate::storage::checkpoint::properties::MetaProperties;
-use crate::sync::{self, Mutex, MutexGuard};
-use crate::trace;
-use crate::types::NodeId;
 
-/// The image that the local partitions match, or `None` if the last reconciliation failed.
-type ReconciledImage = Option<sync::Arc<MetadataImage>>;
-
-/// The node's access to the controller, which runs on the calling thread.
+/// Sends commands to the controller. In a standalone log, its futures complete on the first poll.
 pub(crate) struct ControllerClient {
     env: Arc<Environment>,
-    metadata: Arc<MetadataCache>,
-    log_manager: Arc<LogManager>,
-    /// Serializes changes to the log directory by controller commands, maintenance and shutdown.
-    admin_lock: Mutex<ReconciledImage>,
-    controller: Mutex<QuorumController>,
+    mode: ControllerMode,
+}
+
+/// The location of the controller.
+pub(super) enum ControllerMode {
+    Standalone(Box<StandaloneController>),
+    Cluster(Arc<ClusterMember>),
 }
 
 impl ControllerClient {
-    pub(super) fn new(env: Arc<Environment>, controller: QuorumController, log_manager: Arc<LogManager>) -> Self {
-        let metadata = Arc::clone(controller.cache());
-        Self { env, metadata, log_manager, admin_lock: Mutex::new(None), controller: Mutex::new(controller) }
+    pub(super) const fn new(env: Arc<Environment>, mode: ControllerMode) -> Self {
+        Self { env, mode }
     }
 
-    /// Starts the controller, opens the known partitions and imports the unknown ones.
-    pub(super) fn start(
-        &self,
-        node_id: NodeId,
-        meta: Option<&MetaProperties>,
-        cluster_id: Option<String>,
-    ) -> Result<()> {
-        let tasks = self.controller.lock().start();
-        self.run_tasks(tasks);
-        self.init_cluster_id(node_id, meta, cluster_id)?;
-        // Finish pending deletions first, so that their directories are not imported.
-        self.reconcile_at_startup()?;
-        let imports = find_imports(self.log_manager.log_dir(), &self.metadata.image())?;
-        if !imports.is_empty() {
-            imports.into_iter().try_for_each(|import| self.import_topic(import))?;
-            self.reconcile_at_startup()?;
+    pub(super) const fn mode(&self) -> &ControllerMode {
+        &self.mode
+    }
+
+    /// Returns this node's membership, or `None` if the log is standalone.
+    pub(crate) const fn cluster(&self) -> Option<&Arc<ClusterMember>> {
+        match &self.mode {
+            ControllerMode::Standalone(_) => None,
+            ControllerMode::Cluster(member) => Some(member),
         }
-        Ok(())
     }
 
     /// Creates an internal topic unless it exists, and waits until this node knows it.
@@ -67,159 +44,41 @@ impl ControllerClient {
         &self,
         name: &str,
         config: TopicConfig,
-        _deadline: MonotonicTime,
+        deadline: MonotonicTime,
     ) -> Result<()> {
         let command = Command::EnsureInternalTopic { name: name.to_owned(), id: self.env.new_topic_id(), config };
-        self.lock()?.execute_for_topic(name, command).map(drop)
-    }
-
-    /// Waits until this node has applied all metadata that was committed before the call.
-    pub(crate) async fn sync_metadata(&self, _deadline: MonotonicTime) -> Result<()> {
-        self.env.check_open()
-    }
-
-    /// Acquires the admin lock. Fails if the node is closed.
-    pub(super) fn lock(&self) -> Result<AdminGuard<'_>> {
-        let guard = self.lock_even_if_closed();
-        self.env.check_open()?;
-        Ok(guard)
-    }
-
-    pub(super) fn lock_even_if_closed(&self) -> AdminGuard<'_> {
-        AdminGuard { client: self, reconciled: self.admin_lock.lock() }
-    }
-
-    /// Reconciles, and returns the first error for an active topic. Failed deletions do not prevent startup and are
-    /// retried later.
-    fn reconcile_at_startup(&self) -> Result<()> {
-        let image = self.metadata.image();
-        let mut failures = self.lock()?.reconcile().into_iter();
-        failures.find(|(topic, _)| image.topic(topic).is_some()).map_or(Ok(()), |(_, error)| Err(error))
-    }
-
-    /// Writes the cluster id to the metadata log and creates `meta.properties`, if either is missing. An id is
-    /// generated only if none is stored or configured.
-    fn init_cluster_id(
-        &self,
-        node_id: NodeId,
-        meta: Option<&MetaProperties>,
-        configured_id: Option<String>,
-    ) -> Result<()> {
-        let properties_id = meta.and_then(|meta| meta.cluster_id.clone());
-        let metadata_id = self.metadata.image().cluster_id().map(str::to_owned);
-        let cluster_id = metadata_id.clone().or(properties_id).or(configured_id).unwrap_or_else(|| self.new_uuid());
-        if metadata_id.is_none() {
-            self.call(Command::Format { cluster_id: cluster_id.clone() })?;
-        }
-        if meta.is_none() {
-            self.log_manager.log_dir().write_meta_properties(&cluster_id, node_id, &self.new_uuid())?;
-        }
-        Ok(())
-    }
-
-    fn new_uuid(&self) -> String {
-        self.env.new_topic_id().to_string()
-    }
-
-    /// Adds partitions found on disk to the metadata, as a new topic or as part of an existing one. A new topic retains
-    /// all records until it is configured.
-    fn import_topic(&self, import: TopicImport) -> Result<()> {
-        let TopicImport { topic: name, id, partitions } = import;
-        trace::info(self.env.directory(), || format!("importing topic {name} with {partitions} partitions"));
-        let exists = self.metadata.image().topic(&name).is_some();
-        let id = id.unwrap_or_else(|| self.env.new_topic_id());
-        self.call(if exists {
-            Command::AddPartitions { name, total: partitions }
-        } else {
-            Command::ImportTopic { name, id, partitions }
-        })
-        .map(drop)
-    }
-
-    /// Submits a command to the controller and waits for the reply, without updating the local partitions.
-    fn call(&self, command: Command) -> Result<Reply> {
-        let completion = Arc::new(Completion::new());
-        let tasks =
-            self.controller.lock().step(self.env.now(), Input::Command(Box::new(command), Arc::clone(&completion)));
-        self.run_tasks(tasks);
-        completion.wait()
-    }
-
-    /// Runs `tasks`, and any tasks that they produce, on the calling thread.
-    fn run_tasks(&self, tasks: Vec<Task>) {
-        let mut tasks = VecDeque::from(tasks);
-        while let Some(task) = tasks.pop_front() {
-            let input = match task {
-                Task::Snapshot => {
-                    self.controller.lock().maybe_snapshot();
-                    continue;
-                }
-                Task::Sync(token, append_ticket) => {
-                    match self.log_manager.metadata_partition().wait_durable(append_ticket) {
-                        Ok(()) => Input::Synced(token),
-                        Err(error) => Input::SyncFailed(token, error),
-                    }
-                }
-            };
-            let next_tasks = self.controller.lock().step(self.env.now(), input);
-            tasks.extend(next_tasks);
+        match &self.mode {
+            ControllerMode::Standalone(controller) => controller.lock()?.execute_for_topic(name, command).map(drop),
+            ControllerMode::Cluster(member) => member.execute(command, deadline).await.map(drop),
         }
     }
 
-    /// Removes the partitions of deleted topics, and records each completed removal in the metadata.
-    fn remove_deleted_topics(&self) -> TopicErrors {
-        let mut failures = TopicErrors::new();
-        // Recording one removal can commit another deletion whose fsync had failed, so query again after each.
-        let mut attempted = BTreeSet::new();
-        let mut next_removal = || {
-            let actions = self.metadata.image().actions(self.env.now());
-            actions.into_iter().find(|Action::DeleteTopicDirs { id, .. }| attempted.insert(*id))
-        };
-        while let Some(Action::DeleteTopicDirs { name, id, partitions }) = next_removal() {
-            let result = self.log_manager.remove_topic(&name, id, partitions);
-            let result = result.and_then(|()| self.call(Command::CompleteDeletion { id }).map(drop));
-            if let Err(error) = result {
-                trace::warn(self.env.directory(), || {
-                    format!("failed to finish deleting topic {name}, will retry: {error}")
-                });
-                failures.insert(name, error);
+    /// Waits until this node has applied all metadata that was committed before the call. Fails before `deadline` if the
+    /// controller does not respond within a few seconds.
+    pub(crate) async fn sync_metadata(&self, deadline: MonotonicTime) -> Result<()> {
+        match self.cluster() {
+            Some(member) => member.sync_metadata(deadline).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Retries the failed updates of a standalone log's partitions. A member of a cluster does that by itself.
+    pub(super) fn reconcile(&self) {
+        if let ControllerMode::Standalone(controller) = &self.mode
+            && let Ok(mut admin) = controller.lock()
+        {
+            admin.reconcile();
+        }
+    }
+
+    /// Runs `operation` under the admin lock, while nothing else creates or deletes partitions.
+    pub(super) fn exclusively<T>(&self, operation: impl FnOnce() -> T) -> T {
+        match &self.mode {
+            ControllerMode::Standalone(controller) => {
+                let _admin_guard = controller.lock_even_if_closed();
+                operation()
             }
+            ControllerMode::Cluster(member) => member.exclusively(operation),
         }
-        failures
-    }
-}
-
-/// Holds the admin lock.
-pub(super) struct AdminGuard<'a> {
-    client: &'a ControllerClient,
-    reconciled: MutexGuard<'a, ReconciledImage>,
-}
-
-impl AdminGuard<'_> {
-    /// Commits a command and then reconciles, whatever the reply is. Returns the results of both steps.
-    pub(super) fn execute(&mut self, command: Command) -> (Result<Reply>, TopicErrors) {
-        let reply = self.client.call(command);
-        (reply, self.reconcile())
-    }
-
-    /// Like [`Self::execute`], but fails if `topic` could not be reconciled.
-    pub(super) fn execute_for_topic(&mut self, topic: &str, command: Command) -> Result<Reply> {
-        let (reply, mut failures) = self.execute(command);
-        let reply = reply?;
-        failures.remove(topic).map_or(Ok(reply), Err)
-    }
-
-    /// Updates the local partitions unless they already match the metadata. Returns an error for each topic that could
-    /// not be updated. The next call retries those topics.
-    pub(super) fn reconcile(&mut self) -> TopicErrors {
-        let ControllerClient { metadata, log_manager, .. } = self.client;
-        if self.reconciled.as_ref().is_some_and(|image| metadata.is_latest(image)) {
-            return TopicErrors::new();
-        }
-        let mut failures = self.client.remove_deleted_topics();
-        let image = metadata.image();
-        log_manager.apply_image(&image, &mut failures);
-        *self.reconciled = failures.is_empty().then_some(image);
-        failures
     }
 }

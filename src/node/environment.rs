@@ -20,6 +20,7 @@ pub(crate) struct Environment {
     clock: Arc<dyn Clock>,
     random: Mutex<Random>,
     closed: OnceLock<CloseReason>,
+    failure: OnceLock<Error>,
 }
 
 impl Environment {
@@ -39,6 +40,7 @@ impl Environment {
             clock,
             random: Mutex::new(Random::seeded(seed)),
             closed: OnceLock::new(),
+            failure: OnceLock::new(),
         }
     }
 
@@ -76,7 +78,16 @@ impl Environment {
     /// Returns [`Error::Closed`] once shutdown has begun, or [`Error::Forked`] in a forked child process.
     pub(super) fn check_open(&self) -> Result<()> {
         self.check_not_forked()?;
-        self.closed.get().map_or(Ok(()), |reason| Err(Error::closed(self.directory(), *reason)))
+        match (self.closed.get(), self.failure.get()) {
+            (None, None) => Ok(()),
+            (Some(reason), _) => Err(Error::closed(self.directory(), *reason)),
+            (None, Some(failure)) => Err(failure.clone()),
+        }
+    }
+
+    /// Makes [`Self::check_open`] return `error` until the node is closed.
+    pub(super) fn fail(&self, error: Error) {
+        self.failure.get_or_init(|| error);
     }
 
     /// Returns the error for a closed client. If the log is closed too, the log's reason replaces `reason`.

@@ -4,6 +4,7 @@
 //!   <log>/.lock                    locked exclusively while the log is open
 //!   <log>/.kafka_cleanshutdown     written on close, deleted before any partition is opened
 //!   <log>/meta.properties          cluster id and node id
+//!   <log>/node.taffrail            the state of a node in a cluster
 //!   <log>/*-checkpoint             offset checkpoints for all partitions
 //!   <log>/__taffrail_metadata-0/   the metadata log
 //!   <log>/<topic>-<n>/             the partitions
@@ -37,13 +38,19 @@ const IGNORED_SUFFIXES: &[&str] = &["-delete", "-future", "-stray"];
 /// A broker's metadata log, which is incompatible with taffrail's.
 const KAFKA_METADATA_TOPIC: &str = "__cluster_metadata";
 /// The prefix of taffrail's own directories.
-pub(super) const RESERVED_PREFIX: &str = "__taffrail_";
+const RESERVED_PREFIX: &str = "__taffrail_";
+pub(super) const METADATA_DIR: &str = "__taffrail_metadata-0";
+pub(super) const NODE_STATE_FILE: &str = "node.taffrail";
 
 /// A locked log directory.
 #[derive(Debug)]
 pub(super) struct LogDir {
     pub(super) storage: Arc<dyn Storage>,
     pub(super) directory: PathBuf,
+    /// Whether the directory had a metadata log when it was opened.
+    pub(super) has_metadata_log: bool,
+    /// Whether the directory belonged to a cluster when it was opened.
+    pub(super) is_in_cluster: bool,
     /// An exclusive lock on this directory, and a shared lock on its parent if that is also a log.
     locks: Mutex<Vec<Box<dyn StorageLock>>>,
 }
@@ -55,7 +62,9 @@ impl LogDir {
         let entries = list_or_create(&*storage, directory)?;
         reject_partition_dir(directory, &entries)?;
         check_directories(directory, &entries)?;
-        if !entries.iter().any(|entry| entry.name.starts_with(RESERVED_PREFIX)) {
+        let [has_metadata_log, is_in_cluster] =
+            [METADATA_DIR, NODE_STATE_FILE].map(|name| entries.iter().any(|entry| entry.name == name));
+        if !is_in_cluster && !entries.iter().any(|entry| entry.name.starts_with(RESERVED_PREFIX)) {
             check_importable(&*storage, directory, &entries)?;
         }
         // Check before locking, to avoid creating a lock file in another cluster's directory. The caller checks again,
@@ -75,11 +84,15 @@ impl LogDir {
             sync_directory(&*storage, directory)?;
         }
         let locks = std::iter::once(lock).chain(parent_lock).collect();
-        Ok(Self { storage, directory: directory.to_owned(), locks: Mutex::new(locks) })
+        Ok(Self { storage, directory: directory.to_owned(), has_metadata_log, is_in_cluster, locks: Mutex::new(locks) })
     }
 
     pub(super) fn path(&self, name: &str) -> PathBuf {
         self.directory.join(name)
+    }
+
+    pub(super) fn error(&self, reason: LogDirProblem) -> Error {
+        Error::InvalidLogDir { path: self.directory.clone(), reason }
     }
 
     /// Reads `meta.properties`, or returns `None` if it does not exist.
@@ -89,6 +102,10 @@ impl LogDir {
 
     pub(super) fn write_meta_properties(&self, cluster_id: &str, node_id: NodeId, directory_id: &str) -> Result<()> {
         properties::write(&*self.storage, &self.path(META_PROPERTIES_FILE), cluster_id, node_id, directory_id)
+    }
+
+    pub(super) fn has_clean_shutdown_file(&self) -> Result<bool> {
+        clean_shutdown_file::is_present(&*self.storage, &self.path(clean_shutdown_file::NAME))
     }
 
     /// Durably deletes the clean-shutdown file. Returns `true` if the last shutdown was clean.
@@ -141,6 +158,16 @@ impl LogDir {
     pub(super) fn read_topic_id(&self, name: &TopicPartition) -> Result<Option<TopicId>> {
         let path = self.path(&name.to_string()).join(partition_metadata::NAME);
         Ok(partition_metadata::read(&*self.storage, &path)?.map(TopicId))
+    }
+
+    /// Durably deletes a partition's files except for its topic id, so that records never outlive the id.
+    pub(super) fn empty_partition(&self, name: &TopicPartition) -> Result<()> {
+        let directory = self.path(&name.to_string());
+        for entry in list(&*self.storage, &directory)?.iter().filter(|entry| entry.name != partition_metadata::NAME) {
+            let path = directory.join(&entry.name);
+            self.storage.remove(&path).map_err(|error| Error::io("remove", path, error))?;
+        }
+        sync_directory(&*self.storage, &directory)
     }
 
     /// Deletes a partition directory and its files. If the directory belongs to another topic id, leaves it unchanged

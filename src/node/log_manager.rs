@@ -1,10 +1,11 @@
 //! Creates, opens, reconfigures and deletes local partitions to match the cluster metadata.
 //!
-//! Every operation is idempotent, so the next call resumes after a crash or an error at any point. A topic is published
-//! only when all its partitions are open.
+//! Every operation is idempotent, so the next call resumes after a crash or an error at any point. A standalone log
+//! publishes a topic only when all its partitions are open. In a cluster, the `ReplicaLoader` decides what to publish.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::environment::Environment;
 use super::flush_queue::{FlushQueue, PartitionFlusher};
@@ -16,8 +17,8 @@ use super::scheduler::Scheduler;
 use crate::config::{CleanerConfig, PartitionConfig};
 use crate::controller::{MetadataImage, TopicImage};
 use crate::error::{CloseReason, Error, Result};
-use crate::partition::{LogContext, OffsetCheckpoints, Partition};
-use crate::types::{TopicId, TopicPartition};
+use crate::partition::{LogContext, OffsetCheckpoints, Partition, SYNC_FAILED_FILE};
+use crate::types::{Offset, TopicId, TopicPartition};
 
 /// Reconciliation errors by topic name.
 pub(super) type TopicErrors = BTreeMap<String, Error>;
@@ -30,8 +31,10 @@ pub(crate) struct LogManager {
     scheduler: Arc<Scheduler>,
     log_dir: LogDir,
     checkpoints: Arc<OffsetCheckpoints>,
-    /// The controller opens this partition, but it is checkpointed and closed with the others.
-    metadata_partition: Partition,
+    /// The controller opens this partition, but it is checkpointed and closed with the others. An observer has none.
+    metadata_partition: Option<Partition>,
+    /// Whether a partition that is not published may need recovery.
+    needs_recovery: AtomicBool,
     topics: Arc<LocalTopics>,
     flush_queue: Arc<FlushQueue>,
     cleaner: Arc<LogCleaner>,
@@ -44,22 +47,33 @@ impl LogManager {
         scheduler: Arc<Scheduler>,
         log_dir: LogDir,
         checkpoints: Arc<OffsetCheckpoints>,
-        metadata_partition: Partition,
+        metadata_partition: Option<Partition>,
         cleaner: CleanerConfig,
     ) -> Self {
         let topics = Arc::new(LocalTopics::new(Arc::clone(&env), Arc::clone(&scheduler)));
         let flush_queue = Arc::new(FlushQueue::new());
         let cleaner = Arc::new(LogCleaner::new(Arc::clone(&env), Arc::clone(&topics), cleaner));
         let metrics = LogMetrics::new(Arc::clone(&topics));
-        Self { env, scheduler, log_dir, checkpoints, metadata_partition, topics, flush_queue, cleaner, metrics }
+        Self {
+            env,
+            scheduler,
+            log_dir,
+            checkpoints,
+            metadata_partition,
+            needs_recovery: AtomicBool::new(false),
+            topics,
+            flush_queue,
+            cleaner,
+            metrics,
+        }
     }
 
     pub(super) const fn log_dir(&self) -> &LogDir {
         &self.log_dir
     }
 
-    pub(super) const fn metadata_partition(&self) -> &Partition {
-        &self.metadata_partition
+    pub(super) const fn metadata_partition(&self) -> Option<&Partition> {
+        self.metadata_partition.as_ref()
     }
 
     pub(super) const fn topics(&self) -> &Arc<LocalTopics> {
@@ -108,8 +122,8 @@ impl LogManager {
         }
     }
 
-    /// Closes the partitions of a deleted topic and durably removes their directories.
-    pub(super) fn remove_topic(&self, name: &str, id: TopicId, partitions: u32) -> Result<()> {
+    /// Stops publishing a deleted topic and closes its partitions.
+    pub(super) fn close_topic(&self, name: &str, id: TopicId) {
         let mut topics = Topics::clone(&self.topics.snapshot());
         if topics.get(name).is_some_and(|topic| topic.id == id)
             && let Some(topic) = topics.remove(name)
@@ -118,12 +132,78 @@ impl LogManager {
             // Errors do not matter, because the files are about to be deleted.
             topic.local_partitions().for_each(|partition| drop(partition.close_with_reason(CloseReason::TopicDeleted)));
         }
+    }
+
+    /// Closes the partitions of a deleted topic and durably removes their directories.
+    pub(super) fn remove_topic(&self, name: &str, id: TopicId, partitions: u32) -> Result<()> {
+        self.close_topic(name, id);
         let indexes: Vec<u32> = (0..partitions).collect();
         let results = self.scheduler.parallel_map(&indexes, |index| self.remove_partition(name, id, *index));
         results.into_iter().collect::<Result<()>>()?;
         self.log_dir.sync()?;
         // Save the checkpoints now, so that a new topic with the same name cannot inherit the old entries.
         self.checkpoints.save()
+    }
+
+    /// Removes the partition directories whose topic id is not in `image`. Continues after an error.
+    pub(super) fn remove_strays(&self, image: &MetadataImage) -> Result<()> {
+        let topics = self.topics.snapshot();
+        let is_open =
+            |name: &TopicPartition| topics.get(&*name.topic).is_some_and(|topic| topic.replica(name.partition).is_ok());
+        let (mut strays, mut result) = (Vec::new(), Ok(()));
+        for name in self.log_dir.list_partitions()?.into_iter().filter(|name| !is_open(name)) {
+            match self.log_dir.read_topic_id(&name) {
+                Ok(Some(id)) if image.topic_by_id(id).is_none() => {
+                    self.checkpoints.remove(&name);
+                    strays.push((name, id));
+                }
+                Ok(_) => {}
+                Err(error) => result = Err(error),
+            }
+        }
+        // An entry without a directory would look like a lost replica. On a full disk, deleting must come first.
+        drop(self.checkpoints.save());
+        let results = self.scheduler.parallel_map(&strays, |(name, id)| {
+            self.log_dir.empty_partition(name)?;
+            self.log_dir.remove_partition(name, *id).map(drop)
+        });
+        self.log_dir.sync()?;
+        self.checkpoints.save()?;
+        results.into_iter().fold(result, Result::and)
+    }
+
+    /// Returns `true` if a replica that is not open has existed before, and is now missing or was poisoned.
+    pub(super) fn is_suspect(&self, request: &PartitionToOpen<'_>) -> bool {
+        let name = request.name();
+        let was_poisoned =
+            || self.log_dir.storage.modified(&self.log_dir.path(&name.to_string()).join(SYNC_FAILED_FILE)).is_ok();
+        self.checkpoints.contains(&name)
+            && (!matches!(self.log_dir.read_topic_id(&name), Ok(Some(_))) || was_poisoned())
+    }
+
+    /// Opens or creates replicas, and returns the results in order. New replicas are checkpointed, so that
+    /// [`Self::is_suspect`] notices if they disappear.
+    pub(super) fn open_replicas(&self, requests: &[PartitionToOpen<'_>]) -> Vec<Result<Partition>> {
+        if requests.is_empty() {
+            return Vec::new();
+        }
+        let results = self.scheduler.parallel_map(requests, |request| self.open_partition(request));
+        let synced = self.log_dir.sync();
+        let is_new =
+            |partition: &&Partition| partition.log_end_offset() == Offset::ZERO && partition.recovery().is_intact();
+        let mut new = results.iter().flatten().filter(is_new).peekable();
+        let saved = synced.clone().and_then(|()| match new.peek() {
+            Some(_) => new.try_for_each(Partition::stage_checkpoints).and_then(|()| self.checkpoints.save()),
+            None => Ok(()),
+        });
+        let check = |opened: Partition| if is_new(&&opened) { &saved } else { &synced }.clone().map(|()| opened);
+        results.into_iter().map(|result| result.and_then(check)).collect()
+    }
+
+    /// Sets whether the directory has partitions that are not published and may need recovery. If so, closing the log
+    /// does not mark the shutdown as clean.
+    pub(super) fn set_needs_recovery(&self, needs_recovery: bool) {
+        self.needs_recovery.store(needs_recovery, Ordering::Relaxed);
     }
 
     /// Closes all partitions and unlocks the directory. Marks the shutdown as clean unless there was an error.
@@ -153,12 +233,16 @@ impl LogManager {
     }
 
     fn all_partitions<'a>(&'a self, topics: &'a Topics) -> impl Iterator<Item = &'a Partition> {
-        topics.values().flat_map(|topic| topic.local_partitions()).chain([&self.metadata_partition])
+        topics.values().flat_map(|topic| topic.local_partitions()).chain(&self.metadata_partition)
     }
 
     /// Writes the clean-shutdown file, unless a partially opened topic needs recovery on the next open.
     fn mark_clean_shutdown(&self) -> Result<()> {
-        if self.checkpoints.has_unfinished_creations() { Ok(()) } else { self.log_dir.write_clean_shutdown_file() }
+        if self.checkpoints.has_unfinished_creations() || self.needs_recovery.load(Ordering::Relaxed) {
+            Ok(())
+        } else {
+            self.log_dir.write_clean_shutdown_file()
+        }
     }
 
     fn remove_partition(&self, topic: &str, id: TopicId, index: u32) -> Result<()> {
@@ -201,14 +285,14 @@ impl LogManager {
     }
 
     fn open_partition(&self, request: &PartitionToOpen<'_>) -> Result<Partition> {
-        let name = TopicPartition { topic: request.metadata.name.clone(), partition: request.index };
+        let name = request.name();
         let flusher = PartitionFlusher::new(&self.flush_queue);
         let context = LogContext {
             checkpoints: Arc::clone(&self.checkpoints),
             topic_id: request.metadata.id,
             flush_listener: Some(Arc::clone(&flusher) as _),
             fail_on_corruption: false,
-            replicated: false,
+            replicated: self.env.cluster().is_some(),
         };
         let partition = Partition::builder(self.log_dir.path(&name.to_string()))
             .config(partition_config(request.metadata))
@@ -222,9 +306,20 @@ impl LogManager {
     }
 }
 
-struct PartitionToOpen<'c> {
-    metadata: &'c TopicImage,
-    index: u32,
+/// A partition in the metadata.
+pub(super) struct PartitionToOpen<'c> {
+    pub(super) metadata: &'c TopicImage,
+    pub(super) index: u32,
+}
+
+impl PartitionToOpen<'_> {
+    pub(super) const fn id(&self) -> (TopicId, u32) {
+        (self.metadata.id, self.index)
+    }
+
+    pub(super) fn name(&self) -> TopicPartition {
+        TopicPartition { topic: self.metadata.name.clone(), partition: self.index }
+    }
 }
 
 fn partition_config(metadata: &TopicImage) -> PartitionConfig {

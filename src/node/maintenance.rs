@@ -77,19 +77,17 @@ impl Worker for Maintenance {
         };
         if should_maintain {
             // Apply pending configuration changes before retention deletes anything.
-            if let Ok(mut admin) = self.controller.lock() {
-                admin.reconcile();
-            }
+            self.controller.reconcile();
             self.retention.maintain_partitions(now);
-            if let Err(error) = self.log_manager.metadata_partition().maintain(now) {
+            if let Some(Err(error)) = self.log_manager.metadata_partition().map(|partition| partition.maintain(now)) {
                 trace::warn(self.env.directory(), || format!("metadata log maintenance failed: {error}"));
             }
         }
         if should_report {
             self.log_manager.metrics().report_topics();
         }
-        let Ok(_admin_guard) = self.controller.lock() else { return };
-        if should_checkpoint && let Err(error) = self.log_manager.save_checkpoints() {
+        let save = || self.env.check_open().map_or(Ok(()), |()| self.log_manager.save_checkpoints());
+        if should_checkpoint && let Err(error) = self.controller.exclusively(save) {
             trace::warn(self.env.directory(), || format!("failed to write checkpoints: {error}"));
         }
     }

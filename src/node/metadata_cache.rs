@@ -5,15 +5,16 @@ use crate::sync::{self, ArcCell};
 
 /// The latest committed [`MetadataImage`], readable without the controller's locks.
 ///
-/// The image has no partition handles, and may list partitions that are not open yet.
+/// The image has no partition handles, and may list partitions that are not open yet. In a cluster, it is empty
+/// until the node has registered, and may lag behind the controller.
 #[derive(Debug)]
 pub(crate) struct MetadataCache {
     image: ArcCell<MetadataImage>,
 }
 
 impl MetadataCache {
-    pub(super) fn new(image: MetadataImage) -> Self {
-        Self { image: ArcCell::new(sync::Arc::new(image)) }
+    pub(super) fn new() -> Self {
+        Self { image: ArcCell::new(sync::Arc::default()) }
     }
 
     pub(crate) fn image(&self) -> sync::Arc<MetadataImage> {
@@ -25,7 +26,7 @@ impl MetadataCache {
         sync::Arc::ptr_eq(image, &self.image())
     }
 
-    pub(super) fn publish(&self, image: MetadataImage) {
-        self.image.store(sync::Arc::new(image));
+    pub(super) fn publish(&self, image: sync::Arc<MetadataImage>) {
+        self.image.store(image);
     }
 }

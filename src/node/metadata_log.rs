@@ -11,13 +11,17 @@
 //!
 //! A snapshot is made durable first. The Raft log is then appended again with a snapshot marker, and the older segments
 //! are deleted. Corruption in the middle of this partition fails the open, because truncating it would lose topics.
+//!
+//! A snapshot from another voter is ahead of the log, so it cannot replace the latest one until the log has its marker.
+//! Until then it is kept in `received.taffrail`, in the same format.
 
 use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::log_dir::{LogDir, RESERVED_PREFIX};
+use super::log_dir::{LogDir, METADATA_DIR};
+use super::metadata_feed::Snapshot;
 use crate::clock::Clock;
 use crate::config::{Durability, PartitionConfig};
 use crate::error::{Error, Result};
@@ -30,9 +34,10 @@ use crate::storage::checkpoint::{read_framed, write_framed};
 use crate::types::{LeaderEpoch, Offset, TopicId};
 
 const SNAPSHOT_FILE: &str = "catalogue.taffrail";
+const RECEIVED_SNAPSHOT_FILE: &str = "received.taffrail";
 const SNAPSHOT_VERSION: u16 = 0;
 /// Enough for 100,000 topics with long names and every setting.
-const MAX_SNAPSHOT_BYTES: u64 = 256 << 20;
+pub(super) const MAX_SNAPSHOT_BYTES: u64 = 256 << 20;
 /// This id ends in 1, like the id of Kafka's metadata topic.
 const METADATA_TOPIC_ID: TopicId = TopicId(*b"taffrail\0\0\0\0\0\0\0\x01");
 const SEGMENT_BYTES: u32 = 16 << 20;
@@ -49,13 +54,10 @@ pub(super) struct MetadataLog {
     builder: BatchBuilder,
 }
 
-/// The last included entry and the serialized state.
-pub(super) type Snapshot = (EntryId, Bytes);
-
 impl MetadataLog {
     /// Opens the metadata partition, creating it if necessary.
     pub(super) fn open(log_dir: &LogDir, checkpoints: &Arc<OffsetCheckpoints>, clock: &Arc<dyn Clock>) -> Result<Self> {
-        let path = log_dir.path(&format!("{RESERVED_PREFIX}metadata-0"));
+        let path = log_dir.path(METADATA_DIR);
         let context = LogContext {
             checkpoints: Arc::clone(checkpoints),
             topic_id: METADATA_TOPIC_ID,
@@ -111,10 +113,19 @@ impl MetadataLog {
 
     /// Reads and validates the snapshot. After a crash it may be newer than the log's snapshot marker, but never older.
     fn load_snapshot(&self, raft_log: &RaftLog) -> Result<Option<Snapshot>> {
-        let path = self.path.join(SNAPSHOT_FILE);
-        let bytes = read_framed(&*self.storage, &path, SNAPSHOT_VERSION, MAX_SNAPSHOT_BYTES)?;
-        let snapshot = bytes.map(|bytes| parse_snapshot(&bytes)).transpose();
-        let snapshot = snapshot.map_err(|reason| self.corruption_error(raft_log.start_index(), reason))?;
+        let read = |name| {
+            let bytes = read_framed(&*self.storage, &self.path.join(name), SNAPSHOT_VERSION, MAX_SNAPSHOT_BYTES)?;
+            let snapshot = bytes.map(|bytes| parse_snapshot(&bytes)).transpose();
+            snapshot.map_err(|reason| self.corruption_error(raft_log.start_index(), reason))
+        };
+        let mut snapshot = read(SNAPSHOT_FILE)?;
+        if snapshot.as_ref().map(|(id, _)| *id) < raft_log.snapshot()
+            && let Some((last_included, bytes)) = read(RECEIVED_SNAPSHOT_FILE)?
+        {
+            // Finish an interrupted installation.
+            self.write_snapshot_file(SNAPSHOT_FILE, last_included, &bytes)?;
+            snapshot = Some((last_included, bytes));
+        }
         // A snapshot contains only synced entries, so a shorter log has lost data. New entries would reuse indexes that
         // the snapshot covers, and replay would skip them.
         if let Some((last_included, _)) =
@@ -162,11 +173,7 @@ impl MetadataLog {
     /// Durably writes a snapshot, rewrites `raft_log` to a new segment, and deletes the older segments. `raft_log` must
     /// already contain the snapshot marker.
     pub(super) fn write_snapshot(&mut self, raft_log: &RaftLog, last_included: EntryId, snapshot: &[u8]) -> Result<()> {
-        let mut content = Vec::with_capacity(12 + snapshot.len());
-        content.extend_from_slice(&last_included.index.to_i64().to_be_bytes());
-        content.extend_from_slice(&last_included.epoch.0.to_be_bytes());
-        content.extend_from_slice(snapshot);
-        write_framed(&*self.storage, &self.path.join(SNAPSHOT_FILE), SNAPSHOT_VERSION, &content)?;
+        self.write_snapshot_file(SNAPSHOT_FILE, last_included, snapshot)?;
         self.partition.roll()?;
         let new_start_offset = self.partition.log_end_offset();
         let mut batch = Vec::new();
@@ -184,6 +191,29 @@ impl MetadataLog {
         }
         self.partition.sync()?;
         self.partition.advance_log_start_offset(new_start_offset).map(drop)
+    }
+
+    /// Like [`Self::write_snapshot`], for a snapshot that includes entries that the stored log may lack.
+    pub(super) fn install_snapshot(
+        &mut self,
+        raft_log: &RaftLog,
+        last_included: EntryId,
+        snapshot: &[u8],
+    ) -> Result<()> {
+        self.write_snapshot_file(RECEIVED_SNAPSHOT_FILE, last_included, snapshot)?;
+        let ticket = self.append_records(&[RaftRecord::Snapshot(last_included)])?;
+        self.partition.wait_durable(ticket)?;
+        self.write_snapshot(raft_log, last_included, snapshot)?;
+        let received = self.path.join(RECEIVED_SNAPSHOT_FILE);
+        self.storage.remove(&received).map_err(|error| Error::io("remove", received, error))
+    }
+
+    fn write_snapshot_file(&self, name: &str, last_included: EntryId, snapshot: &[u8]) -> Result<()> {
+        let mut content = Vec::with_capacity(12 + snapshot.len());
+        content.extend_from_slice(&last_included.index.to_i64().to_be_bytes());
+        content.extend_from_slice(&last_included.epoch.0.to_be_bytes());
+        content.extend_from_slice(snapshot);
+        write_framed(&*self.storage, &self.path.join(name), SNAPSHOT_VERSION, &content)
     }
 
     pub(super) fn corruption_error(&self, offset: Offset, reason: impl Into<String>) -> Error {

@@ -13,7 +13,7 @@
 //! | [`LocalTopics`] | handles to the open partitions |
 //! | [`Router`] | requests to and from other nodes |
 //! | [`LogManager`] | the log directory, checkpoints, the flush queue, the log cleaner and metrics |
-//! | [`ControllerClient`] | commands to the [`QuorumController`], each followed by reconciliation |
+//! | [`ControllerClient`] | the controller and applying its metadata: [`StandaloneController`] or [`ClusterMember`] |
 //! | [`ProducerIdManager`] | the current block of producer ids |
 //! | [`GroupCoordinator`] | consumer groups and their offsets, on a `CoordinatorRuntime` |
 //! | [`TransactionCoordinator`] | transactions and their markers, on a `CoordinatorRuntime` |
@@ -30,7 +30,7 @@
 //! 2. A producer's send lock, under which it may allocate a producer id or call the transaction coordinator.
 //! 3. The available ids of the [`ProducerIdManager`].
 //! 4. The admin lock of the [`ControllerClient`].
-//! 5. The [`QuorumController`], the log cleaner, the flush queue, the metrics, or one transaction context.
+//! 5. The `QuorumController`, the log cleaner, the flush queue, the metrics, or one transaction context.
 //! 6. One group context.
 //! 7. A partition's locks.
 //!
@@ -43,6 +43,7 @@
 
 mod admin;
 mod apis;
+mod cluster;
 mod completion;
 mod controller;
 mod controller_client;
@@ -56,6 +57,7 @@ mod log_dir;
 mod log_manager;
 mod maintenance;
 mod metadata_cache;
+mod metadata_feed;
 mod metadata_log;
 mod metrics;
 mod next_deadline;
@@ -69,41 +71,41 @@ mod runtime;
 mod scheduler;
 mod shard_driver;
 mod shard_loader;
+mod standalone_controller;
+mod startup;
 mod topic_import;
 mod txn_coordinator;
 mod txn_marker;
 
 use std::fmt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 
 use self::admin::Admin;
-use self::controller::QuorumController;
-use self::controller_client::ControllerClient;
-use self::environment::{Environment, mix_seed};
+use self::cluster::{ClusterMember, MemberContext};
+use self::controller_client::{ControllerClient, ControllerMode};
+use self::environment::Environment;
 use self::group_coordinator::GroupCoordinator;
 use self::local_topics::LocalTopics;
-use self::log_dir::{LogDir, check_meta_properties};
 use self::log_manager::LogManager;
 use self::maintenance::Maintenance;
 use self::metadata_cache::MetadataCache;
 use self::producer_ids::ProducerIdManager;
+use self::replica_manager::{ReplicaManager, ReplicationFactory};
 use self::retention::RetentionManager;
 use self::router::Router;
 use self::scheduler::{NodeTasks, Scheduler};
+use self::standalone_controller::StandaloneController;
+use self::startup::{Startup, StartupMode};
 use self::txn_coordinator::TransactionCoordinator;
 use crate::clock::Clock;
-use crate::config::{CleanerConfig, GroupConfig};
-use crate::controller::check_cluster_id;
-use crate::error::{CloseReason, Error, Result};
-use crate::partition::OffsetCheckpoints;
-use crate::storage::Storage;
+use crate::config::GroupConfig;
+use crate::error::{CloseReason, Result};
 use crate::storage::checkpoint::properties::MetaProperties;
 use crate::sync::Mutex;
 use crate::trace;
-use crate::transport::Transport;
-use crate::types::NodeId;
 
+pub(crate) use cluster::MemberOptions;
 pub(crate) use group_coordinator::{LocalMember, PendingOffsetCommit};
 pub(crate) use local_topics::{Route, Target, Topic, TopicNames, Topics};
 pub(crate) use next_deadline::NextDeadline;
@@ -111,22 +113,7 @@ pub(crate) use replica::Replica;
 pub(crate) use retention::{HeldGroupOffsets, RetentionLoss, RetentionLossQueue};
 pub(crate) use scheduler::{COMPLETION_POLL_INTERVAL, NodeListenerGuard, ScheduledTask};
 pub(crate) use shard_driver::Responder;
-
-/// Options for [`Node::open`].
-#[derive(Debug)]
-pub(crate) struct NodeOptions {
-    pub(crate) directory: PathBuf,
-    pub(crate) storage: Arc<dyn Storage>,
-    pub(crate) clock: Arc<dyn Clock>,
-    pub(crate) background_threads: bool,
-    /// The cluster id that an existing directory must have, and that a new one is given.
-    pub(crate) cluster_id: Option<String>,
-    pub(crate) cleaner: CleanerConfig,
-    pub(crate) groups: GroupConfig,
-    pub(crate) seed: u64,
-    /// `None` for a standalone log.
-    pub(crate) transport: Option<Arc<dyn Transport>>,
-}
+pub(crate) use startup::{NodeOptions, format_voter};
 
 /// The components shared by a log and all its clients.
 pub(crate) struct Node {
@@ -153,38 +140,60 @@ impl Node {
     /// 4. Save the checkpoints, then delete the files left over from using a partition outside a log.
     /// 5. Load the coordinators and start the background threads.
     ///
+    /// A node in a cluster skips step 3. It opens its replicas in the background, once it has registered.
+    ///
     /// If startup fails after a clean shutdown, the clean-shutdown file is restored, unless a partition now needs
     /// recovery.
     pub(crate) fn open(options: NodeOptions) -> Result<Arc<Self>> {
-        let NodeOptions { directory, storage, clock, background_threads, cluster_id, cleaner, groups, seed, transport } =
-            options;
-        cleaner.validate()?;
-        groups.validate()?;
-        if let Some(name) = cluster_id.as_deref() {
-            check_cluster_id(name).map_err(|reason| Error::InvalidName { name: name.to_owned(), reason })?;
-        }
-        let log_dir = LogDir::open(Arc::clone(&storage), &directory, cluster_id.as_deref())?;
-        let meta = log_dir.read_meta_properties()?;
-        check_meta_properties(&log_dir.directory, meta.as_ref(), cluster_id.as_deref())?;
-        let was_clean = log_dir.remove_clean_shutdown_file()?;
-        let restore = |_: &Error| log_dir.restore_clean_shutdown_file(was_clean);
-        let checkpoints =
-            Arc::new(OffsetCheckpoints::open(Arc::clone(&storage), &directory, was_clean).inspect_err(restore)?);
-        let id = meta.as_ref().map_or(NodeId(0), |meta| meta.node_id);
-        let controller = QuorumController::open(&log_dir, &checkpoints, &clock, id).inspect_err(restore)?;
-        let image = controller.cache().image();
-        check_cluster_ids_match(&log_dir.directory, image.cluster_id(), meta.as_ref(), cluster_id.as_deref())
-            .inspect_err(restore)?;
-
-        // Mix in the metadata version so that reopening with the same seed does not repeat topic ids.
-        let env = Arc::new(Environment::new(id, None, directory, storage, clock, mix_seed(seed, image.version())));
-        let scheduler = Arc::new(Scheduler::new(Arc::clone(&env), background_threads));
-        let router = Router::new(Arc::clone(&env), Arc::clone(scheduler.executor()), transport);
-        let partition = controller.partition().clone();
-        let log_manager =
-            LogManager::new(Arc::clone(&env), Arc::clone(&scheduler), log_dir, checkpoints, partition, cleaner);
-        let node = Self::assemble(env, scheduler, router, Arc::new(log_manager), controller, groups);
-        if let Err(error) = node.start(id, meta.as_ref(), cluster_id) {
+        let Startup { log_dir, meta, was_clean, checkpoints, node_id, seed, mode } = Startup::open(&options)?;
+        let cluster = options.member.map(|member| member.config);
+        let env = Arc::new(Environment::new(node_id, cluster, options.directory, options.storage, options.clock, seed));
+        let scheduler = Arc::new(Scheduler::new(Arc::clone(&env), options.background_threads));
+        let router = Router::new(Arc::clone(&env), Arc::clone(scheduler.executor()), options.transport);
+        let log_manager = LogManager::new(
+            Arc::clone(&env),
+            Arc::clone(&scheduler),
+            log_dir,
+            checkpoints,
+            mode.metadata_partition(),
+            options.cleaner,
+        );
+        let (log_manager, metadata) = (Arc::new(log_manager), Arc::new(MetadataCache::new()));
+        let mode = match mode {
+            StartupMode::Standalone(controller) => ControllerMode::Standalone(Box::new(StandaloneController::new(
+                Arc::clone(&env),
+                *controller,
+                Arc::clone(&metadata),
+                Arc::clone(&log_manager),
+            ))),
+            StartupMode::Cluster(member, directory, controller) => {
+                log_manager.set_needs_recovery(!was_clean);
+                let replicas = ReplicaManager::new(
+                    Arc::clone(&env),
+                    member.config.clone(),
+                    Arc::clone(&scheduler),
+                    Arc::clone(&router),
+                    ReplicationFactory::default(),
+                );
+                apis::replica_fetch::register(&router, &replicas);
+                let context = MemberContext {
+                    env: &env,
+                    scheduler: &scheduler,
+                    router: &router,
+                    metadata: &metadata,
+                    log_manager: &log_manager,
+                    replicas: &replicas,
+                };
+                let member = ClusterMember::start(&context, *member, directory, controller);
+                replicas.start(Arc::clone(&member) as _);
+                if let Some(service) = member.service() {
+                    apis::controller::register(&router, service);
+                }
+                ControllerMode::Cluster(member)
+            }
+        };
+        let node = Self::assemble(env, scheduler, router, metadata, log_manager, mode, options.groups);
+        if let Err(error) = node.start(meta.as_ref(), options.cluster_id) {
             node.env.mark_closed(CloseReason::LogClosed);
             node.scheduler.executor().shut_down();
             node.router.shut_down();
@@ -199,12 +208,13 @@ impl Node {
         env: Arc<Environment>,
         scheduler: Arc<Scheduler>,
         router: Arc<Router>,
+        metadata: Arc<MetadataCache>,
         log_manager: Arc<LogManager>,
-        controller: QuorumController,
+        mode: ControllerMode,
         group_config: GroupConfig,
     ) -> Self {
-        let (metadata, topics) = (Arc::clone(controller.cache()), log_manager.topics());
-        let controller = Arc::new(ControllerClient::new(Arc::clone(&env), controller, Arc::clone(&log_manager)));
+        let topics = log_manager.topics();
+        let controller = Arc::new(ControllerClient::new(Arc::clone(&env), mode));
         let producer_ids =
             Arc::new(ProducerIdManager::new(Arc::clone(&env), Arc::clone(topics), Arc::clone(&controller)));
         let groups = Arc::new(GroupCoordinator::new(
@@ -242,10 +252,12 @@ impl Node {
         }
     }
 
-    fn start(&self, id: NodeId, meta: Option<&MetaProperties>, cluster_id: Option<String>) -> Result<()> {
-        self.controller.start(id, meta, cluster_id)?;
-        self.log_manager.finish_startup()?;
-        self.producer_ids.skip_known();
+    fn start(&self, meta: Option<&MetaProperties>, cluster_id: Option<String>) -> Result<()> {
+        if let ControllerMode::Standalone(controller) = self.controller.mode() {
+            controller.start(self.env.node_id(), meta, cluster_id)?;
+            self.log_manager.finish_startup()?;
+            self.producer_ids.skip_known();
+        }
         self.groups.start();
         self.transactions.start();
         self.log_manager.metrics().report_recoveries();
@@ -277,15 +289,19 @@ impl Node {
             None => self.close_lock.lock(),
         };
         self.scheduler.drain();
+        if let Some(member) = self.controller.cluster() {
+            member.leave();
+        }
         if !self.env.mark_closed(reason) {
             return Ok(());
         }
         self.scheduler.close();
         self.router.shut_down();
+        if let Some(member) = self.controller.cluster() {
+            member.close(reason);
+        }
         // Wait for any running admin operation. Later ones fail because the node is marked as closed.
-        let admin_guard = self.controller.lock_even_if_closed();
-        let result = self.log_manager.close(reason);
-        drop(admin_guard);
+        let result = self.controller.exclusively(|| self.log_manager.close(reason));
         if let Err(error) = &result {
             trace::warn(self.env.directory(), || format!("failed to shut down cleanly: {error}"));
         }
@@ -375,29 +391,6 @@ impl fmt::Debug for Node {
     }
 }
 
-/// Checks the cluster id in the metadata log against `meta.properties` and the configured id. Missing ids are ignored.
-fn check_cluster_ids_match(
-    directory: &Path,
-    metadata_id: Option<&str>,
-    meta: Option<&MetaProperties>,
-    configured_id: Option<&str>,
-) -> Result<()> {
-    let Some(metadata_id) = metadata_id else { return Ok(()) };
-    let mismatch = |found: String, expected: String| {
-        Err(Error::InconsistentClusterId { path: directory.to_owned(), found, expected })
-    };
-    let describe_metadata_id = || format!("cluster {metadata_id} (from the metadata log)");
-    match (meta.and_then(|meta| meta.cluster_id.as_deref()), configured_id) {
-        (Some(properties_id), _) if properties_id != metadata_id => {
-            mismatch(format!("cluster {properties_id} (from meta.properties)"), describe_metadata_id())
-        }
-        (_, Some(expected_id)) if expected_id != metadata_id => {
-            mismatch(describe_metadata_id(), format!("cluster {expected_id}"))
-        }
-        _ => Ok(()),
-    }
-}
-
 #[cfg(test)]
 impl Node {
     /// Creates an empty in-memory node without background threads.
@@ -418,13 +411,14 @@ impl Node {
             cleaner,
             groups,
             seed: 7,
+            member: None,
             transport: None,
         };
         Self::open(options).expect("the test node should open")
     }
 
     #[cfg(not(loom))]
-    /// Makes later calls return [`Error::Closed`], without performing the rest of [`Self::close`].
+    /// Makes later calls return `Error::Closed`, without performing the rest of [`Self::close`].
     pub(crate) fn mark_closed(&self) {
         self.env.mark_closed(CloseReason::LogClosed);
         self.scheduler.notify_listeners();
@@ -435,6 +429,7 @@ impl Node {
 mod tests {
     use super::*;
     use crate::clock::SystemClock;
+    use crate::config::CleanerConfig;
     use crate::storage::MemoryStorage;
 
     #[test]
@@ -451,6 +446,7 @@ mod tests {
                 cleaner: CleanerConfig::new(),
                 groups: GroupConfig::new(),
                 seed: 7,
+                member: None,
                 transport: None,
             };
             let node = Node::open(options).unwrap();

@@ -3,12 +3,12 @@
 //! A block is committed before its first id is used, so no id is assigned twice, even after a crash. As in Kafka, the
 //! unused part of a block is discarded on restart.
 //!
-//! Ids found in partitions copied from another log are skipped at startup.
+//! A standalone log skips the ids found in partitions copied from another log. A cluster imports no partitions.
 
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::controller_client::ControllerClient;
+use super::controller_client::{ControllerClient, ControllerMode};
 use super::environment::Environment;
 use super::local_topics::LocalTopics;
 use crate::clock::MonotonicTime;
@@ -39,23 +39,33 @@ struct AvailableIds {
     min_id: i64,
 }
 
+impl AvailableIds {
+    fn take(&mut self) -> Option<ProducerId> {
+        self.block.start = self.block.start.max(self.min_id);
+        self.block.next().map(ProducerId)
+    }
+}
+
 impl ProducerIdManager {
     pub(super) fn new(env: Arc<Environment>, topics: Arc<LocalTopics>, controller: Arc<ControllerClient>) -> Self {
         Self { env, topics, controller, available: Mutex::default() }
     }
 
-    /// Returns an id that this log has never assigned. Once per [`PRODUCER_ID_BLOCK_SIZE`] calls, acquires the admin
-    /// lock and waits for a metadata log sync.
+    /// Returns an id that this log has never assigned. Once per [`PRODUCER_ID_BLOCK_SIZE`] calls, waits for the
+    /// controller. In a cluster, the caller must be an application thread that holds no locks.
     pub(crate) fn allocate(&self) -> Result<ProducerId> {
         self.env.check_open()?;
+        let controller = match self.controller.mode() {
+            ControllerMode::Standalone(controller) => controller,
+            ControllerMode::Cluster(member) => return member.block_on(|deadline| self.allocate_async(deadline)),
+        };
         let mut available = self.available.lock();
-        available.block.start = available.block.start.max(available.min_id);
-        if let Some(id) = available.block.next() {
-            return Ok(ProducerId(id));
+        if let Some(id) = available.take() {
+            return Ok(id);
         }
         // Reconciliation errors do not affect the block, and maintenance retries them.
         let (reply, _) =
-            self.controller.lock()?.execute(Command::AllocateProducerIds { min_id: ProducerId(available.min_id) });
+            controller.lock()?.execute(Command::AllocateProducerIds { min_id: ProducerId(available.min_id) });
         match reply? {
             Reply::ProducerIds { first } => {
                 available.block = first.0.saturating_add(1)..first.0.saturating_add(PRODUCER_ID_BLOCK_SIZE);
@@ -66,15 +76,21 @@ impl ProducerIdManager {
     }
 
     /// Like [`Self::allocate`], but for tasks. In a standalone log it completes on the first poll.
-    pub(crate) async fn allocate_async(&self, _deadline: MonotonicTime) -> Result<ProducerId> {
-        self.allocate()
+    pub(crate) async fn allocate_async(&self, deadline: MonotonicTime) -> Result<ProducerId> {
+        let Some(member) = self.controller.cluster() else { return self.allocate() };
+        if let Some(id) = self.try_allocate() {
+            return Ok(id);
+        }
+        // Concurrent callers each get a block, and the rest of all but the last is discarded.
+        let block = member.allocate_producer_ids(deadline).await?;
+        let mut available = self.available.lock();
+        available.block = block;
+        available.take().ok_or(Error::ProducerIdsExhausted)
     }
 
     /// Returns an id from the current block, without contacting the controller.
     pub(crate) fn try_allocate(&self) -> Option<ProducerId> {
-        let mut available = self.available.lock();
-        available.block.start = available.block.start.max(available.min_id);
-        available.block.next().map(ProducerId)
+        self.available.lock().take()
     }
 
     /// Returns a new id for which no partition has producer state. Imported partitions, and those that the application
@@ -83,7 +99,12 @@ impl ProducerIdManager {
         loop {
             let id = self.allocate()?;
             let topics = self.topics.snapshot();
-            if !topics.values().flat_map(|topic| topic.local_partitions()).any(|partition| partition.has_producer(id)) {
+            if self.env.cluster().is_some()
+                || !topics
+                    .values()
+                    .flat_map(|topic| topic.local_partitions())
+                    .any(|partition| partition.has_producer(id))
+            {
                 return Ok(id);
             }
         }

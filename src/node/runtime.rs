@@ -22,7 +22,6 @@ use super::scheduler::{COMPLETION_POLL_INTERVAL, Scheduler};
 use super::shard_driver::{Input, PendingWrite, Responder, ShardDriver};
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::config::{CleanupPolicy, TopicConfig};
-use crate::controller::Command;
 use crate::error::{Error, Result};
 use crate::partition::Partition;
 use crate::state_machine::CoordinatorShard;
@@ -73,8 +72,9 @@ impl<K: CoordinatorKind> CoordinatorRuntime<K> {
         }
         let config = TopicConfig::new().partitions(K::PARTITIONS).cleanup_policy(CleanupPolicy::Compact);
         let config = config.segment_bytes(SEGMENT_BYTES).max_message_bytes(K::MAX_MESSAGE_BYTES);
-        let (name, id) = (K::TOPIC.to_owned(), self.env.new_topic_id());
-        self.controller.lock()?.execute_for_topic(K::TOPIC, Command::EnsureInternalTopic { name, id, config })?;
+        let deadline =
+            self.env.clock().monotonic().after(self.env.cluster().map(|c| c.api_timeout).unwrap_or_default());
+        self.scheduler.block_on(self.controller.ensure_internal_topic(K::TOPIC, config, deadline))??;
         self.topics.get(K::TOPIC)
     }
 

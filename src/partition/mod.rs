@@ -93,6 +93,7 @@ pub(crate) use offset_checkpoints::OffsetCheckpoints;
 pub(crate) use offset_location::{AppendTotals, OffsetLocation};
 pub(crate) use open::LogContext;
 pub use open::PartitionBuilder;
+pub(crate) use partition_dir::SYNC_FAILED_FILE;
 pub use pins::RetentionPin;
 pub(crate) use producer_state::{AppendOrigin, OpenTransaction};
 pub use published::ReadLimit;

@@ -127,6 +127,11 @@ impl OffsetCheckpoints {
         !self.creating.lock().is_empty()
     }
 
+    /// Returns whether the partition has been checkpointed, and so must exist.
+    pub(crate) fn contains(&self, partition: &TopicPartition) -> bool {
+        self.get(CheckpointKind::RecoveryPoint, partition).is_some()
+    }
+
     fn state(&self, kind: CheckpointKind) -> &Mutex<CheckpointState> {
         &self.by_kind[kind as usize]
     }

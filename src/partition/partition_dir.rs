@@ -69,7 +69,7 @@ use crate::types::{LeaderEpoch, Offset, TopicId, TopicPartition};
 
 const EPOCH_CHECKPOINT_FILE: &str = "leader-epoch-checkpoint";
 const FLAGS_FILE: &str = "history.taffrail";
-const SYNC_FAILED_FILE: &str = "sync-failed.taffrail";
+pub(crate) const SYNC_FAILED_FILE: &str = "sync-failed.taffrail";
 /// Exists in an export directory until all other files are durable.
 const EXPORT_MARKER_FILE: &str = "export-unfinished.taffrail";
 const EXPORT_VERSION: u16 = 1;

@@ -64,4 +64,7 @@ apis! {
     62: BrokerRegistrationRequest => BrokerRegistrationResponse, 4..=4, flexible 0;
     63: BrokerHeartbeatRequest => BrokerHeartbeatResponse, 1..=1, flexible 0;
     67: AllocateProducerIdsRequest => AllocateProducerIdsResponse, 0..=0, flexible 0;
+    10300: FetchMetadataRequest => FetchMetadataResponse, 0..=0, flexible 0;
+    10301: ReportReplicasRequest => ReportReplicasResponse, 0..=0, flexible 0;
+    10302: QuorumMessageRequest => QuorumMessageResponse, 0..=0, flexible 0;
 }

@@ -113,6 +113,12 @@ variants! {
         IsPartition,
         NotAPartition(reason),
         UnfinishedExport,
+        NotFormatted,
+        AlreadyFormatted,
+        InCluster,
+        Standalone,
+        WrongNodeId { found, expected },
+        MetadataLogReplaced,
     }
 }
 

@@ -1,3 +1,4 @@
 //! Handlers for requests from other nodes.
 
+pub(super) mod controller;
 pub(super) mod replica_fetch;

@@ -19,6 +19,9 @@ structs! {
         replication_factor: i16,
         assignments: Vec<CreatableReplicaAssignment>,
         configs: Vec<ConfigEntry>,
+        /// The sender chooses the id, so that the controller can recognize a retry.
+        topic_id: Option<TopicId> [tag 10000],
+        is_internal: bool [tag 10001],
     }
 
     struct CreatableReplicaAssignment {
@@ -113,6 +116,8 @@ structs! {
         resource_type: i8,
         resource_name: String,
         configs: Vec<ConfigEntry>,
+        num_partitions: u32 [tag 10000],
+        replication_factor: Option<u32> [tag 10001],
     }
 
     struct AlterConfigsResponse {
@@ -144,6 +149,7 @@ structs! {
         throttle_time: Duration,
         error: Option<Error>,
         replica_election_results: Vec<ReplicaElectionResult>,
+        elected_count: usize [tag 10000],
     }
 
     struct ReplicaElectionResult {

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use super::fetch::{LeaderIdAndEpoch, SnapshotId};
 use crate::error::Error;
 use crate::protocol::structs;
-use crate::types::{LeaderEpoch, NodeId, ProducerId, TopicId};
+use crate::types::{LeaderEpoch, NodeId, Offset, ProducerId, TopicId};
 
 structs! {
     struct BrokerRegistrationRequest {
@@ -20,6 +20,9 @@ structs! {
         is_migrating_zk_broker: bool,
         log_dirs: Vec<[u8; 16]>,
         previous_broker_epoch: Option<u64>,
+        session_timeout: Duration [tag 10000],
+        client_only: bool [tag 10001],
+        may_have_lost_data: bool [tag 10002],
     }
 
     struct Listener {
@@ -112,6 +115,51 @@ structs! {
         error: Option<Error>,
         producer_id_start: ProducerId,
         producer_id_len: u32,
+    }
+
+    struct ReportReplicasRequest {
+        broker_epoch: u64,
+        replicas: Vec<ReportedReplica>,
+    }
+
+    struct ReportedReplica {
+        topic_id: TopicId,
+        partition: u32,
+        is_offline: bool,
+    }
+
+    struct ReportReplicasResponse {
+        metadata_version: u64,
+    }
+
+    struct QuorumMessageRequest {
+        message: Bytes,
+        /// If set, there is no message, and the receiver must download this snapshot from the sender.
+        snapshot_id: Option<SnapshotId> [tag 0],
+    }
+
+    struct QuorumMessageResponse {
+        error: Option<Error>,
+    }
+
+    struct FetchMetadataRequest {
+        /// The index of the first entry to return, or `None` to return no entries.
+        start: Option<Offset>,
+        max_wait: Duration,
+    }
+
+    struct FetchMetadataResponse {
+        log_id: [u8; 16],
+        /// The version of the latest committed image.
+        metadata_version: u64,
+        entries: Vec<MetadataEntry>,
+        /// Set if the first entry is available only as part of this snapshot.
+        snapshot_id: Option<SnapshotId> [tag 0],
+    }
+
+    struct MetadataEntry {
+        epoch: LeaderEpoch,
+        payload: Bytes,
     }
 
     struct FetchSnapshotRequest {

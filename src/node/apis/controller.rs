@@ -1,0 +1,287 @@
+//! Handles the requests that a voter receives.
+//!
+//! A rejected command is reported in the result for its topic or partition. If the controller itself is unavailable, the
+//! whole request fails, which makes the sender retry it.
+
+use std::sync::Arc;
+
+use crate::config::TopicConfig;
+use crate::controller::{Command, IsrChange, PRODUCER_ID_BLOCK_SIZE, Registration, ReplicaReport, Reply, is_internal};
+use crate::error::{Error, Result};
+use crate::node::cluster::{ControllerService, TOPIC_RESOURCE, is_unavailable};
+use crate::node::router::{RequestContext, Router};
+use crate::protocol::{
+    AllocateProducerIdsRequest, AllocateProducerIdsResponse, AlterConfigsRequest, AlterConfigsResourceResponse,
+    AlterConfigsResponse, AlterPartitionData, AlterPartitionRequest, AlterPartitionResponse, AlterPartitionResult,
+    AlterPartitionTopicResult, BrokerHeartbeatRequest, BrokerHeartbeatResponse, BrokerRegistrationRequest,
+    BrokerRegistrationResponse, ConfigEntry, CreatableTopic, CreatableTopicResult, CreatePartitionsRequest,
+    CreatePartitionsResponse, CreatePartitionsTopicResult, CreateTopicsRequest, CreateTopicsResponse,
+    DeletableTopicResult, DeleteTopicsRequest, DeleteTopicsResponse, ElectLeadersRequest, ElectLeadersResponse,
+    FetchMetadataRequest, FetchMetadataResponse, FetchSnapshotPartitionResult, FetchSnapshotRequest,
+    FetchSnapshotResponse, FetchSnapshotTopicResult, QuorumMessageRequest, QuorumMessageResponse,
+    ReportReplicasRequest, ReportReplicasResponse, Request,
+};
+use crate::types::{NodeId, ProducerId, TopicId};
+
+const UNEXPECTED_REPLY: Error = Error::Internal("the controller's reply does not match the command");
+
+pub(in crate::node) fn register(router: &Router, service: &Arc<ControllerService>) {
+    add(router, service, Handler::register_node);
+    add(router, service, Handler::heartbeat);
+    add(router, service, Handler::alter_partition);
+    add(router, service, Handler::report_replicas);
+    add(router, service, Handler::allocate_producer_ids);
+    add(router, service, Handler::create_topics);
+    add(router, service, Handler::delete_topics);
+    add(router, service, Handler::create_partitions);
+    add(router, service, Handler::alter_configs);
+    add(router, service, Handler::elect_leaders);
+    add(router, service, Handler::fetch_metadata);
+    add(router, service, |handler, request| std::future::ready(handler.fetch_snapshot(&request)));
+    add(router, service, Handler::quorum_message);
+}
+
+fn add<R: Request + 'static, F>(router: &Router, service: &Arc<ControllerService>, handle: fn(Handler, R) -> F)
+where
+    F: Future<Output = Result<R::Response>> + Send + 'static,
+{
+    let service = Arc::clone(service);
+    router.register(move |RequestContext { from, .. }, request| {
+        handle(Handler { service: Arc::clone(&service), from }, request)
+    });
+}
+
+/// Handles one request.
+struct Handler {
+    service: Arc<ControllerService>,
+    from: NodeId,
+}
+
+impl Handler {
+    async fn register_node(self, request: BrokerRegistrationRequest) -> Result<BrokerRegistrationResponse> {
+        let BrokerRegistrationRequest {
+            incarnation_id, rack, client_only, session_timeout, may_have_lost_data, ..
+        } = request;
+        let id = self.check_sender(request.broker_id)?;
+        let [directory_id] = request.log_dirs[..] else { return Err(invalid("expected exactly one log directory")) };
+        let registration = Registration { id, incarnation_id, directory_id, rack, client_only, session_timeout };
+        let reply = self.service.execute(Command::RegisterNode { registration, may_have_lost_data }).await?;
+        let Reply::Registered { node_epoch } = reply else { return Err(UNEXPECTED_REPLY) };
+        Ok(BrokerRegistrationResponse { broker_epoch: Some(node_epoch), ..Default::default() })
+    }
+
+    async fn heartbeat(self, request: BrokerHeartbeatRequest) -> Result<BrokerHeartbeatResponse> {
+        let (node, node_epoch) = (self.check_sender(request.broker_id)?, request.broker_epoch);
+        let (metadata_version, shutting_down) = (request.current_metadata_offset.unwrap_or(0), request.want_shut_down);
+        let reply =
+            self.service.execute(Command::Heartbeat { node, node_epoch, metadata_version, shutting_down }).await?;
+        let Reply::Heartbeat { is_fenced, .. } = reply else { return Err(UNEXPECTED_REPLY) };
+        let is_caught_up = metadata_version >= node_epoch;
+        Ok(BrokerHeartbeatResponse { is_fenced, is_caught_up, should_shut_down: shutting_down, ..Default::default() })
+    }
+
+    async fn alter_partition(self, request: AlterPartitionRequest) -> Result<AlterPartitionResponse> {
+        let (node, node_epoch) = (self.check_sender(request.broker_id)?, request.broker_epoch);
+        let changes: Vec<_> = request
+            .topics
+            .iter()
+            .flat_map(|topic| topic.partitions.iter().map(|data| isr_change(topic.topic_id, data)))
+            .collect();
+        let reply =
+            self.service.execute(Command::AlterPartition { node, node_epoch, changes: changes.clone() }).await?;
+        let Reply::PartitionsAltered { results } = reply else { return Err(UNEXPECTED_REPLY) };
+        let image = self.service.image();
+        let mut results = changes.iter().zip(results).map(|(change, result)| {
+            let error =
+                result.as_ref().err().map(|rejection| rejection.into_error(image.topic_name(change.topic_id), change));
+            let state = result.unwrap_or_default();
+            AlterPartitionResult {
+                partition_index: change.partition,
+                error,
+                leader_id: state.leader,
+                leader_epoch: state.leader_epoch,
+                isr: state.isr,
+                leader_recovery_state: 0,
+                partition_epoch: state.partition_epoch,
+            }
+        });
+        let topics = request.topics.iter().map(|topic| AlterPartitionTopicResult {
+            topic_id: topic.topic_id,
+            partitions: results.by_ref().take(topic.partitions.len()).collect(),
+        });
+        Ok(AlterPartitionResponse { topics: topics.collect(), ..Default::default() })
+    }
+
+    async fn report_replicas(self, request: ReportReplicasRequest) -> Result<ReportReplicasResponse> {
+        let reports = request
+            .replicas
+            .iter()
+            .map(|replica| ReplicaReport {
+                topic_id: replica.topic_id,
+                partition: replica.partition,
+                is_offline: replica.is_offline,
+            })
+            .collect();
+        let reply = self
+            .service
+            .execute(Command::ReportReplicas { node: self.from, node_epoch: request.broker_epoch, reports })
+            .await?;
+        let Reply::ReplicasReported { metadata_version } = reply else { return Err(UNEXPECTED_REPLY) };
+        Ok(ReportReplicasResponse { metadata_version })
+    }
+
+    async fn allocate_producer_ids(self, request: AllocateProducerIdsRequest) -> Result<AllocateProducerIdsResponse> {
+        self.check_sender(request.broker_id)?;
+        let reply = self.service.execute(Command::AllocateProducerIds { min_id: ProducerId(0) }).await?;
+        let Reply::ProducerIds { first } = reply else { return Err(UNEXPECTED_REPLY) };
+        let producer_id_len = PRODUCER_ID_BLOCK_SIZE.try_into().unwrap_or(u32::MAX);
+        Ok(AllocateProducerIdsResponse { producer_id_start: first, producer_id_len, ..Default::default() })
+    }
+
+    async fn create_topics(self, request: CreateTopicsRequest) -> Result<CreateTopicsResponse> {
+        reject_if(request.validate_only, "validate_only")?;
+        let mut response = CreateTopicsResponse::default();
+        for topic in request.topics {
+            let result = self.try_execute(create_command(&topic)).await?;
+            let topic_id = match result {
+                Ok(Reply::Created { id } | Reply::AlreadyExists { id, .. }) => Some(id),
+                _ => None,
+            };
+            response.topics.push(CreatableTopicResult {
+                name: topic.name,
+                topic_id,
+                error: result.err(),
+                ..Default::default()
+            });
+        }
+        Ok(response)
+    }
+
+    async fn delete_topics(self, request: DeleteTopicsRequest) -> Result<DeleteTopicsResponse> {
+        let mut response = DeleteTopicsResponse::default();
+        for topic in request.topics {
+            let id = topic.topic_id.ok_or_else(|| invalid("the topic id is missing"));
+            let error = self.try_execute(id.map(|id| Command::DeleteTopicById { id })).await?.err();
+            response.responses.push(DeletableTopicResult {
+                name: topic.name,
+                topic_id: topic.topic_id,
+                error,
+                error_message: None,
+            });
+        }
+        Ok(response)
+    }
+
+    async fn create_partitions(self, request: CreatePartitionsRequest) -> Result<CreatePartitionsResponse> {
+        reject_if(request.validate_only, "validate_only")?;
+        let mut response = CreatePartitionsResponse::default();
+        for topic in request.topics {
+            let command = Command::AddPartitions { name: topic.name.clone(), total: topic.count };
+            let command = reject_if(topic.assignments.is_some(), "a manual assignment").map(|()| command);
+            let error = self.try_execute(command).await?.err();
+            response.results.push(CreatePartitionsTopicResult { name: topic.name, error, error_message: None });
+        }
+        Ok(response)
+    }
+
+    async fn alter_configs(self, request: AlterConfigsRequest) -> Result<AlterConfigsResponse> {
+        reject_if(request.validate_only, "validate_only")?;
+        let mut response = AlterConfigsResponse::default();
+        for resource in request.resources {
+            let (resource_type, resource_name) = (resource.resource_type, resource.resource_name);
+            let command = reject_if(resource_type != TOPIC_RESOURCE, "this resource type")
+                .and_then(|()| decode_config(resource.num_partitions, resource.replication_factor, &resource.configs))
+                .map(|config| Command::SetTopicConfig { name: resource_name.clone(), config });
+            let error = self.try_execute(command).await?.err();
+            response.responses.push(AlterConfigsResourceResponse {
+                error,
+                error_message: None,
+                resource_type,
+                resource_name,
+            });
+        }
+        Ok(response)
+    }
+
+    async fn elect_leaders(self, request: ElectLeadersRequest) -> Result<ElectLeadersResponse> {
+        reject_if(request.election_type != 0, "an unclean election")?;
+        reject_if(request.topic_partitions.is_some(), "an election for selected partitions")?;
+        let reply = self.service.execute(Command::ElectPreferredLeaders).await?;
+        let Reply::LeadersElected { count } = reply else { return Err(UNEXPECTED_REPLY) };
+        Ok(ElectLeadersResponse { elected_count: count, ..Default::default() })
+    }
+
+    async fn fetch_metadata(self, request: FetchMetadataRequest) -> Result<FetchMetadataResponse> {
+        self.service.fetch(self.from, request.start, request.max_wait).await
+    }
+
+    fn fetch_snapshot(&self, request: &FetchSnapshotRequest) -> Result<FetchSnapshotResponse> {
+        let [topic] = &request.topics[..] else { return Err(invalid("expected exactly one topic")) };
+        let [partition] = &topic.partitions[..] else { return Err(invalid("expected exactly one partition")) };
+        let (snapshot_id, position) = (partition.snapshot_id.clone(), partition.position);
+        let (size, unaligned_records) =
+            self.service.read_snapshot(&snapshot_id, position, request.max_bytes as usize)?;
+        let chunk =
+            FetchSnapshotPartitionResult { snapshot_id, size, position, unaligned_records, ..Default::default() };
+        let topic = FetchSnapshotTopicResult { name: topic.name.clone(), partitions: vec![chunk] };
+        Ok(FetchSnapshotResponse { topics: vec![topic], ..Default::default() })
+    }
+
+    async fn quorum_message(self, request: QuorumMessageRequest) -> Result<QuorumMessageResponse> {
+        Ok(QuorumMessageResponse { error: self.service.receive(self.from, request).await.err() })
+    }
+
+    /// Returns the result for one item of a request. The outer error fails the whole request.
+    async fn try_execute(&self, command: Result<Command>) -> Result<Result<Reply>> {
+        match async { self.service.execute(command?).await }.await {
+            Err(error) if is_unavailable(&error) => Err(error),
+            result => Ok(result),
+        }
+    }
+
+    fn check_sender(&self, claimed: NodeId) -> Result<NodeId> {
+        if claimed == self.from {
+            Ok(claimed)
+        } else {
+            Err(invalid(format!("node {} claims to be node {claimed}", self.from)))
+        }
+    }
+}
+
+fn isr_change(topic_id: TopicId, data: &AlterPartitionData) -> IsrChange {
+    IsrChange {
+        topic_id,
+        partition: data.partition_index,
+        leader_epoch: data.leader_epoch,
+        partition_epoch: data.partition_epoch,
+        isr: data.new_isr_with_epochs.iter().map(|member| (member.broker_id, member.broker_epoch)).collect(),
+    }
+}
+
+fn create_command(topic: &CreatableTopic) -> Result<Command> {
+    reject_if(!topic.assignments.is_empty(), "a manual assignment")?;
+    let (name, id) = (topic.name.clone(), topic.topic_id.ok_or_else(|| invalid("the topic id is missing"))?);
+    let config =
+        decode_config(topic.num_partitions.unwrap_or(1), topic.replication_factor.try_into().ok(), &topic.configs)?;
+    Ok(if topic.is_internal && is_internal(&name) {
+        Command::EnsureInternalTopic { name, id, config }
+    } else {
+        Command::CreateTopic { name, id, config }
+    })
+}
+
+fn decode_config(partitions: u32, replication_factor: Option<u32>, entries: &[ConfigEntry]) -> Result<TopicConfig> {
+    let mut config = TopicConfig::new().partitions(partitions);
+    config.replication_factor = replication_factor;
+    entries
+        .iter()
+        .try_fold(config, |config, entry| config.setting(&entry.name, entry.value.as_deref().unwrap_or_default()))
+}
+
+fn reject_if(is_requested: bool, feature: &str) -> Result<()> {
+    if is_requested { Err(invalid(format!("{feature} is not supported"))) } else { Ok(()) }
+}
+
+fn invalid(reason: impl Into<String>) -> Error {
+    Error::InvalidRequest { reason: reason.into() }
+}

@@ -1,0 +1,141 @@
+//! Registers the node with the controller and keeps its session alive, like Kafka's `BrokerLifecycleManager`.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use super::connection::{ControllerConnection, check, invalid_response, is_unavailable};
+use super::publisher::MetadataPublisher;
+use crate::clock::MonotonicTime;
+use crate::controller::Registration;
+use crate::error::{Error, Result};
+use crate::node::environment::Environment;
+use crate::protocol::{BrokerHeartbeatRequest, BrokerRegistrationRequest};
+use crate::sync::Mutex;
+use crate::trace;
+
+/// Sends the node's registration and heartbeats. It never waits for metadata to be applied.
+pub(super) struct Lifecycle {
+    env: Arc<Environment>,
+    connection: Arc<ControllerConnection>,
+    publisher: Arc<MetadataPublisher>,
+    registration: Registration,
+    node_epoch: Mutex<Option<u64>>,
+    is_shutting_down: AtomicBool,
+}
+
+impl Lifecycle {
+    pub(super) fn new(
+        env: Arc<Environment>,
+        connection: Arc<ControllerConnection>,
+        publisher: Arc<MetadataPublisher>,
+        registration: Registration,
+    ) -> Self {
+        Self {
+            env,
+            connection,
+            publisher,
+            registration,
+            node_epoch: Mutex::new(None),
+            is_shutting_down: AtomicBool::new(false),
+        }
+    }
+
+    pub(super) fn node_epoch(&self) -> Option<u64> {
+        *self.node_epoch.lock()
+    }
+
+    /// Runs until the controller refuses the registration, and returns the reason.
+    pub(super) async fn run(&self, mut may_have_lost_data: bool) -> Error {
+        loop {
+            let node_epoch = match self.register(std::mem::take(&mut may_have_lost_data)).await {
+                Ok(node_epoch) => node_epoch,
+                Err(error) => return error,
+            };
+            trace::info(self.env.directory(), || format!("registered with node epoch {node_epoch}"));
+            *self.node_epoch.lock() = Some(node_epoch);
+            self.send_heartbeats(node_epoch).await;
+            self.connection.executor().sleep(self.connection.config().heartbeat_interval).await;
+        }
+    }
+
+    /// Asks the controller to move this node's leaderships.
+    pub(super) async fn shut_down(&self, deadline: MonotonicTime) -> Result<()> {
+        self.is_shutting_down.store(true, Ordering::Release);
+        let Some(node_epoch) = self.node_epoch() else { return Ok(()) };
+        self.heartbeat(node_epoch, deadline).await.map(drop)
+    }
+
+    async fn register(&self, may_have_lost_data: bool) -> Result<u64> {
+        let (config, executor) = (self.connection.config(), self.connection.executor());
+        let Registration { id, incarnation_id, directory_id, rack, client_only, session_timeout } =
+            self.registration.clone();
+        let request = BrokerRegistrationRequest {
+            broker_id: id,
+            cluster_id: config.id.clone(),
+            incarnation_id,
+            rack,
+            log_dirs: vec![directory_id],
+            session_timeout,
+            client_only,
+            may_have_lost_data,
+            ..Default::default()
+        };
+        let mut duplicate_since = None;
+        loop {
+            let response = self.connection.call_once(&request, self.connection.request_deadline()).await;
+            match response.and_then(|response| check(response.error).map(|()| response.broker_epoch)) {
+                Ok(node_epoch) => return node_epoch.ok_or_else(|| invalid_response("the node epoch is missing")),
+                // This node may replace one that lost its directory, and whose session has yet to expire.
+                Err(error @ Error::DuplicateNodeId { .. }) => {
+                    let since = *duplicate_since.get_or_insert(executor.now());
+                    if executor.now().since(since) > session_timeout.saturating_mul(2) {
+                        return Err(error);
+                    }
+                }
+                // A controller that restarts also restarts all sessions.
+                Err(error) if is_unavailable(&error) => duplicate_since = None,
+                Err(error) => return Err(error),
+            }
+            executor.sleep(config.retry_backoff).await;
+        }
+    }
+
+    /// Sends heartbeats until the node must register again.
+    async fn send_heartbeats(&self, node_epoch: u64) {
+        let (config, executor) = (self.connection.config(), self.connection.executor());
+        let mut was_reachable = true;
+        loop {
+            let (sent_at, version) = (executor.now(), self.publisher.ready_version());
+            let next = sent_at.after(config.heartbeat_interval);
+            let result = self.heartbeat(node_epoch, sent_at.after(config.session_timeout / 2)).await;
+            match &result {
+                Err(Error::StaleNodeEpoch { .. } | Error::InconsistentClusterId { .. }) => return,
+                Err(error) if was_reachable => {
+                    trace::warn(self.env.directory(), || format!("heartbeat failed: {error}"))
+                }
+                _ => {}
+            }
+            was_reachable = result.is_ok();
+            if matches!(result, Ok(true)) {
+                // A fenced node reports its progress at once, in order to be unfenced.
+                let progress = || (self.publisher.ready_version() != version).then_some(());
+                executor.timeout_at(next, self.publisher.changed().until(progress)).await;
+            } else {
+                executor.sleep_until(next).await;
+            }
+        }
+    }
+
+    /// Returns `true` if the node is fenced.
+    async fn heartbeat(&self, node_epoch: u64, deadline: MonotonicTime) -> Result<bool> {
+        let request = BrokerHeartbeatRequest {
+            broker_id: self.registration.id,
+            broker_epoch: node_epoch,
+            current_metadata_offset: Some(self.publisher.ready_version()),
+            want_fence: false,
+            want_shut_down: self.is_shutting_down.load(Ordering::Acquire),
+        };
+        let response = self.connection.call(&request, deadline).await?;
+        check(response.error).map(|()| response.is_fenced)
+    }
+}

@@ -1,0 +1,318 @@
+//! The parts of a node that make it a member of a cluster.
+//!
+//! ```text
+//!  ControllerService (voter) ──┐
+//!                              ├─► MetadataFeed ─► MetadataPublisher ─► ReplicaLoader ─► roles and routes
+//!  MetadataFetcher (observer) ─┘                          │ applied version
+//!                                                         ▼
+//!                                                     Lifecycle ─► registration and heartbeats
+//! ```
+//!
+//! Requests to the controller go through the router even on the controller's own node. They are rare, and it lets all
+//! nodes share one code path.
+
+mod connection;
+mod directory;
+mod fetcher;
+mod lifecycle;
+mod node_state;
+mod publisher;
+mod replica_loader;
+mod service;
+mod topic_admin;
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use self::connection::{ControllerConnection, check, invalid_response};
+use self::fetcher::MetadataFetcher;
+use self::lifecycle::Lifecycle;
+use self::publisher::MetadataPublisher;
+use self::replica_loader::ReplicaLoader;
+use self::topic_admin::TopicAdmin;
+use super::controller::QuorumController;
+use super::environment::Environment;
+use super::executor::{BoxFuture, race};
+use super::log_manager::LogManager;
+use super::metadata_cache::MetadataCache;
+use super::replica_manager::{ControllerChannel, ReplicaManager};
+use super::router::Router;
+use super::scheduler::Scheduler;
+use crate::clock::MonotonicTime;
+use crate::config::ClusterConfig;
+use crate::controller::{Command, IsrChange, MetadataImage, Registration, ReplicaReport, Reply};
+use crate::error::{CloseReason, Result};
+use crate::protocol::{
+    AllocateProducerIdsRequest, AlterPartitionData, AlterPartitionRequest, AlterPartitionTopic, BrokerState,
+};
+use crate::trace;
+use crate::types::{NodeId, PartitionState, TopicId};
+
+pub(super) use connection::is_unavailable;
+pub(super) use directory::ClusterDirectory;
+pub(super) use service::ControllerService;
+pub(super) use topic_admin::TOPIC_RESOURCE;
+
+/// How long a call that can do without the controller waits for its response.
+const OPTIONAL_CALL_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Describes this node's place in a cluster.
+#[derive(Clone, Debug)]
+pub(crate) struct MemberOptions {
+    pub(crate) node_id: NodeId,
+    pub(crate) config: ClusterConfig,
+    pub(crate) rack: Option<String>,
+    pub(crate) client_only: bool,
+}
+
+/// The components on which a [`ClusterMember`] builds.
+pub(super) struct MemberContext<'a> {
+    pub(super) env: &'a Arc<Environment>,
+    pub(super) scheduler: &'a Arc<Scheduler>,
+    pub(super) router: &'a Arc<Router>,
+    pub(super) metadata: &'a Arc<MetadataCache>,
+    pub(super) log_manager: &'a Arc<LogManager>,
+    pub(super) replicas: &'a Arc<ReplicaManager>,
+}
+
+/// This node's membership in a cluster, and its access to the controller.
+pub(crate) struct ClusterMember {
+    env: Arc<Environment>,
+    scheduler: Arc<Scheduler>,
+    connection: Arc<ControllerConnection>,
+    publisher: Arc<MetadataPublisher>,
+    lifecycle: Lifecycle,
+    service: Option<Arc<ControllerService>>,
+}
+
+impl ClusterMember {
+    /// Spawns the member's tasks, which run once the scheduler has started. `controller` is `None` on an observer.
+    pub(super) fn start(
+        context: &MemberContext<'_>,
+        options: MemberOptions,
+        directory: ClusterDirectory,
+        controller: Option<Box<QuorumController>>,
+    ) -> Arc<Self> {
+        let MemberContext { env, scheduler, router, metadata, log_manager, replicas } = *context;
+        let MemberOptions { node_id: id, config, rack, client_only } = options;
+        let (executor, state, incarnation_id) = (scheduler.executor(), directory.state, env.new_topic_id().0);
+        let (directory_id, log_id, may_have_lost_data) = (state.directory_id, state.log_id, state.may_have_lost_data);
+        let registration = Registration {
+            id,
+            incarnation_id,
+            directory_id,
+            rack,
+            client_only,
+            session_timeout: config.session_timeout,
+        };
+
+        let connection = Arc::new(ControllerConnection::new(config, Arc::clone(executor), Arc::clone(router)));
+        let feed = controller.as_ref().map_or_else(Arc::default, |controller| Arc::clone(controller.feed()));
+        let service =
+            controller.map(|controller| ControllerService::start(Arc::clone(env), Arc::clone(&connection), controller));
+        let fetcher = service.is_none().then(|| MetadataFetcher {
+            env: Arc::clone(env),
+            connection: Arc::clone(&connection),
+            feed: Arc::clone(&feed),
+            log_id,
+        });
+        let loader = ReplicaLoader::new(Arc::clone(env), Arc::clone(log_manager), Arc::clone(replicas), state);
+        let publisher = Arc::new(MetadataPublisher::new(
+            Arc::clone(env),
+            Arc::clone(&connection),
+            feed,
+            Arc::clone(metadata),
+            incarnation_id,
+            loader,
+        ));
+        let lifecycle = Lifecycle::new(Arc::clone(env), Arc::clone(&connection), Arc::clone(&publisher), registration);
+        let member = Arc::new(Self {
+            env: Arc::clone(env),
+            scheduler: Arc::clone(scheduler),
+            connection,
+            publisher,
+            lifecycle,
+            service,
+        });
+        executor.spawn(Arc::clone(&member).run(fetcher, may_have_lost_data)).detach();
+        member
+    }
+
+    /// Keeps the node in the cluster. If the cluster refuses it, fails the node.
+    async fn run(self: Arc<Self>, fetcher: Option<MetadataFetcher>, may_have_lost_data: bool) {
+        let executor = self.scheduler.executor();
+        let _publisher_task = executor.spawn(Arc::clone(&self.publisher).run());
+        let lifecycle = self.lifecycle.run(may_have_lost_data);
+        let error = match fetcher {
+            Some(fetcher) => race(fetcher.run(), lifecycle).await,
+            None => lifecycle.await,
+        };
+        trace::warn(self.env.directory(), || format!("this node cannot be part of the cluster: {error}"));
+        self.env.fail(error);
+        self.scheduler.notify_listeners();
+        let publisher = Arc::clone(&self.publisher);
+        executor.run_blocking(move || publisher.with_loader(|loader| loader.resign(&publisher.image()))).await;
+    }
+
+    /// Returns the controller service if this node is a voter.
+    pub(super) const fn service(&self) -> Option<&Arc<ControllerService>> {
+        self.service.as_ref()
+    }
+
+    /// Returns the voter that this node believes to be the active controller.
+    pub(crate) fn controller(&self) -> NodeId {
+        self.connection.controller()
+    }
+
+    /// Blocks until this node is unfenced and knows of at least `count` unfenced nodes.
+    pub(crate) fn wait_for_nodes(&self, count: usize, timeout: Duration) -> Result<()> {
+        self.scheduler.block_on(self.nodes_active(count, self.env.clock().monotonic().after(timeout)))?
+    }
+
+    async fn nodes_active(&self, count: usize, deadline: MonotonicTime) -> Result<()> {
+        let is_ready = |image: &MetadataImage| {
+            image.active_node_epoch(self.env.node_id()).is_some()
+                && image.nodes().filter(|node| node.is_active()).count() >= count
+        };
+        self.publisher.wait_for(deadline, is_ready).await
+    }
+
+    /// Blocks on the future that `call` returns for the default deadline of public calls.
+    pub(super) fn block_on<T, F: Future<Output = Result<T>>>(
+        &self,
+        call: impl FnOnce(MonotonicTime) -> F,
+    ) -> Result<T> {
+        self.env.check_open()?;
+        self.scheduler.block_on(call(self.env.clock().monotonic().after(self.connection.config().api_timeout)))?
+    }
+
+    /// Executes an administrative command, and waits until this node has applied its effect.
+    pub(super) fn execute(&self, command: Command, deadline: MonotonicTime) -> BoxFuture<'_, Result<Reply>> {
+        Box::pin(async move {
+            // A topic that is created right after startup must be able to have replicas on this node.
+            self.nodes_active(1, deadline).await?;
+            let admin =
+                TopicAdmin { connection: &self.connection, publisher: &self.publisher, now: self.env.now(), deadline };
+            admin.execute(command).await
+        })
+    }
+
+    /// Like [`Self::execute`], for an application thread.
+    pub(crate) fn execute_blocking(&self, command: Command) -> Result<Reply> {
+        self.block_on(|deadline| self.execute(command, deadline))
+    }
+
+    /// Waits until this node has applied the committed metadata. Fails early if the controller does not respond.
+    pub(super) fn sync_metadata(&self, deadline: MonotonicTime) -> BoxFuture<'_, Result<()>> {
+        let response_deadline = deadline.min(self.env.clock().monotonic().after(OPTIONAL_CALL_TIMEOUT));
+        Box::pin(self.publisher.sync(response_deadline, deadline))
+    }
+
+    pub(super) async fn allocate_producer_ids(&self, deadline: MonotonicTime) -> Result<Range<i64>> {
+        // Only a registered node can be sure that it is talking to the right controller.
+        self.publisher.wait_for(deadline, MetadataImage::is_cluster).await?;
+        let broker_epoch = self.lifecycle.node_epoch().unwrap_or_default();
+        let request = AllocateProducerIdsRequest { broker_id: self.env.node_id(), broker_epoch };
+        let response = self.connection.call(&request, deadline).await?;
+        let first = response.producer_id_start.0;
+        check(response.error).map(|()| first..first.saturating_add(response.producer_id_len.into()))
+    }
+
+    /// Tries to move this node's leaderships, so that other nodes need not wait for its session to expire.
+    pub(super) fn leave(&self) {
+        // The scheduler's own threads cannot wait for the work that they would have to do.
+        if self.env.check_open().is_err() || self.scheduler.is_background_thread() {
+            return;
+        }
+        let config = self.connection.config();
+        let deadline = self.env.clock().monotonic().after(config.shutdown_timeout.min(config.heartbeat_interval));
+        let leave = async {
+            self.lifecycle.shut_down(deadline).await?;
+            if let Some(service) = &self.service {
+                service.wait_for_observers(deadline).await;
+            }
+            Ok(())
+        };
+        if let Err(error) = self.scheduler.block_on(leave).and_then(|result| result) {
+            trace::info(self.env.directory(), || format!("shutting down without notifying the controller: {error}"));
+        }
+    }
+
+    /// Runs `operation` while no metadata is being applied.
+    pub(super) fn exclusively<T>(&self, operation: impl FnOnce() -> T) -> T {
+        self.publisher.with_loader(|_| operation())
+    }
+
+    /// Closes the replicas that are open but not published.
+    pub(super) fn close(&self, reason: CloseReason) {
+        self.publisher.with_loader(|loader| loader.close_withheld(reason, |_| true));
+    }
+}
+
+impl ControllerChannel for ClusterMember {
+    fn alter_partition(
+        &self,
+        node_epoch: u64,
+        changes: Vec<IsrChange>,
+    ) -> BoxFuture<'_, Result<Vec<Result<PartitionState>>>> {
+        let encode_partition = |change: &IsrChange| AlterPartitionData {
+            partition_index: change.partition,
+            leader_epoch: change.leader_epoch,
+            new_isr_with_epochs: change
+                .isr
+                .iter()
+                .map(|&(broker_id, broker_epoch)| BrokerState { broker_id, broker_epoch })
+                .collect(),
+            leader_recovery_state: 0,
+            partition_epoch: change.partition_epoch,
+        };
+        let topics = changes.chunk_by(|a, b| a.topic_id == b.topic_id).map(|changes| AlterPartitionTopic {
+            topic_id: changes[0].topic_id,
+            partitions: changes.iter().map(encode_partition).collect(),
+        });
+        let request =
+            AlterPartitionRequest { broker_id: self.env.node_id(), broker_epoch: node_epoch, topics: topics.collect() };
+        let connection = &self.connection;
+        Box::pin(async move {
+            let response = connection.call_once(&request, connection.request_deadline()).await?;
+            check(response.error)?;
+            let results: Vec<_> = response
+                .topics
+                .into_iter()
+                .flat_map(|topic| topic.partitions)
+                .map(|result| {
+                    check(result.error).map(|()| PartitionState {
+                        isr: result.isr,
+                        leader: result.leader_id,
+                        leader_epoch: result.leader_epoch,
+                        partition_epoch: result.partition_epoch,
+                        ..PartitionState::default()
+                    })
+                })
+                .collect();
+            if results.len() == changes.len() {
+                Ok(results)
+            } else {
+                Err(invalid_response("expected one result per partition"))
+            }
+        })
+    }
+
+    fn report_replicas(
+        &self,
+        node_epoch: u64,
+        partitions: Vec<(TopicId, u32)>,
+        is_offline: bool,
+    ) -> BoxFuture<'_, Result<()>> {
+        let reports: Vec<_> = partitions
+            .into_iter()
+            .map(|(topic_id, partition)| ReplicaReport { topic_id, partition, is_offline })
+            .collect();
+        let (publisher, deadline) = (&self.publisher, self.connection.request_deadline());
+        Box::pin(async move {
+            let version = publisher.report(node_epoch, &reports).await?;
+            publisher.wait_for(deadline, |image| image.version() >= version).await
+        })
+    }
+}

@@ -1,0 +1,108 @@
+//! The facts that a node of a cluster keeps across restarts.
+//!
+//! `node.taffrail` marks a log directory as part of a cluster. Version 0 has this content, with sizes in bytes:
+//!
+//! ```text
+//!  16  directory id
+//!  16  id of the metadata log that the directory follows, or zeros
+//!   8  number of starts
+//!   1  1 if unsynced writes may have been lost, and the controller may not know yet
+//!  ..  string with the boot id at the last start, empty if unknown
+//!   4  count of incomplete replicas; for each: 16 topic id, 4 partition index
+//! ```
+
+use std::collections::BTreeSet;
+
+use crate::error::{Corruption, Error, LogDirProblem, Result};
+use crate::node::log_dir::{LogDir, NODE_STATE_FILE};
+use crate::state_machine::field_reader::{FieldReader, put_string};
+use crate::storage::checkpoint::{read_framed, write_framed};
+use crate::types::TopicId;
+
+const VERSION: u16 = 0;
+const MAX_FILE_BYTES: u64 = 64 << 20;
+const MAX_BOOT_ID_BYTES: usize = 1024;
+
+/// A topic id and a partition index.
+pub(super) type ReplicaId = (TopicId, u32);
+
+/// The content of `node.taffrail`.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct NodeState {
+    pub(super) directory_id: [u8; 16],
+    /// A controller that was formatted again has another id. Following it would delete every local replica.
+    pub(super) log_id: Option<[u8; 16]>,
+    pub(super) starts: u64,
+    pub(super) may_have_lost_data: bool,
+    boot_id: String,
+    /// The replicas that lost data, until the controller has recorded it.
+    pub(super) incomplete: BTreeSet<ReplicaId>,
+}
+
+impl NodeState {
+    /// Reads the file, or creates it if the directory is unused.
+    pub(super) fn read_or_create(log_dir: &LogDir, new_directory_id: [u8; 16]) -> Result<Self> {
+        let path = log_dir.path(NODE_STATE_FILE);
+        if let Some(bytes) = read_framed(&*log_dir.storage, &path, VERSION, MAX_FILE_BYTES)? {
+            return Self::decode(&bytes)
+                .map_err(|reason| Error::CorruptFile { path, reason: Corruption::Malformed(reason) });
+        }
+        if log_dir.has_metadata_log || !log_dir.list_partitions()?.is_empty() {
+            return Err(log_dir.error(LogDirProblem::Standalone));
+        }
+        let state = Self { directory_id: new_directory_id, ..Self::default() };
+        state.write(log_dir)?;
+        Ok(state)
+    }
+
+    /// Records a start. Unsynced writes survive an unclean shutdown only if the operating system kept running.
+    pub(super) fn record_start(&mut self, log_dir: &LogDir, was_clean: bool) -> Result<()> {
+        let boot_id = log_dir.storage.boot_id().map(|id| id.0);
+        let boot_id = boot_id.filter(|id| id.len() <= MAX_BOOT_ID_BYTES).unwrap_or_default();
+        self.update(log_dir, |state| {
+            state.may_have_lost_data |= !was_clean && (boot_id.is_empty() || boot_id != state.boot_id);
+            state.boot_id = boot_id;
+            state.starts = state.starts.wrapping_add(1);
+        })
+    }
+
+    /// Applies `change` durably. After an error, the state in memory is unchanged.
+    pub(super) fn update(&mut self, log_dir: &LogDir, change: impl FnOnce(&mut Self)) -> Result<()> {
+        let mut changed = self.clone();
+        change(&mut changed);
+        if changed != *self {
+            changed.write(log_dir)?;
+            *self = changed;
+        }
+        Ok(())
+    }
+
+    fn write(&self, log_dir: &LogDir) -> Result<()> {
+        let mut bytes = [self.directory_id, self.log_id.unwrap_or_default()].concat();
+        bytes.extend_from_slice(&self.starts.to_be_bytes());
+        bytes.push(self.may_have_lost_data.into());
+        put_string(&self.boot_id, &mut bytes);
+        bytes.extend_from_slice(&u32::try_from(self.incomplete.len()).unwrap_or(u32::MAX).to_be_bytes());
+        for (topic_id, index) in &self.incomplete {
+            bytes.extend_from_slice(&topic_id.0);
+            bytes.extend_from_slice(&index.to_be_bytes());
+        }
+        write_framed(&*log_dir.storage, &log_dir.path(NODE_STATE_FILE), VERSION, &bytes)
+    }
+
+    fn decode(bytes: &[u8]) -> std::result::Result<Self, String> {
+        let mut reader = FieldReader::new(bytes);
+        let mut state = Self {
+            directory_id: reader.array("the directory id")?,
+            log_id: Some(reader.array("the metadata log id")?).filter(|id| *id != [0; 16]),
+            starts: reader.u64("the number of starts")?,
+            may_have_lost_data: reader.flag("the data loss flag")?,
+            boot_id: reader.string("the boot id")?.to_owned(),
+            incomplete: BTreeSet::new(),
+        };
+        for _ in 0..reader.u32("the replica count")? {
+            state.incomplete.insert((TopicId(reader.array("the topic id")?), reader.u32("the partition index")?));
+        }
+        reader.finish().map(|()| state)
+    }
+}

@@ -1,0 +1,173 @@
+//! Applies committed metadata to this node, like Kafka's `BrokerMetadataPublisher`.
+//!
+//! Each round takes the latest image and updates, in this order, the replicas on disk, their roles, and the routes that
+//! clients and coordinators see. Nothing happens until an image contains this node's registration: an earlier one could
+//! name it as a leader although it has lost data, or lack topics whose directories it holds.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use super::connection::ControllerConnection;
+use super::replica_loader::ReplicaLoader;
+use crate::clock::MonotonicTime;
+use crate::controller::{MetadataImage, ReplicaReport};
+use crate::error::{Error, Result};
+use crate::node::environment::Environment;
+use crate::node::executor::yield_now;
+use crate::node::metadata_cache::MetadataCache;
+use crate::node::metadata_feed::MetadataFeed;
+use crate::protocol::{FetchMetadataRequest, ReportReplicasRequest, ReportedReplica};
+use crate::sync::{self, Mutex, Notify};
+use crate::trace;
+
+/// The pause before a failed disk operation is repeated.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Applies the images of the [`MetadataFeed`], and tracks how far it has got.
+pub(super) struct MetadataPublisher {
+    env: Arc<Environment>,
+    connection: Arc<ControllerConnection>,
+    feed: Arc<MetadataFeed>,
+    cache: Arc<MetadataCache>,
+    incarnation_id: [u8; 16],
+    /// Serializes changes to the log directory with maintenance and shutdown.
+    loader: Mutex<ReplicaLoader>,
+    applied_version: AtomicU64,
+    ready_version: AtomicU64,
+    changed: Notify,
+}
+
+/// The work that remains after a round.
+#[derive(Default)]
+struct Remaining {
+    reports: Vec<ReplicaReport>,
+    needs_retry: bool,
+}
+
+impl MetadataPublisher {
+    pub(super) fn new(
+        env: Arc<Environment>,
+        connection: Arc<ControllerConnection>,
+        feed: Arc<MetadataFeed>,
+        cache: Arc<MetadataCache>,
+        incarnation_id: [u8; 16],
+        loader: ReplicaLoader,
+    ) -> Self {
+        let (applied_version, ready_version, changed) = Default::default();
+        Self {
+            env,
+            connection,
+            feed,
+            cache,
+            incarnation_id,
+            loader: Mutex::new(loader),
+            applied_version,
+            ready_version,
+            changed,
+        }
+    }
+
+    pub(super) fn image(&self) -> sync::Arc<MetadataImage> {
+        self.cache.image()
+    }
+
+    /// Returns the latest applied version at which the controller knew about all failed replicas. Heartbeats carry it,
+    /// so that a starting node stays fenced until it has reported them.
+    pub(super) fn ready_version(&self) -> u64 {
+        self.ready_version.load(Ordering::Acquire)
+    }
+
+    /// Fires after an image has been applied.
+    pub(super) const fn changed(&self) -> &Notify {
+        &self.changed
+    }
+
+    /// Waits until an image that satisfies `condition` has been applied.
+    pub(super) async fn wait_for(
+        &self,
+        deadline: MonotonicTime,
+        condition: impl Fn(&MetadataImage) -> bool,
+    ) -> Result<()> {
+        let version =
+            self.changed.until(|| Some(self.image()).filter(|image| condition(image)).map(|image| image.version()));
+        let applied = async {
+            // The image is published shortly before the routes.
+            let version = version.await;
+            self.changed.until(|| (self.applied_version.load(Ordering::Acquire) >= version).then_some(())).await;
+        };
+        self.connection.executor().timeout_at(deadline, applied).await.ok_or(Error::TimedOut)
+    }
+
+    /// Asks the controller for its metadata version by `response_deadline`, and waits until that version is applied.
+    pub(super) async fn sync(&self, response_deadline: MonotonicTime, deadline: MonotonicTime) -> Result<()> {
+        let version = self.connection.call(&FetchMetadataRequest::default(), response_deadline).await?.metadata_version;
+        self.wait_for(deadline, |image| image.version() >= version).await
+    }
+
+    /// Runs `operation` while no image is being applied.
+    pub(super) fn with_loader<T>(&self, operation: impl FnOnce(&mut ReplicaLoader) -> T) -> T {
+        operation(&mut self.loader.lock())
+    }
+
+    /// Reports replicas that may have lost data. Returns a metadata version that reflects the reports.
+    pub(super) async fn report(&self, node_epoch: u64, reports: &[ReplicaReport]) -> Result<u64> {
+        let encode =
+            |&ReplicaReport { topic_id, partition, is_offline }| ReportedReplica { topic_id, partition, is_offline };
+        let request =
+            ReportReplicasRequest { broker_epoch: node_epoch, replicas: reports.iter().map(encode).collect() };
+        Ok(self.connection.call(&request, self.connection.request_deadline()).await?.metadata_version)
+    }
+
+    pub(super) async fn run(self: Arc<Self>) {
+        let executor = self.connection.executor();
+        self.feed.changed().until(|| self.node_epoch(&self.feed.image())).await;
+        let mut recorded = Vec::new();
+        loop {
+            let image = self.feed.image();
+            let (version, node_epoch) = (image.version(), self.node_epoch(&image));
+            let (publisher, reported) = (Arc::clone(&self), std::mem::take(&mut recorded));
+            let remaining = executor.run_blocking(move || publisher.apply(&image, &reported)).await;
+            if let Some(node_epoch) = node_epoch.filter(|_| !remaining.reports.is_empty())
+                && let Ok(version) = self.report(node_epoch, &remaining.reports).await
+            {
+                self.committed(version).await;
+                recorded = remaining.reports;
+            } else {
+                let wait = if remaining.needs_retry { RETRY_INTERVAL } else { Duration::MAX };
+                executor.timeout_at(executor.now().after(wait), self.committed(version.saturating_add(1))).await;
+            }
+            yield_now().await;
+        }
+    }
+
+    async fn committed(&self, version: u64) {
+        self.feed.changed().until(|| (self.feed.image().version() >= version).then_some(())).await;
+    }
+
+    /// Returns the node epoch if `image` has the registration of this process.
+    fn node_epoch(&self, image: &MetadataImage) -> Option<u64> {
+        let node = image.node(self.env.node_id())?;
+        (node.registration.incarnation_id == self.incarnation_id).then_some(node.epoch)
+    }
+
+    /// Applies `image`, which reflects the reports in `recorded`.
+    fn apply(&self, image: &sync::Arc<MetadataImage>, recorded: &[ReplicaReport]) -> Remaining {
+        let mut loader = self.loader.lock();
+        if self.env.check_open().is_err() {
+            return Remaining::default();
+        }
+        if let Err(error) = loader.pin_metadata_log(image) {
+            trace::warn(self.env.directory(), || format!("failed to apply metadata, will retry: {error}"));
+            return Remaining { reports: Vec::new(), needs_retry: true };
+        }
+        loader.apply(&self.cache, image, self.node_epoch(image), recorded);
+        let reports = loader.reports();
+        self.applied_version.store(image.version(), Ordering::Release);
+        if reports.is_empty() {
+            self.ready_version.store(image.version(), Ordering::Release);
+        }
+        self.changed.notify();
+        Remaining { reports, needs_retry: loader.needs_retry() }
+    }
+}

@@ -1,0 +1,285 @@
+//! Opens, reconfigures and deletes this node's replicas to match the cluster metadata.
+//!
+//! A replica that cannot be opened or has lost data is *withheld*: its route has no replica and it takes no role. Once
+//! it is open and the controller has removed it from the ISR and the eligible leader replicas, it is used like any other.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use super::node_state::{NodeState, ReplicaId};
+use crate::controller::{MetadataImage, ReplicaReport, TopicImage};
+use crate::error::{CloseReason, Result};
+use crate::node::environment::Environment;
+use crate::node::local_topics::{Route, Topic, Topics};
+use crate::node::log_manager::{LogManager, PartitionToOpen};
+use crate::node::metadata_cache::MetadataCache;
+use crate::node::replica_manager::ReplicaManager;
+use crate::partition::{Partition, TruncateMode};
+use crate::types::Offset;
+use crate::{sync, trace};
+
+/// Tracks the differences between the metadata and the replicas on this node.
+pub(super) struct ReplicaLoader {
+    env: Arc<Environment>,
+    log_manager: Arc<LogManager>,
+    replicas: Arc<ReplicaManager>,
+    state: NodeState,
+    node_epoch: Option<u64>,
+    withheld: BTreeMap<ReplicaId, Withheld>,
+    /// Whether directories of deleted topics may exist.
+    has_strays: bool,
+    /// Whether some partition may not have its topic's configuration.
+    has_stale_config: bool,
+}
+
+struct Withheld {
+    /// `None` if the replica is offline.
+    opened: Option<Partition>,
+    /// Whether the controller has yet to record the replica's current condition.
+    needs_report: bool,
+}
+
+impl ReplicaLoader {
+    pub(super) const fn new(
+        env: Arc<Environment>,
+        log_manager: Arc<LogManager>,
+        replicas: Arc<ReplicaManager>,
+        state: NodeState,
+    ) -> Self {
+        let withheld = BTreeMap::new();
+        Self {
+            env,
+            log_manager,
+            replicas,
+            state,
+            node_epoch: None,
+            withheld,
+            has_strays: true,
+            has_stale_config: false,
+        }
+    }
+
+    /// Ties the directory to the metadata log of `image`. This must succeed before the first replica is created.
+    pub(super) fn pin_metadata_log(&mut self, image: &MetadataImage) -> Result<()> {
+        self.state.update(self.log_manager.log_dir(), |state| state.log_id = state.log_id.or(image.log_id()))
+    }
+
+    /// Returns the reports that the controller has yet to record.
+    pub(super) fn reports(&self) -> Vec<ReplicaReport> {
+        let unreported = self.withheld.iter().filter(|(_, replica)| replica.needs_report);
+        unreported
+            .map(|(&(topic_id, partition), replica)| ReplicaReport {
+                topic_id,
+                partition,
+                is_offline: replica.opened.is_none(),
+            })
+            .collect()
+    }
+
+    /// Returns `true` if applying the same image again could make progress.
+    pub(super) fn needs_retry(&self) -> bool {
+        let has_stale_state = self.state.may_have_lost_data || !self.state.incomplete.is_empty();
+        self.has_strays || self.has_stale_config || has_stale_state || !self.withheld.is_empty()
+    }
+
+    /// Applies and publishes `image`, which reflects the reports in `recorded`. Unchanged topics are skipped.
+    pub(super) fn apply(
+        &mut self,
+        cache: &MetadataCache,
+        image: &sync::Arc<MetadataImage>,
+        node_epoch: Option<u64>,
+        recorded: &[ReplicaReport],
+    ) {
+        self.acknowledge(node_epoch, recorded);
+        self.remove_deleted(image);
+        let (previous, current) = (cache.image(), self.log_manager.topics().snapshot());
+        let reconfigure_all = std::mem::take(&mut self.has_stale_config);
+        let needs_update = |topic: &&TopicImage| {
+            reconfigure_all
+                || previous.topic_by_id(topic.id).is_none_or(|previous| !std::ptr::eq(previous, *topic))
+                || self.withheld.range((topic.id, 0)..=(topic.id, u32::MAX)).next().is_some()
+        };
+        let changed: Vec<_> = image.topics().filter(needs_update).collect();
+        self.open_assigned(&changed, &current);
+        let updated: Vec<_> =
+            changed.iter().filter_map(|topic| self.update_topic(topic, &current, reconfigure_all)).collect();
+        self.save_state();
+        self.log_manager.set_needs_recovery(!self.withheld.is_empty());
+        self.replicas.apply_image(image, node_epoch);
+        cache.publish(sync::Arc::clone(image));
+        if !updated.is_empty() {
+            let mut topics = Topics::clone(&current);
+            topics.extend(updated.into_iter().map(|topic| (Arc::clone(&topic.name), Arc::new(topic))));
+            self.log_manager.topics().publish(topics);
+        }
+        if previous.version() == 0 {
+            self.log_manager.metrics().report_recoveries();
+        }
+    }
+
+    /// Makes all replicas resign, after the node has failed.
+    pub(super) fn resign(&self, image: &MetadataImage) {
+        self.replicas.apply_image(image, None);
+    }
+
+    /// Closes the withheld replicas that `select` returns `true` for.
+    pub(super) fn close_withheld(&mut self, reason: CloseReason, select: impl Fn(&ReplicaId) -> bool) {
+        self.withheld.retain(|id, replica| {
+            if let Some(partition) = replica.opened.as_ref().filter(|_| select(id)) {
+                // The partition is either deleted, or recovered at the next start.
+                drop(partition.close_with_reason(reason));
+            }
+            !select(id)
+        });
+    }
+
+    fn acknowledge(&mut self, node_epoch: Option<u64>, recorded: &[ReplicaReport]) {
+        for report in recorded {
+            self.withheld.entry((report.topic_id, report.partition)).and_modify(|replica| replica.needs_report = false);
+        }
+        // A registration clears the controller's list of offline replicas.
+        if std::mem::replace(&mut self.node_epoch, node_epoch) != node_epoch {
+            self.withheld.values_mut().for_each(|replica| replica.needs_report = true);
+        }
+    }
+
+    fn remove_deleted(&mut self, image: &MetadataImage) {
+        self.close_withheld(CloseReason::TopicDeleted, |(topic_id, _)| image.topic_by_id(*topic_id).is_none());
+        for topic in self.log_manager.topics().snapshot().values().filter(|topic| image.topic_by_id(topic.id).is_none())
+        {
+            for replica in topic.routes.iter().filter_map(|route| route.replica.as_ref()) {
+                self.replicas.remove_replica(replica);
+            }
+            self.log_manager.close_topic(&topic.name, topic.id);
+            self.has_strays = true;
+        }
+        if self.has_strays {
+            self.has_strays = !self.succeeded("remove a deleted topic", self.log_manager.remove_strays(image));
+        }
+    }
+
+    /// Opens the replicas that are assigned to this node but not open, and adds them to `withheld`.
+    fn open_assigned(&mut self, topics: &[&TopicImage], current: &Topics) {
+        let mut requests = Vec::new();
+        for &metadata in topics {
+            let existing = current.get(metadata.name.as_str());
+            for (index, partition) in (0..).zip(&metadata.partitions) {
+                if partition.state.replicas.contains(&self.env.node_id())
+                    && existing.is_none_or(|topic| topic.replica(index).is_err())
+                    && self.withheld.get(&(metadata.id, index)).is_none_or(|replica| replica.opened.is_none())
+                {
+                    requests.push(PartitionToOpen { metadata, index });
+                }
+            }
+        }
+        // Opening a replica removes the evidence of a loss, so the loss is written down first.
+        let suspect: BTreeSet<_> =
+            requests.iter().filter(|request| self.log_manager.is_suspect(request)).map(PartitionToOpen::id).collect();
+        let result = self.state.update(self.log_manager.log_dir(), |state| state.incomplete.extend(&suspect));
+        if !self.succeeded("record lost replicas", result) {
+            requests.retain(|request| !suspect.contains(&request.id()));
+            for id in suspect {
+                self.set_offline(id);
+            }
+        }
+        for (request, result) in requests.iter().zip(self.log_manager.open_replicas(&requests)) {
+            match result.and_then(|opened| Ok((self.check_for_loss(request, &opened)?, opened))) {
+                Ok((is_incomplete, opened)) => {
+                    let needs_report = is_incomplete || self.withheld.contains_key(&request.id());
+                    self.withheld.insert(request.id(), Withheld { opened: Some(opened), needs_report });
+                }
+                Err(error) if !self.withheld.contains_key(&request.id()) => {
+                    trace::warn(self.env.directory(), || {
+                        format!("failed to open {}, will retry: {error}", request.name())
+                    });
+                    self.set_offline(request.id());
+                }
+                Err(_) => {}
+            }
+        }
+    }
+
+    fn set_offline(&mut self, id: ReplicaId) {
+        self.withheld.entry(id).or_insert(Withheld { opened: None, needs_report: true });
+    }
+
+    /// Returns `true` if a replica that was just opened may lack committed records.
+    fn check_for_loss(&mut self, request: &PartitionToOpen<'_>, partition: &Partition) -> Result<bool> {
+        let report = partition.recovery();
+        // A power loss explains any damage to the unsynced tail, and the registration has already reported it.
+        let lost_synced_data = report.lost_offsets.is_some() || !report.corrupt_ranges.is_empty();
+        if lost_synced_data || !(report.is_intact() || self.state.may_have_lost_data) {
+            self.state.update(self.log_manager.log_dir(), |state| state.incomplete.extend([request.id()]))?;
+        }
+        let is_incomplete = self.state.incomplete.contains(&request.id());
+        if is_incomplete && self.has_better_replica(request) {
+            // Recovery continues after lost and corrupt segments, but a follower must fetch them again.
+            if let Some(first) = report.corrupt_ranges.iter().map(|range| range.offsets.start).min() {
+                partition.truncate_as_follower(first.max(partition.log_start_offset()), TruncateMode::Force)?;
+            } else if partition.log_start_offset() == partition.log_end_offset() {
+                partition.truncate_fully_and_start_at(Offset::ZERO)?;
+            }
+        }
+        partition.stage_checkpoints()?;
+        Ok(is_incomplete)
+    }
+
+    /// Returns `true` if another replica will lead the partition once this one has reported a loss.
+    fn has_better_replica(&self, request: &PartitionToOpen<'_>) -> bool {
+        request.metadata.partitions.get(request.index as usize).is_some_and(|partition| {
+            let candidates = partition.state.isr.iter().chain(&partition.state.eligible_leaders);
+            candidates.chain([&partition.last_known_leader]).any(|node| *node != self.env.node_id())
+        })
+    }
+
+    /// Reconfigures a topic's replicas and releases the usable ones. Returns the new topic if anything changed.
+    fn update_topic(&mut self, metadata: &TopicImage, current: &Topics, reconfigure: bool) -> Option<Topic> {
+        let existing = current.get(metadata.name.as_str());
+        let has_new_config = existing.is_none_or(|topic| topic.config != metadata.config);
+        let mut is_changed = has_new_config;
+        let mut routes = Vec::with_capacity(metadata.partitions.len());
+        for (index, partition) in (0..).zip(&metadata.partitions) {
+            let previous = existing.and_then(|topic| topic.routes.get(index as usize));
+            let released = self.release((metadata.id, index));
+            let released = released.map(|partition| self.replicas.create_replica(metadata.id, partition));
+            is_changed |= released.is_some() || previous.is_none_or(|route| route.state != partition.state);
+            let needs_config = existing.is_some() && (reconfigure || has_new_config || released.is_some());
+            let replica = released.or_else(|| previous?.replica.clone());
+            if let Some(replica) = replica.as_ref().filter(|_| needs_config) {
+                let result = replica.partition().apply_config(metadata.config.partition_config());
+                self.has_stale_config |= !self.succeeded("reconfigure a partition", result);
+            }
+            routes.push(Route::new(self.env.node_id(), partition.state.clone(), replica));
+        }
+        is_changed.then(|| Topic {
+            name: metadata.name.as_str().into(),
+            id: metadata.id,
+            config: metadata.config.clone(),
+            routes,
+        })
+    }
+
+    fn release(&mut self, id: ReplicaId) -> Option<Partition> {
+        let opened = self.withheld.get_mut(&id).filter(|replica| !replica.needs_report)?.opened.take()?;
+        self.withheld.remove(&id);
+        Some(opened)
+    }
+
+    /// Forgets the losses that the controller has recorded.
+    fn save_state(&mut self) {
+        let result = self.state.update(self.log_manager.log_dir(), |state| {
+            state.may_have_lost_data = false;
+            state.incomplete.retain(|id| self.withheld.contains_key(id));
+        });
+        self.succeeded("save the node's state", result);
+    }
+
+    /// Returns `true` on success, and logs a failure.
+    fn succeeded(&self, action: &str, result: Result<()>) -> bool {
+        result
+            .inspect_err(|error| {
+                trace::warn(self.env.directory(), || format!("failed to {action}, will retry: {error}"))
+            })
+            .is_ok()
+    }
+}

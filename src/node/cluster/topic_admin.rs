@@ -1,0 +1,137 @@
+//! Sends topic commands to the controller of a cluster.
+//!
+//! A request whose response is lost is sent again, so each one is either idempotent or recognizes its own effect.
+
+use super::connection::{ControllerConnection, check, is_unavailable, only};
+use super::publisher::MetadataPublisher;
+use crate::clock::{ClockReading, MonotonicTime};
+use crate::config::TopicConfig;
+use crate::controller::{Command, MetadataImage, Reply};
+use crate::error::{Error, Result};
+use crate::protocol::{
+    AlterConfigsRequest, AlterConfigsResource, ConfigEntry, CreatableTopic, CreatePartitionsRequest,
+    CreatePartitionsTopic, CreateTopicsRequest, DeleteTopicState, DeleteTopicsRequest, ElectLeadersRequest,
+};
+use crate::state_machine::StateMachine;
+use crate::types::TopicId;
+
+/// Kafka's resource type for topics.
+pub(in crate::node) const TOPIC_RESOURCE: i8 = 2;
+
+/// One administrative call.
+pub(super) struct TopicAdmin<'a> {
+    pub(super) connection: &'a ControllerConnection,
+    pub(super) publisher: &'a MetadataPublisher,
+    pub(super) now: ClockReading,
+    pub(super) deadline: MonotonicTime,
+}
+
+impl TopicAdmin<'_> {
+    /// Executes a command, and waits until this node has applied the metadata that the reply reflects.
+    pub(super) async fn execute(&self, command: Command) -> Result<Reply> {
+        let reply = self.send(command).await;
+        if !reply.as_ref().is_err_and(is_unavailable) {
+            self.sync().await?;
+        }
+        reply
+    }
+
+    async fn sync(&self) -> Result<()> {
+        self.publisher.sync(self.deadline, self.deadline).await
+    }
+
+    async fn send(&self, command: Command) -> Result<Reply> {
+        match command {
+            Command::CreateTopic { name, id, config } => self.create(name, id, &config, false).await,
+            Command::EnsureInternalTopic { name, id, config } => self.create(name, id, &config, true).await,
+            Command::EnsureTopic { name, id, config } => self.ensure(name, id, config).await,
+            Command::DeleteTopic { name } => self.delete(&name).await,
+            Command::AddPartitions { name, total } => self.add_partitions(name, total).await,
+            Command::SetTopicConfig { name, config } => self.set_config(name, &config).await,
+            Command::ElectPreferredLeaders => {
+                let response = self.connection.call(&ElectLeadersRequest::default(), self.deadline).await?;
+                check(response.error).map(|()| Reply::LeadersElected { count: response.elected_count })
+            }
+            _ => Err(Error::Internal("not an administrative command")),
+        }
+    }
+
+    async fn create(&self, name: String, id: TopicId, config: &TopicConfig, is_internal: bool) -> Result<Reply> {
+        let topic = CreatableTopic {
+            name,
+            num_partitions: Some(config.partitions),
+            replication_factor: config.replication_factor.map_or(-1, |factor| factor.try_into().unwrap_or(i16::MAX)),
+            assignments: Vec::new(),
+            configs: encode_config(config)?,
+            topic_id: Some(id),
+            is_internal,
+        };
+        let request = CreateTopicsRequest { topics: vec![topic], ..Default::default() };
+        let result = only(self.connection.call(&request, self.deadline).await?.topics)?;
+        check(result.error).map(|()| Reply::Created { id: result.topic_id.unwrap_or(id) })
+    }
+
+    async fn ensure(&self, name: String, id: TopicId, config: TopicConfig) -> Result<Reply> {
+        // This repeats only if the existing topic is deleted concurrently.
+        loop {
+            match self.create(name.clone(), id, &config, false).await {
+                Err(Error::TopicExists { .. }) => self.sync().await?,
+                result => return result,
+            }
+            let mut image = MetadataImage::clone(&self.publisher.image());
+            if image.topic(&name).is_some() {
+                return image.decide(self.now, Command::EnsureTopic { name, id, config }).reply;
+            }
+        }
+    }
+
+    async fn delete(&self, name: &str) -> Result<Reply> {
+        let (id, _) = self.look_up(name).await?;
+        let topics = vec![DeleteTopicState { name: None, topic_id: Some(id) }];
+        let response =
+            self.connection.call(&DeleteTopicsRequest { topics, ..Default::default() }, self.deadline).await?;
+        check(only(response.responses)?.error).map(|()| Reply::Done)
+    }
+
+    async fn add_partitions(&self, name: String, total: u32) -> Result<Reply> {
+        let (_, previous_count) = self.look_up(&name).await?;
+        let topics = vec![CreatePartitionsTopic { name, count: total, assignments: None }];
+        let response =
+            self.connection.call(&CreatePartitionsRequest { topics, ..Default::default() }, self.deadline).await?;
+        match only(response.results)?.error {
+            Some(Error::InvalidPartitions { partitions, .. }) if previous_count < total && partitions == total => {}
+            error => check(error)?,
+        }
+        Ok(Reply::PartitionsAdded { previous_count })
+    }
+
+    async fn set_config(&self, name: String, config: &TopicConfig) -> Result<Reply> {
+        let resource = AlterConfigsResource {
+            resource_type: TOPIC_RESOURCE,
+            resource_name: name,
+            configs: encode_config(config)?,
+            num_partitions: config.partitions,
+            replication_factor: config.replication_factor,
+        };
+        let request = AlterConfigsRequest { resources: vec![resource], validate_only: false };
+        check(only(self.connection.call(&request, self.deadline).await?.responses)?.error).map(|()| Reply::Done)
+    }
+
+    /// Returns a topic's current id and partition count.
+    async fn look_up(&self, name: &str) -> Result<(TopicId, u32)> {
+        self.sync().await?;
+        let image = self.publisher.image();
+        let topic = image.topic(name).ok_or_else(|| Error::UnknownTopic { name: name.to_owned() })?;
+        Ok((topic.id, topic.config.partitions))
+    }
+}
+
+fn encode_config(config: &TopicConfig) -> Result<Vec<ConfigEntry>> {
+    // An invalid value may have no exact representation as text.
+    config.validate()?;
+    Ok(config
+        .settings()
+        .into_iter()
+        .map(|(name, value)| ConfigEntry { name: name.to_owned(), value: Some(value) })
+        .collect())
+}

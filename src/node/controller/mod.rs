@@ -1,0 +1,399 @@
+//! Connects the metadata state machine, the quorum and the metadata log.
+//!
+//! ```text
+//!  command ─► leader's image ─► propose ─► quorum ─► Persist ─► metadata log ─► fsync ─┐
+//!                                                                                      │
+//!  reply ◄─── metadata feed ◄─ Committed ◄─ quorum ◄─────────── on_synced ◄────────────┘
+//! ```
+//!
+//! The leader decides on its own copy of the image, which includes uncommitted events and is discarded when it resigns.
+//! Only committed entries reach the [`MetadataFeed`], whichever node proposed them.
+//!
+//! A storage error stops the quorum until [`QuorumController::recover`] rebuilds it from disk.
+
+#[cfg(all(test, not(loom)))]
+mod tests;
+
+use std::collections::VecDeque;
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::completion::Completion;
+use super::metadata_feed::{MetadataFeed, Snapshot, encode_entry};
+use super::metadata_log::MetadataLog;
+use crate::clock::{ClockReading, MonotonicTime};
+use crate::controller::{Command, MetadataImage, Reply};
+use crate::error::{Error, Result};
+use crate::partition::{AppendTicket, Partition};
+use crate::quorum::record::RaftRecord;
+use crate::quorum::{Entry, EntryId, MetadataQuorum, Output, Persist, PersistSeq, RaftLog, SingleNodeQuorum};
+use crate::state_machine::{Decision, EventContext, RaftStateMachine, StateMachine};
+use crate::types::{LeaderEpoch, NodeId, Offset};
+use crate::{sync, trace};
+
+/// The number of committed entries after the last snapshot that triggers a new one.
+const ENTRIES_PER_SNAPSHOT: u64 = 1000;
+/// Limits the replies that wait for a commit, which may never come if the leader has lost its majority.
+const MAX_DEFERRED_REPLIES: usize = 4096;
+
+/// Delivers the result of a controller command to its caller.
+pub(super) type Responder = Arc<Completion<Result<Reply>>>;
+
+/// Creates a quorum from its stored log.
+type QuorumFactory = Box<dyn Fn(&RaftLog) -> std::result::Result<Box<dyn MetadataQuorum>, String> + Send>;
+
+/// An input to [`QuorumController::process`].
+pub(super) enum Input {
+    Command(Box<Command>, Responder),
+    /// A message from another voter's quorum.
+    Message(NodeId, Bytes),
+    /// A snapshot that was downloaded from the leader.
+    Snapshot(Snapshot),
+}
+
+/// Something that must be sent to another voter. It may be lost.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Outbound {
+    Message(NodeId, Bytes),
+    Snapshot(NodeId),
+}
+
+/// Commits metadata changes through the quorum. Its methods block on the local disk, but never on other nodes.
+pub(super) struct QuorumController {
+    node_id: NodeId,
+    quorum: Box<dyn MetadataQuorum>,
+    factory: QuorumFactory,
+    raft_log: RaftLog,
+    metadata_log: MetadataLog,
+    feed: Arc<MetadataFeed>,
+    leadership: Option<Leadership>,
+    /// The latest write, until it is synced.
+    unsynced: Option<(PersistSeq, AppendTicket)>,
+    outbound: Vec<Outbound>,
+    /// The error that stopped the quorum, if any.
+    failure: Option<Error>,
+}
+
+/// The state that exists only while this node leads the quorum.
+struct Leadership {
+    epoch: LeaderEpoch,
+    /// Includes the proposed events and the nodes' sessions.
+    image: MetadataImage,
+    /// The index after the last entry that `image` reflects.
+    end: Offset,
+    /// Each reply waits for the entries that it reflects, even if its own command changed nothing.
+    deferred: VecDeque<(Offset, Responder, Result<Reply>)>,
+}
+
+impl QuorumController {
+    /// Loads the metadata log of the only voter.
+    pub(super) fn open(metadata_log: MetadataLog, node_id: NodeId) -> Result<Self> {
+        let factory = move |log: &RaftLog| Ok(Box::new(SingleNodeQuorum::restore(node_id, log)?) as _);
+        let controller = Self::with_quorum(metadata_log, node_id, Box::new(factory))?;
+        // No other voter can overwrite the stored entries, so they are usable even if a full disk prevents an election.
+        controller.publish(controller.raft_log.entries())?;
+        Ok(controller)
+    }
+
+    /// Loads the metadata log. The entries after the snapshot are published once the quorum reports them as committed.
+    fn with_quorum(metadata_log: MetadataLog, node_id: NodeId, factory: QuorumFactory) -> Result<Self> {
+        let feed = Arc::default();
+        let (raft_log, quorum) = load(&metadata_log, &feed, &factory)?;
+        Ok(Self {
+            node_id,
+            quorum,
+            factory,
+            raft_log,
+            metadata_log,
+            feed,
+            leadership: None,
+            unsynced: None,
+            outbound: Vec::new(),
+            failure: None,
+        })
+    }
+
+    /// Returns the partition that stores the metadata log.
+    pub(super) const fn partition(&self) -> &Partition {
+        self.metadata_log.partition()
+    }
+
+    pub(super) const fn feed(&self) -> &Arc<MetadataFeed> {
+        &self.feed
+    }
+
+    /// Returns the latest committed image.
+    pub(super) fn image(&self) -> sync::Arc<MetadataImage> {
+        self.feed.image()
+    }
+
+    pub(super) const fn is_leader(&self) -> bool {
+        self.leadership.is_some()
+    }
+
+    /// Returns `true` if [`Self::recover`] must be called.
+    pub(super) fn has_failed(&self) -> bool {
+        // Maintenance or a snapshot can poison the partition without setting `failure`.
+        self.failure.is_some() || self.partition().is_poisoned()
+    }
+
+    /// Returns the time at which [`Self::process`] must be called even without inputs.
+    pub(super) fn deadline(&self) -> Option<MonotonicTime> {
+        self.quorum.deadline().into_iter().chain(self.session_deadline()).min()
+    }
+
+    fn session_deadline(&self) -> Option<MonotonicTime> {
+        self.leadership.as_ref()?.image.deadline()
+    }
+
+    /// Commits a command on the calling thread. This node must be the only voter.
+    pub(super) fn call(&mut self, now: ClockReading, command: Command) -> Result<Reply> {
+        let responder = Arc::new(Completion::new());
+        self.recover();
+        self.process(now, [Input::Command(Box::new(command), Arc::clone(&responder))]);
+        responder.try_take().unwrap_or(Err(Error::NotController { node: self.node_id }))
+    }
+
+    /// Processes the inputs and the expired timers, and syncs their writes together.
+    pub(super) fn process(&mut self, now: ClockReading, inputs: impl IntoIterator<Item = Input>) -> Vec<Outbound> {
+        self.quorum.tick(now.monotonic);
+        self.sync_writes(now);
+        for input in inputs {
+            match input {
+                Input::Command(command, responder) => self.submit(now, *command, responder),
+                Input::Message(from, message) => {
+                    if let Err(error) = self.quorum.step(from, &message) {
+                        trace::warn(self.metadata_log.path(), || error.to_string());
+                    }
+                }
+                Input::Snapshot(snapshot) => self.receive_snapshot(&snapshot),
+            }
+            self.handle_outputs(now);
+        }
+        // This follows the inputs, so that a node is not fenced while its heartbeat is in the queue.
+        if self.session_deadline().is_some_and(|deadline| deadline <= now.monotonic) {
+            drop(self.propose(now, Command::FenceExpiredNodes));
+        }
+        self.sync_writes(now);
+        self.maybe_snapshot();
+        std::mem::take(&mut self.outbound)
+    }
+
+    /// Rebuilds the quorum from disk if it has failed. If that fails too, commands return the new error.
+    pub(super) fn recover(&mut self) {
+        if !self.has_failed() {
+            return;
+        }
+        self.resign(&self.not_leader());
+        self.failure = None;
+        let reopened = if self.partition().is_poisoned() { self.partition().reopen() } else { Ok(()) };
+        match reopened.and_then(|()| load(&self.metadata_log, &self.feed, &self.factory)) {
+            Ok(loaded) => (self.raft_log, self.quorum) = loaded,
+            Err(error) => self.fail(error),
+        }
+    }
+
+    fn not_leader(&self) -> Error {
+        self.failure.clone().unwrap_or(Error::NotController { node: self.node_id })
+    }
+
+    fn submit(&mut self, now: ClockReading, command: Command, responder: Responder) {
+        if self.leadership.as_ref().is_some_and(|leader| leader.deferred.len() >= MAX_DEFERRED_REPLIES) {
+            return responder.complete(Err(Error::NodeUnavailable { node: self.node_id }));
+        }
+        let reply = self.propose(now, command);
+        match &mut self.leadership {
+            Some(leader) => leader.deferred.push_back((leader.end, responder, reply)),
+            None => responder.complete(reply),
+        }
+    }
+
+    /// Decides on a command and proposes its events as one entry. Returns the uncommitted reply.
+    fn propose(&mut self, now: ClockReading, command: Command) -> Result<Reply> {
+        let Some(leader) = &mut self.leadership else { return Err(self.not_leader()) };
+        let Decision { events, reply, .. } = leader.image.decide(now, command);
+        if events.is_empty() {
+            return reply;
+        }
+        let Ok(index) = self.quorum.propose(leader.epoch, encode_entry(&events)) else {
+            self.quorum.resign(leader.epoch, None);
+            self.resign(&self.not_leader());
+            return Err(self.not_leader());
+        };
+        for event in &events {
+            leader.image.apply(EventContext { offset: index, timestamp: None, producer: None }, event);
+        }
+        leader.end = index.plus(1);
+        reply
+    }
+
+    /// Discards the uncommitted state. The commands that fail with `error` may still be committed later.
+    fn resign(&mut self, error: &Error) {
+        for (_, responder, _) in self.leadership.take().into_iter().flat_map(|leader| leader.deferred) {
+            responder.complete(Err(error.clone()));
+        }
+    }
+
+    fn fail(&mut self, error: Error) {
+        trace::warn(self.metadata_log.path(), || format!("the controller stopped, and will reload its log: {error}"));
+        self.resign(&error);
+        self.quorum.on_storage_error(error.clone());
+        self.unsynced = None;
+        self.failure.get_or_insert(error);
+    }
+
+    /// Handles outputs and syncs until the quorum has nothing more to write.
+    fn sync_writes(&mut self, now: ClockReading) {
+        loop {
+            self.handle_outputs(now);
+            let Some((seq, ticket)) = self.unsynced.take() else { return };
+            match self.partition().wait_durable(ticket) {
+                Ok(()) => self.quorum.on_synced(seq),
+                Err(error) => self.fail(error),
+            }
+        }
+    }
+
+    fn handle_outputs(&mut self, now: ClockReading) {
+        loop {
+            self.release_replies();
+            let Some(output) = self.quorum.poll() else { return };
+            if let Err(error) = self.handle_output(now, output) {
+                self.fail(error);
+            }
+        }
+    }
+
+    fn handle_output(&mut self, now: ClockReading, output: Output) -> Result<()> {
+        match output {
+            Output::Persist(persist) => self.persist(&persist)?,
+            Output::Committed(range) => self.commit(range)?,
+            Output::Leadership { epoch, leader } => {
+                self.resign(&self.not_leader());
+                if leader == Some(self.node_id) {
+                    let mut image = MetadataImage::clone(&self.image());
+                    image.on_loaded(now);
+                    self.leadership =
+                        Some(Leadership { epoch, image, end: self.feed.end(), deferred: VecDeque::new() });
+                }
+            }
+            Output::Send { to, header, entries } => {
+                let mut message = header.to_vec();
+                self.entries(entries)?.iter().for_each(|entry| message.extend_from_slice(&entry.payload));
+                self.outbound.push(Outbound::Message(to, message.into()));
+            }
+            Output::SendSnapshot { to } => self.outbound.push(Outbound::Snapshot(to)),
+            Output::Restore { last_included, .. } if last_included.index < self.feed.end() => {}
+            Output::Restore { last_included, snapshot } => {
+                let image = decode_snapshot(&self.metadata_log, last_included, &snapshot)?;
+                self.install_snapshot(last_included, &snapshot, image)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn persist(&mut self, persist: &Persist) -> Result<()> {
+        let result = self.raft_log.apply_write(persist);
+        result.map_err(|reason| self.metadata_log.corruption_error(self.raft_log.end_index(), reason))?;
+        self.unsynced = Some((persist.seq, self.metadata_log.append(persist)?));
+        Ok(())
+    }
+
+    fn entries(&self, range: Range<Offset>) -> Result<Vec<Entry>> {
+        let missing = |index| self.metadata_log.corruption_error(index, "the quorum refers to a missing entry");
+        let entry = |index| self.raft_log.entry(index).cloned().ok_or_else(|| missing(index));
+        (range.start.0..range.end.0).map(Offset).map(entry).collect()
+    }
+
+    fn commit(&mut self, range: Range<Offset>) -> Result<()> {
+        let entries = self.entries(range.start.max(self.feed.end())..range.end)?;
+        // A successor's entries may have replaced this node's proposals.
+        if self.leadership.as_ref().zip(entries.last()).is_some_and(|(leader, last)| last.epoch > leader.epoch) {
+            self.resign(&self.not_leader());
+        }
+        self.publish(&entries)
+    }
+
+    fn publish(&self, entries: &[Entry]) -> Result<()> {
+        self.feed.append(entries).map_err(|(index, reason)| self.metadata_log.corruption_error(index, reason))
+    }
+
+    fn release_replies(&mut self) {
+        let Some(leader) = &mut self.leadership else { return };
+        let committed = self.feed.end();
+        let count = leader.deferred.partition_point(|(end, ..)| *end <= committed);
+        leader.deferred.drain(..count).for_each(|(_, responder, reply)| responder.complete(reply));
+    }
+
+    /// Installs a downloaded snapshot, unless it is outdated, invalid, or from an epoch that the quorum has not seen.
+    fn receive_snapshot(&mut self, &(last_included, ref bytes): &Snapshot) {
+        let is_usable = self.failure.is_none()
+            && !self.is_leader()
+            && last_included.index >= self.feed.end()
+            && last_included.epoch <= self.raft_log.hard_state().epoch;
+        if is_usable && let Ok(image) = MetadataImage::restore(bytes) {
+            match self.install_snapshot(last_included, bytes, image) {
+                Ok(()) => self.quorum.on_snapshot_installed(last_included),
+                Err(error) => self.fail(error),
+            }
+        }
+    }
+
+    fn install_snapshot(&mut self, last_included: EntryId, bytes: &[u8], image: MetadataImage) -> Result<()> {
+        self.resign(&self.not_leader());
+        let raft_log = self.log_after_snapshot(last_included)?;
+        self.metadata_log.install_snapshot(&raft_log, last_included, bytes)?;
+        self.raft_log = raft_log;
+        self.feed.restore(last_included, image);
+        Ok(())
+    }
+
+    /// Takes a snapshot if enough entries have accumulated. Snapshots are optional, so a failure is only logged.
+    fn maybe_snapshot(&mut self) {
+        if self.failure.is_none()
+            && self.feed.end() >= self.raft_log.start_index().plus(ENTRIES_PER_SNAPSHOT)
+            && let Err(error) = self.take_snapshot()
+        {
+            trace::warn(self.metadata_log.path(), || format!("failed to write metadata snapshot, will retry: {error}"));
+        }
+    }
+
+    fn take_snapshot(&mut self) -> Result<()> {
+        let Some((last_included, bytes)) = self.feed.snapshot() else { return Ok(()) };
+        let raft_log = self.log_after_snapshot(last_included)?;
+        self.metadata_log.write_snapshot(&raft_log, last_included, &bytes)?;
+        self.raft_log = raft_log;
+        self.quorum.on_snapshot_created(last_included);
+        Ok(())
+    }
+
+    fn log_after_snapshot(&self, last_included: EntryId) -> Result<RaftLog> {
+        let mut raft_log = self.raft_log.clone();
+        let result = raft_log.apply(RaftRecord::Snapshot(last_included));
+        result.map(|()| raft_log).map_err(|reason| self.metadata_log.corruption_error(last_included.index, reason))
+    }
+}
+
+/// Reads the Raft log, publishes its snapshot and creates the quorum.
+fn load(
+    metadata_log: &MetadataLog,
+    feed: &MetadataFeed,
+    factory: &QuorumFactory,
+) -> Result<(RaftLog, Box<dyn MetadataQuorum>)> {
+    let (raft_log, snapshot) = metadata_log.load()?;
+    if let Some((last_included, bytes)) = snapshot {
+        feed.restore(last_included, decode_snapshot(metadata_log, last_included, &bytes)?);
+    }
+    let end = raft_log.end_index();
+    if end < feed.end() {
+        return Err(metadata_log.corruption_error(end, "committed entries are missing"));
+    }
+    let quorum = factory(&raft_log).map_err(|reason| metadata_log.corruption_error(end, reason))?;
+    Ok((raft_log, quorum))
+}
+
+fn decode_snapshot(metadata_log: &MetadataLog, last_included: EntryId, bytes: &[u8]) -> Result<MetadataImage> {
+    MetadataImage::restore(bytes).map_err(|reason| metadata_log.corruption_error(last_included.index, reason))
+}

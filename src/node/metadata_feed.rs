@@ -1,0 +1,140 @@
+//! The committed part of the metadata log, as far as this node knows it.
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+
+use crate::controller::{Event, MetadataImage};
+use crate::quorum::{Entry, EntryId};
+use crate::state_machine::{EventContext, RaftStateMachine, StateMachine};
+use crate::sync::{Arc, Mutex, Notify};
+use crate::types::Offset;
+
+/// Limits on the entries kept for observers. An observer that is further behind receives a snapshot.
+const MAX_RECENT_ENTRIES: usize = 1000;
+const MAX_RECENT_BYTES: usize = 4 << 20;
+
+/// The last included entry and the serialized image.
+pub(super) type Snapshot = (EntryId, Bytes);
+
+/// The latest committed image and the most recent entries.
+///
+/// It has one writer: the controller on a voter, and the metadata fetcher on an observer. It never moves backwards.
+#[derive(Debug, Default)]
+pub(super) struct MetadataFeed {
+    state: Mutex<FeedState>,
+    changed: Notify,
+}
+
+#[derive(Debug, Default)]
+struct FeedState {
+    image: Arc<MetadataImage>,
+    last: Option<EntryId>,
+    /// Consecutive entries that end with `last`.
+    recent: VecDeque<Entry>,
+    recent_bytes: usize,
+}
+
+impl MetadataFeed {
+    pub(super) fn image(&self) -> Arc<MetadataImage> {
+        Arc::clone(&self.state.lock().image)
+    }
+
+    /// Returns the index after the last committed entry.
+    pub(super) fn end(&self) -> Offset {
+        self.state.lock().last.map_or(Offset::ZERO, |last| last.index.plus(1))
+    }
+
+    /// Returns the index of the oldest entry that [`Self::read`] can return.
+    pub(super) fn start(&self) -> Offset {
+        let oldest = self.state.lock().recent.front().map(|entry| entry.index);
+        oldest.unwrap_or_else(|| self.end())
+    }
+
+    pub(super) const fn changed(&self) -> &Notify {
+        &self.changed
+    }
+
+    /// Applies committed entries, skipping those that are already applied. If an entry is invalid, changes nothing and
+    /// returns its index and the reason.
+    pub(super) fn append(&self, entries: &[Entry]) -> Result<(), (Offset, String)> {
+        let mut next = self.end();
+        let entries = &entries[entries.partition_point(|entry| entry.index < next)..];
+        let Some(last) = entries.last() else { return Ok(()) };
+        let mut image = MetadataImage::clone(&self.image());
+        for entry in entries {
+            if entry.index != next {
+                return Err((entry.index, format!("expected entry {next}")));
+            }
+            replay_entry(&mut image, entry).map_err(|reason| (next, reason))?;
+            next = next.plus(1);
+        }
+        let mut state = self.state.lock();
+        state.image = Arc::new(image);
+        state.last = Some(last.id());
+        state.recent.extend(entries.iter().cloned());
+        state.recent_bytes += entries.iter().map(|entry| entry.payload.len()).sum::<usize>();
+        while state.recent.len() > MAX_RECENT_ENTRIES || state.recent_bytes > MAX_RECENT_BYTES {
+            state.recent_bytes -= state.recent.pop_front().map_or(0, |entry| entry.payload.len());
+        }
+        drop(state);
+        self.changed.notify();
+        Ok(())
+    }
+
+    /// Replaces the image with that of a snapshot, unless `last_included` is already applied.
+    pub(super) fn restore(&self, last_included: EntryId, image: MetadataImage) {
+        if last_included.index >= self.end() {
+            *self.state.lock() =
+                FeedState { image: Arc::new(image), last: Some(last_included), ..FeedState::default() };
+            self.changed.notify();
+        }
+    }
+
+    /// Returns the entries from `start` whose payloads fit in `max_bytes`, or none if `start` is no longer available.
+    pub(super) fn read(&self, start: Offset, max_bytes: usize) -> Vec<Entry> {
+        let state = self.state.lock();
+        let Ok(position) = state.recent.binary_search_by_key(&start, |entry| entry.index) else { return Vec::new() };
+        let mut bytes = 0;
+        let fits = |entry: &&Entry| {
+            bytes += entry.payload.len();
+            bytes <= max_bytes
+        };
+        state.recent.range(position..).take_while(fits).cloned().collect()
+    }
+
+    /// Serializes the image. Returns `None` if nothing is committed.
+    pub(super) fn snapshot(&self) -> Option<Snapshot> {
+        let state = self.state.lock();
+        let (last, image) = (state.last?, Arc::clone(&state.image));
+        drop(state);
+        Some((last, image.snapshot().into()))
+    }
+}
+
+/// Encodes events as one entry. Each event is prefixed with its length as a big-endian `u32`.
+pub(super) fn encode_entry(events: &[Event]) -> Bytes {
+    let mut bytes = Vec::new();
+    for event in events {
+        let start = bytes.len();
+        bytes.extend_from_slice(&[0; 4]);
+        MetadataImage::encode(event, &mut bytes);
+        let length = u32::try_from(bytes.len() - start - 4).expect("an encoded event should be smaller than 4 GiB");
+        bytes[start..start + 4].copy_from_slice(&length.to_be_bytes());
+    }
+    bytes.into()
+}
+
+/// Applies the events of an entry. After an error, the image must be discarded.
+fn replay_entry(image: &mut MetadataImage, entry: &Entry) -> Result<(), String> {
+    let context = EventContext { offset: entry.index, timestamp: None, producer: None };
+    let mut rest = &*entry.payload;
+    while !rest.is_empty() {
+        let (length, tail) = rest.split_first_chunk().ok_or("entry ends in the middle of an event length")?;
+        let length = usize::try_from(u32::from_be_bytes(*length)).map_err(|_| "event length is out of range")?;
+        let (event, tail) = tail.split_at_checked(length).ok_or("entry ends in the middle of an event")?;
+        image.apply(context, &MetadataImage::decode(event)?);
+        rest = tail;
+    }
+    Ok(())
+}

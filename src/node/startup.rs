@@ -1,0 +1,168 @@
+//! Locks and validates the log directory, and loads what the components need from it.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use super::cluster::{ClusterDirectory, MemberOptions};
+use super::controller::QuorumController;
+use super::environment::mix_seed;
+use super::log_dir::{LogDir, check_meta_properties};
+use super::metadata_log::MetadataLog;
+use crate::clock::Clock;
+use crate::config::{CleanerConfig, ClusterConfig, GroupConfig};
+use crate::controller::check_cluster_id;
+use crate::error::{Error, LogDirProblem, Result};
+use crate::partition::{OffsetCheckpoints, Partition};
+use crate::storage::Storage;
+use crate::storage::checkpoint::properties::MetaProperties;
+use crate::transport::Transport;
+use crate::types::NodeId;
+
+/// Options for opening a node.
+#[derive(Debug)]
+pub(crate) struct NodeOptions {
+    pub(crate) directory: PathBuf,
+    pub(crate) storage: Arc<dyn Storage>,
+    pub(crate) clock: Arc<dyn Clock>,
+    pub(crate) background_threads: bool,
+    /// The cluster id that an existing directory must have, and that a new one is given.
+    pub(crate) cluster_id: Option<String>,
+    pub(crate) cleaner: CleanerConfig,
+    pub(crate) groups: GroupConfig,
+    pub(crate) seed: u64,
+    /// `None` for a standalone log.
+    pub(crate) member: Option<MemberOptions>,
+    /// `None` for a standalone log.
+    pub(crate) transport: Option<Arc<dyn Transport>>,
+}
+
+/// A locked log directory whose clean-shutdown file has been removed.
+pub(super) struct Startup {
+    pub(super) log_dir: LogDir,
+    pub(super) meta: Option<MetaProperties>,
+    pub(super) was_clean: bool,
+    pub(super) checkpoints: Arc<OffsetCheckpoints>,
+    pub(super) node_id: NodeId,
+    /// Unlike the configured seed, this does not repeat the ids of earlier runs.
+    pub(super) seed: u64,
+    pub(super) mode: StartupMode,
+}
+
+/// The loaded state that depends on whether the log is part of a cluster.
+pub(super) enum StartupMode {
+    Standalone(Box<QuorumController>),
+    /// Only a voter has a controller.
+    Cluster(Box<MemberOptions>, ClusterDirectory, Option<Box<QuorumController>>),
+}
+
+impl StartupMode {
+    pub(super) fn metadata_partition(&self) -> Option<Partition> {
+        match self {
+            Self::Standalone(controller) | Self::Cluster(_, _, Some(controller)) => {
+                Some(controller.partition().clone())
+            }
+            Self::Cluster(_, _, None) => None,
+        }
+    }
+}
+
+impl Startup {
+    pub(super) fn open(options: &NodeOptions) -> Result<Self> {
+        let NodeOptions { directory, storage, clock, member, .. } = options;
+        options.cleaner.validate()?;
+        options.groups.validate()?;
+        let (log_dir, meta) = lock_directory(options, member.as_ref().map(|member| (member.node_id, &member.config)))?;
+        let cluster = match member {
+            Some(member) => Some((
+                member,
+                ClusterDirectory::open(&log_dir, member.node_id, &member.config, &**clock, options.seed)?,
+            )),
+            None if log_dir.is_in_cluster => return Err(log_dir.error(LogDirProblem::InCluster)),
+            None => None,
+        };
+        let node_id =
+            member.as_ref().map(|member| member.node_id).or(meta.as_ref().map(|meta| meta.node_id)).unwrap_or_default();
+        let was_clean = log_dir.remove_clean_shutdown_file()?;
+        let restore = |_: &Error| log_dir.restore_clean_shutdown_file(was_clean);
+        let checkpoints =
+            Arc::new(OffsetCheckpoints::open(Arc::clone(storage), directory, was_clean).inspect_err(restore)?);
+        let open_controller = || {
+            let controller = QuorumController::open(MetadataLog::open(&log_dir, &checkpoints, clock)?, node_id)?;
+            let image = controller.image();
+            check_cluster_ids_match(directory, image.cluster_id(), meta.as_ref(), options.cluster_id.as_deref())?;
+            match &cluster {
+                Some((_, cluster_dir)) => cluster_dir.check_metadata(&log_dir, &image)?,
+                None if image.is_cluster() => return Err(log_dir.error(LogDirProblem::InCluster)),
+                None => {}
+            }
+            Ok(Box::new(controller))
+        };
+        let (seed, mode) = if let Some((member, mut cluster_dir)) = cluster.clone() {
+            let controller =
+                member.config.voters.contains(&node_id).then(open_controller).transpose().inspect_err(restore)?;
+            (cluster_dir.next_seed(), StartupMode::Cluster(Box::new(member.clone()), cluster_dir, controller))
+        } else {
+            let controller = open_controller().inspect_err(restore)?;
+            (mix_seed(options.seed, controller.image().version()), StartupMode::Standalone(controller))
+        };
+        Ok(Self { log_dir, meta, was_clean, checkpoints, node_id, seed, mode })
+    }
+}
+
+/// Prepares the directory of a new cluster's voter.
+pub(crate) fn format_voter(options: &NodeOptions, node_id: NodeId, cluster: &ClusterConfig) -> Result<()> {
+    if !cluster.voters.contains(&node_id) {
+        let reason = format!("node {node_id} is not a voter, and only voters are formatted");
+        return Err(Error::InvalidConfig { setting: "voters", reason });
+    }
+    let (log_dir, _) = lock_directory(options, Some((node_id, cluster)))?;
+    ClusterDirectory::format(&log_dir, node_id, cluster, &options.clock, options.seed)
+}
+
+/// Validates the configured ids, locks the directory and checks its cluster id.
+fn lock_directory(
+    options: &NodeOptions,
+    cluster: Option<(NodeId, &ClusterConfig)>,
+) -> Result<(LogDir, Option<MetaProperties>)> {
+    let mut cluster_id = options.cluster_id.as_deref();
+    if let Some((node_id, cluster)) = cluster {
+        cluster.validate()?;
+        if i32::try_from(node_id.0).is_err() {
+            return Err(Error::InvalidConfig { setting: "node_id", reason: format!("must be at most {}", i32::MAX) });
+        }
+        if *cluster_id.get_or_insert(&cluster.id) != cluster.id {
+            let reason = format!("must match the id in the cluster configuration, {:?}", cluster.id);
+            return Err(Error::InvalidConfig { setting: "cluster_id", reason });
+        }
+    }
+    if let Some(name) = cluster_id {
+        check_cluster_id(name).map_err(|reason| Error::InvalidName { name: name.to_owned(), reason })?;
+    }
+    let log_dir = LogDir::open(Arc::clone(&options.storage), &options.directory, cluster_id)?;
+    let meta = log_dir.read_meta_properties()?;
+    check_meta_properties(&log_dir.directory, meta.as_ref(), cluster_id)?;
+    Ok((log_dir, meta))
+}
+
+/// Checks the cluster id in the metadata log against `meta.properties` and the configured id. Missing ids are ignored.
+fn check_cluster_ids_match(
+    directory: &Path,
+    metadata_id: Option<&str>,
+    meta: Option<&MetaProperties>,
+    configured_id: Option<&str>,
+) -> Result<()> {
+    let Some(metadata_id) = metadata_id else { return Ok(()) };
+    let mismatch = |found: String, expected: String| {
+        Err(Error::InconsistentClusterId { path: directory.to_owned(), found, expected })
+    };
+    let describe_metadata_id = || format!("cluster {metadata_id} (from the metadata log)");
+    match (meta.and_then(|meta| meta.cluster_id.as_deref()), configured_id) {
+        (Some(properties_id), _) if properties_id != metadata_id => {
+            mismatch(format!("cluster {properties_id} (from meta.properties)"), describe_metadata_id())
+        }
+        (_, Some(expected_id)) if expected_id != metadata_id => {
+            mismatch(describe_metadata_id(), format!("cluster {expected_id}"))
+        }
+        _ => Ok(()),
+    }
+}
