@@ -5,6 +5,7 @@
 mod support;
 
 mod admin;
+mod cluster;
 mod compaction;
 mod consumer;
 mod error_messages;

@@ -5,10 +5,12 @@
 #![allow(dead_code, unreachable_pub, reason = "each test binary uses only some of these helpers")]
 
 pub(crate) mod child;
+pub(crate) mod cluster;
 pub(crate) mod compacted;
 pub(crate) mod consumers;
 pub(crate) mod hooked_storage;
 pub(crate) mod kafka;
+mod network;
 pub(crate) mod oracle;
 pub(crate) mod sha256;
 pub(crate) mod trees;

@@ -1,0 +1,3 @@
+//! Tests of several nodes, on `support::cluster::TestCluster`.
+
+mod network;

@@ -1,0 +1,413 @@
+//! A deterministic cluster on one thread, with in-memory storage and virtual time.
+//!
+//! Node 0 is the only voter, and by default holds no replicas. The data nodes are `1..=n`.
+//!
+//! Ordinary blocking calls work: while a node waits in `Transport::recv`, the other nodes run and time advances.
+//! Otherwise nothing happens until the test calls [`TestCluster::run_for`] or [`TestCluster::run_until`].
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use taffrail::clock::{Clock, ManualClock, MonotonicTime};
+use taffrail::config::ClusterConfig;
+use taffrail::storage::MemoryStorage;
+use taffrail::transport::Frame;
+use taffrail::types::{NodeId, PartitionState};
+use taffrail::{Log, LogBuilder, Result, Timestamp, TopicConfig, Transport};
+
+pub use super::network::Faults;
+use super::network::Network;
+
+/// The log directory in each node's storage.
+pub const DIRECTORY: &str = "/log";
+/// The virtual time after which [`TestCluster::run_until`] fails.
+const TIME_LIMIT: Duration = Duration::from_secs(120);
+const MILLISECOND: Duration = Duration::from_millis(1);
+
+#[must_use]
+pub struct TestClusterBuilder {
+    data_nodes: u32,
+    seed: u64,
+    faults: Faults,
+    config: ClusterConfig,
+    customize: Box<dyn Fn(u32, LogBuilder) -> LogBuilder + Send + Sync>,
+}
+
+impl TestClusterBuilder {
+    pub fn seed(self, seed: u64) -> Self {
+        Self { seed, ..self }
+    }
+
+    pub fn faults(self, faults: Faults) -> Self {
+        Self { faults, ..self }
+    }
+
+    /// Changes the cluster configuration, which starts with the library's defaults.
+    pub fn config(self, change: impl FnOnce(ClusterConfig) -> ClusterConfig) -> Self {
+        Self { config: change(self.config), ..self }
+    }
+
+    /// Sets a function that changes a node's builder each time the node starts.
+    pub fn customize(self, customize: impl Fn(u32, LogBuilder) -> LogBuilder + Send + Sync + 'static) -> Self {
+        Self { customize: Box::new(customize), ..self }
+    }
+
+    /// Starts all nodes, and runs until each of them sees all as active.
+    pub fn start(self) -> TestCluster {
+        let world = World {
+            clock: Arc::new(ManualClock::at(Timestamp(1_700_000_000_000))),
+            network: Mutex::new(Network::new(self.seed, self.faults)),
+            running: Mutex::default(),
+        };
+        let cluster = TestCluster { world: Arc::new(world), disks: Mutex::default(), options: self };
+        cluster.log_builder(0).format(NodeId(0), cluster.config()).unwrap();
+        let ids = 0..=cluster.options.data_nodes;
+        for id in ids.clone() {
+            cluster.restart(id);
+        }
+        cluster.run_until("all nodes are active", || {
+            ids.clone().all(|id| active_nodes(&cluster.log(id)).into_iter().eq(ids.clone()))
+        });
+        cluster
+    }
+}
+
+pub struct TestCluster {
+    world: Arc<World>,
+    disks: Mutex<BTreeMap<u32, MemoryStorage>>,
+    options: TestClusterBuilder,
+}
+
+/// Construction and time.
+impl TestCluster {
+    pub fn new(data_nodes: u32) -> Self {
+        Self::builder(data_nodes).start()
+    }
+
+    pub fn builder(data_nodes: u32) -> TestClusterBuilder {
+        let config = ClusterConfig::new("test", [NodeId(0)]);
+        TestClusterBuilder {
+            data_nodes,
+            seed: 0,
+            faults: Faults::NONE,
+            config,
+            customize: Box::new(|_, builder| builder),
+        }
+    }
+
+    pub fn config(&self) -> &ClusterConfig {
+        &self.options.config
+    }
+
+    pub fn clock(&self) -> Arc<ManualClock> {
+        Arc::clone(&self.world.clock)
+    }
+
+    pub fn now(&self) -> MonotonicTime {
+        self.world.clock.monotonic()
+    }
+
+    pub fn run_for(&self, duration: Duration) {
+        self.world.run(None, self.now().after(duration), &mut || false);
+    }
+
+    /// Runs until `condition` is true, and panics after two minutes of virtual time.
+    #[track_caller]
+    pub fn run_until(&self, description: &str, mut condition: impl FnMut() -> bool) {
+        let is_met = self.world.run(None, self.now().after(TIME_LIMIT), &mut condition);
+        assert!(is_met, "timed out waiting until {description} (seed {})", self.options.seed);
+    }
+}
+
+/// The network.
+impl TestCluster {
+    pub fn set_faults(&self, faults: Faults) {
+        lock(&self.world.network).faults = faults;
+    }
+
+    /// Drops later frames from `from` to `to`. Frames in flight still arrive.
+    pub fn block(&self, from: u32, to: u32) {
+        lock(&self.world.network).blocked.insert((from, to));
+    }
+
+    pub fn unblock(&self, from: u32, to: u32) {
+        lock(&self.world.network).blocked.remove(&(from, to));
+    }
+
+    /// Blocks all links to and from a node.
+    pub fn isolate(&self, id: u32) {
+        for &other in lock(&self.disks).keys() {
+            self.block(id, other);
+            self.block(other, id);
+        }
+    }
+
+    /// Unblocks all links.
+    pub fn heal(&self) {
+        lock(&self.world.network).blocked.clear();
+    }
+
+    /// Sends a frame as if it came from the node `from`.
+    pub fn inject(&self, from: u32, to: u32, frame: Frame) {
+        lock(&self.world.network).send(from, to, frame, self.now());
+    }
+}
+
+/// The nodes.
+impl TestCluster {
+    #[track_caller]
+    pub fn log(&self, id: u32) -> Log {
+        lock(&self.world.running).get(&id).expect("the node should be running").log.clone()
+    }
+
+    /// Returns a node's storage. Killing the node invalidates the handle.
+    pub fn storage(&self, id: u32) -> MemoryStorage {
+        lock(&self.disks).entry(id).or_insert_with(|| MemoryStorage::new(self.random())).clone()
+    }
+
+    /// Stops running a node, except during blocking calls on it. Its incoming frames are queued.
+    pub fn pause(&self, id: u32) {
+        lock(&self.world.running).get_mut(&id).unwrap().is_paused = true;
+    }
+
+    pub fn resume(&self, id: u32) {
+        lock(&self.world.running).get_mut(&id).unwrap().is_paused = false;
+    }
+
+    /// Shuts a node down cleanly.
+    pub fn stop(&self, id: u32) {
+        self.log(id).close().unwrap();
+        self.kill(id);
+    }
+
+    /// Ends a node's process, if it is running. Unsynced writes survive.
+    pub fn kill(&self, id: u32) {
+        self.terminate(id, self.storage(id).kill());
+    }
+
+    /// Like [`Self::kill`], but a random part of the unsynced writes is lost, and the boot id changes.
+    pub fn power_loss(&self, id: u32) {
+        self.terminate(id, self.storage(id).crash(self.random()));
+    }
+
+    /// Like [`Self::kill`], but replaces the node's disk with an empty one.
+    pub fn wipe(&self, id: u32) {
+        self.terminate(id, MemoryStorage::new(self.random()));
+    }
+
+    /// Starts a node, which may be new, and kills it first if it is running. Does not wait for it to register.
+    #[track_caller]
+    pub fn restart(&self, id: u32) {
+        self.try_restart(id, self.config().clone()).unwrap();
+    }
+
+    pub fn try_restart(&self, id: u32, config: ClusterConfig) -> Result<()> {
+        if lock(&self.world.running).contains_key(&id) {
+            self.kill(id);
+        }
+        while lock(&self.world.network).receive(id, self.now()).is_some() {}
+        let world = Arc::clone(&self.world);
+        let process = Arc::new(Process { id, world, is_dead: false.into(), time_since_death: ManualClock::default() });
+        let builder = self.log_builder(id).clock(process.clone()).cluster(NodeId(id), config, Arc::clone(&process));
+        let log = (self.options.customize)(id, builder.client_only(id == 0)).open()?;
+        lock(&self.world.running).insert(id, RunningNode { log, process, is_paused: false });
+        Ok(())
+    }
+
+    fn log_builder(&self, id: u32) -> LogBuilder {
+        let builder = Log::builder(DIRECTORY).storage(self.storage(id).shared());
+        builder.clock(self.clock()).background_threads(false).seed(self.random())
+    }
+
+    fn terminate(&self, id: u32, next_disk: MemoryStorage) {
+        lock(&self.disks).insert(id, next_disk);
+        let node = lock(&self.world.running).remove(&id);
+        if let Some(node) = node {
+            node.terminate();
+        }
+    }
+
+    fn random(&self) -> u64 {
+        lock(&self.world.network).random()
+    }
+}
+
+/// Topics and partitions.
+impl TestCluster {
+    /// Creates a topic, and runs until it is known to all nodes that are running and connected to the controller.
+    #[track_caller]
+    pub fn create_topic(&self, name: &str, config: TopicConfig) {
+        let topic_id = self.log(0).create_topic(name, config).unwrap();
+        let blocked = lock(&self.world.network).blocked.clone();
+        for (id, log) in self.world.runnable(None) {
+            if !blocked.contains(&(0, id)) && !blocked.contains(&(id, 0)) {
+                self.run_until("all nodes know the topic", || {
+                    log.describe_topic(name).is_ok_and(|topic| topic.id == topic_id)
+                });
+            }
+        }
+    }
+
+    /// Returns the state of a partition according to the controller or, while that is down, to the next node. Other
+    /// nodes learn of a change a few milliseconds later.
+    #[track_caller]
+    pub fn state(&self, topic: &str, partition: u32) -> PartitionState {
+        let (_, log) = self.world.runnable(None).swap_remove(0);
+        log.describe_topic(topic).unwrap().assignments.swap_remove(partition as usize)
+    }
+
+    #[track_caller]
+    pub fn leader(&self, topic: &str, partition: u32) -> u32 {
+        self.state(topic, partition).leader.expect("the partition should have a leader").0
+    }
+
+    /// Returns the replicas other than the leader, in assignment order.
+    pub fn followers(&self, topic: &str, partition: u32) -> Vec<u32> {
+        let state = self.state(topic, partition);
+        state.replicas.iter().filter(|id| Some(**id) != state.leader).map(|id| id.0).collect()
+    }
+
+    /// Returns the in-sync replicas, sorted.
+    pub fn isr(&self, topic: &str, partition: u32) -> Vec<u32> {
+        let mut isr: Vec<_> = self.state(topic, partition).isr.iter().map(|id| id.0).collect();
+        isr.sort_unstable();
+        isr
+    }
+
+    /// Runs until the controller has elected a leader other than `old`, and returns it.
+    #[track_caller]
+    pub fn wait_for_new_leader(&self, topic: &str, partition: u32, old: u32) -> u32 {
+        self.run_until("a new leader is elected", || self.state(topic, partition).leader.is_some_and(|id| id.0 != old));
+        self.leader(topic, partition)
+    }
+
+    /// Returns the values in a node's replica up to its log end offset, or nothing if the replica is not open.
+    pub fn values(&self, id: u32, topic: &str, partition: u32) -> Vec<String> {
+        let Ok(replica) = self.log(id).partition(topic, partition) else { return Vec::new() };
+        super::wal::read_all(&replica).unwrap().into_iter().map(|(_, value)| value).collect()
+    }
+}
+
+impl Drop for TestCluster {
+    fn drop(&mut self) {
+        // Closing a node that has panicked could panic again, which would abort all tests.
+        if !std::thread::panicking() {
+            let running = std::mem::take(&mut *lock(&self.world.running));
+            running.into_values().for_each(RunningNode::terminate);
+        }
+    }
+}
+
+/// Returns the nodes that are active according to the metadata of `log`, sorted.
+pub fn active_nodes(log: &Log) -> Vec<u32> {
+    let nodes = log.describe_cluster().unwrap().nodes;
+    nodes.iter().filter(|node| node.is_active).map(|node| node.id.0).collect()
+}
+
+/// The state that the test and the transports share. No lock is held while a node runs.
+struct World {
+    clock: Arc<ManualClock>,
+    network: Mutex<Network>,
+    running: Mutex<BTreeMap<u32, RunningNode>>,
+}
+
+impl World {
+    /// Runs all nodes except the one that is `waiting` in a blocking call. Returns `true` as soon as `condition` holds,
+    /// or `false` at `deadline`.
+    fn run(&self, waiting: Option<u32>, deadline: MonotonicTime, condition: &mut dyn FnMut() -> bool) -> bool {
+        loop {
+            let nodes = self.runnable(waiting);
+            for (_, log) in &nodes {
+                log.tick();
+            }
+            if condition() {
+                return true;
+            }
+            let now = self.clock.monotonic();
+            if now >= deadline {
+                return false;
+            }
+            let ids = nodes.iter().map(|(id, _)| *id).chain(waiting);
+            let arrivals = ids.filter_map(|id| lock(&self.network).next_arrival(id));
+            let next = nodes.iter().filter_map(|(_, log)| log.next_tick()).chain(arrivals).fold(deadline, Ord::min);
+            // Whole milliseconds keep the wall clock in step with the monotonic one.
+            self.clock
+                .advance(Duration::from_millis(next.0.saturating_sub(now.0).div_ceil(1_000_000)).max(MILLISECOND));
+        }
+    }
+
+    fn runnable(&self, except: Option<u32>) -> Vec<(u32, Log)> {
+        let running = lock(&self.running);
+        let runnable = running.iter().filter(|(id, node)| !node.is_paused && Some(**id) != except);
+        runnable.map(|(id, node)| (*id, node.log.clone())).collect()
+    }
+}
+
+struct RunningNode {
+    log: Log,
+    process: Arc<Process>,
+    is_paused: bool,
+}
+
+impl RunningNode {
+    fn terminate(self) {
+        self.process.is_dead.store(true, Ordering::Relaxed);
+        drop(self.log.close());
+    }
+}
+
+/// The transport and the clock of one run of a node.
+struct Process {
+    id: u32,
+    world: Arc<World>,
+    is_dead: AtomicBool,
+    /// Lets the shutdown of a killed node time out without any time passing for the others.
+    time_since_death: ManualClock,
+}
+
+impl Transport for Process {
+    fn send(&self, to: NodeId, frame: Frame) {
+        if !self.is_dead.load(Ordering::Relaxed) {
+            lock(&self.world.network).send(self.id, to.0, frame, self.monotonic());
+        }
+    }
+
+    fn recv(&self, timeout: Duration) -> Option<(NodeId, Frame)> {
+        if self.is_dead.load(Ordering::Relaxed) {
+            self.time_since_death.advance(timeout.max(Duration::from_secs(1)));
+            return None;
+        }
+        let receive = || lock(&self.world.network).receive(self.id, self.monotonic());
+        let mut received = receive();
+        if received.is_none() && !timeout.is_zero() {
+            self.world.run(Some(self.id), self.monotonic().after(timeout), &mut || {
+                received = receive();
+                received.is_some()
+            });
+        }
+        received.map(|(from, frame)| (NodeId(from), frame))
+    }
+}
+
+impl Clock for Process {
+    fn wall(&self) -> Timestamp {
+        self.world.clock.wall()
+    }
+
+    fn monotonic(&self) -> MonotonicTime {
+        MonotonicTime(self.world.clock.monotonic().0 + self.time_since_death.monotonic().0)
+    }
+}
+
+impl fmt::Debug for Process {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Process").field("id", &self.id).finish_non_exhaustive()
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

@@ -1,0 +1,75 @@
+//! A simulated network with seeded faults, for `TestCluster`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use taffrail::clock::MonotonicTime;
+use taffrail::transport::Frame;
+
+/// The faults on all links. Without faults, each frame takes 1 ms.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Faults {
+    pub drop_percent: u64,
+    pub duplicate_percent: u64,
+    /// Each frame is delayed by a random time up to this, which reorders frames. A duplicate is delayed by up to 20
+    /// times as much.
+    pub max_delay_ms: u64,
+}
+
+impl Faults {
+    pub const NONE: Self = Self { drop_percent: 0, duplicate_percent: 0, max_delay_ms: 0 };
+    pub const LOSSY: Self = Self { drop_percent: 10, duplicate_percent: 10, max_delay_ms: 10 };
+}
+
+/// The frames on their way to one node and their senders, by arrival time and sequence number.
+type Inbox = BTreeMap<(MonotonicTime, u64), (u32, Frame)>;
+
+#[derive(Debug, Default)]
+pub struct Network {
+    pub faults: Faults,
+    /// The links that drop the frames sent on them, as (sender, destination).
+    pub blocked: BTreeSet<(u32, u32)>,
+    random_state: u64,
+    sequence: u64,
+    inboxes: BTreeMap<u32, Inbox>,
+}
+
+impl Network {
+    pub fn new(seed: u64, faults: Faults) -> Self {
+        Self { faults, random_state: seed, ..Self::default() }
+    }
+
+    pub fn send(&mut self, from: u32, to: u32, frame: Frame, now: MonotonicTime) {
+        if self.blocked.contains(&(from, to)) || self.random() % 100 < self.faults.drop_percent {
+            return;
+        }
+        if self.random() % 100 < self.faults.duplicate_percent {
+            self.enqueue(from, to, frame.to_bytes().into(), now, 20 * self.faults.max_delay_ms);
+        }
+        self.enqueue(from, to, frame, now, self.faults.max_delay_ms);
+    }
+
+    /// Returns a frame that has arrived at `node`, and its sender.
+    pub fn receive(&mut self, node: u32, now: MonotonicTime) -> Option<(u32, Frame)> {
+        let first = self.inboxes.get_mut(&node)?.first_entry()?;
+        (first.key().0 <= now).then(|| first.remove())
+    }
+
+    pub fn next_arrival(&self, node: u32) -> Option<MonotonicTime> {
+        self.inboxes.get(&node)?.first_key_value().map(|((arrival, _), _)| *arrival)
+    }
+
+    /// Returns the next number of the `SplitMix64` generator.
+    pub fn random(&mut self) -> u64 {
+        self.random_state = self.random_state.wrapping_add(0x9e37_79b9_7f4a_7c15);
+        let mixed = (self.random_state ^ (self.random_state >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+        mixed ^ (mixed >> 31)
+    }
+
+    fn enqueue(&mut self, from: u32, to: u32, frame: Frame, now: MonotonicTime, max_delay_ms: u64) {
+        let arrival = now.after(Duration::from_millis(1 + self.random() % (max_delay_ms + 1)));
+        self.sequence += 1;
+        self.inboxes.entry(to).or_default().insert((arrival, self.sequence), (from, frame));
+    }
+}
