@@ -1,3 +1,4 @@
 //! Tests of several nodes, on `support::cluster::TestCluster`.
 
+mod controller;
 mod network;

@@ -1,0 +1,417 @@
+//! Formatting, node lifecycle, metadata propagation and topic administration.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use taffrail::config::{ClusterConfig, Durability};
+use taffrail::error::LogDirProblem;
+use taffrail::storage::{Fault, MemoryStorage, Storage};
+use taffrail::transport::InProcessNetwork;
+use taffrail::types::NodeId;
+use taffrail::{Error, Log, LogBuilder, Result, TopicConfig};
+
+use crate::support::cluster::{DIRECTORY, Faults, TestCluster, active_nodes};
+use crate::support::wal;
+
+const SECOND: Duration = Duration::from_secs(1);
+const MINUTE: Duration = Duration::from_secs(60);
+
+fn config() -> ClusterConfig {
+    ClusterConfig::new("test", [NodeId(0)])
+}
+
+fn builder(storage: &MemoryStorage) -> LogBuilder {
+    Log::builder(DIRECTORY).storage(storage.shared()).background_threads(false)
+}
+
+fn open(storage: &MemoryStorage, id: u32, config: ClusterConfig) -> Result<Log> {
+    builder(storage).cluster(NodeId(id), config, InProcessNetwork::new().join(NodeId(id))).open()
+}
+
+#[track_caller]
+fn problem<T: std::fmt::Debug>(result: Result<T>) -> LogDirProblem {
+    match result {
+        Err(Error::InvalidLogDir { reason, .. }) => reason,
+        other => panic!("expected an invalid log directory, got {other:?}"),
+    }
+}
+
+fn files(storage: &MemoryStorage, partition: &str) -> Vec<PathBuf> {
+    storage.paths().into_iter().filter(|path| path.starts_with(Path::new(DIRECTORY).join(partition))).collect()
+}
+
+/// Appends a record to `t-0` and waits until it is committed.
+fn commit(cluster: &TestCluster, value: &str) {
+    cluster.run_for(SECOND);
+    let partition = cluster.log(cluster.leader("t", 0)).partition("t", 0).unwrap();
+    wal::append(&partition, 1, value);
+    cluster.run_until("the record is committed", || partition.high_watermark() == partition.log_end_offset());
+}
+
+/// Starts a cluster in which `t-0` has the committed record `a`.
+fn with_record(nodes: u32, config: TopicConfig) -> TestCluster {
+    let cluster = TestCluster::new(nodes);
+    cluster.create_topic("t", config);
+    commit(&cluster, "a");
+    cluster
+}
+
+fn rejoin(cluster: &TestCluster, id: u32) {
+    cluster.restart(id);
+    cluster.log(id).wait_for_nodes(1, MINUTE).unwrap();
+}
+
+fn reports_loss(cluster: &TestCluster) -> bool {
+    !cluster.log(0).describe_cluster().unwrap().possible_loss.is_empty()
+}
+
+#[track_caller]
+fn assert_recovers(cluster: &TestCluster, values: &[&str]) {
+    cluster.run_until("all replicas are in sync", || cluster.isr("t", 0) == [1, 2, 3]);
+    for id in 1..=3 {
+        assert_eq!(cluster.values(id, "t", 0), values, "node {id}");
+    }
+    assert!(!reports_loss(cluster));
+}
+
+#[test]
+fn voter_must_be_formatted_exactly_once() {
+    let storage = MemoryStorage::new(1);
+    assert_eq!(problem(open(&storage, 0, config())), LogDirProblem::NotFormatted);
+    assert!(matches!(builder(&storage).format(NodeId(1), &config()), Err(Error::InvalidConfig { .. })));
+    let two_voters = ClusterConfig::new("test", [NodeId(0), NodeId(1)]);
+    assert!(matches!(builder(&storage).format(NodeId(0), &two_voters), Err(Error::InvalidConfig { .. })));
+    builder(&storage).format(NodeId(0), &config()).unwrap();
+    assert_eq!(problem(builder(&storage).format(NodeId(0), &config())), LogDirProblem::AlreadyFormatted);
+    assert!(matches!(open(&storage, 0, two_voters), Err(Error::InvalidConfig { .. })));
+    open(&storage, 0, config()).unwrap().create_topic("t", TopicConfig::new()).unwrap();
+}
+
+#[test]
+fn interrupted_format_can_be_repeated() {
+    for step in 0.. {
+        let storage = MemoryStorage::new(step);
+        storage.crash_at(step);
+        if builder(&storage).format(NodeId(0), &config()).is_ok() {
+            return;
+        }
+        let storage = storage.crash(step);
+        if let result @ Err(_) = builder(&storage).format(NodeId(0), &config()) {
+            assert_eq!(problem(result), LogDirProblem::AlreadyFormatted);
+        }
+        open(&storage, 0, config()).unwrap();
+    }
+}
+
+#[test]
+fn directory_belongs_to_one_node_of_one_cluster() {
+    let storage = MemoryStorage::new(1);
+    assert_eq!(open(&storage, 1, config()).unwrap().cluster_id(), "test");
+    assert_eq!(
+        problem(open(&storage, 2, config())),
+        LogDirProblem::WrongNodeId { found: NodeId(1), expected: NodeId(2) }
+    );
+    assert!(matches!(
+        open(&storage, 1, ClusterConfig::new("other", [NodeId(0)])),
+        Err(Error::InconsistentClusterId { .. })
+    ));
+    assert_eq!(problem(builder(&storage).open()), LogDirProblem::InCluster);
+}
+
+#[test]
+fn standalone_directory_cannot_join_a_cluster() {
+    let storage = MemoryStorage::new(1);
+    builder(&storage).cluster_id("test").open().unwrap().create_topic("t", TopicConfig::new()).unwrap();
+    let paths = storage.paths();
+    assert_eq!(problem(builder(&storage).format(NodeId(0), &config())), LogDirProblem::Standalone);
+    for id in [0, 1] {
+        assert_eq!(problem(open(&storage, id, config())), LogDirProblem::Standalone);
+    }
+    assert_eq!(storage.paths(), paths);
+    assert_eq!(builder(&storage).open().unwrap().list_topics(), ["t"]);
+}
+
+#[test]
+fn cluster_runs_on_background_threads() {
+    let (network, disks) = (InProcessNetwork::new(), [0, 1, 2].map(MemoryStorage::new));
+    builder(&disks[0]).format(NodeId(0), &config()).unwrap();
+    let logs = [2, 1, 0].map(|id| {
+        let builder = builder(&disks[id as usize]).background_threads(true);
+        builder.cluster(NodeId(id), config(), network.join(NodeId(id))).open().unwrap()
+    });
+    logs[0].wait_for_nodes(3, MINUTE).unwrap();
+    logs[0].create_topic("t", TopicConfig::new().partitions(3)).unwrap();
+    for log in logs {
+        log.partition("t", 2).unwrap();
+        log.close().unwrap();
+    }
+}
+
+#[test]
+fn leaders_move_on_failure_and_return_by_preferred_election() {
+    let cluster = TestCluster::new(3);
+    cluster.create_topic("t", TopicConfig::new().partitions(3));
+    let leaders = || [0, 1, 2].map(|partition| cluster.leader("t", partition));
+    let under_replicated = || cluster.log(0).describe_cluster().unwrap().under_replicated.len();
+    let initial = leaders();
+    assert!((1..=3).all(|id| initial.contains(&id)));
+    let (failed, successor) = (initial[0], cluster.followers("t", 0)[0]);
+
+    cluster.kill(failed);
+    cluster.run_for(MINUTE);
+    assert_eq!(leaders(), [successor, initial[1], initial[2]]);
+    assert_eq!(under_replicated(), 3);
+    assert!((0..3).all(|partition| cluster.isr("t", partition).len() == 2));
+    assert_eq!(cluster.log(successor).elect_preferred_leaders().unwrap(), 0);
+
+    cluster.restart(failed);
+    cluster.run_until("the node has caught up", || under_replicated() == 0);
+    assert_eq!(cluster.log(successor).elect_preferred_leaders().unwrap(), 1);
+    assert_eq!(leaders(), initial);
+}
+
+#[test]
+fn nodes_open_only_their_even_share_of_replicas() {
+    let cluster = TestCluster::new(20);
+    cluster.log(0).create_topic("t", TopicConfig::new().partitions(200)).unwrap();
+    let assignments = cluster.log(0).describe_topic("t").unwrap().assignments;
+    for id in 1..=20 {
+        assert_eq!(assignments.iter().filter(|state| state.leader == Some(NodeId(id))).count(), 10);
+        assert_eq!((0..200).filter(|index| cluster.log(id).partition("t", *index).is_ok()).count(), 30);
+    }
+    assert!(files(&cluster.storage(0), "t-0").is_empty());
+}
+
+#[test]
+fn replicas_are_spread_over_racks() {
+    let cluster = TestCluster::builder(4).customize(|id, builder| builder.rack(if id < 3 { "a" } else { "b" })).start();
+    cluster.create_topic("t", TopicConfig::new().partitions(8).replication_factor(2));
+    for state in cluster.log(1).describe_topic("t").unwrap().assignments {
+        assert_eq!(state.replicas.iter().filter(|id| id.0 < 3).count(), 1);
+    }
+}
+
+#[test]
+fn clean_restart_waits_for_neither_session_nor_heartbeat() {
+    let cluster = with_record(3, TopicConfig::new());
+    let (leader, start) = (cluster.leader("t", 0), cluster.now());
+    cluster.stop(leader);
+    assert_ne!(cluster.leader("t", 0), leader);
+    rejoin(&cluster, leader);
+    assert!(cluster.now().since(start) < SECOND);
+}
+
+#[test]
+fn voter_hands_over_its_leaderships_before_it_stops() {
+    let cluster = TestCluster::builder(2).customize(|_, builder| builder.client_only(false)).start();
+    cluster.create_topic("t", TopicConfig::new().partitions(3));
+    cluster.stop(0);
+    assert!((0..3).all(|partition| cluster.leader("t", partition) != 0));
+}
+
+#[test]
+fn topics_are_administered_from_any_node() {
+    for faults in [Faults::NONE, Faults::LOSSY] {
+        let cluster = TestCluster::builder(3).faults(faults).start();
+        let ([one, two, three], config) = ([1, 2, 3].map(|id| cluster.log(id)), TopicConfig::new);
+        assert!(one.ensure_topic("t", config()).unwrap().created);
+        assert_eq!(one.list_topics(), ["t"]);
+        two.partition("t", 0).unwrap();
+        assert!(matches!(two.create_topic("t", config()), Err(Error::TopicExists { .. })));
+        let existing = three.ensure_topic("t", config().segment_bytes(1 << 24)).unwrap();
+        assert_eq!((existing.created, existing.differences.len()), (false, 1));
+
+        assert_eq!(two.add_partitions("t", 3).unwrap().previous_count, 1);
+        assert!(matches!(one.add_partitions("t", 3), Err(Error::InvalidPartitions { .. })));
+        let changed = one.describe_topic("t").unwrap().config.segment_bytes(1 << 24);
+        three.set_topic_config("t", changed.clone()).unwrap();
+        assert_eq!(three.describe_topic("t").unwrap().config, changed);
+
+        let too_many = one.create_topic("u", config().replication_factor(4));
+        assert!(matches!(too_many, Err(Error::InvalidReplicationFactor { requested: 4, nodes: 3 })));
+        assert!(matches!(one.create_topic("__consumer_offsets", config()), Err(Error::InvalidName { .. })));
+        two.delete_topic("t").unwrap();
+        assert!(two.list_topics().is_empty() && files(&cluster.storage(2), "t-0").is_empty());
+        assert!(matches!(one.delete_topic("t"), Err(Error::UnknownTopic { .. })));
+    }
+}
+
+#[test]
+fn replication_continues_while_the_controller_is_down() {
+    let cluster = with_record(3, TopicConfig::new());
+    let (state, start) = (cluster.state("t", 0), cluster.now());
+    cluster.power_loss(0);
+    assert!(matches!(cluster.log(1).describe_topic("u"), Err(Error::UnknownTopic { .. })));
+    assert!(cluster.now().since(start) < 5 * SECOND);
+    assert!(matches!(cluster.log(1).create_topic("u", TopicConfig::new()), Err(Error::RequestTimedOut { .. })));
+    commit(&cluster, "b");
+
+    cluster.restart(0);
+    cluster.log(1).create_topic("u", TopicConfig::new()).unwrap();
+    cluster.run_for(20 * SECOND);
+    assert_eq!(cluster.state("t", 0), state);
+}
+
+#[test]
+fn controller_recovers_from_a_failed_sync() {
+    let cluster = TestCluster::new(1);
+    let next = cluster.storage(0).operation_count();
+    cluster.storage(0).fail_between(next..next + 40, Fault::SyncFailure);
+    cluster.log(1).create_topic("t", TopicConfig::new()).unwrap();
+    cluster.power_loss(0);
+    rejoin(&cluster, 0);
+    assert_eq!(cluster.log(0).list_topics(), ["t"]);
+}
+
+#[test]
+fn new_observer_catches_up_from_a_snapshot_in_several_chunks() {
+    let cluster = TestCluster::new(1);
+    // Keep the node registered but down, so that no directories are created.
+    cluster.kill(1);
+    cluster.log(0).create_topic("large", TopicConfig::new().partitions(30_000)).unwrap();
+    cluster.log(0).create_topic("small", TopicConfig::new()).unwrap();
+    cluster.set_faults(Faults::LOSSY);
+    rejoin(&cluster, 2);
+    assert_eq!(cluster.log(2).list_topics(), ["large", "small"]);
+}
+
+#[test]
+fn lagging_observer_catches_up_after_its_entries_are_discarded() {
+    let cluster = with_record(1, TopicConfig::new());
+    cluster.isolate(1);
+    for round in 0..1100 {
+        cluster.log(0).set_topic_config("t", TopicConfig::new().segment_bytes((1 << 24) + round)).unwrap();
+    }
+    cluster.log(0).delete_topic("t").unwrap();
+    cluster.restart(0);
+    cluster.heal();
+    cluster.run_until("the topic is removed", || files(&cluster.storage(1), "t-0").is_empty());
+}
+
+#[test]
+fn returning_node_does_not_revive_deleted_topics() {
+    let cluster = with_record(3, TopicConfig::new());
+    cluster.create_topic("gone", TopicConfig::new());
+    cluster.kill(3);
+    cluster.log(1).delete_topic("gone").unwrap();
+    cluster.log(1).delete_topic("t").unwrap();
+    cluster.log(1).create_topic("t", TopicConfig::new()).unwrap();
+    rejoin(&cluster, 3);
+    assert_eq!(cluster.log(3).list_topics(), ["t"]);
+    assert!(files(&cluster.storage(3), "gone-0").is_empty());
+    commit(&cluster, "b");
+    assert_recovers(&cluster, &["b"]);
+}
+
+#[test]
+fn recreated_topic_inherits_nothing_from_an_interrupted_deletion() {
+    for step in 0.. {
+        let cluster = with_record(1, TopicConfig::new());
+        let storage = cluster.storage(1);
+        storage.crash_at(storage.operation_count() + step);
+        cluster.log(0).delete_topic("t").unwrap();
+        cluster.log(0).create_topic("t", TopicConfig::new()).unwrap();
+        cluster.run_until("the node is done", || storage.has_lost_power() || cluster.values(1, "t", 0).is_empty());
+        if !storage.has_lost_power() {
+            return;
+        }
+        cluster.power_loss(1);
+        rejoin(&cluster, 1);
+        assert_eq!(cluster.log(1).partition("t", 0).unwrap().log_end_offset().0, 0, "step {step}");
+    }
+}
+
+#[test]
+fn reformatted_controller_does_not_make_nodes_delete_their_data() {
+    let cluster = with_record(2, TopicConfig::new());
+    cluster.wipe(0);
+    builder(&cluster.storage(0)).format(NodeId(0), &config()).unwrap();
+    cluster.restart(0);
+    cluster.restart(1);
+    for id in [1, 2] {
+        assert_eq!(problem(cluster.log(id).wait_for_nodes(4, MINUTE)), LogDirProblem::MetadataLogReplaced);
+        assert!(!files(&cluster.storage(id), "t-0").is_empty());
+    }
+}
+
+#[test]
+fn node_of_another_cluster_is_refused() {
+    let cluster = TestCluster::new(1);
+    cluster.try_restart(2, ClusterConfig::new("other", [NodeId(0)])).unwrap();
+    assert!(matches!(cluster.log(2).wait_for_nodes(1, MINUTE), Err(Error::InconsistentClusterId { .. })));
+    assert_eq!(cluster.log(0).describe_cluster().unwrap().nodes.len(), 2);
+}
+
+#[test]
+fn duplicate_node_id_is_refused() {
+    // The long session stands in for a first node that keeps sending heartbeats.
+    let cluster = TestCluster::builder(1).config(|config| config.session_timeout(10 * MINUTE)).start();
+    cluster.wipe(1);
+    cluster.try_restart(1, config()).unwrap();
+    assert!(matches!(cluster.log(1).wait_for_nodes(1, MINUTE), Err(Error::DuplicateNodeId { node: NodeId(1) })));
+    assert!(matches!(cluster.log(1).create_topic("t", TopicConfig::new()), Err(Error::DuplicateNodeId { .. })));
+    assert_eq!(active_nodes(&cluster.log(0)), [0, 1]);
+}
+
+#[test]
+fn power_loss_on_all_nodes_loses_nothing_under_sync() {
+    let cluster = with_record(3, TopicConfig::new().durability(Durability::Sync));
+    (0..=3).for_each(|id| cluster.power_loss(id));
+    (0..=3).for_each(|id| rejoin(&cluster, id));
+    assert_recovers(&cluster, &["a"]);
+}
+
+#[test]
+fn loss_is_reported_only_if_unsynced_writes_were_at_risk() {
+    let cluster = with_record(1, TopicConfig::new().durability(Durability::Os));
+    cluster.kill(1);
+    rejoin(&cluster, 1);
+    cluster.stop(1);
+    cluster.power_loss(1);
+    rejoin(&cluster, 1);
+    assert!(!reports_loss(&cluster));
+
+    // Restarts before the registration must not hide a power loss or skip recovery.
+    cluster.power_loss(1);
+    cluster.isolate(1);
+    cluster.restart(1);
+    cluster.stop(1);
+    cluster.heal();
+    rejoin(&cluster, 1);
+    assert!(reports_loss(&cluster));
+    assert!(!cluster.log(1).partition("t", 0).unwrap().recovery().clean_shutdown);
+}
+
+#[test]
+fn replica_that_lost_data_is_not_elected_and_is_repaired() {
+    const SEGMENT: &str = "/log/t-0/00000000000000000000.log";
+    let losses: [fn(&TestCluster); 4] = [
+        |cluster| cluster.wipe(3),
+        |cluster| files(&cluster.storage(3), "t-0").iter().for_each(|path| cluster.storage(3).remove(path).unwrap()),
+        |cluster| cluster.storage(3).remove(Path::new(SEGMENT)).unwrap(),
+        |cluster| cluster.storage(3).set_contents(SEGMENT, &[]).unwrap(),
+    ];
+    for lose in losses {
+        let cluster = with_record(3, TopicConfig::new());
+        (1..=3).for_each(|id| cluster.stop(id));
+        assert!(cluster.state("t", 0).eligible_leaders.contains(&NodeId(3)));
+        lose(&cluster);
+        rejoin(&cluster, 3);
+        assert_eq!(cluster.log(0).describe_cluster().unwrap().offline.len(), 1);
+        (1..=2).for_each(|id| rejoin(&cluster, id));
+        assert_recovers(&cluster, &["a"]);
+    }
+}
+
+#[test]
+fn replica_that_fails_to_open_does_not_affect_its_topic() {
+    let (cluster, obstacle) = (TestCluster::new(3), Path::new("/log/t-0"));
+    cluster.storage(1).set_contents(obstacle, b"not a directory").unwrap();
+    cluster.create_topic("t", TopicConfig::new().partitions(2));
+    commit(&cluster, "a");
+    assert_eq!((cluster.isr("t", 0), cluster.isr("t", 1)), (vec![2, 3], vec![1, 2, 3]));
+    cluster.log(1).partition("t", 1).unwrap();
+
+    cluster.storage(1).remove(obstacle).unwrap();
+    assert_recovers(&cluster, &["a"]);
+}
