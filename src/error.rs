@@ -912,7 +912,8 @@ pub enum Error {
         /// The topic id.
         id: TopicId,
     },
-    /// The node is not, or is no longer, the coordinator. A request that was in progress may have taken effect.
+    /// The node is not the coordinator, or is still loading its state. A request that was in progress may have taken
+    /// effect.
     #[error("the node is not the coordinator for {partition}; retry")]
     #[doc(alias = "NOT_COORDINATOR")]
     NotCoordinator {

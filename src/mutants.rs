@@ -43,6 +43,8 @@ pub(crate) const GROUP_IGNORES_TXN_MARKER: &str = "group-ignores-txn-marker";
 pub(crate) const FENCED_MEMBER_COMMITS: &str = "fenced-member-commits";
 /// A recreated topic inherits the committed offsets of the deleted topic.
 pub(crate) const OFFSETS_OUTLIVE_TOPIC: &str = "offsets-outlive-topic";
+/// A coordinator responds before its records are replicated.
+pub(crate) const CLUSTER_COORDINATOR_ACKS_EARLY: &str = "cluster-coordinator-acks-early";
 
 /// The controller elects a replica that is neither in sync nor an eligible leader.
 pub(crate) const CLUSTER_INELIGIBLE_LEADER: &str = "cluster-ineligible-leader";
@@ -92,5 +94,6 @@ const ALL: &[&str] = &[
     GROUP_IGNORES_TXN_MARKER,
     FENCED_MEMBER_COMMITS,
     OFFSETS_OUTLIVE_TOPIC,
+    CLUSTER_COORDINATOR_ACKS_EARLY,
     CLUSTER_INELIGIBLE_LEADER,
 ];

@@ -38,6 +38,10 @@ pub struct ClusterConfig {
     pub retry_backoff: Duration,
     /// See [`shutdown_timeout()`](Self::shutdown_timeout()).
     pub shutdown_timeout: Duration,
+    /// See [`offsets_topic_partitions()`](Self::offsets_topic_partitions()).
+    pub offsets_topic_partitions: u32,
+    /// See [`transaction_topic_partitions()`](Self::transaction_topic_partitions()).
+    pub transaction_topic_partitions: u32,
 }
 
 impl ClusterConfig {
@@ -55,6 +59,8 @@ impl ClusterConfig {
             api_timeout: Duration::from_secs(60),
             retry_backoff: Duration::from_millis(100),
             shutdown_timeout: Duration::from_secs(5),
+            offsets_topic_partitions: 50,
+            transaction_topic_partitions: 50,
         }
     }
 
@@ -121,10 +127,34 @@ impl ClusterConfig {
         self
     }
 
+    /// Sets the partition count of `__consumer_offsets`. Has no effect once the topic exists.
+    /// Default: 50. Kafka: `offsets.topic.num.partitions`.
+    #[doc(alias = "offsets.topic.num.partitions")]
+    pub const fn offsets_topic_partitions(mut self, count: u32) -> Self {
+        self.offsets_topic_partitions = count;
+        self
+    }
+
+    /// Sets the partition count of `__transaction_state`. Has no effect once the topic exists.
+    /// Default: 50. Kafka: `transaction.state.log.num.partitions`.
+    #[doc(alias = "transaction.state.log.num.partitions")]
+    pub const fn transaction_topic_partitions(mut self, count: u32) -> Self {
+        self.transaction_topic_partitions = count;
+        self
+    }
+
     pub(crate) fn validate(&self) -> Result<()> {
         let invalid = |setting, reason| Err(Error::InvalidConfig { setting, reason });
         if self.voters.len() != 1 {
             return invalid("voters", format!("expected exactly one voter, found {}", self.voters.len()));
+        }
+        for (setting, count) in [
+            ("offsets_topic_partitions", self.offsets_topic_partitions),
+            ("transaction_topic_partitions", self.transaction_topic_partitions),
+        ] {
+            if count == 0 {
+                return invalid(setting, "must be at least 1".to_owned());
+            }
         }
         for (setting, value, limit_setting, limit) in [
             ("heartbeat_interval", self.heartbeat_interval, "session_timeout", self.session_timeout),

@@ -1,6 +1,8 @@
-//! A one-shot result that one thread completes and another waits for.
+//! A one-shot result that one thread completes and another thread or a task waits for.
 
+use std::future::poll_fn;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Poll, Waker};
 use std::time::Duration;
 
 use crate::sync::{Mutex, Signal};
@@ -10,6 +12,7 @@ use crate::sync::{Mutex, Signal};
 pub(crate) struct Completion<T> {
     value: Mutex<Option<T>>,
     signal: Signal,
+    waker: Mutex<Option<Waker>>,
     completed: AtomicBool,
     awaited: AtomicBool,
 }
@@ -19,6 +22,7 @@ impl<T> Completion<T> {
         Self {
             value: Mutex::new(None),
             signal: Signal::new(),
+            waker: Mutex::new(None),
             completed: AtomicBool::new(false),
             awaited: AtomicBool::new(false),
         }
@@ -28,6 +32,10 @@ impl<T> Completion<T> {
         *self.value.lock() = Some(value);
         self.completed.store(true, Ordering::Release);
         self.signal.raise();
+        let waker = self.waker.lock().take();
+        if let Some(waker) = waker {
+            waker.wake();
+        }
     }
 
     /// Takes the value if it is available.
@@ -43,6 +51,15 @@ impl<T> Completion<T> {
             }
             self.park();
         }
+    }
+
+    /// Like [`Self::wait`], but does not block the thread.
+    pub(super) async fn wait_async(&self) -> T {
+        poll_fn(|context| {
+            *self.waker.lock() = Some(context.waker().clone());
+            self.try_take().map_or(Poll::Pending, Poll::Ready)
+        })
+        .await
     }
 
     /// Records that a thread is about to wait, which enables [`Self::wake`].

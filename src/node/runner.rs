@@ -193,6 +193,10 @@ impl<M: StateMachine, A> StateMachineRunner<M, A> {
         self.in_flight = true;
     }
 
+    pub(super) fn deferred_count(&self) -> usize {
+        self.deferred.len()
+    }
+
     /// Searches the deferred replies in order, and returns the first responder that satisfies `predicate`.
     pub(super) fn find_responder(&self, predicate: impl Fn(&A) -> bool) -> Option<&A> {
         self.deferred.iter().map(|deferred| &deferred.responder).find(|responder| predicate(responder))

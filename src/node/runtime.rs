@@ -3,9 +3,12 @@
 //! Each [`CoordinatorKind`] has a state topic. Each of its partitions has one state machine (a shard), kept in a
 //! mutex-protected context. A group id or transactional id hashes to one context ([`CoordinatorRuntime::context_for`]).
 //!
-//! The runtime has no threads. A caller that needs a reply waits for the shard's pending writes itself, while other
-//! callers sleep. Once it has its reply, it wakes another caller to take over, so no thread works longer than its own
-//! request takes. The flush threads sync the writes that no caller waits for, and the timer thread polls them.
+//! In a standalone log, a caller that needs a reply syncs the shard's pending writes itself, while other callers sleep.
+//! Once it has its reply, it wakes another caller to take over, so no thread works longer than its own request takes.
+//! The flush threads sync the writes that no caller waits for, and the timer thread polls them.
+//!
+//! In a cluster, each context has a [`ShardTask`]. It keeps the shard loaded while this node leads the partition with
+//! enough in-sync replicas, and completes the writes as the high watermark advances.
 //!
 //! Each context reports its deadline with [`CoordinatorRuntime::schedule_context`]. At the earliest one, the timer
 //! thread services all contexts of that kind and schedules them again.
@@ -16,17 +19,21 @@ use std::time::Duration;
 use super::completion::Completion;
 use super::controller_client::ControllerClient;
 use super::environment::Environment;
-use super::local_topics::{LocalTopics, Topic};
+use super::executor::race;
+use super::local_topics::{LocalTopics, Target, Topic};
 use super::next_deadline::NextDeadline;
+use super::replica::Replica;
+use super::router::{Leader, Router};
 use super::scheduler::{COMPLETION_POLL_INTERVAL, Scheduler};
-use super::shard_driver::{Input, PendingWrite, Responder, ShardDriver};
+use super::shard_driver::{Input, PendingWrite, Responder, ShardDriver, check_can_commit, warn_load_failed};
+use super::shard_loader::load_shard;
 use crate::clock::{ClockReading, MonotonicTime};
-use crate::config::{CleanupPolicy, TopicConfig};
+use crate::config::{CleanupPolicy, ClusterConfig, TopicConfig};
 use crate::error::{Error, Result};
-use crate::partition::Partition;
 use crate::state_machine::CoordinatorShard;
 use crate::state_machine::partition_for::partition_for;
 use crate::sync::Mutex;
+use crate::types::LeaderEpoch;
 
 /// The delay before a failed load is retried.
 const RELOAD_BACKOFF: Duration = Duration::from_millis(100);
@@ -51,8 +58,23 @@ impl<K: CoordinatorKind> CoordinatorRuntime<K> {
         scheduler: Arc<Scheduler>,
         topics: Arc<LocalTopics>,
         controller: Arc<ControllerClient>,
-    ) -> Self {
-        Self { env, scheduler, topics, controller, contexts: OnceLock::new(), next_deadline: NextDeadline::never() }
+    ) -> Arc<Self> {
+        let (contexts, next_deadline) = (OnceLock::new(), NextDeadline::never());
+        Arc::new(Self { env, scheduler, topics, controller, contexts, next_deadline })
+    }
+
+    /// Starts to follow the leadership of the state topic in a cluster. Calls `on_change` on the executor, without any
+    /// locks, after a shard was loaded or unloaded or its writes may have been committed.
+    pub(super) fn start_shards(self: &Arc<Self>, on_change: impl Fn(&Mutex<K>) + Send + Sync + 'static) {
+        let (runtime, on_change): (_, ChangeListener<K>) = (Arc::clone(self), Arc::new(on_change));
+        let start = async move {
+            let topic = runtime.topics.changed().until(|| runtime.topics.get(K::TOPIC).ok()).await;
+            for index in (0..).take(runtime.get_or_init(&topic).len()) {
+                let task = ShardTask { runtime: Arc::clone(&runtime), index, on_change: Arc::clone(&on_change) };
+                runtime.scheduler.executor().spawn(task.run()).detach();
+            }
+        };
+        self.scheduler.executor().spawn(start).detach();
     }
 
     pub(super) fn contexts(&self) -> &[Mutex<K>] {
@@ -65,17 +87,83 @@ impl<K: CoordinatorKind> CoordinatorRuntime<K> {
         contexts.get(shard_index(key, contexts.len()) as usize)
     }
 
+    /// Returns the context that owns `key`, or a retriable error if this node does not know the state topic yet.
+    pub(super) fn local_context(&self, key: &str) -> Result<&Mutex<K>> {
+        let count = match self.existing_contexts().len() {
+            0 => K::partition_count(self.env.cluster()) as usize,
+            count => count,
+        };
+        self.context_at(shard_index(key, count))
+    }
+
+    /// Like [`Self::local_context`], for a partition of the state topic.
+    pub(super) fn context_at(&self, index: u32) -> Result<&Mutex<K>> {
+        self.existing_contexts().get(index as usize).ok_or_else(|| not_coordinator::<K>(index))
+    }
+
+    /// Returns the time at which a call that starts now stops retrying. A standalone log has no such limit.
+    pub(super) fn api_deadline(&self) -> MonotonicTime {
+        let deadline = |cluster: &ClusterConfig| self.env.clock().monotonic().after(cluster.api_timeout);
+        self.env.cluster().map_or(MonotonicTime(u64::MAX), deadline)
+    }
+
     /// Returns the coordinator's state topic, creating it if necessary.
-    pub(super) fn ensure_state_topic(&self) -> Result<Arc<Topic>> {
+    pub(super) async fn state_topic(&self, deadline: MonotonicTime) -> Result<Arc<Topic>> {
         if let Ok(topic) = self.topics.get(K::TOPIC) {
             return Ok(topic);
         }
-        let config = TopicConfig::new().partitions(K::PARTITIONS).cleanup_policy(CleanupPolicy::Compact);
-        let config = config.segment_bytes(SEGMENT_BYTES).max_message_bytes(K::MAX_MESSAGE_BYTES);
-        let deadline =
-            self.env.clock().monotonic().after(self.env.cluster().map(|c| c.api_timeout).unwrap_or_default());
-        self.scheduler.block_on(self.controller.ensure_internal_topic(K::TOPIC, config, deadline))??;
+        let config = TopicConfig::new()
+            .partitions(K::partition_count(self.env.cluster()))
+            .cleanup_policy(CleanupPolicy::Compact)
+            .segment_bytes(SEGMENT_BYTES)
+            .max_message_bytes(K::MAX_MESSAGE_BYTES);
+        Box::pin(self.controller.ensure_internal_topic(K::TOPIC, config, deadline)).await?;
         self.topics.get(K::TOPIC)
+    }
+
+    /// Returns the coordinator's state topic, or `None` if no node has created it.
+    pub(super) async fn existing_state_topic(&self, deadline: MonotonicTime) -> Result<Option<Arc<Topic>>> {
+        self.env.check_open()?;
+        let find = || self.topics.snapshot().get(K::TOPIC).cloned();
+        if find().is_none() {
+            Box::pin(self.controller.sync_metadata(deadline)).await?;
+        }
+        Ok(find())
+    }
+
+    /// Blocks on [`Self::state_topic`].
+    pub(super) fn ensure_state_topic(&self) -> Result<Arc<Topic>> {
+        self.scheduler.block_on(self.state_topic(self.api_deadline()))?
+    }
+
+    /// Like [`Router::call_leader`] for a partition of the state topic, but also retries while its ISR is too small.
+    pub(super) async fn call_coordinator<T: Send, F: Future<Output = Result<T>> + Send>(
+        &self,
+        router: &Router,
+        topic: &Topic,
+        index: u32,
+        deadline: MonotonicTime,
+        mut attempt: impl FnMut(Leader) -> F + Send,
+    ) -> Result<T> {
+        let (executor, mut backoff) = (self.scheduler.executor(), router.backoff());
+        let mut isr_error = None;
+        loop {
+            match router.call_leader(&self.topics, topic.id, index, deadline, &mut attempt).await {
+                Err(error @ (Error::NotEnoughReplicas { .. } | Error::NotEnoughReplicasAfterAppend { .. })) => {
+                    // Once an attempt has appended, the outcome stays unknown.
+                    let appended =
+                        isr_error.filter(|error| matches!(error, Error::NotEnoughReplicasAfterAppend { .. }));
+                    let error = appended.unwrap_or(error);
+                    let retry_at = executor.now().after(backoff.next_delay());
+                    if retry_at >= deadline {
+                        return Err(error);
+                    }
+                    isr_error = Some(error);
+                    executor.sleep_until(retry_at).await;
+                }
+                result => return result,
+            }
+        }
     }
 
     /// Returns the coordinator's contexts, creating the state topic if necessary.
@@ -99,6 +187,15 @@ impl<K: CoordinatorKind> CoordinatorRuntime<K> {
     pub(super) fn ensure_context_for(&self, key: &str) -> Result<&Mutex<K>> {
         self.ensure_contexts()?;
         self.context_for(key).ok_or(Error::Internal("the coordinator has not started"))
+    }
+
+    /// Waits for the reply to a request that was submitted to `context`. A standalone log syncs on the calling thread.
+    pub(super) async fn complete<T>(&self, context: &Mutex<K>, completion: &Completion<T>) -> T {
+        if self.env.cluster().is_none() {
+            self.drive_until_complete(context, completion);
+        }
+        self.schedule_context(context);
+        completion.wait_async().await
     }
 
     /// Calls [`Self::drive_until_complete`] and then schedules the context's remaining work.
@@ -131,7 +228,7 @@ impl<K: CoordinatorKind> CoordinatorRuntime<K> {
     }
 
     /// Blocks until `completion` has a value, without taking it. Meanwhile, completes any pending writes that no
-    /// other thread has taken.
+    /// other thread has taken. Only for a standalone log.
     pub(super) fn drive_until_complete<T>(&self, context: &Mutex<K>, completion: &Completion<T>) {
         completion.mark_awaited();
         while !completion.is_complete() {
@@ -143,11 +240,13 @@ impl<K: CoordinatorKind> CoordinatorRuntime<K> {
     }
 
     /// Waits for one pending write, outside the lock, and reports its result. Returns `false` if there was none.
+    /// Only for a standalone log.
     pub(super) fn drive_one_write(&self, context: &Mutex<K>) -> bool {
         let write = {
             let mut guard = context.lock();
             let Some(write) = guard.inner_mut().pending_writes.pop() else { return false };
-            (write, guard.inner_mut().driver.partition().clone())
+            let Some(partition) = guard.inner_mut().driver.partition() else { return false };
+            (write, partition.clone())
         };
         let (PendingWrite { token, ticket }, partition) = write;
         let result = partition.wait_durable(ticket);
@@ -156,24 +255,109 @@ impl<K: CoordinatorKind> CoordinatorRuntime<K> {
     }
 
     fn get_or_init(&self, topic: &Topic) -> &[Mutex<K>] {
-        let new_driver = |partition: &Partition| ShardDriver::new(partition.clone(), Arc::clone(self.env.clock()));
-        let new_context = |partition| {
-            Mutex::new(K::new(CoordinatorContext { driver: new_driver(partition), pending_writes: Vec::new() }))
+        let new_context = |index| {
+            let standalone = topic.replica(index).ok().filter(|replica| replica.is_standalone()).cloned();
+            let driver = ShardDriver::new((K::TOPIC, index).into(), standalone, Arc::clone(self.env.clock()));
+            Mutex::new(K::new(CoordinatorContext { driver, pending_writes: Vec::new() }))
         };
-        self.contexts.get_or_init(|| topic.local_partitions().map(new_context).collect())
+        self.contexts.get_or_init(|| (0..topic.partition_count()).map(new_context).collect())
+    }
+}
+
+type ChangeListener<K> = Arc<dyn Fn(&Mutex<K>) + Send + Sync>;
+
+/// Loads, drives and unloads one shard in a cluster.
+struct ShardTask<K> {
+    runtime: Arc<CoordinatorRuntime<K>>,
+    index: u32,
+    on_change: ChangeListener<K>,
+}
+
+impl<K: CoordinatorKind> ShardTask<K> {
+    async fn run(self) {
+        let topics_changed = self.runtime.topics.changed();
+        loop {
+            let (replica, epoch) = topics_changed.until(|| self.leadership()).await;
+            let is_same =
+                |current: (Arc<Replica>, LeaderEpoch)| Arc::ptr_eq(&current.0, &replica) && current.1 == epoch;
+            let resigned = topics_changed.until(|| (!self.leadership().is_some_and(is_same)).then_some(()));
+            race(resigned, self.lead(&replica, epoch)).await;
+            self.unload(&not_coordinator::<K>(self.index));
+        }
+    }
+
+    fn context(&self) -> &Mutex<K> {
+        &self.runtime.contexts()[self.index as usize]
+    }
+
+    /// Returns the replica and its epoch if the metadata names this node as the leader.
+    fn leadership(&self) -> Option<(Arc<Replica>, LeaderEpoch)> {
+        let topics = self.runtime.topics.snapshot();
+        let route = topics.get(K::TOPIC)?.route(self.index).ok()?;
+        let Target::Local(replica) = route.target() else { return None };
+        Some((Arc::clone(replica), route.state.leader_epoch))
+    }
+
+    /// Keeps the shard loaded whenever the replica can commit records. Never returns.
+    async fn lead(&self, replica: &Arc<Replica>, epoch: LeaderEpoch) {
+        let executor = self.runtime.scheduler.executor();
+        loop {
+            let can_commit = || check_can_commit(replica, epoch).inspect_err(|error| self.unload(error)).ok();
+            replica.changed().until(can_commit).await;
+            let partition = replica.partition().clone();
+            match executor.run_blocking(move || load_shard(&partition)).await {
+                Ok(loaded) => {
+                    let unloaded = self.update(|context, now| {
+                        let write = context.driver.activate(now, Arc::clone(replica), epoch, loaded);
+                        context.pending_writes = write.into_iter().collect();
+                        context.driver.unloaded().clone()
+                    });
+                    let is_unloaded = || self.context().lock().inner_mut().driver.shard().is_none().then_some(());
+                    race(replica.changed().until(|| (!self.poll_writes()).then_some(())), unloaded.until(is_unloaded))
+                        .await;
+                }
+                Err(error) => {
+                    warn_load_failed(replica.partition(), &error);
+                    self.unload(&error);
+                }
+            }
+            executor.sleep(RELOAD_BACKOFF).await;
+        }
+    }
+
+    /// Completes the committed writes. Returns `true` if the shard is still loaded.
+    fn poll_writes(&self) -> bool {
+        self.update(|context, now| {
+            context.poll_writes(now);
+            context.driver.unload_if_unavailable();
+            context.driver.shard().is_some()
+        })
+    }
+
+    fn unload(&self, reason: &Error) {
+        self.update(|context, _| context.driver.fail(reason));
+    }
+
+    fn update<T>(&self, change: impl FnOnce(&mut CoordinatorContext<K::Shard, K::Reply>, ClockReading) -> T) -> T {
+        let context = self.context();
+        let output = change(context.lock().inner_mut(), self.runtime.env.now());
+        (self.on_change)(context);
+        self.runtime.schedule_context(context);
+        output
     }
 }
 
 /// A [`CoordinatorContext`] extended with the state specific to the group or transaction coordinator.
-pub(super) trait CoordinatorKind: Sized {
-    type Shard: CoordinatorShard<Reply = Result<Self::Reply>> + Default;
+pub(super) trait CoordinatorKind: Sized + Send + 'static {
+    type Shard: CoordinatorShard<Reply = Result<Self::Reply>> + Default + Send;
     type Reply;
 
     /// The name of the state topic.
     const TOPIC: &'static str;
-    /// The partition count that the state topic is created with.
-    const PARTITIONS: u32;
     const MAX_MESSAGE_BYTES: u32;
+
+    /// Returns the partition count that the state topic is created with.
+    fn partition_count(cluster: Option<&ClusterConfig>) -> u32;
 
     fn new(inner: CoordinatorContext<Self::Shard, Self::Reply>) -> Self;
 
@@ -183,7 +367,7 @@ pub(super) trait CoordinatorKind: Sized {
     fn inner_mut(&mut self) -> &mut CoordinatorContext<Self::Shard, Self::Reply>;
 }
 
-/// One coordinator shard and its writes that are not durable yet.
+/// One coordinator shard and its writes that are not committed yet.
 #[derive(Debug)]
 pub(super) struct CoordinatorContext<M: CoordinatorShard<Reply = Result<R>>, R> {
     pub(super) driver: ShardDriver<M, R>,
@@ -215,7 +399,8 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> CoordinatorContext<M, 
     /// Completes the pending writes whose result is known, without blocking.
     pub(super) fn poll_writes(&mut self, now: ClockReading) {
         for write in std::mem::take(&mut self.pending_writes) {
-            match self.driver.partition().poll_durable(write.ticket) {
+            let Some(replica) = self.driver.replica() else { return };
+            match replica.poll_committed(write.ticket) {
                 Some(result) => self.step(now, Input::WriteDone(write.token, result)),
                 None => self.pending_writes.push(write),
             }
@@ -223,7 +408,8 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> CoordinatorContext<M, 
     }
 
     pub(super) fn deadline(&self, now: ClockReading) -> Option<MonotonicTime> {
-        let next_poll = (!self.pending_writes.is_empty()).then(|| now.monotonic.after(COMPLETION_POLL_INTERVAL));
+        let needs_poll = self.driver.is_standalone() && !self.pending_writes.is_empty();
+        let next_poll = needs_poll.then(|| now.monotonic.after(COMPLETION_POLL_INTERVAL));
         let next_reload = self.driver.needs_load().then(|| now.monotonic.after(RELOAD_BACKOFF));
         next_poll.into_iter().chain(next_reload).chain(self.driver.deadline()).min()
     }
@@ -232,6 +418,10 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> CoordinatorContext<M, 
 /// Returns the index of the state topic partition that owns `key`.
 pub(super) fn shard_index(key: &str, partition_count: usize) -> u32 {
     partition_for(key, u32::try_from(partition_count).unwrap_or(u32::MAX))
+}
+
+fn not_coordinator<K: CoordinatorKind>(index: u32) -> Error {
+    Error::NotCoordinator { partition: (K::TOPIC, index).into() }
 }
 
 /// Wakes another waiting thread to take over the remaining writes.

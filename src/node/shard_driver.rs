@@ -6,14 +6,14 @@
 //!                └──────── replies ◄── committed ◄── Input::WriteDone ◄──┘
 //! ```
 //!
-//! [`ShardDriver::step`] does not wait for appends to become durable. It returns a [`PendingWrite`], and the caller
-//! reports the result as another input. If the topic does not require a sync, the write completes immediately.
+//! [`ShardDriver::step`] does not wait for appends to be committed. It returns a [`PendingWrite`], and the caller
+//! reports the result as another input. The loaded state counts as committed once its records are. A failed write
+//! unloads the shard and fails all pending requests.
 //!
-//! The first command loads the shard, and the loaded state counts as committed once its records are durable. A failed
-//! append or sync unloads the shard and fails all pending requests. The next command reloads it, reopening the
-//! partition first if it is poisoned.
+//! In a standalone log, a command loads the shard if necessary, reopening the partition first if it is poisoned. In a
+//! cluster, the runtime loads it for one leader epoch, and appends fail in any other epoch.
 //!
-//! A transaction marker ([`Input::Marker`]) is a separate batch. It waits until all earlier batches are durable, and
+//! A transaction marker ([`Input::Marker`]) is a separate batch. It waits until all earlier batches are committed, and
 //! later commands queue up after it.
 
 use std::collections::VecDeque;
@@ -21,17 +21,23 @@ use std::fmt;
 use std::sync::Arc;
 
 use super::completion::Completion;
+use super::replica::Replica;
 use super::runner::{EventBatch, StateMachineRunner};
 use super::shard_loader::{LoadedShard, load_shard};
 use super::txn_marker::{MarkerResponder, TxnMarkerEntry};
 use crate::clock::{Clock, ClockReading, MonotonicTime};
 use crate::error::{Error, Result};
 use crate::mutants;
-use crate::partition::{AppendTicket, Partition};
+use crate::partition::{AppendOrigin, AppendTicket, Partition};
 use crate::record::builder::{BatchBuilder, Record};
 use crate::state_machine::{CoordinatorRecord, CoordinatorShard, ProducerIdentity};
+use crate::sync::Notify;
 use crate::trace;
-use crate::types::{LeaderEpoch, Offset, Sequence};
+use crate::types::{LeaderEpoch, Offset, Sequence, TopicPartition};
+
+/// In a cluster, a shard is unloaded when more requests than this wait for a commit. Callers that time out leave their
+/// requests behind, so an isolated leader would otherwise accumulate them.
+const MAX_WAITING_REQUESTS: usize = 10_000;
 
 /// Delivers the result of a request to its caller.
 pub(crate) type Responder<R> = Arc<Completion<Result<R>>>;
@@ -41,7 +47,7 @@ pub(super) enum Input<C, R> {
     Command(C, Responder<R>),
     /// Load the shard unless it is already loaded.
     Load,
-    /// A [`PendingWrite`] became durable or failed.
+    /// A [`PendingWrite`] was committed or failed.
     WriteDone(WriteToken, Result<()>),
     /// Append a transaction marker.
     Marker(TxnMarkerEntry, MarkerResponder),
@@ -54,25 +60,40 @@ pub(super) struct WriteToken {
     end_offset: Offset,
 }
 
-/// An append that is not durable yet. Its result must be reported with [`Input::WriteDone`].
+/// An append that is not committed yet. Its result must be reported with [`Input::WriteDone`].
 #[derive(Clone, Copy, Debug)]
 pub(super) struct PendingWrite {
     pub(super) token: WriteToken,
-    /// Identifies the append to `Partition::wait_durable` and `Partition::poll_durable`.
+    /// Identifies the append to `Partition::wait_durable` and `Replica::poll_committed`.
     pub(super) ticket: AppendTicket,
 }
 
 /// Loads a coordinator shard from its partition, and appends the shard's events to it.
 #[derive(Debug)]
 pub(super) struct ShardDriver<M: CoordinatorShard<Reply = Result<R>>, R> {
-    partition: Partition,
+    source: ShardSource,
     clock: Arc<dyn Clock>,
     active: Option<ActiveShard<M, R>>,
     /// Incremented on every load.
     generation: u64,
+    unloaded: Notify,
+}
+
+/// Determines how a shard is loaded.
+#[derive(Debug)]
+enum ShardSource {
+    /// The driver loads it on demand.
+    Standalone(Arc<Replica>),
+    /// The runtime passes it to [`ShardDriver::activate`].
+    Cluster {
+        name: TopicPartition,
+        /// The error for requests while the shard is not loaded.
+        unavailable: Error,
+    },
 }
 
 struct ActiveShard<M: CoordinatorShard<Reply = Result<R>>, R> {
+    replica: Arc<Replica>,
     runner: StateMachineRunner<M, Responder<R>>,
     /// A marker that is waiting for earlier writes, followed by the requests that arrived after it.
     queue: VecDeque<QueuedRequest<M::Command, R>>,
@@ -97,17 +118,51 @@ impl<M: CoordinatorShard<Reply = Result<R>>, R> fmt::Debug for ActiveShard<M, R>
 }
 
 impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
-    pub(super) fn new(partition: Partition, clock: Arc<dyn Clock>) -> Self {
-        Self { partition, clock, active: None, generation: 0 }
+    /// Creates the driver of partition `name`. `standalone` is its replica, or `None` in a cluster.
+    pub(super) fn new(name: TopicPartition, standalone: Option<Arc<Replica>>, clock: Arc<dyn Clock>) -> Self {
+        let source = match standalone {
+            Some(replica) => ShardSource::Standalone(replica),
+            None => ShardSource::Cluster { unavailable: Error::NotCoordinator { partition: name.clone() }, name },
+        };
+        Self { source, clock, active: None, generation: 0, unloaded: Notify::default() }
     }
 
-    pub(super) const fn partition(&self) -> &Partition {
-        &self.partition
+    pub(super) const fn is_standalone(&self) -> bool {
+        matches!(self.source, ShardSource::Standalone(_))
     }
 
-    /// Returns `true` if the partition has records but the shard is not loaded.
+    /// Returns the replica that stores the shard. In a cluster, returns `None` unless the shard is loaded.
+    pub(super) fn replica(&self) -> Option<&Arc<Replica>> {
+        match &self.source {
+            ShardSource::Standalone(replica) => Some(replica),
+            ShardSource::Cluster { .. } => Some(&self.active.as_ref()?.replica),
+        }
+    }
+
+    /// Returns the log of [`Self::replica`].
+    pub(super) fn partition(&self) -> Option<&Partition> {
+        Some(self.replica()?.partition())
+    }
+
+    /// Fires when the shard is unloaded.
+    pub(super) const fn unloaded(&self) -> &Notify {
+        &self.unloaded
+    }
+
+    /// Returns `true` if the partition of a standalone log has records but the shard is not loaded.
     pub(super) fn needs_load(&self) -> bool {
-        self.active.is_none() && self.partition.log_end_offset() > self.partition.log_start_offset()
+        self.active.is_none() && self.partition().is_some_and(|log| log.log_end_offset() > log.log_start_offset())
+    }
+
+    /// Returns the error for a request that the shard cannot handle now.
+    pub(super) fn unavailable_error(&self) -> Error {
+        match &self.source {
+            ShardSource::Standalone(replica) => Error::LogChanged { offset: replica.partition().log_end_offset() },
+            ShardSource::Cluster { name, .. } if self.active.is_some() => {
+                Error::NotCoordinator { partition: name.clone() }
+            }
+            ShardSource::Cluster { unavailable, .. } => unavailable.clone(),
+        }
     }
 
     /// Returns the shard if it is loaded and has no uncommitted changes.
@@ -144,16 +199,9 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
         }
     }
 
-    /// Returns the number of deferred replies.
-    #[cfg(all(test, not(loom)))]
+    /// Returns the number of requests that wait for a commit.
     pub(super) fn deferred_count(&self) -> usize {
-        let count = std::cell::Cell::new(0);
-        let increment = |_: &Responder<R>| {
-            count.set(count.get() + 1);
-            false
-        };
-        self.active.as_ref().map(|active| active.runner.find_responder(increment));
-        count.get()
+        self.active.as_ref().map_or(0, |active| active.runner.deferred_count() + active.queue.len())
     }
 
     /// Returns the coordinator epoch, which is the partition's leader epoch at load time, or 0 if the shard is not
@@ -176,20 +224,20 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
     /// loaded.
     pub(super) fn submit(&mut self, now: ClockReading, command: M::Command, responder: Responder<R>) {
         match &mut self.active {
-            Some(active) if active.queue.is_empty() => active.submit(&self.partition, now, command, responder),
+            Some(active) if active.queue.is_empty() => active.submit(now, command, responder),
             Some(active) => active.queue.push_back(QueuedRequest::Command(command, responder)),
-            None => responder.complete(Err(Error::LogChanged { offset: self.partition.log_end_offset() })),
+            None => responder.complete(Err(self.unavailable_error())),
         }
     }
 
     fn submit_marker(&mut self, marker: TxnMarkerEntry, responder: MarkerResponder) {
         match &mut self.active {
             Some(active) => active.queue.push_back(QueuedRequest::Marker(marker, responder)),
-            None => responder.complete(Err(Error::LogChanged { offset: self.partition.log_end_offset() })),
+            None => responder.complete(Err(self.unavailable_error())),
         }
     }
 
-    /// Processes one input and returns the new writes that are not durable yet.
+    /// Processes one input and returns the new writes that are not committed yet.
     pub(super) fn step(&mut self, now: ClockReading, input: Input<M::Command, R>) -> Vec<PendingWrite> {
         let mut writes = Vec::new();
         match input {
@@ -203,7 +251,9 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
             Input::Load => match self.ensure_loaded(now) {
                 Ok(write) => writes.extend(write),
                 Err(error) => {
-                    trace::warn(self.partition.path(), || format!("failed to load coordinator state: {error}"));
+                    if let Some(partition) = self.partition() {
+                        warn_load_failed(partition, &error);
+                    }
                 }
             },
             Input::WriteDone(token, result) if token.generation == self.generation => match result {
@@ -224,34 +274,73 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
         writes
     }
 
-    /// Loads the shard if necessary. No reply is released until the loaded records are durable.
+    /// Loads the shard of a standalone log if necessary. In a cluster, fails unless the shard can handle requests.
     fn ensure_loaded(&mut self, now: ClockReading) -> Result<Option<PendingWrite>> {
-        if self.partition.is_poisoned() {
-            self.fail(&Error::LogChanged { offset: self.partition.log_end_offset() });
-            self.partition.reopen()?;
+        let ShardSource::Standalone(replica) = &self.source else {
+            self.unload_if_unavailable();
+            return if self.active.is_some() { Ok(None) } else { Err(self.unavailable_error()) };
+        };
+        let replica = Arc::clone(replica);
+        let partition = replica.partition();
+        if partition.is_poisoned() {
+            self.fail(&self.unavailable_error());
+            partition.reopen()?;
         }
         if self.active.is_some() {
             return Ok(None);
         }
-        let LoadedShard { shard, end_offset, load_errors, .. } = load_shard(&self.partition)?;
+        let (loaded, epoch) = (load_shard(partition)?, partition.leader_epoch());
+        Ok(self.activate(now, replica, epoch, loaded))
+    }
+
+    /// Starts to use a shard that was loaded from `replica` in `epoch`. No reply is released until the loaded records
+    /// are committed.
+    pub(super) fn activate(
+        &mut self,
+        now: ClockReading,
+        replica: Arc<Replica>,
+        epoch: LeaderEpoch,
+        loaded: LoadedShard<M>,
+    ) -> Option<PendingWrite> {
+        let LoadedShard { shard, end_offset, load_errors, .. } = loaded;
         for error in &load_errors {
-            trace::warn(self.partition.path(), || error.to_string());
+            trace::warn(replica.partition().path(), || error.to_string());
         }
-        let epoch = self.partition.leader_epoch();
+        let ticket = replica.partition().log_end_ticket();
         let (runner, queue) = (StateMachineRunner::for_partition(shard, end_offset, now), VecDeque::new());
-        self.active = Some(ActiveShard { runner, queue, builder: BatchBuilder::new(), epoch, load_errors });
+        self.active = Some(ActiveShard { replica, runner, queue, builder: BatchBuilder::new(), epoch, load_errors });
         self.generation += 1;
-        Ok(self.track_write(end_offset, self.partition.log_end_ticket()))
+        // If the epoch has ended, the ticket may belong to a different log.
+        self.unload_if_unavailable();
+        self.track_write(end_offset, ticket)
+    }
+
+    /// Unloads the shard if its replica can no longer commit records.
+    pub(super) fn unload_if_unavailable(&mut self) {
+        let Some(active) = &self.active else { return };
+        if let Err(error) = check_can_commit(&active.replica, active.epoch) {
+            self.fail(&error);
+        } else if self.deferred_count() > MAX_WAITING_REQUESTS {
+            self.fail(&self.unavailable_error());
+        }
     }
 
     /// Handles the result of an append if it is already known, and otherwise returns it as a pending write.
     fn track_write(&mut self, end_offset: Offset, ticket: AppendTicket) -> Option<PendingWrite> {
         let token = WriteToken { generation: self.generation, end_offset };
-        match self.partition.poll_durable(ticket) {
+        let replica = self.replica()?;
+        match replica.poll_committed(ticket) {
+            _ if mutants::is_enabled(mutants::CLUSTER_COORDINATOR_ACKS_EARLY) => self.on_committed(end_offset),
             _ if mutants::commits_before_sync(M::SKIPS_CORRUPT_RECORDS) => self.on_committed(end_offset),
             Some(Ok(())) => self.on_committed(end_offset),
             Some(Err(error)) => self.fail(&error),
-            None => return Some(PendingWrite { token, ticket }),
+            None => {
+                // In a standalone log, the thread that waits for the reply syncs.
+                if !replica.is_standalone() {
+                    replica.partition().request_flush();
+                }
+                return Some(PendingWrite { token, ticket });
+            }
         }
         None
     }
@@ -263,8 +352,18 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
     }
 
     /// Unloads the shard and fails all pending requests.
-    fn fail(&mut self, error: &Error) {
+    pub(super) fn fail(&mut self, error: &Error) {
+        let mut error = error.clone();
+        if let ShardSource::Cluster { name, unavailable } = &mut self.source {
+            error = to_client_error(name, error);
+            *unavailable = error.clone();
+        }
         let Some(mut active) = self.active.take() else { return };
+        self.unloaded.notify();
+        // The records of the pending requests may already be in the log.
+        if let Error::NotEnoughReplicas { partition, in_sync, required } = error {
+            error = Error::NotEnoughReplicasAfterAppend { partition, in_sync, required };
+        }
         for responder in active.runner.drain_responders() {
             responder.complete(Err(error.clone()));
         }
@@ -303,7 +402,7 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
         let active = self.active.as_mut()?;
         while matches!(active.queue.front()?, QueuedRequest::Command(..)) || active.runner.is_fully_committed() {
             match active.queue.pop_front()? {
-                QueuedRequest::Command(command, responder) => active.submit(&self.partition, now, command, responder),
+                QueuedRequest::Command(command, responder) => active.submit(now, command, responder),
                 QueuedRequest::Marker(marker, responder) => return Some((marker, responder)),
             }
         }
@@ -319,7 +418,7 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
     ) -> Option<PendingWrite> {
         let active = self.active.as_mut()?;
         let mut last_append = None;
-        let result = marker.write(&self.partition, now, |appended, txn_result| {
+        let result = marker.write(active.replica.partition(), Some(active.epoch), now, |appended, txn_result| {
             let offsets = appended.offsets.clone();
             if offsets.is_empty() {
                 return; // The partition already has this marker.
@@ -332,9 +431,9 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
         self.track_write(end_offset, ticket)
     }
 
-    /// Appends `batch`, and returns its end offset and the ticket for awaiting its durability.
+    /// Appends `batch`, and returns its end offset and the ticket for awaiting its commit.
     fn append(&mut self, batch: &EventBatch<M::Event>) -> Result<(Offset, AppendTicket)> {
-        let Some(ActiveShard { builder, .. }) = &mut self.active else {
+        let Some(ActiveShard { replica, builder, epoch, .. }) = &mut self.active else {
             return Err(Error::Internal("the coordinator shard is not loaded"));
         };
         builder.clear();
@@ -348,7 +447,7 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
             let record = value.as_ref().map_or(Record::tombstone(&key), |value| Record::new(value).key(&key));
             builder.push(&record)?;
         }
-        let appended = self.partition.append_as_coordinator(builder)?;
+        let appended = replica.partition().append_sealed(builder, AppendOrigin::Coordinator, Some(*epoch))?;
         // If another writer appended to the partition, the offsets that the shard has recorded are wrong.
         if appended.offsets.start != batch.base_offset {
             return Err(Error::LogEndOffsetMismatch { expected: batch.base_offset, actual: appended.offsets.start });
@@ -361,9 +460,32 @@ impl<M: CoordinatorShard<Reply = Result<R>>, R> ActiveShard<M, R> {
     /// Submits a command, rejecting transactional writes from a fenced producer.
     ///
     /// Checking now is sufficient, because the events are appended before the next marker can fence the producer.
-    fn submit(&mut self, partition: &Partition, now: ClockReading, command: M::Command, responder: Responder<R>) {
+    fn submit(&mut self, now: ClockReading, command: M::Command, responder: Responder<R>) {
+        let partition = self.replica.partition();
         let reject_fenced =
             |producer: ProducerIdentity| partition.check_producer_epoch(producer.id, producer.epoch).err().map(Err);
         self.runner.submit_checked(now, command, responder, reject_fenced);
+    }
+}
+
+/// Fails unless `replica` leads in `epoch` and has enough in-sync replicas.
+pub(super) fn check_can_commit(replica: &Replica, epoch: LeaderEpoch) -> Result<()> {
+    replica.check_leader(Some(epoch))?;
+    replica.check_min_isr()
+}
+
+pub(super) fn warn_load_failed(partition: &Partition, error: &Error) {
+    trace::warn(partition.path(), || format!("failed to load coordinator state: {error}"));
+}
+
+/// Replaces the errors that an election or a reload resolves, so that clients retry.
+fn to_client_error(name: &TopicPartition, error: Error) -> Error {
+    match error {
+        Error::NotEnoughReplicas { .. }
+        | Error::NotEnoughReplicasAfterAppend { .. }
+        | Error::RecordTooLarge { .. }
+        | Error::Corrupt { .. }
+        | Error::CorruptCoordinatorState { .. } => error,
+        _ => Error::NotCoordinator { partition: name.clone() },
     }
 }

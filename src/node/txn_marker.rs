@@ -32,12 +32,13 @@ pub(super) type MarkerResponder = Arc<Completion<Result<Option<AppendTicket>>>>;
 
 impl TxnMarkerEntry {
     /// Appends the marker, after aborting any earlier hanging transaction of the producer. Calls `on_append` for each
-    /// marker.
+    /// marker. If `leader_epoch` is given, the partition must lead in that epoch.
     ///
     /// Returns the ticket to pass to `Partition::wait_durable`, or `None` if the partition needs no marker.
     pub(super) fn write(
         self,
         partition: &Partition,
+        leader_epoch: Option<LeaderEpoch>,
         now: ClockReading,
         mut on_append: impl FnMut(&AppendInfo<'_>, TransactionResult),
     ) -> Result<Option<AppendTicket>> {
@@ -47,12 +48,12 @@ impl TxnMarkerEntry {
             let abort_epoch = ProducerEpoch(open_epoch.0.saturating_add(1));
             if abort_epoch < self.producer.epoch {
                 on_append(
-                    &self.append(partition, TransactionResult::Aborted, abort_epoch, now)?,
+                    &self.append(partition, leader_epoch, TransactionResult::Aborted, abort_epoch, now)?,
                     TransactionResult::Aborted,
                 );
             }
         }
-        match self.append(partition, self.result, self.producer.epoch, now) {
+        match self.append(partition, leader_epoch, self.result, self.producer.epoch, now) {
             Ok(appended) => {
                 on_append(&appended, self.result);
                 Ok(Some(appended.ticket()))
@@ -68,6 +69,7 @@ impl TxnMarkerEntry {
     fn append(
         self,
         partition: &Partition,
+        leader_epoch: Option<LeaderEpoch>,
         result: TransactionResult,
         producer_epoch: ProducerEpoch,
         now: ClockReading,
@@ -80,12 +82,12 @@ impl TxnMarkerEntry {
             coordinator_epoch: self.coordinator_epoch.0,
             timestamp: now.wall,
         };
-        match partition.append_marker(&marker, self.version) {
+        match partition.append_marker_in_epoch(&marker, self.version, leader_epoch) {
             Err(Error::CoordinatorFenced { current, .. })
                 if partition.open_transaction_epoch(producer_id).is_some() =>
             {
                 marker.coordinator_epoch = current;
-                partition.append_marker(&marker, self.version)
+                partition.append_marker_in_epoch(&marker, self.version, leader_epoch)
             }
             other => other,
         }

@@ -77,15 +77,6 @@ impl Partition {
     pub(crate) fn check_producer_epoch(&self, id: ProducerId, epoch: ProducerEpoch) -> Result<()> {
         self.inner.producers.lock().check_epoch(id, epoch)
     }
-
-    /// Appends a coordinator's batch, skipping the duplicate and sequence checks.
-    ///
-    /// # Errors
-    ///
-    /// Fails like [`Partition::append`].
-    pub(crate) fn append_as_coordinator(&self, batch: &mut BatchBuilder) -> Result<AppendInfo<'_>> {
-        self.append_builder(AppendOrigin::Coordinator, None, batch)
-    }
 }
 
 const INVALID_MARKER_PRODUCER: Error =

@@ -45,7 +45,7 @@ impl TestClusterBuilder {
         Self { faults, ..self }
     }
 
-    /// Changes the cluster configuration, which starts with the library's defaults.
+    /// Changes the cluster configuration, which starts with the default timeouts and small internal topics.
     pub fn config(self, change: impl FnOnce(ClusterConfig) -> ClusterConfig) -> Self {
         Self { config: change(self.config), ..self }
     }
@@ -88,7 +88,8 @@ impl TestCluster {
     }
 
     pub fn builder(data_nodes: u32) -> TestClusterBuilder {
-        let config = ClusterConfig::new("test", [NodeId(0)]);
+        let config =
+            ClusterConfig::new("test", [NodeId(0)]).offsets_topic_partitions(3).transaction_topic_partitions(3);
         TestClusterBuilder {
             data_nodes,
             seed: 0,

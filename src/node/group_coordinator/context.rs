@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use crate::clock::{ClockReading, MonotonicTime};
-use crate::config::GroupConfig;
+use crate::config::{ClusterConfig, GroupConfig};
 use crate::controller::{MetadataImage, TopicImage, is_internal};
 use crate::group::{
     Action, AssignableTopic, Command, GroupCoordinatorShard, OFFSETS_PARTITIONS, OFFSETS_TOPIC, Reply, TopicsSnapshot,
@@ -15,6 +15,7 @@ use crate::group::{
 use crate::node::metadata_cache::MetadataCache;
 use crate::node::runtime::{CoordinatorContext, CoordinatorKind};
 use crate::node::shard_driver::Input;
+use crate::partition::Partition;
 use crate::state_machine::StateMachine;
 use crate::sync::{self, Mutex};
 
@@ -38,9 +39,12 @@ impl CoordinatorKind for GroupContext {
     type Reply = Reply;
 
     const TOPIC: &'static str = OFFSETS_TOPIC;
-    const PARTITIONS: u32 = OFFSETS_PARTITIONS;
     /// Large enough for the concurrent commits of many members to fit in one batch.
     const MAX_MESSAGE_BYTES: u32 = 64 << 20;
+
+    fn partition_count(cluster: Option<&ClusterConfig>) -> u32 {
+        cluster.map_or(OFFSETS_PARTITIONS, |cluster| cluster.offsets_topic_partitions)
+    }
 
     fn new(inner: CoordinatorContext<GroupCoordinatorShard, Reply>) -> Self {
         Self { inner, applied_metadata: None }
@@ -71,13 +75,13 @@ impl GroupContext {
     /// Loads the shard if necessary, and supplies the configuration and topic metadata.
     pub(super) fn ensure_ready(&mut self, metadata: &ShardMetadata, now: ClockReading) {
         let driver = &self.inner.driver;
-        if driver.generation().is_none() || driver.partition().is_poisoned() {
+        if driver.generation().is_none() || driver.partition().is_some_and(Partition::is_poisoned) {
             self.inner.step(now, Input::Load);
         }
         self.update_metadata(metadata, now);
     }
 
-    fn update_metadata(&mut self, metadata: &ShardMetadata, now: ClockReading) {
+    pub(super) fn update_metadata(&mut self, metadata: &ShardMetadata, now: ClockReading) {
         // Refresh the cache even if the shard failed to load. A stale cache would keep the scheduler spinning.
         let topics = metadata.topics();
         let Some(generation) = self.inner.driver.generation() else { return };

@@ -48,7 +48,7 @@ pub(crate) struct GroupCoordinator {
     env: Arc<Environment>,
     metadata: Arc<MetadataCache>,
     topics: Arc<LocalTopics>,
-    runtime: CoordinatorRuntime<GroupContext>,
+    runtime: Arc<CoordinatorRuntime<GroupContext>>,
     shard_metadata: ShardMetadata,
     members: LocalMembers,
 }
@@ -72,8 +72,15 @@ impl GroupCoordinator {
         &self.members
     }
 
-    /// Loads all non-empty shards, and makes the members from the previous run leave.
-    pub(super) fn start(&self) {
+    /// In a standalone log, loads all non-empty shards and makes the members from the previous run leave.
+    pub(super) fn start(self: &Arc<Self>) {
+        if self.env.cluster().is_some() {
+            let this = Arc::clone(self);
+            return self.runtime.start_shards(move |context| {
+                let now = this.env.now();
+                this.with_context(context, now, |context| context.update_metadata(&this.shard_metadata, now));
+            });
+        }
         let now = self.env.now();
         for context in self.runtime.existing_contexts() {
             let mut guard = context.lock();
@@ -209,8 +216,10 @@ impl GroupCoordinator {
     /// Earlier members have written records, so mixing in the log end offset keeps ids unique even if the log is
     /// reopened with the same seed.
     pub(crate) fn member_seed(&self, group: &str) -> u64 {
-        let end =
-            self.runtime.context_for(group).map(|context| context.lock().inner.driver.partition().log_end_offset());
+        let end = self
+            .runtime
+            .context_for(group)
+            .and_then(|context| context.lock().inner.driver.partition().map(Partition::log_end_offset));
         mix_seed(self.env.next_seed(), end.map_or(0, |end| end.0))
     }
 

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use super::pending_markers::{MarkerTargets, PendingTxnMarkers};
 use crate::clock::{ClockReading, MonotonicTime};
+use crate::config::ClusterConfig;
 use crate::node::completion::Completion;
 use crate::node::runtime::{CoordinatorContext, CoordinatorKind};
 use crate::node::shard_driver::{Input, Responder};
@@ -25,9 +26,12 @@ impl CoordinatorKind for TransactionContext {
     type Reply = Reply;
 
     const TOPIC: &'static str = STATE_TOPIC;
-    const PARTITIONS: u32 = STATE_PARTITIONS;
     /// Large enough for a record that lists every partition of the largest transaction.
     const MAX_MESSAGE_BYTES: u32 = 16 << 20;
+
+    fn partition_count(cluster: Option<&ClusterConfig>) -> u32 {
+        cluster.map_or(STATE_PARTITIONS, |cluster| cluster.transaction_topic_partitions)
+    }
 
     fn new(inner: CoordinatorContext<TransactionCoordinatorShard, Reply>) -> Self {
         Self { inner, pending_markers: BTreeMap::new(), hanging_markers: Vec::new() }

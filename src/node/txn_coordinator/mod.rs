@@ -25,7 +25,7 @@ use super::runtime::CoordinatorRuntime;
 use super::scheduler::{ScheduledTask, Scheduler};
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::error::Result;
-use crate::partition::OpenTransaction;
+use crate::partition::{OpenTransaction, Partition};
 use crate::record::control::TransactionResult;
 use crate::state_machine::ProducerIdentity;
 use crate::sync::Mutex;
@@ -40,7 +40,7 @@ pub(crate) struct TransactionCoordinator {
     topics: Arc<LocalTopics>,
     producer_ids: Arc<ProducerIdManager>,
     groups: Arc<GroupCoordinator>,
-    runtime: CoordinatorRuntime<TransactionContext>,
+    runtime: Arc<CoordinatorRuntime<TransactionContext>>,
 }
 
 impl TransactionCoordinator {
@@ -151,10 +151,10 @@ impl TransactionCoordinator {
         if open_transactions.is_empty() {
             return;
         }
+        let is_empty = |partition: &Partition| partition.log_end_offset() == partition.log_start_offset();
         let mut by_producer = BTreeMap::new();
         for context in contexts {
             let context = context.lock();
-            let partition = context.inner.driver.partition();
             match context.inner.driver.committed_shard() {
                 Some(shard) => {
                     for (_, transaction) in shard.transactions() {
@@ -162,7 +162,7 @@ impl TransactionCoordinator {
                         by_producer.extend(ids.into_iter().flatten().map(|id| (id, transaction.metadata.clone())));
                     }
                 }
-                None if partition.log_end_offset() == partition.log_start_offset() => {}
+                None if context.inner.driver.partition().is_some_and(is_empty) => {}
                 // Without this shard's state, hanging transactions cannot be distinguished from ongoing ones.
                 None => return,
             }

@@ -78,7 +78,7 @@ impl PendingTxnMarkers {
             };
             match targets.groups.submit_marker(&name, marker, now) {
                 Some(responder) => self.delegated.push((name, responder)),
-                None => self.on_write_result(&topics, name, now, marker.write(partition, now, |_, _| {})),
+                None => self.on_write_result(&topics, name, now, marker.write(partition, None, now, |_, _| {})),
             }
         }
         for (name, responder) in std::mem::take(&mut self.delegated) {
