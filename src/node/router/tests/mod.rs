@@ -2,6 +2,7 @@
 
 mod bad_input;
 mod calls;
+mod leader_changes;
 mod limits;
 
 use bytes::Bytes;
