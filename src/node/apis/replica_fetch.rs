@@ -15,6 +15,6 @@ pub(crate) fn register(router: &Router, replicas: &ReplicaManager) {
     let sessions = Arc::clone(replicas.sessions());
     router.register(move |context, request: InterruptFetchRequest| {
         sessions.interrupt(context.from, request.session_id, request.session_epoch);
-        std::future::ready(Ok(InterruptFetchResponse::default()))
+        std::future::ready(Ok(InterruptFetchResponse {}))
     });
 }

@@ -14,6 +14,8 @@ mod fetcher;
 mod messages;
 mod registry;
 mod reporter;
+#[cfg(all(test, not(loom)))]
+mod tests;
 mod time_slice;
 
 use std::collections::BTreeMap;

@@ -40,9 +40,7 @@ structs! {
         session_epoch: i32,
     }
 
-    struct InterruptFetchResponse {
-        throttle_time: Duration,
-    }
+    struct InterruptFetchResponse {}
 
     struct ReplicaState {
         replica_id: NodeId,
