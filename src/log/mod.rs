@@ -17,10 +17,11 @@ use crate::controller::{Command, Reply, is_internal};
 use crate::error::{CloseReason, Error, Result};
 use crate::group::Command as GroupCommand;
 use crate::lag::{GroupLag, LagMonitorBuilder, MonitorRegistry, group_lag};
-use crate::node::{MemberOptions, Node, NodeOptions, format_voter};
+use crate::node::{MemberOptions, Node, NodeOptions, ReplicationFactory, format_voter};
 use crate::partition::{CompactionReport, Partition, RecoveryReport};
 use crate::producer::{ProducerBuilder, TransactionalProducerBuilder};
 use crate::random::Random;
+use crate::replication::{Replication, ReplicationContext};
 use crate::storage::{FileStorage, Storage};
 use crate::transport::Transport;
 use crate::types::{NodeId, Offset, TopicId, TopicPartition};
@@ -108,6 +109,7 @@ pub struct LogBuilder {
     transport: Option<Arc<dyn Transport>>,
     rack: Option<String>,
     client_only: bool,
+    replication: ReplicationFactory,
 }
 
 impl LogBuilder {
@@ -214,6 +216,22 @@ impl LogBuilder {
         self
     }
 
+    /// Sets the replication protocol of a node in a cluster. Defaults to
+    /// [`IsrReplication`](crate::replication::IsrReplication). All nodes must use the same protocol.
+    ///
+    /// `factory` is called once for each replica that the node opens, including those of internal topics. It must not
+    /// call into the log.
+    ///
+    /// The node logs and ignores impossible decisions, such as a high watermark beyond the log end offset. On a leader,
+    /// they also fail the writes that are waiting to be committed.
+    pub fn replication(
+        mut self,
+        factory: impl Fn(&ReplicationContext) -> Box<dyn Replication> + Send + Sync + 'static,
+    ) -> Self {
+        self.replication = ReplicationFactory(Arc::new(factory));
+        self
+    }
+
     /// Like [`Log::format`], but uses this builder's storage, clock and seed.
     ///
     /// # Errors
@@ -250,7 +268,7 @@ impl LogBuilder {
     }
 
     fn into_options(self) -> NodeOptions {
-        let (rack, client_only) = (self.rack, self.client_only);
+        let (rack, client_only, replication) = (self.rack, self.client_only, self.replication);
         NodeOptions {
             directory: self.directory,
             storage: self.storage.unwrap_or_else(|| Arc::new(FileStorage::new())),
@@ -260,7 +278,13 @@ impl LogBuilder {
             cleaner: self.cleaner,
             groups: self.groups,
             seed: self.seed.unwrap_or_else(|| Random::from_system().below(u64::MAX)),
-            member: self.cluster.map(|(node_id, config)| MemberOptions { node_id, config, rack, client_only }),
+            member: self.cluster.map(|(node_id, config)| MemberOptions {
+                node_id,
+                config,
+                rack,
+                client_only,
+                replication,
+            }),
             transport: self.transport,
         }
     }
@@ -307,6 +331,7 @@ impl Log {
             transport: None,
             rack: None,
             client_only: false,
+            replication: ReplicationFactory::default(),
         }
     }
 

@@ -91,7 +91,7 @@ use self::log_manager::LogManager;
 use self::maintenance::Maintenance;
 use self::metadata_cache::MetadataCache;
 use self::producer_ids::ProducerIdManager;
-use self::replica_manager::{ReplicaManager, ReplicationFactory};
+use self::replica_manager::ReplicaManager;
 use self::retention::RetentionManager;
 use self::router::Router;
 use self::scheduler::{NodeTasks, Scheduler};
@@ -110,6 +110,7 @@ pub(crate) use group_coordinator::{LocalMember, PendingOffsetCommit};
 pub(crate) use local_topics::{Route, Target, Topic, TopicNames, Topics};
 pub(crate) use next_deadline::NextDeadline;
 pub(crate) use replica::Replica;
+pub(crate) use replica_manager::ReplicationFactory;
 pub(crate) use retention::{HeldGroupOffsets, RetentionLoss, RetentionLossQueue};
 pub(crate) use scheduler::{COMPLETION_POLL_INTERVAL, NodeListenerGuard, ScheduledTask};
 pub(crate) use shard_driver::Responder;
@@ -173,7 +174,7 @@ impl Node {
                     member.config.clone(),
                     Arc::clone(&scheduler),
                     Arc::clone(&router),
-                    ReplicationFactory::default(),
+                    member.replication.clone(),
                 );
                 apis::replica_fetch::register(&router, &replicas);
                 let context = MemberContext {

@@ -151,6 +151,11 @@ impl TestCluster {
         lock(&self.world.network).blocked.clear();
     }
 
+    /// Returns the total size of the frames sent so far, including dropped ones.
+    pub fn bytes_sent(&self) -> usize {
+        lock(&self.world.network).bytes_sent
+    }
+
     /// Sends a frame as if it came from the node `from`.
     pub fn inject(&self, from: u32, to: u32, frame: Frame) {
         lock(&self.world.network).send(from, to, frame, self.now());

@@ -29,6 +29,7 @@ pub struct Network {
     pub faults: Faults,
     /// The links that drop the frames sent on them, as (sender, destination).
     pub blocked: BTreeSet<(u32, u32)>,
+    pub bytes_sent: usize,
     random_state: u64,
     sequence: u64,
     inboxes: BTreeMap<u32, Inbox>,
@@ -40,6 +41,7 @@ impl Network {
     }
 
     pub fn send(&mut self, from: u32, to: u32, frame: Frame, now: MonotonicTime) {
+        self.bytes_sent += frame.len();
         if self.blocked.contains(&(from, to)) || self.random() % 100 < self.faults.drop_percent {
             return;
         }

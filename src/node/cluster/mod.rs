@@ -36,7 +36,7 @@ use super::environment::Environment;
 use super::executor::{BoxFuture, race};
 use super::log_manager::LogManager;
 use super::metadata_cache::MetadataCache;
-use super::replica_manager::{ControllerChannel, ReplicaManager};
+use super::replica_manager::{ControllerChannel, ReplicaManager, ReplicationFactory};
 use super::router::Router;
 use super::scheduler::Scheduler;
 use crate::clock::MonotonicTime;
@@ -64,6 +64,7 @@ pub(crate) struct MemberOptions {
     pub(crate) config: ClusterConfig,
     pub(crate) rack: Option<String>,
     pub(crate) client_only: bool,
+    pub(crate) replication: ReplicationFactory,
 }
 
 /// The components on which a [`ClusterMember`] builds.
@@ -95,7 +96,7 @@ impl ClusterMember {
         controller: Option<Box<QuorumController>>,
     ) -> Arc<Self> {
         let MemberContext { env, scheduler, router, metadata, log_manager, replicas } = *context;
-        let MemberOptions { node_id: id, config, rack, client_only } = options;
+        let MemberOptions { node_id: id, config, rack, client_only, .. } = options;
         let (executor, state, incarnation_id) = (scheduler.executor(), directory.state, env.new_topic_id().0);
         let (directory_id, log_id, may_have_lost_data) = (state.directory_id, state.log_id, state.may_have_lost_data);
         let registration = Registration {
