@@ -488,6 +488,13 @@ pub enum Error {
         /// The first error in the transaction.
         cause: Arc<Error>,
     },
+    /// The transaction may or may not have been committed, so repeating it could duplicate its records.
+    /// [`TransactionalProducer::begin`](crate::producer::TransactionalProducer::begin) retries the commit.
+    #[error("the transaction may or may not have been committed ({cause}); call `begin` to retry the commit")]
+    CommitOutcomeUnknown {
+        /// The error of the last attempt.
+        cause: Arc<Error>,
+    },
     /// The transaction was aborted or had already ended. Its unwritten records are discarded.
     #[error("the transaction was aborted or has already ended; begin a new one")]
     TransactionAborted,
@@ -1105,6 +1112,7 @@ impl Error {
             | Self::TransactionTimedOut { .. }
             | Self::TransactionAbortable { .. }
             | Self::TransactionAborted
+            | Self::CommitOutcomeUnknown { .. }
             | Self::UnknownMemberId { .. }
             | Self::FencedMemberEpoch { .. }
             | Self::RevokedBeforeCommit { .. }

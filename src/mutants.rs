@@ -33,6 +33,9 @@ pub(crate) const CLUSTER_COUNTS_DIVERGING_FOLLOWER: &str = "cluster-counts-diver
 /// The leader counts the records that a follower has written but not synced.
 pub(crate) const CLUSTER_WRITTEN_AS_DURABLE: &str = "cluster-written-as-durable";
 
+/// The transaction coordinator sends no markers to other nodes.
+pub(crate) const CLUSTER_SKIPPED_REMOTE_MARKER: &str = "cluster-skipped-remote-marker";
+
 /// A partition is assigned to a member while another member still owns it.
 pub(crate) const ASSIGNED_BEFORE_REVOKED: &str = "assigned-before-revoked";
 /// The group coordinator responds before its records are synced.
@@ -83,6 +86,7 @@ const ALL: &[&str] = &[
     LSO_IGNORES_OPEN_TXN,
     TXN_COMMIT_NOT_DURABLE,
     TXN_MARKER_REMOVED_EARLY,
+    CLUSTER_SKIPPED_REMOTE_MARKER,
     TOMBSTONE_REMOVED_EARLY,
     CLUSTER_ACK_BEFORE_FOLLOWERS,
     CLUSTER_TRUNCATE_TO_HIGH_WATERMARK,

@@ -16,7 +16,7 @@
 //! | [`ControllerClient`] | the controller and applying its metadata: [`StandaloneController`] or [`ClusterMember`] |
 //! | [`ProducerIdManager`] | the current block of producer ids |
 //! | [`GroupCoordinator`] | consumer groups and their offsets, on a `CoordinatorRuntime` |
-//! | [`TransactionCoordinator`] | transactions and their markers, on a `CoordinatorRuntime` |
+//! | [`TransactionClient`] | requests to transaction coordinators, and this node's coordinator |
 //! | [`RetentionManager`] | retention, subject to the holds of consumer groups |
 //! | [`Maintenance`] | the intervals of reconciliation, retention, metrics and checkpoints |
 //! | [`Admin`] | requests to create, change and delete topics |
@@ -97,7 +97,6 @@ use self::router::Router;
 use self::scheduler::{NodeTasks, Scheduler};
 use self::standalone_controller::StandaloneController;
 use self::startup::{Startup, StartupMode};
-use self::txn_coordinator::TransactionCoordinator;
 use crate::clock::Clock;
 use crate::config::GroupConfig;
 use crate::error::{CloseReason, Result};
@@ -115,6 +114,7 @@ pub(crate) use retention::{HeldGroupOffsets, RetentionLoss, RetentionLossQueue};
 pub(crate) use scheduler::{COMPLETION_POLL_INTERVAL, NodeListenerGuard, ScheduledTask};
 pub(crate) use shard_driver::Responder;
 pub(crate) use startup::{NodeOptions, format_voter};
+pub(crate) use txn_coordinator::TransactionClient;
 
 /// The components shared by a log and all its clients.
 pub(crate) struct Node {
@@ -126,7 +126,7 @@ pub(crate) struct Node {
     controller: Arc<ControllerClient>,
     producer_ids: Arc<ProducerIdManager>,
     groups: Arc<GroupCoordinator>,
-    transactions: Arc<TransactionCoordinator>,
+    transactions: Arc<TransactionClient>,
     maintenance: Arc<Maintenance>,
     /// Held for the duration of [`Node::close`].
     close_lock: Mutex<()>,
@@ -226,9 +226,10 @@ impl Node {
             Arc::clone(&controller),
             group_config,
         ));
-        let transactions = Arc::new(TransactionCoordinator::new(
+        let transactions = Arc::new(TransactionClient::new(
             Arc::clone(&env),
             Arc::clone(&scheduler),
+            Arc::clone(&router),
             Arc::clone(&metadata),
             Arc::clone(topics),
             Arc::clone(&controller),
@@ -261,6 +262,9 @@ impl Node {
         }
         self.groups.start();
         self.transactions.start();
+        if let Some(coordinator) = self.transactions.cluster() {
+            apis::transactions::register(&self.router, coordinator);
+        }
         self.log_manager.metrics().report_recoveries();
         self.scheduler.start(NodeTasks {
             coordinators: vec![Arc::downgrade(&self.groups) as _, Arc::downgrade(&self.transactions) as _],
@@ -365,7 +369,7 @@ impl Node {
         &self.groups
     }
 
-    pub(crate) fn transactions(&self) -> &TransactionCoordinator {
+    pub(crate) const fn txn_client(&self) -> &Arc<TransactionClient> {
         &self.transactions
     }
 
@@ -416,6 +420,11 @@ impl Node {
             transport: None,
         };
         Self::open(options).expect("the test node should open")
+    }
+
+    #[cfg(not(loom))]
+    pub(crate) fn transactions(&self) -> &txn_coordinator::StandaloneCoordinator {
+        self.transactions.standalone()
     }
 
     #[cfg(not(loom))]

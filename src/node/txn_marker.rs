@@ -1,8 +1,8 @@
 //! Appends a commit or abort marker to one partition.
 //!
-//! A log has only one coordinator per transactional id, so a partition with a higher coordinator epoch must have been
-//! copied from elsewhere. The marker is then written with that epoch, because read-committed consumers are blocked
-//! until the transaction ends.
+//! In a cluster, a higher coordinator epoch in the partition fences the marker. A standalone log has only one
+//! coordinator per transactional id, so such a partition must have been copied from elsewhere. The marker is then
+//! written with that epoch, because read-committed consumers are blocked until the transaction ends.
 //!
 //! A marker must end only its own transaction. After a power loss, an unsynced partition can keep the records of an
 //! aborted transaction but lose its marker and everything after it. That hanging transaction is aborted first, so the
@@ -59,13 +59,13 @@ impl TxnMarkerEntry {
                 Ok(Some(appended.ticket()))
             }
             Err(Error::ProducerFenced { epoch, current, .. }) if epoch < current => Ok(None),
-            Err(Error::CoordinatorFenced { .. }) => Ok(None),
+            Err(Error::CoordinatorFenced { .. }) if !partition.is_replicated() => Ok(None),
             Err(error) => Err(error),
         }
     }
 
-    /// Appends one marker. If the partition has a higher coordinator epoch and the transaction is still open, retries
-    /// with that epoch.
+    /// Appends one marker. If a standalone partition has a higher coordinator epoch and the transaction is still open,
+    /// retries with that epoch.
     fn append(
         self,
         partition: &Partition,
@@ -84,7 +84,7 @@ impl TxnMarkerEntry {
         };
         match partition.append_marker_in_epoch(&marker, self.version, leader_epoch) {
             Err(Error::CoordinatorFenced { current, .. })
-                if partition.open_transaction_epoch(producer_id).is_some() =>
+                if !partition.is_replicated() && partition.open_transaction_epoch(producer_id).is_some() =>
             {
                 marker.coordinator_epoch = current;
                 partition.append_marker_in_epoch(&marker, self.version, leader_epoch)

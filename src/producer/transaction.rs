@@ -7,8 +7,8 @@
 //!
 //! A [`TransactionalProducer`] wraps a [`Producer`]. Before the first batch for a partition is appended, the
 //! [`TransactionManager`] registers that partition with the coordinator. A commit flushes all batches, waits until they
-//! are durable, and asks the coordinator to end the transaction. The committing thread writes the transaction markers
-//! as far as it can without blocking, and the rest is done in the background.
+//! are durable, and asks the coordinator to end the transaction. The coordinator then writes the transaction
+//! markers, which the commit does not wait for.
 
 use std::borrow::Borrow;
 use std::fmt;
@@ -18,7 +18,7 @@ use std::time::Duration;
 use super::builder::ProducerBuilder;
 use super::delivery::Delivery;
 use super::partitioner::Partitioner;
-use super::transaction_manager::{TransactionManager, TxnPartition, abortable_error, retry_concurrent_txn};
+use super::transaction_manager::{TransactionManager, TxnPartition, abortable_error};
 use super::{BufferFullPolicy, Producer};
 use crate::error::{Error, Result};
 use crate::group::{TransactionOffsets, TxnOffsetsStatus};
@@ -28,7 +28,6 @@ use crate::record::control::TransactionResult;
 use crate::state_machine::ProducerIdentity;
 use crate::sync::Mutex;
 use crate::trace;
-use crate::txn::{Command, Reply};
 use crate::types::{Compression, ProducerEpoch, ProducerId};
 
 /// Builder for a [`TransactionalProducer`], created by
@@ -116,11 +115,13 @@ impl TransactionalProducerBuilder {
     /// - [`Error::CodecDisabled`] if the codec's feature is disabled.
     /// - [`Error::Closed`] if the log is closed.
     /// - A storage error, such as [`Error::Io`], if the coordinator cannot write its state.
+    /// - A retriable error, such as [`Error::RequestTimedOut`], if a cluster has no available coordinator within its
+    ///   [`api_timeout`](crate::config::ClusterConfig::api_timeout()).
     #[doc(alias = "initTransactions")]
     pub fn open(self) -> Result<TransactionalProducer> {
         let Self { node, id, timeout, producer } = self;
         let (_, config) = producer.into_validated()?;
-        let identity = init_producer_id(&node, &id, timeout, None)?;
+        let identity = node.txn_client().init_producer_id(&id, timeout)?;
         let txn_manager = TransactionManager::new(id, identity);
         let producer = Producer::new(node, config, None, Some(Arc::clone(&txn_manager)));
         Ok(TransactionalProducer { producer, txn_manager, timeout, state: SessionState::Ready })
@@ -179,7 +180,7 @@ enum SessionState {
     Ready,
     /// A commit or abort was requested, but its result is unknown.
     EndInDoubt(TransactionResult),
-    /// The coordinator ended the transaction and bumped the epoch, for example after a timeout.
+    /// The transaction ended without giving the producer its next epoch, for example after a timeout.
     NeedsReinit,
     /// Another producer owns the transactional id.
     Fenced(Error),
@@ -213,7 +214,8 @@ impl TransactionalProducer {
     ///
     /// If the result of the previous commit or abort is unknown, this call retries it and returns any error.
     /// [`Error::TransactionTimedOut`], [`Error::TransactionAborted`] and [`Error::InvalidTransactionState`] mean that
-    /// the transaction ended differently than requested. Call `begin` again to continue.
+    /// the transaction ended differently than requested. Call `begin` again to continue. After any other error the
+    /// result is still unknown, and a fenced producer can no longer learn it.
     #[doc(alias = "beginTransaction")]
     pub fn begin(&mut self) -> Result<Transaction<'_>> {
         self.producer.accumulator.check_open()?;
@@ -264,13 +266,12 @@ impl TransactionalProducer {
 
     fn request_end(&self, outcome: TransactionResult) -> Result<ProducerIdentity> {
         let (id, producer) = (&self.txn_manager.id, self.txn_manager.producer());
-        let command = |new_producer_id| Command::EndTxn { id: id.clone(), producer, outcome, new_producer_id };
-        expect_identity(retry_concurrent_txn(self.node(), id, || self.node().transactions().call(id, command))?)
+        self.node().txn_client().end_transaction(id, producer, outcome)
     }
 
     fn reinitialize(&mut self) -> Result<ProducerIdentity> {
-        let expected = Some(self.txn_manager.producer());
-        let result = init_producer_id(self.node(), &self.txn_manager.id, self.timeout, expected);
+        let (id, producer) = (&self.txn_manager.id, self.txn_manager.producer());
+        let result = self.node().txn_client().reinitialize(id, self.timeout, producer);
         if let Err(error @ Error::ProducerFenced { .. }) = &result {
             self.state = SessionState::Fenced(error.clone());
         }
@@ -297,13 +298,8 @@ impl TransactionalProducer {
     }
 
     /// Checks that the coordinator still accepts this producer id and epoch, by adding an empty list of partitions.
-    fn verify_identity(&self) -> Result<Reply> {
-        let (id, producer) = (&self.txn_manager.id, self.txn_manager.producer());
-        self.node().transactions().call(id, |_| Command::AddPartitions {
-            id: id.clone(),
-            producer,
-            partitions: Vec::new(),
-        })
+    fn verify_identity(&self) -> Result<()> {
+        self.node().txn_client().add_partitions(&self.txn_manager.id, self.txn_manager.producer(), &[])
     }
 
     /// Adds all partitions that have an open batch to the transaction in one request.
@@ -359,18 +355,38 @@ impl TransactionalProducer {
         }
     }
 
-    fn abort(&mut self) -> Result<()> {
+    /// Discards the unwritten records. Returns `true` if the coordinator has to abort the transaction.
+    fn prepare_abort(&mut self) -> Result<bool> {
         let may_be_registered = self.txn_manager.end();
         // The transaction has ended, so this fails the open batches instead of writing them.
         self.producer.accumulator.flush_open_batches();
         self.producer.context.discard_failures();
         if let (false, _) | (true, SessionState::Fenced(_)) = (may_be_registered, &self.state) {
-            return Ok(());
+            return Ok(false);
         }
         if let SessionState::EndInDoubt(TransactionResult::Committed) = self.state {
             return Err(Error::InvalidTransactionState(
                 "the result of the commit is unknown; call `begin` to resolve it",
             ));
+        }
+        Ok(true)
+    }
+
+    /// Aborts without waiting for another node. In a cluster, the next `begin` repeats the request to get its epoch.
+    fn abort_dropped(&mut self) -> Result<()> {
+        if self.node().env().cluster().is_none() {
+            return self.abort();
+        }
+        if self.prepare_abort()? {
+            self.state = SessionState::NeedsReinit;
+            self.node().txn_client().abort_in_background(self.txn_manager.id.clone(), self.txn_manager.producer());
+        }
+        Ok(())
+    }
+
+    fn abort(&mut self) -> Result<()> {
+        if !self.prepare_abort()? {
+            return Ok(());
         }
         let result = match self.end_transaction(TransactionResult::Aborted) {
             Err(error) if has_ended_differently(&error) => self.reinitialize(),
@@ -396,7 +412,7 @@ impl fmt::Debug for TransactionalProducer {
     }
 }
 
-/// An open transaction. It is aborted when dropped.
+/// An open transaction. It is aborted when dropped. In a cluster, that abort finishes in the background.
 #[must_use = "a transaction is aborted when dropped"]
 pub struct Transaction<'p> {
     producer: &'p mut TransactionalProducer,
@@ -501,7 +517,7 @@ impl Transaction<'_> {
     /// [`Durability::Os`](crate::config::Durability::Os), while those in other topics survive.
     ///
     /// Read-committed consumers see the records in a partition once it has its commit marker. That is immediate unless
-    /// the marker must be synced.
+    /// the marker must be synced or replicated.
     ///
     /// # Errors
     ///
@@ -512,8 +528,8 @@ impl Transaction<'_> {
     /// - [`Error::ProducerFenced`] if another producer acquired the transactional id.
     /// - [`Error::TransactionAborted`] if the coordinator aborted it and no longer knows the reason.
     ///
-    /// After a storage error, such as [`Error::Io`], the result is unknown. The next
-    /// [`begin`](TransactionalProducer::begin) retries the commit.
+    /// The result is unknown after [`Error::CommitOutcomeUnknown`] in a cluster, and after a storage error, such as
+    /// [`Error::Io`], in a standalone log. The next [`begin`](TransactionalProducer::begin) retries the commit.
     #[doc(alias = "commitTransaction")]
     pub fn commit(mut self) -> Result<()> {
         let result = self.producer.commit();
@@ -530,8 +546,9 @@ impl Transaction<'_> {
     ///
     /// # Errors
     ///
-    /// Returns a storage error, such as [`Error::Io`], if the coordinator cannot write its state. The transaction is
-    /// then aborted by the next [`begin`](TransactionalProducer::begin), or when it times out.
+    /// Returns a storage error, such as [`Error::Io`], if the coordinator cannot write its state, or a retriable error
+    /// if it is unavailable. The transaction is then aborted by the next
+    /// [`begin`](TransactionalProducer::begin), or when it times out.
     #[doc(alias = "abortTransaction")]
     pub fn abort(mut self) -> Result<()> {
         self.is_ended = true;
@@ -544,7 +561,7 @@ impl Drop for Transaction<'_> {
         if self.is_ended {
             return;
         }
-        if let Err(error) = self.producer.abort() {
+        if let Err(error) = self.producer.abort_dropped() {
             let path = std::path::Path::new(&self.producer.txn_manager.id);
             trace::warn(path, || format!("failed to abort a dropped transaction: {error}"));
         }
@@ -554,23 +571,6 @@ impl Drop for Transaction<'_> {
 impl fmt::Debug for Transaction<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Transaction").field("producer", &self.producer).finish_non_exhaustive()
-    }
-}
-
-fn init_producer_id(
-    node: &Node,
-    id: &str,
-    timeout: Duration,
-    expected: Option<ProducerIdentity>,
-) -> Result<ProducerIdentity> {
-    let command = |new_producer_id| Command::InitProducerId { id: id.to_owned(), timeout, expected, new_producer_id };
-    expect_identity(retry_concurrent_txn(node, id, || node.transactions().call(id, command))?)
-}
-
-fn expect_identity(reply: Reply) -> Result<ProducerIdentity> {
-    match reply {
-        Reply::Identity(identity) => Ok(identity),
-        _ => Err(Error::InvalidTransactionState("the coordinator did not return a producer id and epoch")),
     }
 }
 

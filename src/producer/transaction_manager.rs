@@ -21,7 +21,6 @@ use crate::node::Node;
 use crate::partition::Partition;
 use crate::state_machine::ProducerIdentity;
 use crate::sync::Mutex;
-use crate::txn::{Command, Reply};
 use crate::types::{TopicId, TopicPartition};
 
 /// A transactional id and the state of its current transaction.
@@ -56,9 +55,6 @@ enum Phase {
     Idle,
     Open,
 }
-
-/// The number of times to wait for the previous transaction. Each wait writes and syncs that transaction's markers.
-const MAX_RETRIES: usize = 3;
 
 impl TransactionManager {
     pub(super) fn new(id: String, producer: ProducerIdentity) -> Arc<Self> {
@@ -151,15 +147,11 @@ impl TransactionManager {
         for entry in entries {
             entry.partition.begin_txn_verification(producer.id, producer.epoch);
         }
-        let partitions: Vec<_> = entries.iter().map(|entry| entry.name.clone()).collect();
-        let id = &self.id;
-        let result = retry_concurrent_txn(node, id, || {
-            let command = |_| Command::AddPartitions { id: id.clone(), producer, partitions: partitions.clone() };
-            node.transactions().call(id, command)
-        });
+        let partitions: Vec<_> = entries.iter().map(|entry| (entry.topic_id, entry.name.clone())).collect();
+        let result = node.txn_client().add_partitions(&self.id, producer, &partitions);
         let mut state = self.state.lock();
         match result {
-            Ok(_) => state.partitions.extend(entries.iter().map(TxnPartition::key)),
+            Ok(()) => state.partitions.extend(entries.iter().map(TxnPartition::key)),
             Err(error) => {
                 // `ConcurrentTransactions` guarantees that the request had no effect.
                 state.has_unconfirmed_partitions |= !matches!(error, Error::ConcurrentTransactions);
@@ -193,19 +185,5 @@ pub(super) fn abortable_error(cause: &Error) -> Error {
     match cause {
         Error::TransactionAbortable { .. } => cause.clone(),
         other => Error::TransactionAbortable { cause: Arc::new(other.clone()) },
-    }
-}
-
-/// Runs `request`. If the previous transaction of `id` is still completing, finishes that transaction and retries.
-pub(super) fn retry_concurrent_txn(node: &Node, id: &str, request: impl Fn() -> Result<Reply>) -> Result<Reply> {
-    for _ in 0..MAX_RETRIES {
-        match request() {
-            Ok(Reply::Aborting) | Err(Error::ConcurrentTransactions) => node.transactions().wait_for_markers(id)?,
-            other => return other,
-        }
-    }
-    match request()? {
-        Reply::Aborting => Err(Error::ConcurrentTransactions),
-        other => Ok(other),
     }
 }

@@ -46,7 +46,6 @@ apis! {
     // Transactions
     22: InitProducerIdRequest => InitProducerIdResponse, 5..=5, flexible 2;
     24: AddPartitionsToTxnRequest => AddPartitionsToTxnResponse, 5..=5, flexible 3;
-    25: AddOffsetsToTxnRequest => AddOffsetsToTxnResponse, 4..=4, flexible 3;
     26: EndTxnRequest => EndTxnResponse, 5..=5, flexible 3;
     27: WriteTxnMarkersRequest => WriteTxnMarkersResponse, 1..=1, flexible 1;
     28: TxnOffsetCommitRequest => TxnOffsetCommitResponse, 5..=5, flexible 3;

@@ -419,7 +419,7 @@ const fn fenced_error(metadata: &TransactionMetadata, producer: ProducerIdentity
     Error::ProducerFenced { producer_id: producer.id, epoch: producer.epoch, current: metadata.producer_epoch }
 }
 
-fn validate_id(id: &str) -> Result<()> {
+pub(crate) fn validate_id(id: &str) -> Result<()> {
     let invalid = |reason| Err(Error::InvalidName { name: id.to_owned(), reason });
     match id.len() {
         0 => invalid("transactional id must not be empty"),
@@ -428,7 +428,7 @@ fn validate_id(id: &str) -> Result<()> {
     }
 }
 
-fn validate_timeout(timeout: Duration) -> Result<u32> {
+pub(crate) fn validate_timeout(timeout: Duration) -> Result<u32> {
     let reason = || format!("must be between 1 ms and {MAX_TRANSACTION_TIMEOUT:?}, got {timeout:?}");
     let invalid = || Error::InvalidConfig { setting: "transaction_timeout", reason: reason() };
     let millis = u32::try_from(timeout.as_millis()).ok().filter(|millis| *millis > 0);

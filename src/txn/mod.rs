@@ -45,6 +45,7 @@ use crate::state_machine::{
 };
 use crate::types::{ProducerId, TopicPartition};
 
+pub(crate) use decide::{validate_id, validate_timeout};
 pub(crate) use state::{BumpReason, TransactionCoordinatorShard, TransactionMetadata};
 #[cfg(test)]
 use state::{PartitionsByTopic, TransactionState};
@@ -54,6 +55,9 @@ pub(crate) const STATE_TOPIC: &str = "__transaction_state";
 
 /// The partition count of [`STATE_TOPIC`] (Kafka: `transaction.state.log.num.partitions`).
 pub(crate) const STATE_PARTITIONS: u32 = 50;
+
+/// The batch size limit of [`STATE_TOPIC`], which fits a record that lists every partition of the largest transaction.
+pub(crate) const MAX_STATE_BATCH_BYTES: u32 = 16 << 20;
 
 /// Kafka's default for `transaction.max.timeout.ms`.
 pub(crate) const MAX_TRANSACTION_TIMEOUT: Duration = Duration::from_secs(15 * 60);

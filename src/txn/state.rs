@@ -111,6 +111,10 @@ impl TransactionCoordinatorShard {
         self.transactions.iter()
     }
 
+    pub(crate) fn is_prepared(&self, id: &str) -> bool {
+        self.prepared.contains(id)
+    }
+
     /// Returns the transactions whose markers are pending.
     pub(super) fn prepared(&self) -> impl Iterator<Item = (&String, &TransactionEntry)> {
         self.prepared.iter().filter_map(|id| self.transactions.get_key_value(id))

@@ -2,3 +2,4 @@
 
 pub(super) mod controller;
 pub(super) mod replica_fetch;
+pub(super) mod transactions;

@@ -1,4 +1,4 @@
-//! One shard of the transaction coordinator, and the markers that it is writing.
+//! One shard of a standalone log's transaction coordinator, and the markers that it is writing.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,7 +9,9 @@ use crate::config::ClusterConfig;
 use crate::node::completion::Completion;
 use crate::node::runtime::{CoordinatorContext, CoordinatorKind};
 use crate::node::shard_driver::{Input, Responder};
-use crate::txn::{Action, Command, Reply, STATE_PARTITIONS, STATE_TOPIC, TransactionCoordinatorShard};
+use crate::txn::{
+    Action, Command, MAX_STATE_BATCH_BYTES, Reply, STATE_PARTITIONS, STATE_TOPIC, TransactionCoordinatorShard,
+};
 
 /// The runtime state for one partition of `__transaction_state`.
 #[derive(Debug)]
@@ -26,11 +28,10 @@ impl CoordinatorKind for TransactionContext {
     type Reply = Reply;
 
     const TOPIC: &'static str = STATE_TOPIC;
-    /// Large enough for a record that lists every partition of the largest transaction.
-    const MAX_MESSAGE_BYTES: u32 = 16 << 20;
+    const MAX_MESSAGE_BYTES: u32 = MAX_STATE_BATCH_BYTES;
 
-    fn partition_count(cluster: Option<&ClusterConfig>) -> u32 {
-        cluster.map_or(STATE_PARTITIONS, |cluster| cluster.transaction_topic_partitions)
+    fn partition_count(_cluster: Option<&ClusterConfig>) -> u32 {
+        STATE_PARTITIONS
     }
 
     fn new(inner: CoordinatorContext<TransactionCoordinatorShard, Reply>) -> Self {

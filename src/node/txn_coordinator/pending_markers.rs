@@ -1,4 +1,4 @@
-//! Writes the commit or abort markers of a transaction to its partitions.
+//! Writes the commit or abort markers of a transaction to its partitions, in a standalone log.
 //!
 //! The transaction completes once every marker is durable, and failed writes are retried until then. A partition needs
 //! no marker if its topic was deleted or it has seen a later producer epoch. After a crash all markers are sent again,

@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::common::{OffsetCommitRequestTopic, PartitionError, TopicErrors};
 use crate::error::Error;
 use crate::protocol::structs;
-use crate::types::{ProducerEpoch, ProducerId};
+use crate::types::{LeaderEpoch, ProducerEpoch, ProducerId, TopicId};
 
 structs! {
     struct InitProducerIdRequest {
@@ -13,6 +13,8 @@ structs! {
         transaction_timeout: Duration,
         producer_id: Option<ProducerId>,
         producer_epoch: Option<ProducerEpoch>,
+        /// The only epoch in which the request may run, so that a delayed attempt cannot fence its own retry.
+        coordinator_epoch: Option<LeaderEpoch> [tag 10000],
     }
 
     struct InitProducerIdResponse {
@@ -37,6 +39,7 @@ structs! {
     struct AddPartitionsToTxnTopic {
         name: String,
         partitions: Vec<u32>,
+        topic_id: Option<TopicId> [tag 10000],
     }
 
     struct AddPartitionsToTxnResponse {
@@ -53,18 +56,6 @@ structs! {
     struct AddPartitionsToTxnTopicResult {
         name: String,
         results_by_partition: Vec<PartitionError>,
-    }
-
-    struct AddOffsetsToTxnRequest {
-        transactional_id: String,
-        producer_id: ProducerId,
-        producer_epoch: ProducerEpoch,
-        group_id: String,
-    }
-
-    struct AddOffsetsToTxnResponse {
-        throttle_time: Duration,
-        error: Option<Error>,
     }
 
     struct TxnOffsetCommitRequest {
@@ -107,12 +98,13 @@ structs! {
         /// `true` to commit, `false` to abort.
         transaction_result: bool,
         topics: Vec<WritableTxnMarkerTopic>,
-        coordinator_epoch: i32,
+        coordinator_epoch: LeaderEpoch,
     }
 
     struct WritableTxnMarkerTopic {
         name: String,
         partition_indexes: Vec<u32>,
+        topic_id: Option<TopicId> [tag 10000],
     }
 
     struct WriteTxnMarkersResponse {

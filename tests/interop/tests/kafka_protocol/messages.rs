@@ -21,7 +21,7 @@ fn messages_match_kafka_field_by_field() {
         ProduceRequest FetchRequest ListOffsetsRequest
         ConsumerGroupHeartbeatRequest ConsumerGroupDescribeRequest ListGroupsRequest DeleteGroupsRequest
         OffsetDeleteRequest OffsetCommitRequest OffsetFetchRequest
-        InitProducerIdRequest AddPartitionsToTxnRequest AddOffsetsToTxnRequest TxnOffsetCommitRequest EndTxnRequest
+        InitProducerIdRequest AddPartitionsToTxnRequest TxnOffsetCommitRequest EndTxnRequest
         WriteTxnMarkersRequest
         CreateTopicsRequest DeleteTopicsRequest CreatePartitionsRequest AlterConfigsRequest ElectLeadersRequest
         BrokerRegistrationRequest BrokerHeartbeatRequest AlterPartitionRequest AllocateProducerIdsRequest

@@ -1,0 +1,130 @@
+//! Handles `InitProducerId`, `AddPartitionsToTxn`, `EndTxn` and `WriteTxnMarkers`.
+
+use std::sync::Arc;
+
+use crate::error::{Error, Result};
+use crate::node::router::{RequestContext, Router};
+use crate::node::txn_coordinator::{ClusterCoordinator, TxnRequest, expect_identity};
+use crate::node::txn_marker::TxnMarkerEntry;
+use crate::protocol::{
+    AddPartitionsToTxnRequest, AddPartitionsToTxnResponse, EndTxnRequest, EndTxnResponse, InitProducerIdRequest,
+    InitProducerIdResponse, PartitionError, TopicErrors, WritableTxnMarkerResult, WriteTxnMarkersRequest,
+    WriteTxnMarkersResponse,
+};
+use crate::record::control::{TransactionResult, TransactionVersion};
+use crate::state_machine::ProducerIdentity;
+use crate::txn::STATE_TOPIC;
+use crate::types::{TopicId, TopicPartition, check_topic_name};
+
+/// The most partitions that one request may name.
+const MAX_PARTITIONS: usize = 1 << 20;
+
+pub(in crate::node) fn register(router: &Router, coordinator: &Arc<ClusterCoordinator>) {
+    let this = Arc::clone(coordinator);
+    router.register(move |context, request| init_producer_id(Arc::clone(&this), context, request));
+    let this = Arc::clone(coordinator);
+    router.register(move |context, request| add_partitions(Arc::clone(&this), context, request));
+    let this = Arc::clone(coordinator);
+    router.register(move |context, request| end_txn(Arc::clone(&this), context, request));
+    let this = Arc::clone(coordinator);
+    router.register(move |_, request| write_markers(Arc::clone(&this), request));
+}
+
+async fn init_producer_id(
+    coordinator: Arc<ClusterCoordinator>,
+    context: RequestContext,
+    message: InitProducerIdRequest,
+) -> Result<InitProducerIdResponse> {
+    let id = message.transactional_id.ok_or_else(|| invalid("the transactional id is missing"))?;
+    let expected = match (message.producer_id, message.producer_epoch) {
+        (Some(id), Some(epoch)) => Some(ProducerIdentity { id, epoch }),
+        (None, None) => None,
+        _ => return Err(invalid("a producer id and epoch must be given together")),
+    };
+    let request = TxnRequest::InitProducerId { timeout: message.transaction_timeout, expected };
+    let next = expect_identity(coordinator.handle(&id, request, message.coordinator_epoch, context.deadline).await?)?;
+    Ok(InitProducerIdResponse { producer_id: Some(next.id), producer_epoch: Some(next.epoch), ..Default::default() })
+}
+
+async fn add_partitions(
+    coordinator: Arc<ClusterCoordinator>,
+    context: RequestContext,
+    message: AddPartitionsToTxnRequest,
+) -> Result<AddPartitionsToTxnResponse> {
+    let [transaction] = &message.transactions[..] else { return Err(invalid("expected exactly one transaction")) };
+    if transaction.verify_only {
+        return Err(invalid("transaction version 2 verifies partitions by adding them"));
+    }
+    let mut partitions = Vec::new();
+    for topic in &transaction.topics {
+        push_partitions(&mut partitions, &topic.name, topic.topic_id, &topic.partitions)?;
+    }
+    let producer = ProducerIdentity { id: transaction.producer_id, epoch: transaction.producer_epoch };
+    let request = TxnRequest::AddPartitions { producer, partitions: &partitions };
+    coordinator.handle(&transaction.transactional_id, request, None, context.deadline).await?;
+    Ok(AddPartitionsToTxnResponse::default())
+}
+
+async fn end_txn(
+    coordinator: Arc<ClusterCoordinator>,
+    context: RequestContext,
+    message: EndTxnRequest,
+) -> Result<EndTxnResponse> {
+    let producer = ProducerIdentity { id: message.producer_id, epoch: message.producer_epoch };
+    let request = TxnRequest::EndTxn { producer, outcome: to_result(message.committed) };
+    let next = expect_identity(coordinator.handle(&message.transactional_id, request, None, context.deadline).await?)?;
+    Ok(EndTxnResponse { producer_id: Some(next.id), producer_epoch: Some(next.epoch), ..Default::default() })
+}
+
+async fn write_markers(
+    coordinator: Arc<ClusterCoordinator>,
+    message: WriteTxnMarkersRequest,
+) -> Result<WriteTxnMarkersResponse> {
+    let [marker] = &message.markers[..] else { return Err(invalid("expected exactly one marker")) };
+    let mut partitions = Vec::new();
+    for topic in &marker.topics {
+        push_partitions(&mut partitions, &topic.name, topic.topic_id, &topic.partition_indexes)?;
+    }
+    let entry = TxnMarkerEntry {
+        producer: ProducerIdentity { id: marker.producer_id, epoch: marker.producer_epoch },
+        result: to_result(marker.transaction_result),
+        version: TransactionVersion::V2,
+        coordinator_epoch: marker.coordinator_epoch,
+    };
+    let results = coordinator.markers().write(entry, partitions).await.into_iter();
+    let mut errors =
+        results.map(|(name, result)| PartitionError { partition_index: name.partition, error: result.err() });
+    let topics = marker.topics.iter().map(|topic| TopicErrors {
+        name: topic.name.clone(),
+        partitions: errors.by_ref().take(topic.partition_indexes.len()).collect(),
+    });
+    let result = WritableTxnMarkerResult { producer_id: marker.producer_id, topics: topics.collect() };
+    Ok(WriteTxnMarkersResponse { markers: vec![result] })
+}
+
+/// Validates one topic of a request, and appends its partitions to `partitions`.
+fn push_partitions(
+    partitions: &mut Vec<(TopicId, TopicPartition)>,
+    name: &str,
+    id: Option<TopicId>,
+    indexes: &[u32],
+) -> Result<()> {
+    let id = id.ok_or_else(|| invalid("a topic id is missing"))?;
+    check_topic_name(name).map_err(invalid)?;
+    if name == STATE_TOPIC {
+        return Err(invalid("a transaction cannot include the transaction state topic"));
+    }
+    if partitions.len() + indexes.len() > MAX_PARTITIONS {
+        return Err(invalid("the request names too many partitions"));
+    }
+    partitions.extend(indexes.iter().map(|index| (id, (name, *index).into())));
+    Ok(())
+}
+
+const fn to_result(is_commit: bool) -> TransactionResult {
+    if is_commit { TransactionResult::Committed } else { TransactionResult::Aborted }
+}
+
+fn invalid(reason: &str) -> Error {
+    Error::InvalidRequest { reason: reason.to_owned() }
+}

@@ -1,0 +1,347 @@
+//! Sends producers' requests to the coordinator of their transactional id, on this node or another.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use super::cluster::ClusterCoordinator;
+use super::marker_channel::MarkerChannel;
+use super::request::TxnRequest;
+use super::standalone::StandaloneCoordinator;
+use crate::clock::{ClockReading, MonotonicTime};
+use crate::error::{Error, Result};
+use crate::node::controller_client::ControllerClient;
+use crate::node::environment::Environment;
+use crate::node::group_coordinator::GroupCoordinator;
+use crate::node::local_topics::LocalTopics;
+use crate::node::metadata_cache::MetadataCache;
+use crate::node::producer_ids::ProducerIdManager;
+use crate::node::router::{Leader, Router};
+use crate::node::runtime::{CoordinatorRuntime, shard_index};
+use crate::node::scheduler::{ScheduledTask, Scheduler};
+use crate::protocol::{
+    AddPartitionsToTxnRequest, AddPartitionsToTxnTopic, AddPartitionsToTxnTransaction, EndTxnRequest,
+    InitProducerIdRequest,
+};
+use crate::record::control::TransactionResult;
+use crate::state_machine::ProducerIdentity;
+use crate::sync::Notify;
+use crate::trace;
+use crate::txn::{Reply, validate_id, validate_timeout};
+use crate::types::{ProducerEpoch, ProducerId, TopicId, TopicPartition};
+
+/// The entry point for transaction requests, and the owner of this node's coordinator.
+///
+/// In a cluster, calls retry routing errors and [`Error::ConcurrentTransactions`] until their deadline. In a standalone
+/// log, they do all their work on the calling thread, and futures are ready on the first poll.
+pub(crate) struct TransactionClient {
+    env: Arc<Environment>,
+    scheduler: Arc<Scheduler>,
+    topics: Arc<LocalTopics>,
+    router: Arc<Router>,
+    coordinator: Coordinator,
+    /// The number of unfinished calls to [`Self::abort_in_background`].
+    pending_aborts: AtomicUsize,
+    abort_finished: Notify,
+}
+
+enum Coordinator {
+    Standalone(StandaloneCoordinator),
+    Cluster(Arc<ClusterCoordinator>),
+}
+
+impl TransactionClient {
+    #[expect(clippy::too_many_arguments, reason = "each argument is a component of the node")]
+    pub(in crate::node) fn new(
+        env: Arc<Environment>,
+        scheduler: Arc<Scheduler>,
+        router: Arc<Router>,
+        metadata: Arc<MetadataCache>,
+        topics: Arc<LocalTopics>,
+        controller: Arc<ControllerClient>,
+        producer_ids: Arc<ProducerIdManager>,
+        groups: Arc<GroupCoordinator>,
+    ) -> Self {
+        let coordinator = {
+            let (env, scheduler, topics) = (Arc::clone(&env), Arc::clone(&scheduler), Arc::clone(&topics));
+            if let Some(timeout) = env.cluster().map(|cluster| cluster.request_timeout) {
+                let (executor, router) = (Arc::clone(scheduler.executor()), Arc::clone(&router));
+                let markers = MarkerChannel::new(
+                    Arc::clone(&env),
+                    Arc::clone(&executor),
+                    Arc::clone(&topics),
+                    router,
+                    groups,
+                    timeout,
+                );
+                let runtime = CoordinatorRuntime::new(Arc::clone(&env), scheduler, Arc::clone(&topics), controller);
+                Coordinator::Cluster(ClusterCoordinator::new(env, executor, topics, producer_ids, markers, runtime))
+            } else {
+                let coordinator =
+                    StandaloneCoordinator::new(env, scheduler, metadata, topics, controller, producer_ids, groups);
+                Coordinator::Standalone(coordinator)
+            }
+        };
+        let (pending_aborts, abort_finished) = (AtomicUsize::new(0), Notify::default());
+        Self { env, scheduler, topics, router, coordinator, pending_aborts, abort_finished }
+    }
+
+    pub(in crate::node) fn start(&self) {
+        match &self.coordinator {
+            Coordinator::Standalone(coordinator) => coordinator.start(),
+            Coordinator::Cluster(coordinator) => coordinator.start(),
+        }
+    }
+
+    pub(in crate::node) const fn cluster(&self) -> Option<&Arc<ClusterCoordinator>> {
+        match &self.coordinator {
+            Coordinator::Standalone(_) => None,
+            Coordinator::Cluster(coordinator) => Some(coordinator),
+        }
+    }
+
+    #[cfg(all(test, not(loom)))]
+    pub(in crate::node) fn standalone(&self) -> &StandaloneCoordinator {
+        let Coordinator::Standalone(coordinator) = &self.coordinator else { panic!("the node is in a cluster") };
+        coordinator
+    }
+
+    /// Acquires a transactional id, after fencing its previous producer and aborting that producer's transaction.
+    pub(crate) fn init_producer_id(&self, id: &str, timeout: Duration) -> Result<ProducerIdentity> {
+        if self.cluster().is_some() {
+            // A message cannot hold every invalid value.
+            validate_id(id).and(validate_timeout(timeout))?;
+        }
+        expect_identity(self.call_blocking(id, TxnRequest::InitProducerId { timeout, expected: None })?)
+    }
+
+    /// Returns a new identity for `producer`, unless another producer has acquired the id (KIP-360).
+    pub(crate) fn reinitialize(
+        &self,
+        id: &str,
+        timeout: Duration,
+        producer: ProducerIdentity,
+    ) -> Result<ProducerIdentity> {
+        // An abort also bumps the epoch, and a new coordinator recognizes its retry from the log. It cannot tell a
+        // retried `InitProducerId` from that of a fenced producer.
+        if self.cluster().is_some() {
+            match self.end_transaction(id, producer, TransactionResult::Aborted) {
+                Err(error) if is_rejection(&error) => {}
+                result => return result,
+            }
+        }
+        expect_identity(self.call_blocking(id, TxnRequest::InitProducerId { timeout, expected: Some(producer) })?)
+    }
+
+    /// Adds partitions to the producer's transaction. This is idempotent and fails once the transaction has ended, so it
+    /// also verifies the transaction (KIP-890).
+    pub(crate) async fn add_partitions_async(
+        &self,
+        id: &str,
+        producer: ProducerIdentity,
+        partitions: &[(TopicId, TopicPartition)],
+        deadline: MonotonicTime,
+    ) -> Result<()> {
+        self.call(id, TxnRequest::AddPartitions { producer, partitions }, deadline, &mut 0).await.map(drop)
+    }
+
+    /// Blocks on [`Self::add_partitions_async`].
+    pub(crate) fn add_partitions(
+        &self,
+        id: &str,
+        producer: ProducerIdentity,
+        partitions: &[(TopicId, TopicPartition)],
+    ) -> Result<()> {
+        self.scheduler.block_on(self.add_partitions_async(id, producer, partitions, self.api_deadline()))?
+    }
+
+    /// Commits or aborts the producer's transaction, and returns its identity for the next one.
+    ///
+    /// In a cluster, a commit that may have taken effect fails only with [`Error::CommitOutcomeUnknown`].
+    pub(crate) fn end_transaction(
+        &self,
+        id: &str,
+        producer: ProducerIdentity,
+        outcome: TransactionResult,
+    ) -> Result<ProducerIdentity> {
+        let mut attempts = 0;
+        let call = self.call(id, TxnRequest::EndTxn { producer, outcome }, self.api_deadline(), &mut attempts);
+        let result = self.scheduler.block_on(call).and_then(|reply| expect_identity(reply?));
+        if self.cluster().is_none() || outcome == TransactionResult::Aborted {
+            return result;
+        }
+        result.map_err(|error| {
+            // A new owner of the id erases the result of an earlier attempt.
+            let is_erased =
+                attempts > 1 && matches!(error, Error::ProducerFenced { .. } | Error::InvalidProducerIdMapping { .. });
+            if is_rejection(&error) && !is_erased {
+                error
+            } else {
+                Error::CommitOutcomeUnknown { cause: Arc::new(error) }
+            }
+        })
+    }
+
+    /// Starts to abort the producer's transaction. The request cannot affect later transactions, which have other epochs.
+    pub(crate) fn abort_in_background(self: &Arc<Self>, id: String, producer: ProducerIdentity) {
+        let this = Arc::clone(self);
+        self.pending_aborts.fetch_add(1, Ordering::AcqRel);
+        let abort = async move {
+            let request = TxnRequest::EndTxn { producer, outcome: TransactionResult::Aborted };
+            let result = this.call(&id, request, this.api_deadline(), &mut 0).await;
+            if let Some(error) = result.err().filter(|error| !is_rejection(error)) {
+                trace::warn(this.env.directory(), || format!("failed to abort a dropped transaction of {id}: {error}"));
+            }
+            this.pending_aborts.fetch_sub(1, Ordering::AcqRel);
+            this.abort_finished.notify();
+        };
+        self.scheduler.executor().spawn(abort).detach();
+    }
+
+    fn api_deadline(&self) -> MonotonicTime {
+        self.cluster().map_or(MonotonicTime(u64::MAX), |coordinator| coordinator.runtime().api_deadline())
+    }
+
+    fn call_blocking(&self, id: &str, request: TxnRequest<'_>) -> Result<Reply> {
+        self.scheduler.block_on(self.call(id, request, self.api_deadline(), &mut 0))?
+    }
+
+    /// Runs a request. In a cluster, counts in `attempts` how often it was sent.
+    async fn call(
+        &self,
+        id: &str,
+        request: TxnRequest<'_>,
+        deadline: MonotonicTime,
+        attempts: &mut u64,
+    ) -> Result<Reply> {
+        let coordinator = match &self.coordinator {
+            Coordinator::Standalone(coordinator) => return coordinator.handle(id, request),
+            Coordinator::Cluster(coordinator) => coordinator,
+        };
+        let (runtime, executor, mut backoff) =
+            (coordinator.runtime(), self.scheduler.executor(), self.router.backoff());
+        let topic = runtime.state_topic(deadline).await?;
+        let index = shard_index(id, topic.routes.len());
+        let mut attempt = |leader: Leader| {
+            *attempts += 1;
+            async move {
+                // The inner error is not retried: a topic that this node no longer knows was deleted.
+                if let Err(error) = request.check_partitions(&self.topics.snapshot()) {
+                    return Ok(Err(error));
+                }
+                match leader.replica {
+                    Some(_) => coordinator.handle(id, request, None, deadline).await.map(Ok),
+                    None => self.call_remote(&leader, id, request, deadline).await.map(Ok),
+                }
+            }
+        };
+        loop {
+            let result = runtime.call_coordinator(&self.router, &topic, index, deadline, &mut attempt).await;
+            let retry_at = executor.now().after(backoff.next_delay());
+            match result {
+                Err(Error::ConcurrentTransactions) if retry_at < deadline => executor.sleep_until(retry_at).await,
+                result => return result?,
+            }
+        }
+    }
+
+    async fn call_remote(
+        &self,
+        leader: &Leader,
+        id: &str,
+        request: TxnRequest<'_>,
+        deadline: MonotonicTime,
+    ) -> Result<Reply> {
+        let transactional_id = id.to_owned();
+        match request {
+            TxnRequest::InitProducerId { timeout, expected } => {
+                let request = InitProducerIdRequest {
+                    transactional_id: Some(transactional_id),
+                    transaction_timeout: timeout,
+                    producer_id: expected.map(|producer| producer.id),
+                    producer_epoch: expected.map(|producer| producer.epoch),
+                    coordinator_epoch: Some(leader.epoch),
+                };
+                let response = self.router.call(leader.node, &request, deadline).await?;
+                to_identity(response.error, response.producer_id, response.producer_epoch)
+            }
+            TxnRequest::AddPartitions { producer, partitions } => {
+                let topics =
+                    partitions.chunk_by(|left, right| left.0 == right.0).map(|partitions| AddPartitionsToTxnTopic {
+                        name: partitions[0].1.topic.clone(),
+                        partitions: partitions.iter().map(|(_, name)| name.partition).collect(),
+                        topic_id: Some(partitions[0].0),
+                    });
+                let transaction = AddPartitionsToTxnTransaction {
+                    transactional_id,
+                    producer_id: producer.id,
+                    producer_epoch: producer.epoch,
+                    verify_only: false,
+                    topics: topics.collect(),
+                };
+                let request = AddPartitionsToTxnRequest { transactions: vec![transaction] };
+                self.router.call(leader.node, &request, deadline).await?.error.map_or(Ok(Reply::Done), Err)
+            }
+            TxnRequest::EndTxn { producer, outcome } => {
+                let committed = outcome == TransactionResult::Committed;
+                let request = EndTxnRequest {
+                    transactional_id,
+                    producer_id: producer.id,
+                    producer_epoch: producer.epoch,
+                    committed,
+                };
+                let response = self.router.call(leader.node, &request, deadline).await?;
+                to_identity(response.error, response.producer_id, response.producer_epoch)
+            }
+        }
+    }
+}
+
+impl ScheduledTask for TransactionClient {
+    fn deadline(&self) -> Option<MonotonicTime> {
+        match &self.coordinator {
+            Coordinator::Standalone(coordinator) => coordinator.deadline(),
+            Coordinator::Cluster(coordinator) => coordinator.runtime().deadline(),
+        }
+    }
+
+    fn run(&self, now: ClockReading) {
+        match &self.coordinator {
+            Coordinator::Standalone(coordinator) => coordinator.run(now),
+            Coordinator::Cluster(coordinator) => coordinator.run_timers(now),
+        }
+    }
+
+    /// Waits for the aborts of dropped transactions, which would otherwise block consumers until they time out.
+    fn drain(&self, deadline: MonotonicTime) {
+        let finished = self.abort_finished.until(|| (self.pending_aborts.load(Ordering::Acquire) == 0).then_some(()));
+        drop(self.scheduler.block_on(self.scheduler.executor().timeout_at(deadline, finished)));
+    }
+}
+
+/// Returns `true` if the coordinator refused a request because of the state of its transactional id.
+const fn is_rejection(error: &Error) -> bool {
+    matches!(
+        error,
+        Error::ProducerFenced { .. }
+            | Error::InvalidProducerIdMapping { .. }
+            | Error::TransactionTimedOut { .. }
+            | Error::TransactionAborted
+            | Error::InvalidTransactionState(_)
+    )
+}
+
+fn to_identity(error: Option<Error>, id: Option<ProducerId>, epoch: Option<ProducerEpoch>) -> Result<Reply> {
+    match (error, id.zip(epoch)) {
+        (Some(error), _) => Err(error),
+        (None, Some((id, epoch))) => Ok(Reply::Identity(ProducerIdentity { id, epoch })),
+        (None, None) => Err(Error::InvalidRequest { reason: "the response has no producer id or epoch".to_owned() }),
+    }
+}
+
+pub(in crate::node) const fn expect_identity(reply: Reply) -> Result<ProducerIdentity> {
+    match reply {
+        Reply::Identity(identity) => Ok(identity),
+        _ => Err(Error::Internal("the coordinator did not return a producer id and epoch")),
+    }
+}

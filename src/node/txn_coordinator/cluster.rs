@@ -1,0 +1,238 @@
+//! The transaction coordinator of a node in a cluster. It serves the shards whose partitions this node leads.
+//!
+//! Each prepared transaction has a task that sends its markers and then completes it. The tasks are cancelled when the
+//! shard is unloaded, and the next coordinator starts them again.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::marker_channel::MarkerChannel;
+use super::request::TxnRequest;
+use crate::clock::{ClockReading, MonotonicTime};
+use crate::config::ClusterConfig;
+use crate::error::{Error, Result};
+use crate::node::environment::Environment;
+use crate::node::executor::{Executor, Task};
+use crate::node::local_topics::LocalTopics;
+use crate::node::producer_ids::ProducerIdManager;
+use crate::node::runtime::{CoordinatorContext, CoordinatorKind, CoordinatorRuntime};
+use crate::node::txn_marker::TxnMarkerEntry;
+use crate::record::control::TransactionVersion;
+use crate::state_machine::ProducerIdentity;
+use crate::sync::{Mutex, Notify};
+use crate::trace;
+use crate::txn::{
+    Action, Command, MAX_STATE_BATCH_BYTES, Reply, STATE_PARTITIONS, STATE_TOPIC, TransactionCoordinatorShard,
+};
+use crate::types::{LeaderEpoch, TopicPartition};
+
+/// How long a request may wait for metadata or for the previous transaction before the client has to retry it.
+const MAX_WAIT: Duration = Duration::from_secs(1);
+/// The interval at which a request checks whether the followers have confirmed this node's leadership.
+const CONFIRMATION_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Handles requests and performs the actions of the loaded shards.
+pub(in crate::node) struct ClusterCoordinator {
+    env: Arc<Environment>,
+    executor: Arc<Executor>,
+    topics: Arc<LocalTopics>,
+    producer_ids: Arc<ProducerIdManager>,
+    markers: Arc<MarkerChannel>,
+    runtime: Arc<CoordinatorRuntime<ClusterContext>>,
+}
+
+impl ClusterCoordinator {
+    pub(super) fn new(
+        env: Arc<Environment>,
+        executor: Arc<Executor>,
+        topics: Arc<LocalTopics>,
+        producer_ids: Arc<ProducerIdManager>,
+        markers: Arc<MarkerChannel>,
+        runtime: Arc<CoordinatorRuntime<ClusterContext>>,
+    ) -> Arc<Self> {
+        Arc::new(Self { env, executor, topics, producer_ids, markers, runtime })
+    }
+
+    pub(super) fn start(self: &Arc<Self>) {
+        let this = Arc::clone(self);
+        self.runtime.start_shards(move |context| this.run_actions(context));
+    }
+
+    pub(super) fn runtime(&self) -> &CoordinatorRuntime<ClusterContext> {
+        &self.runtime
+    }
+
+    pub(in crate::node) fn markers(&self) -> &MarkerChannel {
+        &self.markers
+    }
+
+    /// Runs a request and waits until its reply is committed. If `epoch` is given, the request runs only in that
+    /// coordinator epoch.
+    pub(in crate::node) async fn handle(
+        &self,
+        id: &str,
+        request: TxnRequest<'_>,
+        epoch: Option<LeaderEpoch>,
+        deadline: MonotonicTime,
+    ) -> Result<Reply> {
+        let context = self.runtime.local_context(id)?;
+        let received = self.executor.now();
+        let wait_until = received.after(MAX_WAIT.min(deadline.since(received) / 2));
+
+        // The marker of an unknown partition is skipped, so this node must know a partition before adding it. A later
+        // coordinator knows it too, because its election comes later in the metadata log.
+        let check_partitions = || request.check_partitions(&self.topics.snapshot());
+        self.executor.timeout_at(wait_until, self.topics.changed().until(|| check_partitions().ok())).await;
+        check_partitions()?;
+
+        let mut new_producer_id = None;
+        loop {
+            let responder = {
+                let inner = &mut context.lock().inner;
+                if epoch.is_some_and(|epoch| epoch != inner.driver.epoch()) {
+                    return Err(inner.driver.unavailable_error());
+                }
+                inner.submit_detached(self.env.now(), request.to_command(id, new_producer_id))
+            };
+            match self.runtime.complete(context, &responder).await {
+                Ok(Reply::NeedsProducerId) => new_producer_id = Some(self.producer_ids.allocate_async(deadline).await?),
+                Ok(Reply::Aborting) | Err(Error::ConcurrentTransactions) => {
+                    let completed = context.lock().completed.clone();
+                    let completed = completed.until(|| (!context.lock().is_prepared(id)).then_some(()));
+                    self.executor.timeout_at(wait_until, completed).await.ok_or(Error::ConcurrentTransactions)?;
+                }
+                Err(error) if may_be_outdated(&error) => {
+                    self.confirm_leadership(context, received).await?;
+                    return Err(error);
+                }
+                result => return result,
+            }
+        }
+    }
+
+    /// Waits until it is certain that no other node was the shard's coordinator at `time`.
+    async fn confirm_leadership(&self, context: &Mutex<ClusterContext>, time: MonotonicTime) -> Result<()> {
+        let generation = context.lock().inner.driver.generation();
+        loop {
+            let confirmed_at = {
+                let driver = &context.lock().inner.driver;
+                let replica = driver.replica().filter(|_| driver.generation() == generation);
+                replica.ok_or_else(|| driver.unavailable_error())?.leadership_confirmed_at(self.executor.now())
+            };
+            if confirmed_at >= Some(time) {
+                return Ok(());
+            }
+            self.executor.sleep(CONFIRMATION_INTERVAL).await;
+        }
+    }
+
+    /// Times out transactions and expires transactional ids.
+    pub(super) fn run_timers(self: &Arc<Self>, now: ClockReading) {
+        if self.env.check_open().is_ok() && self.runtime.clear_expired_deadline(now.monotonic) {
+            for context in self.runtime.contexts() {
+                self.run_actions(context);
+                self.runtime.schedule_context(context);
+            }
+        }
+    }
+
+    fn run_actions(self: &Arc<Self>, context: &Mutex<ClusterContext>) {
+        let (mut context, now) = (context.lock(), self.env.now());
+        context.cancel_outdated_tasks();
+        let coordinator_epoch = context.inner.driver.epoch();
+        for action in context.inner.driver.actions(now) {
+            match action {
+                Action::WriteMarkers { id, producer, outcome: result, partitions, .. } => {
+                    // Only imported transactions have an older version, and a cluster imports none.
+                    let marker =
+                        TxnMarkerEntry { producer, result, version: TransactionVersion::V2, coordinator_epoch };
+                    let spawn = || self.executor.spawn(Arc::clone(self).complete(id, marker, partitions));
+                    context.marker_tasks.entry(producer).or_insert_with(spawn);
+                }
+                Action::AbortTimedOut { id, producer } => {
+                    context.inner.submit_detached(now, Command::AbortTimedOut { id, producer });
+                }
+                Action::Expire { ids } => {
+                    context.inner.submit_detached(now, Command::Expire { ids });
+                }
+            }
+        }
+    }
+
+    /// Sends the markers of a prepared transaction, and then completes it.
+    async fn complete(self: Arc<Self>, id: String, marker: TxnMarkerEntry, partitions: Vec<TopicPartition>) {
+        if let Err(error) = self.markers.send(marker, partitions).await {
+            // The task stays in `marker_tasks`, so it is not started again.
+            return trace::warn(self.env.directory(), || {
+                format!("leaving transaction {id} to a newer coordinator: {error}")
+            });
+        }
+        let Some(context) = self.runtime.context_for(&id) else { return };
+        let mut context = context.lock();
+        context.inner.submit_detached(self.env.now(), Command::Complete { id, producer: marker.producer });
+        context.marker_tasks.remove(&marker.producer);
+        context.completed.notify();
+    }
+}
+
+/// The runtime state for one partition of `__transaction_state`.
+#[derive(Debug)]
+pub(super) struct ClusterContext {
+    inner: CoordinatorContext<TransactionCoordinatorShard, Reply>,
+    /// The task of each prepared transaction, by the identity in its markers.
+    marker_tasks: BTreeMap<ProducerIdentity, Task<()>>,
+    /// The load of the shard that started the tasks.
+    generation: Option<u64>,
+    /// Fires when a transaction completes or the shard is unloaded.
+    completed: Notify,
+}
+
+impl ClusterContext {
+    fn is_prepared(&self, id: &str) -> bool {
+        self.inner.driver.shard().is_some_and(|shard| shard.is_prepared(id))
+    }
+
+    fn cancel_outdated_tasks(&mut self) {
+        if self.generation != self.inner.driver.generation() {
+            self.generation = self.inner.driver.generation();
+            self.marker_tasks.clear();
+            self.completed.notify();
+        }
+    }
+}
+
+impl CoordinatorKind for ClusterContext {
+    type Shard = TransactionCoordinatorShard;
+    type Reply = Reply;
+
+    const TOPIC: &'static str = STATE_TOPIC;
+    const MAX_MESSAGE_BYTES: u32 = MAX_STATE_BATCH_BYTES;
+
+    fn partition_count(cluster: Option<&ClusterConfig>) -> u32 {
+        cluster.map_or(STATE_PARTITIONS, |cluster| cluster.transaction_topic_partitions)
+    }
+
+    fn new(inner: CoordinatorContext<TransactionCoordinatorShard, Reply>) -> Self {
+        Self { inner, marker_tasks: BTreeMap::new(), generation: None, completed: Notify::default() }
+    }
+
+    fn deadline(&self, now: ClockReading) -> Option<MonotonicTime> {
+        // Timers cannot fire while writes are uncommitted. The commit schedules the context again.
+        self.inner.driver.committed_shard().and(self.inner.deadline(now))
+    }
+
+    fn inner_mut(&mut self) -> &mut CoordinatorContext<TransactionCoordinatorShard, Reply> {
+        &mut self.inner
+    }
+}
+
+/// Returns `true` for the errors with which a replaced coordinator would reject a producer that its successor accepts.
+/// A rejection appends nothing, so no commit proves that the coordinator is current.
+fn may_be_outdated(error: &Error) -> bool {
+    match error {
+        Error::ProducerFenced { epoch, current, .. } => epoch > current,
+        Error::InvalidProducerIdMapping { .. } | Error::InvalidTransactionState(_) => true,
+        _ => false,
+    }
+}

@@ -1,0 +1,217 @@
+//! Delivers transaction markers to the leaders of their partitions (Kafka: `TransactionMarkerChannelManager`).
+//!
+//! A marker is sent until a leader reports that it is committed, or until this node's metadata shows that the topic was
+//! deleted. A peer that does not know the topic proves nothing, because its metadata may be older.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::clock::MonotonicTime;
+use crate::error::{Error, Result};
+use crate::group::OFFSETS_TOPIC;
+use crate::mutants;
+use crate::node::environment::Environment;
+use crate::node::executor::{Executor, race};
+use crate::node::group_coordinator::GroupCoordinator;
+use crate::node::local_topics::LocalTopics;
+use crate::node::replica::Replica;
+use crate::node::router::{Router, is_routing_error};
+use crate::node::shard_driver::check_can_commit;
+use crate::node::txn_marker::{MarkerResponder, TxnMarkerEntry};
+use crate::protocol::{WritableTxnMarker, WritableTxnMarkerTopic, WriteTxnMarkersRequest};
+use crate::record::control::TransactionResult;
+use crate::trace;
+use crate::types::{LeaderEpoch, NodeId, TopicId, TopicPartition};
+
+/// Partitions, by their current leader.
+type Destinations = BTreeMap<Option<NodeId>, Vec<(TopicId, TopicPartition)>>;
+type MarkerResults = Vec<(TopicPartition, Result<()>)>;
+
+/// Sends the markers of this node's coordinator, and writes those of any coordinator to the local leaders.
+pub(in crate::node) struct MarkerChannel {
+    env: Arc<Environment>,
+    executor: Arc<Executor>,
+    topics: Arc<LocalTopics>,
+    router: Arc<Router>,
+    groups: Arc<GroupCoordinator>,
+    request_timeout: Duration,
+}
+
+impl MarkerChannel {
+    pub(super) fn new(
+        env: Arc<Environment>,
+        executor: Arc<Executor>,
+        topics: Arc<LocalTopics>,
+        router: Arc<Router>,
+        groups: Arc<GroupCoordinator>,
+        request_timeout: Duration,
+    ) -> Arc<Self> {
+        Arc::new(Self { env, executor, topics, router, groups, request_timeout })
+    }
+
+    /// Retries until the marker is committed in every partition that still exists. Fails only with
+    /// [`Error::CoordinatorFenced`].
+    pub(super) async fn send(self: &Arc<Self>, marker: TxnMarkerEntry, partitions: Vec<TopicPartition>) -> Result<()> {
+        let mut remaining: BTreeSet<_> = partitions.into_iter().collect();
+        let (mut backoff, mut has_warned) = (self.router.backoff(), false);
+        loop {
+            for (name, result) in self.send_once(marker, &remaining).await {
+                match result {
+                    Ok(()) => drop(remaining.remove(&name)),
+                    Err(error @ Error::CoordinatorFenced { .. }) => return Err(error),
+                    Err(error) if has_warned || is_routing_error(&error) => {}
+                    Err(error) => {
+                        has_warned = true;
+                        trace::warn(self.env.directory(), || {
+                            format!("failed to write transaction marker to {name}, will retry: {error}")
+                        });
+                    }
+                }
+            }
+            if self.destinations(&remaining).is_empty() {
+                return Ok(());
+            }
+            self.executor.sleep(backoff.next_delay()).await;
+        }
+    }
+
+    /// Finds the leaders of `partitions`, omitting deleted partitions.
+    fn destinations(&self, partitions: &BTreeSet<TopicPartition>) -> Destinations {
+        let (topics, mut destinations) = (self.topics.snapshot(), Destinations::new());
+        for name in partitions {
+            if let Some(topic) = topics.get(name.topic.as_str())
+                && let Ok(route) = topic.route(name.partition)
+            {
+                destinations.entry(route.state.leader).or_default().push((topic.id, name.clone()));
+            }
+        }
+        destinations
+    }
+
+    /// Sends one request to each leader. Returns the results that arrive before the timeout or a change of leader.
+    async fn send_once(
+        self: &Arc<Self>,
+        marker: TxnMarkerEntry,
+        partitions: &BTreeSet<TopicPartition>,
+    ) -> MarkerResults {
+        let destinations = self.destinations(partitions);
+        let deadline = self.executor.now().after(self.request_timeout);
+        let spawn = |(leader, partitions): (&Option<NodeId>, &Vec<_>)| {
+            Some(self.executor.spawn(Arc::clone(self).send_to((*leader)?, marker, partitions.clone(), deadline)))
+        };
+        let mut requests: Vec<_> = destinations.iter().filter_map(spawn).collect();
+        let mut results = Vec::new();
+        let answered = async {
+            for request in &mut requests {
+                results.extend(request.await);
+            }
+        };
+        let moved = self.topics.changed().until(|| (self.destinations(partitions) != destinations).then_some(()));
+        self.executor.timeout_at(deadline, race(answered, moved)).await;
+        results.extend(requests.iter().flat_map(|request| request.try_take().unwrap_or_default()));
+        results
+    }
+
+    async fn send_to(
+        self: Arc<Self>,
+        leader: NodeId,
+        marker: TxnMarkerEntry,
+        partitions: Vec<(TopicId, TopicPartition)>,
+        deadline: MonotonicTime,
+    ) -> MarkerResults {
+        if leader == self.env.node_id() {
+            return self.write(marker, partitions).await;
+        }
+        let request = to_request(marker, &partitions);
+        let for_all = |result: Result<()>| partitions.into_iter().map(|(_, name)| (name, result.clone())).collect();
+        if mutants::is_enabled(mutants::CLUSTER_SKIPPED_REMOTE_MARKER) {
+            return for_all(Ok(()));
+        }
+        let response = match self.router.call(leader, &request, deadline).await {
+            Ok(response) => response,
+            Err(error) => return for_all(Err(error)),
+        };
+        let mut results = Vec::new();
+        for topic in response.markers.into_iter().flat_map(|marker| marker.topics) {
+            // An unknown name may be too long to copy for each partition.
+            if self.topics.get(&topic.name).is_ok() {
+                results.extend(topic.partitions.into_iter().map(|partition| {
+                    ((topic.name.as_str(), partition.partition_index).into(), partition.error.map_or(Ok(()), Err))
+                }));
+            }
+        }
+        results
+    }
+
+    /// Appends the marker to partitions that this node leads, and waits until it is committed. Returns one result per
+    /// partition, in order.
+    pub(in crate::node) async fn write(
+        &self,
+        marker: TxnMarkerEntry,
+        partitions: Vec<(TopicId, TopicPartition)>,
+    ) -> MarkerResults {
+        let writes: Vec<_> = partitions.iter().map(|(id, name)| self.append(marker, *id, name)).collect();
+        let mut results = Vec::new();
+        for ((_, name), write) in partitions.into_iter().zip(writes) {
+            results.push((name, async { write?.committed().await }.await));
+        }
+        results
+    }
+
+    fn append(&self, marker: TxnMarkerEntry, topic_id: TopicId, name: &TopicPartition) -> Result<MarkerWrite> {
+        let (topic, index, now) = (self.topics.get(&name.topic)?, name.partition, self.env.now());
+        if topic.id != topic_id {
+            return Err(Error::UnknownTopicId { id: topic_id });
+        }
+        let (replica, epoch) = (Arc::clone(topic.replica(index)?), topic.route(index)?.state.leader_epoch);
+        check_can_commit(&replica, epoch)?;
+        let delegated = if name.topic == OFFSETS_TOPIC {
+            let responder = self.groups.submit_marker(name, marker, now);
+            Some(responder.ok_or_else(|| Error::NotCoordinator { partition: name.clone() })?)
+        } else {
+            marker.write(replica.partition(), Some(epoch), now, |_, _| {})?;
+            replica.partition().request_flush();
+            None
+        };
+        Ok(MarkerWrite { replica, epoch, delegated })
+    }
+}
+
+/// A marker that was given to a local leader.
+struct MarkerWrite {
+    replica: Arc<Replica>,
+    epoch: LeaderEpoch,
+    /// The result of the append, if a group shard performs it.
+    delegated: Option<MarkerResponder>,
+}
+
+impl MarkerWrite {
+    /// Waits for the whole log. If the partition needed no marker, because it has this one or a newer producer epoch,
+    /// the batch that proves it may not be committed yet.
+    async fn committed(self) -> Result<()> {
+        if let Some(responder) = &self.delegated {
+            responder.wait_async().await?;
+        }
+        let ticket = self.replica.partition().log_end_ticket();
+        // In another epoch, the log may have been truncated since the append.
+        self.replica.check_leader(Some(self.epoch))?;
+        self.replica.committed(ticket).await
+    }
+}
+
+fn to_request(marker: TxnMarkerEntry, partitions: &[(TopicId, TopicPartition)]) -> WriteTxnMarkersRequest {
+    let topics = partitions.chunk_by(|left, right| left.0 == right.0).map(|partitions| WritableTxnMarkerTopic {
+        name: partitions[0].1.topic.clone(),
+        partition_indexes: partitions.iter().map(|(_, name)| name.partition).collect(),
+        topic_id: Some(partitions[0].0),
+    });
+    let marker = WritableTxnMarker {
+        producer_id: marker.producer.id,
+        producer_epoch: marker.producer.epoch,
+        transaction_result: marker.result == TransactionResult::Committed,
+        topics: topics.collect(),
+        coordinator_epoch: marker.coordinator_epoch,
+    };
+    WriteTxnMarkersRequest { markers: vec![marker] }
+}

@@ -1,0 +1,44 @@
+//! The requests that producers send to a transaction coordinator.
+
+use std::time::Duration;
+
+use crate::error::{Error, Result};
+use crate::node::local_topics::Topics;
+use crate::record::control::TransactionResult;
+use crate::state_machine::ProducerIdentity;
+use crate::txn::Command;
+use crate::types::{ProducerId, TopicId, TopicPartition};
+
+/// A request for one transactional id. See the [`Command`] of the same name.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::node) enum TxnRequest<'a> {
+    InitProducerId { timeout: Duration, expected: Option<ProducerIdentity> },
+    AddPartitions { producer: ProducerIdentity, partitions: &'a [(TopicId, TopicPartition)] },
+    EndTxn { producer: ProducerIdentity, outcome: TransactionResult },
+}
+
+impl TxnRequest<'_> {
+    pub(super) fn to_command(self, id: &str, new_producer_id: Option<ProducerId>) -> Command {
+        let id = id.to_owned();
+        match self {
+            Self::InitProducerId { timeout, expected } => {
+                Command::InitProducerId { id, timeout, expected, new_producer_id }
+            }
+            Self::AddPartitions { producer, partitions } => {
+                let partitions = partitions.iter().map(|(_, name)| name.clone()).collect();
+                Command::AddPartitions { id, producer, partitions }
+            }
+            Self::EndTxn { producer, outcome } => Command::EndTxn { id, producer, outcome, new_producer_id },
+        }
+    }
+
+    /// Fails if the request names a partition that is not in `topics`.
+    pub(in crate::node) fn check_partitions(self, topics: &Topics) -> Result<()> {
+        let Self::AddPartitions { partitions, .. } = self else { return Ok(()) };
+        for (topic_id, name) in partitions {
+            let topic = topics.get(name.topic.as_str()).filter(|topic| topic.id == *topic_id);
+            topic.ok_or_else(|| Error::UnknownTopic { name: name.topic.clone() })?.route(name.partition)?;
+        }
+        Ok(())
+    }
+}
