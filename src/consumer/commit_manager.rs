@@ -14,8 +14,11 @@
 //! A request with a stale member epoch is retried. The coordinator may already have accepted later requests, which the
 //! retry would overwrite. All later requests are therefore resent as well, one at a time, and their callbacks are
 //! delayed until the resent requests complete.
+//!
+//! In a cluster, concurrent requests can be reordered, so only one is in flight. The asynchronous commits that wait for
+//! it are merged. A poll must not block on the coordinator, so its automatic commits are asynchronous too.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use super::committed_offset::{CommittedOffset, PartitionOffsets};
@@ -26,7 +29,7 @@ use super::txn_offset_tracker::TxnOffsetTracker;
 use crate::clock::MonotonicTime;
 use crate::error::{Error, MembershipProblem, Result};
 use crate::group::{MemberIdentity, OffsetAndMetadata, TransactionOffsets};
-use crate::node::PendingOffsetCommit;
+use crate::node::PendingReply;
 use crate::types::{TopicId, TopicPartition};
 
 /// Offsets to commit, and the topic id of each in the same order.
@@ -43,13 +46,27 @@ const MAX_RECORD_OVERHEAD: usize = 64;
 /// Maximum number of times a request is retried with a newer member epoch.
 const MAX_STALE_EPOCH_RETRIES: u32 = 8;
 
+/// Maximum number of asynchronous commits that are merged into one. The next one waits for them.
+const MAX_MERGED_COMMITS: usize = 100_000;
+
 /// Tracks the auto-commit timer and the commits in flight.
 pub(super) struct CommitManager {
     /// `None` if auto-commit is disabled.
     auto_commit_interval: Option<Duration>,
     next_auto_commit: MonotonicTime,
     pending: VecDeque<AsyncCommit>,
+    /// The error of an asynchronous automatic commit, until a poll returns it.
+    auto_commit_error: Option<Error>,
+    revocation: Revocation,
     pub(super) txn_offsets: TxnOffsetTracker,
+}
+
+/// The progress of the commits that must finish before partitions are revoked.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Revocation {
+    Idle,
+    AwaitingEarlierCommits,
+    AwaitingAutoCommit,
 }
 
 impl CommitManager {
@@ -59,6 +76,8 @@ impl CommitManager {
             auto_commit_interval,
             next_auto_commit,
             pending: VecDeque::new(),
+            auto_commit_error: None,
+            revocation: Revocation::Idle,
             txn_offsets: TxnOffsetTracker::default(),
         }
     }
@@ -71,9 +90,10 @@ impl CommitManager {
         !self.pending.is_empty()
     }
 
-    fn has_unsent_requests(&self) -> bool {
-        let mut requests = self.pending.iter().flat_map(|pending| &pending.commit.requests);
-        requests.any(|request| request.response.is_none())
+    /// Returns `true` if a new request of `commit` cannot overtake an earlier one.
+    fn can_send(&self, fetcher: &Fetcher, commit: &InFlightCommit) -> bool {
+        let mut requests = self.pending.iter().flat_map(|pending| &pending.commit.requests).chain(&commit.requests);
+        requests.all(|request| is_standalone(fetcher) && request.response.is_some())
     }
 
     /// Cancels retries for `partitions`, because a new owner may have committed later offsets. `partitions` must be
@@ -110,43 +130,101 @@ impl CommitManager {
         self.wait_for_pending(fetcher, session);
         self.txn_offsets.apply_outcome(fetcher.assignment_mut());
         fetcher.refresh_metadata()?;
-        let topics = fetcher.node().local_topics().snapshot();
         let topic_id_of = |(partition, _): &(TopicPartition, OffsetAndMetadata)| {
-            let topic =
-                topics.get(&*partition.topic).ok_or_else(|| Error::UnknownTopic { name: partition.topic.clone() })?;
-            topic.partition(partition.partition).map(|_| topic.id)
+            let topic = fetcher.node().local_topics().get(&partition.topic)?;
+            topic.route(partition.partition).map(|_| topic.id)
         };
-        let topic_ids = offsets.iter().map(topic_id_of).collect::<Result<_>>()?;
+        let resolve = || offsets.iter().map(topic_id_of).collect::<Result<_>>();
+        let topic_ids = resolve().or_else(|_| {
+            fetcher.node().sync_metadata();
+            resolve()
+        })?;
         self.send_commit_and_wait(fetcher, session, (offsets, topic_ids))
     }
 
     /// Invokes the callbacks of completed commits, then starts a new one.
     pub(super) fn commit_async(&mut self, fetcher: &mut Fetcher, session: &GroupSession, callback: CommitCallback) {
-        self.poll_pending(fetcher, session);
+        let is_full = self.pending.back().is_some_and(|last| last.callbacks.len() >= MAX_MERGED_COMMITS);
+        self.complete_pending(fetcher, session, is_full);
         self.begin_commit(fetcher, session, callback);
     }
 
     /// Starts an asynchronous commit without polling the earlier ones.
     pub(super) fn begin_commit(&mut self, fetcher: &mut Fetcher, session: &GroupSession, callback: CommitCallback) {
-        let commit = match fetcher.refresh_metadata() {
-            Ok(()) => {
-                let offsets = self.uncommitted_offsets(fetcher.assignment_mut());
-                self.send_commit(fetcher, session, offsets)
-            }
-            Err(error) => InFlightCommit { requests: VecDeque::new(), result: Err(error) },
-        };
-        self.pending.push_back(AsyncCommit { commit, callback });
+        let mut pending = self.next_async_commit(fetcher, session);
+        pending.callbacks.push(callback);
+        self.pending.push_back(pending);
+    }
+
+    fn begin_auto_commit(&mut self, fetcher: &mut Fetcher, session: &GroupSession) {
+        let pending = self.next_async_commit(fetcher, session);
+        self.pending.push_back(AsyncCommit { is_automatic: true, ..pending });
+        self.poll_pending(fetcher, session);
+    }
+
+    /// Starts a commit of the changed positions. In a cluster, it replaces and includes a commit that is still queued.
+    fn next_async_commit(&mut self, fetcher: &mut Fetcher, session: &GroupSession) -> AsyncCommit {
+        let new = |commit| AsyncCommit { commit, callbacks: Vec::new(), is_automatic: false };
+        if let Err(error) = fetcher.refresh_metadata() {
+            return new(InFlightCommit { requests: VecDeque::new(), result: Err(error) });
+        }
+        let offsets = self.uncommitted_offsets(fetcher.assignment_mut());
+        let is_queued = self.pending.len() > 1 && self.pending.back().is_some_and(|last| last.commit.is_unsent());
+        if is_queued
+            && !is_standalone(fetcher)
+            && let Some(queued) = self.pending.pop_back()
+        {
+            return AsyncCommit { commit: self.send_commit(fetcher, session, queued.commit.merge(offsets)), ..queued };
+        }
+        new(self.send_commit(fetcher, session, offsets))
     }
 
     /// Commits if auto-commit is enabled and its interval has elapsed.
     pub(super) fn maybe_auto_commit(&mut self, fetcher: &mut Fetcher, session: &GroupSession) -> Result<()> {
         let Some(interval) = self.auto_commit_interval else { return Ok(()) };
         let now = fetcher.now();
-        if now < self.next_auto_commit {
-            return Ok(());
+        if now >= self.next_auto_commit {
+            self.next_auto_commit = now.after(interval);
+            if is_standalone(fetcher) {
+                return self.commit(fetcher, session);
+            }
+            self.begin_auto_commit(fetcher, session);
         }
-        self.next_auto_commit = now.after(interval);
-        self.commit(fetcher, session)
+        self.auto_commit_error.take().map_or(Ok(()), Err)
+    }
+
+    /// Finishes the pending commits, then commits if auto-commit is enabled. In a cluster, returns `None` instead of
+    /// blocking, and must be called again.
+    pub(super) fn commit_for_revocation(
+        &mut self,
+        fetcher: &mut Fetcher,
+        session: &GroupSession,
+    ) -> Option<Result<()>> {
+        if is_standalone(fetcher) {
+            self.wait_for_pending(fetcher, session);
+            return Some(self.auto_commit_now(fetcher, session));
+        }
+        if self.revocation != Revocation::AwaitingAutoCommit {
+            self.revocation = Revocation::AwaitingEarlierCommits;
+            if !self.has_pending() && self.auto_commit_interval.is_some() {
+                self.revocation = Revocation::AwaitingAutoCommit;
+                self.begin_auto_commit(fetcher, session);
+            }
+        }
+        if self.has_pending() {
+            return None;
+        }
+        self.end_revocation();
+        Some(self.auto_commit_error.take().map_or(Ok(()), Err))
+    }
+
+    pub(super) const fn end_revocation(&mut self) {
+        self.revocation = Revocation::Idle;
+    }
+
+    /// Returns `true` while a revocation waits for commits. The positions must not advance meanwhile.
+    pub(super) fn is_revoking(&self) -> bool {
+        self.revocation != Revocation::Idle
     }
 
     /// Commits if auto-commit is enabled, regardless of the interval.
@@ -198,7 +276,14 @@ impl CommitManager {
     fn complete_pending(&mut self, fetcher: &mut Fetcher, session: &GroupSession, blocking: bool) {
         while let Some(mut pending) = self.pending.pop_front() {
             match self.poll_commit(fetcher, session, &mut pending.commit, blocking) {
-                Some(result) => (pending.callback)(result),
+                Some(result) => {
+                    for callback in pending.callbacks {
+                        callback(result.clone());
+                    }
+                    if let (true, Err(error)) = (pending.is_automatic, result) {
+                        self.auto_commit_error = Some(error);
+                    }
+                }
                 None => return self.pending.push_front(pending),
             }
         }
@@ -221,9 +306,9 @@ impl CommitManager {
         offsets: OffsetsWithTopicIds,
     ) -> InFlightCommit {
         let mut commit = InFlightCommit { requests: VecDeque::new(), result: Ok(()) };
-        for mut request in split_into_requests(session.group(), offsets) {
+        for mut request in split_into_requests(session.group(), offsets, fetcher.node().groups().api_deadline()) {
             fetcher.assignment_mut().update_committed(&request.offsets, true);
-            let result = if self.has_unsent_requests() { Ok(()) } else { request.send(fetcher, session) };
+            let result = if self.can_send(fetcher, &commit) { request.send(fetcher, session) } else { Ok(()) };
             match result {
                 Ok(()) => commit.requests.push_back(request),
                 Err(error) => commit.fail_request(fetcher.assignment_mut(), &request, error),
@@ -260,10 +345,12 @@ impl CommitManager {
     }
 }
 
-/// An asynchronous commit whose callback has not run yet.
+/// An asynchronous commit whose callbacks have not run yet.
 struct AsyncCommit {
     commit: InFlightCommit,
-    callback: CommitCallback,
+    callbacks: Vec<CommitCallback>,
+    /// Whether a poll must return the commit's error.
+    is_automatic: bool,
 }
 
 /// The outstanding requests of one commit, and its first error.
@@ -273,6 +360,21 @@ struct InFlightCommit {
 }
 
 impl InFlightCommit {
+    fn is_unsent(&self) -> bool {
+        self.result.is_ok() && self.requests.iter().all(|request| request.response.is_none() && !request.is_cancelled)
+    }
+
+    /// Returns the offsets of this commit, overwritten by `later`.
+    fn merge(self, later: OffsetsWithTopicIds) -> OffsetsWithTopicIds {
+        let parts = self.requests.into_iter().map(|request| (request.offsets, request.topic_ids)).chain([later]);
+        let mut latest = BTreeMap::new();
+        for ((partition, offset), topic_id) in parts.flat_map(|(offsets, topic_ids)| offsets.into_iter().zip(topic_ids))
+        {
+            latest.insert(partition, (offset, topic_id));
+        }
+        latest.into_iter().map(|(partition, (offset, topic_id))| ((partition, offset), topic_id)).unzip()
+    }
+
     fn mark_for_resend(&mut self) {
         for request in &mut self.requests {
             (request.response, request.member) = (None, None);
@@ -293,20 +395,22 @@ struct CommitRequest {
     topic_ids: Vec<TopicId>,
     member: Option<MemberIdentity>,
     /// `None` while the request is waiting to be sent or resent.
-    response: Option<PendingOffsetCommit>,
+    response: Option<PendingReply<()>>,
     retries_left: u32,
+    deadline: MonotonicTime,
     /// Set once any of the request's partitions is unassigned. A cancelled request is not resent.
     is_cancelled: bool,
 }
 
 impl CommitRequest {
-    fn new((offsets, topic_ids): OffsetsWithTopicIds) -> Self {
+    fn new((offsets, topic_ids): OffsetsWithTopicIds, deadline: MonotonicTime) -> Self {
         Self {
             offsets,
             topic_ids,
             member: None,
             response: None,
             retries_left: MAX_STALE_EPOCH_RETRIES,
+            deadline,
             is_cancelled: false,
         }
     }
@@ -314,8 +418,8 @@ impl CommitRequest {
     fn send(&mut self, fetcher: &Fetcher, session: &GroupSession) -> Result<()> {
         self.member = session.member_identity()?;
         let offsets = (self.offsets.clone(), &*self.topic_ids);
-        self.response =
-            Some(fetcher.node().groups().commit_offsets_async(session.group(), self.member.clone(), offsets)?);
+        let (groups, member) = (fetcher.node().groups(), self.member.clone());
+        self.response = Some(groups.begin_commit(session.group(), member, offsets, self.deadline, fetcher.signal())?);
         Ok(())
     }
 
@@ -350,17 +454,26 @@ impl CommitRequest {
             return Err(error);
         }
         if let Some(membership) = session.membership().filter(|_| blocking) {
-            membership.wait_for_responses();
+            membership.wait_for_new_epoch(self.member.as_ref(), self.deadline);
         }
-        if !blocking && session.member_identity()? == self.member {
+        let may_wait = !blocking && self.member.is_some() && fetcher.now() < self.deadline;
+        if may_wait && session.member_identity()? == self.member {
             return Ok(false);
         }
         self.send(fetcher, session).map(|()| true)
     }
 }
 
+fn is_standalone(fetcher: &Fetcher) -> bool {
+    fetcher.node().groups().is_standalone()
+}
+
 /// Splits a commit into requests that fit within `MAX_REQUEST_BYTES`.
-fn split_into_requests(group: &str, (offsets, topic_ids): OffsetsWithTopicIds) -> Vec<CommitRequest> {
+fn split_into_requests(
+    group: &str,
+    (offsets, topic_ids): OffsetsWithTopicIds,
+    deadline: MonotonicTime,
+) -> Vec<CommitRequest> {
     let mut requests: Vec<CommitRequest> = Vec::new();
     let mut remaining_bytes = 0;
     for ((partition, position), topic_id) in offsets.into_iter().zip(topic_ids) {
@@ -371,7 +484,7 @@ fn split_into_requests(group: &str, (offsets, topic_ids): OffsetsWithTopicIds) -
                 request.topic_ids.push(topic_id);
             }
             _ => {
-                requests.push(CommitRequest::new((vec![(partition, position)], vec![topic_id])));
+                requests.push(CommitRequest::new((vec![(partition, position)], vec![topic_id]), deadline));
                 remaining_bytes = MAX_REQUEST_BYTES;
             }
         }

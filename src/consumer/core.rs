@@ -30,7 +30,7 @@ impl ConsumerCore {
         if let Some(position) = self.fetcher.position(topic, partition)? {
             return Ok(position);
         }
-        self.initialize_positions()?;
+        self.initialize_positions(true)?;
         self.fetcher.position(topic, partition)?.ok_or_else(|| {
             let partition = TopicPartition { topic: topic.to_owned(), partition };
             Error::UnstableOffsetCommit { group: self.session.group().to_owned(), partition }
@@ -49,18 +49,19 @@ impl ConsumerCore {
 
     /// Initializes positions if an attempt is due. If the coordinator is still loading, a later call retries.
     pub(super) fn maybe_initialize_positions(&mut self) -> Result<()> {
-        match self.initializer.next_attempt() {
-            Some(deadline) if deadline <= self.now() => match self.initialize_positions() {
-                Err(Error::CoordinatorLoading { .. }) => Ok(()),
-                result => result,
-            },
-            _ => Ok(()),
+        let is_due = self.initializer.next_attempt().is_some_and(|deadline| deadline <= self.now());
+        if !is_due && !self.initializer.is_waiting() {
+            return Ok(());
+        }
+        match self.initialize_positions(false) {
+            Err(Error::CoordinatorLoading { .. }) => Ok(()),
+            result => result,
         }
     }
 
-    fn initialize_positions(&mut self) -> Result<()> {
+    fn initialize_positions(&mut self, blocking: bool) -> Result<()> {
         self.commits.txn_offsets.apply_outcome(self.fetcher.assignment_mut());
-        self.initializer.initialize(&mut self.fetcher, self.session.group())
+        self.initializer.initialize(&mut self.fetcher, self.session.group(), blocking)
     }
 
     pub(super) fn commit(&mut self) -> Result<()> {

@@ -161,7 +161,7 @@ pub struct Consumer {
 /// Maximum time the first poll waits to join the group, in addition to its own timeout.
 const INITIAL_JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Interval at which a blocked poll checks for completed asynchronous commits.
+/// Interval at which a blocked poll in a standalone log checks for completed asynchronous commits.
 const ASYNC_COMMIT_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 
 impl Consumer {
@@ -182,6 +182,10 @@ impl Consumer {
     /// Every poll applies assignment changes (see [`RebalanceListener`]) and then runs any scheduled
     /// [`auto_commit`](crate::consumer::ConsumerBuilder::auto_commit), including while it waits. It never returns
     /// records from a partition that another member may own.
+    ///
+    /// In a cluster, later polls keep to `timeout` even if the group's coordinator is unreachable. Automatic commits run
+    /// in the background, and a later poll returns their errors. No records are returned while a revocation waits for a
+    /// commit, or once the session has expired.
     ///
     /// # Errors
     ///
@@ -228,14 +232,18 @@ impl Consumer {
     /// Waits for the initial assignment on the first poll. Returns `false` if the waker interrupted the wait.
     fn wait_for_initial_join(&mut self) -> Result<bool> {
         let deadline = self.core.now().after(INITIAL_JOIN_TIMEOUT);
+        let mut listener = None;
         while !self.initial_join_done {
+            listener.get_or_insert_with(|| self.core.fetcher.node().scheduler().listen(self.core.fetcher.signal()));
+            let has_joined = |core: &ConsumerCore| core.session.member_identity().is_ok();
+            let had_joined = has_joined(&self.core);
             self.prepare_fetch()?;
-            let Some(membership) = self.core.session.ensure_joined(&mut self.core.fetcher)? else { break };
-            if membership.identity().is_some() || self.core.now() >= deadline {
+            let Some(membership) = self.core.session.membership() else { break };
+            if had_joined && !self.core.initializer.is_waiting() || self.core.now() >= deadline {
                 break;
             }
             membership.wait_for_responses();
-            if membership.identity().is_none() {
+            if has_joined(&self.core) == had_joined {
                 if self.core.fetcher.waker().take_wakeup() {
                     return Ok(false);
                 }
@@ -254,6 +262,9 @@ impl Pollable for Consumer {
 
     fn poll_once(&mut self) -> Result<FetchOutcome> {
         self.prepare_fetch()?;
+        if self.core.commits.is_revoking() {
+            return Ok(FetchOutcome::Idle);
+        }
         self.core.fetcher.fetch()
     }
 
@@ -261,7 +272,8 @@ impl Pollable for Consumer {
         let now = self.core.now();
         let ConsumerCore { fetcher, session, commits, initializer } = &self.core;
         let keep_alive = session.max_poll_interval().map(|interval| now.after(interval / 2));
-        let commit_check = commits.has_pending().then(|| now.after(ASYNC_COMMIT_CHECK_INTERVAL));
+        let needs_check = commits.has_pending() && fetcher.node().groups().is_standalone();
+        let commit_check = needs_check.then(|| now.after(ASYNC_COMMIT_CHECK_INTERVAL));
         let auto_commit = commits.next_auto_commit().filter(|_| fetcher.assignment().has_uncommitted_offsets());
         [keep_alive, commit_check, auto_commit, initializer.next_attempt()]
             .into_iter()
@@ -276,6 +288,8 @@ impl Consumer {
     ///
     /// Waits for earlier asynchronous commits, then blocks until the offsets are durable according to the durability
     /// setting of `__consumer_offsets` ([`Durability::Auto`](crate::config::Durability::Auto) by default).
+    /// In a cluster, it also waits for the in-sync replicas, and retries for up to
+    /// [`api_timeout`](crate::config::ClusterConfig::api_timeout()).
     ///
     /// Positions set by a seek or resolved from the start offset are committed too, even if no record was read. The
     /// next owner of the partition starts there.
@@ -289,7 +303,8 @@ impl Consumer {
     ///
     /// # Errors
     ///
-    /// After these errors the offsets are not committed, and the next owner reads the records again:
+    /// After these errors the offsets are not committed, and the next owner reads the records again. In a cluster, an
+    /// earlier attempt whose response was lost may still have committed them.
     ///
     /// - [`Error::UnknownMemberId`] or [`Error::FencedMemberEpoch`] if the consumer was removed from the group or has
     ///   not joined yet. The next poll rejoins.
@@ -302,6 +317,8 @@ impl Consumer {
     /// - [`Error::Io`] or [`Error::Poisoned`] if storage fails. The outcome is unknown, and the next commit sends the
     ///   offsets again.
     /// - [`Error::StaleMemberEpoch`] if the member epoch keeps changing and the automatic retries run out.
+    /// - A [retriable](crate::ErrorKind::Retriable) error such as [`Error::RequestTimedOut`] or
+    ///   [`Error::NotEnoughReplicas`] if the coordinator stays unavailable. The outcome is unknown.
     /// - [`Error::Closed`] if the log is closed.
     #[doc(alias = "commitSync")]
     pub fn commit(&mut self) -> Result<()> {
@@ -315,6 +332,9 @@ impl Consumer {
     ///
     /// If the commit fails, the next commit includes its partitions again. A poll waits for pending commits before it
     /// revokes partitions.
+    ///
+    /// In a cluster, one commit is in flight at a time. Commits made meanwhile are merged, and a later poll or commit
+    /// sends them. This call blocks only if 100,000 are waiting.
     #[doc(alias = "commitAsync")]
     pub fn commit_async(&mut self, callback: impl FnOnce(Result<()>) + Send + 'static) {
         self.core.commits.commit_async(&mut self.core.fetcher, &self.core.session, Box::new(callback));

@@ -10,10 +10,10 @@ use std::sync::Arc;
 use crate::clock::MonotonicTime;
 use crate::error::{CloseReason, Error, MembershipProblem, Result};
 use crate::group::{
-    AssignmentChanges, HeartbeatIntent, HeartbeatRequest, MemberConfig, MemberIdentity, MemberStateMachine,
-    PartitionSet, Reply, Subscription,
+    AssignmentChanges, HeartbeatIntent, HeartbeatRequest, HeartbeatResponse, MemberConfig, MemberIdentity,
+    MemberStateMachine, PartitionSet, Subscription,
 };
-use crate::node::{COMPLETION_POLL_INTERVAL, LocalMember, NextDeadline, Node, Responder};
+use crate::node::{COMPLETION_POLL_INTERVAL, LocalMember, NextDeadline, Node, PendingReply};
 use crate::random::Random;
 use crate::sync::{self, Mutex, Signal};
 
@@ -24,7 +24,7 @@ pub(crate) struct MembershipManager {
     group: String,
     member: Mutex<MemberStateMachine>,
     /// The heartbeats awaiting a response, with their sequence numbers.
-    in_flight: Mutex<VecDeque<(u64, Responder<Reply>)>>,
+    in_flight: Mutex<VecDeque<(u64, Arc<PendingReply<HeartbeatResponse>>)>>,
     /// Wakes the consumer when a response arrives.
     signal: sync::Arc<Signal>,
     next_deadline: NextDeadline,
@@ -34,11 +34,9 @@ impl MembershipManager {
     /// Creates a member and sends its first heartbeat.
     pub(crate) fn join(node: &Arc<Node>, settings: MemberConfig, signal: &sync::Arc<Signal>) -> Result<Arc<Self>> {
         let group = settings.group.clone();
-        node.groups().ensure_offsets_topic()?;
-        // Members that were dropped earlier must leave before this one joins.
-        node.groups().send_pending_leaves();
+        let seed = node.groups().prepare_join(&group)?;
         let now = node.clock().monotonic();
-        let member = MemberStateMachine::new(now, settings, Random::seeded(node.groups().member_seed(&group)));
+        let member = MemberStateMachine::new(now, settings, Random::seeded(seed));
         let (member, in_flight) = (Mutex::new(member), Mutex::new(VecDeque::new()));
         let (node, signal) = (Arc::clone(node), sync::Arc::clone(signal));
         let membership =
@@ -92,26 +90,50 @@ impl MembershipManager {
         self.send_heartbeats(now);
     }
 
-    /// Blocks until all heartbeats in flight have a response, and processes the responses.
+    /// Processes the responses to the heartbeats in flight. A standalone log first waits for all of them.
     pub(crate) fn wait_for_responses(&self) {
-        let responders: Vec<_> = self.in_flight.lock().iter().map(|(_, responder)| Arc::clone(responder)).collect();
-        for responder in responders {
-            self.node.groups().wait_for_reply(&self.group, &responder);
+        let replies: Vec<_> = self.in_flight.lock().iter().map(|(_, reply)| Arc::clone(reply)).collect();
+        for reply in replies {
+            reply.drive();
         }
         self.process_responses(self.now());
     }
 
+    /// Waits for the heartbeat response that replaces the identity `stale`, at most until `deadline`.
+    pub(crate) fn wait_for_new_epoch(&self, stale: Option<&MemberIdentity>, deadline: MonotonicTime) {
+        self.wait_for_responses();
+        if self.node.groups().is_standalone() || stale.is_none() {
+            return;
+        }
+        let _listener = self.node.scheduler().listen(&self.signal);
+        while self.identity().as_ref() == stale && self.now() < deadline && self.node.check_open().is_ok() {
+            self.node.scheduler().wait(&self.signal, deadline);
+        }
+    }
+
     /// Leaves the group and waits until the coordinator has committed the change.
     pub(crate) fn close(&self) -> Result<()> {
-        let Some(leave) = self.prepare_leave() else { return Ok(()) };
-        let responder = self.node.groups().send_heartbeat(leave)?;
-        self.node.groups().wait_for_reply(&self.group, &responder);
-        responder.wait().map(drop)
+        self.close_locally(CloseReason::ConsumerClosed).map_or(Ok(()), |leave| self.node.groups().leave(leave))
+    }
+
+    /// Closes the member and returns the leave request to send, if one is needed.
+    fn close_locally(&self, reason: CloseReason) -> Option<HeartbeatRequest> {
+        let leave = self.member.lock().close(self.node.env().client_closed_error(reason));
+        self.abandon_heartbeats_before(u64::MAX);
+        leave
+    }
+
+    /// Stops retrying heartbeats whose responses would be ignored. A retried join could also overtake a leave request.
+    fn abandon_heartbeats_before(&self, sequence: u64) {
+        if !self.node.groups().is_standalone() {
+            self.in_flight.lock().retain(|(other, _)| *other >= sequence);
+        }
     }
 
     /// Reports the member's current deadline to the scheduler.
     fn schedule(&self, now: MonotonicTime) {
-        let next_response_check = (!self.in_flight.lock().is_empty()).then(|| now.after(COMPLETION_POLL_INTERVAL));
+        let needs_poll = self.node.groups().is_standalone() && !self.in_flight.lock().is_empty();
+        let next_response_check = needs_poll.then(|| now.after(COMPLETION_POLL_INTERVAL));
         let deadline = self.member.lock().deadline().into_iter().chain(next_response_check).min();
         if let Some(deadline) = deadline {
             self.node.groups().members().schedule(self, deadline);
@@ -136,11 +158,15 @@ impl LocalMember for MembershipManager {
         loop {
             let heartbeat = self.member.lock().poll_heartbeat(now);
             let Some(heartbeat) = heartbeat else { break };
-            let (sequence, intent) = (heartbeat.report.sequence, heartbeat.intent);
-            match (self.node.groups().send_heartbeat(heartbeat), intent) {
-                (_, HeartbeatIntent::Leave | HeartbeatIntent::LeaveTemporarily) => {}
-                (Ok(responder), _) => self.in_flight.lock().push_back((sequence, responder)),
-                (Err(error), _) => self.member.lock().handle_response(now, sequence, Err(error)),
+            let sequence = heartbeat.report.sequence;
+            self.abandon_heartbeats_before(sequence);
+            if matches!(heartbeat.intent, HeartbeatIntent::Leave | HeartbeatIntent::LeaveTemporarily) {
+                self.node.groups().leave_in_background(heartbeat);
+                continue;
+            }
+            match self.node.groups().begin_heartbeat(heartbeat) {
+                Ok(reply) => self.in_flight.lock().push_back((sequence, Arc::new(reply))),
+                Err(error) => self.member.lock().handle_response(now, sequence, Err(error)),
             }
         }
         self.process_responses(now);
@@ -149,7 +175,7 @@ impl LocalMember for MembershipManager {
 
     fn process_responses(&self, now: MonotonicTime) {
         let mut responses = Vec::new();
-        self.in_flight.lock().retain(|(sequence, responder)| match responder.try_take() {
+        self.in_flight.lock().retain(|(sequence, reply)| match reply.try_take() {
             Some(response) => {
                 responses.push((*sequence, response));
                 false
@@ -161,11 +187,7 @@ impl LocalMember for MembershipManager {
         }
         let mut member = self.member.lock();
         for (sequence, response) in responses {
-            match response {
-                Ok(Reply::Heartbeat(response)) => member.handle_response(now, sequence, Ok(response)),
-                Ok(_) => {}
-                Err(error) => member.handle_response(now, sequence, Err(error)),
-            }
+            member.handle_response(now, sequence, response);
         }
         drop(member);
         self.schedule(now);
@@ -178,13 +200,13 @@ impl LocalMember for MembershipManager {
     }
 
     fn prepare_leave(&self) -> Option<HeartbeatRequest> {
-        self.member.lock().close(self.node.env().client_closed_error(CloseReason::ConsumerClosed))
+        self.close_locally(CloseReason::LogClosed)
     }
 }
 
 impl Drop for MembershipManager {
     fn drop(&mut self) {
-        if let Some(leave) = self.prepare_leave() {
+        if let Some(leave) = self.close_locally(CloseReason::ConsumerClosed) {
             self.node.groups().members().queue_leave(leave);
         }
     }

@@ -15,8 +15,9 @@ use super::fetcher::Fetcher;
 use super::position::{FetchPosition, StartOffset};
 use super::subscription_state::TopicPartitionState;
 use crate::clock::MonotonicTime;
-use crate::error::{Error, Result};
-use crate::node::{Topic, Topics};
+use crate::error::{Error, ErrorKind, Result};
+use crate::group::{CommittedOffsets, OffsetCommit};
+use crate::node::{PendingReply, Topic, Topics};
 use crate::types::{TopicId, TopicPartition};
 
 /// Delay before an incomplete initialization is retried. Kafka: `retry.backoff.ms`.
@@ -28,8 +29,10 @@ pub(super) struct PositionInitializer {
     start_offset: StartOffset,
     /// Partition counts at the time the consumer was opened. Empty unless starting at `Latest`.
     initial_partition_counts: BTreeMap<TopicId, u32>,
-    /// `None` if all positions are initialized.
+    /// `None` if all positions are initialized, or while `lookup` is in flight.
     next_attempt: Option<MonotonicTime>,
+    /// In a cluster, the partitions whose committed offsets are being fetched, and the request.
+    lookup: Option<(Vec<TopicPartition>, PendingReply<CommittedOffsets>)>,
 }
 
 impl PositionInitializer {
@@ -41,6 +44,7 @@ impl PositionInitializer {
             start_offset,
             initial_partition_counts: topics.map(|topic| (topic.id, count(topic))).collect(),
             next_attempt: None,
+            lookup: None,
         }
     }
 
@@ -56,13 +60,20 @@ impl PositionInitializer {
         self.next_attempt
     }
 
+    /// Returns `true` while committed offsets are being fetched in the background.
+    pub(super) const fn is_waiting(&self) -> bool {
+        self.lookup.is_some()
+    }
+
     pub(super) fn schedule_now(&mut self) {
+        // A lookup from before an assignment or a seek may miss later commits.
+        self.lookup = None;
         self.next_attempt = Some(MonotonicTime::default());
     }
 
     /// Initializes all missing positions except those with a pending transactional commit. Errors of paused partitions
-    /// are suppressed.
-    pub(super) fn initialize(&mut self, fetcher: &mut Fetcher, group: &str) -> Result<()> {
+    /// are suppressed. Unless `blocking` is set, does not wait for other nodes.
+    pub(super) fn initialize(&mut self, fetcher: &mut Fetcher, group: &str, blocking: bool) -> Result<()> {
         let needs_position =
             |state: &&TopicPartitionState| state.fetch_position == FetchPosition::Uninitialized && !state.is_deleted();
         let uninitialized: Vec<_> = fetcher
@@ -74,11 +85,12 @@ impl PositionInitializer {
             .collect();
         self.next_attempt = None;
         if uninitialized.is_empty() {
+            self.lookup = None;
             return Ok(());
         }
         self.next_attempt = Some(fetcher.now().after(RETRY_BACKOFF));
         let mut stable = uninitialized.clone();
-        let committed = fetch_stable_offsets(fetcher, group, &mut stable)?;
+        let Some(committed) = self.fetch_stable_offsets(fetcher, group, &mut stable, blocking)? else { return Ok(()) };
         let mut first_error = Ok(());
         let mut all_initialized = stable.len() == uninitialized.len();
         for partition in stable {
@@ -97,12 +109,14 @@ impl PositionInitializer {
         &self,
         fetcher: &mut Fetcher,
         partition: &TopicPartition,
-        committed: Option<&CommittedOffset>,
+        committed: Option<&OffsetCommit>,
     ) -> Result<()> {
         let Some(index) = fetcher.assignment().index_of(&partition.topic, partition.partition) else {
             return Ok(());
         };
-        let committed = committed.map(CommittedOffset::position);
+        let topic_id = fetcher.assignment().states()[index].topic_id();
+        let committed = committed.filter(|committed| committed.applies_to(topic_id));
+        let committed = committed.map(|committed| CommittedOffset::from(committed.value.clone()).position());
         let isolation = fetcher.isolation();
         let state = fetcher.assignment_mut().state_mut(index);
         let start_offset = self.start_offset_for(state.topic_id(), state.partition_index);
@@ -113,27 +127,44 @@ impl PositionInitializer {
         state.committed = committed;
         Ok(())
     }
-}
 
-/// Removes each partition with a pending transactional commit from `partitions`, and returns the committed offsets of
-/// the rest.
-fn fetch_stable_offsets(
-    fetcher: &Fetcher,
-    group: &str,
-    partitions: &mut Vec<TopicPartition>,
-) -> Result<BTreeMap<TopicPartition, CommittedOffset>> {
-    while !partitions.is_empty() {
-        match fetcher.node().groups().fetch_offsets(group, Some(partitions.clone()), true) {
-            Err(Error::UnstableOffsetCommit { partition, .. }) if partitions.contains(&partition) => {
-                partitions.retain(|candidate| *candidate != partition);
-            }
-            committed => {
-                return Ok(committed?
-                    .into_iter()
-                    .map(|(partition, committed)| (partition, committed.value.into()))
-                    .collect());
+    /// Reduces the sorted `partitions` to those whose stable offsets were fetched, and returns those offsets. Returns
+    /// `None` if the coordinator has not answered yet.
+    fn fetch_stable_offsets(
+        &mut self,
+        fetcher: &Fetcher,
+        group: &str,
+        partitions: &mut Vec<TopicPartition>,
+        blocking: bool,
+    ) -> Result<Option<BTreeMap<TopicPartition, OffsetCommit>>> {
+        let groups = fetcher.node().groups();
+        let blocking = blocking || groups.is_standalone();
+        while !partitions.is_empty() {
+            let lookup = self.lookup.take();
+            let result = if blocking {
+                groups.fetch_offsets(group, Some(partitions.clone()), true)
+            } else {
+                let (requested, reply) = match lookup {
+                    Some(lookup) => lookup,
+                    None => {
+                        (partitions.clone(), groups.begin_fetch_offsets(group, partitions.clone(), fetcher.signal())?)
+                    }
+                };
+                let Some(result) = reply.try_take() else {
+                    (self.lookup, self.next_attempt) = (Some((requested, reply)), None);
+                    return Ok(None);
+                };
+                partitions.retain(|partition| requested.binary_search(partition).is_ok());
+                result
+            };
+            match result {
+                Err(Error::UnstableOffsetCommit { partition, .. }) if partitions.contains(&partition) => {
+                    partitions.retain(|candidate| *candidate != partition);
+                }
+                Err(error) if !blocking && error.kind() == ErrorKind::Retriable => return Ok(None),
+                committed => return Ok(Some(committed?.into_iter().collect())),
             }
         }
+        Ok(Some(BTreeMap::new()))
     }
-    Ok(BTreeMap::new())
 }

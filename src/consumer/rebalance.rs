@@ -206,8 +206,11 @@ impl Rebalancer {
     /// Applies any pending assignment changes.
     pub(super) fn rebalance(&mut self, core: &mut ConsumerCore) -> Result<()> {
         let Some(membership) = core.session.ensure_joined(&mut core.fetcher)? else { return Ok(()) };
-        let pending = membership.pending_changes();
-        let revoke_result = self.prepare_revocation(core, &pending.revoked);
+        let mut pending = membership.pending_changes();
+        let revoke_result = self.prepare_revocation(core, &pending.revoked).unwrap_or_else(|| {
+            pending.revoked = PartitionSet::default();
+            Ok(())
+        });
         match membership.on_poll(&pending.revoked) {
             Ok(changes) if is_unchanged(&changes) && !core.session.should_retry_unresolved(&core.fetcher) => {
                 revoke_result
@@ -220,16 +223,17 @@ impl Rebalancer {
         }
     }
 
-    /// Finishes commits and notifies the listener before `revoked` is released.
-    fn prepare_revocation(&mut self, core: &mut ConsumerCore, revoked: &PartitionSet) -> Result<()> {
+    /// Finishes commits and notifies the listener before `revoked` is released. Returns `None` if commits are still in
+    /// flight, in which case the consumer keeps the partitions.
+    fn prepare_revocation(&mut self, core: &mut ConsumerCore, revoked: &PartitionSet) -> Option<Result<()>> {
         if revoked.is_empty() {
-            return Ok(());
+            core.commits.end_revocation();
+            return Some(Ok(()));
         }
         let partitions = core.fetcher.assigned_among(revoked);
         // A commit that is retried later could overwrite the next owner's offsets.
-        core.wait_for_pending_commits();
-        let commit_result = core.auto_commit_now();
-        commit_result.and(self.notify_listener(core, RebalanceEvent::Revoked, &partitions))
+        let commit_result = core.commits.commit_for_revocation(&mut core.fetcher, &core.session)?;
+        Some(commit_result.and(self.notify_listener(core, RebalanceEvent::Revoked, &partitions)))
     }
 
     /// Applies `changes`. The listener already knows about `revoked`, so those partitions are not reported as lost.

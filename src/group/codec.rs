@@ -6,12 +6,12 @@
 //!            5, 7, 8:  string member id
 //!
 //!  type      value (null is a tombstone)
-//!  0, 1      i16 version: reads 0 to 4; writes 3, or 1 if there is an expire timestamp
+//!  0, 1      i16 version: reads 0 to 4; writes 3, or 4 with a topic id, or 1 with an expire timestamp
 //!            v0, v2: i64 offset, string metadata, i64 commit timestamp
 //!            v1:     as v0, then i64 expire timestamp (-1 for none)
 //!            v3:     i64 offset, i32 leader epoch (-1 for none), string metadata,
 //!                    i64 commit timestamp
-//!            v4:     as v3, flexible
+//!            v4:     as v3, flexible, tag 0: uuid topic id
 //!  2         classic group metadata (skipped)
 //!  3         i16 version 0 (flexible, like all below), i32 group epoch
 //!  4         subscribed topic metadata (skipped)
@@ -62,6 +62,7 @@ const CURRENT_ASSIGNMENT_KEY: i16 = 8;
 const DEFAULT_OFFSET_VERSION: i16 = 3;
 const EXPIRING_OFFSET_VERSION: i16 = 1;
 const FLEXIBLE_OFFSET_VERSION: i16 = 4;
+const TOPIC_ID_TAG: u32 = 0;
 const GROUP_RECORD_VERSION: i16 = 0;
 const STATIC_LEAVE_EPOCH: i32 = -2;
 
@@ -159,7 +160,17 @@ fn encode_key(key_type: i16, fields: &[&String]) -> Vec<u8> {
 }
 
 fn encode_offset_commit(committed: &OffsetCommit) -> Vec<u8> {
-    let OffsetCommit { value: offset, commit_timestamp, expire_timestamp } = committed;
+    let OffsetCommit { value: offset, commit_timestamp, expire_timestamp, topic_id } = committed;
+    if let Some(topic_id) = topic_id {
+        let mut writer = FlexibleWriter::default();
+        writer.put(&FLEXIBLE_OFFSET_VERSION.to_be_bytes());
+        writer.put(&offset.offset.to_i64().to_be_bytes());
+        writer.put(&offset.leader_epoch.map_or(-1, |epoch| epoch.0).to_be_bytes());
+        writer.string(&offset.metadata);
+        writer.put(&commit_timestamp.0.to_be_bytes());
+        writer.tagged_fields(&[(TOPIC_ID_TAG, &topic_id.0)]);
+        return writer.into_bytes();
+    }
     let version = if expire_timestamp.is_some() { EXPIRING_OFFSET_VERSION } else { DEFAULT_OFFSET_VERSION };
     let mut value = version.to_be_bytes().to_vec();
     value.extend_from_slice(&offset.offset.to_i64().to_be_bytes());
@@ -191,8 +202,16 @@ fn decode_offset_commit(value: &[u8]) -> DecodeResult<OffsetCommit> {
     } else {
         None
     };
-    finish_value(reader)?;
-    Ok(OffsetCommit { value: OffsetAndMetadata { offset, leader_epoch, metadata }, commit_timestamp, expire_timestamp })
+    let mut topic_id = None;
+    reader.tagged_fields(|tag, field| {
+        if tag == TOPIC_ID_TAG {
+            topic_id = Some(field.uuid("the topic id")?).filter(|id| *id != [0; 16]).map(TopicId);
+        }
+        Ok(tag == TOPIC_ID_TAG)
+    })?;
+    reader.finish()?;
+    let value = OffsetAndMetadata { offset, leader_epoch, metadata };
+    Ok(OffsetCommit { value, commit_timestamp, expire_timestamp, topic_id })
 }
 
 fn encode_epoch(epoch: Epoch) -> Vec<u8> {
@@ -240,9 +259,7 @@ fn decode_member(value: &[u8]) -> DecodeResult<MemberDetails> {
     let pattern = reader.nullable_string("the pattern")?.map(ToOwned::to_owned);
     let millis = reader.i32("the rebalance timeout")?;
     let rebalance_timeout = Duration::from_millis(u64::try_from(millis).unwrap_or(0));
-    let assignor = reader
-        .nullable_string("the assignor")?
-        .and_then(|name| [Assignor::Uniform, Assignor::Range].into_iter().find(|assignor| assignor.name() == name));
+    let assignor = reader.nullable_string("the assignor")?.and_then(Assignor::from_name);
     finish_value(reader)?;
     let subscription = Subscription { topics, pattern };
     let session_timeout = None;

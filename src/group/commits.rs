@@ -26,7 +26,7 @@ pub(super) fn commit(
     check_group_id(group)?;
     check_committer(group, state.group(group), member)?;
     check_offsets(group, &offsets)?;
-    Ok((commit_events(now, group, offsets), Reply::Done))
+    Ok((commit_events(state, now, group, offsets), Reply::Done))
 }
 
 pub(super) fn reset(
@@ -38,7 +38,7 @@ pub(super) fn reset(
     check_group_id(group)?;
     check_empty(group, state.group(group))?;
     check_offsets(group, &offsets)?;
-    Ok((commit_events(now, group, offsets), Reply::Done))
+    Ok((commit_events(state, now, group, offsets), Reply::Done))
 }
 
 pub(super) fn fetch(
@@ -54,8 +54,10 @@ pub(super) fn fetch(
         check_stable(group, entry, &partitions)?;
     }
     let fetched = partitions.into_iter().filter_map(|partition| {
-        let committed = offsets.get(&partition)?.clone();
-        Some((partition, committed))
+        let committed = offsets.get(&partition)?;
+        let topic_id = state.topic_id(&partition.topic);
+        let is_current = !state.transient.uses_topic_ids || topic_id.is_some_and(|id| committed.applies_to(id));
+        is_current.then(|| (partition, OffsetCommit { topic_id, ..committed.clone() }))
     });
     Ok((Vec::new(), Reply::Offsets(fetched.collect())))
 }
@@ -93,12 +95,19 @@ pub(super) fn offset_tombstone(group: &str, partition: &TopicPartition) -> Event
     Event::OffsetCommit { group: group.to_owned(), partition: partition.clone(), committed: None }
 }
 
-fn commit_events(now: ClockReading, group: &str, offsets: Vec<(TopicPartition, OffsetAndMetadata)>) -> Vec<Event> {
+fn commit_events(
+    state: &GroupCoordinatorShard,
+    now: ClockReading,
+    group: &str,
+    offsets: Vec<(TopicPartition, OffsetAndMetadata)>,
+) -> Vec<Event> {
     let event = |(partition, offset): (TopicPartition, OffsetAndMetadata)| {
         // A negative leader epoch decodes as `None`, so normalize it to match the replayed state.
         let leader_epoch = offset.leader_epoch.filter(|epoch| epoch.0 >= 0);
         let offset = OffsetAndMetadata { leader_epoch, ..offset };
-        let committed = Some(OffsetCommit { value: offset, commit_timestamp: now.wall, expire_timestamp: None });
+        let topic_id = state.topic_id(&partition.topic);
+        let committed =
+            Some(OffsetCommit { value: offset, commit_timestamp: now.wall, expire_timestamp: None, topic_id });
         Event::OffsetCommit { group: group.to_owned(), partition, committed }
     };
     offsets.into_iter().map(event).collect()
@@ -134,7 +143,8 @@ fn check_committer(group: &str, entry: Option<&GroupEntry>, identity: Option<&Me
     }
 }
 
-fn check_offsets(group: &str, offsets: &[(TopicPartition, OffsetAndMetadata)]) -> Result<()> {
+/// Checks that `offsets` can be stored in one batch.
+pub(crate) fn check_offsets(group: &str, offsets: &[(TopicPartition, OffsetAndMetadata)]) -> Result<()> {
     let mut bytes = 0_usize;
     for (partition, offset) in offsets {
         let TopicPartition { topic, partition: index } = partition;

@@ -50,6 +50,10 @@
 //! commits stay pending until [`StateMachine::end_transaction`]. Offsets never expire for a subscribed topic, during a
 //! rebalance, or while the group has pending transactional offsets.
 //!
+//! In a cluster, a coordinator can miss the deletion of a topic. Each offset therefore stores its topic id, and is
+//! ignored and deleted if the topic now has another id. A coordinator's metadata is never older than that of its
+//! predecessors, so an id that it does not know belongs to a deleted topic.
+//!
 //! Classic group records (key type 2) and unknown records are skipped and stay in the log. A classic group therefore
 //! has offsets but no members.
 //!
@@ -84,22 +88,22 @@ use std::time::Duration;
 
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::config::GroupConfig;
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::record::control::TransactionResult;
 use crate::state_machine::{
     CoordinatorRecord, CoordinatorShard, Decision, EventContext, ProducerIdentity, StateMachine,
 };
 use crate::types::{Offset, TopicPartition};
 
+pub(crate) use commits::check_offsets;
 pub(crate) use member::{AssignmentChanges, DEFAULT_MAX_POLL_INTERVAL, MemberConfig, MemberStateMachine};
-pub(crate) use offsets::{OffsetAndMetadata, OffsetCommit};
+pub(crate) use offsets::{CommittedOffsets, OffsetAndMetadata, OffsetCommit};
 pub(crate) use partition_set::PartitionSet;
-#[cfg(feature = "testkit")]
-pub(crate) use protocol::Incarnation;
 pub use protocol::{Assignor, GroupState, TransactionOffsets};
 pub(crate) use protocol::{
-    Epoch, GroupSnapshot, GroupSummary, HeartbeatIntent, HeartbeatRequest, HeartbeatResponse, MemberDescription,
-    MemberDetails, MemberIdentity, MemberReport, ReconciliationPhase, Subscription, TxnOffsetsStatus,
+    Epoch, GroupSnapshot, GroupSummary, HeartbeatIntent, HeartbeatRequest, HeartbeatResponse, Incarnation,
+    MemberDescription, MemberDetails, MemberIdentity, MemberReport, ReconciliationPhase, Subscription,
+    TxnOffsetsStatus,
 };
 pub(crate) use reconcile::CurrentAssignment;
 pub(crate) use state::GroupCoordinatorShard;
@@ -179,13 +183,33 @@ pub(crate) enum Reply {
     /// The member has left the group.
     Left,
     /// Committed offsets by partition.
-    Offsets(Vec<(TopicPartition, OffsetCommit)>),
+    Offsets(CommittedOffsets),
     /// The state of one group.
     Description(Box<GroupSnapshot>),
     /// All groups, sorted by id.
     Groups(Vec<GroupSummary>),
     /// The command has no result to return.
     Done,
+}
+
+const UNEXPECTED_REPLY: Error = Error::Internal("the group coordinator's reply does not match the request");
+
+impl Reply {
+    pub(crate) fn into_heartbeat(self) -> Result<HeartbeatResponse> {
+        if let Self::Heartbeat(heartbeat) = self { Ok(heartbeat) } else { Err(UNEXPECTED_REPLY) }
+    }
+
+    pub(crate) fn into_offsets(self) -> Result<CommittedOffsets> {
+        if let Self::Offsets(offsets) = self { Ok(offsets) } else { Err(UNEXPECTED_REPLY) }
+    }
+
+    pub(crate) fn into_description(self) -> Result<GroupSnapshot> {
+        if let Self::Description(description) = self { Ok(*description) } else { Err(UNEXPECTED_REPLY) }
+    }
+
+    pub(crate) fn into_groups(self) -> Result<Vec<GroupSummary>> {
+        if let Self::Groups(groups) = self { Ok(groups) } else { Err(UNEXPECTED_REPLY) }
+    }
 }
 
 /// The events that a command produces and its response, or the reason it was rejected.

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::record::control::TransactionResult;
 use crate::state_machine::EventContext;
-use crate::types::{LeaderEpoch, Offset, ProducerId, Timestamp, TopicPartition};
+use crate::types::{LeaderEpoch, Offset, ProducerId, Timestamp, TopicId, TopicPartition};
 
 /// An offset to commit for one partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -27,7 +27,18 @@ pub(crate) struct OffsetCommit {
     pub(crate) commit_timestamp: Timestamp,
     /// An explicit expiry time set by an old client. The record version that stores it has no leader epoch.
     pub(crate) expire_timestamp: Option<Timestamp>,
+    /// The id of the topic at the time of the commit. Only a cluster uses it.
+    pub(crate) topic_id: Option<TopicId>,
 }
+
+impl OffsetCommit {
+    /// Returns `false` if the offset was committed for another topic with the same name.
+    pub(crate) fn applies_to(&self, topic: TopicId) -> bool {
+        self.topic_id.is_none_or(|id| id == topic)
+    }
+}
+
+pub(crate) type CommittedOffsets = Vec<(TopicPartition, OffsetCommit)>;
 
 /// An offset commit and the location of its record in the offsets topic.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -61,6 +72,12 @@ impl OffsetStore {
         let pending = self.pending.values().flat_map(BTreeMap::keys);
         let partitions: BTreeSet<_> = self.committed.keys().chain(pending).collect();
         partitions.into_iter()
+    }
+
+    /// Returns the committed and pending offsets for `partition`.
+    pub(super) fn all_for(&self, partition: &TopicPartition) -> impl Iterator<Item = &OffsetCommit> {
+        let maps = self.pending.values().chain([&self.committed]);
+        maps.filter_map(move |offsets| Some(&offsets.get(partition)?.committed))
     }
 
     /// Returns whether any open transaction has pending offsets.

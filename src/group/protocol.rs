@@ -105,6 +105,10 @@ pub enum Assignor {
 }
 
 impl Assignor {
+    pub(crate) fn from_name(name: &str) -> Option<Self> {
+        [Self::Uniform, Self::Range].into_iter().find(|assignor| assignor.name() == name)
+    }
+
     /// Returns the assignor's name in Kafka.
     pub(crate) const fn name(self) -> &'static str {
         match self {

@@ -7,14 +7,14 @@ use std::time::Duration;
 use super::Event;
 use super::consumer_group::ConsumerGroup;
 use super::offsets::{OffsetCommit, OffsetStore};
-use super::protocol::Incarnation;
+use super::protocol::{GroupState, Incarnation};
 use super::stepped_clock::SteppedClock;
 use super::topics::TopicResolver;
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::config::GroupConfig;
 use crate::record::control::TransactionResult;
 use crate::state_machine::{EventContext, ProducerIdentity};
-use crate::types::{Offset, ProducerId, TopicPartition};
+use crate::types::{Offset, ProducerId, TopicId, TopicPartition};
 
 /// Coordinates the groups of one `__consumer_offsets` partition.
 #[derive(Debug, Default)]
@@ -46,6 +46,8 @@ pub(super) struct TransientState {
     pub(super) departed: BTreeMap<String, Duration>,
     /// The topic metadata, or `None` until the first `Command::UpdateTopics`.
     pub(super) resolver: Option<TopicResolver>,
+    /// Whether offsets are stored with their topic ids and checked against them.
+    pub(super) uses_topic_ids: bool,
     /// Deleted topics whose offsets have yet to be removed.
     pub(super) deleted_topics: BTreeSet<String>,
     /// Whether the groups still need to be checked against the topic metadata.
@@ -76,6 +78,29 @@ impl GroupCoordinatorShard {
 
     pub(super) fn groups(&self) -> impl Iterator<Item = (&String, &GroupEntry)> {
         self.groups.iter()
+    }
+
+    pub(crate) const fn incarnation(&self) -> Incarnation {
+        self.transient.incarnation
+    }
+
+    pub(crate) fn group_count(&self) -> usize {
+        self.groups.len()
+    }
+
+    pub(crate) fn is_stable(&self, group: &str) -> bool {
+        self.group(group).is_some_and(|entry| entry.consumer_group.state() == GroupState::Stable)
+    }
+
+    /// Stores topic ids with new offsets, and checks them. Must be called before the first command.
+    pub(crate) const fn use_topic_ids(&mut self) {
+        self.transient.uses_topic_ids = true;
+    }
+
+    /// Returns the current id of a topic, if topic ids are in use.
+    pub(super) fn topic_id(&self, name: &str) -> Option<TopicId> {
+        let resolver = self.transient.resolver.as_ref().filter(|_| self.transient.uses_topic_ids)?;
+        resolver.topics().id(name)
     }
 
     /// Returns the groups that changed since the last call, so that the caller can expedite their members' heartbeats.

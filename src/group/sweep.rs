@@ -121,8 +121,14 @@ fn sweep(state: &mut GroupCoordinatorShard, timestamp: Timestamp, limit: usize) 
             staged.bump_group_epoch();
             events.extend(staged.into_events());
         }
-        let deleted =
-            group.offsets.partitions().filter(|partition| state.transient.deleted_topics.contains(&partition.topic));
+        let deleted = group.offsets.partitions().filter(|partition| match &resolver {
+            // A tombstone also removes pending offsets, so none of them may belong to the current topic.
+            Some(resolver) if state.transient.uses_topic_ids => {
+                let current_id = resolver.topics().id(&partition.topic);
+                current_id.is_none_or(|id| !group.offsets.all_for(partition).any(|offset| offset.applies_to(id)))
+            }
+            _ => state.transient.deleted_topics.contains(&partition.topic),
+        });
         events.extend(deleted.map(|partition| offset_tombstone(name, partition)));
         if events.len() > limit {
             break;

@@ -17,6 +17,12 @@ const MAX_CACHED_PATTERNS: usize = 1000;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct TopicsSnapshot(pub(crate) BTreeMap<String, AssignableTopic>);
 
+impl TopicsSnapshot {
+    pub(crate) fn id(&self, name: &str) -> Option<TopicId> {
+        self.0.get(name).map(|topic| topic.id)
+    }
+}
+
 /// The topic metadata needed for assignment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct AssignableTopic {

@@ -7,7 +7,6 @@ use super::compute::{aggregate_group_lag, compute_partition_lag};
 use super::monitor::MonitorRegistry;
 use super::{GroupLag, PartitionLag};
 use crate::error::Result;
-use crate::group::{Command, Reply};
 use crate::node::{Node, TopicNames};
 
 /// Computes the current lag of `group`, using the rates sampled by `monitors`.
@@ -15,14 +14,12 @@ pub(crate) fn group_lag(node: &Node, monitors: &MonitorRegistry, group: &str) ->
     node.check_open()?;
     let topics = node.local_topics().snapshot();
     let offsets = node.groups().committed_offsets_with_metadata(group)?;
-    let response = node.groups().call_existing(group, Command::Describe { group: group.to_owned() });
-    let assigned = match response {
-        Ok(Reply::Description(description)) => {
+    let assigned = match node.groups().describe(group) {
+        Ok(description) => {
             let members = description.members.iter();
             let assigned = members.flat_map(|member| member.assigned.iter().chain(member.target.iter()));
             TopicNames::new(&topics).resolve(assigned)
         }
-        Ok(_) => BTreeSet::new(),
         // The group was deleted or became unavailable, but the offsets fetched above still give its lag.
         Err(_) if !offsets.is_empty() => BTreeSet::new(),
         Err(error) => return Err(error),

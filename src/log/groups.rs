@@ -3,8 +3,8 @@
 use crate::consumer::{CommittedOffset, PartitionSelector};
 use crate::error::{Error, Result};
 use crate::group::{
-    Assignor, Command, GroupSnapshot, GroupState, MemberDescription, OffsetCommit, PartitionSet, ReconciliationPhase,
-    Reply, Subscription,
+    Assignor, GroupSnapshot, GroupState, MemberDescription, OffsetCommit, PartitionSet, ReconciliationPhase,
+    Subscription,
 };
 use crate::node::{Node, TopicNames};
 use crate::partition::Partition;
@@ -128,17 +128,18 @@ pub enum OffsetResetTarget {
 }
 
 pub(super) fn describe(node: &Node, name: &str) -> Result<GroupDescription> {
-    let describe = Command::Describe { group: name.to_owned() };
-    let Reply::Description(description) = node.groups().call_existing(name, describe)? else {
-        return Err(Error::UnknownGroup { group: name.to_owned() });
-    };
+    let description = node.groups().describe(name)?;
     let offsets = node.groups().fetch_offsets(name, None, false)?.into_iter();
     let to_group_offset = |(partition, committed)| {
         let OffsetCommit { value, commit_timestamp: timestamp, .. } = committed;
         GroupOffset { partition, committed: value.into(), timestamp }
     };
+    let is_unknown = |(id, _)| node.local_topics().get_by_id(id).is_err();
+    if description.members.iter().flat_map(|member| member.target.topics()).any(is_unknown) {
+        node.sync_metadata();
+    }
     let topics = node.local_topics().snapshot();
-    Ok(group_description(*description, &TopicNames::new(&topics), offsets.map(to_group_offset).collect()))
+    Ok(group_description(description, &TopicNames::new(&topics), offsets.map(to_group_offset).collect()))
 }
 
 pub(super) fn reset_offsets(
@@ -147,13 +148,15 @@ pub(super) fn reset_offsets(
     selector: PartitionSelector<'_>,
     target: OffsetResetTarget,
 ) -> Result<Vec<(TopicPartition, Offset)>> {
-    let mut new_offsets = Vec::new();
+    // The selection must include topics and partitions that were just created on another node.
+    node.sync_metadata();
+    let (mut new_offsets, mut topic_ids) = (Vec::new(), Vec::new());
     let current_offsets = node.groups().committed_offsets(name)?;
     let selected = match selector {
         PartitionSelector::All => {
             // A group without offsets may not exist at all, which is an error.
             if current_offsets.is_empty() {
-                node.groups().call_existing(name, Command::Describe { group: name.to_owned() })?;
+                node.groups().describe(name)?;
             }
             current_offsets.keys().cloned().collect()
         }
@@ -173,11 +176,11 @@ pub(super) fn reset_offsets(
             current_offsets.get(&partition).copied().ok_or_else(no_offset)
         })?;
         new_offsets.push((partition, offset));
+        topic_ids.push(topic.id);
     }
     let to_commit =
         |(partition, offset): &(TopicPartition, Offset)| (partition.clone(), CommittedOffset::from(*offset).into());
-    let reset = Command::ResetOffsets { group: name.to_owned(), offsets: new_offsets.iter().map(to_commit).collect() };
-    node.groups().call(name, reset)?;
+    node.groups().reset_offsets(name, (new_offsets.iter().map(to_commit).collect(), &topic_ids))?;
     Ok(new_offsets)
 }
 

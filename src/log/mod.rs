@@ -15,7 +15,6 @@ use crate::config::{CleanerConfig, ClusterConfig, GroupConfig, TopicConfig};
 use crate::consumer::{ConsumerBuilder, PartitionSelector, ReaderBuilder};
 use crate::controller::{Command, Reply, is_internal};
 use crate::error::{CloseReason, Error, Result};
-use crate::group::Command as GroupCommand;
 use crate::lag::{GroupLag, LagMonitorBuilder, MonitorRegistry, group_lag};
 use crate::node::{MemberOptions, Node, NodeOptions, ReplicationFactory, format_voter};
 use crate::partition::{CompactionReport, Partition, RecoveryReport};
@@ -712,8 +711,7 @@ impl Log {
         let partitions = partitions.into_iter();
         let partitions =
             partitions.map(|(topic, partition)| TopicPartition { topic: topic.into(), partition }).collect();
-        let delete = GroupCommand::DeleteOffsets { group: name.to_owned(), partitions };
-        self.node().groups().call_existing(name, delete).map(drop)
+        self.node().groups().delete_offsets(name, partitions)
     }
 
     /// Deletes a group and its committed offsets.
@@ -729,7 +727,7 @@ impl Log {
     /// Also fails if the log is closed or `__consumer_offsets` cannot be written.
     #[doc(alias = "deleteConsumerGroups")]
     pub fn delete_group(&self, name: &str) -> Result<()> {
-        self.node().groups().call_existing(name, GroupCommand::DeleteGroup { group: name.to_owned() }).map(drop)
+        self.node().groups().delete_group(name)
     }
 
     /// Returns an error for each corrupt record or range that was skipped while loading `__consumer_offsets`.
@@ -741,7 +739,7 @@ impl Log {
     /// Records truncated during recovery are reported by [`Log::recovery_problems`] instead.
     #[must_use]
     pub fn group_load_errors(&self) -> Vec<Error> {
-        self.node().groups().load_errors()
+        self.node().groups().local_coordinator().load_errors()
     }
 
     /// Returns statistics summed over all partitions. This reads from disk only if the groups are not loaded yet.

@@ -35,7 +35,8 @@ pub struct LogStats {
     pub produce_rate: Option<Rate>,
     /// The number of syncs of appended records since the log was opened.
     pub syncs: u64,
-    /// The number of groups with members or committed offsets, or `None` if the groups cannot be loaded.
+    /// The number of groups with members or committed offsets, or `None` if the groups cannot be loaded. In a cluster,
+    /// counts only the groups that this node coordinates.
     pub groups: Option<usize>,
     /// The number of open files, or `None` if the storage backend does not report it.
     pub open_files: Option<usize>,
@@ -61,7 +62,7 @@ impl LogStats {
             appended_bytes: totals.counters.appended.bytes,
             produce_rate: monitors.total_produce_rate(node.clock().monotonic()),
             syncs: totals.counters.syncs,
-            groups: node.groups().list().ok().map(|groups| groups.len()),
+            groups: node.groups().local_group_count().ok(),
             open_files: node.log_manager().open_files(),
             malformed_frames: node.router().malformed_frames(),
             rejected_frames: node.router().rejected_frames(),

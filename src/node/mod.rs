@@ -16,6 +16,7 @@
 //! | [`ControllerClient`] | the controller and applying its metadata: [`StandaloneController`] or [`ClusterMember`] |
 //! | [`ProducerIdManager`] | the current block of producer ids |
 //! | [`GroupCoordinator`] | consumer groups and their offsets, on a `CoordinatorRuntime` |
+//! | [`GroupClient`] | requests to group coordinators on any node, and the heartbeats of local members |
 //! | [`TransactionClient`] | requests to transaction coordinators, and this node's coordinator |
 //! | [`RetentionManager`] | retention, subject to the holds of consumer groups |
 //! | [`Maintenance`] | the intervals of reconciliation, retention, metrics and checkpoints |
@@ -50,7 +51,9 @@ mod controller_client;
 mod environment;
 pub(crate) mod executor;
 mod flush_queue;
+mod group_client;
 mod group_coordinator;
+mod group_messages;
 mod local_topics;
 mod log_cleaner;
 mod log_dir;
@@ -105,14 +108,14 @@ use crate::sync::Mutex;
 use crate::trace;
 
 pub(crate) use cluster::MemberOptions;
-pub(crate) use group_coordinator::{LocalMember, PendingOffsetCommit};
+pub(crate) use group_client::{GroupClient, PendingReply};
+pub(crate) use group_coordinator::LocalMember;
 pub(crate) use local_topics::{Route, Target, Topic, TopicNames, Topics};
 pub(crate) use next_deadline::NextDeadline;
 pub(crate) use replica::Replica;
 pub(crate) use replica_manager::ReplicationFactory;
 pub(crate) use retention::{HeldGroupOffsets, RetentionLoss, RetentionLossQueue};
 pub(crate) use scheduler::{COMPLETION_POLL_INTERVAL, NodeListenerGuard, ScheduledTask};
-pub(crate) use shard_driver::Responder;
 pub(crate) use startup::{NodeOptions, format_voter};
 pub(crate) use txn_coordinator::TransactionClient;
 
@@ -125,7 +128,7 @@ pub(crate) struct Node {
     log_manager: Arc<LogManager>,
     controller: Arc<ControllerClient>,
     producer_ids: Arc<ProducerIdManager>,
-    groups: Arc<GroupCoordinator>,
+    groups: Arc<GroupClient>,
     transactions: Arc<TransactionClient>,
     maintenance: Arc<Maintenance>,
     /// Held for the duration of [`Node::close`].
@@ -236,6 +239,15 @@ impl Node {
             Arc::clone(&producer_ids),
             Arc::clone(&groups),
         ));
+        apis::groups::register(&router, &groups);
+        let groups = GroupClient::new(
+            Arc::clone(&env),
+            Arc::clone(&scheduler),
+            Arc::clone(topics),
+            Arc::clone(&router),
+            Arc::clone(&controller),
+            groups,
+        );
         let retention = RetentionManager::new(Arc::clone(&env), Arc::clone(topics), Arc::clone(&groups));
         let maintenance =
             Arc::new(Maintenance::new(Arc::clone(&env), Arc::clone(&controller), Arc::clone(&log_manager), retention));
@@ -260,7 +272,7 @@ impl Node {
             self.log_manager.finish_startup()?;
             self.producer_ids.skip_known();
         }
-        self.groups.start();
+        self.groups.local_coordinator().start();
         self.transactions.start();
         if let Some(coordinator) = self.transactions.cluster() {
             apis::transactions::register(&self.router, coordinator);
@@ -365,7 +377,7 @@ impl Node {
         &self.producer_ids
     }
 
-    pub(crate) fn groups(&self) -> &Arc<GroupCoordinator> {
+    pub(crate) fn groups(&self) -> &Arc<GroupClient> {
         &self.groups
     }
 
@@ -378,7 +390,11 @@ impl Node {
     }
 
     pub(crate) fn admin(&self) -> Admin<'_> {
-        Admin { controller: &self.controller, groups: &self.groups, log_dir: self.log_manager.log_dir() }
+        Admin {
+            controller: &self.controller,
+            groups: self.groups.local_coordinator(),
+            log_dir: self.log_manager.log_dir(),
+        }
     }
 }
 

@@ -10,7 +10,7 @@ use std::ops::Range;
 use std::sync::{Arc, Weak};
 
 use super::environment::Environment;
-use super::group_coordinator::GroupCoordinator;
+use super::group_client::GroupClient;
 use super::local_topics::{LocalTopics, Topic};
 use super::metrics::report_retention_metrics;
 use crate::clock::ClockReading;
@@ -24,12 +24,12 @@ use crate::types::{Offset, TopicPartition};
 pub(crate) struct RetentionManager {
     env: Arc<Environment>,
     topics: Arc<LocalTopics>,
-    groups: Arc<GroupCoordinator>,
+    groups: Arc<GroupClient>,
     loss_subscribers: Mutex<Vec<Weak<RetentionLossQueue>>>,
 }
 
 impl RetentionManager {
-    pub(super) fn new(env: Arc<Environment>, topics: Arc<LocalTopics>, groups: Arc<GroupCoordinator>) -> Self {
+    pub(super) fn new(env: Arc<Environment>, topics: Arc<LocalTopics>, groups: Arc<GroupClient>) -> Self {
         Self { env, topics, groups, loss_subscribers: Mutex::new(Vec::new()) }
     }
 
@@ -97,7 +97,7 @@ pub(crate) struct HeldGroupOffsets {
 
 impl HeldGroupOffsets {
     /// Fetches the offsets of the groups that hold `topic`, unless they are already cached.
-    pub(crate) fn fetch(&mut self, groups: &GroupCoordinator, topic: &Topic) {
+    pub(crate) fn fetch(&mut self, groups: &GroupClient, topic: &Topic) {
         for group in &topic.config.partition.retention.held_groups {
             if let Entry::Vacant(entry) = self.by_group.entry(group.clone()) {
                 entry.insert(groups.committed_offsets(group).ok());

@@ -344,11 +344,18 @@ impl TransactionalProducer {
         if offsets.is_empty() {
             return Ok(());
         }
-        let (topic_id, name, partition) = self.node().groups().offsets_partition_for(&group)?;
+        let (topic_id, name) = self.node().groups().offsets_partition_for(&group)?;
+        let partition = self.node().local_topics().get(&name.topic)?.partition(name.partition)?.clone();
         let txn_partition = || TxnPartition { topic_id, name, partition };
         let identity = self.txn_manager.maybe_add_partition(self.node(), None, txn_partition)?;
         // This rejects offsets that were read from another log, or before the topic was recreated.
-        let result = self.node().groups().commit_offsets(&group, member, (offsets, &topic_ids), Some(identity));
+        let result = self.node().groups().commit_txn_offsets(
+            &self.txn_manager.id,
+            identity,
+            &group,
+            member,
+            (offsets, &topic_ids),
+        );
         match (result, txn_offsets.membership_error) {
             (Err(Error::UnknownMemberId { .. }), Some(error @ Error::UnknownMemberId { .. })) => Err(error),
             (result, _) => result,

@@ -81,11 +81,11 @@ impl GroupFixture {
             details: MemberDetails::default(),
             report: MemberReport::default(),
         };
-        self.node.groups().call("g", GroupCommand::Heartbeat(Box::new(leave))).unwrap();
+        self.node.groups().execute(GroupCommand::Heartbeat(Box::new(leave))).unwrap();
     }
 
     pub(super) fn describe_group(&self) -> Reply {
-        self.node.groups().call("g", GroupCommand::Describe { group: "g".to_owned() }).unwrap()
+        self.node.groups().execute(GroupCommand::Describe { group: "g".to_owned() }).unwrap()
     }
 
     fn end_transaction(&self, producer: ProducerIdentity, outcome: TransactionResult) {

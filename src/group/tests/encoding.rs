@@ -39,14 +39,19 @@ fn decode_offset_commit(value: &str) -> OffsetCommit {
 fn offset_records_match_kafka() {
     let time = Timestamp(0x018b_cfe5_6800);
     let value = OffsetAndMetadata { offset: Offset(42), leader_epoch: Some(LeaderEpoch(7)), metadata: "m".to_owned() };
-    let expected = OffsetCommit { value, commit_timestamp: time, expire_timestamp: None };
+    let expected = OffsetCommit { value, topic_id: None, commit_timestamp: time, expire_timestamp: None };
     let plain = "0003 000000000000002a 00000007 00016d 0000018bcfe56800";
     assert_eq!(decode_offset_commit(plain), expected);
     round_trip(OFFSET_KEY, Some(plain));
     assert_eq!(decode_offset_commit("0004 000000000000002a 00000007 026d 0000018bcfe56800 00"), expected);
     let expiring = "0001 000000000000002a 0000 0000018bcfe56800 0000018bcfee8fc0";
     let value = OffsetAndMetadata { offset: Offset(42), leader_epoch: None, metadata: String::new() };
-    let expected = OffsetCommit { value, commit_timestamp: time, expire_timestamp: Some(Timestamp(time.0 + 600_000)) };
+    let expected = OffsetCommit {
+        value,
+        topic_id: None,
+        commit_timestamp: time,
+        expire_timestamp: Some(Timestamp(time.0 + 600_000)),
+    };
     assert_eq!(decode_offset_commit(expiring), expected);
     round_trip(OFFSET_KEY, Some(expiring));
     // Versions without a leader epoch or an expire timestamp.
@@ -203,6 +208,7 @@ fn any_offset_commit() -> impl Strategy<Value = OffsetCommit> {
                 leader_epoch: leader_epoch.filter(|_| expires.is_none()),
                 metadata,
             },
+            topic_id: None,
             commit_timestamp: Timestamp(time),
             expire_timestamp: expires.map(Timestamp),
         },

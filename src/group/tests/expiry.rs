@@ -97,7 +97,7 @@ fn expire_timestamp_overrides_retention() {
     let mut harness = Harness::new(&[]);
     let expire_timestamp = Some(Timestamp(harness.now.wall.0 + 60_000));
     let value = OffsetAndMetadata { leader_epoch: None, ..offset_and_metadata(1) };
-    let committed = Some(OffsetCommit { value, commit_timestamp: harness.now.wall, expire_timestamp });
+    let committed = Some(OffsetCommit { value, topic_id: None, commit_timestamp: harness.now.wall, expire_timestamp });
     let event = Event::OffsetCommit { group: GROUP.to_owned(), partition: partition("orders"), committed };
     harness.coordinator.apply(EventContext { offset: Offset(0), timestamp: None, producer: None }, &event);
     harness.advance_clock(MINUTE.saturating_sub(SECOND));

@@ -25,8 +25,12 @@ fn committed_offset_survives_restart() {
     harness.restart();
     assert_eq!(fetch(&mut harness, &["orders", "bills"], true).unwrap(), [3], "a commit may rewind the offset");
     let fetch_all = Command::FetchOffsets { group: GROUP.to_owned(), partitions: None, require_stable: false };
-    let committed =
-        OffsetCommit { value: offset_and_metadata(3), commit_timestamp: harness.now.wall, expire_timestamp: None };
+    let committed = OffsetCommit {
+        value: offset_and_metadata(3),
+        topic_id: None,
+        commit_timestamp: harness.now.wall,
+        expire_timestamp: None,
+    };
     let Ok(Reply::Offsets(fetched)) = harness.run(fetch_all) else { panic!() };
     assert_eq!(fetched[0].1.value, committed.value);
     let listed = harness.run(Command::List).unwrap();

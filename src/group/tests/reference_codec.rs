@@ -85,6 +85,7 @@ fn decode_offset_commit(mut value: Bytes) -> OffsetCommit {
     let offset_and_metadata = OffsetAndMetadata { offset: Offset(offset), leader_epoch, metadata };
     OffsetCommit {
         value: offset_and_metadata,
+        topic_id: None,
         commit_timestamp: Timestamp(committed),
         expire_timestamp: (expires >= 0).then_some(Timestamp(expires)),
     }

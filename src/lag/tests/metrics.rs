@@ -209,10 +209,10 @@ fn gauges_are_reset_once_after_deletion() {
         );
         assert_eq!(offset_gauges.each_ref().map(|gauge| recorder.gauge(gauge)), ["3", "3"]);
 
-        fixture.node.groups().call_existing("audit", GroupCommand::DeleteGroup { group: "audit".to_owned() }).unwrap();
+        fixture.node.groups().execute(GroupCommand::DeleteGroup { group: "audit".to_owned() }).unwrap();
         let partitions = vec![topic_partition("t", 0)];
         let delete_offsets = GroupCommand::DeleteOffsets { group: "mail".to_owned(), partitions };
-        fixture.node.groups().call_existing("mail", delete_offsets).unwrap();
+        fixture.node.groups().execute(delete_offsets).unwrap();
         delete_topic(&fixture, "u");
         fixture.advance(20 * SECOND, SECOND);
         let reset = (["0", "0", "0"].map(str::to_owned), "inf".to_owned());

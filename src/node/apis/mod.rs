@@ -1,5 +1,6 @@
 //! Handlers for requests from other nodes.
 
 pub(super) mod controller;
+pub(super) mod groups;
 pub(super) mod replica_fetch;
 pub(super) mod transactions;

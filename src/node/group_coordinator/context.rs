@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::config::{ClusterConfig, GroupConfig};
-use crate::controller::{MetadataImage, TopicImage, is_internal};
+use crate::controller::{MetadataImage, PartitionImage, TopicImage, is_internal};
 use crate::group::{
     Action, AssignableTopic, Command, GroupCoordinatorShard, OFFSETS_PARTITIONS, OFFSETS_TOPIC, Reply, TopicsSnapshot,
 };
@@ -21,7 +21,7 @@ use crate::sync::{self, Mutex};
 
 /// The runtime state for one partition of `__consumer_offsets`.
 #[derive(Debug)]
-pub(super) struct GroupContext {
+pub(in crate::node) struct GroupContext {
     pub(super) inner: CoordinatorContext<GroupCoordinatorShard, Reply>,
     applied_metadata: Option<AppliedMetadata>,
 }
@@ -72,29 +72,35 @@ impl GroupContext {
         self.inner.driver.shard().is_some_and(|shard| shard.has_offsets_for_topic(topic))
     }
 
-    /// Loads the shard if necessary, and supplies the configuration and topic metadata.
-    pub(super) fn ensure_ready(&mut self, metadata: &ShardMetadata, now: ClockReading) {
+    /// Loads the shard if necessary, and supplies the configuration and topic metadata. Returns that metadata.
+    pub(super) fn ensure_ready(&mut self, metadata: &ShardMetadata, now: ClockReading) -> Arc<TopicsSnapshot> {
         let driver = &self.inner.driver;
         if driver.generation().is_none() || driver.partition().is_some_and(Partition::is_poisoned) {
             self.inner.step(now, Input::Load);
         }
-        self.update_metadata(metadata, now);
+        self.update_metadata(metadata, now)
     }
 
-    pub(super) fn update_metadata(&mut self, metadata: &ShardMetadata, now: ClockReading) {
+    pub(super) fn update_metadata(&mut self, metadata: &ShardMetadata, now: ClockReading) -> Arc<TopicsSnapshot> {
         // Refresh the cache even if the shard failed to load. A stale cache would keep the scheduler spinning.
         let topics = metadata.topics();
-        let Some(generation) = self.inner.driver.generation() else { return };
+        let Some(generation) = self.inner.driver.generation() else { return topics };
         let applied = self.applied_metadata.as_ref().filter(|applied| applied.generation == generation);
         let is_newly_loaded = applied.is_none();
         if applied.is_some_and(|applied| Arc::ptr_eq(&applied.topics, &topics)) {
-            return;
+            return topics;
         }
         self.applied_metadata = Some(AppliedMetadata { generation, topics: Arc::clone(&topics) });
         if is_newly_loaded {
+            if !self.inner.driver.is_standalone()
+                && let Some(shard) = self.inner.driver.shard_mut()
+            {
+                shard.use_topic_ids();
+            }
             self.inner.submit_detached(now, Command::Configure(metadata.config));
         }
-        self.inner.submit_detached(now, Command::UpdateTopics(topics));
+        self.inner.submit_detached(now, Command::UpdateTopics(Arc::clone(&topics)));
+        topics
     }
 
     /// Processes one input after bringing the shard up to date.
@@ -129,7 +135,7 @@ impl GroupContext {
 
 /// The configuration and topic metadata that are supplied to every shard.
 pub(super) struct ShardMetadata {
-    config: GroupConfig,
+    pub(super) config: GroupConfig,
     metadata: Arc<MetadataCache>,
     /// The topic metadata, and the image that it was derived from.
     topic_cache: Mutex<Option<(sync::Arc<MetadataImage>, Arc<TopicsSnapshot>)>>,
@@ -166,9 +172,13 @@ impl ShardMetadata {
 }
 
 fn topics_from_image(image: &MetadataImage) -> TopicsSnapshot {
+    let replica_racks = |partition: &PartitionImage| {
+        partition.state.replicas.iter().filter_map(|id| image.node(*id)?.registration.rack.clone()).collect()
+    };
     let topic = |metadata: &TopicImage| {
         let (id, partitions, is_internal) = (metadata.id, metadata.config.partitions, is_internal(&metadata.name));
-        (metadata.name.clone(), AssignableTopic { id, partitions, racks: Vec::new(), is_internal })
+        let racks = metadata.partitions.iter().map(replica_racks).collect();
+        (metadata.name.clone(), AssignableTopic { id, partitions, racks, is_internal })
     };
     TopicsSnapshot(image.topics().map(topic).collect())
 }

@@ -70,6 +70,13 @@ impl LocalMembers {
         }
     }
 
+    /// Ensures that [`Self::process_responses`] is called soon.
+    pub(in crate::node) fn notify_response(&self) {
+        if self.next_deadline.schedule(MonotonicTime::default()) {
+            self.scheduler.wake();
+        }
+    }
+
     /// Returns the earliest deadline of any member.
     pub(crate) fn deadline(&self) -> Option<MonotonicTime> {
         self.next_deadline.get()
@@ -81,22 +88,22 @@ impl LocalMembers {
         self.scheduler.wake();
     }
 
-    pub(super) fn has_pending_leaves(&self) -> bool {
+    pub(in crate::node) fn has_pending_leaves(&self) -> bool {
         !self.pending_leaves.lock().is_empty()
     }
 
-    pub(super) fn take_pending_leaves(&self) -> Vec<HeartbeatRequest> {
+    pub(in crate::node) fn take_pending_leaves(&self) -> Vec<HeartbeatRequest> {
         std::mem::take(&mut *self.pending_leaves.lock())
     }
 
-    pub(super) fn live(&self) -> Vec<Arc<dyn LocalMember>> {
+    pub(in crate::node) fn live(&self) -> Vec<Arc<dyn LocalMember>> {
         let mut members = self.members.lock();
         members.retain(|member| member.strong_count() > 0);
         members.iter().filter_map(Weak::upgrade).collect()
     }
 
     /// Sends the heartbeats of the members whose deadline has passed, and reschedules the others.
-    pub(super) fn send_heartbeats(&self, now: MonotonicTime) {
+    pub(in crate::node) fn send_heartbeats(&self, now: MonotonicTime) {
         if !self.next_deadline.clear_if_expired(now) {
             return;
         }
@@ -112,7 +119,7 @@ impl LocalMembers {
     }
 
     /// Processes the available heartbeat responses of all members.
-    pub(super) fn process_responses(&self, now: MonotonicTime) {
+    pub(in crate::node) fn process_responses(&self, now: MonotonicTime) {
         self.live().iter().for_each(|member| member.process_responses(now));
     }
 

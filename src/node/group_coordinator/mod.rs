@@ -1,53 +1,49 @@
 //! The group coordinator: offset commits and fetches, heartbeats, admin calls and transaction markers.
 //!
 //! Each partition of `__consumer_offsets` has one state machine (a shard), kept in a mutex-protected `GroupContext`.
-//! Each request is routed to the shard that owns the group. The caller either blocks until the reply is committed, or
-//! receives a handle to poll.
+//! Each request is submitted to the shard that owns the group, and its reply is released once it is committed.
 //!
-//! Each background run handles, in order: leave requests from dropped consumers, heartbeats, completed writes, and
-//! timers. Requests that have already arrived are therefore processed before any session expires.
-//!
-//! When the log opens, all previous members leave: holding the directory lock proves that they are gone. Static members
-//! leave temporarily, as if they had been closed.
+//! When a standalone log opens, all previous members leave: holding the directory lock proves that they are gone.
+//! Static members leave temporarily, as if they had been closed. In a cluster, a new coordinator instead gives every
+//! member a full session in which to find it.
 
 mod context;
 mod local_members;
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
+use std::time::Duration;
 
 use self::context::{GroupContext, ShardMetadata};
-use self::local_members::LocalMembers;
 use super::completion::Completion;
 use super::controller_client::ControllerClient;
-use super::environment::{Environment, mix_seed};
+use super::environment::Environment;
 use super::local_topics::LocalTopics;
 use super::metadata_cache::MetadataCache;
-use super::runtime::{CoordinatorKind, CoordinatorRuntime, shard_index};
-use super::scheduler::{ScheduledTask, Scheduler};
+use super::runtime::{CoordinatorKind, CoordinatorRuntime};
+use super::scheduler::Scheduler;
 use super::shard_driver::{Input, Responder};
 use super::txn_marker::{MarkerResponder, TxnMarkerEntry};
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::config::GroupConfig;
 use crate::error::{Error, Result};
 use crate::group::{
-    Command, GroupCoordinatorShard, GroupSummary, HeartbeatIntent, HeartbeatRequest, MemberDetails, MemberIdentity,
-    MemberReport, OFFSETS_TOPIC, OffsetAndMetadata, OffsetCommit, Reply,
+    Command, GroupCoordinatorShard, GroupSummary, HeartbeatIntent, HeartbeatRequest, HeartbeatResponse, MemberDetails,
+    MemberReport, OFFSETS_TOPIC, OffsetAndMetadata, Reply,
 };
 use crate::mutants;
 use crate::partition::Partition;
-use crate::state_machine::ProducerIdentity;
 use crate::sync::Mutex;
-use crate::types::{Offset, TopicId, TopicPartition};
+use crate::types::{LeaderEpoch, Offset, TopicId, TopicPartition};
 
-pub(crate) use local_members::LocalMember;
+pub(crate) use local_members::{LocalMember, LocalMembers};
+
+/// In a cluster, the heartbeat interval during a rebalance. Members on other nodes learn of changes only by asking.
+const FAST_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Manages the consumer groups and committed offsets stored in `__consumer_offsets`.
 pub(crate) struct GroupCoordinator {
     env: Arc<Environment>,
-    metadata: Arc<MetadataCache>,
-    topics: Arc<LocalTopics>,
     runtime: Arc<CoordinatorRuntime<GroupContext>>,
     shard_metadata: ShardMetadata,
     members: LocalMembers,
@@ -62,10 +58,13 @@ impl GroupCoordinator {
         controller: Arc<ControllerClient>,
         config: GroupConfig,
     ) -> Self {
-        let runtime =
-            CoordinatorRuntime::new(Arc::clone(&env), Arc::clone(&scheduler), Arc::clone(&topics), controller);
-        let shard_metadata = ShardMetadata::new(config, Arc::clone(&metadata));
-        Self { env, metadata, topics, runtime, shard_metadata, members: LocalMembers::new(scheduler) }
+        let runtime = CoordinatorRuntime::new(Arc::clone(&env), Arc::clone(&scheduler), topics, controller);
+        let shard_metadata = ShardMetadata::new(config, metadata);
+        Self { env, runtime, shard_metadata, members: LocalMembers::new(scheduler) }
+    }
+
+    pub(super) fn runtime(&self) -> &CoordinatorRuntime<GroupContext> {
+        &self.runtime
     }
 
     pub(crate) const fn members(&self) -> &LocalMembers {
@@ -78,7 +77,7 @@ impl GroupCoordinator {
             let this = Arc::clone(self);
             return self.runtime.start_shards(move |context| {
                 let now = this.env.now();
-                this.with_context(context, now, |context| context.update_metadata(&this.shard_metadata, now));
+                this.with_context(context, now, |context| drop(context.update_metadata(&this.shard_metadata, now)));
             });
         }
         let now = self.env.now();
@@ -96,99 +95,70 @@ impl GroupCoordinator {
         }
     }
 
-    /// Sends a command to the group's shard and waits until the reply is committed.
-    pub(crate) fn call(&self, group: &str, command: Command) -> Result<Reply> {
-        self.call_shard(self.runtime.ensure_context_for(group)?, command, &[])
-    }
-
-    /// Like [`Self::call`], but returns `None` instead of creating `__consumer_offsets`.
-    fn call_if_initialized(&self, group: &str, command: Command) -> Result<Option<Reply>> {
-        self.env.check_open()?;
-        match self.topics.get(OFFSETS_TOPIC) {
-            Ok(_) => self.call(group, command).map(Some),
-            Err(Error::UnknownTopic { .. }) => Ok(None),
-            Err(error) => Err(error),
-        }
-    }
-
-    /// Commits offsets and waits for the result. `topic_ids` holds the expected topic id for each offset.
-    pub(crate) fn commit_offsets(
-        &self,
-        group: &str,
-        member: Option<MemberIdentity>,
-        (offsets, topic_ids): (Vec<(TopicPartition, OffsetAndMetadata)>, &[TopicId]),
-        producer: Option<ProducerIdentity>,
-    ) -> Result<()> {
-        let command = Command::CommitOffsets { group: group.to_owned(), member, offsets, producer };
-        self.call_shard(self.runtime.ensure_context_for(group)?, command, topic_ids).map(drop)
-    }
-
-    /// Starts an offset commit without waiting for it. `topic_ids` holds the expected topic id for each offset.
-    pub(crate) fn commit_offsets_async(
-        self: &Arc<Self>,
-        group: &str,
-        member: Option<MemberIdentity>,
-        (offsets, topic_ids): (Vec<(TopicPartition, OffsetAndMetadata)>, &[TopicId]),
-    ) -> Result<PendingOffsetCommit> {
-        let command = Command::CommitOffsets { group: group.to_owned(), member, offsets, producer: None };
-        let responder = self.call_shard_async(self.runtime.ensure_context_for(group)?, command, topic_ids)?;
-        Ok(PendingOffsetCommit { coordinator: Arc::clone(self), group: group.to_owned(), responder })
-    }
-
-    /// Returns the group's committed offsets for `partitions`, or for all partitions if it is `None`. With
-    /// `require_stable`, fails if a transactional commit of one of those offsets is pending.
-    pub(crate) fn fetch_offsets(
-        &self,
-        group: &str,
-        partitions: Option<Vec<TopicPartition>>,
-        require_stable: bool,
-    ) -> Result<Vec<(TopicPartition, OffsetCommit)>> {
-        let fetch = Command::FetchOffsets { group: group.to_owned(), partitions, require_stable };
-        match self.call_if_initialized(group, fetch)? {
-            Some(Reply::Offsets(offsets)) => Ok(offsets),
-            _ => Ok(Vec::new()),
-        }
-    }
-
-    /// Returns all committed offsets of a group, with their leader epochs and metadata.
-    pub(crate) fn committed_offsets_with_metadata(
-        &self,
-        group: &str,
-    ) -> Result<BTreeMap<TopicPartition, OffsetAndMetadata>> {
-        let offsets = self.fetch_offsets(group, None, false)?;
-        Ok(offsets.into_iter().map(|(partition, committed)| (partition, committed.value)).collect())
-    }
-
-    /// Returns all committed offsets of a group.
-    pub(crate) fn committed_offsets(&self, group: &str) -> Result<BTreeMap<TopicPartition, Offset>> {
-        let offsets = self.committed_offsets_with_metadata(group)?;
-        Ok(offsets.into_iter().map(|(partition, committed)| (partition, committed.offset)).collect())
-    }
-
-    /// Like [`Self::call`], but returns [`Error::UnknownGroup`] instead of creating `__consumer_offsets`.
-    pub(crate) fn call_existing(&self, group: &str, command: Command) -> Result<Reply> {
-        let unknown = || Error::UnknownGroup { group: group.to_owned() };
-        self.call_if_initialized(group, command)?.ok_or_else(unknown)
-    }
-
-    /// Returns all groups, sorted by name.
-    pub(crate) fn list(&self) -> Result<Vec<GroupSummary>> {
-        self.env.check_open()?;
-        let mut groups = Vec::new();
-        for context in self.runtime.contexts() {
-            let is_used = {
-                let guard = context.lock();
-                guard.inner.driver.generation().is_some() || guard.inner.driver.needs_load()
-            };
-            if !is_used {
-                continue;
+    /// Submits a request on the first poll, and waits until its reply is committed.
+    pub(super) async fn handle(&self, request: GroupRequest) -> Result<Reply> {
+        let context = self.runtime.local_context(request.group())?;
+        let (group, received_at) = (request.group().to_owned(), self.env.clock().monotonic());
+        let (responder, _) = self.submit_to_shard(context, request)?;
+        match self.runtime.complete(context, &responder).await? {
+            Reply::Heartbeat(response) if self.env.cluster().is_some() => {
+                self.limit_lease(&context.lock(), &group, received_at, response).map(Reply::Heartbeat)
             }
-            if let Reply::Groups(listings) = self.call_shard(context, Command::List, &[])? {
-                groups.extend(listings);
-            }
+            reply => Ok(reply),
         }
-        groups.sort_by(|left, right| left.group.cmp(&right.group));
-        Ok(groups)
+    }
+
+    /// Shortens a member's lease so that it ends before a successor of this coordinator can remove the member.
+    ///
+    /// A heartbeat that writes nothing does not prove that this node still leads. A successor was elected after the
+    /// leadership was last confirmed, and then waits for the configured session timeout.
+    fn limit_lease(
+        &self,
+        context: &GroupContext,
+        group: &str,
+        received_at: MonotonicTime,
+        mut response: HeartbeatResponse,
+    ) -> Result<HeartbeatResponse> {
+        let driver = &context.inner.driver;
+        let shard = driver.shard().filter(|shard| shard.incarnation() == response.incarnation);
+        // Check the epoch afterwards, so that the confirmation cannot belong to a later one.
+        let confirmed_at = driver.replica().and_then(|replica| {
+            replica.leadership_confirmed_at(received_at).filter(|_| replica.check_leader(Some(driver.epoch())).is_ok())
+        });
+        let limit = confirmed_at.map(|time| time.after(self.shard_metadata.config.session_timeout).since(received_at));
+        let (Some(shard), Some(limit)) = (shard, limit.filter(|limit| !limit.is_zero())) else {
+            return Err(driver.unavailable_error());
+        };
+        let interval = if shard.is_stable(group) { limit / 3 } else { Duration::ZERO };
+        response.heartbeat_interval = response.heartbeat_interval.min(interval.max(FAST_HEARTBEAT_INTERVAL));
+        response.session_timeout = response.session_timeout.min(limit);
+        Ok(response)
+    }
+
+    /// Submits a request in a standalone log, and leaves its completion to the scheduler. Also works during shutdown.
+    pub(super) fn submit(&self, request: GroupRequest) -> Result<Responder<Reply>> {
+        let (responder, deadline) = self.submit_to_shard(self.runtime.local_context(request.group())?, request)?;
+        self.runtime.schedule(deadline);
+        Ok(responder)
+    }
+
+    /// Returns the groups in one partition of the offsets topic.
+    pub(super) async fn list(&self, partition: u32) -> Result<Vec<GroupSummary>> {
+        let context = self.runtime.context_at(partition)?;
+        let is_unused = {
+            let driver = &context.lock().inner.driver;
+            driver.is_standalone() && driver.generation().is_none() && !driver.needs_load()
+        };
+        if is_unused {
+            return Ok(Vec::new());
+        }
+        let (responder, _) = self.submit_to_shard(context, Command::List.into())?;
+        self.runtime.complete(context, &responder).await?.into_groups()
+    }
+
+    pub(super) fn loaded_group_count(&self) -> usize {
+        let contexts = self.runtime.contexts().iter();
+        contexts.filter_map(|context| context.lock().inner.driver.shard().map(GroupCoordinatorShard::group_count)).sum()
     }
 
     /// Returns an error for each corrupt record or range that was skipped while loading the shards.
@@ -197,90 +167,36 @@ impl GroupCoordinator {
         contexts.flat_map(|context| context.lock().inner.driver.load_errors().to_vec()).collect()
     }
 
-    /// Creates `__consumer_offsets` unless it exists.
-    pub(crate) fn ensure_offsets_topic(&self) -> Result<()> {
-        self.runtime.ensure_contexts().map(drop)
+    /// Returns the end of the partition that stores `group`, if this node coordinates it.
+    pub(super) fn log_end_offset(&self, group: &str) -> Option<Offset> {
+        self.runtime.context_for(group)?.lock().inner.driver.partition().map(Partition::log_end_offset)
     }
 
-    /// Returns the topic id, name and handle of the `__consumer_offsets` partition that stores a group, creating the
-    /// topic if necessary.
-    pub(crate) fn offsets_partition_for(&self, group: &str) -> Result<(TopicId, TopicPartition, Partition)> {
-        let topic = self.runtime.ensure_state_topic()?;
-        let index = shard_index(group, topic.routes.len());
-        let name = TopicPartition { topic: OFFSETS_TOPIC.to_owned(), partition: index };
-        Ok((topic.id, name, topic.partition(index)?.clone()))
-    }
-
-    /// Returns the seed for a new member's ids.
+    /// Submits a request, and returns its responder and the context's next deadline.
     ///
-    /// Earlier members have written records, so mixing in the log end offset keeps ids unique even if the log is
-    /// reopened with the same seed.
-    pub(crate) fn member_seed(&self, group: &str) -> u64 {
-        let end = self
-            .runtime
-            .context_for(group)
-            .and_then(|context| context.lock().inner.driver.partition().map(Partition::log_end_offset));
-        mix_seed(self.env.next_seed(), end.map_or(0, |end| end.0))
-    }
-
-    /// Submits a command, and returns its responder and the context's next deadline.
-    ///
-    /// Offset records contain no topic ids, so `topic_ids` is checked under the context lock. Recreating a topic
-    /// deletes its old offsets under the same lock. A commit for the old topic is therefore either rejected or deleted.
+    /// The topic ids are checked under the context lock, against the metadata that the shard has. A commit for a topic
+    /// that is being recreated is therefore either rejected or deleted.
     fn submit_to_shard(
         &self,
         context: &Mutex<GroupContext>,
-        command: Command,
-        topic_ids: &[TopicId],
+        request: GroupRequest,
     ) -> Result<(Responder<Reply>, Option<MonotonicTime>)> {
         let (responder, now) = (Responder::new(Completion::new()), self.env.now());
         let mut validation = Ok(());
         let deadline = self.with_context(context, now, |context| {
-            validation = self.check_topic_ids(&command, topic_ids);
+            let topics = context.ensure_ready(&self.shard_metadata, now);
+            validation = match request.coordinator_epoch {
+                Some(epoch) if epoch != context.inner.driver.epoch() => Err(context.inner.driver.unavailable_error()),
+                _ => request.check_topic_ids(|name| topics.id(name)),
+            };
             if validation.is_ok() {
-                context.step(&self.shard_metadata, now, Input::Command(command, Arc::clone(&responder)));
+                context.inner.step(now, Input::Command(request.command, Arc::clone(&responder)));
             }
         });
-        validation.map(|()| (responder, deadline))
+        validation.inspect_err(|_| self.runtime.schedule(deadline)).map(|()| (responder, deadline))
     }
 
-    fn check_topic_ids(&self, command: &Command, topic_ids: &[TopicId]) -> Result<()> {
-        let Command::CommitOffsets { offsets, .. } = command else { return Ok(()) };
-        let image = self.metadata.image();
-        let is_deleted = |name: &str, id| image.topic(name).is_none_or(|topic| topic.id != id);
-        let mut expected = offsets.iter().map(|(partition, _)| &partition.topic).zip(topic_ids);
-        let deleted = expected.find(|(name, id)| is_deleted(name, **id));
-        deleted.map_or(Ok(()), |(name, _)| Err(Error::UnknownTopic { name: name.clone() }))
-    }
-
-    fn call_shard(&self, context: &Mutex<GroupContext>, command: Command, topic_ids: &[TopicId]) -> Result<Reply> {
-        let (responder, _) = self.submit_to_shard(context, command, topic_ids)?;
-        self.runtime.drive_and_schedule(context, &responder);
-        responder.wait()
-    }
-
-    /// Submits a command and leaves its completion to the scheduler.
-    fn call_shard_async(
-        &self,
-        context: &Mutex<GroupContext>,
-        command: Command,
-        topic_ids: &[TopicId],
-    ) -> Result<Responder<Reply>> {
-        let (responder, deadline) = self.submit_to_shard(context, command, topic_ids)?;
-        self.runtime.schedule(deadline);
-        Ok(responder)
-    }
-
-    /// Submits a heartbeat without waiting for the response. Also works during shutdown.
-    pub(crate) fn send_heartbeat(&self, heartbeat: HeartbeatRequest) -> Result<Responder<Reply>> {
-        let context = self
-            .runtime
-            .context_for(&heartbeat.group)
-            .ok_or(Error::Internal("the group coordinator has not started"))?;
-        self.call_shard_async(context, Command::Heartbeat(Box::new(heartbeat)), &[])
-    }
-
-    /// Durably deletes all committed offsets for a deleted topic.
+    /// Durably deletes all committed offsets for a deleted topic of a standalone log.
     ///
     /// This must finish before the name is reused. Offset records contain no topic ids, so a reload would attribute
     /// them to the new topic.
@@ -288,15 +204,18 @@ impl GroupCoordinator {
         for context in self.runtime.contexts() {
             let mut has_offsets = context.lock().may_have_offsets_for(topic);
             while has_offsets && !mutants::is_enabled(mutants::OFFSETS_OUTLIVE_TOPIC) {
-                self.call_shard(context, Command::DeleteTopicOffsets { topic: topic.to_owned() }, &[])?;
+                let delete = Command::DeleteTopicOffsets { topic: topic.to_owned() };
+                let (responder, _) = self.submit_to_shard(context, delete.into())?;
+                self.runtime.drive_and_schedule(context, &responder);
+                responder.wait()?;
                 has_offsets = context.lock().has_offsets_for(topic);
             }
         }
         Ok(())
     }
 
-    /// Drives the group's shard until `completion` has a value.
-    pub(crate) fn wait_for_reply<T>(&self, group: &str, completion: &Completion<T>) {
+    /// Drives the group's shard until `completion` has a value. Only for a standalone log.
+    pub(super) fn wait_for_reply<T>(&self, group: &str, completion: &Completion<T>) {
         if let Some(context) = self.runtime.context_for(group) {
             self.runtime.drive_and_schedule(context, completion);
         }
@@ -327,10 +246,16 @@ impl GroupCoordinator {
         }
     }
 
-    /// Sends the leave requests of the members that were dropped.
-    pub(crate) fn send_pending_leaves(&self) {
-        for heartbeat in self.members.take_pending_leaves() {
-            drop(self.send_heartbeat(heartbeat));
+    /// Returns `true` if the shards must be given newer topic metadata.
+    pub(super) fn has_stale_metadata(&self) -> bool {
+        !self.runtime.contexts().is_empty() && self.shard_metadata.is_stale()
+    }
+
+    /// Updates the metadata of all shards, completes their finished writes and fires their expired timers.
+    pub(super) fn advance(&self, now: ClockReading) {
+        for context in self.runtime.contexts() {
+            let deadline = self.with_context(context, now, |context| context.advance(&self.shard_metadata, now));
+            self.runtime.schedule(deadline);
         }
     }
 
@@ -352,67 +277,65 @@ impl GroupCoordinator {
     }
 }
 
-impl ScheduledTask for GroupCoordinator {
-    fn deadline(&self) -> Option<MonotonicTime> {
-        // Urgent work gets a deadline of zero. The current time could be later than the caller's own clock reading.
-        let is_urgent =
-            self.members.has_pending_leaves() || !self.runtime.contexts().is_empty() && self.shard_metadata.is_stale();
-        let urgent = is_urgent.then(MonotonicTime::default);
-        urgent.into_iter().chain(self.members.deadline()).chain(self.runtime.deadline()).min()
-    }
-
-    fn run(&self, now: ClockReading) {
-        if self.env.check_open().is_err() {
-            return;
-        }
-        // Check this first, because the next request to any shard refreshes the cache.
-        let topics_changed = self.shard_metadata.is_stale();
-        self.send_pending_leaves();
-        self.members.send_heartbeats(now.monotonic);
-        if self.runtime.clear_expired_deadline(now.monotonic) || topics_changed {
-            for context in self.runtime.contexts() {
-                let deadline = self.with_context(context, now, |context| context.advance(&self.shard_metadata, now));
-                self.runtime.schedule(deadline);
-            }
-        }
-        self.members.process_responses(now.monotonic);
-    }
-
-    /// Makes all local members leave at shutdown. Their records become durable when the partitions close.
-    fn close(&self) {
-        let pending_leaves = self.members.take_pending_leaves();
-        let members = self.members.live();
-        let member_leaves = members.iter().filter_map(|membership| membership.prepare_leave());
-        for heartbeat in pending_leaves.into_iter().chain(member_leaves) {
-            drop(self.send_heartbeat(heartbeat));
-        }
-    }
-}
-
 impl fmt::Debug for GroupCoordinator {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("GroupCoordinator").finish_non_exhaustive()
     }
 }
 
-/// An offset commit that is in flight.
-#[derive(Debug)]
-pub(crate) struct PendingOffsetCommit {
-    coordinator: Arc<GroupCoordinator>,
-    group: String,
-    responder: Responder<Reply>,
+/// A command, and the conditions under which the coordinator accepts it.
+#[derive(Clone, Debug)]
+pub(super) struct GroupRequest {
+    pub(super) command: Command,
+    /// The expected topic id for each of [`Self::new_offsets`].
+    pub(super) topic_ids: Vec<TopicId>,
+    /// Set if the offsets are part of a transaction.
+    pub(super) transactional_id: Option<String>,
+    /// The leader epoch that the sender expects. Without this check, an abandoned attempt could arrive after this node
+    /// was elected again, and overwrite what another coordinator accepted in between.
+    pub(super) coordinator_epoch: Option<LeaderEpoch>,
 }
 
-impl PendingOffsetCommit {
-    /// Takes the result if the commit has finished. The result is returned only once.
-    pub(crate) fn try_take(&self) -> Option<Result<()>> {
-        self.responder.try_take().map(|reply| reply.map(drop))
+impl GroupRequest {
+    /// Returns the group id, which is empty if the command concerns a whole shard.
+    pub(super) fn group(&self) -> &str {
+        match &self.command {
+            Command::Heartbeat(heartbeat) => &heartbeat.group,
+            Command::CommitOffsets { group, .. }
+            | Command::FetchOffsets { group, .. }
+            | Command::ResetOffsets { group, .. }
+            | Command::DeleteOffsets { group, .. }
+            | Command::DeleteGroup { group }
+            | Command::Describe { group } => group,
+            _ => "",
+        }
     }
 
-    /// Blocks until the commit has finished.
-    pub(crate) fn wait(self) -> Result<()> {
-        self.coordinator.wait_for_reply(&self.group, &self.responder);
-        self.responder.wait().map(drop)
+    /// Returns the offsets that the command writes.
+    pub(super) fn new_offsets(&self) -> &[(TopicPartition, OffsetAndMetadata)] {
+        match &self.command {
+            Command::CommitOffsets { offsets, .. } | Command::ResetOffsets { offsets, .. } => offsets,
+            _ => &[],
+        }
+    }
+
+    /// Fails with [`Error::UnknownTopic`] unless every topic has the expected id.
+    pub(super) fn check_topic_ids(&self, current_id: impl Fn(&str) -> Option<TopicId>) -> Result<()> {
+        let mut expected = self.new_offsets().iter().map(|(partition, _)| &partition.topic).zip(&self.topic_ids);
+        let unknown = expected.find(|(name, id)| current_id(name) != Some(**id));
+        unknown.map_or(Ok(()), |(name, _)| Err(Error::UnknownTopic { name: name.clone() }))
+    }
+}
+
+impl From<Command> for GroupRequest {
+    fn from(command: Command) -> Self {
+        Self { command, topic_ids: Vec::new(), transactional_id: None, coordinator_epoch: None }
+    }
+}
+
+impl From<HeartbeatRequest> for GroupRequest {
+    fn from(heartbeat: HeartbeatRequest) -> Self {
+        Command::Heartbeat(Box::new(heartbeat)).into()
     }
 }
 

@@ -1,6 +1,6 @@
 //! Tests for the group coordinator on a node: membership, offset commits, transactions and crashes.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -10,10 +10,11 @@ use crate::config::{Durability, TopicConfig};
 use crate::consumer::MembershipManager;
 use crate::controller::Command as AdminCommand;
 use crate::group::{MemberConfig, MemberDetails, OFFSETS_PARTITIONS, PartitionSet, Subscription};
-use crate::node::Node;
+use crate::node::{Node, ScheduledTask};
 use crate::partition::AppendOrigin;
 use crate::record::builder::{BatchBuilder, Record};
 use crate::record::control::TransactionResult;
+use crate::state_machine::ProducerIdentity;
 use crate::state_machine::partition_for::partition_for;
 use crate::storage::{Fault, MemoryStorage, Operation, OperationKind};
 use crate::sync::{self, Signal};
@@ -168,7 +169,7 @@ fn close_removes_all_members() {
     fixture.node.close().unwrap();
     assert!(matches!(member.membership.on_poll(&PartitionSet::default()), Err(Error::Closed { .. })));
     let fixture = Fixture::open(fixture.storage.crash(1));
-    let description = fixture.node.groups().call("g", Command::Describe { group: "g".to_owned() }).unwrap();
+    let description = fixture.node.groups().execute(Command::Describe { group: "g".to_owned() }).unwrap();
     let Reply::Description(description) = description else { panic!() };
     assert_eq!(description.members, []);
 }
@@ -463,7 +464,7 @@ fn load_skips_and_reports_corrupt_records() {
     let fixture = Fixture::open(fixture.storage.kill());
     let offsets = fixture.node.groups().committed_offsets("g").unwrap();
     assert_eq!(offsets.keys().map(|partition| partition.partition).collect::<Vec<_>>(), [0, 2]);
-    let errors = fixture.node.groups().load_errors();
+    let errors = fixture.node.groups().local_coordinator().load_errors();
     let error_offset = |error: &Error| match error {
         Error::Corrupt { offsets, .. } => Some(offsets.start),
         Error::CorruptCoordinatorState { offset, .. } => Some(*offset),
@@ -544,7 +545,7 @@ fn corrupt_marker_aborts_transaction() {
             fixture.storage.flip_bit(&segment_path, next_batch as u64 + 70, 3).unwrap();
         }
         let fixture = Fixture::open(fixture.storage.kill());
-        assert_eq!(fixture.node.groups().load_errors().len(), 1, "{outcome:?}");
+        assert_eq!(fixture.node.groups().local_coordinator().load_errors().len(), 1, "{outcome:?}");
         let offsets = fixture.node.groups().fetch_offsets("g", None, true).unwrap();
         let offsets: Vec<_> =
             offsets.into_iter().map(|(partition, offsets)| (partition.partition, offsets.value.offset.0)).collect();
@@ -629,7 +630,7 @@ fn finished_caller_wakes_next_waiter() {
     fixture.storage.fail_when(move |operation| {
         let is_target = operation.kind == OperationKind::Sync && operation.path.starts_with(&path);
         while is_target && is_first.load(std::sync::atomic::Ordering::SeqCst) {
-            let context = node.groups().runtime.context_for("g").unwrap().lock();
+            let context = node.groups().local_coordinator().runtime.context_for("g").unwrap().lock();
             if context.inner.driver.deferred_count() == 2 {
                 is_first.store(false, std::sync::atomic::Ordering::SeqCst);
             }
@@ -683,10 +684,10 @@ fn dropped_member_leaves_immediately_with_advancing_clock() {
     (0..3).for_each(|_| fixture.node.scheduler().tick());
     let groups = fixture.node.groups();
     let has_work = |now: ClockReading| groups.deadline().is_some_and(|deadline| deadline <= now.monotonic);
-    assert!(!has_work(groups.env.now()), "no work should be scheduled");
+    assert!(!has_work(fixture.node.env().now()), "no work should be scheduled");
     drop(member);
-    let now = groups.env.now();
+    let now = fixture.node.env().now();
     assert!(has_work(now));
     groups.run(now);
-    assert!(!groups.members.has_pending_leaves());
+    assert!(!groups.members().has_pending_leaves());
 }

@@ -19,7 +19,7 @@ fn follower_rejects_appends_and_deletions() {
     for result in [
         partition.append(&mut batch(1)).map(drop),
         partition.append(&mut sequenced(0)).map(drop),
-        partition.append_as_coordinator(&mut batch(1)).map(drop),
+        partition.append_sealed(&mut batch(1), AppendOrigin::Coordinator, None).map(drop),
         partition.append_encoded(&stored(batch(1), 0, 0), AppendOrigin::Client, None).map(drop),
         end_transaction(&partition, TransactionResult::Aborted),
         partition.advance_log_start_offset(Offset(1)).map(drop),

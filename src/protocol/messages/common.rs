@@ -2,7 +2,7 @@
 
 use crate::error::Error;
 use crate::protocol::structs;
-use crate::types::{LeaderEpoch, Offset};
+use crate::types::{LeaderEpoch, Offset, TopicId};
 
 structs! {
     struct TopicErrors {
@@ -18,6 +18,7 @@ structs! {
     struct OffsetCommitRequestTopic {
         name: String,
         partitions: Vec<OffsetCommitRequestPartition>,
+        topic_id: Option<TopicId> [tag 10000],
     }
 
     struct OffsetCommitRequestPartition {

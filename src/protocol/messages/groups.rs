@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::common::{OffsetCommitRequestTopic, TopicErrors};
 use crate::error::Error;
 use crate::protocol::structs;
-use crate::types::{LeaderEpoch, Offset, TopicId};
+use crate::types::{LeaderEpoch, Offset, Timestamp, TopicId};
 
 structs! {
     struct ConsumerGroupHeartbeatRequest {
@@ -20,6 +20,17 @@ structs! {
         subscribed_topic_regex: Option<String>,
         server_assignor: Option<String>,
         topic_partitions: Option<Vec<TopicPartitions>>,
+        sequence: u64 [tag 10000],
+        last_incarnation: Option<CoordinatorIncarnation> [tag 10001],
+        session_timeout: Option<Duration> [tag 10002],
+        client_id: String [tag 10003],
+        client_host: String [tag 10004],
+    }
+
+    /// The time at which a coordinator was loaded.
+    struct CoordinatorIncarnation {
+        wall: Timestamp,
+        monotonic: u64,
     }
 
     struct TopicPartitions {
@@ -35,6 +46,9 @@ structs! {
         member_epoch: i32,
         heartbeat_interval: Duration,
         assignment: Option<Assignment>,
+        incarnation: CoordinatorIncarnation [tag 10000],
+        session_timeout: Duration [tag 10001],
+        revocation_timeout: Option<Duration> [tag 10002],
     }
 
     struct Assignment {
@@ -75,6 +89,10 @@ structs! {
         assignment: DescribedAssignment,
         target_assignment: DescribedAssignment,
         member_type: i8 = -1,
+        revoking: Vec<TopicPartitions> [tag 10000],
+        /// 0 if stable, 1 with unrevoked partitions, and 2 with unreleased partitions.
+        state: i8 [tag 10001],
+        is_replaced: bool [tag 10002],
     }
 
     struct DescribedAssignment {
@@ -90,6 +108,8 @@ structs! {
     struct ListGroupsRequest {
         states_filter: Vec<String>,
         types_filter: Vec<String>,
+        /// The partition of the offsets topic whose groups to list.
+        partition: u32 [tag 10000],
     }
 
     struct ListGroupsResponse {
@@ -107,6 +127,8 @@ structs! {
 
     struct DeleteGroupsRequest {
         groups_names: Vec<String>,
+        /// The request is rejected in any other leader epoch of the group's partition.
+        coordinator_epoch: Option<LeaderEpoch> [tag 10000],
     }
 
     struct DeleteGroupsResponse {
@@ -145,6 +167,10 @@ structs! {
         member_id: String,
         group_instance_id: Option<String>,
         topics: Vec<OffsetCommitRequestTopic>,
+        /// The request is rejected in any other leader epoch of the group's partition.
+        coordinator_epoch: Option<LeaderEpoch> [tag 10000],
+        /// Whether an administrator overwrites the offsets of an empty group.
+        is_reset: bool [tag 10001],
     }
 
     struct OffsetCommitResponse {
@@ -184,6 +210,7 @@ structs! {
     struct OffsetFetchResponseTopic {
         name: String,
         partitions: Vec<OffsetFetchResponsePartition>,
+        topic_id: Option<TopicId> [tag 10000],
     }
 
     struct OffsetFetchResponsePartition {
@@ -192,5 +219,6 @@ structs! {
         committed_leader_epoch: Option<LeaderEpoch>,
         metadata: Option<String>,
         error: Option<Error>,
+        commit_timestamp: Timestamp [tag 10000],
     }
 }

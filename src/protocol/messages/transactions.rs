@@ -67,6 +67,8 @@ structs! {
         member_id: String,
         group_instance_id: Option<String>,
         topics: Vec<OffsetCommitRequestTopic>,
+        /// The request is rejected in any other leader epoch of the group's partition.
+        coordinator_epoch: Option<LeaderEpoch> [tag 10000],
     }
 
     struct TxnOffsetCommitResponse {

@@ -1,0 +1,542 @@
+//! Sends group requests to their coordinator, which may be on any node, and keeps this node's members alive.
+//!
+//! In a cluster, requests are retried until their deadline. The methods that return a [`PendingReply`] and the `async`
+//! ones never block on another node. The others are for application threads, and give up after `api_timeout`.
+//!
+//! Each background run handles, in order: leave requests from dropped consumers, heartbeats, and the local
+//! coordinator's writes and timers. Requests that have already arrived are therefore processed before any session
+//! expires.
+
+mod remote;
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::{Arc, Weak};
+
+use super::completion::Completion;
+use super::controller_client::ControllerClient;
+use super::environment::{Environment, mix_seed};
+use super::executor::{BoxFuture, Task};
+use super::group_coordinator::{GroupCoordinator, GroupRequest, LocalMembers};
+use super::local_topics::{LocalTopics, Topic};
+use super::router::{Leader, Router};
+use super::runtime::shard_index;
+use super::scheduler::{ScheduledTask, Scheduler};
+use super::shard_driver::Responder;
+use crate::clock::{ClockReading, MonotonicTime};
+use crate::error::{Error, Result};
+use crate::group::{
+    Command, CommittedOffsets, GroupSnapshot, GroupSummary, HeartbeatIntent, HeartbeatRequest, HeartbeatResponse,
+    MemberIdentity, OFFSETS_TOPIC, OffsetAndMetadata, Reply,
+};
+use crate::state_machine::ProducerIdentity;
+use crate::sync::{self, Mutex, Notify, Signal};
+use crate::types::{Offset, TopicId, TopicPartition};
+
+/// Offsets to commit, and the expected topic id of each.
+type NewOffsets<'a> = (Vec<(TopicPartition, OffsetAndMetadata)>, &'a [TopicId]);
+
+/// The client side of the group coordinator.
+pub(crate) struct GroupClient {
+    this: Weak<Self>,
+    env: Arc<Environment>,
+    scheduler: Arc<Scheduler>,
+    topics: Arc<LocalTopics>,
+    router: Arc<Router>,
+    controller: Arc<ControllerClient>,
+    coordinator: Arc<GroupCoordinator>,
+    /// The group of each leave request that is in flight in the background.
+    leaving: Mutex<Vec<String>>,
+    leave_finished: Notify,
+}
+
+impl GroupClient {
+    pub(super) fn new(
+        env: Arc<Environment>,
+        scheduler: Arc<Scheduler>,
+        topics: Arc<LocalTopics>,
+        router: Arc<Router>,
+        controller: Arc<ControllerClient>,
+        coordinator: Arc<GroupCoordinator>,
+    ) -> Arc<Self> {
+        let (leaving, leave_finished) = (Mutex::default(), Notify::default());
+        Arc::new_cyclic(|this| Self {
+            this: Weak::clone(this),
+            env,
+            scheduler,
+            topics,
+            router,
+            controller,
+            coordinator,
+            leaving,
+            leave_finished,
+        })
+    }
+
+    /// Returns the coordinator of the groups whose partitions this node leads.
+    pub(crate) const fn local_coordinator(&self) -> &Arc<GroupCoordinator> {
+        &self.coordinator
+    }
+
+    pub(crate) fn members(&self) -> &LocalMembers {
+        self.coordinator.members()
+    }
+
+    pub(crate) fn is_standalone(&self) -> bool {
+        self.env.cluster().is_none()
+    }
+
+    /// Returns the time at which a request that starts now stops retrying.
+    pub(crate) fn api_deadline(&self) -> MonotonicTime {
+        self.coordinator.runtime().api_deadline()
+    }
+
+    /// Creates `__consumer_offsets` unless it exists.
+    pub(crate) fn ensure_offsets_topic(&self) -> Result<()> {
+        self.coordinator.runtime().ensure_contexts().map(drop)
+    }
+
+    /// Returns the topic id and name of the `__consumer_offsets` partition that stores a group, creating the topic if
+    /// necessary.
+    pub(crate) fn offsets_partition_for(&self, group: &str) -> Result<(TopicId, TopicPartition)> {
+        let topic = self.coordinator.runtime().ensure_state_topic()?;
+        Ok((topic.id, (OFFSETS_TOPIC, shard_index(group, topic.routes.len())).into()))
+    }
+}
+
+/// Membership.
+impl GroupClient {
+    /// Prepares for a new member of `group`, and returns the seed for its ids. The seed is unique even if nodes share
+    /// a seed or restart with the same one.
+    pub(crate) fn prepare_join(&self, group: &str) -> Result<u64> {
+        self.env.check_open()?;
+        if self.is_standalone() {
+            self.ensure_offsets_topic()?;
+        }
+        // Members that were dropped earlier must leave before this one joins.
+        self.send_pending_leaves();
+        let seed = self.env.next_seed();
+        if self.is_standalone() {
+            // Earlier members have written records.
+            return Ok(mix_seed(seed, self.coordinator.log_end_offset(group).map_or(0, |end| end.0)));
+        }
+        let node_seed = mix_seed(seed, self.env.node_id().0.into()).rotate_left(32);
+        Ok(mix_seed(node_seed, self.env.clock().wall().0.cast_unsigned()))
+    }
+
+    /// Sends a heartbeat that joins a group or renews a session.
+    pub(crate) fn begin_heartbeat(&self, heartbeat: HeartbeatRequest) -> Result<PendingReply<HeartbeatResponse>> {
+        let on_reply = |client: &Self| client.members().notify_response();
+        self.begin(heartbeat.into(), self.api_deadline(), Reply::into_heartbeat, on_reply)
+    }
+
+    /// Sends a leave request, and waits until it is committed.
+    pub(crate) fn leave(&self, leave: HeartbeatRequest) -> Result<()> {
+        self.begin(leave.into(), self.api_deadline(), |_| Ok(()), |_| {})?.wait()
+    }
+
+    /// Sends a leave request and ignores the result. If it fails, the member's session expires.
+    pub(crate) fn leave_in_background(&self, leave: HeartbeatRequest) {
+        let group = leave.group.clone();
+        if !self.is_standalone() {
+            self.leaving.lock().push(group.clone());
+        }
+        let on_reply = move |client: &Self| {
+            let mut leaving = client.leaving.lock();
+            if let Some(index) = leaving.iter().position(|other| *other == group) {
+                leaving.swap_remove(index);
+            }
+            drop(leaving);
+            client.leave_finished.notify();
+        };
+        if let Ok(PendingReply { task: Some(task), .. }) =
+            self.begin(leave.into(), self.api_deadline(), |_| Ok(()), on_reply)
+        {
+            task.detach();
+        }
+    }
+
+    /// Sends the leave requests of the members that were dropped.
+    fn send_pending_leaves(&self) {
+        for leave in self.members().take_pending_leaves() {
+            self.leave_in_background(leave);
+        }
+    }
+
+    fn leave_all(&self) {
+        self.send_pending_leaves();
+        for leave in self.members().live().iter().filter_map(|member| member.prepare_leave()) {
+            self.leave_in_background(leave);
+        }
+    }
+}
+
+/// Offsets.
+impl GroupClient {
+    /// Starts an offset commit. In a cluster, raises `signal` when it finishes, and concurrent commits may be reordered.
+    pub(crate) fn begin_commit(
+        &self,
+        group: &str,
+        member: Option<MemberIdentity>,
+        offsets: NewOffsets<'_>,
+        deadline: MonotonicTime,
+        signal: &sync::Arc<Signal>,
+    ) -> Result<PendingReply<()>> {
+        if self.is_standalone() {
+            self.ensure_offsets_topic()?;
+        }
+        let signal = sync::Arc::clone(signal);
+        self.begin(commit_request(group, member, offsets, None), deadline, |_| Ok(()), move |_| signal.raise())
+    }
+
+    /// Adds offsets to a producer's transaction.
+    pub(crate) fn commit_txn_offsets(
+        &self,
+        transactional_id: &str,
+        producer: ProducerIdentity,
+        group: &str,
+        member: Option<MemberIdentity>,
+        offsets: NewOffsets<'_>,
+    ) -> Result<()> {
+        let request = commit_request(group, member, offsets, Some(producer));
+        self.call(GroupRequest { transactional_id: Some(transactional_id.to_owned()), ..request }).map(drop)
+    }
+
+    /// Returns the group's committed offsets for `partitions`, or for all partitions if it is `None`. With
+    /// `require_stable`, fails if a transactional commit of one of those offsets is pending.
+    pub(crate) async fn fetch_offsets_async(
+        &self,
+        group: &str,
+        partitions: Option<Vec<TopicPartition>>,
+        require_stable: bool,
+        deadline: MonotonicTime,
+    ) -> Result<CommittedOffsets> {
+        let fetch = Command::FetchOffsets { group: group.to_owned(), partitions, require_stable };
+        let mut offsets = self.send(fetch.into(), deadline).await?.into_offsets()?;
+        // The coordinator may not know yet that a topic was recreated.
+        let topics = self.topics.snapshot();
+        offsets.retain(|(partition, committed)| {
+            topics.get(&*partition.topic).is_none_or(|topic| committed.applies_to(topic.id))
+        });
+        Ok(offsets)
+    }
+
+    /// Blocks on [`Self::fetch_offsets_async`].
+    pub(crate) fn fetch_offsets(
+        &self,
+        group: &str,
+        partitions: Option<Vec<TopicPartition>>,
+        require_stable: bool,
+    ) -> Result<CommittedOffsets> {
+        self.scheduler.block_on(self.fetch_offsets_async(group, partitions, require_stable, self.api_deadline()))?
+    }
+
+    /// Starts to fetch stable offsets in a cluster, and raises `signal` when the reply arrives. The caller must check
+    /// their topic ids.
+    pub(crate) fn begin_fetch_offsets(
+        &self,
+        group: &str,
+        partitions: Vec<TopicPartition>,
+        signal: &sync::Arc<Signal>,
+    ) -> Result<PendingReply<CommittedOffsets>> {
+        let fetch =
+            Command::FetchOffsets { group: group.to_owned(), partitions: Some(partitions), require_stable: true };
+        let signal = sync::Arc::clone(signal);
+        self.begin(fetch.into(), self.api_deadline(), Reply::into_offsets, move |_| signal.raise())
+    }
+
+    /// Returns all committed offsets of a group, with their leader epochs and metadata.
+    pub(crate) fn committed_offsets_with_metadata(
+        &self,
+        group: &str,
+    ) -> Result<BTreeMap<TopicPartition, OffsetAndMetadata>> {
+        let offsets = self.fetch_offsets(group, None, false)?;
+        Ok(offsets.into_iter().map(|(partition, committed)| (partition, committed.value)).collect())
+    }
+
+    /// Returns all committed offsets of a group.
+    pub(crate) fn committed_offsets(&self, group: &str) -> Result<BTreeMap<TopicPartition, Offset>> {
+        let offsets = self.committed_offsets_with_metadata(group)?;
+        Ok(offsets.into_iter().map(|(partition, committed)| (partition, committed.offset)).collect())
+    }
+}
+
+/// Administration.
+impl GroupClient {
+    pub(crate) async fn describe_async(&self, group: &str, deadline: MonotonicTime) -> Result<GroupSnapshot> {
+        self.send(Command::Describe { group: group.to_owned() }.into(), deadline).await?.into_description()
+    }
+
+    pub(crate) fn describe(&self, group: &str) -> Result<GroupSnapshot> {
+        self.scheduler.block_on(self.describe_async(group, self.api_deadline()))?
+    }
+
+    /// Returns the groups of all coordinators, sorted by name.
+    pub(crate) async fn list_async(&self, deadline: MonotonicTime) -> Result<Vec<GroupSummary>> {
+        let Some(topic) = self.coordinator.runtime().existing_state_topic(deadline).await? else {
+            return Ok(Vec::new());
+        };
+        let (mut groups, mut tasks) = (Vec::new(), Vec::new());
+        for index in 0..topic.partition_count() {
+            if self.is_standalone() {
+                groups.extend(self.coordinator.list(index).await?);
+            } else {
+                tasks.push(self.scheduler.executor().spawn(self.shared()?.list_shard(
+                    Arc::clone(&topic),
+                    index,
+                    deadline,
+                )));
+            }
+        }
+        for task in tasks {
+            groups.extend(task.await?);
+        }
+        groups.sort_by(|left, right| left.group.cmp(&right.group));
+        Ok(groups)
+    }
+
+    async fn list_shard(
+        self: Arc<Self>,
+        topic: Arc<Topic>,
+        index: u32,
+        deadline: MonotonicTime,
+    ) -> Result<Vec<GroupSummary>> {
+        let Self { coordinator, router, .. } = &*self;
+        let attempt = |leader: Leader| async move {
+            match leader.replica {
+                Some(_) => coordinator.list(index).await,
+                None => remote::list(router, leader.node, index, deadline).await,
+            }
+        };
+        coordinator.runtime().call_coordinator(router, &topic, index, deadline, attempt).await
+    }
+
+    pub(crate) fn list(&self) -> Result<Vec<GroupSummary>> {
+        self.scheduler.block_on(self.list_async(self.api_deadline()))?
+    }
+
+    /// Returns the number of groups that this node coordinates, without waiting for other nodes.
+    pub(crate) fn local_group_count(&self) -> Result<usize> {
+        if self.is_standalone() { Ok(self.list()?.len()) } else { Ok(self.coordinator.loaded_group_count()) }
+    }
+
+    /// Overwrites the offsets of a group that has no members.
+    pub(crate) fn reset_offsets(&self, group: &str, (offsets, topic_ids): NewOffsets<'_>) -> Result<()> {
+        let reset = Command::ResetOffsets { group: group.to_owned(), offsets };
+        self.call(GroupRequest { topic_ids: topic_ids.to_vec(), ..reset.into() }).map(drop)
+    }
+
+    pub(crate) fn delete_offsets(&self, group: &str, partitions: Vec<TopicPartition>) -> Result<()> {
+        self.delete(group, Command::DeleteOffsets { group: group.to_owned(), partitions })
+    }
+
+    pub(crate) fn delete_group(&self, group: &str) -> Result<()> {
+        self.delete(group, Command::DeleteGroup { group: group.to_owned() })
+    }
+
+    fn delete(&self, group: &str, command: Command) -> Result<()> {
+        if self.is_standalone() {
+            return self.call(command.into()).map(drop);
+        }
+        // A retry may find that an earlier attempt removed the group, so check first whether it exists.
+        let deadline = self.api_deadline();
+        self.scheduler.block_on(self.describe_async(group, deadline))??;
+        match self.scheduler.block_on(self.send(command.into(), deadline))? {
+            Ok(_) | Err(Error::UnknownGroup { .. }) => Ok(()),
+            Err(error) => Err(error),
+        }
+    }
+}
+
+/// Routing.
+impl GroupClient {
+    fn shared(&self) -> Result<Arc<Self>> {
+        self.this.upgrade().ok_or(Error::Internal("the group client was dropped"))
+    }
+
+    fn call(&self, request: GroupRequest) -> Result<Reply> {
+        self.scheduler.block_on(self.send(request, self.api_deadline()))?
+    }
+
+    /// Starts a request. In a cluster, calls `on_reply` once the reply is available. In a standalone log, the offsets
+    /// topic must exist, and this also works during shutdown.
+    fn begin<T>(
+        &self,
+        request: GroupRequest,
+        deadline: MonotonicTime,
+        convert: fn(Reply) -> Result<T>,
+        on_reply: impl FnOnce(&Self) + Send + 'static,
+    ) -> Result<PendingReply<T>> {
+        let (client, group) = (self.shared()?, request.group().to_owned());
+        if self.is_standalone() {
+            return Ok(PendingReply {
+                client,
+                group,
+                responder: self.coordinator.submit(request)?,
+                convert,
+                task: None,
+            });
+        }
+        let responder = Responder::new(Completion::new());
+        let (sender, result) = (Arc::clone(&client), Arc::clone(&responder));
+        let task = self.scheduler.executor().spawn(async move {
+            result.complete(sender.send(request, deadline).await);
+            on_reply(&sender);
+        });
+        Ok(PendingReply { client, group, responder, convert, task: Some(task) })
+    }
+
+    /// Sends a request to the group's coordinator. Only requests that can create a group create the offsets topic.
+    fn send(&self, request: GroupRequest, deadline: MonotonicTime) -> BoxFuture<'_, Result<Reply>> {
+        Box::pin(async move {
+            let runtime = self.coordinator.runtime();
+            let topic = match request.command {
+                Command::Heartbeat(_) | Command::CommitOffsets { .. } | Command::ResetOffsets { .. } => {
+                    Some(runtime.state_topic(deadline).await?)
+                }
+                _ => runtime.existing_state_topic(deadline).await?,
+            };
+            match topic {
+                None if matches!(request.command, Command::FetchOffsets { .. }) => Ok(Reply::Offsets(Vec::new())),
+                None => Err(Error::UnknownGroup { group: request.group().to_owned() }),
+                Some(_) if self.is_standalone() => self.coordinator.handle(request).await,
+                Some(topic) => self.send_with_retries(&topic, &request, deadline).await,
+            }
+        })
+    }
+
+    async fn send_with_retries(&self, topic: &Topic, request: &GroupRequest, deadline: MonotonicTime) -> Result<Reply> {
+        if matches!(&request.command, Command::Heartbeat(heartbeat) if heartbeat.intent == HeartbeatIntent::Join) {
+            let has_left = || self.leaving.lock().iter().all(|group| group != request.group()).then_some(());
+            self.leave_finished.until(has_left).await;
+        }
+        let check_topics = || request.check_topic_ids(|name| Some(self.topics.snapshot().get(name)?.id));
+        if check_topics().is_err() {
+            // The offsets may come from a consumer on a node with newer metadata.
+            self.controller.sync_metadata(deadline).await?;
+        }
+        let attempt = |leader: Leader| async move {
+            // A topic that the coordinator does not know is retried only while this node knows it.
+            if let Err(error) = check_topics() {
+                return Ok(Err(error));
+            }
+            let request = GroupRequest { coordinator_epoch: Some(leader.epoch), ..request.clone() };
+            match leader.replica {
+                Some(_) => self.coordinator.handle(request).await.map(Ok),
+                None => remote::call(&self.router, leader.node, request, deadline).await.map(Ok),
+            }
+        };
+        let index = shard_index(request.group(), topic.routes.len());
+        self.coordinator.runtime().call_coordinator(&self.router, topic, index, deadline, attempt).await?
+    }
+}
+
+impl ScheduledTask for GroupClient {
+    fn deadline(&self) -> Option<MonotonicTime> {
+        // Urgent work gets a deadline of zero. The current time could be later than the caller's own clock reading.
+        let is_urgent = self.members().has_pending_leaves() || self.coordinator.has_stale_metadata();
+        let urgent = is_urgent.then(MonotonicTime::default);
+        urgent.into_iter().chain(self.members().deadline()).chain(self.coordinator.runtime().deadline()).min()
+    }
+
+    fn run(&self, now: ClockReading) {
+        if self.env.check_open().is_err() {
+            return;
+        }
+        // Check this first, because the next request to any shard refreshes the cache.
+        let topics_changed = self.coordinator.has_stale_metadata();
+        self.send_pending_leaves();
+        self.members().send_heartbeats(now.monotonic);
+        if self.coordinator.runtime().clear_expired_deadline(now.monotonic) || topics_changed {
+            self.coordinator.advance(now);
+        }
+        self.members().process_responses(now.monotonic);
+    }
+
+    fn drain(&self, deadline: MonotonicTime) {
+        self.leave_all();
+        // An unreachable coordinator must not use up the time that the node needs to hand over its partitions.
+        let executor = self.scheduler.executor();
+        let deadline = executor.now().after(deadline.since(executor.now()) / 2);
+        let all_left = self.leave_finished.until(|| self.leaving.lock().is_empty().then_some(()));
+        drop(self.scheduler.block_on(executor.timeout_at(deadline, all_left)));
+    }
+
+    /// Closes all local members. In a standalone log, their leave records become durable when the partitions close.
+    fn close(&self) {
+        self.leave_all();
+    }
+}
+
+impl fmt::Debug for GroupClient {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("GroupClient").finish_non_exhaustive()
+    }
+}
+
+/// A request that is in flight. In a cluster, dropping it stops the retries.
+#[derive(Debug)]
+pub(crate) struct PendingReply<T> {
+    client: Arc<GroupClient>,
+    group: String,
+    responder: Responder<Reply>,
+    convert: fn(Reply) -> Result<T>,
+    /// `None` in a standalone log.
+    task: Option<Task<()>>,
+}
+
+impl<T> PendingReply<T> {
+    /// Takes the result if the request has finished. The result is returned only once.
+    pub(crate) fn try_take(&self) -> Option<Result<T>> {
+        self.responder.try_take().map(|reply| reply.and_then(self.convert))
+    }
+
+    /// In a standalone log, syncs on this thread until the request has finished. Does nothing in a cluster.
+    pub(crate) fn drive(&self) {
+        if self.task.is_none() {
+            self.client.coordinator.wait_for_reply(&self.group, &self.responder);
+        }
+    }
+
+    /// Blocks until the request has finished.
+    pub(crate) fn wait(self) -> Result<T> {
+        self.drive();
+        self.client.scheduler.block_on(self.responder.wait_async())?.and_then(self.convert)
+    }
+}
+
+fn commit_request(
+    group: &str,
+    member: Option<MemberIdentity>,
+    (offsets, topic_ids): NewOffsets<'_>,
+    producer: Option<ProducerIdentity>,
+) -> GroupRequest {
+    let commit = Command::CommitOffsets { group: group.to_owned(), member, offsets, producer };
+    GroupRequest { topic_ids: topic_ids.to_vec(), ..commit.into() }
+}
+
+#[cfg(all(test, not(loom)))]
+impl GroupClient {
+    pub(crate) fn execute(&self, command: Command) -> Result<Reply> {
+        self.call(command.into())
+    }
+
+    pub(crate) fn commit_offsets_async(
+        &self,
+        group: &str,
+        member: Option<MemberIdentity>,
+        offsets: NewOffsets<'_>,
+    ) -> Result<PendingReply<()>> {
+        self.begin_commit(group, member, offsets, self.api_deadline(), &sync::Arc::new(Signal::new()))
+    }
+
+    pub(crate) fn commit_offsets(
+        &self,
+        group: &str,
+        member: Option<MemberIdentity>,
+        offsets: NewOffsets<'_>,
+        producer: Option<ProducerIdentity>,
+    ) -> Result<()> {
+        self.call(commit_request(group, member, offsets, producer)).map(drop)
+    }
+}

@@ -1,0 +1,340 @@
+//! Converts between the group coordinator's types and the messages that carry them between nodes.
+//!
+//! A request names one group and succeeds or fails as a whole. A failure is the error of the call, so the error fields
+//! of Kafka's responses are not used.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use crate::clock::{ClockReading, MonotonicTime};
+use crate::error::{Error, Result};
+use crate::group::{
+    Assignor, CommittedOffsets, Epoch, GroupSnapshot, GroupState, GroupSummary, HeartbeatIntent, HeartbeatRequest,
+    HeartbeatResponse, Incarnation, MemberDescription, MemberDetails, MemberReport, OffsetAndMetadata, OffsetCommit,
+    PartitionSet, ReconciliationPhase, Reply, Subscription,
+};
+use crate::protocol::{
+    Assignment, ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse, CoordinatorIncarnation,
+    DescribedAssignment, DescribedGroup, DescribedMember, DescribedTopicPartitions, ListedGroup,
+    OffsetCommitRequestPartition, OffsetCommitRequestTopic, OffsetFetchResponsePartition, OffsetFetchResponseTopic,
+    TopicPartitions,
+};
+use crate::types::{TopicId, TopicPartition, check_topic_name};
+
+const JOIN_EPOCH: i32 = 0;
+const LEAVE_EPOCH: i32 = -1;
+const STATIC_LEAVE_EPOCH: i32 = -2;
+
+type NewOffsets = Vec<(TopicPartition, OffsetAndMetadata)>;
+
+pub(super) fn encode_heartbeat(heartbeat: HeartbeatRequest) -> ConsumerGroupHeartbeatRequest {
+    let HeartbeatRequest { group, member_id, intent, details, report } = heartbeat;
+    ConsumerGroupHeartbeatRequest {
+        group_id: group,
+        member_id,
+        member_epoch: match intent {
+            HeartbeatIntent::Join => JOIN_EPOCH,
+            HeartbeatIntent::KeepAlive(epoch) => epoch.to_i32(),
+            HeartbeatIntent::Leave => LEAVE_EPOCH,
+            HeartbeatIntent::LeaveTemporarily => STATIC_LEAVE_EPOCH,
+        },
+        instance_id: details.instance_id,
+        rack_id: details.rack,
+        rebalance_timeout: Some(details.rebalance_timeout),
+        subscribed_topic_names: Some(details.subscription.topics.into_iter().collect()),
+        subscribed_topic_regex: details.subscription.pattern,
+        server_assignor: details.assignor.map(|assignor| assignor.name().to_owned()),
+        topic_partitions: Some(encode_partitions(&report.owned)),
+        sequence: report.sequence,
+        last_incarnation: report.last_incarnation.map(encode_incarnation),
+        session_timeout: details.session_timeout,
+        client_id: details.client_id,
+        client_host: details.client_host,
+    }
+}
+
+pub(super) fn decode_heartbeat(request: ConsumerGroupHeartbeatRequest) -> Result<HeartbeatRequest> {
+    let intent = match request.member_epoch {
+        JOIN_EPOCH => HeartbeatIntent::Join,
+        LEAVE_EPOCH => HeartbeatIntent::Leave,
+        STATIC_LEAVE_EPOCH => HeartbeatIntent::LeaveTemporarily,
+        epoch => {
+            HeartbeatIntent::KeepAlive(decode_epoch(epoch).ok_or_else(|| invalid("the member epoch is below -2"))?)
+        }
+    };
+    // In Kafka, a missing field is unchanged. Treating it as empty could release partitions that are still in use.
+    let (Some(rebalance_timeout), Some(topics), Some(owned)) =
+        (request.rebalance_timeout, request.subscribed_topic_names, request.topic_partitions)
+    else {
+        return Err(invalid("a heartbeat must have a rebalance timeout, a subscription and the owned partitions"));
+    };
+    let details = MemberDetails {
+        instance_id: request.instance_id,
+        rack: request.rack_id,
+        client_id: request.client_id,
+        client_host: request.client_host,
+        subscription: Subscription { topics: topics.into_iter().collect(), pattern: request.subscribed_topic_regex },
+        assignor: request.server_assignor.as_deref().map(decode_assignor).transpose()?,
+        rebalance_timeout,
+        session_timeout: request.session_timeout,
+    };
+    let last_incarnation = request.last_incarnation.as_ref().map(decode_incarnation);
+    let report = MemberReport { sequence: request.sequence, last_incarnation, owned: decode_partitions(&owned) };
+    Ok(HeartbeatRequest { group: request.group_id, member_id: request.member_id, intent, details, report })
+}
+
+pub(super) fn encode_heartbeat_reply(reply: Reply) -> ConsumerGroupHeartbeatResponse {
+    let left =
+        ConsumerGroupHeartbeatResponse { member_epoch: LEAVE_EPOCH, ..ConsumerGroupHeartbeatResponse::default() };
+    let Reply::Heartbeat(response) = reply else { return left };
+    // The codec rounds up, which would extend the leases.
+    let round_down = |lease: Duration| Duration::new(lease.as_secs(), lease.subsec_millis() * 1_000_000);
+    ConsumerGroupHeartbeatResponse {
+        member_epoch: response.epoch.to_i32(),
+        heartbeat_interval: response.heartbeat_interval,
+        assignment: response.assignment.map(|assigned| Assignment { topic_partitions: encode_partitions(&assigned) }),
+        incarnation: encode_incarnation(response.incarnation),
+        session_timeout: round_down(response.session_timeout),
+        revocation_timeout: response.revocation_timeout.map(round_down),
+        ..left
+    }
+}
+
+pub(super) fn decode_heartbeat_reply(sequence: u64, response: ConsumerGroupHeartbeatResponse) -> Reply {
+    let Some(epoch) = decode_epoch(response.member_epoch) else { return Reply::Left };
+    Reply::Heartbeat(HeartbeatResponse {
+        sequence,
+        epoch,
+        incarnation: decode_incarnation(&response.incarnation),
+        // With an interval of zero, the member would send heartbeats in an endless loop.
+        heartbeat_interval: response.heartbeat_interval.max(Duration::from_millis(1)),
+        session_timeout: response.session_timeout,
+        assignment: response.assignment.map(|assignment| decode_partitions(&assignment.topic_partitions)),
+        revocation_timeout: response.revocation_timeout,
+    })
+}
+
+pub(super) fn encode_new_offsets(offsets: NewOffsets, topic_ids: Vec<TopicId>) -> Vec<OffsetCommitRequestTopic> {
+    let entries = offsets.into_iter().zip(topic_ids).map(|((name, value), id)| {
+        let partition = OffsetCommitRequestPartition {
+            partition_index: name.partition,
+            committed_offset: value.offset,
+            committed_leader_epoch: value.leader_epoch.filter(|epoch| epoch.0 >= 0),
+            committed_metadata: Some(value.metadata),
+        };
+        ((name.topic, Some(id)), partition)
+    });
+    by_topic(entries)
+        .map(|((name, topic_id), partitions)| OffsetCommitRequestTopic { name, partitions, topic_id })
+        .collect()
+}
+
+pub(super) fn decode_new_offsets(topics: Vec<OffsetCommitRequestTopic>) -> Result<(NewOffsets, Vec<TopicId>)> {
+    let (mut offsets, mut topic_ids) = (Vec::new(), Vec::new());
+    for topic in topics {
+        check_topic_name(&topic.name).map_err(invalid)?;
+        let id = topic.topic_id.ok_or_else(|| invalid("an offset commit must have topic ids"))?;
+        for partition in topic.partitions {
+            let value = OffsetAndMetadata {
+                offset: partition.committed_offset,
+                leader_epoch: partition.committed_leader_epoch,
+                metadata: partition.committed_metadata.unwrap_or_default(),
+            };
+            offsets.push(((&*topic.name, partition.partition_index).into(), value));
+            topic_ids.push(id);
+        }
+    }
+    Ok((offsets, topic_ids))
+}
+
+pub(super) fn encode_committed_offsets(offsets: CommittedOffsets) -> Vec<OffsetFetchResponseTopic> {
+    let entries = offsets.into_iter().map(|(name, committed)| {
+        let partition = OffsetFetchResponsePartition {
+            partition_index: name.partition,
+            committed_offset: Some(committed.value.offset),
+            committed_leader_epoch: committed.value.leader_epoch,
+            metadata: Some(committed.value.metadata),
+            error: None,
+            commit_timestamp: committed.commit_timestamp,
+        };
+        ((name.topic, committed.topic_id), partition)
+    });
+    by_topic(entries)
+        .map(|((name, topic_id), partitions)| OffsetFetchResponseTopic { name, partitions, topic_id })
+        .collect()
+}
+
+pub(super) fn decode_committed_offsets(topics: Vec<OffsetFetchResponseTopic>) -> Result<CommittedOffsets> {
+    let mut offsets = Vec::new();
+    for OffsetFetchResponseTopic { name, partitions, topic_id } in topics {
+        check_topic_name(&name).map_err(invalid)?;
+        for partition in partitions {
+            let Some(offset) = partition.committed_offset else { continue };
+            let metadata = partition.metadata.unwrap_or_default();
+            let value = OffsetAndMetadata { offset, leader_epoch: partition.committed_leader_epoch, metadata };
+            let committed =
+                OffsetCommit { value, commit_timestamp: partition.commit_timestamp, expire_timestamp: None, topic_id };
+            offsets.push(((&*name, partition.partition_index).into(), committed));
+        }
+    }
+    Ok(offsets)
+}
+
+pub(super) fn encode_summary(summary: GroupSummary) -> ListedGroup {
+    let (protocol_type, group_type) = ("consumer".to_owned(), "consumer".to_owned());
+    ListedGroup {
+        group_id: summary.group,
+        protocol_type,
+        group_state: state_name(summary.state).to_owned(),
+        group_type,
+    }
+}
+
+pub(super) fn decode_summary(listed: ListedGroup) -> Result<GroupSummary> {
+    Ok(GroupSummary { group: listed.group_id, state: decode_state(&listed.group_state)? })
+}
+
+pub(super) fn encode_description(group: GroupSnapshot) -> DescribedGroup {
+    DescribedGroup {
+        group_id: group.group,
+        group_state: state_name(group.state).to_owned(),
+        group_epoch: group.epoch.0,
+        assignment_epoch: group.target_epoch.0,
+        assignor_name: group.assignor.name().to_owned(),
+        members: group.members.into_iter().map(encode_member).collect(),
+        ..DescribedGroup::default()
+    }
+}
+
+pub(super) fn decode_description(group: DescribedGroup) -> Result<GroupSnapshot> {
+    Ok(GroupSnapshot {
+        group: group.group_id,
+        state: decode_state(&group.group_state)?,
+        epoch: Epoch(group.group_epoch),
+        target_epoch: Epoch(group.assignment_epoch),
+        assignor: decode_assignor(&group.assignor_name)?,
+        members: group.members.into_iter().map(decode_member).collect::<Result<_>>()?,
+    })
+}
+
+fn encode_member(member: MemberDescription) -> DescribedMember {
+    let describe = |partitions: &PartitionSet| {
+        let topic = |TopicPartitions { topic_id, partitions }| DescribedTopicPartitions {
+            topic_id,
+            topic_name: String::new(),
+            partitions,
+        };
+        DescribedAssignment { topic_partitions: encode_partitions(partitions).into_iter().map(topic).collect() }
+    };
+    let details = member.details.unwrap_or_default();
+    DescribedMember {
+        member_id: member.member_id,
+        instance_id: details.instance_id,
+        rack_id: details.rack,
+        member_epoch: member.epoch.map_or(STATIC_LEAVE_EPOCH, Epoch::to_i32),
+        client_id: details.client_id,
+        client_host: details.client_host,
+        subscribed_topic_names: details.subscription.topics.into_iter().collect(),
+        subscribed_topic_regex: details.subscription.pattern,
+        assignment: describe(&member.assigned),
+        target_assignment: describe(&member.target),
+        revoking: encode_partitions(&member.revoking),
+        state: match member.phase {
+            ReconciliationPhase::Stable => 0,
+            ReconciliationPhase::Unrevoked => 1,
+            ReconciliationPhase::Unreleased => 2,
+        },
+        is_replaced: member.is_replaced,
+        ..DescribedMember::default()
+    }
+}
+
+fn decode_member(member: DescribedMember) -> Result<MemberDescription> {
+    let partitions = |assignment: &DescribedAssignment| {
+        let topics = assignment.topic_partitions.iter();
+        topics.flat_map(|topic| topic.partitions.iter().map(|index| (topic.topic_id, *index))).collect()
+    };
+    let topics = member.subscribed_topic_names.into_iter().collect();
+    let details = MemberDetails {
+        instance_id: member.instance_id,
+        rack: member.rack_id,
+        client_id: member.client_id,
+        client_host: member.client_host,
+        subscription: Subscription { topics, pattern: member.subscribed_topic_regex },
+        ..MemberDetails::default()
+    };
+    Ok(MemberDescription {
+        member_id: member.member_id,
+        details: Some(details),
+        epoch: decode_epoch(member.member_epoch),
+        phase: match member.state {
+            0 => ReconciliationPhase::Stable,
+            1 => ReconciliationPhase::Unrevoked,
+            2 => ReconciliationPhase::Unreleased,
+            _ => return Err(invalid("unknown member state")),
+        },
+        is_replaced: member.is_replaced,
+        assigned: partitions(&member.assignment),
+        revoking: decode_partitions(&member.revoking),
+        target: partitions(&member.target_assignment),
+    })
+}
+
+/// Returns the only entry in a message's list of groups.
+pub(super) fn only_group<T>(groups: Vec<T>) -> Result<T> {
+    <[T; 1]>::try_from(groups).map(|[group]| group).map_err(|_| invalid("expected exactly one group"))
+}
+
+/// Collects the values of each topic, keeping their order.
+pub(super) fn by_topic<K: Ord, V>(entries: impl Iterator<Item = (K, V)>) -> impl Iterator<Item = (K, Vec<V>)> {
+    let mut topics: BTreeMap<K, Vec<V>> = BTreeMap::new();
+    for (topic, value) in entries {
+        topics.entry(topic).or_default().push(value);
+    }
+    topics.into_iter()
+}
+
+fn encode_partitions(partitions: &PartitionSet) -> Vec<TopicPartitions> {
+    let topics = partitions.topics();
+    topics
+        .map(|(topic_id, indexes)| TopicPartitions { topic_id, partitions: indexes.iter().copied().collect() })
+        .collect()
+}
+
+fn decode_partitions(topics: &[TopicPartitions]) -> PartitionSet {
+    topics.iter().flat_map(|topic| topic.partitions.iter().map(|index| (topic.topic_id, *index))).collect()
+}
+
+const fn encode_incarnation(Incarnation(loaded_at): Incarnation) -> CoordinatorIncarnation {
+    CoordinatorIncarnation { wall: loaded_at.wall, monotonic: loaded_at.monotonic.0 }
+}
+
+const fn decode_incarnation(incarnation: &CoordinatorIncarnation) -> Incarnation {
+    Incarnation(ClockReading { wall: incarnation.wall, monotonic: MonotonicTime(incarnation.monotonic) })
+}
+
+fn decode_epoch(epoch: i32) -> Option<Epoch> {
+    u32::try_from(epoch).ok().map(Epoch)
+}
+
+fn decode_assignor(name: &str) -> Result<Assignor> {
+    Assignor::from_name(name).ok_or_else(|| invalid("unknown assignor"))
+}
+
+const fn state_name(state: GroupState) -> &'static str {
+    match state {
+        GroupState::Empty => "Empty",
+        GroupState::Assigning => "Assigning",
+        GroupState::Reconciling => "Reconciling",
+        GroupState::Stable => "Stable",
+    }
+}
+
+fn decode_state(name: &str) -> Result<GroupState> {
+    let states = [GroupState::Empty, GroupState::Assigning, GroupState::Reconciling, GroupState::Stable];
+    states.into_iter().find(|state| state_name(*state) == name).ok_or_else(|| invalid("unknown group state"))
+}
+
+fn invalid(reason: &str) -> Error {
+    Error::InvalidRequest { reason: reason.to_owned() }
+}
