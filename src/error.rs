@@ -905,6 +905,30 @@ pub enum Error {
         /// The topic's `min_insync_replicas`.
         required: u32,
     },
+    /// A batch was not acknowledged within the producer's
+    /// [`delivery_timeout`](crate::producer::ProducerBuilder::delivery_timeout).
+    #[error(
+        "a batch for {partition} was not acknowledged within `delivery_timeout` and {}; last error: {cause}",
+        if *is_outcome_unknown { "its outcome is unknown" } else { "was not written" }
+    )]
+    DeliveryTimedOut {
+        /// The affected partition.
+        partition: TopicPartition,
+        /// Whether the records may be in the log. If so, sending them again can duplicate them.
+        is_outcome_unknown: bool,
+        /// The last reason why the batch could not be delivered.
+        cause: Arc<Error>,
+    },
+    /// A batch may or may not be in the log, and the producer cannot retry it without risking a duplicate.
+    #[error(
+        "the outcome of a batch for {partition} is unknown, and sending it again may duplicate it; last error: {cause}"
+    )]
+    DeliveryUnknown {
+        /// The affected partition.
+        partition: TopicPartition,
+        /// The error of the last attempt.
+        cause: Arc<Error>,
+    },
     /// A new leader does not know the latest committed offset yet (KIP-207).
     #[error("the new leader of {partition} does not know its high watermark yet; retry")]
     #[doc(alias = "OFFSET_NOT_AVAILABLE")]
@@ -1077,6 +1101,8 @@ impl Error {
             | Self::UnknownLeaderEpoch { .. }
             | Self::NotEnoughReplicas { .. }
             | Self::NotEnoughReplicasAfterAppend { .. }
+            | Self::DeliveryTimedOut { .. }
+            | Self::DeliveryUnknown { .. }
             | Self::OffsetNotAvailable { .. }
             | Self::UnknownTopicId { .. }
             | Self::NotCoordinator { .. }

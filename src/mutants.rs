@@ -11,6 +11,8 @@ pub(crate) const SKIPPED_DIRECTORY_SYNC: &str = "skipped-directory-sync";
 pub(crate) const REUSED_OFFSET: &str = "reused-offset";
 /// A non-transactional producer replaces its partition queues on a metadata change, which can reorder its batches.
 pub(crate) const REORDERED_BATCHES: &str = "reordered-batches";
+/// A producer gives a new sequence to a batch whose outcome is unknown.
+pub(crate) const CLUSTER_RETRY_WITH_NEW_SEQUENCE: &str = "cluster-retry-with-new-sequence";
 /// Retention deletes records that `Partition::pin` protects.
 pub(crate) const RETENTION_IGNORES_PINS: &str = "retention-ignores-pins";
 /// The last stable offset advances past an open transaction.
@@ -82,6 +84,7 @@ const ALL: &[&str] = &[
     SKIPPED_DIRECTORY_SYNC,
     REUSED_OFFSET,
     REORDERED_BATCHES,
+    CLUSTER_RETRY_WITH_NEW_SEQUENCE,
     RETENTION_IGNORES_PINS,
     LSO_IGNORES_OPEN_TXN,
     TXN_COMMIT_NOT_DURABLE,

@@ -18,6 +18,7 @@
 //! | [`GroupCoordinator`] | consumer groups and their offsets, on a `CoordinatorRuntime` |
 //! | [`GroupClient`] | requests to group coordinators on any node, and the heartbeats of local members |
 //! | [`TransactionClient`] | requests to transaction coordinators, and this node's coordinator |
+//! | [`LeaderAppender`] | appends for producers in a cluster, and the verification of their transactions |
 //! | [`RetentionManager`] | retention, subject to the holds of consumer groups |
 //! | [`Maintenance`] | the intervals of reconciliation, retention, metrics and checkpoints |
 //! | [`Admin`] | requests to create, change and delete topics |
@@ -64,6 +65,7 @@ mod metadata_feed;
 mod metadata_log;
 mod metrics;
 mod next_deadline;
+pub(crate) mod produce;
 mod producer_ids;
 mod replica;
 mod replica_manager;
@@ -85,6 +87,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use self::admin::Admin;
+use self::apis::produce::ProduceHandler;
 use self::cluster::{ClusterMember, MemberContext};
 use self::controller_client::{ControllerClient, ControllerMode};
 use self::environment::Environment;
@@ -93,6 +96,7 @@ use self::local_topics::LocalTopics;
 use self::log_manager::LogManager;
 use self::maintenance::Maintenance;
 use self::metadata_cache::MetadataCache;
+use self::produce::{LeaderAppender, ProduceClient};
 use self::producer_ids::ProducerIdManager;
 use self::replica_manager::ReplicaManager;
 use self::retention::RetentionManager;
@@ -106,6 +110,7 @@ use crate::error::{CloseReason, Result};
 use crate::storage::checkpoint::properties::MetaProperties;
 use crate::sync::Mutex;
 use crate::trace;
+use crate::types::Acks;
 
 pub(crate) use cluster::MemberOptions;
 pub(crate) use group_client::{GroupClient, PendingReply};
@@ -130,6 +135,7 @@ pub(crate) struct Node {
     producer_ids: Arc<ProducerIdManager>,
     groups: Arc<GroupClient>,
     transactions: Arc<TransactionClient>,
+    appender: LeaderAppender,
     maintenance: Arc<Maintenance>,
     /// Held for the duration of [`Node::close`].
     close_lock: Mutex<()>,
@@ -248,6 +254,11 @@ impl Node {
             Arc::clone(&controller),
             groups,
         );
+        let appender = LeaderAppender::new(Arc::clone(scheduler.executor()), Arc::clone(&transactions));
+        if env.cluster().is_some() {
+            let (executor, topics) = (Arc::clone(scheduler.executor()), Arc::clone(topics));
+            ProduceHandler { node: env.node_id(), executor, topics, appender: appender.clone() }.register(&router);
+        }
         let retention = RetentionManager::new(Arc::clone(&env), Arc::clone(topics), Arc::clone(&groups));
         let maintenance =
             Arc::new(Maintenance::new(Arc::clone(&env), Arc::clone(&controller), Arc::clone(&log_manager), retention));
@@ -261,6 +272,7 @@ impl Node {
             producer_ids,
             groups,
             transactions,
+            appender,
             maintenance,
             close_lock: Mutex::new(()),
         }
@@ -371,6 +383,13 @@ impl Node {
             let deadline = self.clock().monotonic().after(cluster.request_timeout);
             drop(self.scheduler.block_on(self.controller.sync_metadata(deadline)));
         }
+    }
+
+    /// Creates the client through which a producer reaches the leaders of a cluster.
+    pub(crate) fn produce_client(&self, acks: Acks, transactional_id: Option<&str>) -> ProduceClient {
+        let (executor, router) = (Arc::clone(self.scheduler.executor()), Arc::clone(&self.router));
+        let timeout = self.env.cluster().map(|cluster| cluster.request_timeout).unwrap_or_default();
+        ProduceClient::new(executor, router, self.appender.clone(), timeout, acks, transactional_id.map(Arc::from))
     }
 
     pub(crate) fn producer_ids(&self) -> &Arc<ProducerIdManager> {

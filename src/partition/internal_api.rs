@@ -1,5 +1,5 @@
-//! Crate-internal partition API for the node and clients: early record validation, append tickets, producer queries,
-//! weak handles and change notifications.
+//! Crate-internal partition API for the node and clients: append tickets, producer queries, weak handles and change
+//! notifications.
 
 use std::sync::Weak;
 
@@ -9,9 +9,9 @@ use super::producer_state::OpenTransaction;
 use super::role::LeadershipId;
 use super::{Components, Partition};
 use crate::clock::MonotonicTime;
-use crate::error::{Error, Result};
+use crate::error::Result;
 use crate::sync::{Arc, Signal};
-use crate::types::{Offset, ProducerEpoch, ProducerId, Timestamp};
+use crate::types::{Offset, ProducerEpoch, ProducerId};
 
 /// Identifies an append so that its durability can be checked later, without borrowing the partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -80,29 +80,6 @@ impl Partition {
         self.inner.flusher.poll_durable(ticket.end, ticket.generation)
     }
 
-    /// Validates a record before it is batched. Rejects a missing key if the partition is compacted, and a negative or
-    /// out-of-bounds timestamp. A missing timestamp stands for the current time and is accepted.
-    #[inline]
-    pub(crate) fn check_record(&self, has_key: bool, timestamp: Option<Timestamp>) -> Result<()> {
-        let inner = &*self.inner;
-        if !has_key && inner.settings.is_compacted() {
-            return Err(Error::NullKey { index: 0 });
-        }
-        let Some(timestamp) = timestamp else { return Ok(()) };
-        if timestamp.0 < 0 {
-            return Err(Error::InvalidTimestamp { timestamp, reason: "timestamps must not be negative" });
-        }
-        if inner.settings.uses_log_append_time() {
-            return Ok(());
-        }
-        inner.settings.check_timestamps(timestamp, timestamp, &*inner.clock)
-    }
-
-    /// Returns whether [`Self::check_record`] rejects records without a key.
-    pub(crate) fn requires_keys(&self) -> bool {
-        self.inner.settings.is_compacted()
-    }
-
     /// Returns whether the partition has state for this producer.
     pub(crate) fn has_producer(&self, id: ProducerId) -> bool {
         self.inner.producers.lock().contains(id)
@@ -121,16 +98,6 @@ impl Partition {
     /// Returns the producer epoch of the producer's open transaction, if any.
     pub(crate) fn open_transaction_epoch(&self, id: ProducerId) -> Option<ProducerEpoch> {
         self.inner.producers.lock().open_transaction_epoch(id)
-    }
-
-    /// Returns the size of the largest batch that the partition accepts.
-    pub(crate) fn max_batch_bytes(&self) -> u64 {
-        self.inner.settings.max_batch_bytes()
-    }
-
-    /// Returns the limit on the decompressed size of a batch's records.
-    pub(crate) fn max_decompressed_bytes(&self) -> usize {
-        self.inner.settings.max_decompressed_bytes()
     }
 
     /// Returns a handle that does not keep the partition open.

@@ -9,6 +9,7 @@
 //! blocking reads and [`Partition::maintain`].
 
 mod append;
+mod batch_limits;
 mod compact;
 mod compaction;
 mod export;
@@ -84,6 +85,7 @@ use writer::Writer;
 pub use crate::epochs::LeaderEpochCache;
 
 pub use append::AppendInfo;
+pub(crate) use batch_limits::BatchLimits;
 pub(crate) use compact::DirtyRatio;
 pub use compact::{CompactionReport, CompactionStatus, CompactionStopReason};
 pub(crate) use flush_state::FlushListener;

@@ -6,13 +6,14 @@ use std::sync::Arc;
 
 use super::buffer_pool::Buffer;
 use super::builder::BufferFullPolicy;
+use super::cluster_sender::ClusterSender;
 use super::context::ProducerContext;
 use super::linger_queue::LingerQueue;
 use super::partition_queue::PartitionQueue;
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::error::{Error, Result};
 use crate::node::{ScheduledTask, Topic};
-use crate::partition::Partition;
+use crate::partition::BatchLimits;
 use crate::sync::{self, Signal};
 
 pub(super) struct RecordAccumulator {
@@ -27,8 +28,8 @@ impl RecordAccumulator {
     }
 
     /// Creates the queue for one partition of `topic`.
-    pub(super) fn new_queue(&self, topic: &Topic, index: u32, partition: &Partition) -> Arc<PartitionQueue> {
-        PartitionQueue::new(&self.context, &self.linger_queue, topic, index, partition)
+    pub(super) fn new_queue(&self, topic: &Topic, index: u32, limits: &BatchLimits) -> Arc<PartitionQueue> {
+        PartitionQueue::new(&self.context, &self.linger_queue, topic, index, limits)
     }
 
     /// Returns [`Error::Closed`] if the producer is closed.
@@ -85,7 +86,7 @@ impl RecordAccumulator {
         }
     }
 
-    /// Flushes open batches, oldest first, until the allocation succeeds. Skips queues that another thread is flushing.
+    /// Flushes open batches, oldest first, until the allocation succeeds. Skips queues with a batch in flight.
     fn reclaim_buffer(&self, bytes: usize, batch_size: usize) -> Option<Buffer> {
         let mut last_tried = None;
         loop {
@@ -107,8 +108,40 @@ impl RecordAccumulator {
         }
     }
 
-    /// Rejects further records and blocks until all batches are appended, including those in flight on other threads.
-    /// Does not wait for a sync.
+    /// In a cluster, sends the open batches. Returns a future that waits until all batches so far are complete.
+    pub(super) fn send_all(&self) -> impl Future<Output = ()> + use<> {
+        let mut completions = Vec::new();
+        for queue in self.linger_queue.incomplete_queues() {
+            // A failure is reported through the batch's deliveries and the next `flush`.
+            drop(queue.flush_batch(None));
+            completions.extend(queue.cluster_sender().map(ClusterSender::completion));
+        }
+        async move {
+            for completion in completions {
+                completion.await;
+            }
+        }
+    }
+
+    /// Fails the incomplete batches of a transaction that has ended.
+    pub(super) fn abort_batches(&self) {
+        // No batch is written outside a transaction.
+        self.flush_open_batches();
+        self.fail_unacknowledged(&Error::TransactionAborted);
+    }
+
+    fn fail_unacknowledged(&self, error: &Error) {
+        for queue in self.linger_queue.incomplete_queues() {
+            if let Some(sender) = queue.cluster_sender() {
+                // This waits for a thread that has taken a batch but not queued it yet.
+                drop(queue.flush_batch(None));
+                sender.fail_all(error);
+            }
+        }
+    }
+
+    /// Rejects further records, and blocks until all batches are appended or, in a cluster, queued. Does not wait for a
+    /// sync or for another node.
     pub(super) fn close(&self) {
         let queues = self.linger_queue.close();
         self.context.buffer_pool.notify();
@@ -126,13 +159,20 @@ impl ScheduledTask for RecordAccumulator {
 
     fn run(&self, now: ClockReading) {
         for (batch_id, queue) in self.linger_queue.expired(now.monotonic) {
-            log_if_failed(&queue, &queue.flush_batch(Some(batch_id)));
+            log_if_failed(&queue, &queue.flush_expired(batch_id));
         }
         self.linger_queue.refresh_deadline();
     }
 
+    fn drain(&self, deadline: MonotonicTime) {
+        let scheduler = self.context.node.scheduler();
+        // `close` fails the batches that remain.
+        drop(scheduler.block_on(scheduler.executor().timeout_at(deadline, self.send_all())));
+    }
+
     fn close(&self) {
         self.close();
+        self.fail_unacknowledged(&self.context.closed_error());
     }
 }
 

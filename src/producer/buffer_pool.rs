@@ -43,6 +43,8 @@ pub(super) struct Buffer {
     capacity: usize,
     /// False for the buffer of an oversized record, which is freed instead of reused.
     is_poolable: bool,
+    /// Whether the builder has only a copy of its compressed bytes, which is not worth pooling.
+    is_detached: bool,
     pool: Arc<BufferPool>,
 }
 
@@ -74,7 +76,13 @@ impl BufferPool {
         };
         drop(evicted);
         let builder = pooled.unwrap_or_else(|| BatchBuilder::with_capacity(capacity));
-        Some(Buffer { builder, capacity, is_poolable: capacity == batch_size, pool: Arc::clone(self) })
+        Some(Buffer {
+            builder,
+            capacity,
+            is_poolable: capacity == batch_size,
+            is_detached: false,
+            pool: Arc::clone(self),
+        })
     }
 
     /// Raises `signal` whenever memory is released, until the returned guard is dropped.
@@ -126,6 +134,16 @@ impl Buffer {
         let compression_buffer = self.pool.state.lock().compression_buffers.pop();
         self.builder.set_compression_buffer(compression_buffer.unwrap_or_default());
     }
+
+    /// Returns the codec's state to the pool early. The batch keeps its compressed bytes.
+    pub(super) fn detach_compression_buffer(&mut self) {
+        let compression_buffer = self.builder.detach_compression_buffer();
+        let mut state = self.pool.state.lock();
+        if self.is_poolable && state.compression_buffers.len() < MAX_POOLED_COMPRESSION_BUFFERS {
+            state.compression_buffers.push(compression_buffer);
+        }
+        self.is_detached = true;
+    }
 }
 
 impl Drop for Buffer {
@@ -140,7 +158,10 @@ impl Drop for Buffer {
         if self.is_poolable {
             state.free_lists.entry(self.capacity).or_default().push(builder);
             state.pooled += self.capacity;
-            if compression_buffer.is_allocated() && state.compression_buffers.len() < MAX_POOLED_COMPRESSION_BUFFERS {
+            if compression_buffer.is_allocated()
+                && !self.is_detached
+                && state.compression_buffers.len() < MAX_POOLED_COMPRESSION_BUFFERS
+            {
                 state.compression_buffers.push(std::mem::take(&mut compression_buffer));
             }
         } else {

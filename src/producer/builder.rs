@@ -14,7 +14,7 @@ use crate::types::{Acks, Compression};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum BufferFullPolicy {
-    /// Frees memory by appending open batches, oldest first, and waits up to this long for appends on other threads.
+    /// Frees memory by appending open batches, oldest first, and waits up to this long for batches in flight.
     /// Returns [`Error::BufferExhausted`] on timeout (Kafka: `max.block.ms`). This is the default, with 60 s.
     #[doc(alias = "max.block.ms")]
     Block(Duration),
@@ -52,6 +52,7 @@ pub(super) struct ProducerConfig {
     pub(super) acks: Acks,
     pub(super) idempotent: bool,
     pub(super) linger: Duration,
+    pub(super) delivery_timeout: Duration,
     pub(super) batch_size: usize,
     pub(super) buffer_memory: usize,
     pub(super) buffer_full_policy: BufferFullPolicy,
@@ -67,6 +68,7 @@ impl ProducerBuilder {
             acks: Acks::All,
             idempotent: true,
             linger: Duration::ZERO,
+            delivery_timeout: Duration::from_secs(120),
             batch_size: 16 << 10,
             buffer_memory: 32 << 20,
             buffer_full_policy: BufferFullPolicy::Block(Duration::from_secs(60)),
@@ -80,10 +82,12 @@ impl ProducerBuilder {
     /// Sets the required acknowledgement (Kafka: `acks`). Default: [`Acks::All`].
     ///
     /// - [`Acks::All`] waits until the record is durable under the topic's [`Durability`](crate::config::Durability).
-    ///   Concurrent waiters share one sync.
-    /// - [`Acks::Leader`] waits until the record is written, but not for a sync.
-    /// - [`Acks::None`] behaves like `Leader` on a local partition, except that `flush` and `close` do not report
-    ///   failures. The [`Delivery`](crate::producer::Delivery) of a failed record still returns its error.
+    ///   Concurrent waiters share one sync. In a cluster, it waits until that is true of all in-sync replicas, of which
+    ///   there must be at least `min_insync_replicas`.
+    /// - [`Acks::Leader`] waits until the record is written, but not for a sync or for followers. The record can be
+    ///   lost if the leader changes.
+    /// - [`Acks::None`] behaves like `Leader`, except that `flush` and `close` do not report failures. The
+    ///   [`Delivery`](crate::producer::Delivery) of a failed record still returns its error.
     pub fn acks(mut self, acks: Acks) -> Self {
         self.config.acks = acks;
         self
@@ -94,6 +98,9 @@ impl ProducerBuilder {
     ///
     /// The overhead is up to 10% for batches of one small record. The first idempotent batch in a partition also
     /// waits for a small file to be synced.
+    ///
+    /// In a cluster, an idempotent producer has up to five batches in flight per partition. Any other producer has one,
+    /// and fails it with [`Error::DeliveryUnknown`] if a retry could duplicate it.
     #[doc(alias = "enable.idempotence")]
     pub fn idempotent(mut self, idempotent: bool) -> Self {
         self.config.idempotent = idempotent;
@@ -105,9 +112,20 @@ impl ProducerBuilder {
     ///
     /// With 0, a batch collects records until the log's background thread is free to append it. If
     /// [`LogBuilder::background_threads`](crate::LogBuilder::background_threads) is disabled, the next tick appends it.
+    /// In a cluster, a batch also stays open while an earlier one for its partition is waiting to be sent.
     #[doc(alias = "linger.ms")]
     pub fn linger(mut self, linger: Duration) -> Self {
         self.config.linger = linger;
+        self
+    }
+
+    /// Sets how long a batch is retried in a cluster before it fails with [`Error::DeliveryTimedOut`] (Kafka:
+    /// `delivery.timeout.ms`). Default: 120 s. It has no effect on a standalone log.
+    ///
+    /// Unlike in Kafka, it does not include the [`linger`](Self::linger) time.
+    #[doc(alias = "delivery.timeout.ms")]
+    pub fn delivery_timeout(mut self, timeout: Duration) -> Self {
+        self.config.delivery_timeout = timeout;
         self
     }
 
@@ -129,6 +147,9 @@ impl ProducerBuilder {
     ///
     /// Compression buffers are not counted. There is one for each batch being compressed, and up to two are cached.
     /// Each takes the size of a batch plus the codec's state.
+    ///
+    /// In a cluster, a batch keeps its memory until it is acknowledged or fails. Its compressed form, and the copy in a
+    /// request to another node, are not counted.
     #[doc(alias = "buffer.memory")]
     pub fn buffer_memory(mut self, bytes: usize) -> Self {
         self.config.buffer_memory = bytes;
@@ -172,10 +193,11 @@ impl ProducerBuilder {
     ///
     /// # Errors
     ///
-    /// - [`Error::InvalidConfig`] if `batch_size` is out of range or exceeds `buffer_memory`.
+    /// - [`Error::InvalidConfig`] if `batch_size` is out of range or exceeds `buffer_memory`, or `delivery_timeout` is
+    ///   zero.
     /// - [`Error::CodecDisabled`] if the codec's feature is disabled.
     /// - [`Error::Closed`] if the log is closed.
-    /// - Any error from the metadata log while allocating an id for an idempotent producer.
+    /// - Any error from the metadata log or the controller while allocating an id for an idempotent producer.
     pub fn open(self) -> Result<Producer> {
         let (node, config) = self.into_validated()?;
         let producer_id = config.idempotent.then(|| node.producer_ids().allocate()).transpose()?;
@@ -202,6 +224,9 @@ impl ProducerConfig {
                 "buffer_memory",
                 format!("must be at least batch_size ({batch_size} bytes), got {buffer_memory}"),
             );
+        }
+        if self.delivery_timeout.is_zero() {
+            return invalid("delivery_timeout", "must be greater than zero".to_owned());
         }
         self.compression.map_or(Ok(()), Compression::check_enabled)
     }

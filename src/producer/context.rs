@@ -7,6 +7,7 @@ use super::builder::ProducerConfig;
 use super::transaction_manager::TransactionManager;
 use crate::error::{CloseReason, Error, Result};
 use crate::node::Node;
+use crate::node::produce::ProduceClient;
 use crate::sync::Mutex;
 use crate::types::{Acks, ProducerId};
 
@@ -18,6 +19,7 @@ pub(super) struct ProducerContext {
     pub(super) buffer_pool: Arc<BufferPool>,
     /// Set if the producer is transactional.
     pub(super) txn_manager: Option<Arc<TransactionManager>>,
+    pub(super) client: ProduceClient,
     failures: Mutex<Failures>,
 }
 
@@ -38,6 +40,7 @@ impl ProducerContext {
         txn_manager: Option<Arc<TransactionManager>>,
     ) -> Arc<Self> {
         Arc::new(Self {
+            client: node.produce_client(config.acks, txn_manager.as_ref().map(|manager| &*manager.id)),
             node,
             txn_manager,
             buffer_pool: BufferPool::new(config.buffer_memory),
@@ -60,6 +63,11 @@ impl ProducerContext {
         let mut failures = self.failures.lock();
         failures.count += 1;
         failures.last = Some(error.clone());
+    }
+
+    pub(super) fn has_unreported_failures(&self) -> bool {
+        let failures = self.failures.lock();
+        failures.count > failures.reported
     }
 
     /// Marks all failures so far as reported.

@@ -4,15 +4,17 @@
 //!   open ──(full, waited on, flushed, linger expired)──▶ in flight ──▶ appended or failed
 //! ```
 //!
-//! A batch's result is set exactly once, while the appending thread holds the partition queue's send lock. A thread
-//! that acquires that lock therefore finds each batch either open or complete, and has nothing else to wait for.
-//! Dropping an in-flight batch completes it with an error.
+//! A batch's result is set exactly once. In a standalone log, that happens when it is appended, under the partition
+//! queue's send lock, and a waiter then only needs the sync. In a cluster, it happens when the batch is acknowledged or
+//! has finally failed.
 
 use std::fmt;
 use std::sync::Arc;
 
 use super::partition_queue::{BatchCompletion, BatchMetadata, is_too_large};
+use super::standalone_sender::StandaloneSender;
 use crate::error::{Error, Result};
+use crate::partition::AppendTicket;
 use crate::types::{Acks, Offset, Timestamp};
 
 /// The partition, offset and timestamp of an acknowledged record.
@@ -54,7 +56,7 @@ impl Delivery {
     /// Blocks until the record is acknowledged according to the producer's [`Acks`].
     ///
     /// If the record's batch is still open, this call appends it without waiting for `linger`. With [`Acks::All`], it
-    /// then waits until the batch is durable. Concurrent waiters share one sync.
+    /// then waits until the batch is durable, or committed in a cluster. Concurrent waiters share one sync.
     ///
     /// # Errors
     ///
@@ -62,13 +64,15 @@ impl Delivery {
     /// it. In particular:
     ///
     /// - [`Error::UnknownTopic`] if the topic was deleted.
-    /// - [`Error::Closed`] if the log was closed before the record became durable.
+    /// - [`Error::Closed`] if the log was closed before the acknowledgement. The record may or may not be in the log.
     /// - [`Error::LogChanged`] if the partition was truncated or reopened before the record became durable. The record
     ///   may or may not be in the log.
+    /// - [`Error::DeliveryTimedOut`] if a cluster did not acknowledge the record in time.
+    /// - [`Error::DeliveryUnknown`] if the record may have been written, and a retry could duplicate it.
     pub fn wait(self) -> Result<RecordMetadata> {
-        let appended = self.batch.wait_appended()?;
-        if self.batch.queue.acks() == Acks::All {
-            self.batch.queue.wait_durable(appended.ticket)?;
+        let appended = self.batch.wait()?;
+        if let Some((sender, ticket)) = self.required_sync(appended) {
+            sender.wait_durable(ticket)?;
         }
         Ok(self.metadata(appended))
     }
@@ -80,19 +84,24 @@ impl Delivery {
             Ok(appended) => *appended,
             Err(error) => return Some(Err(error.clone())),
         };
-        if self.batch.queue.acks() == Acks::All
-            && let Err(error) = self.batch.queue.try_wait_durable(appended.ticket)?
+        if let Some((sender, ticket)) = self.required_sync(appended)
+            && let Err(error) = sender.try_wait_durable(ticket)?
         {
             return Some(Err(error));
         }
         Some(Ok(self.metadata(appended)))
     }
 
+    fn required_sync(&self, appended: BatchMetadata) -> Option<(&StandaloneSender, AppendTicket)> {
+        let queue = &self.batch.queue;
+        queue.standalone_sender().zip(appended.ticket).filter(|_| queue.acks() == Acks::All)
+    }
+
     fn metadata(&self, appended: BatchMetadata) -> RecordMetadata {
         RecordMetadata {
             partition: self.partition(),
-            offset: appended.base_offset.plus(self.index.into()),
-            timestamp: appended.append_time.unwrap_or(self.timestamp),
+            offset: appended.position.base_offset.plus(self.index.into()),
+            timestamp: appended.position.append_time.unwrap_or(self.timestamp),
         }
     }
 

@@ -73,6 +73,7 @@ impl<Q> LingerQueue<Q> {
         Some((batch_id, is_earlier))
     }
 
+    /// Stops the linger timer of a batch.
     pub(super) fn mark_in_flight(&self, batch_id: BatchId) {
         let mut state = self.state.lock();
         if let Some(queue) = state.open.remove(&batch_id) {
@@ -124,11 +125,22 @@ impl<Q> LingerQueue<Q> {
     pub(super) fn close(&self) -> Vec<Arc<Q>> {
         let state = self.state.lock();
         self.is_closed.store(true, Ordering::Release);
+        drop(state);
+        self.incomplete_queues()
+    }
+
+    /// Returns the partition queue of each open or in-flight batch.
+    pub(super) fn incomplete_queues(&self) -> Vec<Arc<Q>> {
+        let state = self.state.lock();
         state.open.values().chain(state.in_flight.values()).cloned().collect()
     }
 }
 
 impl BatchId {
+    pub(super) const fn opened_at(self) -> MonotonicTime {
+        self.0
+    }
+
     fn next(self) -> Self {
         Self(self.0, self.1 + 1)
     }

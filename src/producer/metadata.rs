@@ -20,6 +20,7 @@ use crate::controller::is_internal;
 use crate::error::{Error, Result};
 use crate::mutants::{self, REORDERED_BATCHES};
 use crate::node::{ScheduledTask, Topic};
+use crate::partition::BatchLimits;
 use crate::random::Random;
 use crate::record::builder::Record;
 use crate::sync::RwLock;
@@ -39,6 +40,8 @@ pub(super) struct TopicRoute {
     /// A lower bound on the metadata version from which this route was built.
     version: u64,
     queues: Vec<Arc<PartitionQueue>>,
+    /// The limits that the queues share in a cluster.
+    limits: BatchLimits,
     sticky: Arc<StickyPartition>,
     pub(super) compression: Compression,
 }
@@ -134,8 +137,11 @@ impl TopicRoute {
         let context = &accumulator.context;
         let previous = previous.filter(|_| !mutants::is_enabled(REORDERED_BATCHES) || context.txn_manager.is_some());
         let mut queues = previous.map_or_else(Vec::new, |previous| previous.queues.clone());
-        let added = (0_u32..).zip(topic.local_partitions()).skip(queues.len());
-        queues.extend(added.map(|(index, partition)| accumulator.new_queue(&topic, index, partition)));
+        let config = topic.config.partition_config();
+        let limits = previous.map_or_else(|| BatchLimits::new(&config), |previous| previous.limits.clone());
+        limits.update(&config);
+        let added = partition_count(&queues)..topic.partition_count();
+        queues.extend(added.map(|index| accumulator.new_queue(&topic, index, &limits)));
         let count = partition_count(&queues);
         let sticky = previous.map_or_else(
             || {
@@ -145,7 +151,7 @@ impl TopicRoute {
             |previous| Arc::clone(&previous.sticky),
         );
         let compression = context.config.compression.or(topic.config.compression).unwrap_or_default();
-        Self { topic, version, queues, sticky, compression }
+        Self { topic, version, queues, limits, sticky, compression }
     }
 
     /// Returns the partition for a record, and whether the partitioner chose the sticky partition.

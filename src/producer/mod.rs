@@ -11,28 +11,35 @@
 //! A producer starts no threads and can be shared between threads. A batch is appended by the thread that fills it,
 //! waits on one of its records, flushes, or needs its memory. If no thread does, the log appends it when its [linger
 //! time](ProducerBuilder::linger) expires.
+//!
+//! In a cluster, a producer on any node sends each batch to the leader of its partition. It follows leader changes and
+//! retries until the [delivery timeout](ProducerBuilder::delivery_timeout), without duplicating or reordering records.
 
 // `send` looks up the topic (`metadata`), chooses a partition (`partitioner`), and encodes the record into that
 // partition's open batch (`partition_queue`). A new batch gets its memory from the `buffer_pool` and its deadline from
-// the `linger_queue`. It receives sequence numbers when it is appended (`sequencer`). The `accumulator` flushes batches
+// the `linger_queue`. A closed batch goes to the `standalone_sender`, which numbers it (`sequencer`) and appends it, or
+// to the `cluster_sender`, which keeps it until it is acknowledged (`send_window`). The `accumulator` flushes batches
 // across partitions.
 //
 // Invariants:
 //
 // - Records for a partition are appended in the order in which their `send` calls returned.
 // - Every delivery resolves to metadata or an error.
-// - Open batches never exceed the buffer memory limit.
+// - Incomplete batches never exceed the buffer memory limit.
 
 mod accumulator;
 mod buffer_pool;
 mod builder;
+mod cluster_sender;
 mod context;
 mod delivery;
 mod linger_queue;
 mod metadata;
 mod partition_queue;
 mod partitioner;
+mod send_window;
 mod sequencer;
+mod standalone_sender;
 mod sticky;
 #[cfg(test)]
 mod tests;
@@ -43,7 +50,7 @@ use std::borrow::Borrow;
 use std::fmt;
 use std::sync::{Arc, Weak};
 
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::node::{Node, ScheduledTask};
 use crate::record::builder::Record;
 use crate::types::{ProducerId, Timestamp};
@@ -58,6 +65,7 @@ use builder::ProducerConfig;
 use context::ProducerContext;
 use metadata::{ProducerMetadata, TopicRoute};
 use partition_queue::{AcceptedRecord, PushResult};
+use standalone_sender::StandaloneSender;
 use transaction_manager::TransactionManager;
 
 /// Sends records to topics.
@@ -67,7 +75,8 @@ use transaction_manager::TransactionManager;
 /// affect later batches.
 ///
 /// `send` takes `&self`, so threads can share a producer by reference. Dropping the producer appends its open batches
-/// without waiting for a sync, and only logs failures. Use [`Producer::close`] to wait and to receive errors.
+/// without waiting for a sync, and only logs failures. Use [`Producer::close`] to wait and to receive errors. In a
+/// cluster, the batches are sent in the background for as long as the log is open.
 ///
 /// ```
 /// use taffrail::{Log, Record, TopicConfig};
@@ -120,35 +129,44 @@ impl Producer {
     /// A batch that is not full is appended when its linger time expires, or earlier by [`Delivery::wait`] or
     /// [`Self::flush`]. A record without a timestamp gets the current time.
     ///
+    /// In a cluster, this call waits for the latest metadata before it reports an unknown topic or partition.
+    ///
     /// # Errors
     ///
     /// The record is not sent if this returns an error:
     ///
-    /// - [`Error::UnknownTopic`](crate::Error::UnknownTopic) or
-    ///   [`Error::UnknownPartition`](crate::Error::UnknownPartition) if the destination does not exist.
-    /// - [`Error::InvalidName`](crate::Error::InvalidName) if the topic is internal.
-    /// - [`Error::NullKey`](crate::Error::NullKey) if the topic is compacted and the record has no key.
-    /// - [`Error::InvalidTimestamp`](crate::Error::InvalidTimestamp) if the timestamp is out of range.
-    /// - [`Error::BatchTooLarge`](crate::Error::BatchTooLarge) or
-    ///   [`Error::DecompressedSizeExceeded`](crate::Error::DecompressedSizeExceeded) if the record exceeds the topic's
+    /// - [`Error::UnknownTopic`] or
+    ///   [`Error::UnknownPartition`] if the destination does not exist.
+    /// - [`Error::InvalidName`] if the topic is internal.
+    /// - [`Error::NullKey`] if the topic is compacted and the record has no key.
+    /// - [`Error::InvalidTimestamp`] if the timestamp is out of range.
+    /// - [`Error::BatchTooLarge`] or
+    ///   [`Error::DecompressedSizeExceeded`] if the record exceeds the topic's
     ///   size limits.
-    /// - [`Error::RecordTooLarge`](crate::Error::RecordTooLarge) if it exceeds the producer's total buffer memory.
-    /// - [`Error::BufferExhausted`](crate::Error::BufferExhausted) if no buffer memory is available. See
+    /// - [`Error::RecordTooLarge`] if it exceeds the producer's total buffer memory.
+    /// - [`Error::BufferExhausted`] if no buffer memory is available. See
     ///   [`BufferFullPolicy`].
-    /// - [`Error::Closed`](crate::Error::Closed) if the log is closed.
+    /// - [`Error::Closed`] if the log is closed.
     ///
     /// Other append errors are reported through the [`Delivery`]. If a record becomes invalid while its batch is open,
     /// the whole batch fails. This can happen if its timestamp grows too old, or if the topic is reconfigured to
     /// require keys.
     pub fn send<'r>(&self, topic: &str, record: impl Borrow<Record<'r>>) -> Result<Delivery> {
-        self.send_with_policy(topic, record.borrow(), self.context.config.buffer_full_policy)
+        let (record, policy) = (record.borrow(), self.context.config.buffer_full_policy);
+        match self.send_with_policy(topic, record, policy) {
+            Err(Error::UnknownTopic { .. } | Error::UnknownPartition { .. }) if self.is_in_cluster() => {
+                self.context.node.sync_metadata();
+                self.send_with_policy(topic, record, policy)
+            }
+            result => result,
+        }
     }
 
-    /// Sends a record like [`Self::send`], but never waits for buffer memory, as with [`BufferFullPolicy::Fail`].
+    /// Sends a record like [`Self::send`], but never waits for metadata or for buffer memory.
     ///
     /// # Errors
     ///
-    /// Returns [`Error::BufferExhausted`](crate::Error::BufferExhausted) immediately if no memory is available.
+    /// Returns [`Error::BufferExhausted`] immediately if no memory is available.
     /// Otherwise fails like [`Self::send`].
     pub fn try_send<'r>(&self, topic: &str, record: impl Borrow<Record<'r>>) -> Result<Delivery> {
         self.send_with_policy(topic, record.borrow(), BufferFullPolicy::Fail)
@@ -166,13 +184,19 @@ impl Producer {
     /// learn its result.
     pub fn flush(&self) -> Result<()> {
         let already_reported = self.context.reported_failures();
+        if self.is_in_cluster() {
+            let scheduler = self.context.node.scheduler();
+            let completed = scheduler.block_on(scheduler.executor().run_with(|| self.accumulator.send_all()));
+            return self.context.report_failures(already_reported).and(completed);
+        }
         self.accumulator.flush_open_batches();
         let queues = self.metadata.queues();
         for queue in &queues {
             // This also waits for appends on other threads. The context records any failure.
             drop(queue.flush_batch(None));
         }
-        let durable = queues.iter().map(|queue| queue.wait_all_durable()).fold(Ok(()), Result::and);
+        let senders = queues.iter().filter_map(|queue| queue.standalone_sender());
+        let durable = senders.map(StandaloneSender::wait_all_durable).fold(Ok(()), Result::and);
         self.context.report_failures(already_reported).and(durable)
     }
 
@@ -183,6 +207,10 @@ impl Producer {
     /// Returns the same errors as [`Self::flush`]. The producer is closed regardless.
     pub fn close(self) -> Result<()> {
         self.flush()
+    }
+
+    fn is_in_cluster(&self) -> bool {
+        self.context.node.env().cluster().is_some()
     }
 
     fn send_with_policy(&self, topic: &str, record: &Record<'_>, policy: BufferFullPolicy) -> Result<Delivery> {
@@ -248,6 +276,15 @@ impl Producer {
 impl Drop for Producer {
     fn drop(&mut self) {
         self.accumulator.close();
+        if self.is_in_cluster() {
+            // Keep the accumulator registered, so that closing the log drains or fails the remaining batches.
+            let (accumulator, completion) = (Arc::clone(&self.accumulator), self.accumulator.send_all());
+            let keep_alive = async move {
+                completion.await;
+                drop(accumulator);
+            };
+            self.context.node.scheduler().executor().spawn(keep_alive).detach();
+        }
     }
 }
 

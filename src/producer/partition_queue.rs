@@ -1,48 +1,57 @@
-//! Batches one producer's records for one partition, and appends the batches in order.
+//! Batches one producer's records for one partition, and sends the batches in order.
 //!
 //! ```text
-//!   send ──(fill lock)──▶ open batch ──taken, sealed and appended (send lock)──▶ partition
+//!   send ──(fill lock)──▶ open batch ──(send lock)──▶ standalone sender or cluster sender
 //! ```
 //!
-//! The **fill lock** (`open_batch`) is held while one record is encoded. The **send lock** (`send_state`) is held from
-//! taking a batch until it is appended, but never while waiting for it to be synced. Batches are therefore appended in
-//! the order in which they were filled, by any thread, while `send` fills the next one. The lock order is send, fill,
-//! then linger queue or buffer pool.
-//!
-//! Each append yields a *ticket* (`AppendTicket`), which is used later to check whether that append is durable.
+//! The **fill lock** (`open_batch`) is held while one record is encoded. The **send lock** is held from taking a batch
+//! until the sender has appended or queued it, but never while waiting for its acknowledgement. Batches are therefore
+//! sent in the order in which they were filled, by any thread, while `send` fills the next one. The lock order is send,
+//! then fill or cluster sender, then linger queue or buffer pool.
 //!
 //! Invariants:
 //!
 //! - Records keep their push order, within a batch and across batches.
-//! - Every batch is open, being appended by the holder of the send lock, or complete.
+//! - Every batch is open, owned by the holder of the send lock, queued in the cluster sender, or complete.
 
 use std::fmt;
 use std::sync::{Arc, OnceLock};
 
 use super::buffer_pool::Buffer;
+use super::cluster_sender::ClusterSender;
 use super::context::ProducerContext;
 use super::linger_queue::{BatchId, LingerQueue};
-use super::sequencer::Sequencer;
+use super::standalone_sender::{SendState, StandaloneSender};
 use super::transaction_manager::TxnPartition;
 use crate::error::{Error, Result};
 use crate::node::Topic;
-use crate::partition::{AppendInfo, AppendTicket, Partition};
+use crate::node::executor::Task;
+use crate::node::produce::{Acknowledgement, StandaloneLeader};
+use crate::partition::{AppendInfo, AppendTicket, BatchLimits};
 use crate::record::builder::{BatchBuilder, Record};
 use crate::state_machine::ProducerIdentity;
 use crate::sync::Mutex;
 use crate::trace;
-use crate::types::{Acks, Compression, Offset, Sequence, Timestamp, TopicId, TopicPartition};
+use crate::types::{Acks, Compression, Timestamp};
 
 /// A producer's state for one partition.
 pub(super) struct PartitionQueue {
     context: Arc<ProducerContext>,
     linger_queue: Arc<LingerQueue<Self>>,
     topic: Arc<str>,
-    topic_id: TopicId,
     index: u32,
-    partition: Partition,
+    limits: BatchLimits,
     open_batch: Mutex<Option<ProducerBatch>>,
-    send_state: Mutex<SendState>,
+    sender: Sender,
+}
+
+enum Sender {
+    Standalone(StandaloneSender),
+    Cluster {
+        sender: Arc<ClusterSender>,
+        /// Holds the task that flushes the open batch once the backlog is cleared.
+        send_lock: Mutex<Option<Task<()>>>,
+    },
 }
 
 /// A batch that is being filled or appended.
@@ -52,21 +61,6 @@ struct ProducerBatch {
     compression: Compression,
     /// If set, `send` returns a size error directly, so `flush` must not report it again.
     filled_by_one_record: bool,
-}
-
-/// State guarded by the send lock.
-#[derive(Default)]
-struct SendState {
-    /// The metadata version at which the topic was last known to exist.
-    metadata_version: Option<u64>,
-    /// The latest append, until it is known to be durable.
-    last_ticket: Option<AppendTicket>,
-    /// Appends that preceded a reopen or truncation and are not yet known to be durable or lost.
-    stale_tickets: Vec<AppendTicket>,
-    /// The identity of the transaction that this partition was added to, and its next sequence number.
-    txn_sequence: Option<(ProducerIdentity, Sequence)>,
-    /// Created for the first batch of an idempotent producer.
-    sequencer: Option<Sequencer>,
 }
 
 /// The result of adding a record to the open batch.
@@ -97,17 +91,22 @@ impl PartitionQueue {
         linger_queue: &Arc<LingerQueue<Self>>,
         topic: &Topic,
         index: u32,
-        partition: &Partition,
+        topic_limits: &BatchLimits,
     ) -> Arc<Self> {
+        let (limits, sender) = if let Some(leader) = topic.route(index).ok().and_then(StandaloneLeader::of) {
+            (leader.limits(), Sender::Standalone(StandaloneSender::new(context, topic, index, leader)))
+        } else {
+            let sender = ClusterSender::new(context, topic.id, (&*topic.name, index).into());
+            (topic_limits.clone(), Sender::Cluster { sender, send_lock: Mutex::new(None) })
+        };
         Arc::new(Self {
             context: Arc::clone(context),
             linger_queue: Arc::clone(linger_queue),
             topic: Arc::clone(&topic.name),
-            topic_id: topic.id,
             index,
-            partition: partition.clone(),
+            limits,
             open_batch: Mutex::new(None),
-            send_state: Mutex::default(),
+            sender,
         })
     }
 
@@ -122,31 +121,31 @@ impl PartitionQueue {
     /// Returns the size at which a batch is full. Not cached, because the topic configuration can change.
     #[inline]
     pub(super) fn batch_size(&self, compression: Compression) -> usize {
-        let limit = self.partition.max_batch_bytes();
+        let limit = self.limits.max_batch_bytes();
         let limit = if compression == Compression::None { limit } else { limit.min(self.max_compressible_bytes()) };
         self.context.config.batch_size.min(usize::try_from(limit).unwrap_or(usize::MAX))
     }
 
     /// Returns the uncompressed size of the largest batch that readers will decompress.
     fn max_compressible_bytes(&self) -> u64 {
-        self.partition.max_decompressed_bytes() as u64 + HEADER_BYTES
+        self.limits.max_decompressed_bytes() as u64 + HEADER_BYTES
     }
 
     /// Rejects a record that the partition would not accept in any batch. The compressed size is checked later, by the
     /// append.
     #[inline]
     pub(super) fn validate_record(&self, record: &Record<'_>, compression: Compression) -> Result<()> {
-        if record.timestamp.is_some() || self.partition.requires_keys() {
-            self.partition.check_record(record.key.is_some(), record.timestamp)?;
+        if record.timestamp.is_some() || self.limits.requires_keys() {
+            self.limits.check_record(record.key.is_some(), record.timestamp, &**self.context.node.clock())?;
         }
-        let limit = self.partition.max_batch_bytes();
+        let limit = self.limits.max_batch_bytes();
         if record.max_encoded_size() + HEADER_BYTES > limit {
             let size = record.batch_size_bytes();
             if size > limit && compression == Compression::None {
                 return Err(Error::BatchTooLarge { size, limit });
             }
             if size > limit.max(self.max_compressible_bytes()) {
-                let limit = self.partition.max_decompressed_bytes();
+                let limit = self.limits.max_decompressed_bytes();
                 return Err(Error::DecompressedSizeExceeded { codec: compression.name(), limit });
             }
         }
@@ -234,21 +233,50 @@ impl PartitionQueue {
         }
     }
 
-    /// Waits for any append in flight, then appends the open batch. If `batch_id` is given, only that batch is
-    /// appended.
+    /// Waits for the send lock, then sends the open batch. If `batch_id` is given, only that batch is sent.
     ///
-    /// An error is also reported through the batch's deliveries.
+    /// An error is also reported through the batch's deliveries. In a cluster, most errors occur only later.
     pub(super) fn flush_batch(&self, batch_id: Option<BatchId>) -> Result<()> {
-        let result = self.flush_locked(&mut self.send_state.lock(), batch_id);
+        let result = match &self.sender {
+            Sender::Standalone(sender) => self.append_batch(sender, &mut sender.send_state.lock(), batch_id),
+            Sender::Cluster { sender, send_lock } => self.send_batch(sender, &mut send_lock.lock(), batch_id),
+        };
         self.notify_unlocked();
         result
     }
 
-    /// Like [`Self::flush_batch`], but returns `None` if another thread holds the send lock.
+    /// Like [`Self::flush_batch`], but returns `None` if another batch is in flight, whose memory will be freed first.
     pub(super) fn try_flush_batch(&self, batch_id: BatchId) -> Option<Result<()>> {
-        let result = self.flush_locked(&mut *self.send_state.try_lock()?, Some(batch_id));
+        let batch_id = Some(batch_id);
+        let result = match &self.sender {
+            Sender::Standalone(sender) => self.append_batch(sender, &mut *sender.send_state.try_lock()?, batch_id),
+            Sender::Cluster { sender, .. } if !sender.is_idle() => return None,
+            Sender::Cluster { sender, send_lock } => self.send_batch(sender, &mut *send_lock.try_lock()?, batch_id),
+        };
         self.notify_unlocked();
         Some(result)
+    }
+
+    /// Flushes a batch whose linger time has expired. Behind a backlog it stays open, so that the buffer memory does
+    /// not fill up with nearly empty batches.
+    pub(super) fn flush_expired(self: &Arc<Self>, batch_id: BatchId) -> Result<()> {
+        let Sender::Cluster { sender, send_lock } = &self.sender else { return self.flush_batch(Some(batch_id)) };
+        if !sender.has_backlog() {
+            return self.flush_batch(Some(batch_id));
+        }
+        let mut deferred_flush = send_lock.lock();
+        if self.open_batch.lock().as_ref().is_some_and(|batch| batch.completion.id == batch_id) {
+            self.linger_queue.mark_in_flight(batch_id);
+            let (queue, sender) = (Arc::clone(self), Arc::clone(sender));
+            *deferred_flush = Some(self.context.node.scheduler().executor().spawn(async move {
+                sender.until(|| !sender.has_backlog()).await;
+                // A failure is reported through the batch's deliveries.
+                drop(queue.flush_batch(Some(batch_id)));
+            }));
+        }
+        drop(deferred_flush);
+        self.notify_unlocked();
+        Ok(())
     }
 
     /// Wakes threads waiting for memory, which may have skipped this queue while its send lock was held.
@@ -256,15 +284,18 @@ impl PartitionQueue {
         self.context.buffer_pool.notify();
     }
 
-    fn flush_locked(&self, state: &mut SendState, batch_id: Option<BatchId>) -> Result<()> {
+    fn append_batch(&self, sender: &StandaloneSender, state: &mut SendState, batch_id: Option<BatchId>) -> Result<()> {
         let Some(batch) = self.take_batch(batch_id) else { return Ok(()) };
         self.linger_queue.mark_in_flight(batch.completion.id);
-        let mut in_flight = InFlightBatch {
-            queue: self,
-            batch,
-            result: Err(Error::Internal("a thread panicked while appending the batch")),
-        };
-        in_flight.result = self.append(state, &mut in_flight.batch);
+        let mut in_flight =
+            InFlightBatch { batch, result: Err(Error::Internal("a thread panicked while appending the batch")) };
+        let ProducerBatch { buffer, compression, .. } = &mut in_flight.batch;
+        let compression = *compression;
+        if compression != Compression::None {
+            buffer.attach_compression_buffer();
+        }
+        let appended = self.with_fallback(&mut buffer.builder, compression, |builder| sender.append(state, builder));
+        in_flight.result = appended.map(|appended| batch_metadata(&appended));
         let result = in_flight.result.as_ref().map(drop).map_err(Clone::clone);
         drop(in_flight);
         result
@@ -276,211 +307,88 @@ impl PartitionQueue {
         open_batch.take_if(|batch| batch_id.is_none_or(|id| id == batch.completion.id))
     }
 
-    fn append(&self, state: &mut SendState, batch: &mut ProducerBatch) -> Result<BatchMetadata> {
-        self.check_topic(state)?;
-        if batch.compression != Compression::None {
-            batch.buffer.attach_compression_buffer();
+    /// Compresses the open batch and passes it to `sender`.
+    fn send_batch(
+        &self,
+        sender: &Arc<ClusterSender>,
+        deferred_flush: &mut Option<Task<()>>,
+        batch_id: Option<BatchId>,
+    ) -> Result<()> {
+        let Some(batch) = self.take_batch(batch_id) else { return Ok(()) };
+        let ProducerBatch { mut buffer, completion, compression, filled_by_one_record } = batch;
+        *deferred_flush = None;
+        self.linger_queue.mark_in_flight(completion.id);
+        if compression != Compression::None {
+            buffer.attach_compression_buffer();
+            self.with_fallback(&mut buffer.builder, compression, |builder| self.limits.check_size(builder))
+                .inspect_err(|error| completion.complete(Err(error.clone()), filled_by_one_record))?;
+            buffer.detach_compression_buffer();
         }
-        let appended = self.append_sequenced(state, batch).map_err(|error| self.translate_error(error))?;
-        let metadata = batch_metadata(&appended);
-        self.track_ticket(state, metadata.ticket);
-        Ok(metadata)
-    }
-
-    /// Records `ticket` as the latest append. Its sync covers all earlier appends, except those from before a reopen or
-    /// truncation, which are tracked separately.
-    fn track_ticket(&self, state: &mut SendState, ticket: AppendTicket) {
-        let Some(previous) =
-            state.last_ticket.replace(ticket).filter(|previous| previous.has_different_generation(ticket))
-        else {
-            return;
-        };
-        if self.acks() != Acks::All {
-            return;
-        }
-        match self.try_wait_durable(previous) {
-            Some(Ok(())) => {}
-            Some(Err(error)) => self.context.record_failure(&error),
-            None => state.stale_tickets.push(previous),
-        }
-    }
-
-    #[cfg(test)]
-    pub(super) fn stale_ticket_count(&self) -> usize {
-        self.send_state.lock().stale_tickets.len()
-    }
-
-    /// Appends a batch, with the next sequence number if the producer is idempotent or transactional.
-    fn append_sequenced(&self, state: &mut SendState, batch: &mut ProducerBatch) -> Result<AppendInfo<'_>> {
-        let compression = batch.compression;
-        let append = |builder: &mut BatchBuilder| self.append_with_fallback(builder, compression);
-        if self.context.txn_manager.is_some() {
-            return self.append_in_transaction(state, &mut batch.buffer.builder, append);
-        }
-        let Some(id) = self.context.producer_id else { return append(&mut batch.buffer.builder) };
-        let node = &self.context.node;
-        let sequencer = match &mut state.sequencer {
-            Some(sequencer) => sequencer,
-            slot => slot.insert(Sequencer::new(id, node, &self.partition)?),
-        };
-        sequencer.append(node, &self.partition, &mut batch.buffer.builder, append)
-    }
-
-    /// Appends a batch as part of the open transaction.
-    fn append_in_transaction<'l>(
-        &'l self,
-        state: &mut SendState,
-        builder: &mut BatchBuilder,
-        append: impl Fn(&mut BatchBuilder) -> Result<AppendInfo<'l>>,
-    ) -> Result<AppendInfo<'l>> {
-        let record_count = u32::try_from(builder.len()).unwrap_or(u32::MAX);
-        self.join_transaction(state, builder)?;
-        let appended = match append(builder) {
-            // The batch would start a transaction that the partition does not expect.
-            Err(Error::TransactionAborted) => {
-                self.verify_transaction(state)?;
-                append(builder)?
+        let ProducerContext { node, config, txn_manager, .. } = &*self.context;
+        buffer.builder.transactional(txn_manager.is_some());
+        let ready_at = completion.id.opened_at().after(config.linger).min(node.clock().monotonic());
+        let on_complete = move |result: Result<Acknowledgement>| {
+            // Only the first failure is logged, because an outage fails many batches at once.
+            if let Err(error) = &result
+                && !completion.queue.context.has_unreported_failures()
+                && !matches!(error, Error::TransactionAborted)
+            {
+                completion.queue.log_failure(error);
             }
-            other => other?,
+            completion.complete(result.map(|position| BatchMetadata { position, ticket: None }), false);
         };
-        if let Some((_, next_sequence)) = &mut state.txn_sequence {
-            *next_sequence = next_sequence.plus(record_count);
-        }
-        Ok(appended)
-    }
-
-    /// Checks with the coordinator that a transaction unknown to the partition is still ongoing.
-    #[cold]
-    fn verify_transaction(&self, state: &SendState) -> Result<()> {
-        let (Some(txn_manager), Some((producer, next_sequence))) = (&self.context.txn_manager, state.txn_sequence)
-        else {
-            return Ok(());
-        };
-        txn_manager.add_partitions(&self.context.node, producer, &[self.txn_partition()])?;
-        if next_sequence != Sequence(0) {
-            // The transaction's earlier records in this partition were truncated.
-            return Err(Error::LogChanged { offset: self.partition.log_end_offset() });
-        }
+        sender.send(buffer, ready_at.after(config.delivery_timeout), Box::new(on_complete));
         Ok(())
     }
 
-    /// Appends a batch, and retries without compression if the compressed batch exceeds a size limit.
-    fn append_with_fallback(&self, builder: &mut BatchBuilder, compression: Compression) -> Result<AppendInfo<'_>> {
-        match self.append_once(builder) {
+    /// Runs `operation`, and repeats it without compression if the compressed batch exceeds a size limit.
+    fn with_fallback<T>(
+        &self,
+        builder: &mut BatchBuilder,
+        compression: Compression,
+        mut operation: impl FnMut(&mut BatchBuilder) -> Result<T>,
+    ) -> Result<T> {
+        match operation(builder) {
             // Compression can enlarge a batch, and the decompression limit can be lower than the batch size limit.
-            Err(Error::BatchTooLarge { .. } | Error::DecompressedSizeExceeded { .. })
-                if compression != Compression::None
-                    && builder.size_bytes() as u64 <= self.partition.max_batch_bytes() =>
+            Err(error)
+                if is_too_large(&error)
+                    && compression != Compression::None
+                    && builder.size_bytes() as u64 <= self.limits.max_batch_bytes() =>
             {
                 *builder = std::mem::take(builder).compression(Compression::None);
-                self.append_once(builder)
+                operation(builder)
             }
             other => other,
         }
     }
 
-    fn append_once(&self, builder: &mut BatchBuilder) -> Result<AppendInfo<'_>> {
-        if self.context.txn_manager.is_some() {
-            self.partition.append_verified(builder)
-        } else {
-            self.partition.append(builder)
+    pub(super) const fn standalone_sender(&self) -> Option<&StandaloneSender> {
+        match &self.sender {
+            Sender::Standalone(sender) => Some(sender),
+            Sender::Cluster { .. } => None,
         }
     }
 
-    /// Adds the partition to the open transaction if necessary, and sets the batch's producer id, epoch and sequence.
-    fn join_transaction(&self, state: &mut SendState, builder: &mut BatchBuilder) -> Result<()> {
-        let Some(txn_manager) = &self.context.txn_manager else { return Ok(()) };
-        let added_as = state.txn_sequence.map(|(producer, _)| producer);
-        let producer = txn_manager.maybe_add_partition(&self.context.node, added_as, || self.txn_partition())?;
-        let (_, next_sequence) = *match &mut state.txn_sequence {
-            Some(current) if current.0 == producer => current,
-            other => other.insert((producer, Sequence(0))),
-        };
-        builder.producer(producer.id, producer.epoch, next_sequence);
-        builder.transactional(true);
-        Ok(())
+    pub(super) const fn cluster_sender(&self) -> Option<&Arc<ClusterSender>> {
+        match &self.sender {
+            Sender::Standalone(_) => None,
+            Sender::Cluster { sender, .. } => Some(sender),
+        }
     }
 
-    /// Returns the partition if it has an open batch but has not been added to the transaction yet.
+    /// Returns the partition if it has an open batch, and the producer has yet to add it to the transaction.
     pub(super) fn pending_txn_partition(&self, producer: ProducerIdentity) -> Option<TxnPartition> {
-        let is_added = self.send_state.lock().txn_sequence.is_some_and(|(current, _)| current == producer);
-        (!is_added && self.open_batch.lock().is_some()).then(|| self.txn_partition())
+        let sender = self.standalone_sender().filter(|sender| !sender.is_in_transaction(producer))?;
+        self.open_batch.lock().is_some().then(|| sender.txn_partition())
     }
 
-    fn txn_partition(&self) -> TxnPartition {
-        let name = TopicPartition { topic: self.topic.to_string(), partition: self.index };
-        TxnPartition { topic_id: self.topic_id, name, partition: self.partition.clone() }
-    }
-
-    /// Fails if the topic was deleted, even if it has since been recreated.
-    fn check_topic(&self, state: &mut SendState) -> Result<()> {
-        let version = self.context.node.local_topics().version();
-        if state.metadata_version != Some(version) {
-            if self.is_topic_deleted() {
-                return Err(Error::UnknownTopic { name: self.topic.to_string() });
-            }
-            state.metadata_version = Some(version);
-        }
-        Ok(())
-    }
-
-    fn is_topic_deleted(&self) -> bool {
-        self.context.node.local_topics().snapshot().get(&self.topic).is_none_or(|topic| topic.id != self.topic_id)
-    }
-
-    /// Maps `Closed` to `UnknownTopic` if the partition was closed because its topic was deleted.
-    fn translate_error(&self, error: Error) -> Error {
-        match error {
-            Error::Closed { .. } if self.is_topic_deleted() => Error::UnknownTopic { name: self.topic.to_string() },
-            other => other,
-        }
-    }
-
-    /// Blocks until an append is durable.
-    pub(super) fn wait_durable(&self, ticket: AppendTicket) -> Result<()> {
-        self.partition.wait_durable(ticket).map_err(|error| self.translate_error(error))
-    }
-
-    /// Returns the result of [`Self::wait_durable`] if it is available without blocking.
-    pub(super) fn try_wait_durable(&self, ticket: AppendTicket) -> Option<Result<()>> {
-        self.partition.poll_durable(ticket).map(|durable| durable.map_err(|error| self.translate_error(error)))
-    }
-
-    /// Blocks until all appends are durable, if `acks` requires it.
-    ///
-    /// A permanent failure is returned once. After a transient one, such as a full disk, the next call waits for the
-    /// same append again.
-    pub(super) fn wait_all_durable(&self) -> Result<()> {
-        let tickets: Vec<AppendTicket> = {
-            let state = self.send_state.lock();
-            state.stale_tickets.iter().copied().chain(state.last_ticket).collect()
-        };
-        let mut result = Ok(());
-        for ticket in tickets.into_iter().filter(|_| self.acks() == Acks::All) {
-            let durable = self.wait_durable(ticket);
-            if durable.is_ok() || self.try_wait_durable(ticket).is_some() {
-                let mut state = self.send_state.lock();
-                state.stale_tickets.retain(|stale| *stale != ticket);
-                state.last_ticket.take_if(|last| *last == ticket);
-            }
-            result = result.and(durable);
-        }
-        result
-    }
-
-    /// Fails the open batch and all appends that are not yet durable. Called after the topic is deleted.
+    /// Fails all batches that are not acknowledged. Called after the topic is deleted.
     pub(super) fn fail_pending(&self) {
         // A failure is reported through the batch's deliveries and the next `flush`.
         drop(self.flush_batch(None));
-        let tickets: Vec<AppendTicket> = {
-            let mut state = self.send_state.lock();
-            let last = state.last_ticket.take();
-            std::mem::take(&mut state.stale_tickets).into_iter().chain(last).collect()
-        };
-        for ticket in tickets.into_iter().filter(|_| self.acks() == Acks::All) {
-            if let Some(Err(error)) = self.try_wait_durable(ticket) {
-                self.context.record_failure(&error);
-            }
+        // A cluster sender notices the deletion itself.
+        if let Some(sender) = self.standalone_sender() {
+            sender.fail_pending();
         }
     }
 
@@ -512,10 +420,9 @@ impl ProducerBatch {
 /// The result of successfully appending a batch.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct BatchMetadata {
-    pub(super) base_offset: Offset,
-    /// The timestamp of all records in the batch, if the topic uses `LogAppendTime`.
-    pub(super) append_time: Option<Timestamp>,
-    pub(super) ticket: AppendTicket,
+    pub(super) position: Acknowledgement,
+    /// Set in a standalone log, where the batch may not be durable yet.
+    pub(super) ticket: Option<AppendTicket>,
 }
 
 /// The result of a batch, shared by the deliveries of its records.
@@ -535,37 +442,43 @@ impl BatchCompletion {
         self.result.get()
     }
 
-    /// Sets the result, unless it is already set.
-    fn complete(&self, result: Result<BatchMetadata>) {
+    /// Sets the result, and records a failure for the next flush.
+    fn complete(&self, result: Result<BatchMetadata>, send_returns_size_error: bool) {
+        if let Err(error) = &result
+            && !(send_returns_size_error && is_too_large(error))
+        {
+            self.queue.context.record_failure(error);
+        }
         drop(self.result.set(result));
+        self.queue.linger_queue.remove(self.id);
     }
 
-    /// Returns the append result, flushing the batch first if it is still open.
-    pub(super) fn wait_appended(&self) -> Result<BatchMetadata> {
+    /// Waits for the result, flushing the batch first if it is still open.
+    pub(super) fn wait(&self) -> Result<BatchMetadata> {
         if self.result.get().is_none() {
             // A failure is stored in `self.result`.
-            drop(self.queue.flush_batch(Some(self.id)));
+            let flush = || drop(self.queue.flush_batch(Some(self.id)));
+            if let Some(sender) = self.queue.cluster_sender() {
+                let scheduler = self.queue.context.node.scheduler();
+                scheduler.executor().run_with(flush);
+                scheduler.block_on(sender.until(|| self.result.get().is_some()))?;
+            } else {
+                flush();
+            }
         }
         self.result.get_or_init(|| Err(Error::Internal("the batch was flushed but has no result"))).clone()
     }
 }
 
 /// A guard that completes a batch and then frees its buffer when dropped, even if the append panics.
-struct InFlightBatch<'a> {
-    queue: &'a PartitionQueue,
+struct InFlightBatch {
     batch: ProducerBatch,
     result: Result<BatchMetadata>,
 }
 
-impl Drop for InFlightBatch<'_> {
+impl Drop for InFlightBatch {
     fn drop(&mut self) {
-        if let Err(error) = &self.result
-            && !(self.batch.filled_by_one_record && is_too_large(error))
-        {
-            self.queue.context.record_failure(error);
-        }
-        self.batch.completion.complete(self.result.clone());
-        self.queue.linger_queue.remove(self.batch.completion.id);
+        self.batch.completion.complete(self.result.clone(), self.batch.filled_by_one_record);
     }
 }
 
@@ -575,7 +488,8 @@ pub(super) fn is_too_large(error: &Error) -> bool {
 }
 
 fn batch_metadata(appended: &AppendInfo<'_>) -> BatchMetadata {
-    BatchMetadata { base_offset: appended.offsets.start, append_time: appended.append_time, ticket: appended.ticket() }
+    let position = Acknowledgement { base_offset: appended.offsets.start, append_time: appended.append_time };
+    BatchMetadata { position, ticket: Some(appended.ticket()) }
 }
 
 const HEADER_BYTES: u64 = crate::record::header::HEADER_BYTES as u64;

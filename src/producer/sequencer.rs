@@ -1,4 +1,4 @@
-//! Assigns sequence numbers to an idempotent producer's batches in one partition (KIP-98).
+//! Assigns sequence numbers to an idempotent producer's batches in one partition of a standalone log (KIP-98).
 //!
 //! A batch gets its sequence under the send lock, immediately before it is appended. Sequence order therefore matches
 //! append order, and the partition can detect duplicates and gaps.
@@ -18,7 +18,8 @@
 
 use crate::error::{Error, Result};
 use crate::node::Node;
-use crate::partition::{AppendInfo, Partition};
+use crate::node::produce::StandaloneLeader;
+use crate::partition::AppendInfo;
 use crate::record::builder::BatchBuilder;
 use crate::types::{ProducerEpoch, ProducerId, Sequence};
 
@@ -31,14 +32,14 @@ pub(super) struct Sequencer {
 /// A new batch can be a duplicate only if another writer is using this producer's id.
 const UNEXPECTED_DUPLICATE: &str = "another writer has already used this producer id and sequence";
 
-/// A non-transactional producer never bumps its epoch.
+/// In a standalone log, a non-transactional producer never bumps its epoch.
 const EPOCH: ProducerEpoch = ProducerEpoch(0);
 
 impl Sequencer {
     /// Starts at sequence 0. Allocates a different id if the partition already has state for `producer_id`.
-    pub(super) fn new(producer_id: ProducerId, node: &Node, partition: &Partition) -> Result<Self> {
+    pub(super) fn new(producer_id: ProducerId, node: &Node, leader: &StandaloneLeader) -> Result<Self> {
         let mut producer_id = producer_id;
-        while partition.has_producer(producer_id) {
+        while leader.has_producer(producer_id) {
             producer_id = node.producer_ids().allocate()?;
         }
         Ok(Self { producer_id, next_sequence: Sequence(0) })
@@ -48,15 +49,15 @@ impl Sequencer {
     pub(super) fn append<'p>(
         &mut self,
         node: &Node,
-        partition: &'p Partition,
+        leader: &'p StandaloneLeader,
         builder: &mut BatchBuilder,
         append: impl Fn(&mut BatchBuilder) -> Result<AppendInfo<'p>>,
     ) -> Result<AppendInfo<'p>> {
         let base_sequence = self.assign_sequence(builder);
         let appended = match append(builder) {
             Err(error) if is_producer_state_mismatch(&error) => {
-                *self = Self::new(node.producer_ids().allocate()?, node, partition)?;
-                return self.append(node, partition, builder, append);
+                *self = Self::new(node.producer_ids().allocate()?, node, leader)?;
+                return self.append(node, leader, builder, append);
             }
             Ok(appended) if appended.duplicate => Err(Error::InvalidRecord(UNEXPECTED_DUPLICATE)),
             other => other,

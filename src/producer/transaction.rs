@@ -60,6 +60,13 @@ impl TransactionalProducerBuilder {
         self
     }
 
+    /// Sets how long a batch is retried in a cluster. See [`ProducerBuilder::delivery_timeout`].
+    #[doc(alias = "delivery.timeout.ms")]
+    pub fn delivery_timeout(mut self, timeout: Duration) -> Self {
+        self.producer = self.producer.delivery_timeout(timeout);
+        self
+    }
+
     /// Sets the batch size in bytes. See [`ProducerBuilder::batch_size`].
     #[doc(alias = "batch.size")]
     pub fn batch_size(mut self, bytes: usize) -> Self {
@@ -345,8 +352,7 @@ impl TransactionalProducer {
             return Ok(());
         }
         let (topic_id, name) = self.node().groups().offsets_partition_for(&group)?;
-        let partition = self.node().local_topics().get(&name.topic)?.partition(name.partition)?.clone();
-        let txn_partition = || TxnPartition { topic_id, name, partition };
+        let txn_partition = || TxnPartition { topic_id, name, leader: None };
         let identity = self.txn_manager.maybe_add_partition(self.node(), None, txn_partition)?;
         // This rejects offsets that were read from another log, or before the topic was recreated.
         let result = self.node().groups().commit_txn_offsets(
@@ -365,8 +371,7 @@ impl TransactionalProducer {
     /// Discards the unwritten records. Returns `true` if the coordinator has to abort the transaction.
     fn prepare_abort(&mut self) -> Result<bool> {
         let may_be_registered = self.txn_manager.end();
-        // The transaction has ended, so this fails the open batches instead of writing them.
-        self.producer.accumulator.flush_open_batches();
+        self.producer.accumulator.abort_batches();
         self.producer.context.discard_failures();
         if let (false, _) | (true, SessionState::Fenced(_)) = (may_be_registered, &self.state) {
             return Ok(false);

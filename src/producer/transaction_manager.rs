@@ -4,6 +4,8 @@
 //! transaction at the coordinator. After a failed send, the transaction can only be aborted. A commit or abort returns
 //! the manager to idle, with a new producer epoch.
 //!
+//! In a cluster, the partition's leader adds the partition when it receives the batch (KIP-890).
+//!
 //! Invariants:
 //!
 //! - The coordinator durably adds a partition to the transaction before any record is appended to it. This is verified
@@ -18,7 +20,7 @@ use std::sync::Arc;
 
 use crate::error::{Error, Result};
 use crate::node::Node;
-use crate::partition::Partition;
+use crate::node::produce::StandaloneLeader;
 use crate::state_machine::ProducerIdentity;
 use crate::sync::Mutex;
 use crate::types::{TopicId, TopicPartition};
@@ -38,6 +40,8 @@ struct State {
     partitions: BTreeSet<(TopicId, u32)>,
     /// Set if a request to add partitions failed, but may still have taken effect.
     has_unconfirmed_partitions: bool,
+    /// Set if a request was sent whose receiver adds a partition.
+    is_enlisted: bool,
     /// The error that prevents the open transaction from committing.
     failure: Option<Error>,
 }
@@ -47,7 +51,8 @@ struct State {
 pub(super) struct TxnPartition {
     pub(super) topic_id: TopicId,
     pub(super) name: TopicPartition,
-    pub(super) partition: Partition,
+    /// `None` for a partition of the offsets topic.
+    pub(super) leader: Option<StandaloneLeader>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -63,6 +68,7 @@ impl TransactionManager {
             phase: Phase::Idle,
             partitions: BTreeSet::new(),
             has_unconfirmed_partitions: false,
+            is_enlisted: false,
             failure: None,
         };
         Arc::new(Self { id, state: Mutex::new(state) })
@@ -84,6 +90,7 @@ impl TransactionManager {
             phase: Phase::Open,
             partitions: BTreeSet::new(),
             has_unconfirmed_partitions: false,
+            is_enlisted: false,
             failure: None,
         };
     }
@@ -92,12 +99,19 @@ impl TransactionManager {
     pub(super) fn end(&self) -> bool {
         let mut state = self.state.lock();
         state.phase = Phase::Idle;
-        state.has_unconfirmed_partitions || !state.partitions.is_empty()
+        state.is_enlisted || state.has_unconfirmed_partitions || !state.partitions.is_empty()
     }
 
-    /// Returns `true` if the coordinator has added any partition to the transaction.
+    /// Returns `true` if the coordinator has added any partition to a transaction whose requests all succeeded.
     pub(super) fn has_partitions(&self) -> bool {
-        !self.state.lock().partitions.is_empty()
+        let state = self.state.lock();
+        state.is_enlisted || !state.partitions.is_empty()
+    }
+
+    /// Returns the producer id and epoch for a request whose receiver adds a partition to the open transaction.
+    pub(super) fn enlist(&self) -> Result<ProducerIdentity> {
+        let mut state = self.state.lock();
+        state.check_open().inspect(|_| state.is_enlisted = true)
     }
 
     /// Marks the open transaction as failed. Only the first error is kept.
@@ -122,7 +136,7 @@ impl TransactionManager {
         added_as: Option<ProducerIdentity>,
         entry: impl FnOnce() -> TxnPartition,
     ) -> Result<ProducerIdentity> {
-        let producer = self.check_open()?;
+        let producer = self.state.lock().check_open()?;
         if added_as == Some(producer) {
             return Ok(producer);
         }
@@ -135,41 +149,35 @@ impl TransactionManager {
     }
 
     /// Asks the coordinator to add partitions to the transaction.
-    ///
-    /// Each partition's verification guard (KIP-890) is set before the request is sent, so that a marker written after
-    /// the response always clears the guard.
     pub(super) fn add_partitions(
         &self,
         node: &Node,
         producer: ProducerIdentity,
         entries: &[TxnPartition],
     ) -> Result<()> {
-        for entry in entries {
-            entry.partition.begin_txn_verification(producer.id, producer.epoch);
-        }
         let partitions: Vec<_> = entries.iter().map(|entry| (entry.topic_id, entry.name.clone())).collect();
-        let result = node.txn_client().add_partitions(&self.id, producer, &partitions);
+        let leaders = entries.iter().filter_map(|entry| entry.leader.as_ref());
+        let add = || node.txn_client().add_partitions(&self.id, producer, &partitions);
+        let result = StandaloneLeader::verify(leaders, producer, add);
         let mut state = self.state.lock();
         match result {
             Ok(()) => state.partitions.extend(entries.iter().map(TxnPartition::key)),
             Err(error) => {
                 // `ConcurrentTransactions` guarantees that the request had no effect.
                 state.has_unconfirmed_partitions |= !matches!(error, Error::ConcurrentTransactions);
-                for entry in entries {
-                    entry.partition.cancel_txn_verification(producer.id, producer.epoch);
-                }
                 return Err(error);
             }
         }
         Ok(())
     }
+}
 
+impl State {
     fn check_open(&self) -> Result<ProducerIdentity> {
-        let state = self.state.lock();
-        match (&state.failure, state.phase) {
+        match (&self.failure, self.phase) {
             (_, Phase::Idle) => Err(Error::TransactionAborted),
             (Some(failure), Phase::Open) => Err(abortable_error(failure)),
-            (None, Phase::Open) => Ok(state.producer),
+            (None, Phase::Open) => Ok(self.producer),
         }
     }
 }

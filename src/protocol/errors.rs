@@ -160,7 +160,12 @@ error_codes! {
     UNKNOWN_TOPIC_OR_PARTITION = 3: UnknownTopic { name }, UnknownPartition { topic, partition, partitions };
     LEADER_NOT_AVAILABLE = 5: LeaderNotAvailable { partition };
     NOT_LEADER_OR_FOLLOWER = 6: LogChanged { offset }, NotLeader { partition }, LeadershipLost { partition };
-    REQUEST_TIMED_OUT = 7: TimedOut, RequestTimedOut { node }, CommitOutcomeUnknown { cause };
+    REQUEST_TIMED_OUT = 7:
+        TimedOut,
+        RequestTimedOut { node },
+        CommitOutcomeUnknown { cause },
+        DeliveryTimedOut { partition, is_outcome_unknown, cause },
+        DeliveryUnknown { partition, cause };
     BROKER_NOT_AVAILABLE = 8: NodeUnavailable { node };
     MESSAGE_TOO_LARGE = 10:
         DecompressedSizeExceeded { codec, limit },

@@ -275,6 +275,11 @@ impl BatchBuilder {
         self.encoder.replace_compression_buffer(CompressionBuffer::default())
     }
 
+    /// Like [`Self::take_compression_buffer`], but the batch can be sealed again without compressing it again.
+    pub(crate) fn detach_compression_buffer(&mut self) -> CompressionBuffer {
+        self.encoder.detach_compression_buffer()
+    }
+
     /// Compresses the records if configured, writes the header and checksum, and returns the encoded batch.
     ///
     /// The result is cached until the builder is modified.

@@ -103,6 +103,13 @@ impl BatchEncoder {
         std::mem::replace(&mut self.compression_buffer, buffer)
     }
 
+    /// Takes the compression buffer, but keeps a copy of the compressed output.
+    pub(super) fn detach_compression_buffer(&mut self) -> CompressionBuffer {
+        let end = self.compressed_end.map_or(0, |(_, end)| end);
+        let compressed = self.compression_buffer.compressed[..end].to_vec();
+        std::mem::replace(&mut self.compression_buffer, CompressionBuffer { compressed, ..Default::default() })
+    }
+
     /// Removes all records and keeps the buffers.
     #[inline]
     pub(super) fn clear(&mut self) {

@@ -2,5 +2,6 @@
 
 pub(super) mod controller;
 pub(super) mod groups;
+pub(super) mod produce;
 pub(super) mod replica_fetch;
 pub(super) mod transactions;

@@ -20,6 +20,20 @@ pub(crate) struct Leader {
     pub(crate) replica: Option<Arc<Replica>>,
 }
 
+impl Leader {
+    /// Looks up the leader of a partition. Returns [`Error::LeaderNotAvailable`] if it has none.
+    pub(crate) fn find(topics: &LocalTopics, topic: TopicId, partition: u32) -> Result<Self> {
+        let topic = topics.get_by_id(topic)?;
+        let route = topic.route(partition)?;
+        let epoch = route.state.leader_epoch;
+        match (route.target(), route.state.leader) {
+            (Target::Local(replica), Some(node)) => Ok(Self { node, epoch, replica: Some(Arc::clone(replica)) }),
+            (Target::Remote(node), _) => Ok(Self { node, epoch, replica: None }),
+            _ => Err(Error::LeaderNotAvailable { partition: (&*topic.name, partition).into() }),
+        }
+    }
+}
+
 /// Returns `true` if `error` means that a request went to the wrong node, or to one that is unreachable or not ready.
 /// The request may have taken effect.
 ///
@@ -86,14 +100,7 @@ impl<'a> LeaderCall<'a> {
     }
 
     fn leader(&self) -> Result<Leader> {
-        let topic = self.topics.get_by_id(self.topic)?;
-        let route = topic.route(self.partition)?;
-        let epoch = route.state.leader_epoch;
-        match (route.target(), route.state.leader) {
-            (Target::Local(replica), Some(node)) => Ok(Leader { node, epoch, replica: Some(Arc::clone(replica)) }),
-            (Target::Remote(node), _) => Ok(Leader { node, epoch, replica: None }),
-            _ => Err(Error::LeaderNotAvailable { partition: (&*topic.name, self.partition).into() }),
-        }
+        Leader::find(self.topics, self.topic, self.partition)
     }
 
     /// Waits until an attempt must be abandoned. A local replica reports the loss of its leadership itself.

@@ -199,6 +199,6 @@ fn reopen_leaves_no_tickets_unless_acks_is_all() {
             fixture.partition(0).reopen().unwrap();
         }
         producer.flush().unwrap();
-        assert_eq!(producer.metadata.queues()[0].stale_ticket_count(), 0);
+        assert_eq!(producer.metadata.queues()[0].standalone_sender().unwrap().stale_ticket_count(), 0);
     }
 }

@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use crate::error::Error;
 use crate::protocol::structs;
-use crate::types::{Acks, Offset, Timestamp, TopicId};
+use crate::types::{Acks, LeaderEpoch, Offset, Timestamp, TopicId};
 
 structs! {
     struct ProduceRequest {
@@ -24,6 +24,8 @@ structs! {
     struct PartitionProduceData {
         index: u32,
         records: Bytes,
+        current_leader_epoch: Option<LeaderEpoch> [tag 10000],
+        is_pipelined: bool [tag 10001],
     }
 
     struct ProduceResponse {

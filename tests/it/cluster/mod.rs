@@ -2,4 +2,5 @@
 
 mod controller;
 mod network;
+mod producer;
 mod replication;

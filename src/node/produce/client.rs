@@ -1,0 +1,177 @@
+//! Sends one producer's batches to their leaders. Batches that are ready for the same node share a request.
+
+use std::collections::BTreeMap;
+use std::future::ready;
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::MAX_REQUEST_BATCHES;
+use super::appender::{Acknowledgement, AppendOptions, Attempt, LeaderAppender};
+use crate::error::{Error, Result};
+use crate::node::executor::{Executor, Task};
+use crate::node::router::{Leader, Router};
+use crate::protocol::{PartitionProduceData, ProduceRequest, ProduceResponse, TopicProduceData};
+use crate::record::builder::BatchBuilder;
+use crate::sync::{Mutex, Notify};
+use crate::types::{Acks, NodeId, TopicId};
+
+/// The total size of the batches in a request, unless it has only one (Kafka: `max.request.size`).
+const MAX_REQUEST_BYTES: usize = 1 << 20;
+
+/// Makes single attempts. The producer decides what to retry.
+pub(crate) struct ProduceClient {
+    executor: Arc<Executor>,
+    router: Arc<Router>,
+    appender: LeaderAppender,
+    request_timeout: Duration,
+    acks: Acks,
+    transactional_id: Option<Arc<str>>,
+    /// The latest request for each node and value of [`Destination::is_retry`].
+    latest: Mutex<BTreeMap<(NodeId, bool), Weak<PendingRequest>>>,
+}
+
+/// Where and how to send a batch.
+#[derive(Clone, Copy)]
+pub(crate) struct Destination<'a> {
+    pub(crate) topic_id: TopicId,
+    pub(crate) partition: u32,
+    pub(crate) leader: &'a Leader,
+    /// Whether the batch before this one has not been acknowledged.
+    pub(crate) is_pipelined: bool,
+    /// Retries are grouped separately, so that a stalled partition does not keep delaying the others.
+    pub(crate) is_retry: bool,
+}
+
+impl ProduceClient {
+    pub(crate) fn new(
+        executor: Arc<Executor>,
+        router: Arc<Router>,
+        appender: LeaderAppender,
+        request_timeout: Duration,
+        acks: Acks,
+        transactional_id: Option<Arc<str>>,
+    ) -> Self {
+        Self { executor, router, appender, request_timeout, acks, transactional_id, latest: Mutex::default() }
+    }
+
+    /// Appends a batch to a local leader, or queues a copy for a remote one. Never waits for another node.
+    pub(crate) fn send(&self, to: Destination<'_>, batch: &mut BatchBuilder) -> Attempt {
+        let attempt = match &to.leader.replica {
+            Some(replica) => {
+                let options = AppendOptions {
+                    acks: self.acks,
+                    transactional_id: self.transactional_id.clone(),
+                    topic_id: to.topic_id,
+                    leader_epoch: Some(to.leader.epoch),
+                    deadline: self.executor.now().after(self.request_timeout),
+                };
+                self.appender.append(replica, batch, options)
+            }
+            None => self.send_remote(to, batch),
+        };
+        attempt.unwrap_or_else(|error| Box::pin(ready(Err(error))))
+    }
+
+    fn send_remote(&self, to: Destination<'_>, batch: &mut BatchBuilder) -> Result<Attempt> {
+        // The leader times out a batch that holds up the rest of its request, so it must be safe to retry.
+        let can_share = self.acks != Acks::All || batch.seal(None)?.producer_id().is_some();
+        let data = PartitionProduceData {
+            index: to.partition,
+            records: Bytes::copy_from_slice(batch.encode()?),
+            current_leader_epoch: Some(to.leader.epoch),
+            is_pipelined: to.is_pipelined,
+        };
+        let mut latest = self.latest.lock();
+        let latest = latest.entry((to.leader.node, to.is_retry)).or_default();
+        if can_share && let Some(request) = latest.upgrade() {
+            let mut unsent = request.exchange.unsent.lock();
+            if let Some(batches) = unsent.as_mut().filter(|batches| batches.has_room(&data)) {
+                return Ok(request.attempt(batches.push(to.topic_id, data)));
+            }
+        }
+        let mut batches = RequestBatches::default();
+        let position = batches.push(to.topic_id, data);
+        let request = self.start_request(to.leader.node, batches);
+        *latest = Arc::downgrade(&request);
+        Ok(request.attempt(position))
+    }
+
+    /// Spawns a task that sends `batches`, and any that are added before it runs.
+    fn start_request(&self, to: NodeId, batches: RequestBatches) -> Arc<PendingRequest> {
+        let exchange = Arc::new(Exchange { unsent: Mutex::new(Some(batches)), ..Exchange::default() });
+        let (shared, router) = (Arc::clone(&exchange), Arc::clone(&self.router));
+        let transactional_id = self.transactional_id.as_deref().map(str::to_owned);
+        let (acks, timeout) = (self.acks, self.request_timeout);
+        let deadline = self.executor.now().after(timeout);
+        let task = self.executor.spawn(async move {
+            let topic_data = shared.unsent.lock().take().unwrap_or_default().topics;
+            let request = ProduceRequest { transactional_id, acks, timeout, topic_data };
+            drop(shared.response.set(router.call(to, &request, deadline).await));
+            shared.responded.notify();
+        });
+        Arc::new(PendingRequest { exchange, _task: task })
+    }
+}
+
+/// A request that is abandoned once the attempts of all its batches are dropped.
+struct PendingRequest {
+    exchange: Arc<Exchange>,
+    _task: Task<()>,
+}
+
+#[derive(Default)]
+struct Exchange {
+    unsent: Mutex<Option<RequestBatches>>,
+    response: OnceLock<Result<ProduceResponse>>,
+    responded: Notify,
+}
+
+/// The indexes of a topic in a request, and of a batch in that topic. The response has the same order.
+type Position = (usize, usize);
+
+impl PendingRequest {
+    fn attempt(self: &Arc<Self>, (topic, batch): Position) -> Attempt {
+        let request = Arc::clone(self);
+        Box::pin(async move {
+            let exchange = &request.exchange;
+            let response = exchange.responded.until(|| exchange.response.get()).await.as_ref().map_err(Clone::clone)?;
+            let missing = || Error::InvalidRequest { reason: "a produce response omits a batch".to_owned() };
+            let results = &response.responses.get(topic).ok_or_else(missing)?.partition_responses;
+            let result = results.get(batch).ok_or_else(missing)?;
+            if let Some(error) = &result.error {
+                return Err(error.clone());
+            }
+            Ok(Acknowledgement {
+                base_offset: result.base_offset.ok_or_else(missing)?,
+                append_time: result.log_append_time,
+            })
+        })
+    }
+}
+
+#[derive(Default)]
+struct RequestBatches {
+    topics: Vec<TopicProduceData>,
+    count: usize,
+    bytes: usize,
+}
+
+impl RequestBatches {
+    fn has_room(&self, data: &PartitionProduceData) -> bool {
+        self.count < MAX_REQUEST_BATCHES && self.bytes + data.records.len() <= MAX_REQUEST_BYTES
+    }
+
+    fn push(&mut self, topic_id: TopicId, data: PartitionProduceData) -> Position {
+        self.count += 1;
+        self.bytes += data.records.len();
+        let topic = self.topics.iter().position(|topic| topic.topic_id == topic_id).unwrap_or_else(|| {
+            self.topics.push(TopicProduceData { topic_id, partition_data: Vec::new() });
+            self.topics.len() - 1
+        });
+        let batches = &mut self.topics[topic].partition_data;
+        batches.push(data);
+        (topic, batches.len() - 1)
+    }
+}

@@ -1,0 +1,63 @@
+//! A producer's route to a partition of a standalone log.
+
+use crate::error::Result;
+use crate::node::local_topics::Route;
+use crate::partition::{AppendInfo, AppendTicket, BatchLimits, Partition};
+use crate::record::builder::BatchBuilder;
+use crate::state_machine::ProducerIdentity;
+use crate::types::{Offset, ProducerId};
+
+/// A leader that is local and never changes, and whose records are committed once they are durable.
+#[derive(Clone, Debug)]
+pub(crate) struct StandaloneLeader(Partition);
+
+impl StandaloneLeader {
+    /// Returns `None` in a cluster.
+    pub(crate) fn of(route: &Route) -> Option<Self> {
+        route
+            .replica
+            .as_ref()
+            .filter(|replica| replica.is_standalone())
+            .map(|replica| Self(replica.partition().clone()))
+    }
+
+    pub(crate) fn limits(&self) -> BatchLimits {
+        BatchLimits::of(&self.0)
+    }
+
+    /// Appends a batch. One that starts a transaction is rejected unless [`Self::verify`] has succeeded.
+    #[inline]
+    pub(crate) fn append(&self, batch: &mut BatchBuilder) -> Result<AppendInfo<'_>> {
+        self.0.append_verified(batch)
+    }
+
+    /// Lets `producer` start a transaction in each partition, if `add_partitions` succeeds at the coordinator.
+    ///
+    /// The verification guards (KIP-890) are set first, so that a marker written after the response always clears them.
+    pub(crate) fn verify<'a>(
+        leaders: impl Iterator<Item = &'a Self> + Clone,
+        producer: ProducerIdentity,
+        add_partitions: impl FnOnce() -> Result<()>,
+    ) -> Result<()> {
+        leaders.clone().for_each(|leader| leader.0.begin_txn_verification(producer.id, producer.epoch));
+        add_partitions()
+            .inspect_err(|_| leaders.for_each(|leader| leader.0.cancel_txn_verification(producer.id, producer.epoch)))
+    }
+
+    /// Blocks until an append is durable. The calling thread performs the sync or shares one.
+    pub(crate) fn wait_durable(&self, ticket: AppendTicket) -> Result<()> {
+        self.0.wait_durable(ticket)
+    }
+
+    pub(crate) fn poll_durable(&self, ticket: AppendTicket) -> Option<Result<()>> {
+        self.0.poll_durable(ticket)
+    }
+
+    pub(crate) fn has_producer(&self, id: ProducerId) -> bool {
+        self.0.has_producer(id)
+    }
+
+    pub(crate) fn log_end_offset(&self) -> Offset {
+        self.0.log_end_offset()
+    }
+}

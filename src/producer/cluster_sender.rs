@@ -1,0 +1,110 @@
+//! Drives the [`SendWindow`] of one partition of a cluster.
+//!
+//! The thread that closes a batch makes the first attempt if the window allows it. A task does the rest. It exists only
+//! while there are batches, and continues after the producer is dropped.
+
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, Waker};
+
+use super::buffer_pool::Buffer;
+use super::context::ProducerContext;
+use super::send_window::{Callback, SendWindow};
+use crate::clock::MonotonicTime;
+use crate::error::Error;
+use crate::sync::{Mutex, Notify};
+use crate::types::{TopicId, TopicPartition};
+
+pub(super) struct ClusterSender {
+    context: Arc<ProducerContext>,
+    state: Mutex<State>,
+    /// Fires when a batch completes or the backlog is cleared.
+    progressed: Notify,
+}
+
+struct State {
+    window: SendWindow,
+    /// Set while the task exists. It does nothing until the task has been polled.
+    task_waker: Option<Waker>,
+}
+
+impl ClusterSender {
+    pub(super) fn new(context: &Arc<ProducerContext>, topic_id: TopicId, partition: TopicPartition) -> Arc<Self> {
+        let state = Mutex::new(State { window: SendWindow::new(context, topic_id, partition), task_waker: None });
+        Arc::new(Self { context: Arc::clone(context), state, progressed: Notify::default() })
+    }
+
+    /// Sends a batch after all earlier ones, and retries until `deadline`. Never waits for another node.
+    pub(super) fn send(self: &Arc<Self>, buffer: Buffer, deadline: MonotonicTime, on_complete: Callback) {
+        let mut state = self.state.lock();
+        let State { window, task_waker } = &mut *state;
+        let previous_deadline = window.deadline();
+        window.push(buffer, deadline, on_complete);
+        self.poll_window(window, task_waker.as_ref().unwrap_or(Waker::noop()));
+        match task_waker {
+            Some(waker) if window.deadline() != previous_deadline => waker.wake_by_ref(),
+            None if window.deadline().is_some() => {
+                *task_waker = Some(Waker::noop().clone());
+                self.context.node.scheduler().executor().spawn(Arc::clone(self).run()).detach();
+            }
+            _ => {}
+        }
+    }
+
+    /// Stops sending, and fails the batches that are not acknowledged.
+    pub(super) fn fail_all(&self, error: &Error) {
+        let mut state = self.state.lock();
+        state.window.fail_all(error);
+        state.task_waker.iter().for_each(Waker::wake_by_ref);
+        self.progressed.notify();
+    }
+
+    pub(super) fn is_idle(&self) -> bool {
+        self.state.lock().window.deadline().is_none()
+    }
+
+    pub(super) fn has_backlog(&self) -> bool {
+        self.state.lock().window.has_backlog()
+    }
+
+    /// Waits until `condition` holds. It is checked whenever a batch completes or the backlog is cleared.
+    pub(super) async fn until(&self, condition: impl Fn() -> bool) {
+        self.progressed.until(|| condition().then_some(())).await;
+    }
+
+    /// Returns a future that waits until the batches sent before this call are complete.
+    pub(super) fn completion(self: &Arc<Self>) -> impl Future<Output = ()> + use<> {
+        let (sender, pushed) = (Arc::clone(self), self.state.lock().window.pushed());
+        async move { sender.until(|| sender.state.lock().window.completed() >= pushed).await }
+    }
+
+    async fn run(self: Arc<Self>) {
+        let node = &self.context.node;
+        let waker = poll_fn(|task| Poll::Ready(task.waker().clone())).await;
+        let _subscription = node.local_topics().changed().subscribe(waker.clone());
+        self.state.lock().task_waker = Some(waker);
+        let mut timer = None;
+        poll_fn(|task| {
+            let mut state = self.state.lock();
+            self.poll_window(&mut state.window, task.waker());
+            let Some(deadline) = state.window.deadline() else {
+                state.task_waker = None;
+                return Poll::Ready(());
+            };
+            if Pin::new(timer.insert(node.scheduler().executor().sleep_until(deadline))).poll(task).is_ready() {
+                task.waker().wake_by_ref();
+            }
+            Poll::Pending
+        })
+        .await;
+    }
+
+    fn poll_window(&self, window: &mut SendWindow, waker: &Waker) {
+        let before = (window.completed(), window.has_backlog());
+        window.poll(&mut Context::from_waker(waker));
+        if before != (window.completed(), window.has_backlog()) {
+            self.progressed.notify();
+        }
+    }
+}

@@ -1,0 +1,400 @@
+//! Decides when to send, retry and fail the batches for one partition of a cluster.
+//!
+//! Batches complete in order. The oldest is the *head*, and a batch sent behind it is *pipelined*. A batch is *in doubt*
+//! once an attempt may have written it.
+//!
+//! These rules prevent duplicates and reordering:
+//!
+//! - A batch in doubt keeps its producer id, epoch and sequence. If it has none, or the leader rejects them, it fails.
+//! - Batches are pipelined only after an acknowledgement in the same leader epoch and producer epoch, because a
+//!   partition accepts any first sequence from an unknown producer.
+//! - An error of a pipelined attempt is never final, because the cause may be a missing predecessor.
+//! - After a batch fails, its successors restart at sequence 0 in a new producer epoch, which fences it (KIP-360). The
+//!   same happens if the leader lacks earlier batches, as it can with [`Acks::Leader`].
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+
+use super::buffer_pool::Buffer;
+use super::context::ProducerContext;
+use crate::clock::MonotonicTime;
+use crate::error::{Error, ErrorKind, Result};
+use crate::mutants::{self, CLUSTER_RETRY_WITH_NEW_SEQUENCE};
+use crate::node::executor::BoxFuture;
+use crate::node::produce::{Acknowledgement, Attempt, Destination};
+use crate::node::router::{Backoff, Leader, is_routing_error};
+use crate::state_machine::ProducerIdentity;
+use crate::types::{Acks, LeaderEpoch, NodeId, ProducerEpoch, ProducerId, Sequence, TopicId, TopicPartition};
+
+/// The number of batches that a partition remembers for each producer.
+const MAX_IN_FLIGHT: usize = 5;
+/// Bounds the time for which a backlog keeps other tasks waiting.
+const MAX_ROUNDS_PER_POLL: usize = 16;
+
+/// Receives the final result of a batch.
+pub(super) type Callback = Box<dyn FnOnce(Result<Acknowledgement>) + Send>;
+
+/// The closed batches of one partition that have no final result.
+pub(super) struct SendWindow {
+    context: Arc<ProducerContext>,
+    topic_id: TopicId,
+    partition: TopicPartition,
+    batches: VecDeque<Batch>,
+    completed: u64,
+    /// The current identity and its next sequence. `None` without idempotence, or while a new id is needed.
+    next: Option<(ProducerIdentity, Sequence)>,
+    new_producer_id: Option<BoxFuture<'static, Result<ProducerId>>>,
+    leader: Option<(NodeId, LeaderEpoch)>,
+    /// The epochs of the latest acknowledgement, unless the head has failed since.
+    confirmed: Option<(LeaderEpoch, ProducerIdentity)>,
+    /// The request of an expired batch that no sequence protects. It must end before the next batch is sent.
+    expired_attempt: Option<Attempt>,
+    backoff: Backoff,
+    retry_at: Option<MonotonicTime>,
+    /// The latest reason for a retry, until a batch is acknowledged or the leader changes.
+    last_error: Option<Error>,
+}
+
+struct Batch {
+    buffer: Buffer,
+    deadline: MonotonicTime,
+    on_complete: Callback,
+    /// The identity under which the batch has its sequence.
+    producer: Option<ProducerIdentity>,
+    is_in_doubt: bool,
+    progress: Progress,
+}
+
+enum Progress {
+    Queued,
+    InFlight {
+        attempt: Attempt,
+        epoch: LeaderEpoch,
+        is_pipelined: bool,
+    },
+    Acknowledged(Acknowledgement, LeaderEpoch),
+    /// A pipelined attempt failed. The batch is queued again when the head completes.
+    Held,
+    /// An attempt as the head failed.
+    Rejected(Error),
+}
+
+impl SendWindow {
+    pub(super) fn new(context: &Arc<ProducerContext>, topic_id: TopicId, partition: TopicPartition) -> Self {
+        Self {
+            context: Arc::clone(context),
+            topic_id,
+            partition,
+            batches: VecDeque::new(),
+            completed: 0,
+            next: context.producer_id.map(first_sequence),
+            new_producer_id: None,
+            leader: None,
+            confirmed: None,
+            expired_attempt: None,
+            backoff: context.node.router().backoff(),
+            retry_at: None,
+            last_error: None,
+        }
+    }
+
+    pub(super) fn push(&mut self, buffer: Buffer, deadline: MonotonicTime, on_complete: Callback) {
+        let progress = Progress::Queued;
+        self.batches.push_back(Batch { buffer, deadline, on_complete, producer: None, is_in_doubt: false, progress });
+    }
+
+    /// Returns the number of batches pushed so far.
+    pub(super) fn pushed(&self) -> u64 {
+        self.completed + self.batches.len() as u64
+    }
+
+    /// Returns the number of batches completed so far.
+    pub(super) const fn completed(&self) -> u64 {
+        self.completed
+    }
+
+    /// Returns `true` if the newest batch is waiting for its turn.
+    pub(super) fn has_backlog(&self) -> bool {
+        self.batches.back().is_some_and(|batch| matches!(batch.progress, Progress::Queued | Progress::Held))
+    }
+
+    /// Returns the time at which [`Self::poll`] must next be called, or `None` if there are no batches.
+    pub(super) fn deadline(&self) -> Option<MonotonicTime> {
+        let expiry = self.batches.front()?.deadline;
+        Some(self.retry_at.map_or(expiry, |retry_at| retry_at.min(expiry)))
+    }
+
+    /// Makes all progress that is possible now. It must also be called when the metadata changes.
+    pub(super) fn poll(&mut self, task: &mut Context<'_>) {
+        let now = self.context.node.clock().monotonic();
+        self.batches.iter_mut().take(MAX_IN_FLIGHT).for_each(|batch| batch.poll(task));
+        while self.settle_head(now) {}
+        let leader = match self.find_leader() {
+            Ok(leader) => leader,
+            Err(error) => return self.fail_all(&error),
+        };
+        self.set_leader(leader.as_ref().map(|leader| (leader.node, leader.epoch)));
+        self.retry_at.take_if(|retry_at| *retry_at <= now);
+        for _ in 0..MAX_ROUNDS_PER_POLL {
+            while self.settle_head(now) {}
+            if let Some(leader) = &leader {
+                self.send_queued(leader, task);
+            }
+            if !self.settle_head(now) {
+                return;
+            }
+        }
+        task.waker().wake_by_ref();
+    }
+
+    /// Completes all batches, with `error` unless they are acknowledged.
+    pub(super) fn fail_all(&mut self, error: &Error) {
+        while let Some(head) = self.batches.front() {
+            match head.progress {
+                Progress::Acknowledged(acknowledgement, _) => self.complete_head(Ok(acknowledgement)),
+                _ => self.fail_head(error.clone()),
+            }
+        }
+    }
+
+    fn find_leader(&self) -> Result<Option<Leader>> {
+        self.context.node.check_open()?;
+        match Leader::find(self.context.node.local_topics(), self.topic_id, self.partition.partition) {
+            Ok(leader) => Ok(Some(leader)),
+            Err(Error::LeaderNotAvailable { .. }) => Ok(None),
+            Err(_) => Err(Error::UnknownTopic { name: self.partition.topic.clone() }),
+        }
+    }
+
+    /// Abandons the attempts on a node that no longer leads. The leader epoch in their requests fences them.
+    fn set_leader(&mut self, leader: Option<(NodeId, LeaderEpoch)>) {
+        let previous = std::mem::replace(&mut self.leader, leader);
+        if previous == leader {
+            return;
+        }
+        self.reset_retries();
+        self.expired_attempt = None;
+        if previous.map(|(node, _)| node) == leader.map(|(node, _)| node) {
+            return;
+        }
+        for batch in self.batches.iter_mut().take(MAX_IN_FLIGHT) {
+            batch.progress = match batch.progress {
+                Progress::InFlight { .. } if batch.producer.is_none() => {
+                    Progress::Rejected(Error::LeadershipLost { partition: self.partition.clone() })
+                }
+                Progress::InFlight { .. } => Progress::Queued,
+                Progress::Acknowledged(..) if self.context.config.acks != Acks::All => Progress::Queued,
+                _ => continue,
+            };
+            batch.is_in_doubt = true;
+        }
+    }
+
+    /// Handles the result or the expiry of the head. Returns `false` if there is neither.
+    fn settle_head(&mut self, now: MonotonicTime) -> bool {
+        let Some(head) = self.batches.front_mut() else { return false };
+        match std::mem::replace(&mut head.progress, Progress::Queued) {
+            Progress::Acknowledged(acknowledgement, epoch) => {
+                self.confirmed = head.producer.map(|producer| (epoch, producer));
+                self.reset_retries();
+                self.complete_head(Ok(acknowledgement));
+            }
+            Progress::Rejected(error) => self.on_rejection(error, now),
+            Progress::Held => {}
+            progress if now < head.deadline => {
+                head.progress = progress;
+                return false;
+            }
+            progress => {
+                if let Progress::InFlight { attempt, .. } = progress {
+                    head.is_in_doubt = true;
+                    // A new epoch cannot fence the batch if it has no producer id, or if the id is about to change.
+                    if head.producer.is_none_or(|producer| producer.epoch.0 == i16::MAX) {
+                        self.expired_attempt = Some(attempt);
+                    }
+                }
+                let is_outcome_unknown = head.is_in_doubt;
+                self.fail_head(self.timeout_error(is_outcome_unknown));
+            }
+        }
+        true
+    }
+
+    fn timeout_error(&self, is_outcome_unknown: bool) -> Error {
+        let cause = self.last_error.clone().unwrap_or_else(|| match self.leader {
+            Some((node, _)) if node == self.context.node.env().node_id() => Error::TimedOut,
+            Some((node, _)) => Error::RequestTimedOut { node },
+            None => Error::LeaderNotAvailable { partition: self.partition.clone() },
+        });
+        Error::DeliveryTimedOut { partition: self.partition.clone(), is_outcome_unknown, cause: Arc::new(cause) }
+    }
+
+    fn on_rejection(&mut self, error: Error, now: MonotonicTime) {
+        let Some(&Batch { producer, is_in_doubt, .. }) = self.batches.front() else { return };
+        let can_renumber = self.context.producer_id.is_some() && !is_in_doubt;
+        match error {
+            Error::OutOfOrderSequence { .. } if can_renumber => self.retire_epoch(producer),
+            // Another writer is using the producer id.
+            Error::ProducerFenced { .. } | Error::InvalidTransactionState(_) if can_renumber => self.next = None,
+            _ if is_retriable(&error) && (producer.is_some() || !is_in_doubt) => {}
+            _ if is_in_doubt && !ends_transaction(&self.context, &error) => {
+                let partition = self.partition.clone();
+                return self.fail_head(Error::DeliveryUnknown { partition, cause: Arc::new(error) });
+            }
+            _ => return self.fail_head(error),
+        }
+        self.confirmed = None;
+        self.retry_at = Some(now.after(self.backoff.next_delay()));
+        self.last_error = Some(error);
+    }
+
+    fn reset_retries(&mut self) {
+        self.backoff.reset();
+        (self.retry_at, self.last_error) = (None, None);
+    }
+
+    fn fail_head(&mut self, error: Error) {
+        self.confirmed = None;
+        self.retire_epoch(self.batches.front().and_then(|head| head.producer));
+        self.complete_head(Err(error));
+    }
+
+    fn complete_head(&mut self, result: Result<Acknowledgement>) {
+        let Some(Batch { buffer, on_complete, .. }) = self.batches.pop_front() else { return };
+        self.completed += 1;
+        for batch in
+            self.batches.iter_mut().take(MAX_IN_FLIGHT).filter(|batch| matches!(batch.progress, Progress::Held))
+        {
+            batch.progress = Progress::Queued;
+        }
+        drop(buffer);
+        on_complete(result);
+    }
+
+    /// Bumps the epoch if `used` is still current. For a transactional producer, the abort does that instead.
+    fn retire_epoch(&mut self, used: Option<ProducerIdentity>) {
+        if let Some((current, _)) = self.next
+            && used == Some(current)
+            && self.context.txn_manager.is_none()
+        {
+            let epoch = current.epoch.0.checked_add(1).map(ProducerEpoch);
+            self.next = epoch.map(|epoch| (ProducerIdentity { epoch, ..current }, Sequence(0)));
+        }
+    }
+
+    fn send_queued(&mut self, leader: &Leader, task: &mut Context<'_>) {
+        self.expired_attempt.take_if(|attempt| attempt.as_mut().poll(task).is_ready());
+        if self.retry_at.is_some() || self.expired_attempt.is_some() {
+            return;
+        }
+        let confirmed = self.confirmed.filter(|(epoch, _)| *epoch == leader.epoch).map(|(_, producer)| producer);
+        for index in 0..self.batches.len().min(MAX_IN_FLIGHT) {
+            if matches!(self.batches[index].progress, Progress::Queued) {
+                match self.poll_identity(self.batches[index].deadline, task) {
+                    Poll::Ready(Ok(())) => self.batches[index].assign_sequence(&mut self.next),
+                    Poll::Ready(Err(error)) if index == 0 => self.batches[0].progress = Progress::Rejected(error),
+                    _ => return,
+                }
+            }
+            let (batch, is_pipelined) = (&mut self.batches[index], index > 0);
+            let is_confirmed = confirmed.is_some() && batch.producer == confirmed;
+            if matches!(batch.progress, Progress::Queued) && (is_confirmed || !is_pipelined) {
+                let (topic_id, partition) = (self.topic_id, self.partition.partition);
+                let to = Destination { topic_id, partition, leader, is_pipelined, is_retry: batch.is_in_doubt };
+                let attempt = self.context.client.send(to, &mut batch.buffer.builder);
+                batch.progress = Progress::InFlight { attempt, epoch: leader.epoch, is_pipelined };
+                batch.poll(task);
+            }
+            if !is_confirmed || !matches!(batch.progress, Progress::InFlight { .. } | Progress::Acknowledged(..)) {
+                return;
+            }
+        }
+    }
+
+    /// Updates `self.next` from the open transaction, or with a new producer id if one is needed.
+    fn poll_identity(&mut self, deadline: MonotonicTime, task: &mut Context<'_>) -> Poll<Result<()>> {
+        if let Some(txn_manager) = &self.context.txn_manager {
+            let producer = txn_manager.enlist()?;
+            self.next = self.next.filter(|(current, _)| *current == producer).or(Some((producer, Sequence(0))));
+        } else if self.context.producer_id.is_some() && self.next.is_none() {
+            let ids = Arc::clone(self.context.node.producer_ids());
+            let executor = self.context.node.scheduler().executor();
+            let allocate = || Box::pin(executor.spawn(async move { ids.allocate_async(deadline).await })) as _;
+            let id = ready!(self.new_producer_id.get_or_insert_with(allocate).as_mut().poll(task));
+            self.new_producer_id = None;
+            self.next = Some(first_sequence(id?));
+        }
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl Batch {
+    /// Takes the `next` sequence, unless the batch has one that is still valid or that it must keep.
+    fn assign_sequence(&mut self, next: &mut Option<(ProducerIdentity, Sequence)>) {
+        let Some((producer, sequence)) = next else { return };
+        let keeps_sequence = self.is_in_doubt || self.producer == Some(*producer);
+        if !keeps_sequence || (self.is_in_doubt && mutants::is_enabled(CLUSTER_RETRY_WITH_NEW_SEQUENCE)) {
+            self.producer = Some(*producer);
+            self.buffer.builder.producer(producer.id, producer.epoch, *sequence);
+            // A batch has fewer than 2^31 records.
+            *sequence = sequence.plus(u32::try_from(self.buffer.builder.len()).unwrap_or(u32::MAX));
+        }
+    }
+
+    fn poll(&mut self, task: &mut Context<'_>) {
+        let Progress::InFlight { attempt, epoch, is_pipelined } = &mut self.progress else { return };
+        self.progress = match attempt.as_mut().poll(task) {
+            Poll::Pending => return,
+            Poll::Ready(Ok(acknowledgement)) => Progress::Acknowledged(acknowledgement, *epoch),
+            Poll::Ready(Err(error)) => {
+                self.is_in_doubt |= may_have_been_written(&error);
+                if *is_pipelined { Progress::Held } else { Progress::Rejected(error) }
+            }
+        };
+    }
+}
+
+const fn first_sequence(id: ProducerId) -> (ProducerIdentity, Sequence) {
+    (ProducerIdentity { id, epoch: ProducerEpoch(0) }, Sequence(0))
+}
+
+/// A replica that is poisoned or closed loses its leadership, so those errors are retried too.
+fn is_retriable(error: &Error) -> bool {
+    matches!(error.kind(), ErrorKind::Retriable | ErrorKind::Poisoned)
+        || is_routing_error(error)
+        || matches!(error, Error::Closed { .. })
+}
+
+/// Returns `true` if `error` says that the transaction has ended, so that it is irrelevant what was written.
+const fn ends_transaction(context: &ProducerContext, error: &Error) -> bool {
+    context.txn_manager.is_some()
+        && matches!(
+            error,
+            Error::ProducerFenced { .. }
+                | Error::InvalidProducerIdMapping { .. }
+                | Error::TransactionAborted
+                | Error::TransactionAbortable { .. }
+                | Error::TransactionTimedOut { .. }
+        )
+}
+
+/// Returns `true` for the errors that can occur during or after an append.
+const fn may_have_been_written(error: &Error) -> bool {
+    matches!(
+        error,
+        Error::LeadershipLost { .. }
+            | Error::NotEnoughReplicasAfterAppend { .. }
+            | Error::RequestTimedOut { .. }
+            | Error::TimedOut
+            | Error::NodeUnavailable { .. }
+            | Error::Closed { .. }
+            | Error::Poisoned { .. }
+            | Error::PolicyViolation(_)
+            | Error::InvalidRequest { .. }
+            | Error::InconsistentClusterId { .. }
+            | Error::UnsupportedProtocol { .. }
+            | Error::Remote { .. }
+            | Error::Internal(_)
+    )
+}

@@ -1,0 +1,232 @@
+//! Appends a producer's batches to one partition of a standalone log.
+//!
+//! The outcome of an append is known when it returns, so a batch is never kept for a retry. Each append yields a
+//! *ticket* (`AppendTicket`), which is used later to check whether that append is durable.
+
+use std::sync::Arc;
+
+use super::context::ProducerContext;
+use super::sequencer::Sequencer;
+use super::transaction_manager::TxnPartition;
+use crate::error::{Error, Result};
+use crate::node::Topic;
+use crate::node::produce::StandaloneLeader;
+use crate::partition::{AppendInfo, AppendTicket};
+use crate::record::builder::BatchBuilder;
+use crate::state_machine::ProducerIdentity;
+use crate::sync::Mutex;
+use crate::types::{Acks, Sequence, TopicId, TopicPartition};
+
+pub(super) struct StandaloneSender {
+    context: Arc<ProducerContext>,
+    topic: Arc<str>,
+    topic_id: TopicId,
+    index: u32,
+    leader: StandaloneLeader,
+    /// The partition queue's send lock.
+    pub(super) send_state: Mutex<SendState>,
+}
+
+/// State guarded by the send lock.
+#[derive(Default)]
+pub(super) struct SendState {
+    /// The metadata version at which the topic was last known to exist.
+    metadata_version: Option<u64>,
+    /// The latest append, until it is known to be durable.
+    last_ticket: Option<AppendTicket>,
+    /// Appends that preceded a reopen or truncation and are not yet known to be durable or lost.
+    stale_tickets: Vec<AppendTicket>,
+    /// The identity of the transaction that this partition was added to, and its next sequence number.
+    txn_sequence: Option<(ProducerIdentity, Sequence)>,
+    /// Created for the first batch of an idempotent producer.
+    sequencer: Option<Sequencer>,
+}
+
+impl StandaloneSender {
+    pub(super) fn new(context: &Arc<ProducerContext>, topic: &Topic, index: u32, leader: StandaloneLeader) -> Self {
+        Self {
+            context: Arc::clone(context),
+            topic: Arc::clone(&topic.name),
+            topic_id: topic.id,
+            index,
+            leader,
+            send_state: Mutex::default(),
+        }
+    }
+
+    pub(super) fn append(&self, state: &mut SendState, builder: &mut BatchBuilder) -> Result<AppendInfo<'_>> {
+        self.check_topic(state)?;
+        let appended = self.append_sequenced(state, builder).map_err(|error| self.translate_error(error))?;
+        self.track_ticket(state, appended.ticket());
+        Ok(appended)
+    }
+
+    /// Records `ticket` as the latest append. Its sync covers all earlier appends, except those from before a reopen or
+    /// truncation, which are tracked separately.
+    fn track_ticket(&self, state: &mut SendState, ticket: AppendTicket) {
+        let Some(previous) =
+            state.last_ticket.replace(ticket).filter(|previous| previous.has_different_generation(ticket))
+        else {
+            return;
+        };
+        if self.context.config.acks != Acks::All {
+            return;
+        }
+        match self.try_wait_durable(previous) {
+            Some(Ok(())) => {}
+            Some(Err(error)) => self.context.record_failure(&error),
+            None => state.stale_tickets.push(previous),
+        }
+    }
+
+    #[cfg(test)]
+    pub(super) fn stale_ticket_count(&self) -> usize {
+        self.send_state.lock().stale_tickets.len()
+    }
+
+    /// Appends a batch, with the next sequence number if the producer is idempotent or transactional.
+    fn append_sequenced(&self, state: &mut SendState, builder: &mut BatchBuilder) -> Result<AppendInfo<'_>> {
+        let append = |builder: &mut BatchBuilder| self.leader.append(builder);
+        if self.context.txn_manager.is_some() {
+            return self.append_in_transaction(state, builder, append);
+        }
+        let Some(id) = self.context.producer_id else { return append(builder) };
+        let node = &self.context.node;
+        let sequencer = match &mut state.sequencer {
+            Some(sequencer) => sequencer,
+            slot => slot.insert(Sequencer::new(id, node, &self.leader)?),
+        };
+        sequencer.append(node, &self.leader, builder, append)
+    }
+
+    /// Appends a batch as part of the open transaction.
+    fn append_in_transaction<'l>(
+        &'l self,
+        state: &mut SendState,
+        builder: &mut BatchBuilder,
+        append: impl Fn(&mut BatchBuilder) -> Result<AppendInfo<'l>>,
+    ) -> Result<AppendInfo<'l>> {
+        let record_count = u32::try_from(builder.len()).unwrap_or(u32::MAX);
+        self.join_transaction(state, builder)?;
+        let appended = match append(builder) {
+            // The batch would start a transaction that the partition does not expect.
+            Err(Error::TransactionAborted) => {
+                self.verify_transaction(state)?;
+                append(builder)?
+            }
+            other => other?,
+        };
+        if let Some((_, next_sequence)) = &mut state.txn_sequence {
+            *next_sequence = next_sequence.plus(record_count);
+        }
+        Ok(appended)
+    }
+
+    /// Checks with the coordinator that a transaction unknown to the partition is still ongoing.
+    #[cold]
+    fn verify_transaction(&self, state: &SendState) -> Result<()> {
+        let (Some(txn_manager), Some((producer, next_sequence))) = (&self.context.txn_manager, state.txn_sequence)
+        else {
+            return Ok(());
+        };
+        txn_manager.add_partitions(&self.context.node, producer, &[self.txn_partition()])?;
+        if next_sequence != Sequence(0) {
+            // The transaction's earlier records in this partition were truncated.
+            return Err(Error::LogChanged { offset: self.leader.log_end_offset() });
+        }
+        Ok(())
+    }
+
+    /// Adds the partition to the open transaction if necessary, and sets the batch's producer id, epoch and sequence.
+    fn join_transaction(&self, state: &mut SendState, builder: &mut BatchBuilder) -> Result<()> {
+        let Some(txn_manager) = &self.context.txn_manager else { return Ok(()) };
+        let added_as = state.txn_sequence.map(|(producer, _)| producer);
+        let producer = txn_manager.maybe_add_partition(&self.context.node, added_as, || self.txn_partition())?;
+        let (_, next_sequence) = *match &mut state.txn_sequence {
+            Some(current) if current.0 == producer => current,
+            other => other.insert((producer, Sequence(0))),
+        };
+        builder.producer(producer.id, producer.epoch, next_sequence);
+        builder.transactional(true);
+        Ok(())
+    }
+
+    pub(super) fn is_in_transaction(&self, producer: ProducerIdentity) -> bool {
+        self.send_state.lock().txn_sequence.is_some_and(|(current, _)| current == producer)
+    }
+
+    pub(super) fn txn_partition(&self) -> TxnPartition {
+        let name = TopicPartition { topic: self.topic.to_string(), partition: self.index };
+        TxnPartition { topic_id: self.topic_id, name, leader: Some(self.leader.clone()) }
+    }
+
+    /// Fails if the topic was deleted, even if it has since been recreated.
+    fn check_topic(&self, state: &mut SendState) -> Result<()> {
+        let version = self.context.node.local_topics().version();
+        if state.metadata_version != Some(version) {
+            if self.is_topic_deleted() {
+                return Err(Error::UnknownTopic { name: self.topic.to_string() });
+            }
+            state.metadata_version = Some(version);
+        }
+        Ok(())
+    }
+
+    fn is_topic_deleted(&self) -> bool {
+        self.context.node.local_topics().snapshot().get(&self.topic).is_none_or(|topic| topic.id != self.topic_id)
+    }
+
+    /// Maps `Closed` to `UnknownTopic` if the partition was closed because its topic was deleted.
+    fn translate_error(&self, error: Error) -> Error {
+        match error {
+            Error::Closed { .. } if self.is_topic_deleted() => Error::UnknownTopic { name: self.topic.to_string() },
+            other => other,
+        }
+    }
+
+    /// Blocks until an append is durable.
+    pub(super) fn wait_durable(&self, ticket: AppendTicket) -> Result<()> {
+        self.leader.wait_durable(ticket).map_err(|error| self.translate_error(error))
+    }
+
+    /// Returns the result of [`Self::wait_durable`] if it is available without blocking.
+    pub(super) fn try_wait_durable(&self, ticket: AppendTicket) -> Option<Result<()>> {
+        self.leader.poll_durable(ticket).map(|durable| durable.map_err(|error| self.translate_error(error)))
+    }
+
+    /// Blocks until all appends are durable, if `acks` requires it.
+    ///
+    /// A permanent failure is returned once. After a transient one, such as a full disk, the next call waits for the
+    /// same append again.
+    pub(super) fn wait_all_durable(&self) -> Result<()> {
+        let tickets: Vec<AppendTicket> = {
+            let state = self.send_state.lock();
+            state.stale_tickets.iter().copied().chain(state.last_ticket).collect()
+        };
+        let mut result = Ok(());
+        for ticket in tickets.into_iter().filter(|_| self.context.config.acks == Acks::All) {
+            let durable = self.wait_durable(ticket);
+            if durable.is_ok() || self.try_wait_durable(ticket).is_some() {
+                let mut state = self.send_state.lock();
+                state.stale_tickets.retain(|stale| *stale != ticket);
+                state.last_ticket.take_if(|last| *last == ticket);
+            }
+            result = result.and(durable);
+        }
+        result
+    }
+
+    /// Fails all appends that are not yet durable. Called after the topic is deleted.
+    pub(super) fn fail_pending(&self) {
+        let tickets: Vec<AppendTicket> = {
+            let mut state = self.send_state.lock();
+            let last = state.last_ticket.take();
+            std::mem::take(&mut state.stale_tickets).into_iter().chain(last).collect()
+        };
+        for ticket in tickets.into_iter().filter(|_| self.context.config.acks == Acks::All) {
+            if let Some(Err(error)) = self.try_wait_durable(ticket) {
+                self.context.record_failure(&error);
+            }
+        }
+    }
+}

@@ -1,0 +1,437 @@
+//! Producers in a cluster: acknowledgements, retries, ordering, memory and shutdown.
+
+use std::time::Duration;
+
+use taffrail::producer::{BufferFullPolicy, Delivery, ProducerBuilder};
+use taffrail::{Acks, Error, Producer, Record, TopicConfig};
+
+use crate::support::cluster::{Faults, TestCluster};
+
+const TOPIC: &str = "orders";
+/// Long enough for several round trips.
+const MOMENT: Duration = Duration::from_millis(50);
+const SECOND: Duration = Duration::from_secs(1);
+
+/// Returns a cluster with one partition, and its three replicas in the order in which they are elected.
+fn start() -> (TestCluster, [u32; 3]) {
+    let cluster = TestCluster::new(3);
+    cluster.create_topic(TOPIC, TopicConfig::new().replication_factor(3));
+    cluster.run_for(SECOND);
+    let (leader, followers) = (cluster.leader(TOPIC, 0), cluster.followers(TOPIC, 0));
+    (cluster, [leader, followers[0], followers[1]])
+}
+
+/// Returns a builder for a producer that puts each record in its own batch.
+fn unbatched(cluster: &TestCluster, node: u32) -> ProducerBuilder {
+    cluster.log(node).producer().batch_size(1)
+}
+
+fn send(producer: &Producer, value: &str) -> Delivery {
+    producer.send(TOPIC, Record::new(value)).unwrap()
+}
+
+/// Sends each character as a record.
+fn send_each(producer: &Producer, values: &str) -> Vec<Delivery> {
+    values.chars().map(|value| send(producer, &value.to_string())).collect()
+}
+
+fn offsets(deliveries: Vec<Delivery>) -> Vec<u64> {
+    deliveries.into_iter().map(|delivery| delivery.wait().unwrap().offset.0).collect()
+}
+
+/// Sends each character as a record, and returns the acknowledged offsets.
+fn produce(producer: &Producer, values: &str) -> Vec<u64> {
+    offsets(send_each(producer, values))
+}
+
+/// Runs for a moment, and returns the log of each node.
+fn logs<const N: usize>(cluster: &TestCluster, nodes: [u32; N]) -> [String; N] {
+    cluster.run_for(MOMENT);
+    nodes.map(|node| cluster.values(node, TOPIC, 0).concat())
+}
+
+#[track_caller]
+fn wait_for_logs(cluster: &TestCluster, nodes: &[u32], expected: &str) {
+    let matches = |node: &u32| cluster.values(*node, TOPIC, 0).concat() == expected;
+    cluster.run_until(&format!("the log is {expected}"), || nodes.iter().all(matches));
+}
+
+/// Returns whether the outcome is unknown, and the cause.
+#[track_caller]
+fn expect_timeout(delivery: Delivery) -> (bool, Error) {
+    match delivery.wait() {
+        Err(Error::DeliveryTimedOut { is_outcome_unknown, cause, .. }) => (is_outcome_unknown, (*cause).clone()),
+        other => panic!("expected a delivery timeout, got {other:?}"),
+    }
+}
+
+#[test]
+fn produces_from_leader_follower_and_client_only_node() {
+    let (cluster, nodes @ [leader, follower, _]) = start();
+    let mut next = 0;
+    for node in [leader, follower, 0] {
+        for acks in [Acks::None, Acks::Leader, Acks::All] {
+            for idempotent in [false, true] {
+                let producer = unbatched(&cluster, node).acks(acks).idempotent(idempotent).open().unwrap();
+                assert_eq!(produce(&producer, "abcdefgh"), Vec::from_iter(next..next + 8));
+                producer.close().unwrap();
+                next += 8;
+            }
+        }
+    }
+    wait_for_logs(&cluster, &nodes, &"abcdefgh".repeat(18));
+}
+
+#[test]
+fn acks_leader_loses_the_unreplicated_tail() {
+    let (cluster, nodes @ [first, second, third]) = start();
+    let producer = unbatched(&cluster, 0).acks(Acks::Leader).open().unwrap();
+    produce(&producer, "abc");
+    assert_eq!(logs(&cluster, nodes), ["abc", "abc", "abc"]);
+
+    cluster.block(first, second);
+    cluster.block(first, third);
+    assert_eq!(produce(&producer, "d"), [3]);
+    assert_eq!(logs(&cluster, nodes), ["abcd", "abc", "abc"]);
+
+    cluster.unblock(first, second);
+    wait_for_logs(&cluster, &[second], "abcd");
+    cluster.block(first, second);
+    assert_eq!(produce(&producer, "e"), [4]);
+    assert_eq!(logs(&cluster, nodes), ["abcde", "abcd", "abc"]);
+
+    cluster.kill(first);
+    assert_eq!(cluster.wait_for_new_leader(TOPIC, 0, first), second);
+    wait_for_logs(&cluster, &[second, third], "abcd");
+
+    cluster.heal();
+    cluster.restart(first);
+    wait_for_logs(&cluster, &nodes, "abcd");
+    assert_eq!(produce(&producer, "fgh"), [4, 5, 6], "the producer should recover from the sequence gap");
+    wait_for_logs(&cluster, &nodes, "abcdfgh");
+}
+
+#[test]
+fn acks_all_stores_a_retry_once_with_either_successor() {
+    for successor_has_record in [true, false] {
+        let (cluster, nodes @ [leader, successor, other]) = start();
+        let (ahead, behind) = if successor_has_record { (successor, other) } else { (other, successor) };
+        let producer = unbatched(&cluster, 0).open().unwrap();
+        assert_eq!(produce(&producer, "abcd"), [0, 1, 2, 3]);
+        assert_eq!(nodes.map(|node| cluster.values(node, TOPIC, 0).len()), [4; 3]);
+
+        cluster.block(leader, behind);
+        let delivery = send(&producer, "e");
+        assert_eq!(logs(&cluster, [leader, ahead, behind]), ["abcde", "abcde", "abcd"]);
+        assert_eq!(cluster.log(leader).partition(TOPIC, 0).unwrap().high_watermark().0, 4);
+
+        cluster.kill(leader);
+        cluster.block(successor, other);
+        assert_eq!(cluster.wait_for_new_leader(TOPIC, 0, leader), successor);
+        cluster.run_for(SECOND);
+        assert_eq!(logs(&cluster, [successor]), ["abcde"]);
+        assert!(delivery.try_wait().is_none(), "the retry is not committed yet");
+
+        cluster.heal();
+        assert_eq!(delivery.wait().unwrap().offset.0, 4);
+        assert_eq!(produce(&producer, "f"), [5]);
+        cluster.restart(leader);
+        wait_for_logs(&cluster, &nodes, "abcdef");
+    }
+}
+
+#[test]
+fn acks_all_is_refused_with_two_nodes_down() {
+    let (cluster, [leader, second, third]) = start();
+    cluster.kill(second);
+    cluster.kill(third);
+    cluster.run_until("the ISR shrinks", || cluster.isr(TOPIC, 0) == [leader]);
+    cluster.run_for(MOMENT);
+    for node in [leader, 0] {
+        let producer = unbatched(&cluster, node).delivery_timeout(SECOND).open().unwrap();
+        let failure = expect_timeout(send(&producer, "x"));
+        assert!(matches!(failure, (false, Error::NotEnoughReplicas { in_sync: 1, required: 2, .. })), "{failure:?}");
+    }
+    assert_eq!(logs(&cluster, [leader]), [""]);
+    assert_eq!(produce(&unbatched(&cluster, 0).acks(Acks::Leader).open().unwrap(), "a"), [0]);
+
+    // The refusal is definite, so it is retried even without idempotence.
+    let deliveries = send_each(&unbatched(&cluster, 0).idempotent(false).open().unwrap(), "bc");
+    cluster.run_for(SECOND);
+    cluster.restart(second);
+    assert_eq!(offsets(deliveries), [1, 2]);
+}
+
+#[test]
+fn withheld_high_watermark_blocks_acknowledgements_and_limits_batches_in_flight() {
+    for is_local in [true, false] {
+        let (cluster, [leader, follower, _]) = start();
+        let producer = unbatched(&cluster, if is_local { leader } else { 0 }).open().unwrap();
+        // Pipelining starts only after the first acknowledgement.
+        for (values, appended) in [("abc", "a"), ("defghij", "abcdefgh")] {
+            cluster.pause(follower);
+            let deliveries = send_each(&producer, values);
+            assert_eq!(cluster.values(leader, TOPIC, 0).concat() == appended, is_local, "a local send appends itself");
+            cluster.run_for(SECOND);
+            cluster.log(leader).partition(TOPIC, 0).unwrap().sync().unwrap();
+            assert_eq!(logs(&cluster, [leader]), [appended]);
+            assert!(deliveries.iter().all(|delivery| delivery.try_wait().is_none()));
+            cluster.resume(follower);
+            producer.flush().unwrap();
+            assert!(deliveries.iter().all(|delivery| matches!(delivery.try_wait(), Some(Ok(_)))));
+        }
+    }
+}
+
+#[test]
+fn deposed_local_leader_resends_to_its_successor() {
+    let (cluster, nodes @ [leader, ..]) = start();
+    let producer = unbatched(&cluster, leader).open().unwrap();
+    produce(&producer, "a");
+    cluster.isolate(leader);
+    let deliveries = send_each(&producer, "bcdefgh");
+    cluster.wait_for_new_leader(TOPIC, 0, leader);
+    produce(&unbatched(&cluster, 0).open().unwrap(), "1234567");
+    cluster.heal();
+    assert_eq!(offsets(deliveries), Vec::from_iter(8..15));
+    wait_for_logs(&cluster, &nodes, "a1234567bcdefgh");
+}
+
+#[test]
+fn lossy_network_with_failovers_keeps_order_without_duplicates() {
+    for seed in 0..6 {
+        let cluster = TestCluster::builder(3).seed(seed).faults(Faults::LOSSY).start();
+        cluster.create_topic(TOPIC, TopicConfig::new().partitions(3).replication_factor(3));
+        let producer = unbatched(&cluster, u32::from(seed % 2 == 0)).open().unwrap();
+        let mut deliveries = Vec::new();
+        for victim in [2, 1, 3] {
+            for step in 0..60 {
+                let value = (deliveries.len() / 3).to_string();
+                deliveries.push(producer.send(TOPIC, Record::new(&value).partition(step % 3)).unwrap());
+                cluster.run_for(Duration::from_millis(10));
+                match (step, victim) {
+                    (40, 1) => cluster.isolate(victim),
+                    (40, _) => cluster.kill(victim),
+                    _ => {}
+                }
+            }
+            cluster.run_for(11 * SECOND);
+            if victim == 1 {
+                cluster.heal()
+            } else {
+                cluster.restart(victim)
+            }
+            cluster.run_until("the node rejoins", || (0..3).all(|index| cluster.isr(TOPIC, index).len() == 3));
+        }
+        producer.flush().unwrap();
+        assert_eq!(offsets(deliveries), Vec::from_iter((0..180).map(|index| index / 3)), "seed {seed}");
+        let expected: Vec<_> = (0..60).map(|value| value.to_string()).collect();
+        for partition in 0..3 {
+            assert_eq!(cluster.values(cluster.leader(TOPIC, partition), TOPIC, partition), expected, "seed {seed}");
+        }
+    }
+}
+
+#[test]
+fn unknown_outcome_is_not_retried_without_idempotence() {
+    let (cluster, [leader, successor, _]) = start();
+    let producer = unbatched(&cluster, 0).idempotent(false).open().unwrap();
+    produce(&producer, "a");
+    cluster.block(leader, 0);
+    let (unknown, queued) = (send(&producer, "b"), send(&producer, "c"));
+    assert_eq!(logs(&cluster, [successor]), ["ab"]);
+    cluster.kill(leader);
+    assert!(matches!(unknown.wait(), Err(Error::DeliveryUnknown { .. })));
+    queued.wait().unwrap();
+    assert_eq!(logs(&cluster, [successor]), ["abc"]);
+}
+
+#[test]
+fn unknown_outcome_is_not_renumbered_after_a_sequence_gap() {
+    let (cluster, [leader, successor, other]) = start();
+    let producer = unbatched(&cluster, 0).acks(Acks::Leader).open().unwrap();
+    produce(&producer, "a");
+    cluster.run_for(MOMENT);
+    cluster.block(leader, successor);
+    cluster.block(leader, other);
+    produce(&producer, "b");
+    cluster.kill(leader);
+    let mut in_flight = send_each(&producer, "cdefghi");
+    assert_eq!(offsets(in_flight.split_off(5)), [1, 2]);
+    assert!(in_flight.into_iter().all(|delivery| matches!(delivery.wait(), Err(Error::DeliveryUnknown { .. }))));
+    assert_eq!(logs(&cluster, [successor]), ["ahi"]);
+}
+
+#[test]
+fn retry_that_the_partition_has_forgotten_is_not_duplicated() {
+    let cluster = TestCluster::new(2);
+    cluster.create_topic(TOPIC, TopicConfig::new().replication_factor(1));
+    let leader = cluster.leader(TOPIC, 0);
+    let client = 3 - leader;
+    let producer = unbatched(&cluster, client).open().unwrap();
+    produce(&producer, "a");
+    cluster.block(leader, client);
+    let (forgotten, remembered) = (send(&producer, "b"), send(&producer, "c"));
+    cluster.run_for(SECOND);
+    // A producer snapshot has only the last batch of each producer.
+    cluster.stop(leader);
+    cluster.heal();
+    cluster.restart(leader);
+    assert_eq!(produce(&producer, "d"), [3]);
+    assert!(matches!(forgotten.wait(), Err(Error::DeliveryUnknown { .. })));
+    assert_eq!(remembered.wait().unwrap().offset.0, 2);
+    assert_eq!(logs(&cluster, [leader]), ["abcd"]);
+}
+
+#[test]
+fn expired_batch_never_lands_after_its_successor() {
+    for (idempotent, was_written) in [(true, true), (true, false), (false, true), (false, false)] {
+        let (cluster, [leader, ..]) = start();
+        let producer = unbatched(&cluster, 0).idempotent(idempotent).delivery_timeout(SECOND).open().unwrap();
+        produce(&producer, "a");
+        if was_written {
+            cluster.block(leader, 0)
+        } else {
+            cluster.block(0, leader)
+        }
+        let sent_at = cluster.now();
+        assert!(matches!(expect_timeout(send(&producer, "b")), (true, Error::RequestTimedOut { .. })));
+        assert_eq!(cluster.now().since(sent_at), SECOND);
+        assert!(producer.flush().unwrap_err().to_string().contains("its outcome is unknown"));
+        cluster.heal();
+        produce(&producer, "c");
+        cluster.run_for(SECOND);
+        assert_eq!(logs(&cluster, [leader]), [if idempotent && !was_written { "ac" } else { "abc" }]);
+    }
+}
+
+#[test]
+fn delivery_times_out_without_a_leader() {
+    let cluster = TestCluster::new(1);
+    cluster.create_topic(TOPIC, TopicConfig::new());
+    cluster.kill(1);
+    cluster.run_until("the partition is offline", || cluster.state(TOPIC, 0).leader.is_none());
+    let (producer, sent_at) = (unbatched(&cluster, 0).open().unwrap(), cluster.now());
+    for delivery in send_each(&producer, "abcdefg") {
+        assert!(matches!(expect_timeout(delivery), (false, Error::LeaderNotAvailable { .. })));
+    }
+    assert_eq!(cluster.now().since(sent_at), 120 * SECOND);
+    let invalid = unbatched(&cluster, 0).delivery_timeout(Duration::ZERO).open();
+    assert!(matches!(invalid, Err(Error::InvalidConfig { setting: "delivery_timeout", .. })));
+}
+
+#[test]
+fn memory_is_bounded_while_the_leader_is_down() {
+    let (cluster, [leader, ..]) = start();
+    let builder = cluster.log(0).producer().batch_size(1000).buffer_memory(10_000);
+    let producer = builder.buffer_full_policy(BufferFullPolicy::Block(SECOND)).open().unwrap();
+    cluster.kill(leader);
+    let value = "v".repeat(100);
+    let send_slowly = |_| {
+        cluster.run_for(Duration::from_millis(2));
+        producer.try_send(TOPIC, Record::new(&value)).ok()
+    };
+    let deliveries: Vec<_> = (0..200).map_while(send_slowly).collect();
+    // The batches behind the first two keep filling after their linger time.
+    assert_eq!(deliveries.len(), 2 + 8 * 8);
+    assert!(matches!(producer.send(TOPIC, Record::new(&value)), Err(Error::BufferExhausted { .. })));
+    cluster.run_until("all are acknowledged", || deliveries.iter().all(|delivery| delivery.try_wait().is_some()));
+    assert_eq!(offsets(deliveries), Vec::from_iter(0..66));
+    assert_eq!(produce(&producer, &"v".repeat(3000)), Vec::from_iter(66..3066));
+}
+
+#[test]
+fn slow_partition_does_not_hold_up_its_request() {
+    for idempotent in [true, false] {
+        let (cluster, [leader, follower, _]) = start();
+        cluster.create_topic("fast", TopicConfig::new().partitions(6).replication_factor(1));
+        let partition = (0..6).find(|index| cluster.leader("fast", *index) == leader).unwrap();
+        let producer = unbatched(&cluster, 0).idempotent(idempotent).open().unwrap();
+        cluster.pause(follower);
+        let slow = send(&producer, "a");
+        let fast = producer.send("fast", Record::new("b").partition(partition)).unwrap();
+        cluster.run_for(SECOND / 2);
+        assert!(matches!((slow.try_wait(), fast.try_wait()), (None, Some(Ok(_)))));
+        cluster.resume(follower);
+        slow.wait().unwrap();
+        assert_eq!(logs(&cluster, [leader]), ["a"]);
+    }
+}
+
+#[test]
+fn topic_deletion_fails_pending_batches() {
+    let (cluster, nodes @ [leader, follower, _]) = start();
+    let producers = [leader, 0].map(|node| unbatched(&cluster, node).open().unwrap());
+    cluster.block(leader, follower);
+    let deliveries = producers.each_ref().map(|producer| send_each(producer, "xyz"));
+    cluster.run_for(MOMENT);
+    cluster.log(0).delete_topic(TOPIC).unwrap();
+    cluster.create_topic(TOPIC, TopicConfig::new());
+    cluster.heal();
+    for (producer, deliveries) in producers.iter().zip(deliveries) {
+        assert!(matches!(producer.flush(), Err(Error::UnknownTopic { .. })));
+        assert!(deliveries.into_iter().all(|delivery| matches!(delivery.wait(), Err(Error::UnknownTopic { .. }))));
+        produce(producer, "a");
+    }
+    wait_for_logs(&cluster, &nodes, "aa");
+}
+
+#[test]
+fn send_follows_topic_changes_made_on_another_node() {
+    let cluster = TestCluster::new(2);
+    let (admin, producer) = (cluster.log(0), cluster.log(1).producer().open().unwrap());
+    assert!(matches!(producer.send(TOPIC, Record::new("a")), Err(Error::UnknownTopic { .. })));
+    cluster.pause(1);
+    admin.create_topic(TOPIC, TopicConfig::new()).unwrap();
+    produce(&producer, "a");
+    admin.set_topic_config(TOPIC, TopicConfig::new().max_message_bytes(200)).unwrap();
+    admin.add_partitions(TOPIC, 2).unwrap();
+    producer.send(TOPIC, Record::new("b").partition(1)).unwrap().wait().unwrap();
+    let result = producer.send(TOPIC, Record::new(&"v".repeat(200)).partition(0));
+    assert!(matches!(result, Err(Error::BatchTooLarge { limit: 200, .. })));
+}
+
+#[cfg(feature = "lz4")]
+#[test]
+fn compressed_batches_survive_a_failover() {
+    let (cluster, [leader, successor, _]) = start();
+    let builder = cluster.log(successor).producer().compression(taffrail::types::Compression::Lz4);
+    let (producer, values) = (builder.batch_size(500).open().unwrap(), "abc".repeat(200));
+    produce(&producer, &values);
+    cluster.kill(leader);
+    produce(&producer, &values);
+    assert_eq!(logs(&cluster, [successor]), [values.repeat(2)]);
+}
+
+#[test]
+fn dropped_producer_keeps_sending() {
+    let (cluster, [leader, successor, _]) = start();
+    let producer = cluster.log(0).producer().linger(3600 * SECOND).open().unwrap();
+    cluster.kill(leader);
+    let before = cluster.now();
+    send_each(&producer, "abc");
+    drop(producer);
+    assert_eq!(cluster.now(), before);
+    wait_for_logs(&cluster, &[successor], "abc");
+}
+
+#[test]
+fn closing_the_log_resolves_all_deliveries() {
+    for (is_reachable, is_dropped) in [(true, true), (true, false), (false, true), (false, false)] {
+        let (cluster, [leader, follower, _]) = start();
+        let producer = cluster.log(follower).producer().batch_size(80).linger(3600 * SECOND).open().unwrap();
+        if !is_reachable {
+            cluster.block(follower, leader);
+        }
+        let deliveries = send_each(&producer, "abcdefghijklmno");
+        let _producer = (!is_dropped).then_some(producer);
+        cluster.stop(follower);
+        for delivery in deliveries {
+            let result = delivery.try_wait().unwrap();
+            assert!(
+                matches!((is_reachable, &result), (true, Ok(_)) | (false, Err(Error::Closed { .. }))),
+                "{result:?}"
+            );
+        }
+    }
+}
