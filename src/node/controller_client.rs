@@ -53,8 +53,8 @@ impl ControllerClient {
         }
     }
 
-    /// Waits until this node has applied all metadata that was committed before the call. Fails before `deadline` if the
-    /// controller does not respond within a few seconds.
+    /// Waits until this node has applied all metadata that was committed before the call. Fails before `deadline` if
+    /// the controller does not respond within a few seconds.
     pub(crate) async fn sync_metadata(&self, deadline: MonotonicTime) -> Result<()> {
         match self.cluster() {
             Some(member) => member.sync_metadata(deadline).await,

@@ -157,8 +157,9 @@ impl LogManager {
                     self.checkpoints.remove(&name);
                     strays.push((name, id));
                 }
-                Ok(_) => {}
-                Err(error) => result = Err(error),
+                Err(error @ Error::Io { .. }) => result = Err(error),
+                // A directory without a valid topic id may hold anything, so it is never deleted.
+                _ => {}
             }
         }
         // An entry without a directory would look like a lost replica. On a full disk, deleting must come first.

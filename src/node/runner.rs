@@ -18,30 +18,16 @@
 use std::collections::VecDeque;
 use std::ops::Range;
 
-use bytes::Bytes;
-
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::mutants;
 use crate::record::control::TransactionResult;
-use crate::state_machine::{
-    CoordinatorShard, Decision, EventContext, ProducerIdentity, RaftStateMachine, StateMachine,
-};
+use crate::state_machine::{Decision, EventContext, ProducerIdentity, StateMachine};
 use crate::types::Offset;
-
-/// The kind of log that stores the events, which determines their offsets.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum LogKind {
-    /// A batch is one entry with one offset.
-    Raft,
-    /// Each event is a record with its own offset. A batch belongs to one producer or is not transactional.
-    Partition,
-}
 
 /// A state machine with its uncommitted events and deferred replies. `A` is the responder returned with each reply.
 #[derive(Debug)]
 pub(super) struct StateMachineRunner<M: StateMachine, A> {
     state_machine: M,
-    log_kind: LogKind,
     next_batch_offset: Offset,
     /// Events that are applied but not yet in a batch, each with its producer if it is transactional.
     pending_events: VecDeque<(Option<ProducerIdentity>, M::Event)>,
@@ -69,34 +55,19 @@ pub(super) struct EventBatch<E> {
     pub(super) events: Vec<E>,
 }
 
-impl<M: RaftStateMachine, A> StateMachineRunner<M, A> {
-    /// Wraps a state machine that has replayed a Raft log up to `end_offset`. The replayed entries count as committed.
-    pub(super) fn for_raft_log(state_machine: M, end_offset: Offset, now: ClockReading) -> Self {
-        Self::new(state_machine, LogKind::Raft, end_offset, now)
-    }
-}
-
-impl<M: CoordinatorShard, A> StateMachineRunner<M, A> {
+impl<M: StateMachine, A> StateMachineRunner<M, A> {
     /// Wraps a state machine that has replayed a partition up to `end_offset`. The replayed records count as in flight
     /// until [`Self::on_committed`] covers them.
-    pub(super) fn for_partition(state_machine: M, end_offset: Offset, now: ClockReading) -> Self {
-        let runner = Self::new(state_machine, LogKind::Partition, end_offset, now);
-        Self { in_flight: true, committed_end: Offset::ZERO, ..runner }
-    }
-}
-
-impl<M: StateMachine, A> StateMachineRunner<M, A> {
-    fn new(mut state_machine: M, log_kind: LogKind, end_offset: Offset, now: ClockReading) -> Self {
+    pub(super) fn for_partition(mut state_machine: M, end_offset: Offset, now: ClockReading) -> Self {
         state_machine.on_loaded(now);
         let (pending_events, deferred) = (VecDeque::new(), VecDeque::new());
         Self {
             state_machine,
-            log_kind,
             next_batch_offset: end_offset,
             pending_events,
-            in_flight: false,
+            in_flight: true,
             deferred,
-            committed_end: end_offset,
+            committed_end: Offset::ZERO,
         }
     }
 
@@ -116,13 +87,10 @@ impl<M: StateMachine, A> StateMachineRunner<M, A> {
     }
 
     /// Passes a command to the state machine, applies the resulting events and defers the reply.
-    pub(super) fn submit(&mut self, now: ClockReading, command: M::Command, responder: A) {
-        self.submit_checked(now, command, responder, |_| None);
-    }
-
-    /// Like [`Self::submit`], but calls `check_producer` before applying transactional events. If that returns a reply,
+    ///
+    /// Calls `check_producer` before applying transactional events. If that returns a reply,
     /// the events are discarded and the caller receives that reply instead.
-    pub(super) fn submit_checked(
+    pub(super) fn submit(
         &mut self,
         now: ClockReading,
         command: M::Command,
@@ -138,7 +106,7 @@ impl<M: StateMachine, A> StateMachineRunner<M, A> {
             self.pending_events.push_back((producer, event));
         }
         let required_offset = match (self.pending_events.is_empty(), self.in_flight) {
-            (false, _) => self.pending_end_offset(),
+            (false, _) => self.next_event_offset(),
             (true, true) => self.next_batch_offset,
             (true, false) => self.committed_end,
         };
@@ -146,18 +114,7 @@ impl<M: StateMachine, A> StateMachineRunner<M, A> {
     }
 
     fn next_event_offset(&self) -> Offset {
-        match self.log_kind {
-            LogKind::Raft => self.next_batch_offset,
-            LogKind::Partition => self.next_batch_offset.plus(self.pending_events.len() as u64),
-        }
-    }
-
-    /// Returns the end offset that the log will have once all pending events are appended.
-    fn pending_end_offset(&self) -> Offset {
-        match self.log_kind {
-            LogKind::Raft => self.next_batch_offset.plus(1),
-            LogKind::Partition => self.next_event_offset(),
-        }
+        self.next_batch_offset.plus(self.pending_events.len() as u64)
     }
 
     /// Takes the next batch to append, unless one is already in flight.
@@ -167,14 +124,10 @@ impl<M: StateMachine, A> StateMachineRunner<M, A> {
         }
         let producer = self.pending_events.front()?.0;
         let count = self.pending_events.iter().take_while(|(other, _)| *other == producer).count();
-        let count = if self.log_kind == LogKind::Raft { self.pending_events.len() } else { count };
         let base_offset = self.next_batch_offset;
         let events: Vec<_> = self.pending_events.drain(..count).map(|(_, event)| event).collect();
         self.in_flight = true;
-        self.next_batch_offset = match self.log_kind {
-            LogKind::Raft => base_offset.plus(1),
-            LogKind::Partition => base_offset.plus(events.len() as u64),
-        };
+        self.next_batch_offset = base_offset.plus(events.len() as u64);
         Some(EventBatch { base_offset, producer, events })
     }
 
@@ -228,38 +181,4 @@ impl<M: StateMachine, A> StateMachineRunner<M, A> {
     pub(super) fn deadline(&self) -> Option<MonotonicTime> {
         self.state_machine.deadline()
     }
-}
-
-/// Encodes a batch as one Raft entry. Each event is prefixed with its length as a big-endian `u32`.
-pub(super) fn encode_entry<M: RaftStateMachine>(batch: &EventBatch<M::Event>) -> Bytes {
-    let mut bytes = Vec::new();
-    for event in &batch.events {
-        put_event::<M>(event, &mut bytes);
-    }
-    Bytes::from(bytes)
-}
-
-fn put_event<M: RaftStateMachine>(event: &M::Event, into: &mut Vec<u8>) {
-    let start = into.len();
-    into.extend_from_slice(&[0; 4]);
-    M::encode(event, into);
-    let length = u32::try_from(into.len() - start - 4).expect("an encoded event should be smaller than 4 GiB");
-    into[start..start + 4].copy_from_slice(&length.to_be_bytes());
-}
-
-/// Applies the events of a committed entry. After an error, the state machine must be discarded.
-pub(super) fn replay_entry<M: RaftStateMachine>(
-    state_machine: &mut M,
-    context: EventContext,
-    entry: &[u8],
-) -> Result<(), String> {
-    let mut rest = entry;
-    while !rest.is_empty() {
-        let (length, tail) = rest.split_first_chunk().ok_or("entry ends in the middle of an event length")?;
-        let length = usize::try_from(u32::from_be_bytes(*length)).map_err(|_| "event length is out of range")?;
-        let (event, tail) = tail.split_at_checked(length).ok_or("entry ends in the middle of an event")?;
-        state_machine.apply(context, &M::decode(event)?);
-        rest = tail;
-    }
-    Ok(())
 }

@@ -464,7 +464,7 @@ impl<M: CoordinatorShard<Reply = Result<R>>, R> ActiveShard<M, R> {
         let partition = self.replica.partition();
         let reject_fenced =
             |producer: ProducerIdentity| partition.check_producer_epoch(producer.id, producer.epoch).err().map(Err);
-        self.runner.submit_checked(now, command, responder, reject_fenced);
+        self.runner.submit(now, command, responder, reject_fenced);
     }
 }
 

@@ -1,7 +1,7 @@
 //! Handles the requests that a voter receives.
 //!
-//! A rejected command is reported in the result for its topic or partition. If the controller itself is unavailable, the
-//! whole request fails, which makes the sender retry it.
+//! A rejected command is reported in the result for its topic or partition. If the controller itself is unavailable,
+//! the whole request fails, which makes the sender retry it.
 
 use std::sync::Arc;
 
@@ -284,4 +284,78 @@ fn reject_if(is_requested: bool, feature: &str) -> Result<()> {
 
 fn invalid(reason: impl Into<String>) -> Error {
     Error::InvalidRequest { reason: reason.into() }
+}
+
+#[cfg(all(test, not(loom)))]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::clock::{ManualClock, MonotonicTime};
+    use crate::config::{CleanerConfig, ClusterConfig, GroupConfig};
+    use crate::node::replica_manager::ReplicationFactory;
+    use crate::node::{MemberOptions, Node, NodeOptions, format_voter};
+    use crate::storage::MemoryStorage;
+    use crate::transport::InProcessNetwork;
+    use crate::types::Offset;
+
+    fn voter() -> Arc<Node> {
+        let (node_id, config) = (NodeId(0), ClusterConfig::new("test", [NodeId(0)]));
+        let options = NodeOptions {
+            directory: "/log".into(),
+            storage: MemoryStorage::new(1).shared(),
+            clock: Arc::new(ManualClock::default()),
+            background_threads: false,
+            cluster_id: None,
+            cleaner: CleanerConfig::new(),
+            groups: GroupConfig::new(),
+            seed: 7,
+            member: Some(MemberOptions {
+                node_id,
+                config: config.clone(),
+                rack: None,
+                client_only: false,
+                replication: ReplicationFactory::default(),
+            }),
+            transport: Some(Arc::new(InProcessNetwork::new().join(node_id))),
+        };
+        format_voter(&options, node_id, &config).unwrap();
+        let node = Node::open(options).unwrap();
+        node.controller().cluster().unwrap().wait_for_nodes(1, Duration::MAX).unwrap();
+        node
+    }
+
+    fn call<R: Request>(node: &Node, request: &R) -> Result<R::Response> {
+        node.scheduler().block_on(node.router().call(NodeId(0), request, MonotonicTime(u64::MAX)))?
+    }
+
+    #[test]
+    fn invalid_requests_change_nothing() {
+        let node = voter();
+        let version = node.metadata().image().version();
+        let errors = [
+            call(&node, &BrokerRegistrationRequest::default()).err(),
+            call(&node, &BrokerHeartbeatRequest { broker_id: NodeId(1), ..Default::default() }).err(),
+            call(&node, &ElectLeadersRequest { election_type: 1, ..Default::default() }).err(),
+            call(&node, &FetchSnapshotRequest::default()).err(),
+        ];
+        assert!(errors.iter().all(|error| matches!(error, Some(Error::InvalidRequest { .. }))), "{errors:?}");
+        for broker_epoch in [0, version + 1] {
+            let errors = [
+                call(&node, &BrokerHeartbeatRequest { broker_epoch, want_shut_down: true, ..Default::default() }).err(),
+                call(&node, &AlterPartitionRequest { broker_epoch, ..Default::default() }).err(),
+                call(&node, &ReportReplicasRequest { broker_epoch, ..Default::default() }).err(),
+            ];
+            assert!(errors.iter().all(|error| matches!(error, Some(Error::StaleNodeEpoch { .. }))), "{errors:?}");
+        }
+        call(&node, &QuorumMessageRequest::default()).unwrap();
+        let response = call(&node, &FetchMetadataRequest { start: Some(Offset::MAX), ..Default::default() }).unwrap();
+        assert_eq!((response.entries.len(), response.metadata_version), (0, version));
+    }
+
+    #[test]
+    fn producer_ids_come_from_consecutive_blocks() {
+        let node = voter();
+        assert!((0..2500).all(|id| node.producer_ids().allocate().unwrap() == ProducerId(id)));
+    }
 }

@@ -47,7 +47,7 @@ use crate::protocol::{
     AllocateProducerIdsRequest, AlterPartitionData, AlterPartitionRequest, AlterPartitionTopic, BrokerState,
 };
 use crate::trace;
-use crate::types::{NodeId, PartitionState, TopicId};
+use crate::types::{NodeId, TopicId};
 
 pub(super) use connection::is_unavailable;
 pub(super) use directory::ClusterDirectory;
@@ -252,11 +252,7 @@ impl ClusterMember {
 }
 
 impl ControllerChannel for ClusterMember {
-    fn alter_partition(
-        &self,
-        node_epoch: u64,
-        changes: Vec<IsrChange>,
-    ) -> BoxFuture<'_, Result<Vec<Result<PartitionState>>>> {
+    fn alter_partition(&self, node_epoch: u64, changes: Vec<IsrChange>) -> BoxFuture<'_, Result<Vec<Result<()>>>> {
         let encode_partition = |change: &IsrChange| AlterPartitionData {
             partition_index: change.partition,
             leader_epoch: change.leader_epoch,
@@ -278,20 +274,8 @@ impl ControllerChannel for ClusterMember {
         Box::pin(async move {
             let response = connection.call_once(&request, connection.request_deadline()).await?;
             check(response.error)?;
-            let results: Vec<_> = response
-                .topics
-                .into_iter()
-                .flat_map(|topic| topic.partitions)
-                .map(|result| {
-                    check(result.error).map(|()| PartitionState {
-                        isr: result.isr,
-                        leader: result.leader_id,
-                        leader_epoch: result.leader_epoch,
-                        partition_epoch: result.partition_epoch,
-                        ..PartitionState::default()
-                    })
-                })
-                .collect();
+            let results = response.topics.into_iter().flat_map(|topic| topic.partitions);
+            let results: Vec<_> = results.map(|result| check(result.error)).collect();
             if results.len() == changes.len() {
                 Ok(results)
             } else {

@@ -59,11 +59,14 @@ impl NodeState {
     pub(super) fn record_start(&mut self, log_dir: &LogDir, was_clean: bool) -> Result<()> {
         let boot_id = log_dir.storage.boot_id().map(|id| id.0);
         let boot_id = boot_id.filter(|id| id.len() <= MAX_BOOT_ID_BYTES).unwrap_or_default();
-        self.update(log_dir, |state| {
-            state.may_have_lost_data |= !was_clean && (boot_id.is_empty() || boot_id != state.boot_id);
-            state.boot_id = boot_id;
-            state.starts = state.starts.wrapping_add(1);
-        })
+        self.may_have_lost_data |= !was_clean && (boot_id.is_empty() || boot_id != self.boot_id);
+        self.boot_id = boot_id;
+        self.starts = self.starts.wrapping_add(1);
+        match self.write(log_dir) {
+            // The node must start in order to free space. With the old boot id, the next start still notices the reboot.
+            Err(Error::Io { source, .. }) if source.kind() == std::io::ErrorKind::StorageFull => Ok(()),
+            result => result,
+        }
     }
 
     /// Applies `change` durably. After an error, the state in memory is unchanged.

@@ -1,7 +1,7 @@
 //! Opens, reconfigures and deletes this node's replicas to match the cluster metadata.
 //!
 //! A replica that cannot be opened or has lost data is *withheld*: its route has no replica and it takes no role. Once
-//! it is open and the controller has removed it from the ISR and the eligible leader replicas, it is used like any other.
+//! it is open and the controller has removed it from the ISR and the eligible leader replicas, it is released.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -240,6 +240,14 @@ impl ReplicaLoader {
         let mut routes = Vec::with_capacity(metadata.partitions.len());
         for (index, partition) in (0..).zip(&metadata.partitions) {
             let previous = existing.and_then(|topic| topic.routes.get(index as usize));
+            let epoch = partition.state.leader_epoch;
+            if partition.unclean_leader_epoch == Some(epoch)
+                && previous.is_none_or(|route| route.state.leader_epoch != epoch)
+            {
+                trace::warn(self.env.directory(), || {
+                    format!("{}-{index} may have lost committed records before leader epoch {epoch}", metadata.name)
+                });
+            }
             let released = self.release((metadata.id, index));
             let released = released.map(|partition| self.replicas.create_replica(metadata.id, partition));
             is_changed |= released.is_some() || previous.is_none_or(|route| route.state != partition.state);

@@ -11,7 +11,6 @@ use crate::node::executor::{BoxFuture, Executor};
 use crate::node::replica::{ControllerQueues, PartitionId};
 use crate::replication::{IsrChange, IsrOutcome};
 use crate::trace;
-use crate::types::PartitionState;
 
 const MAX_CHANGES_PER_REQUEST: usize = 4096;
 /// Limits the rate of elections and recoveries that a broken disk causes.
@@ -24,7 +23,7 @@ pub(crate) trait ControllerChannel: Send + Sync {
         &self,
         node_epoch: u64,
         changes: Vec<controller::IsrChange>,
-    ) -> BoxFuture<'_, Result<Vec<Result<PartitionState>>>>;
+    ) -> BoxFuture<'_, Result<Vec<Result<()>>>>;
 
     /// Reports replicas that may have lost records. Succeeds once this node has applied the resulting metadata.
     fn report_replicas(
@@ -125,9 +124,9 @@ fn to_command((topic_id, partition): PartitionId, change: &IsrChange) -> control
     }
 }
 
-const fn to_outcome(result: &Result<PartitionState>) -> IsrOutcome {
+const fn to_outcome(result: &Result<()>) -> IsrOutcome {
     match result {
-        Ok(_) => IsrOutcome::Accepted,
+        Ok(()) => IsrOutcome::Accepted,
         Err(Error::FencedLeaderEpoch { .. } | Error::StalePartitionEpoch { .. }) => IsrOutcome::Stale,
         Err(Error::IneligibleReplica { .. }) => IsrOutcome::Rejected,
         Err(_) => IsrOutcome::Unknown,

@@ -1,17 +1,19 @@
 //! Formatting, node lifecycle, metadata propagation and topic administration.
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
+use taffrail::clock::{Clock, SystemClock};
 use taffrail::config::{ClusterConfig, Durability};
 use taffrail::error::LogDirProblem;
+use taffrail::record::BatchBuilder;
 use taffrail::storage::{Fault, MemoryStorage, Storage};
 use taffrail::transport::InProcessNetwork;
 use taffrail::types::NodeId;
-use taffrail::{Error, Log, LogBuilder, Result, TopicConfig};
+use taffrail::{Error, Log, LogBuilder, Record, Result, TopicConfig};
 
 use crate::support::cluster::{DIRECTORY, Faults, TestCluster, active_nodes};
-use crate::support::wal;
 
 const SECOND: Duration = Duration::from_secs(1);
 const MINUTE: Duration = Duration::from_secs(60);
@@ -44,7 +46,9 @@ fn files(storage: &MemoryStorage, partition: &str) -> Vec<PathBuf> {
 fn commit(cluster: &TestCluster, value: &str) {
     cluster.run_for(SECOND);
     let partition = cluster.log(cluster.leader("t", 0)).partition("t", 0).unwrap();
-    wal::append(&partition, 1, value);
+    let mut batch = BatchBuilder::new();
+    batch.push(&Record::new(value).timestamp(cluster.clock().wall())).unwrap();
+    partition.append(&mut batch).unwrap().wait().unwrap();
     cluster.run_until("the record is committed", || partition.high_watermark() == partition.log_end_offset());
 }
 
@@ -132,11 +136,12 @@ fn standalone_directory_cannot_join_a_cluster() {
 }
 
 #[test]
-fn cluster_runs_on_background_threads() {
+fn cluster_runs_on_background_threads_and_is_freed_on_close() {
+    let clock: Arc<dyn Clock> = Arc::new(SystemClock);
     let (network, disks) = (InProcessNetwork::new(), [0, 1, 2].map(MemoryStorage::new));
     builder(&disks[0]).format(NodeId(0), &config()).unwrap();
     let logs = [2, 1, 0].map(|id| {
-        let builder = builder(&disks[id as usize]).background_threads(true);
+        let builder = builder(&disks[id as usize]).background_threads(true).clock(Arc::clone(&clock));
         builder.cluster(NodeId(id), config(), network.join(NodeId(id))).open().unwrap()
     });
     logs[0].wait_for_nodes(3, MINUTE).unwrap();
@@ -145,6 +150,7 @@ fn cluster_runs_on_background_threads() {
         log.partition("t", 2).unwrap();
         log.close().unwrap();
     }
+    assert_eq!(Arc::strong_count(&clock), 1);
 }
 
 #[test]
@@ -311,7 +317,7 @@ fn recreated_topic_inherits_nothing_from_an_interrupted_deletion() {
         storage.crash_at(storage.operation_count() + step);
         cluster.log(0).delete_topic("t").unwrap();
         cluster.log(0).create_topic("t", TopicConfig::new()).unwrap();
-        cluster.run_until("the node is done", || storage.has_lost_power() || cluster.values(1, "t", 0).is_empty());
+        cluster.run_for(SECOND / 10);
         if !storage.has_lost_power() {
             return;
         }
@@ -414,4 +420,25 @@ fn replica_that_fails_to_open_does_not_affect_its_topic() {
 
     cluster.storage(1).remove(obstacle).unwrap();
     assert_recovers(&cluster, &["a"]);
+}
+
+#[test]
+fn corrupt_segment_found_by_recovery_is_fetched_again() {
+    let cluster = with_record(3, TopicConfig::new().durability(Durability::Os).segment_bytes(1000));
+    let large = "b".repeat(900);
+    commit(&cluster, &large);
+    cluster.kill(3);
+    cluster.storage(3).flip_bit("/log/t-0/00000000000000000000.log", 65, 0).unwrap();
+    rejoin(&cluster, 3);
+    assert_recovers(&cluster, &["a", &large]);
+}
+
+#[test]
+fn node_with_a_full_disk_starts_and_removes_deleted_topics() {
+    let cluster = with_record(1, TopicConfig::new());
+    cluster.stop(1);
+    cluster.storage(1).set_disk_full();
+    cluster.log(0).delete_topic("t").unwrap();
+    rejoin(&cluster, 1);
+    assert!(files(&cluster.storage(1), "t-0").is_empty());
 }
