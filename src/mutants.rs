@@ -37,6 +37,10 @@ pub(crate) const CLUSTER_WRITTEN_AS_DURABLE: &str = "cluster-written-as-durable"
 
 /// The transaction coordinator sends no markers to other nodes.
 pub(crate) const CLUSTER_SKIPPED_REMOTE_MARKER: &str = "cluster-skipped-remote-marker";
+/// A new leader returns the latest offset before its high watermark has caught up.
+pub(crate) const CLUSTER_LATEST_GOES_BACKWARDS: &str = "cluster-latest-goes-backwards";
+/// A consumer believes a replaced leader that reports its position as truncated or out of range.
+pub(crate) const CLUSTER_TRUSTS_STALE_LEADER: &str = "cluster-trusts-stale-leader";
 
 /// A partition is assigned to a member while another member still owns it.
 pub(crate) const ASSIGNED_BEFORE_REVOKED: &str = "assigned-before-revoked";
@@ -96,6 +100,8 @@ const ALL: &[&str] = &[
     CLUSTER_COUNTS_DIVERGING_FOLLOWER,
     CLUSTER_WRITTEN_AS_DURABLE,
     CLUSTER_SKIPPED_EPOCH_ENTRY,
+    CLUSTER_LATEST_GOES_BACKWARDS,
+    CLUSTER_TRUSTS_STALE_LEADER,
     ASSIGNED_BEFORE_REVOKED,
     OFFSET_COMMIT_NOT_DURABLE,
     GROUP_IGNORES_TXN_MARKER,

@@ -15,7 +15,7 @@ use super::position_initializer::PositionInitializer;
 use super::rebalance::RebalanceListener;
 use crate::error::{Error, Result};
 use crate::group::{Assignor, DEFAULT_MAX_POLL_INTERVAL, MemberConfig, MemberDetails, Subscription, check_group_id};
-use crate::node::Node;
+use crate::node::{Node, RetryPolicy};
 use crate::types::IsolationLevel;
 
 /// Builder for a [`Consumer`], created by [`Log::consumer`](crate::Log::consumer).
@@ -253,10 +253,16 @@ impl ConsumerBuilder {
         } else {
             self.check_no_subscription()?;
             for (topic, partition) in &self.partitions {
-                fetcher.assignment_mut().assign_uninitialized(&*self.node.local_topics().get(topic)?, *partition)?;
+                let topic = self.node.find_topic(topic, Some(*partition))?;
+                fetcher.assignment_mut().assign_uninitialized(&topic, *partition)?;
             }
             None
         };
+        if self.start_offset == StartOffset::Latest {
+            // A partition that this node does not know yet would count as new, and be read from the beginning.
+            let deadline = self.node.partitions().deadline(RetryPolicy::BestEffort);
+            drop(self.node.scheduler().block_on(self.node.controller().sync_metadata(deadline)));
+        }
         // Take the topic snapshot after the manual assignment, so that it includes those partitions.
         let mut initializer = PositionInitializer::new(self.start_offset, &self.node.local_topics().snapshot());
         if settings.is_none() {

@@ -27,11 +27,11 @@ impl ConsumerCore {
 
     /// Returns the fetch position, initializing it from the committed offset if necessary.
     pub(super) fn position(&mut self, topic: &str, partition: u32) -> Result<Position> {
-        if let Some(position) = self.fetcher.position(topic, partition)? {
+        if let Some(position) = self.fetcher.resolve_position(topic, partition)? {
             return Ok(position);
         }
         self.initialize_positions(true)?;
-        self.fetcher.position(topic, partition)?.ok_or_else(|| {
+        self.fetcher.resolve_position(topic, partition)?.ok_or_else(|| {
             let partition = TopicPartition { topic: topic.to_owned(), partition };
             Error::UnstableOffsetCommit { group: self.session.group().to_owned(), partition }
         })

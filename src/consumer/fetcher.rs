@@ -1,5 +1,7 @@
 //! Fetches from the assigned partitions in round-robin order.
 //!
+//! A local leader is read directly. Results from other nodes are taken from the buffers that `prefetcher` fills.
+//!
 //! Invariants:
 //!
 //! - Whatever the result of a fetch, the next one goes to the next partition. A busy or failing partition cannot starve
@@ -11,20 +13,22 @@
 //! - An idle poll registers its listeners, fetches once more and only then blocks, so it cannot miss a wake-up.
 //!   Listeners exist only during an idle poll (see `poll_waiter`).
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::consumer_records::ConsumerRecords;
 use super::membership::MembershipManager;
 use super::position::{FetchPosition, OffsetResetPolicy, Position, StartOffset};
-use super::subscription_state::{PartitionSelector, SubscriptionState, TopicPartitionState};
+use super::prefetcher::Prefetcher;
+use super::subscription_state::{Buffered, PartitionSelector, SubscriptionState, TopicPartitionState};
 use super::waker::PollWaker;
 use crate::clock::MonotonicTime;
 use crate::error::{Error, Result};
 use crate::group::PartitionSet;
-use crate::node::{Node, Topic};
-use crate::partition::{FetchData, Partition, ReadOptions};
+use crate::node::{Node, OffsetSpec, PartitionQuery, Replica, Target};
+use crate::partition::{FetchData, ReadOptions};
 use crate::sync::{self, Signal};
-use crate::types::{IsolationLevel, Offset, TopicPartition};
+use crate::types::{IsolationLevel, Offset, TopicId, TopicPartition};
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct FetchOptions {
@@ -49,6 +53,10 @@ pub(super) struct Fetcher {
     assignment: SubscriptionState,
     options: FetchOptions,
     waker: PollWaker,
+    /// `None` in a standalone log.
+    prefetcher: Option<Prefetcher>,
+    /// The offsets at which the current poll stops skipping invisible records.
+    skip_limits: BTreeMap<(TopicId, u32), Offset>,
     /// The group membership whose lease permits reading. `None` unless the consumer has joined a group.
     membership: Option<Arc<MembershipManager>>,
     /// The partition that caused the last poll's error.
@@ -67,7 +75,18 @@ pub(super) enum FetchOutcome {
 impl Fetcher {
     pub(super) fn new(node: Arc<Node>, options: FetchOptions) -> Self {
         let assignment = SubscriptionState::new(node.local_topics().version());
-        Self { node, assignment, options, waker: PollWaker::new(), membership: None, last_error_partition: None }
+        let waker = PollWaker::new();
+        let prefetcher = Prefetcher::new(&node, waker.signal(), options.isolation, options.max_bytes);
+        Self {
+            node,
+            assignment,
+            options,
+            waker,
+            prefetcher,
+            skip_limits: BTreeMap::new(),
+            membership: None,
+            last_error_partition: None,
+        }
     }
 
     pub(super) fn node(&self) -> &Arc<Node> {
@@ -81,10 +100,6 @@ impl Fetcher {
 
     pub(super) fn waker(&self) -> &PollWaker {
         &self.waker
-    }
-
-    pub(super) fn isolation(&self) -> IsolationLevel {
-        self.options.isolation
     }
 
     pub(super) fn assignment(&self) -> &SubscriptionState {
@@ -102,17 +117,6 @@ impl Fetcher {
     /// Returns the subset of `partitions` that is assigned, in sorted order.
     pub(super) fn assigned_among(&self, partitions: &PartitionSet) -> Vec<TopicPartition> {
         self.assignment.states_in(partitions).map(TopicPartitionState::topic_partition).collect()
-    }
-
-    /// Assigns all partitions of `topic`. Partitions added later are read from their log start offset.
-    pub(super) fn assign_topic(&mut self, topic: &Topic, start: StartOffset) -> Result<()> {
-        let isolation = self.options.isolation;
-        self.assignment.assign_topic(topic, |partition| start.resolve(partition, isolation))
-    }
-
-    pub(super) fn assign_partition(&mut self, topic: &Topic, partition_index: u32, start: StartOffset) -> Result<()> {
-        let isolation = self.options.isolation;
-        self.assignment.assign_partition(topic, partition_index, |partition| start.resolve(partition, isolation))
     }
 
     /// Applies any topic changes since the last call. Fails if the log is closed.
@@ -145,73 +149,131 @@ impl Fetcher {
 
     fn not_assigned_error(&self, topic: &str, partition: Option<u32>) -> Error {
         let lookup = self.node.local_topics().get(topic).and_then(|topic| match partition {
-            Some(partition_index) => topic.partition(partition_index).map(drop),
+            Some(partition_index) => topic.route(partition_index).map(drop),
             None => Ok(()),
         });
         lookup.err().unwrap_or_else(|| Error::NotAssigned { topic: topic.to_owned(), partition })
     }
 
-    /// Returns the fetch position, or `None` if it is not initialized yet.
+    /// Returns the fetch position, or `None` if it is not initialized yet. May wait for the leader.
     pub(super) fn position(&self, topic: &str, partition_index: u32) -> Result<Option<Position>> {
-        self.assignment.states()[self.index_of(topic, partition_index)?].position()
+        let index = self.index_of(topic, partition_index)?;
+        let state = &self.assignment.states()[index];
+        let spec = match (state.fetch_position, state.route()?.target()) {
+            (FetchPosition::Uninitialized, _) => return Ok(None),
+            (FetchPosition::At(position), _) => return Ok(Some(position)),
+            (FetchPosition::Earliest, Target::Local(replica)) => {
+                return Ok(Some(replica.partition().log_start_offset().into()));
+            }
+            (FetchPosition::Earliest, _) => OffsetSpec::Earliest,
+            (FetchPosition::AwaitingLookup(spec), _) => spec,
+        };
+        Ok(self.look_up(&[index], spec)?.pop())
+    }
+
+    /// Like [`Self::position`], but also completes a pending lookup, so that the next fetch starts at the result.
+    pub(super) fn resolve_position(&mut self, topic: &str, partition_index: u32) -> Result<Option<Position>> {
+        if let Some(prefetcher) = &mut self.prefetcher {
+            prefetcher.receive(&mut self.assignment);
+        }
+        let (index, position) = (self.index_of(topic, partition_index)?, self.position(topic, partition_index)?);
+        if let (FetchPosition::AwaitingLookup(_), Some(position)) =
+            (self.assignment.states()[index].fetch_position, position)
+        {
+            self.assignment.set_position(index, FetchPosition::At(position));
+        }
+        Ok(position)
+    }
+
+    /// Returns the position for `start` without waiting for another node.
+    pub(super) fn start_position(&self, index: usize, start: StartOffset) -> Result<FetchPosition> {
+        Ok(match start.lookup() {
+            None => FetchPosition::Earliest,
+            Some(spec) if self.prefetcher.is_some() => FetchPosition::AwaitingLookup(spec),
+            Some(spec) => match self.look_up(&[index], spec) {
+                // The next fetch handles the deletion.
+                Err(Error::UnknownTopic { .. }) => FetchPosition::Earliest,
+                positions => FetchPosition::At(positions?[0]),
+            },
+        })
+    }
+
+    /// Looks up an offset in each of the given partitions, waiting for their leaders.
+    fn look_up(&self, indexes: &[usize], spec: OffsetSpec) -> Result<Vec<Position>> {
+        let states = || indexes.iter().map(|&index| &self.assignment.states()[index]);
+        let queries: Vec<_> =
+            states().map(|state| PartitionQuery::new(state.topic_id(), state.partition_index, spec)).collect();
+        let offsets =
+            self.node.scheduler().block_on(self.node.partitions().list_offsets(&queries, self.options.isolation))?;
+        let positions = states().zip(offsets).map(|(state, offset)| match offset {
+            Err(Error::UnknownTopicId { .. }) => Err(Error::UnknownTopic { name: state.topic.to_string() }),
+            offset => offset.map(Position::from),
+        });
+        positions.collect()
     }
 
     pub(super) fn seek(&mut self, topic: &str, partition_index: u32, position: Position) -> Result<()> {
         self.refresh_metadata()?;
         let index = self.index_of(topic, partition_index)?;
-        let state = self.assignment.state_mut(index);
-        let partition = state.partition()?;
+        let state = &self.assignment.states()[index];
+        let route = state.route()?;
         if position.offset > Offset::MAX {
             // Such an offset can be neither read nor committed.
-            let (log_start_offset, log_end_offset) = (partition.log_start_offset(), partition.log_end_offset());
+            let (log_start_offset, log_end_offset) = match route.target() {
+                Target::Local(replica) => {
+                    (replica.partition().log_start_offset(), replica.partition().log_end_offset())
+                }
+                Target::Remote(_) | Target::NoLeader => (Offset::ZERO, Offset::MAX),
+            };
             let (partition, requested) = (state.topic_partition(), position.offset);
             return Err(Error::OffsetOutOfRange { partition, requested, log_start_offset, log_end_offset });
         }
-        state.seek(FetchPosition::At(position));
+        self.assignment.seek(index, FetchPosition::At(position));
         Ok(())
     }
 
-    /// Seeks each selected partition to `target`.
+    /// Seeks all selected partitions to `target`, or none if an error occurs. May wait for their leaders.
     pub(super) fn seek_to(&mut self, selector: PartitionSelector<'_>, target: StartOffset) -> Result<()> {
-        let isolation = self.options.isolation;
-        self.set_positions(selector, |partition| target.resolve(partition, isolation))
+        let indexes = self.select_existing(selector)?;
+        let positions = match target.lookup() {
+            Some(spec) => self.look_up(&indexes, spec)?.into_iter().map(FetchPosition::At).collect(),
+            None => vec![FetchPosition::Earliest; indexes.len()],
+        };
+        for (index, position) in indexes.into_iter().zip(positions) {
+            self.assignment.seek(index, position);
+        }
+        Ok(())
     }
 
     /// Marks the selected positions as uninitialized.
     pub(super) fn clear_positions(&mut self, selector: PartitionSelector<'_>) -> Result<()> {
-        self.set_positions(selector, |_| Ok(FetchPosition::Uninitialized))
+        for index in self.select_existing(selector)? {
+            self.assignment.seek(index, FetchPosition::Uninitialized);
+        }
+        Ok(())
     }
 
-    /// Sets the position of all selected partitions, or of none if an error occurs.
+    /// Returns the indexes of the selected partitions.
     ///
     /// Deleted partitions are skipped, because a poll reports them. They cause an error here only if the selector names
     /// a topic or partition and all of the selected partitions are deleted.
-    fn set_positions(
-        &mut self,
-        selector: PartitionSelector<'_>,
-        resolve: impl Fn(&Partition) -> Result<FetchPosition>,
-    ) -> Result<()> {
+    fn select_existing(&mut self, selector: PartitionSelector<'_>) -> Result<Vec<usize>> {
         self.refresh_metadata()?;
-        let (mut positions, mut first_error) = (Vec::new(), None);
-        for index in self.select(selector)? {
-            match self.assignment.states()[index].partition() {
-                Ok(partition) => positions.push((index, resolve(partition)?)),
-                Err(error) => first_error = first_error.or(Some(error)),
-            }
+        let states = self.assignment.states();
+        let (deleted, existing): (Vec<_>, Vec<_>) =
+            self.select(selector)?.into_iter().partition(|&index| states[index].is_deleted());
+        if let Some(&index) = deleted.first().filter(|_| existing.is_empty() && selector != PartitionSelector::All) {
+            states[index].route()?;
         }
-        if let Some(error) = first_error.filter(|_| positions.is_empty() && selector != PartitionSelector::All) {
-            return Err(error);
-        }
-        for (index, position) in positions {
-            self.assignment.state_mut(index).seek(position);
-        }
-        Ok(())
+        Ok(existing)
     }
 
     pub(super) fn set_paused(&mut self, selector: PartitionSelector<'_>, paused: bool) -> Result<()> {
         self.refresh_metadata()?;
         for index in self.select(selector)? {
-            self.assignment.state_mut(index).paused = paused;
+            let state = self.assignment.state_mut(index);
+            state.paused = paused;
+            state.prefetch.buffered.take_if(|_| paused);
         }
         self.assignment.bump_revision();
         Ok(())
@@ -242,6 +304,10 @@ impl Fetcher {
         self.membership.as_ref().is_none_or(|membership| membership.can_fetch())
     }
 
+    pub(super) fn clear_skip_limits(&mut self) {
+        self.skip_limits.clear();
+    }
+
     /// Tries each partition at most once, stopping at the first that is not idle.
     pub(super) fn fetch(&mut self) -> Result<FetchOutcome> {
         self.last_error_partition = None;
@@ -249,6 +315,19 @@ impl Fetcher {
         if !self.has_valid_lease() {
             return Ok(FetchOutcome::Idle);
         }
+        let Some(prefetcher) = &mut self.prefetcher else { return self.fetch_next() };
+        prefetcher.receive(&mut self.assignment);
+        let outcome = self.fetch_next();
+        if let Some(prefetcher) = &mut self.prefetcher {
+            prefetcher.send(&self.assignment);
+            if matches!(outcome, Ok(FetchOutcome::Idle)) && prefetcher.receive(&mut self.assignment) {
+                return Ok(FetchOutcome::Retry);
+            }
+        }
+        outcome
+    }
+
+    fn fetch_next(&mut self) -> Result<FetchOutcome> {
         for _ in 0..self.assignment.len() {
             let index = self.assignment.advance_round_robin();
             match self.fetch_partition(index) {
@@ -267,7 +346,6 @@ impl Fetcher {
     }
 
     fn fetch_partition(&mut self, index: usize) -> Result<FetchOutcome> {
-        let options = self.options;
         let state = &self.assignment.states()[index];
         // A group member skips deleted partitions, because the group will revoke them.
         if state.paused
@@ -276,7 +354,7 @@ impl Fetcher {
         {
             return Ok(FetchOutcome::Idle);
         }
-        let result = read(state, options);
+        let Some(result) = self.read(index).transpose() else { return Ok(FetchOutcome::Idle) };
         let is_empty = result.as_ref().is_ok_and(|fetched| fetched.next_offset() == fetched.fetch_offset());
         // The lease may have expired during the read.
         if !is_empty && !self.has_valid_lease() {
@@ -284,11 +362,14 @@ impl Fetcher {
         }
         let state = self.assignment.state_mut(index);
         match result {
-            Ok(fetched) => Ok(advance_position(state, fetched)),
-            Err(Error::OffsetOutOfRange { .. }) if state.fetch_position == FetchPosition::Earliest => {
+            Ok(fetched) => Ok(self.advance_position(index, fetched)),
+            Err(Error::OffsetOutOfRange { log_start_offset, .. })
+                if state.fetch_position == FetchPosition::Earliest =>
+            {
+                (state.prefetch.log_start_offset, state.prefetch.may_wait) = (log_start_offset, false);
                 Ok(FetchOutcome::Retry)
             }
-            Err(error @ Error::OffsetOutOfRange { .. }) => apply_reset_policy(state, error, options),
+            Err(error @ Error::OffsetOutOfRange { .. }) => self.apply_reset_policy(index, error),
             Err(error @ Error::Closed { .. }) => self.handle_closed_partition(error),
             Err(error) => Err(error),
         }
@@ -303,44 +384,85 @@ impl Fetcher {
             Ok(FetchOutcome::Retry)
         }
     }
-}
 
-fn read(state: &TopicPartitionState, options: FetchOptions) -> Result<FetchData> {
-    let partition: &Partition = state.partition()?;
-    // The caller skips partitions with an uninitialized position.
-    let Position { offset, leader_epoch } = state.fetch_position.resolve(partition).unwrap_or_default();
-    let options = ReadOptions::new().isolation_level(options.isolation).max_bytes(options.max_bytes);
-    partition.try_read_with_epoch(offset, leader_epoch, options)
-}
-
-/// Advances the position past `fetched`. Even an empty fetch resolves `Earliest` to a fixed offset.
-fn advance_position(state: &mut TopicPartitionState, fetched: FetchData) -> FetchOutcome {
-    let advanced = fetched.next_offset() > fetched.fetch_offset();
-    if advanced {
-        state.fetch_position =
-            FetchPosition::At(Position { offset: fetched.next_offset(), leader_epoch: fetched.leader_epoch() });
-    } else if state.fetch_position == FetchPosition::Earliest {
-        state.fetch_position = FetchPosition::At(fetched.fetch_offset().into());
-    }
-    match fetched.records().next() {
-        Some(_) => {
-            state.has_returned_records = true;
-            FetchOutcome::Records(ConsumerRecords::new(Arc::clone(&state.topic), state.partition_index, fetched))
+    /// Takes the buffered result or reads from the local leader. Returns `None` if neither is possible yet.
+    fn read(&mut self, index: usize) -> Result<Option<FetchData>> {
+        let state = &self.assignment.states()[index];
+        let route = state.route()?;
+        if state.prefetch.buffered.is_some() {
+            return self.take_buffered(index);
         }
-        None if advanced => FetchOutcome::Retry,
-        None => FetchOutcome::Idle,
+        let Target::Local(replica) = route.target() else { return Ok(None) };
+        match read_local(replica, state.fetch_position, self.options) {
+            Err(error) if !replica.is_standalone() => {
+                // A replica that has resigned or failed is about to get a new route.
+                if replica.check_leader(Some(route.state.leader_epoch)).is_ok() {
+                    self.assignment.state_mut(index).prefetch.buffered = Some(Buffered::error(error));
+                    self.assignment.bump_revision();
+                }
+                self.take_buffered(index)
+            }
+            result => result,
+        }
+    }
+
+    fn take_buffered(&mut self, index: usize) -> Result<Option<FetchData>> {
+        let buffered = &mut self.assignment.state_mut(index).prefetch.buffered;
+        let Some(Buffered::Ready(result)) = buffered.take_if(|buffered| matches!(buffered, Buffered::Ready(_))) else {
+            return Ok(None);
+        };
+        self.assignment.bump_revision();
+        let state = &self.assignment.states()[index];
+        let offset = state.remote_position().unwrap_or_default().offset;
+        FetchData::from_raw(result?, offset, self.options.isolation, state.max_decompressed_bytes()).map(Some)
+    }
+
+    /// Advances the position past `fetched`. Even an empty fetch resolves `Earliest` to a fixed offset.
+    fn advance_position(&mut self, index: usize, fetched: FetchData) -> FetchOutcome {
+        let state = self.assignment.state_mut(index);
+        let advanced = fetched.next_offset() > fetched.fetch_offset();
+        if advanced {
+            state.fetch_position =
+                FetchPosition::At(Position { offset: fetched.next_offset(), leader_epoch: fetched.leader_epoch() });
+        } else if state.fetch_position == FetchPosition::Earliest {
+            state.fetch_position = FetchPosition::At(fetched.fetch_offset().into());
+        }
+        match fetched.records().next() {
+            Some(_) => {
+                state.has_returned_records = true;
+                FetchOutcome::Records(ConsumerRecords::new(Arc::clone(&state.topic), state.partition_index, fetched))
+            }
+            None if advanced => {
+                let limit = self
+                    .skip_limits
+                    .entry((state.topic_id(), state.partition_index))
+                    .or_insert(fetched.high_watermark());
+                if fetched.fetch_offset() < *limit { FetchOutcome::Retry } else { FetchOutcome::Idle }
+            }
+            None => FetchOutcome::Idle,
+        }
+    }
+
+    /// Resets an out-of-range position, or returns `error` if the policy does not allow that.
+    fn apply_reset_policy(&mut self, index: usize, error: Error) -> Result<FetchOutcome> {
+        let target = match self.options.offset_reset_policy {
+            OffsetResetPolicy::Error => return Err(error),
+            OffsetResetPolicy::Earliest => StartOffset::Earliest,
+            OffsetResetPolicy::Latest => StartOffset::Latest,
+        };
+        self.assignment.set_position(index, self.start_position(index, target)?);
+        Ok(FetchOutcome::Retry)
     }
 }
 
-/// Resets an out-of-range position, or returns `error` if the policy does not allow that.
-fn apply_reset_policy(state: &mut TopicPartitionState, error: Error, options: FetchOptions) -> Result<FetchOutcome> {
-    let target = match options.offset_reset_policy {
-        OffsetResetPolicy::Error => return Err(error),
-        OffsetResetPolicy::Earliest => StartOffset::Earliest,
-        OffsetResetPolicy::Latest => StartOffset::Latest,
+fn read_local(leader: &Replica, position: FetchPosition, options: FetchOptions) -> Result<Option<FetchData>> {
+    let Position { offset, leader_epoch } = match position {
+        FetchPosition::Uninitialized | FetchPosition::AwaitingLookup(_) => return Ok(None),
+        FetchPosition::Earliest => leader.partition().log_start_offset().into(),
+        FetchPosition::At(position) => position,
     };
-    state.fetch_position = target.resolve(state.partition()?, options.isolation)?;
-    Ok(FetchOutcome::Retry)
+    let options = ReadOptions::new().isolation_level(options.isolation).max_bytes(options.max_bytes);
+    leader.partition().try_read_with_epoch(offset, leader_epoch, options).map(Some)
 }
 
 #[cfg(all(test, not(loom)))]

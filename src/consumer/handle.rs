@@ -256,8 +256,8 @@ impl Consumer {
 }
 
 impl Pollable for Consumer {
-    fn fetcher(&self) -> &Fetcher {
-        &self.core.fetcher
+    fn fetcher(&mut self) -> &mut Fetcher {
+        &mut self.core.fetcher
     }
 
     fn poll_once(&mut self) -> Result<FetchOutcome> {

@@ -12,6 +12,10 @@
 //! fetch from that partition until the application seeks. Other partitions are unaffected. [`OffsetResetPolicy`] can
 //! reset out-of-range positions automatically.
 //!
+//! In a cluster, both clients work on any node and follow leader changes. A partition whose leader is on the same node
+//! is read directly. The others are fetched in the background, at most about 8 MiB ahead per leader, so an empty poll
+//! means only that no records have arrived yet.
+//!
 //! Both clients are used by one thread at a time. Another thread can interrupt a blocked poll with a [`PollWaker`].
 
 // Both clients read through a `Fetcher` and block in `poll_waiter`. A consumer adds a `GroupSession`, a
@@ -31,6 +35,7 @@ mod membership;
 mod poll_waiter;
 mod position;
 mod position_initializer;
+mod prefetcher;
 mod reader;
 mod rebalance;
 mod subscription_state;

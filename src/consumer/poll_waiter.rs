@@ -2,20 +2,22 @@
 //!
 //! An idle poll registers listeners and fetches once more before it blocks, so that it cannot miss a wake-up. It
 //! repeats both steps whenever the assignment changes.
+//!
+//! The timeout limits waiting, not skipping: an expired poll still looks for records after invisible ones. To end while
+//! more invisible records keep arriving, it skips only up to the high watermarks that it sees first.
 
 use std::time::Duration;
 
 use super::consumer_records::ConsumerRecords;
 use super::fetcher::{FetchOutcome, Fetcher};
-use super::subscription_state::TopicPartitionState;
 use crate::clock::MonotonicTime;
 use crate::error::Result;
-use crate::node::NodeListenerGuard;
+use crate::node::{NodeListenerGuard, Target};
 use crate::partition::ListenerGuard;
 
 /// A client that the poll loop can drive.
 pub(super) trait Pollable {
-    fn fetcher(&self) -> &Fetcher;
+    fn fetcher(&mut self) -> &mut Fetcher;
 
     /// Makes one fetch attempt without waiting for records.
     fn poll_once(&mut self) -> Result<FetchOutcome>;
@@ -25,7 +27,7 @@ pub(super) trait Pollable {
 }
 
 impl Pollable for Fetcher {
-    fn fetcher(&self) -> &Fetcher {
+    fn fetcher(&mut self) -> &mut Fetcher {
         self
     }
 
@@ -43,18 +45,24 @@ pub(super) fn poll(client: &mut impl Pollable, timeout: Duration) -> Result<Cons
     let deadline = client.fetcher().now().after(timeout);
     let mut waiter = PollWaiter::default();
     loop {
+        client.fetcher().clear_skip_limits();
         match client.poll_once()? {
             FetchOutcome::Records(records) => return Ok(records),
-            _ if client.fetcher().now() >= deadline => return Ok(ConsumerRecords::default()),
+            FetchOutcome::Retry if client.fetcher().now() >= deadline => return try_poll(client),
+            FetchOutcome::Idle if client.fetcher().now() >= deadline => return Ok(ConsumerRecords::default()),
             FetchOutcome::Retry => {}
             FetchOutcome::Idle if client.fetcher().waker().take_wakeup() => return Ok(ConsumerRecords::default()),
-            FetchOutcome::Idle => waiter.register_or_wait(client.fetcher(), client.next_wakeup(deadline)),
+            FetchOutcome::Idle => {
+                let wake_at = client.next_wakeup(deadline);
+                waiter.register_or_wait(client.fetcher(), wake_at);
+            }
         }
     }
 }
 
 /// Polls until records are available or all partitions are idle.
 pub(super) fn try_poll(client: &mut impl Pollable) -> Result<ConsumerRecords> {
+    client.fetcher().clear_skip_limits();
     loop {
         match client.poll_once()? {
             FetchOutcome::Records(records) => return Ok(records),
@@ -95,11 +103,14 @@ impl PollWaiter {
 impl Listeners {
     fn register(fetcher: &Fetcher) -> Self {
         let unpaused = fetcher.assignment().states().iter().filter(|state| !state.paused);
-        let partitions = unpaused.filter_map(|state: &TopicPartitionState| state.partition().ok());
+        let partitions = unpaused.filter_map(|state| match state.route().ok()?.target() {
+            Target::Local(replica) => Some(replica.partition().listen(fetcher.signal())),
+            Target::Remote(_) | Target::NoLeader => None,
+        });
         Self {
             revision: fetcher.assignment().revision(),
             _node: fetcher.node().scheduler().listen(fetcher.signal()),
-            _partitions: partitions.map(|partition| partition.listen(fetcher.signal())).collect(),
+            _partitions: partitions.collect(),
         }
     }
 }

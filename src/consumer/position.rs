@@ -3,9 +3,8 @@
 //! A position carries the leader epoch of the last record read. After a seek to a plain offset nothing has been read
 //! yet, so there is no epoch to validate.
 
-use crate::error::Result;
-use crate::partition::Partition;
-use crate::types::{IsolationLevel, LeaderEpoch, Offset, Timestamp};
+use crate::node::OffsetSpec;
+use crate::types::{LeaderEpoch, Offset, Timestamp};
 
 /// A fetch position: the next offset to read from a partition.
 ///
@@ -54,10 +53,13 @@ pub enum StartOffset {
     #[default]
     Earliest,
     /// The offset after the last visible record, so that only new records are read.
+    ///
+    /// In a cluster, this offset does not decrease when the leader changes (KIP-207).
     Latest,
     /// The first offset whose timestamp is at or after this one (milliseconds since the Unix epoch).
     ///
-    /// The search stops at the last stable offset, which is used if no record matches.
+    /// The search respects the isolation level: it stops at [`Latest`](Self::Latest), which is used if no record
+    /// matches.
     Time(Timestamp),
 }
 
@@ -87,42 +89,18 @@ pub(super) enum FetchPosition {
     Uninitialized,
     /// The log start offset at the time of the next fetch.
     Earliest,
+    /// The leader has been asked for the offset. Occurs only in a cluster.
+    AwaitingLookup(OffsetSpec),
     At(Position),
 }
 
-impl FetchPosition {
-    /// Returns the current position in `partition`, or `None` if it is uninitialized.
-    pub(super) fn resolve(self, partition: &Partition) -> Option<Position> {
-        match self {
-            Self::Uninitialized => None,
-            Self::Earliest => Some(partition.log_start_offset().into()),
-            Self::At(position) => Some(position),
-        }
-    }
-}
-
 impl StartOffset {
-    pub(super) fn resolve(self, partition: &Partition, isolation: IsolationLevel) -> Result<FetchPosition> {
+    /// Returns the offset to look up, or `None` if the first fetch determines it.
+    pub(super) const fn lookup(self) -> Option<OffsetSpec> {
         match self {
-            Self::Earliest => Ok(FetchPosition::Earliest),
-            Self::Latest => Ok(FetchPosition::At(visible_end_offset(partition, isolation).into())),
-            Self::Time(timestamp) => {
-                // Read the fallback before searching, so that records that become visible during the search are not
-                // skipped.
-                let end_offset = visible_end_offset(partition, IsolationLevel::ReadCommitted);
-                let found = partition.offset_for_timestamp(timestamp)?;
-                Ok(FetchPosition::At(found.map_or(end_offset, |found| found.offset).into()))
-            }
+            Self::Earliest => None,
+            Self::Latest => Some(OffsetSpec::Latest),
+            Self::Time(timestamp) => Some(OffsetSpec::Time(timestamp)),
         }
     }
-}
-
-/// Returns the offset after the last record visible at `isolation`.
-fn visible_end_offset(partition: &Partition, isolation: IsolationLevel) -> Offset {
-    let end = match isolation {
-        IsolationLevel::ReadCommitted => partition.last_stable_offset(),
-        IsolationLevel::ReadUncommitted => partition.high_watermark(),
-    };
-    // During deletion, the log start offset advances before the high watermark and last stable offset do.
-    end.max(partition.log_start_offset())
 }

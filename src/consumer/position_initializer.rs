@@ -117,14 +117,13 @@ impl PositionInitializer {
         let topic_id = fetcher.assignment().states()[index].topic_id();
         let committed = committed.filter(|committed| committed.applies_to(topic_id));
         let committed = committed.map(|committed| CommittedOffset::from(committed.value.clone()).position());
-        let isolation = fetcher.isolation();
-        let state = fetcher.assignment_mut().state_mut(index);
-        let start_offset = self.start_offset_for(state.topic_id(), state.partition_index);
-        state.seek(match committed {
+        let state = &fetcher.assignment().states()[index];
+        let position = match committed {
             Some(position) => FetchPosition::At(position),
-            None => start_offset.resolve(state.partition()?, isolation)?,
-        });
-        state.committed = committed;
+            None => fetcher.start_position(index, self.start_offset_for(state.topic_id(), state.partition_index))?,
+        };
+        fetcher.assignment_mut().seek(index, position);
+        fetcher.assignment_mut().state_mut(index).committed = committed;
         Ok(())
     }
 

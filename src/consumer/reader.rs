@@ -112,6 +112,7 @@ impl ReaderBuilder {
     /// - [`Error::Closed`] if the log is closed.
     /// - With [`StartOffset::Time`], any error of
     ///   [`Partition::offset_for_timestamp`](crate::Partition::offset_for_timestamp).
+    /// - In a cluster, the errors of [`Reader::seek_to_end`], unless the start offset is [`StartOffset::Earliest`].
     pub fn open(self) -> Result<Reader> {
         self.node.check_open()?;
         if self.topics.is_empty() && self.partitions.is_empty() {
@@ -120,11 +121,12 @@ impl ReaderBuilder {
         }
         let mut fetcher = Fetcher::new(Arc::clone(&self.node), self.options);
         for name in &self.topics {
-            fetcher.assign_topic(&*self.node.local_topics().get(name)?, self.start_offset)?;
+            fetcher.assignment_mut().assign_topic(&*self.node.find_topic(name, None)?);
         }
         for (name, partition) in &self.partitions {
-            fetcher.assign_partition(&*self.node.local_topics().get(name)?, *partition, self.start_offset)?;
+            fetcher.assignment_mut().assign_partition(&*self.node.find_topic(name, Some(*partition))?, *partition)?;
         }
+        fetcher.seek_to(PartitionSelector::All, self.start_offset)?;
         Ok(Reader { fetcher })
     }
 }
@@ -192,9 +194,10 @@ impl Reader {
     /// `Duration::MAX` waits indefinitely. A blocked poll wakes up when records become visible, topics change or the
     /// log is closed.
     ///
-    /// An empty result means that the timeout expired or the [waker](Self::waker) interrupted the wait. The timeout can
-    /// expire while the poll skips invisible records such as aborted transactions, so use [`Reader::try_poll`] to
-    /// detect the end of the log.
+    /// An empty result means that the timeout expired or the [waker](Self::waker) interrupted the wait. The timeout limits
+    /// only waiting: even `Duration::ZERO` skips aborted transactions to reach the available records after them.
+    ///
+    /// In a cluster, a poll waits for unreachable leaders and elections as it does for records, without an error.
     ///
     /// # Errors
     ///
@@ -220,6 +223,9 @@ impl Reader {
 
     /// Returns records from one partition without waiting. The result is empty if no unpaused partition has visible
     /// records left.
+    ///
+    /// In a cluster, this never waits for another node. It returns records that have already arrived and requests more,
+    /// so an empty result does not mean that the end of the log was reached.
     ///
     /// # Errors
     ///
@@ -268,7 +274,9 @@ impl Reader {
     ///
     /// # Errors
     ///
-    /// Returns the same errors as [`Reader::seek_to_beginning`].
+    /// Returns the same errors as [`Reader::seek_to_beginning`]. In a cluster, this call waits for the leaders, and
+    /// returns [`Error::LeaderNotAvailable`], [`Error::OffsetNotAvailable`], [`Error::RequestTimedOut`] or another
+    /// retriable error after [`api_timeout`](crate::config::ClusterConfig::api_timeout()).
     #[doc(alias = "seekToEnd")]
     pub fn seek_to_end<'a>(&mut self, partitions: impl Into<PartitionSelector<'a>>) -> Result<()> {
         self.fetcher.seek_to(partitions.into(), StartOffset::Latest)
@@ -281,7 +289,7 @@ impl Reader {
     ///
     /// # Errors
     ///
-    /// Returns any error of [`Reader::seek_to_beginning`] or
+    /// Returns any error of [`Reader::seek_to_end`] or
     /// [`Partition::offset_for_timestamp`](crate::Partition::offset_for_timestamp).
     #[doc(alias = "offsetsForTimes")]
     pub fn seek_to_time<'a>(
@@ -298,6 +306,9 @@ impl Reader {
     ///
     /// Returns [`Error::UnknownTopic`] or [`Error::UnknownPartition`] if the partition does not exist, or
     /// [`Error::NotAssigned`] if it is not assigned.
+    ///
+    /// In a cluster, a position that no poll has resolved to an offset yet is looked up on the leader, which can fail
+    /// like [`Reader::seek_to_end`].
     pub fn position(&self, topic: &str, partition: u32) -> Result<Position> {
         let position = self.fetcher.position(topic, partition)?;
         // A reader's positions are always initialized, because they do not depend on committed offsets.

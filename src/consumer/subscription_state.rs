@@ -3,7 +3,7 @@
 //! Invariants:
 //!
 //! - Entries are unique and sorted by topic and partition.
-//! - An entry keeps its position while its topic id is unchanged, even if the partition handle is replaced.
+//! - An entry keeps its position while its topic id is unchanged, even if its leader changes.
 //! - A deleted topic is reported at least once per partition. Only then does the entry switch to a recreated topic of
 //!   the same name, at its log start offset.
 //! - A recreated topic may have fewer partitions. If the topic was assigned as a whole, the surplus entries are
@@ -18,9 +18,10 @@ use super::committed_offset::PartitionOffsets;
 use super::position::{FetchPosition, Position};
 use crate::error::{Error, Result};
 use crate::group::PartitionSet;
-use crate::node::{Topic, Topics};
-use crate::partition::Partition;
-use crate::types::{TopicId, TopicPartition};
+use crate::mutants;
+use crate::node::{Route, Topic, Topics};
+use crate::partition::RawFetch;
+use crate::types::{Offset, TopicId, TopicPartition};
 
 /// Selects the partitions that an operation applies to.
 ///
@@ -82,12 +83,54 @@ pub(super) struct TopicPartitionState {
     /// The group's committed offset, if known.
     pub(super) committed: Option<Position>,
     pub(super) paused: bool,
+    pub(super) prefetch: Prefetch,
+}
+
+/// The state of a partition's background requests since its last seek. Unused in a standalone log.
+#[derive(Debug, Default)]
+pub(super) struct Prefetch {
+    /// The result for the current position.
+    pub(super) buffered: Option<Buffered>,
+    /// The log start offset that the leader last reported. [`FetchPosition::Earliest`] fetches from here.
+    pub(super) log_start_offset: Offset,
+    /// Whether the leader had nothing more to return, so that the next fetch can be a long poll.
+    pub(super) may_wait: bool,
+    /// The number of the last response that had records.
+    pub(super) last_served: u64,
+    /// Distinguishes lookups from equal ones before the seek, whose results are out of date.
+    pub(super) lookup_id: u64,
+    pub(super) has_lookup_failed: bool,
+}
+
+/// A result that no poll has returned yet.
+#[derive(Debug)]
+pub(super) enum Buffered {
+    Ready(Result<RawFetch>),
+    /// The leader's log does not reach the position. This is an error only if that node is really still the leader.
+    Unconfirmed(Error),
+}
+
+impl Buffered {
+    pub(super) fn error(error: Error) -> Self {
+        let is_beyond_log = match &error {
+            Error::OffsetOutOfRange { requested, log_end_offset, .. } => requested > log_end_offset,
+            error => matches!(error, Error::LogTruncation { .. }),
+        };
+        if is_beyond_log && !mutants::is_enabled(mutants::CLUSTER_TRUSTS_STALE_LEADER) {
+            Self::Unconfirmed(error)
+        } else {
+            Self::Ready(Err(error))
+        }
+    }
 }
 
 /// The partition to fetch from, or the reason it is unavailable.
 #[derive(Debug)]
 enum PartitionSource {
-    Open(Partition),
+    Open {
+        route: Route,
+        max_decompressed_bytes: usize,
+    },
     /// The topic was deleted. `reported` is set once a poll has returned the error.
     TopicDeleted {
         reported: bool,
@@ -96,6 +139,12 @@ enum PartitionSource {
     PartitionMissing {
         partitions: u32,
     },
+}
+
+impl PartitionSource {
+    fn open(topic: &Topic, route: &Route) -> Self {
+        Self::Open { route: route.clone(), max_decompressed_bytes: topic.config.partition.max_decompressed_bytes }
+    }
 }
 
 impl TopicPartitionState {
@@ -111,10 +160,10 @@ impl TopicPartitionState {
         self.topic_id
     }
 
-    /// Returns the partition handle, or an error if the partition no longer exists.
-    pub(super) fn partition(&self) -> Result<&Partition> {
+    /// Returns the route, or an error if the partition no longer exists.
+    pub(super) fn route(&self) -> Result<&Route> {
         match &self.source {
-            PartitionSource::Open(partition) => Ok(partition),
+            PartitionSource::Open { route, .. } => Ok(route),
             PartitionSource::TopicDeleted { .. } => Err(Error::UnknownTopic { name: self.topic.to_string() }),
             PartitionSource::PartitionMissing { partitions } => {
                 let (topic, partition, partitions) = (self.topic.to_string(), self.partition_index, *partitions);
@@ -123,23 +172,30 @@ impl TopicPartitionState {
         }
     }
 
-    /// Returns the fetch position, or `None` if it is not initialized yet.
-    pub(super) fn position(&self) -> Result<Option<Position>> {
-        Ok(self.fetch_position.resolve(self.partition()?))
+    pub(super) const fn max_decompressed_bytes(&self) -> usize {
+        match self.source {
+            PartitionSource::Open { max_decompressed_bytes, .. } => max_decompressed_bytes,
+            _ => 0,
+        }
+    }
+
+    /// Returns the position for a fetch from another node, or `None` if it is not known yet.
+    pub(super) fn remote_position(&self) -> Option<Position> {
+        match self.fetch_position {
+            FetchPosition::Uninitialized | FetchPosition::AwaitingLookup(_) => None,
+            FetchPosition::Earliest => Some(self.prefetch.log_start_offset.into()),
+            FetchPosition::At(position) => Some(position),
+        }
     }
 
     pub(super) fn is_deleted(&self) -> bool {
-        !matches!(self.source, PartitionSource::Open(_))
-    }
-
-    pub(super) fn seek(&mut self, position: FetchPosition) {
-        (self.fetch_position, self.has_returned_records) = (position, false);
+        !matches!(self.source, PartitionSource::Open { .. })
     }
 
     /// Returns the fetch position if it differs from the committed offset.
     pub(super) fn uncommitted_position(&self) -> Option<Position> {
         match (&self.source, self.fetch_position) {
-            (PartitionSource::Open(_), FetchPosition::At(position)) if self.committed != Some(position) => {
+            (PartitionSource::Open { .. }, FetchPosition::At(position)) if self.committed != Some(position) => {
                 Some(position)
             }
             _ => None,
@@ -150,24 +206,28 @@ impl TopicPartitionState {
         partitions.contains(self.topic_id, self.partition_index)
     }
 
-    /// Refreshes the partition handle, and detects deletion or recreation of the topic.
+    /// Refreshes the route, and detects deletion or recreation of the topic.
     fn apply_metadata(&mut self, topics: &Topics) {
         let topic = topics.get(&self.topic);
-        let current = topic.and_then(|topic| Some((topic.id, topic.partition(self.partition_index).ok()?.clone())));
-        match (&mut self.source, topic, current) {
-            (PartitionSource::Open(partition), _, Some((current_id, handle))) if self.topic_id == current_id => {
-                *partition = handle;
+        let current = topic.and_then(|topic| Some((topic, topic.route(self.partition_index).ok()?)));
+        match (&self.source, topic, current) {
+            (PartitionSource::Open { route: old, .. }, _, Some((topic, route))) if self.topic_id == topic.id => {
+                if old.state.leader_epoch != route.state.leader_epoch {
+                    self.prefetch = Prefetch { lookup_id: self.prefetch.lookup_id, ..Prefetch::default() };
+                }
+                self.source = PartitionSource::open(topic, route);
             }
-            (PartitionSource::Open(_), ..) => self.source = PartitionSource::TopicDeleted { reported: false },
+            (PartitionSource::Open { .. }, ..) => self.source = PartitionSource::TopicDeleted { reported: false },
             (PartitionSource::TopicDeleted { reported: false }, ..) => {}
             (
                 PartitionSource::TopicDeleted { .. } | PartitionSource::PartitionMissing { .. },
                 _,
-                Some((id, partition)),
+                Some((topic, route)),
             ) => {
-                self.topic_id = id;
-                self.source = PartitionSource::Open(partition);
-                self.seek(FetchPosition::Earliest);
+                self.topic_id = topic.id;
+                self.source = PartitionSource::open(topic, route);
+                (self.fetch_position, self.has_returned_records) = (FetchPosition::Earliest, false);
+                self.prefetch = Prefetch::default();
                 self.committed = None;
             }
             (PartitionSource::TopicDeleted { .. } | PartitionSource::PartitionMissing { .. }, Some(topic), None) => {
@@ -227,6 +287,24 @@ impl SubscriptionState {
         &mut self.states[index]
     }
 
+    pub(super) fn states_mut(&mut self) -> &mut [TopicPartitionState] {
+        &mut self.states
+    }
+
+    pub(super) fn seek(&mut self, index: usize, position: FetchPosition) {
+        self.set_position(index, position);
+        self.states[index].has_returned_records = false;
+    }
+
+    /// Moves a position, and discards what was fetched for the old one.
+    pub(super) fn set_position(&mut self, index: usize, position: FetchPosition) {
+        self.bump_revision();
+        let state = &mut self.states[index];
+        state.fetch_position = position;
+        state.prefetch =
+            Prefetch { lookup_id: self.revision, last_served: state.prefetch.last_served, ..Prefetch::default() };
+    }
+
     /// Returns the assigned partitions in sorted order.
     pub(super) fn partitions(&self) -> Vec<TopicPartition> {
         self.states.iter().map(TopicPartitionState::topic_partition).collect()
@@ -250,40 +328,31 @@ impl SubscriptionState {
         }
     }
 
-    /// Assigns all current and future partitions of `topic`. `initial_position` applies only to the current ones.
-    pub(super) fn assign_topic(
-        &mut self,
-        topic: &Topic,
-        initial_position: impl Fn(&Partition) -> Result<FetchPosition>,
-    ) -> Result<()> {
-        for partition_index in (0..).take(topic.routes.len()) {
-            self.assign_partition(topic, partition_index, &initial_position)?;
+    /// Assigns all current and future partitions of `topic`, at their log start offsets.
+    pub(super) fn assign_topic(&mut self, topic: &Topic) {
+        for (partition_index, route) in (0..).zip(&topic.routes) {
+            if let Err(index) = self.search(&topic.name, partition_index) {
+                self.insert(index, topic, partition_index, route, FetchPosition::Earliest);
+            }
         }
         self.assigned_topics.insert(Arc::clone(&topic.name));
-        Ok(())
     }
 
-    /// Assigns one partition. Does nothing if it is already assigned.
-    pub(super) fn assign_partition(
-        &mut self,
-        topic: &Topic,
-        partition_index: u32,
-        initial_position: impl Fn(&Partition) -> Result<FetchPosition>,
-    ) -> Result<()> {
-        let partition = topic.partition(partition_index)?;
+    /// Assigns one partition at its log start offset. Does nothing if it is already assigned.
+    pub(super) fn assign_partition(&mut self, topic: &Topic, partition_index: u32) -> Result<()> {
+        let route = topic.route(partition_index)?;
         if let Err(index) = self.search(&topic.name, partition_index) {
-            let position = initial_position(partition)?;
-            self.insert(index, topic, partition_index, partition.clone(), position);
+            self.insert(index, topic, partition_index, route, FetchPosition::Earliest);
         }
         Ok(())
     }
 
     /// Assigns one partition without a position, replacing any entry with the same topic name and index.
     pub(super) fn assign_uninitialized(&mut self, topic: &Topic, partition_index: u32) -> Result<TopicPartition> {
-        let partition = topic.partition(partition_index)?.clone();
+        let route = topic.route(partition_index)?;
         self.retain(|state| state.key() != (&topic.name, partition_index));
         let index = self.search(&topic.name, partition_index).unwrap_or_else(|index| index);
-        self.insert(index, topic, partition_index, partition, FetchPosition::Uninitialized);
+        self.insert(index, topic, partition_index, route, FetchPosition::Uninitialized);
         Ok(self.states[index].topic_partition())
     }
 
@@ -299,12 +368,12 @@ impl SubscriptionState {
         self.states.iter().filter(|state| state.is_in(partitions))
     }
 
-    /// Invalidates the listeners of a waiting poll.
+    /// Makes the next poll renew its listeners and its background requests.
     pub(super) fn bump_revision(&mut self) {
         self.revision += 1;
     }
 
-    /// Updates the entries to reflect replaced partition handles, deleted topics and added partitions. Added partitions
+    /// Updates the entries to reflect changed routes, deleted topics and added partitions. Added partitions
     /// are read from their log start offset.
     pub(super) fn apply_metadata(&mut self, version: u64, topics: &Topics) {
         self.metadata_version = version;
@@ -313,11 +382,7 @@ impl SubscriptionState {
         self.remove_missing_partitions();
         let assigned_topics: Vec<_> = self.assigned_topics.iter().filter_map(|name| topics.get(name)).collect();
         for topic in assigned_topics {
-            for (partition_index, partition) in (0..).zip(topic.local_partitions()) {
-                if let Err(index) = self.search(&topic.name, partition_index) {
-                    self.insert(index, topic, partition_index, partition.clone(), FetchPosition::Earliest);
-                }
-            }
+            self.assign_topic(topic);
         }
     }
 
@@ -355,10 +420,10 @@ impl SubscriptionState {
         index: usize,
         topic: &Topic,
         partition_index: u32,
-        partition: Partition,
+        route: &Route,
         fetch_position: FetchPosition,
     ) {
-        let (name, source) = (Arc::clone(&topic.name), PartitionSource::Open(partition));
+        let (name, source) = (Arc::clone(&topic.name), PartitionSource::open(topic, route));
         let state = TopicPartitionState {
             topic: name,
             partition_index,
@@ -368,6 +433,7 @@ impl SubscriptionState {
             has_returned_records: false,
             committed: None,
             paused: false,
+            prefetch: Prefetch::default(),
         };
         self.states.insert(index, state);
         self.bump_revision();

@@ -6,9 +6,8 @@ use crate::group::{
     Assignor, GroupSnapshot, GroupState, MemberDescription, OffsetCommit, PartitionSet, ReconciliationPhase,
     Subscription,
 };
-use crate::node::{Node, TopicNames};
-use crate::partition::Partition;
-use crate::types::{Offset, Timestamp, TopicPartition};
+use crate::node::{Node, OffsetSpec, PartitionQuery, TopicNames};
+use crate::types::{IsolationLevel, Offset, Timestamp, TopicId, TopicPartition};
 
 /// A summary of a consumer group, returned by [`Log::list_groups`](crate::Log::list_groups).
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -150,7 +149,7 @@ pub(super) fn reset_offsets(
 ) -> Result<Vec<(TopicPartition, Offset)>> {
     // The selection must include topics and partitions that were just created on another node.
     node.sync_metadata();
-    let (mut new_offsets, mut topic_ids) = (Vec::new(), Vec::new());
+    let mut new_offsets = Vec::new();
     let current_offsets = node.groups().committed_offsets(name)?;
     let selected = match selector {
         PartitionSelector::All => {
@@ -161,22 +160,22 @@ pub(super) fn reset_offsets(
             current_offsets.keys().cloned().collect()
         }
         PartitionSelector::Topic(topic) => {
-            let count = node.local_topics().get(topic)?.routes.len();
+            let count = node.find_topic(topic, None)?.routes.len();
             (0..).take(count).map(|partition| TopicPartition { topic: topic.to_owned(), partition }).collect()
         }
         PartitionSelector::Partition(topic, partition) => {
             vec![TopicPartition { topic: topic.to_owned(), partition }]
         }
     };
-    for partition in selected {
-        let topic = node.local_topics().get(&partition.topic)?;
-        let handle = topic.partition(partition.partition)?;
-        let offset = target.resolve(handle, || {
+    let find_id = |partition: &TopicPartition| Ok(node.find_topic(&partition.topic, Some(partition.partition))?.id);
+    let topic_ids = selected.iter().map(find_id).collect::<Result<Vec<_>>>()?;
+    let ranges = target.allowed_ranges(node, &selected, &topic_ids)?;
+    for (partition, (start, end)) in selected.into_iter().zip(ranges) {
+        let offset = target.resolve(start, end, || {
             let no_offset = || Error::NoCommittedOffset { group: name.to_owned(), partition: partition.clone() };
             current_offsets.get(&partition).copied().ok_or_else(no_offset)
         })?;
         new_offsets.push((partition, offset));
-        topic_ids.push(topic.id);
     }
     let to_commit =
         |(partition, offset): &(TopicPartition, Offset)| (partition.clone(), CommittedOffset::from(*offset).into());
@@ -185,14 +184,32 @@ pub(super) fn reset_offsets(
 }
 
 impl OffsetResetTarget {
-    /// Returns the offset in `partition` that this target refers to.
-    fn resolve(self, partition: &Partition, current_offset: impl FnOnce() -> Result<Offset>) -> Result<Offset> {
-        let (start, end) =
-            (partition.log_start_offset(), partition.last_stable_offset().max(partition.log_start_offset()));
+    /// Looks up the lowest and highest offset that this target can refer to in each partition.
+    fn allowed_ranges(
+        self,
+        node: &Node,
+        partitions: &[TopicPartition],
+        topic_ids: &[TopicId],
+    ) -> Result<Vec<(Offset, Offset)>> {
+        let highest = match self {
+            Self::Earliest => OffsetSpec::Earliest,
+            Self::Time(timestamp) => OffsetSpec::Time(timestamp),
+            Self::Latest | Self::Shift(_) | Self::Offset(_) => OffsetSpec::Latest,
+        };
+        let mut queries = Vec::new();
+        for (TopicPartition { partition, .. }, &topic_id) in partitions.iter().zip(topic_ids) {
+            queries.extend([OffsetSpec::Earliest, highest].map(|spec| PartitionQuery::new(topic_id, *partition, spec)));
+        }
+        let offsets =
+            node.scheduler().block_on(node.partitions().list_offsets(&queries, IsolationLevel::ReadCommitted))?;
+        let offsets = offsets.into_iter().collect::<Result<Vec<_>>>()?;
+        Ok(offsets.chunks_exact(2).map(|range| (range[0], range[1].max(range[0]))).collect())
+    }
+
+    /// Returns the offset that this target refers to, given its allowed range.
+    fn resolve(self, start: Offset, end: Offset, current_offset: impl FnOnce() -> Result<Offset>) -> Result<Offset> {
         Ok(match self {
-            Self::Earliest => start,
-            Self::Latest => end,
-            Self::Time(timestamp) => partition.offset_for_timestamp(timestamp)?.map_or(end, |found| found.offset),
+            Self::Earliest | Self::Latest | Self::Time(_) => end,
             Self::Shift(delta) => Offset(current_offset()?.0.saturating_add_signed(delta)).clamp(start, end),
             Self::Offset(offset) => offset.clamp(start, end),
         })

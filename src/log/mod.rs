@@ -23,7 +23,7 @@ use crate::random::Random;
 use crate::replication::{Replication, ReplicationContext};
 use crate::storage::{FileStorage, Storage};
 use crate::transport::Transport;
-use crate::types::{NodeId, Offset, TopicId, TopicPartition};
+use crate::types::{NodeId, Offset, PartitionState, TopicId, TopicPartition};
 
 pub use cluster::{ClusterDescription, NodeDescription};
 pub use groups::{GroupDescription, GroupListing, GroupMember, GroupOffset, MemberState, OffsetResetTarget};
@@ -540,6 +540,16 @@ impl Log {
             partitions().map(Partition::stats).collect(),
             uncleanable.collect(),
         ))
+    }
+
+    /// Returns the replicas, ISR and leader of each partition of a topic, according to this node's metadata. Unlike
+    /// [`Log::describe_topic`], this never waits for another node.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::UnknownTopic`] if this node does not know the topic, or [`Error::Closed`] if the log is closed.
+    pub fn partition_states(&self, topic: &str) -> Result<Vec<PartitionState>> {
+        Ok(self.node().local_topics().get(topic)?.routes.iter().map(|route| route.state.clone()).collect())
     }
 
     /// Returns the sorted names of all topics, excluding [internal topics](Log::list_internal_topics).

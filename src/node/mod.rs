@@ -14,6 +14,8 @@
 //! | [`Router`] | requests to and from other nodes |
 //! | [`LogManager`] | the log directory, checkpoints, the flush queue, the log cleaner and metrics |
 //! | [`ControllerClient`] | the controller and applying its metadata: [`StandaloneController`] or [`ClusterMember`] |
+//! | [`ReadService`] | fetches, offset lookups and statistics for the partitions that this node leads |
+//! | [`PartitionClient`] | the same requests for any partition, routed to its leader |
 //! | [`ProducerIdManager`] | the current block of producer ids |
 //! | [`GroupCoordinator`] | consumer groups and their offsets, on a `CoordinatorRuntime` |
 //! | [`GroupClient`] | requests to group coordinators on any node, and the heartbeats of local members |
@@ -65,8 +67,10 @@ mod metadata_feed;
 mod metadata_log;
 mod metrics;
 mod next_deadline;
+mod partition_client;
 pub(crate) mod produce;
 mod producer_ids;
+mod read_service;
 mod replica;
 mod replica_manager;
 mod retention;
@@ -98,6 +102,7 @@ use self::maintenance::Maintenance;
 use self::metadata_cache::MetadataCache;
 use self::produce::{LeaderAppender, ProduceClient};
 use self::producer_ids::ProducerIdManager;
+use self::read_service::ReadService;
 use self::replica_manager::ReplicaManager;
 use self::retention::RetentionManager;
 use self::router::Router;
@@ -117,6 +122,8 @@ pub(crate) use group_client::{GroupClient, PendingReply};
 pub(crate) use group_coordinator::LocalMember;
 pub(crate) use local_topics::{Route, Target, Topic, TopicNames, Topics};
 pub(crate) use next_deadline::NextDeadline;
+pub(crate) use partition_client::{PartitionClient, RetryPolicy};
+pub(crate) use read_service::{FetchLimits, FetchSpec, MAX_FETCH_BYTES, OffsetSpec, PartitionQuery};
 pub(crate) use replica::Replica;
 pub(crate) use replica_manager::ReplicationFactory;
 pub(crate) use retention::{HeldGroupOffsets, RetentionLoss, RetentionLossQueue};
@@ -131,6 +138,7 @@ pub(crate) struct Node {
     router: Arc<Router>,
     metadata: Arc<MetadataCache>,
     log_manager: Arc<LogManager>,
+    partitions: Arc<PartitionClient>,
     controller: Arc<ControllerClient>,
     producer_ids: Arc<ProducerIdManager>,
     groups: Arc<GroupClient>,
@@ -225,6 +233,9 @@ impl Node {
     ) -> Self {
         let topics = log_manager.topics();
         let controller = Arc::new(ControllerClient::new(Arc::clone(&env), mode));
+        let reads = Arc::new(ReadService::new(&env, scheduler.executor(), topics, &controller));
+        apis::fetch::register(&router, &reads);
+        let partitions = Arc::new(PartitionClient::new(&env, scheduler.executor(), &router, &reads));
         let producer_ids =
             Arc::new(ProducerIdManager::new(Arc::clone(&env), Arc::clone(topics), Arc::clone(&controller)));
         let groups = Arc::new(GroupCoordinator::new(
@@ -268,6 +279,7 @@ impl Node {
             router,
             metadata,
             log_manager,
+            partitions,
             controller,
             producer_ids,
             groups,
@@ -367,6 +379,23 @@ impl Node {
 
     pub(crate) fn local_topics(&self) -> &LocalTopics {
         self.log_manager.topics()
+    }
+
+    /// Returns a topic, which must have `partition` if one is given. Catches up with the controller before it fails.
+    pub(crate) fn find_topic(&self, name: &str, partition: Option<u32>) -> Result<Arc<Topic>> {
+        let find = || -> Result<_> {
+            let topic = self.local_topics().get(name)?;
+            partition.map(|index| topic.route(index)).transpose()?;
+            Ok(topic)
+        };
+        find().or_else(|_| {
+            self.sync_metadata();
+            find()
+        })
+    }
+
+    pub(crate) const fn partitions(&self) -> &Arc<PartitionClient> {
+        &self.partitions
     }
 
     pub(crate) fn log_manager(&self) -> &LogManager {

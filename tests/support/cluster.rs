@@ -262,7 +262,7 @@ impl TestCluster {
     #[track_caller]
     pub fn state(&self, topic: &str, partition: u32) -> PartitionState {
         let (_, log) = self.world.runnable(None).swap_remove(0);
-        log.describe_topic(topic).unwrap().assignments.swap_remove(partition as usize)
+        log.partition_states(topic).unwrap().swap_remove(partition as usize)
     }
 
     #[track_caller]

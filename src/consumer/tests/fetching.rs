@@ -1,10 +1,18 @@
 //! Tests round-robin fetching, per-partition errors and isolation levels.
 
-use super::{Fixture, append_transactional, drain, end_transaction, is_out_of_range, offsets, poll_once};
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::{Fixture, append_transactional, drain, end_transaction, insert_topic, is_out_of_range, offsets, poll_once};
+use crate::config::{Durability, PartitionConfig};
+use crate::consumer::fetcher::{FetchOptions, FetchOutcome, Fetcher};
 use crate::consumer::{OffsetResetPolicy, PartitionSelector};
 use crate::error::Error;
+use crate::node::Topics;
+use crate::partition::Partition;
+use crate::record::builder::{BatchBuilder, Record};
 use crate::record::control::TransactionResult;
-use crate::types::{IsolationLevel, Offset, Timestamp};
+use crate::types::{IsolationLevel, Offset, ProducerEpoch, ProducerId, Sequence, Timestamp};
 
 /// Returns the topic and partition index from a result of `poll_once`.
 fn partition_of(records: Option<(String, u32, Vec<u64>)>) -> (String, u32) {
@@ -136,6 +144,52 @@ fn skips_aborted_records_within_one_poll() {
 
     let uncommitted_reader = fixture.reader().topics(["t"]).isolation_level(IsolationLevel::ReadUncommitted).open();
     assert_eq!(drain(&mut uncommitted_reader.unwrap()).len(), 42);
+}
+
+#[test]
+fn expired_poll_returns_the_record_after_large_aborted_transactions() {
+    let fixture = Fixture::new();
+    let builder = Partition::builder("data/t-0").storage(fixture.storage.shared());
+    let partition = builder.config(PartitionConfig::new().durability(Durability::Os)).open().unwrap();
+    let mut topics = Topics::new();
+    insert_topic(&mut topics, "t", 1, vec![partition.clone()]);
+    fixture.node.local_topics().publish(topics);
+    for producer in 0..3 {
+        let mut batch = BatchBuilder::new();
+        batch.push(&Record::new(&"x".repeat(300_000))).unwrap();
+        batch.producer(ProducerId(producer), ProducerEpoch(0), Sequence(0));
+        batch.transactional(true);
+        let _ = partition.append(&mut batch).unwrap();
+        end_transaction(&partition, producer, TransactionResult::Aborted);
+    }
+    fixture.append("t", 0, 1);
+    let records = fixture.reader().topics(["t"]).open().unwrap().poll(Duration::ZERO).unwrap();
+    assert_eq!(records.iter().map(|record| record.offset()).collect::<Vec<_>>(), [Offset(6)]);
+}
+
+#[test]
+fn expired_poll_continues_after_an_offset_reset() {
+    let fixture = Fixture::new();
+    fixture.ensure_topic("t", 1, 1);
+    fixture.append("t", 0, 1);
+    let mut reader = fixture.reader().topics(["t"]).offset_reset_policy(OffsetResetPolicy::Earliest).open().unwrap();
+    reader.seek("t", 0, Offset(9)).unwrap();
+    assert_eq!(reader.poll(Duration::ZERO).unwrap().next_offset(), Offset(1));
+}
+
+#[test]
+fn skipping_ends_while_aborted_records_keep_arriving() {
+    let fixture = Fixture::new();
+    fixture.ensure_topic("t", 1, 1);
+    let partition = fixture.partition("t", 0);
+    let mut fetcher = Fetcher::new(Arc::clone(&fixture.node), FetchOptions { max_bytes: 1, ..FetchOptions::default() });
+    fetcher.assignment_mut().assign_topic(&fixture.node.local_topics().get("t").unwrap());
+    let first_idle = (0..10).position(|producer| {
+        append_transactional(&partition, producer, 1, Timestamp(1));
+        end_transaction(&partition, producer, TransactionResult::Aborted);
+        matches!(fetcher.fetch(), Ok(FetchOutcome::Idle))
+    });
+    assert_eq!(first_idle, Some(2));
 }
 
 #[test]

@@ -127,9 +127,9 @@ impl PartitionModel {
         (from.max(self.start)..to).filter(|offset| self.is_visible(*offset, isolation)).collect()
     }
 
-    /// Models the timestamp search, which also matches aborted records and markers but stops at the last stable offset.
-    fn offset_for_timestamp(&self, target: u16) -> u64 {
-        let end = self.visible_end(IsolationLevel::ReadCommitted);
+    /// Models the timestamp search, which also matches aborted records and markers but stops at the visible end.
+    fn offset_for_timestamp(&self, target: u16, isolation: IsolationLevel) -> u64 {
+        let end = self.visible_end(isolation);
         let is_match = |offset: &u64| match self.entries[usize::try_from(*offset).unwrap()] {
             Entry::Record { timestamp } | Entry::Aborted { timestamp } | Entry::Pending { timestamp, .. } => {
                 timestamp >= target
@@ -292,7 +292,7 @@ impl Model {
                 self.reader.seek_to_time(selector, Timestamp(to.into())).unwrap();
                 for index in selected {
                     self.partitions[index].position =
-                        ExpectedPosition::At(self.partitions[index].offset_for_timestamp(to));
+                        ExpectedPosition::At(self.partitions[index].offset_for_timestamp(to, self.isolation));
                 }
                 return;
             }

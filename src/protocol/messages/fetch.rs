@@ -8,6 +8,11 @@ use crate::error::Error;
 use crate::protocol::structs;
 use crate::types::{IsolationLevel, LeaderEpoch, NodeId, Offset, ProducerId, Timestamp, TopicId};
 
+/// The value of [`ListOffsetsPartition::timestamp`] that requests the offset after the last visible record.
+pub(crate) const LATEST_TIMESTAMP: i64 = -1;
+/// The value of [`ListOffsetsPartition::timestamp`] that requests the log start offset.
+pub(crate) const EARLIEST_TIMESTAMP: i64 = -2;
+
 structs! {
     struct FetchRequest {
         max_wait: Duration,
@@ -94,6 +99,10 @@ structs! {
         diverging_epoch: Option<EpochEndOffset> [tag 0],
         current_leader: Option<LeaderIdAndEpoch> [tag 1],
         snapshot_id: Option<SnapshotId> [tag 2],
+        /// The consumer's next fetch offset. It is after the last batch if compaction left a gap.
+        next_offset: Option<Offset> [tag 10000],
+        /// The leader epoch of the offset before `next_offset`.
+        last_fetched_epoch: Option<LeaderEpoch> [tag 10001],
         log_end_offset: Option<Offset> [tag 10010],
         /// Every assigned replica has the records below this offset.
         fully_replicated_offset: Option<Offset> [tag 10011],
@@ -104,6 +113,7 @@ structs! {
     struct AbortedTransaction {
         producer_id: ProducerId,
         first_offset: Offset,
+        last_offset: Option<Offset> [tag 10000],
     }
 
     struct EpochEndOffset {
@@ -131,6 +141,7 @@ structs! {
     struct ListOffsetsTopic {
         name: String,
         partitions: Vec<ListOffsetsPartition>,
+        topic_id: Option<TopicId> [tag 10000],
     }
 
     struct ListOffsetsPartition {
@@ -138,6 +149,8 @@ structs! {
         current_leader_epoch: Option<LeaderEpoch>,
         /// A timestamp, or −1 for the latest offset, −2 for the earliest, and −3 for the largest timestamp.
         timestamp: i64,
+        /// Searches for `timestamp` even if it is negative, and returns the latest offset if no record matches.
+        is_search: bool [tag 10000],
     }
 
     struct ListOffsetsResponse {

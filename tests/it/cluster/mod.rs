@@ -1,6 +1,7 @@
 //! Tests of several nodes, on `support::cluster::TestCluster`.
 
 mod controller;
+mod fetching;
 mod network;
 mod producer;
 mod replication;

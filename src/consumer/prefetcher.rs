@@ -1,0 +1,283 @@
+//! Runs a consumer's fetches and offset lookups in the background, so that a poll never waits for a particular node.
+//!
+//! Each leader has at most one fetch and one lookup in flight. Only the polling thread starts them and takes their
+//! results.
+//!
+//! Invariants:
+//!
+//! - A result is used only if the partition would still send the same query. A seek, pause, revocation or leader change
+//!   therefore discards it.
+//! - A partition has at most one buffered result, and a leader gets no fetch while [`MAX_FETCH_BYTES`] from it are
+//!   buffered.
+//! - A long poll covers every partition that can be fetched from its leader. It starts only once the leader's buffered
+//!   results are consumed, and is replaced as soon as another partition becomes fetchable.
+
+use std::collections::BTreeMap;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+
+use super::position::FetchPosition;
+use super::subscription_state::{Buffered, SubscriptionState, TopicPartitionState};
+use crate::error::{Error, Result};
+use crate::node::executor::{Executor, Task};
+use crate::node::router::is_routing_error;
+use crate::node::{FetchLimits, FetchSpec, MAX_FETCH_BYTES, Node, OffsetSpec, PartitionClient, PartitionQuery, Target};
+use crate::partition::RawFetch;
+use crate::sync::{self, Signal, signal_waker};
+use crate::types::{IsolationLevel, NodeId, Offset, TopicId};
+
+/// The requests in flight for one consumer or reader in a cluster.
+pub(super) struct Prefetcher {
+    client: Arc<PartitionClient>,
+    executor: Arc<Executor>,
+    /// Wakes an idle poll when a request completes.
+    waker: Waker,
+    limits: FetchLimits,
+    max_partition_bytes: usize,
+    retry_backoff: Duration,
+    fetches: BTreeMap<NodeId, InFlight<FetchSpec, RawFetch>>,
+    lookups: BTreeMap<NodeId, InFlight<Lookup, Offset>>,
+    /// The number of fetch responses so far.
+    responses: u64,
+    /// The revision of the assignment for which all requests have been sent.
+    sent_revision: Option<u64>,
+}
+
+/// An offset lookup, with the partition's [`lookup_id`](super::subscription_state::Prefetch::lookup_id).
+type Lookup = (OffsetSpec, u64);
+
+struct InFlight<T, R> {
+    /// Each query and its index in the request.
+    queries: BTreeMap<(TopicId, u32), (PartitionQuery<T>, usize)>,
+    task: Task<Vec<Result<R>>>,
+    is_long_poll: bool,
+}
+
+impl<T: Copy + PartialEq, R> InFlight<T, R> {
+    fn new(queries: &[PartitionQuery<T>], task: Task<Vec<Result<R>>>, is_long_poll: bool) -> Self {
+        let entries =
+            queries.iter().zip(0..).map(|(query, index)| ((query.topic_id, query.partition), (*query, index)));
+        Self { queries: entries.collect(), task, is_long_poll }
+    }
+
+    fn index_of(&self, query: &PartitionQuery<T>) -> Option<usize> {
+        self.queries.get(&(query.topic_id, query.partition)).filter(|(sent, _)| sent == query).map(|(_, index)| *index)
+    }
+
+    fn count_included(&self, queries: &[PartitionQuery<T>]) -> usize {
+        queries.iter().filter_map(|query| self.index_of(query)).count()
+    }
+
+    /// If the request has completed, passes each result that is still wanted to `accept` and returns `true`.
+    fn complete(
+        &mut self,
+        assignment: &mut SubscriptionState,
+        wanted: impl Fn(&TopicPartitionState) -> Option<PartitionQuery<T>>,
+        accept: impl Fn(&mut TopicPartitionState, Result<R>),
+        waker: &Waker,
+    ) -> bool {
+        let Poll::Ready(results) = Pin::new(&mut self.task).poll(&mut Context::from_waker(waker)) else { return false };
+        let mut results: Vec<_> = results.into_iter().map(Some).collect();
+        for state in assignment.states_mut() {
+            if let Some(result) = wanted(state).and_then(|query| results.get_mut(self.index_of(&query)?)?.take()) {
+                accept(state, result);
+            }
+        }
+        true
+    }
+}
+
+/// The requests that the assigned partitions need from one leader.
+#[derive(Default)]
+struct Demand {
+    /// Each query, after the number of the response that last had records for its partition.
+    fetches: Vec<(u64, PartitionQuery<FetchSpec>)>,
+    /// Whether the leader is expected to have a result for one of the fetches already.
+    has_backlog: bool,
+    /// `None` if no results are buffered.
+    buffered_bytes: Option<usize>,
+    lookups: Vec<PartitionQuery<Lookup>>,
+    /// Whether one of the lookups is not a retry.
+    has_new_lookup: bool,
+}
+
+impl Prefetcher {
+    /// Returns `None` for a standalone log.
+    pub(super) fn new(
+        node: &Node,
+        signal: &sync::Arc<Signal>,
+        isolation: IsolationLevel,
+        max_partition_bytes: usize,
+    ) -> Option<Self> {
+        let cluster = node.env().cluster()?;
+        Some(Self {
+            client: Arc::clone(node.partitions()),
+            executor: Arc::clone(node.scheduler().executor()),
+            waker: signal_waker(signal),
+            limits: FetchLimits { isolation, max_bytes: MAX_FETCH_BYTES, max_wait: cluster.max_fetch_wait },
+            max_partition_bytes,
+            retry_backoff: cluster.retry_backoff,
+            fetches: BTreeMap::new(),
+            lookups: BTreeMap::new(),
+            responses: 0,
+            sent_revision: None,
+        })
+    }
+
+    /// Stores the results of completed requests in `assignment`, and returns whether there were any. The other requests
+    /// raise the signal on completion.
+    pub(super) fn receive(&mut self, assignment: &mut SubscriptionState) -> bool {
+        let in_flight = self.fetches.len() + self.lookups.len();
+        self.fetches.retain(|_, fetch| {
+            let wanted = |state: &TopicPartitionState| fetch_query(state, self.max_partition_bytes);
+            let accept = |state: &mut _, result| accept_fetch(state, result, self.limits.isolation, self.responses + 1);
+            !fetch.complete(assignment, wanted, accept, &self.waker)
+        });
+        self.lookups.retain(|_, lookup| !lookup.complete(assignment, lookup_query, accept_lookup, &self.waker));
+        let any_completed = self.fetches.len() + self.lookups.len() < in_flight;
+        if any_completed {
+            self.responses += 1;
+            assignment.bump_revision();
+        }
+        any_completed
+    }
+
+    /// Starts the requests that `assignment` needs and cancels the others. Call [`Self::receive`] before waiting.
+    pub(super) fn send(&mut self, assignment: &SubscriptionState) {
+        if self.sent_revision.replace(assignment.revision()) == Some(assignment.revision()) {
+            return;
+        }
+        let demands = self.demands(assignment);
+        self.fetches.retain(|node, _| demands.contains_key(node));
+        self.lookups.retain(|node, _| demands.contains_key(node));
+        Arc::clone(&self.executor).run_with(|| {
+            for (node, demand) in demands {
+                self.send_lookup(node, &demand);
+                self.send_fetch(node, demand);
+            }
+        });
+    }
+
+    fn demands(&self, assignment: &SubscriptionState) -> BTreeMap<NodeId, Demand> {
+        let mut demands: BTreeMap<_, Demand> = BTreeMap::new();
+        for state in assignment.states() {
+            let Some(leader) = state.route().ok().and_then(|route| route.state.leader) else { continue };
+            let (demand, prefetch) = (demands.entry(leader).or_default(), &state.prefetch);
+            if let Some(query) = lookup_query(state) {
+                demand.lookups.push(query);
+                demand.has_new_lookup |= !prefetch.has_lookup_failed;
+            } else if let Some(query) = fetch_query(state, self.max_partition_bytes) {
+                demand.fetches.push((prefetch.last_served, query));
+                demand.has_backlog |= !prefetch.may_wait;
+            } else if let Some(Buffered::Ready(result)) = prefetch.buffered.as_ref().filter(|_| !state.paused) {
+                *demand.buffered_bytes.get_or_insert(0) += result.as_ref().map_or(0, |fetched| fetched.records.len());
+            }
+        }
+        demands
+    }
+
+    fn send_fetch(&mut self, node: NodeId, mut demand: Demand) {
+        // The leader stops at the size limit, so the partitions that have waited longest go first (KIP-74).
+        demand.fetches.sort_by_key(|(last_served, _)| *last_served);
+        let queries: Vec<_> = demand.fetches.into_iter().map(|(_, query)| query).collect();
+        if let Some(fetch) = self.fetches.get(&node) {
+            let included = fetch.count_included(&queries);
+            if included > 0 && (included == queries.len() || !fetch.is_long_poll) {
+                return;
+            }
+            self.fetches.remove(&node);
+        }
+        let is_long_poll = !demand.has_backlog;
+        if queries.is_empty() || demand.buffered_bytes.is_some_and(|bytes| is_long_poll || bytes >= MAX_FETCH_BYTES) {
+            return;
+        }
+        let limits = if is_long_poll { self.limits } else { FetchLimits { max_wait: Duration::ZERO, ..self.limits } };
+        let (client, sent) = (Arc::clone(&self.client), queries.clone());
+        let task = self.executor.spawn(async move { client.fetch_from(node, &sent, limits).await });
+        self.fetches.insert(node, InFlight::new(&queries, task, is_long_poll));
+    }
+
+    fn send_lookup(&mut self, node: NodeId, demand: &Demand) {
+        if self.lookups.get(&node).is_some_and(|lookup| lookup.count_included(&demand.lookups) > 0) {
+            return;
+        }
+        self.lookups.remove(&node);
+        if demand.lookups.is_empty() {
+            return;
+        }
+        let without_id = |&PartitionQuery { topic_id, partition, leader_epoch, spec: (spec, _) }: &PartitionQuery<
+            Lookup,
+        >| PartitionQuery { topic_id, partition, leader_epoch, spec };
+        let queries: Vec<_> = demand.lookups.iter().map(without_id).collect();
+        let delay = if demand.has_new_lookup { Duration::ZERO } else { self.retry_backoff };
+        let (client, executor, isolation) =
+            (Arc::clone(&self.client), Arc::clone(&self.executor), self.limits.isolation);
+        let task = self.executor.spawn(async move {
+            executor.sleep(delay).await;
+            client.list_offsets_on(node, &queries, isolation).await
+        });
+        self.lookups.insert(node, InFlight::new(&demand.lookups, task, false));
+    }
+}
+
+/// Returns the fetch that a partition needs from another node, if any.
+fn fetch_query(state: &TopicPartitionState, max_bytes: usize) -> Option<PartitionQuery<FetchSpec>> {
+    let is_remote = matches!(state.route().ok()?.target(), Target::Remote(_));
+    let position =
+        state.remote_position().filter(|_| is_remote && !state.paused && state.prefetch.buffered.is_none())?;
+    query(state, FetchSpec { offset: position.offset, last_epoch: position.leader_epoch, max_bytes })
+}
+
+/// Returns the lookup that a partition needs, if any.
+fn lookup_query(state: &TopicPartitionState) -> Option<PartitionQuery<Lookup>> {
+    let spec = match (&state.prefetch.buffered, state.fetch_position) {
+        // Only a leader that has confirmed its epoch answers this.
+        (Some(Buffered::Unconfirmed(_)), _) => OffsetSpec::Latest,
+        (None, FetchPosition::AwaitingLookup(spec)) => spec,
+        _ => return None,
+    };
+    query(state, (spec, state.prefetch.lookup_id))
+}
+
+fn query<T>(state: &TopicPartitionState, spec: T) -> Option<PartitionQuery<T>> {
+    let leader_epoch = Some(state.route().ok()?.state.leader_epoch);
+    Some(PartitionQuery { topic_id: state.topic_id(), partition: state.partition_index, leader_epoch, spec })
+}
+
+fn accept_fetch(state: &mut TopicPartitionState, result: Result<RawFetch>, isolation: IsolationLevel, response: u64) {
+    state.prefetch.may_wait = true;
+    match result {
+        Ok(fetched) => {
+            let end = match isolation {
+                IsolationLevel::ReadCommitted => fetched.last_stable_offset,
+                IsolationLevel::ReadUncommitted => fetched.high_watermark,
+            };
+            let advanced = state.remote_position().is_some_and(|position| fetched.next_offset > position.offset);
+            if advanced {
+                (state.prefetch.may_wait, state.prefetch.last_served) = (fetched.next_offset >= end, response);
+            }
+            if advanced || state.fetch_position == FetchPosition::Earliest {
+                state.prefetch.buffered = Some(Buffered::Ready(Ok(fetched)));
+            }
+        }
+        Err(error) if is_routing_error(&error) => {}
+        Err(error) => state.prefetch.buffered = Some(Buffered::error(error)),
+    }
+}
+
+fn accept_lookup(state: &mut TopicPartitionState, result: Result<Offset>) {
+    state.prefetch.has_lookup_failed = result.is_err();
+    if result.as_ref().is_err_and(is_routing_error) {
+        return;
+    }
+    match (result, state.prefetch.buffered.take()) {
+        // The log has grown to the position in the meantime.
+        (Ok(end), Some(Buffered::Unconfirmed(Error::OffsetOutOfRange { requested, .. }))) if requested <= end => {}
+        (Err(error), _) | (Ok(_), Some(Buffered::Unconfirmed(error))) => {
+            state.prefetch.buffered = Some(Buffered::Ready(Err(error)));
+        }
+        (Ok(offset), _) => state.fetch_position = FetchPosition::At(offset.into()),
+    }
+}

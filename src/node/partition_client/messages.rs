@@ -1,0 +1,108 @@
+//! Converts queries to requests, and responses to results in the order of the queries.
+
+use crate::error::{Error, Result};
+use crate::node::local_topics::LocalTopics;
+use crate::node::read_service::{FetchLimits, FetchSpec, OffsetSpec, PartitionQuery};
+use crate::partition::{AbortedRange, RawFetch};
+use crate::protocol::{
+    AbortedTransaction, EARLIEST_TIMESTAMP, FetchPartition, FetchPartitionData, FetchRequest, FetchResponse,
+    FetchTopic, LATEST_TIMESTAMP, ListOffsetsPartition, ListOffsetsRequest, ListOffsetsResponse, ListOffsetsTopic,
+};
+use crate::types::{IsolationLevel, Offset, TopicId};
+
+pub(super) fn fetch_request(queries: &[PartitionQuery<FetchSpec>], limits: FetchLimits) -> FetchRequest {
+    let saturate = |bytes| u32::try_from(bytes).unwrap_or(u32::MAX);
+    let topics = by_topic(queries, |query| FetchPartition {
+        partition: query.partition,
+        current_leader_epoch: query.leader_epoch,
+        fetch_offset: query.spec.offset,
+        last_fetched_epoch: query.spec.last_epoch,
+        partition_max_bytes: saturate(query.spec.max_bytes),
+        ..FetchPartition::default()
+    });
+    FetchRequest {
+        max_wait: limits.max_wait,
+        min_bytes: 1,
+        max_bytes: saturate(limits.max_bytes),
+        isolation_level: limits.isolation,
+        topics: topics.map(|(topic_id, partitions)| FetchTopic { topic_id, partitions }).collect(),
+        ..FetchRequest::default()
+    }
+}
+
+pub(super) fn fetch_results(
+    queries: &[PartitionQuery<FetchSpec>],
+    response: FetchResponse,
+) -> Result<Vec<Result<RawFetch>>> {
+    response.error.map_or(Ok(()), Err)?;
+    let mut results = Vec::new();
+    for topic in response.responses {
+        for mut data in topic.partitions {
+            let expected = queries.get(results.len()).map(|query| (query.topic_id, query.partition));
+            if expected != Some((topic.topic_id, data.partition_index)) {
+                return Err(mismatch());
+            }
+            results.push(data.error.take().map_or_else(|| raw_fetch(data).ok_or_else(mismatch), Err));
+        }
+    }
+    Ok(results)
+}
+
+fn raw_fetch(data: FetchPartitionData) -> Option<RawFetch> {
+    let to_range = |AbortedTransaction { producer_id, first_offset, last_offset }| {
+        Some(AbortedRange { producer_id, first_offset, last_offset: last_offset? })
+    };
+    Some(RawFetch {
+        records: data.records,
+        next_offset: data.next_offset?,
+        leader_epoch: data.last_fetched_epoch,
+        high_watermark: data.high_watermark?,
+        last_stable_offset: data.last_stable_offset?,
+        log_start_offset: data.log_start_offset?,
+        aborted: data.aborted_transactions?.into_iter().map(to_range).collect::<Option<_>>()?,
+    })
+}
+
+pub(super) fn list_offsets_request(
+    topics: &LocalTopics,
+    queries: &[PartitionQuery<OffsetSpec>],
+    isolation_level: IsolationLevel,
+) -> ListOffsetsRequest {
+    let partitions = by_topic(queries, |query| ListOffsetsPartition {
+        partition_index: query.partition,
+        current_leader_epoch: query.leader_epoch,
+        timestamp: match query.spec {
+            OffsetSpec::Earliest => EARLIEST_TIMESTAMP,
+            OffsetSpec::Latest => LATEST_TIMESTAMP,
+            OffsetSpec::Time(timestamp) => timestamp.0,
+        },
+        is_search: matches!(query.spec, OffsetSpec::Time(_)),
+    });
+    let name = |id| topics.get_by_id(id).map(|topic| topic.name.to_string()).unwrap_or_default();
+    let topics = partitions.map(|(id, partitions)| ListOffsetsTopic { name: name(id), partitions, topic_id: Some(id) });
+    ListOffsetsRequest { isolation_level, topics: topics.collect(), ..ListOffsetsRequest::default() }
+}
+
+pub(super) fn list_offsets_results(
+    queries: &[PartitionQuery<OffsetSpec>],
+    response: ListOffsetsResponse,
+) -> Result<Vec<Result<Offset>>> {
+    let partitions: Vec<_> = response.topics.into_iter().flat_map(|topic| topic.partitions).collect();
+    if !partitions.iter().map(|found| found.partition_index).eq(queries.iter().map(|query| query.partition)) {
+        return Err(mismatch());
+    }
+    Ok(partitions.into_iter().map(|found| found.error.map_or_else(|| found.offset.ok_or_else(mismatch), Err)).collect())
+}
+
+/// Groups adjacent queries for the same topic, which preserves their order.
+fn by_topic<T, M>(
+    queries: &[PartitionQuery<T>],
+    convert: impl Fn(&PartitionQuery<T>) -> M,
+) -> impl Iterator<Item = (TopicId, Vec<M>)> {
+    let runs = queries.chunk_by(|a, b| a.topic_id == b.topic_id);
+    runs.map(move |run| (run[0].topic_id, run.iter().map(&convert).collect()))
+}
+
+fn mismatch() -> Error {
+    Error::InvalidRequest { reason: "the leader's response does not match the request".to_owned() }
+}

@@ -1,0 +1,200 @@
+//! Sends fetches, offset lookups and requests for statistics to the leaders of partitions.
+
+mod messages;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::environment::Environment;
+use super::executor::{BoxFuture, Executor, join_all, race};
+use super::read_service::{
+    FetchLimits, FetchSpec, MAX_PARTITIONS_PER_REQUEST, OffsetSpec, PartitionQuery, ReadService, has_news,
+};
+use super::router::{Router, is_routing_error};
+use crate::clock::MonotonicTime;
+use crate::error::{Error, Result};
+use crate::partition::RawFetch;
+use crate::types::{IsolationLevel, LeaderEpoch, NodeId, Offset};
+
+/// How long a call that can do without a result waits for a node that may be down.
+const BEST_EFFORT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How hard a call tries to get a result for every partition.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum RetryPolicy {
+    /// Retries for the cluster's `api_timeout`, which outlasts a failover.
+    UntilApiTimeout,
+    /// Retries briefly, and does not wait for partitions without a leader.
+    BestEffort,
+}
+
+/// Sends queries to one node, and returns one result for each.
+type Attempt<'a, T, R> = dyn Fn(NodeId, Vec<PartitionQuery<T>>) -> BoxFuture<'a, Vec<Result<R>>> + Sync + 'a;
+
+/// The client of every node's [`ReadService`]. Results are in the order of the queries. In a standalone log, they are
+/// ready on the first poll.
+pub(crate) struct PartitionClient {
+    env: Arc<Environment>,
+    executor: Arc<Executor>,
+    router: Arc<Router>,
+    local: Arc<ReadService>,
+}
+
+impl PartitionClient {
+    pub(super) fn new(
+        env: &Arc<Environment>,
+        executor: &Arc<Executor>,
+        router: &Arc<Router>,
+        local: &Arc<ReadService>,
+    ) -> Self {
+        Self {
+            env: Arc::clone(env),
+            executor: Arc::clone(executor),
+            router: Arc::clone(router),
+            local: Arc::clone(local),
+        }
+    }
+
+    /// Fetches from `node` until it responds and, unless `limits.max_wait` is zero, has something to report. Has no
+    /// results for the queries after the size limit. The caller must drop the future when the leaders change.
+    pub(crate) async fn fetch_from(
+        &self,
+        node: NodeId,
+        queries: &[PartitionQuery<FetchSpec>],
+        limits: FetchLimits,
+    ) -> Vec<Result<RawFetch>> {
+        let request = messages::fetch_request(queries, limits);
+        let mut backoff = self.router.backoff();
+        loop {
+            let response = self.router.call(node, &request, self.request_deadline()).await;
+            match response.and_then(|response| messages::fetch_results(queries, response)) {
+                Ok(results) if limits.max_wait.is_zero() || has_news(queries, &results) => return results,
+                Ok(_) => backoff.reset(),
+                Err(error) if is_routing_error(&error) => self.executor.sleep(backoff.next_delay()).await,
+                Err(error) => return vec![Err(error); queries.len()],
+            }
+        }
+    }
+
+    /// Looks up offsets on the current leaders.
+    pub(crate) async fn list_offsets(
+        &self,
+        queries: &[PartitionQuery<OffsetSpec>],
+        isolation: IsolationLevel,
+    ) -> Vec<Result<Offset>> {
+        let attempt: &Attempt<'_, _, _> =
+            &|node, queries| Box::pin(async move { self.list_offsets_on(node, &queries, isolation).await });
+        self.call_leaders(queries, RetryPolicy::UntilApiTimeout, attempt).await
+    }
+
+    /// Makes one attempt to look up offsets on `node`.
+    pub(crate) async fn list_offsets_on(
+        &self,
+        node: NodeId,
+        queries: &[PartitionQuery<OffsetSpec>],
+        isolation: IsolationLevel,
+    ) -> Vec<Result<Offset>> {
+        if node == self.env.node_id() {
+            return self.local.list_offsets(queries, isolation).await;
+        }
+        let request = messages::list_offsets_request(self.local.topics(), queries, isolation);
+        let response = self.router.call(node, &request, self.request_deadline()).await;
+        let results = response.and_then(|response| messages::list_offsets_results(queries, response));
+        results.unwrap_or_else(|error| vec![Err(error); queries.len()])
+    }
+
+    /// Returns the deadline of a call that starts now.
+    pub(crate) fn deadline(&self, policy: RetryPolicy) -> MonotonicTime {
+        self.env.cluster().map_or(MonotonicTime(u64::MAX), |cluster| {
+            self.executor.now().after(match policy {
+                RetryPolicy::UntilApiTimeout => cluster.api_timeout,
+                RetryPolicy::BestEffort => cluster.api_timeout.min(BEST_EFFORT_TIMEOUT),
+            })
+        })
+    }
+
+    fn request_deadline(&self) -> MonotonicTime {
+        self.executor.now().after(self.env.cluster().map_or(Duration::MAX, |cluster| cluster.request_timeout))
+    }
+
+    async fn call_leaders<T: Copy + Send + Sync, R: Clone + Send + Sync>(
+        &self,
+        queries: &[PartitionQuery<T>],
+        policy: RetryPolicy,
+        attempt: &Attempt<'_, T, R>,
+    ) -> Vec<Result<R>> {
+        if self.env.cluster().is_none() {
+            return attempt(self.env.node_id(), queries.to_vec()).await;
+        }
+        // Each leader's share is retried on its own, so that a node that is down does not delay the others.
+        let mut shares: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        for (index, query) in queries.iter().enumerate() {
+            shares.entry(self.leader(query).ok().map(|(node, _)| node)).or_default().push((index, *query));
+        }
+        let chunks = shares.values().flat_map(|share| share.chunks(MAX_PARTITIONS_PER_REQUEST));
+        let calls: Vec<_> = chunks.map(|chunk| self.retry(chunk.to_vec(), policy, attempt)).collect();
+        let results: BTreeMap<_, _> = join_all(calls).await.into_iter().flatten().collect();
+        results.into_values().collect()
+    }
+
+    /// Repeats numbered queries until they have no routing error. At the deadline, returns their last errors.
+    async fn retry<T: Copy + Send + Sync, R: Clone + Send + Sync>(
+        &self,
+        mut pending: Vec<(usize, PartitionQuery<T>)>,
+        policy: RetryPolicy,
+        attempt: &Attempt<'_, T, R>,
+    ) -> BTreeMap<usize, Result<R>> {
+        let (deadline, mut backoff, mut results) = (self.deadline(policy), self.router.backoff(), BTreeMap::new());
+        loop {
+            let mut by_leader: BTreeMap<_, (Vec<_>, Vec<_>)> = BTreeMap::new();
+            for (index, query) in std::mem::take(&mut pending) {
+                match self.leader(&query) {
+                    Ok((node, epoch)) => {
+                        let (indexes, queries) = by_leader.entry(node).or_default();
+                        indexes.push(index);
+                        queries.push(PartitionQuery { leader_epoch: Some(epoch), ..query });
+                    }
+                    Err(error) => {
+                        if matches!(error, Error::LeaderNotAvailable { .. }) && policy != RetryPolicy::BestEffort {
+                            pending.push((index, query));
+                        }
+                        results.insert(index, Err(error));
+                    }
+                }
+            }
+            for (node, (indexes, queries)) in by_leader {
+                let abandoned = async {
+                    self.executor.timeout_at(deadline, self.leader_change(&queries)).await;
+                    vec![Err(Error::RequestTimedOut { node }); queries.len()]
+                };
+                let attempted = race(attempt(node, queries.clone()), abandoned).await;
+                for ((index, query), result) in indexes.into_iter().zip(queries).zip(attempted) {
+                    if result.as_ref().is_err_and(is_routing_error) {
+                        pending.push((index, query));
+                    }
+                    results.insert(index, result);
+                }
+            }
+            let retry_at = self.executor.now().after(backoff.next_delay());
+            if pending.is_empty() || retry_at >= deadline {
+                return results;
+            }
+            self.executor.sleep_until(retry_at).await;
+        }
+    }
+
+    /// Waits until one of the queries names an old leader epoch.
+    async fn leader_change<T>(&self, queries: &[PartitionQuery<T>]) {
+        let is_stale =
+            |query: &PartitionQuery<T>| self.leader(query).ok().map(|(_, epoch)| epoch) != query.leader_epoch;
+        self.local.topics().changed().until(|| queries.iter().any(is_stale).then_some(())).await;
+    }
+
+    fn leader<T>(&self, query: &PartitionQuery<T>) -> Result<(NodeId, LeaderEpoch)> {
+        let topic = self.local.topics().get_by_id(query.topic_id)?;
+        let state = &topic.route(query.partition)?.state;
+        let no_leader = || Error::LeaderNotAvailable { partition: (&*topic.name, query.partition).into() };
+        Ok((state.leader.ok_or_else(no_leader)?, state.leader_epoch))
+    }
+}

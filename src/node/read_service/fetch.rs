@@ -1,0 +1,143 @@
+//! Reads batches for consumers on other nodes, and holds their fetches while there is nothing to return.
+
+use std::collections::BTreeMap;
+use std::future::poll_fn;
+use std::task::{Poll, Waker};
+use std::time::Duration;
+
+use super::{FetchSpec, PartitionQuery};
+use crate::error::Result;
+use crate::node::local_topics::LocalTopics;
+use crate::node::router::is_routing_error;
+use crate::partition::{RawFetch, ReadOptions};
+use crate::sync::Mutex;
+use crate::types::{IsolationLevel, NodeId};
+
+/// The size limit of a response, which its last batch can exceed. Kafka: `fetch.max.bytes`.
+pub(crate) const MAX_FETCH_BYTES: usize = 4 << 20;
+/// More than a node can have outstanding, so only abandoned fetches make it reach this limit.
+const MAX_PARKED_PER_CLIENT: usize = 300;
+
+/// The options that apply to all partitions of a fetch.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct FetchLimits {
+    pub(crate) isolation: IsolationLevel,
+    pub(crate) max_bytes: usize,
+    pub(crate) max_wait: Duration,
+}
+
+/// Reads the partitions in order until the size limit is reached (KIP-74).
+pub(super) fn read(
+    topics: &LocalTopics,
+    queries: &[PartitionQuery<FetchSpec>],
+    limits: FetchLimits,
+) -> Vec<Result<RawFetch>> {
+    let mut remaining = limits.max_bytes.clamp(1, MAX_FETCH_BYTES);
+    let mut results = Vec::new();
+    for query in queries {
+        let FetchSpec { offset, last_epoch, max_bytes } = query.spec;
+        let options = ReadOptions::new().isolation_level(limits.isolation).max_bytes(max_bytes.min(remaining));
+        let result = query.read(topics, |replica| replica.partition().read_raw(offset, last_epoch, options));
+        remaining = remaining.saturating_sub(result.as_ref().map_or(0, |fetched| fetched.records.len()));
+        results.push(result);
+        if remaining == 0 {
+            break;
+        }
+    }
+    results
+}
+
+/// Returns whether the consumer can act on any of the results.
+///
+/// Routing errors do not count. They end when the metadata of one of the two nodes changes, and both watch for that.
+pub(crate) fn has_news(queries: &[PartitionQuery<FetchSpec>], results: &[Result<RawFetch>]) -> bool {
+    queries.iter().zip(results).any(|(query, result)| match result {
+        Ok(fetched) => fetched.next_offset > query.spec.offset,
+        Err(error) => !is_routing_error(error),
+    })
+}
+
+/// The fetches that wait for records.
+///
+/// A consumer abandons its fetch without notice when it seeks or is dropped. To keep such fetches from piling up, the
+/// oldest one from a node is answered early when that node has too many.
+#[derive(Default)]
+pub(super) struct ParkedFetches(Mutex<ParkedState>);
+
+#[derive(Default)]
+struct ParkedState {
+    next_id: u64,
+    wakers: BTreeMap<(NodeId, u64), Waker>,
+}
+
+impl ParkedFetches {
+    /// Reads again after every change until there is news.
+    pub(super) async fn wait(
+        &self,
+        client: NodeId,
+        topics: &LocalTopics,
+        queries: &[PartitionQuery<FetchSpec>],
+        limits: FetchLimits,
+    ) -> Vec<Result<RawFetch>> {
+        // A task's waker never changes.
+        let waker = poll_fn(|context| Poll::Ready(context.waker().clone())).await;
+        let parked = self.park(client, waker.clone());
+        let (mut subscribed_version, mut subscriptions) = (None, Vec::new());
+        let mut check = || {
+            let version = topics.version();
+            if subscribed_version.replace(version) != Some(version) {
+                let replicas = queries.iter().filter_map(|query| query.replica(topics).ok());
+                subscriptions.clear();
+                subscriptions.extend(replicas.map(|replica| replica.changed().subscribe(waker.clone())));
+            }
+            Some(read(topics, queries, limits)).filter(|results| has_news(queries, results) || parked.is_evicted())
+        };
+        let _subscription = topics.changed().subscribe(waker.clone());
+        poll_fn(|_| check().map_or(Poll::Pending, Poll::Ready)).await
+    }
+
+    fn park(&self, client: NodeId, waker: Waker) -> ParkedFetch<'_> {
+        let mut state = self.0.lock();
+        let key = (client, state.next_id);
+        state.next_id += 1;
+        state.wakers.insert(key, waker);
+        let surplus = state.wakers.range((client, 0)..=key).nth_back(MAX_PARKED_PER_CLIENT).map(|(key, _)| *key);
+        if let Some(waker) = surplus.and_then(|key| state.wakers.remove(&key)) {
+            waker.wake();
+        }
+        ParkedFetch { fetches: self, key }
+    }
+}
+
+struct ParkedFetch<'a> {
+    fetches: &'a ParkedFetches,
+    key: (NodeId, u64),
+}
+
+impl ParkedFetch<'_> {
+    fn is_evicted(&self) -> bool {
+        !self.fetches.0.lock().wakers.contains_key(&self.key)
+    }
+}
+
+impl Drop for ParkedFetch<'_> {
+    fn drop(&mut self) {
+        self.fetches.0.lock().wakers.remove(&self.key);
+    }
+}
+
+#[cfg(all(test, not(loom)))]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn too_many_parked_fetches_evict_the_oldest_of_the_same_node() {
+        let fetches = ParkedFetches::default();
+        let park = |node| fetches.park(NodeId(node), Waker::noop().clone());
+        let (other, oldest) = (park(1), park(2));
+        let newer: Vec<_> = (0..MAX_PARKED_PER_CLIENT).map(|_| park(2)).collect();
+        assert!(oldest.is_evicted() && !other.is_evicted() && !newer.iter().any(ParkedFetch::is_evicted));
+        drop((other, oldest, newer));
+        assert!(fetches.0.lock().wakers.is_empty());
+    }
+}

@@ -1,0 +1,202 @@
+//! Serves clients' reads from the partitions that this node leads: fetches, offset lookups and statistics.
+//!
+//! A leader does not learn at once that it has been replaced. The records that it returns are still committed, but its
+//! end offsets are out of date. It therefore *confirms* its leadership before it returns a result that depends on them.
+
+mod fetch;
+
+use std::future::pending;
+use std::sync::Arc;
+use std::time::Duration;
+
+use self::fetch::ParkedFetches;
+use super::controller_client::ControllerClient;
+use super::environment::Environment;
+use super::executor::{Executor, race};
+use super::local_topics::LocalTopics;
+use super::replica::Replica;
+use crate::error::{Error, Result};
+use crate::mutants;
+use crate::partition::{Partition, RawFetch};
+use crate::types::{IsolationLevel, LeaderEpoch, NodeId, Offset, Timestamp, TopicId};
+
+pub(crate) use fetch::{FetchLimits, MAX_FETCH_BYTES, has_news};
+
+pub(super) const MAX_PARTITIONS_PER_REQUEST: usize = 100_000;
+/// The interval at which a leader checks whether its followers have confirmed it.
+const CONFIRMATION_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// The part of a request that concerns one partition.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct PartitionQuery<T> {
+    pub(crate) topic_id: TopicId,
+    pub(crate) partition: u32,
+    /// The leader epoch in the client's metadata, or `None` to accept any.
+    pub(crate) leader_epoch: Option<LeaderEpoch>,
+    pub(crate) spec: T,
+}
+
+impl<T> PartitionQuery<T> {
+    pub(crate) const fn new(topic_id: TopicId, partition: u32, spec: T) -> Self {
+        Self { topic_id, partition, leader_epoch: None, spec }
+    }
+
+    /// Returns the local replica if it leads the partition in the expected epoch.
+    fn leader(&self, topics: &LocalTopics) -> Result<Arc<Replica>> {
+        let replica = self.replica(topics)?;
+        replica.check_leader(self.leader_epoch).map(|()| replica)
+    }
+
+    fn replica(&self, topics: &LocalTopics) -> Result<Arc<Replica>> {
+        topics.get_by_id(self.topic_id)?.replica(self.partition).cloned()
+    }
+
+    /// Calls `read` with the leader's log. A loss of leadership takes precedence over the error that it causes.
+    fn read<R>(&self, topics: &LocalTopics, read: impl FnOnce(&Replica) -> Result<R>) -> Result<R> {
+        read(&*self.leader(topics)?).map_err(|error| self.leader(topics).err().unwrap_or(error))
+    }
+}
+
+/// The offset to look up.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum OffsetSpec {
+    Earliest,
+    /// The offset after the last visible record.
+    Latest,
+    /// The first visible offset whose timestamp is at or after this one, or `Latest` if there is none.
+    Time(Timestamp),
+}
+
+/// The position to fetch from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct FetchSpec {
+    pub(crate) offset: Offset,
+    /// The leader epoch of the record before `offset` (KIP-320).
+    pub(crate) last_epoch: Option<LeaderEpoch>,
+    pub(crate) max_bytes: usize,
+}
+
+/// Answers queries from local and remote clients. Results are in the order of the queries.
+pub(crate) struct ReadService {
+    env: Arc<Environment>,
+    executor: Arc<Executor>,
+    topics: Arc<LocalTopics>,
+    controller: Arc<ControllerClient>,
+    parked: ParkedFetches,
+}
+
+impl ReadService {
+    pub(super) fn new(
+        env: &Arc<Environment>,
+        executor: &Arc<Executor>,
+        topics: &Arc<LocalTopics>,
+        controller: &Arc<ControllerClient>,
+    ) -> Self {
+        Self {
+            env: Arc::clone(env),
+            executor: Arc::clone(executor),
+            topics: Arc::clone(topics),
+            controller: Arc::clone(controller),
+            parked: ParkedFetches::default(),
+        }
+    }
+
+    pub(super) const fn topics(&self) -> &Arc<LocalTopics> {
+        &self.topics
+    }
+
+    /// Waits up to `limits.max_wait` for something to report. Has no results for the queries after the size limit.
+    pub(super) async fn fetch(
+        &self,
+        client: NodeId,
+        queries: &[PartitionQuery<FetchSpec>],
+        limits: FetchLimits,
+    ) -> Vec<Result<RawFetch>> {
+        let deadline = self.executor.now().after(limits.max_wait);
+        let results = fetch::read(&self.topics, queries, limits);
+        if limits.max_wait.is_zero() || has_news(queries, &results) {
+            return results;
+        }
+        let results = self.executor.timeout_at(deadline, self.parked.wait(client, &self.topics, queries, limits)).await;
+        results.unwrap_or_else(|| fetch::read(&self.topics, queries, limits))
+    }
+
+    pub(super) async fn list_offsets(
+        &self,
+        queries: &[PartitionQuery<OffsetSpec>],
+        isolation: IsolationLevel,
+    ) -> Vec<Result<Offset>> {
+        let look_up = move |replica: &Replica, spec| {
+            if spec != OffsetSpec::Earliest && !mutants::is_enabled(mutants::CLUSTER_LATEST_GOES_BACKWARDS) {
+                replica.check_offsets_available()?;
+            }
+            find_offset(replica.partition(), spec, isolation)
+        };
+        let mut results = self.read_each(queries, look_up).await;
+        self.confirm(queries, &mut results, |spec, _| *spec != OffsetSpec::Earliest).await;
+        results
+    }
+
+    /// Runs reads that may have to load indexes or decompress batches.
+    async fn read_each<T: Copy + Send + Sync + 'static, R: Send + 'static>(
+        &self,
+        queries: &[PartitionQuery<T>],
+        read: impl Fn(&Replica, T) -> Result<R> + Send + 'static,
+    ) -> Vec<Result<R>> {
+        let (topics, queries) = (Arc::clone(&self.topics), queries.to_vec());
+        let read = move |query: PartitionQuery<T>| query.read(&topics, |replica| read(replica, query.spec));
+        self.executor.run_blocking(move || queries.into_iter().map(read).collect()).await
+    }
+
+    /// Replaces each selected result with an error unless this node was still the leader when the result was read.
+    async fn confirm<T, R>(
+        &self,
+        queries: &[PartitionQuery<T>],
+        results: &mut [Result<R>],
+        select: impl Fn(&T, &R) -> bool,
+    ) {
+        let Some(cluster) = self.env.cluster() else { return };
+        let mut selected: Vec<_> = queries.iter().zip(results).collect();
+        selected.retain(|(query, result)| result.as_ref().is_ok_and(|value| select(&query.spec, value)));
+        let leaders: Vec<_> = selected.iter().filter_map(|(query, _)| query.leader(&self.topics).ok()).collect();
+        let read_at = self.executor.now();
+        let is_followed = |leader: &Arc<Replica>| leader.leadership_confirmed_at(self.executor.now()) >= Some(read_at);
+
+        // The controller answers sooner, but it may be down. Idle followers need two fetches.
+        let deadline = read_at.after(cluster.max_fetch_wait.saturating_mul(3).min(cluster.request_timeout / 2));
+        let by_followers = async {
+            while !leaders.iter().all(is_followed) && self.executor.now() < deadline {
+                self.executor.sleep(CONFIRMATION_POLL_INTERVAL).await;
+            }
+            false
+        };
+        let by_controller = async { self.controller.sync_metadata(deadline).await.is_ok() || pending().await };
+        let is_metadata_current = race(by_followers, by_controller).await;
+
+        for (query, result) in selected {
+            match query.leader(&self.topics) {
+                Ok(leader) if is_metadata_current || is_followed(&leader) => {}
+                Ok(leader) => *result = Err(Error::OffsetNotAvailable { partition: leader.partition().name().clone() }),
+                Err(error) => *result = Err(error),
+            }
+        }
+    }
+}
+
+fn find_offset(partition: &Partition, spec: OffsetSpec, isolation: IsolationLevel) -> Result<Offset> {
+    // Read the end before searching, so that records that become visible during the search are not skipped.
+    let end = match isolation {
+        IsolationLevel::ReadCommitted => partition.last_stable_offset(),
+        IsolationLevel::ReadUncommitted => partition.high_watermark(),
+    };
+    let start = partition.log_start_offset();
+    // During deletion, the log start offset advances before the high watermark and last stable offset do.
+    let end = end.max(start);
+    Ok(match spec {
+        OffsetSpec::Earliest => start,
+        OffsetSpec::Latest => end,
+        OffsetSpec::Time(time) => {
+            partition.offset_for_timestamp_with(time, isolation)?.map_or(end, |found| found.offset)
+        }
+    })
+}

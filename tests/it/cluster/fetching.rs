@@ -1,0 +1,286 @@
+//! Fetches and offset lookups from any node. Node 0 holds no replicas.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use taffrail::consumer::{OffsetResetPolicy, Position, ReaderBuilder, StartOffset};
+use taffrail::record::BatchBuilder;
+use taffrail::types::LeaderEpoch;
+use taffrail::{Error, ErrorKind, Offset, Reader, Record, Timestamp, TopicConfig};
+
+use crate::support::cluster::{Faults, TestCluster};
+
+/// Several round trips, but much less than a long poll or a retry backoff.
+const SHORT: Duration = Duration::from_millis(30);
+/// Longer than a failover.
+const LONG: Duration = Duration::from_secs(20);
+
+fn cluster_with_topic(nodes: u32, partitions: u32) -> TestCluster {
+    let cluster = TestCluster::new(nodes);
+    cluster.create_topic("t", TopicConfig::new().partitions(partitions).replication_factor(nodes));
+    cluster
+}
+
+/// Appends `count` batches of one record to the leader of a partition of `t`, and runs until they are committed.
+pub(super) fn append_values(cluster: &TestCluster, partition: u32, count: u64, value: &str) {
+    let state = cluster.state("t", partition);
+    let log = cluster.log(cluster.leader("t", partition));
+    cluster.run_until("the leader knows its role", || {
+        log.partition_states("t").unwrap()[partition as usize].leader_epoch >= state.leader_epoch
+    });
+    let leader = log.partition("t", partition).unwrap();
+    for _ in 0..count {
+        let mut batch = BatchBuilder::new();
+        batch.push(&Record::new(value).timestamp(timestamp_of(leader.log_end_offset().0))).unwrap();
+        let _ = leader.append(&mut batch).unwrap();
+    }
+    cluster.run_until("the records are committed", || leader.high_watermark() == leader.log_end_offset());
+}
+
+pub(super) fn append(cluster: &TestCluster, partition: u32, count: u64) {
+    append_values(cluster, partition, count, "value");
+}
+
+fn timestamp_of(offset: u64) -> Timestamp {
+    Timestamp(1_700_000_000_000 + offset.cast_signed())
+}
+
+fn reader(cluster: &TestCluster, node: u32) -> ReaderBuilder {
+    cluster.log(node).reader().topics(["t"])
+}
+
+fn poll(reader: &mut Reader, timeout: Duration) -> Vec<u64> {
+    reader.poll(timeout).unwrap().iter().map(|record| record.offset().0).collect()
+}
+
+/// Expects exactly `offsets` from each of the partitions.
+#[track_caller]
+fn expect(reader: &mut Reader, partitions: usize, offsets: Range<u64>) {
+    let mut next = vec![offsets.start; partitions];
+    while next.iter().any(|next| *next != offsets.end) {
+        let records = reader.poll(LONG).unwrap();
+        assert!(!records.is_empty(), "stuck at {next:?}");
+        for record in &records {
+            assert_eq!(record.offset().0, next[records.partition() as usize]);
+            next[records.partition() as usize] += 1;
+        }
+    }
+}
+
+#[test]
+fn readers_on_every_node_follow_a_failover() {
+    for (seed, faults) in [(0, Faults::NONE), (1, Faults::LOSSY), (2, Faults::LOSSY)] {
+        let cluster = TestCluster::builder(3).seed(seed).faults(faults).start();
+        cluster.create_topic("t", TopicConfig::new().partitions(3).replication_factor(3));
+        let old = cluster.leader("t", 0);
+        let nodes = (0..=3).filter(|node| *node != old);
+        let mut readers: Vec<_> = nodes.map(|node| reader(&cluster, node).max_bytes(200).open().unwrap()).collect();
+        for round in 0..2 {
+            (0..3).for_each(|partition| append(&cluster, partition, 10));
+            if round == 1 {
+                cluster.kill(old);
+            }
+            for reader in &mut readers {
+                expect(reader, 3, round * 10..round * 10 + 10);
+            }
+        }
+    }
+}
+
+#[test]
+fn local_leader_is_read_without_the_network() {
+    let cluster = cluster_with_topic(3, 1);
+    append(&cluster, 0, 2);
+    let leader = cluster.leader("t", 0);
+    cluster.isolate(leader);
+    assert_eq!(poll(&mut reader(&cluster, leader).open().unwrap(), Duration::ZERO), [0, 1]);
+}
+
+#[test]
+fn polls_keep_their_timeouts_while_the_leader_is_down() {
+    let cluster = cluster_with_topic(1, 1);
+    append(&cluster, 0, 1);
+    cluster.kill(1);
+    let start = cluster.now();
+    let mut reader = reader(&cluster, 0).open().unwrap();
+    assert!(reader.try_poll().unwrap().is_empty());
+    assert_eq!(cluster.now(), start);
+    assert!(poll(&mut reader, LONG).is_empty());
+    assert_eq!(cluster.now().since(start), LONG);
+    assert!(matches!(reader.seek_to_end("t"), Err(Error::LeaderNotAvailable { .. })));
+    cluster.restart(1);
+    assert_eq!(poll(&mut reader, LONG), [0]);
+}
+
+#[test]
+fn parked_fetch_does_not_delay_a_partition_that_becomes_fetchable() {
+    let cluster = cluster_with_topic(1, 2);
+    append(&cluster, 1, 3);
+    let mut reader = reader(&cluster, 0).max_bytes(1).open().unwrap();
+    reader.pause(("t", 1)).unwrap();
+    assert!(poll(&mut reader, SHORT).is_empty());
+    reader.resume(("t", 1)).unwrap();
+    (0..3).for_each(|offset| assert_eq!(poll(&mut reader, SHORT), [offset]));
+    assert!(poll(&mut reader, SHORT).is_empty());
+    reader.seek("t", 1, Offset(2)).unwrap();
+    assert_eq!(poll(&mut reader, SHORT), [2]);
+    assert!(poll(&mut reader, SHORT).is_empty());
+    append(&cluster, 1, 1);
+    assert_eq!(poll(&mut reader, SHORT), [3]);
+    cluster.log(1).add_partitions("t", 3).unwrap();
+    cluster.run_for(SHORT);
+    append(&cluster, 2, 1);
+    assert_eq!(poll(&mut reader, SHORT), [0]);
+}
+
+#[test]
+fn prefetched_records_are_discarded_by_a_seek_or_pause() {
+    let cluster = cluster_with_topic(1, 1);
+    append(&cluster, 0, 10);
+    let mut reader = reader(&cluster, 0).max_bytes(1).open().unwrap();
+    assert_eq!(poll(&mut reader, SHORT), [0]);
+    cluster.run_for(SHORT);
+    assert_eq!(poll(&mut reader, Duration::ZERO), [1]);
+    cluster.run_for(SHORT);
+    reader.seek("t", 0, Offset(7)).unwrap();
+    assert_eq!(poll(&mut reader, SHORT), [7]);
+    cluster.run_for(SHORT);
+    reader.pause("t").unwrap();
+    assert!(poll(&mut reader, SHORT).is_empty());
+    reader.resume("t").unwrap();
+    assert_eq!(poll(&mut reader, SHORT), [8]);
+}
+
+#[test]
+fn prefetching_is_bounded_and_fair() {
+    let cluster = cluster_with_topic(1, 16);
+    (0..16).for_each(|partition| append_values(&cluster, partition, 2, &"x".repeat(900_000)));
+    let mut reader = reader(&cluster, 0).open().unwrap();
+    for _ in 0..10 {
+        assert_eq!(poll(&mut reader, LONG), [0], "a partition was served twice before the others");
+        cluster.run_for(SHORT);
+    }
+    cluster.isolate(0);
+    let buffered = (0..32).take_while(|_| !reader.try_poll().unwrap().is_empty()).count();
+    assert!((1..=10).contains(&buffered), "{buffered}");
+}
+
+#[test]
+fn start_offsets_and_reset_policies_work_on_every_node() {
+    let cluster = cluster_with_topic(2, 1);
+    append(&cluster, 0, 6);
+    cluster.log(cluster.leader("t", 0)).partition("t", 0).unwrap().advance_log_start_offset(Offset(2)).unwrap();
+    cluster.set_faults(Faults::LOSSY);
+    for node in 0..=2 {
+        let times = [(Timestamp(-1), 2), (timestamp_of(4), 4), (timestamp_of(99), 6)];
+        let starts = times.map(|(time, offset)| (StartOffset::Time(time), offset));
+        for (start, offset) in starts.into_iter().chain([(StartOffset::Earliest, 2), (StartOffset::Latest, 6)]) {
+            let mut reader = reader(&cluster, node).start_offset(start).open().unwrap();
+            assert_eq!(reader.position("t", 0).unwrap().offset, Offset(offset));
+            expect(&mut reader, 1, offset..6);
+        }
+        for offset in [1, 7] {
+            let open = |policy| {
+                let mut reader = reader(&cluster, node).offset_reset_policy(policy).open().unwrap();
+                reader.seek("t", 0, Offset(offset)).unwrap();
+                reader
+            };
+            let mut strict = open(OffsetResetPolicy::Error);
+            for _ in 0..2 {
+                let error = strict.poll(LONG).unwrap_err();
+                assert!(matches!(error, Error::OffsetOutOfRange { log_start_offset: Offset(2), .. }), "{error}");
+            }
+            expect(&mut open(OffsetResetPolicy::Earliest), 1, 2..6);
+            let mut latest = open(OffsetResetPolicy::Latest);
+            assert!(poll(&mut latest, LONG / 4).is_empty());
+            assert_eq!(latest.position("t", 0).unwrap().offset, Offset(6));
+        }
+    }
+}
+
+#[test]
+fn truncation_is_detected_on_every_node_even_without_the_controller() {
+    let cluster = cluster_with_topic(3, 1);
+    append(&cluster, 0, 2);
+    let (old, survivors) = (cluster.leader("t", 0), cluster.followers("t", 0));
+    cluster.kill(old);
+    cluster.wait_for_new_leader("t", 0, old);
+    append(&cluster, 0, 5);
+    cluster.kill(0);
+    for node in survivors {
+        let mut reader = reader(&cluster, node).offset_reset_policy(OffsetResetPolicy::Earliest).open().unwrap();
+        reader.seek("t", 0, Position { offset: Offset(4), leader_epoch: Some(LeaderEpoch(0)) }).unwrap();
+        let error = reader.poll(LONG).unwrap_err();
+        assert!(matches!(error, Error::LogTruncation { divergent_offset: Offset(2), .. }), "{error}");
+    }
+}
+
+#[test]
+fn replaced_leader_reports_neither_position_errors_nor_its_old_end() {
+    let cluster = TestCluster::builder(4).config(|config| config.api_timeout(LONG / 4)).start();
+    cluster.create_topic("t", TopicConfig::new().replication_factor(3));
+    append(&cluster, 0, 2);
+    let old = cluster.leader("t", 0);
+    let client = (1..=4).find(|node| *node != old && !cluster.followers("t", 0).contains(node)).unwrap();
+    cluster.isolate(old);
+    cluster.isolate(client);
+    cluster.unblock(old, client);
+    cluster.unblock(client, old);
+    cluster.wait_for_new_leader("t", 0, old);
+    append(&cluster, 0, 3);
+
+    let mut readers = Vec::new();
+    for node in [old, client] {
+        for leader_epoch in [None, Some(cluster.state("t", 0).leader_epoch)] {
+            let mut reader = reader(&cluster, node).open().unwrap();
+            reader.seek("t", 0, Position { offset: Offset(4), leader_epoch }).unwrap();
+            assert!(poll(&mut reader, LONG / 4).is_empty());
+            assert_eq!(reader.seek_to_end("t").unwrap_err().kind(), ErrorKind::Retriable);
+            readers.push(reader);
+        }
+    }
+    cluster.heal();
+    for reader in &mut readers {
+        assert_eq!(poll(reader, LONG), [4]);
+    }
+}
+
+#[test]
+fn new_leader_with_a_lagging_high_watermark_does_not_move_readers_back() {
+    let cluster = TestCluster::builder(3).config(|config| config.api_timeout(LONG / 4)).start();
+    cluster.create_topic("t", TopicConfig::new().replication_factor(3));
+    let (old, followers) = (cluster.leader("t", 0), cluster.followers("t", 0));
+    let partition = |node| cluster.log(node).partition("t", 0).unwrap();
+    let mut batch = BatchBuilder::new();
+    batch.push(&Record::new("value")).unwrap();
+    let _ = partition(old).append(&mut batch).unwrap();
+    cluster.run_until("the successor has the record", || partition(followers[0]).log_end_offset() == Offset(1));
+    cluster.block(old, followers[0]);
+    cluster.block(followers[1], followers[0]);
+    let mut reader = reader(&cluster, 0).open().unwrap();
+    assert_eq!(poll(&mut reader, LONG), [0]);
+
+    cluster.kill(old);
+    assert_eq!(cluster.wait_for_new_leader("t", 0, old), followers[0]);
+    assert!(poll(&mut reader, LONG / 4).is_empty());
+    assert_eq!(partition(followers[0]).high_watermark(), Offset(0));
+    assert!(matches!(reader.seek_to_end("t"), Err(Error::OffsetNotAvailable { .. })));
+    cluster.heal();
+    reader.seek_to_end("t").unwrap();
+    assert_eq!(reader.position("t", 0).unwrap().offset, Offset(1));
+}
+
+#[test]
+fn only_the_readers_own_metadata_decides_that_a_topic_is_deleted() {
+    let cluster = TestCluster::new(2);
+    cluster.block(0, 1);
+    cluster.create_topic("t", TopicConfig::new().partitions(2).replication_factor(1));
+    let mut reader = reader(&cluster, 2).open().unwrap();
+    assert!(poll(&mut reader, LONG / 10).is_empty());
+    cluster.heal();
+    cluster.run_for(LONG / 10);
+    (0..2).for_each(|partition| append(&cluster, partition, 1));
+    expect(&mut reader, 2, 0..1);
+    cluster.log(0).delete_topic("t").unwrap();
+    assert!(matches!(reader.poll(LONG), Err(Error::UnknownTopic { .. })));
+}
