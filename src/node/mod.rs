@@ -35,6 +35,7 @@
 //! 3. The available ids of the [`ProducerIdManager`].
 //! 4. The admin lock of the [`ControllerClient`].
 //! 5. The `QuorumController`, the log cleaner, the flush queue, the metrics, or one transaction context.
+//!    The list of unchecked transactions is locked before a transaction context.
 //! 6. One group context.
 //! 7. A partition's locks.
 //!
@@ -299,6 +300,7 @@ impl Node {
         self.groups.local_coordinator().start();
         self.transactions.start();
         if let Some(coordinator) = self.transactions.cluster() {
+            self.groups.local_coordinator().set_txn_verifier(Arc::downgrade(&self.transactions) as _);
             apis::transactions::register(&self.router, coordinator);
         }
         self.log_manager.metrics().report_recoveries();

@@ -351,9 +351,13 @@ impl TransactionalProducer {
         if offsets.is_empty() {
             return Ok(());
         }
-        let (topic_id, name) = self.node().groups().offsets_partition_for(&group)?;
-        let txn_partition = || TxnPartition { topic_id, name, leader: None };
-        let identity = self.txn_manager.maybe_add_partition(self.node(), None, txn_partition)?;
+        let identity = if self.node().env().cluster().is_some() {
+            // The group coordinator adds its partition to the transaction.
+            self.txn_manager.enlist()?
+        } else {
+            let (topic_id, name) = self.node().groups().offsets_partition_for(&group)?;
+            self.txn_manager.maybe_add_partition(self.node(), None, || TxnPartition { topic_id, name, leader: None })?
+        };
         // This rejects offsets that were read from another log, or before the topic was recreated.
         let result = self.node().groups().commit_txn_offsets(
             &self.txn_manager.id,

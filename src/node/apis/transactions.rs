@@ -128,3 +128,19 @@ const fn to_result(is_commit: bool) -> TransactionResult {
 fn invalid(reason: &str) -> Error {
     Error::InvalidRequest { reason: reason.to_owned() }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn invalid_partitions_are_rejected() {
+        let (id, long_name) = (Some(TopicId([1; 16])), "t".repeat(1000));
+        for (name, id, count) in
+            [("t", None, 1), (&long_name, id, 1), (STATE_TOPIC, id, 1), ("t", id, MAX_PARTITIONS + 1)]
+        {
+            let result = push_partitions(&mut Vec::new(), name, id, &vec![0; count]);
+            assert!(matches!(result, Err(Error::InvalidRequest { .. })), "{result:?}");
+        }
+    }
+}

@@ -11,16 +11,17 @@ mod context;
 mod local_members;
 
 use std::fmt;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use self::context::{GroupContext, ShardMetadata};
 use super::completion::Completion;
 use super::controller_client::ControllerClient;
 use super::environment::Environment;
+use super::executor::BoxFuture;
 use super::local_topics::LocalTopics;
 use super::metadata_cache::MetadataCache;
-use super::runtime::{CoordinatorKind, CoordinatorRuntime};
+use super::runtime::{CoordinatorKind, CoordinatorRuntime, shard_index};
 use super::scheduler::Scheduler;
 use super::shard_driver::{Input, Responder};
 use super::txn_marker::{MarkerResponder, TxnMarkerEntry};
@@ -33,6 +34,7 @@ use crate::group::{
 };
 use crate::mutants;
 use crate::partition::Partition;
+use crate::state_machine::ProducerIdentity;
 use crate::sync::Mutex;
 use crate::types::{LeaderEpoch, Offset, TopicId, TopicPartition};
 
@@ -47,6 +49,8 @@ pub(crate) struct GroupCoordinator {
     runtime: Arc<CoordinatorRuntime<GroupContext>>,
     shard_metadata: ShardMetadata,
     members: LocalMembers,
+    /// Set in a cluster, where an offset commit can arrive long after its transaction has ended.
+    txn_verifier: OnceLock<Weak<dyn TransactionVerifier>>,
 }
 
 impl GroupCoordinator {
@@ -60,7 +64,11 @@ impl GroupCoordinator {
     ) -> Self {
         let runtime = CoordinatorRuntime::new(Arc::clone(&env), Arc::clone(&scheduler), topics, controller);
         let shard_metadata = ShardMetadata::new(config, metadata);
-        Self { env, runtime, shard_metadata, members: LocalMembers::new(scheduler) }
+        Self { env, runtime, shard_metadata, members: LocalMembers::new(scheduler), txn_verifier: OnceLock::new() }
+    }
+
+    pub(super) fn set_txn_verifier(&self, verifier: Weak<dyn TransactionVerifier>) {
+        self.txn_verifier.get_or_init(|| verifier);
     }
 
     pub(super) fn runtime(&self) -> &CoordinatorRuntime<GroupContext> {
@@ -95,9 +103,11 @@ impl GroupCoordinator {
         }
     }
 
-    /// Submits a request on the first poll, and waits until its reply is committed.
+    /// Submits a request, and waits until its reply is committed. Unless it needs verification, the request is
+    /// submitted on the first poll.
     pub(super) async fn handle(&self, request: GroupRequest) -> Result<Reply> {
         let context = self.runtime.local_context(request.group())?;
+        self.verify_transaction(&request).await?;
         let (group, received_at) = (request.group().to_owned(), self.env.clock().monotonic());
         let (responder, _) = self.submit_to_shard(context, request)?;
         match self.runtime.complete(context, &responder).await? {
@@ -106,6 +116,19 @@ impl GroupCoordinator {
             }
             reply => Ok(reply),
         }
+    }
+
+    /// Ensures that a marker will follow a transactional offset commit (KIP-890). If the marker overtakes the commit
+    /// after this check, its producer epoch fences the commit.
+    async fn verify_transaction(&self, request: &GroupRequest) -> Result<()> {
+        let Command::CommitOffsets { group, producer: Some(producer), .. } = &request.command else { return Ok(()) };
+        let Some(verifier) = self.txn_verifier.get().and_then(Weak::upgrade) else { return Ok(()) };
+        let deadline = self.runtime.api_deadline();
+        let topic = self.runtime.state_topic(deadline).await?;
+        let partition = (topic.id, (OFFSETS_TOPIC, shard_index(group, topic.routes.len())).into());
+        verifier
+            .verify(request.transactional_id.as_deref().unwrap_or_default(), *producer, &[partition], deadline)
+            .await
     }
 
     /// Shortens a member's lease so that it ends before a successor of this coordinator can remove the member.
@@ -281,6 +304,18 @@ impl fmt::Debug for GroupCoordinator {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("GroupCoordinator").finish_non_exhaustive()
     }
+}
+
+/// Gives the group coordinator access to the transaction coordinators.
+pub(super) trait TransactionVerifier: Send + Sync {
+    /// Adds partitions to the producer's transaction, or fails if that has ended.
+    fn verify<'a>(
+        &'a self,
+        id: &'a str,
+        producer: ProducerIdentity,
+        partitions: &'a [(TopicId, TopicPartition)],
+        deadline: MonotonicTime,
+    ) -> BoxFuture<'a, Result<()>>;
 }
 
 /// A command, and the conditions under which the coordinator accepts it.

@@ -12,7 +12,8 @@ use crate::clock::{ClockReading, MonotonicTime};
 use crate::error::{Error, Result};
 use crate::node::controller_client::ControllerClient;
 use crate::node::environment::Environment;
-use crate::node::group_coordinator::GroupCoordinator;
+use crate::node::executor::BoxFuture;
+use crate::node::group_coordinator::{GroupCoordinator, TransactionVerifier};
 use crate::node::local_topics::LocalTopics;
 use crate::node::metadata_cache::MetadataCache;
 use crate::node::producer_ids::ProducerIdManager;
@@ -294,6 +295,18 @@ impl TransactionClient {
                 to_identity(response.error, response.producer_id, response.producer_epoch)
             }
         }
+    }
+}
+
+impl TransactionVerifier for TransactionClient {
+    fn verify<'a>(
+        &'a self,
+        id: &'a str,
+        producer: ProducerIdentity,
+        partitions: &'a [(TopicId, TopicPartition)],
+        deadline: MonotonicTime,
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(self.add_partitions_async(id, producer, partitions, deadline))
     }
 }
 

@@ -5,3 +5,4 @@ mod fetching;
 mod network;
 mod producer;
 mod replication;
+mod transactions;

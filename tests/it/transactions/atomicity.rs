@@ -10,7 +10,7 @@ use taffrail::clock::{Clock, ManualClock};
 use taffrail::config::Durability;
 use taffrail::producer::{Transaction, TransactionalProducer};
 use taffrail::record::{EndTxnMarker, TransactionResult, TransactionVersion};
-use taffrail::storage::{Fault, MemoryStorage, OperationKind};
+use taffrail::storage::{Fault, MemoryStorage, Operation, OperationKind};
 use taffrail::types::{IsolationLevel, ProducerEpoch, ProducerId};
 use taffrail::{Error, ErrorKind, Log, Record, Timestamp, TopicConfig};
 
@@ -446,6 +446,39 @@ fn lost_marker_is_rewritten_after_power_loss() {
         commit_one(&mut producer, "new");
         values.insert("new".to_owned());
         assert_eq!(fixture.committed_values("orders"), values, "seed {seed}");
+    }
+}
+
+#[test]
+fn lost_marker_is_rewritten_once_its_shard_loads() {
+    for reopens_producer in [false, true] {
+        let fixture = Fixture::new(Durability::Os);
+        let mut producer = fixture.producer();
+        commit_one(&mut producer, "old");
+        fixture.tick_for(Duration::from_millis(100));
+        let partition = fixture.log.partition("orders", 0).unwrap();
+        partition.truncate_to(taffrail::Offset(1), taffrail::partition::TruncateMode::Force).unwrap();
+        fixture.log.close().unwrap();
+
+        // The last read of the state topic during startup loads the shard.
+        let reads_state = |operation: &Operation| {
+            operation.kind == OperationKind::Read && operation.path.to_string_lossy().contains("__transaction_state")
+        };
+        let (trial, storage) = (fixture.storage.snapshot(), fixture.storage.snapshot());
+        trial.record_history();
+        let trial = Fixture::open(trial, Arc::clone(&fixture.clock)).unwrap();
+        let load = trial.storage.history().into_iter().rfind(reads_state).unwrap().number;
+        storage.fail_when(move |operation| (operation.number >= load && reads_state(operation)).then_some(Fault::Io));
+        let fixture = Fixture::open(storage, fixture.clock).unwrap();
+        fixture.tick_for(Duration::from_secs(1));
+        assert!(fixture.committed_values("orders").is_empty());
+
+        fixture.storage.clear_faults();
+        if reopens_producer {
+            fixture.producer();
+        }
+        fixture.tick_for(Duration::from_secs(1));
+        assert_eq!(fixture.committed_values("orders"), set(&["old"]));
     }
 }
 

@@ -1,0 +1,429 @@
+//! Transactions whose producer, coordinator and partitions are on different nodes.
+
+use std::time::Duration;
+
+use taffrail::clock::Clock;
+use taffrail::config::ClusterConfig;
+use taffrail::partition::{Partition, ReadOptions};
+use taffrail::producer::{Transaction, TransactionalProducer};
+use taffrail::record::{EndTxnMarker, TransactionResult, TransactionVersion};
+use taffrail::types::{IsolationLevel, ProducerEpoch};
+use taffrail::{Error, Offset, Record, TopicConfig};
+
+use crate::support::cluster::{Faults, TestCluster};
+
+const STATE: &str = "__transaction_state";
+const TOPIC: &str = "orders";
+const SECOND: Duration = Duration::from_secs(1);
+
+/// Three data nodes, each of which leads one partition of [`TOPIC`].
+struct Fixture {
+    cluster: TestCluster,
+    coordinator: u32,
+    /// A partition that the coordinator does not lead.
+    remote: u32,
+    /// The leader of `remote`.
+    leader: u32,
+    /// The remaining data node.
+    third: u32,
+}
+
+/// Returns a cluster, and a producer on the node without replicas.
+fn start() -> (Fixture, TransactionalProducer) {
+    start_with(|config| config)
+}
+
+fn start_with(change: impl FnOnce(ClusterConfig) -> ClusterConfig) -> (Fixture, TransactionalProducer) {
+    let cluster = TestCluster::builder(3)
+        .config(|config| change(config.transaction_topic_partitions(1).offsets_topic_partitions(1)))
+        .start();
+    cluster.create_topic(TOPIC, topic_config());
+    let producer = open(&cluster, 0);
+    let coordinator = cluster.leader(STATE, 0);
+    let remote = (0..3).find(|index| cluster.leader(TOPIC, *index) != coordinator).unwrap();
+    let leader = cluster.leader(TOPIC, remote);
+    (Fixture { cluster, coordinator, remote, leader, third: 6 - coordinator - leader }, producer)
+}
+
+fn topic_config() -> TopicConfig {
+    TopicConfig::new().partitions(3).replication_factor(3)
+}
+
+fn open(cluster: &TestCluster, node: u32) -> TransactionalProducer {
+    cluster.log(node).transactional_producer("billing").open().unwrap()
+}
+
+/// Begins a transaction that has written `value` to every partition.
+fn begin<'p>(producer: &'p mut TransactionalProducer, value: &str) -> Transaction<'p> {
+    let transaction = producer.begin().unwrap();
+    send(&transaction, value);
+    transaction
+}
+
+fn send(transaction: &Transaction<'_>, value: &str) {
+    for index in 0..3 {
+        transaction.send(TOPIC, Record::new(value).partition(index)).unwrap().wait().unwrap();
+    }
+}
+
+impl Fixture {
+    fn leader_log(&self, topic: &str, index: u32) -> Partition {
+        self.cluster.log(self.cluster.leader(topic, index)).partition(topic, index).unwrap()
+    }
+
+    /// Returns the log end offset of the state topic, which advances when a transaction completes.
+    fn state_end(&self) -> Offset {
+        self.leader_log(STATE, 0).log_end_offset()
+    }
+
+    fn is_stable(&self, topic: &str, index: u32) -> bool {
+        let log = self.leader_log(topic, index);
+        log.last_stable_offset() == log.log_end_offset()
+    }
+
+    /// Returns the committed values of a partition, in which no transaction may be open.
+    #[track_caller]
+    fn committed(&self, topic: &str, index: u32) -> Vec<String> {
+        assert!(self.is_stable(topic, index), "a transaction is open in {topic}-{index}");
+        let (log, mut offset, mut values) = (self.leader_log(topic, index), Offset(0), Vec::new());
+        while offset < log.log_end_offset() {
+            let fetched =
+                log.try_read(offset, ReadOptions::new().isolation_level(IsolationLevel::ReadCommitted)).unwrap();
+            values.extend(fetched.records().map(|record| record.value_str().unwrap().to_owned()));
+            offset = fetched.next_offset();
+        }
+        values
+    }
+
+    /// Gives the markers time to arrive, and checks every partition.
+    #[track_caller]
+    fn assert_committed(&self, expected: &[&str]) {
+        self.cluster.run_for(3 * SECOND);
+        for index in 0..3 {
+            assert_eq!(self.committed(TOPIC, index), expected, "partition {index}");
+        }
+    }
+
+    /// Appends an abort marker for the producer to the remote partition, as another coordinator would.
+    fn append_marker(&self, transaction: &Transaction<'_>, epochs_ahead: i16, coordinator_epoch: i32) {
+        let (producer_id, epoch) = transaction.identity();
+        let marker = EndTxnMarker {
+            result: TransactionResult::Aborted,
+            producer_id,
+            producer_epoch: ProducerEpoch(epoch.0 + epochs_ahead),
+            coordinator_epoch,
+            timestamp: self.cluster.clock().wall(),
+        };
+        drop(self.leader_log(TOPIC, self.remote).append_marker(&marker, TransactionVersion::V2).unwrap());
+    }
+
+    fn replace_coordinator(&self) {
+        let old = self.cluster.leader(STATE, 0);
+        self.cluster.kill(old);
+        self.cluster.wait_for_new_leader(STATE, 0, old);
+    }
+}
+
+#[track_caller]
+fn assert_unknown(result: &taffrail::Result<()>) {
+    assert!(matches!(result, Err(Error::CommitOutcomeUnknown { .. })), "{result:?}");
+}
+
+#[test]
+fn producers_on_every_node_commit_and_abort() {
+    let (fixture, _) = start();
+    for node in 0..=3 {
+        let mut producer = open(&fixture.cluster, node);
+        begin(&mut producer, "aborted").abort().unwrap();
+        drop(begin(&mut producer, "dropped"));
+        begin(&mut producer, &node.to_string()).commit().unwrap();
+    }
+    fixture.assert_committed(&["0", "1", "2", "3"]);
+}
+
+#[test]
+fn consecutive_transactions_do_not_wait_for_a_backoff() {
+    let (Fixture { cluster, .. }, mut producer) = start();
+    let started = cluster.now();
+    for _ in 0..10 {
+        begin(&mut producer, "a").commit().unwrap();
+    }
+    assert!(cluster.now().since(started) < 9 * cluster.config().retry_backoff);
+}
+
+#[test]
+fn markers_reach_partitions_that_the_coordinator_does_not_store() {
+    let (fixture, mut producer) = start();
+    fixture.cluster.log(0).delete_topic(TOPIC).unwrap();
+    fixture.cluster.create_topic(TOPIC, topic_config().replication_factor(1));
+    begin(&mut producer, "a").commit().unwrap();
+    fixture.assert_committed(&["a"]);
+}
+
+#[test]
+fn marker_waits_for_a_partition_without_a_leader_unless_it_is_deleted() {
+    for deletes in [false, true] {
+        let (fixture, mut producer) = start();
+        let cluster = &fixture.cluster;
+        cluster.log(0).delete_topic(TOPIC).unwrap();
+        cluster.create_topic(TOPIC, topic_config().replication_factor(1));
+        let transaction = begin(&mut producer, "a");
+        cluster.stop(fixture.leader);
+        transaction.commit().unwrap();
+        let prepared = fixture.state_end();
+        cluster.run_for(5 * SECOND);
+        assert_eq!(fixture.state_end(), prepared);
+        if deletes {
+            cluster.log(0).delete_topic(TOPIC).unwrap();
+        } else {
+            cluster.restart(fixture.leader);
+        }
+        cluster.run_until("the transaction completes", || fixture.state_end() > prepared);
+        if !deletes {
+            fixture.assert_committed(&["a"]);
+        }
+    }
+}
+
+#[test]
+fn coordinator_does_not_add_a_topic_that_it_does_not_know() {
+    let (fixture, _) = start();
+    let cluster = &fixture.cluster;
+    let mut producer =
+        cluster.log(fixture.leader).transactional_producer("billing").delivery_timeout(3 * SECOND).open().unwrap();
+    cluster.block(0, fixture.coordinator);
+    cluster.create_topic("new", topic_config().replication_factor(1));
+    let index = (0..3).find(|index| cluster.leader("new", *index) == fixture.leader).unwrap();
+    let before = fixture.state_end();
+    let transaction = producer.begin().unwrap();
+    transaction.send("new", Record::new("a").partition(index)).unwrap().wait().unwrap_err();
+    assert_eq!(fixture.state_end(), before);
+    assert_eq!(fixture.leader_log("new", index).log_end_offset(), Offset(0));
+}
+
+#[test]
+fn withheld_high_watermark_blocks_the_commit_and_its_markers() {
+    let (fixture, mut producer) = start_with(|config| config.api_timeout(5 * SECOND));
+    let transaction = begin(&mut producer, "a");
+    fixture.cluster.block(fixture.third, fixture.coordinator);
+    assert_unknown(&transaction.commit());
+    assert!((0..3).all(|index| fixture.leader_log(TOPIC, index).log_end_offset() == Offset(1)));
+    fixture.cluster.heal();
+    begin(&mut producer, "b").commit().unwrap();
+    fixture.assert_committed(&["a", "b"]);
+}
+
+/// The first request times out, so the retries find either a duplicate or a newer epoch in the uncommitted tail.
+#[test]
+fn uncommitted_marker_does_not_complete_the_transaction() {
+    for has_newer_epoch in [false, true] {
+        let (fixture, mut producer) = start_with(|config| config.request_timeout(2 * SECOND));
+        let transaction = producer.begin().unwrap();
+        transaction.send(TOPIC, Record::new("a").partition(fixture.remote)).unwrap().wait().unwrap();
+        fixture.cluster.block(fixture.leader, fixture.third);
+        if has_newer_epoch {
+            fixture.append_marker(&transaction, 2, 0);
+        }
+        transaction.abort().unwrap();
+        let prepared = fixture.state_end();
+        fixture.cluster.run_for(7 * SECOND);
+        assert_eq!(fixture.leader_log(TOPIC, fixture.remote).log_end_offset(), Offset(2));
+        assert_eq!(fixture.state_end(), prepared);
+        fixture.cluster.heal();
+        fixture.cluster.run_until("the transaction completes", || fixture.state_end() > prepared);
+    }
+}
+
+#[test]
+fn fenced_coordinator_leaves_the_transaction_to_its_successor() {
+    let (fixture, mut producer) = start();
+    let transaction = producer.begin().unwrap();
+    fixture.append_marker(&transaction, 0, fixture.cluster.state(STATE, 0).leader_epoch.0 + 1);
+    send(&transaction, "a");
+    transaction.commit().unwrap();
+    let prepared = fixture.state_end();
+    fixture.cluster.run_for(5 * SECOND);
+    assert!(!fixture.is_stable(TOPIC, fixture.remote));
+    assert_eq!(fixture.state_end(), prepared);
+    fixture.replace_coordinator();
+    fixture.assert_committed(&["a"]);
+}
+
+#[test]
+fn restarted_nodes_keep_transactions_of_other_coordinators_open() {
+    let (fixture, mut producer) = start();
+    let transaction = begin(&mut producer, "a");
+    for node in 1..=3 {
+        fixture.cluster.restart(node);
+        fixture.cluster.run_for(5 * SECOND);
+    }
+    assert!((0..3).all(|index| !fixture.is_stable(TOPIC, index)));
+    transaction.commit().unwrap();
+    fixture.assert_committed(&["a"]);
+}
+
+#[test]
+fn new_coordinator_sends_the_markers_of_a_prepared_transaction() {
+    let (fixture, mut producer) = start_with(|config| config.api_timeout(5 * SECOND));
+    let transaction = begin(&mut producer, "a");
+    // The followers receive the decision, but the coordinator never learns that.
+    fixture.cluster.run_for(SECOND / 10);
+    fixture.cluster.block(fixture.leader, fixture.coordinator);
+    fixture.cluster.block(fixture.third, fixture.coordinator);
+    assert_unknown(&transaction.commit());
+    assert!((0..3).all(|index| !fixture.is_stable(TOPIC, index)));
+    fixture.replace_coordinator();
+    fixture.assert_committed(&["a"]);
+    begin(&mut producer, "b").commit().unwrap();
+    fixture.assert_committed(&["a", "b"]);
+}
+
+#[test]
+fn commit_with_a_lost_response_succeeds_at_the_next_coordinator() {
+    let (fixture, mut producer) = start();
+    let transaction = begin(&mut producer, "a");
+    fixture.cluster.block(fixture.coordinator, 0);
+    transaction.commit().unwrap();
+    assert_ne!(fixture.cluster.leader(STATE, 0), fixture.coordinator);
+    begin(&mut producer, "b").commit().unwrap();
+    fixture.assert_committed(&["a", "b"]);
+}
+
+/// The producer cannot know whether its first attempt preceded the takeover.
+#[test]
+fn commit_that_is_fenced_on_a_retry_has_an_unknown_outcome() {
+    let (fixture, mut producer) = start();
+    let transaction = begin(&mut producer, "a");
+    open(&fixture.cluster, fixture.leader);
+    fixture.cluster.block(fixture.coordinator, 0);
+    assert_unknown(&transaction.commit());
+    assert!(matches!(producer.begin(), Err(Error::ProducerFenced { .. })));
+}
+
+#[test]
+fn transaction_continues_after_a_leader_or_coordinator_fails() {
+    for kills_coordinator in [false, true] {
+        let (fixture, mut producer) = start();
+        let transaction = begin(&mut producer, "a");
+        fixture.cluster.power_loss(if kills_coordinator { fixture.coordinator } else { fixture.leader });
+        send(&transaction, "b");
+        transaction.commit().unwrap();
+        fixture.assert_committed(&["a", "b"]);
+    }
+}
+
+#[test]
+fn marker_follows_the_leader() {
+    let (fixture, mut producer) = start();
+    let transaction = begin(&mut producer, "a");
+    fixture.cluster.block(fixture.leader, fixture.third);
+    transaction.commit().unwrap();
+    fixture.cluster.kill(fixture.leader);
+    fixture.cluster.wait_for_new_leader(TOPIC, fixture.remote, fixture.leader);
+    fixture.assert_committed(&["a"]);
+    begin(&mut producer, "b").commit().unwrap();
+}
+
+#[test]
+fn producer_on_another_node_fences_the_old_one() {
+    let (fixture, mut old) = start();
+    let transaction = begin(&mut old, "old");
+    let mut new = open(&fixture.cluster, fixture.leader);
+    transaction.send(TOPIC, Record::new("late")).unwrap().wait().unwrap_err();
+    let result = transaction.commit();
+    assert!(matches!(result, Err(Error::ProducerFenced { .. })), "{result:?}");
+    assert!(matches!(old.begin(), Err(Error::ProducerFenced { .. })));
+    begin(&mut new, "new").commit().unwrap();
+    fixture.assert_committed(&["new"]);
+}
+
+#[test]
+fn transaction_times_out_at_the_same_or_the_next_coordinator() {
+    for fails_over in [false, true] {
+        let (fixture, _) = start();
+        let cluster = &fixture.cluster;
+        let mut producer =
+            cluster.log(0).transactional_producer("billing").transaction_timeout(15 * SECOND).open().unwrap();
+        let almost = cluster.now().after(14 * SECOND);
+        let transaction = begin(&mut producer, "a");
+        if fails_over {
+            fixture.replace_coordinator();
+        }
+        cluster.run_for(almost.since(cluster.now()));
+        assert!(!fixture.is_stable(TOPIC, 0));
+        fixture.assert_committed(&[]);
+        let result = transaction.commit();
+        assert!(matches!(result, Err(Error::TransactionTimedOut { .. })), "{result:?}");
+        begin(&mut producer, "b").commit().unwrap();
+        fixture.assert_committed(&["b"]);
+    }
+}
+
+#[test]
+fn dropping_a_transaction_does_not_wait_for_the_coordinator() {
+    let (fixture, mut producer) = start();
+    let transaction = begin(&mut producer, "a");
+    fixture.cluster.kill(fixture.coordinator);
+    let before = fixture.cluster.now();
+    drop(transaction);
+    assert_eq!(fixture.cluster.now(), before);
+    fixture.cluster.wait_for_new_leader(STATE, 0, fixture.coordinator);
+    fixture.assert_committed(&[]);
+    begin(&mut producer, "b").commit().unwrap();
+    fixture.assert_committed(&["b"]);
+}
+
+#[test]
+fn closing_the_log_finishes_the_abort_of_a_dropped_transaction() {
+    let (fixture, mut producer) = start();
+    drop(begin(&mut producer, "a"));
+    fixture.cluster.stop(0);
+    fixture.assert_committed(&[]);
+}
+
+/// The offsets partition has never seen the producer, so only the transaction coordinator can reject the commit.
+#[test]
+fn late_offset_commit_leaves_no_hanging_transaction() {
+    let (fixture, mut producer) = start();
+    begin(&mut producer, "input").commit().unwrap();
+    let mut consumer = fixture.cluster.log(0).consumer("group").subscribe([TOPIC]).open().unwrap();
+    assert!(!consumer.poll(10 * SECOND).unwrap().is_empty());
+    let transaction = begin(&mut producer, "output");
+    open(&fixture.cluster, 1);
+    let result = transaction.send_offsets(consumer.transaction_offsets());
+    assert!(matches!(result, Err(Error::ProducerFenced { .. })), "{result:?}");
+    fixture.assert_committed(&["input"]);
+    assert!(fixture.is_stable("__consumer_offsets", 0));
+}
+
+#[test]
+fn consume_transform_produce_is_exactly_once_over_a_lossy_network() {
+    let (fixture, mut producer) = start();
+    let (cluster, log) = (&fixture.cluster, fixture.cluster.log(0));
+    cluster.create_topic("input", TopicConfig::new().replication_factor(3));
+    cluster.set_faults(Faults::LOSSY);
+    let source = log.producer().open().unwrap();
+    let values: Vec<_> = (0..10).map(|value| value.to_string()).collect();
+    for (round, value) in values.iter().enumerate() {
+        source.send("input", Record::new(value)).unwrap().wait().unwrap();
+        // Each consumer resumes from the offsets of the last committed transaction.
+        let mut consumer = log.consumer("group").subscribe(["input"]).open().unwrap();
+        let records = consumer.poll(60 * SECOND).unwrap();
+        let transaction = producer.begin().unwrap();
+        for record in records.records() {
+            send(&transaction, record.value_str().unwrap());
+        }
+        transaction.send_offsets(consumer.transaction_offsets()).unwrap();
+        match round {
+            3 => cluster.restart(cluster.leader(STATE, 0)),
+            6 => cluster.kill(cluster.leader("__consumer_offsets", 0)),
+            _ => {}
+        }
+        if round % 3 != 1 {
+            transaction.commit().unwrap();
+        }
+    }
+    cluster.set_faults(Faults::NONE);
+    fixture.assert_committed(&values.iter().map(String::as_str).collect::<Vec<_>>());
+    assert_eq!(log.describe_group("group").unwrap().offsets[0].committed.offset, Offset(10));
+}
