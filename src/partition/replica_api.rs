@@ -5,7 +5,6 @@
 use super::Partition;
 use super::internal_api::AppendTicket;
 use super::published::LogSegments;
-use crate::epochs::end_offset_for;
 use crate::error::{Error, Result};
 use crate::sync::Arc;
 use crate::types::{LeaderEpoch, Offset};
@@ -27,21 +26,6 @@ impl LogState {
     /// Returns each leader epoch and its start offset, in ascending order.
     pub(crate) fn epochs(&self) -> &[(LeaderEpoch, Offset)] {
         &self.view.epochs
-    }
-
-    /// Returns the leader epoch of the last record, or `None` if the log is empty.
-    pub(crate) fn last_epoch(&self) -> Option<LeaderEpoch> {
-        self.epoch_before(self.log_end)
-    }
-
-    /// Returns the leader epoch of `offset - 1`, if known.
-    pub(crate) fn epoch_before(&self, offset: Offset) -> Option<LeaderEpoch> {
-        self.view.epoch_before(offset)
-    }
-
-    /// See [`Partition::end_offset_for_epoch`].
-    pub(crate) fn end_offset_for_epoch(&self, epoch: LeaderEpoch) -> Option<(LeaderEpoch, Offset)> {
-        end_offset_for(self.epochs(), epoch, self.log_end)
     }
 }
 
@@ -134,11 +118,6 @@ impl Partition {
             self.request_flush();
             self.inner.published.notify();
         }
-    }
-
-    /// Returns whether records currently need a sync to be durable.
-    pub(crate) fn requires_sync(&self) -> bool {
-        self.inner.settings.requires_sync()
     }
 
     /// Returns the offset below which records are durable here. It can decrease when syncs become required.

@@ -113,7 +113,7 @@ fn truncating_batch_that_spans_log_start_does_not_move_it() {
     partition.truncate_fully_and_start_at(Offset(5)).unwrap();
     follow(&partition, &stored(batch(10), 0, 0)).unwrap();
     assert_eq!(partition.truncate_as_follower(Offset(7), TruncateMode::UncommittedOnly).unwrap(), Offset(5));
-    assert_eq!((bounds(&partition), partition.log_state().last_epoch()), ((5, 5), None));
+    assert_eq!((bounds(&partition), partition.log_state().epochs().last()), ((5, 5), None));
     follow(&partition, &stored(batch(1), 8, 1)).unwrap();
     assert_eq!((bounds(&partition), read_offsets(&partition, TO_LOG_END)), ((5, 9), vec![8]));
 }

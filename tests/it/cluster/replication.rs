@@ -441,7 +441,10 @@ fn faulty_custom_replication_commits_nothing() {
     let cluster = TestCluster::builder(3).customize(|_, log| log.replication(|_| Box::new(FaultyReplication))).start();
     cluster.create_topic(TOPIC, topic());
     let leader = cluster.leader(TOPIC, 0);
-    append(&cluster, leader, &["a"]);
+    let producer = cluster.log(leader).producer().open().unwrap();
+    let error = producer.send(TOPIC, Record::new("a")).unwrap().wait().unwrap_err();
+    assert!(matches!(error, Error::DeliveryUnknown { .. }), "{error}");
+    assert!(format!("{error:?}").contains("high watermark beyond the log end offset"), "{error:?}");
     cluster.run_for(SECOND);
     assert_eq!(replica(&cluster, leader).high_watermark(), Offset(0));
 }
