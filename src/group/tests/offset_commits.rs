@@ -264,3 +264,33 @@ fn unfinished_sweep_keeps_offsets_of_recreated_topic() {
     harness.run_due_actions();
     assert_eq!((harness.committed_offset("bills"), harness.committed_offset("orders")), (Some(7), None));
 }
+
+#[test]
+fn topic_id_is_tagged_field_zero_of_version_four() {
+    let (value, topic_id) = (offset_and_metadata(5), Some(TopicId([9; 16])));
+    let committed = Some(OffsetCommit { value, commit_timestamp: Timestamp(6), expire_timestamp: None, topic_id });
+    let event = Event::OffsetCommit { group: GROUP.to_owned(), partition: partition("orders"), committed };
+    let record = codec::encode(&event);
+    let fields: [&[u8]; 7] =
+        [&[0, 4], &5_i64.to_be_bytes(), &[0, 0, 0, 3], b"\x02m", &6_i64.to_be_bytes(), &[1, 0, 16], &[9; 16]];
+    assert_eq!(record.value, Some(fields.concat()));
+    assert_eq!(codec::decode(&record.key, record.value.as_deref()), Ok(Some(event)));
+}
+
+#[test]
+fn unfinished_sweep_distinguishes_offsets_by_topic_id() {
+    let mut harness = Harness::new(&[("bills", 1000), ("orders", 1)]);
+    harness.coordinator.use_topic_ids();
+    // These offsets use up the first step of the sweep.
+    let offsets = (0..1000).map(|index| (("bills", index).into(), offset_and_metadata(1))).collect();
+    harness.run(Command::ResetOffsets { group: GROUP.to_owned(), offsets }).unwrap();
+    harness.commit(None, "orders", 7).unwrap();
+    let recreated = AssignableTopic { id: id("another"), ..topic("orders", 1) };
+    harness.run(Command::UpdateTopics(Arc::new(TopicsSnapshot([("orders".to_owned(), recreated)].into())))).unwrap();
+    assert!(harness.coordinator.has_offsets_for_topic("orders"));
+    assert_eq!(harness.committed_offset("orders"), None);
+    harness.run(commit_command(None, "orders", 2, Some(producer(1)))).unwrap();
+    harness.run_due_actions();
+    harness.end_transaction(producer(1), TransactionResult::Committed);
+    assert_eq!(harness.committed_offset("orders"), Some(2));
+}

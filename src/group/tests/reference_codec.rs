@@ -77,15 +77,16 @@ fn decode_offset_commit(mut value: Bytes) -> OffsetCommit {
     let metadata = if version >= 4 { read_compact_string(value) } else { read_string(value) };
     let committed = value.get_i64();
     let expires = if version == 1 { value.get_i64() } else { -1 };
-    if version >= 4 {
-        assert_eq!(read_uvarint(value), 0);
-    }
+    let topic_id = (version >= 4 && read_uvarint(value) == 1).then(|| {
+        assert_eq!((read_uvarint(value), read_uvarint(value)), (0, 16));
+        TopicId(value.get_u128().to_be_bytes())
+    });
     assert!(!value.has_remaining());
     let leader_epoch = (leader_epoch >= 0).then_some(LeaderEpoch(leader_epoch));
     let offset_and_metadata = OffsetAndMetadata { offset: Offset(offset), leader_epoch, metadata };
     OffsetCommit {
         value: offset_and_metadata,
-        topic_id: None,
+        topic_id,
         commit_timestamp: Timestamp(committed),
         expire_timestamp: (expires >= 0).then_some(Timestamp(expires)),
     }

@@ -116,3 +116,55 @@ fn partitions(topics: impl Iterator<Item = (String, Vec<u32>)>) -> Vec<TopicPart
     }
     partitions.into_iter().collect()
 }
+
+#[cfg(all(test, not(loom)))]
+mod tests {
+    use super::*;
+    use crate::clock::{ManualClock, MonotonicTime};
+    use crate::config::TopicConfig;
+    use crate::controller::Command as AdminCommand;
+    use crate::error::Error;
+    use crate::group::OFFSETS_TOPIC;
+    use crate::node::Node;
+    use crate::protocol::{OffsetCommitRequestPartition, OffsetCommitRequestTopic};
+    use crate::types::{LeaderEpoch, NodeId, TopicId};
+
+    fn call<R: Request>(node: &Node, request: &R) -> Result<()> {
+        node.scheduler().block_on(node.router().call(NodeId(0), request, MonotonicTime(u64::MAX)))?.map(drop)
+    }
+
+    #[test]
+    fn bad_requests_are_rejected_and_change_nothing() {
+        let (node, id) = (Node::new(Arc::new(ManualClock::default())), TopicId([1; 16]));
+        node.admin()
+            .execute("t", AdminCommand::CreateTopic { name: "t".to_owned(), id, config: TopicConfig::new() })
+            .unwrap();
+        let (_, name) = node.groups().offsets_partition_for("g").unwrap();
+        let epoch = node.local_topics().get(OFFSETS_TOPIC).unwrap().partition(name.partition).unwrap().leader_epoch();
+        let commit = |topic_id, epoch, count| {
+            let partitions = vec![OffsetCommitRequestPartition::default(); count];
+            let topics = vec![OffsetCommitRequestTopic { name: "t".to_owned(), partitions, topic_id }];
+            let (group_id, coordinator_epoch) = ("g".to_owned(), Some(epoch));
+            call(&node, &OffsetCommitRequest { group_id, topics, coordinator_epoch, ..OffsetCommitRequest::default() })
+        };
+        assert!(matches!(commit(None, epoch, 1), Err(Error::InvalidRequest { .. })));
+        assert!(matches!(commit(Some(TopicId([2; 16])), epoch, 1), Err(Error::UnknownTopic { .. })));
+        assert!(matches!(commit(Some(id), epoch, 10_000), Err(Error::RecordTooLarge { .. })));
+        assert!(commit(Some(id), LeaderEpoch(epoch.0 + 1), 1).is_err());
+        for result in [
+            call(&node, &ConsumerGroupHeartbeatRequest::default()),
+            call(
+                &node,
+                &ConsumerGroupHeartbeatRequest { member_epoch: -3, ..ConsumerGroupHeartbeatRequest::default() },
+            ),
+            call(&node, &OffsetFetchRequest::default()),
+            call(&node, &DeleteGroupsRequest::default()),
+        ] {
+            assert!(matches!(result, Err(Error::InvalidRequest { .. })), "{result:?}");
+        }
+        let list = ListGroupsRequest { partition: 50, ..ListGroupsRequest::default() };
+        assert!(matches!(call(&node, &list), Err(Error::NotCoordinator { .. })));
+        assert_eq!(node.groups().list().unwrap(), []);
+        commit(Some(id), epoch, 1).unwrap();
+    }
+}

@@ -2,6 +2,7 @@
 
 mod controller;
 mod fetching;
+mod groups;
 mod network;
 mod producer;
 mod replication;
