@@ -618,6 +618,9 @@ impl Log {
 
     /// Returns all groups that have members or unexpired committed offsets, sorted by name.
     ///
+    /// In a cluster, this asks every coordinator. Like the other calls for groups, it returns a retriable error if one
+    /// stays unavailable for [`api_timeout`](crate::config::ClusterConfig::api_timeout()).
+    ///
     /// # Errors
     ///
     /// Returns [`Error::Closed`] if the log is closed, or a storage error if `__consumer_offsets` cannot be loaded.
@@ -741,6 +744,7 @@ impl Log {
     }
 
     /// Returns an error for each corrupt record or range that was skipped while loading `__consumer_offsets`.
+    /// In a cluster, covers only the partitions that this node leads.
     ///
     /// A group that lost a commit this way resumes from an earlier commit, or from its configured start offset. If the
     /// skipped record was the tombstone for an offset in a deleted topic, a new topic with the same name inherits that

@@ -13,6 +13,7 @@
 //! Each context reports its deadline with [`CoordinatorRuntime::schedule_context`]. At the earliest one, the timer
 //! thread services all contexts of that kind and schedules them again.
 
+use std::future::pending;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -37,6 +38,8 @@ use crate::types::LeaderEpoch;
 
 /// The delay before a failed load is retried.
 const RELOAD_BACKOFF: Duration = Duration::from_millis(100);
+/// The interval at which a request checks whether the followers have confirmed this node's leadership.
+const CONFIRMATION_INTERVAL: Duration = Duration::from_millis(50);
 /// Kafka's default for `offsets.topic.segment.bytes` and `transaction.state.log.segment.bytes`.
 const SEGMENT_BYTES: u32 = 100 << 20;
 
@@ -196,6 +199,35 @@ impl<K: CoordinatorKind> CoordinatorRuntime<K> {
         }
         self.schedule_context(context);
         completion.wait_async().await
+    }
+
+    /// Waits until it is certain that no other node was the shard's coordinator at `time`, which must be in the past.
+    /// Only for a cluster.
+    pub(super) async fn confirm_leadership(&self, context: &Mutex<K>, time: MonotonicTime) -> Result<()> {
+        let executor = self.scheduler.executor();
+        let generation = context.lock().inner_mut().driver.generation();
+        let confirmed_at = || {
+            let mut context = context.lock();
+            let driver = &mut context.inner_mut().driver;
+            let confirmed_at = driver.replica().and_then(|replica| replica.leadership_confirmed_at(executor.now()));
+            driver.unload_if_unavailable();
+            let is_still_loaded = generation.is_some() && driver.generation() == generation;
+            if is_still_loaded { Ok(confirmed_at) } else { Err(driver.unavailable_error()) }
+        };
+        let by_followers = async {
+            while confirmed_at()? < Some(time) {
+                executor.sleep(CONFIRMATION_INTERVAL).await;
+            }
+            Ok(())
+        };
+        // The controller answers sooner than idle followers, but it may be down.
+        let by_controller = async {
+            match Box::pin(self.controller.sync_metadata(self.api_deadline())).await {
+                Ok(()) => confirmed_at().map(drop),
+                Err(_) => pending().await,
+            }
+        };
+        race(by_followers, by_controller).await
     }
 
     /// Calls [`Self::drive_until_complete`] and then schedules the context's remaining work.

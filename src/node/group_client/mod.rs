@@ -16,7 +16,7 @@ use std::sync::{Arc, Weak};
 use super::completion::Completion;
 use super::controller_client::ControllerClient;
 use super::environment::{Environment, mix_seed};
-use super::executor::{BoxFuture, Task};
+use super::executor::{BoxFuture, Task, join_all};
 use super::group_coordinator::{GroupCoordinator, GroupRequest, LocalMembers};
 use super::local_topics::{LocalTopics, Topic};
 use super::router::{Leader, Router};
@@ -276,39 +276,21 @@ impl GroupClient {
         let Some(topic) = self.coordinator.runtime().existing_state_topic(deadline).await? else {
             return Ok(Vec::new());
         };
-        let (mut groups, mut tasks) = (Vec::new(), Vec::new());
-        for index in 0..topic.partition_count() {
-            if self.is_standalone() {
-                groups.extend(self.coordinator.list(index).await?);
-            } else {
-                tasks.push(self.scheduler.executor().spawn(self.shared()?.list_shard(
-                    Arc::clone(&topic),
-                    index,
-                    deadline,
-                )));
-            }
-        }
-        for task in tasks {
-            groups.extend(task.await?);
-        }
+        let shards = (0..topic.partition_count()).map(|index| self.list_shard(&topic, index, deadline)).collect();
+        let mut groups = join_all(shards).await.into_iter().collect::<Result<Vec<_>>>()?.concat();
         groups.sort_by(|left, right| left.group.cmp(&right.group));
         Ok(groups)
     }
 
-    async fn list_shard(
-        self: Arc<Self>,
-        topic: Arc<Topic>,
-        index: u32,
-        deadline: MonotonicTime,
-    ) -> Result<Vec<GroupSummary>> {
-        let Self { coordinator, router, .. } = &*self;
+    async fn list_shard(&self, topic: &Topic, index: u32, deadline: MonotonicTime) -> Result<Vec<GroupSummary>> {
+        let Self { coordinator, router, .. } = self;
         let attempt = |leader: Leader| async move {
             match leader.replica {
                 Some(_) => coordinator.list(index).await,
                 None => remote::list(router, leader.node, index, deadline).await,
             }
         };
-        coordinator.runtime().call_coordinator(router, &topic, index, deadline, attempt).await
+        coordinator.runtime().call_coordinator(router, topic, index, deadline, attempt).await
     }
 
     pub(crate) fn list(&self) -> Result<Vec<GroupSummary>> {
@@ -350,10 +332,6 @@ impl GroupClient {
 
 /// Routing.
 impl GroupClient {
-    fn shared(&self) -> Result<Arc<Self>> {
-        self.this.upgrade().ok_or(Error::Internal("the group client was dropped"))
-    }
-
     fn call(&self, request: GroupRequest) -> Result<Reply> {
         self.scheduler.block_on(self.send(request, self.api_deadline()))?
     }
@@ -367,7 +345,8 @@ impl GroupClient {
         convert: fn(Reply) -> Result<T>,
         on_reply: impl FnOnce(&Self) + Send + 'static,
     ) -> Result<PendingReply<T>> {
-        let (client, group) = (self.shared()?, request.group().to_owned());
+        let client = self.this.upgrade().ok_or(Error::Internal("the group client was dropped"))?;
+        let group = request.group().to_owned();
         if self.is_standalone() {
             return Ok(PendingReply {
                 client,

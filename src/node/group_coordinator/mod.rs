@@ -103,12 +103,18 @@ impl GroupCoordinator {
         }
     }
 
-    /// Submits a request, and waits until its reply is committed. Unless it needs verification, the request is
-    /// submitted on the first poll.
+    /// Submits a request and waits until its reply is committed. Writes outside a transaction are submitted on the
+    /// first poll, so they keep the order in which they arrived.
     pub(super) async fn handle(&self, request: GroupRequest) -> Result<Reply> {
         let context = self.runtime.local_context(request.group())?;
         self.verify_transaction(&request).await?;
         let (group, received_at) = (request.group().to_owned(), self.env.clock().monotonic());
+        // A consumer must not resume from the offsets of a deposed coordinator. Monitoring, which fetches all offsets,
+        // tolerates old ones.
+        if self.env.cluster().is_some() && matches!(request.command, Command::FetchOffsets { partitions: Some(_), .. })
+        {
+            self.runtime.confirm_leadership(context, received_at).await?;
+        }
         let (responder, _) = self.submit_to_shard(context, request)?;
         match self.runtime.complete(context, &responder).await? {
             Reply::Heartbeat(response) if self.env.cluster().is_some() => {

@@ -29,8 +29,6 @@ use crate::types::{LeaderEpoch, TopicPartition};
 
 /// How long a request may wait for metadata or for the previous transaction before the client has to retry it.
 const MAX_WAIT: Duration = Duration::from_secs(1);
-/// The interval at which a request checks whether the followers have confirmed this node's leadership.
-const CONFIRMATION_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Handles requests and performs the actions of the loaded shards.
 pub(in crate::node) struct ClusterCoordinator {
@@ -103,27 +101,11 @@ impl ClusterCoordinator {
                     self.executor.timeout_at(wait_until, completed).await.ok_or(Error::ConcurrentTransactions)?;
                 }
                 Err(error) if may_be_outdated(&error) => {
-                    self.confirm_leadership(context, received).await?;
+                    self.runtime.confirm_leadership(context, received).await?;
                     return Err(error);
                 }
                 result => return result,
             }
-        }
-    }
-
-    /// Waits until it is certain that no other node was the shard's coordinator at `time`.
-    async fn confirm_leadership(&self, context: &Mutex<ClusterContext>, time: MonotonicTime) -> Result<()> {
-        let generation = context.lock().inner.driver.generation();
-        loop {
-            let confirmed_at = {
-                let driver = &context.lock().inner.driver;
-                let replica = driver.replica().filter(|_| driver.generation() == generation);
-                replica.ok_or_else(|| driver.unavailable_error())?.leadership_confirmed_at(self.executor.now())
-            };
-            if confirmed_at >= Some(time) {
-                return Ok(());
-            }
-            self.executor.sleep(CONFIRMATION_INTERVAL).await;
         }
     }
 

@@ -1,12 +1,17 @@
 //! Consumer groups whose coordinator is on another node, moves, or is unreachable.
 
+use std::sync::Arc;
 use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
 
 use taffrail::admin::{GroupState, OffsetResetTarget};
+use taffrail::clock::{Clock, SystemClock};
+use taffrail::config::{ClusterConfig, Retention};
 use taffrail::consumer::{CommittedOffset, ConsumerBuilder, PartitionSelector};
-use taffrail::storage::{Fault, Operation, OperationKind};
-use taffrail::{Consumer, Error, ErrorKind, Offset, Result, TopicConfig};
+use taffrail::storage::{Fault, MemoryStorage, Operation, OperationKind};
+use taffrail::transport::InProcessNetwork;
+use taffrail::types::NodeId;
+use taffrail::{Consumer, Error, ErrorKind, Log, Offset, Result, TopicConfig};
 
 use crate::support::cluster::{Faults, TestCluster, TestClusterBuilder};
 use crate::support::wal;
@@ -18,7 +23,7 @@ const SECOND: Duration = Duration::from_secs(1);
 const MOMENT: Duration = Duration::from_millis(50);
 
 fn topic() -> TopicConfig {
-    TopicConfig::new().partitions(3).replication_factor(3)
+    TopicConfig::new().partitions(3).replication_factor(3).retention(Retention::forever())
 }
 
 /// Returns a cluster with 100 records in each partition, and the coordinator followed by its successors.
@@ -201,6 +206,19 @@ fn isolated_coordinator_does_not_extend_a_lease() {
 }
 
 #[test]
+fn isolated_coordinator_does_not_return_outdated_offsets() {
+    let (cluster, [coordinator, ..]) =
+        start_with(TestCluster::builder(3).config(|config| config.api_timeout(15 * SECOND)));
+    let mut isolated = assigned(&cluster, coordinator);
+    commit(&mut isolated, 1).unwrap();
+    cluster.isolate(coordinator);
+    commit(&mut assigned(&cluster, 0), 2).unwrap();
+    assert!(matches!(isolated.position(TOPIC, 0), Err(Error::RequestTimedOut { .. })));
+    cluster.heal();
+    assert_eq!(isolated.position(TOPIC, 0).unwrap().offset, Offset(2));
+}
+
+#[test]
 fn poll_keeps_its_timeout_while_the_coordinator_is_unreachable() {
     let (cluster, [coordinator, node, _]) =
         start_with(TestCluster::builder(3).config(|config| config.api_timeout(5 * SECOND)));
@@ -222,7 +240,7 @@ fn poll_keeps_its_timeout_while_the_coordinator_is_unreachable() {
 fn revocation_waits_for_the_automatic_commit_without_blocking() {
     let (cluster, [coordinator, follower, _]) = start();
     let mut first = join(subscriber(&cluster, 0).auto_commit(3600 * SECOND));
-    read_everything(&mut first);
+    assert_eq!(read_everything(&mut first), 300);
     let mut second = join(subscriber(&cluster, coordinator));
     cluster.run_for(6 * SECOND);
     cluster.block(follower, coordinator);
@@ -407,4 +425,43 @@ fn groups_work_while_the_controller_is_down() {
     read_everything(&mut member);
     member.commit().unwrap();
     assert_eq!(committed(&cluster, node), Some(100));
+}
+
+#[test]
+fn groups_run_on_background_threads_and_are_freed_on_close() {
+    let (clock, network): (Arc<dyn Clock>, _) = (Arc::new(SystemClock), InProcessNetwork::new());
+    let config = ClusterConfig::new("test", [NodeId(0)]).offsets_topic_partitions(2);
+    let logs = [2, 1, 0].map(|id| {
+        let storage = MemoryStorage::new(id.into());
+        let builder = || Log::builder("/log").storage(storage.shared()).clock(Arc::clone(&clock));
+        if id == 0 {
+            builder().format(NodeId(0), &config).unwrap();
+        }
+        builder().cluster(NodeId(id), config.clone(), network.join(NodeId(id))).open().unwrap()
+    });
+    logs[0].wait_for_nodes(3, 60 * SECOND).unwrap();
+    logs[0].create_topic(TOPIC, topic()).unwrap();
+    std::thread::scope(|scope| {
+        for (index, log) in (0..).zip(&logs) {
+            scope.spawn(move || {
+                let mut member = join(log.consumer(GROUP).subscribe([TOPIC]));
+                for round in 1..=50 {
+                    member.try_poll().unwrap();
+                    member
+                        .commit_offsets([(
+                            (TOPIC, index),
+                            CommittedOffset::from(Offset(0)).metadata(round.to_string()),
+                        )])
+                        .unwrap();
+                }
+                member.close().unwrap();
+            });
+        }
+    });
+    let offsets = logs[0].describe_group(GROUP).unwrap().offsets;
+    assert_eq!(offsets.iter().map(|offset| &*offset.committed.metadata).collect::<Vec<_>>(), ["50"; 3]);
+    for log in logs {
+        log.close().unwrap();
+    }
+    assert_eq!(Arc::strong_count(&clock), 1);
 }
