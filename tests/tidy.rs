@@ -224,6 +224,25 @@ fn restricted_names_are_used_only_where_allowed() {
     assert_no_violations(violations);
 }
 
+/// A client that holds a partition works only on the node that leads it.
+#[test]
+fn clients_use_routes_instead_of_partitions() {
+    let mut violations = Vec::new();
+    for source in sources() {
+        let module = source.module();
+        let is_client =
+            matches!(module.first(), Some(&("producer" | "consumer" | "lag"))) && !module.contains(&"tests");
+        // `PartitionSelector::Partition(..)` is unrelated.
+        let code = source.code.replace("Partition(", "");
+        for name in ["Partition", "local_partitions"] {
+            if is_client && contains_word(&code, name) {
+                violations.push(format!("{} uses `{name}`; use a route instead", source.path));
+            }
+        }
+    }
+    assert_no_violations(violations);
+}
+
 #[test]
 fn every_file_starts_with_module_docs() {
     for source in sources() {

@@ -68,6 +68,8 @@ impl Retention {
     /// partition. The same applies while the group's offsets are unavailable. Note that the offsets of an inactive
     /// group expire.
     ///
+    /// In a cluster, each partition's leader enforces the hold, using offsets that can be up to five seconds old.
+    ///
     /// Compaction, [`delete_records`](crate::Partition::delete_records),
     /// [`advance_log_start_offset`](crate::Partition::advance_log_start_offset) and
     /// [`delete_segments_while`](crate::Partition::delete_segments_while) ignore the hold. A standalone partition has

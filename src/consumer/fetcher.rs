@@ -185,6 +185,18 @@ impl Fetcher {
         Ok(position)
     }
 
+    /// Advances the background lookups of start offsets. Returns `true` if one is left, which will raise the signal.
+    pub(super) fn poll_lookups(&mut self) -> bool {
+        let Some(prefetcher) = &mut self.prefetcher else { return false };
+        prefetcher.send(&self.assignment);
+        while prefetcher.receive(&mut self.assignment) {
+            prefetcher.send(&self.assignment);
+        }
+        let mut states =
+            self.assignment.states().iter().filter(|state| !state.is_deleted() && state.prefetch.buffered.is_none());
+        states.any(|state| matches!(state.fetch_position, FetchPosition::AwaitingLookup(_)))
+    }
+
     /// Returns the position for `start` without waiting for another node.
     pub(super) fn start_position(&self, index: usize, start: StartOffset) -> Result<FetchPosition> {
         Ok(match start.lookup() {

@@ -238,8 +238,9 @@ impl Consumer {
             let has_joined = |core: &ConsumerCore| core.session.member_identity().is_ok();
             let had_joined = has_joined(&self.core);
             self.prepare_fetch()?;
+            let has_positions = !self.core.initializer.is_waiting() && !self.core.fetcher.poll_lookups();
             let Some(membership) = self.core.session.membership() else { break };
-            if had_joined && !self.core.initializer.is_waiting() || self.core.now() >= deadline {
+            if had_joined && has_positions || self.core.now() >= deadline {
                 break;
             }
             membership.wait_for_responses();

@@ -2,9 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::alert_tracker::AlertTracker;
-use super::collector::{CommittedOffsets, LagCollector, TimestampCaches};
+use super::collector::{CommittedOffsets, LagTarget, TimestampCache, fetch_holds, fetch_offsets};
 use super::compute::{LagInputs, RetentionHeadroom, compute_partition_lag};
 use super::gauges::LagGauges;
 use super::hot_partition::HotPartitionDetector;
@@ -14,18 +15,27 @@ use super::{LagAlert, PartitionLag, Rate};
 use crate::clock::ClockReading;
 use crate::controller::is_internal;
 use crate::metrics;
-use crate::node::{Node, RetentionLoss, Topic, Topics};
-use crate::partition::AppendTotals;
+use crate::node::{LeaderStats, Node, PartitionQuery, RetentionLoss, RetentionLossQueue, RetryPolicy, Topic, Topics};
 use crate::sync;
-use crate::types::{Offset, TopicPartition};
+use crate::types::{Offset, TopicId, TopicPartition};
 
 /// State carried from one check to the next.
 #[derive(Debug, Default)]
 pub(super) struct MonitorState {
     alerts: AlertTracker,
     hot_partitions: HotPartitionDetector,
-    timestamps: TimestampCaches,
+    /// The end of the last loss that a leader reported, by topic, partition and group.
+    seen_losses: BTreeMap<(TopicId, u32, String), Offset>,
+    pub(super) cache: CheckCache,
     pub(super) gauges: LagGauges,
+}
+
+/// The results of a check that help the next one to collect its inputs.
+#[derive(Debug, Default)]
+pub(super) struct CheckCache {
+    /// The last list of groups. Listing fails while any coordinator is down, but the other groups are still checked.
+    groups: BTreeSet<String>,
+    timestamps: TimestampCache,
 }
 
 /// The lag inputs for one committed offset and, after sampling, the computed result.
@@ -35,13 +45,12 @@ struct PartitionEntry {
 }
 
 /// The data gathered during one check.
-pub(super) struct LagCheck<'a> {
-    node: &'a Node,
-    settings: &'a MonitorSettings,
+pub(super) struct LagCheck {
+    settings: Arc<MonitorSettings>,
     now: ClockReading,
     topics: sync::Arc<Topics>,
-    /// Volume appended to each partition since it was opened.
-    appended: BTreeMap<TopicPartition, AppendTotals>,
+    /// Omits internal topics, and partitions whose leader is unavailable.
+    partitions: BTreeMap<TopicPartition, LeaderStats>,
     /// Produce rates of each topic, indexed by partition.
     rates: BTreeMap<Arc<str>, Vec<Option<Rate>>>,
     /// Keyed by group. Omits groups whose offsets could not be fetched.
@@ -50,58 +59,102 @@ pub(super) struct LagCheck<'a> {
     groups: Option<BTreeSet<String>>,
 }
 
-impl<'a> LagCheck<'a> {
-    pub(super) fn new(node: &'a Node, settings: &'a MonitorSettings, now: ClockReading) -> Self {
-        let topics = node.local_topics().snapshot();
-        let groups = match &settings.groups {
-            Some(groups) => Some(groups.clone()),
-            None => {
-                node.groups().list().ok().map(|listings| listings.into_iter().map(|listing| listing.group).collect())
-            }
-        };
-        let (appended, rates, offsets) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
-        Self { node, settings, now, topics, appended, rates, offsets, groups }
-    }
+fn user_topics(topics: &Topics) -> impl Iterator<Item = &Arc<Topic>> {
+    topics.values().filter(|topic| !is_internal(&topic.name))
+}
 
-    fn user_topics(&self) -> impl Iterator<Item = &Arc<Topic>> {
-        self.topics.values().filter(|topic| !is_internal(&topic.name))
-    }
-
+impl LagCheck {
     /// Collects appended volumes and committed offsets, skipping groups and partitions that cannot be read.
-    pub(super) fn collect(&mut self, state: &mut MonitorState) {
-        let partitions = self.user_topics().flat_map(|topic| topic.local_partitions());
-        let appended = partitions.map(|partition| (partition.name().clone(), partition.append_totals())).collect();
-        self.appended = appended;
-        let topics = sync::Arc::clone(&self.topics);
-        let mut collector = LagCollector::new(self.node, &topics);
-        for group in self.groups.iter().flatten() {
-            let Ok(offsets) = self.node.groups().committed_offsets_with_metadata(group) else { continue };
-            let cache = state.timestamps.for_group(group);
-            cache.retain(|partition, _| offsets.contains_key(partition));
-            let inputs = offsets.iter().filter_map(|(partition, committed)| {
-                collector.collect(group, partition, Some(committed), Some(&mut *cache))?.ok()
-            });
-            let entries = inputs.map(|inputs| PartitionEntry { inputs, result: None }).collect();
-            self.offsets.insert(group.clone(), (offsets, entries));
+    pub(super) async fn collect(
+        node: Arc<Node>,
+        settings: Arc<MonitorSettings>,
+        cache: CheckCache,
+    ) -> (Self, CheckCache) {
+        let topics = node.local_topics().snapshot();
+        let mut groups = settings.groups.clone();
+        if groups.is_none() {
+            let listings = node.groups().list_async(node.partitions().deadline(RetryPolicy::BestEffort)).await;
+            groups = listings.ok().map(|listings| listings.into_iter().map(|listing| listing.group).collect());
+        }
+        let mut next_cache = CheckCache { groups: groups.clone().unwrap_or(cache.groups), ..CheckCache::default() };
+        let mut committed: BTreeMap<String, CommittedOffsets> = BTreeMap::new();
+        for (group, offsets) in fetch_offsets(&node, &next_cache.groups).await {
+            committed.insert(group, offsets.into_iter().map(|(partition, commit)| (partition, commit.value)).collect());
+        }
+        let mut targets = Vec::new();
+        for (group, offsets) in &committed {
+            targets
+                .extend(offsets.iter().filter_map(|(name, commit)| LagTarget::new(&topics, group, name, Some(commit))));
+        }
+        let holds = fetch_holds(&node, &targets).await;
+
+        let mut queries: Vec<_> = targets.iter().map(|target| target.query(&cache.timestamps)).collect();
+        let mut names = Vec::new();
+        for topic in user_topics(&topics) {
+            for index in 0..topic.partition_count() {
+                queries.push(PartitionQuery::new(topic.id, index, None));
+                names.push(TopicPartition::from((&*topic.name, index)));
+            }
+        }
+        let now = node.clock().now();
+        let mut answers = node.partitions().stats(&queries, RetryPolicy::BestEffort).await.into_iter();
+
+        let mut entries: BTreeMap<String, Vec<_>> = BTreeMap::new();
+        for (target, answer) in targets.iter().zip(&mut answers) {
+            let Ok(answer) = answer else { continue };
+            let inputs = target.inputs(&answer, &holds, &cache.timestamps);
+            target.remember(&inputs, &mut next_cache.timestamps);
+            entries.entry(target.group.to_owned()).or_default().push(PartitionEntry { inputs, result: None });
+        }
+        let partitions =
+            names.into_iter().zip(answers).filter_map(|(name, answer)| Some((name, answer.ok()?))).collect();
+        let offsets = committed.into_iter().map(|(group, offsets)| {
+            let entries = entries.remove(&group).unwrap_or_default();
+            (group, (offsets, entries))
+        });
+        (
+            Self { settings, now, topics, partitions, rates: BTreeMap::new(), offsets: offsets.collect(), groups },
+            next_cache,
+        )
+    }
+
+    /// Queues the losses that the leaders reported, unless they were seen before or are older than the monitor.
+    pub(super) fn queue_losses(&self, state: &mut MonitorState, monitor_age: Duration, queue: &RetentionLossQueue) {
+        let topic_ids: BTreeSet<_> = self.topics.values().map(|topic| topic.id).collect();
+        state.seen_losses.retain(|(topic_id, ..), _| topic_ids.contains(topic_id));
+        for (partition, stats) in &self.partitions {
+            for recent in stats.losses.iter().filter(|recent| recent.age <= monitor_age) {
+                let key = (self.topics[partition.topic.as_str()].id, partition.partition, recent.group.clone());
+                let seen_end = state.seen_losses.entry(key).or_default();
+                if *seen_end < recent.loss.offsets.end {
+                    *seen_end = recent.loss.offsets.end;
+                    queue.merge(&(partition.clone(), recent.group.clone()), &recent.loss);
+                }
+            }
         }
     }
 
     /// Records rate samples and computes the lag from the updated rates.
     pub(super) fn sample(&mut self, samples: &mut RateSampler) {
         let now = self.now.monotonic;
-        self.appended.iter().for_each(|(partition, volume)| samples.record_produced(now, partition, *volume));
+        for (partition, stats) in &self.partitions {
+            if let Some(epoch) = stats.leader_epoch {
+                samples.set_leader_epoch(partition, epoch);
+            }
+            samples.record_produced(now, partition, stats.appended);
+        }
         for (group, (_, entries)) in &mut self.offsets {
             for PartitionEntry { inputs, result } in entries {
-                let appended = self.appended.get(&inputs.partition).copied().unwrap_or_default();
+                let appended = self.partitions.get(&inputs.partition).map(|stats| stats.appended).unwrap_or_default();
                 let committed = inputs.committed.unwrap_or(Offset::ZERO);
                 samples.record_consumed(now, group, &inputs.partition, committed, inputs.location.lag_bytes, appended);
                 let throughput = samples.throughput(group, &inputs.partition, now);
                 *result = Some(compute_partition_lag(inputs, throughput, self.now.wall));
             }
         }
-        let rates = self.user_topics().map(|topic| {
-            let rate_of = |partition: &crate::partition::Partition| samples.produce_rate(partition.name(), now);
-            (Arc::clone(&topic.name), topic.local_partitions().map(rate_of).collect())
+        let rates = user_topics(&self.topics).map(|topic| {
+            let rate_of = |index: u32| samples.produce_rate(&(&*topic.name, index).into(), now);
+            (Arc::clone(&topic.name), (0..topic.partition_count()).map(rate_of).collect())
         });
         self.rates = rates.collect();
         samples.prune(now);
@@ -122,7 +175,6 @@ impl<'a> LagCheck<'a> {
         }
         if let Some(groups) = &self.groups {
             state.alerts.retain_groups(groups);
-            state.timestamps.retain_groups(|group| groups.contains(group));
         }
         if let Some(threshold) = self.settings.hot_partition_threshold {
             state.hot_partitions.retain_topics(|topic| self.rates.contains_key(topic));
@@ -165,7 +217,7 @@ impl<'a> LagCheck<'a> {
     /// deleted.
     fn is_deleted(&self, group: &str, partition: &TopicPartition) -> bool {
         let partition_exists =
-            self.topics.get(partition.topic.as_str()).is_some_and(|topic| topic.partition(partition.partition).is_ok());
+            self.topics.get(partition.topic.as_str()).is_some_and(|topic| topic.route(partition.partition).is_ok());
         let has_offset = match self.offsets.get(group) {
             Some((offsets, _)) => offsets.contains_key(partition),
             None => self.groups.as_ref().is_none_or(|groups| groups.contains(group)),

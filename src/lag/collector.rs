@@ -1,121 +1,110 @@
-//! Collects the inputs for lag computation from a node.
+//! Collects the inputs for lag computation from the group coordinators and the partition leaders.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::compute::{LagInputs, RetentionLimits, resume_offset};
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::group::OffsetAndMetadata;
-use crate::node::{HeldGroupOffsets, Node, Topic, Topics};
-use crate::partition::{Partition, ReadOptions};
+use crate::node::executor::join_all;
+use crate::node::{HeldGroupOffsets, LeaderStats, LocateSpec, Node, PartitionQuery, RetryPolicy, Topic, Topics};
 use crate::types::{Offset, Timestamp, TopicId, TopicPartition};
 
-/// Maximum number of reads spent skipping aborted batches in search of the next visible record.
-const MAX_TIMESTAMP_READS: usize = 8;
-
-/// Caches a group's resume offset and the timestamp of its next unread record, so that the record is not read again on
-/// every check. The topic id invalidates an entry when the topic is recreated.
-pub(super) type TimestampCache = BTreeMap<TopicPartition, (TopicId, Offset, Timestamp)>;
-
-/// One timestamp cache per group.
-#[derive(Debug, Default)]
-pub(super) struct TimestampCaches(BTreeMap<String, TimestampCache>);
-
-impl TimestampCaches {
-    pub(super) fn for_group(&mut self, group: &str) -> &mut TimestampCache {
-        self.0.entry(group.to_owned()).or_default()
-    }
-
-    pub(super) fn retain_groups(&mut self, exists: impl Fn(&str) -> bool) {
-        self.0.retain(|group, _| exists(group));
-    }
-}
+/// Caches each group's resume offset and the timestamp of its next unread record, so that the record is not read again
+/// on every check. The keys are the group, topic and partition.
+pub(super) type TimestampCache = BTreeMap<(String, TopicId, u32), (Offset, Timestamp)>;
 
 pub(super) type CommittedOffsets = BTreeMap<TopicPartition, OffsetAndMetadata>;
 
-/// Collects lag inputs. The committed offsets of each group that has a retention hold are fetched only once.
-pub(super) struct LagCollector<'n> {
-    node: &'n Node,
-    topics: &'n Topics,
-    held_offsets: HeldGroupOffsets,
+/// A group's progress in one partition.
+pub(super) struct LagTarget<'a> {
+    pub(super) group: &'a str,
+    topic: &'a Topic,
+    partition: &'a TopicPartition,
+    committed: Option<&'a OffsetAndMetadata>,
 }
 
-impl<'n> LagCollector<'n> {
-    pub(super) fn new(node: &'n Node, topics: &'n Topics) -> Self {
-        Self { node, topics, held_offsets: HeldGroupOffsets::default() }
+impl<'a> LagTarget<'a> {
+    /// Returns `None` if the partition does not exist.
+    pub(super) fn new(
+        topics: &'a Topics,
+        group: &'a str,
+        partition: &'a TopicPartition,
+        committed: Option<&'a OffsetAndMetadata>,
+    ) -> Option<Self> {
+        let topic = topics.get(partition.topic.as_str()).filter(|topic| topic.route(partition.partition).is_ok())?;
+        Some(Self { group, topic, partition, committed })
     }
 
-    /// Returns the lag inputs for one partition, or `None` if the partition does not exist. The inner error means that
-    /// the committed offset could not be located in the log.
-    pub(super) fn collect(
-        &mut self,
-        group: &str,
-        topic_partition: &TopicPartition,
-        committed: Option<&OffsetAndMetadata>,
-        cache: Option<&mut TimestampCache>,
-    ) -> Option<Result<LagInputs>> {
-        let topic = self.topics.get(topic_partition.topic.as_str())?;
-        let partition = topic.partition(topic_partition.partition).ok()?;
-        self.held_offsets.fetch(self.node.groups(), topic);
-        Some(self.collect_partition(group, topic, partition, committed, cache))
-    }
-
-    fn collect_partition(
-        &self,
-        group: &str,
-        topic: &Topic,
-        partition: &Partition,
-        committed: Option<&OffsetAndMetadata>,
-        cache: Option<&mut TimestampCache>,
-    ) -> Result<LagInputs> {
-        let (committed, epoch) =
-            (committed.map(|commit| commit.offset), committed.and_then(|commit| commit.leader_epoch));
-        let location = partition.locate(committed.unwrap_or(Offset::ZERO), epoch)?;
-        let position = resume_offset(committed, &location);
-        let cached = cache
-            .as_ref()
-            .and_then(|cache| cache.get(partition.name()))
-            .filter(|(id, offset, _)| (*id, *offset) == (topic.id, position));
-        let next_timestamp = match cached {
-            Some((.., timestamp)) => Some(*timestamp),
-            None if position >= location.last_stable_offset => None,
-            None => read_next_timestamp(partition, position),
+    pub(super) fn query(&self, cache: &TimestampCache) -> PartitionQuery<Option<LocateSpec>> {
+        let spec = LocateSpec {
+            offset: self.committed.map_or(Offset::ZERO, |commit| commit.offset),
+            last_epoch: self.committed.and_then(|commit| commit.leader_epoch),
+            cached_offset: cache.get(&self.cache_key()).map(|(offset, _)| *offset),
         };
-        // Do not cache a miss, because a record may be appended later.
-        if let (Some(cache), Some(timestamp)) = (cache, next_timestamp) {
-            cache.insert(partition.name().clone(), (topic.id, position, timestamp));
+        PartitionQuery::new(self.topic.id, self.partition.partition, Some(spec))
+    }
+
+    /// Builds the inputs from the answer to [`Self::query`].
+    pub(super) fn inputs(&self, answer: &LeaderStats, holds: &HeldGroupOffsets, cache: &TimestampCache) -> LagInputs {
+        let (committed, location) = (self.committed.map(|commit| commit.offset), answer.location);
+        let position = resume_offset(committed, &location);
+        let cached = cache.get(&self.cache_key()).filter(|(offset, _)| *offset == position);
+        let next_timestamp = cached.map(|(_, timestamp)| *timestamp).or(answer.next_timestamp);
+        let limits = self.retention_limits(holds, position);
+        LagInputs { partition: self.partition.clone(), committed, location, next_timestamp, limits }
+    }
+
+    /// Caches the timestamp in `inputs`. A miss is not cached, because a record may be appended later.
+    pub(super) fn remember(&self, inputs: &LagInputs, cache: &mut TimestampCache) {
+        if let Some(timestamp) = inputs.next_timestamp {
+            cache.insert(self.cache_key(), (resume_offset(inputs.committed, &inputs.location), timestamp));
         }
-        let limits = self.retention_limits(group, topic, partition, position);
-        Ok(LagInputs { partition: partition.name().clone(), committed, location, next_timestamp, limits })
+    }
+
+    fn cache_key(&self) -> (String, TopicId, u32) {
+        (self.group.to_owned(), self.topic.id, self.partition.partition)
     }
 
     /// Returns the retention limits that apply at `position`.
-    fn retention_limits(&self, group: &str, topic: &Topic, partition: &Partition, position: Offset) -> RetentionLimits {
-        let config = topic.config.partition_config();
+    fn retention_limits(&self, holds: &HeldGroupOffsets, position: Offset) -> RetentionLimits {
+        let config = self.topic.config.partition_config();
         if !config.cleanup_policy.deletes() {
             return RetentionLimits::default();
         }
         let retention = &config.retention;
-        let hold = self.held_offsets.min_committed(topic, partition);
-        let is_held = retention.held_groups.contains(group)
+        let hold = holds.min_committed(self.topic, self.partition);
+        let is_held = retention.held_groups.contains(self.group)
             || hold.is_some_and(|hold| hold.min_offset.is_none_or(|offset| offset <= position));
         let max_held_bytes = Some(retention.max_held_bytes).filter(|_| is_held);
         RetentionLimits { age: retention.age, bytes: retention.bytes, max_held_bytes }
     }
 }
 
-/// Returns the timestamp of the first visible record at or after `from`, or `None` if there is none or it cannot be
-/// read.
-fn read_next_timestamp(partition: &Partition, from: Offset) -> Option<Timestamp> {
-    let mut offset = from;
-    for _ in 0..MAX_TIMESTAMP_READS {
-        let fetched = partition.try_read(offset, ReadOptions::new().max_bytes(1)).ok()?;
-        if let Some(record) = fetched.iter().next() {
-            return record.timestamp();
-        }
-        if fetched.next_offset() <= offset {
-            return None;
-        }
-        offset = fetched.next_offset();
-    }
-    None
+/// Returns the inputs of each target whose topic still exists. Waits for unavailable leaders.
+pub(super) async fn collect(node: &Node, targets: &[LagTarget<'_>]) -> Result<Vec<LagInputs>> {
+    let (holds, cache) = (fetch_holds(node, targets).await, TimestampCache::new());
+    let queries: Vec<_> = targets.iter().map(|target| target.query(&cache)).collect();
+    let answers = targets.iter().zip(node.partitions().stats(&queries, RetryPolicy::UntilApiTimeout).await);
+    let existing = answers.filter(|(target, answer)| {
+        !matches!(answer, Err(Error::UnknownTopicId { .. })) || node.local_topics().get_by_id(target.topic.id).is_ok()
+    });
+    existing.map(|(target, answer)| Ok(target.inputs(&answer?, &holds, &cache))).collect()
+}
+
+/// Fetches the offsets of the groups that have a retention hold on the targets' topics.
+pub(super) async fn fetch_holds(node: &Node, targets: &[LagTarget<'_>]) -> HeldGroupOffsets {
+    let groups =
+        targets.iter().flat_map(|target| &target.topic.config.partition.retention.held_groups).cloned().collect();
+    fetch_offsets(node, &groups).await.into_iter().collect()
+}
+
+/// Fetches the committed offsets of several groups at once, omitting the groups that are unavailable.
+pub(super) async fn fetch_offsets(
+    node: &Node,
+    groups: &BTreeSet<String>,
+) -> Vec<(String, crate::group::CommittedOffsets)> {
+    let deadline = node.partitions().deadline(RetryPolicy::BestEffort);
+    let fetches = groups.iter().map(|group| node.groups().fetch_offsets_async(group, None, false, deadline)).collect();
+    let results = join_all(fetches).await;
+    groups.iter().zip(results).filter_map(|(group, offsets)| Some((group.clone(), offsets.ok()?))).collect()
 }

@@ -195,14 +195,14 @@ pub(super) fn aggregate_group_lag(group: &str, partitions: Vec<PartitionLag>) ->
         partitions.iter().map(|lag| lag.time_to_catch_up).reduce(|a, b| a.zip(b).map(|(a, b)| a.max(b))).flatten();
     let lost = partitions.iter().filter_map(|lag| lag.lost.as_ref());
     let total = TotalLag {
-        records: partitions.iter().map(|lag| lag.records).sum(),
-        bytes: partitions.iter().map(|lag| lag.bytes).sum(),
+        records: partitions.iter().map(|lag| lag.records).fold(0, u64::saturating_add),
+        bytes: partitions.iter().map(|lag| lag.bytes).fold(0, u64::saturating_add),
         time: partitions.iter().filter_map(|lag| lag.time).max(),
         produce_rate: sum(|lag| lag.produce_rate),
         consume_rate: sum(|lag| lag.consume_rate),
         time_to_catch_up,
         time_to_deletion: partitions.iter().filter_map(|lag| lag.time_to_deletion).min(),
-        lost: lost.map(|lost| lost.end.0 - lost.start.0).sum(),
+        lost: lost.map(|lost| lost.end.0 - lost.start.0).fold(0, u64::saturating_add),
         invalid_offsets: partitions.iter().filter(|lag| lag.invalid_offset.is_some()).count(),
     };
     GroupLag { group: group.to_owned(), partitions, total }

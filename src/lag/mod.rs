@@ -15,7 +15,7 @@
 //! None of this adds work to the append or fetch paths. Byte positions come from the offset indexes and appended volume
 //! from segment sizes. Record data is read only to find the timestamp of the next unread record.
 
-// `collector` reads the inputs from the node, and `compute` turns them into a `PartitionLag`. `query` does this on
+// `collector` fetches the inputs, and `compute` turns them into a `PartitionLag`. `query` does this on
 // demand, and `check` does it for a monitor.
 
 mod alert;
@@ -81,7 +81,7 @@ pub struct PartitionLag {
     /// the log end offset, it may be too low by the same amount.
     pub bytes: u64,
     /// The time lag: the current time minus the timestamp of the next unread record. `None` if there is no such record
-    /// or it cannot be read.
+    /// or it cannot be read. If more than 16 MiB of aborted records come first, one of them supplies the timestamp.
     pub time: Option<Duration>,
     /// The recent append rate. `None` until a [`LagMonitor`] has taken two samples.
     pub produce_rate: Option<Rate>,

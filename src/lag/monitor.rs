@@ -1,15 +1,17 @@
 //! Checks consumer lag periodically and alerts the application before unread records are deleted.
 //!
-//! Checks run on the scheduler's timer thread or in `Log::tick`. They never overlap or nest. The callback runs at the
-//! end of a check, and the only lock held then is the mutex around the callback.
+//! Checks run on the monitor's own thread, or in `Log::tick` if there are no background threads. They never overlap or
+//! nest. A check that needs other nodes does not block: it continues in a later run when their responses arrive. The
+//! callback runs at the end of a check, and the only lock held then is the mutex around the callback.
 
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
+use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
-use super::check::{LagCheck, MonitorState};
+use super::check::{CheckCache, LagCheck, MonitorState};
 use super::sampler::{RateSampler, Throughput};
 use super::settings::MonitorSettings;
 use super::{LagAlert, Rate, RetentionMargin};
@@ -18,14 +20,16 @@ use crate::clock::{ClockReading, MonotonicTime};
 use crate::error::Error;
 use crate::error::Result;
 use crate::metrics;
-use crate::node::{Node, RetentionLossQueue, ScheduledTask};
-use crate::sync::Mutex;
+use crate::node::executor::BoxFuture;
+use crate::node::{Node, RetentionLossQueue, ScheduledTask, Scheduler};
+use crate::sync::{self, Mutex, Signal};
 use crate::trace;
 use crate::types::TopicPartition;
 
 const NEVER: u64 = u64::MAX;
 
 type AlertCallback = Box<dyn FnMut(&LagAlert) + Send>;
+type Collection = BoxFuture<'static, (LagCheck, CheckCache)>;
 
 /// Builder for a [`LagMonitor`].
 #[must_use]
@@ -96,8 +100,9 @@ impl LagMonitorBuilder {
 
     /// Sets the callback for alerts.
     ///
-    /// The callback runs on the log's background thread, where it delays lingering producer batches, or in
-    /// [`Log::tick`](crate::Log::tick). The callback may use or close the log. If it panics, it is not called again.
+    /// The callback runs on a thread that belongs to this monitor, so it delays only the next check. Without background
+    /// threads, it runs in [`Log::tick`](crate::Log::tick). The callback may use or close the log. If it panics, it is
+    /// not called again.
     ///
     /// Default: none. With the `tracing` and `metrics` features, alerts are logged and counted either way.
     pub fn on_alert(mut self, callback: impl FnMut(&LagAlert) + Send + 'static) -> Self {
@@ -113,27 +118,40 @@ impl LagMonitorBuilder {
     /// - [`Error::InvalidConfig`] if the interval is zero, the window is shorter than the interval, the hot partition
     ///   threshold is not at least 1, or a fractional margin is not between 0 and 1.
     /// - [`Error::Closed`] if the log is closed.
+    /// - [`Error::Io`] if the thread cannot be started.
     pub fn start(self) -> Result<LagMonitor> {
         self.settings.validate()?;
         self.node.check_open()?;
+        let (signal, scheduler) = (sync::Arc::new(Signal::new()), Arc::downgrade(self.node.scheduler()));
+        let started_at = self.node.clock().monotonic();
         let task = Arc::new(MonitorTask {
             losses: self.node.retention().subscribe_to_losses(),
             samples: Mutex::new(RateSampler::new(self.settings.window)),
             state: Mutex::new(MonitorState::default()),
             callback: Mutex::new(self.callback),
-            next_check: AtomicU64::new(self.node.clock().monotonic().0),
+            next_check: AtomicU64::new(started_at.0),
+            started_at,
+            collection: Mutex::new(None),
+            waker: Arc::new(CheckWaker {
+                is_woken: AtomicBool::new(false),
+                signal: sync::Arc::clone(&signal),
+                scheduler,
+            }),
             running: AtomicBool::new(false),
-            settings: self.settings,
+            settings: Arc::new(self.settings),
             node: self.node,
         });
         self.monitors.register(&task);
         let weak_task: Weak<MonitorTask> = Arc::downgrade(&task);
-        task.node.scheduler().register(weak_task);
+        task.node.scheduler().register_slow("taffrail-lag", weak_task, signal)?;
         Ok(LagMonitor { task })
     }
 }
 
 /// Monitors the lag of consumer groups until it is dropped.
+///
+/// In a cluster, a monitor on any node covers all groups and partitions. A check skips those whose coordinator or leader
+/// does not respond within two seconds. A partition's rates start over when its leader changes.
 ///
 /// ```
 /// use taffrail::lag::LagAlert;
@@ -165,7 +183,11 @@ impl Drop for LagMonitor {
 /// The scheduled task that runs a monitor's checks.
 pub(super) struct MonitorTask {
     node: Arc<Node>,
-    settings: MonitorSettings,
+    settings: Arc<MonitorSettings>,
+    started_at: MonotonicTime,
+    /// The check that is waiting for other nodes.
+    collection: Mutex<Option<Collection>>,
+    waker: Arc<CheckWaker>,
     losses: Arc<RetentionLossQueue>,
     samples: Mutex<RateSampler>,
     state: Mutex<MonitorState>,
@@ -175,6 +197,29 @@ pub(super) struct MonitorTask {
     running: AtomicBool,
 }
 
+/// Schedules a monitor's next run when a response arrives.
+struct CheckWaker {
+    is_woken: AtomicBool,
+    signal: sync::Arc<Signal>,
+    scheduler: Weak<Scheduler>,
+}
+
+impl Wake for CheckWaker {
+    fn wake(self: Arc<Self>) {
+        self.is_woken.store(true, Ordering::Release);
+        self.signal.raise();
+        if let Some(scheduler) = self.scheduler.upgrade() {
+            scheduler.wake();
+        }
+    }
+}
+
+impl Drop for MonitorTask {
+    fn drop(&mut self) {
+        self.waker.signal.raise();
+    }
+}
+
 impl fmt::Debug for MonitorTask {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("MonitorTask").field("settings", &self.settings).finish_non_exhaustive()
@@ -182,12 +227,23 @@ impl fmt::Debug for MonitorTask {
 }
 
 impl MonitorTask {
+    /// Starts a check if one is due.
+    fn start_check(&self, now: MonotonicTime) -> Option<Collection> {
+        let deadline = Some(self.next_check.load(Ordering::Acquire)).filter(|deadline| *deadline <= now.0)?;
+        // The interval may be unlimited, which must not stop the first check.
+        let next = now.after(self.settings.interval).0.min(NEVER - 1);
+        // The exchange fails if the monitor was stopped concurrently.
+        self.next_check.compare_exchange(deadline, next, Ordering::AcqRel, Ordering::Acquire).ok()?;
+        let cache = std::mem::take(&mut self.state.lock().cache);
+        Some(Box::pin(LagCheck::collect(Arc::clone(&self.node), Arc::clone(&self.settings), cache)))
+    }
+
     /// Samples rates, computes lag, updates gauges and delivers alerts.
-    fn run_check(&self, now: ClockReading) {
-        let mut check = LagCheck::new(&self.node, &self.settings, now);
+    fn finish_check(&self, mut check: LagCheck, cache: CheckCache, now: MonotonicTime) {
         let alerts = {
             let mut state = self.state.lock();
-            check.collect(&mut state);
+            state.cache = cache;
+            check.queue_losses(&mut state, now.since(self.started_at), &self.losses);
             check.sample(&mut self.samples.lock());
             check.evaluate_alerts(&mut state, self.losses.take())
         };
@@ -200,7 +256,7 @@ impl MonitorTask {
     }
 
     fn invoke_callback(&self, alert: &LagAlert) {
-        if self.next_check.load(Ordering::Acquire) == NEVER {
+        if self.next_check.load(Ordering::Acquire) == NEVER || self.node.check_open().is_err() {
             return; // The monitor was stopped during this check.
         }
         let mut guard = self.callback.lock();
@@ -215,20 +271,27 @@ impl MonitorTask {
 impl ScheduledTask for MonitorTask {
     fn deadline(&self) -> Option<MonotonicTime> {
         let deadline = self.next_check.load(Ordering::Acquire);
-        (deadline != NEVER && !self.running.load(Ordering::Acquire)).then_some(MonotonicTime(deadline))
+        if deadline == NEVER || self.running.load(Ordering::Acquire) {
+            None
+        } else if self.collection.lock().is_some() {
+            self.waker.is_woken.load(Ordering::Acquire).then(MonotonicTime::default)
+        } else {
+            Some(MonotonicTime(deadline))
+        }
     }
 
     fn run(&self, now: ClockReading) {
         if self.running.swap(true, Ordering::AcqRel) {
             return;
         }
-        let deadline = self.next_check.load(Ordering::Acquire);
-        let next = now.monotonic.after(self.settings.interval);
-        if self.node.check_open().is_ok() && deadline <= now.monotonic.0 {
-            // The exchange fails if the monitor was stopped concurrently.
-            let rescheduled = self.next_check.compare_exchange(deadline, next.0, Ordering::AcqRel, Ordering::Acquire);
-            if rescheduled.is_ok() {
-                self.run_check(now);
+        let waiting = self.collection.lock().take();
+        if self.node.check_open().is_ok()
+            && let Some(mut collection) = waiting.or_else(|| self.start_check(now.monotonic))
+        {
+            self.waker.is_woken.swap(false, Ordering::AcqRel);
+            match collection.as_mut().poll(&mut Context::from_waker(&Waker::from(Arc::clone(&self.waker)))) {
+                Poll::Ready((check, cache)) => self.finish_check(check, cache, now.monotonic),
+                Poll::Pending => *self.collection.lock() = Some(collection),
             }
         }
         self.running.store(false, Ordering::Release);

@@ -2,18 +2,25 @@
 
 use std::collections::BTreeSet;
 
-use super::collector::LagCollector;
+use super::GroupLag;
+use super::collector::{LagTarget, collect};
 use super::compute::{aggregate_group_lag, compute_partition_lag};
 use super::monitor::MonitorRegistry;
-use super::{GroupLag, PartitionLag};
 use crate::error::Result;
 use crate::node::{Node, TopicNames};
+use crate::types::TopicPartition;
 
 /// Computes the current lag of `group`, using the rates sampled by `monitors`.
 pub(crate) fn group_lag(node: &Node, monitors: &MonitorRegistry, group: &str) -> Result<GroupLag> {
     node.check_open()?;
-    let topics = node.local_topics().snapshot();
     let offsets = node.groups().committed_offsets_with_metadata(group)?;
+    let is_known = |partition: &TopicPartition| {
+        node.local_topics().get(&partition.topic).is_ok_and(|topic| topic.route(partition.partition).is_ok())
+    };
+    if !offsets.keys().all(is_known) {
+        node.sync_metadata();
+    }
+    let topics = node.local_topics().snapshot();
     let assigned = match node.groups().describe(group) {
         Ok(description) => {
             let members = description.members.iter();
@@ -24,14 +31,13 @@ pub(crate) fn group_lag(node: &Node, monitors: &MonitorRegistry, group: &str) ->
         Err(_) if !offsets.is_empty() => BTreeSet::new(),
         Err(error) => return Err(error),
     };
-    let mut collector = LagCollector::new(node, &topics);
+    let partitions: BTreeSet<_> = offsets.keys().chain(&assigned).collect();
+    let target = |partition| LagTarget::new(&topics, group, partition, offsets.get(partition));
+    let targets: Vec<_> = partitions.into_iter().filter_map(target).collect();
+    let inputs = node.scheduler().block_on(collect(node, &targets))??;
     let now = node.clock().now();
-    let mut lags: Vec<PartitionLag> = Vec::new();
-    for partition in offsets.keys().chain(&assigned).collect::<BTreeSet<_>>() {
-        let committed = offsets.get(partition);
-        let Some(inputs) = collector.collect(group, partition, committed, None) else { continue };
-        let throughput = monitors.throughput(group, partition, now.monotonic);
-        lags.push(compute_partition_lag(&inputs?, throughput, now.wall).0);
-    }
-    Ok(aggregate_group_lag(group, lags))
+    let lags = inputs.iter().map(|inputs| {
+        compute_partition_lag(inputs, monitors.throughput(group, &inputs.partition, now.monotonic), now.wall).0
+    });
+    Ok(aggregate_group_lag(group, lags.collect()))
 }

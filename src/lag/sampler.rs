@@ -7,7 +7,7 @@ use super::Rate;
 use super::series::{Sample, Series};
 use crate::clock::MonotonicTime;
 use crate::partition::AppendTotals;
-use crate::types::{Offset, TopicPartition};
+use crate::types::{LeaderEpoch, Offset, TopicPartition};
 
 /// A partition's produce rate and one group's consume rate.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
@@ -41,12 +41,24 @@ struct GroupSamples {
 pub(super) struct RateSampler {
     window: Duration,
     produced: BTreeMap<TopicPartition, Series>,
+    /// In a cluster, the leader epoch in which each partition was sampled.
+    epochs: BTreeMap<TopicPartition, LeaderEpoch>,
     consumed: BTreeMap<String, GroupSamples>,
 }
 
 impl RateSampler {
     pub(super) fn new(window: Duration) -> Self {
-        Self { window, produced: BTreeMap::new(), consumed: BTreeMap::new() }
+        Self { window, produced: BTreeMap::new(), epochs: BTreeMap::new(), consumed: BTreeMap::new() }
+    }
+
+    /// Discards a partition's samples from other leader epochs, because each leader has its own counters.
+    pub(super) fn set_leader_epoch(&mut self, partition: &TopicPartition, epoch: LeaderEpoch) {
+        if self.epochs.insert(partition.clone(), epoch) != Some(epoch) {
+            self.produced.remove(partition);
+            for consumed in self.consumed.values_mut() {
+                consumed.series.remove(partition);
+            }
+        }
     }
 
     /// Records the total volume appended to a partition so far.
@@ -95,6 +107,7 @@ impl RateSampler {
         let window = self.window;
         let is_fresh = |series: &Series| series.is_fresh(now, window);
         self.produced.retain(|_, series| is_fresh(series));
+        self.epochs.retain(|partition, _| self.produced.contains_key(partition));
         for consumed in self.consumed.values_mut() {
             consumed.series.retain(|_, series| is_fresh(series));
         }

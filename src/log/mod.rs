@@ -9,7 +9,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use self::topics::topic_description;
 use crate::clock::{Clock, MonotonicTime, SystemClock};
 use crate::config::{CleanerConfig, ClusterConfig, GroupConfig, TopicConfig};
 use crate::consumer::{ConsumerBuilder, PartitionSelector, ReaderBuilder};
@@ -385,6 +384,8 @@ impl Log {
     ///
     /// Returns [`Error::UnknownGroup`] if the group does not exist, [`Error::Closed`] if the log is closed, or a
     /// storage error if the committed offsets cannot be loaded.
+    /// In a cluster, returns a [retriable](crate::ErrorKind::Retriable) error if the group's coordinator or a partition's
+    /// leader stays unavailable for [`api_timeout`](crate::config::ClusterConfig::api_timeout()).
     pub fn lag(&self, group: &str) -> Result<GroupLag> {
         group_lag(self.node(), &self.inner.monitors, group)
     }
@@ -520,26 +521,14 @@ impl Log {
 
     /// Returns a topic's configuration and partition statistics.
     ///
+    /// In a cluster, this waits up to two seconds for the leaders. The partitions that are missing then are listed in
+    /// [`TopicDescription::unavailable`].
+    ///
     /// # Errors
     ///
     /// Returns [`Error::UnknownTopic`] if the topic does not exist, or [`Error::Closed`] if the log is closed.
     pub fn describe_topic(&self, name: &str) -> Result<TopicDescription> {
-        if self.node().metadata().image().topic(name).is_none() {
-            self.node().sync_metadata();
-        }
-        self.node().check_open()?;
-        let image = self.node().metadata().image();
-        let metadata = image.topic(name).ok_or_else(|| Error::UnknownTopic { name: name.to_owned() })?;
-        let local_topic = self.node().local_topics().get(name).ok().filter(|topic| topic.id == metadata.id);
-        let partitions = || local_topic.iter().flat_map(|topic| topic.local_partitions());
-        let uncleanable =
-            (0..).zip(partitions()).filter_map(|(index, partition)| Some((index, partition.compaction_error()?)));
-        Ok(topic_description(
-            self.node().env().node_id(),
-            metadata,
-            partitions().map(Partition::stats).collect(),
-            uncleanable.collect(),
-        ))
+        topics::describe_topic(self.node(), name)
     }
 
     /// Returns the replicas, ISR and leader of each partition of a topic, according to this node's metadata. Unlike

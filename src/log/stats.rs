@@ -8,6 +8,9 @@ use crate::node::Node;
 ///
 /// Totals include internal topics but not the metadata log. Cumulative counters do not decrease when a topic is
 /// deleted.
+///
+/// In a cluster, the topic counts and the produce rate cover the whole cluster. The other values cover the replicas on
+/// this node; [`Log::describe_topic`](crate::Log::describe_topic) returns the statistics of the leaders.
 #[derive(Clone, Debug, Default, PartialEq)]
 #[non_exhaustive]
 pub struct LogStats {

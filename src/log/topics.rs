@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 
 use crate::config::{ConfigDifference, TopicConfig};
-use crate::controller::TopicImage;
-use crate::error::Error;
+use crate::error::{Error, Result};
+use crate::node::{Node, PartitionQuery, RetryPolicy};
 use crate::partition::PartitionStats;
-use crate::types::{NodeId, PartitionState, TopicId};
+use crate::types::{PartitionState, TopicId};
 
 /// The configuration and state of a topic, returned by [`Log::describe_topic`](crate::Log::describe_topic).
 #[derive(Clone, Debug)]
@@ -23,8 +23,11 @@ pub struct TopicDescription {
     pub imported: bool,
     /// The replicas, leader and ISR of each partition, in partition order.
     pub assignments: Vec<PartitionState>,
-    /// Statistics for each partition, in partition order.
+    /// Statistics from the leader of each partition, in partition order.
     pub partitions: Vec<PartitionStats>,
+    /// The partitions whose leader did not answer, each with the reason. Their statistics are those of this node's
+    /// replica, or all zero if it has none.
+    pub unavailable: BTreeMap<u32, Error>,
     /// The partitions whose compaction failed, each with its error.
     ///
     /// Compaction is retried up to ten times after an [`ErrorKind::Retriable`](crate::ErrorKind::Retriable) error, and
@@ -52,22 +55,41 @@ pub struct PartitionsAdded {
     pub new_count: u32,
 }
 
-pub(super) fn topic_description(
-    node_id: NodeId,
-    metadata: &TopicImage,
-    partitions: Vec<PartitionStats>,
-    uncleanable: BTreeMap<u32, Error>,
-) -> TopicDescription {
+pub(super) fn describe_topic(node: &Node, name: &str) -> Result<TopicDescription> {
+    let topic = node.find_topic(name, None).ok();
+    node.check_open()?;
+    let image = node.metadata().image();
+    let metadata = image.topic(name).ok_or_else(|| Error::UnknownTopic { name: name.to_owned() })?;
+    let (mut partitions, mut unavailable, mut uncleanable) = (Vec::new(), BTreeMap::new(), BTreeMap::new());
+    if let Some(topic) = topic.filter(|topic| topic.id == metadata.id) {
+        let queries: Vec<_> =
+            (0..topic.partition_count()).map(|index| PartitionQuery::new(topic.id, index, None)).collect();
+        let answers = node.scheduler().block_on(node.partitions().stats(&queries, RetryPolicy::BestEffort))?;
+        for (index, answer) in (0..).zip(answers) {
+            match answer {
+                Ok(leader) => {
+                    partitions.push(leader.stats);
+                    uncleanable.extend(leader.compaction_error.map(|error| (index, error)));
+                }
+                Err(error) => {
+                    partitions
+                        .push(topic.replica(index).map(|replica| replica.partition().stats()).unwrap_or_default());
+                    unavailable.insert(index, error);
+                }
+            }
+        }
+    }
     let mut assignments: Vec<_> = metadata.partitions.iter().map(|partition| partition.state.clone()).collect();
     // The metadata of a standalone log has no assignments.
-    assignments.resize(metadata.config.partitions as usize, PartitionState::new(vec![node_id]));
-    TopicDescription {
+    assignments.resize(metadata.config.partitions as usize, PartitionState::new(vec![node.env().node_id()]));
+    Ok(TopicDescription {
         name: metadata.name.clone(),
         id: metadata.id,
         config: metadata.config.clone(),
         imported: metadata.imported,
         assignments,
         partitions,
+        unavailable,
         uncleanable,
-    }
+    })
 }

@@ -75,6 +75,7 @@ mod read_service;
 mod replica;
 mod replica_manager;
 mod retention;
+mod retention_loss;
 pub(crate) mod router;
 mod runner;
 mod runtime;
@@ -107,7 +108,7 @@ use self::read_service::ReadService;
 use self::replica_manager::ReplicaManager;
 use self::retention::RetentionManager;
 use self::router::Router;
-use self::scheduler::{NodeTasks, Scheduler};
+use self::scheduler::NodeTasks;
 use self::standalone_controller::StandaloneController;
 use self::startup::{Startup, StartupMode};
 use crate::clock::Clock;
@@ -124,11 +125,14 @@ pub(crate) use group_coordinator::LocalMember;
 pub(crate) use local_topics::{Route, Target, Topic, TopicNames, Topics};
 pub(crate) use next_deadline::NextDeadline;
 pub(crate) use partition_client::{PartitionClient, RetryPolicy};
-pub(crate) use read_service::{FetchLimits, FetchSpec, MAX_FETCH_BYTES, OffsetSpec, PartitionQuery};
+pub(crate) use read_service::{
+    FetchLimits, FetchSpec, LeaderStats, LocateSpec, MAX_FETCH_BYTES, OffsetSpec, PartitionQuery,
+};
 pub(crate) use replica::Replica;
 pub(crate) use replica_manager::ReplicationFactory;
-pub(crate) use retention::{HeldGroupOffsets, RetentionLoss, RetentionLossQueue};
-pub(crate) use scheduler::{COMPLETION_POLL_INTERVAL, NodeListenerGuard, ScheduledTask};
+pub(crate) use retention::HeldGroupOffsets;
+pub(crate) use retention_loss::{RetentionLoss, RetentionLossQueue};
+pub(crate) use scheduler::{COMPLETION_POLL_INTERVAL, NodeListenerGuard, ScheduledTask, Scheduler};
 pub(crate) use startup::{NodeOptions, format_voter};
 pub(crate) use txn_coordinator::TransactionClient;
 
@@ -271,7 +275,13 @@ impl Node {
             let (executor, topics) = (Arc::clone(scheduler.executor()), Arc::clone(topics));
             ProduceHandler { node: env.node_id(), executor, topics, appender: appender.clone() }.register(&router);
         }
-        let retention = RetentionManager::new(Arc::clone(&env), Arc::clone(topics), Arc::clone(&groups));
+        let retention = RetentionManager::new(
+            Arc::clone(&env),
+            Arc::clone(topics),
+            Arc::clone(&groups),
+            Arc::clone(scheduler.executor()),
+            Arc::clone(reads.losses()),
+        );
         let maintenance =
             Arc::new(Maintenance::new(Arc::clone(&env), Arc::clone(&controller), Arc::clone(&log_manager), retention));
         Self {

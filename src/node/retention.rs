@@ -3,37 +3,65 @@
 //! A hold keeps records until certain groups have read them, up to a size limit. This module supplies each partition
 //! with the groups' committed offsets, and reports unread records that were deleted because a hold exceeded its size
 //! limit.
+//!
+//! In a cluster, leaders enforce the holds. The end of each maintenance pass requests the offsets that the next one
+//! uses, so no pass waits for a coordinator. A group whose offsets have not arrived holds everything.
 
-use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
-use std::ops::Range;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use super::environment::Environment;
+use super::executor::{Executor, Task};
 use super::group_client::GroupClient;
-use super::local_topics::{LocalTopics, Topic};
+use super::local_topics::{LocalTopics, Route, Target, Topic, Topics};
 use super::metrics::report_retention_metrics;
-use crate::clock::ClockReading;
-use crate::error::Error;
+use super::retention_loss::{LossHistory, RetentionLoss, RetentionLossQueue};
+use crate::clock::{ClockReading, MonotonicTime};
+use crate::error::{Error, Result};
+use crate::group::{CommittedOffsets, OffsetCommit};
 use crate::partition::{DeletedSegment, GroupProgress, Partition};
 use crate::sync::Mutex;
 use crate::trace;
 use crate::types::{Offset, TopicPartition};
+
+/// The time after its request at which a group's offsets count as unknown, because they may have been reset.
+const MAX_OFFSET_AGE: Duration = Duration::from_secs(5);
+
+/// A request for a group's offsets, and the time at which it expires.
+type OffsetFetch = (Task<Result<CommittedOffsets>>, MonotonicTime);
 
 /// Runs retention, and notifies subscribers when it deletes records despite a hold.
 pub(crate) struct RetentionManager {
     env: Arc<Environment>,
     topics: Arc<LocalTopics>,
     groups: Arc<GroupClient>,
+    executor: Arc<Executor>,
+    offset_fetches: Mutex<BTreeMap<String, OffsetFetch>>,
+    loss_history: Arc<LossHistory>,
     loss_subscribers: Mutex<Vec<Weak<RetentionLossQueue>>>,
 }
 
 impl RetentionManager {
-    pub(super) fn new(env: Arc<Environment>, topics: Arc<LocalTopics>, groups: Arc<GroupClient>) -> Self {
-        Self { env, topics, groups, loss_subscribers: Mutex::new(Vec::new()) }
+    pub(super) fn new(
+        env: Arc<Environment>,
+        topics: Arc<LocalTopics>,
+        groups: Arc<GroupClient>,
+        executor: Arc<Executor>,
+        loss_history: Arc<LossHistory>,
+    ) -> Self {
+        Self {
+            env,
+            topics,
+            groups,
+            executor,
+            offset_fetches: Mutex::default(),
+            loss_history,
+            loss_subscribers: Mutex::new(Vec::new()),
+        }
     }
 
-    /// Returns a queue that receives all future losses until it is dropped.
+    /// Returns a queue that receives all future losses of a standalone log until it is dropped.
     pub(crate) fn subscribe_to_losses(&self) -> Arc<RetentionLossQueue> {
         let queue = Arc::new(RetentionLossQueue::default());
         self.loss_subscribers.lock().push(Arc::downgrade(&queue));
@@ -43,11 +71,12 @@ impl RetentionManager {
     /// Runs retention and the other periodic work of every open partition.
     pub(super) fn maintain_partitions(&self, now: ClockReading) {
         let topics = self.topics.snapshot();
-        let mut group_offsets = HeldGroupOffsets::default();
+        let held_groups = held_groups(&topics);
+        let group_offsets = self.take_offsets(&held_groups, now.monotonic);
         for topic in topics.values() {
-            group_offsets.fetch(&self.groups, topic);
             for partition in topic.local_partitions() {
-                match partition.maintain_with_group_progress(now, group_offsets.min_committed(topic, partition)) {
+                match partition.maintain_with_group_progress(now, group_offsets.min_committed(topic, partition.name()))
+                {
                     Ok(report) => {
                         report_retention_metrics(topic, &report.deleted_segments);
                         self.report_losses(&group_offsets, topic, partition, &report.deleted_segments);
@@ -60,6 +89,36 @@ impl RetentionManager {
                 // Sample the appended bytes before compaction or retention removes them.
                 partition.append_totals();
             }
+        }
+        if self.env.cluster().is_some() {
+            self.request_offsets(&held_groups);
+            self.loss_history.retain_topics(|id| self.topics.get_by_id(id).is_ok());
+        }
+    }
+
+    /// Returns the offsets that are available without waiting for another node.
+    fn take_offsets(&self, groups: &BTreeSet<&String>, now: MonotonicTime) -> HeldGroupOffsets {
+        if self.env.cluster().is_none() {
+            let fetch = |&group: &&String| Some((group.clone(), self.groups.fetch_offsets(group, None, false).ok()?));
+            return groups.iter().filter_map(fetch).collect();
+        }
+        let mut arrived = Vec::new();
+        let mut fetches = self.offset_fetches.lock();
+        fetches.retain(|_, (_, expires_at)| now < *expires_at);
+        fetches.retain(|group, (task, _)| {
+            let Some(result) = task.try_take() else { return true };
+            arrived.extend(result.map(|offsets| (group.clone(), offsets)));
+            false
+        });
+        arrived.into_iter().collect()
+    }
+
+    fn request_offsets(&self, groups: &BTreeSet<&String>) {
+        let deadline = self.executor.now().after(MAX_OFFSET_AGE);
+        for &group in groups {
+            let (client, name) = (Arc::clone(&self.groups), group.clone());
+            let fetch = async move { client.fetch_offsets_async(&name, None, false, deadline).await };
+            self.offset_fetches.lock().entry(group.clone()).or_insert_with(|| (self.executor.spawn(fetch), deadline));
         }
     }
 
@@ -76,6 +135,14 @@ impl RetentionManager {
         if losses.is_empty() {
             return;
         }
+        if self.env.cluster().is_some() {
+            let merged = RetentionLossQueue::default();
+            for (key, loss) in &losses {
+                merged.merge(key, loss);
+            }
+            let losses = merged.take().into_iter().map(|((_, group), loss)| (group, loss)).collect();
+            return self.loss_history.push((topic.id, partition.name().partition), (self.executor.now(), losses));
+        }
         let mut subscribers = self.loss_subscribers.lock();
         subscribers.retain(|subscriber| subscriber.strong_count() > 0);
         for subscriber in subscribers.iter().filter_map(Weak::upgrade) {
@@ -86,37 +153,39 @@ impl RetentionManager {
     }
 }
 
-type PartitionOffsets = BTreeMap<TopicPartition, Offset>;
+/// Returns the groups that have a hold on a partition that this node leads.
+fn held_groups(topics: &Topics) -> BTreeSet<&String> {
+    let is_leader = |route: &Route| matches!(route.target(), Target::Local(_));
+    let led = topics.values().filter(|topic| topic.routes.iter().any(is_leader));
+    led.flat_map(|topic| &topic.config.partition.retention.held_groups).collect()
+}
 
-/// The committed offsets of groups with retention holds, cached for one maintenance pass.
-#[derive(Debug, Default)]
+/// The committed offsets of groups with retention holds. Omits the groups whose offsets could not be fetched.
+#[derive(Debug)]
 pub(crate) struct HeldGroupOffsets {
-    /// A value is `None` if the group's offsets could not be fetched.
-    by_group: BTreeMap<String, Option<PartitionOffsets>>,
+    by_group: BTreeMap<String, BTreeMap<TopicPartition, OffsetCommit>>,
+}
+
+impl FromIterator<(String, CommittedOffsets)> for HeldGroupOffsets {
+    fn from_iter<I: IntoIterator<Item = (String, CommittedOffsets)>>(groups: I) -> Self {
+        Self { by_group: groups.into_iter().map(|(group, offsets)| (group, offsets.into_iter().collect())).collect() }
+    }
 }
 
 impl HeldGroupOffsets {
-    /// Fetches the offsets of the groups that hold `topic`, unless they are already cached.
-    pub(crate) fn fetch(&mut self, groups: &GroupClient, topic: &Topic) {
-        for group in &topic.config.partition.retention.held_groups {
-            if let Entry::Vacant(entry) = self.by_group.entry(group.clone()) {
-                entry.insert(groups.committed_offsets(group).ok());
-            }
-        }
-    }
-
-    fn committed_offset(&self, group: &str, partition: &TopicPartition) -> Option<Offset> {
-        self.by_group.get(group)?.as_ref()?.get(partition).copied()
+    fn committed_offset(&self, group: &str, topic: &Topic, partition: &TopicPartition) -> Option<Offset> {
+        let committed = self.by_group.get(group)?.get(partition)?;
+        committed.applies_to(topic.id).then_some(committed.value.offset)
     }
 
     /// Returns the lowest committed offset of the groups that hold the partition, or `None` if the topic has no holds.
     /// `min_offset` is `None` if any of the groups has no known committed offset.
-    pub(crate) fn min_committed<'t>(&self, topic: &'t Topic, partition: &Partition) -> Option<GroupProgress<'t>> {
+    pub(crate) fn min_committed<'t>(&self, topic: &'t Topic, partition: &TopicPartition) -> Option<GroupProgress<'t>> {
         let groups = &topic.config.partition.retention.held_groups;
         if groups.is_empty() {
             return None;
         }
-        let offsets = groups.iter().map(|group| self.committed_offset(group, partition.name()));
+        let offsets = groups.iter().map(|group| self.committed_offset(group, topic, partition));
         let lowest =
             offsets.reduce(|lowest, committed| lowest.zip(committed).map(|(lowest, committed)| lowest.min(committed)));
         Some(GroupProgress { groups, min_offset: lowest.flatten() })
@@ -133,7 +202,7 @@ impl HeldGroupOffsets {
         let groups = topic.config.partition.retention.held_groups.iter();
         let losses = groups.filter_map(|group| {
             let committed = self
-                .committed_offset(group, partition.name())
+                .committed_offset(group, topic, partition.name())
                 .filter(|committed| *committed <= partition.high_watermark());
             let committed = committed.unwrap_or(Offset::ZERO);
             let offsets = committed.max(deleted.base_offset)..deleted.end_offset;
@@ -141,38 +210,5 @@ impl HeldGroupOffsets {
             (!loss.offsets.is_empty()).then(|| ((partition.name().clone(), group.clone()), loss))
         });
         losses.collect()
-    }
-}
-
-/// Records that were deleted before a group consumed them, despite its retention hold.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct RetentionLoss {
-    pub(crate) offsets: Range<Offset>,
-    /// The total size of the segments that contained the records.
-    pub(crate) bytes: u64,
-}
-
-/// The losses that a subscriber has not taken yet, merged into one entry per partition and group.
-#[derive(Debug, Default)]
-pub(crate) struct RetentionLossQueue {
-    pending: Mutex<BTreeMap<(TopicPartition, String), RetentionLoss>>,
-}
-
-impl RetentionLossQueue {
-    /// Takes the losses reported since the last call.
-    pub(crate) fn take(&self) -> BTreeMap<(TopicPartition, String), RetentionLoss> {
-        std::mem::take(&mut *self.pending.lock())
-    }
-
-    fn merge(&self, key: &(TopicPartition, String), loss: &RetentionLoss) {
-        match self.pending.lock().entry(key.clone()) {
-            Entry::Vacant(entry) => drop(entry.insert(loss.clone())),
-            Entry::Occupied(mut existing) => {
-                let existing = existing.get_mut();
-                existing.offsets =
-                    existing.offsets.start.min(loss.offsets.start)..existing.offsets.end.max(loss.offsets.end);
-                existing.bytes += loss.bytes;
-            }
-        }
     }
 }

@@ -6,6 +6,7 @@
 //! | timer | a deadline or [`Scheduler::wake`] | runs scheduled tasks, the coordinators and the [`Executor`] |
 //! | cleaner | its backoff or throttle expiring | compaction |
 //! | maintenance | a fixed interval | reconciliation, retention, checkpoints, metrics |
+//! | lag (one per lag monitor) | its interval or a response | checks and alert callbacks |
 //! | network (in a cluster) | a frame | dispatches it, then runs the [`Executor`] |
 //! | blocking (3, in a cluster) | [`Executor::run_blocking`] | slow disk operations |
 //!
@@ -179,6 +180,33 @@ impl Scheduler {
     pub(crate) fn register(&self, task: Weak<dyn ScheduledTask>) {
         self.client_tasks.lock().push(task);
         self.wake();
+    }
+
+    /// Like [`Self::register`], for a task that may be slow. With background threads, the task gets a thread of its own,
+    /// and must raise `signal` when its deadline becomes earlier and when it is dropped.
+    pub(crate) fn register_slow(
+        self: &Arc<Self>,
+        thread_name: &str,
+        task: Weak<dyn ScheduledTask>,
+        signal: sync::Arc<Signal>,
+    ) -> Result<()> {
+        if !self.background_threads {
+            self.register(task);
+            return Ok(());
+        }
+        let shutdown_listener = self.listen(&signal);
+        self.spawn(thread_name, move |scheduler| {
+            while let Some(task) = task.upgrade().filter(|_| scheduler.env.check_open().is_ok()) {
+                let (now, deadline) = (scheduler.env.now(), task.deadline().unwrap_or(MonotonicTime(u64::MAX)));
+                if deadline <= now.monotonic {
+                    task.run(now);
+                } else {
+                    drop(task);
+                    scheduler.wait(&signal, deadline);
+                }
+            }
+            drop(shutdown_listener);
+        })
     }
 
     /// Notifies the scheduler that a deadline has become earlier. This is cheap if the timer thread is awake.
@@ -387,9 +415,13 @@ impl Scheduler {
 
     fn spawn(self: &Arc<Self>, name: &str, run: impl FnOnce(&Self) + Send + 'static) -> Result<()> {
         let scheduler = Arc::clone(self);
+        // Lock first, so that the new thread is known as a background thread from its start.
+        let threads = &mut *self.threads.lock();
         let handle = std::thread::Builder::new().name(name.to_owned()).spawn(move || run(&scheduler));
         let handle = handle.map_err(|error| Error::io("start a thread for", self.env.directory(), error))?;
-        let mut threads = self.threads.lock();
+        for finished in threads.handles.extract_if(.., |handle| handle.is_finished()) {
+            threads.ids.retain(|id| *id != finished.thread().id());
+        }
         threads.ids.push(handle.thread().id());
         threads.handles.push(handle);
         Ok(())

@@ -29,6 +29,7 @@ apis! {
     0: ProduceRequest => ProduceResponse, 13..=13, flexible 9;
     1: FetchRequest => FetchResponse, 18..=18, flexible 12;
     2: ListOffsetsRequest => ListOffsetsResponse, 10..=10, flexible 6;
+    10000: PartitionStatsRequest => PartitionStatsResponse, 0..=0, flexible 0;
 
     // Replication
     10400: ReplicaFetchRequest => ReplicaFetchResponse, 18..=18, flexible 12;

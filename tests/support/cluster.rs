@@ -246,15 +246,13 @@ impl TestCluster {
     /// Creates a topic, and runs until it is known to all nodes that are running and connected to the controller.
     #[track_caller]
     pub fn create_topic(&self, name: &str, config: TopicConfig) {
-        let topic_id = self.log(0).create_topic(name, config).unwrap();
         let blocked = lock(&self.world.network).blocked.clone();
-        for (id, log) in self.world.runnable(None) {
-            if !blocked.contains(&(0, id)) && !blocked.contains(&(id, 0)) {
-                self.run_until("all nodes know the topic", || {
-                    log.describe_topic(name).is_ok_and(|topic| topic.id == topic_id)
-                });
-            }
-        }
+        let mut nodes = self.world.runnable(None);
+        nodes.retain(|(id, _)| !blocked.contains(&(0, *id)) && !blocked.contains(&(*id, 0)));
+        let knows_topic = |(_, log): &(u32, Log)| log.partition_states(name).is_ok();
+        self.run_until("no node knows an earlier topic of this name", || !nodes.iter().any(knows_topic));
+        self.log(0).create_topic(name, config).unwrap();
+        self.run_until("all nodes know the topic", || nodes.iter().all(knows_topic));
     }
 
     /// Returns the state of a partition according to the controller or, while that is down, to the next node. Other

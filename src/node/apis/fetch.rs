@@ -4,14 +4,14 @@ use std::sync::Arc;
 
 use crate::error::{Error, Result};
 use crate::node::read_service::{
-    FetchLimits, FetchSpec, MAX_PARTITIONS_PER_REQUEST, OffsetSpec, PartitionQuery, ReadService,
+    FetchLimits, FetchSpec, LocateSpec, MAX_PARTITIONS_PER_REQUEST, OffsetSpec, PartitionQuery, ReadService,
 };
 use crate::node::router::Router;
 use crate::partition::{AbortedRange, RawFetch};
 use crate::protocol::{
     AbortedTransaction, EARLIEST_TIMESTAMP, FetchPartitionData, FetchRequest, FetchResponse, FetchableTopicResponse,
     LATEST_TIMESTAMP, ListOffsetsPartition, ListOffsetsPartitionResponse, ListOffsetsRequest, ListOffsetsResponse,
-    ListOffsetsTopicResponse,
+    ListOffsetsTopicResponse, PartitionStatsData, PartitionStatsRequest, PartitionStatsResponse,
 };
 use crate::types::{NodeId, Timestamp};
 
@@ -20,6 +20,8 @@ pub(crate) fn register(router: &Router, reads: &Arc<ReadService>) {
     router.register(move |context, request| fetch(Arc::clone(&service), context.from, request));
     let service = Arc::clone(reads);
     router.register(move |_, request| list_offsets(Arc::clone(&service), request));
+    let service = Arc::clone(reads);
+    router.register(move |_, request| partition_stats(Arc::clone(&service), request));
 }
 
 async fn fetch(reads: Arc<ReadService>, client: NodeId, request: FetchRequest) -> Result<FetchResponse> {
@@ -106,6 +108,20 @@ fn offset_spec(partition: &ListOffsetsPartition) -> Result<OffsetSpec> {
     }
 }
 
+async fn partition_stats(reads: Arc<ReadService>, request: PartitionStatsRequest) -> Result<PartitionStatsResponse> {
+    check_partition_count(request.partitions.len())?;
+    let mut queries = Vec::new();
+    for query in request.partitions {
+        let (last_epoch, cached_offset) = (query.committed_leader_epoch, query.cached_offset);
+        let spec = query.committed_offset.map(|offset| LocateSpec { offset, last_epoch, cached_offset });
+        let leader_epoch = query.current_leader_epoch;
+        queries.push(PartitionQuery { topic_id: query.topic_id, partition: query.partition, leader_epoch, spec });
+    }
+    let failed = |error| PartitionStatsData { error: Some(error), ..PartitionStatsData::default() };
+    let results = reads.stats(&queries).await.into_iter();
+    Ok(PartitionStatsResponse { partitions: results.map(|result| result.map_or_else(failed, Into::into)).collect() })
+}
+
 fn check_partition_count(count: usize) -> Result<()> {
     if count > MAX_PARTITIONS_PER_REQUEST {
         return Err(invalid(format!("{count} partitions exceed the limit of {MAX_PARTITIONS_PER_REQUEST}")));
@@ -115,4 +131,52 @@ fn check_partition_count(count: usize) -> Result<()> {
 
 fn invalid(reason: impl Into<String>) -> Error {
     Error::InvalidRequest { reason: reason.into() }
+}
+
+#[cfg(all(test, not(loom)))]
+mod tests {
+    use super::*;
+    use crate::clock::{ManualClock, MonotonicTime};
+    use crate::node::Node;
+    use crate::protocol::{FetchPartition, FetchTopic, ListOffsetsTopic, ReplicaState, Request};
+    use crate::types::TopicId;
+
+    const UNKNOWN: TopicId = TopicId([9; 16]);
+
+    fn call<R: Request>(request: &R) -> Result<R::Response> {
+        let node = Node::new(Arc::new(ManualClock::default()));
+        node.scheduler().block_on(node.router().call(NodeId(0), request, MonotonicTime(u64::MAX))).unwrap()
+    }
+
+    fn fetch_of(partitions: usize) -> FetchRequest {
+        let topic = FetchTopic { topic_id: UNKNOWN, partitions: vec![FetchPartition::default(); partitions] };
+        FetchRequest { topics: vec![topic], ..FetchRequest::default() }
+    }
+
+    fn lookup_of(topic_id: Option<TopicId>, timestamp: i64) -> ListOffsetsRequest {
+        let partitions = vec![ListOffsetsPartition { timestamp, ..ListOffsetsPartition::default() }];
+        let topic = ListOffsetsTopic { name: "t".to_owned(), partitions, topic_id };
+        ListOffsetsRequest { topics: vec![topic], ..ListOffsetsRequest::default() }
+    }
+
+    #[test]
+    fn invalid_and_oversized_requests_are_rejected() {
+        for error in [
+            call(&fetch_of(MAX_PARTITIONS_PER_REQUEST + 1)).err(),
+            call(&FetchRequest { session_id: 1, ..fetch_of(1) }).err(),
+            call(&FetchRequest { replica_state: Some(ReplicaState::default()), ..fetch_of(1) }).err(),
+            call(&lookup_of(None, LATEST_TIMESTAMP)).err(),
+            call(&lookup_of(Some(UNKNOWN), -7)).err(),
+        ] {
+            assert!(matches!(error, Some(Error::InvalidRequest { .. })), "{error:?}");
+        }
+    }
+
+    #[test]
+    fn unknown_topic_is_reported_for_its_partitions() {
+        let fetched = call(&fetch_of(1)).unwrap();
+        assert!(matches!(fetched.responses[0].partitions[0].error, Some(Error::UnknownTopicId { id: UNKNOWN })));
+        let listed = call(&lookup_of(Some(UNKNOWN), LATEST_TIMESTAMP)).unwrap();
+        assert!(matches!(listed.topics[0].partitions[0].error, Some(Error::UnknownTopicId { id: UNKNOWN })));
+    }
 }

@@ -2,11 +2,12 @@
 
 use crate::error::{Error, Result};
 use crate::node::local_topics::LocalTopics;
-use crate::node::read_service::{FetchLimits, FetchSpec, OffsetSpec, PartitionQuery};
+use crate::node::read_service::{FetchLimits, FetchSpec, LeaderStats, LocateSpec, OffsetSpec, PartitionQuery};
 use crate::partition::{AbortedRange, RawFetch};
 use crate::protocol::{
     AbortedTransaction, EARLIEST_TIMESTAMP, FetchPartition, FetchPartitionData, FetchRequest, FetchResponse,
     FetchTopic, LATEST_TIMESTAMP, ListOffsetsPartition, ListOffsetsRequest, ListOffsetsResponse, ListOffsetsTopic,
+    PartitionStatsQuery, PartitionStatsRequest, PartitionStatsResponse,
 };
 use crate::types::{IsolationLevel, Offset, TopicId};
 
@@ -92,6 +93,25 @@ pub(super) fn list_offsets_results(
         return Err(mismatch());
     }
     Ok(partitions.into_iter().map(|found| found.error.map_or_else(|| found.offset.ok_or_else(mismatch), Err)).collect())
+}
+
+pub(super) fn stats_request(queries: &[PartitionQuery<Option<LocateSpec>>]) -> PartitionStatsRequest {
+    let partitions = queries.iter().map(|query| PartitionStatsQuery {
+        topic_id: query.topic_id,
+        partition: query.partition,
+        current_leader_epoch: query.leader_epoch,
+        committed_offset: query.spec.map(|spec| spec.offset),
+        committed_leader_epoch: query.spec.and_then(|spec| spec.last_epoch),
+        cached_offset: query.spec.and_then(|spec| spec.cached_offset),
+    });
+    PartitionStatsRequest { partitions: partitions.collect() }
+}
+
+pub(super) fn stats_results(query_count: usize, response: PartitionStatsResponse) -> Result<Vec<Result<LeaderStats>>> {
+    if response.partitions.len() != query_count {
+        return Err(mismatch());
+    }
+    Ok(response.partitions.into_iter().map(LeaderStats::try_from).collect())
 }
 
 /// Groups adjacent queries for the same topic, which preserves their order.

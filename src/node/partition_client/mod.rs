@@ -9,7 +9,8 @@ use std::time::Duration;
 use super::environment::Environment;
 use super::executor::{BoxFuture, Executor, join_all, race};
 use super::read_service::{
-    FetchLimits, FetchSpec, MAX_PARTITIONS_PER_REQUEST, OffsetSpec, PartitionQuery, ReadService, has_news,
+    FetchLimits, FetchSpec, LeaderStats, LocateSpec, MAX_PARTITIONS_PER_REQUEST, OffsetSpec, PartitionQuery,
+    ReadService, has_news,
 };
 use super::router::{Router, is_routing_error};
 use crate::clock::MonotonicTime;
@@ -101,6 +102,28 @@ impl PartitionClient {
         let request = messages::list_offsets_request(self.local.topics(), queries, isolation);
         let response = self.router.call(node, &request, self.request_deadline()).await;
         let results = response.and_then(|response| messages::list_offsets_results(queries, response));
+        results.unwrap_or_else(|error| vec![Err(error); queries.len()])
+    }
+
+    /// Requests statistics from the current leaders, with one request to each.
+    pub(crate) async fn stats(
+        &self,
+        queries: &[PartitionQuery<Option<LocateSpec>>],
+        policy: RetryPolicy,
+    ) -> Vec<Result<LeaderStats>> {
+        self.call_leaders(queries, policy, &|node, queries| Box::pin(self.stats_on(node, queries))).await
+    }
+
+    async fn stats_on(
+        &self,
+        node: NodeId,
+        queries: Vec<PartitionQuery<Option<LocateSpec>>>,
+    ) -> Vec<Result<LeaderStats>> {
+        if node == self.env.node_id() {
+            return self.local.stats(&queries).await;
+        }
+        let response = self.router.call(node, &messages::stats_request(&queries), self.request_deadline()).await;
+        let results = response.and_then(|response| messages::stats_results(queries.len(), response));
         results.unwrap_or_else(|error| vec![Err(error); queries.len()])
     }
 

@@ -4,6 +4,7 @@
 //! end offsets are out of date. It therefore *confirms* its leadership before it returns a result that depends on them.
 
 mod fetch;
+mod stats;
 
 use std::future::pending;
 use std::sync::Arc;
@@ -15,16 +16,20 @@ use super::environment::Environment;
 use super::executor::{Executor, race};
 use super::local_topics::LocalTopics;
 use super::replica::Replica;
+use super::retention_loss::LossHistory;
 use crate::error::{Error, Result};
 use crate::mutants;
 use crate::partition::{Partition, RawFetch};
 use crate::types::{IsolationLevel, LeaderEpoch, NodeId, Offset, Timestamp, TopicId};
 
 pub(crate) use fetch::{FetchLimits, MAX_FETCH_BYTES, has_news};
+pub(crate) use stats::{LeaderStats, LocateSpec};
 
 pub(super) const MAX_PARTITIONS_PER_REQUEST: usize = 100_000;
 /// The interval at which a leader checks whether its followers have confirmed it.
 const CONFIRMATION_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// The allowance for network delays during a confirmation.
+const CONFIRMATION_MARGIN: Duration = Duration::from_millis(750);
 
 /// The part of a request that concerns one partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -83,6 +88,7 @@ pub(crate) struct ReadService {
     topics: Arc<LocalTopics>,
     controller: Arc<ControllerClient>,
     parked: ParkedFetches,
+    losses: Arc<LossHistory>,
 }
 
 impl ReadService {
@@ -98,11 +104,16 @@ impl ReadService {
             topics: Arc::clone(topics),
             controller: Arc::clone(controller),
             parked: ParkedFetches::default(),
+            losses: Arc::default(),
         }
     }
 
     pub(super) const fn topics(&self) -> &Arc<LocalTopics> {
         &self.topics
+    }
+
+    pub(super) const fn losses(&self) -> &Arc<LossHistory> {
+        &self.losses
     }
 
     /// Waits up to `limits.max_wait` for something to report. Has no results for the queries after the size limit.
@@ -137,6 +148,22 @@ impl ReadService {
         results
     }
 
+    pub(super) async fn stats(&self, queries: &[PartitionQuery<Option<LocateSpec>>]) -> Vec<Result<LeaderStats>> {
+        let mut results = self.read_each(queries, |replica, spec| LeaderStats::read(replica.partition(), spec)).await;
+        let now = self.executor.now();
+        for (query, result) in queries.iter().zip(&mut results) {
+            if let (None, Ok(stats)) = (query.spec, result) {
+                stats.leader_epoch = query.leader_epoch;
+                stats.losses = self.losses.get((query.topic_id, query.partition), now);
+            }
+        }
+        let is_beyond_log = |spec: &Option<LocateSpec>, LeaderStats { location, .. }: &LeaderStats| {
+            spec.is_some_and(|spec| location.truncated_at.is_some() || spec.offset > location.log_end_offset)
+        };
+        self.confirm(queries, &mut results, is_beyond_log).await;
+        results
+    }
+
     /// Runs reads that may have to load indexes or decompress batches.
     async fn read_each<T: Copy + Send + Sync + 'static, R: Send + 'static>(
         &self,
@@ -163,7 +190,8 @@ impl ReadService {
         let is_followed = |leader: &Arc<Replica>| leader.leadership_confirmed_at(self.executor.now()) >= Some(read_at);
 
         // The controller answers sooner, but it may be down. Idle followers need two fetches.
-        let deadline = read_at.after(cluster.max_fetch_wait.saturating_mul(3).min(cluster.request_timeout / 2));
+        let timeout = cluster.max_fetch_wait.saturating_mul(2).saturating_add(CONFIRMATION_MARGIN);
+        let deadline = read_at.after(timeout.min(cluster.request_timeout / 2));
         let by_followers = async {
             while !leaders.iter().all(is_followed) && self.executor.now() < deadline {
                 self.executor.sleep(CONFIRMATION_POLL_INTERVAL).await;

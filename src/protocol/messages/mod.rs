@@ -8,6 +8,7 @@ mod controller;
 mod fetch;
 mod groups;
 mod produce;
+mod stats;
 mod transactions;
 
 pub(crate) use admin::*;
@@ -16,4 +17,5 @@ pub(crate) use controller::*;
 pub(crate) use fetch::*;
 pub(crate) use groups::*;
 pub(crate) use produce::*;
+pub(crate) use stats::*;
 pub(crate) use transactions::*;

@@ -3,9 +3,10 @@
 use std::ops::Range;
 use std::time::Duration;
 
+use taffrail::admin::OffsetResetTarget;
 use taffrail::consumer::{OffsetResetPolicy, Position, ReaderBuilder, StartOffset};
 use taffrail::record::BatchBuilder;
-use taffrail::types::LeaderEpoch;
+use taffrail::types::{IsolationLevel, LeaderEpoch};
 use taffrail::{Error, ErrorKind, Offset, Reader, Record, Timestamp, TopicConfig};
 
 use crate::support::cluster::{Faults, TestCluster};
@@ -283,4 +284,99 @@ fn only_the_readers_own_metadata_decides_that_a_topic_is_deleted() {
     expect(&mut reader, 2, 0..1);
     cluster.log(0).delete_topic("t").unwrap();
     assert!(matches!(reader.poll(LONG), Err(Error::UnknownTopic { .. })));
+}
+
+#[test]
+fn isolation_level_applies_to_fetches_and_lookups_on_every_node() {
+    let cluster = cluster_with_topic(3, 1);
+    let mut producer = cluster.log(0).transactional_producer("id").open().unwrap();
+    let large = "x".repeat(300_000);
+    for _ in 0..3 {
+        let transaction = producer.begin().unwrap();
+        transaction.send("t", Record::new(&large).timestamp(timestamp_of(0))).unwrap().wait().unwrap();
+        transaction.abort().unwrap();
+    }
+    cluster.run_for(LONG / 20);
+    append(&cluster, 0, 1);
+    let transaction = producer.begin().unwrap();
+    let later = timestamp_of(100_000);
+    for timestamp in [timestamp_of(7), later] {
+        transaction.send("t", Record::new("open").timestamp(timestamp)).unwrap().wait().unwrap();
+    }
+    let leader = cluster.leader("t", 0);
+    for (node, timeout) in [(leader, Duration::ZERO), (0, SHORT), (cluster.followers("t", 0)[0], SHORT)] {
+        for (isolation, visible, at_time, end) in [
+            (IsolationLevel::ReadCommitted, vec![6], 7, 7),
+            (IsolationLevel::ReadUncommitted, vec![0, 2, 4, 6, 7, 8], 8, 9),
+        ] {
+            let mut reader = reader(&cluster, node).isolation_level(isolation).open().unwrap();
+            let polls = std::iter::repeat_with(|| poll(&mut reader, timeout)).take_while(|offsets| !offsets.is_empty());
+            assert_eq!(polls.flatten().collect::<Vec<_>>(), visible);
+            reader.seek_to_time("t", later).unwrap();
+            assert_eq!(reader.position("t", 0).unwrap().offset, Offset(at_time));
+            reader.seek_to_end("t").unwrap();
+            assert_eq!(reader.position("t", 0).unwrap().offset, Offset(end));
+        }
+    }
+}
+
+#[cfg(feature = "lz4")]
+#[test]
+fn decompression_limit_applies_to_fetches_and_lookups_on_every_node() {
+    let cluster = cluster_with_topic(1, 1);
+    let log = cluster.log(0);
+    let producer = log.producer().compression(taffrail::types::Compression::Lz4).open().unwrap();
+    producer.send("t", Record::new(&"x".repeat(100_000))).unwrap().wait().unwrap();
+    let config = log.describe_topic("t").unwrap().config;
+    for node in [0, 1] {
+        let mut reader = reader(&cluster, node).open().unwrap();
+        log.set_topic_config("t", config.clone().max_decompressed_bytes(50_000)).unwrap();
+        cluster.run_for(SHORT);
+        assert!(matches!(reader.poll(LONG), Err(Error::DecompressedSizeExceeded { .. })));
+        assert!(matches!(reader.seek_to_time("t", Timestamp(0)), Err(Error::DecompressedSizeExceeded { .. })));
+        log.set_topic_config("t", config.clone()).unwrap();
+        cluster.run_for(SHORT);
+        assert_eq!(poll(&mut reader, LONG), [0]);
+    }
+}
+
+#[test]
+fn first_poll_of_a_member_fixes_the_latest_offset() {
+    let cluster = cluster_with_topic(3, 1);
+    append(&cluster, 0, 2);
+    cluster.set_faults(Faults::LOSSY);
+    let mut consumer = cluster.log(0).consumer("g").subscribe(["t"]).start_offset(StartOffset::Latest).open().unwrap();
+    assert!(consumer.poll(Duration::ZERO).unwrap().is_empty());
+    append(&cluster, 0, 1);
+    let records = consumer.poll(LONG).unwrap();
+    assert_eq!(records.iter().map(|record| record.offset().0).collect::<Vec<_>>(), [2]);
+}
+
+#[test]
+fn revocation_discards_prefetched_records() {
+    let cluster = cluster_with_topic(3, 1);
+    append(&cluster, 0, 50);
+    let mut consumer = cluster.log(0).consumer("g").subscribe(["t"]).max_bytes(1).open().unwrap();
+    assert_eq!(consumer.poll(LONG).unwrap().next_offset(), Offset(1));
+    consumer.subscribe(["other"]).unwrap();
+    cluster.run_for(LONG / 2);
+    assert!(consumer.poll(LONG / 20).unwrap().is_empty());
+    consumer.subscribe(["t"]).unwrap();
+    assert_eq!(consumer.poll(LONG).unwrap().next_offset(), Offset(1));
+}
+
+#[test]
+fn group_offsets_are_reset_from_a_node_without_replicas_during_a_failover() {
+    let cluster = cluster_with_topic(3, 3);
+    (0..3).for_each(|partition| append(&cluster, partition, 5));
+    cluster.set_faults(Faults::LOSSY);
+    let reset = |target, expected| {
+        let offsets = cluster.log(0).reset_group_offsets("g", "t", target).unwrap();
+        assert_eq!(offsets.iter().map(|(_, offset)| offset.0).collect::<Vec<_>>(), [expected; 3]);
+    };
+    reset(OffsetResetTarget::Earliest, 0);
+    cluster.kill(1);
+    reset(OffsetResetTarget::Latest, 5);
+    reset(OffsetResetTarget::Time(timestamp_of(2)), 2);
+    reset(OffsetResetTarget::Shift(9), 5);
 }

@@ -3,6 +3,7 @@
 mod controller;
 mod fetching;
 mod groups;
+mod lag;
 mod network;
 mod producer;
 mod replication;

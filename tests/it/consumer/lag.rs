@@ -167,3 +167,46 @@ fn alert_callback_can_close_log_during_concurrent_close() {
     closer.join().unwrap().unwrap();
     drop(monitor);
 }
+
+#[test]
+fn blocked_alert_callback_does_not_delay_lingering_batches() {
+    let log = Log::builder("data").storage(MemoryStorage::new(1).shared()).open().unwrap();
+    log.create_topic("orders", TopicConfig::new().retention(Retention::forever().age(DAY))).unwrap();
+    produce(&log, 5, Timestamp(taffrail::clock::SystemClock.wall().0 - 80_000_000));
+    consume(&log, "billing", 2);
+    let (alerted_tx, alerted_rx) = mpsc::channel();
+    let (release_tx, release_rx) = mpsc::channel::<()>();
+    let monitor = log.monitor().on_alert(move |_| {
+        alerted_tx.send(std::thread::current().name().map(str::to_owned)).unwrap();
+        let _ = release_rx.recv();
+    });
+    let _monitor = monitor.start().unwrap();
+    assert_eq!(alerted_rx.recv_timeout(Duration::from_secs(60)).unwrap().as_deref(), Some("taffrail-lag"));
+    let producer = log.producer().linger(Duration::from_millis(5)).open().unwrap();
+    let _delivery = producer.send("orders", Record::new("lingering")).unwrap();
+    wait_until("the batch is appended", || log.partition("orders", 0).unwrap().log_end_offset() == Offset(6));
+    drop(release_tx);
+}
+
+#[test]
+fn time_lag_is_known_after_any_amount_of_aborted_records() {
+    // With the larger size, the search ends among the aborted records.
+    for (size, expected_ms) in [(10, 3_000), (900_000, 4_000)] {
+        let builder = Log::builder("data").storage(MemoryStorage::new(1).shared()).background_threads(false);
+        let log = builder.clock(Arc::new(ManualClock::at(Timestamp(5_000)))).open().unwrap();
+        log.create_topic("orders", TopicConfig::new().segment_bytes(1 << 20)).unwrap();
+        let mut producer = log.transactional_producer("id").open().unwrap();
+        let transaction = producer.begin().unwrap();
+        for _ in 0..22 {
+            transaction
+                .send("orders", Record::new(&"x".repeat(size)).timestamp(Timestamp(1_000)))
+                .unwrap()
+                .wait()
+                .unwrap();
+        }
+        transaction.abort().unwrap();
+        produce(&log, 1, Timestamp(2_000));
+        log.reset_group_offsets("billing", "orders", taffrail::admin::OffsetResetTarget::Earliest).unwrap();
+        assert_eq!(log.lag("billing").unwrap().total.time, Some(Duration::from_millis(expected_ms)));
+    }
+}
