@@ -153,8 +153,7 @@ fn quickstart_creates_log_in_empty_directory() {
         let (code, _, stderr) = run("quickstart", &[path_str(&flights), "--data", path_str(&directory)]);
         assert_eq!((code, stderr.as_str()), (Some(0), ""));
     }
-    let (code, stdout, _) = run("tail", &["--data", path_str(&directory), "flights"]);
-    assert!(code == Some(0) && stdout.ends_with("\n2 records\n"), "{stdout}");
+    assert_eq!(crate::quickstart::stored_records(&directory.join("node-1")), 2);
 }
 
 /// Simulates `tail ... | head`.

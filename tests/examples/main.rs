@@ -6,6 +6,7 @@ mod support;
 
 mod capacity;
 mod command_line;
+mod custom_replication;
 mod exactly_once;
 mod inspect;
 mod programs;

@@ -5,6 +5,8 @@
 
 #[path = "../../examples/capacity.rs"]
 pub(crate) mod capacity;
+#[path = "../../examples/custom_replication.rs"]
+pub(crate) mod custom_replication;
 #[path = "../../examples/exactly_once.rs"]
 pub(crate) mod exactly_once;
 #[path = "../../examples/inspect.rs"]

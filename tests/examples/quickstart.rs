@@ -92,10 +92,18 @@ fn quickstart_reruns_on_existing_log() {
         let summary = quickstart::run(&flights_path(), &directory, &mut io::sink()).unwrap();
         assert_eq!(summary.to_string(), "published 6099, read 6099, keys 2048, order kept");
     }
-    let log = taffrail::Log::open(&directory).unwrap();
-    let topic = log.describe_topic("flights").unwrap();
-    let records: u64 = topic.partitions.iter().map(|partition| partition.log_end_offset.0).sum();
-    assert_eq!((topic.partitions.len(), records), (8, 2 * 6099));
+    let [first, second, failed] = ["node-1", "node-2", "node-3"].map(|node| stored_records(&directory.join(node)));
+    assert_eq!([first, second], [2 * 6099; 2]);
+    assert!((6099..=6099 + 6099 / 2).contains(&failed), "the failed node has {failed} records");
+}
+
+/// Returns the number of flights in the segment files of one node.
+pub(crate) fn stored_records(node: &Path) -> usize {
+    let count = |partition| {
+        let segment = fs::read(node.join(format!("flights-{partition}/00000000000000000000.log"))).unwrap();
+        String::from_utf8_lossy(&segment).matches("\"scheduled\":").count()
+    };
+    (0..8).map(count).sum()
 }
 
 #[test]

@@ -1,0 +1,152 @@
+//! A custom replication protocol: a record is committed only when every assigned replica has it.
+//!
+//! ```text
+//! cargo run --release --example custom_replication
+//! ```
+//!
+//! Kafka's protocol stops waiting for a replica that is down. This one keeps waiting, so it trades availability for a
+//! fixed number of copies. The example runs it on three nodes in one process, and stops one of them to show the effect.
+
+#[path = "shared/program.rs"]
+pub(crate) mod program;
+
+use std::collections::BTreeMap;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use taffrail::clock::MonotonicTime;
+use taffrail::config::ClusterConfig;
+use taffrail::consumer::StartOffset;
+use taffrail::replication::{Fetch, FetchDecision, IsrChange, IsrOutcome, LeaderOutput, LogView, PartitionMetadata};
+use taffrail::transport::InProcessNetwork;
+use taffrail::types::{NodeId, PartitionState};
+use taffrail::{Acks, Log, Offset, Reader, Record, Replication, TopicConfig};
+
+use program::AppResult;
+
+/// The leader's side of the protocol. Followers use the trait's provided methods.
+#[derive(Debug, Default)]
+pub(crate) struct AllReplicas {
+    state: PartitionState,
+    active_nodes: BTreeMap<NodeId, u64>,
+    /// The latest fetch of each follower whose log matches the leader's.
+    fetches: BTreeMap<NodeId, Fetch>,
+    /// An earlier leader may have committed any record below this offset.
+    epoch_start: Offset,
+    next_proposal: MonotonicTime,
+}
+
+impl AllReplicas {
+    /// Returns the offset below which records are durable on `replica`, if it has reported one since it last started.
+    fn durable_offset(&self, replica: NodeId, log: &LogView<'_>) -> Option<Offset> {
+        let node_epoch = *self.active_nodes.get(&replica)?;
+        if self.state.leader == Some(replica) {
+            return Some(log.durable_offset);
+        }
+        let fetch = self.fetches.get(&replica).filter(|fetch| fetch.node_epoch == node_epoch)?;
+        Some(fetch.position.durable_offset)
+    }
+}
+
+impl Replication for AllReplicas {
+    fn on_metadata(&mut self, metadata: &PartitionMetadata<'_>, log: &LogView<'_>, _now: MonotonicTime) {
+        if metadata.state.leader_epoch != self.state.leader_epoch {
+            self.fetches.clear();
+            self.epoch_start = log.log_end_offset;
+        }
+        self.state.clone_from(metadata.state);
+        self.active_nodes.clone_from(metadata.active_nodes);
+    }
+
+    fn on_fetch(&mut self, fetch: &Fetch, log: &LogView<'_>, _now: MonotonicTime) -> FetchDecision {
+        let decision = log.check_fetch(&fetch.position);
+        if decision == FetchDecision::Serve && self.state.replicas.contains(&fetch.follower) {
+            self.fetches.insert(fetch.follower, *fetch);
+        } else {
+            self.fetches.remove(&fetch.follower);
+        }
+        decision
+    }
+
+    // Commits wait for every replica whatever the ISR is, so `poll` can simply repeat its proposal.
+    fn on_isr_outcome(&mut self, _change: &IsrChange, _outcome: IsrOutcome, _now: MonotonicTime) {}
+
+    fn poll(&mut self, log: &LogView<'_>, now: MonotonicTime) -> LeaderOutput {
+        let PartitionState { ref replicas, ref isr, leader_epoch, partition_epoch, .. } = self.state;
+        // `None` is less than any offset, so one missing replica stops all commits.
+        let Some(replicated) = replicas.iter().map(|replica| self.durable_offset(*replica, log)).min().flatten() else {
+            return LeaderOutput::default();
+        };
+        let mut output = LeaderOutput { high_watermark: replicated, ..LeaderOutput::default() };
+
+        // The controller elects leaders from the ISR and removes failed nodes from it. Add them again when they return.
+        if isr.len() < replicas.len() && replicated >= log.high_watermark.max(self.epoch_start) {
+            if now >= self.next_proposal {
+                let isr = replicas.iter().map(|replica| (*replica, self.active_nodes[replica])).collect();
+                output.isr_change = Some(IsrChange { leader_epoch, partition_epoch, isr });
+                self.next_proposal = now.after(Duration::from_secs(1));
+            }
+            output.deadline = Some(self.next_proposal);
+        }
+        output
+    }
+}
+
+pub(crate) const USAGE: &str = "\
+usage: custom_replication
+
+Runs three nodes with a protocol that commits a record only when every replica has it.";
+
+const TIMEOUT: Duration = Duration::from_secs(30);
+
+fn main() -> ExitCode {
+    program::run(USAGE, std::env::args().skip(1), |arguments| {
+        if arguments.is_empty() { run() } else { Err("unexpected arguments; see --help".into()) }
+    })
+}
+
+pub(crate) fn run() -> AppResult<()> {
+    let root = tempfile::tempdir()?;
+    let directory = |id: u32| root.path().join(format!("node-{id}"));
+    let cluster = ClusterConfig::new("custom-replication", [NodeId(1)]);
+    let network = InProcessNetwork::new();
+    let start = |id| {
+        Log::builder(directory(id))
+            .cluster(NodeId(id), cluster.clone(), network.join(NodeId(id)))
+            .replication(|_context| Box::new(AllReplicas::default()))
+            .open()
+    };
+    Log::format(directory(1), NodeId(1), &cluster)?;
+    let (first, second, third) = (start(1)?, start(2)?, start(3)?);
+    first.wait_for_nodes(3, TIMEOUT)?;
+    first.create_topic("orders", TopicConfig::new().partitions(1).replication_factor(3))?;
+
+    // The producer does not wait for commits, and the reader sees only committed records.
+    let producer = first.producer().acks(Acks::Leader).open()?;
+    let mut reader = first.reader().topics(["orders"]).start_offset(StartOffset::Earliest).open()?;
+
+    producer.send("orders", Record::new("placed"))?.wait()?;
+    expect(&mut reader, "three nodes up", Some("placed"))?;
+
+    third.close()?;
+    producer.send("orders", Record::new("shipped"))?.wait()?;
+    expect(&mut reader, "node 3 stopped", None)?;
+
+    let third = start(3)?;
+    expect(&mut reader, "node 3 restarted", Some("shipped"))?;
+
+    // Node 1 runs the controller, so it stops last.
+    for node in [third, second, first] {
+        node.close()?;
+    }
+    println!("committed 2 records, each only with all 3 replicas up");
+    Ok(())
+}
+
+/// Waits for the next committed record, prints it, and fails unless it is the expected one.
+fn expect(reader: &mut Reader, situation: &str, expected: Option<&str>) -> AppResult<()> {
+    let records = reader.poll(if expected.is_some() { TIMEOUT } else { Duration::from_millis(500) })?;
+    let value = records.iter().next().and_then(|record| record.value_str());
+    println!("{situation}: read {}", value.unwrap_or("nothing"));
+    if value == expected { Ok(()) } else { Err(format!("expected {expected:?}, but read {value:?}").into()) }
+}
