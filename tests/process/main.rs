@@ -7,6 +7,7 @@
 mod support;
 
 mod batch_memory;
+mod cluster;
 mod compaction_memory;
 mod compatibility;
 mod directory_lock;

@@ -1,0 +1,112 @@
+//! Runs producers, groups and transactions concurrently while a node fails and restarts.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+
+use taffrail::config::Durability;
+use taffrail::transport::InProcessNetwork;
+use taffrail::types::NodeId;
+use taffrail::{Log, Record};
+
+use super::workload::{
+    END, PARTITIONS, VOTER, Writers, assert_exactly_once, cluster_config, join, rebalance_leaders, topic_config,
+    wait_until_fenced,
+};
+use crate::support::child::isolated;
+use crate::support::{WATCHDOG, wait_until};
+
+const FAILING_NODE: NodeId = NodeId(3);
+/// Each names a topic, a group and a transactional id. Consecutive names have their coordinators on different nodes.
+const COPIES: [&str; 3] = ["copy-0", "copy-1", "copy-2"];
+
+#[test]
+fn concurrent_clients_survive_failover_and_restart() {
+    isolated(|| {
+        let threads_before = thread_count();
+        let (root, network) = (tempfile::tempdir().unwrap(), InProcessNetwork::new());
+        let builder = |id| Log::builder(root.path().join(format!("node-{id}")));
+        let open = |id| builder(id).cluster(id, cluster_config(), network.join(id)).open().unwrap();
+        builder(VOTER).format(VOTER, &cluster_config()).unwrap();
+        let [first, second, mut third] = [VOTER, NodeId(2), FAILING_NODE].map(open);
+        first.wait_for_nodes(3, WATCHDOG).unwrap();
+        first.create_topic("input", topic_config()).unwrap();
+        for (name, durability) in COPIES.into_iter().zip([Durability::Auto, Durability::Os, Durability::Sync]) {
+            first.create_topic(name, topic_config().durability(durability)).unwrap();
+        }
+
+        let writers = Writers::start(&[&first, &second], "input");
+        let copiers = [(&first, COPIES[0]), (&second, COPIES[1]), (&second, COPIES[2])].map(|(log, name)| {
+            let (log, commits) = (log.clone(), Arc::new(AtomicU32::new(0)));
+            (Arc::clone(&commits), std::thread::spawn(move || copy(&log, name, &commits)))
+        });
+        let wait_for_progress = || {
+            let before = copiers.each_ref().map(|(commits, _)| commits.load(Ordering::Relaxed));
+            writers.wait_for_progress();
+            for ((commits, thread), before) in copiers.iter().zip(before) {
+                wait_until("another transaction commits", || {
+                    assert!(!thread.is_finished(), "a copier failed");
+                    commits.load(Ordering::Relaxed) > before
+                });
+            }
+        };
+        for is_abrupt in [true, false] {
+            wait_for_progress();
+            if is_abrupt {
+                network.disconnect(FAILING_NODE);
+            }
+            third.close().unwrap();
+            wait_until_fenced(&first, FAILING_NODE);
+            wait_for_progress();
+            third = open(FAILING_NODE);
+            rebalance_leaders(&first);
+        }
+        wait_for_progress();
+        let counts = writers.finish();
+        for (_, thread) in copiers {
+            join(thread);
+        }
+
+        for node in [third, second, first] {
+            node.close().unwrap();
+        }
+        let nodes = [FAILING_NODE, NodeId(2), VOTER].map(open);
+        for topic in COPIES.into_iter().chain(["input"]) {
+            assert_exactly_once(&nodes[0], topic, &counts);
+        }
+        drop(nodes);
+        wait_until("all threads have exited", || thread_count() == threads_before);
+    });
+}
+
+/// Copies the input to the topic `name` in transactions. A failover must not cause any error.
+fn copy(log: &Log, name: &str, commits: &AtomicU32) {
+    let mut producer = log.transactional_producer(name).open().unwrap();
+    let mut consumer = log.consumer(name).subscribe(["input"]).open().unwrap();
+    let mut ended = 0;
+    while ended < PARTITIONS {
+        let records = consumer.poll(WATCHDOG).unwrap();
+        if commits.load(Ordering::Relaxed).is_multiple_of(4) {
+            let transaction = producer.begin().unwrap();
+            transaction.send(name, Record::new("aborted")).unwrap().wait().unwrap();
+            transaction.abort().unwrap();
+        }
+        let transaction = producer.begin().unwrap();
+        for value in records.iter().map(|record| record.value_str().unwrap()) {
+            transaction.send(name, Record::new(value).partition(records.partition())).unwrap();
+            ended += u32::from(value == END);
+        }
+        transaction.send_offsets(consumer.transaction_offsets()).unwrap();
+        transaction.commit().unwrap();
+        commits.fetch_add(1, Ordering::Relaxed);
+    }
+    let consumed: u64 = (0..PARTITIONS).map(|partition| consumer.position("input", partition).unwrap().offset.0).sum();
+    consumer.close().unwrap();
+    wait_until("the group has the final offsets", || {
+        log.describe_group(name).unwrap().offsets.iter().map(|entry| entry.committed.offset.0).sum::<u64>() == consumed
+    });
+}
+
+/// Returns `None` on systems without `/proc`.
+fn thread_count() -> Option<usize> {
+    std::fs::read_dir("/proc/self/task").ok().map(Iterator::count)
+}
