@@ -22,6 +22,7 @@
 )]
 
 mod arguments;
+mod cluster;
 mod compaction;
 mod contention;
 mod data;
@@ -35,6 +36,7 @@ mod rows;
 mod transactions;
 
 use std::process::ExitCode;
+use std::time::Duration;
 
 use arguments::Arguments;
 use measure::Measurement;
@@ -63,6 +65,11 @@ fn main() -> ExitCode {
                 println!("{}", transactions::sync_summary(measurement.ratio()));
             }
         }
+    }
+    // Creating the partitions takes too long for a quick run of all rows.
+    if arguments.is_selected(cluster::IDLE_ROW) && !(arguments.quick && found) {
+        found = true;
+        println!("\n{}", cluster::idle_summary(Duration::from_secs(arguments.full_or_quick(30, 10))));
     }
     if found {
         return ExitCode::SUCCESS;

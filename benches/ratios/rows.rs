@@ -9,6 +9,7 @@ use taffrail::storage::ReadMode;
 use tempfile::TempDir;
 
 use crate::arguments::Arguments;
+use crate::cluster::{self, ProducerNode};
 use crate::contention::{self, Background, Foreground};
 use crate::data::{AppendParams, SyncParams};
 use crate::measure::{Comparison, Row, Unit, Workload};
@@ -80,11 +81,14 @@ pub(crate) fn all(arguments: &Arguments) -> Vec<Row> {
             [Background::HeldBatch, Background::Idle],
             noise,
         ),
+        replicated_row("replicated 1 KiB", ProducerNode::Leader, log_bytes / 1024, noise),
+        replicated_row("replicated 1 KiB remote", ProducerNode::Follower, log_bytes / 1024, noise),
+        replicated_latency_row(arguments.full_or_quick(10_000, 2000), noise),
     ]
 }
 
 pub(crate) fn names(arguments: &Arguments) -> Vec<&'static str> {
-    all(arguments).iter().map(|row| row.name).collect()
+    all(arguments).iter().map(|row| row.name).chain([cluster::IDLE_ROW]).collect()
 }
 
 /// The work done for each record read.
@@ -194,6 +198,24 @@ fn producer_row(name: &'static str, partitions: u32, records: usize, noise: bool
             baseline: in_temp_dir(baseline),
         }),
     }
+}
+
+/// Compares a producer in a three-node cluster with one on a standalone log with `Durability::Os`.
+fn replicated_row(name: &'static str, on: ProducerNode, records: usize, noise: bool) -> Row {
+    let baseline = move |path: PathBuf| producer::send(&path, 1, records, true);
+    let subject = move |path: PathBuf| if noise { baseline(path) } else { cluster::send(&path, on, records) };
+    let units = records as u64;
+    let prepare = move || Comparison { units, subject: in_temp_dir(subject), baseline: in_temp_dir(baseline) };
+    Row { name, unit: Unit::Operations, rounds: (9, 5), prepare: Box::new(prepare) }
+}
+
+/// Compares committing one record at a time with raw round trips. A ratio of 0.25 means four times the latency.
+fn replicated_latency_row(records: usize, noise: bool) -> Row {
+    let baseline = move |path: PathBuf| cluster::raw_round_trips(&path, records);
+    let subject = move |path: PathBuf| if noise { baseline(path) } else { cluster::send_and_wait(&path, records) };
+    let units = records as u64;
+    let prepare = move || Comparison { units, subject: in_temp_dir(subject), baseline: in_temp_dir(baseline) };
+    Row { name: "replicated latency", unit: Unit::Operations, rounds: (15, 5), prepare: Box::new(prepare) }
 }
 
 /// Compares transactions of 1,000 records with non-transactional sends.
