@@ -194,8 +194,8 @@ impl Reader {
     /// `Duration::MAX` waits indefinitely. A blocked poll wakes up when records become visible, topics change or the
     /// log is closed.
     ///
-    /// An empty result means that the timeout expired or the [waker](Self::waker) interrupted the wait. The timeout limits
-    /// only waiting: even `Duration::ZERO` skips aborted transactions to reach the available records after them.
+    /// An empty result means that the timeout expired or the [waker](Self::waker) interrupted the wait. The timeout
+    /// limits only waiting: even `Duration::ZERO` skips aborted transactions to reach the available records after them.
     ///
     /// In a cluster, a poll waits for unreachable leaders and elections as it does for records, without an error.
     ///

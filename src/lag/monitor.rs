@@ -150,8 +150,8 @@ impl LagMonitorBuilder {
 
 /// Monitors the lag of consumer groups until it is dropped.
 ///
-/// In a cluster, a monitor on any node covers all groups and partitions. A check skips those whose coordinator or leader
-/// does not respond within two seconds. A partition's rates start over when its leader changes.
+/// In a cluster, a monitor on any node covers all groups and partitions. A check skips those whose coordinator or
+/// leader does not respond within two seconds. A partition's rates start over when its leader changes.
 ///
 /// ```
 /// use taffrail::lag::LagAlert;

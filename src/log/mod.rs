@@ -384,8 +384,8 @@ impl Log {
     ///
     /// Returns [`Error::UnknownGroup`] if the group does not exist, [`Error::Closed`] if the log is closed, or a
     /// storage error if the committed offsets cannot be loaded.
-    /// In a cluster, returns a [retriable](crate::ErrorKind::Retriable) error if the group's coordinator or a partition's
-    /// leader stays unavailable for [`api_timeout`](crate::config::ClusterConfig::api_timeout()).
+    /// In a cluster, returns a [retriable](crate::ErrorKind::Retriable) error if the group's coordinator or a
+    /// partition's leader stays unavailable for [`api_timeout`](crate::config::ClusterConfig::api_timeout()).
     pub fn lag(&self, group: &str) -> Result<GroupLag> {
         group_lag(self.node(), &self.inner.monitors, group)
     }

@@ -182,8 +182,8 @@ impl Scheduler {
         self.wake();
     }
 
-    /// Like [`Self::register`], for a task that may be slow. With background threads, the task gets a thread of its own,
-    /// and must raise `signal` when its deadline becomes earlier and when it is dropped.
+    /// Like [`Self::register`], for a task that may be slow. With background threads, the task gets a thread of its
+    /// own, and must raise `signal` when its deadline becomes earlier and when it is dropped.
     pub(crate) fn register_slow(
         self: &Arc<Self>,
         thread_name: &str,

@@ -1,11 +1,16 @@
 //! Lag, partition statistics and retention holds from any node. Node 0 holds no replicas.
 
+use std::sync::Arc;
 use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
 
-use taffrail::config::Retention;
+use taffrail::clock::{Clock, SystemClock};
+use taffrail::config::{ClusterConfig, Retention};
 use taffrail::lag::{LagAlert, LagMonitor};
-use taffrail::{Error, Log, Offset, TopicConfig};
+use taffrail::storage::MemoryStorage;
+use taffrail::transport::InProcessNetwork;
+use taffrail::types::NodeId;
+use taffrail::{Error, Log, Offset, Record, TopicConfig};
 
 use super::fetching::{append, append_values};
 use crate::support::cluster::{Faults, TestCluster, active_nodes};
@@ -163,4 +168,30 @@ fn exceeded_hold_is_reported_once_to_running_monitors_on_every_node() {
         );
     }
     assert_eq!(late_alerts.try_recv().ok(), None);
+}
+
+#[test]
+fn consumer_and_monitor_run_on_background_threads_and_are_freed() {
+    let (clock, timeout): (Arc<dyn Clock>, _) = (Arc::new(SystemClock), 60 * SECOND);
+    let config = ClusterConfig::new("test", [NodeId(0)]).offsets_topic_partitions(1);
+    let (network, storage) = (InProcessNetwork::new(), MemoryStorage::new(1));
+    let builder = |id| Log::builder(format!("/{id}")).storage(storage.shared()).clock(Arc::clone(&clock));
+    builder(0).format(NodeId(0), &config).unwrap();
+    let open = |id| builder(id).cluster(NodeId(id), config.clone(), network.join(NodeId(id))).client_only(id == 1);
+    let [leader, client] = [0, 1].map(|id| open(id).open().unwrap());
+    client.wait_for_nodes(1, timeout).unwrap();
+    client.create_topic("t", TopicConfig::new()).unwrap();
+    let (monitor, alerts) = monitor(&client);
+    let producer = leader.producer().open().unwrap();
+    let mut consumer = client.consumer("g").assign([("t", 0)]).open().unwrap();
+    for count in 1..=200 {
+        let _delivery = producer.send("t", Record::new("value")).unwrap();
+        assert_eq!(consumer.poll(timeout).unwrap().next_offset(), Offset(count));
+    }
+    consumer.commit_offsets([(("t", 0), Offset(1_000))]).unwrap();
+    assert!(matches!(alerts.recv_timeout(timeout), Ok(LagAlert::InvalidOffset { .. })));
+    client.close().unwrap();
+    leader.close().unwrap();
+    drop((monitor, producer, consumer));
+    assert_eq!(Arc::strong_count(&clock), 1);
 }
