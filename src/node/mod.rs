@@ -31,7 +31,8 @@
 //! # Lock order
 //!
 //! 1. The node's close lock.
-//! 2. A producer's send lock, under which it may allocate a producer id or call the transaction coordinator.
+//! 2. A producer's send lock, under which it may allocate a producer id or call the transaction coordinator. In a
+//!    cluster, it is followed by the lock of the partition's send window, and tasks make those calls instead.
 //! 3. The available ids of the [`ProducerIdManager`].
 //! 4. The admin lock of the [`ControllerClient`].
 //! 5. The `QuorumController`, the log cleaner, the flush queue, the metrics, or one transaction context.

@@ -163,8 +163,9 @@ impl TransactionManager {
         match result {
             Ok(()) => state.partitions.extend(entries.iter().map(TxnPartition::key)),
             Err(error) => {
-                // `ConcurrentTransactions` guarantees that the request had no effect.
-                state.has_unconfirmed_partitions |= !matches!(error, Error::ConcurrentTransactions);
+                // `ConcurrentTransactions` means that the request had no effect, but a cluster may have sent several.
+                state.has_unconfirmed_partitions |=
+                    node.env().cluster().is_some() || !matches!(error, Error::ConcurrentTransactions);
                 return Err(error);
             }
         }

@@ -116,3 +116,126 @@ fn poll_results(topics: &mut [(TopicId, Vec<PendingBatch>)], required: usize, co
     }
     if finished >= required { Poll::Ready(()) } else { Poll::Pending }
 }
+
+#[cfg(all(test, not(loom)))]
+mod tests {
+    use bytes::Bytes;
+
+    use super::*;
+    use crate::config::{ClusterConfig, TopicConfig};
+    use crate::log::Log;
+    use crate::record::builder::{BatchBuilder, Record};
+    use crate::storage::MemoryStorage;
+    use crate::transport::InProcessNetwork;
+    use crate::types::{Acks, LeaderEpoch, Offset, ProducerEpoch, ProducerId, Sequence};
+
+    const NODE: NodeId = NodeId(1);
+    const TIMEOUT: Duration = Duration::from_secs(60);
+
+    /// Starts a cluster of one node with the topic `orders`.
+    fn start() -> (Log, TopicId) {
+        let (storage, config) =
+            (MemoryStorage::new(1), ClusterConfig::new("test", [NODE]).transaction_topic_partitions(1));
+        let builder = || Log::builder("/log").storage(storage.shared()).background_threads(false);
+        builder().format(NODE, &config).unwrap();
+        let log = builder().cluster(NODE, config, InProcessNetwork::new().join(NODE)).open().unwrap();
+        log.wait_for_nodes(1, TIMEOUT).unwrap();
+        let topic = log.create_topic("orders", TopicConfig::new().max_message_bytes(200)).unwrap();
+        (log, topic)
+    }
+
+    fn batch(change: impl FnOnce(&mut BatchBuilder)) -> PartitionProduceData {
+        let mut builder = BatchBuilder::new();
+        builder.push(&Record::new("a")).unwrap();
+        change(&mut builder);
+        PartitionProduceData { records: Bytes::copy_from_slice(builder.encode().unwrap()), ..Default::default() }
+    }
+
+    fn produce(
+        log: &Log,
+        id: Option<&str>,
+        topic_id: TopicId,
+        partition_data: Vec<PartitionProduceData>,
+    ) -> Result<Vec<Result<Offset>>> {
+        let (node, topic_data) = (log.node(), vec![TopicProduceData { topic_id, partition_data }]);
+        let request =
+            ProduceRequest { transactional_id: id.map(str::to_owned), acks: Acks::All, timeout: TIMEOUT, topic_data };
+        let call = node.router().call(NODE, &request, node.clock().monotonic().after(TIMEOUT));
+        let results = node.scheduler().block_on(call)??.responses.remove(0).partition_responses;
+        Ok(results.into_iter().map(|result| result.base_offset.ok_or_else(|| result.error.unwrap())).collect())
+    }
+
+    #[test]
+    fn invalid_batches_fail_individually_and_write_nothing() {
+        let ((log, topic), valid) = (start(), batch(|_| {}));
+        let mut corrupt = valid.records.to_vec();
+        *corrupt.last_mut().unwrap() ^= 1;
+        let overtaking = batch(|builder| builder.producer(ProducerId(7), ProducerEpoch(0), Sequence(3)));
+        let batches = vec![
+            PartitionProduceData::default(),
+            PartitionProduceData { records: corrupt.into(), ..valid.clone() },
+            PartitionProduceData { records: valid.records.repeat(2).into(), ..valid.clone() },
+            PartitionProduceData { index: 1, ..valid.clone() },
+            PartitionProduceData { current_leader_epoch: Some(LeaderEpoch(9)), ..valid.clone() },
+            PartitionProduceData { is_pipelined: true, ..overtaking },
+            batch(|builder| builder.push(&Record::new(&"v".repeat(200))).unwrap()),
+            valid,
+        ];
+        let results = produce(&log, None, topic, batches).unwrap();
+        let is_expected = matches!(
+            results[..],
+            [
+                Err(Error::InvalidBatch { .. }),
+                Err(Error::InvalidBatch { .. }),
+                Err(Error::InvalidRecord(_)),
+                Err(Error::UnknownPartition { .. }),
+                Err(Error::UnknownLeaderEpoch { .. }),
+                Err(Error::OutOfOrderSequence { .. }),
+                Err(Error::BatchTooLarge { .. }),
+                Ok(Offset(0)),
+            ]
+        );
+        assert!(is_expected, "{results:?}");
+    }
+
+    #[test]
+    fn rejects_oversized_requests_and_unknown_or_internal_topics() {
+        let (log, topic) = start();
+        let send = |topic, count| produce(&log, None, topic, vec![batch(|_| {}); count]);
+        for count in [0, MAX_REQUEST_BATCHES + 1] {
+            assert!(matches!(send(topic, count), Err(Error::InvalidRequest { .. })));
+        }
+        assert!(matches!(send(TopicId([9; 16]), 1).unwrap()[0], Err(Error::UnknownTopicId { .. })));
+        log.transactional_producer("id").open().unwrap();
+        let internal = log.node().local_topics().get("__transaction_state").unwrap().id;
+        assert!(matches!(send(internal, 1).unwrap()[0], Err(Error::InvalidName { .. })));
+        assert!(matches!(send(topic, MAX_REQUEST_BATCHES).unwrap()[0], Ok(Offset(0))));
+    }
+
+    #[test]
+    fn only_a_verified_batch_starts_a_transaction() {
+        let (log, topic) = start();
+        log.create_topic("other", TopicConfig::new()).unwrap();
+        let send = |id, (producer_id, epoch), sequence| {
+            let batch = batch(|builder| {
+                builder.producer(producer_id, epoch, Sequence(sequence));
+                builder.transactional(true);
+            });
+            // The second copy must not rely on the guard that the first one sets.
+            produce(&log, id, topic, vec![batch; 2]).unwrap().pop().unwrap()
+        };
+        let mut producer = log.transactional_producer("id").open().unwrap();
+        let transaction = producer.begin().unwrap();
+        let aborted = transaction.identity();
+        transaction.send("other", Record::new("a")).unwrap().wait().unwrap();
+        transaction.abort().unwrap();
+        let current = (producer.producer_id(), producer.epoch());
+
+        assert!(matches!(send(Some("id"), aborted, 0), Err(Error::ProducerFenced { .. } | Error::TransactionAborted)));
+        assert!(matches!(send(None, current, 0), Err(Error::InvalidRecord(_))));
+        assert!(matches!(send(Some("another"), current, 0), Err(Error::InvalidProducerIdMapping { .. })));
+        assert!(matches!(send(Some("id"), current, 1), Err(Error::OutOfOrderSequence { .. })));
+        assert_eq!(log.partition("orders", 0).unwrap().log_end_offset(), Offset(0));
+        assert!(matches!(send(Some("id"), current, 0), Ok(Offset(0))));
+    }
+}

@@ -2,8 +2,12 @@
 
 use std::time::Duration;
 
+use taffrail::config::ClusterConfig;
 use taffrail::producer::{BufferFullPolicy, Delivery, ProducerBuilder};
-use taffrail::{Acks, Error, Producer, Record, TopicConfig};
+use taffrail::storage::MemoryStorage;
+use taffrail::transport::InProcessNetwork;
+use taffrail::types::NodeId;
+use taffrail::{Acks, Error, Log, Producer, Record, TopicConfig};
 
 use crate::support::cluster::{Faults, TestCluster};
 
@@ -434,4 +438,64 @@ fn closing_the_log_resolves_all_deliveries() {
             );
         }
     }
+}
+
+#[test]
+fn abort_fails_queued_batches_and_commit_waits_for_them() {
+    for is_local in [true, false] {
+        let (cluster, [leader, follower, _]) = start();
+        let log = cluster.log(if is_local { leader } else { 0 });
+        let mut producer = log.transactional_producer("id").batch_size(1).open().unwrap();
+        let transaction = producer.begin().unwrap();
+        transaction.send(TOPIC, Record::new("x")).unwrap().wait().unwrap();
+        cluster.block(leader, follower);
+        let aborted = ["x"; 8].map(|value| transaction.send(TOPIC, Record::new(value)).unwrap());
+        cluster.run_for(MOMENT);
+        drop(transaction);
+        assert!(aborted.iter().all(|delivery| matches!(delivery.try_wait(), Some(Err(Error::TransactionAborted)))));
+        cluster.heal();
+
+        let transaction = producer.begin().unwrap();
+        let committed = ["a"; 8].map(|value| transaction.send(TOPIC, Record::new(value)).unwrap());
+        transaction.commit().unwrap();
+        assert!(committed.iter().all(|delivery| delivery.try_wait().is_some()));
+        assert_eq!(offsets(committed.into()), Vec::from_iter(7..15), "six records and a marker should precede them");
+    }
+}
+
+#[test]
+fn threads_share_a_producer_while_a_leader_stops() {
+    let (network, config) = (InProcessNetwork::new(), ClusterConfig::new("test", [NodeId(0)]));
+    let [log, _second, third] = [0, 1, 2].map(NodeId).map(|id| {
+        let storage = MemoryStorage::new(id.0.into());
+        let builder = || Log::builder("/log").storage(storage.shared());
+        if id == NodeId(0) {
+            builder().format(id, &config).unwrap();
+        }
+        builder().cluster(id, config.clone(), network.join(id)).open().unwrap()
+    });
+    log.wait_for_nodes(3, 60 * SECOND).unwrap();
+    log.create_topic(TOPIC, TopicConfig::new().partitions(3)).unwrap();
+    let producer = log.producer().batch_size(200).buffer_memory(4000).open().unwrap();
+    let run = |partition, midway: &dyn Fn()| {
+        let send = |_| producer.send(TOPIC, Record::new("v").partition(partition)).unwrap();
+        let mut deliveries: Vec<_> = (0..1000).map(send).collect();
+        midway();
+        deliveries.extend((0..1000).map(send));
+        let offsets = offsets(deliveries);
+        assert!(offsets.is_sorted());
+        offsets
+    };
+    std::thread::scope(|scope| {
+        let (run, third, producer) = (&run, &third, &producer);
+        let threads = [0, 1, 2].map(|partition| {
+            let flushing = scope.spawn(move || run(partition, &|| producer.flush().unwrap()));
+            [flushing, scope.spawn(move || run(partition, &|| third.clone().close().unwrap()))]
+        });
+        for pair in threads {
+            let mut offsets = pair.map(|thread| thread.join().unwrap()).concat();
+            offsets.sort_unstable();
+            assert!(offsets.into_iter().eq(0..4000));
+        }
+    });
 }
