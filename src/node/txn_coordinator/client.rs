@@ -134,8 +134,8 @@ impl TransactionClient {
         expect_identity(self.call_blocking(id, TxnRequest::InitProducerId { timeout, expected: Some(producer) })?)
     }
 
-    /// Adds partitions to the producer's transaction. This is idempotent and fails once the transaction has ended, so it
-    /// also verifies the transaction (KIP-890).
+    /// Adds partitions to the producer's transaction. This is idempotent and fails once the transaction has ended, so
+    /// it also verifies the transaction (KIP-890).
     pub(crate) async fn add_partitions_async(
         &self,
         id: &str,
@@ -183,7 +183,7 @@ impl TransactionClient {
         })
     }
 
-    /// Starts to abort the producer's transaction. The request cannot affect later transactions, which have other epochs.
+    /// Starts to abort the producer's transaction. Later transactions have other epochs and are not affected.
     pub(crate) fn abort_in_background(self: &Arc<Self>, id: String, producer: ProducerIdentity) {
         let this = Arc::clone(self);
         self.pending_aborts.fetch_add(1, Ordering::AcqRel);
