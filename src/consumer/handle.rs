@@ -237,15 +237,15 @@ impl Consumer {
         while !self.initial_join_done {
             listener.get_or_insert_with(|| self.core.fetcher.node().scheduler().listen(self.core.fetcher.signal()));
             let has_joined = |core: &ConsumerCore| core.session.member_identity().is_ok();
-            let had_joined = has_joined(&self.core);
+            let was_member = has_joined(&self.core);
             self.prepare_fetch()?;
             let has_positions = !self.core.initializer.is_waiting() && !self.core.fetcher.poll_lookups();
             let Some(membership) = self.core.session.membership() else { break };
-            if had_joined && has_positions || self.core.now() >= deadline {
+            if was_member && has_positions || self.core.now() >= deadline {
                 break;
             }
             membership.wait_for_responses();
-            if has_joined(&self.core) == had_joined {
+            if has_joined(&self.core) == was_member {
                 if self.core.fetcher.waker().take_wakeup() {
                     return Ok(false);
                 }

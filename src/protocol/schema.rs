@@ -40,10 +40,10 @@ macro_rules! structs {
         }
 
         const _: () = {
-            use $crate::protocol::schema::{FieldSpec, Schema};
-            use $crate::protocol::{DecodeError, Decoder, Encoder, Field, Nullable, structs};
+            use $crate::protocol::schema::Schema;
+            use $crate::protocol::{DecodeError, Decoder, Encoder, Field, Nullable};
 
-            const SCHEMA: Schema = Schema::new(&[$(FieldSpec {
+            const SCHEMA: Schema = Schema::new(&[$($crate::protocol::schema::FieldSpec {
                 name: stringify!($field),
                 versions: structs!(@first $($versions,)? 0..=i16::MAX),
                 tag: structs!(@first $(Some($tag),)? None),

@@ -197,7 +197,7 @@ impl BatchCollector<'_> {
         let start = usize::try_from(self.position - self.batches_start).unwrap_or(usize::MAX);
         match self.request.decoding {
             Decoding::Records => {
-                self.batches.push(start, header, self.log.max_decompressed_bytes()).map_err(StopReason::Rejected)?
+                self.batches.push(start, header, self.log.max_decompressed_bytes()).map_err(StopReason::Rejected)?;
             }
             Decoding::ChecksumOnly => self.batches.push_undecoded(start, header)?,
         }

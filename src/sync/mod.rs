@@ -17,7 +17,7 @@ mod notify;
 pub(crate) use arc_cell::ArcCell;
 pub(crate) use event::{Event, Signal};
 pub(crate) use group_commit::GroupCommit;
-pub(crate) use notify::{Notify, NotifyGuard, signal_waker};
+pub(crate) use notify::{Notify, signal_waker};
 
 #[cfg(not(loom))]
 mod primitives {

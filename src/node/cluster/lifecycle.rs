@@ -111,7 +111,7 @@ impl Lifecycle {
             match &result {
                 Err(Error::StaleNodeEpoch { .. } | Error::InconsistentClusterId { .. }) => return,
                 Err(error) if was_reachable => {
-                    trace::warn(self.env.directory(), || format!("heartbeat failed: {error}"))
+                    trace::warn(self.env.directory(), || format!("heartbeat failed: {error}"));
                 }
                 _ => {}
             }

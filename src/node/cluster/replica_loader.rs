@@ -286,7 +286,7 @@ impl ReplicaLoader {
     fn succeeded(&self, action: &str, result: Result<()>) -> bool {
         result
             .inspect_err(|error| {
-                trace::warn(self.env.directory(), || format!("failed to {action}, will retry: {error}"))
+                trace::warn(self.env.directory(), || format!("failed to {action}, will retry: {error}"));
             })
             .is_ok()
     }

@@ -137,7 +137,7 @@ fn full_truncation_leaves_prefix_or_new_log_after_crash() {
             let appended = follow(&partition, &stored(batch(2), start - 1, 2));
             let restarted = open_replica(&storage.crash(step), config());
             let (log_start, log_end) = bounds(&restarted);
-            assert_eq!(read_offsets(&restarted, TO_LOG_END), Vec::from_iter(log_start..log_end), "step {step}");
+            assert_eq!(read_offsets(&restarted, TO_LOG_END), (log_start..log_end).collect::<Vec<_>>(), "step {step}");
             assert_eq!(restarted.recovery().lost_offsets, None, "step {step}");
             if log_start == start {
                 assert!(log_end <= start + 1 && restarted.open_transactions().is_empty(), "step {step}");

@@ -77,7 +77,7 @@ fn produces_from_leader_follower_and_client_only_node() {
         for acks in [Acks::None, Acks::Leader, Acks::All] {
             for idempotent in [false, true] {
                 let producer = unbatched(&cluster, node).acks(acks).idempotent(idempotent).open().unwrap();
-                assert_eq!(produce(&producer, "abcdefgh"), Vec::from_iter(next..next + 8));
+                assert_eq!(produce(&producer, "abcdefgh"), (next..next + 8).collect::<Vec<_>>());
                 producer.close().unwrap();
                 next += 8;
             }
@@ -197,7 +197,7 @@ fn deposed_local_leader_resends_to_its_successor() {
     cluster.wait_for_new_leader(TOPIC, 0, leader);
     produce(&unbatched(&cluster, 0).open().unwrap(), "1234567");
     cluster.heal();
-    assert_eq!(offsets(deliveries), Vec::from_iter(8..15));
+    assert_eq!(offsets(deliveries), (8..15).collect::<Vec<_>>());
     wait_for_logs(&cluster, &nodes, "a1234567bcdefgh");
 }
 
@@ -221,14 +221,14 @@ fn lossy_network_with_failovers_keeps_order_without_duplicates() {
             }
             cluster.run_for(11 * SECOND);
             if victim == 1 {
-                cluster.heal()
+                cluster.heal();
             } else {
-                cluster.restart(victim)
+                cluster.restart(victim);
             }
             cluster.run_until("the node rejoins", || (0..3).all(|index| cluster.isr(TOPIC, index).len() == 3));
         }
         producer.flush().unwrap();
-        assert_eq!(offsets(deliveries), Vec::from_iter((0..180).map(|index| index / 3)), "seed {seed}");
+        assert_eq!(offsets(deliveries), (0..180).map(|index| index / 3).collect::<Vec<_>>(), "seed {seed}");
         let expected: Vec<_> = (0..60).map(|value| value.to_string()).collect();
         for partition in 0..3 {
             assert_eq!(cluster.values(cluster.leader(TOPIC, partition), TOPIC, partition), expected, "seed {seed}");
@@ -294,9 +294,9 @@ fn expired_batch_never_lands_after_its_successor() {
         let producer = unbatched(&cluster, 0).idempotent(idempotent).delivery_timeout(SECOND).open().unwrap();
         produce(&producer, "a");
         if was_written {
-            cluster.block(leader, 0)
+            cluster.block(leader, 0);
         } else {
-            cluster.block(0, leader)
+            cluster.block(0, leader);
         }
         let sent_at = cluster.now();
         assert!(matches!(expect_timeout(send(&producer, "b")), (true, Error::RequestTimedOut { .. })));
@@ -340,8 +340,8 @@ fn memory_is_bounded_while_the_leader_is_down() {
     assert_eq!(deliveries.len(), 2 + 8 * 8);
     assert!(matches!(producer.send(TOPIC, Record::new(&value)), Err(Error::BufferExhausted { .. })));
     cluster.run_until("all are acknowledged", || deliveries.iter().all(|delivery| delivery.try_wait().is_some()));
-    assert_eq!(offsets(deliveries), Vec::from_iter(0..66));
-    assert_eq!(produce(&producer, &"v".repeat(3000)), Vec::from_iter(66..3066));
+    assert_eq!(offsets(deliveries), (0..66).collect::<Vec<_>>());
+    assert_eq!(produce(&producer, &"v".repeat(3000)), (66..3066).collect::<Vec<_>>());
 }
 
 #[test]
@@ -459,7 +459,11 @@ fn abort_fails_queued_batches_and_commit_waits_for_them() {
         let committed = ["a"; 8].map(|value| transaction.send(TOPIC, Record::new(value)).unwrap());
         transaction.commit().unwrap();
         assert!(committed.iter().all(|delivery| delivery.try_wait().is_some()));
-        assert_eq!(offsets(committed.into()), Vec::from_iter(7..15), "six records and a marker should precede them");
+        assert_eq!(
+            offsets(committed.into()),
+            (7..15).collect::<Vec<_>>(),
+            "six records and a marker should precede them"
+        );
     }
 }
 

@@ -125,7 +125,8 @@ fn run_with_faults(seed: u64, with_restarts: bool) {
         pair.advance(STEP);
         if with_restarts && random.one_in(100) {
             pair.restart(CALLEE, "test");
-        } else if with_restarts && random.one_in(100) {
+        }
+        if with_restarts && random.one_in(100) {
             pair.restart(CALLER, "test");
             clients = Default::default();
         }
