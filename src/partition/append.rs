@@ -90,6 +90,7 @@ impl Partition {
     /// - [`Error::NotLeader`] if the partition is a follower in a cluster.
     /// - [`Error::Io`] if the write fails, for example on a full disk.
     /// - [`Error::Poisoned`], [`Error::Closed`] or [`Error::Forked`] if the partition is not writable.
+    #[inline]
     pub fn append(&self, batch: &mut BatchBuilder) -> Result<AppendInfo<'_>> {
         self.append_builder(AppendOrigin::Client, None, batch)
     }
@@ -149,7 +150,8 @@ impl Partition {
         Ok(info)
     }
 
-    #[inline]
+    #[expect(clippy::inline_always, reason = "returns after a system call are mispredicted")]
+    #[inline(always)]
     fn seal_and_append(
         &self,
         origin: AppendOrigin,
@@ -166,6 +168,8 @@ impl Partition {
     }
 
     /// Appends a sealed batch.
+    #[expect(clippy::inline_always, reason = "returns after a system call are mispredicted")]
+    #[inline(always)]
     pub(super) fn append_bytes(
         &self,
         check: ProducerCheck<'_>,

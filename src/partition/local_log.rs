@@ -95,6 +95,8 @@ impl LocalLog {
 
     /// Writes batches to the active segment. On failure, removes the transaction index entry `indexed`, which was
     /// written ahead of them.
+    #[expect(clippy::inline_always, reason = "returns after a system call are mispredicted")]
+    #[inline(always)]
     pub(super) fn append(
         &mut self,
         bytes: &[u8],

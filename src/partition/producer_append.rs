@@ -55,6 +55,7 @@ impl Partition {
     ///
     /// Returns [`Error::TransactionAborted`], without writing, if the batch would open a transaction that has no
     /// verification guard. Otherwise fails like [`Partition::append`].
+    #[inline]
     pub(crate) fn append_verified(&self, batch: &mut BatchBuilder) -> Result<AppendInfo<'_>> {
         self.append_builder(AppendOrigin::VerifiedClient, None, batch)
     }

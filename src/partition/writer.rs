@@ -217,6 +217,8 @@ impl Writer {
 
     /// Appends a sealed batch that has passed producer validation. If `expected` is given, it must equal the log end
     /// offset.
+    #[expect(clippy::inline_always, reason = "returns after a system call are mispredicted")]
+    #[inline(always)]
     pub(super) fn append_as_leader(
         &mut self,
         expected: Option<Offset>,
@@ -310,6 +312,8 @@ impl Writer {
     }
 
     /// Writes batches to the active segment, then updates the producer state and the published offsets.
+    #[expect(clippy::inline_always, reason = "returns after a system call are mispredicted")]
+    #[inline(always)]
     fn write_and_publish(&mut self, bytes: &[u8], headers: &[BatchHeader]) -> Result<()> {
         let Some(last) = headers.last() else { return Ok(()) };
         let aborted = self.producers.index_abort(self.log.active_mut(), bytes, headers)?;
@@ -336,6 +340,7 @@ impl Writer {
     }
 
     /// Rolls if the active segment cannot accept the batches.
+    #[inline]
     fn maybe_roll(&mut self, base: Offset, bytes: u64, headers: &[BatchHeader]) -> Result<()> {
         let max_age = self.config.effective_max_segment_age();
         if self.log.needs_roll(base, bytes, headers, max_age) { self.roll(base) } else { Ok(()) }
