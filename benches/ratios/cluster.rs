@@ -140,6 +140,12 @@ pub(crate) fn raw_round_trips(directory: &Path, records: usize) -> Workload {
 pub(crate) fn idle_summary(duration: Duration) -> String {
     let directory = tempfile::tempdir().expect("failed to create a temporary directory");
     let cluster = Cluster::start(directory.path(), IDLE_PARTITIONS);
+    // The nodes are not idle until they have finished the work that a partition's first write defers to its next sync.
+    for node in &cluster.nodes {
+        for index in 0..IDLE_PARTITIONS {
+            node.partition(TOPIC, index).and_then(|partition| partition.sync()).expect("failed to sync a partition");
+        }
+    }
     // Lets the followers learn the final high watermarks.
     std::thread::sleep(Duration::from_secs(1));
     let (started, before) = (Instant::now(), cpu_seconds());

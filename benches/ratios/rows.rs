@@ -83,7 +83,7 @@ pub(crate) fn all(arguments: &Arguments) -> Vec<Row> {
         ),
         replicated_row("replicated 1 KiB", ProducerNode::Leader, log_bytes / 1024, noise),
         replicated_row("replicated 1 KiB remote", ProducerNode::Follower, log_bytes / 1024, noise),
-        replicated_latency_row(arguments.full_or_quick(10_000, 2000), noise),
+        replicated_latency_row(arguments.full_or_quick(4000, 2000), noise),
     ]
 }
 
