@@ -32,6 +32,7 @@ use crate::clock::{Clock, ClockReading, MonotonicTime};
 use crate::error::{Error, Result};
 use crate::sync::{self, Event, Mutex, Signal, signal_waker};
 use crate::trace;
+use crate::transport::Spinner;
 
 /// The interval at which a task checks on a write or a response that no thread waits for.
 pub(crate) const COMPLETION_POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -109,6 +110,7 @@ pub(crate) struct Scheduler {
     timer_waker: Arc<TimerWaker>,
     threads: Mutex<Threads>,
     stopping: AtomicBool,
+    spinner: Spinner,
 }
 
 #[derive(Default)]
@@ -143,6 +145,7 @@ impl Scheduler {
             timer_waker,
             threads: Mutex::new(Threads::default()),
             stopping: AtomicBool::new(false),
+            spinner: Spinner::default(),
         }
     }
 
@@ -280,7 +283,10 @@ impl Scheduler {
                 return Ok(output);
             }
             self.env.check_open()?;
-            self.wait(&signal, MonotonicTime(u64::MAX));
+            let is_raised = || signal.wait(Duration::ZERO).then_some(());
+            if !self.background_threads || self.spinner.spin(&**self.env.clock(), is_raised).is_none() {
+                self.wait(&signal, MonotonicTime(u64::MAX));
+            }
         }
     }
 

@@ -5,9 +5,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use crossbeam_channel::{Receiver, Sender};
+use crossbeam_channel::{Receiver, Select, Sender};
 
-use super::{Frame, MAX_FRAME_BYTES, Transport};
+use super::{Frame, MAX_FRAME_BYTES, Spinner, Transport};
+use crate::clock::SystemClock;
 use crate::sync::{Mutex, RwLock};
 use crate::types::NodeId;
 
@@ -52,7 +53,8 @@ impl InProcessNetwork {
         let mut members = self.members.write();
         members.inboxes.insert(node, Inbox { sender: sender.clone(), queued_bytes: Arc::clone(&queued_bytes) });
         members.disconnected.remove(&node);
-        InProcessTransport { network: self.clone(), node, sender: Mutex::new(Some(sender)), receiver, queued_bytes }
+        let (sender, spinner) = (Mutex::new(Some(sender)), Spinner::default());
+        InProcessTransport { network: self.clone(), node, sender, receiver, queued_bytes, spinner }
     }
 
     /// Drops all frames that are sent to or from `node` until it [reconnects](Self::reconnect) or joins again. To the
@@ -76,9 +78,19 @@ pub struct InProcessTransport {
     sender: Mutex<Option<Sender<(NodeId, Frame)>>>,
     receiver: Receiver<(NodeId, Frame)>,
     queued_bytes: Arc<AtomicUsize>,
+    spinner: Spinner,
 }
 
 impl InProcessTransport {
+    fn wait_for_frame(&self, timeout: Duration) -> Option<(NodeId, Frame)> {
+        self.spinner.spin(&SystemClock, || self.receiver.try_recv().ok()).or_else(|| {
+            // `recv_timeout` always yields before it blocks, which takes milliseconds on a busy machine.
+            let mut select = Select::new();
+            select.recv(&self.receiver);
+            select.select_timeout(timeout).ok()?.recv(&self.receiver).ok()
+        })
+    }
+
     fn is_member(&self, members: &Members) -> bool {
         members.inboxes.get(&self.node).is_some_and(|inbox| Arc::ptr_eq(&inbox.queued_bytes, &self.queued_bytes))
     }
@@ -97,12 +109,8 @@ impl Transport for InProcessTransport {
     }
 
     fn recv(&self, timeout: Duration) -> Option<(NodeId, Frame)> {
-        // `recv_timeout` spins and yields before it looks at the timeout.
-        let (from, frame) = if timeout.is_zero() {
-            self.receiver.try_recv().ok()?
-        } else {
-            self.receiver.recv_timeout(timeout).ok()?
-        };
+        let (from, frame) =
+            if timeout.is_zero() { self.receiver.try_recv().ok()? } else { self.wait_for_frame(timeout)? };
         self.queued_bytes.fetch_sub(frame.len(), Ordering::Relaxed);
         Some((from, frame))
     }

@@ -5,6 +5,7 @@
 
 mod frame;
 mod in_process;
+mod spinner;
 
 use std::fmt;
 use std::sync::Arc;
@@ -14,6 +15,7 @@ use crate::types::NodeId;
 
 pub use frame::Frame;
 pub use in_process::{InProcessNetwork, InProcessTransport};
+pub(crate) use spinner::Spinner;
 
 /// The largest `max_message_bytes` that a topic in a cluster can have: 64 MiB.
 pub const MAX_BATCH_BYTES: usize = 64 << 20;

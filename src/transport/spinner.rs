@@ -1,0 +1,85 @@
+//! Polls briefly for a message before a thread blocks.
+//!
+//! Waking a blocked thread can take longer than a nearby node needs to answer. Yielding instead is cheap while the
+//! other runnable threads block soon, but loses a whole time slice to each one that does not. A slow yield therefore
+//! turns the polling off for a while.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use crate::clock::Clock;
+
+const MAX_YIELDS: usize = 16;
+/// Longer than handling a message, and shorter than a time slice.
+const SLOW_YIELD: Duration = Duration::from_micros(500);
+/// The length of a pause as a multiple of the yield that caused it, which bounds the share of time that is lost.
+const PAUSE_FACTOR: u32 = 32;
+const MAX_PAUSE: Duration = Duration::from_secs(1);
+
+/// Remembers whether yielding has recently been slow.
+#[derive(Debug, Default)]
+pub(crate) struct Spinner {
+    /// In monotonic nanoseconds.
+    paused_until: AtomicU64,
+}
+
+impl Spinner {
+    /// Calls `poll` at least once, and returns its first value. Returns `None` if the caller should block instead.
+    pub(crate) fn spin<T>(&self, clock: &dyn Clock, mut poll: impl FnMut() -> Option<T>) -> Option<T> {
+        poll().or_else(|| (0..MAX_YIELDS).take_while(|_| self.try_yield(clock)).find_map(|_| poll()))
+    }
+
+    /// Returns `false`, without yielding, during a pause.
+    fn try_yield(&self, clock: &dyn Clock) -> bool {
+        let before = clock.monotonic();
+        if before.0 < self.paused_until.load(Ordering::Relaxed) {
+            return false;
+        }
+        std::thread::yield_now();
+        let after = clock.monotonic();
+        if after.since(before) >= SLOW_YIELD {
+            let pause = after.since(before).saturating_mul(PAUSE_FACTOR).min(MAX_PAUSE);
+            self.paused_until.store(after.after(pause).0, Ordering::Relaxed);
+        }
+        true
+    }
+}
+
+#[cfg(all(test, not(loom)))]
+mod tests {
+    use super::*;
+    use crate::clock::{ManualClock, MonotonicTime};
+    use crate::types::Timestamp;
+
+    /// A clock on which every yield is slow.
+    #[derive(Debug)]
+    struct BusyClock(ManualClock);
+
+    impl Clock for BusyClock {
+        fn wall(&self) -> Timestamp {
+            self.0.wall()
+        }
+
+        fn monotonic(&self) -> MonotonicTime {
+            self.0.advance(SLOW_YIELD);
+            self.0.monotonic()
+        }
+    }
+
+    #[test]
+    fn slow_yield_pauses_polling() {
+        let (spinner, busy) = (Spinner::default(), BusyClock(ManualClock::at(Timestamp(0))));
+        let count_polls = |clock: &dyn Clock| {
+            let mut polls = 0;
+            spinner.spin::<()>(clock, || {
+                polls += 1;
+                None
+            });
+            polls
+        };
+        assert_eq!(count_polls(&busy), 2);
+        assert_eq!(count_polls(&busy.0), 1);
+        busy.0.advance(SLOW_YIELD * PAUSE_FACTOR);
+        assert_eq!(count_polls(&busy.0), 1 + MAX_YIELDS);
+    }
+}
