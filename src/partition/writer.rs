@@ -207,6 +207,7 @@ impl Writer {
     // Appending
 
     /// Validates a batch against the producer state. Returns the original if it is a duplicate.
+    #[inline]
     pub(super) fn check_producer(
         &self,
         check: ProducerCheck<'_>,

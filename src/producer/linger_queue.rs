@@ -84,7 +84,7 @@ impl<Q> LingerQueue<Q> {
     /// Removes a batch that has completed or stayed empty.
     pub(super) fn remove(&self, batch_id: BatchId) {
         let mut state = self.state.lock();
-        let removed = (state.open.remove(&batch_id), state.in_flight.remove(&batch_id));
+        let removed = state.in_flight.remove(&batch_id).or_else(|| state.open.remove(&batch_id));
         drop(state);
         drop(removed);
     }
