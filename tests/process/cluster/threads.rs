@@ -2,11 +2,12 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::thread::JoinHandle;
 
 use taffrail::config::Durability;
 use taffrail::transport::InProcessNetwork;
 use taffrail::types::NodeId;
-use taffrail::{Log, Record};
+use taffrail::{Log, Record, Result};
 
 use super::workload::{
     END, PARTITIONS, VOTER, Writers, assert_exactly_once, cluster_config, join, rebalance_leaders, topic_config,
@@ -30,6 +31,7 @@ fn concurrent_clients_survive_failover_and_restart() {
         let [first, second, mut third] = [VOTER, NodeId(2), FAILING_NODE].map(open);
         first.wait_for_nodes(3, WATCHDOG).unwrap();
         first.create_topic("input", topic_config()).unwrap();
+        first.create_topic("scratch", topic_config()).unwrap();
         for (name, durability) in COPIES.into_iter().zip([Durability::Auto, Durability::Os, Durability::Sync]) {
             first.create_topic(name, topic_config().durability(durability)).unwrap();
         }
@@ -50,11 +52,13 @@ fn concurrent_clients_survive_failover_and_restart() {
             }
         };
         for is_abrupt in [true, false] {
+            let interrupted_clients = start_interrupted_clients(&third);
             wait_for_progress();
             if is_abrupt {
                 network.disconnect(FAILING_NODE);
             }
             third.close().unwrap();
+            interrupted_clients.into_iter().for_each(join);
             wait_until_fenced(&first, FAILING_NODE);
             wait_for_progress();
             third = open(FAILING_NODE);
@@ -104,6 +108,37 @@ fn copy(log: &Log, name: &str, commits: &AtomicU32) {
     wait_until("the group has the final offsets", || {
         log.describe_group(name).unwrap().offsets.iter().map(|entry| entry.committed.offset.0).sum::<u64>() == total
     });
+}
+
+/// Starts clients that run until their first error. Closing the node must end whichever call they are blocked in.
+fn start_interrupted_clients(log: &Log) -> [JoinHandle<()>; 3] {
+    let clients: [fn(&Log) -> Result<()>; 3] = [
+        |log| {
+            let producer = log.producer().open()?;
+            loop {
+                producer.send("scratch", Record::new("plain"))?.wait()?;
+            }
+        },
+        |log| {
+            let mut producer = log.transactional_producer("scratch").open()?;
+            loop {
+                let transaction = producer.begin()?;
+                transaction.send("scratch", Record::new("transactional"))?;
+                transaction.commit()?;
+            }
+        },
+        |log| {
+            let mut consumer = log.consumer("scratch").subscribe(["scratch"]).open()?;
+            loop {
+                consumer.poll(2 * WATCHDOG)?;
+                consumer.commit()?;
+            }
+        },
+    ];
+    clients.map(|client| {
+        let log = log.clone();
+        std::thread::spawn(move || drop(client(&log)))
+    })
 }
 
 /// Returns `None` on systems without `/proc`.
