@@ -38,8 +38,11 @@ pub enum ErrorKind {
     /// The request or configuration is invalid. Retrying it unchanged fails again.
     NonRetriable,
     /// The failure is transient, such as a full disk or a concurrent append. Retry once the condition has cleared.
+    ///
+    /// In a cluster, the operation [may have taken effect](crate::guide::clusters#unknown-outcomes).
     Retriable,
     /// The partition rejects writes because an I/O error left its on-disk state unknown. Reopen the partition.
+    /// A cluster does so automatically.
     Poisoned,
     /// Data is missing or corrupt. Seek past it, or restore it from a replica or backup.
     Corruption,

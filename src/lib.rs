@@ -1,9 +1,9 @@
-//! Kafka's log as a library: a durable, partitioned commit log that runs inside your process and stores its data in
-//! Kafka's file formats.
+//! Kafka's log as a library: a durable, partitioned, replicated commit log that runs inside your process and stores its
+//! data in Kafka's file formats.
 //!
 //! taffrail provides topics, producers, consumer groups, transactions, retention and compaction, without a server or an
-//! async runtime. By default, an acknowledged record survives power loss. It runs on a single node; replication is not
-//! built yet.
+//! async runtime. In a standalone log, an acknowledged record survives power loss by default. Several logs can also
+//! form a [cluster](guide::clusters), which replicates partitions and replaces failed leaders.
 //!
 //! # Example
 //!
@@ -31,7 +31,7 @@
 //!
 //! # Where to start
 //!
-//! The [guide] covers [concepts](guide::concepts), [durability](guide::durability),
+//! The [guide] covers [concepts](guide::concepts), [durability](guide::durability), [clusters](guide::clusters),
 //! [configuration](guide::configuration), [operations](guide::operations) and the internals.
 //!
 //! | Task | API |
@@ -42,6 +42,8 @@
 //! | Read in a consumer group | [`Consumer`] |
 //! | Read without a group | [`Reader`] |
 //! | Monitor consumer lag | [`Log::lag`], [`Log::monitor`] |
+//! | Run a cluster | [`LogBuilder::cluster`], [`config::ClusterConfig`], [`Transport`] |
+//! | Replace the replication protocol | [`Replication`] |
 //! | Embed a write-ahead log, without topics or threads | [`Partition`], [`BatchBuilder`] |
 //! | Work with Kafka's files directly | [`Segment`], [`OffsetIndex`], [`record`] |
 //! | Replace the file system or the clock | [`LogBuilder`], [`storage`], [`clock`] |
@@ -52,8 +54,8 @@
 //! - `gzip`, `snappy`, `lz4`, `zstd` (default): compression codecs.
 //! - `tracing`: events for recovery, truncation, corruption, failed syncs and lag alerts.
 //! - `metrics`: topic and consumer group statistics through the `metrics` crate.
-//! - `testkit`: in-memory storage with fault injection, and conformance suites for [`storage::Storage`] and
-//!   [`quorum::MetadataQuorum`].
+//! - `testkit`: in-memory storage with fault injection, and conformance suites for [`storage::Storage`], [`Transport`],
+//!   [`Replication`] and [`quorum::MetadataQuorum`].
 #![deny(unsafe_code)]
 #![cfg_attr(test, allow(clippy::unwrap_used, reason = "a failed unwrap fails the test"))]
 #![cfg_attr(docsrs, feature(doc_cfg))]

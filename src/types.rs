@@ -231,8 +231,8 @@ pub(crate) fn check_topic_name(topic: &str) -> Result<(), &'static str> {
 pub enum Acks {
     /// No guarantee (`acks=0`).
     None,
-    /// The leader has written the record, so it survives a crash of the leader's process (`acks=1`). Does not wait for
-    /// a sync.
+    /// The leader has written the record, but may not have synced or replicated it (`acks=1`). In a standalone log, it
+    /// survives a process crash. In a cluster, it can be lost if the leader changes.
     Leader,
     /// The record is durable on every in-sync replica, as defined by the topic's
     /// [`Durability`](crate::config::Durability) (`acks=all`).

@@ -1,4 +1,4 @@
-//! Settings for topics, partitions, compaction and consumer groups.
+//! Settings for topics, partitions, compaction, consumer groups and clusters.
 //!
 //! | Type | Configures |
 //! |---|---|
@@ -89,7 +89,7 @@ pub enum HighWatermarkMode {
     #[default]
     Automatic,
     /// The application runs its own replication and calls `advance_high_watermark`. Even so, records become visible
-    /// only once they are durable.
+    /// only once they are durable. A topic in a cluster cannot use this mode.
     ///
     /// The application also manages leader epochs: recovery after an unclean shutdown does not begin a new epoch.
     Manual,

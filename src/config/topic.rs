@@ -71,8 +71,10 @@ impl TopicConfig {
         self
     }
 
-    /// Sets the number of replicas per partition (Kafka: `replication.factor`). Default: chosen by the log. A
-    /// standalone log rejects values above 1.
+    /// Sets the number of replicas per partition (Kafka: `replication.factor`). It cannot be changed later.
+    ///
+    /// Default: the number of registered nodes that are not client-only, up to 3, but at least `min_insync_replicas`.
+    /// A standalone log rejects values above 1.
     #[doc(alias = "replication.factor")]
     #[doc(alias = "default.replication.factor")]
     pub const fn replication_factor(mut self, replicas: u32) -> Self {
@@ -81,7 +83,9 @@ impl TopicConfig {
     }
 
     /// Sets the minimum ISR size for writes with [`Acks::All`](crate::Acks::All) (Kafka: `min.insync.replicas`).
-    /// Default: chosen by the log. A standalone log rejects values above 1.
+    /// While the ISR is smaller, no new records become visible, whichever acknowledgement they use.
+    ///
+    /// Default: 2 with three or more replicas, and 1 otherwise. A standalone log rejects values above 1.
     #[doc(alias = "min.insync.replicas")]
     pub const fn min_insync_replicas(mut self, replicas: u32) -> Self {
         self.min_insync_replicas = Some(replicas);

@@ -205,7 +205,8 @@ impl Consumer {
 
     /// Returns records from one partition without waiting for records or for an assignment.
     ///
-    /// The result is empty if no records are available or no partitions are assigned yet.
+    /// The result is empty if no records are available or no partitions are assigned yet. In a cluster, it is also
+    /// empty while records from other nodes have yet to arrive.
     ///
     /// # Errors
     ///
@@ -387,7 +388,8 @@ impl Consumer {
     /// # Errors
     ///
     /// Returns [`Error::CoordinatorLoading`] if the coordinator is not ready, [`Error::Closed`] if the log is closed,
-    /// or a storage error if the offsets cannot be loaded.
+    /// or a storage error if the offsets cannot be loaded. In a cluster, returns a retriable error if the coordinator
+    /// stays unavailable for [`api_timeout`](crate::config::ClusterConfig::api_timeout()).
     pub fn committed(
         &self,
         partitions: impl IntoIterator<Item = impl Into<TopicPartition>>,

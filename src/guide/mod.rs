@@ -2,12 +2,13 @@
 //!
 //! 1. [Concepts](concepts): topics, producers, consumer groups, transactions and standalone partitions
 //! 2. [Durability](durability): acknowledgements, the disk model, guarantees and recovery
-//! 3. [Configuration](configuration): settings, their Kafka names and their defaults
-//! 4. [Operations](operations): lag, metrics, import and export, errors and limits
-//! 5. [File formats](file_formats): the directory structure and byte layouts
-//! 6. [Architecture](architecture): the components, and the path of one record
-//! 7. [Performance](performance): benchmark results and how to reproduce them
-//! 8. [Testing](testing): running the tests and reproducing a failure
+//! 3. [Clusters](clusters): replication, failures, unknown outcomes and transports
+//! 4. [Configuration](configuration): settings, their Kafka names and their defaults
+//! 5. [Operations](operations): lag, metrics, import and export, errors and limits
+//! 6. [File formats](file_formats): the directory structure and byte layouts
+//! 7. [Architecture](architecture): the components, and the path of one record
+//! 8. [Performance](performance): benchmark results and how to reproduce them
+//! 9. [Testing](testing): running the tests and reproducing a failure
 
 // Lets the pages link to API items by their short names.
 use crate::{config::*, consumer::*, lag::*, partition::*, producer::*, storage::*, types::*, *};
@@ -17,16 +18,23 @@ use crate::{config::*, consumer::*, lag::*, partition::*, producer::*, storage::
 
 /// [durability]: durability
 /// [configuration]: configuration
+/// [clusters]: clusters
 #[doc = include_str!("concepts.md")]
 pub mod concepts {}
 
+/// [clusters]: clusters
 #[doc = include_str!("durability.md")]
 pub mod durability {}
+
+/// [configuration]: configuration
+#[doc = include_str!("clusters.md")]
+pub mod clusters {}
 
 #[doc = include_str!("configuration.md")]
 pub mod configuration {}
 
 /// [durability]: durability
+/// [clusters]: clusters
 #[doc = include_str!("operations.md")]
 pub mod operations {}
 

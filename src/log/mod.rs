@@ -34,6 +34,9 @@ pub use topics::{EnsureTopicResult, PartitionsAdded, TopicDescription};
 /// Only one process can have the directory open at a time. A `Log` is cheap to clone and can be used from any thread.
 /// Dropping the last clone closes it.
 ///
+/// A log is standalone unless [`LogBuilder::cluster`] makes it a node of a [cluster](crate::guide::clusters). Its
+/// clients then reach the partitions on all nodes.
+///
 /// # Examples
 ///
 /// ```
@@ -123,8 +126,8 @@ impl LogBuilder {
         self
     }
 
-    /// Sets whether the log runs flushing, timers, retention and compaction on five background threads. Defaults to
-    /// `true`.
+    /// Sets whether the log runs flushing, timers, retention and compaction on background threads. Defaults to `true`.
+    /// A standalone log has five. A cluster and lag monitors [add more](crate::guide::architecture#the-node).
     ///
     /// If disabled, the log never starts a thread and the application must call [`Log::tick`]. Blocking calls also run
     /// scheduled tasks while they wait.
@@ -445,7 +448,7 @@ impl Log {
     /// Deletes a topic and all its records.
     ///
     /// Existing handles to its partitions return [`Error::Closed`] afterwards. Records that were already fetched stay
-    /// valid until they are dropped.
+    /// valid until they are dropped. In a cluster, other nodes delete their replicas when they learn of the change.
     ///
     /// # Errors
     ///
@@ -462,6 +465,8 @@ impl Log {
 
     /// Returns the recovery report of each partition whose last recovery found corrupt or missing data, or truncated
     /// the log. The list is empty if all partitions are intact.
+    ///
+    /// In a cluster, covers only the replicas that this node has opened so far.
     #[must_use]
     pub fn recovery_problems(&self) -> Vec<(TopicPartition, Arc<RecoveryReport>)> {
         let topics = self.node().local_topics().snapshot();
@@ -509,7 +514,7 @@ impl Log {
     /// # Errors
     ///
     /// - [`Error::UnknownTopic`] if the topic does not exist.
-    /// - [`Error::InvalidConfig`] if a setting is invalid.
+    /// - [`Error::InvalidConfig`] if a setting is invalid, or `config` changes the replication factor.
     /// - [`Error::InvalidPartitions`] if `config` has a different partition count.
     /// - [`Error::Closed`] if the log is closed.
     /// - [`Error::Io`] or [`Error::Poisoned`] if a file operation fails. The change may still take effect.
@@ -542,6 +547,8 @@ impl Log {
     }
 
     /// Returns the sorted names of all topics, excluding [internal topics](Log::list_internal_topics).
+    ///
+    /// In a cluster, this uses the node's own metadata, which may be out of date and is empty until it has registered.
     #[must_use]
     pub fn list_topics(&self) -> Vec<String> {
         self.topic_names_matching(|name| !is_internal(name))
@@ -563,7 +570,8 @@ impl Log {
     /// Returns a handle for appending to, reading or exporting a partition directly.
     ///
     /// The log controls the partition's lifetime and configuration, so [`Partition::close`] and
-    /// [`Partition::set_config`] return [`Error::PolicyViolation`].
+    /// [`Partition::set_config`] return [`Error::PolicyViolation`]. In a cluster, the handle refers to this node's
+    /// replica, which may be a follower.
     ///
     /// # Errors
     ///
@@ -596,7 +604,8 @@ impl Log {
     /// Compacts a partition immediately, regardless of its dirty ratio, and returns a report.
     ///
     /// The log also compacts automatically, starting with the dirtiest partition. The active segment is never
-    /// compacted; call [`Partition::roll`] first to include its records.
+    /// compacted; call [`Partition::roll`] first to include its records. In a cluster, this compacts only this node's
+    /// replica.
     ///
     /// # Errors
     ///
@@ -644,6 +653,8 @@ impl Log {
     ///
     /// Returns [`Error::UnknownGroup`] if the group does not exist, [`Error::Closed`] if the log is closed, or a
     /// storage error if `__consumer_offsets` cannot be loaded.
+    /// In a cluster, returns a retriable error if the group's coordinator stays unavailable for
+    /// [`ClusterConfig::api_timeout()`].
     #[doc(alias = "describeConsumerGroups")]
     pub fn describe_group(&self, name: &str) -> Result<GroupDescription> {
         groups::describe(self.node(), name)
@@ -683,6 +694,8 @@ impl Log {
     /// - Any error from [`Partition::offset_for_timestamp`].
     ///
     /// Also fails if the log is closed or `__consumer_offsets` cannot be written.
+    /// In a cluster, returns a retriable error if a node that the call needs stays unavailable for
+    /// [`ClusterConfig::api_timeout()`]. The outcome is then unknown.
     #[doc(alias = "kafka-consumer-groups --reset-offsets")]
     pub fn reset_group_offsets<'a>(
         &self,
@@ -704,6 +717,8 @@ impl Log {
     /// - [`Error::UnstableOffsetCommit`] if a transactional offset commit is pending.
     ///
     /// Also fails if the log is closed or `__consumer_offsets` cannot be written.
+    /// In a cluster, returns a retriable error if a node that the call needs stays unavailable for
+    /// [`ClusterConfig::api_timeout()`]. The outcome is then unknown.
     #[doc(alias = "deleteConsumerGroupOffsets")]
     pub fn delete_group_offsets(
         &self,
@@ -727,6 +742,8 @@ impl Log {
     /// - [`Error::UnstableOffsetCommit`] if a transactional offset commit is pending.
     ///
     /// Also fails if the log is closed or `__consumer_offsets` cannot be written.
+    /// In a cluster, returns a retriable error if a node that the call needs stays unavailable for
+    /// [`ClusterConfig::api_timeout()`]. The outcome is then unknown.
     #[doc(alias = "deleteConsumerGroups")]
     pub fn delete_group(&self, name: &str) -> Result<()> {
         self.node().groups().delete_group(name)
@@ -745,7 +762,8 @@ impl Log {
         self.node().groups().local_coordinator().load_errors()
     }
 
-    /// Returns statistics summed over all partitions. This reads from disk only if the groups are not loaded yet.
+    /// Returns statistics summed over the partitions on this node. This reads from disk only if the groups are not
+    /// loaded yet.
     ///
     /// # Errors
     ///
@@ -839,6 +857,10 @@ impl Log {
     /// This flushes all producers, syncs the partitions, writes the checkpoints and the clean-shutdown file, and
     /// unlocks the directory. All handles return [`Error::Closed`] afterwards. Dropping the last clone of the `Log`
     /// does the same, but only logs errors.
+    ///
+    /// A node of a cluster first waits up to [`ClusterConfig::shutdown_timeout()`] for its clients' pending requests,
+    /// and then up to one heartbeat interval for the controller to move its leaderships. Neither timeout is an error,
+    /// so call [`Producer::close`](crate::Producer::close) first to learn whether all records were acknowledged.
     ///
     /// # Errors
     ///

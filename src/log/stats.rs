@@ -1,4 +1,4 @@
-//! Statistics for a whole log.
+//! Statistics for all partitions on a node.
 
 use crate::error::Result;
 use crate::lag::{MonitorRegistry, Rate};

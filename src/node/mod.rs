@@ -8,11 +8,12 @@
 //! | Component | Responsibility |
 //! |---|---|
 //! | [`Environment`] | the clock, random numbers and the closed flag |
-//! | [`Scheduler`] | background threads, deadlines and blocking waits |
+//! | [`Scheduler`] | background threads, deadlines, blocking waits and the executor for `async` tasks |
 //! | [`MetadataCache`] | the committed cluster metadata, without partition handles |
-//! | [`LocalTopics`] | handles to the open partitions |
+//! | [`LocalTopics`] | the route to each partition: its leader and any local replica |
 //! | [`Router`] | requests to and from other nodes |
 //! | [`LogManager`] | the log directory, checkpoints, the flush queue, the log cleaner and metrics |
+//! | [`ReplicaManager`] | in a cluster, the roles of the local replicas, fetch sessions and ISR changes |
 //! | [`ControllerClient`] | the controller and applying its metadata: [`StandaloneController`] or [`ClusterMember`] |
 //! | [`ReadService`] | fetches, offset lookups and statistics for the partitions that this node leads |
 //! | [`PartitionClient`] | the same requests for any partition, routed to its leader |
@@ -26,7 +27,8 @@
 //! | [`Admin`] | requests to create, change and delete topics |
 //!
 //! Calls in the other direction, and calls to clients, go through weak references to traits such as [`ScheduledTask`]
-//! and [`LocalMember`]. There are no reference cycles, so dropping the node frees every component.
+//! and [`LocalMember`]. The executor's tasks and the router's handlers may hold any component. Closing the node drops
+//! them, which leaves no reference cycles.
 //!
 //! # Lock order
 //!
@@ -34,11 +36,13 @@
 //! 2. A producer's send lock, under which it may allocate a producer id or call the transaction coordinator. In a
 //!    cluster, it is followed by the lock of the partition's send window, and tasks make those calls instead.
 //! 3. The available ids of the [`ProducerIdManager`].
-//! 4. The admin lock of the [`ControllerClient`].
+//! 4. The admin lock of the [`ControllerClient`]. In a cluster, the lock of the `ReplicaLoader`, which is held while
+//!    metadata is applied.
 //! 5. The `QuorumController`, the log cleaner, the flush queue, the metrics, or one transaction context.
 //!    The list of unchecked transactions is locked before a transaction context.
 //! 6. One group context.
-//! 7. A partition's locks.
+//! 7. In a cluster, the role of one replica.
+//! 8. A partition's locks.
 //!
 //! The remaining locks are held only briefly, and never while acquiring one of these. The only exception to the order
 //! is at startup, before other threads exist: the transaction coordinator locks the available producer ids while it
@@ -46,6 +50,8 @@
 //!
 //! The timer thread appends producers' batches, so it can block on the admin lock. A thread that holds the admin lock
 //! must therefore never wait for the timer thread.
+//!
+//! Only application threads block on another node. They must hold none of these locks then, except for the close lock.
 
 mod admin;
 mod apis;

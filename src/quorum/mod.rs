@@ -9,7 +9,7 @@
 //! the node calls it and acts on the outputs of [`poll`](MetadataQuorum::poll). Its state is stored in a [`RaftLog`],
 //! whose format does not depend on the implementation.
 //!
-//! [`SingleNodeQuorum`] is the implementation for one node. Other implementations can be tested with
+//! [`SingleNodeQuorum`] is the implementation for one voter. Other implementations can be tested with
 //! `taffrail::testkit::quorum_suite`.
 
 pub(crate) mod raft_log;

@@ -65,6 +65,54 @@ pub use log_view::LogView;
 /// 6. **Become idle.** A deadline is in the future. Once there is nothing left to do, there are no deadlines and no
 ///    proposals.
 /// 7. **Never block or panic**, whatever a peer sends. Methods run under the replica's lock.
+///
+/// # Examples
+///
+/// A protocol that wraps the default one and counts its ISR changes. The `custom_replication` example implements a
+/// protocol of its own.
+///
+/// ```
+/// use std::sync::atomic::{AtomicU64, Ordering};
+/// use taffrail::clock::MonotonicTime;
+/// use taffrail::replication::{
+///     Fetch, FetchDecision, IsrChange, IsrOutcome, IsrReplication, LeaderOutput, LogView, PartitionMetadata,
+///     Replication, ReplicationContext,
+/// };
+///
+/// static ISR_CHANGES: AtomicU64 = AtomicU64::new(0);
+///
+/// #[derive(Debug)]
+/// struct Counting(IsrReplication);
+///
+/// impl Replication for Counting {
+///     fn on_metadata(&mut self, metadata: &PartitionMetadata<'_>, log: &LogView<'_>, now: MonotonicTime) {
+///         self.0.on_metadata(metadata, log, now);
+///     }
+///
+///     fn on_fetch(&mut self, fetch: &Fetch, log: &LogView<'_>, now: MonotonicTime) -> FetchDecision {
+///         self.0.on_fetch(fetch, log, now)
+///     }
+///
+///     fn on_isr_outcome(&mut self, change: &IsrChange, outcome: IsrOutcome, now: MonotonicTime) {
+///         if outcome == IsrOutcome::Accepted {
+///             ISR_CHANGES.fetch_add(1, Ordering::Relaxed);
+///         }
+///         self.0.on_isr_outcome(change, outcome, now);
+///     }
+///
+///     fn poll(&mut self, log: &LogView<'_>, now: MonotonicTime) -> LeaderOutput {
+///         self.0.poll(log, now)
+///     }
+/// }
+///
+/// // Pass this to `LogBuilder::replication` on every node.
+/// fn factory(context: &ReplicationContext) -> Box<dyn Replication> {
+///     Box::new(Counting(IsrReplication::new(context)))
+/// }
+///
+/// taffrail::testkit::replication_suite(0..3, &factory);
+/// assert!(ISR_CHANGES.load(Ordering::Relaxed) > 0);
+/// ```
 pub trait Replication: Send + fmt::Debug + 'static {
     /// Applies the partition's metadata, which determines this replica's role. Called whenever any part of it changes.
     fn on_metadata(&mut self, metadata: &PartitionMetadata<'_>, log: &LogView<'_>, now: MonotonicTime);

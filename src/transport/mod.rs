@@ -39,6 +39,55 @@ pub const MAX_FRAME_BYTES: usize = 2 * MAX_BATCH_BYTES;
 /// 5. [`recv`](Self::recv) returns when a frame arrives or the timeout passes.
 ///
 /// A node never sends an empty frame, or a frame to itself.
+///
+/// # Examples
+///
+/// A transport over bounded channels, and a cluster that uses it:
+///
+/// ```
+/// use std::collections::BTreeMap;
+/// use std::sync::Mutex;
+/// use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
+/// use std::time::Duration;
+/// use taffrail::config::ClusterConfig;
+/// use taffrail::transport::Frame;
+/// use taffrail::types::NodeId;
+/// use taffrail::{Log, Transport};
+///
+/// #[derive(Debug)]
+/// struct Channels {
+///     id: NodeId,
+///     peers: BTreeMap<NodeId, SyncSender<(NodeId, Frame)>>,
+///     inbox: Mutex<Receiver<(NodeId, Frame)>>,
+/// }
+///
+/// impl Transport for Channels {
+///     fn send(&self, to: NodeId, frame: Frame) {
+///         if let Some(peer) = self.peers.get(&to) {
+///             let _ = peer.try_send((self.id, frame)); // Drops the frame if the queue is full.
+///         }
+///     }
+///
+///     fn recv(&self, timeout: Duration) -> Option<(NodeId, Frame)> {
+///         self.inbox.lock().ok()?.recv_timeout(timeout).ok()
+///     }
+/// }
+///
+/// # let directory = tempfile::tempdir()?;
+/// # let root = directory.path();
+/// let cluster = ClusterConfig::new("shop", [NodeId(1)]);
+/// Log::format(root.join("1"), NodeId(1), &cluster)?;
+///
+/// let ((to_first, first_inbox), (to_second, second_inbox)) = (sync_channel(256), sync_channel(256));
+/// let peers = BTreeMap::from([(NodeId(1), to_first), (NodeId(2), to_second)]);
+/// let open = |id: NodeId, inbox| {
+///     let transport = Channels { id, peers: peers.clone(), inbox: Mutex::new(inbox) };
+///     Log::builder(root.join(id.to_string())).cluster(id, cluster.clone(), transport).open()
+/// };
+/// let (first, second) = (open(NodeId(1), first_inbox)?, open(NodeId(2), second_inbox)?);
+/// second.wait_for_nodes(2, Duration::from_secs(30))?;
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 pub trait Transport: Send + Sync + fmt::Debug + 'static {
     /// Queues `frame` for the node `to`. Drops it if that node is unknown or unreachable, or if the queue is full.
     ///

@@ -23,7 +23,7 @@ use crate::clock::MonotonicTime;
 use crate::error::Error;
 use crate::types::{LeaderEpoch, NodeId, Offset};
 
-/// The [`MetadataQuorum`] for a log with a single node.
+/// The [`MetadataQuorum`] for a standalone log, or a cluster with one voter.
 ///
 /// # Examples
 ///
