@@ -158,6 +158,13 @@ pub enum LogDirProblem {
     /// The controller lost its metadata or was formatted again, so it does not know the topics in this directory.
     #[error("the cluster's metadata log was replaced; restore the voter's directory, or use an empty directory")]
     MetadataLogReplaced,
+    /// The controller lacks metadata that this node has applied, for example because the voter was restored from a
+    /// backup. Following it could delete topics and reuse leader epochs and producer ids.
+    #[error(
+        "the cluster's metadata log lacks changes that this node has applied; restore the voter's latest directory, \
+         or use an empty directory"
+    )]
+    MetadataLogRolledBack,
 }
 
 /// The reason for an [`Error::Closed`].

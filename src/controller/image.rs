@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
+use super::history::{History, MetadataPosition};
 use super::node::Sessions;
 use super::{Event, NodeImage, NodeStatus, PartitionImage};
 use crate::clock::MonotonicTime;
@@ -29,6 +30,7 @@ pub(crate) struct MetadataImage {
     /// The first unallocated producer id.
     next_producer_id: i64,
     version: u64,
+    pub(super) history: History,
     /// The only state that is not persisted.
     pub(super) sessions: Sessions,
 }
@@ -70,6 +72,9 @@ impl TopicImage {
 
     /// Replaces a partition, or adds the next one.
     fn set_partition(&mut self, index: u32, partition: PartitionImage) {
+        // An internal topic gains replicas before its replication factor changes.
+        self.always_synced &=
+            partition.state.replicas.len() == 1 || self.config.partition.durability == Durability::Sync;
         if let Some(existing) = self.partitions.get_mut(index as usize) {
             *existing = partition;
         } else if index as usize == self.partitions.len() && index < self.config.partitions {
@@ -94,6 +99,17 @@ impl MetadataImage {
     /// Returns the number of events applied.
     pub(crate) const fn version(&self) -> u64 {
         self.version
+    }
+
+    pub(crate) fn position(&self) -> MetadataPosition {
+        let incarnation_id = self.history.incarnation_at(self.version).unwrap_or_default();
+        MetadataPosition { version: self.version, incarnation_id }
+    }
+
+    /// Returns `false` if this image lacks events that led to `position`.
+    pub(crate) fn includes(&self, position: MetadataPosition) -> bool {
+        position.version <= self.version
+            && self.history.incarnation_at(position.version).is_none_or(|id| id == position.incarnation_id)
     }
 
     /// Returns the version that the image will have once `events` are applied.
@@ -210,6 +226,8 @@ impl MetadataImage {
             Event::NodeRegistered { registration, epoch } => {
                 let node = NodeImage { registration: registration.clone(), epoch: *epoch, status: NodeStatus::Fenced };
                 self.nodes.insert(registration.id, node);
+                let incarnation_id = registration.incarnation_id;
+                self.history.push(MetadataPosition { version: self.version, incarnation_id });
             }
             Event::NodeStatusChanged { node, status } => {
                 self.nodes.entry(*node).and_modify(|node| node.status = *status);

@@ -12,6 +12,7 @@
 use std::time::Duration;
 
 use super::leadership::change_partitions;
+use super::replicated_topics::grow_internal_topics;
 use super::{ControllerResult, Event, MetadataImage, NodeStatus, Registration, Reply};
 use crate::clock::MonotonicTime;
 use crate::error::{Error, Result};
@@ -96,7 +97,8 @@ pub(super) fn heartbeat(
     } else {
         image.sessions.renew(&node.registration, now);
     }
-    let events = if status == node.status { Vec::new() } else { set_status(image, &[id], status) };
+    // Heartbeats that change nothing else drive the controller's periodic work.
+    let events = if status == node.status { grow_internal_topics(image) } else { set_status(image, &[id], status) };
     let metadata_version = image.version_after(&events);
     Ok((events, Reply::Heartbeat { is_fenced: status != NodeStatus::Active, metadata_version }))
 }

@@ -27,6 +27,7 @@
 mod codec;
 mod command;
 mod decide;
+mod history;
 mod image;
 mod leadership;
 mod membership;
@@ -44,6 +45,7 @@ use crate::state_machine::{Decision, EventContext, RaftStateMachine, StateMachin
 use crate::types::{NodeId, ProducerId, TopicId};
 
 pub(crate) use command::{Command, IsrChange, IsrRejection, Registration, ReplicaReport, Reply};
+pub(crate) use history::MetadataPosition;
 pub(crate) use image::{MetadataImage, PendingDeletion, TopicImage};
 pub(crate) use names::{check_allowed_topic_name, check_cluster_id, is_internal};
 pub(crate) use node::{NodeImage, NodeStatus};

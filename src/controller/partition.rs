@@ -63,6 +63,12 @@ impl<'a> PartitionChange<'a> {
         self.next.state.isr = isr;
     }
 
+    /// Adds replicas outside the ISR. This starts a new leader epoch, so the replicas never change within one.
+    pub(super) fn add_replicas(&mut self, nodes: &[NodeId]) {
+        self.next.state.replicas.extend(nodes);
+        self.bump_leader_epoch();
+    }
+
     /// Removes a replica that may lack committed records from the ISR and the ELR.
     pub(super) fn disqualify(&mut self, node: NodeId) {
         self.next.state.isr.retain(|member| *member != node);

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use super::MetadataImage;
+use super::{MetadataImage, PartitionImage, TopicImage};
 use crate::types::{NodeId, TopicId};
 
 /// A node that can hold replicas, with its current load.
@@ -43,6 +43,21 @@ pub(super) fn place(image: &MetadataImage, topic: TopicId, count: u32, replicati
         }
     }
     assignments.iter().map(|assignment| assignment.replicas.iter().map(|index| nodes[*index].id).collect()).collect()
+}
+
+/// Returns the followers that each partition of `topic` needs in order to have `replication_factor` replicas.
+pub(super) fn extend(image: &MetadataImage, topic: &TopicImage, replication_factor: u32) -> Vec<Vec<NodeId>> {
+    let mut nodes = candidates(image, topic.id);
+    let extend = |(search_start, partition): (usize, &PartitionImage)| {
+        let existing = &partition.state.replicas;
+        let replicas = (0..nodes.len()).filter(|index| existing.contains(&nodes[*index].id)).collect();
+        let mut assignment = Assignment { replicas, search_start };
+        for _ in existing.len()..replication_factor as usize {
+            place_follower(&mut nodes, &mut assignment);
+        }
+        assignment.replicas.iter().map(|index| nodes[*index].id).filter(|id| !existing.contains(id)).collect()
+    };
+    topic.partitions.iter().enumerate().map(extend).collect()
 }
 
 /// Returns the data nodes in an order that alternates between racks.

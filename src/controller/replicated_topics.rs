@@ -3,14 +3,16 @@
 use std::ops::Range;
 
 use super::partition::PartitionChange;
-use super::{ControllerResult, Event, MetadataImage, PartitionImage, Reply, TopicImage, codec, placement};
+use super::{
+    ControllerResult, Event, MetadataImage, PartitionImage, Reply, TopicImage, codec, is_internal, leadership,
+    placement,
+};
 use crate::config::{HighWatermarkMode, TopicConfig};
 use crate::error::{Error, Result};
+use crate::transport::MAX_BATCH_BYTES;
 use crate::types::{LeaderEpoch, NodeId, TopicId};
 
 const DEFAULT_REPLICATION_FACTOR: u32 = 3;
-/// The largest batch that nodes can send to each other.
-const MAX_MESSAGE_BYTES: u32 = 64 << 20;
 /// The limit on the encoded state of all partitions. One command can change every partition, and its events must fit in
 /// one entry of the metadata log. The limit allows about 370,000 partitions with three replicas each.
 const MAX_PARTITION_STATE_BYTES: u64 = 14 << 20;
@@ -40,7 +42,7 @@ pub(super) fn enable_cluster(
 pub(super) fn resolve_new_config(image: &MetadataImage, config: TopicConfig) -> Result<TopicConfig> {
     let default = data_node_count(image).min(DEFAULT_REPLICATION_FACTOR).max(config.min_insync_replicas.unwrap_or(1));
     let replication_factor = config.replication_factor.unwrap_or(default);
-    let min_isr = config.min_insync_replicas.unwrap_or(if replication_factor >= 3 { 2 } else { 1 });
+    let min_isr = config.min_insync_replicas.unwrap_or(default_min_isr(replication_factor));
     let config = config.replication_factor(replication_factor).min_insync_replicas(min_isr);
     check_config(&config).map(|()| config)
 }
@@ -87,13 +89,48 @@ pub(super) fn create_partitions(
     Ok(Some(Event::PartitionsChanged { id, partitions: indexes.zip(partitions).collect() }))
 }
 
+/// Takes the next step towards the default replication factor for internal topics that were created with fewer nodes.
+///
+/// New replicas start outside the ISR. The replica counts in the configuration change once all replicas are in sync.
+pub(super) fn grow_internal_topics(image: &MetadataImage) -> Vec<Event> {
+    let target = data_node_count(image).min(DEFAULT_REPLICATION_FACTOR);
+    let mut events = Vec::new();
+    for topic in image.topics().filter(|topic| topic.replication_factor() < target && is_internal(&topic.name)) {
+        if topic.partitions.iter().any(|partition| partition.state.replicas.len() < target as usize) {
+            events.extend(add_replicas(image, topic, target));
+        } else if topic.partitions.iter().all(|partition| partition.state.isr.len() >= target as usize) {
+            let min_isr = topic.min_insync_replicas().max(default_min_isr(target));
+            let config = topic.config.clone().replication_factor(target).min_insync_replicas(min_isr);
+            events.push(Event::ConfigChanged { id: topic.id, config });
+            events.extend(leadership::change_min_isr(image, topic, min_isr));
+        }
+    }
+    events
+}
+
+/// Gives each partition `total` replicas, unless the metadata would become too large.
+fn add_replicas(image: &MetadataImage, topic: &TopicImage, total: u32) -> Option<Event> {
+    check_capacity(image, codec::partitions_changed_bytes(topic.config.partitions, total)).ok()?;
+    let active_nodes = image.active_nodes();
+    let partitions = topic.partitions.iter().zip(placement::extend(image, topic, total)).map(|(partition, added)| {
+        let mut change = PartitionChange::new(partition, topic.min_insync_replicas(), &active_nodes);
+        change.add_replicas(&added);
+        change.finish()
+    });
+    Some(Event::PartitionsChanged { id: topic.id, partitions: (0..).zip(partitions).collect() })
+}
+
+const fn default_min_isr(replication_factor: u32) -> u32 {
+    if replication_factor >= 3 { 2 } else { 1 }
+}
+
 fn check_config(config: &TopicConfig) -> Result<()> {
     let (setting, reason) = match () {
         () if config.partition.high_watermark_mode == HighWatermarkMode::Manual => {
             ("high_watermark_mode", "must be automatic in a cluster".to_owned())
         }
-        () if config.partition.max_message_bytes > MAX_MESSAGE_BYTES => {
-            ("max_message_bytes", format!("must be at most {MAX_MESSAGE_BYTES} in a cluster"))
+        () if config.partition.max_message_bytes as usize > MAX_BATCH_BYTES => {
+            ("max_message_bytes", format!("must be at most {MAX_BATCH_BYTES} in a cluster"))
         }
         () => return config.validate(),
     };

@@ -18,6 +18,7 @@
 //!  at the end         16 metadata log id
 //!                     4  node count; for each, in id order: registration, 8 node epoch, 1 status
 //!                     4  count of recently deleted topics; for each, oldest first: 16 id
+//!                     4  count of recent registrations; for each, oldest first: 8 image version, 16 incarnation id
 //! ```
 //!
 //! Version 0 is also readable. It has no producer id field, which means that no ids were allocated.
@@ -30,7 +31,7 @@ use super::codec::{
     put_config, put_count, put_partition, put_registration, read_array, read_cluster_id, read_config, read_node_status,
     read_partition, read_partition_count, read_producer_id, read_registration, read_topic_id, read_topic_name,
 };
-use super::{MetadataImage, NodeImage, PendingDeletion, TopicImage};
+use super::{MetadataImage, MetadataPosition, NodeImage, PendingDeletion, TopicImage};
 use crate::state_machine::field_reader::{FieldReader, put_string};
 use crate::storage::checkpoint::{ParseError, framed};
 use crate::types::{ProducerId, TopicId};
@@ -59,6 +60,11 @@ pub(super) fn encode(image: &MetadataImage) -> Vec<u8> {
     image.nodes().for_each(|node| put_node(node, &mut content));
     put_count(image.recently_deleted().len(), &mut content);
     content.extend(image.recently_deleted().iter().flat_map(|id| id.0));
+    put_count(image.history.registrations().len(), &mut content);
+    for position in image.history.registrations() {
+        content.extend_from_slice(&position.version.to_be_bytes());
+        content.extend_from_slice(&position.incarnation_id);
+    }
     framed::frame(CLUSTER_VERSION, &content)
 }
 
@@ -78,6 +84,9 @@ pub(super) fn decode(bytes: &[u8]) -> DecodeResult<MetadataImage> {
         let log_id = reader.array("the metadata log id")?;
         let nodes = read_array(&mut reader, "the node count", read_node)?;
         image.restore_cluster(log_id, nodes, read_array(&mut reader, "the deleted topic count", read_topic_id)?)?;
+        for position in read_array(&mut reader, "the registration count", read_position)? {
+            image.history.push(position);
+        }
     }
     reader.finish().map(|()| image)
 }
@@ -144,6 +153,13 @@ fn read_cluster_topic(reader: &mut FieldReader<'_>) -> DecodeResult<TopicImage> 
 fn read_node(reader: &mut FieldReader<'_>) -> DecodeResult<NodeImage> {
     let registration = read_registration(reader)?;
     Ok(NodeImage { registration, epoch: reader.u64("the node epoch")?, status: read_node_status(reader)? })
+}
+
+fn read_position(reader: &mut FieldReader<'_>) -> DecodeResult<MetadataPosition> {
+    Ok(MetadataPosition {
+        version: reader.u64("the image version")?,
+        incarnation_id: reader.array("the incarnation id")?,
+    })
 }
 
 fn read_pending_deletion(reader: &mut FieldReader<'_>) -> DecodeResult<(TopicId, PendingDeletion)> {

@@ -8,7 +8,7 @@ use crate::config::ClusterConfig;
 use crate::error::{CloseReason, Error, Result};
 use crate::random::Random;
 use crate::storage::Storage;
-use crate::sync::Mutex;
+use crate::sync::{Mutex, Notify};
 use crate::types::{NodeId, TopicId};
 
 /// Provides the time and random numbers, and tracks whether the node is open.
@@ -21,6 +21,7 @@ pub(crate) struct Environment {
     random: Mutex<Random>,
     closed: OnceLock<CloseReason>,
     failure: OnceLock<Error>,
+    failed: Notify,
 }
 
 impl Environment {
@@ -41,6 +42,7 @@ impl Environment {
             random: Mutex::new(Random::seeded(seed)),
             closed: OnceLock::new(),
             failure: OnceLock::new(),
+            failed: Notify::default(),
         }
     }
 
@@ -88,6 +90,16 @@ impl Environment {
     /// Makes [`Self::check_open`] return `error` until the node is closed.
     pub(super) fn fail(&self, error: Error) {
         self.failure.get_or_init(|| error);
+        self.failed.notify();
+    }
+
+    pub(super) fn failure(&self) -> Option<&Error> {
+        self.failure.get()
+    }
+
+    /// Waits until [`Self::fail`] has been called.
+    pub(super) async fn failed(&self) {
+        self.failed.until(|| self.failure()).await;
     }
 
     /// Returns the error for a closed client. If the log is closed too, the log's reason replaces `reason`.

@@ -6,12 +6,14 @@
 //!
 //! A task delays all others while it runs. It must pass slow work to [`Executor::run_blocking`].
 
+use std::any::Any;
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 use std::future::poll_fn;
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::pin::{Pin, pin};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
@@ -19,13 +21,16 @@ use crossbeam_channel::{Receiver, Sender, unbounded};
 
 use super::next_deadline::NextDeadline;
 use crate::clock::{Clock, MonotonicTime};
-use crate::sync::Mutex;
+use crate::sync::{Mutex, Notify};
 
 /// The number of polls after which a thread returns to its other work, such as receiving frames.
 const MAX_POLLS_PER_RUN: usize = 128;
+/// The number of threads of the blocking pool that [`Executor::run_scan`] may occupy.
+pub(super) const MAX_SCANS: usize = 2;
 
 pub(crate) type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 pub(super) type BlockingJob = Box<dyn FnOnce() + Send>;
+type PanicHandler = Box<dyn Fn(Box<dyn Any + Send>) + Send + Sync>;
 
 /// A set of tasks and their timers.
 pub(crate) struct Executor {
@@ -36,6 +41,9 @@ pub(crate) struct Executor {
     next_timer: NextDeadline,
     next_id: AtomicU64,
     blocking_jobs: Mutex<Option<Sender<BlockingJob>>>,
+    panic_handler: OnceLock<PanicHandler>,
+    running_scans: Arc<Mutex<usize>>,
+    scan_finished: Notify,
 }
 
 #[derive(Default)]
@@ -56,7 +64,24 @@ impl Executor {
             next_timer: NextDeadline::never(),
             next_id: AtomicU64::new(0),
             blocking_jobs: Mutex::new(None),
+            panic_handler: OnceLock::new(),
+            running_scans: Arc::default(),
+            scan_finished: Notify::default(),
         })
+    }
+
+    /// Sets the function that receives the panics of tasks and of [`Self::catch_panic`]. Without one, they propagate.
+    pub(super) fn set_panic_handler(&self, handler: PanicHandler) {
+        self.panic_handler.get_or_init(|| handler);
+    }
+
+    /// Runs `work`. If it panics, calls the panic handler and returns `None`.
+    pub(super) fn catch_panic<T>(&self, work: impl FnOnce() -> T) -> Option<T> {
+        let handle = |panic| match self.panic_handler.get() {
+            Some(handler) => handler(panic),
+            None => resume_unwind(panic),
+        };
+        catch_unwind(AssertUnwindSafe(work)).map_err(handle).ok()
     }
 
     pub(crate) fn now(&self) -> MonotonicTime {
@@ -103,6 +128,24 @@ impl Executor {
             job();
         }
         poll_fn(|context| output.poll(context)).await
+    }
+
+    /// Like [`Self::run_blocking`], for long reads that many tasks may start at once. They take turns, so that metadata
+    /// and heartbeats never queue behind them, and a cancelled task leaves no job waiting.
+    pub(crate) async fn run_scan<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
+        let try_start = || {
+            let mut running = self.running_scans.lock();
+            (*running < MAX_SCANS).then(|| *running += 1)
+        };
+        self.scan_finished.until(try_start).await;
+        let (running, finished) = (Arc::clone(&self.running_scans), self.scan_finished.clone());
+        let scan = move || {
+            let output = work();
+            *running.lock() -= 1;
+            finished.notify();
+            output
+        };
+        self.run_blocking(scan).await
     }
 
     pub(crate) fn sleep(&self, duration: Duration) -> Sleep<'_> {
@@ -183,11 +226,11 @@ impl Executor {
         // Unlike a store, a swap acquires the changes made before wake-ups that found the task already queued.
         task.is_queued.swap(false, Ordering::AcqRel);
         let Some(mut future) = self.tasks.lock().by_id.get_mut(&id).and_then(Option::take) else { return };
-        let poll = future.as_mut().poll(&mut Context::from_waker(&Waker::from(task)));
+        let poll = self.catch_panic(|| future.as_mut().poll(&mut Context::from_waker(&Waker::from(task))));
         // The lock is released before `future` is dropped, which can cancel other tasks.
         let mut tasks = self.tasks.lock();
         match tasks.by_id.get_mut(&id) {
-            Some(slot) if poll.is_pending() => *slot = Some(future),
+            Some(slot) if poll == Some(Poll::Pending) => *slot = Some(future),
             _ => drop(tasks.by_id.remove(&id)),
         }
     }
@@ -414,6 +457,21 @@ mod tests {
     fn executor() -> (Arc<Executor>, Arc<ManualClock>) {
         let clock = Arc::new(ManualClock::at(Timestamp(0)));
         (Executor::new(Arc::clone(&clock) as _, || {}), clock)
+    }
+
+    #[test]
+    fn scans_cannot_fill_the_blocking_pool() {
+        let executor = Executor::new(Arc::new(ManualClock::default()), || {});
+        let jobs = executor.enable_blocking_pool();
+        for scanner in std::iter::repeat_n(Arc::clone(&executor), 10) {
+            executor.spawn(async move { scanner.run_scan(|| ()).await }).detach();
+        }
+        for remaining in (1..=10).rev() {
+            executor.run(executor.now());
+            assert_eq!(jobs.len(), MAX_SCANS.min(remaining));
+            jobs.recv().unwrap()();
+        }
+        executor.shut_down();
     }
 
     #[test]

@@ -239,7 +239,9 @@ impl LogManager {
 
     /// Writes the clean-shutdown file, unless a partially opened topic needs recovery on the next open.
     fn mark_clean_shutdown(&self) -> Result<()> {
-        if self.checkpoints.has_unfinished_creations() || self.needs_recovery.load(Ordering::Relaxed) {
+        // A panic may have interrupted a write.
+        let has_panicked = matches!(self.env.failure(), Some(Error::Internal(_)));
+        if self.checkpoints.has_unfinished_creations() || has_panicked || self.needs_recovery.load(Ordering::Relaxed) {
             Ok(())
         } else {
             self.log_dir.write_clean_shutdown_file()

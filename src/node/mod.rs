@@ -313,6 +313,9 @@ impl Node {
             controller.start(self.env.node_id(), meta, cluster_id)?;
             self.log_manager.finish_startup()?;
             self.producer_ids.skip_known();
+        } else {
+            let executor = self.scheduler.executor();
+            executor.spawn(Arc::clone(&self.producer_ids).prefetch(Arc::clone(executor))).detach();
         }
         self.groups.local_coordinator().start();
         self.transactions.start();
@@ -467,7 +470,7 @@ impl Node {
 
 impl Drop for Node {
     fn drop(&mut self) {
-        if self.check_open().is_ok() {
+        if self.check_open().is_ok() || self.env.failure().is_some() {
             drop(self.close_with(CloseReason::LogDropped));
         }
     }

@@ -10,11 +10,12 @@ use std::sync::Arc;
 
 use super::controller_client::{ControllerClient, ControllerMode};
 use super::environment::Environment;
+use super::executor::Executor;
 use super::local_topics::LocalTopics;
 use crate::clock::MonotonicTime;
 use crate::controller::{Command, PRODUCER_ID_BLOCK_SIZE, Reply};
 use crate::error::{Error, Result};
-use crate::sync::Mutex;
+use crate::sync::{Mutex, Notify};
 use crate::types::ProducerId;
 
 /// `skip_known` ignores ids at or above this value, so that an application that appends with one huge producer id
@@ -27,6 +28,7 @@ pub(crate) struct ProducerIdManager {
     topics: Arc<LocalTopics>,
     controller: Arc<ControllerClient>,
     available: Mutex<AvailableIds>,
+    id_taken: Notify,
 }
 
 /// The producer ids that this node can assign.
@@ -48,7 +50,7 @@ impl AvailableIds {
 
 impl ProducerIdManager {
     pub(super) fn new(env: Arc<Environment>, topics: Arc<LocalTopics>, controller: Arc<ControllerClient>) -> Self {
-        Self { env, topics, controller, available: Mutex::default() }
+        Self { env, topics, controller, available: Mutex::default(), id_taken: Notify::default() }
     }
 
     /// Returns an id that this log has never assigned. Once per [`PRODUCER_ID_BLOCK_SIZE`] calls, waits for the
@@ -89,8 +91,27 @@ impl ProducerIdManager {
     }
 
     /// Returns an id from the current block, without contacting the controller.
-    pub(crate) fn try_allocate(&self) -> Option<ProducerId> {
-        self.available.lock().take()
+    fn try_allocate(&self) -> Option<ProducerId> {
+        let id = self.available.lock().take();
+        self.id_taken.notify();
+        id
+    }
+
+    /// In a cluster, replaces the block when half of it is used, so that producers can open while the controller is
+    /// down.
+    pub(super) async fn prefetch(self: Arc<Self>, executor: Arc<Executor>) {
+        let Some((member, cluster)) = self.controller.cluster().zip(self.env.cluster()) else { return };
+        let is_low = || {
+            let block = &self.available.lock().block;
+            block.end.saturating_sub(block.start) < PRODUCER_ID_BLOCK_SIZE / 2
+        };
+        while self.env.check_open().is_ok() {
+            self.id_taken.until(|| is_low().then_some(())).await;
+            if let Ok(block) = member.allocate_producer_ids(executor.now().after(cluster.api_timeout)).await {
+                self.available.lock().block = block;
+            }
+            executor.sleep(cluster.retry_backoff).await;
+        }
     }
 
     /// Returns a new id for which no partition has producer state. Imported partitions, and those that the application

@@ -337,7 +337,7 @@ impl<K: CoordinatorKind> ShardTask<K> {
             let can_commit = || check_can_commit(replica, epoch).inspect_err(|error| self.unload(error)).ok();
             replica.changed().until(can_commit).await;
             let partition = replica.partition().clone();
-            match executor.run_blocking(move || load_shard(&partition)).await {
+            match executor.run_scan(move || load_shard(&partition)).await {
                 Ok(loaded) => {
                     let unloaded = self.update(|context, now| {
                         let write = context.driver.activate(now, Arc::clone(replica), epoch, loaded);

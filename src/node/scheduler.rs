@@ -8,9 +8,11 @@
 //! | maintenance | a fixed interval | reconciliation, retention, checkpoints, metrics |
 //! | lag (one per lag monitor) | its interval or a response | checks and alert callbacks |
 //! | network (in a cluster) | a frame | dispatches it, then runs the [`Executor`] |
-//! | blocking (3, in a cluster) | [`Executor::run_blocking`] | slow disk operations |
+//! | blocking (5, in a cluster) | [`Executor::run_blocking`] | slow disk operations |
 //!
 //! Without background threads, [`Scheduler::tick`] does all of this.
+//!
+//! In a cluster, a panic in a task or a background thread fails the node, so that other nodes take over its partitions.
 //!
 //! Tasks hold a strong reference to the scheduler in order to wake it. To avoid a cycle, the scheduler holds only weak
 //! references to tasks. It holds no lock while a task runs.
@@ -26,7 +28,7 @@ use std::time::Duration;
 use crossbeam_channel::{RecvTimeoutError, Sender, bounded};
 
 use super::environment::Environment;
-use super::executor::Executor;
+use super::executor::{Executor, MAX_SCANS};
 use super::flush_queue::FlushQueue;
 use crate::clock::{Clock, ClockReading, MonotonicTime};
 use crate::error::{Error, Result};
@@ -36,9 +38,10 @@ use crate::transport::Spinner;
 
 /// The interval at which a task checks on a write or a response that no thread waits for.
 pub(crate) const COMPLETION_POLL_INTERVAL: Duration = Duration::from_millis(5);
+const PANICKED: &str = "the node stopped because a background task panicked; close the log and open it again";
 const FLUSH_THREADS: usize = 2;
-/// One each for applying metadata, syncing the metadata log and loading coordinators.
-const BLOCKING_THREADS: usize = 3;
+/// One each for applying metadata, syncing the metadata log and recovering replicas, plus those for scans.
+const BLOCKING_THREADS: usize = 3 + MAX_SCANS;
 /// The longest that the network thread waits for a frame before it checks for shutdown.
 const NETWORK_THREAD_WAIT: Duration = Duration::from_millis(100);
 /// The longest that a blocking call waits for a frame if there is no network thread. Signals cannot interrupt the wait.
@@ -135,6 +138,17 @@ impl Scheduler {
                 }
             }
         });
+        if env.cluster().is_some() {
+            let (env, listeners) = (Arc::clone(&env), Arc::clone(&listeners));
+            executor.set_panic_handler(Box::new(move |panic| {
+                trace::warn(env.directory(), || PANICKED);
+                env.fail(Error::Internal(PANICKED));
+                listeners.notify();
+                if !background_threads {
+                    std::panic::resume_unwind(panic);
+                }
+            }));
+        }
         Self {
             env,
             background_threads,
@@ -311,7 +325,7 @@ impl Scheduler {
 
     /// Returns the next time at which [`Self::tick`] has work.
     pub(crate) fn next_tick(&self) -> Option<MonotonicTime> {
-        let tasks = self.node_tasks.get()?;
+        let tasks = self.node_tasks.get().filter(|_| self.env.failure().is_none())?;
         let workers = tasks.workers.iter().filter_map(Weak::upgrade).map(|worker| worker.next_run());
         workers.chain(tasks.flush_queue.next_deadline()).chain(self.next_timer_deadline()).min()
     }
@@ -396,7 +410,11 @@ impl Scheduler {
         if let Some(network) = self.network() {
             let jobs = self.executor.enable_blocking_pool();
             for jobs in std::iter::repeat_n(jobs, BLOCKING_THREADS) {
-                self.spawn("taffrail-block", move |_| jobs.iter().for_each(|job| job()))?;
+                self.spawn("taffrail-block", move |scheduler| {
+                    for job in jobs {
+                        scheduler.executor.catch_panic(job);
+                    }
+                })?;
             }
             self.spawn("taffrail-net", move |scheduler| {
                 while !scheduler.stopping.load(Ordering::Acquire) {
@@ -423,7 +441,9 @@ impl Scheduler {
         let scheduler = Arc::clone(self);
         // Lock first, so that the new thread is known as a background thread from its start.
         let threads = &mut *self.threads.lock();
-        let handle = std::thread::Builder::new().name(name.to_owned()).spawn(move || run(&scheduler));
+        let handle = std::thread::Builder::new().name(name.to_owned()).spawn(move || {
+            scheduler.executor.catch_panic(|| run(&scheduler));
+        });
         let handle = handle.map_err(|error| Error::io("start a thread for", self.env.directory(), error))?;
         for finished in threads.handles.extract_if(.., |handle| handle.is_finished()) {
             threads.ids.retain(|id| *id != finished.thread().id());

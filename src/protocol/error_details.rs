@@ -119,6 +119,7 @@ variants! {
         Standalone,
         WrongNodeId { found, expected },
         MetadataLogReplaced,
+        MetadataLogRolledBack,
     }
 }
 

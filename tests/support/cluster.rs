@@ -204,6 +204,11 @@ impl TestCluster {
         self.terminate(id, MemoryStorage::new(self.random()));
     }
 
+    /// Like [`Self::kill`], but replaces the node's disk with `backup`.
+    pub fn restore(&self, id: u32, backup: MemoryStorage) {
+        self.terminate(id, backup);
+    }
+
     /// Starts a node, which may be new, and kills it first if it is running. Does not wait for it to register.
     #[track_caller]
     pub fn restart(&self, id: u32) {

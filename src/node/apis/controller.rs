@@ -212,7 +212,7 @@ impl Handler {
     }
 
     async fn fetch_metadata(self, request: FetchMetadataRequest) -> Result<FetchMetadataResponse> {
-        self.service.fetch(self.from, request.start, request.max_wait).await
+        self.service.fetch(self.from, request).await
     }
 
     fn fetch_snapshot(&self, request: &FetchSnapshotRequest) -> Result<FetchSnapshotResponse> {

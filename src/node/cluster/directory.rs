@@ -85,9 +85,14 @@ impl ClusterDirectory {
         mix_seed(self.random.below(u64::MAX), self.state.starts)
     }
 
-    /// Checks that a voter's metadata log is the one that it was formatted with.
+    /// Checks that a voter's metadata log is the one that it was formatted with, and has not lost its tail.
     pub(in crate::node) fn check_metadata(&self, log_dir: &LogDir, image: &MetadataImage) -> Result<()> {
-        check_log_id(&log_dir.directory, self.state.log_id, image.log_id())
+        check_log_id(&log_dir.directory, self.state.log_id, image.log_id())?;
+        if image.includes(self.state.applied) {
+            Ok(())
+        } else {
+            Err(log_dir.error(LogDirProblem::MetadataLogRolledBack))
+        }
     }
 }
 

@@ -6,8 +6,8 @@ use bytes::Bytes;
 
 use super::connection::{ControllerConnection, check, invalid_response, is_unavailable, only};
 use super::directory::check_log_id;
-use crate::controller::MetadataImage;
-use crate::error::{Error, Result};
+use crate::controller::{MetadataImage, MetadataPosition};
+use crate::error::{Error, LogDirProblem, Result};
 use crate::node::environment::Environment;
 use crate::node::metadata_feed::{MetadataFeed, Snapshot};
 use crate::node::metadata_log::MAX_SNAPSHOT_BYTES;
@@ -26,10 +26,12 @@ pub(super) struct MetadataFetcher {
     pub(super) feed: Arc<MetadataFeed>,
     /// The id of the metadata log that this node follows, once it is known.
     pub(super) log_id: Option<[u8; 16]>,
+    /// The last image that this node applied before it started.
+    pub(super) applied: MetadataPosition,
 }
 
 impl MetadataFetcher {
-    /// Runs until the controller turns out to have another metadata log.
+    /// Runs until the controller turns out to have another metadata log, or one that was rolled back.
     pub(super) async fn run(mut self) -> Error {
         loop {
             let Err(error) = self.fetch().await else { continue };
@@ -45,9 +47,19 @@ impl MetadataFetcher {
 
     async fn fetch(&mut self) -> Result<()> {
         let (connection, start) = (&self.connection, self.feed.end());
-        let request = FetchMetadataRequest { start: Some(start), max_wait: connection.config().max_fetch_wait };
+        let known = std::cmp::max_by_key(self.feed.image().position(), self.applied, |position| position.version);
+        let request = FetchMetadataRequest {
+            start: Some(start),
+            known_version: known.version,
+            known_incarnation_id: known.incarnation_id,
+            max_wait: connection.config().max_fetch_wait,
+        };
         let response = connection.call(&request, connection.request_deadline()).await?;
         check_log_id(self.env.directory(), self.log_id, Some(response.log_id))?;
+        if response.is_rolled_back {
+            let path = self.env.directory().to_owned();
+            return Err(Error::InvalidLogDir { path, reason: LogDirProblem::MetadataLogRolledBack });
+        }
         if let Some(id) = response.snapshot_id {
             let (last_included, bytes) = download_snapshot(connection, connection.controller(), id).await?;
             let image = connection.executor().run_blocking(move || MetadataImage::restore(&bytes)).await;

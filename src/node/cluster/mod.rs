@@ -33,7 +33,7 @@ use self::replica_loader::ReplicaLoader;
 use self::topic_admin::TopicAdmin;
 use super::controller::QuorumController;
 use super::environment::Environment;
-use super::executor::{BoxFuture, race};
+use super::executor::{BoxFuture, Task, race};
 use super::log_manager::LogManager;
 use super::metadata_cache::MetadataCache;
 use super::replica_manager::{ControllerChannel, ReplicaManager, ReplicationFactory};
@@ -117,6 +117,7 @@ impl ClusterMember {
             connection: Arc::clone(&connection),
             feed: Arc::clone(&feed),
             log_id,
+            applied: state.applied,
         });
         let loader = ReplicaLoader::new(Arc::clone(env), Arc::clone(log_manager), Arc::clone(replicas), state);
         let publisher = Arc::new(MetadataPublisher::new(
@@ -136,7 +137,8 @@ impl ClusterMember {
             lifecycle,
             service,
         });
-        executor.spawn(Arc::clone(&member).run(fetcher, may_have_lost_data)).detach();
+        let membership = executor.spawn(Arc::clone(&member).run(fetcher, may_have_lost_data));
+        executor.spawn(Arc::clone(&member).resign_on_failure(membership)).detach();
         member
     }
 
@@ -152,6 +154,14 @@ impl ClusterMember {
         trace::warn(self.env.directory(), || format!("this node cannot be part of the cluster: {error}"));
         self.env.fail(error);
         self.scheduler.notify_listeners();
+    }
+
+    /// Ends the node's heartbeats and roles once it has failed. This is a separate task, because `membership` may be
+    /// the one that panics.
+    async fn resign_on_failure(self: Arc<Self>, membership: Task<()>) {
+        self.env.failed().await;
+        drop(membership);
+        let executor = self.scheduler.executor();
         let publisher = Arc::clone(&self.publisher);
         executor.run_blocking(move || publisher.with_loader(|loader| loader.resign(&publisher.image()))).await;
     }

@@ -5,6 +5,8 @@
 //! ```text
 //!  16  directory id
 //!  16  id of the metadata log that the directory follows, or zeros
+//!   8  version of the last applied metadata image
+//!  16  incarnation id of the latest registration in that image
 //!   8  number of starts
 //!   1  1 if unsynced writes may have been lost, and the controller may not know yet
 //!  ..  string with the boot id at the last start, empty if unknown
@@ -13,6 +15,7 @@
 
 use std::collections::BTreeSet;
 
+use crate::controller::MetadataPosition;
 use crate::error::{Corruption, Error, LogDirProblem, Result};
 use crate::node::log_dir::{LogDir, NODE_STATE_FILE};
 use crate::state_machine::field_reader::{FieldReader, put_string};
@@ -32,6 +35,8 @@ pub(super) struct NodeState {
     pub(super) directory_id: [u8; 16],
     /// A controller that was formatted again has another id. Following it would delete every local replica.
     pub(super) log_id: Option<[u8; 16]>,
+    /// The last image that the node has acted on. It refuses a metadata log that does not include it.
+    pub(super) applied: MetadataPosition,
     pub(super) starts: u64,
     pub(super) may_have_lost_data: bool,
     boot_id: String,
@@ -82,6 +87,8 @@ impl NodeState {
 
     fn write(&self, log_dir: &LogDir) -> Result<()> {
         let mut bytes = [self.directory_id, self.log_id.unwrap_or_default()].concat();
+        bytes.extend_from_slice(&self.applied.version.to_be_bytes());
+        bytes.extend_from_slice(&self.applied.incarnation_id);
         bytes.extend_from_slice(&self.starts.to_be_bytes());
         bytes.push(self.may_have_lost_data.into());
         put_string(&self.boot_id, &mut bytes);
@@ -98,6 +105,10 @@ impl NodeState {
         let mut state = Self {
             directory_id: reader.array("the directory id")?,
             log_id: Some(reader.array("the metadata log id")?).filter(|id| *id != [0; 16]),
+            applied: MetadataPosition {
+                version: reader.u64("the metadata version")?,
+                incarnation_id: reader.array("the incarnation id")?,
+            },
             starts: reader.u64("the number of starts")?,
             may_have_lost_data: reader.flag("the data loss flag")?,
             boot_id: reader.string("the boot id")?.to_owned(),

@@ -30,6 +30,8 @@ pub(super) struct ReplicaLoader {
     has_strays: bool,
     /// Whether some partition may not have its topic's configuration.
     has_stale_config: bool,
+    /// Whether the position of the latest image is not stored.
+    has_stale_position: bool,
 }
 
 struct Withheld {
@@ -56,12 +58,23 @@ impl ReplicaLoader {
             withheld,
             has_strays: true,
             has_stale_config: false,
+            has_stale_position: false,
         }
     }
 
     /// Ties the directory to the metadata log of `image`. This must succeed before the first replica is created.
+    ///
+    /// Also records the image's position. If only that fails, it is retried later, because a node with a full or
+    /// broken disk must still delete topics and learn of new leaders.
     pub(super) fn pin_metadata_log(&mut self, image: &MetadataImage) -> Result<()> {
-        self.state.update(self.log_manager.log_dir(), |state| state.log_id = state.log_id.or(image.log_id()))
+        let result = self.state.update(self.log_manager.log_dir(), |state| {
+            (state.log_id, state.applied) = (state.log_id.or(image.log_id()), image.position());
+        });
+        if self.state.log_id.is_none() {
+            return result;
+        }
+        self.has_stale_position = !self.succeeded("record the metadata version", result);
+        Ok(())
     }
 
     /// Returns the reports that the controller has yet to record.
@@ -78,7 +91,8 @@ impl ReplicaLoader {
 
     /// Returns `true` if applying the same image again could make progress.
     pub(super) fn needs_retry(&self) -> bool {
-        let has_stale_state = self.state.may_have_lost_data || !self.state.incomplete.is_empty();
+        let has_stale_state =
+            self.has_stale_position || self.state.may_have_lost_data || !self.state.incomplete.is_empty();
         self.has_strays || self.has_stale_config || has_stale_state || !self.withheld.is_empty()
     }
 

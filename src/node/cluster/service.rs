@@ -10,14 +10,14 @@ use bytes::Bytes;
 use super::connection::ControllerConnection;
 use super::fetcher::download_snapshot;
 use crate::clock::MonotonicTime;
-use crate::controller::{Command, MetadataImage, Reply};
+use crate::controller::{Command, MetadataImage, MetadataPosition, Reply};
 use crate::error::{Error, Result};
 use crate::node::completion::Completion;
 use crate::node::controller::{Input, Outbound, QuorumController};
 use crate::node::environment::Environment;
 use crate::node::executor::yield_now;
 use crate::node::metadata_feed::{MetadataFeed, Snapshot};
-use crate::protocol::{FetchMetadataResponse, MetadataEntry, QuorumMessageRequest, SnapshotId};
+use crate::protocol::{FetchMetadataRequest, FetchMetadataResponse, MetadataEntry, QuorumMessageRequest, SnapshotId};
 use crate::sync::{self, Mutex, Notify};
 use crate::types::{NodeId, Offset};
 
@@ -80,11 +80,15 @@ impl ControllerService {
     pub(in crate::node) async fn fetch(
         &self,
         from: NodeId,
-        start: Option<Offset>,
-        max_wait: Duration,
+        request: FetchMetadataRequest,
     ) -> Result<FetchMetadataResponse> {
         let executor = self.connection.executor();
+        let FetchMetadataRequest { start, max_wait, known_version, known_incarnation_id } = request;
         self.check_leader()?;
+        if !self.image().includes(MetadataPosition { version: known_version, incarnation_id: known_incarnation_id }) {
+            let log_id = self.image().log_id().unwrap_or_default();
+            return Ok(FetchMetadataResponse { log_id, is_rolled_back: true, ..Default::default() });
+        }
         if let Some(start) = start.filter(|_| self.image().node(from).is_some()) {
             self.observers.lock().insert(from, start);
             self.observer_fetched.notify();
@@ -96,6 +100,7 @@ impl ControllerService {
         Ok(FetchMetadataResponse {
             log_id: image.log_id().unwrap_or_default(),
             metadata_version: image.version(),
+            is_rolled_back: false,
             snapshot_id: start.filter(|_| entries.is_empty()).and_then(|start| self.prepare_snapshot(start)),
             entries: entries
                 .into_iter()

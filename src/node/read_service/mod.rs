@@ -172,7 +172,7 @@ impl ReadService {
     ) -> Vec<Result<R>> {
         let (topics, queries) = (Arc::clone(&self.topics), queries.to_vec());
         let read = move |query: PartitionQuery<T>| query.read(&topics, |replica| read(replica, query.spec));
-        self.executor.run_blocking(move || queries.into_iter().map(read).collect()).await
+        self.executor.run_scan(move || queries.into_iter().map(read).collect()).await
     }
 
     /// Replaces each selected result with an error unless this node was still the leader when the result was read.

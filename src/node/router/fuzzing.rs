@@ -25,12 +25,12 @@ pub(crate) fn fuzz_frames(mut bytes: &[u8]) {
         match envelope.body {
             Body::Reply(reply) => drop(outbound.on_reply(call, reply, now)),
             Body::Query(query) => {
-                if let Some(Action::Run { request, .. }) = inbound.on_query(from, call, query, now) {
+                if let Some(Action::Run { request, permit, .. }) = inbound.on_query(from, call, query, now) {
                     assert!(!started.contains(&call), "{call:?} ran twice");
                     started.push(call);
                     // Give later replies a call to refer to.
                     outbound.start(&request, now, now);
-                    inbound.complete(from, call, request.api_key, Ok(request.payload), now);
+                    inbound.complete(from, call, permit, Ok(request.payload), now);
                 }
             }
         }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::envelope::{CallId, NO_SESSION, Query, RawRequest, RawResponse, Reply, Window, response_len};
+use super::envelope::{CallId, NO_SESSION, Query, RawRequest, RawResponse, Reply, Window, payload_len, response_len};
 use crate::clock::MonotonicTime;
 use crate::transport::MAX_FRAME_BYTES;
 use crate::types::NodeId;
@@ -12,6 +12,8 @@ use crate::types::NodeId;
 pub(super) const MAX_SESSIONS: usize = 1024;
 /// Beyond this, requests are dropped, and their callers retransmit them.
 pub(super) const MAX_HANDLERS_PER_API: usize = 4096;
+/// The same limit for the total size of the requests that are being handled.
+const MAX_REQUEST_BYTES_PER_API: usize = 2 * MAX_FRAME_BYTES;
 /// Cached responses keep deleted segments mapped, so they expire even if the caller never acknowledges them.
 pub(super) const RESPONSE_RETENTION: Duration = Duration::from_secs(5);
 /// The limit on the total size of a session's large responses.
@@ -24,8 +26,21 @@ pub(super) struct Inbound {
     last_session_id: u64,
     /// The sessions by caller and its incarnation.
     sessions: BTreeMap<(NodeId, u64), Session>,
-    /// The number of running handlers by API key.
-    running: BTreeMap<i16, usize>,
+    /// The running handlers by API key.
+    running: BTreeMap<i16, Running>,
+}
+
+#[derive(Default)]
+struct Running {
+    handlers: usize,
+    bytes: usize,
+}
+
+/// A request's share of the limits on running handlers.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Permit {
+    api_key: i16,
+    bytes: usize,
 }
 
 #[derive(Debug)]
@@ -35,6 +50,7 @@ pub(super) enum Action {
     Run {
         request: RawRequest,
         timeout: Duration,
+        permit: Permit,
     },
 }
 
@@ -59,12 +75,15 @@ impl Inbound {
                 session.apply(&window);
                 let state = session.calls.get_mut(&id).filter(|state| matches!(state, CallState::Expected))?;
                 let running = self.running.entry(request.api_key).or_default();
-                if *running >= MAX_HANDLERS_PER_API {
+                let permit = Permit { api_key: request.api_key, bytes: payload_len(&request.payload) };
+                if running.handlers >= MAX_HANDLERS_PER_API || running.bytes + permit.bytes > MAX_REQUEST_BYTES_PER_API
+                {
                     return None;
                 }
-                *running += 1;
+                running.handlers += 1;
+                running.bytes += permit.bytes;
                 *state = CallState::Running;
-                Some(Action::Run { request, timeout })
+                Some(Action::Run { request, timeout, permit })
             }
             Query::Probe { attempt } => session.status(id, attempt).map(Action::Reply),
             Query::ResendResponse => match session.calls.get(&id)? {
@@ -79,11 +98,14 @@ impl Inbound {
         &mut self,
         from: NodeId,
         call: CallId,
-        api_key: i16,
+        permit: Permit,
         response: RawResponse,
         now: MonotonicTime,
     ) {
-        self.running.entry(api_key).and_modify(|running| *running -= 1);
+        self.running.entry(permit.api_key).and_modify(|running| {
+            running.handlers -= 1;
+            running.bytes -= permit.bytes;
+        });
         let session = self.sessions.get_mut(&(from, call.incarnation)).filter(|session| session.id == call.session);
         if let Some(session) = session {
             session.cache(call.correlation_id, response, now);

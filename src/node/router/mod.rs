@@ -40,7 +40,7 @@ use std::time::Duration;
 use self::envelope::{
     Body, CallId, Decoded, Envelope, MAX_PAYLOAD_BYTES, Query, RawRequest, RawResponse, Reply, VERSION, payload_len,
 };
-use self::inbound::{Action, Inbound};
+use self::inbound::{Action, Inbound, Permit};
 use self::outbound::{Outbound, Outcome};
 use super::environment::{Environment, mix_seed};
 use super::executor::{BoxFuture, Executor};
@@ -289,17 +289,17 @@ impl Router {
                 drop(inbound);
                 self.send(from, Envelope { call, body: Body::Reply(reply) });
             }
-            Some(Action::Run { request, timeout }) => {
+            Some(Action::Run { request, timeout, permit }) => {
                 let Some(router) = self.this.upgrade() else { return };
                 // Spawning under the lock starts the handlers in the order in which their requests were accepted.
                 let context = RequestContext { from, deadline: now.after(timeout) };
-                self.executor.spawn(router.serve(context, call, request)).detach();
+                self.executor.spawn(router.serve(context, call, request, permit)).detach();
             }
             None => {}
         }
     }
 
-    async fn serve(self: Arc<Self>, context: RequestContext, call: CallId, request: RawRequest) {
+    async fn serve(self: Arc<Self>, context: RequestContext, call: CallId, request: RawRequest, permit: Permit) {
         let result = match self.handler(&request) {
             Ok(handler) => self.run_handler(&handler, context, request.payload).await,
             Err(error) => Err(error),
@@ -311,7 +311,7 @@ impl Router {
         });
         // Send first, so that the reply to a concurrent probe cannot overtake the response.
         self.send(context.from, Envelope { call, body: Body::Reply(Reply::Response(response.clone())) });
-        self.inbound.lock().complete(context.from, call, request.api_key, response, self.executor.now());
+        self.inbound.lock().complete(context.from, call, permit, response, self.executor.now());
     }
 
     fn handler(&self, request: &RawRequest) -> Result<Handler> {

@@ -146,6 +146,9 @@ structs! {
         /// The index of the first entry to return, or `None` to return no entries.
         start: Option<Offset>,
         max_wait: Duration,
+        /// The newest image that the sender has seen, and the incarnation id of the latest registration in it.
+        known_version: u64 [tag 0],
+        known_incarnation_id: [u8; 16] [tag 1],
     }
 
     struct FetchMetadataResponse {
@@ -155,6 +158,8 @@ structs! {
         entries: Vec<MetadataEntry>,
         /// Set if the first entry is available only as part of this snapshot.
         snapshot_id: Option<SnapshotId> [tag 0],
+        /// Whether the metadata log lacks events that the sender has seen.
+        is_rolled_back: bool [tag 1],
     }
 
     struct MetadataEntry {

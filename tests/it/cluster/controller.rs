@@ -11,7 +11,7 @@ use taffrail::record::BatchBuilder;
 use taffrail::storage::{Fault, MemoryStorage, Storage};
 use taffrail::transport::InProcessNetwork;
 use taffrail::types::NodeId;
-use taffrail::{Error, Log, LogBuilder, Record, Result, TopicConfig};
+use taffrail::{Error, Log, LogBuilder, Offset, Record, Result, TopicConfig};
 
 use crate::support::cluster::{DIRECTORY, Faults, TestCluster, active_nodes};
 
@@ -338,6 +338,76 @@ fn reformatted_controller_does_not_make_nodes_delete_their_data() {
         assert_eq!(problem(cluster.log(id).wait_for_nodes(4, MINUTE)), LogDirProblem::MetadataLogReplaced);
         assert!(!files(&cluster.storage(id), "t-0").is_empty());
     }
+}
+
+#[test]
+fn voter_restored_from_a_backup_does_not_make_nodes_delete_their_data() {
+    // With enough new topics, the restored log overtakes the version that the nodes know.
+    for new_topics in [0, 20] {
+        let cluster = TestCluster::new(2);
+        let backup = cluster.storage(0).snapshot().kill();
+        for name in ["r", "s", "t"] {
+            cluster.create_topic(name, TopicConfig::new());
+        }
+        cluster.kill(1);
+        cluster.isolate(2);
+        cluster.restore(0, backup);
+        rejoin(&cluster, 0);
+        (0..new_topics).for_each(|index| cluster.create_topic(&format!("new{index}"), TopicConfig::new()));
+        cluster.heal();
+        cluster.restart(1);
+        for id in [1, 2] {
+            assert_eq!(problem(cluster.log(id).wait_for_nodes(4, MINUTE)), LogDirProblem::MetadataLogRolledBack);
+            assert!(!files(&cluster.storage(id), "t-0").is_empty());
+            assert_eq!(cluster.log(id).next_tick(), None);
+        }
+    }
+}
+
+#[test]
+fn voter_whose_metadata_log_lost_its_tail_does_not_start() {
+    const SEGMENT: &str = "/log/__taffrail_metadata-0/00000000000000000000.log";
+    let cluster = TestCluster::new(1);
+    let prefix = cluster.storage(0).contents(SEGMENT).unwrap().to_vec();
+    cluster.create_topic("t", TopicConfig::new());
+    cluster.kill(0);
+    cluster.storage(0).set_contents(SEGMENT, &prefix).unwrap();
+    assert_eq!(problem(cluster.try_restart(0, config())), LogDirProblem::MetadataLogRolledBack);
+}
+
+#[test]
+fn first_producer_opens_while_the_controller_is_down() {
+    let cluster = with_record(3, TopicConfig::new());
+    cluster.kill(0);
+    let producer = cluster.log(1).producer().idempotent(true).open().unwrap();
+    producer.send("t", Record::new("b")).unwrap().wait().unwrap();
+}
+
+#[test]
+fn internal_topics_gain_replicas_as_nodes_join() {
+    const OFFSETS: &str = "__consumer_offsets";
+    let cluster = with_record(1, TopicConfig::new());
+    let mut consumer = cluster.log(0).consumer("g").assign([("t", 0)]).open().unwrap();
+    consumer.commit_offsets([(("t", 0), Offset(0))]).unwrap();
+    let initial = cluster.log(0).describe_topic(OFFSETS).unwrap().config;
+
+    // Commits continue while the new replicas cannot catch up.
+    for id in [2, 3] {
+        cluster.block(id, 1);
+        rejoin(&cluster, id);
+        cluster.run_until("a replica is added", || cluster.followers(OFFSETS, 0).contains(&id));
+    }
+    cluster.run_for(10 * SECOND);
+    consumer.commit_offsets([(("t", 0), Offset(1))]).unwrap();
+
+    cluster.heal();
+    rejoin(&cluster, 4);
+    cluster.run_for(MINUTE);
+    let grown = initial.replication_factor(3).min_insync_replicas(2);
+    assert_eq!(cluster.log(0).describe_topic(OFFSETS).unwrap().config, grown);
+    assert_eq!((cluster.isr(OFFSETS, 0), cluster.isr("t", 0)), (vec![1, 2, 3], vec![1]));
+    cluster.wipe(1);
+    assert_eq!(cluster.log(0).describe_group("g").unwrap().offsets[0].committed.offset, Offset(1));
 }
 
 #[test]

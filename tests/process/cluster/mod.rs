@@ -1,5 +1,6 @@
 //! Tests of clusters with background threads, real files and the system clock.
 
+mod faulty_node;
 mod kill;
 mod tcp;
 mod threads;

@@ -51,7 +51,7 @@ fn cached_bytes_are_bounded() {
     let response = Encoded { body: vec![vec![0; 1 << 20].into(); 100], ..Encoded::default() };
     for call in calls {
         assert!(runs(&mut inbound, call, &[0, 1]));
-        inbound.complete(CALLER, call, 0, Ok(response.clone()), NOW);
+        inbound.complete(CALLER, call, Permit::default(), Ok(response.clone()), NOW);
     }
     assert!(matches!(calls.map(|call| probe(&mut inbound, call)), [Reply::Completed { .. }, Reply::Expired]));
 }
@@ -63,8 +63,26 @@ fn handlers_of_abandoned_calls_are_bounded() {
     for id in 0..=limit {
         assert_eq!(runs(&mut inbound, CallId { correlation_id: id, ..first }, &[id]), id < limit);
     }
-    inbound.complete(CALLER, first, 0, Ok(Encoded::default()), NOW);
+    inbound.complete(CALLER, first, Permit::default(), Ok(Encoded::default()), NOW);
     assert!(runs(&mut inbound, CallId { correlation_id: limit, ..first }, &[limit]));
+}
+
+#[test]
+fn bytes_of_running_handlers_are_bounded() {
+    let mut inbound = Inbound::new(0);
+    let first = open_session(&mut inbound, 0);
+    let send = |inbound: &mut Inbound, id| {
+        let payload = Encoded { body: vec![vec![0; 1 << 20].into(); 100], ..Encoded::default() };
+        let request = RawRequest { api_key: 0, api_version: 0, payload };
+        let query =
+            Query::Request { window: Window { next_id: id + 1, outstanding: vec![id] }, timeout: TIMEOUT, request };
+        inbound.on_query(CALLER, CallId { correlation_id: id, ..first }, query, NOW)
+    };
+    let [Some(Action::Run { permit, .. }), Some(_), None] = [0, 1, 2].map(|id| send(&mut inbound, id)) else {
+        panic!("exactly two requests should fit");
+    };
+    inbound.complete(CALLER, first, permit, Ok(Encoded::default()), NOW);
+    assert!(matches!(send(&mut inbound, 2), Some(Action::Run { .. })));
 }
 
 #[test]

@@ -1,0 +1,39 @@
+//! Detects a metadata log that was rolled back, for example by restoring a voter from a backup.
+//!
+//! Versions alone cannot show this, because such a log soon reaches its former version with other events. But a voter
+//! registers with a random incarnation id whenever it starts, so the registrations tell the two histories apart.
+
+use std::collections::VecDeque;
+
+/// A rollback goes unnoticed only by a node that was away for this many later registrations.
+const MAX_REGISTRATIONS: usize = 1024;
+
+/// Identifies an image and the events that led to it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct MetadataPosition {
+    pub(crate) version: u64,
+    /// The incarnation id of the latest registration of any node, or zeros.
+    pub(crate) incarnation_id: [u8; 16],
+}
+
+/// The positions of the most recent registrations, oldest first.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct History(VecDeque<MetadataPosition>);
+
+impl History {
+    pub(super) fn push(&mut self, registration: MetadataPosition) {
+        if self.0.len() >= MAX_REGISTRATIONS {
+            self.0.pop_front();
+        }
+        self.0.push_back(registration);
+    }
+
+    pub(super) const fn registrations(&self) -> &VecDeque<MetadataPosition> {
+        &self.0
+    }
+
+    /// Returns the incarnation id of the latest registration up to `version`, if it is remembered.
+    pub(super) fn incarnation_at(&self, version: u64) -> Option<[u8; 16]> {
+        self.0.iter().rfind(|position| position.version <= version).map(|position| position.incarnation_id)
+    }
+}
