@@ -383,7 +383,9 @@ impl Consumer {
 
     /// Returns the group's committed offsets for `partitions`, which need not be assigned to this consumer.
     ///
-    /// Partitions without a committed offset are omitted. Offsets pending in an open transaction are ignored.
+    /// Partitions without a committed offset are omitted. Offsets pending in an open transaction are ignored. In a
+    /// cluster, they stay pending until the commit marker arrives, which can be shortly after the commit returns.
+    /// [`Consumer::seek_to_committed`] and new assignments resume only after that.
     ///
     /// # Errors
     ///

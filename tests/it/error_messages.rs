@@ -9,7 +9,14 @@ use taffrail::partition::TruncateMode;
 use taffrail::storage::{MemoryStorage, Storage};
 use taffrail::{BatchBuilder, Log, Offset, Partition, PartitionConfig, Record, Result, TopicConfig};
 
-use crate::support::consumers::{ConsumerFixture, join_and_drain};
+use crate::support::clients::{ClientFixture, Mode, local_and_remote};
+
+local_and_remote!(
+    handles_report_that_the_log_was_closed,
+    slow_consumer_learns_that_it_exceeded_max_poll_interval,
+    consumer_that_never_joined_learns_why_it_cannot_commit,
+    size_errors_name_the_limit
+);
 
 #[track_caller]
 fn assert_message<T: Debug>(result: Result<T>, expected: &str) {
@@ -65,29 +72,43 @@ fn high_watermark_is_not_reported_as_the_log_end() {
     );
 }
 
-#[test]
-fn handles_report_whether_the_log_was_closed_or_dropped() {
-    let check = |end: fn(Log), reason: &str| {
-        let log = ConsumerFixture::with_topic("a", 1).log;
-        let producer = log.producer().open().unwrap();
-        let partition = log.partition("a", 0).unwrap();
-        let mut reader = log.reader().topics(["a"]).open().unwrap();
-        let mut consumer = log.consumer("g").subscribe(["a"]).open().unwrap();
-        join_and_drain(&mut consumer);
-        end(log);
-        let expected = format!("cannot use data: {reason}");
+/// Opens each kind of handle, and returns a function that asserts why they are closed.
+fn open_handles(fixture: &ClientFixture) -> impl FnOnce(&str) + use<> {
+    let producer = fixture.log.producer().open().unwrap();
+    let partition = (!fixture.is_remote()).then(|| fixture.partition("a", 0));
+    let mut reader = fixture.log.reader().topics(["a"]).open().unwrap();
+    let mut consumer = fixture.member("a").open().unwrap();
+    fixture.join_and_drain(&mut consumer);
+    let directory = fixture.directory();
+    move |reason| {
+        let expected = format!("cannot use {directory}: {reason}");
         assert_message(producer.send("a", Record::new("v")), &expected);
         assert_message(reader.try_poll(), &expected);
         assert_message(consumer.try_poll(), &expected);
-        assert_message(partition.sync(), &format!("cannot use data/a-0: {reason}"));
-    };
-    check(|log| log.close().unwrap(), "the log was closed by `Log::close`");
-    check(drop, "the log was closed when the `Log` was dropped; keep the `Log` alive while its handles are in use");
+        if let Some(partition) = partition {
+            assert_message(partition.sync(), &format!("cannot use data/a-0: {reason}"));
+        }
+    }
+}
+
+fn handles_report_that_the_log_was_closed(mode: Mode) {
+    let fixture = ClientFixture::with_topic(mode, "a", 1);
+    let assert_reason = open_handles(&fixture);
+    fixture.log.close().unwrap();
+    assert_reason("the log was closed by `Log::close`");
+}
+
+#[test]
+fn handles_report_that_the_log_was_dropped() {
+    let fixture = ClientFixture::with_topic(Mode::Local, "a", 1);
+    let assert_reason = open_handles(&fixture);
+    drop(fixture);
+    assert_reason("the log was closed when the `Log` was dropped; keep the `Log` alive while its handles are in use");
 }
 
 #[test]
 fn partition_reports_why_it_is_closed() {
-    let log = ConsumerFixture::with_topic("a", 1).log;
+    let log = ClientFixture::with_topic(Mode::Local, "a", 1).log;
     let partition = log.partition("a", 0).unwrap();
     assert_message(partition.clone().close(), "cannot close a partition that belongs to a log; close the log instead");
     log.delete_topic("a").unwrap();
@@ -98,12 +119,11 @@ fn partition_reports_why_it_is_closed() {
     assert_message(partition.sync(), "cannot use a-0: the partition was closed by `Partition::close`");
 }
 
-#[test]
-fn slow_consumer_learns_that_it_exceeded_max_poll_interval() {
-    let fixture = ConsumerFixture::with_topic("a", 1);
+fn slow_consumer_learns_that_it_exceeded_max_poll_interval(mode: Mode) {
+    let fixture = ClientFixture::with_topic(mode, "a", 1);
     fixture.send("a", 0, 1);
     let mut consumer = fixture.member("a").max_poll_interval(Duration::from_secs(3)).open().unwrap();
-    join_and_drain(&mut consumer);
+    fixture.join_and_drain(&mut consumer);
     let expected = format!(
         "group \"g\" rejected a request from member {}: it was removed because it did not poll within \
          `max_poll_interval` (3s); poll to rejoin, and poll more often or raise the interval",
@@ -115,16 +135,15 @@ fn slow_consumer_learns_that_it_exceeded_max_poll_interval() {
     assert_message(producer.begin().unwrap().send_offsets(consumer.transaction_offsets()), &expected);
 }
 
-#[test]
-fn consumer_that_never_joined_learns_why_it_cannot_commit() {
-    let fixture = ConsumerFixture::with_topic("a", 1);
+fn consumer_that_never_joined_learns_why_it_cannot_commit(mode: Mode) {
+    let fixture = ClientFixture::with_topic(mode, "a", 1);
     let offsets = [(("a", 0), Offset(0))];
     let mut member = fixture.member("a").open().unwrap();
     assert_message(
         member.commit_offsets(offsets),
         r#"group "g" rejected a request from this consumer: it has not joined yet; poll first"#,
     );
-    join_and_drain(&mut member);
+    fixture.join_and_drain(&mut member);
     let mut manual = fixture.log.consumer("g").assign([("a", 0)]).open().unwrap();
     assert_message(
         manual.commit_offsets(offsets),
@@ -133,9 +152,9 @@ fn consumer_that_never_joined_learns_why_it_cannot_commit() {
     );
 }
 
-#[test]
-fn size_errors_name_the_limit() {
-    let log = ConsumerFixture::with_topic("a", 1).log;
+fn size_errors_name_the_limit(mode: Mode) {
+    let fixture = ClientFixture::with_topic(mode, "a", 1);
+    let log = &fixture.log;
     log.create_topic("small", TopicConfig::new().segment_bytes(500)).unwrap();
     let producer = log.producer().batch_size(100).buffer_memory(800).open().unwrap();
     assert_message(
@@ -167,7 +186,7 @@ fn unexpected_subdirectory_is_reported_with_the_violated_rule() {
 
 #[test]
 fn misplaced_partition_directory_is_explained() {
-    let ConsumerFixture { log, storage, .. } = ConsumerFixture::with_topic("a", 1);
+    let ClientFixture { log, storage, .. } = ClientFixture::with_topic(Mode::Local, "a", 1);
     let id = log.describe_topic("a").unwrap().id;
     log.close().unwrap();
     assert_message(

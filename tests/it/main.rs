@@ -12,6 +12,7 @@ mod error_messages;
 mod kafka_compat;
 mod partition;
 mod producer;
+mod reader;
 mod record;
 mod recovery;
 mod segment;

@@ -5,6 +5,7 @@
 #![allow(dead_code, unreachable_pub, reason = "each test binary uses only some of these helpers")]
 
 pub(crate) mod child;
+pub(crate) mod clients;
 pub(crate) mod cluster;
 pub(crate) mod compacted;
 pub(crate) mod consumers;

@@ -5,7 +5,6 @@ mod fetching;
 mod group;
 mod model;
 mod positions;
-mod topics;
 mod waiting;
 
 use std::path::PathBuf;

@@ -1,17 +1,14 @@
-//! Tests start offsets, seeks and truncation detection.
+//! Tests truncation detection and closed partitions.
 
 use std::sync::Arc;
 
-use super::{
-    Fixture, append, append_at, append_transactional, drain, end_transaction, insert_topic, offsets, poll_once,
-};
-use crate::consumer::{OffsetResetPolicy, PartitionSelector, Position, StartOffset};
+use super::{Fixture, append, append_at, drain, insert_topic, offsets, poll_once};
+use crate::consumer::{OffsetResetPolicy, Position};
 use crate::error::Error;
 use crate::node::Topics;
 use crate::partition::{Partition, TruncateMode};
 use crate::record::builder::{BatchBuilder, Record};
-use crate::record::control::TransactionResult;
-use crate::types::{IsolationLevel, LeaderEpoch, Offset, Timestamp};
+use crate::types::{LeaderEpoch, Offset, Timestamp};
 
 fn position_at(offset: u64, epoch: i32) -> Position {
     Position { offset: Offset(offset), leader_epoch: Some(LeaderEpoch(epoch)) }
@@ -33,95 +30,6 @@ fn fixture_with_20_records() -> Fixture {
     fixture.ensure_topic("t", 1, 1);
     (0..20).for_each(|index| append_at(&fixture.partition("t", 0), 1, Timestamp(100 + index)));
     fixture
-}
-
-#[test]
-fn starts_at_configured_offset() {
-    let fixture = fixture_with_20_records();
-    fixture.partition("t", 0).advance_log_start_offset(Offset(3)).unwrap();
-    let starts = [
-        (StartOffset::Earliest, 3),
-        (StartOffset::Latest, 20),
-        (StartOffset::Time(Timestamp(0)), 3),
-        (StartOffset::Time(Timestamp(112)), 12),
-        (StartOffset::Time(Timestamp(500)), 20),
-    ];
-    for (start, first) in starts {
-        let mut reader = fixture.reader().topics(["t"]).start_offset(start).open().unwrap();
-        assert_eq!(reader.position("t", 0).unwrap(), Offset(first).into(), "{start:?}");
-        assert_eq!(offsets(&drain(&mut reader), "t", 0), (first..20).collect::<Vec<_>>(), "{start:?}");
-    }
-}
-
-#[test]
-fn latest_reads_only_new_records() {
-    let fixture = fixture_with_20_records();
-    let mut reader = fixture.reader().partitions([("t", 0)]).start_offset(StartOffset::Latest).open().unwrap();
-    fixture.append("t", 0, 2);
-    assert_eq!(offsets(&drain(&mut reader), "t", 0), [20, 21]);
-    reader.seek_to_beginning(PartitionSelector::All).unwrap();
-    reader.seek_to_end("t").unwrap();
-    fixture.append("t", 0, 1);
-    assert_eq!(offsets(&drain(&mut reader), "t", 0), [22]);
-}
-
-/// The timestamp search stops at an open transaction, whose records must not be skipped.
-#[test]
-fn unmatched_timestamp_does_not_skip_open_transaction() {
-    let fixture = fixture_with_20_records();
-    let partition = fixture.partition("t", 0);
-    append_transactional(&partition, 1, 1, Timestamp(900));
-    let start = StartOffset::Time(Timestamp(900));
-    let builder = fixture.reader().topics(["t"]).isolation_level(IsolationLevel::ReadUncommitted).start_offset(start);
-    assert_eq!(offsets(&drain(&mut builder.open().unwrap()), "t", 0), [20]);
-    let mut reader = fixture.reader().topics(["t"]).start_offset(start).open().unwrap();
-    assert_eq!(poll_once(&mut reader).unwrap(), None);
-    end_transaction(&partition, 1, TransactionResult::Committed);
-    assert_eq!(offsets(&drain(&mut reader), "t", 0), [20]);
-}
-
-#[test]
-fn seeks_to_offset_time_and_beginning() {
-    let fixture = fixture_with_20_records();
-    let mut reader = fixture.reader().topics(["t"]).open().unwrap();
-    reader.seek("t", 0, Offset(18)).unwrap();
-    assert_eq!(offsets(&drain(&mut reader), "t", 0), [18, 19]);
-    reader.seek_to_time(("t", 0), Timestamp(117)).unwrap();
-    assert_eq!(offsets(&drain(&mut reader), "t", 0), [17, 18, 19]);
-    reader.seek_to_beginning("t").unwrap();
-    assert_eq!(drain(&mut reader).len(), 20);
-}
-
-/// After the first fetch, deletion of unread records is an error, even if that fetch found an empty log.
-#[test]
-fn earliest_is_resolved_by_first_fetch() {
-    let fixture = fixture_with_20_records();
-    let mut reader = fixture.reader().topics(["t"]).open().unwrap();
-    fixture.partition("t", 0).advance_log_start_offset(Offset(15)).unwrap();
-    assert_eq!(offsets(&drain(&mut reader), "t", 0), [15, 16, 17, 18, 19]);
-
-    fixture.ensure_topic("empty", 2, 1);
-    let mut reader = fixture.reader().topics(["empty"]).open().unwrap();
-    assert_eq!(poll_once(&mut reader).unwrap(), None);
-    fixture.append("empty", 0, 1);
-    fixture.append("empty", 0, 1);
-    fixture.partition("empty", 0).advance_log_start_offset(Offset(1)).unwrap();
-    assert!(matches!(poll_once(&mut reader), Err(Error::OffsetOutOfRange { .. })));
-}
-
-#[test]
-fn position_carries_epoch_of_last_record() {
-    let fixture = fixture_with_20_records();
-    let mut reader = fixture.reader().topics(["t"]).max_bytes(1).open().unwrap();
-    assert_eq!(reader.position("t", 0).unwrap(), Offset(0).into());
-    poll_once(&mut reader).unwrap();
-    assert_eq!(reader.position("t", 0).unwrap(), position_at(1, 0));
-    drain(&mut reader);
-    assert_eq!(reader.position("t", 0).unwrap(), position_at(20, 0));
-    let mut resumed = fixture.reader().topics(["t"]).open().unwrap();
-    resumed.seek("t", 0, position_at(20, 0)).unwrap();
-    fixture.append("t", 0, 1);
-    assert_eq!(offsets(&drain(&mut resumed), "t", 0), [20]);
 }
 
 /// Power is lost after the reader has seen unsynced records. The recovered log is shorter, starts a new epoch and then
@@ -158,22 +66,6 @@ fn detects_consumed_records_lost_in_crash() {
     reader.seek("t", 0, Offset(end)).unwrap();
     assert_eq!(offsets(&drain(&mut reader), "t", 0), (end..end + 20).collect::<Vec<_>>());
     assert_eq!(reader.position("t", 0).unwrap(), position_at(end + 20, 1));
-}
-
-#[test]
-fn unknown_epoch_is_reported_as_truncation() {
-    let fixture = fixture_with_20_records();
-    let mut reader = fixture.reader().topics(["t"]).open().unwrap();
-    reader.seek("t", 0, position_at(7, 4)).unwrap();
-    assert!(matches!(
-        poll_once(&mut reader),
-        Err(Error::LogTruncation { position: Offset(7), divergent_offset: Offset(7), .. })
-    ));
-    reader.seek("t", 0, position_at(30, 4)).unwrap();
-    assert!(matches!(
-        poll_once(&mut reader),
-        Err(Error::LogTruncation { position: Offset(30), divergent_offset: Offset(20), .. })
-    ));
 }
 
 /// Epoch 0 ends at offset 20, epoch 2 ends at offset 22, and epoch 5 follows.
@@ -242,25 +134,6 @@ fn detects_truncation_below_position() {
         poll_once(&mut reader),
         Err(Error::LogTruncation { position: Offset(20), divergent_offset: Offset(12), .. })
     ));
-}
-
-#[test]
-fn rejects_unknown_and_unassigned_partitions() {
-    let fixture = fixture_with_20_records();
-    fixture.ensure_topic("other", 2, 1);
-    let result = fixture.reader().topics(["t", "nothing"]).open();
-    assert!(matches!(result, Err(Error::UnknownTopic { name }) if name == "nothing"));
-    let result = fixture.reader().partitions([("t", 1)]).open();
-    assert!(matches!(result, Err(Error::UnknownPartition { partition: 1, partitions: 1, .. })));
-    assert!(matches!(fixture.reader().open(), Err(Error::InvalidConfig { setting: "topics", .. })));
-
-    let mut reader = fixture.reader().topics(["t"]).open().unwrap();
-    let result = reader.seek("other", 0, Offset(0));
-    assert!(matches!(result, Err(Error::NotAssigned { topic, partition: Some(0) }) if topic == "other"));
-    assert!(matches!(reader.seek("nothing", 0, Offset(0)), Err(Error::UnknownTopic { .. })));
-    assert!(matches!(reader.position("t", 3), Err(Error::UnknownPartition { partition: 3, .. })));
-    assert!(matches!(reader.pause("other"), Err(Error::NotAssigned { partition: None, .. })));
-    assert!(matches!(reader.seek_to_end("nothing"), Err(Error::UnknownTopic { .. })));
 }
 
 #[test]

@@ -101,19 +101,6 @@ fn write_failure_affects_only_its_batch() {
 }
 
 #[test]
-fn full_batch_failure_does_not_fail_next_send() {
-    let fixture = Fixture::unsynced(1);
-    let producer = fixture.builder().batch_size(200).linger(HOUR).open().unwrap();
-    let value = "v".repeat(100);
-    fixture.storage.fail_from(fixture.storage.operation_count(), Fault::NoSpace);
-    let failed = send(&producer, &value);
-    let next = send(&producer, &value);
-    assert!(matches!(failed.try_wait(), Some(Err(Error::Io { .. }))));
-    fixture.storage.clear_faults();
-    assert_eq!(next.wait().unwrap().offset.0, 0);
-}
-
-#[test]
 fn sync_failure_is_reported_only_with_acks_all() {
     for acks in [Acks::All, Acks::Leader, Acks::None] {
         let fixture = Fixture::new(1, &PartitionConfig::new());
@@ -125,17 +112,6 @@ fn sync_failure_is_reported_only_with_acks_all() {
         assert_eq!(delivery.try_wait().unwrap().is_err(), acks == Acks::All);
         assert_eq!(delivery.wait().is_err(), acks == Acks::All);
     }
-}
-
-#[test]
-fn acks_none_reports_failure_only_to_delivery() {
-    let fixture = Fixture::unsynced(1);
-    let producer = fixture.builder().acks(Acks::None).linger(HOUR).open().unwrap();
-    let delivery = send(&producer, "a");
-    fixture.storage.set_disk_full();
-    producer.flush().unwrap();
-    assert!(matches!(delivery.wait(), Err(Error::Io { .. })), "the delivery should report the failure");
-    producer.close().unwrap();
 }
 
 #[test]

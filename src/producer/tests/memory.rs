@@ -143,15 +143,6 @@ fn block_policy_reclaims_batch_opened_while_waiting() {
     assert_eq!(fixture.record_counts(), [1, 0]);
 }
 
-#[test]
-fn rejects_record_larger_than_buffer_memory() {
-    let fixture = Fixture::unsynced(1);
-    let producer = small_producer(&fixture, BufferFullPolicy::Block(HOUR));
-    let large = "L".repeat(300);
-    let result = producer.send("orders", Record::new(&large));
-    assert!(matches!(result, Err(Error::RecordTooLarge { limit: 200, .. })), "{result:?}");
-}
-
 /// All records arrive in order, and the memory limit holds after every send.
 #[test]
 fn small_buffer_serves_many_partitions() {

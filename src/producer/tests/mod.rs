@@ -1,7 +1,6 @@
 //! Producer tests over in-memory partitions and a manual clock, without a `Log`.
 
 mod batches;
-mod config;
 mod failures;
 mod idempotence;
 mod memory;
@@ -54,17 +53,6 @@ impl Fixture {
         let open = |index| self.open_partition(name, id, index, config);
         let partitions = (0..partitions).map(open).collect();
         self.publish(name, id, partitions);
-    }
-
-    /// Increases a topic's partition count to `partitions`.
-    fn grow_topic(&mut self, name: &str, partitions: u32) {
-        let topic = Arc::clone(&self.topics[name]);
-        let mut handles = topic.local_partitions().cloned().collect::<Vec<_>>();
-        let old_count = u32::try_from(handles.len()).unwrap();
-        handles.extend(
-            (old_count..partitions).map(|index| self.open_partition(name, topic.id.0[0], index, &unsynced_config())),
-        );
-        self.publish(name, topic.id.0[0], handles);
     }
 
     fn delete_topic(&mut self, name: &str) {

@@ -8,7 +8,7 @@ use crate::config::PartitionConfig;
 use crate::error::Error;
 use crate::node::ScheduledTask as _;
 use crate::record::builder::Record;
-use crate::storage::{Fault, OperationKind};
+use crate::storage::OperationKind;
 
 #[test]
 fn drop_appends_open_batches() {
@@ -24,35 +24,6 @@ fn drop_appends_open_batches() {
         delivery.wait().unwrap();
     }
     assert!(context.upgrade().is_none(), "the accumulator or a partition queue leaked");
-}
-
-#[test]
-fn dropping_delivery_does_not_cancel_send() {
-    let fixture = Fixture::unsynced(1);
-    let producer = fixture.lingering_producer();
-    drop(producer.send("orders", Record::new("a")).unwrap());
-    drop(producer);
-    assert_eq!(fixture.values(0), ["a"]);
-}
-
-#[test]
-fn close_waits_until_durable() {
-    let fixture = Fixture::new(3, &PartitionConfig::new());
-    let producer = fixture.lingering_producer();
-    for partition in 0..3 {
-        producer.send("orders", Record::new("a").partition(partition)).unwrap();
-    }
-    producer.close().unwrap();
-    assert!((0..3).all(|partition| fixture.partition(partition).synced_offset().0 == 1));
-}
-
-#[test]
-fn close_reports_failure() {
-    let fixture = Fixture::unsynced(1);
-    let producer = fixture.lingering_producer();
-    producer.send("orders", Record::new("a")).unwrap();
-    fixture.storage.fail_when(|operation| (operation.kind == OperationKind::Write).then_some(Fault::NoSpace));
-    assert!(matches!(producer.close(), Err(Error::Io { .. })));
 }
 
 #[test]

@@ -1,40 +1,8 @@
-//! Tests of topics that are grown, deleted or recreated while a producer uses them.
+//! Tests of topics that are deleted while a producer uses them.
 
 use super::{Fixture, read_all, unsynced_config};
 use crate::error::Error;
-use crate::producer::{DefaultPartitioner, Partitioner, PartitionerContext};
 use crate::record::builder::Record;
-
-fn default_partition(key: &str, partitions: u32) -> u32 {
-    DefaultPartitioner.partition(&PartitionerContext {
-        topic: "orders",
-        key: Some(key.as_bytes()),
-        value: None,
-        partitions,
-        sticky_partition: 0,
-    })
-}
-
-#[test]
-fn adding_partitions_keeps_open_batches() {
-    let mut fixture = Fixture::unsynced(8);
-    let producer = fixture.lingering_producer();
-    let find = |moves| {
-        let mut keys = (0..100).map(|index: u32| index.to_string());
-        keys.find(|key| (default_partition(key, 8) != default_partition(key, 10)) == moves).unwrap()
-    };
-    let [key, stable_key] = [true, false].map(find);
-    let send = |key: &str| producer.send("orders", Record::new("a").key(key)).unwrap();
-    let before = [send(&key), send(&stable_key)];
-    fixture.grow_topic("orders", 10);
-    let after = [send(&key), send(&stable_key)];
-    let [before, after] = [before, after].map(|deliveries| deliveries.map(|delivery| delivery.wait().unwrap()));
-    assert_eq!([before[0].partition, after[0].partition], [default_partition(&key, 8), default_partition(&key, 10)]);
-    assert_eq!(after[1].offset, before[1].offset.plus(1), "both records should be in the same batch");
-    let result = producer.send("orders", Record::new("a").partition(9)).unwrap().wait();
-    assert_eq!(result.unwrap().partition, 9);
-    assert_eq!(fixture.record_counts().iter().sum::<u64>(), 5);
-}
 
 #[test]
 fn topic_deletion_fails_open_batches() {
@@ -50,34 +18,6 @@ fn topic_deletion_fails_open_batches() {
     assert_eq!((partition.log_end_offset().0, producer.accumulator.memory_used()), (0, 0));
     assert!(producer.flush().is_err_and(|error| is_unknown_topic(&error)));
     producer.flush().unwrap();
-}
-
-#[test]
-fn send_to_deleted_topic_completes_pending_deliveries() {
-    let mut fixture = Fixture::unsynced(1);
-    let producer = fixture.lingering_producer();
-    let delivery = producer.send("orders", Record::new("a")).unwrap();
-    fixture.delete_topic("orders");
-    assert!(producer.send("orders", Record::new("b")).is_err());
-    assert!(matches!(delivery.try_wait(), Some(Err(Error::UnknownTopic { .. }))));
-}
-
-#[test]
-fn recreated_topic_does_not_receive_old_batches() {
-    let mut fixture = Fixture::unsynced(2);
-    let producer = fixture.lingering_producer();
-    let old = producer.send("orders", Record::new("old").partition(0)).unwrap();
-    let partition = fixture.partition(0).clone();
-    fixture.create_topic("orders", 2, 1, &unsynced_config());
-    let new = producer.send("orders", Record::new("new").partition(0)).unwrap();
-    assert!(matches!(old.try_wait(), Some(Err(Error::UnknownTopic { .. }))));
-    assert_eq!(new.wait().unwrap().offset.0, 0);
-    assert_eq!(
-        (partition.log_end_offset().0, read_all(fixture.partition(0))),
-        (0, vec![(String::new(), "new".to_owned())])
-    );
-    let result = producer.send("orders", Record::new("a").partition(1));
-    assert!(matches!(result, Err(Error::UnknownPartition { partitions: 1, .. })), "{result:?}");
 }
 
 /// The deletion closes the partition before the record is synced.

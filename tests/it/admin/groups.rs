@@ -6,15 +6,23 @@ use taffrail::admin::{GroupState, MemberState, OffsetResetTarget};
 use taffrail::consumer::{Assignor, CommittedOffset, PartitionSelector};
 use taffrail::{Error, Offset, Record, Timestamp, TopicPartition};
 
-use crate::support::consumers::{ConsumerFixture, join_and_drain};
+use crate::support::clients::{ClientFixture, Mode, local_and_remote};
+
+local_and_remote!(
+    describe_group_reports_members_and_offsets,
+    groups_are_listed_by_name_until_deleted,
+    resets_offsets_to_each_target,
+    deletes_individual_offsets,
+    offsets_are_removed_on_expiry_and_topic_deletion
+);
 
 fn topic_partition(topic: &str, partition: u32) -> TopicPartition {
     TopicPartition { topic: topic.to_owned(), partition }
 }
 
 /// Creates two partitions in which the record at offset n has a timestamp of n seconds.
-fn setup() -> ConsumerFixture {
-    let fixture = ConsumerFixture::with_topic("orders", 2);
+fn setup(mode: Mode) -> ClientFixture {
+    let fixture = ClientFixture::with_topic(mode, "orders", 2);
     let producer = fixture.log.producer().open().unwrap();
     for index in 0..10 {
         for partition in 0..2 {
@@ -25,12 +33,12 @@ fn setup() -> ConsumerFixture {
     fixture
 }
 
-#[test]
-fn describe_group_reports_members_and_offsets() {
-    let fixture = setup();
+fn describe_group_reports_members_and_offsets(mode: Mode) {
+    let fixture = setup(mode);
     let builder = fixture.member("orders").instance_id("i").rack("r").client_id("c").assignor(Assignor::Range);
     let mut first = builder.open().unwrap();
-    join_and_drain(&mut first);
+    fixture.join_and_drain(&mut first);
+    let start = fixture.now();
     first.commit_offsets([(topic_partition("orders", 1), CommittedOffset::from(Offset(3)).metadata("note"))]).unwrap();
     let group = fixture.log.describe_group("g").unwrap();
     assert_eq!((group.name.as_str(), group.state, group.assignor), ("g", GroupState::Stable, Assignor::Range));
@@ -45,12 +53,13 @@ fn describe_group_reports_members_and_offsets() {
     assert_eq!((member.revoking.len(), member.state, member.epoch), (0, MemberState::Stable, Some(group.epoch)));
     let [offset] = &group.offsets[..] else { panic!("{group:?}") };
     assert_eq!((&offset.partition, offset.committed.offset), (&topic_partition("orders", 1), Offset(3)));
-    assert_eq!((offset.committed.metadata.as_str(), offset.timestamp), ("note", Timestamp(1_000_000)));
+    assert_eq!(offset.committed.metadata, "note");
+    assert!((start..=fixture.now()).contains(&offset.timestamp), "{offset:?}");
     // A second member joins and waits for the first to release a partition.
     let mut second = fixture.member("orders").open().unwrap();
-    second.poll(Duration::ZERO).unwrap();
-    fixture.clock.advance(Duration::from_secs(6));
-    fixture.log.tick();
+    fixture.poll(&mut second).unwrap();
+    fixture.advance(Duration::from_secs(6));
+    fixture.settle();
     let group = fixture.log.describe_group("g").unwrap();
     let states: Vec<_> = group.members.iter().map(|member| (member.instance_id.is_some(), member.state)).collect();
     assert!(states.contains(&(true, MemberState::UnrevokedPartitions)), "{states:?}");
@@ -63,9 +72,8 @@ fn describe_group_reports_members_and_offsets() {
     assert_eq!((static_member.state, static_member.epoch), (MemberState::TemporarilyLeft, None));
 }
 
-#[test]
-fn groups_are_listed_by_name_until_deleted() {
-    let fixture = setup();
+fn groups_are_listed_by_name_until_deleted(mode: Mode) {
+    let fixture = setup(mode);
     assert_eq!(fixture.log.list_groups().unwrap(), []);
     assert!(matches!(fixture.log.describe_group("g"), Err(Error::UnknownGroup { .. })));
     let mut names: Vec<_> = (0..60).map(|index| format!("group-{index}")).collect();
@@ -73,7 +81,7 @@ fn groups_are_listed_by_name_until_deleted() {
         fixture.log.reset_group_offsets(name, "orders", OffsetResetTarget::Earliest).unwrap();
     }
     let mut member = fixture.member("orders").open().unwrap();
-    join_and_drain(&mut member);
+    fixture.join_and_drain(&mut member);
     names.push("g".to_owned());
     names.sort();
     let listed = fixture.log.list_groups().unwrap();
@@ -85,14 +93,13 @@ fn groups_are_listed_by_name_until_deleted() {
     assert!(matches!(fixture.log.delete_group("g"), Err(Error::GroupNotEmpty { .. })));
     assert_eq!(fixture.log.list_groups().unwrap().len(), 60);
     drop(member);
-    fixture.log.tick();
+    fixture.tick();
     fixture.log.delete_group("g").ok();
     assert_eq!(fixture.log.list_groups().unwrap().len(), 59);
 }
 
-#[test]
-fn resets_offsets_to_each_target() {
-    let fixture = setup();
+fn resets_offsets_to_each_target(mode: Mode) {
+    let fixture = setup(mode);
     let reset = |selector, target| {
         let offsets = fixture.log.reset_group_offsets("g", selector, target).unwrap();
         offsets.into_iter().map(|(partition, offset)| (partition.partition, offset.0)).collect::<Vec<_>>()
@@ -114,12 +121,12 @@ fn resets_offsets_to_each_target() {
     assert_eq!(reset(orders(), OffsetResetTarget::Time(Timestamp(9001))), [(0, 10), (1, 10)]);
     assert_eq!(reset(orders(), OffsetResetTarget::Offset(Offset(7))), [(0, 7), (1, 7)]);
     assert_eq!(reset(orders(), OffsetResetTarget::Offset(Offset(70))), [(0, 10), (1, 10)]);
-    fixture.log.partition("orders", 0).unwrap().advance_log_start_offset(Offset(5)).unwrap();
+    fixture.partition("orders", 0).advance_log_start_offset(Offset(5)).unwrap();
     assert_eq!(reset(orders(), OffsetResetTarget::Earliest), [(0, 5), (1, 0)]);
     assert_eq!(reset(orders(), OffsetResetTarget::Offset(Offset(2))), [(0, 5), (1, 2)]);
     // A new consumer starts from the reset offsets.
     let mut consumer = fixture.member("orders").open().unwrap();
-    let received = join_and_drain(&mut consumer);
+    let received = fixture.join_and_drain(&mut consumer);
     let first_offset = |name: &str| received.iter().find(|(partition, _)| partition == name).map(|(_, offset)| *offset);
     assert_eq!([first_offset("orders-0"), first_offset("orders-1")], [Some(5), Some(2)]);
     // A group with members cannot be reset.
@@ -137,15 +144,14 @@ fn resets_offsets_to_each_target() {
     assert!(matches!(result, Err(Error::InvalidName { .. })), "{result:?}");
 }
 
-#[test]
-fn deletes_individual_offsets() {
-    let fixture = setup();
+fn deletes_individual_offsets(mode: Mode) {
+    let fixture = setup(mode);
     fixture.create_topic("visits", 1);
     for topic in ["orders", "visits"] {
         fixture.log.reset_group_offsets("g", topic, OffsetResetTarget::Latest).unwrap();
     }
     let mut consumer = fixture.member("orders").open().unwrap();
-    join_and_drain(&mut consumer);
+    fixture.join_and_drain(&mut consumer);
     let result = fixture.log.delete_group_offsets("g", [("orders", 0)]);
     assert!(matches!(result, Err(Error::GroupSubscribedToTopic { .. })), "{result:?}");
     fixture.log.delete_group_offsets("g", [("visits", 0), ("visits", 9)]).unwrap();
@@ -159,15 +165,14 @@ fn deletes_individual_offsets() {
 }
 
 /// An inactive group's offsets expire after a week. Those of a deleted topic are removed immediately.
-#[test]
-fn offsets_are_removed_on_expiry_and_topic_deletion() {
-    let fixture = setup();
+fn offsets_are_removed_on_expiry_and_topic_deletion(mode: Mode) {
+    let fixture = setup(mode);
     fixture.create_topic("visits", 1);
     for (group, topic) in [("g", "orders"), ("g", "visits"), ("h", "visits")] {
         fixture.log.reset_group_offsets(group, topic, OffsetResetTarget::Latest).unwrap();
     }
     fixture.log.delete_topic("visits").unwrap();
-    fixture.log.tick();
+    fixture.tick();
     let listed = || fixture.log.list_groups().unwrap().into_iter().map(|listing| listing.name).collect::<Vec<_>>();
     let offsets = fixture.log.describe_group("g").unwrap().offsets;
     assert!(offsets.iter().all(|offset| offset.partition.topic == "orders"), "{offsets:?}");
@@ -175,16 +180,14 @@ fn offsets_are_removed_on_expiry_and_topic_deletion() {
     assert!(matches!(offset_count, Ok(0) | Err(Error::UnknownGroup { .. })), "{offset_count:?}");
     // Offsets for a topic with an active subscription never expire.
     let mut consumer = fixture.log.consumer("live").subscribe(["orders"]).open().unwrap();
-    join_and_drain(&mut consumer);
+    fixture.join_and_drain(&mut consumer);
     consumer.commit().unwrap();
     for _ in 0..7 * 24 {
-        fixture.clock.advance(Duration::from_secs(3600));
-        fixture.log.tick();
+        fixture.advance(Duration::from_secs(3600));
         consumer.try_poll().unwrap();
     }
     for _ in 0..30 {
-        fixture.clock.advance(Duration::from_secs(60));
-        fixture.log.tick();
+        fixture.advance(Duration::from_secs(60));
         consumer.try_poll().unwrap();
     }
     assert_eq!(listed(), ["live"]);

@@ -15,7 +15,19 @@ use taffrail::{
     Timestamp, TopicConfig,
 };
 
-use crate::support::trees::{copy_tree, snapshot_directory, snapshot_storage};
+use crate::support::clients::{ClientFixture, Mode, local_and_remote};
+use crate::support::trees::{Tree, copy_tree, snapshot_directory, snapshot_storage};
+
+local_and_remote!(
+    rejects_invalid_topic_names,
+    rejects_duplicate_and_colliding_topic_names,
+    rejects_invalid_partition_counts,
+    rejects_invalid_topic_config,
+    rejects_unknown_topics_and_partitions,
+    rejects_oversized_records,
+    full_buffer_fails_immediately_with_fail_policy,
+    handles_reject_use_after_close
+);
 
 const NOW: Timestamp = Timestamp(1_000_000);
 
@@ -30,18 +42,28 @@ fn append(partition: &Partition, value: &str) {
     partition.append(&mut batch).unwrap().wait().unwrap();
 }
 
-/// Creates a log whose topic `orders` has three partitions and one record.
-fn setup() -> (MemoryStorage, Log) {
-    let storage = MemoryStorage::new(1);
-    let log = open(&storage).unwrap();
-    log.create_topic("orders", TopicConfig::new().partitions(3)).unwrap();
-    append(&log.partition("orders", 0).unwrap(), "kept");
-    (storage, log)
+/// Creates a log whose topic `orders` has three partitions and one synced record.
+fn setup(mode: Mode) -> (ClientFixture, Log) {
+    let fixture = ClientFixture::with_topic(mode, "orders", 3);
+    fixture.send("orders", 0, 1);
+    let log = fixture.log.clone();
+    (fixture, log)
+}
+
+/// Returns the files of every node. In a cluster, time passes during a call, so checkpoints are left out.
+fn snapshot_files(fixture: &ClientFixture) -> Vec<Tree> {
+    fixture.settle();
+    let mut trees: Vec<_> = fixture.storages().iter().map(snapshot_storage).collect();
+    for tree in trees.iter_mut().filter(|_| fixture.is_remote()) {
+        tree.retain(|path, _| !path.to_string_lossy().ends_with("-checkpoint"));
+    }
+    trees
 }
 
 /// Asserts that `call` fails with a non-retriable error and changes neither files nor metadata. Returns the error.
-fn assert_rejected<T>(storage: &MemoryStorage, log: &Log, call: impl FnOnce(&Log) -> Result<T>) -> Error {
-    let snapshot = || (snapshot_storage(storage), log.list_topics(), format!("{:?}", log.describe_topic("orders")));
+fn assert_rejected<T>(fixture: &ClientFixture, call: impl FnOnce(&Log) -> Result<T>) -> Error {
+    let log = &fixture.log;
+    let snapshot = || (snapshot_files(fixture), log.list_topics(), format!("{:?}", log.describe_topic("orders")));
     let before = snapshot();
     let Err(error) = call(log) else { panic!("the call should have been rejected") };
     assert!(snapshot() == before, "the rejected call changed the log: {error}");
@@ -49,9 +71,8 @@ fn assert_rejected<T>(storage: &MemoryStorage, log: &Log, call: impl FnOnce(&Log
     error
 }
 
-#[test]
-fn rejects_invalid_topic_names() {
-    let (storage, log) = setup();
+fn rejects_invalid_topic_names(mode: Mode) {
+    let (fixture, log) = setup(mode);
     let too_long = "n".repeat(250);
     for name in [
         "",
@@ -67,25 +88,24 @@ fn rejects_invalid_topic_names() {
         "__cluster_metadata",
     ] {
         for config in [TopicConfig::new(), TopicConfig::new().partitions(2)] {
-            let error = assert_rejected(&storage, &log, |log| log.create_topic(name, config.clone()));
+            let error = assert_rejected(&fixture, |log| log.create_topic(name, config.clone()));
             assert!(
                 matches!(&error, Error::InvalidName { name: reported, .. } if reported == name),
                 "{name:?}: {error}"
             );
-            let error = assert_rejected(&storage, &log, |log| log.ensure_topic(name, config));
+            let error = assert_rejected(&fixture, |log| log.ensure_topic(name, config));
             assert!(matches!(&error, Error::InvalidName { .. }), "{name:?}: {error}");
         }
     }
     log.create_topic(&"n".repeat(249), TopicConfig::new()).unwrap();
 }
 
-#[test]
-fn rejects_duplicate_and_colliding_topic_names() {
-    let (storage, log) = setup();
-    let error = assert_rejected(&storage, &log, |log| log.create_topic("orders", TopicConfig::new()));
+fn rejects_duplicate_and_colliding_topic_names(mode: Mode) {
+    let (fixture, log) = setup(mode);
+    let error = assert_rejected(&fixture, |log| log.create_topic("orders", TopicConfig::new()));
     assert!(matches!(&error, Error::TopicExists { name } if name == "orders"), "{error}");
     log.create_topic("a.b", TopicConfig::new()).unwrap();
-    let error = assert_rejected(&storage, &log, |log| log.create_topic("a_b", TopicConfig::new()));
+    let error = assert_rejected(&fixture, |log| log.create_topic("a_b", TopicConfig::new()));
     assert!(
         matches!(&error, Error::TopicNameCollision { name, existing } if name == "a_b" && existing == "a.b"),
         "{error}"
@@ -94,37 +114,35 @@ fn rejects_duplicate_and_colliding_topic_names() {
     log.create_topic("a_b", TopicConfig::new()).unwrap();
 }
 
-#[test]
-fn rejects_invalid_partition_counts() {
-    let (storage, log) = setup();
+fn rejects_invalid_partition_counts(mode: Mode) {
+    let (fixture, _) = setup(mode);
     for partitions in [0, 100_001, u32::MAX] {
         let config = TopicConfig::new().partitions(partitions);
-        let error = assert_rejected(&storage, &log, |log| log.create_topic("other", config.clone()));
+        let error = assert_rejected(&fixture, |log| log.create_topic("other", config.clone()));
         assert!(matches!(&error, Error::InvalidConfig { setting: "partitions", .. }), "{error}");
-        let error = assert_rejected(&storage, &log, |log| log.ensure_topic("other", config));
+        let error = assert_rejected(&fixture, |log| log.ensure_topic("other", config));
         assert!(matches!(&error, Error::InvalidConfig { setting: "partitions", .. }), "{error}");
     }
     for total in [0, 1, 2, 3] {
-        let error = assert_rejected(&storage, &log, |log| log.add_partitions("orders", total));
+        let error = assert_rejected(&fixture, |log| log.add_partitions("orders", total));
         assert!(
             matches!(error, Error::InvalidPartitions { partitions: 3, requested, .. } if requested == total),
             "{error}"
         );
     }
-    let error = assert_rejected(&storage, &log, |log| log.add_partitions("orders", 100_001));
+    let error = assert_rejected(&fixture, |log| log.add_partitions("orders", 100_001));
     assert!(matches!(&error, Error::InvalidConfig { setting: "partitions", .. }), "{error}");
     for partitions in [1, 2, 4] {
         let config = TopicConfig::new().partitions(partitions);
-        let error = assert_rejected(&storage, &log, |log| log.set_topic_config("orders", config.clone()));
+        let error = assert_rejected(&fixture, |log| log.set_topic_config("orders", config.clone()));
         assert!(matches!(error, Error::InvalidPartitions { partitions: 3, .. }), "{error}");
-        let error = assert_rejected(&storage, &log, |log| log.ensure_topic("orders", config));
+        let error = assert_rejected(&fixture, |log| log.ensure_topic("orders", config));
         assert!(matches!(error, Error::InvalidPartitions { partitions: 3, .. }), "{error}");
     }
 }
 
-#[test]
-fn rejects_invalid_topic_config() {
-    let (storage, log) = setup();
+fn rejects_invalid_topic_config(mode: Mode) {
+    let (fixture, _) = setup(mode);
     let base = TopicConfig::new().partitions(3);
     let invalid_configs = [
         ("retention", base.clone().cleanup_policy(CleanupPolicy::Compact).retention(Retention::forever().bytes(1))),
@@ -144,7 +162,7 @@ fn rejects_invalid_topic_config() {
             &|log: &Log, config| log.ensure_topic("orders", config).map(drop),
         ] as [&dyn Fn(&Log, TopicConfig) -> Result<()>; 3]
         {
-            let error = assert_rejected(&storage, &log, |log| call(log, config.clone()));
+            let error = assert_rejected(&fixture, |log| call(log, config.clone()));
             assert!(
                 matches!(error, Error::InvalidConfig { setting: reported, .. } if reported == setting),
                 "{setting}: {error}"
@@ -153,42 +171,41 @@ fn rejects_invalid_topic_config() {
     }
 }
 
-#[test]
-fn rejects_unknown_topics_and_partitions() {
-    let (storage, log) = setup();
+fn rejects_unknown_topics_and_partitions(mode: Mode) {
+    let (fixture, log) = setup(mode);
     log.create_topic("other", TopicConfig::new()).unwrap();
     let producer = log.producer().open().unwrap();
     let mut reader = log.reader().topics(["orders"]).open().unwrap();
     let unknown_topic =
         |error: Error| assert!(matches!(&error, Error::UnknownTopic { name } if name == "none"), "{error}");
-    unknown_topic(assert_rejected(&storage, &log, |log| log.partition("none", 0)));
-    unknown_topic(assert_rejected(&storage, &log, |log| log.describe_topic("none")));
-    unknown_topic(assert_rejected(&storage, &log, |log| log.delete_topic("none")));
-    unknown_topic(assert_rejected(&storage, &log, |log| log.add_partitions("none", 3)));
-    unknown_topic(assert_rejected(&storage, &log, |log| log.set_topic_config("none", TopicConfig::new())));
-    unknown_topic(assert_rejected(&storage, &log, |log| log.reopen_partition("none", 0)));
-    unknown_topic(assert_rejected(&storage, &log, |_| producer.send("none", Record::new("v"))));
-    unknown_topic(assert_rejected(&storage, &log, |log| log.reader().topics(["orders", "none"]).open()));
-    unknown_topic(assert_rejected(&storage, &log, |log| log.reader().partitions([("none", 0)]).open()));
-    unknown_topic(assert_rejected(&storage, &log, |_| reader.seek("none", 0, Offset(0))));
+    unknown_topic(assert_rejected(&fixture, |log| log.partition("none", 0)));
+    unknown_topic(assert_rejected(&fixture, |log| log.describe_topic("none")));
+    unknown_topic(assert_rejected(&fixture, |log| log.delete_topic("none")));
+    unknown_topic(assert_rejected(&fixture, |log| log.add_partitions("none", 3)));
+    unknown_topic(assert_rejected(&fixture, |log| log.set_topic_config("none", TopicConfig::new())));
+    unknown_topic(assert_rejected(&fixture, |log| log.reopen_partition("none", 0)));
+    unknown_topic(assert_rejected(&fixture, |_| producer.send("none", Record::new("v"))));
+    unknown_topic(assert_rejected(&fixture, |log| log.reader().topics(["orders", "none"]).open()));
+    unknown_topic(assert_rejected(&fixture, |log| log.reader().partitions([("none", 0)]).open()));
+    unknown_topic(assert_rejected(&fixture, |_| reader.seek("none", 0, Offset(0))));
 
     let unknown_partition = |error: Error| {
         let is_expected =
             matches!(&error, Error::UnknownPartition { topic, partition: 3, partitions: 3 } if topic == "orders");
         assert!(is_expected, "{error}");
     };
-    unknown_partition(assert_rejected(&storage, &log, |log| log.partition("orders", 3)));
-    unknown_partition(assert_rejected(&storage, &log, |log| log.reopen_partition("orders", 3)));
-    unknown_partition(assert_rejected(&storage, &log, |_| producer.send("orders", Record::new("v").partition(3))));
-    unknown_partition(assert_rejected(&storage, &log, |log| log.reader().partitions([("orders", 3)]).open()));
-    unknown_partition(assert_rejected(&storage, &log, |_| reader.seek("orders", 3, Offset(0))));
-    let error = assert_rejected(&storage, &log, |_| reader.seek("other", 0, Offset(0)));
+    unknown_partition(assert_rejected(&fixture, |log| log.partition("orders", 3)));
+    unknown_partition(assert_rejected(&fixture, |log| log.reopen_partition("orders", 3)));
+    unknown_partition(assert_rejected(&fixture, |_| producer.send("orders", Record::new("v").partition(3))));
+    unknown_partition(assert_rejected(&fixture, |log| log.reader().partitions([("orders", 3)]).open()));
+    unknown_partition(assert_rejected(&fixture, |_| reader.seek("orders", 3, Offset(0))));
+    let error = assert_rejected(&fixture, |_| reader.seek("other", 0, Offset(0)));
     assert!(matches!(&error, Error::NotAssigned { topic, partition: Some(0) } if topic == "other"), "{error}");
-    let error = assert_rejected(&storage, &log, |log| log.reader().open());
+    let error = assert_rejected(&fixture, |log| log.reader().open());
     assert!(matches!(error, Error::InvalidConfig { setting: "topics", .. }), "{error}");
     // An out-of-range seek is reported by the next poll of that partition, and the position is not reset.
     reader.seek("orders", 0, Offset(77)).unwrap();
-    let errors: Vec<_> = (0..3).map(|_| reader.try_poll()).filter_map(Result::err).collect();
+    let errors: Vec<_> = (0..3).map(|_| fixture.try_poll(&mut reader)).filter_map(Result::err).collect();
     assert!(
         matches!(
             errors[..],
@@ -206,19 +223,18 @@ fn rejects_unknown_topics_and_partitions() {
     );
 }
 
-#[test]
-fn rejects_oversized_records() {
-    let (storage, log) = setup();
+fn rejects_oversized_records(mode: Mode) {
+    let (fixture, log) = setup(mode);
     log.create_topic("small", TopicConfig::new().max_message_bytes(1_000)).unwrap();
-    let (value, end) = (vec![b'v'; 70_000], log.partition("small", 0).unwrap().log_end_offset());
+    let (value, end) = (vec![b'v'; 70_000], fixture.partition("small", 0).log_end_offset());
     let producer = log.producer().buffer_memory(64 << 10).open().unwrap();
-    let error = assert_rejected(&storage, &log, |_| producer.send("orders", Record::new(&value)));
+    let error = assert_rejected(&fixture, |_| producer.send("orders", Record::new(&value)));
     assert!(matches!(error, Error::RecordTooLarge { size: 70_000.., limit: 65_536, .. }), "{error}");
-    let error = assert_rejected(&storage, &log, |_| {
+    let error = assert_rejected(&fixture, |_| {
         producer.send("small", Record::new(&value[..2_000])).and_then(taffrail::producer::Delivery::wait)
     });
     assert!(matches!(error, Error::BatchTooLarge { size: 2_000.., limit: 1_000 }), "{error}");
-    assert_eq!(log.partition("small", 0).unwrap().log_end_offset(), end);
+    assert_eq!(fixture.partition("small", 0).log_end_offset(), end);
     let next = producer.send("small", Record::new("fits")).unwrap().wait().unwrap();
     assert_eq!(next.offset, end);
     for (setting, builder) in [
@@ -231,17 +247,16 @@ fn rejects_oversized_records() {
     }
 }
 
-#[test]
-fn full_buffer_fails_immediately_with_fail_policy() {
-    let (storage, log) = setup();
+fn full_buffer_fails_immediately_with_fail_policy(mode: Mode) {
+    let (fixture, log) = setup(mode);
     let builder = log.producer().batch_size(1_000).buffer_memory(2_000).linger(Duration::from_secs(3600));
     let producer = builder.buffer_full_policy(BufferFullPolicy::Fail).open().unwrap();
     let sent: Vec<_> = (0..2).map(|n| producer.send("orders", Record::new("v").partition(n)).unwrap()).collect();
-    let before = snapshot_storage(&storage);
+    let before = snapshot_files(&fixture);
     let error = producer.send("orders", Record::new("v").partition(2)).unwrap_err();
     assert!(matches!(error, Error::BufferExhausted { limit: 2_000 }), "{error}");
     assert_eq!(error.kind(), ErrorKind::Retriable);
-    assert!(snapshot_storage(&storage) == before);
+    assert!(snapshot_files(&fixture) == before);
     for delivery in sent {
         delivery.wait().unwrap();
     }
@@ -308,15 +323,13 @@ fn full_buffer_times_out_with_block_policy() {
 type Call<'c, T> = (&'c str, &'c dyn Fn(&T) -> Result<()>);
 type ReaderCall<'c> = (&'c str, &'c dyn Fn(&mut Reader) -> Result<()>);
 
-#[test]
-fn handles_reject_use_after_close() {
-    let (storage, log) = setup();
-    let partition = log.partition("orders", 0).unwrap();
+fn handles_reject_use_after_close(mode: Mode) {
+    let (fixture, log) = setup(mode);
     let producer = log.producer().linger(Duration::from_secs(3600)).open().unwrap();
     let mut reader = log.reader().topics(["orders"]).open().unwrap();
     let (delivery, other) = (producer.send("orders", Record::new("v").partition(1)).unwrap(), log.clone());
     log.close().unwrap();
-    let before = snapshot_storage(&storage);
+    let before = snapshot_storage(&fixture.storage);
     assert_eq!(delivery.try_wait().unwrap().unwrap().offset, Offset(0));
     assert_eq!(delivery.wait().unwrap().offset, Offset(0));
 
@@ -337,6 +350,28 @@ fn handles_reject_use_after_close() {
         assert!(matches!(call(&other), Err(Error::Closed { .. })), "{name}: {:?}", call(&other));
     }
     other.tick();
+    let reader_calls: [ReaderCall<'_>; 5] = [
+        ("poll", &|reader| reader.poll(Duration::MAX).map(drop)),
+        ("try_poll", &|reader| reader.try_poll().map(drop)),
+        ("seek", &|reader| reader.seek("orders", 0, Offset(0))),
+        ("seek_to_end", &|reader| reader.seek_to_end(PartitionSelector::All)),
+        ("pause", &|reader| reader.pause(PartitionSelector::All)),
+    ];
+    for (name, call) in reader_calls {
+        assert!(matches!(call(&mut reader), Err(Error::Closed { .. })), "{name}");
+    }
+    assert!(matches!(producer.send("orders", Record::new("late")), Err(Error::Closed { .. })));
+    other.close().unwrap();
+    drop((producer, reader));
+    assert!(snapshot_storage(&fixture.storage) == before, "files were modified after close");
+}
+
+#[test]
+fn partition_rejects_use_after_log_close() {
+    let (fixture, log) = setup(Mode::Local);
+    let partition = log.partition("orders", 0).unwrap();
+    log.close().unwrap();
+    let before = snapshot_storage(&fixture.storage);
     let mut batch = BatchBuilder::new();
     batch.push(&Record::new("late")).unwrap();
     assert!(matches!(partition.append(&mut batch), Err(Error::Closed { .. })));
@@ -354,29 +389,17 @@ fn handles_reject_use_after_close() {
     for (name, call) in partition_calls {
         assert!(matches!(call(&partition), Err(Error::Closed { .. })), "{name}: {:?}", call(&partition));
     }
-    let reader_calls: [ReaderCall<'_>; 5] = [
-        ("poll", &|reader| reader.poll(Duration::MAX).map(drop)),
-        ("try_poll", &|reader| reader.try_poll().map(drop)),
-        ("seek", &|reader| reader.seek("orders", 0, Offset(0))),
-        ("seek_to_end", &|reader| reader.seek_to_end(PartitionSelector::All)),
-        ("pause", &|reader| reader.pause(PartitionSelector::All)),
-    ];
-    for (name, call) in reader_calls {
-        assert!(matches!(call(&mut reader), Err(Error::Closed { .. })), "{name}");
-    }
-    assert!(matches!(producer.send("orders", Record::new("late")), Err(Error::Closed { .. })));
-    other.close().unwrap();
-    drop((producer, reader, partition));
-    assert!(snapshot_storage(&storage) == before, "files were modified after close");
+    drop(partition);
+    assert!(snapshot_storage(&fixture.storage) == before, "files were modified after close");
 }
 
 #[test]
 fn log_owned_partition_rejects_close_and_set_config() {
-    let (storage, log) = setup();
+    let (fixture, log) = setup(Mode::Local);
     let partition = log.partition("orders", 0).unwrap();
-    let error = assert_rejected(&storage, &log, |_| partition.clone().close());
+    let error = assert_rejected(&fixture, |_| partition.clone().close());
     assert!(matches!(error, Error::PolicyViolation(_)), "{error}");
-    let error = assert_rejected(&storage, &log, |_| partition.set_config(PartitionConfig::new()));
+    let error = assert_rejected(&fixture, |_| partition.set_config(PartitionConfig::new()));
     assert!(matches!(error, Error::PolicyViolation(_)), "{error}");
     append(&partition, "still open");
 }
@@ -456,7 +479,7 @@ fn rejects_invalid_meta_properties() {
 /// cluster.
 #[test]
 fn rejects_cluster_id_that_contradicts_metadata_log() {
-    let (storage, log) = setup();
+    let (ClientFixture { storage, .. }, log) = setup(Mode::Local);
     log.close().unwrap();
     storage.set_contents("data/meta.properties", b"version=1\nnode.id=0\ncluster.id=AAECAwQFBgcICQoLDA0ODw\n").unwrap();
     let error = open(&storage).unwrap_err();

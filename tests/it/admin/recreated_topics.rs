@@ -9,6 +9,14 @@ use taffrail::storage::{Fault, MemoryStorage, OperationKind};
 use taffrail::types::TopicId;
 use taffrail::{Acks, Error, Log, Offset, Record, Timestamp, TopicConfig};
 
+use crate::support::clients::{ClientFixture, Mode, local_and_remote};
+
+local_and_remote!(
+    no_op_admin_calls_complete,
+    recreated_topic_has_no_committed_offsets,
+    commit_for_unknown_topic_is_rejected
+);
+
 fn open(storage: &MemoryStorage, clock: &Arc<ManualClock>) -> Log {
     let clock: Arc<dyn Clock> = Arc::clone(clock) as _;
     let builder = Log::builder("data").storage(storage.shared()).clock(clock);
@@ -24,9 +32,9 @@ fn send(log: &Log, count: u64) {
 }
 
 /// A command that writes nothing to the metadata log must still get a response.
-#[test]
-fn no_op_admin_calls_complete() {
-    let log = open(&MemoryStorage::new(1), &Arc::new(ManualClock::at(Timestamp(0))));
+fn no_op_admin_calls_complete(mode: Mode) {
+    let fixture = ClientFixture::new(mode);
+    let log = &fixture.log;
     let config = || TopicConfig::new().partitions(2);
     let id = log.create_topic("orders", config()).unwrap();
     assert!(matches!(log.create_topic("orders", config()), Err(Error::TopicExists { .. })));
@@ -129,32 +137,28 @@ fn deletion_by_crashed_process_is_made_durable() {
 
 /// The old topic's committed offsets must be deleted durably before the name is reused. Otherwise consumers would skip
 /// the new topic's first records after a crash.
-#[test]
-fn recreated_topic_has_no_committed_offsets() {
-    let clock = Arc::new(ManualClock::at(Timestamp(0)));
-    let storage = MemoryStorage::new(1);
-    let log = open(&storage, &clock);
+fn recreated_topic_has_no_committed_offsets(mode: Mode) {
+    let fixture = ClientFixture::new(mode);
+    let log = &fixture.log;
     let config = TopicConfig::new().durability(Durability::Sync);
     log.create_topic("orders", config.clone()).unwrap();
-    send(&log, 8);
+    send(log, 8);
     let mut consumer = log.consumer("billing").assign([("orders", 0)]).open().unwrap();
     consumer.commit_offsets([(("orders", 0), Offset(5))]).unwrap();
     log.delete_topic("orders").unwrap();
     log.create_topic("orders", config).unwrap();
-    send(&log, 8);
-    let survivor = storage.kill();
-    drop(log);
+    send(log, 8);
 
-    let log = open(&survivor, &clock);
-    let mut consumer = log.consumer("billing").assign([("orders", 0)]).open().unwrap();
+    let fixture = fixture.kill_and_reopen();
+    let mut consumer = fixture.log.consumer("billing").assign([("orders", 0)]).open().unwrap();
     assert!(consumer.committed([("orders", 0)]).unwrap().is_empty());
-    assert_eq!(consumer.try_poll().unwrap().records().count(), 8);
+    assert_eq!(fixture.try_poll(&mut consumer).unwrap().records().count(), 8);
 }
 
 /// If the commit were accepted, a topic created later with that name would inherit the offset.
-#[test]
-fn commit_for_unknown_topic_is_rejected() {
-    let log = open(&MemoryStorage::new(1), &Arc::new(ManualClock::at(Timestamp(0))));
+fn commit_for_unknown_topic_is_rejected(mode: Mode) {
+    let fixture = ClientFixture::new(mode);
+    let log = &fixture.log;
     log.create_topic("bills", TopicConfig::new()).unwrap();
     let mut consumer = log.consumer("billing").assign([("bills", 0)]).open().unwrap();
     let result = consumer.commit_offsets([(("orders", 0), Offset(5))]);

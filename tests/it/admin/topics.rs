@@ -6,6 +6,10 @@ use taffrail::config::Retention;
 use taffrail::storage::MemoryStorage;
 use taffrail::{BatchBuilder, Error, Log, Offset, Partition, PartitionConfig, ReadOptions, Record, TopicConfig};
 
+use crate::support::clients::{ClientFixture, Mode, local_and_remote};
+
+local_and_remote!(reader_receives_produced_records_in_order, producer_uses_current_topic_config);
+
 fn append(partition: &Partition, values: &[&str]) {
     let mut batch = BatchBuilder::new();
     for value in values {
@@ -91,10 +95,9 @@ fn log_works_without_background_threads() {
     log.close().unwrap();
 }
 
-#[test]
-fn reader_receives_produced_records_in_order() {
-    let temp_dir = tempfile::tempdir().unwrap();
-    let log = Log::open(temp_dir.path()).unwrap();
+fn reader_receives_produced_records_in_order(mode: Mode) {
+    let fixture = ClientFixture::new(mode);
+    let log = &fixture.log;
     log.ensure_topic("orders", TopicConfig::new().partitions(4)).unwrap();
     let producer = log.producer().open().unwrap();
     let metadata = producer.send("orders", Record::new("first").key("k")).unwrap().wait().unwrap();
@@ -111,9 +114,9 @@ fn reader_receives_produced_records_in_order() {
     }
     assert_eq!(received[0], "first");
     assert!(received[1..].iter().enumerate().all(|(index, value)| *value == index.to_string()));
-    log.close().unwrap();
+    log.clone().close().unwrap();
     assert!(matches!(producer.send("orders", Record::new("late")), Err(Error::Closed { .. })));
-    assert!(matches!(reader.poll(Duration::ZERO), Err(Error::Closed { .. })));
+    assert!(matches!(fixture.poll(&mut reader), Err(Error::Closed { .. })));
 }
 
 /// The fixture's records are years old, so time-based retention would delete them immediately.
@@ -163,10 +166,9 @@ fn read_topic(log: &Log, topic: &str) -> Vec<String> {
     }
 }
 
-#[test]
-fn producer_uses_current_topic_config() {
-    let temp_dir = tempfile::tempdir().unwrap();
-    let log = Log::open(temp_dir.path()).unwrap();
+fn producer_uses_current_topic_config(mode: Mode) {
+    let fixture = ClientFixture::new(mode);
+    let log = &fixture.log;
     let config = TopicConfig::new().max_message_bytes(1000);
     log.create_topic("orders", config.clone()).unwrap();
     let producer = log.producer().open().unwrap();

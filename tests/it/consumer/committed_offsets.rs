@@ -11,35 +11,47 @@ use taffrail::storage::{Fault, MemoryStorage};
 use taffrail::types::LeaderEpoch;
 use taffrail::{Consumer, Error, Log, Offset, Record, Timestamp, TopicConfig};
 
-use crate::support::consumers::{ConsumerFixture, committed_offset, drain, join_and_drain};
+use crate::support::clients::{ClientFixture, Mode, local_and_remote};
+use crate::support::consumers::committed_offset;
+
+local_and_remote!(
+    committed_offset_survives_close_and_crash,
+    unchanged_offsets_are_not_rewritten,
+    commits_explicit_offsets_with_metadata,
+    out_of_range_commit_is_detected_by_poll,
+    start_offset_applies_only_until_first_commit,
+    async_commit_callbacks_run_in_later_calls,
+    auto_commit_covers_only_earlier_polls,
+    auto_commit_is_off_by_default,
+    recreated_topic_has_no_committed_offset,
+    start_offset_error_affects_only_its_partition,
+    rejects_offsets_above_i64_max
+);
 
 fn offsets(received: &[(String, u64)]) -> Vec<u64> {
     received.iter().map(|(_, offset)| *offset).collect()
 }
 
-#[test]
-fn committed_offset_survives_close_and_crash() {
+fn committed_offset_survives_close_and_crash(mode: Mode) {
     for crashes in [false, true] {
-        let fixture = ConsumerFixture::with_topic("orders", 1);
+        let fixture = ClientFixture::with_topic(mode, "orders", 1);
         fixture.send("orders", 0, 5);
         let mut consumer = fixture.member("orders").max_bytes(1).open().unwrap();
-        let records = consumer.poll(Duration::ZERO).unwrap();
+        let records = fixture.poll(&mut consumer).unwrap();
         assert_eq!(records.records().count(), 1);
-        consumer.try_poll().unwrap();
+        fixture.try_poll(&mut consumer).unwrap();
         consumer.commit().unwrap();
-        consumer.try_poll().unwrap();
-        let storage = if crashes {
-            let storage = fixture.storage.crash(1);
-            drop((consumer, fixture));
-            storage
+        fixture.try_poll(&mut consumer).unwrap();
+        let fixture = if crashes {
+            let fixture = fixture.crash_and_reopen(1);
+            fixture.expire_crashed_members();
+            fixture
         } else {
             drop(consumer);
-            fixture.log.close().unwrap();
-            fixture.storage
+            fixture.reopen()
         };
-        let fixture = ConsumerFixture::open(storage);
         let mut consumer = fixture.member("orders").open().unwrap();
-        assert_eq!(offsets(&join_and_drain(&mut consumer)), [2, 3, 4], "crashes: {crashes}");
+        assert_eq!(offsets(&fixture.join_and_drain(&mut consumer)), [2, 3, 4], "crashes: {crashes}");
         // The new leader epoch after the restart does not invalidate the offset.
         assert_eq!(consumer.position("orders", 0).unwrap().offset, Offset(5));
     }
@@ -47,28 +59,25 @@ fn committed_offset_survives_close_and_crash() {
 
 #[test]
 fn commit_is_durable_on_return() {
-    let fixture = ConsumerFixture::with_topic("orders", 1);
+    let fixture = ClientFixture::with_topic(Mode::Local, "orders", 1);
     fixture.send("orders", 0, 2);
     let mut consumer = fixture.member("orders").open().unwrap();
-    join_and_drain(&mut consumer);
+    fixture.join_and_drain(&mut consumer);
     consumer.commit().unwrap();
     for seed in 0..20 {
-        let recovered = ConsumerFixture::open(fixture.storage.crash(seed));
+        let recovered = ClientFixture::standalone(fixture.storage.crash(seed));
         let consumer = recovered.member("orders").open().unwrap();
         assert_eq!(committed_offset(&consumer, "orders", 0), Some(2), "{seed}");
     }
 }
 
-#[test]
-fn unchanged_offsets_are_not_rewritten() {
-    let fixture = ConsumerFixture::with_topic("orders", 3);
+fn unchanged_offsets_are_not_rewritten(mode: Mode) {
+    let fixture = ClientFixture::with_topic(mode, "orders", 3);
     fixture.send("orders", 0, 1);
     let mut consumer = fixture.member("orders").open().unwrap();
-    join_and_drain(&mut consumer);
-    let written = |fixture: &ConsumerFixture| -> u64 {
-        let end_offsets =
-            (0..50).map(|partition| fixture.log.partition("__consumer_offsets", partition).unwrap().log_end_offset().0);
-        end_offsets.sum()
+    fixture.join_and_drain(&mut consumer);
+    let written = |fixture: &ClientFixture| -> u64 {
+        fixture.partitions("__consumer_offsets").iter().map(|partition| partition.log_end_offset().0).sum()
     };
     let before = written(&fixture);
     consumer.commit().unwrap();
@@ -78,25 +87,24 @@ fn unchanged_offsets_are_not_rewritten() {
     consumer.commit().unwrap();
     assert_eq!(written(&fixture), after_first);
     fixture.send("orders", 2, 1);
-    drain(&mut consumer);
+    fixture.drain(&mut consumer);
     consumer.commit().unwrap();
     assert_eq!(written(&fixture), after_first + 1);
     // A position initialized from the committed offset is not rewritten either.
     drop(consumer);
-    fixture.log.tick();
+    fixture.tick();
     let mut next = fixture.member("orders").open().unwrap();
-    join_and_drain(&mut next);
+    fixture.join_and_drain(&mut next);
     let before = written(&fixture);
     next.commit().unwrap();
     assert_eq!(written(&fixture), before);
 }
 
-#[test]
-fn commits_explicit_offsets_with_metadata() {
-    let fixture = ConsumerFixture::with_topic("orders", 2);
+fn commits_explicit_offsets_with_metadata(mode: Mode) {
+    let fixture = ClientFixture::with_topic(mode, "orders", 2);
     fixture.send("orders", 0, 5);
     let mut consumer = fixture.member("orders").open().unwrap();
-    join_and_drain(&mut consumer);
+    fixture.join_and_drain(&mut consumer);
     let with_metadata =
         CommittedOffset { offset: Offset(2), leader_epoch: Some(LeaderEpoch(0)), metadata: "as far as May".to_owned() };
     consumer.commit_offsets([(("orders", 0), with_metadata.clone())]).unwrap();
@@ -122,30 +130,29 @@ fn commits_explicit_offsets_with_metadata() {
     assert_eq!(committed_offset(&consumer, "orders", 0), Some(1));
     consumer.close().unwrap();
     let mut next = fixture.member("orders").open().unwrap();
-    assert_eq!(offsets(&join_and_drain(&mut next)), [1, 2, 3, 4]);
+    assert_eq!(offsets(&fixture.join_and_drain(&mut next)), [1, 2, 3, 4]);
 }
 
 /// An out-of-range offset can be committed. The next consumer to fetch from it applies its reset policy.
-#[test]
-fn out_of_range_commit_is_detected_by_poll() {
-    let fixture = ConsumerFixture::with_topic("orders", 1);
+fn out_of_range_commit_is_detected_by_poll(mode: Mode) {
+    let fixture = ClientFixture::with_topic(mode, "orders", 1);
     fixture.send("orders", 0, 5);
-    fixture.log.partition("orders", 0).unwrap().delete_records(Some(Offset(2))).unwrap();
+    fixture.partition("orders", 0).delete_records(Some(Offset(2))).unwrap();
     for offset in [1, 9] {
         let mut consumer = fixture.member("orders").open().unwrap();
-        consumer.poll(Duration::ZERO).unwrap();
+        fixture.poll(&mut consumer).unwrap();
         consumer.commit_offsets([(("orders", 0), Offset(offset))]).unwrap();
         consumer.close().unwrap();
         let mut strict = fixture.member("orders").open().unwrap();
-        let error = strict.poll(Duration::ZERO).unwrap_err();
+        let error = fixture.poll(&mut strict).unwrap_err();
         let is_out_of_range = matches!(error, Error::OffsetOutOfRange { requested, .. } if requested == Offset(offset));
         assert!(is_out_of_range, "{error}");
         assert_eq!(strict.last_error_partition().unwrap().to_string(), "orders-0");
         strict.seek_to_beginning("orders").unwrap();
-        assert_eq!(offsets(&drain(&mut strict)), [2, 3, 4]);
+        assert_eq!(offsets(&fixture.drain(&mut strict)), [2, 3, 4]);
         strict.close().unwrap();
         let mut lenient = fixture.member("orders").offset_reset_policy(OffsetResetPolicy::Latest).open().unwrap();
-        assert!(join_and_drain(&mut lenient).is_empty());
+        assert!(fixture.join_and_drain(&mut lenient).is_empty());
         lenient.commit().unwrap();
         assert_eq!(committed_offset(&lenient, "orders", 0), Some(5));
         lenient.close().unwrap();
@@ -155,10 +162,10 @@ fn out_of_range_commit_is_detected_by_poll() {
 /// The committed leader epoch reveals the truncation even after the log has grown again.
 #[test]
 fn committed_epoch_detects_truncation() {
-    let fixture = ConsumerFixture::with_topic("orders", 1);
+    let fixture = ClientFixture::with_topic(Mode::Local, "orders", 1);
     fixture.send("orders", 0, 5);
     let mut consumer = fixture.member("orders").open().unwrap();
-    join_and_drain(&mut consumer);
+    fixture.join_and_drain(&mut consumer);
     consumer.commit().unwrap();
     consumer.close().unwrap();
     let partition = fixture.log.partition("orders", 0).unwrap();
@@ -169,30 +176,28 @@ fn committed_epoch_detects_truncation() {
     let error = consumer.poll(Duration::ZERO).unwrap_err();
     assert!(matches!(error, Error::LogTruncation { position: Offset(5), divergent_offset: Offset(2), .. }), "{error}");
     consumer.seek("orders", 0, Offset(2)).unwrap();
-    assert_eq!(drain(&mut consumer).len(), 8);
+    assert_eq!(fixture.drain(&mut consumer).len(), 8);
 }
 
-#[test]
-fn start_offset_applies_only_until_first_commit() {
-    let fixture = ConsumerFixture::with_topic("orders", 1);
+fn start_offset_applies_only_until_first_commit(mode: Mode) {
+    let fixture = ClientFixture::with_topic(mode, "orders", 1);
     fixture.send("orders", 0, 3);
     let latest = || fixture.member("orders").start_offset(StartOffset::Latest).open().unwrap();
     let mut consumer = latest();
-    assert!(join_and_drain(&mut consumer).is_empty());
+    assert!(fixture.join_and_drain(&mut consumer).is_empty());
     // The resolved start offset is committed, so the next consumer starts there rather than at the new end.
     consumer.commit().unwrap();
     assert_eq!(committed_offset(&consumer, "orders", 0), Some(3));
     consumer.close().unwrap();
     fixture.send("orders", 0, 2);
-    assert_eq!(offsets(&join_and_drain(&mut latest())), [3, 4]);
+    assert_eq!(offsets(&fixture.join_and_drain(&mut latest())), [3, 4]);
     let since =
         |time| fixture.log.consumer("other").subscribe(["orders"]).start_offset(StartOffset::Time(Timestamp(time)));
-    assert_eq!(join_and_drain(&mut since(0).open().unwrap()).len(), 5);
+    assert_eq!(fixture.join_and_drain(&mut since(0).open().unwrap()).len(), 5);
 }
 
-#[test]
-fn async_commit_callbacks_run_in_later_calls() {
-    let fixture = ConsumerFixture::with_topic("orders", 1);
+fn async_commit_callbacks_run_in_later_calls(mode: Mode) {
+    let fixture = ClientFixture::with_topic(mode, "orders", 1);
     fixture.send("orders", 0, 4);
     let mut consumer = fixture.member("orders").max_bytes(1).open().unwrap();
     let results: Arc<Mutex<Vec<(u32, bool)>>> = Arc::default();
@@ -201,25 +206,32 @@ fn async_commit_callbacks_run_in_later_calls() {
         consumer.commit_async(move |result| results.lock().unwrap().push((id, result.is_ok())));
     };
     let count = || results.lock().unwrap().len();
-    consumer.poll(Duration::ZERO).unwrap();
+    fixture.poll(&mut consumer).unwrap();
+    fixture.settle();
     commit(&mut consumer, 1);
-    consumer.try_poll().unwrap();
+    fixture.try_poll(&mut consumer).unwrap();
     assert_eq!(count(), 0, "the commit is not durable yet");
     commit(&mut consumer, 2);
     commit(&mut consumer, 3); // This commit is empty.
     for _ in 0..5 {
-        fixture.clock.advance(Duration::from_millis(10));
-        fixture.log.tick();
+        fixture.advance(Duration::from_millis(10));
     }
+    fixture.settle();
     assert_eq!(count(), 0, "tick should not run callbacks");
-    consumer.try_poll().unwrap();
+    fixture.try_poll(&mut consumer).unwrap();
+    if fixture.is_remote() {
+        // Only one commit is in flight at a time, so the last poll has only sent the second one.
+        consumer.pause("orders").unwrap();
+        fixture.drain(&mut consumer);
+        consumer.resume("orders").unwrap();
+    }
     assert_eq!(*results.lock().unwrap(), [(1, true), (2, true), (3, true)]);
     assert_eq!(committed_offset(&consumer, "orders", 0), Some(2));
     // Both `commit` and `close` wait for earlier asynchronous commits.
     commit(&mut consumer, 4);
     consumer.commit().unwrap();
     assert_eq!((count(), committed_offset(&consumer, "orders", 0)), (4, Some(3)));
-    consumer.try_poll().unwrap();
+    fixture.try_poll(&mut consumer).unwrap();
     commit(&mut consumer, 5);
     consumer.close().unwrap();
     assert_eq!(count(), 5);
@@ -227,10 +239,10 @@ fn async_commit_callbacks_run_in_later_calls() {
 
 #[test]
 fn next_commit_resends_failed_offsets() {
-    let fixture = ConsumerFixture::with_topic("orders", 1);
+    let fixture = ClientFixture::with_topic(Mode::Local, "orders", 1);
     fixture.send("orders", 0, 2);
     let mut consumer = fixture.member("orders").open().unwrap();
-    join_and_drain(&mut consumer);
+    fixture.join_and_drain(&mut consumer);
     let succeeded: Arc<Mutex<Option<bool>>> = Arc::default();
     fixture.storage.fail_from(fixture.storage.operation_count(), Fault::NoSpace);
     let callback_succeeded = Arc::clone(&succeeded);
@@ -243,42 +255,42 @@ fn next_commit_resends_failed_offsets() {
 }
 
 /// Auto-commit runs before the fetch, so it covers only the records of earlier polls.
-#[test]
-fn auto_commit_covers_only_earlier_polls() {
-    let fixture = ConsumerFixture::with_topic("orders", 1);
+fn auto_commit_covers_only_earlier_polls(mode: Mode) {
+    let fixture = ClientFixture::with_topic(mode, "orders", 1);
     fixture.send("orders", 0, 4);
     let mut consumer = fixture.member("orders").max_bytes(1).auto_commit(Duration::from_secs(5)).open().unwrap();
-    consumer.poll(Duration::ZERO).unwrap();
-    consumer.try_poll().unwrap();
+    fixture.poll(&mut consumer).unwrap();
+    fixture.try_poll(&mut consumer).unwrap();
+    fixture.settle();
     assert_eq!(committed_offset(&consumer, "orders", 0), None);
     fixture.clock.advance(Duration::from_secs(5));
     assert_eq!(committed_offset(&consumer, "orders", 0), None, "auto-commit runs only during a poll");
-    consumer.try_poll().unwrap();
+    fixture.try_poll(&mut consumer).unwrap();
+    fixture.settle();
     assert_eq!(committed_offset(&consumer, "orders", 0), Some(2), "the current poll's records are not committed");
-    consumer.try_poll().unwrap();
+    fixture.try_poll(&mut consumer).unwrap();
+    fixture.settle();
     assert_eq!(committed_offset(&consumer, "orders", 0), Some(2), "the interval has not elapsed again");
     consumer.close().unwrap();
     let other = fixture.member("orders").open().unwrap();
     assert_eq!(committed_offset(&other, "orders", 0), Some(4));
 }
 
-#[test]
-fn auto_commit_is_off_by_default() {
-    let fixture = ConsumerFixture::with_topic("orders", 1);
+fn auto_commit_is_off_by_default(mode: Mode) {
+    let fixture = ClientFixture::with_topic(mode, "orders", 1);
     fixture.send("orders", 0, 1);
     let mut consumer = fixture.member("orders").open().unwrap();
-    join_and_drain(&mut consumer);
+    fixture.join_and_drain(&mut consumer);
     fixture.poll_for(&mut [&mut consumer], 20);
     consumer.close().unwrap();
     assert_eq!(committed_offset(&fixture.member("orders").open().unwrap(), "orders", 0), None);
 }
 
-#[test]
-fn recreated_topic_has_no_committed_offset() {
-    let fixture = ConsumerFixture::with_topic("orders", 1);
+fn recreated_topic_has_no_committed_offset(mode: Mode) {
+    let fixture = ClientFixture::with_topic(mode, "orders", 1);
     fixture.send("orders", 0, 5);
     let mut consumer = fixture.member("orders").open().unwrap();
-    join_and_drain(&mut consumer);
+    fixture.join_and_drain(&mut consumer);
     fixture.log.delete_topic("orders").unwrap();
     fixture.create_topic("orders", 1);
     fixture.send("orders", 0, 3);
@@ -323,32 +335,39 @@ fn zero_auto_commit_interval_does_not_spin() {
 }
 
 /// The error repeats on every attempt to resolve the start offset, unless the partition is paused.
-#[test]
-fn start_offset_error_affects_only_its_partition() {
-    let fixture = ConsumerFixture::with_topic("orders", 2);
+fn start_offset_error_affects_only_its_partition(mode: Mode) {
+    let fixture = ClientFixture::with_topic(mode, "orders", 2);
     (0..2).for_each(|partition| fixture.send("orders", partition, 3));
-    let segment_path = "data/orders-1/00000000000000000000.log";
-    fixture.storage.flip_bit(segment_path, 16, 0).unwrap(); // The magic byte of the first batch.
+    let segment_path = format!("{}/orders-1/00000000000000000000.log", fixture.directory());
+    fixture.leader_storage("orders", 1).flip_bit(segment_path, 16, 0).unwrap(); // The magic byte of the first batch.
     let mut consumer = fixture.member("orders").start_offset(StartOffset::Time(Timestamp(0))).open().unwrap();
     for _ in 0..2 {
-        let error = consumer.poll(Duration::ZERO).unwrap_err();
+        let mut result = fixture.poll(&mut consumer);
+        if fixture.is_remote() && result.is_ok() {
+            // The other partition's records arrived first.
+            result = fixture.poll(&mut consumer);
+        }
+        let error = result.unwrap_err();
         assert!(matches!(error, Error::Corrupt { .. }), "{error}");
         assert_eq!(consumer.last_error_partition().unwrap().to_string(), "orders-1");
-        drain(&mut consumer);
+        for _ in 0..4 {
+            fixture.settle();
+            // In a cluster, time passes, so the lookup is retried and fails again.
+            assert!(consumer.try_poll().is_ok() || fixture.is_remote());
+        }
         assert_eq!(consumer.position("orders", 0).unwrap().offset, Offset(3));
         fixture.clock.advance(Duration::from_millis(100));
     }
     consumer.pause(("orders", 1)).unwrap();
     fixture.clock.advance(Duration::from_millis(100));
-    assert!(consumer.poll(Duration::ZERO).unwrap().is_empty());
+    assert!(fixture.poll(&mut consumer).unwrap().is_empty());
 }
 
 /// A position above `i64::MAX` cannot be encoded, so accepting one would make every later commit fail.
-#[test]
-fn rejects_offsets_above_i64_max() {
-    let fixture = ConsumerFixture::with_topic("orders", 1);
+fn rejects_offsets_above_i64_max(mode: Mode) {
+    let fixture = ClientFixture::with_topic(mode, "orders", 1);
     let mut consumer = fixture.member("orders").open().unwrap();
-    join_and_drain(&mut consumer);
+    fixture.join_and_drain(&mut consumer);
     for too_large in [Offset(1 << 63), Offset(u64::MAX)] {
         let result = consumer.seek("orders", 0, too_large);
         assert!(matches!(result, Err(Error::OffsetOutOfRange { requested, .. }) if requested == too_large));

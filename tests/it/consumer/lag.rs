@@ -1,16 +1,21 @@
 //! Tests lag queries, alerts and retention holds through the public API.
 
-use std::sync::Arc;
 use std::sync::mpsc;
 use std::time::Duration;
 
-use taffrail::clock::{Clock, ManualClock};
+use taffrail::clock::Clock;
 use taffrail::config::Retention;
 use taffrail::lag::{LagAlert, RetentionMargin};
 use taffrail::storage::MemoryStorage;
 use taffrail::{Log, Offset, Record, Timestamp, TopicConfig};
 
+use crate::support::clients::{ClientFixture, Mode, local_and_remote};
 use crate::support::wait_until;
+
+local_and_remote!(
+    stopped_group_reports_lag_and_keeps_held_records,
+    time_lag_is_known_after_any_amount_of_aborted_records
+);
 
 const DAY: Duration = Duration::from_secs(86_400);
 
@@ -35,26 +40,20 @@ fn consume(log: &Log, group: &str, count: usize) {
     consumer.close().unwrap();
 }
 
-#[test]
-fn stopped_group_reports_lag_and_keeps_held_records() {
-    let storage = MemoryStorage::new(1);
-    let clock = Arc::new(ManualClock::at(Timestamp(1_000_000)));
-    let builder = Log::builder("/data")
-        .storage(storage.shared())
-        .clock(Arc::clone(&clock) as _)
-        .background_threads(false)
-        .seed(1);
-    let log = builder.seed(1).open().unwrap();
+fn stopped_group_reports_lag_and_keeps_held_records(mode: Mode) {
+    let fixture = ClientFixture::new(mode);
+    let log = fixture.log.clone();
     let retention = Retention::forever().age(DAY).hold_for_groups(["billing"], 1 << 20);
     log.create_topic("orders", TopicConfig::new().segment_bytes(100).retention(retention)).unwrap();
-    produce(&log, 10, clock.wall());
+    produce(&log, 10, fixture.now());
     consume(&log, "billing", 4);
     consume(&log, "audit", 6);
     let lag = log.lag("billing").unwrap();
     let [orders] = &lag.partitions[..] else { panic!("{lag:?}") };
     assert_eq!((orders.committed, orders.last_stable_offset, orders.records), (Some(Offset(4)), Offset(10), 6));
     assert_eq!(log.lag("audit").unwrap().total.records, 4);
-    assert_eq!(log.stats().unwrap().groups, Some(2));
+    // A node counts only the groups that it coordinates.
+    assert_eq!(log.stats().unwrap().groups, Some(if fixture.is_remote() { 0 } else { 2 }));
 
     let (alert_tx, alerts) = mpsc::channel();
     let monitor = log
@@ -62,13 +61,12 @@ fn stopped_group_reports_lag_and_keeps_held_records() {
         .margin(RetentionMargin::Duration(DAY / 2))
         .on_alert(move |alert| drop(alert_tx.send(alert.clone())));
     let monitor = monitor.start().unwrap();
-    clock.advance(3 * DAY);
+    fixture.clock.advance(3 * DAY);
     for _ in 0..3 {
-        clock.advance(Duration::from_secs(1));
-        log.tick();
+        fixture.advance(Duration::from_secs(1));
     }
     assert_eq!(
-        log.partition("orders", 0).unwrap().log_start_offset(),
+        fixture.partition("orders", 0).log_start_offset(),
         Offset(4),
         "records read by billing should be deleted"
     );
@@ -188,25 +186,27 @@ fn blocked_alert_callback_does_not_delay_lingering_batches() {
     drop(release_tx);
 }
 
-#[test]
-fn time_lag_is_known_after_any_amount_of_aborted_records() {
+fn time_lag_is_known_after_any_amount_of_aborted_records(mode: Mode) {
     // With the larger size, the search ends among the aborted records.
     for (size, expected_ms) in [(10, 3_000), (900_000, 4_000)] {
-        let builder = Log::builder("data").storage(MemoryStorage::new(1).shared()).background_threads(false);
-        let log = builder.clock(Arc::new(ManualClock::at(Timestamp(5_000)))).open().unwrap();
+        let fixture = ClientFixture::new(mode);
+        let (log, start) = (&fixture.log, fixture.now().0);
         log.create_topic("orders", TopicConfig::new().segment_bytes(1 << 20)).unwrap();
         let mut producer = log.transactional_producer("id").open().unwrap();
         let transaction = producer.begin().unwrap();
         for _ in 0..22 {
             transaction
-                .send("orders", Record::new(&"x".repeat(size)).timestamp(Timestamp(1_000)))
+                .send("orders", Record::new(&"x".repeat(size)).timestamp(Timestamp(start - 4_000)))
                 .unwrap()
                 .wait()
                 .unwrap();
         }
         transaction.abort().unwrap();
-        produce(&log, 1, Timestamp(2_000));
+        produce(log, 1, Timestamp(start - 3_000));
+        fixture.settle();
         log.reset_group_offsets("billing", "orders", taffrail::admin::OffsetResetTarget::Earliest).unwrap();
-        assert_eq!(log.lag("billing").unwrap().total.time, Some(Duration::from_millis(expected_ms)));
+        let expected = || Duration::from_millis(expected_ms + fixture.now().0.abs_diff(start));
+        let (minimum, time) = (expected(), log.lag("billing").unwrap().total.time.unwrap());
+        assert!((minimum..=expected()).contains(&time), "{time:?}");
     }
 }

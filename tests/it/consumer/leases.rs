@@ -11,12 +11,13 @@ use taffrail::clock::{Clock, ManualClock, MonotonicTime};
 use taffrail::storage::{Fault, MemoryStorage};
 use taffrail::{Log, Offset, Record, Timestamp, TopicConfig};
 
-use crate::support::consumers::{ConsumerFixture, RecordingListener, join_and_drain};
+use crate::support::clients::{ClientFixture, Mode};
+use crate::support::consumers::RecordingListener;
 
 /// The coordinator's storage fails, so heartbeats get no response.
 #[test]
 fn disconnected_consumer_stops_at_lease_expiry_and_resumes() {
-    let fixture = ConsumerFixture::with_topic("orders", 1);
+    let fixture = ClientFixture::with_topic(Mode::Local, "orders", 1);
     fixture.send("orders", 0, 100);
     let listener = RecordingListener::default();
     let mut first = fixture.member("orders").max_bytes(1).rebalance_listener(listener.clone()).open().unwrap();
@@ -31,8 +32,7 @@ fn disconnected_consumer_stops_at_lease_expiry_and_resumes() {
     second.try_poll().unwrap();
     let mut total = 1;
     for elapsed_secs in 1..=60 {
-        fixture.clock.advance(Duration::from_secs(1));
-        fixture.log.tick();
+        fixture.advance(Duration::from_secs(1));
         let count = first.try_poll().unwrap().records().count();
         total += count;
         match elapsed_secs {
@@ -83,7 +83,7 @@ fn lease_is_checked_before_and_after_read() {
         let log = builder.background_threads(false).seed(1).open().unwrap();
         log.create_topic("orders", TopicConfig::new()).unwrap();
         let mut consumer = log.consumer("g").subscribe(["orders"]).open().unwrap();
-        assert!(join_and_drain(&mut consumer).is_empty());
+        assert!(consumer.poll(Duration::ZERO).unwrap().is_empty());
         log.producer().open().unwrap().send("orders", Record::new("v")).unwrap().wait().unwrap();
 
         clock.reads.store(0, Ordering::Relaxed);
@@ -95,7 +95,8 @@ fn lease_is_checked_before_and_after_read() {
         if records.is_empty() {
             empty_polls += 1;
             // The lease is renewed with the same assignment, and no record is skipped.
-            assert_eq!(join_and_drain(&mut consumer), [("orders-0".to_owned(), 0)]);
+            let polls = [consumer.poll(Duration::ZERO).unwrap(), consumer.try_poll().unwrap()];
+            assert_eq!(polls.iter().flatten().map(|record| record.offset()).collect::<Vec<_>>(), [Offset(0)]);
         }
     }
     assert_eq!(empty_polls, 2);

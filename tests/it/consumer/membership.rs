@@ -3,27 +3,42 @@
 use std::time::Duration;
 
 use taffrail::Error;
+use taffrail::storage::{Fault, MemoryStorage};
 
-use crate::support::consumers::{
-    ConsumerFixture, RecordingListener, assigned_names, committed_offset, drain, join_and_drain,
-};
+use crate::support::clients::{ClientFixture, Mode, local_and_remote};
+use crate::support::consumers::{RecordingListener, assigned_names, committed_offset};
 
-#[test]
-fn first_poll_waits_for_assignment() {
-    let fixture = ConsumerFixture::with_topic("orders", 4);
+local_and_remote!(
+    first_poll_waits_for_assignment,
+    try_poll_joins_group,
+    remaining_member_takes_over_after_close_or_drop,
+    stalled_member_is_removed_and_rejoins_with_new_id,
+    leaked_consumer_is_removed_after_max_poll_interval,
+    close_releases_partitions_immediately,
+    static_member_keeps_partitions_across_restart,
+    duplicate_instance_id_fences_previous_member,
+    manual_assignment_commits_only_while_group_is_empty,
+    invalid_config_is_rejected_without_side_effects,
+    heartbeats_keep_short_session_alive,
+    waker_interrupts_poll,
+    waker_interrupts_join,
+    operations_fail_after_log_close
+);
+
+fn first_poll_waits_for_assignment(mode: Mode) {
+    let fixture = ClientFixture::with_topic(mode, "orders", 4);
     fixture.send("orders", 1, 3);
     let mut consumer = fixture.member("orders").open().unwrap();
     assert_eq!((assigned_names(&consumer).len(), consumer.member_id()), (0, None));
-    let records = consumer.poll(Duration::ZERO).unwrap();
+    let records = fixture.poll(&mut consumer).unwrap();
     assert_eq!((records.topic(), records.partition(), records.records().count()), ("orders", 1, 3));
     assert_eq!(assigned_names(&consumer), ["orders-0", "orders-1", "orders-2", "orders-3"]);
     assert!(consumer.member_id().is_some());
 }
 
 /// `try_poll` starts the join but does not wait for it to become durable.
-#[test]
-fn try_poll_joins_group() {
-    let fixture = ConsumerFixture::with_topic("orders", 1);
+fn try_poll_joins_group(mode: Mode) {
+    let fixture = ClientFixture::with_topic(mode, "orders", 1);
     fixture.send("orders", 0, 1);
     let mut consumer = fixture.member("orders").open().unwrap();
     assert!(consumer.try_poll().unwrap().is_empty());
@@ -31,15 +46,14 @@ fn try_poll_joins_group() {
     assert_eq!(fixture.poll_for(&mut [&mut consumer], 1)[0].len(), 1);
 }
 
-#[test]
-fn remaining_member_takes_over_after_close_or_drop() {
+fn remaining_member_takes_over_after_close_or_drop(mode: Mode) {
     for closes in [true, false] {
-        let fixture = ConsumerFixture::with_topic("orders", 6);
+        let fixture = ClientFixture::with_topic(mode, "orders", 6);
         let mut first = fixture.member("orders").open().unwrap();
         let mut second = fixture.member("orders").open().unwrap();
-        join_and_drain(&mut first);
+        fixture.join_and_drain(&mut first);
         let before = assigned_names(&first);
-        assert_eq!((before.len(), join_and_drain(&mut second).len()), (6, 0));
+        assert_eq!((before.len(), fixture.join_and_drain(&mut second).len()), (6, 0));
         fixture.poll_for(&mut [&mut first, &mut second], 15);
         let (retained, moved) = (assigned_names(&first), assigned_names(&second));
         assert_eq!((retained.len(), moved.len()), (3, 3));
@@ -64,21 +78,20 @@ fn remaining_member_takes_over_after_close_or_drop() {
 }
 
 /// The partitions are reassigned when the maximum poll interval expires, and not earlier.
-#[test]
-fn stalled_member_is_removed_and_rejoins_with_new_id() {
-    let fixture = ConsumerFixture::with_topic("orders", 2);
+fn stalled_member_is_removed_and_rejoins_with_new_id(mode: Mode) {
+    let fixture = ClientFixture::with_topic(mode, "orders", 2);
     let listener = RecordingListener { should_commit: true, ..RecordingListener::default() };
     let stalled =
         fixture.member("orders").max_poll_interval(Duration::from_secs(60)).rebalance_listener(listener.clone());
     let mut stalled = stalled.open().unwrap();
     let mut other = fixture.member("orders").open().unwrap();
-    join_and_drain(&mut stalled);
-    join_and_drain(&mut other);
+    fixture.join_and_drain(&mut stalled);
+    fixture.join_and_drain(&mut other);
     fixture.poll_for(&mut [&mut stalled, &mut other], 15);
     let (owned, id) = (assigned_names(&stalled), stalled.member_id());
     assert_eq!((owned.len(), assigned_names(&other).len()), (1, 1));
     (0..2).for_each(|partition| fixture.send("orders", partition, 2));
-    assert_eq!(drain(&mut stalled).len(), 2);
+    assert_eq!(fixture.drain(&mut stalled).len(), 2);
 
     fixture.poll_for(&mut [&mut other], 58);
     assert_eq!(assigned_names(&other).len(), 1);
@@ -95,7 +108,7 @@ fn stalled_member_is_removed_and_rejoins_with_new_id() {
     let error = stalled.commit().unwrap_err();
     assert!(matches!(error, Error::UnknownMemberId { .. }), "{error}");
     // The poll reports the lost partition and returns the error from the listener's commit.
-    let error = stalled.try_poll().unwrap_err();
+    let error = fixture.try_poll(&mut stalled).unwrap_err();
     assert!(matches!(&error, Error::UnknownMemberId { member, .. } if Some(member) == id.as_ref()), "{error}");
     assert_eq!(listener.take_events(), [format!("lost {}", owned[0])]);
     assert!(stalled.last_error_partition().is_none() && assigned_names(&stalled).is_empty());
@@ -106,13 +119,12 @@ fn stalled_member_is_removed_and_rejoins_with_new_id() {
 }
 
 /// A hung or leaked consumer must not keep its partitions forever.
-#[test]
-fn leaked_consumer_is_removed_after_max_poll_interval() {
-    let fixture = ConsumerFixture::with_topic("orders", 2);
+fn leaked_consumer_is_removed_after_max_poll_interval(mode: Mode) {
+    let fixture = ClientFixture::with_topic(mode, "orders", 2);
     let mut first = fixture.member("orders").open().unwrap();
     let mut second = fixture.member("orders").open().unwrap();
-    join_and_drain(&mut first);
-    join_and_drain(&mut second);
+    fixture.join_and_drain(&mut first);
+    fixture.join_and_drain(&mut second);
     fixture.poll_for(&mut [&mut first, &mut second], 15);
     std::mem::forget(second);
     fixture.poll_for(&mut [&mut first], 290);
@@ -121,32 +133,30 @@ fn leaked_consumer_is_removed_after_max_poll_interval() {
     assert_eq!(assigned_names(&first).len(), 2);
 }
 
-#[test]
-fn close_releases_partitions_immediately() {
-    let fixture = ConsumerFixture::with_topic("orders", 1);
+fn close_releases_partitions_immediately(mode: Mode) {
+    let fixture = ClientFixture::with_topic(mode, "orders", 1);
     fixture.send("orders", 0, 3);
     let mut first = fixture.member("orders").open().unwrap();
-    assert_eq!(join_and_drain(&mut first).len(), 3);
+    assert_eq!(fixture.join_and_drain(&mut first).len(), 3);
     first.close().unwrap();
     let mut second = fixture.member("orders").open().unwrap();
-    assert_eq!(join_and_drain(&mut second).len(), 3, "close should not commit");
+    assert_eq!(fixture.join_and_drain(&mut second).len(), 3, "close should not commit");
     second.commit().unwrap();
     drop(second);
     // The dropped consumer leaves before the next one joins.
     let mut third = fixture.member("orders").open().unwrap();
-    assert_eq!((join_and_drain(&mut third).len(), assigned_names(&third).len()), (0, 1));
+    assert_eq!((fixture.join_and_drain(&mut third).len(), assigned_names(&third).len()), (0, 1));
     assert_eq!(committed_offset(&third, "orders", 0), Some(3));
 }
 
 /// A static member's partitions are not reassigned while it restarts.
-#[test]
-fn static_member_keeps_partitions_across_restart() {
-    let fixture = ConsumerFixture::with_topic("orders", 4);
+fn static_member_keeps_partitions_across_restart(mode: Mode) {
+    let fixture = ClientFixture::with_topic(mode, "orders", 4);
     let static_member = || fixture.member("orders").instance_id("a").open().unwrap();
     let mut first = static_member();
     let mut other = fixture.member("orders").open().unwrap();
-    join_and_drain(&mut first);
-    join_and_drain(&mut other);
+    fixture.join_and_drain(&mut first);
+    fixture.join_and_drain(&mut other);
     fixture.poll_for(&mut [&mut first, &mut other], 15);
     let owned = assigned_names(&first);
     assert_eq!(owned.len(), 2);
@@ -154,7 +164,7 @@ fn static_member_keeps_partitions_across_restart() {
     fixture.poll_for(&mut [&mut other], 20);
     assert_eq!(assigned_names(&other).len(), 2);
     let mut restarted = static_member();
-    join_and_drain(&mut restarted);
+    fixture.join_and_drain(&mut restarted);
     assert_eq!(assigned_names(&restarted), owned);
     // The static member's partitions are reassigned once its session times out.
     drop(restarted);
@@ -162,54 +172,51 @@ fn static_member_keeps_partitions_across_restart() {
     assert_eq!(assigned_names(&other).len(), 4);
 }
 
-#[test]
-fn duplicate_instance_id_fences_previous_member() {
-    let fixture = ConsumerFixture::with_topic("orders", 2);
+fn duplicate_instance_id_fences_previous_member(mode: Mode) {
+    let fixture = ClientFixture::with_topic(mode, "orders", 2);
     let listener = RecordingListener::default();
     fixture.send("orders", 0, 2);
     let mut first = fixture.member("orders").instance_id("a").rebalance_listener(listener.clone()).open().unwrap();
-    assert_eq!(join_and_drain(&mut first).len(), 2);
+    assert_eq!(fixture.join_and_drain(&mut first).len(), 2);
     let mut second = fixture.member("orders").instance_id("a").open().unwrap();
-    join_and_drain(&mut second);
+    fixture.join_and_drain(&mut second);
     let error = first.commit().unwrap_err();
     assert!(matches!(error, Error::FencedInstanceId { .. }), "{error}");
     listener.take_events();
     let mut poll_error = None;
     for _ in 0..20 {
-        fixture.clock.advance(Duration::from_millis(500));
-        fixture.log.tick();
+        fixture.advance(Duration::from_millis(500));
         let error = first.commit().unwrap_err();
         assert!(matches!(error, Error::FencedInstanceId { .. }), "commits should stay fenced: {error}");
-        if let Err(error) = first.try_poll() {
+        if let Err(error) = fixture.try_poll(&mut first) {
             poll_error = Some(error);
             break;
         }
     }
     assert!(matches!(poll_error, Some(Error::FencedInstanceId { .. })), "{poll_error:?}");
     assert_eq!((listener.take_events(), assigned_names(&first).len()), (vec!["lost orders-0 orders-1".to_owned()], 0));
-    assert!(matches!(first.try_poll(), Err(Error::FencedInstanceId { .. })), "fencing should be permanent");
+    assert!(matches!(fixture.try_poll(&mut first), Err(Error::FencedInstanceId { .. })), "fencing should be permanent");
     assert_eq!(listener.take_events(), Vec::<String>::new());
     let consumed = fixture.poll_for(&mut [&mut second], 10);
     assert_eq!((assigned_names(&second).len(), consumed[0].len()), (2, 2));
 }
 
-#[test]
-fn manual_assignment_commits_only_while_group_is_empty() {
-    let fixture = ConsumerFixture::with_topic("orders", 3);
+fn manual_assignment_commits_only_while_group_is_empty(mode: Mode) {
+    let fixture = ClientFixture::with_topic(mode, "orders", 3);
     fixture.send("orders", 2, 2);
     let open = || fixture.log.consumer("g").assign([("orders", 2)]).open().unwrap();
     let mut first = open();
     assert_eq!(
-        (drain(&mut first).len(), assigned_names(&first), first.member_id()),
+        (fixture.drain(&mut first).len(), assigned_names(&first), first.member_id()),
         (2, vec!["orders-2".to_owned()], None)
     );
     first.commit().unwrap();
     fixture.send("orders", 2, 1);
     let mut second = open();
-    assert_eq!(drain(&mut second), [("orders-2".to_owned(), 2)]);
+    assert_eq!(fixture.drain(&mut second), [("orders-2".to_owned(), 2)]);
     // While the group has members, only they can commit.
     let mut member = fixture.member("orders").open().unwrap();
-    join_and_drain(&mut member);
+    fixture.join_and_drain(&mut member);
     assert!(matches!(second.commit(), Err(Error::UnknownMemberId { member, .. }) if member.is_empty()));
     member.close().unwrap();
     second.commit().unwrap();
@@ -218,9 +225,8 @@ fn manual_assignment_commits_only_while_group_is_empty() {
     assert!(matches!(result, Err(Error::InvalidConfig { setting: "subscribe", .. })));
 }
 
-#[test]
-fn invalid_config_is_rejected_without_side_effects() {
-    let fixture = ConsumerFixture::with_topic("orders", 1);
+fn invalid_config_is_rejected_without_side_effects(mode: Mode) {
+    let fixture = ClientFixture::with_topic(mode, "orders", 1);
     let log = &fixture.log;
     for group in [String::new(), "g".repeat(32_768)] {
         assert!(matches!(log.consumer(group).subscribe(["orders"]).open(), Err(Error::InvalidName { .. })));
@@ -258,9 +264,8 @@ fn invalid_config_is_rejected_without_side_effects() {
 }
 
 /// The session timeout is shorter than the default heartbeat interval.
-#[test]
-fn heartbeats_keep_short_session_alive() {
-    let fixture = ConsumerFixture::with_topic("orders", 1);
+fn heartbeats_keep_short_session_alive(mode: Mode) {
+    let fixture = ClientFixture::with_topic(mode, "orders", 1);
     let listener = RecordingListener::default();
     let mut consumer = fixture
         .member("orders")
@@ -268,18 +273,15 @@ fn heartbeats_keep_short_session_alive() {
         .rebalance_listener(listener.clone())
         .open()
         .unwrap();
-    join_and_drain(&mut consumer);
+    fixture.join_and_drain(&mut consumer);
     fixture.poll_for(&mut [&mut consumer], 60);
     assert_eq!(listener.take_events(), ["assigned orders-0"]);
 }
 
-/// The waker also interrupts a poll that is waiting to join the group. The join stalls here because the coordinator
-/// cannot write.
-#[test]
-fn waker_interrupts_poll() {
-    let fixture = ConsumerFixture::with_topic("orders", 1);
+fn waker_interrupts_poll(mode: Mode) {
+    let fixture = ClientFixture::with_topic(mode, "orders", 1);
     let mut consumer = fixture.member("orders").open().unwrap();
-    join_and_drain(&mut consumer);
+    fixture.join_and_drain(&mut consumer);
     consumer.waker().wake();
     assert!(consumer.poll(Duration::MAX).unwrap().is_empty());
     consumer.pause("orders").unwrap();
@@ -288,27 +290,30 @@ fn waker_interrupts_poll() {
     assert!(consumer.poll(Duration::MAX).unwrap().is_empty());
     consumer.resume(taffrail::consumer::PartitionSelector::All).unwrap();
     assert!(consumer.paused().is_empty());
-    drop(consumer);
+}
 
+/// The join stalls because the coordinator cannot write.
+fn waker_interrupts_join(mode: Mode) {
+    let fixture = ClientFixture::with_topic(mode, "orders", 1);
+    fixture.join_and_drain(&mut fixture.member("orders").open().unwrap());
     let mut consumer = fixture.member("orders").open().unwrap();
     let is_offsets_topic = |path: &std::path::Path| path.to_string_lossy().contains("__consumer_offsets");
-    fixture
-        .storage
-        .fail_when(move |operation| is_offsets_topic(&operation.path).then_some(taffrail::storage::Fault::Io));
+    for storage in fixture.storages() {
+        storage.fail_when(move |operation| is_offsets_topic(&operation.path).then_some(Fault::Io));
+    }
     consumer.waker().wake();
     assert!(consumer.poll(Duration::MAX).unwrap().is_empty());
     assert_eq!(consumer.member_id(), None);
-    fixture.storage.clear_faults();
+    fixture.storages().iter().for_each(MemoryStorage::clear_faults);
     consumer.waker().wake();
     assert!(consumer.poll(Duration::MAX).unwrap().is_empty());
 }
 
-#[test]
-fn operations_fail_after_log_close() {
-    let fixture = ConsumerFixture::with_topic("orders", 1);
+fn operations_fail_after_log_close(mode: Mode) {
+    let fixture = ClientFixture::with_topic(mode, "orders", 1);
     fixture.send("orders", 0, 1);
     let mut consumer = fixture.member("orders").open().unwrap();
-    assert_eq!(join_and_drain(&mut consumer).len(), 1);
+    assert_eq!(fixture.join_and_drain(&mut consumer).len(), 1);
     fixture.log.clone().close().unwrap();
     assert!(matches!(consumer.poll(Duration::MAX), Err(Error::Closed { .. })));
     assert!(matches!(consumer.commit(), Err(Error::Closed { .. })));

@@ -9,23 +9,33 @@ use taffrail::consumer::{RebalanceContext, RebalanceListener};
 use taffrail::storage::{MemoryStorage, OperationKind};
 use taffrail::{Consumer, Error, Log, Offset, Record, Result, Timestamp, TopicConfig, TopicPartition};
 
-use crate::support::consumers::{
-    ConsumerFixture, RecordingListener, assigned_names, committed_offset, drain, join_and_drain,
-};
+use crate::support::clients::{ClientFixture, Mode, local_and_remote};
+use crate::support::consumers::{RecordingListener, assigned_names, committed_offset};
 use crate::support::wait_until;
 
+local_and_remote!(
+    listener_receives_incremental_changes,
+    listener_can_commit_on_revocation,
+    auto_commit_runs_before_revocation,
+    commit_retries_with_new_member_epoch,
+    listener_can_seek_pause_and_commit,
+    listener_error_is_returned_and_rebalance_completes,
+    retained_partitions_keep_their_state,
+    lost_partitions_are_unassigned_if_listener_panics,
+    revoked_partition_is_not_also_reported_lost
+);
+
 /// Joins two consumers, of which the first uses `listener`. The rebalance is still pending on return.
-fn join_two_members(fixture: &ConsumerFixture, listener: &RecordingListener) -> (Consumer, Consumer) {
+fn join_two_members(fixture: &ClientFixture, listener: &RecordingListener) -> (Consumer, Consumer) {
     let mut first = fixture.member("orders").rebalance_listener(listener.clone()).open().unwrap();
-    join_and_drain(&mut first);
+    fixture.join_and_drain(&mut first);
     let mut second = fixture.member("orders").open().unwrap();
-    join_and_drain(&mut second);
+    fixture.join_and_drain(&mut second);
     (first, second)
 }
 
-#[test]
-fn listener_receives_incremental_changes() {
-    let fixture = ConsumerFixture::with_topic("orders", 2);
+fn listener_receives_incremental_changes(mode: Mode) {
+    let fixture = ClientFixture::with_topic(mode, "orders", 2);
     let listener = RecordingListener::default();
     let (mut first, mut second) = join_two_members(&fixture, &listener);
     assert_eq!(listener.take_events(), ["assigned orders-0 orders-1"]);
@@ -39,55 +49,51 @@ fn listener_receives_incremental_changes() {
     first.close().unwrap();
     assert_eq!(listener.take_events(), ["revoked orders-0 orders-1"]);
     let mut dropped = fixture.member("orders").rebalance_listener(listener.clone()).open().unwrap();
-    join_and_drain(&mut dropped);
+    fixture.join_and_drain(&mut dropped);
     drop(dropped);
     assert_eq!(listener.take_events(), ["assigned orders-0 orders-1"]);
 }
 
 /// The next owner starts from the offsets committed during revocation.
-#[test]
-fn listener_can_commit_on_revocation() {
+fn listener_can_commit_on_revocation(mode: Mode) {
     for should_commit in [false, true] {
-        let fixture = ConsumerFixture::with_topic("orders", 2);
+        let fixture = ClientFixture::with_topic(mode, "orders", 2);
         let (mut first, mut second) =
             join_two_members(&fixture, &RecordingListener { should_commit, ..RecordingListener::default() });
         (0..2).for_each(|partition| fixture.send("orders", partition, 3));
-        fixture.log.tick();
-        assert_eq!(drain(&mut first).len(), 6);
+        fixture.tick();
+        assert_eq!(fixture.drain(&mut first).len(), 6);
         let consumed = fixture.poll_for(&mut [&mut first, &mut second], 15);
         assert_eq!((assigned_names(&second).len(), consumed[1].len()), (1, if should_commit { 0 } else { 3 }));
     }
 }
 
-#[test]
-fn auto_commit_runs_before_revocation() {
-    let fixture = ConsumerFixture::with_topic("orders", 2);
+fn auto_commit_runs_before_revocation(mode: Mode) {
+    let fixture = ClientFixture::with_topic(mode, "orders", 2);
     let listener = RecordingListener::default();
     let builder = fixture.member("orders").auto_commit(Duration::from_secs(3600)).rebalance_listener(listener.clone());
     let mut first = builder.open().unwrap();
-    join_and_drain(&mut first);
+    fixture.join_and_drain(&mut first);
     (0..2).for_each(|partition| fixture.send("orders", partition, 3));
-    assert_eq!(drain(&mut first).len(), 6);
+    assert_eq!(fixture.drain(&mut first).len(), 6);
     let mut second = fixture.member("orders").open().unwrap();
-    join_and_drain(&mut second);
+    fixture.join_and_drain(&mut second);
     let consumed = fixture.poll_for(&mut [&mut first, &mut second], 15);
     assert_eq!((assigned_names(&second).len(), consumed[1].len()), (1, 0));
 }
 
 /// Releasing a partition bumps the member epoch. A commit must succeed while the heartbeat response with the new epoch
 /// is still in flight.
-#[test]
-fn commit_retries_with_new_member_epoch() {
+fn commit_retries_with_new_member_epoch(mode: Mode) {
     for synchronous in [true, false] {
-        let fixture = ConsumerFixture::with_topic("orders", 2);
+        let fixture = ClientFixture::with_topic(mode, "orders", 2);
         let listener = RecordingListener::default();
         let (mut first, mut second) = join_two_members(&fixture, &listener);
         (0..2).for_each(|partition| fixture.send("orders", partition, 3));
-        assert_eq!(drain(&mut first).len(), 6);
+        assert_eq!(fixture.drain(&mut first).len(), 6);
         listener.take_events();
         while listener.events.lock().unwrap().is_empty() {
-            fixture.clock.advance(Duration::from_millis(500));
-            fixture.log.tick();
+            fixture.advance(Duration::from_millis(500));
             first.try_poll().unwrap();
         }
         let commit_result: Arc<Mutex<Option<Result<()>>>> = Arc::default();
@@ -137,18 +143,17 @@ impl RebalanceListener for SeekingListener {
     }
 }
 
-#[test]
-fn listener_can_seek_pause_and_commit() {
-    let fixture = ConsumerFixture::with_topic("orders", 2);
+fn listener_can_seek_pause_and_commit(mode: Mode) {
+    let fixture = ClientFixture::with_topic(mode, "orders", 2);
     (0..2).for_each(|partition| fixture.send("orders", partition, 3));
     let mut first = fixture.member("orders").open().unwrap();
-    join_and_drain(&mut first);
+    fixture.join_and_drain(&mut first);
     first.commit().unwrap();
     first.close().unwrap();
     let mut consumer = fixture.member("orders").rebalance_listener(SeekingListener).open().unwrap();
-    assert_eq!(join_and_drain(&mut consumer), [("orders-0".to_owned(), 1), ("orders-0".to_owned(), 2)]);
+    assert_eq!(fixture.join_and_drain(&mut consumer), [("orders-0".to_owned(), 1), ("orders-0".to_owned(), 2)]);
     consumer.resume("orders").unwrap();
-    assert_eq!(drain(&mut consumer), [("orders-1".to_owned(), 1), ("orders-1".to_owned(), 2)]);
+    assert_eq!(fixture.drain(&mut consumer), [("orders-1".to_owned(), 1), ("orders-1".to_owned(), 2)]);
     consumer.close().unwrap();
     let other = fixture.member("orders").open().unwrap();
     assert_eq!((committed_offset(&other, "orders", 0), committed_offset(&other, "orders", 1)), (Some(2), Some(3)));
@@ -162,30 +167,28 @@ impl RebalanceListener for FailingListener {
     }
 }
 
-#[test]
-fn listener_error_is_returned_and_rebalance_completes() {
-    let fixture = ConsumerFixture::with_topic("orders", 1);
+fn listener_error_is_returned_and_rebalance_completes(mode: Mode) {
+    let fixture = ClientFixture::with_topic(mode, "orders", 1);
     fixture.send("orders", 0, 2);
     let mut consumer = fixture.member("orders").rebalance_listener(FailingListener).open().unwrap();
-    assert!(matches!(consumer.poll(Duration::ZERO), Err(Error::PolicyViolation(_))));
+    assert!(matches!(fixture.poll(&mut consumer), Err(Error::PolicyViolation(_))));
     assert_eq!((assigned_names(&consumer).len(), consumer.last_error_partition()), (1, None));
-    assert_eq!(join_and_drain(&mut consumer).len(), 2);
+    assert_eq!(fixture.join_and_drain(&mut consumer).len(), 2);
 }
 
 /// Retained partitions keep their position and pause state. Reassigned partitions lose both.
-#[test]
-fn retained_partitions_keep_their_state() {
-    let fixture = ConsumerFixture::with_topic("orders", 4);
+fn retained_partitions_keep_their_state(mode: Mode) {
+    let fixture = ClientFixture::with_topic(mode, "orders", 4);
     (0..4).for_each(|partition| fixture.send("orders", partition, 4));
     let mut first = fixture.member("orders").open().unwrap();
-    join_and_drain(&mut first);
+    fixture.join_and_drain(&mut first);
     first.commit().unwrap();
     for partition in 0..4 {
         first.seek("orders", partition, Offset(2)).unwrap();
     }
     first.pause("orders").unwrap();
     let mut second = fixture.member("orders").open().unwrap();
-    join_and_drain(&mut second);
+    fixture.join_and_drain(&mut second);
     let consumed = fixture.poll_for(&mut [&mut first, &mut second], 15);
     assert_eq!((assigned_names(&first).len(), assigned_names(&second).len()), (2, 2));
     assert_eq!((consumed[0].len(), consumed[1].len()), (0, 0), "moved partitions should start at the committed offset");
@@ -296,7 +299,7 @@ fn blocked_poll_auto_commits() {
 
 #[test]
 fn blocked_poll_wakes_for_newly_assigned_partition() {
-    let fixture = ConsumerFixture::open(MemoryStorage::new(1));
+    let fixture = ClientFixture::standalone(MemoryStorage::new(1));
     let listener = RecordingListener::default();
     let mut consumer = fixture.member("orders").rebalance_listener(listener.clone()).open().unwrap();
     consumer.poll(Duration::ZERO).unwrap();
@@ -315,31 +318,30 @@ fn blocked_poll_wakes_for_newly_assigned_partition() {
 }
 
 /// Lost partitions have a new owner and must not be read, even after a panic.
-#[test]
-fn lost_partitions_are_unassigned_if_listener_panics() {
+fn lost_partitions_are_unassigned_if_listener_panics(mode: Mode) {
     struct PanickingListener;
     impl RebalanceListener for PanickingListener {
         fn on_partitions_lost(&mut self, _: &mut RebalanceContext<'_>, _: &[TopicPartition]) -> Result<()> {
             panic!("intentional panic in rebalance listener");
         }
     }
-    let fixture = ConsumerFixture::with_topic("orders", 2);
+    let fixture = ClientFixture::with_topic(mode, "orders", 2);
     let builder =
         fixture.member("orders").max_poll_interval(Duration::from_secs(10)).rebalance_listener(PanickingListener);
     let mut old = builder.open().unwrap();
-    join_and_drain(&mut old);
+    fixture.join_and_drain(&mut old);
     let mut new = fixture.member("orders").open().unwrap();
-    join_and_drain(&mut new);
+    fixture.join_and_drain(&mut new);
     fixture.poll_for(&mut [&mut new], 30);
     assert_eq!(assigned_names(&new).len(), 2);
-    let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| old.try_poll().map(drop)));
+    let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| fixture.try_poll(&mut old).map(drop)));
     assert!(result.is_err());
     assert_eq!(assigned_names(&old), [""; 0]);
     fixture.poll_for(&mut [&mut old, &mut new], 20);
 }
 
 /// A listener whose revocation callback exceeds the maximum poll interval.
-struct SlowListener(RecordingListener, taffrail::Log, Arc<taffrail::clock::ManualClock>);
+struct SlowListener(RecordingListener, ClientFixture);
 
 impl RebalanceListener for SlowListener {
     fn on_partitions_revoked(
@@ -349,8 +351,7 @@ impl RebalanceListener for SlowListener {
     ) -> Result<()> {
         self.0.on_partitions_revoked(context, partitions)?;
         for _ in 0..20 {
-            self.2.advance(Duration::from_millis(500));
-            self.1.tick();
+            self.1.advance(Duration::from_millis(500));
         }
         Ok(())
     }
@@ -360,21 +361,19 @@ impl RebalanceListener for SlowListener {
     }
 }
 
-#[test]
-fn revoked_partition_is_not_also_reported_lost() {
-    let fixture = ConsumerFixture::with_topic("orders", 2);
+fn revoked_partition_is_not_also_reported_lost(mode: Mode) {
+    let fixture = ClientFixture::with_topic(mode, "orders", 2);
     let recorder = RecordingListener::default();
-    let listener = SlowListener(recorder.clone(), fixture.log.clone(), Arc::clone(&fixture.clock));
+    let listener = SlowListener(recorder.clone(), fixture.clone());
     let builder = fixture.member("orders").max_poll_interval(Duration::from_secs(5));
     let mut first = builder.rebalance_listener(listener).open().unwrap();
-    join_and_drain(&mut first);
+    fixture.join_and_drain(&mut first);
     let mut second = fixture.member("orders").open().unwrap();
-    join_and_drain(&mut second);
+    fixture.join_and_drain(&mut second);
     for _ in 0..10 {
-        fixture.clock.advance(Duration::from_millis(500));
-        fixture.log.tick();
-        drain(&mut second);
-        drain(&mut first);
+        fixture.advance(Duration::from_millis(500));
+        fixture.drain(&mut second);
+        fixture.drain(&mut first);
         if !recorder.events.lock().unwrap().is_empty() {
             break;
         }

@@ -6,15 +6,28 @@ use taffrail::consumer::{Assignor, StartOffset};
 use taffrail::storage::Fault;
 use taffrail::{Error, Offset, Timestamp, TopicConfig};
 
-use crate::support::consumers::{
-    ConsumedRecord, ConsumerFixture, RecordingListener, assigned_names, drain, join_and_drain,
-};
+use crate::support::clients::{ClientFixture, ConsumedRecord, Mode, local_and_remote};
+use crate::support::consumers::{RecordingListener, assigned_names};
 
-#[test]
-fn missing_topic_is_assigned_once_created() {
-    let fixture = ConsumerFixture::with_topic("orders", 1);
+local_and_remote!(
+    missing_topic_is_assigned_once_created,
+    deleted_topic_is_revoked_without_error,
+    added_partitions_are_assigned_and_read,
+    pattern_matches_new_topics_but_not_internal_ones,
+    subscribe_replaces_previous_subscription,
+    range_assignor_copartitions_topics,
+    latest_reads_new_partitions_from_beginning,
+    latest_reads_new_topics_from_beginning,
+    latest_reads_new_partitions_from_beginning_after_rejoin,
+    latest_reads_new_partitions_from_beginning_after_takeover,
+    manual_assignment_reads_recreated_topic_from_beginning,
+    start_time_applies_to_new_partitions
+);
+
+fn missing_topic_is_assigned_once_created(mode: Mode) {
+    let fixture = ClientFixture::with_topic(mode, "orders", 1);
     let mut consumer = fixture.member("bills").open().unwrap();
-    assert!(join_and_drain(&mut consumer).is_empty());
+    assert!(fixture.join_and_drain(&mut consumer).is_empty());
     assert!(assigned_names(&consumer).is_empty());
     fixture.create_topic("bills", 2);
     fixture.send("bills", 1, 2);
@@ -22,28 +35,26 @@ fn missing_topic_is_assigned_once_created() {
     assert_eq!((assigned_names(&consumer), received[0].len()), (vec!["bills-0".to_owned(), "bills-1".to_owned()], 2));
 }
 
-#[test]
-fn deleted_topic_is_revoked_without_error() {
-    let fixture = ConsumerFixture::with_topic("orders", 1);
+fn deleted_topic_is_revoked_without_error(mode: Mode) {
+    let fixture = ClientFixture::with_topic(mode, "orders", 1);
     fixture.create_topic("bills", 1);
     let listener = RecordingListener::default();
     let mut consumer =
         fixture.log.consumer("g").subscribe(["orders", "bills"]).rebalance_listener(listener.clone()).open().unwrap();
     fixture.send("bills", 0, 2);
-    assert_eq!(join_and_drain(&mut consumer).len(), 2);
+    assert_eq!(fixture.join_and_drain(&mut consumer).len(), 2);
     listener.take_events();
     fixture.log.delete_topic("bills").unwrap();
-    assert!(drain(&mut consumer).is_empty());
+    assert!(fixture.drain(&mut consumer).is_empty());
     assert!(matches!(consumer.seek("bills", 0, taffrail::Offset(0)), Err(Error::UnknownTopic { .. })));
     fixture.poll_for(&mut [&mut consumer], 8);
     assert_eq!(assigned_names(&consumer), ["orders-0"]);
 }
 
-#[test]
-fn added_partitions_are_assigned_and_read() {
-    let fixture = ConsumerFixture::with_topic("orders", 1);
+fn added_partitions_are_assigned_and_read(mode: Mode) {
+    let fixture = ClientFixture::with_topic(mode, "orders", 1);
     let mut consumer = fixture.member("orders").open().unwrap();
-    join_and_drain(&mut consumer);
+    fixture.join_and_drain(&mut consumer);
     fixture.log.add_partitions("orders", 3).unwrap();
     fixture.send("orders", 2, 2);
     let received = fixture.poll_for(&mut [&mut consumer], 8);
@@ -53,31 +64,29 @@ fn added_partitions_are_assigned_and_read() {
     );
 }
 
-#[test]
-fn pattern_matches_new_topics_but_not_internal_ones() {
-    let fixture = ConsumerFixture::with_topic("orders-a", 1);
+fn pattern_matches_new_topics_but_not_internal_ones(mode: Mode) {
+    let fixture = ClientFixture::with_topic(mode, "orders-a", 1);
     fixture.create_topic("reorders-a", 1);
     let mut consumer = fixture.log.consumer("g").subscribe_pattern("orders-.*|_.*").open().unwrap();
-    join_and_drain(&mut consumer);
+    fixture.join_and_drain(&mut consumer);
     assert_eq!(assigned_names(&consumer), ["orders-a-0"]);
     fixture.create_topic("orders-b", 1);
     fixture.poll_for(&mut [&mut consumer], 8);
     assert_eq!(assigned_names(&consumer), ["orders-a-0", "orders-b-0"]);
     let mut both = fixture.log.consumer("h").subscribe_pattern("orders-a").subscribe(["reorders-a"]).open().unwrap();
-    join_and_drain(&mut both);
+    fixture.join_and_drain(&mut both);
     assert_eq!(assigned_names(&both), ["orders-a-0", "reorders-a-0"]);
 }
 
-#[test]
-fn subscribe_replaces_previous_subscription() {
-    let fixture = ConsumerFixture::with_topic("orders", 1);
+fn subscribe_replaces_previous_subscription(mode: Mode) {
+    let fixture = ClientFixture::with_topic(mode, "orders", 1);
     fixture.create_topic("bills", 1);
     fixture.create_topic("mails", 1);
     let listener = RecordingListener::default();
     let mut consumer = fixture.member("orders").rebalance_listener(listener.clone()).open().unwrap();
     // The subscription can also change before the first poll.
     consumer.subscribe(["orders", "mails"]).unwrap();
-    join_and_drain(&mut consumer);
+    fixture.join_and_drain(&mut consumer);
     assert_eq!(
         (assigned_names(&consumer), listener.take_events()),
         (vec!["mails-0".to_owned(), "orders-0".to_owned()], vec!["assigned mails-0 orders-0".to_owned()])
@@ -96,14 +105,13 @@ fn subscribe_replaces_previous_subscription() {
     assert_eq!(assigned_names(&consumer), ["orders-0"]);
 }
 
-#[test]
-fn range_assignor_copartitions_topics() {
-    let fixture = ConsumerFixture::with_topic("orders", 2);
+fn range_assignor_copartitions_topics(mode: Mode) {
+    let fixture = ClientFixture::with_topic(mode, "orders", 2);
     fixture.create_topic("bills", 2);
     let mut first = fixture.log.consumer("g").subscribe(["orders", "bills"]).assignor(Assignor::Range).open().unwrap();
     let mut second = fixture.log.consumer("g").subscribe(["orders", "bills"]).assignor(Assignor::Range).open().unwrap();
-    join_and_drain(&mut first);
-    join_and_drain(&mut second);
+    fixture.join_and_drain(&mut first);
+    fixture.join_and_drain(&mut second);
     fixture.poll_for(&mut [&mut first, &mut second], 20);
     // The range assignor gives partitions with the same index to the same member.
     let indexes = |consumer: &taffrail::Consumer| -> Vec<_> {
@@ -122,11 +130,11 @@ fn range_assignor_copartitions_topics() {
 /// The group can assign a partition before its files exist on this node.
 #[test]
 fn assignment_is_deferred_until_partition_opens() {
-    let fixture = ConsumerFixture::with_topic("orders", 1);
+    let fixture = ClientFixture::with_topic(Mode::Local, "orders", 1);
     let listener = RecordingListener::default();
     let mut consumer =
         fixture.log.consumer("g").subscribe(["orders", "bills"]).rebalance_listener(listener.clone()).open().unwrap();
-    join_and_drain(&mut consumer);
+    fixture.join_and_drain(&mut consumer);
     listener.take_events();
     fixture.storage.fail_when(|operation| {
         let should_fail = operation.path.to_string_lossy().contains("bills-1") && operation.kind.is_mutating();
@@ -149,12 +157,11 @@ fn expected_records(name: &str, count: u64) -> Vec<ConsumedRecord> {
 }
 
 /// `Latest` applies only to partitions that existed when the consumer was opened.
-#[test]
-fn latest_reads_new_partitions_from_beginning() {
-    let fixture = ConsumerFixture::with_topic("orders", 1);
+fn latest_reads_new_partitions_from_beginning(mode: Mode) {
+    let fixture = ClientFixture::with_topic(mode, "orders", 1);
     fixture.send("orders", 0, 3);
     let mut consumer = fixture.member("orders").start_offset(StartOffset::Latest).open().unwrap();
-    assert!(join_and_drain(&mut consumer).is_empty());
+    assert!(fixture.join_and_drain(&mut consumer).is_empty());
     fixture.log.add_partitions("orders", 2).unwrap();
     fixture.send("orders", 1, 2);
     assert_eq!(fixture.poll_for(&mut [&mut consumer], 8)[0], expected_records("orders-1", 2));
@@ -166,35 +173,33 @@ fn latest_reads_new_partitions_from_beginning() {
 }
 
 /// A topic created after the consumer was opened counts as new, even if the consumer has not polled yet.
-#[test]
-fn latest_reads_new_topics_from_beginning() {
-    let fixture = ConsumerFixture::with_topic("orders-a", 1);
+fn latest_reads_new_topics_from_beginning(mode: Mode) {
+    let fixture = ClientFixture::with_topic(mode, "orders-a", 1);
     fixture.send("orders-a", 0, 1);
     let latest = || fixture.log.consumer("g").subscribe_pattern("orders-.*").start_offset(StartOffset::Latest);
     let mut consumer = latest().open().unwrap();
     let mut other = fixture.log.consumer("h").subscribe(["orders-b"]).start_offset(StartOffset::Latest).open().unwrap();
-    assert!(join_and_drain(&mut consumer).is_empty());
+    assert!(fixture.join_and_drain(&mut consumer).is_empty());
     fixture.create_topic("orders-b", 1);
     fixture.send("orders-b", 0, 2);
     assert_eq!(fixture.poll_for(&mut [&mut consumer], 8)[0], expected_records("orders-b-0", 2));
-    assert_eq!(join_and_drain(&mut other), expected_records("orders-b-0", 2));
+    assert_eq!(fixture.join_and_drain(&mut other), expected_records("orders-b-0", 2));
     // Without committed offsets, a consumer opened later starts at the end, even in the same group.
     consumer.close().unwrap();
     let mut late = latest().open().unwrap();
-    assert!(join_and_drain(&mut late).is_empty());
+    assert!(fixture.join_and_drain(&mut late).is_empty());
     fixture.send("orders-b", 0, 1);
-    assert_eq!(drain(&mut late), [("orders-b-0".to_owned(), 2)]);
+    assert_eq!(fixture.drain(&mut late), [("orders-b-0".to_owned(), 2)]);
 }
 
 /// Rejoining does not change which partitions count as new.
-#[test]
-fn latest_reads_new_partitions_from_beginning_after_rejoin() {
-    let fixture = ConsumerFixture::with_topic("orders", 1);
+fn latest_reads_new_partitions_from_beginning_after_rejoin(mode: Mode) {
+    let fixture = ClientFixture::with_topic(mode, "orders", 1);
     fixture.send("orders", 0, 3);
     let interval = Duration::from_secs(60);
     let mut consumer =
         fixture.member("orders").max_poll_interval(interval).start_offset(StartOffset::Latest).open().unwrap();
-    assert!(join_and_drain(&mut consumer).is_empty());
+    assert!(fixture.join_and_drain(&mut consumer).is_empty());
     fixture.log.add_partitions("orders", 2).unwrap();
     fixture.send("orders", 1, 2);
     assert_eq!(fixture.poll_for(&mut [&mut consumer], 8)[0], expected_records("orders-1", 2));
@@ -208,14 +213,13 @@ fn latest_reads_new_partitions_from_beginning_after_rejoin() {
     assert_eq!(consumer.position("orders", 0).unwrap().offset, Offset(4));
 }
 
-#[test]
-fn latest_reads_new_partitions_from_beginning_after_takeover() {
-    let fixture = ConsumerFixture::with_topic("orders", 2);
+fn latest_reads_new_partitions_from_beginning_after_takeover(mode: Mode) {
+    let fixture = ClientFixture::with_topic(mode, "orders", 2);
     (0..2).for_each(|partition| fixture.send("orders", partition, 1));
     let latest = || fixture.member("orders").start_offset(StartOffset::Latest).open().unwrap();
     let (mut first, mut second) = (latest(), latest());
-    join_and_drain(&mut first);
-    join_and_drain(&mut second);
+    fixture.join_and_drain(&mut first);
+    fixture.join_and_drain(&mut second);
     fixture.poll_for(&mut [&mut first, &mut second], 15);
     assert_eq!((assigned_names(&first).len(), assigned_names(&second).len()), (1, 1));
     fixture.log.add_partitions("orders", 4).unwrap();
@@ -234,32 +238,30 @@ fn latest_reads_new_partitions_from_beginning_after_takeover() {
 }
 
 /// `Latest` applies to a manually assigned partition only until its topic is recreated.
-#[test]
-fn manual_assignment_reads_recreated_topic_from_beginning() {
-    let fixture = ConsumerFixture::with_topic("orders", 1);
+fn manual_assignment_reads_recreated_topic_from_beginning(mode: Mode) {
+    let fixture = ClientFixture::with_topic(mode, "orders", 1);
     fixture.send("orders", 0, 3);
     let mut consumer =
         fixture.log.consumer("g").assign([("orders", 0)]).start_offset(StartOffset::Latest).open().unwrap();
     fixture.send("orders", 0, 1);
-    assert!(drain(&mut consumer).is_empty());
+    assert!(fixture.drain(&mut consumer).is_empty());
     consumer.seek("orders", 0, Offset(0)).unwrap();
     consumer.seek_to_committed("orders").unwrap();
-    assert!(drain(&mut consumer).is_empty());
+    assert!(fixture.drain(&mut consumer).is_empty());
     fixture.log.delete_topic("orders").unwrap();
     fixture.create_topic("orders", 1);
     fixture.send("orders", 0, 2);
-    assert!(matches!(consumer.try_poll(), Err(Error::UnknownTopic { .. })));
-    assert_eq!(drain(&mut consumer), expected_records("orders-0", 2));
+    assert!(matches!(fixture.try_poll(&mut consumer), Err(Error::UnknownTopic { .. })));
+    assert_eq!(fixture.drain(&mut consumer), expected_records("orders-0", 2));
     consumer.seek_to_committed("orders").unwrap();
-    assert_eq!(drain(&mut consumer), expected_records("orders-0", 2));
+    assert_eq!(fixture.drain(&mut consumer), expected_records("orders-0", 2));
 }
 
-#[test]
-fn start_time_applies_to_new_partitions() {
-    let fixture = ConsumerFixture::with_topic("orders", 1);
-    let since = StartOffset::Time(Timestamp(1_005_000));
+fn start_time_applies_to_new_partitions(mode: Mode) {
+    let fixture = ClientFixture::with_topic(mode, "orders", 1);
+    let since = StartOffset::Time(Timestamp(fixture.now().0 + 5_000));
     let mut consumer = fixture.member("orders").start_offset(since).open().unwrap();
-    join_and_drain(&mut consumer);
+    fixture.join_and_drain(&mut consumer);
     fixture.log.add_partitions("orders", 3).unwrap();
     (1..3).for_each(|partition| fixture.send("orders", partition, 2));
     fixture.clock.advance(Duration::from_secs(5));

@@ -1,5 +1,12 @@
-//! Partitioning and producer state.
+//! The producer, partitioning and producer state.
 
+mod batches;
+mod buffer_memory;
+mod config;
+mod failures;
+mod fixture;
 mod model;
 mod partitioning;
+mod shutdown;
 mod snapshots;
+mod topics;

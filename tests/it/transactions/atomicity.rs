@@ -6,85 +6,70 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use taffrail::clock::{Clock, ManualClock};
 use taffrail::config::Durability;
 use taffrail::producer::{Transaction, TransactionalProducer};
 use taffrail::record::{EndTxnMarker, TransactionResult, TransactionVersion};
-use taffrail::storage::{Fault, MemoryStorage, Operation, OperationKind};
+use taffrail::storage::{Fault, Operation, OperationKind};
 use taffrail::types::{IsolationLevel, ProducerEpoch, ProducerId};
-use taffrail::{Error, ErrorKind, Log, Record, Timestamp, TopicConfig};
+use taffrail::{Error, ErrorKind, Log, Record, TopicConfig};
 
 use crate::support;
+use crate::support::clients::{ClientFixture, Mode, local_and_remote};
 
-struct Fixture {
-    storage: MemoryStorage,
-    clock: Arc<ManualClock>,
-    log: Log,
+local_and_remote!(
+    only_committed_records_are_visible,
+    empty_transaction_is_no_op,
+    new_producer_fences_old_producer,
+    timed_out_transaction_is_aborted_and_producer_continues,
+    failed_send_forces_abort,
+    failed_append_fails_commit,
+    deleted_topic_does_not_block_commit,
+    prepared_transaction_completes_after_crash,
+    open_transaction_times_out_after_crash,
+    transaction_state_topic_is_internal,
+    timestamp_lookup_stops_at_last_stable_offset,
+    zombie_cannot_write_to_recreated_topic,
+    zombie_cannot_write_after_producer_state_expires
+);
+
+fn setup(mode: Mode, durability: Durability) -> ClientFixture {
+    let fixture = ClientFixture::new(mode);
+    for topic in ["orders", "invoices"] {
+        fixture.log.create_topic(topic, TopicConfig::new().partitions(2).durability(durability)).unwrap();
+    }
+    fixture
 }
 
-impl Fixture {
-    fn new(durability: Durability) -> Self {
-        let clock = Arc::new(ManualClock::at(Timestamp(1_700_000_000_000)));
-        let fixture = Self::open(MemoryStorage::new(1), clock).unwrap();
-        for topic in ["orders", "invoices"] {
-            fixture.log.create_topic(topic, TopicConfig::new().partitions(2).durability(durability)).unwrap();
-        }
-        fixture
-    }
+fn open_producer(fixture: &ClientFixture) -> TransactionalProducer {
+    fixture.log.transactional_producer("billing").open().unwrap()
+}
 
-    fn open(storage: MemoryStorage, clock: Arc<ManualClock>) -> taffrail::Result<Self> {
-        let builder = Log::builder("/log").storage(storage.shared()).clock(Arc::clone(&clock) as _);
-        let log = builder.background_threads(false).seed(1).open()?;
-        Ok(Self { storage, clock, log })
-    }
+/// Returns the values visible at `isolation` in all partitions of `topic`.
+fn values_at(fixture: &ClientFixture, topic: &str, isolation: IsolationLevel) -> BTreeSet<String> {
+    let mut reader = fixture.log.reader().topics([topic]).isolation_level(isolation).open().unwrap();
+    fixture.drain_values(&mut reader).into_iter().collect()
+}
 
-    /// Simulates a power loss and reopens the log.
-    fn crash_and_reopen(self, seed: u64) -> Self {
-        Self::open(self.storage.crash(seed), self.clock).unwrap()
-    }
+fn committed_values(fixture: &ClientFixture, topic: &str) -> BTreeSet<String> {
+    values_at(fixture, topic, IsolationLevel::ReadCommitted)
+}
 
-    fn producer(&self) -> TransactionalProducer {
-        self.log.transactional_producer("billing").open().unwrap()
-    }
-
-    /// Returns the values visible at `isolation` in all partitions of `topic`.
-    fn values_at(&self, topic: &str, isolation: IsolationLevel) -> BTreeSet<String> {
-        let mut reader = self.log.reader().topics([topic]).isolation_level(isolation).open().unwrap();
-        let mut values = BTreeSet::new();
-        loop {
-            let records = reader.try_poll().unwrap();
-            if records.is_empty() {
-                return values;
-            }
-            values.extend(records.records().filter_map(|record| record.value_str().map(str::to_owned)));
-        }
-    }
-
-    fn committed_values(&self, topic: &str) -> BTreeSet<String> {
-        self.values_at(topic, IsolationLevel::ReadCommitted)
-    }
-
-    fn tick_for(&self, duration: Duration) {
-        for _ in 0..20 {
-            self.clock.advance(duration / 20);
-            self.log.tick();
-        }
-    }
+fn tick_for(fixture: &ClientFixture, duration: Duration) {
+    (0..20).for_each(|_| fixture.advance(duration / 20));
 }
 
 fn set(values: &[&str]) -> BTreeSet<String> {
     values.iter().map(|value| (*value).to_owned()).collect()
 }
 
-#[test]
-fn only_committed_records_are_visible() {
+fn only_committed_records_are_visible(mode: Mode) {
     for durability in [Durability::Os, Durability::Sync] {
-        let fixture = Fixture::new(durability);
-        let mut producer = fixture.producer();
+        let fixture = setup(mode, durability);
+        let mut producer = open_producer(&fixture);
         let first = producer.begin().unwrap();
         first.send("orders", Record::new("a").partition(0)).unwrap();
         first.send("invoices", Record::new("b").partition(1)).unwrap().wait().unwrap();
-        assert!(fixture.committed_values("invoices").is_empty(), "the transaction is still open");
+        assert!(committed_values(&fixture, "invoices").is_empty(), "the transaction is still open");
         first.commit().unwrap();
         for end in ["abort", "drop"] {
             let transaction = producer.begin().unwrap();
@@ -101,35 +86,39 @@ fn only_committed_records_are_visible() {
         let last = producer.begin().unwrap();
         last.send("orders", Record::new("z").partition(0)).unwrap();
         last.commit().unwrap();
-        fixture.tick_for(Duration::from_millis(100));
+        tick_for(&fixture, Duration::from_millis(100));
         assert_eq!(
-            (fixture.committed_values("orders"), fixture.committed_values("invoices")),
+            (committed_values(&fixture, "orders"), committed_values(&fixture, "invoices")),
             (set(&["a", "z"]), set(&["b"]))
         );
-        assert_eq!(fixture.values_at("orders", IsolationLevel::ReadUncommitted), set(&["a", "abort", "drop", "z"]));
-        let partition = fixture.log.partition("orders", 0).unwrap();
+        assert_eq!(values_at(&fixture, "orders", IsolationLevel::ReadUncommitted), set(&["a", "abort", "drop", "z"]));
+        let partition = fixture.partition("orders", 0);
         assert_eq!(partition.last_stable_offset(), partition.log_end_offset(), "no transaction should be open");
     }
 }
 
-#[test]
-fn empty_transaction_is_no_op() {
-    let fixture = Fixture::new(Durability::Os);
-    let mut producer = fixture.producer();
+fn empty_transaction_is_no_op(mode: Mode) {
+    let fixture = setup(mode, Durability::Os);
+    let mut producer = open_producer(&fixture);
     let before = (producer.producer_id(), producer.epoch());
     producer.begin().unwrap().commit().unwrap();
     producer.begin().unwrap().abort().unwrap();
     assert_eq!((producer.producer_id(), producer.epoch()), before);
-    assert!(fixture.storage.paths().iter().all(|path| !path.ends_with("orders-0/00000000000000000000.txnindex")));
+    assert!(
+        fixture
+            .leader_storage("orders", 0)
+            .paths()
+            .iter()
+            .all(|path| !path.ends_with("orders-0/00000000000000000000.txnindex"))
+    );
 }
 
-#[test]
-fn new_producer_fences_old_producer() {
-    let fixture = Fixture::new(Durability::Os);
-    let mut old = fixture.producer();
+fn new_producer_fences_old_producer(mode: Mode) {
+    let fixture = setup(mode, Durability::Os);
+    let mut old = open_producer(&fixture);
     let old_transaction = old.begin().unwrap();
     send_and_wait(&old_transaction, "orders", "old");
-    let mut new = fixture.producer();
+    let mut new = open_producer(&fixture);
     let late_send = old_transaction.send("orders", Record::new("late").partition(0)).unwrap().wait();
     assert!(matches!(late_send, Err(Error::ProducerFenced { .. })), "{late_send:?}");
     let result = old_transaction.commit();
@@ -139,19 +128,18 @@ fn new_producer_fences_old_producer() {
     let transaction = new.begin().unwrap();
     transaction.send("orders", Record::new("new").partition(0)).unwrap();
     transaction.commit().unwrap();
-    assert_eq!(fixture.committed_values("orders"), set(&["new"]));
+    assert_eq!(committed_values(&fixture, "orders"), set(&["new"]));
 }
 
-#[test]
-fn timed_out_transaction_is_aborted_and_producer_continues() {
-    let fixture = Fixture::new(Durability::Sync);
-    let mut producer = fixture.producer();
+fn timed_out_transaction_is_aborted_and_producer_continues(mode: Mode) {
+    let fixture = setup(mode, Durability::Sync);
+    let mut producer = open_producer(&fixture);
     for send_after_timeout in [false, true] {
         let slow = producer.begin().unwrap();
         send_and_wait(&slow, "orders", "slow");
-        fixture.tick_for(Duration::from_secs(59));
+        tick_for(&fixture, Duration::from_secs(59));
         send_and_wait(&slow, "orders", "still");
-        fixture.tick_for(Duration::from_secs(2));
+        tick_for(&fixture, Duration::from_secs(2));
         if send_after_timeout {
             let late_send = slow.send("orders", Record::new("late").partition(0)).unwrap().wait();
             assert!(late_send.is_err());
@@ -160,14 +148,13 @@ fn timed_out_transaction_is_aborted_and_producer_continues() {
         assert!(matches!(result, Err(Error::TransactionTimedOut { ref id, .. }) if id == "billing"), "{result:?}");
         commit_one(&mut producer, "next");
     }
-    fixture.tick_for(Duration::from_millis(100));
-    assert_eq!(fixture.committed_values("orders"), set(&["next"]));
+    tick_for(&fixture, Duration::from_millis(100));
+    assert_eq!(committed_values(&fixture, "orders"), set(&["next"]));
 }
 
-#[test]
-fn failed_send_forces_abort() {
-    let fixture = Fixture::new(Durability::Os);
-    let mut producer = fixture.producer();
+fn failed_send_forces_abort(mode: Mode) {
+    let fixture = setup(mode, Durability::Os);
+    let mut producer = open_producer(&fixture);
     let transaction = producer.begin().unwrap();
     send_and_wait(&transaction, "orders", "a");
     assert!(matches!(transaction.send("none", Record::new("b")), Err(Error::UnknownTopic { .. })));
@@ -176,31 +163,32 @@ fn failed_send_forces_abort() {
     let Err(Error::TransactionAbortable { cause }) = result else { panic!("{result:?}") };
     assert!(matches!(*cause, Error::UnknownTopic { .. }));
     commit_one(&mut producer, "d");
-    assert_eq!(fixture.committed_values("orders"), set(&["d"]));
+    assert_eq!(committed_values(&fixture, "orders"), set(&["d"]));
 }
 
-#[test]
-fn failed_append_fails_commit() {
-    let fixture = Fixture::new(Durability::Os);
-    let mut producer = fixture.producer();
+fn failed_append_fails_commit(mode: Mode) {
+    let fixture = setup(mode, Durability::Os);
+    // In a cluster, the append is retried. It must fail before the transaction times out.
+    let builder = fixture.log.transactional_producer("billing").delivery_timeout(Duration::from_secs(10));
+    let mut producer = builder.open().unwrap();
     let transaction = producer.begin().unwrap();
+    let storage = fixture.leader_storage("orders", 0);
     let fails = |path: &Path| path.to_string_lossy().contains("orders-0");
-    fixture.storage.fail_when(move |operation| {
+    storage.fail_when(move |operation| {
         (operation.kind == OperationKind::Write && fails(&operation.path)).then_some(Fault::NoSpace)
     });
     transaction.send("orders", Record::new("a").partition(0)).unwrap();
     let result = transaction.commit();
     assert!(matches!(result, Err(Error::TransactionAbortable { .. })), "{result:?}");
-    fixture.storage.clear_faults();
+    storage.clear_faults();
     commit_one(&mut producer, "b");
-    fixture.tick_for(Duration::from_secs(1));
-    assert_eq!(fixture.committed_values("orders"), set(&["b"]));
+    tick_for(&fixture, Duration::from_secs(1));
+    assert_eq!(committed_values(&fixture, "orders"), set(&["b"]));
 }
 
-#[test]
-fn deleted_topic_does_not_block_commit() {
-    let fixture = Fixture::new(Durability::Os);
-    let mut producer = fixture.producer();
+fn deleted_topic_does_not_block_commit(mode: Mode) {
+    let fixture = setup(mode, Durability::Os);
+    let mut producer = open_producer(&fixture);
     let transaction = producer.begin().unwrap();
     for topic in ["orders", "invoices"] {
         send_and_wait(&transaction, topic, "a");
@@ -208,13 +196,13 @@ fn deleted_topic_does_not_block_commit() {
     fixture.log.delete_topic("invoices").unwrap();
     transaction.commit().unwrap();
     commit_one(&mut producer, "b");
-    assert_eq!(fixture.committed_values("orders"), set(&["a", "b"]));
+    assert_eq!(committed_values(&fixture, "orders"), set(&["a", "b"]));
 }
 
 #[test]
 fn poisoned_partition_receives_marker_after_reopen() {
-    let fixture = Fixture::new(Durability::Sync);
-    let mut producer = fixture.producer();
+    let fixture = setup(Mode::Local, Durability::Sync);
+    let mut producer = open_producer(&fixture);
     let transaction = producer.begin().unwrap();
     for topic in ["orders", "invoices"] {
         send_and_wait(&transaction, topic, "a");
@@ -229,8 +217,8 @@ fn poisoned_partition_receives_marker_after_reopen() {
     invoices.append(&mut batch).and_then(taffrail::partition::AppendInfo::wait).unwrap_err();
     fixture.storage.clear_faults();
     transaction.commit().unwrap();
-    fixture.tick_for(Duration::from_secs(1));
-    assert_eq!((fixture.committed_values("orders"), fixture.committed_values("invoices")), (set(&["a"]), set(&[])));
+    tick_for(&fixture, Duration::from_secs(1));
+    assert_eq!((committed_values(&fixture, "orders"), committed_values(&fixture, "invoices")), (set(&["a"]), set(&[])));
     let next = producer.begin().unwrap();
     let result = next.send("orders", Record::new("b").partition(0)).unwrap().wait();
     assert!(
@@ -240,56 +228,56 @@ fn poisoned_partition_receives_marker_after_reopen() {
     assert_eq!(Error::ConcurrentTransactions.kind(), ErrorKind::Retriable);
     next.abort().unwrap();
     fixture.log.reopen_partition("invoices", 0).unwrap();
-    fixture.tick_for(Duration::from_secs(1));
-    assert!(fixture.committed_values("invoices").contains("a"));
+    tick_for(&fixture, Duration::from_secs(1));
+    assert!(committed_values(&fixture, "invoices").contains("a"));
     commit_one(&mut producer, "b");
-    fixture.tick_for(Duration::from_secs(1));
-    assert_eq!(fixture.committed_values("orders"), set(&["a", "b"]));
+    tick_for(&fixture, Duration::from_secs(1));
+    assert_eq!(committed_values(&fixture, "orders"), set(&["a", "b"]));
 }
 
-#[test]
-fn prepared_transaction_completes_after_crash() {
-    let fixture = Fixture::new(Durability::Sync);
-    let mut producer = fixture.producer();
+fn prepared_transaction_completes_after_crash(mode: Mode) {
+    let fixture = setup(mode, Durability::Sync);
+    let mut producer = open_producer(&fixture);
     for value in ["a", "b", "c"] {
         commit_one(&mut producer, value);
     }
     // The last transaction's marker is unsynced, so the crash may lose it.
     drop(producer);
     let fixture = fixture.crash_and_reopen(3);
-    fixture.tick_for(Duration::from_millis(100));
-    assert_eq!(fixture.committed_values("orders"), set(&["a", "b", "c"]));
+    tick_for(&fixture, Duration::from_millis(100));
+    assert_eq!(committed_values(&fixture, "orders"), set(&["a", "b", "c"]));
 }
 
-#[test]
-fn open_transaction_times_out_after_crash() {
-    let fixture = Fixture::new(Durability::Sync);
-    let mut producer = fixture.producer();
+fn open_transaction_times_out_after_crash(mode: Mode) {
+    let fixture = setup(mode, Durability::Sync);
+    let mut producer = open_producer(&fixture);
     let transaction = producer.begin().unwrap();
     send_and_wait(&transaction, "orders", "a");
     std::mem::forget(transaction);
     fixture.clock.advance(Duration::from_secs(30));
     let fixture = fixture.crash_and_reopen(5);
-    let partition = fixture.log.partition("orders", 0).unwrap();
-    fixture.tick_for(Duration::from_secs(29));
+    let partition = fixture.partition("orders", 0);
+    tick_for(&fixture, Duration::from_secs(29));
     assert!(partition.last_stable_offset() < partition.log_end_offset());
-    fixture.tick_for(Duration::from_secs(2));
-    fixture.tick_for(Duration::from_secs(2));
+    tick_for(&fixture, Duration::from_secs(2));
+    tick_for(&fixture, Duration::from_secs(2));
     assert_eq!(partition.last_stable_offset(), partition.log_end_offset());
-    assert_eq!((fixture.committed_values("orders"), partition.log_end_offset().0), (set(&[]), 2));
+    assert_eq!((committed_values(&fixture, "orders"), partition.log_end_offset().0), (set(&[]), 2));
 }
 
-#[test]
-fn transaction_state_topic_is_internal() {
-    let fixture = Fixture::new(Durability::Os);
+fn transaction_state_topic_is_internal(mode: Mode) {
+    let fixture = setup(mode, Durability::Os);
     assert!(fixture.log.list_internal_topics().is_empty());
-    let _producer = fixture.producer();
+    let _producer = open_producer(&fixture);
     let state_topic = "__transaction_state";
     assert_eq!(
         (fixture.log.list_topics(), fixture.log.list_internal_topics()),
         (vec!["invoices".into(), "orders".into()], vec![state_topic.to_owned()])
     );
-    assert_eq!(fixture.log.describe_topic(state_topic).unwrap().partitions.len(), 50);
+    assert_eq!(
+        fixture.log.describe_topic(state_topic).unwrap().partitions.len(),
+        if fixture.is_remote() { 3 } else { 50 }
+    );
     assert!(matches!(fixture.log.delete_topic(state_topic), Err(Error::InvalidName { .. })));
     assert!(matches!(fixture.log.add_partitions(state_topic, 60), Err(Error::InvalidName { .. })));
     let producer = fixture.log.producer().open().unwrap();
@@ -300,8 +288,8 @@ fn transaction_state_topic_is_internal() {
 
 #[test]
 fn commit_is_retried_after_coordinator_disk_error() {
-    let fixture = Fixture::new(Durability::Os);
-    let mut producer = fixture.producer();
+    let fixture = setup(Mode::Local, Durability::Os);
+    let mut producer = open_producer(&fixture);
     let transaction = producer.begin().unwrap();
     send_and_wait(&transaction, "orders", "a");
     fixture.storage.fail_when(|operation| {
@@ -314,41 +302,41 @@ fn commit_is_retried_after_coordinator_disk_error() {
     let next = producer.begin().unwrap();
     next.send("orders", Record::new("b").partition(0)).unwrap();
     next.commit().unwrap();
-    assert_eq!(fixture.committed_values("orders"), set(&["a", "b"]));
+    assert_eq!(committed_values(&fixture, "orders"), set(&["a", "b"]));
 }
 
-#[test]
-fn timestamp_lookup_stops_at_last_stable_offset() {
-    let fixture = Fixture::new(Durability::Os);
-    let mut producer = fixture.producer();
-    let start_time = fixture.clock.wall();
+fn timestamp_lookup_stops_at_last_stable_offset(mode: Mode) {
+    let fixture = setup(mode, Durability::Os);
+    let mut producer = open_producer(&fixture);
+    let start_time = fixture.now();
     let transaction = producer.begin().unwrap();
     send_and_wait(&transaction, "orders", "a");
-    let partition = fixture.log.partition("orders", 0).unwrap();
+    let partition = fixture.partition("orders", 0);
     assert_eq!(partition.offset_for_timestamp(start_time).unwrap(), None);
     let mut reader = fixture.log.reader().partitions([("orders", 0)]).open().unwrap();
     reader.seek_to_time("orders", start_time).unwrap();
     assert_eq!(reader.position("orders", 0).unwrap().offset.0, 0);
     transaction.commit().unwrap();
+    fixture.settle();
     assert_eq!(partition.offset_for_timestamp(start_time).unwrap().map(|found| found.offset.0), Some(0));
     reader.seek_to_time("orders", start_time).unwrap();
-    assert_eq!(reader.try_poll().unwrap().records().count(), 1);
+    assert_eq!(fixture.try_poll(&mut reader).unwrap().records().count(), 1);
 }
 
 /// Starts a transaction, then fences its producer if `is_fenced`, or else lets the transaction time out. Runs `action`
 /// on that transaction, and asserts that the commit fails and that the next transaction succeeds.
 fn with_zombie_transaction(
-    fixture: &Fixture,
+    fixture: &ClientFixture,
     producer: &mut TransactionalProducer,
     is_fenced: bool,
     action: impl FnOnce(&Transaction<'_>),
 ) {
     let transaction = producer.begin().unwrap();
     send_and_wait(&transaction, "orders", "x");
-    let successor = is_fenced.then(|| fixture.producer());
+    let successor = is_fenced.then(|| open_producer(fixture));
     if successor.is_none() {
-        fixture.tick_for(Duration::from_secs(61));
-        fixture.tick_for(Duration::from_secs(1));
+        tick_for(fixture, Duration::from_secs(61));
+        tick_for(fixture, Duration::from_secs(1));
     }
     action(&transaction);
     let result = transaction.commit();
@@ -362,17 +350,16 @@ fn with_zombie_transaction(
     let next = next.as_mut().unwrap_or(producer).begin().unwrap();
     next.send("orders", Record::new("next").partition(0)).unwrap();
     next.commit().unwrap();
-    fixture.tick_for(Duration::from_millis(100));
-    assert_eq!(fixture.committed_values("orders"), set(&["next"]));
+    tick_for(fixture, Duration::from_millis(100));
+    assert_eq!(committed_values(fixture, "orders"), set(&["next"]));
 }
 
 /// A recreated topic is not part of the old transaction. A record written there would block read-committed readers
 /// until a later transaction wrongly committed that record.
-#[test]
-fn zombie_cannot_write_to_recreated_topic() {
+fn zombie_cannot_write_to_recreated_topic(mode: Mode) {
     for is_fenced in [false, true] {
-        let fixture = Fixture::new(Durability::Sync);
-        let mut producer = fixture.producer();
+        let fixture = setup(mode, Durability::Sync);
+        let mut producer = open_producer(&fixture);
         with_zombie_transaction(&fixture, &mut producer, is_fenced, |transaction| {
             fixture.log.delete_topic("orders").unwrap();
             let config = TopicConfig::new().partitions(2).durability(Durability::Sync);
@@ -380,23 +367,19 @@ fn zombie_cannot_write_to_recreated_topic() {
             let sent =
                 transaction.send("orders", Record::new("y").partition(0)).and_then(taffrail::producer::Delivery::wait);
             assert!(sent.is_err(), "{sent:?}");
-            assert_eq!(fixture.log.partition("orders", 0).unwrap().log_end_offset().0, 0);
+            assert_eq!(fixture.partition("orders", 0).log_end_offset().0, 0);
         });
     }
 }
 
 /// Once the partition has expired the producer's state, it can no longer fence the producer by epoch.
-#[test]
-fn zombie_cannot_write_after_producer_state_expires() {
+fn zombie_cannot_write_after_producer_state_expires(mode: Mode) {
     for is_fenced in [false, true] {
-        let fixture = Fixture::new(Durability::Os);
-        let mut producer = fixture.producer();
+        let fixture = setup(mode, Durability::Os);
+        let mut producer = open_producer(&fixture);
         with_zombie_transaction(&fixture, &mut producer, is_fenced, |transaction| {
-            for _ in 0..160 {
-                fixture.clock.advance(Duration::from_secs(600));
-                fixture.log.tick();
-            }
-            let partition = fixture.log.partition("orders", 0).unwrap();
+            tick_for(&fixture, 27 * Duration::from_secs(3600));
+            let partition = fixture.partition("orders", 0);
             let end = partition.log_end_offset();
             let sent =
                 transaction.send("orders", Record::new("y").partition(0)).and_then(taffrail::producer::Delivery::wait);
@@ -409,8 +392,8 @@ fn zombie_cannot_write_after_producer_state_expires() {
 /// Truncation removes part of the transaction, so committing its remaining records would break atomicity.
 #[test]
 fn truncated_transaction_cannot_commit() {
-    let fixture = Fixture::new(Durability::Os);
-    let mut producer = fixture.producer();
+    let fixture = setup(Mode::Local, Durability::Os);
+    let mut producer = open_producer(&fixture);
     let transaction = producer.begin().unwrap();
     send_and_wait(&transaction, "orders", "a");
     let partition = fixture.log.partition("orders", 0).unwrap();
@@ -418,7 +401,7 @@ fn truncated_transaction_cannot_commit() {
     let sent = transaction.send("orders", Record::new("b").partition(0)).unwrap().wait();
     assert!(matches!(sent, Err(Error::LogChanged { .. })), "{sent:?}");
     assert!(matches!(transaction.commit(), Err(Error::TransactionAbortable { .. })));
-    assert!(fixture.committed_values("orders").is_empty());
+    assert!(committed_values(&fixture, "orders").is_empty());
 }
 
 /// With `Durability::Os`, a power loss can keep a transaction's records but lose its marker after the coordinator has
@@ -427,36 +410,36 @@ fn truncated_transaction_cannot_commit() {
 fn lost_marker_is_rewritten_after_power_loss() {
     for seed in 0..40 {
         let commits = seed % 2 == 0;
-        let fixture = Fixture::new(Durability::Os);
-        let mut producer = fixture.producer();
+        let fixture = setup(Mode::Local, Durability::Os);
+        let mut producer = open_producer(&fixture);
         let transaction = producer.begin().unwrap();
         send_and_wait(&transaction, "orders", "old");
         fixture.log.partition("orders", 0).unwrap().sync().unwrap();
         let result = if commits { transaction.commit() } else { transaction.abort() };
         result.unwrap();
-        fixture.tick_for(Duration::from_millis(100));
+        tick_for(&fixture, Duration::from_millis(100));
         drop(producer);
         let fixture = fixture.crash_and_reopen(seed);
-        fixture.tick_for(Duration::from_millis(100));
+        tick_for(&fixture, Duration::from_millis(100));
         let partition = fixture.log.partition("orders", 0).unwrap();
         assert_eq!(partition.last_stable_offset(), partition.log_end_offset(), "seed {seed}: hanging transaction");
         let mut values = if commits { set(&["old"]) } else { set(&[]) };
-        assert_eq!(fixture.committed_values("orders"), values, "seed {seed}");
-        let mut producer = fixture.producer();
+        assert_eq!(committed_values(&fixture, "orders"), values, "seed {seed}");
+        let mut producer = open_producer(&fixture);
         commit_one(&mut producer, "new");
         values.insert("new".to_owned());
-        assert_eq!(fixture.committed_values("orders"), values, "seed {seed}");
+        assert_eq!(committed_values(&fixture, "orders"), values, "seed {seed}");
     }
 }
 
 #[test]
 fn lost_marker_is_rewritten_once_its_shard_loads() {
     for reopens_producer in [false, true] {
-        let fixture = Fixture::new(Durability::Os);
-        let mut producer = fixture.producer();
+        let fixture = setup(Mode::Local, Durability::Os);
+        let mut producer = open_producer(&fixture);
         commit_one(&mut producer, "old");
-        fixture.tick_for(Duration::from_millis(100));
-        let partition = fixture.log.partition("orders", 0).unwrap();
+        tick_for(&fixture, Duration::from_millis(100));
+        let partition = fixture.partition("orders", 0);
         partition.truncate_to(taffrail::Offset(1), taffrail::partition::TruncateMode::Force).unwrap();
         fixture.log.close().unwrap();
 
@@ -466,19 +449,19 @@ fn lost_marker_is_rewritten_once_its_shard_loads() {
         };
         let (trial, storage) = (fixture.storage.snapshot(), fixture.storage.snapshot());
         trial.record_history();
-        let trial = Fixture::open(trial, Arc::clone(&fixture.clock)).unwrap();
+        let trial = ClientFixture::open(trial, Arc::clone(&fixture.clock));
         let load = trial.storage.history().into_iter().rfind(reads_state).unwrap().number;
         storage.fail_when(move |operation| (operation.number >= load && reads_state(operation)).then_some(Fault::Io));
-        let fixture = Fixture::open(storage, fixture.clock).unwrap();
-        fixture.tick_for(Duration::from_secs(1));
-        assert!(fixture.committed_values("orders").is_empty());
+        let fixture = ClientFixture::open(storage, fixture.clock);
+        tick_for(&fixture, Duration::from_secs(1));
+        assert!(committed_values(&fixture, "orders").is_empty());
 
         fixture.storage.clear_faults();
         if reopens_producer {
-            fixture.producer();
+            open_producer(&fixture);
         }
-        fixture.tick_for(Duration::from_secs(1));
-        assert_eq!(fixture.committed_values("orders"), set(&["old"]));
+        tick_for(&fixture, Duration::from_secs(1));
+        assert_eq!(committed_values(&fixture, "orders"), set(&["old"]));
     }
 }
 
@@ -487,8 +470,8 @@ fn lost_marker_is_rewritten_once_its_shard_loads() {
 #[test]
 fn marker_commits_only_its_own_transaction() {
     for seed in 0..40 {
-        let fixture = Fixture::new(Durability::Os);
-        let mut producer = fixture.producer();
+        let fixture = setup(Mode::Local, Durability::Os);
+        let mut producer = open_producer(&fixture);
         for end in ["aborted", "committed"] {
             let transaction = producer.begin().unwrap();
             send_and_wait(&transaction, "orders", end);
@@ -501,8 +484,8 @@ fn marker_commits_only_its_own_transaction() {
         }
         drop(producer);
         let fixture = fixture.crash_and_reopen(seed);
-        fixture.tick_for(Duration::from_millis(100));
-        assert!(!fixture.committed_values("orders").contains("aborted"), "seed {seed}");
+        tick_for(&fixture, Duration::from_millis(100));
+        assert!(!committed_values(&fixture, "orders").contains("aborted"), "seed {seed}");
         let partition = fixture.log.partition("orders", 0).unwrap();
         assert_eq!(partition.last_stable_offset(), partition.log_end_offset(), "seed {seed}: hanging transaction");
     }
@@ -510,13 +493,13 @@ fn marker_commits_only_its_own_transaction() {
 
 /// Appends a marker from another coordinator, such as the application's own or that of the log from which the partition
 /// was copied.
-fn append_foreign_marker(fixture: &Fixture, id: i64, epoch: i16) {
+fn append_foreign_marker(fixture: &ClientFixture, id: i64, epoch: i16) {
     let marker = EndTxnMarker {
         result: TransactionResult::Committed,
         producer_id: ProducerId(id),
         producer_epoch: ProducerEpoch(epoch),
         coordinator_epoch: 12,
-        timestamp: fixture.clock.wall(),
+        timestamp: fixture.now(),
     };
     let partition = fixture.log.partition("orders", 0).unwrap();
     partition.append_marker(&marker, TransactionVersion::V1).unwrap().wait().unwrap();
@@ -538,18 +521,18 @@ fn commit_one(producer: &mut TransactionalProducer, value: &str) {
 /// never become visible.
 #[test]
 fn marker_is_written_despite_higher_coordinator_epoch() {
-    let fixture = Fixture::new(Durability::Os);
-    let mut producer = fixture.producer();
+    let fixture = setup(Mode::Local, Durability::Os);
+    let mut producer = open_producer(&fixture);
     append_foreign_marker(&fixture, producer.producer_id().0, producer.epoch().0);
     commit_one(&mut producer, "a");
-    assert_eq!(fixture.committed_values("orders"), set(&["a"]));
+    assert_eq!(committed_values(&fixture, "orders"), set(&["a"]));
 }
 
 #[test]
 fn producer_ids_found_in_partitions_are_not_allocated() {
-    let fixture = Fixture::new(Durability::Sync);
+    let fixture = setup(Mode::Local, Durability::Sync);
     append_foreign_marker(&fixture, 0, 5);
-    let mut producer = fixture.producer();
+    let mut producer = open_producer(&fixture);
     assert_eq!(producer.producer_id(), ProducerId(1));
     commit_one(&mut producer, "a");
     append_foreign_marker(&fixture, 4321, 5);
@@ -559,8 +542,8 @@ fn producer_ids_found_in_partitions_are_not_allocated() {
     let mut producer = fixture.log.transactional_producer("other").open().unwrap();
     assert_eq!(producer.producer_id(), ProducerId(4322));
     commit_one(&mut producer, "b");
-    fixture.tick_for(Duration::from_millis(100));
-    assert_eq!(fixture.committed_values("orders"), set(&["a", "b"]));
+    tick_for(&fixture, Duration::from_millis(100));
+    assert_eq!(committed_values(&fixture, "orders"), set(&["a", "b"]));
 }
 
 /// The transaction belongs to the source log until the imported topic is configured.
@@ -603,12 +586,12 @@ fn imported_open_transaction_is_kept_until_topic_is_configured() {
 /// The producer must be able to start a new transaction instead of getting the same error forever.
 #[test]
 fn timed_out_producer_continues_after_coordinator_reload() {
-    let fixture = Fixture::new(Durability::Sync);
-    let mut producer = fixture.producer();
+    let fixture = setup(Mode::Local, Durability::Sync);
+    let mut producer = open_producer(&fixture);
     let transaction = producer.begin().unwrap();
     send_and_wait(&transaction, "orders", "slow");
-    fixture.tick_for(Duration::from_secs(61));
-    fixture.tick_for(Duration::from_secs(1));
+    tick_for(&fixture, Duration::from_secs(61));
+    tick_for(&fixture, Duration::from_secs(1));
     fixture.storage.fail_when(|operation| {
         let is_target = operation.path.to_string_lossy().contains("__transaction_state");
         (is_target && operation.kind == OperationKind::Write).then_some(Fault::NoSpace)
@@ -618,8 +601,8 @@ fn timed_out_producer_continues_after_coordinator_reload() {
     let result = transaction.commit();
     assert!(matches!(result, Err(Error::TransactionAborted)), "{result:?}");
     commit_one(&mut producer, "next");
-    fixture.tick_for(Duration::from_millis(100));
-    assert_eq!(fixture.committed_values("orders"), set(&["next"]));
+    tick_for(&fixture, Duration::from_millis(100));
+    assert_eq!(committed_values(&fixture, "orders"), set(&["next"]));
 }
 
 /// The latest record for each transactional id holds its producer id, epoch and any prepared transaction, which is all
@@ -627,9 +610,9 @@ fn timed_out_producer_continues_after_coordinator_reload() {
 #[test]
 fn transaction_state_survives_compaction() {
     let state_topic = "__transaction_state";
-    let fixture = Fixture::new(Durability::Sync);
+    let fixture = setup(Mode::Local, Durability::Sync);
     let ids: Vec<String> = (0..12).map(|index| format!("id-{index}")).collect();
-    let open = |fixture: &Fixture, id: &String| fixture.log.transactional_producer(id).open().unwrap();
+    let open = |fixture: &ClientFixture, id: &String| fixture.log.transactional_producer(id).open().unwrap();
     let mut producers: Vec<_> = ids.iter().map(|id| open(&fixture, id)).collect();
     let mut expected = BTreeSet::new();
     for round in 0..10 {
@@ -661,8 +644,8 @@ fn transaction_state_survives_compaction() {
     let identities: Vec<_> = producers.iter().map(|producer| (producer.producer_id(), producer.epoch())).collect();
     drop(producers);
     let fixture = fixture.crash_and_reopen(7);
-    fixture.tick_for(Duration::from_secs(1));
-    assert!(fixture.committed_values("invoices").contains("late"), "the prepared transaction must complete");
+    tick_for(&fixture, Duration::from_secs(1));
+    assert!(committed_values(&fixture, "invoices").contains("late"), "the prepared transaction must complete");
     for (id, before) in ids.iter().zip(identities) {
         let mut producer = open(&fixture, id);
         let after = (producer.producer_id(), producer.epoch());
@@ -670,8 +653,8 @@ fn transaction_state_survives_compaction() {
         commit_one(&mut producer, id);
         expected.insert(id.clone());
     }
-    fixture.tick_for(Duration::from_millis(100));
-    assert_eq!(fixture.committed_values("orders"), expected);
+    tick_for(&fixture, Duration::from_millis(100));
+    assert_eq!(committed_values(&fixture, "orders"), expected);
 }
 
 /// Runs random transactions across two topics until a power loss. Committed transactions must be visible in both topics
@@ -680,8 +663,8 @@ fn transaction_state_survives_compaction() {
 fn transactions_are_atomic_across_power_loss() {
     for seed in support::seeds() {
         let mut random = Random(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1);
-        let fixture = Fixture::new(Durability::Sync);
-        let mut producer = fixture.producer();
+        let fixture = setup(Mode::Local, Durability::Sync);
+        let mut producer = open_producer(&fixture);
         let first_operation = fixture.storage.operation_count();
         fixture.storage.crash_at(first_operation + random.below(300));
         let mut committed = BTreeSet::new();
@@ -704,14 +687,13 @@ fn transactions_are_atomic_across_power_loss() {
             if fixture.storage.has_lost_power() {
                 break;
             }
-            fixture.clock.advance(Duration::from_millis(1 + random.below(7)));
-            fixture.log.tick();
+            fixture.advance(Duration::from_millis(1 + random.below(7)));
         }
         drop(producer);
         let fixture = fixture.crash_and_reopen(seed);
-        let new_producer = fixture.producer();
-        fixture.tick_for(Duration::from_secs(1));
-        let (orders, invoices) = (fixture.committed_values("orders"), fixture.committed_values("invoices"));
+        let new_producer = open_producer(&fixture);
+        tick_for(&fixture, Duration::from_secs(1));
+        let (orders, invoices) = (committed_values(&fixture, "orders"), committed_values(&fixture, "invoices"));
         assert_eq!(orders, invoices, "seed {seed}: a transaction is partially visible");
         let mut with_in_doubt = committed.clone();
         with_in_doubt.extend(in_doubt);

@@ -4,17 +4,27 @@ use std::time::Duration;
 
 use taffrail::consumer::PartitionSelector;
 use taffrail::producer::TransactionalProducer;
-use taffrail::{Consumer, Offset};
+use taffrail::{Consumer, Offset, Timestamp};
 
-use crate::support::consumers::{ConsumerFixture, committed_offset, join_and_drain};
+use crate::support::clients::{ClientFixture, Mode, local_and_remote};
+use crate::support::consumers::committed_offset;
+
+local_and_remote!(
+    committed_offsets_are_not_resent,
+    aborted_or_dropped_offsets_are_resent,
+    last_commit_wins,
+    explicit_commit_after_transaction_is_tracked,
+    seek_to_committed_replays_aborted_input,
+    seek_to_committed_falls_back_to_start_offset
+);
 
 /// Creates two partitions of five records. The consumer is at offset 1 and returns one record per poll.
-fn setup() -> (ConsumerFixture, TransactionalProducer, Consumer) {
-    let fixture = ConsumerFixture::with_topic("orders", 2);
+fn setup(mode: Mode) -> (ClientFixture, TransactionalProducer, Consumer) {
+    let fixture = ClientFixture::with_topic(mode, "orders", 2);
     (0..2).for_each(|partition| fixture.send("orders", partition, 5));
     let producer = fixture.log.transactional_producer("t").open().unwrap();
     let mut consumer = fixture.member("orders").max_bytes(1).open().unwrap();
-    assert_eq!(join_and_drain(&mut consumer).len(), 10);
+    assert_eq!(fixture.join_and_drain(&mut consumer).len(), 10);
     seek_all(&mut consumer, 1);
     (fixture, producer, consumer)
 }
@@ -25,43 +35,43 @@ fn seek_all(consumer: &mut Consumer, offset: u64) {
 
 /// Commits the consumer's offsets in a transaction and returns how many were written.
 fn commit_in_transaction(
-    fixture: &ConsumerFixture,
+    fixture: &ClientFixture,
     producer: &mut TransactionalProducer,
     consumer: &mut Consumer,
 ) -> usize {
     fixture.clock.advance(Duration::from_secs(1));
+    let start = fixture.now();
     let transaction = producer.begin().unwrap();
     transaction.send_offsets(consumer.transaction_offsets()).unwrap();
     transaction.commit().unwrap();
-    new_commit_count(fixture)
+    commits_since(fixture, start)
 }
 
-/// Returns the number of offsets committed since the clock last advanced.
-fn new_commit_count(fixture: &ConsumerFixture) -> usize {
-    let now = taffrail::clock::Clock::wall(&*fixture.clock);
+/// Returns the number of offsets committed between `start` and now.
+fn commits_since(fixture: &ClientFixture, start: Timestamp) -> usize {
+    fixture.settle();
     let offsets = fixture.log.describe_group("g").unwrap().offsets;
-    offsets.iter().filter(|offset| offset.timestamp == now).count()
+    offsets.iter().filter(|offset| (start..=fixture.now()).contains(&offset.timestamp)).count()
 }
 
 fn committed_offsets(consumer: &Consumer) -> [Option<u64>; 2] {
     [0, 1].map(|partition| committed_offset(consumer, "orders", partition))
 }
 
-#[test]
-fn committed_offsets_are_not_resent() {
-    let (fixture, mut producer, mut consumer) = setup();
+fn committed_offsets_are_not_resent(mode: Mode) {
+    let (fixture, mut producer, mut consumer) = setup(mode);
     assert_eq!(commit_in_transaction(&fixture, &mut producer, &mut consumer), 2);
     assert_eq!(commit_in_transaction(&fixture, &mut producer, &mut consumer), 0);
-    assert_eq!(consumer.poll(Duration::ZERO).unwrap().records().count(), 1);
+    assert_eq!(fixture.poll(&mut consumer).unwrap().records().count(), 1);
     assert_eq!(commit_in_transaction(&fixture, &mut producer, &mut consumer), 1);
     fixture.clock.advance(Duration::from_secs(1));
+    let start = fixture.now();
     consumer.commit().unwrap();
-    assert_eq!(new_commit_count(&fixture), 0);
+    assert_eq!(commits_since(&fixture, start), 0);
 }
 
-#[test]
-fn aborted_or_dropped_offsets_are_resent() {
-    let (fixture, mut producer, mut consumer) = setup();
+fn aborted_or_dropped_offsets_are_resent(mode: Mode) {
+    let (fixture, mut producer, mut consumer) = setup(mode);
     let transaction = producer.begin().unwrap();
     transaction.send_offsets(consumer.transaction_offsets()).unwrap();
     transaction.abort().unwrap();
@@ -77,10 +87,9 @@ fn aborted_or_dropped_offsets_are_resent() {
 }
 
 /// Covers both orders of a direct commit and a transactional commit.
-#[test]
-fn last_commit_wins() {
+fn last_commit_wins(mode: Mode) {
     for direct_commit_last in [true, false] {
-        let (_fixture, mut producer, mut consumer) = setup();
+        let (_fixture, mut producer, mut consumer) = setup(mode);
         let transaction = producer.begin().unwrap();
         transaction.send_offsets(consumer.transaction_offsets()).unwrap();
         seek_all(&mut consumer, 4);
@@ -100,9 +109,8 @@ fn last_commit_wins() {
     }
 }
 
-#[test]
-fn explicit_commit_after_transaction_is_tracked() {
-    let (fixture, mut producer, mut consumer) = setup();
+fn explicit_commit_after_transaction_is_tracked(mode: Mode) {
+    let (fixture, mut producer, mut consumer) = setup(mode);
     seek_all(&mut consumer, 4);
     assert_eq!(commit_in_transaction(&fixture, &mut producer, &mut consumer), 2);
     consumer.commit_offsets((0..2).map(|partition| (("orders", partition), Offset(3)))).unwrap();
@@ -110,12 +118,11 @@ fn explicit_commit_after_transaction_is_tracked() {
     assert_eq!(committed_offsets(&consumer), [Some(4); 2], "commit should restore the fetch position");
 }
 
-#[test]
-fn seek_to_committed_replays_aborted_input() {
-    let (fixture, mut producer, mut consumer) = setup();
+fn seek_to_committed_replays_aborted_input(mode: Mode) {
+    let (fixture, mut producer, mut consumer) = setup(mode);
     assert_eq!(commit_in_transaction(&fixture, &mut producer, &mut consumer), 2);
     let poll_twice = |consumer: &mut Consumer| {
-        let mut offsets = [0, 1].map(|_| consumer.poll(Duration::ZERO).unwrap().records().next().unwrap().offset().0);
+        let mut offsets = [0, 1].map(|_| fixture.poll_in_order(consumer).unwrap().records().next().unwrap().offset().0);
         offsets.sort_unstable();
         offsets
     };
@@ -132,10 +139,9 @@ fn seek_to_committed_replays_aborted_input() {
     assert!(consumer.seek_to_committed("elsewhere").is_err());
 }
 
-#[test]
-fn seek_to_committed_falls_back_to_start_offset() {
-    let (_fixture, _producer, mut consumer) = setup();
+fn seek_to_committed_falls_back_to_start_offset(mode: Mode) {
+    let (fixture, _producer, mut consumer) = setup(mode);
     consumer.pause(("orders", 0)).unwrap();
     consumer.seek_to_committed(("orders", 1)).unwrap();
-    assert_eq!(consumer.poll(Duration::ZERO).unwrap().records().next().unwrap().offset(), Offset(0));
+    assert_eq!(fixture.poll(&mut consumer).unwrap().records().next().unwrap().offset(), Offset(0));
 }

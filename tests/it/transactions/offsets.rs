@@ -6,32 +6,36 @@ use taffrail::admin::OffsetResetTarget;
 use taffrail::producer::TransactionalProducer;
 use taffrail::{Consumer, Error, Offset, Record};
 
-use crate::support::consumers::{ConsumerFixture, committed_offset, drain, join_and_drain};
+use crate::support::clients::{ClientFixture, Mode, local_and_remote};
+use crate::support::consumers::committed_offset;
 
-fn setup() -> ConsumerFixture {
-    let fixture = ConsumerFixture::with_topic("orders", 1);
+local_and_remote!(
+    output_and_offsets_commit_atomically,
+    new_owner_waits_for_pending_transaction,
+    replaced_consumer_cannot_commit,
+    rejected_offsets_force_abort,
+    fenced_or_timed_out_producer_commits_no_offsets,
+    rejects_offsets_with_different_topic_id,
+    transaction_offsets_support_manual_assignment
+);
+
+fn setup(mode: Mode) -> ClientFixture {
+    let fixture = ClientFixture::with_topic(mode, "orders", 1);
     fixture.create_topic("invoices", 1);
     fixture.send("orders", 0, 5);
     fixture
 }
 
 /// Lets the transaction markers sync, then counts the committed output records.
-fn output_count(fixture: &ConsumerFixture) -> usize {
-    fixture.clock.advance(Duration::from_millis(10));
-    fixture.log.tick();
+fn output_count(fixture: &ClientFixture) -> usize {
+    fixture.advance(Duration::from_millis(10));
     let mut reader = fixture.log.reader().topics(["invoices"]).open().unwrap();
-    let mut count = 0;
-    loop {
-        let records = reader.try_poll().unwrap();
-        if records.is_empty() {
-            return count;
-        }
-        count += records.records().count();
-    }
+    fixture.drain(&mut reader).len()
 }
 
 /// Runs a transaction with one output record and the consumer's offsets.
 fn run_transaction(
+    fixture: &ClientFixture,
     producer: &mut TransactionalProducer,
     consumer: &mut Consumer,
     should_commit: bool,
@@ -39,45 +43,48 @@ fn run_transaction(
     let transaction = producer.begin()?;
     transaction.send("invoices", Record::new("result"))?;
     transaction.send_offsets(consumer.transaction_offsets())?;
-    if should_commit { transaction.commit() } else { transaction.abort() }
+    if should_commit { transaction.commit() } else { transaction.abort() }?;
+    // In a cluster, the markers are still on their way.
+    fixture.settle();
+    Ok(())
 }
 
-#[test]
-fn output_and_offsets_commit_atomically() {
-    let fixture = setup();
+fn output_and_offsets_commit_atomically(mode: Mode) {
+    let fixture = setup(mode);
     let mut consumer = fixture.member("orders").open().unwrap();
     let mut producer = fixture.log.transactional_producer("t").open().unwrap();
-    assert_eq!(join_and_drain(&mut consumer).len(), 5);
-    run_transaction(&mut producer, &mut consumer, false).unwrap();
+    assert_eq!(fixture.join_and_drain(&mut consumer).len(), 5);
+    run_transaction(&fixture, &mut producer, &mut consumer, false).unwrap();
     assert_eq!((output_count(&fixture), committed_offset(&consumer, "orders", 0)), (0, None));
-    run_transaction(&mut producer, &mut consumer, true).unwrap();
+    run_transaction(&fixture, &mut producer, &mut consumer, true).unwrap();
     assert_eq!((output_count(&fixture), committed_offset(&consumer, "orders", 0)), (1, Some(5)));
     // Both the output and the offsets survive a crash.
     fixture.send("orders", 0, 1);
-    assert_eq!(drain(&mut consumer).len(), 1);
-    run_transaction(&mut producer, &mut consumer, true).unwrap();
-    let fixture = ConsumerFixture::open(fixture.storage.crash(1));
+    assert_eq!(fixture.drain(&mut consumer).len(), 1);
+    run_transaction(&fixture, &mut producer, &mut consumer, true).unwrap();
+    let fixture = fixture.crash_and_reopen(1);
+    fixture.expire_crashed_members();
     let mut next = fixture.member("orders").open().unwrap();
     assert_eq!(
-        (output_count(&fixture), join_and_drain(&mut next).len(), committed_offset(&next, "orders", 0)),
+        (output_count(&fixture), fixture.join_and_drain(&mut next).len(), committed_offset(&next, "orders", 0)),
         (2, 0, Some(6))
     );
+    assert_eq!(next.assignment().len(), 1);
 }
 
 /// A partition's new owner does not read while a transaction has pending offsets for that partition. Dropping the
 /// transaction discards those offsets.
-#[test]
-fn new_owner_waits_for_pending_transaction() {
-    let fixture = setup();
+fn new_owner_waits_for_pending_transaction(mode: Mode) {
+    let fixture = setup(mode);
     let mut consumer = fixture.member("orders").open().unwrap();
     let mut producer = fixture.log.transactional_producer("t").open().unwrap();
-    join_and_drain(&mut consumer);
+    fixture.join_and_drain(&mut consumer);
     for is_committed in [false, true] {
         let transaction = producer.begin().unwrap();
         transaction.send_offsets(consumer.transaction_offsets()).unwrap();
         drop(consumer);
         let mut other = fixture.member("orders").open().unwrap();
-        assert_eq!(join_and_drain(&mut other).len(), 0, "the committed offset is still unstable");
+        assert_eq!(fixture.join_and_drain(&mut other).len(), 0, "the committed offset is still unstable");
         assert_eq!(fixture.poll_for(&mut [&mut other], 3)[0].len(), 0);
         if is_committed {
             transaction.commit().unwrap();
@@ -90,28 +97,26 @@ fn new_owner_waits_for_pending_transaction() {
     }
 }
 
-#[test]
-fn replaced_consumer_cannot_commit() {
-    let fixture = setup();
+fn replaced_consumer_cannot_commit(mode: Mode) {
+    let fixture = setup(mode);
     let mut old = fixture.member("orders").max_poll_interval(Duration::from_secs(10)).open().unwrap();
     let mut producer = fixture.log.transactional_producer("t").open().unwrap();
-    join_and_drain(&mut old);
+    fixture.join_and_drain(&mut old);
     let mut new = fixture.member("orders").open().unwrap();
-    join_and_drain(&mut new);
+    fixture.join_and_drain(&mut new);
     assert_eq!(fixture.poll_for(&mut [&mut new], 30)[0].len(), 5, "the old member should have been removed");
-    let result = run_transaction(&mut producer, &mut old, true);
+    let result = run_transaction(&fixture, &mut producer, &mut old, true);
     assert!(matches!(result, Err(Error::UnknownMemberId { .. } | Error::FencedMemberEpoch { .. })), "{result:?}");
     assert_eq!((output_count(&fixture), committed_offset(&new, "orders", 0)), (0, None));
-    run_transaction(&mut producer, &mut new, true).unwrap();
+    run_transaction(&fixture, &mut producer, &mut new, true).unwrap();
     assert_eq!((output_count(&fixture), committed_offset(&new, "orders", 0)), (1, Some(5)));
 }
 
-#[test]
-fn rejected_offsets_force_abort() {
-    let fixture = setup();
+fn rejected_offsets_force_abort(mode: Mode) {
+    let fixture = setup(mode);
     let mut consumer = fixture.member("orders").auto_commit(Duration::from_secs(5)).open().unwrap();
     let mut producer = fixture.log.transactional_producer("t").open().unwrap();
-    join_and_drain(&mut consumer);
+    fixture.join_and_drain(&mut consumer);
     let transaction = producer.begin().unwrap();
     let result = transaction.send_offsets(consumer.transaction_offsets());
     assert!(matches!(result, Err(Error::InvalidConfig { setting: "auto_commit", .. })), "{result:?}");
@@ -127,12 +132,11 @@ fn rejected_offsets_force_abort() {
     assert_eq!(output_count(&fixture), 1);
 }
 
-#[test]
-fn fenced_or_timed_out_producer_commits_no_offsets() {
-    let fixture = setup();
+fn fenced_or_timed_out_producer_commits_no_offsets(mode: Mode) {
+    let fixture = setup(mode);
     let mut consumer = fixture.member("orders").open().unwrap();
     let mut producer = fixture.log.transactional_producer("t").open().unwrap();
-    join_and_drain(&mut consumer);
+    fixture.join_and_drain(&mut consumer);
     let transaction = producer.begin().unwrap();
     transaction.send_offsets(consumer.transaction_offsets()).unwrap();
     let mut successor = fixture.log.transactional_producer("t").open().unwrap();
@@ -140,37 +144,32 @@ fn fenced_or_timed_out_producer_commits_no_offsets() {
     assert!(result.is_err(), "{result:?}");
     assert!(transaction.commit().is_err());
     assert_eq!(committed_offset(&consumer, "orders", 0), None);
-    run_transaction(&mut successor, &mut consumer, true).unwrap();
+    run_transaction(&fixture, &mut successor, &mut consumer, true).unwrap();
     assert_eq!(committed_offset(&consumer, "orders", 0), Some(5));
     let transaction = successor.begin().unwrap();
     fixture.send("orders", 0, 1);
-    drain(&mut consumer);
+    fixture.drain(&mut consumer);
     transaction.send_offsets(consumer.transaction_offsets()).unwrap();
-    for _ in 0..70 {
-        fixture.clock.advance(Duration::from_secs(1));
-        fixture.log.tick();
-        drain(&mut consumer);
-    }
+    fixture.poll_for(&mut [&mut consumer], 70);
     let result = transaction.commit();
     assert!(matches!(result, Err(Error::TransactionTimedOut { .. })), "{result:?}");
-    fixture.log.tick();
+    fixture.tick();
     assert_eq!(committed_offset(&consumer, "orders", 0), Some(5));
 }
 
 /// Offsets do not carry over to another topic with the same name, whether recreated or in another log.
-#[test]
-fn rejects_offsets_with_different_topic_id() {
-    let fixture = setup();
+fn rejects_offsets_with_different_topic_id(mode: Mode) {
+    let fixture = setup(mode);
     // Create the topics in a different order so that they get different ids.
-    let other_fixture = ConsumerFixture::with_topic("first", 1);
+    let other_fixture = ClientFixture::with_topic(mode, "first", 1);
     for name in ["orders", "invoices"] {
         other_fixture.create_topic(name, 1);
     }
     let mut consumer = fixture.log.consumer("h").assign([("orders", 0)]).open().unwrap();
     let mut producer = fixture.log.transactional_producer("t").open().unwrap();
-    assert_eq!(drain(&mut consumer).len(), 5);
+    assert_eq!(fixture.drain(&mut consumer).len(), 5);
     let mut other_producer = other_fixture.log.transactional_producer("t").open().unwrap();
-    let result = run_transaction(&mut other_producer, &mut consumer, true);
+    let result = run_transaction(&other_fixture, &mut other_producer, &mut consumer, true);
     assert!(matches!(result, Err(Error::UnknownTopic { .. })), "{result:?}");
     let offsets = consumer.transaction_offsets();
     fixture.log.delete_topic("orders").unwrap();
@@ -183,15 +182,14 @@ fn rejects_offsets_with_different_topic_id() {
 }
 
 /// A consumer with a manual assignment can commit for a group without members.
-#[test]
-fn transaction_offsets_support_manual_assignment() {
-    let fixture = setup();
+fn transaction_offsets_support_manual_assignment(mode: Mode) {
+    let fixture = setup(mode);
     let mut consumer = fixture.log.consumer("h").assign([("orders", 0)]).open().unwrap();
     let mut producer = fixture.log.transactional_producer("t").open().unwrap();
-    assert_eq!(drain(&mut consumer).len(), 5);
-    run_transaction(&mut producer, &mut consumer, true).unwrap();
+    assert_eq!(fixture.drain(&mut consumer).len(), 5);
+    run_transaction(&fixture, &mut producer, &mut consumer, true).unwrap();
     assert_eq!(committed_offset(&consumer, "orders", 0), Some(5));
     fixture.log.reset_group_offsets("h", "orders", OffsetResetTarget::Offset(Offset(2))).unwrap();
     let mut consumer = fixture.log.consumer("h").assign([("orders", 0)]).open().unwrap();
-    assert_eq!(drain(&mut consumer).len(), 3);
+    assert_eq!(fixture.drain(&mut consumer).len(), 3);
 }

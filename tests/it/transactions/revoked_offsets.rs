@@ -10,11 +10,18 @@ use taffrail::producer::{Transaction, TransactionalProducer};
 use taffrail::types::IsolationLevel;
 use taffrail::{Consumer, Error, Offset, Record, Result, TopicPartition};
 
-use crate::support::consumers::{ConsumerFixture, drain};
+use crate::support::clients::{ClientFixture, Mode, local_and_remote};
+
+local_and_remote!(
+    revocation_fails_only_current_transaction,
+    lost_partition_fails_transaction,
+    fenced_membership_fails_transaction,
+    revocation_without_uncommitted_records_is_allowed
+);
 
 /// Creates two input partitions of five records and an output topic. The consumer returns one record per poll.
-fn setup() -> (ConsumerFixture, TransactionalProducer, Consumer) {
-    let fixture = ConsumerFixture::with_topic("orders", 2);
+fn setup(mode: Mode) -> (ClientFixture, TransactionalProducer, Consumer) {
+    let fixture = ClientFixture::with_topic(mode, "orders", 2);
     fixture.create_topic("results", 1);
     (0..2).for_each(|partition| fixture.send("orders", partition, 5));
     let producer = fixture.log.transactional_producer("t").open().unwrap();
@@ -23,10 +30,10 @@ fn setup() -> (ConsumerFixture, TransactionalProducer, Consumer) {
 }
 
 /// Polls `polls` times and sends one output record per input record. Returns the number processed.
-fn process(consumer: &mut Consumer, transaction: &Transaction<'_>, polls: usize) -> usize {
+fn process(fixture: &ClientFixture, consumer: &mut Consumer, transaction: &Transaction<'_>, polls: usize) -> usize {
     let mut processed = 0;
     for _ in 0..polls {
-        let records = consumer.poll(Duration::ZERO).unwrap();
+        let records = fixture.poll(consumer).unwrap();
         for record in &records {
             let output = format!("{}-{}", records.partition(), record.offset());
             drop(transaction.send("results", Record::new(&output)).unwrap());
@@ -49,11 +56,10 @@ impl RebalanceListener for PauseOnAssign {
 }
 
 /// Adds a paused member, and calls `poll` on `first` until each owns one partition.
-fn add_second_member(fixture: &ConsumerFixture, first: &mut Consumer, mut poll: impl FnMut(&mut Consumer)) -> Consumer {
+fn add_second_member(fixture: &ClientFixture, first: &mut Consumer, mut poll: impl FnMut(&mut Consumer)) -> Consumer {
     let mut second = fixture.member("orders").max_bytes(1).rebalance_listener(PauseOnAssign).open().unwrap();
     for _ in 0..60 {
-        fixture.clock.advance(Duration::from_millis(500));
-        fixture.log.tick();
+        fixture.advance(Duration::from_millis(500));
         assert!(second.try_poll().unwrap().is_empty());
         poll(first);
     }
@@ -62,12 +68,11 @@ fn add_second_member(fixture: &ConsumerFixture, first: &mut Consumer, mut poll: 
 }
 
 /// Lets the consumer rejoin and process the same records again, then asserts that its offsets are rejected.
-fn assert_rejected_after_rejoin(fixture: &ConsumerFixture, consumer: &mut Consumer, transaction: &Transaction<'_>) {
+fn assert_rejected_after_rejoin(fixture: &ClientFixture, consumer: &mut Consumer, transaction: &Transaction<'_>) {
     let mut reprocessed = 0;
     for _ in 0..6 {
-        reprocessed += process(consumer, transaction, 1);
-        fixture.clock.advance(Duration::from_millis(500));
-        fixture.log.tick();
+        reprocessed += process(fixture, consumer, transaction, 1);
+        fixture.advance(Duration::from_millis(500));
     }
     assert!(reprocessed > 0);
     let result = transaction.send_offsets(consumer.transaction_offsets());
@@ -75,30 +80,24 @@ fn assert_rejected_after_rejoin(fixture: &ConsumerFixture, consumer: &mut Consum
 }
 
 /// Returns the number of committed output records for each input record.
-fn output_counts(fixture: &ConsumerFixture) -> BTreeMap<String, usize> {
+fn output_counts(fixture: &ClientFixture) -> BTreeMap<String, usize> {
     let mut reader =
         fixture.log.reader().topics(["results"]).isolation_level(IsolationLevel::ReadCommitted).open().unwrap();
     let mut counts = BTreeMap::new();
-    loop {
-        let records = reader.try_poll().unwrap();
-        if records.is_empty() {
-            return counts;
-        }
-        for record in &records {
-            *counts.entry(record.value_str().unwrap().to_owned()).or_default() += 1;
-        }
+    for value in fixture.drain_values(&mut reader) {
+        *counts.entry(value).or_default() += 1;
     }
+    counts
 }
 
 /// Processes the remaining input with one transaction per poll, and asserts exactly one output per record.
-fn finish_and_verify(fixture: &ConsumerFixture, producer: &mut TransactionalProducer, consumers: &mut [&mut Consumer]) {
+fn finish_and_verify(fixture: &ClientFixture, producer: &mut TransactionalProducer, consumers: &mut [&mut Consumer]) {
     for _ in 0..60 {
-        fixture.clock.advance(Duration::from_millis(500));
-        fixture.log.tick();
+        fixture.advance(Duration::from_millis(500));
         for consumer in consumers.iter_mut() {
             consumer.resume(PartitionSelector::All).unwrap();
             let transaction = producer.begin().unwrap();
-            if process(consumer, &transaction, 1) == 0 {
+            if process(fixture, consumer, &transaction, 1) == 0 {
                 transaction.abort().unwrap();
                 continue;
             }
@@ -110,17 +109,16 @@ fn finish_and_verify(fixture: &ConsumerFixture, producer: &mut TransactionalProd
     assert!(counts.len() == 10 && counts.values().all(|count| *count == 1), "{counts:?}");
 }
 
-#[test]
-fn revocation_fails_only_current_transaction() {
+fn revocation_fails_only_current_transaction(mode: Mode) {
     for recovery in ["seek after rejection", "continue after rejection", "seek after abort", "commit after abort"] {
-        let (fixture, mut producer, mut first) = setup();
+        let (fixture, mut producer, mut first) = setup(mode);
         let transaction = producer.begin().unwrap();
-        assert_eq!(process(&mut first, &transaction, 2), 2);
+        assert_eq!(process(&fixture, &mut first, &transaction, 2), 2);
         first.pause(PartitionSelector::All).unwrap();
         // Offsets that are never sent to a transaction have no effect.
         drop(first.transaction_offsets());
         let mut second =
-            add_second_member(&fixture, &mut first, |first| assert_eq!(process(first, &transaction, 1), 0));
+            add_second_member(&fixture, &mut first, |first| assert!(first.poll(Duration::ZERO).unwrap().is_empty()));
         let revoked = u32::from(first.assignment()[0].partition == 0);
         if recovery == "seek after rejection" || recovery == "continue after rejection" {
             let result = transaction.send_offsets(first.transaction_offsets());
@@ -145,14 +143,12 @@ fn revocation_fails_only_current_transaction() {
     }
 }
 
-#[test]
-fn lost_partition_fails_transaction() {
-    let (fixture, mut producer, mut consumer) = setup();
+fn lost_partition_fails_transaction(mode: Mode) {
+    let (fixture, mut producer, mut consumer) = setup(mode);
     let transaction = producer.begin().unwrap();
-    assert_eq!(process(&mut consumer, &transaction, 2), 2);
+    assert_eq!(process(&fixture, &mut consumer, &transaction, 2), 2);
     for _ in 0..140 {
-        fixture.clock.advance(Duration::from_millis(500));
-        fixture.log.tick();
+        fixture.advance(Duration::from_millis(500));
     }
     // The consumer rejoins and reads from the beginning.
     assert_rejected_after_rejoin(&fixture, &mut consumer, &transaction);
@@ -162,33 +158,30 @@ fn lost_partition_fails_transaction() {
 }
 
 /// The consumer is fenced by a duplicate instance id and then resubscribes.
-#[test]
-fn fenced_membership_fails_transaction() {
-    let (fixture, mut producer, _) = setup();
+fn fenced_membership_fails_transaction(mode: Mode) {
+    let (fixture, mut producer, _) = setup(mode);
     let member = || fixture.member("orders").max_bytes(1).instance_id("i").open().unwrap();
     let mut first = member();
     let transaction = producer.begin().unwrap();
-    assert_eq!(process(&mut first, &transaction, 2), 2);
+    assert_eq!(process(&fixture, &mut first, &transaction, 2), 2);
     let mut second = member();
-    assert!(second.poll(Duration::ZERO).is_ok());
-    fixture.clock.advance(Duration::from_secs(6));
-    fixture.log.tick();
-    assert!(matches!(first.poll(Duration::ZERO), Err(Error::FencedInstanceId { .. })));
+    assert!(fixture.poll(&mut second).is_ok());
+    fixture.advance(Duration::from_secs(6));
+    assert!(matches!(fixture.poll(&mut first), Err(Error::FencedInstanceId { .. })));
     first.subscribe(["orders"]).unwrap();
     assert_rejected_after_rejoin(&fixture, &mut first, &transaction);
 }
 
 /// Revocation is safe if the offsets were sent to the open transaction, committed directly or discarded by a seek.
-#[test]
-fn revocation_without_uncommitted_records_is_allowed() {
+fn revocation_without_uncommitted_records_is_allowed(mode: Mode) {
     for covered_by in ["a transaction", "the consumer", "a seek"] {
-        let (fixture, mut producer, mut first) = setup();
+        let (fixture, mut producer, mut first) = setup(mode);
         let transaction = producer.begin().unwrap();
         if covered_by == "a transaction" {
-            assert_eq!(process(&mut first, &transaction, 2), 2);
+            assert_eq!(process(&fixture, &mut first, &transaction, 2), 2);
             transaction.send_offsets(first.transaction_offsets()).unwrap();
         } else {
-            (0..2).for_each(|_| assert_eq!(first.poll(Duration::ZERO).unwrap().records().count(), 1));
+            (0..2).for_each(|_| assert_eq!(fixture.poll(&mut first).unwrap().records().count(), 1));
         }
         if covered_by == "the consumer" {
             first.commit().unwrap();
@@ -200,7 +193,7 @@ fn revocation_without_uncommitted_records_is_allowed() {
         transaction.send_offsets(first.transaction_offsets()).unwrap();
         transaction.commit().unwrap();
         if covered_by == "the consumer" {
-            assert_eq!(drain(&mut second).len(), 0, "the second member is paused");
+            assert_eq!(fixture.drain(&mut second).len(), 0, "the second member is paused");
         } else {
             finish_and_verify(&fixture, &mut producer, &mut [&mut first, &mut second]);
         }

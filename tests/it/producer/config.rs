@@ -1,12 +1,20 @@
 //! Tests of producer configuration.
 
-use super::Fixture;
-use crate::error::Error;
-use crate::producer::ProducerBuilder;
+use taffrail::producer::ProducerBuilder;
+use taffrail::{Error, Record};
 
-#[test]
-fn rejects_invalid_config() {
-    let fixture = Fixture::unsynced(1);
+use super::fixture::Fixture;
+use crate::support::clients::{Mode, local_and_remote};
+
+local_and_remote!(
+    rejects_invalid_config,
+    #[cfg(not(feature = "zstd"))]
+    open_rejects_disabled_codec,
+    seed_makes_partitioning_reproducible
+);
+
+fn rejects_invalid_config(mode: Mode) {
+    let fixture = Fixture::unsynced(mode, 1);
     let assert_rejected = |builder: ProducerBuilder, name| {
         let result = builder.open();
         assert!(matches!(result, Err(Error::InvalidConfig { setting, .. }) if setting == name), "{name}");
@@ -19,21 +27,19 @@ fn rejects_invalid_config() {
 }
 
 #[cfg(not(feature = "zstd"))]
-#[test]
-fn open_rejects_disabled_codec() {
-    let fixture = Fixture::unsynced(1);
-    let result = fixture.builder().compression(crate::types::Compression::Zstd).open();
+fn open_rejects_disabled_codec(mode: Mode) {
+    let fixture = Fixture::unsynced(mode, 1);
+    let result = fixture.builder().compression(taffrail::types::Compression::Zstd).open();
     assert!(matches!(result, Err(Error::CodecDisabled { codec: "zstd" })));
 }
 
-#[test]
-fn seed_makes_partitioning_reproducible() {
+fn seed_makes_partitioning_reproducible(mode: Mode) {
     let counts_for_seed = |seed| {
-        let fixture = Fixture::unsynced(16);
+        let fixture = Fixture::unsynced(mode, 16);
         let producer = fixture.builder().seed(seed).batch_size(100).open().unwrap();
         let value = "v".repeat(60);
         for _ in 0..50 {
-            producer.send("orders", crate::record::builder::Record::new(&value)).unwrap();
+            producer.send("orders", Record::new(&value)).unwrap();
         }
         producer.flush().unwrap();
         fixture.record_counts()

@@ -1,0 +1,67 @@
+//! Tests rejected sends, and how a failed append is reported.
+
+use std::time::Duration;
+
+use taffrail::config::CleanupPolicy;
+use taffrail::producer::Delivery;
+use taffrail::storage::Fault;
+use taffrail::{Acks, Error, Producer, Record, Timestamp};
+
+use super::fixture::{DELIVERY_TIMEOUT, Fixture, HOUR, batch_size, unsynced_config};
+use crate::support::clients::{Mode, local_and_remote};
+
+local_and_remote!(
+    send_enforces_exact_topic_limits,
+    full_batch_failure_does_not_fail_next_send,
+    acks_none_reports_failure_only_to_delivery
+);
+
+fn send(producer: &Producer, value: &str) -> Delivery {
+    producer.send("orders", Record::new(value)).unwrap()
+}
+
+fn send_enforces_exact_topic_limits(mode: Mode) {
+    let value = "v".repeat(500);
+    let record = || Record::new(&value).key("k");
+    let config = unsynced_config()
+        .cleanup_policy(CleanupPolicy::Compact)
+        .max_timestamp_after(Some(Duration::from_secs(60)))
+        .max_message_bytes(batch_size(&record(), 1).try_into().unwrap());
+    let fixture = Fixture::new(mode, 1, config);
+    let producer = fixture.lingering_producer();
+    let latest = fixture.now().0 + 60_000;
+    let error = |record| producer.send("orders", record).unwrap_err();
+    assert!(matches!(error(record().timestamp(Timestamp(latest + 1))), Error::InvalidTimestamp { .. }));
+    assert!(matches!(error(record().key("kk")), Error::BatchTooLarge { .. }));
+    assert!(matches!(error(Record::new("a")), Error::NullKey { .. }));
+    producer.send("orders", record().timestamp(Timestamp(latest))).unwrap();
+    producer.flush().unwrap();
+    assert_eq!(fixture.record_counts(), [1]);
+}
+
+fn full_batch_failure_does_not_fail_next_send(mode: Mode) {
+    let fixture = Fixture::unsynced(mode, 1);
+    let producer = fixture.builder().batch_size(200).linger(HOUR).open().unwrap();
+    let value = "v".repeat(100);
+    let storage = fixture.leader_storage("orders", 0);
+    storage.fail_from(storage.operation_count(), Fault::NoSpace);
+    let failed = send(&producer, &value);
+    let next = send(&producer, &value);
+    if fixture.is_remote() {
+        fixture.settle();
+        fixture.advance(DELIVERY_TIMEOUT);
+    }
+    fixture.assert_disk_full(&failed.try_wait().unwrap().unwrap_err());
+    storage.clear_faults();
+    assert_eq!(next.wait().unwrap().offset.0, 0);
+}
+
+fn acks_none_reports_failure_only_to_delivery(mode: Mode) {
+    let fixture = Fixture::unsynced(mode, 1);
+    let producer = fixture.builder().acks(Acks::None).linger(HOUR).open().unwrap();
+    let delivery = send(&producer, "a");
+    fixture.leader_storage("orders", 0).set_disk_full();
+    producer.flush().unwrap();
+    fixture.assert_disk_full(&delivery.wait().expect_err("the delivery should report the failure"));
+    producer.close().unwrap();
+}

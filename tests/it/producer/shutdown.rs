@@ -1,0 +1,38 @@
+//! Tests pending records when the producer is dropped or closed.
+
+use taffrail::Record;
+use taffrail::storage::{Fault, OperationKind};
+
+use super::fixture::{Fixture, synced_config};
+use crate::support::clients::{Mode, local_and_remote};
+
+local_and_remote!(dropping_delivery_does_not_cancel_send, close_waits_until_durable, close_reports_failure);
+
+fn dropping_delivery_does_not_cancel_send(mode: Mode) {
+    let fixture = Fixture::unsynced(mode, 1);
+    let producer = fixture.lingering_producer();
+    drop(producer.send("orders", Record::new("a")).unwrap());
+    drop(producer);
+    assert_eq!(fixture.values(0), ["a"]);
+}
+
+fn close_waits_until_durable(mode: Mode) {
+    let fixture = Fixture::new(mode, 3, synced_config());
+    let partitions = fixture.partitions("orders");
+    let producer = fixture.lingering_producer();
+    for partition in 0..3 {
+        producer.send("orders", Record::new("a").partition(partition)).unwrap();
+    }
+    producer.close().unwrap();
+    assert!(partitions.iter().all(|partition| partition.synced_offset().0 == 1));
+}
+
+fn close_reports_failure(mode: Mode) {
+    let fixture = Fixture::unsynced(mode, 1);
+    let producer = fixture.lingering_producer();
+    producer.send("orders", Record::new("a")).unwrap();
+    fixture
+        .leader_storage("orders", 0)
+        .fail_when(|operation| (operation.kind == OperationKind::Write).then_some(Fault::NoSpace));
+    fixture.assert_disk_full(&producer.close().unwrap_err());
+}

@@ -1,0 +1,51 @@
+//! Readers: fetch order, positions and topic changes.
+
+mod fetching;
+mod positions;
+mod topics;
+
+use std::time::Duration;
+
+use taffrail::config::{Durability, Retention};
+use taffrail::producer::{Transaction, TransactionalProducer};
+use taffrail::{Reader, Record, Result, Timestamp, TopicConfig};
+
+use crate::support::clients::{ClientFixture, ConsumedRecord};
+
+/// Sends one batch of `records` records.
+fn append(fixture: &ClientFixture, topic: &str, partition: u32, records: u64) {
+    let producer = fixture.log.producer().linger(Duration::from_secs(60)).open().unwrap();
+    for _ in 0..records {
+        producer.send(topic, Record::new("value").key("key").partition(partition)).unwrap();
+    }
+    producer.close().unwrap();
+}
+
+/// Begins a transaction and writes one batch of `records` records to the topic `t`.
+fn begin_with_records(producer: &mut TransactionalProducer, records: u64, timestamp: Timestamp) -> Transaction<'_> {
+    let transaction = producer.begin().unwrap();
+    let send = |_| transaction.send("t", Record::new("value").timestamp(timestamp)).unwrap();
+    for delivery in (0..records).map(send).collect::<Vec<_>>() {
+        delivery.wait().unwrap();
+    }
+    transaction
+}
+
+/// Creates a topic whose records and markers are visible without an fsync, and whose segments hold only a few batches.
+fn create_topic(fixture: &ClientFixture, name: &str, partitions: u32) {
+    let config = TopicConfig::new().partitions(partitions).durability(Durability::Os).retention(Retention::forever());
+    fixture.log.create_topic(name, config.segment_bytes(600).index_interval_bytes(100)).unwrap();
+}
+
+/// Polls once and returns the topic, partition and offsets, or `None` if there were no records.
+fn poll_once(fixture: &ClientFixture, reader: &mut Reader) -> Result<Option<(String, u32, Vec<u64>)>> {
+    let records = fixture.poll_in_order(reader)?;
+    let offsets: Vec<_> = records.records().map(|record| record.offset().0).collect();
+    assert_eq!(records.is_empty(), offsets.is_empty());
+    Ok((!records.is_empty()).then(|| (records.topic().to_owned(), records.partition(), offsets)))
+}
+
+/// Returns the offsets in `drained` that belong to one partition.
+fn offsets(drained: &[ConsumedRecord], partition: &str) -> Vec<u64> {
+    drained.iter().filter(|(name, _)| name == partition).map(|(_, offset)| *offset).collect()
+}

@@ -1,0 +1,355 @@
+//! Runs a client test twice: on a standalone log, and across a network that drops, delays, duplicates and reorders.
+//!
+//! A test is a function that takes a [`Mode`] and is listed in [`local_and_remote`]. It polls and advances time through
+//! a [`ClientFixture`], which expects local results at once and gives remote ones time to arrive.
+//!
+//! `TAFFRAIL_NETWORK_SEEDS=20` runs each remote test with that many seeds. `TAFFRAIL_SEED` runs a single one.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use taffrail::clock::{Clock, ManualClock};
+use taffrail::config::{Durability, Retention};
+use taffrail::consumer::{ConsumerBuilder, ConsumerRecords};
+use taffrail::storage::MemoryStorage;
+use taffrail::{Consumer, Log, Partition, Reader, Record, Result, Timestamp, TopicConfig};
+
+use super::cluster::{self, Faults, TestCluster};
+use super::env_count;
+
+/// Declares the tests `name::local` and `name::remote` for each function `name(mode: Mode)`.
+#[allow(unused_macros, reason = "not every test binary has client tests")]
+macro_rules! local_and_remote {
+    ($($(#[$attribute:meta])* $name:ident),+ $(,)?) => {$(
+        $(#[$attribute])*
+        mod $name {
+            #[test]
+            fn local() {
+                super::$name($crate::support::clients::Mode::Local);
+            }
+
+            #[test]
+            fn remote() {
+                $crate::support::clients::run_remote(super::$name);
+            }
+        }
+    )+};
+}
+#[allow(unused_imports, reason = "not every test binary has client tests")]
+pub(crate) use local_and_remote;
+
+/// The node of the remote clients. Node 0 is the controller, and the nodes in between hold the replicas.
+const CLIENT_NODE: u32 = 4;
+/// Keeps the nodes active and in sync when a test skips time.
+const NODE_TIMEOUT: Duration = Duration::from_secs(10 * 86_400);
+/// Makes idle time cheap to simulate. A fetch that misses its wake-up also responds too late for the test.
+const MAX_FETCH_WAIT: Duration = Duration::from_secs(10);
+/// The longest time that [`ClientFixture::advance`] simulates.
+const STEP: Duration = Duration::from_millis(500);
+/// The phases of a wait for the network. Random loss has no time limit, so the wait ends with a reliable phase that is
+/// longer than the longest retransmission delay. If nothing has arrived by then, nothing is on its way.
+const WAIT_PHASES: [(Faults, Duration); 2] =
+    [(Faults::LOSSY, Duration::from_millis(150)), (Faults::NONE, Duration::from_millis(350))];
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Mode {
+    /// The clients use a standalone log. Time passes only when the test advances it.
+    Local,
+    /// The controller, the coordinators and all replicas are on other nodes. Time also passes in blocking calls.
+    Remote { seed: u64 },
+}
+
+pub(crate) fn run_remote(test: fn(Mode)) {
+    let first = env_count("TAFFRAIL_SEED", 0);
+    for seed in first..first + env_count("TAFFRAIL_NETWORK_SEEDS", 1) {
+        eprintln!("TAFFRAIL_SEED={seed}");
+        test(Mode::Remote { seed });
+    }
+}
+
+/// The partition name (such as `orders-0`) and offset of a consumed record.
+pub(crate) type ConsumedRecord = (String, u64);
+
+/// An in-memory log with a manual clock.
+#[derive(Clone)]
+pub(crate) struct ClientFixture {
+    pub(crate) log: Log,
+    pub(crate) clock: Arc<ManualClock>,
+    /// The storage of `log`. In a cluster, it holds no partitions.
+    pub(crate) storage: MemoryStorage,
+    cluster: Option<Arc<TestCluster>>,
+}
+
+/// Starting and restarting.
+impl ClientFixture {
+    pub(crate) fn new(mode: Mode) -> Self {
+        let Mode::Remote { seed } = mode else { return Self::standalone(MemoryStorage::new(5)) };
+        let cluster = TestCluster::builder(CLIENT_NODE)
+            .seed(seed)
+            .faults(Faults::LOSSY)
+            .config(|config| config.session_timeout(NODE_TIMEOUT).max_replica_lag(NODE_TIMEOUT))
+            .config(|config| config.max_fetch_wait(MAX_FETCH_WAIT))
+            .customize(|id, builder| if id == CLIENT_NODE { builder.client_only(true) } else { builder });
+        Self::in_cluster(Arc::new(cluster.start()))
+    }
+
+    pub(crate) fn with_topic(mode: Mode, topic: &str, partitions: u32) -> Self {
+        let fixture = Self::new(mode);
+        fixture.create_topic(topic, partitions);
+        fixture
+    }
+
+    pub(crate) fn standalone(storage: MemoryStorage) -> Self {
+        Self::open(storage, Arc::new(ManualClock::at(Timestamp(1_000_000))))
+    }
+
+    pub(crate) fn open(storage: MemoryStorage, clock: Arc<ManualClock>) -> Self {
+        let builder = Log::builder("data").storage(storage.shared()).clock(Arc::clone(&clock) as _).seed(7);
+        Self { log: builder.background_threads(false).open().unwrap(), clock, storage, cluster: None }
+    }
+
+    fn in_cluster(cluster: Arc<TestCluster>) -> Self {
+        let (log, storage) = (cluster.log(CLIENT_NODE), cluster.storage(CLIENT_NODE));
+        Self { log, clock: cluster.clock(), storage, cluster: Some(cluster) }
+    }
+
+    /// Closes and reopens the clients' log.
+    pub(crate) fn reopen(self) -> Self {
+        self.log.close().unwrap();
+        let Some(cluster) = self.cluster else { return Self::open(self.storage, self.clock) };
+        cluster.restart(CLIENT_NODE);
+        Self::in_cluster(cluster)
+    }
+
+    /// Restarts a standalone log after a power loss. The nodes of a cluster are only killed, because replication does
+    /// not protect against a power loss on all of them.
+    pub(crate) fn crash_and_reopen(self, seed: u64) -> Self {
+        if self.is_remote() { self.kill_and_reopen() } else { Self::open(self.storage.crash(seed), self.clock) }
+    }
+
+    /// Kills and restarts every node.
+    pub(crate) fn kill_and_reopen(self) -> Self {
+        let Some(cluster) = self.cluster else { return Self::open(self.storage.kill(), self.clock) };
+        (0..=CLIENT_NODE).for_each(|id| cluster.restart(id));
+        Self::in_cluster(cluster)
+    }
+}
+
+/// Time.
+impl ClientFixture {
+    pub(crate) fn now(&self) -> Timestamp {
+        self.clock.wall()
+    }
+
+    /// Advances the clock and runs the work that is due. A cluster skips all but the last 500 ms.
+    pub(crate) fn advance(&self, duration: Duration) {
+        if let Some(cluster) = &self.cluster {
+            self.clock.advance(duration.saturating_sub(STEP));
+            cluster.run_for(duration.min(STEP));
+        } else {
+            self.clock.advance(duration);
+            self.log.tick();
+        }
+    }
+
+    /// Waits for the sessions of crashed group members to time out. A standalone log removes them when it opens.
+    pub(crate) fn expire_crashed_members(&self) {
+        if self.is_remote() {
+            // A coordinator does not count skipped time against a session.
+            self.poll_for(&mut [], 50);
+        }
+    }
+
+    /// Runs the work that is due, and lets its requests complete.
+    pub(crate) fn tick(&self) {
+        self.log.tick();
+        self.settle();
+    }
+
+    /// Lets the requests in flight complete. Does nothing in a standalone log.
+    pub(crate) fn settle(&self) {
+        self.wait_for_network(|cluster, duration| {
+            cluster.run_for(duration);
+            None::<()>
+        });
+    }
+
+    /// Calls `wait` for each of the [`WAIT_PHASES`] until it has a result.
+    fn wait_for_network<T>(&self, mut wait: impl FnMut(&TestCluster, Duration) -> Option<T>) -> Option<T> {
+        let cluster = self.cluster.as_ref()?;
+        let result = WAIT_PHASES.into_iter().find_map(|(faults, duration)| {
+            cluster.set_faults(faults);
+            wait(cluster, duration)
+        });
+        cluster.set_faults(Faults::LOSSY);
+        result
+    }
+}
+
+/// Topics and their storage.
+impl ClientFixture {
+    pub(crate) fn create_topic(&self, name: &str, partitions: u32) {
+        let config = TopicConfig::new().partitions(partitions).durability(Durability::Sync);
+        self.log.create_topic(name, config.retention(Retention::forever())).unwrap();
+    }
+
+    /// Sends `count` batches of one record.
+    pub(crate) fn send(&self, topic: &str, partition: u32, count: usize) {
+        let producer = self.log.producer().open().unwrap();
+        for _ in 0..count {
+            let delivery = producer.send(topic, Record::new("v").partition(partition)).unwrap();
+            delivery.wait().unwrap();
+        }
+    }
+
+    /// Returns the leader's replica of each partition of `topic`, once the requests in flight have completed.
+    pub(crate) fn partitions(&self, topic: &str) -> Vec<Partition> {
+        self.settle();
+        let states = self.log.partition_states(topic).unwrap();
+        let replicas = states.iter().zip(0..).map(|(state, index)| match &self.cluster {
+            Some(cluster) => cluster.log(state.leader.unwrap().0).partition(topic, index),
+            None => self.log.partition(topic, index),
+        });
+        replicas.map(Result::unwrap).collect()
+    }
+
+    pub(crate) fn partition(&self, topic: &str, index: u32) -> Partition {
+        self.partitions(topic).swap_remove(index as usize)
+    }
+
+    /// Returns the storage of a partition's leader, once that has opened its replica.
+    pub(crate) fn leader_storage(&self, topic: &str, index: u32) -> MemoryStorage {
+        self.settle();
+        let Some(cluster) = &self.cluster else { return self.storage.clone() };
+        cluster.storage(cluster.leader(topic, index))
+    }
+
+    /// Returns the storage of every node.
+    pub(crate) fn storages(&self) -> Vec<MemoryStorage> {
+        let Some(cluster) = &self.cluster else { return vec![self.storage.clone()] };
+        (0..=CLIENT_NODE).map(|id| cluster.storage(id)).collect()
+    }
+
+    pub(crate) fn is_remote(&self) -> bool {
+        self.cluster.is_some()
+    }
+
+    /// Returns the log directory of each node.
+    pub(crate) fn directory(&self) -> &'static str {
+        if self.is_remote() { cluster::DIRECTORY } else { "data" }
+    }
+}
+
+/// Polling.
+impl ClientFixture {
+    /// Returns a builder for a member of group `g` that subscribes to `topic`.
+    pub(crate) fn member(&self, topic: &str) -> ConsumerBuilder {
+        self.log.consumer("g").subscribe([topic])
+    }
+
+    /// Calls `try_poll`. If that has no result in a cluster, waits for the requests in flight.
+    pub(crate) fn try_poll(&self, client: &mut dyn Poll) -> Result<ConsumerRecords> {
+        let records = client.try_poll()?;
+        self.wait_if_empty(client, records)
+    }
+
+    /// Like [`Self::try_poll`], but calls `poll(Duration::ZERO)`, which waits for the initial assignment.
+    pub(crate) fn poll(&self, client: &mut dyn Poll) -> Result<ConsumerRecords> {
+        let records = client.poll(Duration::ZERO)?;
+        self.wait_if_empty(client, records)
+    }
+
+    /// Like [`Self::try_poll`], but the result does not depend on which leader responds first.
+    pub(crate) fn poll_in_order(&self, client: &mut dyn Poll) -> Result<ConsumerRecords> {
+        // A fetch may have to wait for the lookup of the committed offset.
+        for _ in 0..if self.is_remote() { 2 } else { 0 } {
+            self.settle();
+            let records = client.try_poll()?;
+            if !records.is_empty() {
+                return Ok(records);
+            }
+        }
+        self.settle();
+        self.try_poll(client)
+    }
+
+    fn wait_if_empty(&self, client: &mut dyn Poll, records: ConsumerRecords) -> Result<ConsumerRecords> {
+        if !records.is_empty() {
+            return Ok(records);
+        }
+        let has_result = |result: &Result<ConsumerRecords>| !result.as_ref().is_ok_and(ConsumerRecords::is_empty);
+        self.wait_for_network(|_, duration| Some(client.poll(duration)).filter(has_result)).unwrap_or(Ok(records))
+    }
+
+    /// Polls until no records are left.
+    pub(crate) fn drain(&self, client: &mut dyn Poll) -> Vec<ConsumedRecord> {
+        until_empty(|| self.try_poll(client)).flat_map(|records| consumed(&records)).collect()
+    }
+
+    /// Like [`Self::drain`], but returns the values.
+    pub(crate) fn drain_values(&self, client: &mut dyn Poll) -> Vec<String> {
+        let polls: Vec<_> = until_empty(|| self.try_poll(client)).collect();
+        polls.iter().flatten().map(|record| record.value_str().unwrap().to_owned()).collect()
+    }
+
+    /// Waits for the initial assignment, then polls until no records are left.
+    pub(crate) fn join_and_drain(&self, consumer: &mut Consumer) -> Vec<ConsumedRecord> {
+        [consumed(&consumer.poll(Duration::ZERO).unwrap()), self.drain(consumer)].concat()
+    }
+
+    /// Advances the clock by `seconds`, polling every 500 ms, and returns each consumer's records. Asserts that no
+    /// partition has two owners. Only the last polls wait for the network.
+    pub(crate) fn poll_for(&self, consumers: &mut [&mut Consumer], seconds: u64) -> Vec<Vec<ConsumedRecord>> {
+        let mut received = vec![Vec::new(); consumers.len()];
+        for steps_left in (0..seconds * 2).rev() {
+            self.advance(STEP);
+            for (consumer, received) in consumers.iter_mut().zip(&mut received) {
+                let poll = || if steps_left == 0 { self.try_poll(*consumer) } else { consumer.try_poll() };
+                received.extend(until_empty(poll).flat_map(|records| consumed(&records)));
+            }
+            let assigned: Vec<_> = consumers.iter().flat_map(|consumer| consumer.assignment()).collect();
+            assert_eq!(
+                assigned.iter().collect::<BTreeSet<_>>().len(),
+                assigned.len(),
+                "a partition has two owners: {assigned:?}"
+            );
+        }
+        received
+    }
+}
+
+fn until_empty(poll: impl FnMut() -> Result<ConsumerRecords>) -> impl Iterator<Item = ConsumerRecords> {
+    std::iter::repeat_with(poll).map(Result::unwrap).take_while(|records| !records.is_empty())
+}
+
+fn consumed(records: &ConsumerRecords) -> Vec<ConsumedRecord> {
+    let name = format!("{}-{}", records.topic(), records.partition());
+    records.records().map(|record| (name.clone(), record.offset().0)).collect()
+}
+
+/// A consumer or a reader.
+pub(crate) trait Poll {
+    fn poll(&mut self, timeout: Duration) -> Result<ConsumerRecords>;
+    fn try_poll(&mut self) -> Result<ConsumerRecords>;
+}
+
+impl Poll for Consumer {
+    fn poll(&mut self, timeout: Duration) -> Result<ConsumerRecords> {
+        self.poll(timeout)
+    }
+
+    fn try_poll(&mut self) -> Result<ConsumerRecords> {
+        self.try_poll()
+    }
+}
+
+impl Poll for Reader {
+    fn poll(&mut self, timeout: Duration) -> Result<ConsumerRecords> {
+        self.poll(timeout)
+    }
+
+    fn try_poll(&mut self) -> Result<ConsumerRecords> {
+        self.try_poll()
+    }
+}
