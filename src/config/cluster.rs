@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use super::Durability;
 use crate::error::{Error, Result};
 use crate::types::NodeId;
 
@@ -42,6 +43,8 @@ pub struct ClusterConfig {
     pub offsets_topic_partitions: u32,
     /// See [`transaction_topic_partitions()`](Self::transaction_topic_partitions()).
     pub transaction_topic_partitions: u32,
+    /// See [`internal_topic_durability()`](Self::internal_topic_durability()).
+    pub internal_topic_durability: Durability,
 }
 
 impl ClusterConfig {
@@ -61,6 +64,7 @@ impl ClusterConfig {
             shutdown_timeout: Duration::from_secs(5),
             offsets_topic_partitions: 50,
             transaction_topic_partitions: 50,
+            internal_topic_durability: Durability::Auto,
         }
     }
 
@@ -140,6 +144,15 @@ impl ClusterConfig {
     #[doc(alias = "transaction.state.log.num.partitions")]
     pub const fn transaction_topic_partitions(mut self, count: u32) -> Self {
         self.transaction_topic_partitions = count;
+        self
+    }
+
+    /// Sets the durability of `__consumer_offsets` and `__transaction_state`. Has no effect once they exist.
+    /// Default: [`Durability::Auto`].
+    ///
+    /// Use [`Durability::Sync`] if committed offsets and transactions must survive a power loss on all nodes at once.
+    pub const fn internal_topic_durability(mut self, durability: Durability) -> Self {
+        self.internal_topic_durability = durability;
         self
     }
 

@@ -117,6 +117,7 @@ impl<K: CoordinatorKind> CoordinatorRuntime<K> {
         }
         let config = TopicConfig::new()
             .partitions(K::partition_count(self.env.cluster()))
+            .durability(self.env.cluster().map(|cluster| cluster.internal_topic_durability).unwrap_or_default())
             .cleanup_policy(CleanupPolicy::Compact)
             .segment_bytes(SEGMENT_BYTES)
             .max_message_bytes(K::MAX_MESSAGE_BYTES);

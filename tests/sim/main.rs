@@ -27,6 +27,7 @@ mod admin;
 mod assignment;
 mod commits;
 mod compaction;
+mod coverage;
 mod faults;
 mod group_liveness;
 mod group_model;
@@ -56,7 +57,8 @@ mod world;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::time::Instant;
 
-use trace::{Counters, MIN_SEEDS_FOR_COMMON_EVENTS};
+use coverage::{MIN_SEEDS_FOR_COMMON_EVENTS, REQUIRED_EVENTS};
+use trace::Counters;
 use world::World;
 
 /// The result of a successful run.
@@ -102,7 +104,7 @@ fn invariants_hold_under_faults() {
     }
     let seconds = start.elapsed().as_secs_f64();
     println!("{count} seeds in {seconds:.1} s\n{counters}");
-    counters.assert_coverage(count);
+    counters.assert_coverage(count, REQUIRED_EVENTS);
 }
 
 #[test]

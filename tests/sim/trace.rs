@@ -1,4 +1,4 @@
-//! The event trace and coverage counters of a run.
+//! The event trace and coverage counters of a run. The cluster simulator uses them too.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -40,9 +40,10 @@ impl Trace {
         let recent = &self.lines[self.lines.len().saturating_sub(FAILURE_CONTEXT_LINES)..];
         format!(
             "\n{}\n\nseed {seed} fails at step {}; reproduce with: SIM_SEED={seed} cargo test --release \
-                 --test sim",
+                 --test {}",
             recent.join("\n"),
-            self.step
+            self.step,
+            env!("CARGO_CRATE_NAME")
         )
     }
 }
@@ -59,71 +60,14 @@ impl Counters {
     }
 
     /// Asserts that every event expected for this many seeds occurred, so that the simulation cannot pass vacuously.
-    pub(crate) fn assert_coverage(&self, seeds: u64) {
-        let required = [(MIN_SEEDS_FOR_COMMON_EVENTS, COMMON_EVENTS), (MIN_SEEDS_FOR_RARE_EVENTS, RARE_EVENTS)]
-            .into_iter()
-            .filter(|(min_seeds, _)| seeds >= *min_seeds);
-        for event in required.flat_map(|(_, events)| events) {
+    /// Each list in `required` comes with the number of seeds that must cover it.
+    pub(crate) fn assert_coverage(&self, seeds: u64, required: &[(u64, &[&str])]) {
+        let required = required.iter().filter(|(min_seeds, _)| seeds >= *min_seeds);
+        for event in required.flat_map(|(_, events)| *events) {
             assert!(self.0.contains_key(event), "no run covered the event: {event}\n{self}");
         }
     }
 }
-
-/// The number of seeds that must cover all of [`COMMON_EVENTS`].
-pub(crate) const MIN_SEEDS_FOR_COMMON_EVENTS: u64 = 100;
-const MIN_SEEDS_FOR_RARE_EVENTS: u64 = 1_000;
-
-const RARE_EVENTS: &[&str] = &[
-    "in-doubt transaction commits",
-    "fenced instance id errors",
-    "group offset resets",
-    "groups deleted",
-    "consumer log truncation errors",
-    "offsets topic bit flips",
-    "offsets expired",
-    "group size limit errors",
-];
-
-const COMMON_EVENTS: &[&str] = &[
-    "power losses",
-    "kills",
-    "closes",
-    "failed opens",
-    "faults",
-    "durable acks",
-    "non-durable acks",
-    "failed deliveries",
-    "records read",
-    "reader out-of-range errors",
-    "topics deleted",
-    "partitions added",
-    "retention deletions",
-    "explicit record deletions",
-    "deletions blocked by a pin",
-    "reopened partitions",
-    "corrupt batch errors",
-    "transactional producers opened",
-    "transactions committed",
-    "transactions aborted",
-    "transactions timed out",
-    "producer fenced errors",
-    "compactions",
-    "partitions assigned",
-    "partitions revoked",
-    "partitions lost",
-    "records read in groups",
-    "offset commits",
-    "async commits",
-    "automatic commits",
-    "transactional offset commits",
-    "rejected commits",
-    "revoked-before-commit errors",
-    "failed commits",
-    "consumers dropped",
-    "consumers closed",
-    "consumer out-of-range errors",
-    "new partitions read from the start",
-];
 
 impl fmt::Display for Counters {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

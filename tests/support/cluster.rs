@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use taffrail::clock::{Clock, ManualClock, MonotonicTime};
@@ -61,6 +61,7 @@ impl TestClusterBuilder {
             clock: Arc::new(ManualClock::at(Timestamp(1_700_000_000_000))),
             network: Mutex::new(Network::new(self.seed, self.faults)),
             running: Mutex::default(),
+            on_step: OnceLock::new(),
         };
         let cluster = TestCluster { world: Arc::new(world), disks: Mutex::default(), options: self };
         cluster.log_builder(0).format(NodeId(0), cluster.config()).unwrap();
@@ -111,6 +112,17 @@ impl TestCluster {
         self.world.clock.monotonic()
     }
 
+    /// Sets a function that is called each time the nodes have run, also during blocking calls, including its own. It
+    /// returns the latest time for its next call.
+    pub fn on_step(&self, step: impl Fn() -> MonotonicTime + Send + Sync + 'static) {
+        assert!(self.world.on_step.set(Box::new(step)).is_ok());
+    }
+
+    /// Returns the offset that is added to the clocks of a running node until it restarts.
+    pub fn clock_skew(&self, id: u32) -> Arc<ManualClock> {
+        Arc::clone(&lock(&self.world.running)[&id].process.skew)
+    }
+
     pub fn run_for(&self, duration: Duration) {
         self.world.run(None, self.now().after(duration), &mut || false);
     }
@@ -136,6 +148,11 @@ impl TestCluster {
 
     pub fn unblock(&self, from: u32, to: u32) {
         lock(&self.world.network).blocked.remove(&(from, to));
+    }
+
+    /// Holds later frames from `from` to `to` until `duration` has passed.
+    pub fn clog(&self, from: u32, to: u32, duration: Duration) {
+        lock(&self.world.network).clogged.insert((from, to), self.now().after(duration));
     }
 
     /// Blocks all links to and from a node.
@@ -220,8 +237,8 @@ impl TestCluster {
             self.kill(id);
         }
         while lock(&self.world.network).receive(id, self.now()).is_some() {}
-        let world = Arc::clone(&self.world);
-        let process = Arc::new(Process { id, world, is_dead: false.into(), time_since_death: ManualClock::default() });
+        let (world, storage) = (Arc::clone(&self.world), self.storage(id));
+        let process = Arc::new(Process { id, world, storage, is_terminated: false.into(), skew: Arc::default() });
         let builder = self.log_builder(id).clock(process.clone()).cluster(NodeId(id), config, Arc::clone(&process));
         let log = (self.options.customize)(id, builder.client_only(id == 0)).open()?;
         lock(&self.world.running).insert(id, RunningNode { log, process, is_paused: false });
@@ -321,6 +338,7 @@ struct World {
     clock: Arc<ManualClock>,
     network: Mutex<Network>,
     running: Mutex<BTreeMap<u32, RunningNode>>,
+    on_step: OnceLock<Box<dyn Fn() -> MonotonicTime + Send + Sync>>,
 }
 
 impl World {
@@ -328,10 +346,10 @@ impl World {
     /// or `false` at `deadline`.
     fn run(&self, waiting: Option<u32>, deadline: MonotonicTime, condition: &mut dyn FnMut() -> bool) -> bool {
         loop {
-            let nodes = self.runnable(waiting);
-            for (_, log) in &nodes {
+            for (_, log) in self.runnable(waiting) {
                 log.tick();
             }
+            let next_step = self.on_step.get().map(|step| step());
             if condition() {
                 return true;
             }
@@ -339,13 +357,20 @@ impl World {
             if now >= deadline {
                 return false;
             }
-            let ids = nodes.iter().map(|(id, _)| *id).chain(waiting);
-            let arrivals = ids.filter_map(|id| lock(&self.network).next_arrival(id));
-            let next = nodes.iter().filter_map(|(_, log)| log.next_tick()).chain(arrivals).fold(deadline, Ord::min);
+            let next = self.next_event(waiting).into_iter().chain(next_step).fold(deadline, Ord::min);
             // Whole milliseconds keep the wall clock in step with the monotonic one.
             self.clock
                 .advance(Duration::from_millis(next.0.saturating_sub(now.0).div_ceil(1_000_000)).max(MILLISECOND));
         }
+    }
+
+    /// Returns the next time at which a frame arrives or a node has work.
+    fn next_event(&self, waiting: Option<u32>) -> Option<MonotonicTime> {
+        let running = lock(&self.running);
+        let nodes = running.iter().filter(|(id, node)| !node.is_paused && Some(**id) != waiting);
+        let ids = nodes.clone().map(|(id, _)| *id).chain(waiting);
+        let arrivals = ids.filter_map(|id| lock(&self.network).next_arrival(id));
+        nodes.filter_map(|(_, node)| node.next_tick()).chain(arrivals).min()
     }
 
     fn runnable(&self, except: Option<u32>) -> Vec<(u32, Log)> {
@@ -362,8 +387,12 @@ struct RunningNode {
 }
 
 impl RunningNode {
+    fn next_tick(&self) -> Option<MonotonicTime> {
+        Some(MonotonicTime(self.log.next_tick()?.0.saturating_sub(self.process.skew.monotonic().0)))
+    }
+
     fn terminate(self) {
-        self.process.is_dead.store(true, Ordering::Relaxed);
+        self.process.is_terminated.store(true, Ordering::Relaxed);
         drop(self.log.close());
     }
 }
@@ -372,29 +401,38 @@ impl RunningNode {
 struct Process {
     id: u32,
     world: Arc<World>,
-    is_dead: AtomicBool,
-    /// Lets the shutdown of a killed node time out without any time passing for the others.
-    time_since_death: ManualClock,
+    storage: MemoryStorage,
+    is_terminated: AtomicBool,
+    /// Added to the shared clock. It also lets calls on a killed node time out without time passing for the others.
+    skew: Arc<ManualClock>,
+}
+
+impl Process {
+    fn is_dead(&self) -> bool {
+        self.is_terminated.load(Ordering::Relaxed) || self.storage.is_killed()
+    }
 }
 
 impl Transport for Process {
     fn send(&self, to: NodeId, frame: Frame) {
-        if !self.is_dead.load(Ordering::Relaxed) {
-            lock(&self.world.network).send(self.id, to.0, frame, self.monotonic());
+        if !self.is_dead() {
+            lock(&self.world.network).send(self.id, to.0, frame, self.world.clock.monotonic());
         }
     }
 
     fn recv(&self, timeout: Duration) -> Option<(NodeId, Frame)> {
-        if self.is_dead.load(Ordering::Relaxed) {
-            self.time_since_death.advance(timeout.max(Duration::from_secs(1)));
+        if self.is_dead() {
+            self.skew.advance(timeout.max(Duration::from_secs(1)));
             return None;
         }
-        let receive = || lock(&self.world.network).receive(self.id, self.monotonic());
+        let receive = || lock(&self.world.network).receive(self.id, self.world.clock.monotonic());
         let mut received = receive();
         if received.is_none() && !timeout.is_zero() {
-            self.world.run(Some(self.id), self.monotonic().after(timeout), &mut || {
-                received = receive();
-                received.is_some()
+            self.world.run(Some(self.id), self.world.clock.monotonic().after(timeout), &mut || {
+                self.is_dead() || {
+                    received = receive();
+                    received.is_some()
+                }
             });
         }
         received.map(|(from, frame)| (NodeId(from), frame))
@@ -403,11 +441,11 @@ impl Transport for Process {
 
 impl Clock for Process {
     fn wall(&self) -> Timestamp {
-        self.world.clock.wall()
+        Timestamp(self.world.clock.wall().0 + self.skew.wall().0)
     }
 
     fn monotonic(&self) -> MonotonicTime {
-        MonotonicTime(self.world.clock.monotonic().0 + self.time_since_death.monotonic().0)
+        MonotonicTime(self.world.clock.monotonic().0 + self.skew.monotonic().0)
     }
 }
 

@@ -30,6 +30,8 @@ pub struct Network {
     /// The links that drop the frames sent on them, as (sender, destination).
     pub blocked: BTreeSet<(u32, u32)>,
     pub bytes_sent: usize,
+    /// The links that hold the frames sent on them until a certain time.
+    pub clogged: BTreeMap<(u32, u32), MonotonicTime>,
     random_state: u64,
     sequence: u64,
     inboxes: BTreeMap<u32, Inbox>,
@@ -70,7 +72,8 @@ impl Network {
     }
 
     fn enqueue(&mut self, from: u32, to: u32, frame: Frame, now: MonotonicTime, max_delay_ms: u64) {
-        let arrival = now.after(Duration::from_millis(1 + self.random() % (max_delay_ms + 1)));
+        let departure = self.clogged.get(&(from, to)).map_or(now, |until| now.max(*until));
+        let arrival = departure.after(Duration::from_millis(1 + self.random() % (max_delay_ms + 1)));
         self.sequence += 1;
         self.inboxes.entry(to).or_default().insert((arrival, self.sequence), (from, frame));
     }

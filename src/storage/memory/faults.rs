@@ -220,11 +220,17 @@ pub(super) struct FaultInjector {
     pub(super) operation_count: u64,
     pub(super) rules: Vec<FaultRule>,
     pub(super) crash_at: Option<u64>,
+    pub(super) kill_at: Option<u64>,
     pub(super) is_disk_full: bool,
     pub(super) history: Option<Vec<Operation>>,
 }
 
 impl FaultInjector {
+    /// Returns `true` if the process is killed before the operation starts.
+    pub(super) fn kills_before(&self, pending: &PendingOperation<'_>) -> bool {
+        pending.kind.is_mutating() && self.kill_at.is_some_and(|kill_at| kill_at <= self.operation_count)
+    }
+
     /// Numbers and records the operation, then evaluates the rules.
     pub(super) fn evaluate(&mut self, pending: &PendingOperation<'_>) -> FaultDecision {
         let number = self.operation_count;

@@ -86,6 +86,10 @@ impl SimulatedMachine {
         self.run_state == RunState::PowerLost
     }
 
+    pub(super) fn is_killed(&self) -> bool {
+        self.run_state == RunState::Killed
+    }
+
     /// Kills the process and returns the state that the next process sees.
     pub(super) fn kill(&mut self) -> Self {
         if self.run_state == RunState::Running {
@@ -151,6 +155,9 @@ impl SimulatedMachine {
 
     /// Numbers an operation and evaluates the fault rules. Fails after a crash or kill.
     pub(super) fn evaluate_faults(&mut self, operation: &PendingOperation<'_>) -> io::Result<FaultDecision> {
+        if self.run_state == RunState::Running && self.faults.kills_before(operation) {
+            self.run_state = RunState::Killed;
+        }
         match self.run_state {
             RunState::Running => {}
             RunState::Killed => return Err(io::Error::other("the process was killed")),

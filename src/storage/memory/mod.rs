@@ -117,6 +117,12 @@ impl MemoryStorage {
         self.machine.lock().has_lost_power()
     }
 
+    /// Returns whether the process was killed through [`Self::kill_at`] or [`Self::kill`].
+    #[must_use]
+    pub fn is_killed(&self) -> bool {
+        self.machine.lock().is_killed()
+    }
+
     fn from_machine(machine: SimulatedMachine) -> Self {
         Self { machine: Arc::new(Mutex::new(machine)) }
     }
@@ -176,6 +182,12 @@ impl MemoryStorage {
         self.machine.lock().faults.crash_at = Some(number);
     }
 
+    /// Schedules a process kill before the first [mutating](OperationKind::is_mutating) operation from `number` onwards,
+    /// so that it and all later operations fail. Continue with [`Self::kill`] or [`Self::crash`].
+    pub fn kill_at(&self, number: u64) {
+        self.machine.lock().faults.kill_at = Some(number);
+    }
+
     /// Simulates a full disk until [`Self::clear_disk_full`] is called.
     ///
     /// Growing a file or creating a directory entry fails. Overwriting existing bytes still succeeds.
@@ -188,11 +200,12 @@ impl MemoryStorage {
         self.machine.lock().faults.is_disk_full = false;
     }
 
-    /// Clears all fault rules, the full-disk condition and any scheduled crash.
+    /// Clears all fault rules, the full-disk condition and any scheduled crash or kill.
     pub fn clear_faults(&self) {
         let faults = &mut self.machine.lock().faults;
         faults.rules.clear();
         faults.crash_at = None;
+        faults.kill_at = None;
         faults.is_disk_full = false;
     }
 

@@ -333,6 +333,16 @@ fn modification_time_follows_set_time() {
 }
 
 #[test]
+fn scheduled_kill_precedes_the_next_mutating_operation() {
+    let storage = MemoryStorage::new(1);
+    let file = create(&storage, "/unsynced");
+    storage.kill_at(storage.operation_count());
+    assert!(file.len().is_ok() && !storage.is_killed());
+    assert!(file.sync().is_err() && storage.is_killed());
+    assert!(storage.kill().contents("/unsynced").is_some());
+}
+
+#[test]
 fn restart_clears_faults_and_history() {
     let storage = MemoryStorage::new(1);
     storage.fail_from(0, Fault::PermissionDenied);

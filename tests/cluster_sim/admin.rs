@@ -1,0 +1,80 @@
+//! Administrative calls from any node.
+
+use std::time::Duration;
+
+use taffrail::{Error, Log, Result};
+
+use crate::model::Process;
+use crate::plan::{CLEANED, EVENTS, millis};
+use crate::rng::Rng;
+use crate::world::{Actor, World};
+
+/// A topic that is created and deleted repeatedly. Its replicas are not protected.
+const TEMPORARY: &str = "temporary";
+
+#[derive(Default)]
+pub(crate) struct Admin {
+    topic_exists: bool,
+    /// Whether a failed request may still create or delete the topic.
+    is_in_doubt: bool,
+    has_recovered: bool,
+}
+
+impl Actor for Admin {
+    fn step(&mut self, world: &World, rng: &mut Rng) -> Duration {
+        let Some(process) = world.random_process(rng).filter(|_| !self.has_recovered) else { return millis(100) };
+        let call = |name, result: Result<()>| world.success(&process, format_args!("admin {name}"), result).is_some();
+        let log = &process.log;
+        if !world.has_faults() {
+            self.has_recovered = call("elects preferred leaders", log.elect_preferred_leaders().map(drop));
+            return millis(100);
+        }
+        match rng.below(8) {
+            0..3 => call("elects preferred leaders", log.elect_preferred_leaders().map(drop)),
+            3 => {
+                let config = world.plan.topic_config(EVENTS).flush_interval(millis(rng.between(50, 5_000)));
+                call("changes a configuration", log.set_topic_config(EVENTS, config))
+            }
+            4 => call("measures lag", log.lag("setup").map(drop)),
+            5 => call("cleans a partition", clean(world, rng, log)),
+            _ => self.create_or_delete(world, &process),
+        };
+        millis(rng.between(1, 1_000))
+    }
+
+    fn has_recovered(&self, world: &World) -> bool {
+        let topics = |node| world.cluster.log(node).list_topics();
+        self.has_recovered
+            && world.plan.nodes().all(|node| topics(node) == topics(0))
+            && (self.is_in_doubt || topics(0).iter().any(|topic| topic == TEMPORARY) == self.topic_exists)
+            && world.cluster.log(0).describe_cluster().unwrap().under_replicated.is_empty()
+    }
+}
+
+impl Admin {
+    fn create_or_delete(&mut self, world: &World, process: &Process) -> bool {
+        let (event, result) = if self.topic_exists {
+            ("topics deleted", process.log.delete_topic(TEMPORARY))
+        } else {
+            ("topics created", process.log.create_topic(TEMPORARY, world.plan.topic_config(CLEANED)).map(drop))
+        };
+        match world.outcome(process, format_args!("admin: {event}"), result) {
+            Some(Ok(())) => world.count(event),
+            Some(Err(error @ (Error::TopicExists { .. } | Error::UnknownTopic { .. }))) => {
+                assert!(self.is_in_doubt, "unexpected error: {error}");
+            }
+            _ => self.is_in_doubt = true,
+        }
+        self.topic_exists = !self.topic_exists;
+        !self.is_in_doubt
+    }
+}
+
+fn clean(world: &World, rng: &mut Rng, log: &Log) -> Result<()> {
+    if world.plan.is_compacted(CLEANED) {
+        return log.compact(CLEANED, 0).map(drop);
+    }
+    let partition = log.partition(CLEANED, 0)?;
+    let offset = rng.between(partition.log_start_offset().0, partition.high_watermark().0);
+    partition.delete_records(Some(taffrail::Offset(offset))).map(drop)
+}

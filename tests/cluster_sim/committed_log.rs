@@ -1,0 +1,129 @@
+//! Everything that was ever committed to a partition, regardless of later compaction and retention.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use taffrail::partition::ReadLimit;
+use taffrail::record::{ControlRecord, RecordView};
+use taffrail::types::{IsolationLevel, LeaderEpoch, ProducerId};
+use taffrail::{Offset, Partition, ReadOptions, Result};
+
+/// Returns the index of a record in the history, or `None` if the library wrote it.
+pub(crate) fn record_id(record: &RecordView<'_>) -> Option<usize> {
+    Some(usize::from_be_bytes(record.headers().next()?.value()?.try_into().ok()?))
+}
+
+/// The content of one offset.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Entry {
+    pub(crate) offset: Offset,
+    pub(crate) id: Option<usize>,
+    epoch: Option<LeaderEpoch>,
+    /// The producer of a transactional record or a marker.
+    transaction: Option<ProducerId>,
+    control: Option<ControlRecord>,
+    key: Option<Vec<u8>>,
+    value: Option<Vec<u8>>,
+}
+
+impl Entry {
+    pub(crate) fn read(replica: &Partition, offsets: Range<Offset>) -> Result<Vec<Self>> {
+        let options = ReadOptions::new().up_to(ReadLimit::LogEnd).isolation_level(IsolationLevel::ReadUncommitted);
+        let (mut entries, mut next) = (Vec::new(), offsets.start);
+        while next < offsets.end {
+            let data = replica.try_read(next, options)?;
+            assert!(data.next_offset() > next, "a read of {} makes no progress at {next}", replica.name());
+            for batch in data.batches() {
+                let records = batch.records().filter(|record| (next..offsets.end).contains(&record.offset()));
+                entries.extend(records.map(|record| Self {
+                    offset: record.offset(),
+                    id: record_id(&record),
+                    epoch: batch.header().leader_epoch(),
+                    transaction: batch.header().producer_id().filter(|_| batch.header().is_transactional()),
+                    control: batch.control(),
+                    key: record.key().map(<[u8]>::to_vec),
+                    value: record.value().map(<[u8]>::to_vec),
+                }));
+            }
+            next = data.next_offset();
+        }
+        Ok(entries)
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Status {
+    /// A plain record, or one whose transaction has committed.
+    Visible,
+    Undecided,
+    Aborted,
+    Marker,
+}
+
+#[derive(Default)]
+pub(crate) struct CommittedLog {
+    /// Indexed by offset.
+    entries: Vec<(Entry, Status)>,
+    open_transactions: BTreeMap<ProducerId, Vec<usize>>,
+}
+
+impl CommittedLog {
+    pub(crate) fn end(&self) -> Offset {
+        Offset(self.entries.len() as u64)
+    }
+
+    pub(crate) fn get(&self, offset: Offset) -> Option<&(Entry, Status)> {
+        self.entries.get(offset.0 as usize)
+    }
+
+    pub(crate) fn has_open_transactions(&self) -> bool {
+        !self.open_transactions.is_empty()
+    }
+
+    /// Appends an entry. For a marker, returns the ids of the records that it decides, and whether they committed.
+    pub(crate) fn push(&mut self, entry: Entry) -> Vec<(usize, bool)> {
+        assert_eq!(entry.offset, self.end(), "committed offsets have a gap");
+        let mut decided = Vec::new();
+        let status = match (entry.transaction, &entry.control) {
+            (None, _) => Status::Visible,
+            (Some(producer), None) => {
+                self.open_transactions.entry(producer).or_default().push(self.entries.len());
+                Status::Undecided
+            }
+            (Some(producer), Some(marker)) => {
+                let is_commit = matches!(marker, ControlRecord::Commit { .. });
+                for index in self.open_transactions.remove(&producer).unwrap_or_default() {
+                    let (entry, status) = &mut self.entries[index];
+                    *status = if is_commit { Status::Visible } else { Status::Aborted };
+                    decided.extend(entry.id.map(|id| (id, is_commit)));
+                }
+                Status::Marker
+            }
+        };
+        self.entries.push((entry, status));
+        decided
+    }
+
+    /// Returns the entries in `offsets` that a read must not skip.
+    pub(crate) fn required(
+        &self,
+        offsets: Range<Offset>,
+        isolation: IsolationLevel,
+        is_compacted: bool,
+    ) -> impl Iterator<Item = &Entry> {
+        let entries = self.entries.iter().take(offsets.end.0 as usize).skip(offsets.start.0 as usize);
+        let required = entries.filter(move |(entry, status)| match status {
+            Status::Visible => !is_compacted || (entry.value.is_some() && !self.is_superseded(entry)),
+            Status::Undecided => true,
+            Status::Aborted => !is_compacted && isolation == IsolationLevel::ReadUncommitted,
+            Status::Marker => false,
+        });
+        required.map(|(entry, _)| entry)
+    }
+
+    /// Returns `true` if a later visible record has the same key.
+    pub(crate) fn is_superseded(&self, entry: &Entry) -> bool {
+        let later = &self.entries[entry.offset.0 as usize + 1..];
+        later.iter().any(|(other, status)| *status == Status::Visible && other.key == entry.key)
+    }
+}

@@ -1,0 +1,272 @@
+//! Injects faults into the network, the processes, the clocks and the disks, and repairs them later.
+//!
+//! Whether a node that died has also lost power or its disk is decided when it restarts. No other node can tell the
+//! difference, and by then it is known which replicas the controller still relies on.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use taffrail::Timestamp;
+use taffrail::clock::MonotonicTime;
+use taffrail::config::Durability;
+use taffrail::storage::{Fault, MemoryStorage};
+
+use crate::model::{Damage, Process};
+use crate::plan::millis;
+use crate::protection;
+use crate::rng::Rng;
+use crate::support::cluster::{Faults, active_nodes};
+use crate::world::{Actor, World};
+
+#[derive(Clone, Copy, Debug)]
+enum Kind {
+    LossyNetwork,
+    Partition,
+    Clog,
+    Pause,
+    ClockJump,
+    Kill,
+    KillAtOperation,
+    CleanShutdown,
+    CorrelatedPowerLoss,
+    DiskFull,
+    IoErrors,
+}
+
+const WEIGHTS: [(u64, Kind); 11] = [
+    (2, Kind::LossyNetwork),
+    (5, Kind::Partition),
+    (3, Kind::Clog),
+    (2, Kind::Pause),
+    (1, Kind::ClockJump),
+    (4, Kind::Kill),
+    (4, Kind::KillAtOperation),
+    (2, Kind::CleanShutdown),
+    (2, Kind::CorrelatedPowerLoss),
+    (1, Kind::DiskFull),
+    (2, Kind::IoErrors),
+];
+
+/// What a node loses besides its process.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Loss {
+    Nothing,
+    Power,
+    Disk,
+}
+
+/// The end of a fault on one node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Repair {
+    Restart(Loss),
+    Resume,
+    FixDisk,
+}
+
+pub(crate) struct FaultInjector {
+    /// Each run leaves out some kinds of faults and emphasizes others.
+    weights: [(u64, Kind); 11],
+    max_interval_ms: u64,
+    next_fault: MonotonicTime,
+    repairs: BTreeMap<u32, (MonotonicTime, Repair)>,
+    blocked_until: BTreeMap<(u32, u32), MonotonicTime>,
+}
+
+impl Actor for FaultInjector {
+    fn step(&mut self, world: &World, rng: &mut Rng) -> Duration {
+        let (cluster, now) = (&world.cluster, world.cluster.now());
+        let is_due = |time| time <= now || !world.has_faults();
+        for ((from, to), _) in self.blocked_until.extract_if(.., |_, until| is_due(*until)) {
+            cluster.unblock(from, to);
+        }
+        for node in world.plan.nodes() {
+            if cluster.storage(node).is_killed() {
+                world.count("kills at a storage operation");
+                self.kill(world, rng, node, None);
+            }
+            match self.repairs.get(&node) {
+                Some(&(time, repair)) if is_due(time) => self.repair(world, rng, node, repair),
+                Some(_) => {}
+                None => protection::forget_reported_damage(&mut world.model.lock(), node),
+            }
+        }
+        if !world.has_faults() {
+            cluster.set_faults(Faults::NONE);
+            world.plan.nodes().for_each(|node| cluster.storage(node).clear_faults());
+        } else if self.next_fault <= now {
+            self.next_fault = now.after(millis(rng.below(self.max_interval_ms)));
+            self.inject(world, rng);
+        }
+        millis(rng.between(1, 15))
+    }
+
+    fn has_recovered(&self, world: &World) -> bool {
+        let sees_all_nodes = |node| active_nodes(&world.cluster.log(node)).into_iter().eq(world.plan.nodes());
+        self.repairs.is_empty() && world.plan.nodes().all(sees_all_nodes)
+    }
+}
+
+impl FaultInjector {
+    pub(crate) fn new(rng: &mut Rng) -> Self {
+        let weights = WEIGHTS.map(|(weight, kind)| (weight * rng.pick(&[0, 1, 1, 3]), kind));
+        let (next_fault, repairs, blocked_until) = Default::default();
+        Self { weights, max_interval_ms: rng.pick(&[300, 700, 1_200]), next_fault, repairs, blocked_until }
+    }
+
+    fn inject(&mut self, world: &World, rng: &mut Rng) {
+        let (cluster, kind, node) = (&world.cluster, rng.weighted(&self.weights), world.plan.random_node(rng));
+        if self.repairs.contains_key(&node) {
+            return;
+        }
+        let duration = random_duration(rng);
+        let (end, storage) = (cluster.now().after(duration), cluster.storage(node));
+        world.log(format_args!("fault: {kind:?} on node {node} for {duration:?}"));
+        match kind {
+            Kind::LossyNetwork => cluster.set_faults(Faults {
+                drop_percent: rng.pick(&[0, 2, 10, 30]),
+                duplicate_percent: rng.pick(&[0, 10, 50]),
+                max_delay_ms: rng.pick(&[0, 3, 10, 30]),
+            }),
+            Kind::Partition => {
+                world.count("network partitions");
+                for (from, to) in random_links(world, rng, node) {
+                    cluster.block(from, to);
+                    self.blocked_until.insert((from, to), end);
+                }
+            }
+            Kind::Clog => {
+                world.count("clogged links");
+                for (from, to) in random_links(world, rng, node) {
+                    cluster.clog(from, to, duration + millis(rng.below(100)));
+                }
+            }
+            Kind::Pause => {
+                world.count("pauses");
+                cluster.pause(node);
+                self.repairs.insert(node, (end, Repair::Resume));
+            }
+            Kind::ClockJump => {
+                world.count("clock jumps");
+                // Leases assume that monotonic clocks run at similar rates. Wall clocks may be far apart.
+                cluster.clock_skew(node).advance(millis(rng.below(20)));
+                cluster.clock_skew(node).set_wall(Timestamp(rng.below(4_000) as i64 - 2_000));
+            }
+            Kind::Kill => {
+                world.count("kills");
+                self.kill(world, rng, node, None);
+            }
+            Kind::KillAtOperation => storage.kill_at(storage.operation_count() + rng.below(200)),
+            Kind::CleanShutdown => {
+                world.count("clean shutdowns");
+                let result = cluster.log(node).close();
+                world.log(format_args!("node {node} closes: {result:?}"));
+                self.kill(world, rng, node, None);
+            }
+            Kind::CorrelatedPowerLoss => {
+                let is_total = rng.one_in(2);
+                if is_total && world.plan.durability == Durability::Sync {
+                    world.count("power losses on all nodes");
+                }
+                for node in world.plan.nodes() {
+                    if is_total || rng.one_in(2) {
+                        self.kill(world, rng, node, Some(Loss::Power));
+                    }
+                }
+            }
+            Kind::DiskFull | Kind::IoErrors => {
+                if protection::try_damage(&mut world.model.lock(), &world.plan, node, Damage::DiskErrors) {
+                    break_disk(world, rng, &storage, kind);
+                    self.repairs.insert(node, (end, Repair::FixDisk));
+                }
+            }
+        }
+    }
+
+    fn kill(&mut self, world: &World, rng: &mut Rng, node: u32, loss: Option<Loss>) {
+        world.log(format_args!("node {node} dies"));
+        let process = world.model.lock().remove_process(node);
+        drop(process);
+        world.cluster.kill(node);
+        let losses = [(3, Loss::Nothing), (3, Loss::Power), (u64::from(node != 0), Loss::Disk)];
+        let loss = loss.unwrap_or_else(|| rng.weighted(&losses));
+        self.repairs.insert(node, (world.cluster.now().after(random_duration(rng)), Repair::Restart(loss)));
+    }
+
+    fn repair(&mut self, world: &World, rng: &mut Rng, node: u32, repair: Repair) {
+        self.repairs.remove(&node);
+        match repair {
+            Repair::Restart(loss) => return restart(world, rng, node, loss),
+            Repair::Resume => world.cluster.resume(node),
+            Repair::FixDisk => {
+                world.cluster.storage(node).clear_faults();
+                let model = &mut *world.model.lock();
+                let replicas = model.partitions.values().filter_map(|partition| partition.replicas.get(&node));
+                replicas.filter(|replica| !replica.is_healthy()).for_each(|_| model.trace.count("poisoned replicas"));
+            }
+        }
+        world.log(format_args!("repair: {repair:?} on node {node}"));
+    }
+}
+
+fn restart(world: &World, rng: &mut Rng, node: u32, loss: Loss) {
+    let is_harmless = loss == Loss::Nothing || (loss == Loss::Power && world.plan.durability == Durability::Sync);
+    let is_allowed =
+        is_harmless || protection::try_damage(&mut world.model.lock(), &world.plan, node, Damage::LostData);
+    let (cluster, loss) = (&world.cluster, if is_allowed { loss } else { Loss::Nothing });
+    world.log(format_args!("node {node} restarts and has lost: {loss:?}"));
+    match loss {
+        Loss::Nothing => {}
+        Loss::Power => {
+            world.count("power losses");
+            cluster.power_loss(node);
+        }
+        Loss::Disk => {
+            world.count("lost disks");
+            cluster.wipe(node);
+        }
+    }
+    let storage = cluster.storage(node);
+    if world.has_faults() && rng.one_in(6) {
+        storage.kill_at(rng.below(400));
+    }
+    match cluster.try_restart(node, cluster.config().clone()) {
+        Ok(()) => drop(world.model.lock().processes.insert(node, Process { node, log: cluster.log(node), storage })),
+        Err(error) => assert!(storage.is_killed(), "node {node} fails to start: {error}"),
+    }
+}
+
+fn break_disk(world: &World, rng: &mut Rng, storage: &MemoryStorage, kind: Kind) {
+    let (event, fault) = match kind {
+        Kind::DiskFull => ("full disks", Fault::NoSpace),
+        _ => ("I/O errors", rng.pick(&[Fault::Io, Fault::Io, Fault::SyncFailure, Fault::ShortWrite(40)])),
+    };
+    world.count(event);
+    let (model, period) = (world.model.clone(), rng.pick(&[1, 7, 41]));
+    world.log(format_args!("one in {period} operations on the disk fails with {fault:?}"));
+    match fault {
+        Fault::NoSpace => storage.set_disk_full(),
+        // The simulator's own reads succeed.
+        _ => {
+            storage.fail_when(move |operation| (operation.number % period == 0 && !model.is_locked()).then_some(fault))
+        }
+    }
+}
+
+/// Returns a duration that is far below, near or above the timeouts.
+fn random_duration(rng: &mut Rng) -> Duration {
+    let limit = rng.pick(&[20, 400, 800, 1_500]);
+    millis(rng.below(limit))
+}
+
+/// Returns the links between a group that contains `node` and some or all other nodes, in one or both directions.
+fn random_links(world: &World, rng: &mut Rng, node: u32) -> Vec<(u32, u32)> {
+    let (is_alone, is_partial) = (rng.one_in(2), rng.one_in(3));
+    let (inside, mut outside): (Vec<_>, Vec<_>) =
+        world.plan.nodes().partition(|other| *other == node || (!is_alone && rng.one_in(3)));
+    outside.retain(|_| !is_partial || rng.one_in(2));
+    let directions = rng.pick(&[0..2, 0..2, 0..1, 1..2]);
+    let pairs = inside.iter().flat_map(|&a| outside.iter().map(move |&b| [(a, b), (b, a)]));
+    let links = pairs.flat_map(|pair| pair[directions.clone()].to_vec()).collect();
+    world.log(format_args!("the fault affects the links {links:?}"));
+    links
+}

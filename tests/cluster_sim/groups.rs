@@ -1,0 +1,208 @@
+//! The members of a consumer group, with checks of partition ownership and committed offsets.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use taffrail::consumer::{RebalanceContext, RebalanceListener};
+use taffrail::types::IsolationLevel::ReadCommitted;
+use taffrail::{Consumer, Offset, Result, TopicPartition};
+
+use crate::model::{Process, SharedModel, partition_of};
+use crate::plan::{EVENT_PARTITIONS, EVENTS, PartitionId, millis};
+use crate::rng::Rng;
+use crate::world::{Actor, World};
+
+const GROUP: &str = "consumers";
+
+/// What is known about one partition in the group.
+#[derive(Default)]
+struct GroupPartition {
+    /// The member that was assigned the partition most recently, until it gives the partition up.
+    owner: Option<u64>,
+    /// The offset of each commit, in the order in which they started.
+    commits: Vec<Offset>,
+    /// The index of the latest acknowledged commit.
+    acknowledged: Option<usize>,
+    /// The value of `acknowledged` when the owner was assigned the partition.
+    acknowledged_at_assignment: Option<usize>,
+}
+
+impl GroupPartition {
+    /// Returns the offsets that a lookup may find if it starts after the commit `acknowledged`.
+    fn allowed_offsets(&self, acknowledged: Option<usize>) -> Vec<Offset> {
+        acknowledged
+            .map_or_else(|| [&[Offset::ZERO], &self.commits[..]].concat(), |index| self.commits[index..].to_vec())
+    }
+}
+
+#[derive(Default)]
+struct Group {
+    partitions: [GroupPartition; EVENT_PARTITIONS.len()],
+    /// The position of each member in each partition that it has read from since it was assigned.
+    positions: BTreeMap<(u64, u32), Offset>,
+}
+
+#[derive(Clone, Default)]
+pub(crate) struct SharedGroup(Arc<Mutex<Group>>);
+
+impl SharedGroup {
+    pub(crate) fn check_final_offsets(&self, world: &World) {
+        for (id, offset) in final_offsets(world, GROUP) {
+            let partition = &self.0.lock().partitions[id.1 as usize];
+            let allowed = partition.allowed_offsets(partition.acknowledged);
+            assert!(allowed.contains(&offset), "the committed offset of {id:?} is {offset}, not one of {allowed:?}");
+        }
+    }
+}
+
+/// Returns a group's committed offsets after recovery, with 0 for those that it lacks.
+pub(crate) fn final_offsets(world: &World, group: &str) -> [(PartitionId, Offset); 2] {
+    let consumer = world.cluster.log(1).consumer(group).assign(EVENT_PARTITIONS).open().unwrap();
+    let offsets = consumer.committed(EVENT_PARTITIONS).unwrap();
+    EVENT_PARTITIONS.map(|id| (id, offsets.get(&id.into()).map_or(Offset::ZERO, |committed| committed.offset)))
+}
+
+struct Listener {
+    member: u64,
+    group: SharedGroup,
+    model: SharedModel,
+}
+
+impl Listener {
+    fn record(&self, event: &'static str, partitions: &[TopicPartition], is_assigned: bool) {
+        let (mut group, trace) = (self.group.0.lock(), &mut self.model.lock().trace);
+        for name in partitions {
+            trace.log(format_args!("member {:x}: {event}: {name}", self.member));
+            trace.count(event);
+            group.positions.remove(&(self.member, name.partition));
+            let partition = &mut group.partitions[name.partition as usize];
+            partition.owner.take_if(|owner| *owner == self.member);
+            if is_assigned {
+                (partition.owner, partition.acknowledged_at_assignment) = (Some(self.member), partition.acknowledged);
+            }
+        }
+    }
+}
+
+impl RebalanceListener for Listener {
+    fn on_partitions_assigned(&mut self, _: &mut RebalanceContext<'_>, partitions: &[TopicPartition]) -> Result<()> {
+        self.record("partitions assigned", partitions, true);
+        Ok(())
+    }
+
+    fn on_partitions_revoked(&mut self, _: &mut RebalanceContext<'_>, partitions: &[TopicPartition]) -> Result<()> {
+        self.record("partitions revoked", partitions, false);
+        Ok(())
+    }
+
+    fn on_partitions_lost(&mut self, _: &mut RebalanceContext<'_>, partitions: &[TopicPartition]) -> Result<()> {
+        self.record("partitions lost", partitions, false);
+        Ok(())
+    }
+}
+
+pub(crate) struct Member {
+    group: SharedGroup,
+    session: Option<Session>,
+}
+
+struct Session {
+    id: u64,
+    consumer: Consumer,
+    process: Process,
+    group: SharedGroup,
+}
+
+impl Member {
+    pub(crate) fn new(group: SharedGroup) -> Self {
+        Self { group, session: None }
+    }
+}
+
+impl Actor for Member {
+    fn step(&mut self, world: &World, rng: &mut Rng) -> Duration {
+        let ended =
+            self.session.take_if(|session| !session.process.is_alive() || (world.has_faults() && rng.one_in(80)));
+        if let Some(Session { id, consumer, process, .. }) = ended.filter(|_| rng.one_in(2)) {
+            world.success(&process, format_args!("member {id:x} closes"), consumer.close());
+        }
+        match &mut self.session {
+            Some(session) if rng.one_in(4) => session.commit(world),
+            Some(session) => while session.poll(world).is_some() {},
+            None => self.session = Session::open(world, rng, &self.group),
+        }
+        millis(rng.between(1, 80))
+    }
+
+    /// The group has read all records, and may have committed them.
+    fn has_recovered(&self, world: &World) -> bool {
+        let (group, model) = (self.group.0.lock(), world.model.lock());
+        EVENT_PARTITIONS.iter().zip(&group.partitions).all(|(id, partition)| {
+            let (log, offset) = (&model.partitions[id].log, partition.commits.last().copied().unwrap_or_default());
+            log.required(offset..log.end(), ReadCommitted, false).next().is_none()
+        })
+    }
+}
+
+impl Session {
+    fn open(world: &World, rng: &mut Rng, group: &SharedGroup) -> Option<Self> {
+        let (process, id) = (world.random_process(rng)?, rng.next_seed());
+        let listener = Listener { member: id, group: group.clone(), model: world.model.clone() };
+        let result = process.log.consumer(GROUP).subscribe([EVENTS]).rebalance_listener(listener).open();
+        let consumer = world.success(&process, format_args!("member {id:x} opens"), result)?;
+        Some(Self { id, consumer, process, group: group.clone() })
+    }
+
+    /// Returns `None` if the poll made no progress.
+    fn poll(&mut self, world: &World) -> Option<()> {
+        let records = match self.consumer.try_poll() {
+            Ok(records) if records.is_empty() => return None,
+            result => world.success(&self.process, format_args!("member {:x} polls", self.id), result)?,
+        };
+        let (id, mut group) = (partition_of(&records), self.group.0.lock());
+        let position = group.positions.insert((self.id, id.1), records.next_offset());
+        let partition = &group.partitions[id.1 as usize];
+        assert!(
+            partition.owner == Some(self.id),
+            "ownership: member {:x} reads {id:?}, owned by {:x?}",
+            self.id,
+            partition.owner
+        );
+        let position = position.unwrap_or_else(|| {
+            let first = records.iter().next().unwrap().offset();
+            let allowed = partition.allowed_offsets(partition.acknowledged_at_assignment);
+            let start = allowed.iter().copied().filter(|offset| *offset <= first).max();
+            start.unwrap_or_else(|| panic!("lost commit: {id:?} resumes at {first}, not at one of {allowed:?}"))
+        });
+        world.model.lock().check_poll(position, &records, ReadCommitted);
+        Some(())
+    }
+
+    fn commit(&mut self, world: &World) {
+        for id in EVENT_PARTITIONS {
+            let mut group = self.group.0.lock();
+            let Some(&offset) = group.positions.get(&(self.id, id.1)) else { continue };
+            let partition = &mut group.partitions[id.1 as usize];
+            let (index, is_owner) = (partition.commits.len(), partition.owner == Some(self.id));
+            if is_owner {
+                if partition.allowed_offsets(partition.acknowledged) == [offset] {
+                    continue;
+                }
+                partition.commits.push(offset);
+            }
+            drop(group);
+            let result = self.consumer.commit_offsets([(id, offset)]);
+            if world
+                .success(&self.process, format_args!("member {:x} commits {offset} for {id:?}", self.id), result)
+                .is_some()
+            {
+                assert!(is_owner, "ownership: the fenced member {:x} commits {id:?}", self.id);
+                world.count("offset commits");
+                let partition = &mut self.group.0.lock().partitions[id.1 as usize];
+                partition.acknowledged = partition.acknowledged.max(Some(index));
+            }
+        }
+    }
+}

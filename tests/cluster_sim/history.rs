@@ -1,0 +1,106 @@
+//! What the producers sent and were told, checked against what the partitions committed.
+
+use std::collections::BTreeMap;
+
+use taffrail::Offset;
+
+use crate::plan::PartitionId;
+
+/// A record that a producer sent. Its id is its index in the history.
+#[derive(Debug)]
+struct Sent {
+    partition: PartitionId,
+    producer: u64,
+    transaction: Option<usize>,
+    committed_at: Option<Offset>,
+    /// Whether the producer was told that the record was not written.
+    has_failed: bool,
+}
+
+#[derive(Debug, Default)]
+struct Transaction {
+    records: Vec<usize>,
+    /// The ids of the records whose offsets the transaction commits.
+    inputs: Vec<usize>,
+    is_commit_requested: bool,
+    /// The result, as soon as the producer or any partition has it.
+    is_committed: Option<bool>,
+}
+
+#[derive(Default)]
+pub(crate) struct History {
+    records: Vec<Sent>,
+    transactions: Vec<Transaction>,
+    /// The latest committed record of each producer in each partition.
+    latest: BTreeMap<(u64, PartitionId), usize>,
+    /// The committed transaction that consumed each record.
+    consumed_by: BTreeMap<usize, usize>,
+}
+
+impl History {
+    pub(crate) fn send(&mut self, partition: PartitionId, producer: u64, transaction: Option<usize>) -> usize {
+        let id = self.records.len();
+        self.records.push(Sent { partition, producer, transaction, committed_at: None, has_failed: false });
+        if let Some(transaction) = transaction {
+            self.transactions[transaction].records.push(id);
+        }
+        id
+    }
+
+    pub(crate) fn on_committed(&mut self, id: usize, partition: PartitionId, offset: Offset) {
+        let sent = &mut self.records[id];
+        assert_eq!(sent.partition, partition, "record {id} is in the wrong partition");
+        assert!(sent.committed_at.is_none(), "duplicate: record {id} is also at {offset}: {sent:?}");
+        assert!(!sent.has_failed, "failed write: record {id} is at {offset}: {sent:?}");
+        sent.committed_at = Some(offset);
+        let previous = self.latest.insert((sent.producer, partition), id);
+        assert!(previous < Some(id), "reordered: record {id} follows {previous:?}: {sent:?}");
+    }
+
+    /// Checks an acknowledgement with `Acks::All`.
+    pub(crate) fn on_acknowledged(&self, id: usize, offset: Offset) {
+        let sent = &self.records[id];
+        assert!(sent.committed_at == Some(offset), "lost write: record {id} was acknowledged at {offset}: {sent:?}");
+    }
+
+    pub(crate) fn on_failed(&mut self, id: usize) {
+        let sent = &mut self.records[id];
+        assert!(sent.committed_at.is_none(), "failed write: record {id} is committed: {sent:?}");
+        sent.has_failed = true;
+    }
+
+    pub(crate) fn begin(&mut self, inputs: Vec<usize>) -> usize {
+        self.transactions.push(Transaction { inputs, ..Transaction::default() });
+        self.transactions.len() - 1
+    }
+
+    pub(crate) fn request_commit(&mut self, transaction: usize) {
+        self.transactions[transaction].is_commit_requested = true;
+    }
+
+    pub(crate) fn on_marker(&mut self, record: usize, is_commit: bool) {
+        self.decide(self.records[record].transaction.unwrap(), is_commit);
+    }
+
+    /// Records the result of a transaction according to its producer or one of its partitions.
+    pub(crate) fn decide(&mut self, id: usize, is_commit: bool) {
+        let transaction = &mut self.transactions[id];
+        let earlier = transaction.is_committed.replace(is_commit);
+        assert!(earlier != Some(!is_commit), "atomicity: transaction {id} both committed and aborted: {transaction:?}");
+        if is_commit && earlier.is_none() {
+            assert!(transaction.is_commit_requested, "transaction {id} committed without a request: {transaction:?}");
+            for sent in transaction.records.iter().map(|record| &self.records[*record]) {
+                assert!(sent.committed_at.is_some(), "atomicity: transaction {id} committed without {sent:?}");
+            }
+            for &input in &transaction.inputs {
+                let other = self.consumed_by.insert(input, id);
+                assert!(other.is_none(), "exactly once: transactions {other:?} and {id} consumed record {input}");
+            }
+        }
+    }
+
+    /// Returns `true` if the record is an input of a committed transaction.
+    pub(crate) fn is_consumed(&self, id: usize) -> bool {
+        self.consumed_by.contains_key(&id)
+    }
+}

@@ -1,0 +1,147 @@
+//! Deterministic simulation of a cluster on in-memory storage and a faulty network, in virtual time.
+//!
+//! A seed chooses a `plan`, and schedules the actors and the faults. When the faults stop, the cluster and all of its
+//! clients must recover within a bounded time. A step is one millisecond. The same seed reproduces the run exactly.
+//!
+//! - `SIM_SEEDS=2000` runs that many seeds, starting at `SIM_FIRST` (default 0).
+//! - `SIM_SEED=17` runs only that seed.
+//! - `SIM_TRACE=1` prints the trace during the run.
+//! - `SIM_KEEP_GOING=1` continues after a failure, and lists all failures at the end.
+//! - With `RUSTFLAGS="--cfg mutants"`, `MUTANT` enables one of the `cluster-` bugs in `src/mutants.rs`, which the
+//!   simulator must detect.
+//!
+//! `simulation` runs the main loop, and `world` is what the actors share.
+//!
+//! - Actors: `producers`, `transactions`, `readers`, `groups` and `admin`.
+//! - Faults: `faults`, limited by `protection`.
+//! - Checks: `observer` and `replicas` build one `committed_log` per partition and compare all replicas with it.
+//!   `history` compares it with what the clients were told, like Jepsen's Kafka workload. `model` combines them.
+
+#![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
+#![expect(clippy::cast_possible_truncation, clippy::cast_possible_wrap, reason = "simulated values are small")]
+
+mod admin;
+mod committed_log;
+mod faults;
+mod groups;
+mod history;
+mod model;
+mod observer;
+mod plan;
+mod producers;
+mod protection;
+mod readers;
+mod replicas;
+#[path = "../sim/rng.rs"]
+mod rng;
+mod simulation;
+#[path = "../support/mod.rs"]
+mod support;
+#[path = "../sim/trace.rs"]
+mod trace;
+mod transactions;
+mod world;
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::time::Instant;
+
+use model::SharedModel;
+use plan::Plan;
+use support::env_count;
+use trace::{Counters, Trace};
+
+const DEFAULT_SEED_COUNT: u64 = 20;
+
+const COMMON_EVENTS: &[&str] = &[
+    "kills",
+    "kills at a storage operation",
+    "clean shutdowns",
+    "power losses",
+    "pauses",
+    "network partitions",
+    "clogged links",
+    "clock jumps",
+    "leader changes",
+    "coordinator changes",
+    "ISR shrinks",
+    "ISR expansions",
+    "elections from the eligible leaders",
+    "diverging followers",
+    "acknowledged records",
+    "polls with records",
+    "transactions committed",
+    "transactions aborted",
+    "transactional offset commits",
+    "offset commits",
+    "partitions assigned",
+];
+
+const RARE_EVENTS: &[&str] = &[
+    "lost disks",
+    "power losses on all nodes",
+    "full disks",
+    "I/O errors",
+    "poisoned replicas",
+    "followers out of range",
+    "failed deliveries",
+    "in-doubt deliveries",
+    "in-doubt transaction commits",
+    "producers fenced",
+    "partitions lost",
+    "reader out-of-range errors",
+    "compacted records",
+    "topics deleted",
+];
+
+/// Runs one simulation. Returns its trace, and the violation if there was one.
+fn run(plan: Plan) -> (Trace, Option<String>) {
+    let model = SharedModel::new(plan);
+    let violation = catch_unwind(AssertUnwindSafe(|| simulation::run(plan, &model))).err().map(|panic| {
+        let message = panic.downcast_ref::<String>().map(String::as_str);
+        message.or_else(|| panic.downcast_ref().copied()).unwrap_or_default().to_owned()
+    });
+    (model.lock().take_trace(), violation)
+}
+
+#[test]
+fn invariants_hold_under_faults() {
+    let (first, count) = match env_count("SIM_SEED", u64::MAX) {
+        u64::MAX => (env_count("SIM_FIRST", 0), env_count("SIM_SEEDS", DEFAULT_SEED_COUNT)),
+        seed => (seed, 1),
+    };
+    let (start, mut counters, mut failures) = (Instant::now(), Counters::default(), Vec::new());
+    for seed in first..first + count {
+        let (trace, violation) = run(Plan::new(seed));
+        counters.merge(&trace.counters);
+        if let Some(violation) = violation {
+            assert!(env_count("SIM_KEEP_GOING", 0) != 0, "{}", trace.failure_report(seed));
+            failures.push(format!("seed {seed} fails at step {}: {violation}", trace.step));
+        }
+    }
+    println!("{count} seeds in {:.1} s\n{counters}", start.elapsed().as_secs_f64());
+    assert!(failures.is_empty(), "{} seeds failed:\n{}", failures.len(), failures.join("\n"));
+    counters.assert_coverage(count, &[(DEFAULT_SEED_COUNT, COMMON_EVENTS), (300, RARE_EVENTS)]);
+}
+
+#[test]
+fn same_seed_produces_same_trace() {
+    if std::env::var_os("SIM_SEED").is_some() {
+        return;
+    }
+    for seed in 1_000_000..1_000_002 + env_count("SIM_SEEDS", 0) / 100 {
+        let [first, second] = [seed; 2].map(|seed| run(Plan::new(seed)).0.lines);
+        let divergence = first.iter().zip(&second).find(|(first, second)| first != second);
+        assert!(divergence.is_none(), "seed {seed} is not deterministic: {divergence:#?}");
+        assert_eq!(first.len(), second.len(), "seed {seed} is not deterministic");
+    }
+}
+
+#[test]
+fn loss_is_reported_without_replica_protection() {
+    if std::env::var_os("SIM_SEED").is_some() {
+        return;
+    }
+    let plans = (0..200).map(Plan::new).filter(|plan| plan.durability == taffrail::config::Durability::Os);
+    let mut violations = plans.filter_map(|plan| run(Plan { protects_replicas: false, ..plan }).1);
+    assert!(violations.any(|violation| violation.starts_with("lost records")));
+}

@@ -1,0 +1,142 @@
+//! Everything that the simulator knows about a run.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::Arc;
+
+use parking_lot::{Mutex, MutexGuard};
+use taffrail::consumer::ConsumerRecords;
+use taffrail::storage::MemoryStorage;
+use taffrail::types::IsolationLevel;
+use taffrail::{Log, Offset};
+
+use crate::committed_log::record_id;
+use crate::history::History;
+use crate::plan::{PartitionId, Plan, USER_PARTITIONS};
+use crate::replicas::{PartitionModel, Replica};
+use crate::trace::Trace;
+
+/// One run of a node.
+#[derive(Clone)]
+pub(crate) struct Process {
+    pub(crate) node: u32,
+    pub(crate) log: Log,
+    pub(crate) storage: MemoryStorage,
+}
+
+impl Process {
+    /// Results from a process that is not alive are meaningless, because no application would have seen them.
+    pub(crate) fn is_alive(&self) -> bool {
+        !self.storage.is_killed()
+    }
+}
+
+/// The reason why a node's replicas may lack committed records without the controller knowing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Damage {
+    /// Lasts until the node has registered again.
+    LostData,
+    /// Lasts until the errors have stopped and all of the node's replicas are in sync.
+    DiskErrors,
+}
+
+pub(crate) struct Model {
+    pub(crate) trace: Trace,
+    pub(crate) history: History,
+    pub(crate) partitions: BTreeMap<PartitionId, PartitionModel>,
+    pub(crate) processes: BTreeMap<u32, Process>,
+    pub(crate) damaged: BTreeMap<u32, Damage>,
+}
+
+impl Model {
+    /// Ends the run. The nodes refer to the model, so it must release them.
+    pub(crate) fn take_trace(&mut self) -> Trace {
+        // Closing a node that has panicked could panic again. After a successful run, there are no processes left.
+        std::mem::take(&mut self.processes).into_values().for_each(std::mem::forget);
+        std::mem::take(&mut self.trace)
+    }
+
+    pub(crate) fn remove_process(&mut self, node: u32) -> Option<Process> {
+        for partition in self.partitions.values_mut() {
+            partition.replicas.remove(&node);
+            partition.applied_epochs.remove(&node);
+        }
+        self.processes.remove(&node)
+    }
+
+    /// Learns the partition states from all nodes, including those that hold no replica.
+    pub(crate) fn refresh_states(&mut self) {
+        for process in self.processes.values().filter(|process| process.is_alive()) {
+            for (&(topic, index), partition) in &mut self.partitions {
+                if let Ok(states) = process.log.partition_states(topic) {
+                    partition.on_state(&states[index as usize], &mut self.trace);
+                }
+            }
+        }
+    }
+
+    /// Checks the invariants of all replicas.
+    pub(crate) fn check(&mut self) {
+        for (&(topic, index), partition) in &mut self.partitions {
+            if partition.replicas.len() < partition.applied_epochs.len() {
+                for process in partition.applied_epochs.keys().filter_map(|node| self.processes.get(node)) {
+                    // `Log::partition` blocks if the node does not know the topic.
+                    if process.log.partition_states(topic).is_ok()
+                        && let Ok(replica) = process.log.partition(topic, index)
+                    {
+                        partition
+                            .replicas
+                            .entry(process.node)
+                            .or_insert(Replica::new(replica, process.storage.clone()));
+                    }
+                }
+            }
+            partition.check(&mut self.history, &|node| self.damaged.contains_key(&node));
+        }
+    }
+
+    /// Checks the result of a poll from `position`.
+    pub(crate) fn check_poll(&mut self, position: Offset, records: &ConsumerRecords, isolation: IsolationLevel) {
+        self.check();
+        let id = partition_of(records);
+        let offsets: Vec<_> = records.iter().map(|record| record.offset()).collect();
+        self.partitions[&id].check_read(position..records.next_offset(), &offsets, isolation);
+        for record in records {
+            let (entry, _) = self.partitions[&id].log.get(record.offset()).unwrap();
+            assert_eq!(record_id(&record), entry.id, "inconsistent offsets: a poll of {id:?} at {}", entry.offset);
+        }
+        self.trace.count("polls with records");
+    }
+}
+
+pub(crate) fn partition_of(records: &ConsumerRecords) -> PartitionId {
+    USER_PARTITIONS.into_iter().find(|id| *id == (records.topic(), records.partition())).unwrap()
+}
+
+/// The model, shared with the callbacks that the nodes invoke. It must not be locked while a node runs.
+#[derive(Clone)]
+pub(crate) struct SharedModel(Arc<Mutex<Model>>);
+
+impl SharedModel {
+    pub(crate) fn new(plan: Plan) -> Self {
+        let partitions = plan.partitions().map(|id| (id, PartitionModel::new(id, plan))).collect();
+        let (history, processes, damaged) = Default::default();
+        Self(Arc::new(Mutex::new(Model { trace: Trace::new(), history, partitions, processes, damaged })))
+    }
+
+    #[track_caller]
+    pub(crate) fn lock(&self) -> MutexGuard<'_, Model> {
+        self.0.try_lock().expect("the model should not be locked")
+    }
+
+    /// Returns `true` if the simulator is running rather than a node.
+    pub(crate) fn is_locked(&self) -> bool {
+        self.0.is_locked()
+    }
+}
+
+impl fmt::Debug for SharedModel {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("SharedModel").finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,84 @@
+//! Wraps the default replication protocol, to show the model each role change and commit at the moment it happens.
+
+use taffrail::Replication;
+use taffrail::clock::MonotonicTime;
+use taffrail::replication::{
+    Fetch, FetchDecision, FetchPosition, FetchResponse, FollowerAction, IsrChange, IsrOutcome, IsrReplication,
+    LeaderOutput, LogView, PartitionMetadata, ReplicationContext,
+};
+
+use crate::model::{Process, SharedModel};
+use crate::plan::PartitionId;
+
+#[derive(Debug)]
+struct Observer {
+    inner: IsrReplication,
+    model: SharedModel,
+    node: u32,
+    id: PartitionId,
+    isr_size: usize,
+}
+
+pub(crate) fn create(model: &SharedModel, context: &ReplicationContext) -> Box<dyn Replication> {
+    let (inner, name) = (IsrReplication::new(context), &context.topic_partition);
+    match model.lock().partitions.keys().find(|id| **id == (name.topic.as_str(), name.partition)) {
+        Some(&id) => Box::new(Observer { inner, model: model.clone(), node: context.node_id.0, id, isr_size: 0 }),
+        None => Box::new(inner),
+    }
+}
+
+impl Replication for Observer {
+    fn on_metadata(&mut self, metadata: &PartitionMetadata<'_>, log: &LogView<'_>, now: MonotonicTime) {
+        self.inner.on_metadata(metadata, log, now);
+        self.isr_size = metadata.state.isr.len();
+        let model = &mut *self.model.lock();
+        if model.processes.get(&self.node).is_some_and(Process::is_alive) {
+            let partition = model.partitions.get_mut(&self.id).unwrap();
+            partition.on_state(metadata.state, &mut model.trace);
+            let epoch = metadata.state.partition_epoch;
+            let previous = partition.applied_epochs.insert(self.node, epoch);
+            assert!(previous <= Some(epoch), "the partition epoch of {:?} on node {} decreased", self.id, self.node);
+            partition.check_electable(&|node| model.damaged.contains_key(&node));
+        }
+    }
+
+    fn on_fetch(&mut self, fetch: &Fetch, log: &LogView<'_>, now: MonotonicTime) -> FetchDecision {
+        self.inner.on_fetch(fetch, log, now)
+    }
+
+    fn on_isr_outcome(&mut self, change: &IsrChange, outcome: IsrOutcome, now: MonotonicTime) {
+        self.inner.on_isr_outcome(change, outcome, now);
+    }
+
+    fn poll(&mut self, log: &LogView<'_>, now: MonotonicTime) -> LeaderOutput {
+        let output = self.inner.poll(log, now);
+        if output.high_watermark > log.high_watermark {
+            let model = &mut *self.model.lock();
+            model.trace.log(format_args!("node {} commits {:?} up to {}", self.node, self.id, output.high_watermark));
+            let partition = model.partitions.get_mut(&self.id).unwrap();
+            partition.on_commit(self.node, output.high_watermark, self.isr_size, &mut model.history);
+            partition.check_electable(&|node| model.damaged.contains_key(&node));
+        }
+        output
+    }
+
+    fn fetch_position(&mut self, log: &LogView<'_>) -> FetchPosition {
+        self.inner.fetch_position(log)
+    }
+
+    fn on_fetch_response(&mut self, response: &FetchResponse, log: &LogView<'_>) -> FollowerAction {
+        let action = self.inner.on_fetch_response(response, log);
+        let event = match response.decision {
+            FetchDecision::Serve => return action,
+            FetchDecision::Diverging { .. } => "diverging followers",
+            FetchDecision::OutOfRange => "followers out of range",
+        };
+        let trace = &mut self.model.lock().trace;
+        trace.log(format_args!(
+            "node {} decides {action:?} for {:?} with {log:?} after {response:?}",
+            self.node, self.id
+        ));
+        trace.count(event);
+        action
+    }
+}

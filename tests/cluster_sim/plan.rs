@@ -1,0 +1,139 @@
+//! The shape and the configuration of the cluster in one run.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use taffrail::config::{CleanerConfig, CleanupPolicy, ClusterConfig, Durability, GroupConfig, Ratio, Retention};
+use taffrail::{LogBuilder, TopicConfig};
+
+use crate::rng::Rng;
+
+/// The topic that keeps all of its records.
+pub(crate) const EVENTS: &str = "events";
+/// The topic with compaction or retention.
+pub(crate) const CLEANED: &str = "cleaned";
+pub(crate) const INTERNAL_TOPICS: [&str; 2] = ["__consumer_offsets", "__transaction_state"];
+
+/// A topic name and a partition index.
+pub(crate) type PartitionId = (&'static str, u32);
+
+pub(crate) const EVENT_PARTITIONS: [PartitionId; 2] = [(EVENTS, 0), (EVENTS, 1)];
+pub(crate) const USER_PARTITIONS: [PartitionId; 3] = [(EVENTS, 0), (EVENTS, 1), (CLEANED, 0)];
+
+pub(crate) const fn millis(count: u64) -> Duration {
+    Duration::from_millis(count)
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Plan {
+    pub(crate) seed: u64,
+    /// The number of nodes that hold replicas.
+    pub(crate) data_nodes: u32,
+    /// An additional node without replicas, which may be the voter.
+    pub(crate) client_only_node: Option<u32>,
+    pub(crate) replication_factor: u32,
+    pub(crate) min_isr: u32,
+    pub(crate) durability: Durability,
+    /// The policy of [`CLEANED`].
+    pub(crate) cleanup_policy: CleanupPolicy,
+    pub(crate) internal_partitions: u32,
+    pub(crate) segment_bytes: u32,
+    pub(crate) session_timeout: Duration,
+    pub(crate) max_replica_lag: Duration,
+    pub(crate) api_timeout: Duration,
+    /// How long faults are injected.
+    pub(crate) duration: Duration,
+    /// Whether faults leave each partition a replica with all committed records.
+    pub(crate) protects_replicas: bool,
+}
+
+impl Plan {
+    pub(crate) fn new(seed: u64) -> Self {
+        let mut rng = Rng::seeded(seed);
+        let data_nodes = rng.pick(&[3, 3, 5]);
+        let (replication_factor, min_isr) =
+            rng.weighted(&[(6, (3, 2)), (1, (3, 1)), (1, (2, 1)), (1, (data_nodes, 3))]);
+        Self {
+            seed: rng.next_seed(),
+            data_nodes,
+            client_only_node: rng.pick(&[None, None, Some(0), Some(0), Some(data_nodes)]),
+            replication_factor,
+            min_isr,
+            durability: rng.weighted(&[(2, Durability::Os), (1, Durability::Auto), (2, Durability::Sync)]),
+            cleanup_policy: rng.pick(&[CleanupPolicy::Compact, CleanupPolicy::Delete]),
+            internal_partitions: rng.pick(&[1, 1, 2]),
+            segment_bytes: rng.pick(&[800, 2_000, 8_000]),
+            session_timeout: millis(rng.pick(&[250, 400, 700])),
+            max_replica_lag: millis(rng.pick(&[200, 500])),
+            api_timeout: millis(rng.pick(&[400, 1_000])),
+            duration: millis(rng.between(2_000, 6_000)),
+            protects_replicas: true,
+        }
+    }
+
+    pub(crate) fn nodes(&self) -> Range<u32> {
+        0..self.data_nodes + u32::from(self.client_only_node.is_some())
+    }
+
+    pub(crate) fn random_node(&self, rng: &mut Rng) -> u32 {
+        rng.index(self.nodes().len()) as u32
+    }
+
+    pub(crate) fn partitions(&self) -> impl Iterator<Item = PartitionId> {
+        let internal = (0..self.internal_partitions).flat_map(|index| INTERNAL_TOPICS.map(|topic| (topic, index)));
+        USER_PARTITIONS.into_iter().chain(internal)
+    }
+
+    pub(crate) fn min_isr_of(&self, topic: &str) -> usize {
+        if INTERNAL_TOPICS.contains(&topic) { 2 } else { self.min_isr as usize }
+    }
+
+    pub(crate) fn is_compacted(&self, topic: &str) -> bool {
+        INTERNAL_TOPICS.contains(&topic) || (topic == CLEANED && self.cleanup_policy.compacts())
+    }
+
+    pub(crate) fn has_retention(&self, topic: &str) -> bool {
+        topic == CLEANED && self.cleanup_policy.deletes()
+    }
+
+    pub(crate) fn configure_cluster(&self, config: ClusterConfig) -> ClusterConfig {
+        config
+            .heartbeat_interval(self.session_timeout / 4)
+            .session_timeout(self.session_timeout)
+            .max_replica_lag(self.max_replica_lag)
+            .max_fetch_wait(millis(120))
+            .request_timeout(millis(300))
+            .api_timeout(self.api_timeout)
+            .retry_backoff(millis(20))
+            .shutdown_timeout(millis(200))
+            .offsets_topic_partitions(self.internal_partitions)
+            .transaction_topic_partitions(self.internal_partitions)
+            .internal_topic_durability(self.durability)
+    }
+
+    pub(crate) fn configure_node(&self, node: u32, builder: LogBuilder) -> LogBuilder {
+        builder
+            .client_only(self.client_only_node == Some(node))
+            .groups(GroupConfig::new().heartbeat_interval(millis(100)).session_timeout(millis(700)))
+            .cleaner(CleanerConfig::new().backoff(millis(600)))
+    }
+
+    pub(crate) fn topic_config(&self, topic: &str) -> TopicConfig {
+        let config = TopicConfig::new()
+            .replication_factor(self.replication_factor)
+            .min_insync_replicas(self.min_isr)
+            .durability(self.durability);
+        self.with_small_segments(match topic {
+            CLEANED => config.cleanup_policy(self.cleanup_policy).retention(Retention::forever().bytes(1_000)),
+            _ => config.partitions(EVENT_PARTITIONS.len() as u32),
+        })
+    }
+
+    pub(crate) fn with_small_segments(&self, config: TopicConfig) -> TopicConfig {
+        config
+            .segment_bytes(self.segment_bytes)
+            .index_interval_bytes(200)
+            .min_cleanable_dirty_ratio(Ratio::new(0.1))
+            .delete_retention(millis(300))
+    }
+}

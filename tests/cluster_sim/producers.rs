@@ -1,0 +1,115 @@
+//! A producer that moves between nodes.
+
+use std::time::Duration;
+
+use taffrail::producer::Delivery;
+use taffrail::types::Compression;
+use taffrail::{Acks, Error, Producer};
+
+use crate::model::Process;
+use crate::plan::millis;
+use crate::rng::Rng;
+use crate::world::{Actor, World};
+
+const MAX_PENDING: usize = 40;
+
+#[derive(Default)]
+pub(crate) struct ProducerActor {
+    session: Option<Session>,
+}
+
+struct Session {
+    id: u64,
+    producer: Producer,
+    process: Process,
+    acks: Acks,
+    pending: Vec<(usize, Delivery)>,
+    /// Whether the latest records were sent after the faults, and none of them has failed.
+    is_working: bool,
+}
+
+impl Actor for ProducerActor {
+    fn step(&mut self, world: &World, rng: &mut Rng) -> Duration {
+        self.session.take_if(|session| !session.process.is_alive() || (world.has_faults() && rng.one_in(80)));
+        match &mut self.session {
+            Some(session) => session.step(world, rng),
+            None => self.session = Session::open(world, rng),
+        }
+        let limit = rng.pick(&[3, 60, 250]);
+        millis(rng.between(1, limit))
+    }
+
+    fn has_recovered(&self, _: &World) -> bool {
+        self.session.as_ref().is_some_and(|session| session.is_working && session.pending.is_empty())
+    }
+}
+
+impl Session {
+    fn open(world: &World, rng: &mut Rng) -> Option<Self> {
+        let (process, id) = (world.random_process(rng)?, rng.next_seed());
+        let acks = rng.weighted(&[(4, Acks::All), (1, Acks::Leader)]);
+        let compression =
+            if rng.one_in(5) && cfg!(feature = "snappy") { Compression::Snappy } else { Compression::None };
+        let builder = process.log.producer().acks(acks).compression(compression).batch_size(rng.pick(&[130, 400]));
+        let result =
+            builder.linger(millis(rng.pick(&[0, 0, 10]))).delivery_timeout(millis(rng.pick(&[400, 3_000]))).open();
+        let producer = world.success(&process, format_args!("producer {id:x} opens with {acks:?}"), result)?;
+        Some(Self { id, producer, process, acks, pending: Vec::new(), is_working: false })
+    }
+
+    fn step(&mut self, world: &World, rng: &mut Rng) {
+        let should_send = if world.has_faults() {
+            self.pending.len() < MAX_PENDING
+        } else {
+            !self.is_working && self.pending.is_empty()
+        };
+        if should_send {
+            self.is_working = !world.has_faults();
+            for partition in world.pick_partitions(rng) {
+                let (id, result) =
+                    world.send(rng, partition, (self.id, None), &|topic, record| self.producer.try_send(topic, record));
+                match world.outcome(
+                    &self.process,
+                    format_args!("producer {:x} sends record {id} to {partition:?}", self.id),
+                    result,
+                ) {
+                    Some(Ok(delivery)) => self.pending.push((id, delivery)),
+                    Some(Err(error)) => self.on_error(world, id, &error),
+                    None => return,
+                }
+            }
+        }
+        let is_flushed = rng.one_in(40)
+            && world
+                .success(&self.process, format_args!("producer {:x} flushes", self.id), self.producer.flush())
+                .is_some();
+        for (id, delivery) in std::mem::take(&mut self.pending) {
+            let Some(result) = delivery.try_wait() else {
+                assert!(!is_flushed, "record {id} is pending after a flush");
+                self.pending.push((id, delivery));
+                continue;
+            };
+            match world.outcome(&self.process, format_args!("record {id} completes"), result) {
+                Some(Ok(metadata)) if self.acks == Acks::All => {
+                    world.count("acknowledged records");
+                    world.model.lock().history.on_acknowledged(id, metadata.offset);
+                }
+                Some(Err(error)) => self.on_error(world, id, &error),
+                Some(Ok(_)) | None => {}
+            }
+        }
+    }
+
+    fn on_error(&mut self, world: &World, id: usize, error: &Error) {
+        self.is_working = false;
+        if let Error::DeliveryTimedOut { is_outcome_unknown: true, .. }
+        | Error::DeliveryUnknown { .. }
+        | Error::Closed { .. } = error
+        {
+            world.count("in-doubt deliveries");
+        } else {
+            world.count("failed deliveries");
+            world.model.lock().history.on_failed(id);
+        }
+    }
+}

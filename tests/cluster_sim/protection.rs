@@ -1,0 +1,56 @@
+//! Decides which nodes may lose data, so that each partition keeps an electable replica with all committed records.
+//!
+//! It is not enough that such a replica exists at the time of the fault, because it could leave the ISR before the
+//! controller learns of the damage. An intact replica stops being electable only while the ISR has its minimum size. So
+//! one of them remains if fewer damaged replicas than that minimum can be in the ISR.
+
+use taffrail::types::NodeId;
+
+use crate::model::{Damage, Model};
+use crate::plan::Plan;
+use crate::replicas::Replica;
+
+/// Marks a node as damaged and returns `true`, unless that would put committed records at risk.
+pub(crate) fn try_damage(model: &mut Model, plan: &Plan, node: u32, damage: Damage) -> bool {
+    model.refresh_states();
+    let mut damaged = model.damaged.clone();
+    damaged.entry(node).and_modify(|earlier| *earlier = damage.max(*earlier)).or_insert(damage);
+    let cluster = model.processes.get(&0).and_then(|voter| voter.log.describe_cluster().ok());
+    let is_fenced =
+        |node| cluster.iter().flat_map(|cluster| &cluster.nodes).any(|other| other.id == node && !other.is_active);
+    let is_safe = model.partitions.iter().all(|(&(topic, _), partition)| {
+        let can_be_in_isr = |replica: &&NodeId| match damaged.get(&replica.0) {
+            Some(Damage::LostData) => !is_fenced(**replica) || partition.electable().any(|node| node == replica.0),
+            Some(Damage::DiskErrors) => true,
+            None => false,
+        };
+        partition.electable().any(|node| !damaged.contains_key(&node))
+            && partition.state().replicas.iter().filter(can_be_in_isr).count() < plan.min_isr_of(topic)
+    });
+    let is_allowed = is_safe || !plan.protects_replicas;
+    if is_allowed {
+        model.damaged = damaged;
+    }
+    is_allowed
+}
+
+/// Forgets the damage to a node with a working disk once the controller has accounted for it.
+pub(crate) fn forget_reported_damage(model: &mut Model, node: u32) {
+    let (Some(&damage), Some(process)) = (model.damaged.get(&node), model.processes.get(&node)) else { return };
+    // A node has no metadata until it has registered.
+    if !process.is_alive() || process.log.list_topics().is_empty() {
+        return;
+    }
+    let mut assigned = model.partitions.values().filter(|partition| partition.state().replicas.contains(&NodeId(node)));
+    let is_reported = damage == Damage::LostData
+        || assigned.all(|partition| {
+            partition.state().isr.contains(&NodeId(node))
+                && partition.applied_epochs.get(&node) == Some(&partition.state().partition_epoch)
+                && partition.replicas.get(&node).is_some_and(Replica::is_healthy)
+        });
+    if is_reported {
+        model.refresh_states();
+        model.damaged.remove(&node);
+        model.trace.log(format_args!("node {node} no longer counts as damaged"));
+    }
+}

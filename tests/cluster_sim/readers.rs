@@ -1,0 +1,90 @@
+//! A reader of all partitions that moves between nodes.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use taffrail::types::IsolationLevel;
+use taffrail::{Error, Offset, Reader};
+
+use crate::model::{Process, partition_of};
+use crate::plan::{CLEANED, EVENTS, PartitionId, USER_PARTITIONS, millis};
+use crate::rng::Rng;
+use crate::world::{Actor, World};
+
+#[derive(Default)]
+pub(crate) struct ReaderActor {
+    session: Option<Session>,
+}
+
+struct Session {
+    reader: Reader,
+    process: Process,
+    isolation: IsolationLevel,
+    positions: BTreeMap<PartitionId, Offset>,
+}
+
+impl Actor for ReaderActor {
+    fn step(&mut self, world: &World, rng: &mut Rng) -> Duration {
+        self.session.take_if(|session| !session.process.is_alive() || (world.has_faults() && rng.one_in(100)));
+        match &mut self.session {
+            Some(session) if world.has_faults() && rng.one_in(30) => {
+                let id = rng.pick(&USER_PARTITIONS);
+                session.seek(world, id, Offset(rng.between(0, session.positions[&id].0)));
+            }
+            Some(session) => while session.poll(world, rng).is_some() {},
+            None => self.session = Session::open(world, rng),
+        }
+        millis(rng.between(1, 60))
+    }
+
+    fn has_recovered(&self, world: &World) -> bool {
+        let Some(session) = &self.session else { return false };
+        session.positions.iter().all(|(id, position)| {
+            let log = &world.model.lock().partitions[id].log;
+            log.required(*position..log.end(), session.isolation, world.plan.is_compacted(id.0)).next().is_none()
+        })
+    }
+}
+
+impl Session {
+    fn open(world: &World, rng: &mut Rng) -> Option<Self> {
+        let process = world.random_process(rng)?;
+        let isolation = rng.weighted(&[(3, IsolationLevel::ReadCommitted), (1, IsolationLevel::ReadUncommitted)]);
+        let builder = process.log.reader().topics([EVENTS, CLEANED]).isolation_level(isolation);
+        let result = builder.max_bytes(rng.pick(&[500, 100_000])).open();
+        let reader = world.success(&process, format_args!("reader opens with {isolation:?}"), result)?;
+        let mut session =
+            Self { reader, process, isolation, positions: USER_PARTITIONS.map(|id| (id, Offset::ZERO)).into() };
+        // With an explicit position, deleted records cause an error instead of being skipped.
+        session.seek(world, (CLEANED, 0), Offset::ZERO)?;
+        Some(session)
+    }
+
+    fn seek(&mut self, world: &World, id: PartitionId, offset: Offset) -> Option<()> {
+        world.success(
+            &self.process,
+            format_args!("reader seeks to {offset} in {id:?}"),
+            self.reader.seek(id.0, id.1, offset),
+        )?;
+        self.positions.insert(id, offset);
+        Some(())
+    }
+
+    /// Returns `None` if the poll made no progress.
+    fn poll(&mut self, world: &World, rng: &mut Rng) -> Option<()> {
+        let result = if rng.one_in(20) { self.reader.poll(millis(10)) } else { self.reader.try_poll() };
+        let records = match result {
+            Ok(records) if records.is_empty() => return None,
+            Err(Error::OffsetOutOfRange { partition, requested, log_start_offset, .. })
+                if world.plan.has_retention(&partition.topic) && requested < log_start_offset =>
+            {
+                world.count("reader out-of-range errors");
+                return self.seek(world, (CLEANED, 0), log_start_offset);
+            }
+            result => world.success(&self.process, format_args!("reader polls"), result)?,
+        };
+        let position = self.positions.insert(partition_of(&records), records.next_offset()).unwrap();
+        world.model.lock().check_poll(position, &records, self.isolation);
+        Some(())
+    }
+}

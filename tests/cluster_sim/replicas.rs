@@ -1,0 +1,245 @@
+//! The invariants of one partition: its metadata, and the offsets and records of its replicas.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use taffrail::config::Durability;
+use taffrail::storage::MemoryStorage;
+use taffrail::types::{IsolationLevel, LeaderEpoch, NodeId, PartitionState};
+use taffrail::{Offset, Partition, ReadOptions};
+
+use crate::committed_log::{CommittedLog, Entry, Status};
+use crate::history::History;
+use crate::plan::{INTERNAL_TOPICS, PartitionId, Plan};
+use crate::trace::Trace;
+
+/// A replica on a running node.
+pub(crate) struct Replica {
+    pub(crate) partition: Partition,
+    storage: MemoryStorage,
+    /// The high watermark up to which the records have been checked.
+    checked: Offset,
+    /// The log end offset at the latest check.
+    end: Offset,
+}
+
+impl Replica {
+    pub(crate) fn new(partition: Partition, storage: MemoryStorage) -> Self {
+        Self { partition, storage, checked: Offset::ZERO, end: Offset(u64::MAX) }
+    }
+
+    pub(crate) fn is_healthy(&self) -> bool {
+        !self.storage.is_killed() && self.partition.poison_cause().is_none()
+    }
+}
+
+pub(crate) struct PartitionModel {
+    id: PartitionId,
+    plan: Plan,
+    pub(crate) log: CommittedLog,
+    pub(crate) replicas: BTreeMap<u32, Replica>,
+    /// The partition epoch that each replica has most recently taken its role from.
+    pub(crate) applied_epochs: BTreeMap<u32, u32>,
+    /// Each state that any node has seen, by partition epoch.
+    states: BTreeMap<u32, PartitionState>,
+    leaders: BTreeMap<LeaderEpoch, Option<NodeId>>,
+}
+
+impl PartitionModel {
+    pub(crate) fn new(id: PartitionId, plan: Plan) -> Self {
+        let (log, replicas, applied_epochs, states, leaders) = Default::default();
+        Self { id, plan, log, replicas, applied_epochs, states, leaders }
+    }
+
+    /// Returns the latest state that any node has seen.
+    pub(crate) fn state(&self) -> &PartitionState {
+        self.states.values().next_back().unwrap()
+    }
+
+    /// Returns the replicas that the controller may elect.
+    pub(crate) fn electable(&self) -> impl Iterator<Item = u32> {
+        self.state().isr.iter().chain(&self.state().eligible_leaders).map(|node| node.0)
+    }
+
+    pub(crate) fn on_state(&mut self, state: &PartitionState, trace: &mut Trace) {
+        let id = self.id;
+        if let Some(known) = self.states.get(&state.partition_epoch) {
+            return assert_eq!(known, state, "{id:?} has two states in one partition epoch");
+        }
+        let PartitionState { leader, leader_epoch, isr, eligible_leaders, .. } = state;
+        trace.log(format_args!(
+            "{id:?} has leader {leader:?} in epoch {leader_epoch}, ISR {isr:?}, ELR {eligible_leaders:?}"
+        ));
+        assert_eq!(self.leaders.entry(*leader_epoch).or_insert(*leader), leader, "{id:?} has two leaders in one epoch");
+        assert!(leader.is_none_or(|leader| isr.contains(&leader)), "the leader of {id:?} is not in sync");
+        if let Some((_, previous)) = self.states.range(..state.partition_epoch).next_back() {
+            assert!(previous.leader_epoch <= *leader_epoch, "the leader epoch of {id:?} decreased");
+            let elected = leader.filter(|_| *leader != previous.leader);
+            let events = [
+                ("leader changes", elected.is_some()),
+                ("coordinator changes", elected.is_some() && INTERNAL_TOPICS.contains(&id.0)),
+                (
+                    "elections from the eligible leaders",
+                    elected.is_some_and(|node| previous.eligible_leaders.contains(&node)),
+                ),
+                ("ISR shrinks", isr.len() < previous.isr.len()),
+                ("ISR expansions", isr.len() > previous.isr.len()),
+            ];
+            events.iter().filter(|(_, has_happened)| *has_happened).for_each(|(event, _)| trace.count(event));
+        }
+        self.states.insert(state.partition_epoch, state.clone());
+    }
+
+    /// Adds the records that a leader is about to commit, before compaction or retention can remove them.
+    pub(crate) fn on_commit(&mut self, leader: u32, end: Offset, isr_size: usize, history: &mut History) {
+        let Some(replica) = self.replicas.get(&leader).filter(|replica| replica.is_healthy()) else { return };
+        if self.plan.durability == Durability::Auto && isr_size == 1 {
+            assert!(
+                replica.partition.synced_offset() >= end,
+                "the only replica of {:?} commits before a sync",
+                self.id
+            );
+        }
+        self.merge(leader, self.log.end()..end, history);
+    }
+
+    /// Checks the replicas that have changed. A node for which `is_damaged` is true may have lost records.
+    pub(crate) fn check(&mut self, history: &mut History, is_damaged: &dyn Fn(u32) -> bool) {
+        let id = self.id;
+        for node in self.plan.nodes() {
+            let Some(replica) = self.replicas.get_mut(&node) else { continue };
+            let Replica { partition, checked, .. } = &*replica;
+            let (checked, high_watermark, end) = (*checked, partition.high_watermark(), partition.log_end_offset());
+            if (checked, replica.end) == (high_watermark, end) || !replica.is_healthy() {
+                continue;
+            }
+            let (start, last_stable) = (partition.log_start_offset(), partition.last_stable_offset());
+            let offsets = [start, last_stable, high_watermark, end];
+            assert!(offsets.is_sorted(), "{id:?} on node {node} has the offsets {offsets:?}");
+            assert!(
+                high_watermark >= checked || is_damaged(node),
+                "the high watermark of {id:?} on node {node} fell from {checked} to {high_watermark}"
+            );
+            (replica.checked, replica.end) = (high_watermark, end);
+            let first = if self.plan.has_retention(id.0) { checked.max(start) } else { checked };
+            self.merge(node, first..high_watermark, history);
+            self.check_electable(is_damaged);
+        }
+    }
+
+    /// Checks that every replica that may be elected has stored all committed offsets.
+    pub(crate) fn check_electable(&self, is_damaged: &dyn Fn(u32) -> bool) {
+        let (id, committed) = (self.id, self.log.end());
+        for node in self.electable().filter(|node| !is_damaged(*node)) {
+            let Some(replica) = self.replicas.get(&node) else { continue };
+            let stored = match self.plan.durability {
+                Durability::Sync => replica.partition.synced_offset(),
+                _ => replica.partition.log_end_offset(),
+            };
+            assert!(
+                stored >= committed || !replica.is_healthy(),
+                "lost records: {id:?} is committed up to {committed}, but the electable node {node} has stored {stored}"
+            );
+        }
+    }
+
+    /// Compares committed offsets of a replica with the committed log, and extends that log.
+    fn merge(&mut self, node: u32, offsets: Range<Offset>, history: &mut History) {
+        let (id, replica) = (self.id, &self.replicas[&node]);
+        let entries = match Entry::read(&replica.partition, offsets.clone()) {
+            Ok(entries) => entries,
+            Err(_) if !replica.is_healthy() => return,
+            Err(error) => panic!("cannot read {offsets:?} of {id:?} on node {node}: {error}"),
+        };
+        let is_compacted = self.plan.is_compacted(id.0);
+        for entry in self.log.required(offsets, IsolationLevel::ReadUncommitted, is_compacted) {
+            let position = entries.binary_search_by_key(&entry.offset, |entry| entry.offset);
+            assert!(position.is_ok(), "lost records: {id:?} on node {node} lacks {entry:?}");
+        }
+        for entry in entries {
+            if let Some((known, _)) = self.log.get(entry.offset) {
+                assert!(*known == entry, "inconsistent offsets: {id:?} on node {node} has {entry:?}, not {known:?}");
+                continue;
+            }
+            if let Some(record) = entry.id {
+                history.on_committed(record, id, entry.offset);
+            }
+            for (record, is_commit) in self.log.push(entry) {
+                history.on_marker(record, is_commit);
+            }
+        }
+    }
+
+    /// Returns the reason why the partition has not fully recovered, if there is one.
+    pub(crate) fn pending_recovery(&self) -> Option<&'static str> {
+        let state = self.state();
+        let replicas = || self.replicas.values().map(|replica| &replica.partition);
+        let starts = || replicas().map(Partition::log_start_offset);
+        let leader = state.leader.and_then(|leader| self.replicas.get(&leader.0));
+        match () {
+            () if state.isr.len().min(self.replicas.len()) < state.replicas.len() => Some("is under-replicated"),
+            () if self.log.has_open_transactions() => Some("has a hanging transaction"),
+            () if replicas().any(|replica| replica.log_end_offset() != self.log.end()) => {
+                Some("has uncommitted records")
+            }
+            () if replicas().any(|replica| replica.last_stable_offset() != self.log.end()) => {
+                Some("has unstable records")
+            }
+            () if starts().min() < leader.map(|leader| leader.partition.log_start_offset()) => {
+                Some("has deleted records")
+            }
+            () => None,
+        }
+    }
+
+    /// Reads all replicas of a recovered partition again, at both isolation levels.
+    pub(crate) fn check_contents(&mut self, history: &mut History, trace: &mut Trace) {
+        let id = self.id;
+        for NodeId(node) in self.state().replicas.clone() {
+            let replica = self.replicas[&node].partition.clone();
+            let start = if self.plan.has_retention(id.0) { replica.log_start_offset() } else { Offset::ZERO };
+            self.merge(node, start..self.log.end(), history);
+            let (mut next, mut offsets, mut latest) = (start, Vec::new(), BTreeMap::new());
+            while next < self.log.end() {
+                let data =
+                    replica.try_read(next, ReadOptions::new().isolation_level(IsolationLevel::ReadCommitted)).unwrap();
+                assert!(data.next_offset() > next, "a read of {id:?} on node {node} makes no progress at {next}");
+                offsets.extend(data.records().map(|record| record.offset()));
+                latest.extend(data.records().map(|record| (record.key().map(<[u8]>::to_vec), record.offset())));
+                next = data.next_offset();
+            }
+            self.check_read(start..next, &offsets, IsolationLevel::ReadCommitted);
+            for (entry, _) in latest.into_values().filter_map(|offset| self.log.get(offset)) {
+                assert!(!self.log.is_superseded(entry), "{id:?} on node {node} resurrects {entry:?}");
+            }
+            if offsets.len() < self.log.required(start..next, IsolationLevel::ReadCommitted, false).count() {
+                trace.count("compacted records");
+            }
+        }
+    }
+
+    /// Checks a read that covered `range` and returned the records at `offsets`.
+    pub(crate) fn check_read(&self, range: Range<Offset>, offsets: &[Offset], isolation: IsolationLevel) {
+        let id = self.id;
+        assert!(
+            range.end <= self.log.end(),
+            "precommitted read: {range:?} of {id:?}, which ends at {}",
+            self.log.end()
+        );
+        assert!(
+            offsets.is_sorted_by(|a, b| a < b) && offsets.iter().all(|offset| range.contains(offset)),
+            "nonmonotonic poll: {offsets:?} for {range:?} of {id:?}"
+        );
+        for (entry, status) in offsets.iter().filter_map(|offset| self.log.get(*offset)) {
+            let is_allowed = match status {
+                Status::Visible => true,
+                Status::Undecided | Status::Aborted => isolation == IsolationLevel::ReadUncommitted,
+                Status::Marker => false,
+            };
+            assert!(is_allowed, "invalid read: {entry:?} of {id:?} is {status:?}");
+        }
+        for entry in self.log.required(range, isolation, self.plan.is_compacted(id.0)) {
+            assert!(offsets.binary_search(&entry.offset).is_ok(), "poll skip: {entry:?} of {id:?}");
+        }
+    }
+}

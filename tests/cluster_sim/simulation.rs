@@ -1,0 +1,168 @@
+//! Starts the cluster, schedules the actors, and waits for recovery.
+//!
+//! The actors run in the cluster's step callback, which is also invoked during blocking calls. Their calls therefore
+//! overlap on a single thread: a blocked actor resumes after those that blocked later.
+
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::mem::ManuallyDrop;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use taffrail::clock::MonotonicTime;
+
+use crate::admin::Admin;
+use crate::faults::FaultInjector;
+use crate::groups::{Member, SharedGroup};
+use crate::model::{Process, SharedModel};
+use crate::plan::{CLEANED, EVENTS, INTERNAL_TOPICS, Plan, millis};
+use crate::producers::ProducerActor;
+use crate::readers::ReaderActor;
+use crate::rng::Rng;
+use crate::support::cluster::TestCluster;
+use crate::transactions::TransactionActor;
+use crate::world::{Actor, World};
+use crate::{observer, transactions};
+
+/// The time within which everything must recover after the faults.
+const RECOVERY_TIME: Duration = Duration::from_secs(12);
+
+struct Scheduled {
+    name: &'static str,
+    actor: Box<dyn Actor>,
+    rng: Rng,
+    next_step: MonotonicTime,
+}
+
+struct Simulation {
+    /// An actor is locked during its step.
+    actors: Vec<Mutex<Scheduled>>,
+    world: World,
+}
+
+/// Runs the simulation, and panics at the first violation.
+pub(crate) fn run(plan: Plan, model: &SharedModel) {
+    model.lock().trace.log(format_args!("{plan:?}"));
+    let (world, group) = (start(plan, model), SharedGroup::default());
+    // Dropping a client after a panic could panic again.
+    let simulation = ManuallyDrop::new(Arc::new(Simulation { actors: create_actors(plan, &group), world }));
+    let (world, weak) = (&simulation.world, Arc::downgrade(&simulation));
+    world.cluster.on_step(move || weak.upgrade().map_or(MonotonicTime(u64::MAX), |simulation| simulation.step()));
+
+    world.cluster.run_for(plan.duration);
+    while let Some(reason) = simulation.pending_recovery() {
+        assert!(world.cluster.now() < world.faults_end.after(RECOVERY_TIME), "liveness: {reason}");
+        world.cluster.run_for(millis(50));
+    }
+    let Simulation { actors, world } = Arc::into_inner(ManuallyDrop::into_inner(simulation)).unwrap();
+    check_partitions(&world);
+    group.check_final_offsets(&world);
+    transactions::check_final_offsets(&world);
+    for node in plan.nodes() {
+        let Process { storage, .. } = model.lock().remove_process(node).unwrap();
+        world.cluster.kill(node);
+        let mut hasher = DefaultHasher::new();
+        storage.paths().iter().for_each(|path| (path, storage.contents(path)).hash(&mut hasher));
+        world.log(format_args!("the files of node {node} have the hash {:x}", hasher.finish()));
+    }
+    drop(actors);
+}
+
+fn start(plan: Plan, model: &SharedModel) -> World {
+    let shared = model.clone();
+    let cluster = TestCluster::builder(plan.nodes().end - 1)
+        .seed(plan.seed)
+        .config(|config| plan.configure_cluster(config))
+        .customize(move |node, builder| {
+            let model = shared.clone();
+            plan.configure_node(node, builder).replication(move |context| observer::create(&model, context))
+        })
+        .start();
+    for node in plan.nodes() {
+        model.lock().processes.insert(node, Process { node, log: cluster.log(node), storage: cluster.storage(node) });
+    }
+    for topic in [EVENTS, CLEANED] {
+        cluster.create_topic(topic, plan.topic_config(topic));
+    }
+    // The first use of each coordinator creates its topic.
+    let log = cluster.log(0);
+    log.transactional_producer("setup").open().unwrap();
+    log.consumer("setup")
+        .assign([(EVENTS, 0)])
+        .open()
+        .unwrap()
+        .commit_offsets([((EVENTS, 0), taffrail::Offset::ZERO)])
+        .unwrap();
+    for topic in INTERNAL_TOPICS {
+        log.set_topic_config(topic, plan.with_small_segments(log.describe_topic(topic).unwrap().config)).unwrap();
+    }
+    World { plan, model: model.clone(), faults_end: cluster.now().after(plan.duration), cluster }
+}
+
+fn create_actors(plan: Plan, group: &SharedGroup) -> Vec<Mutex<Scheduled>> {
+    let mut rng = Rng::seeded(plan.seed);
+    let mut actors: Vec<(_, Box<dyn Actor>)> = vec![
+        ("the fault injector", Box::new(FaultInjector::new(&mut rng))),
+        ("a producer", Box::<ProducerActor>::default()),
+        ("a producer", Box::<ProducerActor>::default()),
+        ("a reader", Box::<ReaderActor>::default()),
+        ("the admin client", Box::<Admin>::default()),
+    ];
+    for index in 0..rng.below(3) {
+        actors.push(("a transactional producer", Box::new(TransactionActor::new(index))));
+    }
+    for _ in 0..rng.pick(&[0, 2, 2, 3]) {
+        actors.push(("a group member", Box::new(Member::new(group.clone()))));
+    }
+    let schedule =
+        |(name, actor)| Scheduled { name, actor, rng: Rng::seeded(rng.next_seed()), next_step: MonotonicTime(0) };
+    actors.into_iter().map(schedule).map(Mutex::new).collect()
+}
+
+fn check_partitions(world: &World) {
+    let model = &mut *world.model.lock();
+    for partition in model.partitions.values_mut() {
+        partition.check_contents(&mut model.history, &mut model.trace);
+    }
+    for (name, epoch) in world.cluster.log(0).describe_cluster().unwrap().possible_loss {
+        let is_protected = world.plan.partitions().any(|(topic, _)| topic == name.topic);
+        assert!(!is_protected, "{name} had an unclean election in epoch {epoch}");
+    }
+}
+
+impl Simulation {
+    /// Checks the invariants and runs the actors that are due. Returns the time at which the next one is due.
+    fn step(&self) -> MonotonicTime {
+        let (world, now) = (&self.world, self.world.cluster.now());
+        if std::thread::panicking() {
+            return now;
+        }
+        assert!(now < world.faults_end.after(2 * RECOVERY_TIME), "liveness: a call does not return");
+        world.model.lock().trace.step = now.0 / 1_000_000;
+        world.model.lock().check();
+        let mut next = now.after(RECOVERY_TIME);
+        for mut scheduled in self.actors.iter().filter_map(Mutex::try_lock) {
+            let Scheduled { actor, rng, next_step, .. } = &mut *scheduled;
+            if *next_step <= now {
+                let delay = actor.step(world, rng);
+                *next_step = world.cluster.now().after(delay);
+            }
+            next = next.min(*next_step);
+        }
+        next
+    }
+
+    /// Describes something that has not recovered from the faults yet.
+    fn pending_recovery(&self) -> Option<String> {
+        self.world.model.lock().check();
+        for (id, partition) in &self.world.model.lock().partitions {
+            if let Some(reason) = partition.pending_recovery() {
+                return Some(format!("{id:?} {reason}"));
+            }
+        }
+        let mut actors = self.actors.iter().map(Mutex::lock);
+        actors
+            .find(|scheduled| !scheduled.actor.has_recovered(&self.world))
+            .map(|scheduled| format!("{} is stuck", scheduled.name))
+    }
+}

@@ -1,0 +1,162 @@
+//! A transactional producer, which may also consume records and commit their offsets in its transactions.
+
+use std::time::Duration;
+
+use taffrail::producer::TransactionalProducer;
+use taffrail::types::IsolationLevel::ReadCommitted;
+use taffrail::{Consumer, Error, Offset};
+
+use crate::committed_log::record_id;
+use crate::groups::final_offsets;
+use crate::model::Process;
+use crate::plan::{EVENTS, millis};
+use crate::rng::Rng;
+use crate::world::{Actor, World};
+
+const GROUP: &str = "processors";
+
+pub(crate) struct TransactionActor {
+    index: u64,
+    session: Option<Session>,
+    has_recovered: bool,
+}
+
+struct Session {
+    id: u64,
+    producer: TransactionalProducer,
+    consumer: Option<Consumer>,
+    process: Process,
+    /// The transaction whose commit has an unknown result.
+    in_doubt: Option<usize>,
+    is_fenced: bool,
+}
+
+impl TransactionActor {
+    pub(crate) fn new(index: u64) -> Self {
+        Self { index, session: None, has_recovered: false }
+    }
+}
+
+impl Actor for TransactionActor {
+    fn step(&mut self, world: &World, rng: &mut Rng) -> Duration {
+        let has_faults = world.has_faults();
+        self.session
+            .take_if(|session| !session.process.is_alive() || session.is_fenced || (has_faults && rng.one_in(25)));
+        match &mut self.session {
+            _ if self.has_recovered => self.session = None,
+            Some(session) => {
+                if session.transact(world, rng).is_some() {
+                    self.has_recovered = !has_faults;
+                } else {
+                    session.rewind();
+                }
+            }
+            None => {
+                // Sometimes take the transactional id of the other actor.
+                let index = self.index ^ u64::from(has_faults && rng.one_in(4));
+                self.session = Session::open(world, rng, &format!("transactions-{index}"));
+            }
+        }
+        let limit = rng.pick(&[3, 300]);
+        millis(rng.between(1, limit))
+    }
+
+    fn has_recovered(&self, _: &World) -> bool {
+        self.has_recovered
+    }
+}
+
+impl Session {
+    fn open(world: &World, rng: &mut Rng, name: &str) -> Option<Self> {
+        let (process, id) = (world.random_process(rng)?, rng.next_seed());
+        let builder = process.log.transactional_producer(name).transaction_timeout(millis(rng.pick(&[400, 1_500])));
+        let result = builder.batch_size(rng.pick(&[130, 400])).delivery_timeout(millis(rng.pick(&[400, 1_000]))).open();
+        let producer = world.success(&process, format_args!("producer {id:x} opens as {name}"), result)?;
+        let consumer = (!rng.one_in(3)).then(|| process.log.consumer(GROUP).subscribe([EVENTS]).open()).transpose();
+        let consumer = world.success(&process, format_args!("producer {id:x} subscribes"), consumer)?;
+        Some(Self { id, producer, consumer, process, in_doubt: None, is_fenced: false })
+    }
+
+    /// Runs one transaction. Returns `None` unless it is known to have committed.
+    fn transact(&mut self, world: &World, rng: &mut Rng) -> Option<()> {
+        let (process, decide) = (&self.process, |id, is_commit| world.model.lock().history.decide(id, is_commit));
+        let result = world.outcome(process, format_args!("producer {:x} begins", self.id), self.producer.begin())?;
+        match &result {
+            Ok(_) | Err(Error::TransactionAborted | Error::TransactionTimedOut { .. }) => {
+                if let Some(id) = self.in_doubt.take() {
+                    decide(id, result.is_ok());
+                }
+            }
+            Err(Error::ProducerFenced { .. }) => {
+                world.count("producers fenced");
+                self.is_fenced = true;
+            }
+            Err(_) => {}
+        }
+        let transaction = result.ok()?;
+        let inputs = self.consumer.as_mut().map_or(Some(Vec::new()), |consumer| poll(world, process, consumer))?;
+        let id = world.model.lock().history.begin(inputs.clone());
+        world.log(format_args!("transaction {id} has {:?} and the inputs {inputs:?}", transaction.identity()));
+        for partition in world.pick_partitions(rng) {
+            let (record, result) =
+                world.send(rng, partition, (self.id, Some(id)), &|topic, record| transaction.send(topic, record));
+            let result = result.and_then(|delivery| if rng.one_in(3) { delivery.wait().map(drop) } else { Ok(()) });
+            world.success(process, format_args!("transaction {id} sends record {record} to {partition:?}"), result)?;
+        }
+        if let Some(consumer) = self.consumer.as_mut().filter(|_| !inputs.is_empty()) {
+            let result = transaction.send_offsets(consumer.transaction_offsets());
+            world.success(process, format_args!("transaction {id} sends offsets"), result)?;
+            world.count("transactional offset commits");
+        }
+        if world.has_faults() && rng.one_in(4) {
+            world.cluster.run_for(millis(rng.below(150)));
+        }
+        if world.has_faults() && rng.one_in(4) {
+            world.count("transactions aborted");
+            if !rng.one_in(3) {
+                world.success(process, format_args!("transaction {id} aborts"), transaction.abort());
+            }
+            return None;
+        }
+        world.model.lock().history.request_commit(id);
+        let result = world.outcome(process, format_args!("transaction {id} commits"), transaction.commit())?;
+        if let Err(Error::CommitOutcomeUnknown { .. }) = result {
+            world.count("in-doubt transaction commits");
+            self.in_doubt = Some(id);
+        } else {
+            decide(id, result.is_ok());
+        }
+        result.ok().inspect(|()| world.count("transactions committed"))
+    }
+
+    fn rewind(&mut self) {
+        self.consumer.take_if(|consumer| {
+            let assignment = consumer.assignment();
+            assignment.iter().any(|name| consumer.seek_to_committed((EVENTS, name.partition)).is_err())
+        });
+    }
+}
+
+/// Returns the ids of the next records.
+fn poll(world: &World, process: &Process, consumer: &mut Consumer) -> Option<Vec<usize>> {
+    let result = if consumer.assignment().is_empty() { consumer.try_poll() } else { consumer.poll(millis(15)) };
+    let records = world.success(process, format_args!("processor polls"), result)?;
+    if let Some(first) = records.iter().next() {
+        world.model.lock().check_poll(first.offset(), &records, ReadCommitted);
+    }
+    Some(records.iter().filter_map(|record| record_id(&record)).collect())
+}
+
+/// Checks that committed transactions consumed exactly the records below the committed offsets.
+pub(crate) fn check_final_offsets(world: &World) {
+    for (id, offset) in final_offsets(world, GROUP) {
+        let model = world.model.lock();
+        let log = &model.partitions[&id].log;
+        for entry in log.required(Offset::ZERO..log.end(), ReadCommitted, false) {
+            assert!(
+                model.history.is_consumed(entry.id.unwrap()) == (entry.offset < offset),
+                "exactly once: the committed offset {offset} of {id:?} is wrong about {entry:?}"
+            );
+        }
+    }
+}

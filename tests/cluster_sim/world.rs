@@ -1,0 +1,116 @@
+//! The cluster and the model, as the actors see them.
+
+use std::fmt;
+use std::time::Duration;
+
+use taffrail::clock::MonotonicTime;
+use taffrail::producer::Delivery;
+use taffrail::{Error, Record, Result};
+
+use crate::model::{Process, SharedModel};
+use crate::plan::{PartitionId, Plan, USER_PARTITIONS};
+use crate::rng::Rng;
+use crate::support::cluster::TestCluster;
+
+/// A client of the cluster, or the source of faults.
+pub(crate) trait Actor: Send {
+    /// Acts once, and returns the time until the next step. While this blocks, the other actors keep running.
+    fn step(&mut self, world: &World, rng: &mut Rng) -> Duration;
+
+    /// Returns `true` if the actor has shown that it works after the faults, and has nothing left to do.
+    fn has_recovered(&self, world: &World) -> bool;
+}
+
+pub(crate) struct World {
+    pub(crate) plan: Plan,
+    pub(crate) cluster: TestCluster,
+    pub(crate) model: SharedModel,
+    pub(crate) faults_end: MonotonicTime,
+}
+
+impl World {
+    pub(crate) fn has_faults(&self) -> bool {
+        self.cluster.now() < self.faults_end
+    }
+
+    pub(crate) fn log(&self, line: fmt::Arguments<'_>) {
+        self.model.lock().trace.log(line);
+    }
+
+    pub(crate) fn count(&self, event: &'static str) {
+        self.model.lock().trace.count(event);
+    }
+
+    /// Returns the process of a random node, if that node is running.
+    pub(crate) fn random_process(&self, rng: &mut Rng) -> Option<Process> {
+        self.model.lock().processes.get(&self.plan.random_node(rng)).cloned()
+    }
+
+    /// Traces the result of a call, and rejects the errors that no fault explains. Returns `None` if the process died.
+    #[track_caller]
+    pub(crate) fn outcome<T>(
+        &self,
+        process: &Process,
+        call: fmt::Arguments<'_>,
+        result: Result<T>,
+    ) -> Option<Result<T>> {
+        if !process.is_alive() {
+            return None;
+        }
+        let node = process.node;
+        self.log(format_args!("{call} on node {node}: {:?}", result.as_ref().map(drop)));
+        if let Err(error) = &result {
+            assert!(!is_unexpected(error), "unexpected error: {call} on node {node}: {error:?}");
+        }
+        self.model.lock().check();
+        Some(result)
+    }
+
+    /// Like [`Self::outcome`], but also returns `None` for an error.
+    #[track_caller]
+    pub(crate) fn success<T>(&self, process: &Process, call: fmt::Arguments<'_>, result: Result<T>) -> Option<T> {
+        self.outcome(process, call, result)?.ok()
+    }
+
+    /// Adds a random record to the history and passes it to `send`. Returns its id and the result.
+    pub(crate) fn send(
+        &self,
+        rng: &mut Rng,
+        partition: PartitionId,
+        (producer, transaction): (u64, Option<usize>),
+        send: &dyn Fn(&str, Record<'_>) -> Result<Delivery>,
+    ) -> (usize, Result<Delivery>) {
+        let id = self.model.lock().history.send(partition, producer, transaction);
+        let (key, value, header) = ([rng.below(8) as u8], vec![id as u8; rng.index(30)], id.to_be_bytes());
+        let record = if rng.one_in(6) { Record::tombstone(&key) } else { Record::new(&value).key(&key) };
+        (id, send(partition.0, record.header("id", &header).partition(partition.1)))
+    }
+
+    /// Returns the partitions to write to next. After the faults, each of them must accept a record.
+    pub(crate) fn pick_partitions(&self, rng: &mut Rng) -> Vec<PartitionId> {
+        if self.has_faults() {
+            (0..rng.between(1, 3)).map(|_| rng.pick(&USER_PARTITIONS)).collect()
+        } else {
+            USER_PARTITIONS.to_vec()
+        }
+    }
+}
+
+fn is_unexpected(error: &Error) -> bool {
+    match error {
+        Error::TransactionAbortable { cause } => is_unexpected(cause),
+        Error::Corrupt { .. }
+        | Error::CorruptCoordinatorState { .. }
+        | Error::CorruptFile { .. }
+        | Error::Internal(_)
+        | Error::InvalidBatch { .. }
+        | Error::InvalidConfig { .. }
+        | Error::InvalidRequest { .. }
+        | Error::LogTruncation { .. }
+        | Error::OffsetOutOfRange { .. }
+        | Error::OutOfOrderSequence { .. }
+        | Error::PolicyViolation(_)
+        | Error::UnsupportedProtocol { .. } => true,
+        _ => false,
+    }
+}

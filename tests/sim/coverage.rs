@@ -1,0 +1,60 @@
+//! The events that the simulation must cover.
+
+/// The number of seeds that must cover all of [`COMMON_EVENTS`].
+pub(crate) const MIN_SEEDS_FOR_COMMON_EVENTS: u64 = 100;
+const MIN_SEEDS_FOR_RARE_EVENTS: u64 = 1_000;
+
+pub(crate) const REQUIRED_EVENTS: &[(u64, &[&str])] =
+    &[(MIN_SEEDS_FOR_COMMON_EVENTS, COMMON_EVENTS), (MIN_SEEDS_FOR_RARE_EVENTS, RARE_EVENTS)];
+
+const RARE_EVENTS: &[&str] = &[
+    "in-doubt transaction commits",
+    "fenced instance id errors",
+    "group offset resets",
+    "groups deleted",
+    "consumer log truncation errors",
+    "offsets topic bit flips",
+    "offsets expired",
+    "group size limit errors",
+];
+
+const COMMON_EVENTS: &[&str] = &[
+    "power losses",
+    "kills",
+    "closes",
+    "failed opens",
+    "faults",
+    "durable acks",
+    "non-durable acks",
+    "failed deliveries",
+    "records read",
+    "reader out-of-range errors",
+    "topics deleted",
+    "partitions added",
+    "retention deletions",
+    "explicit record deletions",
+    "deletions blocked by a pin",
+    "reopened partitions",
+    "corrupt batch errors",
+    "transactional producers opened",
+    "transactions committed",
+    "transactions aborted",
+    "transactions timed out",
+    "producer fenced errors",
+    "compactions",
+    "partitions assigned",
+    "partitions revoked",
+    "partitions lost",
+    "records read in groups",
+    "offset commits",
+    "async commits",
+    "automatic commits",
+    "transactional offset commits",
+    "rejected commits",
+    "revoked-before-commit errors",
+    "failed commits",
+    "consumers dropped",
+    "consumers closed",
+    "consumer out-of-range errors",
+    "new partitions read from the start",
+];
