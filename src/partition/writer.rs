@@ -358,7 +358,10 @@ impl Writer {
             self.log.delete_empty_active()?;
         } else {
             self.log.active_mut().seal()?;
-            if self.settings.requires_sync() {
+            // Recovery cannot tell the lost end of a sealed segment from a gap that compaction left, so the replica
+            // would rejoin the ISR without those records.
+            let could_hide_loss = self.settings.is_replicated() && !self.published.view().contiguous;
+            if self.settings.requires_sync() || could_hide_loss {
                 self.sync_before_roll()?;
             } else {
                 self.log.defer_active_sync();

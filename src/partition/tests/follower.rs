@@ -247,3 +247,17 @@ fn compaction_stops_at_high_watermark_and_preserves_epochs() {
     assert_eq!(read_offsets(&follower, TO_LOG_END), [5, 6, 7]);
     assert_eq!(follower.log_state().epochs(), leader.log_state().epochs());
 }
+
+#[test]
+fn power_loss_leaves_no_hole_in_a_compacted_replica() {
+    let (storage, config) = (MemoryStorage::new(1), compacted().durability(Durability::Os).segment_bytes(200));
+    let partition = open_replica(&storage, config.clone());
+    for offset in 0..10 {
+        follow(&partition, &stored(batch(1), offset, 0)).unwrap();
+    }
+    for seed in 0..50 {
+        let recovered = open_replica(&storage.crash(seed), config.clone());
+        let expected: Vec<_> = (0..recovered.log_end_offset().0).collect();
+        assert_eq!(read_offsets(&recovered, TO_LOG_END), expected, "seed {seed}");
+    }
+}
