@@ -14,7 +14,7 @@ use crate::plan::{EVENT_PARTITIONS, EVENTS, PartitionId, millis};
 use crate::rng::Rng;
 use crate::world::{Actor, World};
 
-const GROUP: &str = "consumers";
+pub(crate) const GROUP: &str = "consumers";
 
 /// What is known about one partition in the group.
 #[derive(Default)]

@@ -124,7 +124,8 @@ impl Plan {
             .min_insync_replicas(self.min_isr)
             .durability(self.durability);
         self.with_small_segments(match topic {
-            CLEANED => config.cleanup_policy(self.cleanup_policy).retention(Retention::forever().bytes(1_000)),
+            CLEANED if self.is_compacted(topic) => config.cleanup_policy(CleanupPolicy::Compact),
+            CLEANED => config.retention(Retention::forever().bytes(1_000)),
             _ => config.partitions(EVENT_PARTITIONS.len() as u32),
         })
     }

@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use taffrail::consumer::Position;
 use taffrail::types::IsolationLevel;
-use taffrail::{Error, Offset, Reader};
+use taffrail::{Error, Offset, Partition, Reader};
 
 use crate::model::{Process, partition_of};
 use crate::plan::{CLEANED, EVENTS, PartitionId, USER_PARTITIONS, millis};
@@ -25,11 +26,10 @@ struct Session {
 
 impl Actor for ReaderActor {
     fn step(&mut self, world: &World, rng: &mut Rng) -> Duration {
-        self.session.take_if(|session| !session.process.is_alive() || (world.has_faults() && rng.one_in(100)));
+        self.session.take_if(|session| !session.process.is_alive() || (world.has_faults() && rng.one_in(30)));
         match &mut self.session {
-            Some(session) if world.has_faults() && rng.one_in(30) => {
-                let id = rng.pick(&USER_PARTITIONS);
-                session.seek(world, id, Offset(rng.between(0, session.positions[&id].0)));
+            Some(session) if world.has_faults() && rng.one_in(6) => {
+                session.reposition(world, rng);
             }
             Some(session) => while session.poll(world, rng).is_some() {},
             None => self.session = Session::open(world, rng),
@@ -58,6 +58,37 @@ impl Session {
         // With an explicit position, deleted records cause an error instead of being skipped.
         session.seek(world, (CLEANED, 0), Offset::ZERO)?;
         Some(session)
+    }
+
+    fn reposition(&mut self, world: &World, rng: &mut Rng) -> Option<()> {
+        let id = rng.pick(&USER_PARTITIONS);
+        let replicas = |offset: fn(&Partition) -> Offset| {
+            let model = world.model.lock();
+            model.partitions[&id]
+                .replicas
+                .values()
+                .filter(|replica| replica.is_healthy())
+                .map(|replica| offset(&replica.partition))
+                .max()
+        };
+        let visible_end = replicas(match self.isolation {
+            IsolationLevel::ReadCommitted => Partition::last_stable_offset,
+            _ => Partition::high_watermark,
+        })?;
+        match rng.below(5) {
+            0 => self.seek(world, id, Offset(rng.between(0, visible_end.0))),
+            // Like a position handed over by another reader, this may be ahead of a leader that has been replaced.
+            1 | 2 => self.seek(world, id, visible_end),
+            _ => {
+                let result = self.reader.seek_to_end(id).and_then(|()| self.reader.position(id.0, id.1));
+                let latest = world.success(&self.process, format_args!("reader looks up the end of {id:?}"), result);
+                if let Some(Position { offset, .. }) = latest {
+                    let allowed = visible_end..=world.model.lock().partitions[&id].log.end();
+                    assert!(allowed.contains(&offset), "the latest offset of {id:?} is {offset}, not in {allowed:?}");
+                }
+                self.seek(world, id, self.positions[&id])
+            }
+        }
     }
 
     fn seek(&mut self, world: &World, id: PartitionId, offset: Offset) -> Option<()> {

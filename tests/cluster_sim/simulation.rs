@@ -22,7 +22,7 @@ use crate::rng::Rng;
 use crate::support::cluster::TestCluster;
 use crate::transactions::TransactionActor;
 use crate::world::{Actor, World};
-use crate::{observer, transactions};
+use crate::{groups, observer, transactions};
 
 /// The time within which everything must recover after the faults.
 const RECOVERY_TIME: Duration = Duration::from_secs(12);
@@ -51,7 +51,10 @@ pub(crate) fn run(plan: Plan, model: &SharedModel) {
 
     world.cluster.run_for(plan.duration);
     while let Some(reason) = simulation.pending_recovery() {
-        assert!(world.cluster.now() < world.faults_end.after(RECOVERY_TIME), "liveness: {reason}");
+        if world.cluster.now() >= world.faults_end.after(RECOVERY_TIME) {
+            world.log(format_args!("{:?}", world.cluster.log(0).describe_group(groups::GROUP)));
+            panic!("liveness: {reason}");
+        }
         world.cluster.run_for(millis(50));
     }
     let Simulation { actors, world } = Arc::into_inner(ManuallyDrop::into_inner(simulation)).unwrap();
@@ -94,7 +97,9 @@ fn start(plan: Plan, model: &SharedModel) -> World {
         .commit_offsets([((EVENTS, 0), taffrail::Offset::ZERO)])
         .unwrap();
     for topic in INTERNAL_TOPICS {
-        log.set_topic_config(topic, plan.with_small_segments(log.describe_topic(topic).unwrap().config)).unwrap();
+        let config = plan.with_small_segments(log.describe_topic(topic).unwrap().config);
+        // A coordinator's largest batch must fit in a segment, so these roll by age.
+        log.set_topic_config(topic, config.segment_bytes(16_000).max_segment_age(Some(millis(300)))).unwrap();
     }
     World { plan, model: model.clone(), faults_end: cluster.now().after(plan.duration), cluster }
 }
