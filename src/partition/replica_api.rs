@@ -102,7 +102,7 @@ impl Partition {
         }
     }
 
-    /// Sets the offset below which every assigned replica, in sync or not, has the log. It starts at zero.
+    /// Sets the offset below which every assigned replica, in sync or not, has synced the log. It starts at zero.
     ///
     /// Compaction keeps the tombstones and transaction markers from there on. A replica that missed one would keep the
     /// deleted key, or never end the transaction.

@@ -27,7 +27,7 @@ pub(super) struct AtomicSettings {
     is_replicated: bool,
     /// Whether no other replica is in sync. Always set if the partition is not replicated.
     is_sole_replica: AtomicBool,
-    /// The offset below which every replica has the log.
+    /// The offset below which every replica has synced the log.
     fully_replicated_offset: AtomicU64,
     flags: AtomicU32,
     max_batch_bytes: AtomicU64,

@@ -26,6 +26,7 @@ pub(super) struct Follower {
     fetcher: Arc<WorkQueue>,
     /// The state of the log at the latest fetch, or `None` if another fetch is needed in any case.
     reported: Option<FetchPosition>,
+    reported_synced_offset: Offset,
     /// The log start offset to adopt as soon as the local high watermark allows it.
     target_log_start: Offset,
     /// Set while a pin keeps the log start offset from advancing.
@@ -41,6 +42,7 @@ impl Follower {
             epoch,
             fetcher,
             reported: None,
+            reported_synced_offset: Offset::ZERO,
             target_log_start: Offset::ZERO,
             recheck_pins_at: None,
             retry_at: None,
@@ -58,8 +60,9 @@ impl Follower {
         self.retry_at.take_if(|time| *time <= now);
         self.recheck_pins_at.take_if(|time| *time <= now);
         let offsets = log.partition.log_state();
-        let has_changed =
-            self.reported != Some(view(&offsets).fetch_position()) || self.can_advance_log_start(&offsets);
+        let has_changed = self.reported != Some(view(&offsets).fetch_position())
+            || self.reported_synced_offset != log.partition.synced_offset()
+            || self.can_advance_log_start(&offsets);
         if has_changed && self.retry_at.is_none() {
             self.fetcher.push(log.id);
         }
@@ -77,7 +80,9 @@ impl Follower {
             return None;
         }
         let position = self.position(log, now).inspect_err(|error| self.on_error(log, error, now)).ok()?;
-        Some(PartitionFetch { leader_epoch: self.epoch, position, max_bytes: MAX_FETCH_BYTES })
+        let synced_offset = log.partition.synced_offset();
+        self.reported_synced_offset = synced_offset;
+        Some(PartitionFetch { leader_epoch: self.epoch, position, synced_offset, max_bytes: MAX_FETCH_BYTES })
     }
 
     fn position(&mut self, log: &mut ReplicatedLog, now: MonotonicTime) -> Result<FetchPosition> {

@@ -146,8 +146,10 @@ impl Leader {
     }
 
     fn update_followers(&mut self, log: &ReplicatedLog, offsets: &LogState) {
+        // Only synced records count. A replica that lost a tombstone in a power failure must be able to fetch it again.
         let replicated = self.followers.values().map(|follower| follower.replicated_offset);
-        self.fully_replicated_offset = replicated.fold(offsets.high_watermark, Offset::min);
+        self.fully_replicated_offset =
+            replicated.fold(offsets.high_watermark.min(log.partition.synced_offset()), Offset::min);
         log.partition.set_fully_replicated_offset(self.fully_replicated_offset);
         let announcement = self.announcement(offsets);
         for entry in self.session_entries().filter(|entry| entry.needs_response(offsets.log_end, announcement)) {
@@ -173,8 +175,7 @@ impl Leader {
         })?;
         let input = Fetch { follower: node, node_epoch: session.node_epoch, position };
         let decision = log.replication.on_fetch(&input, &view(&log.partition.log_state()), now);
-        follower.replicated_offset =
-            if decision == FetchDecision::Serve { position.durable_offset } else { Offset::ZERO };
+        follower.replicated_offset = if decision == FetchDecision::Serve { fetch.synced_offset } else { Offset::ZERO };
         follower.entry =
             Some(SessionEntry { session: Arc::clone(session), fetch, decision: Some(decision), announced: None });
         session.changed.push(log.id);

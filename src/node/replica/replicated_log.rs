@@ -20,6 +20,7 @@ pub(super) struct ReplicatedLog {
 pub(crate) struct PartitionFetch {
     pub(crate) leader_epoch: LeaderEpoch,
     pub(crate) position: FetchPosition,
+    pub(crate) synced_offset: Offset,
     pub(crate) max_bytes: u32,
 }
 
@@ -27,7 +28,7 @@ pub(crate) struct PartitionFetch {
 #[derive(Debug)]
 pub(crate) struct PartitionResponse {
     pub(crate) summary: FetchResponse,
-    /// Every assigned replica has the records below this offset.
+    /// Every assigned replica has synced the records below this offset.
     pub(crate) fully_replicated_offset: Offset,
     pub(crate) records: Bytes,
 }

@@ -34,6 +34,7 @@ pub(super) fn encode_fetch(partition: u32, fetch: &PartitionFetch) -> FetchParti
         log_start_offset: Some(fetch.position.log_start_offset),
         partition_max_bytes: fetch.max_bytes,
         durable_offset: Some(fetch.position.durable_offset),
+        synced_offset: Some(fetch.synced_offset),
         ..FetchPartition::default()
     }
 }
@@ -46,7 +47,8 @@ pub(super) fn decode_fetch(fetch: &FetchPartition) -> Result<PartitionFetch> {
         log_start_offset: require(fetch.log_start_offset, "log start offset")?,
     };
     let leader_epoch = require(fetch.current_leader_epoch, "leader epoch")?;
-    Ok(PartitionFetch { leader_epoch, position, max_bytes: fetch.partition_max_bytes })
+    let synced_offset = fetch.synced_offset.unwrap_or_default().min(position.durable_offset);
+    Ok(PartitionFetch { leader_epoch, position, synced_offset, max_bytes: fetch.partition_max_bytes })
 }
 
 pub(super) fn encode_response(partition_index: u32, response: Result<PartitionResponse>) -> FetchPartitionData {

@@ -101,7 +101,10 @@ fn assignment(change: impl FnOnce(&mut PartitionState)) -> Assignment {
 fn request(session_epoch: i32, offsets: &[(u32, u64)]) -> FetchRequest {
     let partitions = offsets.iter().map(|&(index, offset)| {
         let position = FetchPosition { offset: Offset(offset), durable_offset: Offset(offset), ..Default::default() };
-        encode_fetch(index, &PartitionFetch { leader_epoch: EPOCH, position, max_bytes: 1 << 20 })
+        encode_fetch(
+            index,
+            &PartitionFetch { leader_epoch: EPOCH, position, synced_offset: Offset::ZERO, max_bytes: 1 << 20 },
+        )
     });
     FetchRequest {
         session_id: 1,

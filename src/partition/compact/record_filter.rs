@@ -6,7 +6,7 @@
 //! - Empty control batches are removed. Other control records are retained.
 //! - Aborted records, records without a key, and records whose key has a later offset are removed.
 //! - A tombstone is retained until its batch's delete horizon, which is set by the first pass that retains it.
-//! - In a cluster, markers and tombstones are also retained until every replica has them.
+//! - In a cluster, markers and tombstones are also retained until every replica has synced them.
 //! - All other records are retained.
 //!
 //! A batch with no remaining records is removed, but its header is kept if:
@@ -145,7 +145,7 @@ pub(super) struct RecordFilter<'a> {
     pub(super) now: Timestamp,
     /// The delete horizon for batches that get one in this pass.
     pub(super) delete_horizon: Timestamp,
-    /// The offset below which every replica has the log.
+    /// The offset below which every replica has synced the log.
     pub(super) fully_replicated: Offset,
     pub(super) preserved_epochs: &'a [(LeaderEpoch, Offset)],
     pub(super) aborted: &'a AbortedTransactions,

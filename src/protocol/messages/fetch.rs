@@ -66,8 +66,10 @@ structs! {
         partition_max_bytes: u32,
         /// The high watermark that the follower knows (KIP-1166).
         high_watermark: Option<Offset> [tag 1] = Some(Offset::MAX),
-        /// The offset below which the follower has synced its log.
+        /// The offset below which the follower's log is durable, as defined by the topic's durability.
         durable_offset: Option<Offset> [tag 10000],
+        /// The offset below which the follower has synced its log.
+        synced_offset: Option<Offset> [tag 10001],
     }
 
     struct ForgottenTopic {

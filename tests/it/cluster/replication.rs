@@ -324,6 +324,9 @@ fn followers_compact_and_keep_tombstones_for_an_absent_replica() {
     }
     cluster.restart(absent);
     cluster.run_until("the follower rejoins", || cluster.isr(TOPIC, 0).len() == 3);
+    // Until the follower has synced the tombstone, a power loss could bring the key back.
+    assert_compacts_to(leader, &["2 k -", "3 other c"]);
+    replica(&cluster, absent).roll().unwrap();
     for node in nodes {
         assert_compacts_to(node, &["3 other c"]);
     }
