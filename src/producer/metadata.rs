@@ -71,14 +71,17 @@ impl ProducerMetadata {
         if is_internal(name) {
             return Err(Error::InvalidName { name: name.to_owned(), reason: "cannot produce to an internal topic" });
         }
+        let mut routes = self.routes.write();
+        // Look up under the lock, so that an outdated result cannot discard a live topic's queues. Their replacements
+        // would reuse sequences, and the leader would acknowledge new batches as duplicates.
         let topic = match self.accumulator.context.node.local_topics().get(name) {
             Ok(topic) => topic,
             Err(error) => {
-                self.evict(name, version);
+                drop(routes);
+                self.evict_deleted();
                 return Err(error);
             }
         };
-        let mut routes = self.routes.write();
         let previous = routes.get(name).cloned();
         if let Some(newer) = previous.as_ref().filter(|previous| previous.version >= version) {
             return Ok(Arc::clone(newer));
@@ -116,17 +119,6 @@ impl ProducerMetadata {
         drop(routes);
         for route in deleted {
             route.fail_pending();
-        }
-    }
-
-    /// Evicts a topic that was missing at `version`, unless its route is at least that recent.
-    fn evict(&self, name: &str, version: u64) {
-        let mut routes = self.routes.write();
-        let is_older = routes.get(name).is_some_and(|route| route.version < version);
-        let deleted = if is_older { routes.remove(name) } else { None };
-        drop(routes);
-        if let Some(deleted) = deleted {
-            deleted.fail_pending();
         }
     }
 }
