@@ -22,6 +22,9 @@ use crate::sync::{self, Mutex, Signal};
 pub(crate) struct MembershipManager {
     node: Arc<Node>,
     group: String,
+    /// Held from creating a heartbeat until it is in `in_flight`, so that a join cannot be sent after the leave
+    /// request.
+    send_lock: Mutex<()>,
     member: Mutex<MemberStateMachine>,
     /// The heartbeats awaiting a response, with their sequence numbers.
     in_flight: Mutex<VecDeque<(u64, Arc<PendingReply<HeartbeatResponse>>)>>,
@@ -39,8 +42,15 @@ impl MembershipManager {
         let member = MemberStateMachine::new(now, settings, Random::seeded(seed));
         let (member, in_flight) = (Mutex::new(member), Mutex::new(VecDeque::new()));
         let (node, signal) = (Arc::clone(node), sync::Arc::clone(signal));
-        let membership =
-            Arc::new(Self { node, group, member, in_flight, signal, next_deadline: NextDeadline::never() });
+        let membership = Arc::new(Self {
+            node,
+            group,
+            send_lock: Mutex::new(()),
+            member,
+            in_flight,
+            signal,
+            next_deadline: NextDeadline::never(),
+        });
         membership.node.groups().members().register(Arc::downgrade(&membership) as _);
         membership.send_heartbeats(now);
         Ok(membership)
@@ -118,6 +128,7 @@ impl MembershipManager {
 
     /// Closes the member and returns the leave request to send, if one is needed.
     fn close_locally(&self, reason: CloseReason) -> Option<HeartbeatRequest> {
+        let _send_guard = self.send_lock.lock();
         let leave = self.member.lock().close(self.node.env().client_closed_error(reason));
         self.abandon_heartbeats_before(u64::MAX);
         leave
@@ -156,6 +167,7 @@ impl LocalMember for MembershipManager {
 
     fn send_heartbeats(&self, now: MonotonicTime) {
         loop {
+            let _send_guard = self.send_lock.lock();
             let heartbeat = self.member.lock().poll_heartbeat(now);
             let Some(heartbeat) = heartbeat else { break };
             let sequence = heartbeat.report.sequence;

@@ -35,6 +35,7 @@
 //! 1. The node's close lock.
 //! 2. A producer's send lock, under which it may allocate a producer id or call the transaction coordinator. In a
 //!    cluster, it is followed by the lock of the partition's send window, and tasks make those calls instead.
+//!    A group member's send lock is at the same level.
 //! 3. The available ids of the [`ProducerIdManager`].
 //! 4. The admin lock of the [`ControllerClient`]. In a cluster, the lock of the `ReplicaLoader`, which is held while
 //!    metadata is applied.
