@@ -133,6 +133,9 @@ impl Executor {
     /// Like [`Self::run_blocking`], for long reads that many tasks may start at once. They take turns, so that metadata
     /// and heartbeats never queue behind them, and a cancelled task leaves no job waiting.
     pub(crate) async fn run_scan<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
+        if self.blocking_jobs.lock().is_none() {
+            return work();
+        }
         let try_start = || {
             let mut running = self.running_scans.lock();
             (*running < MAX_SCANS).then(|| *running += 1)

@@ -137,9 +137,13 @@ fn invalid(reason: impl Into<String>) -> Error {
 mod tests {
     use super::*;
     use crate::clock::{ManualClock, MonotonicTime};
+    use crate::config::{ClusterConfig, TopicConfig};
+    use crate::log::Log;
     use crate::node::Node;
     use crate::protocol::{FetchPartition, FetchTopic, ListOffsetsTopic, ReplicaState, Request};
-    use crate::types::TopicId;
+    use crate::storage::MemoryStorage;
+    use crate::transport::InProcessNetwork;
+    use crate::types::{LeaderEpoch, TopicId};
 
     const UNKNOWN: TopicId = TopicId([9; 16]);
 
@@ -178,5 +182,31 @@ mod tests {
         assert!(matches!(fetched.responses[0].partitions[0].error, Some(Error::UnknownTopicId { id: UNKNOWN })));
         let listed = call(&lookup_of(Some(UNKNOWN), LATEST_TIMESTAMP)).unwrap();
         assert!(matches!(listed.topics[0].partitions[0].error, Some(Error::UnknownTopicId { id: UNKNOWN })));
+    }
+
+    #[test]
+    fn stale_and_future_leader_epochs_fail_only_their_partitions() {
+        let (id, storage) = (NodeId(1), MemoryStorage::new(1));
+        let config = ClusterConfig::new("test", [id]);
+        let builder = || Log::builder("/log").storage(storage.shared()).background_threads(false);
+        builder().format(id, &config).unwrap();
+        let open = || {
+            let log = builder().cluster(id, config.clone(), InProcessNetwork::new().join(id)).open().unwrap();
+            log.wait_for_nodes(1, config.api_timeout).unwrap();
+            log
+        };
+        let topic_id = open().create_topic("t", TopicConfig::new()).unwrap();
+        // The restart begins a new leader epoch.
+        let log = open();
+        let (node, LeaderEpoch(current)) = (log.node(), log.partition_states("t").unwrap()[0].leader_epoch);
+        let partition = |epoch| FetchPartition { current_leader_epoch: Some(LeaderEpoch(epoch)), ..Default::default() };
+        let partitions = [current - 1, current, current + 1].map(partition).into();
+        let request = FetchRequest { topics: vec![FetchTopic { topic_id, partitions }], ..FetchRequest::default() };
+        let response = node.scheduler().block_on(node.router().call(id, &request, MonotonicTime(u64::MAX))).unwrap();
+        let errors: Vec<_> = response.unwrap().responses[0].partitions.iter().map(|data| data.error.clone()).collect();
+        assert!(
+            matches!(errors[..], [Some(Error::FencedLeaderEpoch { .. }), None, Some(Error::UnknownLeaderEpoch { .. })]),
+            "{errors:?}"
+        );
     }
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::environment::Environment;
-use super::executor::{BoxFuture, Executor, join_all, race};
+use super::executor::{BoxFuture, Executor, join_all, race, yield_now};
 use super::read_service::{
     FetchLimits, FetchSpec, LeaderStats, LocateSpec, MAX_PARTITIONS_PER_REQUEST, OffsetSpec, PartitionQuery,
     ReadService, has_news,
@@ -71,7 +71,11 @@ impl PartitionClient {
             let response = self.router.call(node, &request, self.request_deadline()).await;
             match response.and_then(|response| messages::fetch_results(queries, response)) {
                 Ok(results) if limits.max_wait.is_zero() || has_news(queries, &results) => return results,
-                Ok(_) => backoff.reset(),
+                Ok(_) => {
+                    backoff.reset();
+                    // The router limits outstanding calls. Let a waiting fetch go first, or idle consumers starve it.
+                    yield_now().await;
+                }
                 Err(error) if is_routing_error(&error) => self.executor.sleep(backoff.next_delay()).await,
                 Err(error) => return vec![Err(error); queries.len()],
             }

@@ -380,3 +380,17 @@ fn group_offsets_are_reset_from_a_node_without_replicas_during_a_failover() {
     reset(OffsetResetTarget::Time(timestamp_of(2)), 2);
     reset(OffsetResetTarget::Shift(9), 5);
 }
+
+/// A node has at most 256 fetches outstanding with each leader.
+#[test]
+fn idle_readers_do_not_starve_another_reader() {
+    let cluster = cluster_with_topic(1, 1);
+    cluster.create_topic("idle", TopicConfig::new());
+    append(&cluster, 0, 1);
+    let mut idle: Vec<_> = (0..256).map(|_| cluster.log(0).reader().topics(["idle"]).open().unwrap()).collect();
+    for _ in 0..3 {
+        assert!(idle.iter_mut().all(|reader| poll(reader, Duration::ZERO).is_empty()));
+        cluster.run_for(SHORT);
+    }
+    assert_eq!(poll(&mut reader(&cluster, 0).open().unwrap(), Duration::from_secs(2)), [0]);
+}
