@@ -28,7 +28,7 @@ use std::time::Duration;
 use crossbeam_channel::{RecvTimeoutError, Sender, bounded};
 
 use super::environment::Environment;
-use super::executor::{Executor, MAX_SCANS};
+use super::executor::{BoxFuture, Executor, MAX_SCANS, join_all};
 use super::flush_queue::FlushQueue;
 use crate::clock::{Clock, ClockReading, MonotonicTime};
 use crate::error::{Error, Result};
@@ -61,9 +61,11 @@ pub(crate) trait ScheduledTask: Send + Sync {
     /// Runs the task. It must not block on other nodes or on readers.
     fn run(&self, now: ClockReading);
 
-    /// Finishes work that needs other nodes, blocking at most until `deadline`. Called only in a cluster, before the
-    /// node is marked as closed.
-    fn drain(&self, _deadline: MonotonicTime) {}
+    /// Finishes work that needs other nodes. Called only in a cluster, before the node is marked as closed. The future
+    /// is dropped after the shutdown timeout.
+    fn drain(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async {})
+    }
 
     /// Flushes pending work at shutdown. Later client calls must return [`Error::Closed`].
     fn close(&self) {}
@@ -173,11 +175,14 @@ impl Scheduler {
         &self.executor
     }
 
-    /// In a cluster, lets the clients and then the node's own tasks finish the work that needs other nodes.
-    pub(super) fn drain(&self) {
+    /// In a cluster, lets all tasks finish the work that needs other nodes. They do so concurrently, so that an
+    /// unreachable node does not use up the time of unrelated clients.
+    pub(super) fn drain(self: &Arc<Self>) {
         let (Ok(()), Some(cluster)) = (self.env.check_open(), self.env.cluster()) else { return };
         let deadline = self.executor.now().after(cluster.shutdown_timeout);
-        self.live_client_tasks().into_iter().chain(self.coordinators()).for_each(|task| task.drain(deadline));
+        let tasks: Vec<_> = self.live_client_tasks().into_iter().chain(self.coordinators()).collect();
+        let drained = join_all(tasks.iter().map(|task| task.drain()).collect());
+        drop(self.block_on(self.executor.timeout_at(deadline, drained)));
     }
 
     /// Closes the coordinators and the client tasks, then stops the threads. The caller must not hold the
@@ -357,12 +362,17 @@ impl Scheduler {
         self.node_tasks.get().into_iter().flat_map(|tasks| &tasks.coordinators).filter_map(Weak::upgrade)
     }
 
+    /// The coordinators of a failed node do nothing, so their expired deadlines would keep the timer thread spinning.
+    fn running_coordinators(&self) -> impl Iterator<Item = Arc<dyn ScheduledTask>> {
+        self.coordinators().filter(|_| self.env.failure().is_none())
+    }
+
     fn network(&self) -> Option<Arc<dyn NetworkPoller>> {
         self.node_tasks.get()?.network.as_ref()?.upgrade()
     }
 
     fn next_timer_deadline(&self) -> Option<MonotonicTime> {
-        let tasks = self.live_client_tasks().into_iter().chain(self.coordinators());
+        let tasks = self.live_client_tasks().into_iter().chain(self.running_coordinators());
         tasks.filter_map(|task| task.deadline()).chain(self.executor.deadline()).min()
     }
 
@@ -376,7 +386,7 @@ impl Scheduler {
         }
         let mut any_ran = !expired.is_empty();
         // Check each coordinator only now, because the tasks before it may have given it work.
-        for coordinator in self.coordinators().filter(is_expired) {
+        for coordinator in self.running_coordinators().filter(is_expired) {
             coordinator.run(now);
             any_ran = true;
         }
@@ -560,5 +570,14 @@ mod tests {
             let is_queued = Arc::strong_count(&flusher) > 1;
             assert_eq!(is_queued, background_threads);
         }
+    }
+
+    #[test]
+    fn timer_thread_of_a_failed_node_is_idle() {
+        let node = crate::node::Node::new(Arc::new(SystemClock));
+        node.groups().members().notify_response();
+        node.env().fail(Error::Internal(PANICKED));
+        assert!(!node.scheduler().run_expired_timers(node.env().now()));
+        assert_eq!(node.scheduler().next_timer_deadline(), None);
     }
 }

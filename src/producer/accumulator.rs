@@ -12,6 +12,7 @@ use super::linger_queue::LingerQueue;
 use super::partition_queue::PartitionQueue;
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::error::{Error, Result};
+use crate::node::executor::BoxFuture;
 use crate::node::{ScheduledTask, Topic};
 use crate::partition::BatchLimits;
 use crate::sync::{self, Signal};
@@ -74,9 +75,11 @@ impl RecordAccumulator {
     /// Reclaims or waits for memory until the allocation succeeds. Returns `None` if `deadline` passes first.
     fn wait_for_buffer(&self, bytes: usize, batch_size: usize, deadline: MonotonicTime) -> Result<Option<Buffer>> {
         let signal = sync::Arc::new(Signal::new());
-        let _listener = self.context.buffer_pool.listen(&signal);
+        let _listeners = (self.context.buffer_pool.listen(&signal), self.context.node.scheduler().listen(&signal));
         loop {
             self.check_open()?;
+            // A failed node completes no batches.
+            self.context.node.check_open()?;
             if let Some(buffer) = self.reclaim_buffer(bytes, batch_size) {
                 return Ok(Some(buffer));
             }
@@ -164,10 +167,8 @@ impl ScheduledTask for RecordAccumulator {
         self.linger_queue.refresh_deadline();
     }
 
-    fn drain(&self, deadline: MonotonicTime) {
-        let scheduler = self.context.node.scheduler();
-        // `close` fails the batches that remain.
-        drop(scheduler.block_on(scheduler.executor().timeout_at(deadline, self.send_all())));
+    fn drain(&self) -> BoxFuture<'_, ()> {
+        Box::pin(self.send_all())
     }
 
     fn close(&self) {

@@ -432,13 +432,9 @@ impl ScheduledTask for GroupClient {
         self.members().process_responses(now.monotonic);
     }
 
-    fn drain(&self, deadline: MonotonicTime) {
+    fn drain(&self) -> BoxFuture<'_, ()> {
         self.leave_all();
-        // An unreachable coordinator must not use up the time that the node needs to hand over its partitions.
-        let executor = self.scheduler.executor();
-        let deadline = executor.now().after(deadline.since(executor.now()) / 2);
-        let all_left = self.leave_finished.until(|| self.leaving.lock().is_empty().then_some(()));
-        drop(self.scheduler.block_on(executor.timeout_at(deadline, all_left)));
+        Box::pin(self.leave_finished.until(|| self.leaving.lock().is_empty().then_some(())))
     }
 
     /// Closes all local members. In a standalone log, their leave records become durable when the partitions close.

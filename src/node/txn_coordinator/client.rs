@@ -326,9 +326,8 @@ impl ScheduledTask for TransactionClient {
     }
 
     /// Waits for the aborts of dropped transactions, which would otherwise block consumers until they time out.
-    fn drain(&self, deadline: MonotonicTime) {
-        let finished = self.abort_finished.until(|| (self.pending_aborts.load(Ordering::Acquire) == 0).then_some(()));
-        drop(self.scheduler.block_on(self.scheduler.executor().timeout_at(deadline, finished)));
+    fn drain(&self) -> BoxFuture<'_, ()> {
+        Box::pin(self.abort_finished.until(|| (self.pending_aborts.load(Ordering::Acquire) == 0).then_some(())))
     }
 }
 

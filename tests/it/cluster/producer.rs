@@ -503,3 +503,57 @@ fn threads_share_a_producer_while_a_leader_stops() {
         }
     });
 }
+
+#[test]
+fn stalled_producer_does_not_keep_another_from_finishing_at_close() {
+    let (cluster, [leader, client, third]) = start();
+    cluster.create_topic("other", TopicConfig::new().partitions(3));
+    let partition = (0..3).find(|index| cluster.leader("other", *index) == third).unwrap();
+    let [stalled, healthy] = [(); 2].map(|()| cluster.log(client).producer().linger(Duration::MAX).open().unwrap());
+    cluster.block(client, leader);
+    let lost = send(&stalled, "a");
+    let delivery = healthy.send("other", Record::new("b").partition(partition)).unwrap();
+    cluster.stop(client);
+    assert!(matches!(lost.wait(), Err(Error::Closed { .. })));
+    delivery.wait().unwrap();
+}
+
+#[test]
+fn send_stops_waiting_for_memory_when_its_node_fails() {
+    let cluster = TestCluster::new(2);
+    let backup = cluster.storage(0).snapshot().kill();
+    cluster.create_topic(TOPIC, TopicConfig::new());
+    let leader = cluster.leader(TOPIC, 0);
+    let builder = unbatched(&cluster, 3 - leader).buffer_memory(100);
+    let producer = builder.buffer_full_policy(BufferFullPolicy::Block(Duration::MAX)).open().unwrap();
+    cluster.kill(leader);
+    send(&producer, "a");
+    // A node fails when it finds that the controller has lost metadata.
+    cluster.restore(0, backup);
+    cluster.restart(0);
+    let error = producer.send(TOPIC, Record::new("b")).unwrap_err();
+    assert_eq!(error.to_string(), producer.flush().unwrap_err().to_string());
+}
+
+#[test]
+fn unlimited_timeouts_and_a_buffer_for_one_large_record_survive_a_failover() {
+    let unlimited = |config: ClusterConfig| config.request_timeout(Duration::MAX).api_timeout(Duration::MAX);
+    let cluster = TestCluster::builder(3).config(unlimited).start();
+    cluster.create_topic(TOPIC, TopicConfig::new().max_message_bytes(6 << 20));
+    // The record exceeds the usual size limits of produce requests and fetch responses.
+    let (log, value) = (cluster.log(0), "v".repeat(5 << 20));
+    let builder = log.transactional_producer("id").delivery_timeout(Duration::MAX).buffer_memory(6 << 20);
+    let mut producer = builder.buffer_full_policy(BufferFullPolicy::Block(Duration::MAX)).open().unwrap();
+    let mut consumer = log.consumer("group").subscribe([TOPIC]).open().unwrap();
+    cluster.kill(cluster.leader(TOPIC, 0));
+    let transaction = producer.begin().unwrap();
+    for _ in 0..2 {
+        transaction.send(TOPIC, Record::new(&value)).unwrap();
+    }
+    transaction.commit().unwrap();
+    for offset in 0..2 {
+        assert!(consumer.poll(Duration::MAX).unwrap().iter().map(|record| record.offset().0).eq([offset]));
+    }
+    consumer.commit().unwrap();
+    consumer.close().unwrap();
+}
