@@ -306,7 +306,7 @@ impl CommitManager {
         offsets: OffsetsWithTopicIds,
     ) -> InFlightCommit {
         let mut commit = InFlightCommit { requests: VecDeque::new(), result: Ok(()) };
-        for mut request in split_into_requests(session.group(), offsets, fetcher.node().groups().api_deadline()) {
+        for mut request in split_into_requests(session.group(), offsets, fetcher.node().env().api_deadline()) {
             fetcher.assignment_mut().update_committed(&request.offsets, true);
             let result = if self.can_send(fetcher, &commit) { request.send(fetcher, session) } else { Ok(()) };
             match result {

@@ -1,14 +1,20 @@
 //! The node's access to the controller, wherever it runs.
 
+use std::future::pending;
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::cluster::ClusterMember;
 use super::environment::Environment;
+use super::executor::{Executor, race};
 use super::standalone_controller::StandaloneController;
 use crate::clock::MonotonicTime;
 use crate::config::TopicConfig;
 use crate::controller::Command;
 use crate::error::Result;
+
+/// The interval at which a leader checks whether its followers have confirmed it.
+const CONFIRMATION_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Sends commands to the controller. In a standalone log, its futures complete on the first poll.
 pub(crate) struct ControllerClient {
@@ -60,6 +66,25 @@ impl ControllerClient {
             Some(member) => member.sync_metadata(deadline).await,
             None => Ok(()),
         }
+    }
+
+    /// Waits until this node can tell whether it has been replaced as a leader, at most until `deadline`. Returns
+    /// `true` if its metadata has caught up, and `false` if `followers_decided` held or the deadline passed first.
+    ///
+    /// The controller answers sooner than idle followers, but it may be down.
+    pub(super) async fn wait_for_confirmation(
+        &self,
+        executor: &Executor,
+        deadline: MonotonicTime,
+        followers_decided: impl Fn() -> bool,
+    ) -> bool {
+        let by_followers = async {
+            while !followers_decided() && executor.now() < deadline {
+                executor.sleep(CONFIRMATION_INTERVAL).await;
+            }
+            false
+        };
+        race(by_followers, async { self.sync_metadata(deadline).await.is_ok() || pending().await }).await
     }
 
     /// Retries the failed updates of a standalone log's partitions. A member of a cluster does that by itself.

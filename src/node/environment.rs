@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
-use crate::clock::{Clock, ClockReading};
+use crate::clock::{Clock, ClockReading, MonotonicTime};
 use crate::config::ClusterConfig;
 use crate::error::{CloseReason, Error, Result};
 use crate::random::Random;
@@ -65,6 +65,16 @@ impl Environment {
 
     pub(super) fn now(&self) -> ClockReading {
         self.clock.now()
+    }
+
+    /// Returns the time at which a call that starts now stops retrying. A standalone log has no such limit.
+    pub(crate) fn api_deadline(&self) -> MonotonicTime {
+        self.cluster().map_or(MonotonicTime(u64::MAX), |cluster| self.clock.monotonic().after(cluster.api_timeout))
+    }
+
+    /// Like [`Self::api_deadline`], for a single request.
+    pub(super) fn request_deadline(&self) -> MonotonicTime {
+        self.cluster().map_or(MonotonicTime(u64::MAX), |cluster| self.clock.monotonic().after(cluster.request_timeout))
     }
 
     /// Returns a seed for a new random number generator.

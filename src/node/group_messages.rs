@@ -3,7 +3,6 @@
 //! A request names one group and succeeds or fails as a whole. A failure is the error of the call, so the error fields
 //! of Kafka's responses are not used.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::clock::{ClockReading, MonotonicTime};
@@ -17,7 +16,7 @@ use crate::protocol::{
     Assignment, ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse, CoordinatorIncarnation,
     DescribedAssignment, DescribedGroup, DescribedMember, DescribedTopicPartitions, ListedGroup,
     OffsetCommitRequestPartition, OffsetCommitRequestTopic, OffsetFetchResponsePartition, OffsetFetchResponseTopic,
-    TopicPartitions,
+    TopicPartitions, group_by_topic,
 };
 use crate::types::{TopicId, TopicPartition, check_topic_name};
 
@@ -124,7 +123,7 @@ pub(super) fn encode_new_offsets(offsets: NewOffsets, topic_ids: Vec<TopicId>) -
         };
         ((name.topic, Some(id)), partition)
     });
-    by_topic(entries)
+    group_by_topic(entries)
         .map(|((name, topic_id), partitions)| OffsetCommitRequestTopic { name, partitions, topic_id })
         .collect()
 }
@@ -159,7 +158,7 @@ pub(super) fn encode_committed_offsets(offsets: CommittedOffsets) -> Vec<OffsetF
         };
         ((name.topic, committed.topic_id), partition)
     });
-    by_topic(entries)
+    group_by_topic(entries)
         .map(|((name, topic_id), partitions)| OffsetFetchResponseTopic { name, partitions, topic_id })
         .collect()
 }
@@ -283,15 +282,6 @@ fn decode_member(member: DescribedMember) -> Result<MemberDescription> {
 /// Returns the only entry in a message's list of groups.
 pub(super) fn only_group<T>(groups: Vec<T>) -> Result<T> {
     <[T; 1]>::try_from(groups).map(|[group]| group).map_err(|_| invalid("expected exactly one group"))
-}
-
-/// Collects the values of each topic, keeping their order.
-pub(super) fn by_topic<K: Ord, V>(entries: impl Iterator<Item = (K, V)>) -> impl Iterator<Item = (K, Vec<V>)> {
-    let mut topics: BTreeMap<K, Vec<V>> = BTreeMap::new();
-    for (topic, value) in entries {
-        topics.entry(topic).or_default().push(value);
-    }
-    topics.into_iter()
 }
 
 fn encode_partitions(partitions: &PartitionSet) -> Vec<TopicPartitions> {

@@ -431,10 +431,7 @@ impl Node {
 
     /// Catches up with the controller's metadata, or gives up if the controller does not respond soon.
     pub(crate) fn sync_metadata(&self) {
-        if let Some(cluster) = self.env.cluster() {
-            let deadline = self.clock().monotonic().after(cluster.request_timeout);
-            drop(self.scheduler.block_on(self.controller.sync_metadata(deadline)));
-        }
+        drop(self.scheduler.block_on(self.controller.sync_metadata(self.env.request_deadline())));
     }
 
     /// Creates the client through which a producer reaches the leaders of a cluster.

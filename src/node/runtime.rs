@@ -13,7 +13,6 @@
 //! Each context reports its deadline with [`CoordinatorRuntime::schedule_context`]. At the earliest one, the timer
 //! thread services all contexts of that kind and schedules them again.
 
-use std::future::pending;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -38,8 +37,6 @@ use crate::types::LeaderEpoch;
 
 /// The delay before a failed load is retried.
 const RELOAD_BACKOFF: Duration = Duration::from_millis(100);
-/// The interval at which a request checks whether the followers have confirmed this node's leadership.
-const CONFIRMATION_INTERVAL: Duration = Duration::from_millis(50);
 /// Kafka's default for `offsets.topic.segment.bytes` and `transaction.state.log.segment.bytes`.
 const SEGMENT_BYTES: u32 = 100 << 20;
 
@@ -104,12 +101,6 @@ impl<K: CoordinatorKind> CoordinatorRuntime<K> {
         self.existing_contexts().get(index as usize).ok_or_else(|| not_coordinator::<K>(index))
     }
 
-    /// Returns the time at which a call that starts now stops retrying. A standalone log has no such limit.
-    pub(super) fn api_deadline(&self) -> MonotonicTime {
-        let deadline = |cluster: &ClusterConfig| self.env.clock().monotonic().after(cluster.api_timeout);
-        self.env.cluster().map_or(MonotonicTime(u64::MAX), deadline)
-    }
-
     /// Returns the coordinator's state topic, creating it if necessary.
     pub(super) async fn state_topic(&self, deadline: MonotonicTime) -> Result<Arc<Topic>> {
         if let Ok(topic) = self.topics.get(K::TOPIC) {
@@ -137,7 +128,7 @@ impl<K: CoordinatorKind> CoordinatorRuntime<K> {
 
     /// Blocks on [`Self::state_topic`].
     pub(super) fn ensure_state_topic(&self) -> Result<Arc<Topic>> {
-        self.scheduler.block_on(self.state_topic(self.api_deadline()))?
+        self.scheduler.block_on(self.state_topic(self.env.api_deadline()))?
     }
 
     /// Like [`Router::call_leader`] for a partition of the state topic, but also retries while its ISR is too small.
@@ -215,20 +206,10 @@ impl<K: CoordinatorKind> CoordinatorRuntime<K> {
             let is_still_loaded = generation.is_some() && driver.generation() == generation;
             if is_still_loaded { Ok(confirmed_at) } else { Err(driver.unavailable_error()) }
         };
-        let by_followers = async {
-            while confirmed_at()? < Some(time) {
-                executor.sleep(CONFIRMATION_INTERVAL).await;
-            }
-            Ok(())
-        };
-        // The controller answers sooner than idle followers, but it may be down.
-        let by_controller = async {
-            match Box::pin(self.controller.sync_metadata(self.api_deadline())).await {
-                Ok(()) => confirmed_at().map(drop),
-                Err(_) => pending().await,
-            }
-        };
-        race(by_followers, by_controller).await
+        let is_decided = || !confirmed_at().is_ok_and(|confirmed_at| confirmed_at < Some(time));
+        // The caller's own deadline limits the wait.
+        self.controller.wait_for_confirmation(executor, MonotonicTime(u64::MAX), is_decided).await;
+        confirmed_at().map(drop)
     }
 
     /// Calls [`Self::drive_until_complete`] and then schedules the context's remaining work.

@@ -44,3 +44,17 @@ pub(crate) use field::{Field, Nullable};
 pub(crate) use message::{Format, Message, Request, request};
 pub(crate) use messages::*;
 pub(crate) use schema::structs;
+
+/// Groups adjacent entries of the same topic, as messages nest them. Keeps the order of all entries.
+pub(crate) fn group_by_topic<K: PartialEq, T>(
+    entries: impl IntoIterator<Item = (K, T)>,
+) -> impl Iterator<Item = (K, Vec<T>)> {
+    let mut topics: Vec<(K, Vec<T>)> = Vec::new();
+    for (topic, entry) in entries {
+        match topics.last_mut() {
+            Some((last, partitions)) if *last == topic => partitions.push(entry),
+            _ => topics.push((topic, vec![entry])),
+        }
+    }
+    topics.into_iter()
+}

@@ -195,7 +195,7 @@ impl ClusterMember {
         call: impl FnOnce(MonotonicTime) -> F,
     ) -> Result<T> {
         self.env.check_open()?;
-        self.scheduler.block_on(call(self.env.clock().monotonic().after(self.connection.config().api_timeout)))?
+        self.scheduler.block_on(call(self.env.api_deadline()))?
     }
 
     /// Executes an administrative command, and waits until this node has applied its effect.

@@ -86,11 +86,6 @@ impl GroupClient {
         self.env.cluster().is_none()
     }
 
-    /// Returns the time at which a request that starts now stops retrying.
-    pub(crate) fn api_deadline(&self) -> MonotonicTime {
-        self.coordinator.runtime().api_deadline()
-    }
-
     /// Creates `__consumer_offsets` unless it exists.
     pub(crate) fn ensure_offsets_topic(&self) -> Result<()> {
         self.coordinator.runtime().ensure_contexts().map(drop)
@@ -127,12 +122,12 @@ impl GroupClient {
     /// Sends a heartbeat that joins a group or renews a session.
     pub(crate) fn begin_heartbeat(&self, heartbeat: HeartbeatRequest) -> Result<PendingReply<HeartbeatResponse>> {
         let on_reply = |client: &Self| client.members().notify_response();
-        self.begin(heartbeat.into(), self.api_deadline(), Reply::into_heartbeat, on_reply)
+        self.begin(heartbeat.into(), self.env.api_deadline(), Reply::into_heartbeat, on_reply)
     }
 
     /// Sends a leave request, and waits until it is committed.
     pub(crate) fn leave(&self, leave: HeartbeatRequest) -> Result<()> {
-        self.begin(leave.into(), self.api_deadline(), |_| Ok(()), |_| {})?.wait()
+        self.begin(leave.into(), self.env.api_deadline(), |_| Ok(()), |_| {})?.wait()
     }
 
     /// Sends a leave request and ignores the result. If it fails, the member's session expires.
@@ -150,7 +145,7 @@ impl GroupClient {
             client.leave_finished.notify();
         };
         if let Ok(PendingReply { task: Some(task), .. }) =
-            self.begin(leave.into(), self.api_deadline(), |_| Ok(()), on_reply)
+            self.begin(leave.into(), self.env.api_deadline(), |_| Ok(()), on_reply)
         {
             task.detach();
         }
@@ -228,7 +223,7 @@ impl GroupClient {
         partitions: Option<Vec<TopicPartition>>,
         require_stable: bool,
     ) -> Result<CommittedOffsets> {
-        self.scheduler.block_on(self.fetch_offsets_async(group, partitions, require_stable, self.api_deadline()))?
+        self.scheduler.block_on(self.fetch_offsets_async(group, partitions, require_stable, self.env.api_deadline()))?
     }
 
     /// Starts to fetch stable offsets in a cluster, and raises `signal` when the reply arrives. The caller must check
@@ -242,7 +237,7 @@ impl GroupClient {
         let fetch =
             Command::FetchOffsets { group: group.to_owned(), partitions: Some(partitions), require_stable: true };
         let signal = sync::Arc::clone(signal);
-        self.begin(fetch.into(), self.api_deadline(), Reply::into_offsets, move |_| signal.raise())
+        self.begin(fetch.into(), self.env.api_deadline(), Reply::into_offsets, move |_| signal.raise())
     }
 
     /// Returns all committed offsets of a group, with their leader epochs and metadata.
@@ -268,7 +263,7 @@ impl GroupClient {
     }
 
     pub(crate) fn describe(&self, group: &str) -> Result<GroupSnapshot> {
-        self.scheduler.block_on(self.describe_async(group, self.api_deadline()))?
+        self.scheduler.block_on(self.describe_async(group, self.env.api_deadline()))?
     }
 
     /// Returns the groups of all coordinators, sorted by name.
@@ -294,7 +289,7 @@ impl GroupClient {
     }
 
     pub(crate) fn list(&self) -> Result<Vec<GroupSummary>> {
-        self.scheduler.block_on(self.list_async(self.api_deadline()))?
+        self.scheduler.block_on(self.list_async(self.env.api_deadline()))?
     }
 
     /// Returns the number of groups that this node coordinates, without waiting for other nodes.
@@ -321,7 +316,7 @@ impl GroupClient {
             return self.call(command.into()).map(drop);
         }
         // A retry may find that an earlier attempt removed the group, so check first whether it exists.
-        let deadline = self.api_deadline();
+        let deadline = self.env.api_deadline();
         self.scheduler.block_on(self.describe_async(group, deadline))??;
         match self.scheduler.block_on(self.send(command.into(), deadline))? {
             Ok(_) | Err(Error::UnknownGroup { .. }) => Ok(()),
@@ -333,7 +328,7 @@ impl GroupClient {
 /// Routing.
 impl GroupClient {
     fn call(&self, request: GroupRequest) -> Result<Reply> {
-        self.scheduler.block_on(self.send(request, self.api_deadline()))?
+        self.scheduler.block_on(self.send(request, self.env.api_deadline()))?
     }
 
     /// Starts a request. In a cluster, calls `on_reply` once the reply is available. In a standalone log, the offsets
@@ -502,7 +497,7 @@ impl GroupClient {
         member: Option<MemberIdentity>,
         offsets: NewOffsets<'_>,
     ) -> Result<PendingReply<()>> {
-        self.begin_commit(group, member, offsets, self.api_deadline(), &sync::Arc::new(Signal::new()))
+        self.begin_commit(group, member, offsets, self.env.api_deadline(), &sync::Arc::new(Signal::new()))
     }
 
     pub(crate) fn commit_offsets(

@@ -4,12 +4,12 @@ use crate::clock::MonotonicTime;
 use crate::error::{Error, Result};
 use crate::group::{Command, GroupSummary, Reply, check_offsets};
 use crate::node::group_coordinator::GroupRequest;
-use crate::node::group_messages::{self as messages, by_topic, only_group};
+use crate::node::group_messages::{self as messages, only_group};
 use crate::node::router::Router;
 use crate::protocol::{
     ConsumerGroupDescribeRequest, DeleteGroupsRequest, ListGroupsRequest, OffsetCommitRequest, OffsetDeleteRequest,
     OffsetDeleteRequestPartition, OffsetDeleteRequestTopic, OffsetFetchRequest, OffsetFetchRequestGroup,
-    OffsetFetchRequestTopic, TxnOffsetCommitRequest,
+    OffsetFetchRequestTopic, TxnOffsetCommitRequest, group_by_topic,
 };
 use crate::types::{NodeId, TopicPartition};
 
@@ -105,5 +105,5 @@ pub(super) async fn list(
 }
 
 fn indexes_by_topic(partitions: Vec<TopicPartition>) -> impl Iterator<Item = (String, Vec<u32>)> {
-    by_topic(partitions.into_iter().map(|name| (name.topic, name.partition)))
+    group_by_topic(partitions.into_iter().map(|name| (name.topic, name.partition)))
 }

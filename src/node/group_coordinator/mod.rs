@@ -129,7 +129,7 @@ impl GroupCoordinator {
     async fn verify_transaction(&self, request: &GroupRequest) -> Result<()> {
         let Command::CommitOffsets { group, producer: Some(producer), .. } = &request.command else { return Ok(()) };
         let Some(verifier) = self.txn_verifier.get().and_then(Weak::upgrade) else { return Ok(()) };
-        let deadline = self.runtime.api_deadline();
+        let deadline = self.env.api_deadline();
         let topic = self.runtime.state_topic(deadline).await?;
         let partition = (topic.id, (OFFSETS_TOPIC, shard_index(group, topic.routes.len())).into());
         verifier

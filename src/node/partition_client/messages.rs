@@ -7,7 +7,7 @@ use crate::partition::{AbortedRange, RawFetch};
 use crate::protocol::{
     AbortedTransaction, EARLIEST_TIMESTAMP, FetchPartition, FetchPartitionData, FetchRequest, FetchResponse,
     FetchTopic, LATEST_TIMESTAMP, ListOffsetsPartition, ListOffsetsRequest, ListOffsetsResponse, ListOffsetsTopic,
-    PartitionStatsQuery, PartitionStatsRequest, PartitionStatsResponse,
+    PartitionStatsQuery, PartitionStatsRequest, PartitionStatsResponse, group_by_topic,
 };
 use crate::types::{IsolationLevel, Offset, TopicId};
 
@@ -119,8 +119,7 @@ fn by_topic<T, M>(
     queries: &[PartitionQuery<T>],
     convert: impl Fn(&PartitionQuery<T>) -> M,
 ) -> impl Iterator<Item = (TopicId, Vec<M>)> {
-    let runs = queries.chunk_by(|a, b| a.topic_id == b.topic_id);
-    runs.map(move |run| (run[0].topic_id, run.iter().map(&convert).collect()))
+    group_by_topic(queries.iter().map(move |query| (query.topic_id, convert(query))))
 }
 
 fn mismatch() -> Error {

@@ -12,7 +12,7 @@ use super::read_service::{
     FetchLimits, FetchSpec, LeaderStats, LocateSpec, MAX_PARTITIONS_PER_REQUEST, OffsetSpec, PartitionQuery,
     ReadService, has_news,
 };
-use super::router::{Router, is_routing_error};
+use super::router::{Leader, Router, is_routing_error};
 use crate::clock::MonotonicTime;
 use crate::error::{Error, Result};
 use crate::partition::RawFetch;
@@ -68,7 +68,7 @@ impl PartitionClient {
         let request = messages::fetch_request(queries, limits);
         let mut backoff = self.router.backoff();
         loop {
-            let response = self.router.call(node, &request, self.request_deadline()).await;
+            let response = self.router.call(node, &request, self.env.request_deadline()).await;
             match response.and_then(|response| messages::fetch_results(queries, response)) {
                 Ok(results) if limits.max_wait.is_zero() || has_news(queries, &results) => return results,
                 Ok(_) => {
@@ -104,7 +104,7 @@ impl PartitionClient {
             return self.local.list_offsets(queries, isolation).await;
         }
         let request = messages::list_offsets_request(self.local.topics(), queries, isolation);
-        let response = self.router.call(node, &request, self.request_deadline()).await;
+        let response = self.router.call(node, &request, self.env.request_deadline()).await;
         let results = response.and_then(|response| messages::list_offsets_results(queries, response));
         results.unwrap_or_else(|error| vec![Err(error); queries.len()])
     }
@@ -126,7 +126,7 @@ impl PartitionClient {
         if node == self.env.node_id() {
             return self.local.stats(&queries).await;
         }
-        let response = self.router.call(node, &messages::stats_request(&queries), self.request_deadline()).await;
+        let response = self.router.call(node, &messages::stats_request(&queries), self.env.request_deadline()).await;
         let results = response.and_then(|response| messages::stats_results(queries.len(), response));
         results.unwrap_or_else(|error| vec![Err(error); queries.len()])
     }
@@ -139,10 +139,6 @@ impl PartitionClient {
                 RetryPolicy::BestEffort => cluster.api_timeout.min(BEST_EFFORT_TIMEOUT),
             })
         })
-    }
-
-    fn request_deadline(&self) -> MonotonicTime {
-        self.executor.now().after(self.env.cluster().map_or(Duration::MAX, |cluster| cluster.request_timeout))
     }
 
     async fn call_leaders<T: Copy + Send + Sync, R: Clone + Send + Sync>(
@@ -219,9 +215,6 @@ impl PartitionClient {
     }
 
     fn leader<T>(&self, query: &PartitionQuery<T>) -> Result<(NodeId, LeaderEpoch)> {
-        let topic = self.local.topics().get_by_id(query.topic_id)?;
-        let state = &topic.route(query.partition)?.state;
-        let no_leader = || Error::LeaderNotAvailable { partition: (&*topic.name, query.partition).into() };
-        Ok((state.leader.ok_or_else(no_leader)?, state.leader_epoch))
+        Leader::find(self.local.topics(), query.topic_id, query.partition).map(|leader| (leader.node, leader.epoch))
     }
 }

@@ -6,14 +6,13 @@
 mod fetch;
 mod stats;
 
-use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
 use self::fetch::ParkedFetches;
 use super::controller_client::ControllerClient;
 use super::environment::Environment;
-use super::executor::{Executor, race};
+use super::executor::Executor;
 use super::local_topics::LocalTopics;
 use super::replica::Replica;
 use super::retention_loss::LossHistory;
@@ -26,8 +25,6 @@ pub(crate) use fetch::{FetchLimits, MAX_FETCH_BYTES, has_news};
 pub(crate) use stats::{LeaderStats, LocateSpec};
 
 pub(super) const MAX_PARTITIONS_PER_REQUEST: usize = 100_000;
-/// The interval at which a leader checks whether its followers have confirmed it.
-const CONFIRMATION_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The allowance for network delays during a confirmation.
 const CONFIRMATION_MARGIN: Duration = Duration::from_millis(750);
 
@@ -189,17 +186,11 @@ impl ReadService {
         let read_at = self.executor.now();
         let is_followed = |leader: &Arc<Replica>| leader.leadership_confirmed_at(self.executor.now()) >= Some(read_at);
 
-        // The controller answers sooner, but it may be down. Idle followers need two fetches.
+        // Idle followers need two fetches.
         let timeout = cluster.max_fetch_wait.saturating_mul(2).saturating_add(CONFIRMATION_MARGIN);
         let deadline = read_at.after(timeout.min(cluster.request_timeout / 2));
-        let by_followers = async {
-            while !leaders.iter().all(is_followed) && self.executor.now() < deadline {
-                self.executor.sleep(CONFIRMATION_POLL_INTERVAL).await;
-            }
-            false
-        };
-        let by_controller = async { self.controller.sync_metadata(deadline).await.is_ok() || pending().await };
-        let is_metadata_current = race(by_followers, by_controller).await;
+        let all_followed = || leaders.iter().all(is_followed);
+        let is_metadata_current = self.controller.wait_for_confirmation(&self.executor, deadline, all_followed).await;
 
         for (query, result) in selected {
             match query.leader(&self.topics) {

@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::messages::{decode_fetch, encode_response, group_by_topic, next_session_epoch, require};
+use super::messages::{decode_fetch, encode_response, next_session_epoch, require};
 use super::registry::Registry;
 use super::time_slice::TimeSlice;
 use crate::clock::MonotonicTime;
 use crate::error::{Error, Result};
 use crate::node::executor::{Executor, race, yield_now};
 use crate::node::replica::{ClusterReplica, PartitionFetch, PartitionId, PartitionResponse, SessionLink};
-use crate::protocol::{FetchRequest, FetchResponse, FetchableTopicResponse};
+use crate::protocol::{FetchRequest, FetchResponse, FetchableTopicResponse, group_by_topic};
 use crate::sync::{Mutex, Notify};
 use crate::types::NodeId;
 
@@ -68,7 +68,7 @@ impl FetchSessions {
         self.wait_for_responses(&session, &request, &mut responses).await?;
         session.end_fetch(request.session_epoch, self.executor.now());
 
-        let partitions = responses.into_iter().map(|(id, response)| (id, encode_response(id.1, response)));
+        let partitions = responses.into_iter().map(|(id, response)| (id.0, encode_response(id.1, response)));
         let topics =
             group_by_topic(partitions).map(|(topic_id, partitions)| FetchableTopicResponse { topic_id, partitions });
         Ok(FetchResponse { session_id: session.id, responses: topics.collect(), ..FetchResponse::default() })

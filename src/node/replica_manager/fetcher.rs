@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::fetch_sessions::MAX_RESPONSE_BYTES;
-use super::messages::{decode_response, encode_fetch, group_by_topic, next_session_epoch};
+use super::messages::{decode_response, encode_fetch, next_session_epoch};
 use super::registry::Registry;
 use super::time_slice::TimeSlice;
 use crate::config::ClusterConfig;
@@ -14,6 +14,7 @@ use crate::node::replica::{PartitionFetch, PartitionId, WorkQueue};
 use crate::node::router::Router;
 use crate::protocol::{
     FetchRequest, FetchResponse, FetchTopic, ForgottenTopic, InterruptFetchRequest, ReplicaFetchRequest, ReplicaState,
+    group_by_topic,
 };
 use crate::types::NodeId;
 
@@ -80,9 +81,9 @@ impl Fetcher {
             slice.pause_if_expired().await;
             if let Some(fetch) = self.registry.get(id).and_then(|replica| replica.next_fetch(&self.changed)) {
                 session.partitions.insert(id, fetch);
-                updated.push((id, encode_fetch(id.1, &fetch)));
+                updated.push((id.0, encode_fetch(id.1, &fetch)));
             } else if session.partitions.remove(&id).is_some() {
-                forgotten.push((id, id.1));
+                forgotten.push(id);
             }
         }
         FetchRequest {

@@ -1,28 +1,13 @@
 //! Converts the partitions of follower fetches to and from Kafka's Fetch messages.
 
 use crate::error::{Error, Result};
-use crate::node::replica::{PartitionFetch, PartitionId, PartitionResponse};
+use crate::node::replica::{PartitionFetch, PartitionResponse};
 use crate::protocol::{EpochEndOffset, FetchPartition, FetchPartitionData};
 use crate::replication::{FetchDecision, FetchPosition, FetchResponse};
-use crate::types::TopicId;
 
 /// Returns the epoch of a session's next request. It wraps around to 1, because 0 creates a session.
 pub(super) fn next_session_epoch(epoch: i32) -> i32 {
     epoch.checked_add(1).unwrap_or(1)
-}
-
-/// Groups adjacent entries of the same topic.
-pub(super) fn group_by_topic<T>(
-    entries: impl IntoIterator<Item = (PartitionId, T)>,
-) -> impl Iterator<Item = (TopicId, Vec<T>)> {
-    let mut topics: Vec<(TopicId, Vec<T>)> = Vec::new();
-    for ((topic_id, _), entry) in entries {
-        match topics.last_mut() {
-            Some((last, partitions)) if *last == topic_id => partitions.push(entry),
-            _ => topics.push((topic_id, vec![entry])),
-        }
-    }
-    topics.into_iter()
 }
 
 pub(super) fn encode_fetch(partition: u32, fetch: &PartitionFetch) -> FetchPartition {

@@ -65,16 +65,10 @@ impl TransactionClient {
     ) -> Self {
         let coordinator = {
             let (env, scheduler, topics) = (Arc::clone(&env), Arc::clone(&scheduler), Arc::clone(&topics));
-            if let Some(timeout) = env.cluster().map(|cluster| cluster.request_timeout) {
+            if env.cluster().is_some() {
                 let (executor, router) = (Arc::clone(scheduler.executor()), Arc::clone(&router));
-                let markers = MarkerChannel::new(
-                    Arc::clone(&env),
-                    Arc::clone(&executor),
-                    Arc::clone(&topics),
-                    router,
-                    groups,
-                    timeout,
-                );
+                let markers =
+                    MarkerChannel::new(Arc::clone(&env), Arc::clone(&executor), Arc::clone(&topics), router, groups);
                 let runtime = CoordinatorRuntime::new(Arc::clone(&env), scheduler, Arc::clone(&topics), controller);
                 Coordinator::Cluster(ClusterCoordinator::new(env, executor, topics, producer_ids, markers, runtime))
             } else {
@@ -153,7 +147,7 @@ impl TransactionClient {
         producer: ProducerIdentity,
         partitions: &[(TopicId, TopicPartition)],
     ) -> Result<()> {
-        self.scheduler.block_on(self.add_partitions_async(id, producer, partitions, self.api_deadline()))?
+        self.scheduler.block_on(self.add_partitions_async(id, producer, partitions, self.env.api_deadline()))?
     }
 
     /// Commits or aborts the producer's transaction, and returns its identity for the next one.
@@ -166,7 +160,7 @@ impl TransactionClient {
         outcome: TransactionResult,
     ) -> Result<ProducerIdentity> {
         let mut attempts = 0;
-        let call = self.call(id, TxnRequest::EndTxn { producer, outcome }, self.api_deadline(), &mut attempts);
+        let call = self.call(id, TxnRequest::EndTxn { producer, outcome }, self.env.api_deadline(), &mut attempts);
         let result = self.scheduler.block_on(call).and_then(|reply| expect_identity(reply?));
         if self.cluster().is_none() || outcome == TransactionResult::Aborted {
             return result;
@@ -189,7 +183,7 @@ impl TransactionClient {
         self.pending_aborts.fetch_add(1, Ordering::AcqRel);
         let abort = async move {
             let request = TxnRequest::EndTxn { producer, outcome: TransactionResult::Aborted };
-            let result = this.call(&id, request, this.api_deadline(), &mut 0).await;
+            let result = this.call(&id, request, this.env.api_deadline(), &mut 0).await;
             if let Some(error) = result.err().filter(|error| !is_rejection(error)) {
                 trace::warn(this.env.directory(), || format!("failed to abort a dropped transaction of {id}: {error}"));
             }
@@ -199,12 +193,8 @@ impl TransactionClient {
         self.scheduler.executor().spawn(abort).detach();
     }
 
-    fn api_deadline(&self) -> MonotonicTime {
-        self.cluster().map_or(MonotonicTime(u64::MAX), |coordinator| coordinator.runtime().api_deadline())
-    }
-
     fn call_blocking(&self, id: &str, request: TxnRequest<'_>) -> Result<Reply> {
-        self.scheduler.block_on(self.call(id, request, self.api_deadline(), &mut 0))?
+        self.scheduler.block_on(self.call(id, request, self.env.api_deadline(), &mut 0))?
     }
 
     /// Runs a request. In a cluster, counts in `attempts` how often it was sent.

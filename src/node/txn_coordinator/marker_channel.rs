@@ -5,7 +5,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
 
 use crate::clock::MonotonicTime;
 use crate::error::{Error, Result};
@@ -35,7 +34,6 @@ pub(in crate::node) struct MarkerChannel {
     topics: Arc<LocalTopics>,
     router: Arc<Router>,
     groups: Arc<GroupCoordinator>,
-    request_timeout: Duration,
 }
 
 impl MarkerChannel {
@@ -45,9 +43,8 @@ impl MarkerChannel {
         topics: Arc<LocalTopics>,
         router: Arc<Router>,
         groups: Arc<GroupCoordinator>,
-        request_timeout: Duration,
     ) -> Arc<Self> {
-        Arc::new(Self { env, executor, topics, router, groups, request_timeout })
+        Arc::new(Self { env, executor, topics, router, groups })
     }
 
     /// Retries until the marker is committed in every partition that still exists. Fails only with
@@ -96,7 +93,7 @@ impl MarkerChannel {
         partitions: &BTreeSet<TopicPartition>,
     ) -> MarkerResults {
         let destinations = self.destinations(partitions);
-        let deadline = self.executor.now().after(self.request_timeout);
+        let deadline = self.env.request_deadline();
         let spawn = |(leader, partitions): (&Option<NodeId>, &Vec<_>)| {
             Some(self.executor.spawn(Arc::clone(self).send_to((*leader)?, marker, partitions.clone(), deadline)))
         };
