@@ -1,7 +1,9 @@
 //! Producers in a cluster: acknowledgements, retries, ordering, memory and shutdown.
 
+use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
+use taffrail::clock::{Clock, SystemClock};
 use taffrail::config::ClusterConfig;
 use taffrail::producer::{BufferFullPolicy, Delivery, ProducerBuilder};
 use taffrail::storage::MemoryStorage;
@@ -467,19 +469,28 @@ fn abort_fails_queued_batches_and_commit_waits_for_them() {
     }
 }
 
-#[test]
-fn threads_share_a_producer_while_a_leader_stops() {
-    let (network, config) = (InProcessNetwork::new(), ClusterConfig::new("test", [NodeId(0)]));
-    let [log, _second, third] = [0, 1, 2].map(NodeId).map(|id| {
+/// Starts three nodes with background threads, and creates three partitions.
+fn start_threaded(clock: &Arc<dyn Clock>) -> [Log; 3] {
+    let (network, config) = (
+        InProcessNetwork::new(),
+        ClusterConfig::new("test", [NodeId(0)]).offsets_topic_partitions(1).transaction_topic_partitions(1),
+    );
+    let logs = [0, 1, 2].map(NodeId).map(|id| {
         let storage = MemoryStorage::new(id.0.into());
-        let builder = || Log::builder("/log").storage(storage.shared());
+        let builder = || Log::builder("/log").storage(storage.shared()).clock(Arc::clone(clock));
         if id == NodeId(0) {
             builder().format(id, &config).unwrap();
         }
         builder().cluster(id, config.clone(), network.join(id)).open().unwrap()
     });
-    log.wait_for_nodes(3, 60 * SECOND).unwrap();
-    log.create_topic(TOPIC, TopicConfig::new().partitions(3)).unwrap();
+    logs[0].wait_for_nodes(3, 60 * SECOND).unwrap();
+    logs[0].create_topic(TOPIC, TopicConfig::new().partitions(3)).unwrap();
+    logs
+}
+
+#[test]
+fn threads_share_a_producer_while_a_leader_stops() {
+    let [log, _second, third] = start_threaded(&(Arc::new(SystemClock) as _));
     let producer = log.producer().batch_size(200).buffer_memory(4000).open().unwrap();
     let run = |partition, midway: &dyn Fn()| {
         let send = |_| producer.send(TOPIC, Record::new("v").partition(partition)).unwrap();
@@ -556,4 +567,42 @@ fn unlimited_timeouts_and_a_buffer_for_one_large_record_survive_a_failover() {
     }
     consumer.commit().unwrap();
     consumer.close().unwrap();
+}
+
+#[test]
+fn closing_the_log_under_load_ends_all_calls_and_frees_the_node() {
+    let clock: Arc<dyn Clock> = Arc::new(SystemClock);
+    let logs = start_threaded(&clock);
+    let log = &logs[1];
+    let builder = log.producer().batch_size(100).buffer_memory(200).delivery_timeout(Duration::MAX);
+    let producer = builder.buffer_full_policy(BufferFullPolicy::Block(Duration::MAX)).open().unwrap();
+    let mut transactional = log.transactional_producer("id").open().unwrap();
+    let mut consumer = log.consumer("group").subscribe([TOPIC]).open().unwrap();
+    let clients: [Box<dyn FnMut() -> taffrail::Result<()> + Send>; 5] = [
+        Box::new(|| producer.send(TOPIC, Record::new("a")).map(drop)),
+        Box::new(|| producer.send(TOPIC, Record::new("b"))?.wait().map(drop)),
+        Box::new(|| producer.send(TOPIC, Record::new("c")).and_then(|_| producer.flush())),
+        Box::new(move || consumer.poll(Duration::MAX).and_then(|_| consumer.commit())),
+        Box::new(move || {
+            let transaction = transactional.begin()?;
+            transaction.send(TOPIC, Record::new("d"))?;
+            transaction.commit()
+        }),
+    ];
+    std::thread::scope(|scope| {
+        let started = clients.map(|mut step| {
+            let (sender, receiver) = mpsc::channel();
+            scope.spawn(move || {
+                sender.send((0..10).try_for_each(|_| step())).unwrap();
+                while step().is_ok() {}
+            });
+            receiver
+        });
+        let results = started.map(|receiver| receiver.recv().unwrap());
+        log.clone().close().unwrap();
+        assert!(results.iter().all(Result::is_ok), "{results:?}");
+    });
+    drop(producer);
+    logs.into_iter().rev().for_each(drop);
+    assert_eq!(Arc::strong_count(&clock), 1);
 }
