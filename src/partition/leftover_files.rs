@@ -28,13 +28,13 @@ use crate::types::Offset;
 pub(super) struct DirectoryContents {
     /// Base offset and file size of each segment, in ascending order.
     pub(super) segment_files: Vec<(Offset, u64)>,
-    /// Base offsets of the segments that the cleanup swapped in.
-    pub(super) replaced: Vec<Offset>,
     pub(super) snapshots: SnapshotFiles,
 }
 
 /// Removes leftover files, completes any interrupted swap, and returns the remaining files.
-pub(super) fn clean_up_directory(dir: &PartitionDir) -> Result<DirectoryContents> {
+///
+/// Adds the base offsets of the segments that it swaps in to `replaced`, even if it then fails.
+pub(super) fn clean_up_directory(dir: &PartitionDir, replaced: &mut BTreeSet<Offset>) -> Result<DirectoryContents> {
     let entries = dir.take_listing()?;
     dir.check_no_unfinished_export(&entries)?;
     let is_compaction_file = |name: &str| {
@@ -47,9 +47,9 @@ pub(super) fn clean_up_directory(dir: &PartitionDir) -> Result<DirectoryContents
     }
     let mut changed = remove_leftovers(dir, &entries)?;
     let entries = if changed { dir.list()? } else { entries };
-    let replaced = complete_interrupted_swap(dir, &entries)?;
-    changed |= replaced.is_some();
-    let entries = if replaced.is_some() { dir.list()? } else { entries };
+    let swapped = complete_interrupted_swap(dir, &entries, replaced)?;
+    changed |= swapped;
+    let entries = if swapped { dir.list()? } else { entries };
     let segment_files: Vec<_> = entries
         .iter()
         .filter(|entry| !entry.is_directory)
@@ -66,11 +66,7 @@ pub(super) fn clean_up_directory(dir: &PartitionDir) -> Result<DirectoryContents
     if changed {
         dir.sync_directory()?;
     }
-    Ok(DirectoryContents {
-        segment_files,
-        replaced: replaced.unwrap_or_default(),
-        snapshots: SnapshotFiles::from_entries(&entries),
-    })
+    Ok(DirectoryContents { segment_files, snapshots: SnapshotFiles::from_entries(&entries) })
 }
 
 /// Removes temporary files and uncommitted `.swap` files. Returns whether anything was removed.
@@ -97,14 +93,19 @@ fn remove_leftovers(dir: &PartitionDir, entries: &[DirEntry]) -> Result<bool> {
     Ok(changed)
 }
 
-/// Completes a committed swap. Returns the base offsets of the new segments, or `None` if there was no swap.
-fn complete_interrupted_swap(dir: &PartitionDir, entries: &[DirEntry]) -> Result<Option<Vec<Offset>>> {
+/// Completes a committed swap, and returns `false` if there was none.
+fn complete_interrupted_swap(
+    dir: &PartitionDir,
+    entries: &[DirEntry],
+    replaced: &mut BTreeSet<Offset>,
+) -> Result<bool> {
     let files = || entries.iter().filter(|entry| !entry.is_directory).map(|entry| entry.name.as_str());
     let swaps: Vec<(&str, Offset)> =
         files().filter_map(|name| Some((name, file_base_offset(name.strip_suffix(".swap")?)?))).collect();
     if swaps.is_empty() {
-        return Ok(None);
+        return Ok(false);
     }
+    replaced.extend(swaps.iter().map(|(_, base)| *base));
     let log_bases: Vec<Offset> = swaps.iter().filter_map(|(name, _)| parse_base_offset(name, ".log.swap")).collect();
     let mut range: Option<Range<Offset>> = None;
     for base in &log_bases {
@@ -124,9 +125,6 @@ fn complete_interrupted_swap(dir: &PartitionDir, entries: &[DirEntry]) -> Result
         }
     }
     dir.sync_directory()?;
-    let mut bases: Vec<Offset> = swaps.iter().map(|(_, base)| *base).collect();
-    bases.sort_unstable();
-    bases.dedup();
     let swap_files = |is_log: bool| swaps.iter().filter(move |(name, _)| name.ends_with(".log.swap") == is_log);
     // A renamed log without an index would look like an old segment after a crash, so in that case sync after each
     // rename.
@@ -140,7 +138,7 @@ fn complete_interrupted_swap(dir: &PartitionDir, entries: &[DirEntry]) -> Result
     }
     dir.sync_directory()?;
     swap_files(false).try_for_each(|(name, _)| remove_swap_suffix(dir, name))?;
-    Ok(Some(bases))
+    Ok(true)
 }
 
 fn remove_swap_suffix(dir: &PartitionDir, name: &str) -> Result<()> {

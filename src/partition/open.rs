@@ -1,5 +1,6 @@
 //! Opens and reopens a partition: locks the directory, runs recovery and builds the in-memory state.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -156,6 +157,7 @@ impl PartitionBuilder {
             segment_config: &segment_config,
             clock: &*self.clock,
             open_segments: &[],
+            replaced: &mut BTreeSet::new(),
             clean_shutdown,
             replicated,
             requested_high_watermark: None,

@@ -16,6 +16,7 @@
 //! - Sealed segments are never truncated. Their corrupt ranges are reported and left in place. Reads fail there and can
 //!   resume after them.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -64,6 +65,8 @@ pub(super) struct LogLoader<'a> {
     /// On reopen, the segments that are already open. Their file handles are reused so that existing readers stay
     /// valid.
     pub(super) open_segments: &'a [Arc<SegmentReader>],
+    /// The base offsets of the open segments whose files were replaced by this run, or by an earlier one that failed.
+    pub(super) replaced: &'a mut BTreeSet<Offset>,
     pub(super) clean_shutdown: bool,
     /// Whether a cluster assigns all leader epochs, including the first.
     pub(super) replicated: bool,
@@ -83,7 +86,7 @@ impl LogLoader<'_> {
     }
 
     fn recover(self) -> Result<LoadedLog> {
-        let DirectoryContents { mut segment_files, replaced, snapshots } = clean_up_directory(self.dir)?;
+        let DirectoryContents { mut segment_files, snapshots } = clean_up_directory(self.dir, self.replaced)?;
         let checkpoints = self.dir.read_checkpoints()?;
         let is_new = segment_files.is_empty() && checkpoints.log_start.is_none();
         let (previous_start, obsolete) = Self::split_at_log_start(&mut segment_files, &checkpoints);
@@ -92,14 +95,8 @@ impl LogLoader<'_> {
             .recovery_point
             .filter(|previous_end| segment_files.is_empty() && *previous_end > previous_start);
         let log_start = previous_end.filter(|_| !self.dir.fails_on_corruption()).unwrap_or(previous_start);
-        let mut state = self.load_state(
-            &segment_files,
-            &replaced,
-            snapshots,
-            &checkpoints,
-            log_start,
-            is_new && previous_end.is_none(),
-        )?;
+        let mut state =
+            self.load_state(&segment_files, snapshots, &checkpoints, log_start, is_new && previous_end.is_none())?;
         state.record_lost(
             previous_end.filter(|_| log_start > previous_start).map(|previous_end| previous_start..previous_end),
         );
@@ -191,7 +188,6 @@ impl LogLoader<'_> {
     fn load_state(
         &self,
         segment_files: &[(Offset, u64)],
-        replaced: &[Offset],
         snapshots: SnapshotFiles,
         checkpoints: &CheckpointedOffsets,
         log_start: Offset,
@@ -208,10 +204,8 @@ impl LogLoader<'_> {
         let imported = stored_flags.is_none() && !is_unwritten;
         let rebuild_epochs = imported || entries.is_none();
         let epochs = LeaderEpochCache::from_entries(entries.unwrap_or_default()).unwrap_or_default();
-        let segments = segment_files
-            .iter()
-            .map(|(base, len)| self.open_segment(*base, *len, replaced))
-            .collect::<Result<Vec<_>>>()?;
+        let segments =
+            segment_files.iter().map(|(base, len)| self.open_segment(*base, *len)).collect::<Result<Vec<_>>>()?;
         Ok(RecoveryState {
             segments,
             log_start,
@@ -283,9 +277,9 @@ impl LogLoader<'_> {
     }
 
     /// Opens a segment, reusing an existing reader unless its file was replaced or deleted.
-    fn open_segment(&self, base: Offset, len: u64, replaced: &[Offset]) -> Result<Segment> {
+    fn open_segment(&self, base: Offset, len: u64) -> Result<Segment> {
         let find_open = || self.open_segments.iter().find(|reader| reader.base_offset() == base);
-        match find_open().filter(|reader| !replaced.contains(&base) && !reader.is_deleted()) {
+        match find_open().filter(|reader| !self.replaced.contains(&base) && !reader.is_deleted()) {
             Some(reader) => Segment::reopen_for_append(reader),
             None => Segment::load(&self.dir.storage, &self.dir.path, base, len, self.segment_config),
         }

@@ -18,6 +18,7 @@
 //! A failed write leaves only changes that are harmless on retry, such as an empty segment or a new epoch at the log
 //! end. The fsync happens outside the lock (see `flusher.rs`). Follower appends share steps 3 to 5.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -60,6 +61,8 @@ pub(super) struct Writer {
     metadata: MetadataStore,
     producers: ProducerStateManager,
     rewind_count: u64,
+    /// The published segments whose files a failed reopen has replaced.
+    replaced_segments: BTreeSet<Offset>,
     last_checkpoint: MonotonicTime,
     dir: Arc<PartitionDir>,
     clock: Arc<dyn Clock>,
@@ -97,6 +100,7 @@ impl Writer {
             producers: ProducerStateManager::new(handles, producer_files, now),
             config,
             rewind_count: 0,
+            replaced_segments: BTreeSet::new(),
             last_checkpoint: now,
             dir: Arc::clone(&handles.dir),
             clock: Arc::clone(&handles.clock),
@@ -679,11 +683,13 @@ impl Writer {
             segment_config: &SegmentConfig::from(&self.config),
             clock: &*self.clock,
             open_segments: &previous_view.segments,
+            replaced: &mut self.replaced_segments,
             clean_shutdown: false,
             replicated: self.role.is_some(),
             requested_high_watermark: Some(self.high_watermark.requested()),
         }
         .load()?;
+        self.replaced_segments.clear();
         self.rewind_count += 1;
         self.log.reload(loaded.segment_files);
         self.producers.reload(loaded.producers, loaded.producer_files);

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::clock::ClockReading;
+use crate::storage::Fault;
 use crate::types::Compression;
 
 fn after_days(days: i64) -> ClockReading {
@@ -259,5 +260,32 @@ fn power_loss_leaves_no_hole_in_a_compacted_replica() {
         let recovered = open_replica(&storage.crash(seed), config.clone());
         let expected: Vec<_> = (0..recovered.log_end_offset().0).collect();
         assert_eq!(read_offsets(&recovered, TO_LOG_END), expected, "seed {seed}");
+    }
+}
+
+#[test]
+fn repeated_recovery_reads_the_segments_of_an_interrupted_swap() {
+    for failing_operation in 0.. {
+        let storage = MemoryStorage::new(1);
+        let partition = open_replica(&storage, compacted());
+        for (offset, key) in (0..).zip(["a", "b", "b"]) {
+            let mut batch = batch(0);
+            batch.push(&Record::new("v").key(key)).unwrap();
+            follow(&partition, &stored(batch, offset, 0)).unwrap();
+            partition.roll().unwrap();
+        }
+        partition.update_high_watermark(Offset(3));
+        storage.fail_when(|operation| (operation.destination.as_ref()?.extension()? == "deleted").then_some(Fault::Io));
+        partition.compact_all(after_days(1)).unwrap_err();
+        storage.clear_faults();
+
+        let failure = storage.operation_count() + failing_operation;
+        storage.fail_at(failure, Fault::Io);
+        drop(partition.recover());
+        if storage.operation_count() <= failure {
+            break;
+        }
+        partition.recover().unwrap();
+        assert_eq!(read_offsets(&partition, TO_LOG_END), [0, 2], "operation {failing_operation}");
     }
 }
