@@ -160,7 +160,7 @@ impl MetadataImage {
     pub(super) fn restart_sessions(&mut self, now: MonotonicTime) {
         self.sessions = Sessions::default();
         for node in self.nodes.values().filter(|node| node.is_active()) {
-            self.sessions.renew(&node.registration, now);
+            self.sessions.presume(&node.registration, now);
         }
     }
 

@@ -1,6 +1,6 @@
 //! Registered nodes and their heartbeat sessions.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::Registration;
 use crate::clock::MonotonicTime;
@@ -36,11 +36,24 @@ pub(crate) enum NodeStatus {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Sessions {
     deadlines: BTreeMap<NodeId, MonotonicTime>,
+    /// The nodes that have not contacted this controller since it became active.
+    presumed: BTreeSet<NodeId>,
 }
 
 impl Sessions {
     pub(super) fn renew(&mut self, registration: &Registration, now: MonotonicTime) {
         self.deadlines.insert(registration.id, now.after(registration.session_timeout));
+        self.presumed.remove(&registration.id);
+    }
+
+    /// Starts a session for a node that may or may not be running.
+    pub(super) fn presume(&mut self, registration: &Registration, now: MonotonicTime) {
+        self.renew(registration, now);
+        self.presumed.insert(registration.id);
+    }
+
+    pub(super) fn is_presumed(&self, node: NodeId) -> bool {
+        self.presumed.contains(&node)
     }
 
     pub(super) fn end(&mut self, node: NodeId) {

@@ -21,6 +21,9 @@ fn duplicate_node_id_is_rejected_while_the_session_is_live() {
     let other = Registration { incarnation_id: [9; 16], directory_id: [9; 16], ..registration(1) };
     assert!(matches!(cluster.register(other.clone()), Err(Error::DuplicateNodeId { node: NodeId(1) })));
     cluster.reload();
+    // The first node may have died long ago.
+    assert_eq!(cluster.register(other.clone()).unwrap_err().kind(), crate::error::ErrorKind::Retriable);
+    cluster.send_heartbeat(1, 2, false);
     assert!(matches!(cluster.register(other.clone()), Err(Error::DuplicateNodeId { .. })));
     cluster.advance(SESSION_TIMEOUT);
     cluster.register(other).unwrap();
