@@ -247,7 +247,7 @@ fn break_disk(world: &World, rng: &mut Rng, storage: &MemoryStorage, kind: Kind)
         Fault::NoSpace => storage.set_disk_full(),
         // The simulator's own reads succeed.
         _ => {
-            storage.fail_when(move |operation| (operation.number % period == 0 && !model.is_locked()).then_some(fault))
+            storage.fail_when(move |operation| (operation.number % period == 0 && !model.is_locked()).then_some(fault));
         }
     }
 }

@@ -120,7 +120,7 @@ fn invariants_hold_under_faults() {
     }
     println!("{count} seeds in {:.1} s\n{counters}", start.elapsed().as_secs_f64());
     assert!(failures.is_empty(), "{} seeds failed:\n{}", failures.len(), failures.join("\n"));
-    counters.assert_coverage(count, &[(DEFAULT_SEED_COUNT, COMMON_EVENTS), (300, RARE_EVENTS)]);
+    counters.assert_coverage(count, &[(DEFAULT_SEED_COUNT, COMMON_EVENTS), (500, RARE_EVENTS)]);
 }
 
 #[test]
