@@ -310,7 +310,7 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
         let (runner, queue) = (StateMachineRunner::for_partition(shard, end_offset, now), VecDeque::new());
         self.active = Some(ActiveShard { replica, runner, queue, builder: BatchBuilder::new(), epoch, load_errors });
         self.generation += 1;
-        // If the epoch has ended, the ticket may belong to a different log.
+        // If the epoch has ended, the log may have been truncated, so the ticket may not cover the loaded records.
         self.unload_if_unavailable();
         self.track_write(end_offset, ticket)
     }
@@ -331,6 +331,7 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
         let replica = self.replica()?;
         match replica.poll_committed(ticket) {
             _ if mutants::is_enabled(mutants::CLUSTER_COORDINATOR_ACKS_EARLY) => self.on_committed(end_offset),
+            // `SKIPS_CORRUPT_RECORDS` only serves to identify the group coordinator for this test-only bug.
             _ if mutants::commits_before_sync(M::SKIPS_CORRUPT_RECORDS) => self.on_committed(end_offset),
             Some(Ok(())) => self.on_committed(end_offset),
             Some(Err(error)) => self.fail(&error),

@@ -186,7 +186,7 @@ impl PartitionModel {
                 Some("has unstable records")
             }
             () if starts().min() < leader.map(|leader| leader.partition.log_start_offset()) => {
-                Some("has deleted records")
+                Some("has a follower whose log start offset is behind the leader's")
             }
             () => None,
         }
@@ -223,7 +223,7 @@ impl PartitionModel {
         let id = self.id;
         assert!(
             range.end <= self.log.end(),
-            "precommitted read: {range:?} of {id:?}, which ends at {}",
+            "read past the committed log: {range:?} of {id:?}, which ends at {}",
             self.log.end()
         );
         assert!(

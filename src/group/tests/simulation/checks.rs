@@ -158,6 +158,7 @@ impl Simulation {
         self.run_for(2 * HEARTBEAT_INTERVAL);
         assert_eq!(self.readers(), readers);
         let records = self.harness.log[before..].iter().filter(|entry| match entry {
+            // A key starts with its record type, a big-endian `i16`. Types 0 and 1 are offset commits.
             LogEntry::Record(record, _) => record.key[1] > 1,
             LogEntry::Marker(..) => false,
         });
