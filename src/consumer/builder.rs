@@ -167,7 +167,8 @@ impl ConsumerBuilder {
     /// Enables automatic commits of the offsets consumed by earlier polls.
     ///
     /// The consumer commits at the start of a poll once `interval` has elapsed, before partitions are revoked, and in
-    /// [`Consumer::close`]. The call blocks until the commit is durable. In a cluster, a poll does not wait for it.
+    /// [`Consumer::close`]. In a standalone log, both `poll` and `close` block until the commit is durable. In a
+    /// cluster, only `close` does.
     ///
     /// Polling again marks all earlier records as processed. Leave this disabled if you pass records to other threads
     /// or commit offsets in transactions, because records could be lost.

@@ -39,7 +39,8 @@ pub(super) fn register(
     // A directory is locked while it is in use, so the previous incarnation in the same directory has stopped.
     let is_new_directory = previous.is_some_and(|node| node.registration.directory_id != registration.directory_id);
     if is_new_directory && image.sessions.is_live(node, now) {
-        // A node stops if it is told for long enough that it is a duplicate, so that takes evidence of the other one.
+        // A node that keeps receiving `DuplicateNodeId` stops. Return that error only if the previous incarnation has
+        // contacted this controller. Otherwise it is only presumed to be running, so the new node should retry.
         let is_presumed = image.sessions.is_presumed(node);
         return Err(if is_presumed { Error::NodeUnavailable { node } } else { Error::DuplicateNodeId { node } });
     }

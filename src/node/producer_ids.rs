@@ -65,7 +65,8 @@ impl ProducerIdManager {
         if let Some(id) = available.take() {
             return Ok(id);
         }
-        // Reconciliation errors do not affect the block, and maintenance retries them.
+        // `execute` also updates the local partitions to match the metadata. Errors from that step are ignored, because
+        // they do not affect the block and background maintenance retries the update.
         let (reply, _) =
             controller.lock()?.execute(Command::AllocateProducerIds { min_id: ProducerId(available.min_id) });
         match reply? {

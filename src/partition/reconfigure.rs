@@ -19,11 +19,11 @@ impl Partition {
     ///
     /// # Errors
     ///
-    /// - [`Error::InvalidConfig`] if the config is invalid, changes the high watermark mode, or holds records for
-    ///   groups.
+    /// - [`Error::InvalidConfig`] if the config is invalid, changes the high watermark mode, or uses
+    ///   [`Retention::hold_for_groups`](crate::config::Retention::hold_for_groups).
     /// - [`Error::PolicyViolation`] if the partition belongs to a [`Log`](crate::Log). Set the topic config instead.
     /// - Any error from [`Partition::sync`]. On a poisoned partition, the call fails only if the change needs a sync.
-    ///   All settings except the durability are still applied.
+    ///   In that case, the durability is unchanged, but all other settings are applied.
     pub fn set_config(&self, config: PartitionConfig) -> Result<()> {
         if !self.inner.dir.is_standalone() {
             return Err(Error::PolicyViolation(
