@@ -185,6 +185,12 @@ impl Partition {
         dir.stage_checkpoint(CheckpointKind::HighWatermark, self.high_watermark())
     }
 
+    /// Lets a replica's recovery point pass the corruption that recovery found. Call this once the corrupt records have
+    /// been truncated, or if no other replica has them.
+    pub(crate) fn finish_repair(&self) {
+        self.inner.dir.limit_recovery_point(None);
+    }
+
     /// Removes the files left by a standalone open. The log must have saved its checkpoints first.
     pub(crate) fn remove_standalone_files(&self) -> Result<()> {
         self.inner.dir.remove_standalone_files()

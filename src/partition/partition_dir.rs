@@ -137,6 +137,8 @@ pub(super) struct PartitionDir {
     /// Set while a new directory inside a log is being populated. Directory syncs are deferred to
     /// [`Self::finish_creation`].
     is_creating: AtomicBool,
+    /// See [`Self::limit_recovery_point`].
+    max_recovery_point: Mutex<Option<Offset>>,
 }
 
 /// The owner of the lock, the offset checkpoints and the clean-shutdown file.
@@ -175,6 +177,7 @@ impl PartitionDir {
             storage,
             path: directory.to_owned(),
             name,
+            max_recovery_point: Mutex::new(None),
             store,
             had_lock_file,
             initial_entries: Mutex::new(Some(entries)),
@@ -207,6 +210,7 @@ impl PartitionDir {
             storage,
             path: directory.to_owned(),
             name,
+            max_recovery_point: Mutex::new(None),
             store,
             had_lock_file,
             is_creating: AtomicBool::new(is_creating),
@@ -413,8 +417,15 @@ impl PartitionDir {
         }
     }
 
+    /// Keeps the staged recovery point at or below `limit`, so that the next recovery verifies the log from there.
+    pub(super) fn limit_recovery_point(&self, limit: Option<Offset>) {
+        *self.max_recovery_point.lock() = limit;
+    }
+
     /// Sets a checkpoint that is safe to lose. Inside a log, the write is deferred and shared with other partitions.
     pub(super) fn stage_checkpoint(&self, kind: CheckpointKind, offset: Offset) -> Result<()> {
+        let limit = self.max_recovery_point.lock().filter(|_| matches!(kind, CheckpointKind::RecoveryPoint));
+        let offset = limit.map_or(offset, |limit| offset.min(limit));
         match &self.store {
             CheckpointStore::Standalone(_) => self.write_checkpoint(kind, offset),
             CheckpointStore::Log { checkpoints, .. } => {

@@ -107,6 +107,11 @@ impl LogLoader<'_> {
             }
         }
         let verified_from = self.verify_segments(&mut state)?;
+        if self.replicated {
+            // The node repairs a corrupt replica after recovery. If that is interrupted, the next recovery must find
+            // the corruption again.
+            self.dir.limit_recovery_point(state.report.first_corrupt_offset());
+        }
         if self.has_fatal_data_loss(&state) {
             return Err(self.data_loss_error(
                 &state,

@@ -48,6 +48,10 @@ impl RecoveryReport {
             && self.lost_offsets.is_none()
             && self.restarted_at.is_none()
     }
+
+    pub(crate) fn first_corrupt_offset(&self) -> Option<Offset> {
+        self.corrupt_ranges.iter().map(|range| range.offsets.start).min()
+    }
 }
 
 /// Bytes that recovery removed from the end of the log.

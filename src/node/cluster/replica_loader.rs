@@ -228,12 +228,13 @@ impl ReplicaLoader {
         let is_incomplete = self.state.incomplete.contains(&request.id());
         if is_incomplete && self.has_better_replica(request) {
             // Recovery continues after lost and corrupt segments, but a follower must fetch them again.
-            if let Some(first) = report.corrupt_ranges.iter().map(|range| range.offsets.start).min() {
+            if let Some(first) = report.first_corrupt_offset() {
                 partition.truncate_as_follower(first.max(partition.log_start_offset()), TruncateMode::Force)?;
             } else if partition.log_start_offset() == partition.log_end_offset() {
                 partition.truncate_fully_and_start_at(Offset::ZERO)?;
             }
         }
+        partition.finish_repair();
         partition.stage_checkpoints()?;
         Ok(is_incomplete)
     }

@@ -229,10 +229,12 @@ impl ClusterReplica {
         let has_leader = state.assignment.as_ref().is_some_and(|assignment| assignment.state.leader.is_some());
         drop(state);
         self.partition.recover()?;
+        let corrupt_offset = corrupt_offset.into_iter().chain(self.partition.recovery().first_corrupt_offset()).min();
         // Without a leader, this replica may have the only copy of the records after the corrupt batch.
         if let Some(offset) = corrupt_offset.filter(|_| has_leader) {
-            self.partition.truncate_as_follower(offset, TruncateMode::Force)?;
+            self.partition.truncate_as_follower(offset.max(self.partition.log_start_offset()), TruncateMode::Force)?;
         }
+        self.partition.finish_repair();
         let mut state = self.state.lock();
         (state.role, state.assignment) = (Role::Inactive, None);
         self.wake();

@@ -289,3 +289,21 @@ fn repeated_recovery_reads_the_segments_of_an_interrupted_swap() {
         assert_eq!(read_offsets(&partition, TO_LOG_END), [0, 2], "operation {failing_operation}");
     }
 }
+
+#[test]
+fn recovery_reports_corruption_again_until_it_is_repaired() {
+    let (storage, config) = (MemoryStorage::new(1), PartitionConfig::new().segment_bytes(200));
+    let partition = open_replica(&storage, config.clone());
+    for offset in 0..10 {
+        follow(&partition, &stored(batch(1), offset, 0)).unwrap();
+    }
+    let mut corrupt_count = 0;
+    for seed in 0..50 {
+        let recovered = open_replica(&storage.crash(seed), config.clone());
+        let first = recovered.recovery().first_corrupt_offset();
+        recovered.recover().unwrap();
+        assert_eq!(recovered.recovery().first_corrupt_offset(), first, "seed {seed}");
+        corrupt_count += usize::from(first.is_some());
+    }
+    assert!(corrupt_count > 0);
+}
