@@ -1080,6 +1080,10 @@ impl Error {
         Self::Closed { path: path.into(), reason }
     }
 
+    pub(crate) fn invalid_request(reason: impl Into<String>) -> Self {
+        Self::InvalidRequest { reason: reason.into() }
+    }
+
     /// Returns the category of this error, which indicates how to recover from it.
     ///
     /// ```
@@ -1188,7 +1192,7 @@ impl Error {
 }
 
 /// Classifies path and permission errors as permanent, and all other I/O errors as transient.
-fn classify_io_error(error: &io::Error) -> ErrorKind {
+pub(crate) fn classify_io_error(error: &io::Error) -> ErrorKind {
     /// A symbolic link loop, for which `io::ErrorKind` has no stable variant.
     const ELOOP: i32 = if cfg!(target_os = "linux") { 40 } else { 62 };
     match error.kind() {

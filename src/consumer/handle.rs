@@ -183,7 +183,8 @@ impl Consumer {
     /// [`auto_commit`](crate::consumer::ConsumerBuilder::auto_commit), including while it waits. It never returns
     /// records from a partition that another member may own.
     ///
-    /// In a cluster, the first poll also waits for the start offsets, but not for records from other nodes. Later polls
+    /// In a cluster, a subscribed consumer's first poll also waits for the start offsets, but not for records from
+    /// other nodes. With manually assigned partitions, it can return nothing while they are looked up. Later polls
     /// keep to `timeout` even if the group's coordinator is unreachable. Automatic commits run in the background, and a
     /// later poll returns their errors. No records are returned while a revocation waits for a commit, or once the
     /// session has expired.

@@ -197,7 +197,8 @@ impl Reader {
     /// An empty result means that the timeout expired or the [waker](Self::waker) interrupted the wait. The timeout
     /// limits only waiting: even `Duration::ZERO` skips aborted transactions to reach the available records after them.
     ///
-    /// In a cluster, a poll waits for unreachable leaders and elections as it does for records, without an error.
+    /// In a cluster, a poll waits for unreachable leaders and elections as it does for records, without an error. A
+    /// zero timeout does not wait for records from other nodes.
     ///
     /// # Errors
     ///

@@ -344,6 +344,11 @@ impl Drop for Sleep<'_> {
     }
 }
 
+/// Returns the waker of the current task. A task keeps the same waker until it ends.
+pub(crate) async fn current_waker() -> Waker {
+    poll_fn(|context| Poll::Ready(context.waker().clone())).await
+}
+
 /// Lets the other ready tasks run before the current one continues.
 pub(crate) async fn yield_now() {
     let mut has_yielded = false;

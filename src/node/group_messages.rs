@@ -57,15 +57,17 @@ pub(super) fn decode_heartbeat(request: ConsumerGroupHeartbeatRequest) -> Result
         JOIN_EPOCH => HeartbeatIntent::Join,
         LEAVE_EPOCH => HeartbeatIntent::Leave,
         STATIC_LEAVE_EPOCH => HeartbeatIntent::LeaveTemporarily,
-        epoch => {
-            HeartbeatIntent::KeepAlive(decode_epoch(epoch).ok_or_else(|| invalid("the member epoch is below -2"))?)
-        }
+        epoch => HeartbeatIntent::KeepAlive(
+            decode_epoch(epoch).ok_or_else(|| Error::invalid_request("the member epoch is below -2"))?,
+        ),
     };
     // In Kafka, a missing field is unchanged. Treating it as empty could release partitions that are still in use.
     let (Some(rebalance_timeout), Some(topics), Some(owned)) =
         (request.rebalance_timeout, request.subscribed_topic_names, request.topic_partitions)
     else {
-        return Err(invalid("a heartbeat must have a rebalance timeout, a subscription and the owned partitions"));
+        return Err(Error::invalid_request(
+            "a heartbeat must have a rebalance timeout, a subscription and the owned partitions",
+        ));
     };
     let details = MemberDetails {
         instance_id: request.instance_id,
@@ -131,8 +133,8 @@ pub(super) fn encode_new_offsets(offsets: NewOffsets, topic_ids: Vec<TopicId>) -
 pub(super) fn decode_new_offsets(topics: Vec<OffsetCommitRequestTopic>) -> Result<(NewOffsets, Vec<TopicId>)> {
     let (mut offsets, mut topic_ids) = (Vec::new(), Vec::new());
     for topic in topics {
-        check_topic_name(&topic.name).map_err(invalid)?;
-        let id = topic.topic_id.ok_or_else(|| invalid("an offset commit must have topic ids"))?;
+        check_topic_name(&topic.name).map_err(Error::invalid_request)?;
+        let id = topic.topic_id.ok_or_else(|| Error::invalid_request("an offset commit must have topic ids"))?;
         for partition in topic.partitions {
             let value = OffsetAndMetadata {
                 offset: partition.committed_offset,
@@ -166,7 +168,7 @@ pub(super) fn encode_committed_offsets(offsets: CommittedOffsets) -> Vec<OffsetF
 pub(super) fn decode_committed_offsets(topics: Vec<OffsetFetchResponseTopic>) -> Result<CommittedOffsets> {
     let mut offsets = Vec::new();
     for OffsetFetchResponseTopic { name, partitions, topic_id } in topics {
-        check_topic_name(&name).map_err(invalid)?;
+        check_topic_name(&name).map_err(Error::invalid_request)?;
         for partition in partitions {
             let Some(offset) = partition.committed_offset else { continue };
             let metadata = partition.metadata.unwrap_or_default();
@@ -270,7 +272,7 @@ fn decode_member(member: DescribedMember) -> Result<MemberDescription> {
             0 => ReconciliationPhase::Stable,
             1 => ReconciliationPhase::Unrevoked,
             2 => ReconciliationPhase::Unreleased,
-            _ => return Err(invalid("unknown member state")),
+            _ => return Err(Error::invalid_request("unknown member state")),
         },
         is_replaced: member.is_replaced,
         assigned: partitions(&member.assignment),
@@ -281,7 +283,7 @@ fn decode_member(member: DescribedMember) -> Result<MemberDescription> {
 
 /// Returns the only entry in a message's list of groups.
 pub(super) fn only_group<T>(groups: Vec<T>) -> Result<T> {
-    <[T; 1]>::try_from(groups).map(|[group]| group).map_err(|_| invalid("expected exactly one group"))
+    <[T; 1]>::try_from(groups).map(|[group]| group).map_err(|_| Error::invalid_request("expected exactly one group"))
 }
 
 fn encode_partitions(partitions: &PartitionSet) -> Vec<TopicPartitions> {
@@ -308,7 +310,7 @@ fn decode_epoch(epoch: i32) -> Option<Epoch> {
 }
 
 fn decode_assignor(name: &str) -> Result<Assignor> {
-    Assignor::from_name(name).ok_or_else(|| invalid("unknown assignor"))
+    Assignor::from_name(name).ok_or_else(|| Error::invalid_request("unknown assignor"))
 }
 
 const fn state_name(state: GroupState) -> &'static str {
@@ -322,9 +324,8 @@ const fn state_name(state: GroupState) -> &'static str {
 
 fn decode_state(name: &str) -> Result<GroupState> {
     let states = [GroupState::Empty, GroupState::Assigning, GroupState::Reconciling, GroupState::Stable];
-    states.into_iter().find(|state| state_name(*state) == name).ok_or_else(|| invalid("unknown group state"))
-}
-
-fn invalid(reason: &str) -> Error {
-    Error::InvalidRequest { reason: reason.to_owned() }
+    states
+        .into_iter()
+        .find(|state| state_name(*state) == name)
+        .ok_or_else(|| Error::invalid_request("unknown group state"))
 }

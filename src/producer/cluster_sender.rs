@@ -13,6 +13,7 @@ use super::context::ProducerContext;
 use super::send_window::{Callback, SendWindow};
 use crate::clock::MonotonicTime;
 use crate::error::Error;
+use crate::node::executor::current_waker;
 use crate::sync::{Mutex, Notify};
 use crate::types::{TopicId, TopicPartition};
 
@@ -81,7 +82,7 @@ impl ClusterSender {
 
     async fn run(self: Arc<Self>) {
         let node = &self.context.node;
-        let waker = poll_fn(|task| Poll::Ready(task.waker().clone())).await;
+        let waker = current_waker().await;
         let _subscription = node.local_topics().changed().subscribe(waker.clone());
         self.state.lock().task_waker = Some(waker);
         let mut timer = None;

@@ -1,6 +1,6 @@
 //! Decides when to send, retry and fail the batches for one partition of a cluster.
 //!
-//! Batches complete in order. The oldest is the *head*, and a batch sent behind it is *pipelined*. A batch is
+//! Batches complete in order. The oldest is the *head*, and a batch sent after it is *pipelined*. A batch is
 //! *in doubt* once an attempt may have written it.
 //!
 //! These rules prevent duplicates and reordering:

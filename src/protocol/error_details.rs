@@ -10,7 +10,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::error::{Corruption, Error, ErrorKind, LogDirProblem, MembershipProblem};
+use crate::error::{Corruption, ErrorKind, LogDirProblem, MembershipProblem, classify_io_error};
 use crate::record::varint;
 use crate::sync::StaticMutex;
 use crate::types::{
@@ -194,12 +194,12 @@ const IO_KINDS: &[io::ErrorKind] = &[
     io::ErrorKind::TimedOut,
 ];
 
-/// A kind that is not listed becomes `Other` or `InvalidInput`, whichever preserves [`Error::kind`].
-fn io_kind_index(source: &Arc<io::Error>) -> usize {
-    IO_KINDS.iter().position(|kind| *kind == source.kind()).unwrap_or_else(|| {
-        let error = Error::Io { operation: "", path: PathBuf::new(), source: Arc::clone(source) };
-        usize::from(error.kind() != ErrorKind::Retriable)
-    })
+/// A kind that is not listed becomes `Other` or `InvalidInput`, whichever preserves its [`ErrorKind`].
+fn io_kind_index(source: &io::Error) -> usize {
+    IO_KINDS
+        .iter()
+        .position(|kind| *kind == source.kind())
+        .unwrap_or_else(|| usize::from(classify_io_error(source) != ErrorKind::Retriable))
 }
 
 impl Detail for i64 {

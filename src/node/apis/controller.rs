@@ -63,7 +63,9 @@ impl Handler {
             incarnation_id, rack, client_only, session_timeout, may_have_lost_data, ..
         } = request;
         let id = self.check_sender(request.broker_id)?;
-        let [directory_id] = request.log_dirs[..] else { return Err(invalid("expected exactly one log directory")) };
+        let [directory_id] = request.log_dirs[..] else {
+            return Err(Error::invalid_request("expected exactly one log directory"));
+        };
         let registration = Registration { id, incarnation_id, directory_id, rack, client_only, session_timeout };
         let reply = self.service.execute(Command::RegisterNode { registration, may_have_lost_data }).await?;
         let Reply::Registered { node_epoch } = reply else { return Err(UNEXPECTED_REPLY) };
@@ -160,7 +162,7 @@ impl Handler {
     async fn delete_topics(self, request: DeleteTopicsRequest) -> Result<DeleteTopicsResponse> {
         let mut response = DeleteTopicsResponse::default();
         for topic in request.topics {
-            let id = topic.topic_id.ok_or_else(|| invalid("the topic id is missing"));
+            let id = topic.topic_id.ok_or_else(|| Error::invalid_request("the topic id is missing"));
             let error = self.try_execute(id.map(|id| Command::DeleteTopicById { id })).await?.err();
             response.responses.push(DeletableTopicResult {
                 name: topic.name,
@@ -216,8 +218,10 @@ impl Handler {
     }
 
     fn fetch_snapshot(&self, request: &FetchSnapshotRequest) -> Result<FetchSnapshotResponse> {
-        let [topic] = &request.topics[..] else { return Err(invalid("expected exactly one topic")) };
-        let [partition] = &topic.partitions[..] else { return Err(invalid("expected exactly one partition")) };
+        let [topic] = &request.topics[..] else { return Err(Error::invalid_request("expected exactly one topic")) };
+        let [partition] = &topic.partitions[..] else {
+            return Err(Error::invalid_request("expected exactly one partition"));
+        };
         let (snapshot_id, position) = (partition.snapshot_id.clone(), partition.position);
         let (size, unaligned_records) =
             self.service.read_snapshot(&snapshot_id, position, request.max_bytes as usize)?;
@@ -243,7 +247,7 @@ impl Handler {
         if claimed == self.from {
             Ok(claimed)
         } else {
-            Err(invalid(format!("node {} claims to be node {claimed}", self.from)))
+            Err(Error::invalid_request(format!("node {} claims to be node {claimed}", self.from)))
         }
     }
 }
@@ -260,7 +264,8 @@ fn isr_change(topic_id: TopicId, data: &AlterPartitionData) -> IsrChange {
 
 fn create_command(topic: &CreatableTopic) -> Result<Command> {
     reject_if(!topic.assignments.is_empty(), "a manual assignment")?;
-    let (name, id) = (topic.name.clone(), topic.topic_id.ok_or_else(|| invalid("the topic id is missing"))?);
+    let (name, id) =
+        (topic.name.clone(), topic.topic_id.ok_or_else(|| Error::invalid_request("the topic id is missing"))?);
     let config =
         decode_config(topic.num_partitions.unwrap_or(1), topic.replication_factor.try_into().ok(), &topic.configs)?;
     Ok(if topic.is_internal && is_internal(&name) {
@@ -279,11 +284,7 @@ fn decode_config(partitions: u32, replication_factor: Option<u32>, entries: &[Co
 }
 
 fn reject_if(is_requested: bool, feature: &str) -> Result<()> {
-    if is_requested { Err(invalid(format!("{feature} is not supported"))) } else { Ok(()) }
-}
-
-fn invalid(reason: impl Into<String>) -> Error {
-    Error::InvalidRequest { reason: reason.into() }
+    if is_requested { Err(Error::invalid_request(format!("{feature} is not supported"))) } else { Ok(()) }
 }
 
 #[cfg(all(test, not(loom)))]

@@ -27,7 +27,7 @@ pub(crate) fn register(router: &Router, reads: &Arc<ReadService>) {
 async fn fetch(reads: Arc<ReadService>, client: NodeId, request: FetchRequest) -> Result<FetchResponse> {
     check_partition_count(request.topics.iter().map(|topic| topic.partitions.len()).sum())?;
     if request.replica_state.is_some() || request.session_id != 0 {
-        return Err(invalid("a consumer's fetch cannot have a replica id or a fetch session"));
+        return Err(Error::invalid_request("a consumer's fetch cannot have a replica id or a fetch session"));
     }
     let mut queries = Vec::new();
     for topic in &request.topics {
@@ -79,7 +79,7 @@ async fn list_offsets(reads: Arc<ReadService>, request: ListOffsetsRequest) -> R
     check_partition_count(request.topics.iter().map(|topic| topic.partitions.len()).sum())?;
     let mut queries = Vec::new();
     for topic in &request.topics {
-        let topic_id = topic.topic_id.ok_or_else(|| invalid("an offset lookup needs a topic id"))?;
+        let topic_id = topic.topic_id.ok_or_else(|| Error::invalid_request("an offset lookup needs a topic id"))?;
         for partition in &topic.partitions {
             let query = PartitionQuery::new(topic_id, partition.partition_index, offset_spec(partition)?);
             queries.push(PartitionQuery { leader_epoch: partition.current_leader_epoch, ..query });
@@ -104,7 +104,7 @@ fn offset_spec(partition: &ListOffsetsPartition) -> Result<OffsetSpec> {
         timestamp if partition.is_search => Ok(OffsetSpec::Time(Timestamp(timestamp))),
         EARLIEST_TIMESTAMP => Ok(OffsetSpec::Earliest),
         LATEST_TIMESTAMP => Ok(OffsetSpec::Latest),
-        other => Err(invalid(format!("unsupported offset lookup {other}"))),
+        other => Err(Error::invalid_request(format!("unsupported offset lookup {other}"))),
     }
 }
 
@@ -124,13 +124,11 @@ async fn partition_stats(reads: Arc<ReadService>, request: PartitionStatsRequest
 
 fn check_partition_count(count: usize) -> Result<()> {
     if count > MAX_PARTITIONS_PER_REQUEST {
-        return Err(invalid(format!("{count} partitions exceed the limit of {MAX_PARTITIONS_PER_REQUEST}")));
+        return Err(Error::invalid_request(format!(
+            "{count} partitions exceed the limit of {MAX_PARTITIONS_PER_REQUEST}"
+        )));
     }
     Ok(())
-}
-
-fn invalid(reason: impl Into<String>) -> Error {
-    Error::InvalidRequest { reason: reason.into() }
 }
 
 #[cfg(all(test, not(loom)))]

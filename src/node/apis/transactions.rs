@@ -35,11 +35,11 @@ async fn init_producer_id(
     context: RequestContext,
     message: InitProducerIdRequest,
 ) -> Result<InitProducerIdResponse> {
-    let id = message.transactional_id.ok_or_else(|| invalid("the transactional id is missing"))?;
+    let id = message.transactional_id.ok_or_else(|| Error::invalid_request("the transactional id is missing"))?;
     let expected = match (message.producer_id, message.producer_epoch) {
         (Some(id), Some(epoch)) => Some(ProducerIdentity { id, epoch }),
         (None, None) => None,
-        _ => return Err(invalid("a producer id and epoch must be given together")),
+        _ => return Err(Error::invalid_request("a producer id and epoch must be given together")),
     };
     let request = TxnRequest::InitProducerId { timeout: message.transaction_timeout, expected };
     let next = expect_identity(coordinator.handle(&id, request, message.coordinator_epoch, context.deadline).await?)?;
@@ -51,9 +51,11 @@ async fn add_partitions(
     context: RequestContext,
     message: AddPartitionsToTxnRequest,
 ) -> Result<AddPartitionsToTxnResponse> {
-    let [transaction] = &message.transactions[..] else { return Err(invalid("expected exactly one transaction")) };
+    let [transaction] = &message.transactions[..] else {
+        return Err(Error::invalid_request("expected exactly one transaction"));
+    };
     if transaction.verify_only {
-        return Err(invalid("transaction version 2 verifies partitions by adding them"));
+        return Err(Error::invalid_request("transaction version 2 verifies partitions by adding them"));
     }
     let mut partitions = Vec::new();
     for topic in &transaction.topics {
@@ -80,7 +82,7 @@ async fn write_markers(
     coordinator: Arc<ClusterCoordinator>,
     message: WriteTxnMarkersRequest,
 ) -> Result<WriteTxnMarkersResponse> {
-    let [marker] = &message.markers[..] else { return Err(invalid("expected exactly one marker")) };
+    let [marker] = &message.markers[..] else { return Err(Error::invalid_request("expected exactly one marker")) };
     let mut partitions = Vec::new();
     for topic in &marker.topics {
         push_partitions(&mut partitions, &topic.name, topic.topic_id, &topic.partition_indexes)?;
@@ -109,13 +111,13 @@ fn push_partitions(
     id: Option<TopicId>,
     indexes: &[u32],
 ) -> Result<()> {
-    let id = id.ok_or_else(|| invalid("a topic id is missing"))?;
-    check_topic_name(name).map_err(invalid)?;
+    let id = id.ok_or_else(|| Error::invalid_request("a topic id is missing"))?;
+    check_topic_name(name).map_err(Error::invalid_request)?;
     if name == STATE_TOPIC {
-        return Err(invalid("a transaction cannot include the transaction state topic"));
+        return Err(Error::invalid_request("a transaction cannot include the transaction state topic"));
     }
     if partitions.len() + indexes.len() > MAX_PARTITIONS {
-        return Err(invalid("the request names too many partitions"));
+        return Err(Error::invalid_request("the request names too many partitions"));
     }
     partitions.extend(indexes.iter().map(|index| (id, (name, *index).into())));
     Ok(())
@@ -123,10 +125,6 @@ fn push_partitions(
 
 const fn to_result(is_commit: bool) -> TransactionResult {
     if is_commit { TransactionResult::Committed } else { TransactionResult::Aborted }
-}
-
-fn invalid(reason: &str) -> Error {
-    Error::InvalidRequest { reason: reason.to_owned() }
 }
 
 #[cfg(test)]

@@ -45,6 +45,7 @@ use crate::controller::{Command, IsrChange, MetadataImage, Registration, Replica
 use crate::error::{CloseReason, Result};
 use crate::protocol::{
     AllocateProducerIdsRequest, AlterPartitionData, AlterPartitionRequest, AlterPartitionTopic, BrokerState,
+    group_by_topic,
 };
 use crate::trace;
 use crate::types::{NodeId, TopicId};
@@ -274,10 +275,8 @@ impl ControllerChannel for ClusterMember {
             leader_recovery_state: 0,
             partition_epoch: change.partition_epoch,
         };
-        let topics = changes.chunk_by(|a, b| a.topic_id == b.topic_id).map(|changes| AlterPartitionTopic {
-            topic_id: changes[0].topic_id,
-            partitions: changes.iter().map(encode_partition).collect(),
-        });
+        let topics = group_by_topic(changes.iter().map(|change| (change.topic_id, encode_partition(change))))
+            .map(|(topic_id, partitions)| AlterPartitionTopic { topic_id, partitions });
         let request =
             AlterPartitionRequest { broker_id: self.env.node_id(), broker_epoch: node_epoch, topics: topics.collect() };
         let connection = &self.connection;

@@ -18,6 +18,7 @@ use std::collections::BTreeSet;
 use crate::controller::MetadataPosition;
 use crate::error::{Corruption, Error, LogDirProblem, Result};
 use crate::node::log_dir::{LogDir, NODE_STATE_FILE};
+use crate::node::replica::PartitionId;
 use crate::state_machine::field_reader::{FieldReader, put_string};
 use crate::storage::checkpoint::{read_framed, write_framed};
 use crate::types::TopicId;
@@ -25,9 +26,6 @@ use crate::types::TopicId;
 const VERSION: u16 = 0;
 const MAX_FILE_BYTES: u64 = 64 << 20;
 const MAX_BOOT_ID_BYTES: usize = 1024;
-
-/// A topic id and a partition index.
-pub(super) type ReplicaId = (TopicId, u32);
 
 /// The content of `node.taffrail`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -41,7 +39,7 @@ pub(super) struct NodeState {
     pub(super) may_have_lost_data: bool,
     boot_id: String,
     /// The replicas that lost data, until the controller has recorded it.
-    pub(super) incomplete: BTreeSet<ReplicaId>,
+    pub(super) incomplete: BTreeSet<PartitionId>,
 }
 
 impl NodeState {

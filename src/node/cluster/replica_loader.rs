@@ -6,13 +6,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::node_state::{NodeState, ReplicaId};
+use super::node_state::NodeState;
 use crate::controller::{MetadataImage, ReplicaReport, TopicImage};
 use crate::error::{CloseReason, Result};
 use crate::node::environment::Environment;
 use crate::node::local_topics::{Route, Topic, Topics};
 use crate::node::log_manager::{LogManager, PartitionToOpen};
 use crate::node::metadata_cache::MetadataCache;
+use crate::node::replica::PartitionId;
 use crate::node::replica_manager::ReplicaManager;
 use crate::partition::{Partition, TruncateMode};
 use crate::types::Offset;
@@ -25,7 +26,7 @@ pub(super) struct ReplicaLoader {
     replicas: Arc<ReplicaManager>,
     state: NodeState,
     node_epoch: Option<u64>,
-    withheld: BTreeMap<ReplicaId, Withheld>,
+    withheld: BTreeMap<PartitionId, Withheld>,
     /// Whether directories of deleted topics may exist.
     has_strays: bool,
     /// Whether some partition may not have its topic's configuration.
@@ -137,7 +138,7 @@ impl ReplicaLoader {
     }
 
     /// Closes the withheld replicas that `select` returns `true` for.
-    pub(super) fn close_withheld(&mut self, reason: CloseReason, select: impl Fn(&ReplicaId) -> bool) {
+    pub(super) fn close_withheld(&mut self, reason: CloseReason, select: impl Fn(&PartitionId) -> bool) {
         self.withheld.retain(|id, replica| {
             if let Some(partition) = replica.opened.as_ref().filter(|_| select(id)) {
                 // The partition is either deleted, or recovered at the next start.
@@ -186,7 +187,7 @@ impl ReplicaLoader {
                 }
             }
         }
-        // Opening a replica removes the evidence of a loss, so the loss is written down first.
+        // Opening a replica removes the evidence of a loss, so the loss is persisted first.
         let suspect: BTreeSet<_> =
             requests.iter().filter(|request| self.log_manager.is_suspect(request)).map(PartitionToOpen::id).collect();
         let result = self.state.update(self.log_manager.log_dir(), |state| state.incomplete.extend(&suspect));
@@ -213,7 +214,7 @@ impl ReplicaLoader {
         }
     }
 
-    fn set_offline(&mut self, id: ReplicaId) {
+    fn set_offline(&mut self, id: PartitionId) {
         self.withheld.entry(id).or_insert(Withheld { opened: None, needs_report: true });
     }
 
@@ -282,7 +283,7 @@ impl ReplicaLoader {
         })
     }
 
-    fn release(&mut self, id: ReplicaId) -> Option<Partition> {
+    fn release(&mut self, id: PartitionId) -> Option<Partition> {
         let opened = self.withheld.get_mut(&id).filter(|replica| !replica.needs_report)?.opened.take()?;
         self.withheld.remove(&id);
         Some(opened)

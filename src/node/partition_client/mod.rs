@@ -10,7 +10,7 @@ use super::environment::Environment;
 use super::executor::{BoxFuture, Executor, join_all, race, yield_now};
 use super::read_service::{
     FetchLimits, FetchSpec, LeaderStats, LocateSpec, MAX_PARTITIONS_PER_REQUEST, OffsetSpec, PartitionQuery,
-    ReadService, has_news,
+    ReadService, has_progress_or_error,
 };
 use super::router::{Leader, Router, is_routing_error};
 use crate::clock::MonotonicTime;
@@ -70,7 +70,7 @@ impl PartitionClient {
         loop {
             let response = self.router.call(node, &request, self.env.request_deadline()).await;
             match response.and_then(|response| messages::fetch_results(queries, response)) {
-                Ok(results) if limits.max_wait.is_zero() || has_news(queries, &results) => return results,
+                Ok(results) if limits.max_wait.is_zero() || has_progress_or_error(queries, &results) => return results,
                 Ok(_) => {
                     backoff.reset();
                     // The router limits outstanding calls. Let a waiting fetch go first, or idle consumers starve it.

@@ -85,7 +85,8 @@ impl LeaderAppender {
         if header.is_transactional() != options.transactional_id.is_some() {
             return Err(Error::InvalidRecord("a batch must be transactional if and only if its request is"));
         }
-        // The partition accepts any sequence once the producer's state has expired, so this batch could overtake.
+        // The partition accepts any sequence once the producer's state has expired, so this batch could be appended
+        // before its predecessor.
         if is_pipelined
             && let (Some(producer_id), Some(found)) = (header.producer_id(), header.base_sequence())
             && !partition.has_producer(producer_id)

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use super::{FetchSpec, PartitionQuery};
 use crate::error::Result;
+use crate::node::executor::current_waker;
 use crate::node::local_topics::LocalTopics;
 use crate::node::router::is_routing_error;
 use crate::partition::{RawFetch, ReadOptions};
@@ -50,7 +51,7 @@ pub(super) fn read(
 /// Returns whether the consumer can act on any of the results.
 ///
 /// Routing errors do not count. They end when the metadata of one of the two nodes changes, and both watch for that.
-pub(crate) fn has_news(queries: &[PartitionQuery<FetchSpec>], results: &[Result<RawFetch>]) -> bool {
+pub(crate) fn has_progress_or_error(queries: &[PartitionQuery<FetchSpec>], results: &[Result<RawFetch>]) -> bool {
     queries.iter().zip(results).any(|(query, result)| match result {
         Ok(fetched) => fetched.next_offset > query.spec.offset,
         Err(error) => !is_routing_error(error),
@@ -71,7 +72,7 @@ struct ParkedState {
 }
 
 impl ParkedFetches {
-    /// Reads again after every change until there is news.
+    /// Reads again after every change until a partition makes progress or fails.
     pub(super) async fn wait(
         &self,
         client: NodeId,
@@ -79,8 +80,7 @@ impl ParkedFetches {
         queries: &[PartitionQuery<FetchSpec>],
         limits: FetchLimits,
     ) -> Vec<Result<RawFetch>> {
-        // A task's waker never changes.
-        let waker = poll_fn(|context| Poll::Ready(context.waker().clone())).await;
+        let waker = current_waker().await;
         let parked = self.park(client, waker.clone());
         let (mut subscribed_version, mut subscriptions) = (None, Vec::new());
         let mut check = || {
@@ -90,7 +90,8 @@ impl ParkedFetches {
                 subscriptions.clear();
                 subscriptions.extend(replicas.map(|replica| replica.changed().subscribe(waker.clone())));
             }
-            Some(read(topics, queries, limits)).filter(|results| has_news(queries, results) || parked.is_evicted())
+            Some(read(topics, queries, limits))
+                .filter(|results| has_progress_or_error(queries, results) || parked.is_evicted())
         };
         let _subscription = topics.changed().subscribe(waker.clone());
         poll_fn(|_| check().map_or(Poll::Pending, Poll::Ready)).await

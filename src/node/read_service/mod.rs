@@ -21,7 +21,7 @@ use crate::mutants;
 use crate::partition::{Partition, RawFetch};
 use crate::types::{IsolationLevel, LeaderEpoch, NodeId, Offset, Timestamp, TopicId};
 
-pub(crate) use fetch::{FetchLimits, MAX_FETCH_BYTES, has_news};
+pub(crate) use fetch::{FetchLimits, MAX_FETCH_BYTES, has_progress_or_error};
 pub(crate) use stats::{LeaderStats, LocateSpec};
 
 pub(super) const MAX_PARTITIONS_PER_REQUEST: usize = 100_000;
@@ -122,7 +122,7 @@ impl ReadService {
     ) -> Vec<Result<RawFetch>> {
         let deadline = self.executor.now().after(limits.max_wait);
         let results = fetch::read(&self.topics, queries, limits);
-        if limits.max_wait.is_zero() || has_news(queries, &results) {
+        if limits.max_wait.is_zero() || has_progress_or_error(queries, &results) {
             return results;
         }
         let results = self.executor.timeout_at(deadline, self.parked.wait(client, &self.topics, queries, limits)).await;

@@ -8,7 +8,7 @@ use crate::partition::{AppendTotals, OffsetLocation, Partition, PartitionStats, 
 use crate::protocol::{LocationData, LossData, PartitionStatsData};
 use crate::types::{LeaderEpoch, Offset, Timestamp};
 
-/// The amount of invisible data after which the search for the next record settles for an estimate.
+/// The most aborted data and markers to skip in search of the next record. Beyond this, its timestamp is estimated.
 const MAX_SKIPPED_BYTES: usize = 16 << 20;
 
 /// A group's committed offset, to be located in the log.

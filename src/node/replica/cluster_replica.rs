@@ -19,7 +19,7 @@ use super::replicated_log::{PartitionFetch, PartitionResponse, ReplicatedLog, vi
 use super::work_queue::{PartitionId, WorkQueue};
 use crate::clock::MonotonicTime;
 use crate::error::{Error, Result};
-use crate::node::executor::Executor;
+use crate::node::executor::{Executor, current_waker};
 use crate::partition::{AppendTicket, Partition, ReadLimit, ReadOptions, TruncateMode};
 use crate::replication::{FetchDecision, IsrChange, IsrOutcome, PartitionMetadata, Replication};
 use crate::sync::{Mutex, Notify};
@@ -105,7 +105,7 @@ impl ClusterReplica {
 
     /// Polls the current role whenever the partition changes or a deadline passes. Must be spawned as its own task.
     pub(crate) async fn run(self: Arc<Self>) {
-        let waker = poll_fn(|context| Poll::Ready(context.waker().clone())).await;
+        let waker = current_waker().await;
         self.waker.get_or_init(|| waker.clone());
         self.partition.set_observer(Box::new(move || waker.wake_by_ref()));
         let mut timer = None;

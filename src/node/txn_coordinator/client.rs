@@ -22,7 +22,7 @@ use crate::node::runtime::{CoordinatorRuntime, shard_index};
 use crate::node::scheduler::{ScheduledTask, Scheduler};
 use crate::protocol::{
     AddPartitionsToTxnRequest, AddPartitionsToTxnTopic, AddPartitionsToTxnTransaction, EndTxnRequest,
-    InitProducerIdRequest,
+    InitProducerIdRequest, group_by_topic,
 };
 use crate::record::control::TransactionResult;
 use crate::state_machine::ProducerIdentity;
@@ -257,12 +257,12 @@ impl TransactionClient {
                 to_identity(response.error, response.producer_id, response.producer_epoch)
             }
             TxnRequest::AddPartitions { producer, partitions } => {
-                let topics =
-                    partitions.chunk_by(|left, right| left.0 == right.0).map(|partitions| AddPartitionsToTxnTopic {
-                        name: partitions[0].1.topic.clone(),
-                        partitions: partitions.iter().map(|(_, name)| name.partition).collect(),
-                        topic_id: Some(partitions[0].0),
-                    });
+                let entries = partitions.iter().map(|(id, name)| ((*id, &name.topic), name.partition));
+                let topics = group_by_topic(entries).map(|((id, name), partitions)| AddPartitionsToTxnTopic {
+                    name: name.clone(),
+                    partitions,
+                    topic_id: Some(id),
+                });
                 let transaction = AddPartitionsToTxnTransaction {
                     transactional_id,
                     producer_id: producer.id,

@@ -18,7 +18,7 @@ use crate::node::replica::Replica;
 use crate::node::router::{Router, is_routing_error};
 use crate::node::shard_driver::check_can_commit;
 use crate::node::txn_marker::{MarkerResponder, TxnMarkerEntry};
-use crate::protocol::{WritableTxnMarker, WritableTxnMarkerTopic, WriteTxnMarkersRequest};
+use crate::protocol::{WritableTxnMarker, WritableTxnMarkerTopic, WriteTxnMarkersRequest, group_by_topic};
 use crate::record::control::TransactionResult;
 use crate::trace;
 use crate::types::{LeaderEpoch, NodeId, TopicId, TopicPartition};
@@ -131,7 +131,7 @@ impl MarkerChannel {
         };
         let mut results = Vec::new();
         for topic in response.markers.into_iter().flat_map(|marker| marker.topics) {
-            // An unknown name may be too long to copy for each partition.
+            // Skip unknown topics, because a peer could send a huge name that would be copied for each partition.
             if self.topics.get(&topic.name).is_ok() {
                 results.extend(topic.partitions.into_iter().map(|partition| {
                     ((topic.name.as_str(), partition.partition_index).into(), partition.error.map_or(Ok(()), Err))
@@ -198,10 +198,11 @@ impl MarkerWrite {
 }
 
 fn to_request(marker: TxnMarkerEntry, partitions: &[(TopicId, TopicPartition)]) -> WriteTxnMarkersRequest {
-    let topics = partitions.chunk_by(|left, right| left.0 == right.0).map(|partitions| WritableTxnMarkerTopic {
-        name: partitions[0].1.topic.clone(),
-        partition_indexes: partitions.iter().map(|(_, name)| name.partition).collect(),
-        topic_id: Some(partitions[0].0),
+    let entries = partitions.iter().map(|(id, name)| ((*id, &name.topic), name.partition));
+    let topics = group_by_topic(entries).map(|((id, name), partition_indexes)| WritableTxnMarkerTopic {
+        name: name.clone(),
+        partition_indexes,
+        topic_id: Some(id),
     });
     let marker = WritableTxnMarker {
         producer_id: marker.producer.id,
