@@ -1,0 +1,5 @@
+//! Tests of the optional features. Run them with `cargo test --all-features --test features`.
+#![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
+
+#[path = "../support/mod.rs"]
+mod support;
