@@ -1,4 +1,4 @@
-//! Administrative calls from any node.
+//! An actor that makes administrative calls from random nodes.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use crate::plan::{CLEANED, EVENTS, millis};
 use crate::rng::Rng;
 use crate::world::{Actor, World};
 
-/// A topic that is created and deleted repeatedly. Its replicas are not protected.
+/// A topic that is created and deleted repeatedly. The model does not track it, so faults may destroy all its replicas.
 const TEMPORARY: &str = "temporary";
 
 #[derive(Default)]
@@ -52,6 +52,7 @@ impl Actor for Admin {
 }
 
 impl Admin {
+    /// Deletes the temporary topic if it exists, and creates it otherwise. Returns `false` if its state is in doubt.
     fn create_or_delete(&mut self, world: &World, process: &Process) -> bool {
         let (event, result) = if self.topic_exists {
             ("topics deleted", process.log.delete_topic(TEMPORARY))
@@ -70,6 +71,7 @@ impl Admin {
     }
 }
 
+/// Compacts the [`CLEANED`] topic or deletes some of its oldest records, depending on its cleanup policy.
 fn clean(world: &World, rng: &mut Rng, log: &Log) -> Result<()> {
     if world.plan.is_compacted(CLEANED) {
         return log.compact(CLEANED, 0).map(drop);

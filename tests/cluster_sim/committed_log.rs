@@ -8,12 +8,12 @@ use taffrail::record::{ControlRecord, RecordView};
 use taffrail::types::{IsolationLevel, LeaderEpoch, ProducerId};
 use taffrail::{Offset, Partition, ReadOptions, Result};
 
-/// Returns the index of a record in the history, or `None` if the library wrote it.
+/// Returns a record's id, which is its index in the `History`, or `None` for markers and records of internal topics.
 pub(crate) fn record_id(record: &RecordView<'_>) -> Option<usize> {
     Some(usize::from_be_bytes(record.headers().next()?.value()?.try_into().ok()?))
 }
 
-/// The content of one offset.
+/// The record or transaction marker at one offset.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Entry {
     pub(crate) offset: Offset,
@@ -27,6 +27,7 @@ pub(crate) struct Entry {
 }
 
 impl Entry {
+    /// Reads the entries in `offsets` from a replica, including aborted records and transaction markers.
     pub(crate) fn read(replica: &Partition, offsets: Range<Offset>) -> Result<Vec<Self>> {
         let options = ReadOptions::new().up_to(ReadLimit::LogEnd).isolation_level(IsolationLevel::ReadUncommitted);
         let (mut entries, mut next) = (Vec::new(), offsets.start);
@@ -53,8 +54,9 @@ impl Entry {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Status {
-    /// A plain record, or one whose transaction has committed.
+    /// A non-transactional record, or one whose transaction has committed.
     Visible,
+    /// A record whose transaction is still open.
     Undecided,
     Aborted,
     Marker,
@@ -64,6 +66,7 @@ pub(crate) enum Status {
 pub(crate) struct CommittedLog {
     /// Indexed by offset.
     entries: Vec<(Entry, Status)>,
+    /// The offsets of the records in each producer's open transaction.
     open_transactions: BTreeMap<ProducerId, Vec<usize>>,
 }
 
@@ -80,7 +83,7 @@ impl CommittedLog {
         !self.open_transactions.is_empty()
     }
 
-    /// Appends an entry. For a marker, returns the ids of the records that it decides, and whether they committed.
+    /// Appends an entry. For a transaction marker, returns `(record id, is_commit)` for each record of the transaction.
     pub(crate) fn push(&mut self, entry: Entry) -> Vec<(usize, bool)> {
         assert_eq!(entry.offset, self.end(), "committed offsets have a gap");
         let mut decided = Vec::new();

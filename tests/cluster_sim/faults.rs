@@ -22,17 +22,21 @@ use crate::world::{Actor, World};
 enum Kind {
     LossyNetwork,
     Partition,
+    /// Some links delay all frames until the fault ends.
     Clog,
     Pause,
     ClockJump,
     Kill,
+    /// Kills the node during one of its next storage operations.
     KillAtOperation,
     CleanShutdown,
+    /// Several or all nodes lose power at the same time.
     CorrelatedPowerLoss,
     DiskFull,
     IoErrors,
 }
 
+/// The relative frequency of each kind of fault.
 const WEIGHTS: [(u64, Kind); 11] = [
     (2, Kind::LossyNetwork),
     (5, Kind::Partition),
@@ -55,7 +59,7 @@ enum Loss {
     Disk,
 }
 
-/// The end of a fault on one node.
+/// The action that ends a fault on one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Repair {
     Restart(Loss),
@@ -68,7 +72,9 @@ pub(crate) struct FaultInjector {
     weights: [(u64, Kind); 11],
     max_interval_ms: u64,
     next_fault: MonotonicTime,
+    /// The pending repair of each faulty node, and the time at which it is due.
     repairs: BTreeMap<u32, (MonotonicTime, Repair)>,
+    /// The time at which each blocked link, as (sender, destination), is unblocked.
     blocked_until: BTreeMap<(u32, u32), MonotonicTime>,
 }
 
@@ -182,6 +188,7 @@ impl FaultInjector {
         }
     }
 
+    /// Kills a node and schedules its restart. If `loss` is `None`, it is chosen at random.
     fn kill(&mut self, world: &World, rng: &mut Rng, node: u32, loss: Option<Loss>) {
         world.log(format_args!("node {node} dies"));
         let process = world.model.lock().remove_process(node);
@@ -208,6 +215,7 @@ impl FaultInjector {
     }
 }
 
+/// Restarts a node. Applies `loss` first, unless that would put committed records at risk.
 fn restart(world: &World, rng: &mut Rng, node: u32, loss: Loss) {
     let is_harmless = loss == Loss::Nothing || (loss == Loss::Power && world.plan.durability == Durability::Sync);
     let is_allowed =
@@ -245,7 +253,7 @@ fn break_disk(world: &World, rng: &mut Rng, storage: &MemoryStorage, kind: Kind)
     world.log(format_args!("one in {period} operations on the disk fails with {fault:?}"));
     match fault {
         Fault::NoSpace => storage.set_disk_full(),
-        // The simulator's own reads succeed.
+        // The simulator locks the model while it inspects a replica. Those reads must not fail.
         _ => {
             storage.fail_when(move |operation| (operation.number % period == 0 && !model.is_locked()).then_some(fault));
         }
@@ -258,7 +266,8 @@ fn random_duration(rng: &mut Rng) -> Duration {
     millis(rng.below(limit))
 }
 
-/// Returns the links between a group that contains `node` and some or all other nodes, in one or both directions.
+/// Splits the nodes into two random sides, one of which contains `node`. Returns some or all of the links between the
+/// sides as (sender, destination), in one or both directions.
 fn random_links(world: &World, rng: &mut Rng, node: u32) -> Vec<(u32, u32)> {
     let (is_alone, is_partial) = (rng.one_in(2), rng.one_in(3));
     let (inside, mut outside): (Vec<_>, Vec<_>) =

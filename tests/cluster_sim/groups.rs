@@ -16,21 +16,22 @@ use crate::world::{Actor, World};
 
 pub(crate) const GROUP: &str = "consumers";
 
-/// What is known about one partition in the group.
+/// The expected owner and committed offsets of one partition.
 #[derive(Default)]
 struct GroupPartition {
-    /// The member that was assigned the partition most recently, until it gives the partition up.
+    /// The member that was assigned the partition most recently, until the partition is revoked or lost.
     owner: Option<u64>,
     /// The offset of each commit, in the order in which they started.
     commits: Vec<Offset>,
-    /// The index of the latest acknowledged commit.
+    /// The index in `commits` of the latest acknowledged commit.
     acknowledged: Option<usize>,
     /// The value of `acknowledged` when the owner was assigned the partition.
     acknowledged_at_assignment: Option<usize>,
 }
 
 impl GroupPartition {
-    /// Returns the offsets that a lookup may find if it starts after the commit `acknowledged`.
+    /// Returns the committed offsets that the coordinator may report once the commit at index `acknowledged` has
+    /// succeeded: the offset of that commit or of any later one.
     fn allowed_offsets(&self, acknowledged: Option<usize>) -> Vec<Offset> {
         acknowledged
             .map_or_else(|| [&[Offset::ZERO], &self.commits[..]].concat(), |index| self.commits[index..].to_vec())
@@ -40,7 +41,7 @@ impl GroupPartition {
 #[derive(Default)]
 struct Group {
     partitions: [GroupPartition; EVENT_PARTITIONS.len()],
-    /// The position of each member in each partition that it has read from since it was assigned.
+    /// The fetch positions by (member id, partition). An entry is added when a member first reads after an assignment.
     positions: BTreeMap<(u64, u32), Offset>,
 }
 
@@ -57,7 +58,7 @@ impl SharedGroup {
     }
 }
 
-/// Returns a group's committed offsets after recovery, with 0 for those that it lacks.
+/// Returns a group's committed offsets after recovery, with 0 for a partition that has none.
 pub(crate) fn final_offsets(world: &World, group: &str) -> [(PartitionId, Offset); 2] {
     let consumer = world.cluster.log(1).consumer(group).assign(EVENT_PARTITIONS).open().unwrap();
     let offsets = consumer.committed(EVENT_PARTITIONS).unwrap();
@@ -136,7 +137,7 @@ impl Actor for Member {
         millis(rng.between(1, 80))
     }
 
-    /// The group has read all records, and may have committed them.
+    /// Returns `true` if the group has read all records and has at least attempted to commit their offsets.
     fn has_recovered(&self, world: &World) -> bool {
         let (group, model) = (self.group.0.lock(), world.model.lock());
         EVENT_PARTITIONS.iter().zip(&group.partitions).all(|(id, partition)| {

@@ -1,4 +1,4 @@
-//! What the producers sent and were told, checked against what the partitions committed.
+//! The records that producers sent and the results that they received, checked against the committed logs.
 
 use std::collections::BTreeMap;
 
@@ -23,7 +23,7 @@ struct Transaction {
     /// The ids of the records whose offsets the transaction commits.
     inputs: Vec<usize>,
     is_commit_requested: bool,
-    /// The result, as soon as the producer or any partition has it.
+    /// The result of the transaction, once its producer or a transaction marker has reported it.
     is_committed: Option<bool>,
 }
 
@@ -31,13 +31,14 @@ struct Transaction {
 pub(crate) struct History {
     records: Vec<Sent>,
     transactions: Vec<Transaction>,
-    /// The latest committed record of each producer in each partition.
+    /// The id of the latest committed record, by (producer, partition).
     latest: BTreeMap<(u64, PartitionId), usize>,
-    /// The committed transaction that consumed each record.
+    /// Maps the id of a record to the id of the committed transaction that consumed it.
     consumed_by: BTreeMap<usize, usize>,
 }
 
 impl History {
+    /// Adds a record that is about to be sent, and returns its id.
     pub(crate) fn send(&mut self, partition: PartitionId, producer: u64, transaction: Option<usize>) -> usize {
         let id = self.records.len();
         self.records.push(Sent { partition, producer, transaction, committed_at: None, has_failed: false });
@@ -69,6 +70,7 @@ impl History {
         sent.has_failed = true;
     }
 
+    /// Adds a transaction that consumes the records with the ids `inputs`, and returns its id.
     pub(crate) fn begin(&mut self, inputs: Vec<usize>) -> usize {
         self.transactions.push(Transaction { inputs, ..Transaction::default() });
         self.transactions.len() - 1

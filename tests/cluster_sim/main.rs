@@ -10,12 +10,12 @@
 //! - With `RUSTFLAGS="--cfg mutants"`, `MUTANT` enables one of the `cluster-` bugs in `src/mutants.rs`, which the
 //!   simulator must detect.
 //!
-//! `simulation` runs the main loop, and `world` is what the actors share.
+//! `simulation` runs the main loop, and `world` holds the state that the actors share.
 //!
 //! - Actors: `producers`, `transactions`, `readers`, `groups` and `admin`.
 //! - Faults: `faults`, limited by `protection`.
 //! - Checks: `observer` and `replicas` build one `committed_log` per partition and compare all replicas with it.
-//!   `history` compares it with what the clients were told, like Jepsen's Kafka workload. `model` combines them.
+//!   `history` compares it with the clients' results, like Jepsen's Kafka workload. `model` holds all this state.
 
 #![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
 #![expect(clippy::cast_possible_truncation, clippy::cast_possible_wrap, reason = "simulated values are small")]
@@ -52,6 +52,7 @@ use trace::{Counters, Trace};
 
 const DEFAULT_SEED_COUNT: u64 = 20;
 
+/// Events that must occur within the default number of seeds, to show that the simulation reaches them.
 const COMMON_EVENTS: &[&str] = &[
     "kills",
     "kills at a storage operation",
@@ -76,6 +77,7 @@ const COMMON_EVENTS: &[&str] = &[
     "partitions assigned",
 ];
 
+/// Events that must occur if at least 500 seeds run.
 const RARE_EVENTS: &[&str] = &[
     "lost disks",
     "power losses on all nodes",

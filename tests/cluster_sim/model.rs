@@ -1,4 +1,4 @@
-//! Everything that the simulator knows about a run.
+//! The simulator's model of the cluster, against which replicas and client results are checked.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -16,7 +16,7 @@ use crate::plan::{PartitionId, Plan, USER_PARTITIONS};
 use crate::replicas::{PartitionModel, Replica};
 use crate::trace::Trace;
 
-/// One run of a node.
+/// A node's process, from its start until it is killed or stopped.
 #[derive(Clone)]
 pub(crate) struct Process {
     pub(crate) node: u32,
@@ -25,7 +25,7 @@ pub(crate) struct Process {
 }
 
 impl Process {
-    /// Results from a process that is not alive are meaningless, because no application would have seen them.
+    /// Returns `false` once the process is killed. Later results are ignored, because no application would see them.
     pub(crate) fn is_alive(&self) -> bool {
         !self.storage.is_killed()
     }
@@ -34,9 +34,9 @@ impl Process {
 /// The reason why a node's replicas may lack committed records without the controller knowing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Damage {
-    /// Lasts until the node has registered again.
+    /// The node lost its disk or unsynced writes. This state lasts until the node has registered again.
     LostData,
-    /// Lasts until the errors have stopped and all of the node's replicas are in sync.
+    /// The node's disk returns errors. This state lasts until they stop and all of the node's replicas are in sync.
     DiskErrors,
 }
 
@@ -49,7 +49,7 @@ pub(crate) struct Model {
 }
 
 impl Model {
-    /// Ends the run. The nodes refer to the model, so it must release them.
+    /// Ends the run and returns its trace. Also removes the processes, which form a reference cycle with the model.
     pub(crate) fn take_trace(&mut self) -> Trace {
         // Closing a node that has panicked could panic again. After a successful run, there are no processes left.
         std::mem::take(&mut self.processes).into_values().for_each(std::mem::forget);
@@ -64,7 +64,7 @@ impl Model {
         self.processes.remove(&node)
     }
 
-    /// Learns the partition states from all nodes, including those that hold no replica.
+    /// Updates the partition states from the metadata of all nodes, including those that hold no replica.
     pub(crate) fn refresh_states(&mut self) {
         for process in self.processes.values().filter(|process| process.is_alive()) {
             for (&(topic, index), partition) in &mut self.partitions {
@@ -129,7 +129,7 @@ impl SharedModel {
         self.0.try_lock().expect("the model should not be locked")
     }
 
-    /// Returns `true` if the simulator is running rather than a node.
+    /// Returns `true` if the model is locked, which means that the simulator's own code is running rather than a node.
     pub(crate) fn is_locked(&self) -> bool {
         self.0.is_locked()
     }

@@ -1,4 +1,4 @@
-//! Wraps the default replication protocol, to show the model each role change and commit at the moment it happens.
+//! Wraps the default replication protocol to report role changes and high watermark advances to the model immediately.
 
 use taffrail::Replication;
 use taffrail::clock::MonotonicTime;

@@ -1,4 +1,4 @@
-//! The shape and the configuration of the cluster in one run.
+//! The size and configuration of the cluster in one run, chosen from the seed.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -43,7 +43,7 @@ pub(crate) struct Plan {
     pub(crate) api_timeout: Duration,
     /// How long faults are injected.
     pub(crate) duration: Duration,
-    /// Whether faults leave each partition a replica with all committed records.
+    /// Whether faults are limited so that each partition keeps a replica with all committed records.
     pub(crate) protects_replicas: bool,
 }
 

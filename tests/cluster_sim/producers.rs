@@ -1,4 +1,4 @@
-//! A producer that moves between nodes.
+//! An actor that produces records, and occasionally reopens its producer on a random node.
 
 use std::time::Duration;
 
@@ -11,6 +11,7 @@ use crate::plan::millis;
 use crate::rng::Rng;
 use crate::world::{Actor, World};
 
+/// The number of pending deliveries at which the producer stops sending.
 const MAX_PENDING: usize = 40;
 
 #[derive(Default)]
@@ -23,8 +24,9 @@ struct Session {
     producer: Producer,
     process: Process,
     acks: Acks,
+    /// The id and the delivery of each record that has no result yet.
     pending: Vec<(usize, Delivery)>,
-    /// Whether the latest records were sent after the faults, and none of them has failed.
+    /// Whether the latest records were sent after fault injection ended, and none of them has failed.
     is_working: bool,
 }
 

@@ -1,8 +1,9 @@
 //! Decides which nodes may lose data, so that each partition keeps an electable replica with all committed records.
 //!
 //! It is not enough that such a replica exists at the time of the fault, because it could leave the ISR before the
-//! controller learns of the damage. An intact replica stops being electable only while the ISR has its minimum size. So
-//! one of them remains if fewer damaged replicas than that minimum can be in the ISR.
+//! controller learns of the damage. However, a replica that leaves the ISR stays electable unless the ISR has at least
+//! `min.insync.replicas` members. If fewer damaged replicas than that can be in the ISR, such an ISR always contains an
+//! intact replica.
 
 use taffrail::types::NodeId;
 
@@ -34,7 +35,8 @@ pub(crate) fn try_damage(model: &mut Model, plan: &Plan, node: u32, damage: Dama
     is_allowed
 }
 
-/// Forgets the damage to a node with a working disk once the controller has accounted for it.
+/// Stops counting a node as damaged once the controller no longer relies on data that the node may have lost. The
+/// node's disk must be working again.
 pub(crate) fn forget_reported_damage(model: &mut Model, node: u32) {
     let (Some(&damage), Some(process)) = (model.damaged.get(&node), model.processes.get(&node)) else { return };
     // A node has no metadata until it has registered.

@@ -1,4 +1,4 @@
-//! A reader of all partitions that moves between nodes.
+//! An actor that reads all user partitions, and occasionally reopens its reader on a random node.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -60,6 +60,7 @@ impl Session {
         Some(session)
     }
 
+    /// Seeks in a random partition, or checks the result of `seek_to_end` and then seeks back.
     fn reposition(&mut self, world: &World, rng: &mut Rng) -> Option<()> {
         let id = rng.pick(&USER_PARTITIONS);
         let replicas = |offset: fn(&Partition) -> Offset| {
@@ -77,7 +78,7 @@ impl Session {
         })?;
         match rng.below(5) {
             0 => self.seek(world, id, Offset(rng.between(0, visible_end.0))),
-            // Like a position handed over by another reader, this may be ahead of a leader that has been replaced.
+            // This offset may be beyond the high watermark of a former leader from which the reader still fetches.
             1 | 2 => self.seek(world, id, visible_end),
             _ => {
                 let result = self.reader.seek_to_end(id).and_then(|()| self.reader.position(id.0, id.1));

@@ -19,7 +19,7 @@ pub(crate) struct Replica {
     storage: MemoryStorage,
     /// The high watermark up to which the records have been checked.
     checked: Offset,
-    /// The log end offset at the latest check.
+    /// The log end offset at the latest check, or `u64::MAX` before the first check.
     end: Offset,
 }
 
@@ -38,7 +38,7 @@ pub(crate) struct PartitionModel {
     plan: Plan,
     pub(crate) log: CommittedLog,
     pub(crate) replicas: BTreeMap<u32, Replica>,
-    /// The partition epoch that each replica has most recently taken its role from.
+    /// The latest partition epoch that each replica has applied, by node id.
     pub(crate) applied_epochs: BTreeMap<u32, u32>,
     /// Each state that any node has seen, by partition epoch.
     states: BTreeMap<u32, PartitionState>,
@@ -143,7 +143,7 @@ impl PartitionModel {
         }
     }
 
-    /// Compares committed offsets of a replica with the committed log, and extends that log.
+    /// Compares a replica's records in `offsets` with the committed log, and appends those that the log lacks.
     fn merge(&mut self, node: u32, offsets: Range<Offset>, history: &mut History) {
         let (id, replica) = (self.id, &self.replicas[&node]);
         let entries = match Entry::read(&replica.partition, offsets.clone()) {

@@ -1,7 +1,7 @@
 //! Starts the cluster, schedules the actors, and waits for recovery.
 //!
 //! The actors run in the cluster's step callback, which is also invoked during blocking calls. Their calls therefore
-//! overlap on a single thread: a blocked actor resumes after those that blocked later.
+//! overlap by nesting on a single thread: a blocked call returns only after all calls that started later have returned.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::mem::ManuallyDrop;
@@ -35,7 +35,7 @@ struct Scheduled {
 }
 
 struct Simulation {
-    /// An actor is locked during its step.
+    /// An actor is locked during its step, so that nested steps skip it.
     actors: Vec<Mutex<Scheduled>>,
     world: World,
 }
@@ -98,7 +98,7 @@ fn start(plan: Plan, model: &SharedModel) -> World {
         .unwrap();
     for topic in INTERNAL_TOPICS {
         let config = plan.with_small_segments(log.describe_topic(topic).unwrap().config);
-        // A coordinator's largest batch must fit in a segment, so these roll by age.
+        // Segments must be large enough for a coordinator's largest batch, so internal topics roll by age instead.
         log.set_topic_config(topic, config.segment_bytes(16_000).max_segment_age(Some(millis(300)))).unwrap();
     }
     World { plan, model: model.clone(), faults_end: cluster.now().after(plan.duration), cluster }

@@ -52,7 +52,7 @@ impl Actor for TransactionActor {
                 }
             }
             None => {
-                // Sometimes take the transactional id of the other actor.
+                // Sometimes use the transactional id of the other actor, which fences its producer.
                 let index = self.index ^ u64::from(has_faults && rng.one_in(4));
                 self.session = Session::open(world, rng, &format!("transactions-{index}"));
             }
@@ -129,6 +129,7 @@ impl Session {
         result.ok().inspect(|()| world.count("transactions committed"))
     }
 
+    /// Seeks back to the committed offsets after a failed transaction. Drops the consumer if a seek fails.
     fn rewind(&mut self) {
         self.consumer.take_if(|consumer| {
             let assignment = consumer.assignment();
@@ -137,7 +138,7 @@ impl Session {
     }
 }
 
-/// Returns the ids of the next records.
+/// Polls once and returns the ids of the records, or `None` if the poll failed or the process died.
 fn poll(world: &World, process: &Process, consumer: &mut Consumer) -> Option<Vec<usize>> {
     let result = if consumer.assignment().is_empty() { consumer.try_poll() } else { consumer.poll(millis(15)) };
     let records = world.success(process, format_args!("processor polls"), result)?;

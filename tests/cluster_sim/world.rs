@@ -1,4 +1,4 @@
-//! The cluster and the model, as the actors see them.
+//! The [`Actor`] trait, and the state that all actors share.
 
 use std::fmt;
 use std::time::Duration;
@@ -29,6 +29,7 @@ pub(crate) struct World {
 }
 
 impl World {
+    /// Returns `true` until fault injection ends and the recovery phase begins.
     pub(crate) fn has_faults(&self) -> bool {
         self.cluster.now() < self.faults_end
     }
@@ -46,7 +47,7 @@ impl World {
         self.model.lock().processes.get(&self.plan.random_node(rng)).cloned()
     }
 
-    /// Traces the result of a call, and rejects the errors that no fault explains. Returns `None` if the process died.
+    /// Traces the result of a call, and panics on an error that no fault explains. Returns `None` if the process died.
     #[track_caller]
     pub(crate) fn outcome<T>(
         &self,

@@ -1,4 +1,4 @@
-//! Runs a client test twice: on a standalone log, and across a network that drops, delays, duplicates and reorders.
+//! Runs a client test twice: on a standalone log, and in a cluster that drops, delays, duplicates and reorders frames.
 //!
 //! A test is a function that takes a [`Mode`] and is listed in [`local_and_remote`]. It polls and advances time through
 //! a [`ClientFixture`], which expects local results at once and gives remote ones time to arrive.
@@ -41,14 +41,16 @@ pub(crate) use local_and_remote;
 
 /// The node of the remote clients. Node 0 is the controller, and the nodes in between hold the replicas.
 const CLIENT_NODE: u32 = 4;
-/// Keeps the nodes active and in sync when a test skips time.
+/// The session timeout and maximum replica lag. It is long so that nodes stay active and in sync when a test skips
+/// time.
 const NODE_TIMEOUT: Duration = Duration::from_secs(10 * 86_400);
-/// Makes idle time cheap to simulate. A fetch that misses its wake-up also responds too late for the test.
+/// A long fetch wait makes idle time cheap to simulate. It also fails the test if a waiting fetch is not woken up.
 const MAX_FETCH_WAIT: Duration = Duration::from_secs(10);
-/// The longest time that [`ClientFixture::advance`] simulates.
+/// The longest time for which [`ClientFixture::advance`] runs the nodes, and the poll interval of `poll_for`.
 const STEP: Duration = Duration::from_millis(500);
-/// The phases of a wait for the network. Random loss has no time limit, so the wait ends with a reliable phase that is
-/// longer than the longest retransmission delay. If nothing has arrived by then, nothing is on its way.
+/// The faults and the duration of each phase of a wait for responses. A lossy network can delay a response
+/// indefinitely, so the last phase has no faults and outlasts the longest retransmission delay. After it, no response
+/// is outstanding.
 const WAIT_PHASES: [(Faults, Duration); 2] =
     [(Faults::LOSSY, Duration::from_millis(150)), (Faults::NONE, Duration::from_millis(350))];
 
@@ -142,7 +144,7 @@ impl ClientFixture {
         self.clock.wall()
     }
 
-    /// Advances the clock and runs the work that is due. A cluster skips all but the last 500 ms.
+    /// Advances the clock and runs the work that is due. In a cluster, the nodes run only during the last [`STEP`].
     pub(crate) fn advance(&self, duration: Duration) {
         if let Some(cluster) = &self.cluster {
             self.clock.advance(duration.saturating_sub(STEP));
@@ -218,7 +220,7 @@ impl ClientFixture {
         self.partitions(topic).swap_remove(index as usize)
     }
 
-    /// Returns the storage of a partition's leader, once that has opened its replica.
+    /// Returns the storage of a partition's leader, after waiting for the leader to open its replica.
     pub(crate) fn leader_storage(&self, topic: &str, index: u32) -> MemoryStorage {
         self.settle();
         let Some(cluster) = &self.cluster else { return self.storage.clone() };
@@ -235,7 +237,7 @@ impl ClientFixture {
         self.cluster.is_some()
     }
 
-    /// Returns the log directory of each node.
+    /// Returns the path of the log directory, which is the same on every node.
     pub(crate) fn directory(&self) -> &'static str {
         if self.is_remote() { cluster::DIRECTORY } else { "data" }
     }
@@ -248,7 +250,7 @@ impl ClientFixture {
         self.log.consumer("g").subscribe([topic])
     }
 
-    /// Calls `try_poll`. If that has no result in a cluster, waits for the requests in flight.
+    /// Calls `try_poll`. In a cluster, waits for the requests in flight if there are no records yet.
     pub(crate) fn try_poll(&self, client: &mut dyn Poll) -> Result<ConsumerRecords> {
         let records = client.try_poll()?;
         self.wait_if_empty(client, records)

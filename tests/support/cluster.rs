@@ -112,13 +112,13 @@ impl TestCluster {
         self.world.clock.monotonic()
     }
 
-    /// Sets a function that is called each time the nodes have run, also during blocking calls, including its own. It
-    /// returns the latest time for its next call.
+    /// Sets a callback that is invoked each time the nodes have run, and returns the deadline for its next invocation.
+    /// It is also invoked during blocking calls, so it is reentered if it blocks itself.
     pub fn on_step(&self, step: impl Fn() -> MonotonicTime + Send + Sync + 'static) {
         assert!(self.world.on_step.set(Box::new(step)).is_ok());
     }
 
-    /// Returns the offset that is added to the clocks of a running node until it restarts.
+    /// Returns the skew of a running node: a clock whose time is added to the shared clock until the node restarts.
     pub fn clock_skew(&self, id: u32) -> Arc<ManualClock> {
         Arc::clone(&lock(&self.world.running)[&id].process.skew)
     }
@@ -150,7 +150,7 @@ impl TestCluster {
         lock(&self.world.network).blocked.remove(&(from, to));
     }
 
-    /// Holds later frames from `from` to `to` until `duration` has passed.
+    /// Delays the frames that `from` sends to `to` from now on, until `duration` has passed.
     pub fn clog(&self, from: u32, to: u32, duration: Duration) {
         lock(&self.world.network).clogged.insert((from, to), self.now().after(duration));
     }
@@ -277,8 +277,8 @@ impl TestCluster {
         self.run_until("all nodes know the topic", || nodes.iter().all(knows_topic));
     }
 
-    /// Returns the state of a partition according to the controller or, while that is down, to the next node. Other
-    /// nodes learn of a change a few milliseconds later.
+    /// Returns the state of a partition according to the running node with the lowest id, normally the controller.
+    /// Other nodes learn of a change a few milliseconds later.
     #[track_caller]
     pub fn state(&self, topic: &str, partition: u32) -> PartitionState {
         let (_, log) = self.world.runnable(None).swap_remove(0);
@@ -397,7 +397,7 @@ impl RunningNode {
     }
 }
 
-/// The transport and the clock of one run of a node.
+/// The transport and the clock of a node, from its start until it is killed or stopped.
 struct Process {
     id: u32,
     world: Arc<World>,

@@ -11,8 +11,7 @@ use taffrail::transport::Frame;
 pub struct Faults {
     pub drop_percent: u64,
     pub duplicate_percent: u64,
-    /// Each frame is delayed by a random time up to this, which reorders frames. A duplicate is delayed by up to 20
-    /// times as much.
+    /// The maximum random delay of a frame. Delays reorder frames. The maximum for a duplicate is 20 times as long.
     pub max_delay_ms: u64,
 }
 
@@ -21,7 +20,7 @@ impl Faults {
     pub const LOSSY: Self = Self { drop_percent: 10, duplicate_percent: 10, max_delay_ms: 10 };
 }
 
-/// The frames on their way to one node and their senders, by arrival time and sequence number.
+/// The frames in flight to one node: maps (arrival time, sequence number) to (sender, frame).
 type Inbox = BTreeMap<(MonotonicTime, u64), (u32, Frame)>;
 
 #[derive(Debug, Default)]
@@ -30,7 +29,7 @@ pub struct Network {
     /// The links that drop the frames sent on them, as (sender, destination).
     pub blocked: BTreeSet<(u32, u32)>,
     pub bytes_sent: usize,
-    /// The links that hold the frames sent on them until a certain time.
+    /// The time until which each clogged link, as (sender, destination), delays its frames.
     pub clogged: BTreeMap<(u32, u32), MonotonicTime>,
     random_state: u64,
     sequence: u64,
