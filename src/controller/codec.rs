@@ -77,6 +77,7 @@ const OFFLINE: u8 = 3;
 
 /// Returns the size of an [`Event::PartitionsChanged`] in a log entry, including its 4-byte length.
 pub(super) fn partitions_changed_bytes(partitions: u32, replication_factor: u32) -> u64 {
+    // The header has 26 bytes: length, version, kind, topic id and count. See the module docs for the other sizes.
     26 + u64::from(partitions) * (24 + 5 * u64::from(replication_factor))
 }
 

@@ -26,8 +26,8 @@ pub(crate) enum Command {
     DeleteTopicById { id: TopicId },
     /// Increases a topic's partition count to `total`.
     AddPartitions { name: String, total: u32 },
-    /// Replaces a topic's configuration. The partition count must not change. In a cluster, neither must the
-    /// replication factor, and replica counts that are unset keep their values.
+    /// Replaces a topic's configuration. The partition count must not change. In a cluster, the replication factor must
+    /// not change either, and an unset replication factor or minimum ISR size keeps its current value.
     SetTopicConfig { name: String, config: TopicConfig },
     /// Registers a topic found in the log directory. It retains all records until its configuration is set.
     ImportTopic { name: String, id: TopicId, partitions: u32 },
@@ -39,8 +39,8 @@ pub(crate) enum Command {
     CountPartitions { name: String },
     /// Registers a node, which stays fenced until it has caught up. A retry returns the same node epoch.
     ///
-    /// `may_have_lost_data` means that unsynced writes may be gone, and a new directory id that all records are. The
-    /// affected replicas cannot be elected cleanly until they have rejoined the ISR.
+    /// `may_have_lost_data` means that the node may have lost unsynced writes. A new directory id means that it has
+    /// lost all of its records. The affected replicas cannot be elected cleanly until they have rejoined the ISR.
     RegisterNode { registration: Registration, may_have_lost_data: bool },
     /// Extends a node's session. `metadata_version` is the version of the image that the node has applied.
     ///

@@ -1,18 +1,19 @@
 //! Detects a metadata log that was rolled back, for example by restoring a voter from a backup.
 //!
-//! Versions alone cannot show this, because such a log soon reaches its former version with other events. But a voter
-//! registers with a random incarnation id whenever it starts, so the registrations tell the two histories apart.
+//! Comparing image versions is not enough, because new events soon bring such a log back to its former version.
+//! However, a voter registers with a random incarnation id whenever it starts, so the registrations before and after
+//! the rollback differ.
 
 use std::collections::VecDeque;
 
-/// A rollback goes unnoticed only by a node that was away for this many later registrations.
+/// The number of registrations to remember. A node that has missed this many cannot detect a rollback.
 const MAX_REGISTRATIONS: usize = 1024;
 
 /// Identifies an image and the events that led to it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct MetadataPosition {
     pub(crate) version: u64,
-    /// The incarnation id of the latest registration of any node, or zeros.
+    /// The incarnation id of the latest registration of any node, or zeros if no node has registered.
     pub(crate) incarnation_id: [u8; 16],
 }
 

@@ -40,7 +40,8 @@ pub(crate) struct MetadataImage {
 pub(crate) struct TopicImage {
     pub(crate) name: String,
     pub(crate) id: TopicId,
-    /// The configuration, including the partition count. In a cluster, the replica counts are always set.
+    /// The configuration, including the partition count. In a cluster, the replication factor and the minimum ISR size
+    /// are always set.
     pub(crate) config: TopicConfig,
     /// Whether the topic was found on disk and has not been configured since.
     pub(crate) imported: bool,
@@ -70,9 +71,9 @@ impl TopicImage {
         durability == Durability::Sync || (durability == Durability::Auto && self.replication_factor() == 1)
     }
 
-    /// Replaces a partition, or adds the next one.
+    /// Replaces the partition at `index`, or appends it if `index` is the next unused one. Ignores any other index.
     fn set_partition(&mut self, index: u32, partition: PartitionImage) {
-        // An internal topic gains replicas before its replication factor changes.
+        // Count the actual replicas, because an internal topic gains replicas before its replication factor changes.
         self.always_synced &=
             partition.state.replicas.len() == 1 || self.config.partition.durability == Durability::Sync;
         if let Some(existing) = self.partitions.get_mut(index as usize) {
@@ -186,7 +187,7 @@ impl MetadataImage {
         &self.pending_deletions
     }
 
-    /// Returns the ids of the topics that a cluster deleted last, oldest first.
+    /// Returns the ids of the most recently deleted topics, oldest first. Empty in a standalone log.
     pub(super) const fn recently_deleted(&self) -> &VecDeque<TopicId> {
         &self.recently_deleted
     }

@@ -63,7 +63,8 @@ pub(super) fn alter_partition(
     Ok((changes.into_events(), Reply::PartitionsAltered { results }))
 }
 
-/// Validates an ISR change. The epochs come first: the other rejections tell the leader that its ISR is still current.
+/// Validates an ISR change. The epochs must be checked first, because the leader concludes from the other rejections
+/// that its view of the ISR is still current.
 fn check_isr_change(
     image: &MetadataImage,
     sender: NodeId,
@@ -128,8 +129,9 @@ pub(super) fn elect_preferred_leaders(image: &MetadataImage) -> (Vec<Event>, Rep
 
 /// Adapts a topic's partitions to a new minimum ISR size.
 ///
-/// A lower minimum clears the ELR wherever the high watermark can advance again. The new partition epochs stop a leader
-/// that still uses a lower minimum from moving a replica to the ELR and then committing records without it.
+/// Lowering the minimum clears the eligible leader replicas (ELR) of each partition whose high watermark can now
+/// advance. Every partition also gets a new partition epoch. Otherwise, a leader that has not yet seen a raised minimum
+/// could move a replica to the ELR and then commit records without it.
 pub(super) fn change_min_isr(image: &MetadataImage, topic: &TopicImage, min_isr: u32) -> Option<Event> {
     change_topic(topic, min_isr, &image.active_nodes(), &|_, change| change.bump_partition_epoch())
 }

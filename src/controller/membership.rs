@@ -21,6 +21,7 @@ use crate::types::NodeId;
 /// The maximum number of registered nodes.
 const MAX_NODES: usize = 10_000;
 const MAX_RACK_BYTES: usize = 255;
+/// The longest session timeout that the metadata log can encode.
 const MAX_SESSION_TIMEOUT: Duration = Duration::from_nanos(u64::MAX);
 
 pub(super) fn register(

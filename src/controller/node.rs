@@ -46,7 +46,7 @@ impl Sessions {
         self.presumed.remove(&registration.id);
     }
 
-    /// Starts a session for a node that may or may not be running.
+    /// Starts a session for a node that is presumed to be running, although it has not contacted this controller yet.
     pub(super) fn presume(&mut self, registration: &Registration, now: MonotonicTime) {
         self.renew(registration, now);
         self.presumed.insert(registration.id);

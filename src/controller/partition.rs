@@ -57,9 +57,9 @@ impl<'a> PartitionChange<'a> {
     pub(super) fn set_isr(&mut self, is_member: impl Fn(&NodeId) -> bool) {
         let isr = self.next.select(is_member);
         let state = &self.next.state;
-        let is_complete = |node: &NodeId| state.isr.contains(node) || state.eligible_leaders.contains(node);
+        let has_committed_records = |node: &NodeId| state.isr.contains(node) || state.eligible_leaders.contains(node);
         self.next.state.eligible_leaders =
-            self.next.select(|node| isr.len() < self.min_isr && is_complete(node) && !isr.contains(node));
+            self.next.select(|node| isr.len() < self.min_isr && has_committed_records(node) && !isr.contains(node));
         self.next.state.isr = isr;
     }
 
@@ -81,6 +81,7 @@ impl<'a> PartitionChange<'a> {
         self.disqualify(node);
         if self.next.last_known_leader == node {
             let state = &self.next.state;
+            // Prefer eligible leader replicas, then available replicas.
             let rank = |other: &NodeId| (!state.eligible_leaders.contains(other), !self.is_available(*other));
             let successor = state.replicas.iter().copied().filter(|other| *other != node).min_by_key(rank);
             self.next.last_known_leader = successor.unwrap_or(node);

@@ -13,7 +13,7 @@ use crate::types::{NodeId, TopicId};
 #[derive(Default)]
 struct Candidate {
     id: NodeId,
-    /// The lowest node id in the rack. A node without a rack forms its own.
+    /// Identifies the rack by its lowest node id. A node without a rack counts as a rack of its own.
     rack: NodeId,
     index_in_rack: usize,
     is_fenced: bool,

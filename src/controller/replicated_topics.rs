@@ -38,7 +38,8 @@ pub(super) fn enable_cluster(
     Ok((events, Reply::Done))
 }
 
-/// Fills in the replica counts of a new topic. Fenced nodes count, so that an outage does not lower the defaults.
+/// Fills in the default replication factor and minimum ISR size of a new topic. Fenced nodes are counted too, so that
+/// an outage does not lower the defaults.
 pub(super) fn resolve_new_config(image: &MetadataImage, config: TopicConfig) -> Result<TopicConfig> {
     let default = data_node_count(image).min(DEFAULT_REPLICATION_FACTOR).max(config.min_insync_replicas.unwrap_or(1));
     let replication_factor = config.replication_factor.unwrap_or(default);
@@ -57,14 +58,15 @@ pub(super) fn resolve_changed_config(topic: &TopicImage, config: TopicConfig) ->
     check_config(&config).map(|()| config)
 }
 
-/// Replaces the replica counts that are unset in `config` with those of `topic`.
+/// Copies the replication factor and the minimum ISR size from `topic` if they are unset in `config`.
 pub(super) fn inherit_replica_counts(topic: &TopicImage, mut config: TopicConfig) -> TopicConfig {
     config.replication_factor = config.replication_factor.or(topic.config.replication_factor);
     config.min_insync_replicas = config.min_insync_replicas.or(topic.config.min_insync_replicas);
     config
 }
 
-/// Places the partitions `indexes` of a topic whose replica counts are resolved. Returns `None` in a standalone log.
+/// Assigns replicas to the new partitions in `indexes`. The defaults in `config` must already be filled in. Returns
+/// `None` in a standalone log.
 pub(super) fn create_partitions(
     image: &MetadataImage,
     id: TopicId,
@@ -91,7 +93,8 @@ pub(super) fn create_partitions(
 
 /// Takes the next step towards the default replication factor for internal topics that were created with fewer nodes.
 ///
-/// New replicas start outside the ISR. The replica counts in the configuration change once all replicas are in sync.
+/// New replicas start outside the ISR. The configured replication factor and minimum ISR size change once all replicas
+/// are in sync.
 pub(super) fn grow_internal_topics(image: &MetadataImage) -> Vec<Event> {
     let target = data_node_count(image).min(DEFAULT_REPLICATION_FACTOR);
     let mut events = Vec::new();
@@ -137,6 +140,7 @@ fn check_config(config: &TopicConfig) -> Result<()> {
     Err(Error::InvalidConfig { setting, reason })
 }
 
+/// Checks that the encoded state of all partitions can grow by `added_bytes` without exceeding its limit.
 fn check_capacity(image: &MetadataImage, added_bytes: u64) -> Result<()> {
     let size =
         |topic: &TopicImage| codec::partitions_changed_bytes(topic.config.partitions, topic.replication_factor());

@@ -13,7 +13,7 @@ use crate::config::TopicConfig;
 use crate::controller::Command;
 use crate::error::Result;
 
-/// The interval at which a leader checks whether its followers have confirmed it.
+/// The interval at which a leader checks whether follower fetches have confirmed that it is still the leader.
 const CONFIRMATION_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Sends commands to the controller. In a standalone log, its futures complete on the first poll.
@@ -68,10 +68,11 @@ impl ControllerClient {
         }
     }
 
-    /// Waits until this node can tell whether it has been replaced as a leader, at most until `deadline`. Returns
-    /// `true` if its metadata has caught up, and `false` if `followers_decided` held or the deadline passed first.
+    /// Waits until this node can tell whether it is still the leader of a partition. Returns `true` once its metadata
+    /// has caught up with the controller's. Returns `false` if `followers_decided` returns `true` or `deadline` passes
+    /// before that.
     ///
-    /// The controller answers sooner than idle followers, but it may be down.
+    /// Both sources are used because the controller responds sooner than idle followers fetch, but may be down.
     pub(super) async fn wait_for_confirmation(
         &self,
         executor: &Executor,

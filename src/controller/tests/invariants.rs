@@ -10,7 +10,7 @@ use crate::types::PartitionState;
 
 const NODES: u32 = 4;
 
-/// One partition, whose replicas act on metadata of any age.
+/// A model of one partition whose replicas may act on arbitrarily stale metadata.
 struct Model {
     cluster: Cluster,
     random: Random,

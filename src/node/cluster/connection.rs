@@ -17,7 +17,7 @@ pub(super) struct ControllerConnection {
     config: ClusterConfig,
     executor: Arc<Executor>,
     router: Arc<Router>,
-    /// An index into the voters.
+    /// The index in `config.voters` of the voter that receives the next request.
     active: AtomicUsize,
 }
 
@@ -52,12 +52,12 @@ impl ControllerConnection {
         self.router.call(to, request, self.executor.now().after(timeout)).await
     }
 
-    /// Makes one attempt. If the voter is unavailable, later requests go to the next one.
+    /// Sends the request without retrying. If the voter is unavailable, later requests go to the next voter.
     pub(super) async fn call_once<R: Request>(&self, request: &R, deadline: MonotonicTime) -> Result<R::Response> {
         let (index, voters) = (self.active.load(Ordering::Relaxed), &self.config.voters);
         let result = self.router.call(voters[index], request, deadline.min(self.request_deadline())).await;
         if result.as_ref().is_err_and(is_unavailable) {
-            // A concurrent request may already have moved on.
+            // A concurrent request may already have switched to another voter.
             let _ =
                 self.active.compare_exchange(index, (index + 1) % voters.len(), Ordering::Relaxed, Ordering::Relaxed);
         }

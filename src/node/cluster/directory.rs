@@ -68,7 +68,8 @@ impl ClusterDirectory {
 
     /// Checks that the directory belongs to `node_id`, or assigns it to that node if it is unused.
     fn claim(log_dir: &LogDir, node_id: NodeId, config: &ClusterConfig, clock: &dyn Clock, seed: u64) -> Result<Self> {
-        // Ids must differ between nodes, and from those of a lost directory, even if the application fixes the seed.
+        // The generated ids must be unique even if the application uses a fixed seed. The node id distinguishes nodes,
+        // and the time distinguishes this directory from one that it replaces.
         let seed = Random::seeded(mix_seed(seed, node_id.0.into())).below(u64::MAX);
         let mut random = Random::seeded(mix_seed(seed, clock.wall().0.cast_unsigned()));
         let state = NodeState::read_or_create(log_dir, random.uuid())?;

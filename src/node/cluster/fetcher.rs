@@ -26,12 +26,12 @@ pub(super) struct MetadataFetcher {
     pub(super) feed: Arc<MetadataFeed>,
     /// The id of the metadata log that this node follows, once it is known.
     pub(super) log_id: Option<[u8; 16]>,
-    /// The last image that this node applied before it started.
+    /// The position of the last image that this node applied in its previous run.
     pub(super) applied: MetadataPosition,
 }
 
 impl MetadataFetcher {
-    /// Runs until the controller turns out to have another metadata log, or one that was rolled back.
+    /// Fetches metadata continuously. Returns only if the controller's metadata log was replaced or rolled back.
     pub(super) async fn run(mut self) -> Error {
         loop {
             let Err(error) = self.fetch().await else { continue };
@@ -67,7 +67,7 @@ impl MetadataFetcher {
             check_log_id(self.env.directory(), Some(response.log_id), image.log_id())?;
             self.feed.restore(last_included, image);
         } else {
-            // The feed keeps the payloads, so they must not keep the transport's buffers alive.
+            // Copy the payloads, because the feed retains them and would otherwise keep the transport's buffers alive.
             let entries = (0..).zip(response.entries).map(|(position, entry)| Entry {
                 index: start.plus(position),
                 epoch: entry.epoch,

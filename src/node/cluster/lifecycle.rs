@@ -44,7 +44,7 @@ impl Lifecycle {
         *self.node_epoch.lock()
     }
 
-    /// Runs until the controller refuses the registration, and returns the reason.
+    /// Registers the node and sends heartbeats. Returns only if the controller rejects a registration.
     pub(super) async fn run(&self, mut may_have_lost_data: bool) -> Error {
         loop {
             let node_epoch = match self.register(std::mem::take(&mut may_have_lost_data)).await {
@@ -92,7 +92,7 @@ impl Lifecycle {
                         return Err(error);
                     }
                 }
-                // A controller that restarts also restarts all sessions.
+                // The controller may be restarting, which renews all sessions, so the wait for expiry starts over.
                 Err(error) if is_unavailable(&error) => duplicate_since = None,
                 Err(error) => return Err(error),
             }
@@ -126,7 +126,7 @@ impl Lifecycle {
         }
     }
 
-    /// Returns `true` if the node is fenced.
+    /// Sends one heartbeat. Returns `true` if the controller reports that the node is fenced.
     async fn heartbeat(&self, node_epoch: u64, deadline: MonotonicTime) -> Result<bool> {
         let request = BrokerHeartbeatRequest {
             broker_id: self.registration.id,

@@ -55,10 +55,10 @@ pub(super) use directory::ClusterDirectory;
 pub(super) use service::ControllerService;
 pub(super) use topic_admin::TOPIC_RESOURCE;
 
-/// How long a call that can do without the controller waits for its response.
+/// How long to wait for the controller's response if the caller can continue without it.
 const OPTIONAL_CALL_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Describes this node's place in a cluster.
+/// The settings with which this node joins a cluster.
 #[derive(Clone, Debug)]
 pub(crate) struct MemberOptions {
     pub(crate) node_id: NodeId,
@@ -143,7 +143,7 @@ impl ClusterMember {
         member
     }
 
-    /// Keeps the node in the cluster. If the cluster refuses it, fails the node.
+    /// Runs registration, heartbeats and metadata updates. Marks the node as failed if the cluster rejects it.
     async fn run(self: Arc<Self>, fetcher: Option<MetadataFetcher>, may_have_lost_data: bool) {
         let executor = self.scheduler.executor();
         let _publisher_task = executor.spawn(Arc::clone(&self.publisher).run());
@@ -157,8 +157,8 @@ impl ClusterMember {
         self.scheduler.notify_listeners();
     }
 
-    /// Ends the node's heartbeats and roles once it has failed. This is a separate task, because `membership` may be
-    /// the one that panics.
+    /// Waits for the node to fail, then stops its heartbeats and makes its replicas resign. This is a separate task,
+    /// because the failure may be a panic in the `membership` task.
     async fn resign_on_failure(self: Arc<Self>, membership: Task<()>) {
         self.env.failed().await;
         drop(membership);
@@ -190,7 +190,7 @@ impl ClusterMember {
         self.publisher.wait_for(deadline, is_ready).await
     }
 
-    /// Blocks on the future that `call` returns for the default deadline of public calls.
+    /// Passes the default API deadline to `call`, and blocks until the returned future completes.
     pub(super) fn block_on<T, F: Future<Output = Result<T>>>(
         &self,
         call: impl FnOnce(MonotonicTime) -> F,
@@ -233,7 +233,7 @@ impl ClusterMember {
 
     /// Tries to move this node's leaderships, so that other nodes need not wait for its session to expire.
     pub(super) fn leave(&self) {
-        // The scheduler's own threads cannot wait for the work that they would have to do.
+        // A background thread must not block here, because it may be the thread that has to send the request.
         if self.env.check_open().is_err() || self.scheduler.is_background_thread() {
             return;
         }

@@ -1,4 +1,4 @@
-//! The facts that a node of a cluster keeps across restarts.
+//! The state that a node of a cluster keeps across restarts.
 //!
 //! `node.taffrail` marks a log directory as part of a cluster. Version 0 has this content, with sizes in bytes:
 //!
@@ -31,14 +31,15 @@ const MAX_BOOT_ID_BYTES: usize = 1024;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct NodeState {
     pub(super) directory_id: [u8; 16],
-    /// A controller that was formatted again has another id. Following it would delete every local replica.
+    /// The id of the metadata log that this directory follows. A reformatted controller has a different id and none of
+    /// the topics, so applying its metadata would delete every local replica.
     pub(super) log_id: Option<[u8; 16]>,
-    /// The last image that the node has acted on. It refuses a metadata log that does not include it.
+    /// The position of the last image that the node applied. The node rejects a metadata log that does not include it.
     pub(super) applied: MetadataPosition,
     pub(super) starts: u64,
     pub(super) may_have_lost_data: bool,
     boot_id: String,
-    /// The replicas that lost data, until the controller has recorded it.
+    /// The replicas that lost data. Each stays in the set until the controller has recorded the loss.
     pub(super) incomplete: BTreeSet<PartitionId>,
 }
 
@@ -66,7 +67,8 @@ impl NodeState {
         self.boot_id = boot_id;
         self.starts = self.starts.wrapping_add(1);
         match self.write(log_dir) {
-            // The node must start in order to free space. With the old boot id, the next start still notices the reboot.
+            // Ignore a full disk, because the node must start in order to free space. The file keeps the old boot id,
+            // so the next start still detects the reboot.
             Err(Error::Io { source, .. }) if source.kind() == std::io::ErrorKind::StorageFull => Ok(()),
             result => result,
         }

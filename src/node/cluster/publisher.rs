@@ -24,7 +24,7 @@ use crate::trace;
 /// The pause before a failed disk operation is repeated.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Applies the images of the [`MetadataFeed`], and tracks how far it has got.
+/// Applies the images of the [`MetadataFeed`], and tracks the applied version.
 pub(super) struct MetadataPublisher {
     env: Arc<Environment>,
     connection: Arc<ControllerConnection>,
@@ -141,6 +141,7 @@ impl MetadataPublisher {
         }
     }
 
+    /// Waits until the feed has an image with at least this version.
     async fn committed(&self, version: u64) {
         self.feed.changed().until(|| (self.feed.image().version() >= version).then_some(())).await;
     }

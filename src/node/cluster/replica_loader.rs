@@ -31,10 +31,11 @@ pub(super) struct ReplicaLoader {
     has_strays: bool,
     /// Whether some partition may not have its topic's configuration.
     has_stale_config: bool,
-    /// Whether the position of the latest image is not stored.
+    /// Whether the position of the latest image has yet to be written to `node.taffrail`.
     has_stale_position: bool,
 }
 
+/// A replica that may not lead or follow yet. See the module documentation.
 struct Withheld {
     /// `None` if the replica is offline.
     opened: Option<Partition>,
@@ -148,6 +149,7 @@ impl ReplicaLoader {
         });
     }
 
+    /// Marks the reports in `recorded` as done, unless a new node epoch requires sending them again.
     fn acknowledge(&mut self, node_epoch: Option<u64>, recorded: &[ReplicaReport]) {
         for report in recorded {
             self.withheld.entry((report.topic_id, report.partition)).and_modify(|replica| replica.needs_report = false);
@@ -228,7 +230,8 @@ impl ReplicaLoader {
         }
         let is_incomplete = self.state.incomplete.contains(&request.id());
         if is_incomplete && self.has_better_replica(request) {
-            // Recovery continues after lost and corrupt segments, but a follower must fetch them again.
+            // Recovery leaves gaps in place of lost and corrupt segments. Truncate the log so that this replica fetches
+            // the missing records from the leader.
             if let Some(first) = report.first_corrupt_offset() {
                 partition.truncate_as_follower(first.max(partition.log_start_offset()), TruncateMode::Force)?;
             } else if partition.log_start_offset() == partition.log_end_offset() {
@@ -283,6 +286,7 @@ impl ReplicaLoader {
         })
     }
 
+    /// Stops withholding a replica and returns it, provided that it is open and has no pending report.
     fn release(&mut self, id: PartitionId) -> Option<Partition> {
         let opened = self.withheld.get_mut(&id).filter(|replica| !replica.needs_report)?.opened.take()?;
         self.withheld.remove(&id);

@@ -22,7 +22,7 @@ use crate::sync::{self, Mutex, Notify};
 use crate::types::{NodeId, Offset};
 
 const MAX_QUEUED_INPUTS: usize = 4096;
-/// The most metadata in one response. A larger entry reaches observers as part of a snapshot.
+/// The maximum size of the metadata in one response. A larger entry reaches observers as part of a snapshot.
 const MAX_RESPONSE_BYTES: usize = 256 << 10;
 /// The pause before the metadata log is reloaded after a storage error.
 const RECOVERY_BACKOFF: Duration = Duration::from_millis(250);
@@ -38,7 +38,7 @@ pub(in crate::node) struct ControllerService {
     is_leader: AtomicBool,
     /// The snapshot that other nodes download.
     snapshot: Mutex<Option<Snapshot>>,
-    /// The start of the latest fetch from each registered observer.
+    /// The start offset of the latest fetch from each registered observer.
     observers: Mutex<BTreeMap<NodeId, Offset>>,
     observer_fetched: Notify,
 }
@@ -68,7 +68,7 @@ impl ControllerService {
         service
     }
 
-    /// Returns the reply to a command once it is committed.
+    /// Submits a command, and returns its reply once the command is committed.
     pub(in crate::node) async fn execute(&self, command: Command) -> Result<Reply> {
         let responder = Arc::new(Completion::new());
         self.enqueue(Input::Command(Box::new(command), Arc::clone(&responder)))?;
@@ -214,7 +214,7 @@ impl ControllerService {
                 }
             };
             let (connection, request) = (Arc::clone(&self.connection), QuorumMessageRequest { message, snapshot_id });
-            // The quorum repeats whatever is lost.
+            // Errors are ignored, because the quorum resends lost messages.
             let send = async move { drop(connection.call_voter(to, &request, timeout).await) };
             self.connection.executor().spawn(send).detach();
         }

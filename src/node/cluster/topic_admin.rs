@@ -1,6 +1,7 @@
 //! Sends topic commands to the controller of a cluster.
 //!
-//! A request whose response is lost is sent again, so each one is either idempotent or recognizes its own effect.
+//! A request is sent again if its response is lost. Each request must therefore be idempotent, or its sender must
+//! recognize that an earlier attempt succeeded.
 
 use super::connection::{ControllerConnection, check, is_unavailable, only};
 use super::publisher::MetadataPublisher;
@@ -78,6 +79,7 @@ impl TopicAdmin<'_> {
                 Err(Error::TopicExists { .. }) => self.sync().await?,
                 result => return result,
             }
+            // Run the command on a copy of the image to compare `config` with that of the existing topic.
             let mut image = MetadataImage::clone(&self.publisher.image());
             if image.topic(&name).is_some() {
                 return image.decide(self.now, Command::EnsureTopic { name, id, config }).reply;
@@ -99,6 +101,7 @@ impl TopicAdmin<'_> {
         let response =
             self.connection.call(&CreatePartitionsRequest { topics, ..Default::default() }, self.deadline).await?;
         match only(response.results)?.error {
+            // An earlier attempt may have added the partitions before its response was lost.
             Some(Error::InvalidPartitions { partitions, .. }) if previous_count < total && partitions == total => {}
             error => check(error)?,
         }

@@ -53,7 +53,7 @@ pub(super) enum Input {
     Snapshot(Snapshot),
 }
 
-/// Something that must be sent to another voter. It may be lost.
+/// A message or snapshot offer for another voter. Delivery is not guaranteed.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Outbound {
     Message(NodeId, Bytes),
@@ -79,11 +79,12 @@ pub(super) struct QuorumController {
 /// The state that exists only while this node leads the quorum.
 struct Leadership {
     epoch: LeaderEpoch,
-    /// Includes the proposed events and the nodes' sessions.
+    /// The leader's working image, which includes uncommitted events and the nodes' sessions.
     image: MetadataImage,
     /// The index after the last entry that `image` reflects.
     end: Offset,
-    /// Each reply waits for the entries that it reflects, even if its own command changed nothing.
+    /// The replies that wait for a commit, each with the value of `end` after its command. A reply is sent once all
+    /// entries below that index are committed, even if its own command changed nothing.
     deferred: VecDeque<(Offset, Responder, Result<Reply>)>,
 }
 
@@ -172,7 +173,7 @@ impl QuorumController {
             }
             self.handle_outputs(now);
         }
-        // This follows the inputs, so that a node is not fenced while its heartbeat is in the queue.
+        // Check the sessions after the inputs, so that a node is not fenced while its heartbeat is in the queue.
         if self.session_deadline().is_some_and(|deadline| deadline <= now.monotonic) {
             drop(self.propose(now, Command::FenceExpiredNodes));
         }

@@ -26,7 +26,8 @@ use crate::sync::{Mutex, Notify};
 use crate::trace;
 use crate::types::{IsolationLevel, LeaderEpoch, NodeId, Offset, PartitionState};
 
-/// Replaces a deadline that has already passed, so that a faulty protocol cannot cause a busy loop.
+/// The delay before the next poll if the replication protocol returns a deadline that has already passed. It prevents a
+/// busy loop.
 const OVERDUE_POLL_DELAY: Duration = Duration::from_millis(10);
 
 /// A replica in a cluster, like Kafka's `Partition`.
@@ -182,7 +183,8 @@ impl ClusterReplica {
         self.publish_role();
     }
 
-    /// Follows the leader whose fetcher takes its work from `fetcher`, or waits for a leader if there is none.
+    /// Becomes or remains a follower. `fetcher` is the work queue of the task that fetches from the leader. It is
+    /// `None` if the partition has no leader, which makes the replica inactive.
     pub(crate) fn follow(&self, assignment: &Assignment, fetcher: Option<Arc<WorkQueue>>) {
         let epoch = assignment.state.leader_epoch;
         let mut state = self.state.lock();
@@ -305,7 +307,8 @@ impl ClusterReplica {
         }
     }
 
-    /// Returns what `follower` has not been sent yet, if anything. The first batch may exceed `max_bytes`.
+    /// Returns the records and offset updates that have not been sent to `follower` yet, if any. The first batch may
+    /// exceed `max_bytes`.
     pub(crate) fn read_for(&self, follower: NodeId, max_bytes: usize) -> Result<Option<PartitionResponse>> {
         let prepared = self.with_leader(None, |leader, log| Ok(leader.prepare_response(&log.partition, follower)))?;
         let Some((fetch, mut response)) = prepared else { return Ok(None) };

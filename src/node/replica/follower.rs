@@ -12,9 +12,9 @@ use crate::replication::{FetchDecision, FetchPosition, FollowerAction};
 use crate::trace;
 use crate::types::{LeaderEpoch, Offset};
 
-/// Kafka: `replica.fetch.max.bytes`.
+/// The maximum number of bytes to fetch per partition and request. Kafka: `replica.fetch.max.bytes`.
 const MAX_FETCH_BYTES: u32 = 1 << 20;
-/// Short, because the usual error is that the leader has not applied the latest metadata yet.
+/// The first retry delay. It is short, because the usual error is that the leader has yet to apply the latest metadata.
 const MIN_BACKOFF: Duration = Duration::from_millis(5);
 const MAX_BACKOFF: Duration = Duration::from_millis(500);
 
@@ -29,7 +29,7 @@ pub(super) struct Follower {
     reported_synced_offset: Offset,
     /// The log start offset to adopt as soon as the local high watermark allows it.
     target_log_start: Offset,
-    /// Set while a pin keeps the log start offset from advancing.
+    /// The time of the next attempt to advance the log start offset, if a retention pin blocked the previous attempt.
     recheck_pins_at: Option<MonotonicTime>,
     retry_at: Option<MonotonicTime>,
     backoff: Duration,
@@ -132,7 +132,7 @@ impl Follower {
         self.poll(log, now);
     }
 
-    /// Returns `false` if fetching again immediately would only repeat the response.
+    /// Applies a response to the log. Returns `false` if fetching again immediately would only repeat the response.
     fn apply(&mut self, log: &mut ReplicatedLog, response: &PartitionResponse) -> Result<bool> {
         let (partition, summary) = (&log.partition, &response.summary);
         let before = partition.log_state();
@@ -184,7 +184,8 @@ impl Follower {
         self.fetcher.push(id);
     }
 
-    /// Takes the partition out of the next fetch, which would otherwise confirm the old leader.
+    /// Removes the partition from the fetch session. Otherwise, the old leader would treat the next fetch as proof that
+    /// it still leads the partition.
     pub(super) fn resign(self, id: PartitionId) {
         self.fetcher.push(id);
     }

@@ -21,14 +21,14 @@ pub(super) struct Leader {
     state: PartitionState,
     min_isr: u32,
     epoch_start_offset: Offset,
-    /// The highest value passed to the partition, which publishes it once it is durable.
+    /// The latest high watermark passed to the partition, which publishes it once the records below it are durable.
     high_watermark: Offset,
     fully_replicated_offset: Offset,
     followers: BTreeMap<NodeId, RemoteReplica>,
     /// The members of all ISRs proposed in this partition epoch.
     proposed_members: BTreeSet<NodeId>,
     unsent_change: Option<IsrChange>,
-    /// Why the protocol's latest output was rejected.
+    /// The reason why the latest output of the replication protocol was rejected, if it was.
     violation: Option<&'static str>,
 }
 
@@ -210,7 +210,7 @@ impl Leader {
         Some((entry.fetch, PartitionResponse { summary, fully_replicated_offset, records: Bytes::new() }))
     }
 
-    /// Sends nothing more to the follower until it reports a new position.
+    /// Marks the follower's fetch as served. The follower receives nothing more until it reports a new position.
     pub(super) fn complete_fetch(&mut self, follower: NodeId) {
         if let Some(entry) = self.followers.get_mut(&follower).and_then(|follower| follower.entry.as_mut()) {
             entry.decision = None;
@@ -255,6 +255,7 @@ impl SessionLink {
 /// The leader's knowledge of one follower.
 #[derive(Debug, Default)]
 struct RemoteReplica {
+    /// The offset below which the follower has synced all records, or zero if its log does not match the leader's.
     replicated_offset: Offset,
     /// The value of [`Self::confirmed_at`] when the partition last left a session.
     last_confirmed_at: Option<MonotonicTime>,
@@ -267,7 +268,8 @@ impl RemoteReplica {
     }
 }
 
-/// The offsets whose changes must reach a follower even if there are no new records.
+/// The log start offset, the high watermark and the fully replicated offset. Changes to them must reach a follower even
+/// if there are no new records.
 type Announcement = [Offset; 3];
 
 /// The partition's state in one fetch session.
@@ -277,6 +279,7 @@ struct SessionEntry {
     fetch: PartitionFetch,
     /// `None` while waiting for the follower's next position.
     decision: Option<FetchDecision>,
+    /// The offsets in the latest response to `fetch`, if there was one.
     announced: Option<Announcement>,
 }
 

@@ -15,7 +15,7 @@ use crate::protocol::{FetchRequest, FetchResponse, FetchableTopicResponse, group
 use crate::sync::{Mutex, Notify};
 use crate::types::NodeId;
 
-/// A response exceeds this size by at most one batch. Kafka: `replica.fetch.response.max.bytes`.
+/// The size limit of a response, which may be exceeded by one batch. Kafka: `replica.fetch.response.max.bytes`.
 pub(super) const MAX_RESPONSE_BYTES: u32 = 8 << 20;
 /// How long a response with only new offsets waits for records. If it were sent at once, the next append of a
 /// synchronous producer would find no fetch waiting, and take two round trips.
@@ -59,7 +59,8 @@ impl FetchSessions {
         let session = self.find_or_create(from, node_epoch, &request)?;
         let previous_response = session.begin_fetch(request.session_epoch)?;
         let mut responses = self.update_partitions(&session.link, &request, fetches);
-        // The follower built this request after that response, and would have removed the partitions that it leads.
+        // The follower built this request after it received the previous response, and removed any partition that it
+        // had stopped following. It therefore still followed the remaining partitions when that response was sent.
         if let Some(time) = previous_response {
             session.link.confirm(time);
         }
@@ -182,9 +183,10 @@ struct Session {
 
 #[derive(Default)]
 struct Progress {
-    /// `None` while a fetch is being served.
+    /// The session epoch that the next fetch must have, or `None` while a fetch is being served.
     next_epoch: Option<i32>,
-    /// Initially 0, because a follower cannot interrupt a fetch before it knows the session id.
+    /// The session epoch of the fetch that must return without waiting. It starts at 0, so the first fetch never waits:
+    /// the follower could not interrupt that fetch, because it does not know the session id yet.
     interrupted_epoch: i32,
     responded_at: Option<MonotonicTime>,
     is_closed: bool,

@@ -13,7 +13,7 @@ use crate::replication::{IsrChange, IsrOutcome};
 use crate::trace;
 
 const MAX_CHANGES_PER_REQUEST: usize = 4096;
-/// Limits the rate of elections and recoveries that a broken disk causes.
+/// The pause between recovery attempts. It limits the rate of elections and recoveries that a broken disk causes.
 const RECOVERY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The requests that replicas send to the controller. Each call has a timeout.
@@ -34,7 +34,7 @@ pub(crate) trait ControllerChannel: Send + Sync {
     ) -> BoxFuture<'_, Result<()>>;
 }
 
-/// Works through the [`ControllerQueues`].
+/// Sends the requests of the replicas in the [`ControllerQueues`].
 pub(super) struct Reporter {
     pub(super) executor: Arc<Executor>,
     pub(super) registry: Arc<Registry>,
@@ -70,7 +70,8 @@ impl Reporter {
         }
     }
 
-    /// Recovery can drop records, so a replica is reopened only after the controller has stopped relying on it.
+    /// Reports failed replicas and reopens them. Recovery can drop records, so a replica is reopened only after the
+    /// controller has marked it as offline.
     async fn recover_replicas(self: Arc<Self>) {
         let mut offline = BTreeSet::new();
         loop {

@@ -6,7 +6,7 @@ use crate::clock::MonotonicTime;
 use crate::node::executor::Executor;
 
 const SLICE: Duration = Duration::from_millis(10);
-/// Unlike a yield, a sleep also lets the executor's thread return to receiving frames and firing timers.
+/// The sleep between two slices. Unlike a yield, a sleep lets the executor's thread receive frames and fire timers.
 const PAUSE: Duration = Duration::from_micros(100);
 
 /// The time for which a task may run without a pause.
