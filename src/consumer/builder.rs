@@ -260,7 +260,8 @@ impl ConsumerBuilder {
             None
         };
         if self.start_offset == StartOffset::Latest {
-            // A partition that this node does not know yet would count as new, and be read from the beginning.
+            // Refresh the metadata first. Otherwise, an existing partition that this node does not know yet would count
+            // as new, and be read from the beginning.
             let deadline = self.node.partitions().deadline(RetryPolicy::BestEffort);
             drop(self.node.scheduler().block_on(self.node.controller().sync_metadata(deadline)));
         }

@@ -46,7 +46,7 @@ const MAX_RECORD_OVERHEAD: usize = 64;
 /// Maximum number of times a request is retried with a newer member epoch.
 const MAX_STALE_EPOCH_RETRIES: u32 = 8;
 
-/// Maximum number of asynchronous commits that are merged into one. The next one waits for them.
+/// Maximum number of asynchronous commits that are merged into one. A further commit blocks until they complete.
 const MAX_MERGED_COMMITS: usize = 100_000;
 
 /// Tracks the auto-commit timer and the commits in flight.
@@ -55,7 +55,7 @@ pub(super) struct CommitManager {
     auto_commit_interval: Option<Duration>,
     next_auto_commit: MonotonicTime,
     pending: VecDeque<AsyncCommit>,
-    /// The error of an asynchronous automatic commit, until a poll returns it.
+    /// The error of a failed automatic commit that ran in the background. The next poll returns it.
     auto_commit_error: Option<Error>,
     revocation: Revocation,
     pub(super) txn_offsets: TxnOffsetTracker,
@@ -90,7 +90,7 @@ impl CommitManager {
         !self.pending.is_empty()
     }
 
-    /// Returns `true` if a new request of `commit` cannot overtake an earlier one.
+    /// Returns `true` if another request of `commit` can be sent now without overtaking an earlier request.
     fn can_send(&self, fetcher: &Fetcher, commit: &InFlightCommit) -> bool {
         let mut requests = self.pending.iter().flat_map(|pending| &pending.commit.requests).chain(&commit.requests);
         requests.all(|request| is_standalone(fetcher) && request.response.is_some())
@@ -162,7 +162,7 @@ impl CommitManager {
         self.poll_pending(fetcher, session);
     }
 
-    /// Starts a commit of the changed positions. In a cluster, it replaces and includes a commit that is still queued.
+    /// Starts a commit of the changed positions. In a cluster, merges it with the last commit if that is still unsent.
     fn next_async_commit(&mut self, fetcher: &mut Fetcher, session: &GroupSession) -> AsyncCommit {
         let new = |commit| AsyncCommit { commit, callbacks: Vec::new(), is_automatic: false };
         if let Err(error) = fetcher.refresh_metadata() {
@@ -349,7 +349,7 @@ impl CommitManager {
 struct AsyncCommit {
     commit: InFlightCommit,
     callbacks: Vec<CommitCallback>,
-    /// Whether a poll must return the commit's error.
+    /// Whether this includes an automatic commit, whose error is returned by a poll instead of a callback.
     is_automatic: bool,
 }
 

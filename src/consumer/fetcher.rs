@@ -55,7 +55,7 @@ pub(super) struct Fetcher {
     waker: PollWaker,
     /// `None` in a standalone log.
     prefetcher: Option<Prefetcher>,
-    /// The offsets at which the current poll stops skipping invisible records.
+    /// For each partition, the offset at which the current poll stops skipping aborted records and transaction markers.
     skip_limits: BTreeMap<(TopicId, u32), Offset>,
     /// The group membership whose lease permits reading. `None` unless the consumer has joined a group.
     membership: Option<Arc<MembershipManager>>,
@@ -185,7 +185,8 @@ impl Fetcher {
         Ok(position)
     }
 
-    /// Advances the background lookups of start offsets. Returns `true` if one is left, which will raise the signal.
+    /// Advances the background lookups of start offsets. Returns `true` if any is still pending; its completion raises
+    /// the poll's signal.
     pub(super) fn poll_lookups(&mut self) -> bool {
         let Some(prefetcher) = &mut self.prefetcher else { return false };
         prefetcher.send(&self.assignment);
@@ -407,7 +408,8 @@ impl Fetcher {
         let Target::Local(replica) = route.target() else { return Ok(None) };
         match read_local(replica, state.fetch_position, self.options) {
             Err(error) if !replica.is_standalone() => {
-                // A replica that has resigned or failed is about to get a new route.
+                // Ignore the error if the replica is no longer the leader, because new metadata will redirect the
+                // fetch.
                 if replica.check_leader(Some(route.state.leader_epoch)).is_ok() {
                     self.assignment.state_mut(index).prefetch.buffered = Some(Buffered::error(error));
                     self.assignment.bump_revision();

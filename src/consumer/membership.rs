@@ -109,7 +109,7 @@ impl MembershipManager {
         self.process_responses(self.now());
     }
 
-    /// Waits for the heartbeat response that replaces the identity `stale`, at most until `deadline`.
+    /// Waits until a heartbeat response changes the member's identity from `stale`, or until `deadline`.
     pub(crate) fn wait_for_new_epoch(&self, stale: Option<&MemberIdentity>, deadline: MonotonicTime) {
         self.wait_for_responses();
         if self.node.groups().is_standalone() || stale.is_none() {

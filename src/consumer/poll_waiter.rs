@@ -3,8 +3,9 @@
 //! An idle poll registers listeners and fetches once more before it blocks, so that it cannot miss a wake-up. It
 //! repeats both steps whenever the assignment changes.
 //!
-//! The timeout limits waiting, not skipping: an expired poll still looks for records after invisible ones. To end while
-//! more invisible records keep arriving, it skips only up to the high watermarks that it sees first.
+//! A poll whose timeout has expired still skips aborted records and transaction markers to reach the records after
+//! them. It skips only up to the first high watermark that it sees, so it returns even if aborted records keep
+//! arriving.
 
 use std::time::Duration;
 

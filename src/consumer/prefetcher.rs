@@ -39,7 +39,7 @@ pub(super) struct Prefetcher {
     retry_backoff: Duration,
     fetches: BTreeMap<NodeId, InFlight<FetchSpec, RawFetch>>,
     lookups: BTreeMap<NodeId, InFlight<Lookup, Offset>>,
-    /// The number of fetch responses so far.
+    /// Increases whenever responses are received. Used to order partitions by when they last received records.
     responses: u64,
     /// The revision of the assignment for which all requests have been sent.
     sent_revision: Option<u64>,
@@ -48,6 +48,7 @@ pub(super) struct Prefetcher {
 /// An offset lookup, with the partition's [`lookup_id`](super::subscription_state::Prefetch::lookup_id).
 type Lookup = (OffsetSpec, u64);
 
+/// A request to one leader. It has a query of type `T` and a result of type `R` for each partition.
 struct InFlight<T, R> {
     /// Each query and its index in the request.
     queries: BTreeMap<(TopicId, u32), (PartitionQuery<T>, usize)>,
@@ -66,11 +67,13 @@ impl<T: Copy + PartialEq, R> InFlight<T, R> {
         self.queries.get(&(query.topic_id, query.partition)).filter(|(sent, _)| sent == query).map(|(_, index)| *index)
     }
 
+    /// Returns how many of `queries` are part of this request.
     fn count_included(&self, queries: &[PartitionQuery<T>]) -> usize {
         queries.iter().filter_map(|query| self.index_of(query)).count()
     }
 
-    /// If the request has completed, passes each result that is still wanted to `accept` and returns `true`.
+    /// If the request has completed, passes its results to `accept` and returns `true`. A result is discarded unless
+    /// `wanted` still returns the same query for its partition.
     fn complete(
         &mut self,
         assignment: &mut SubscriptionState,
@@ -92,11 +95,11 @@ impl<T: Copy + PartialEq, R> InFlight<T, R> {
 /// The requests that the assigned partitions need from one leader.
 #[derive(Default)]
 struct Demand {
-    /// Each query, after the number of the response that last had records for its partition.
+    /// The fetch queries, each paired with its partition's `Prefetch::last_served`, by which they are sorted.
     fetches: Vec<(u64, PartitionQuery<FetchSpec>)>,
     /// Whether the leader is expected to have a result for one of the fetches already.
     has_backlog: bool,
-    /// `None` if no results are buffered.
+    /// The size of the records from this leader that no poll has returned yet, or `None` if no results are buffered.
     buffered_bytes: Option<usize>,
     lookups: Vec<PartitionQuery<Lookup>>,
     /// Whether one of the lookups is not a retry.
@@ -233,7 +236,7 @@ fn fetch_query(state: &TopicPartitionState, max_bytes: usize) -> Option<Partitio
 /// Returns the lookup that a partition needs, if any.
 fn lookup_query(state: &TopicPartitionState) -> Option<PartitionQuery<Lookup>> {
     let spec = match (&state.prefetch.buffered, state.fetch_position) {
-        // Only a leader that has confirmed its epoch answers this.
+        // A leader returns the latest offset only after confirming its epoch, so this lookup detects a stale leader.
         (Some(Buffered::Unconfirmed(_)), _) => OffsetSpec::Latest,
         (None, FetchPosition::AwaitingLookup(spec)) => spec,
         _ => return None,
@@ -273,7 +276,7 @@ fn accept_lookup(state: &mut TopicPartitionState, result: Result<Offset>) {
         return;
     }
     match (result, state.prefetch.buffered.take()) {
-        // The log has grown to the position in the meantime.
+        // The log has since grown to include the fetch position, so the error no longer applies.
         (Ok(end), Some(Buffered::Unconfirmed(Error::OffsetOutOfRange { requested, .. }))) if requested <= end => {}
         (Err(error), _) | (Ok(_), Some(Buffered::Unconfirmed(error))) => {
             state.prefetch.buffered = Some(Buffered::Ready(Err(error)));

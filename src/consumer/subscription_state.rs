@@ -95,9 +95,9 @@ pub(super) struct Prefetch {
     pub(super) log_start_offset: Offset,
     /// Whether the leader had nothing more to return, so that the next fetch can be a long poll.
     pub(super) may_wait: bool,
-    /// The number of the last response that had records.
+    /// The value of the prefetcher's response counter when this partition last received records.
     pub(super) last_served: u64,
-    /// Distinguishes lookups from equal ones before the seek, whose results are out of date.
+    /// Changes with each seek, so that the result of an identical lookup from before the seek is discarded.
     pub(super) lookup_id: u64,
     pub(super) has_lookup_failed: bool,
 }
@@ -106,7 +106,8 @@ pub(super) struct Prefetch {
 #[derive(Debug)]
 pub(super) enum Buffered {
     Ready(Result<RawFetch>),
-    /// The leader's log does not reach the position. This is an error only if that node is really still the leader.
+    /// The leader reported that the position is beyond its log end or was truncated. The error is withheld until that
+    /// node confirms that it is still the leader.
     Unconfirmed(Error),
 }
 

@@ -24,13 +24,13 @@ use crate::types::{Offset, TopicId, TopicPartition};
 pub(super) struct MonitorState {
     alerts: AlertTracker,
     hot_partitions: HotPartitionDetector,
-    /// The end of the last loss that a leader reported, by topic, partition and group.
+    /// The end offset of the last retention loss that a leader reported, by topic, partition and group.
     seen_losses: BTreeMap<(TopicId, u32, String), Offset>,
     pub(super) cache: CheckCache,
     pub(super) gauges: LagGauges,
 }
 
-/// The results of a check that help the next one to collect its inputs.
+/// Data that one check caches for the next.
 #[derive(Debug, Default)]
 pub(super) struct CheckCache {
     /// The last list of groups. Listing fails while any coordinator is down, but the other groups are still checked.
@@ -118,7 +118,7 @@ impl LagCheck {
         )
     }
 
-    /// Queues the losses that the leaders reported, unless they were seen before or are older than the monitor.
+    /// Queues the retention losses that the leaders reported, unless they were seen before or predate the monitor.
     pub(super) fn queue_losses(&self, state: &mut MonitorState, monitor_age: Duration, queue: &RetentionLossQueue) {
         let topic_ids: BTreeSet<_> = self.topics.values().map(|topic| topic.id).collect();
         state.seen_losses.retain(|(topic_id, ..), _| topic_ids.contains(topic_id));

@@ -15,7 +15,7 @@ pub(super) type TimestampCache = BTreeMap<(String, TopicId, u32), (Offset, Times
 
 pub(super) type CommittedOffsets = BTreeMap<TopicPartition, OffsetAndMetadata>;
 
-/// A group's progress in one partition.
+/// A group and a partition for which to compute lag.
 pub(super) struct LagTarget<'a> {
     pub(super) group: &'a str,
     topic: &'a Topic,
@@ -44,17 +44,17 @@ impl<'a> LagTarget<'a> {
         PartitionQuery::new(self.topic.id, self.partition.partition, Some(spec))
     }
 
-    /// Builds the inputs from the answer to [`Self::query`].
-    pub(super) fn inputs(&self, answer: &LeaderStats, holds: &HeldGroupOffsets, cache: &TimestampCache) -> LagInputs {
-        let (committed, location) = (self.committed.map(|commit| commit.offset), answer.location);
+    /// Builds the lag inputs from the leader's response to [`Self::query`].
+    pub(super) fn inputs(&self, response: &LeaderStats, holds: &HeldGroupOffsets, cache: &TimestampCache) -> LagInputs {
+        let (committed, location) = (self.committed.map(|commit| commit.offset), response.location);
         let position = resume_offset(committed, &location);
         let cached = cache.get(&self.cache_key()).filter(|(offset, _)| *offset == position);
-        let next_timestamp = cached.map(|(_, timestamp)| *timestamp).or(answer.next_timestamp);
+        let next_timestamp = cached.map(|(_, timestamp)| *timestamp).or(response.next_timestamp);
         let limits = self.retention_limits(holds, position);
         LagInputs { partition: self.partition.clone(), committed, location, next_timestamp, limits }
     }
 
-    /// Caches the timestamp in `inputs`. A miss is not cached, because a record may be appended later.
+    /// Caches the timestamp in `inputs`. An absent timestamp is not cached, because a record may be appended later.
     pub(super) fn remember(&self, inputs: &LagInputs, cache: &mut TimestampCache) {
         if let Some(timestamp) = inputs.next_timestamp {
             cache.insert(self.cache_key(), (resume_offset(inputs.committed, &inputs.location), timestamp));
@@ -84,11 +84,11 @@ impl<'a> LagTarget<'a> {
 pub(super) async fn collect(node: &Node, targets: &[LagTarget<'_>]) -> Result<Vec<LagInputs>> {
     let (holds, cache) = (fetch_holds(node, targets).await, TimestampCache::new());
     let queries: Vec<_> = targets.iter().map(|target| target.query(&cache)).collect();
-    let answers = targets.iter().zip(node.partitions().stats(&queries, RetryPolicy::UntilApiTimeout).await);
-    let existing = answers.filter(|(target, answer)| {
-        !matches!(answer, Err(Error::UnknownTopicId { .. })) || node.local_topics().get_by_id(target.topic.id).is_ok()
+    let responses = targets.iter().zip(node.partitions().stats(&queries, RetryPolicy::UntilApiTimeout).await);
+    let existing = responses.filter(|(target, response)| {
+        !matches!(response, Err(Error::UnknownTopicId { .. })) || node.local_topics().get_by_id(target.topic.id).is_ok()
     });
-    existing.map(|(target, answer)| Ok(target.inputs(&answer?, &holds, &cache))).collect()
+    existing.map(|(target, response)| Ok(target.inputs(&response?, &holds, &cache))).collect()
 }
 
 /// Fetches the offsets of the groups that have a retention hold on the targets' topics.

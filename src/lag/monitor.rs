@@ -29,6 +29,7 @@ use crate::types::TopicPartition;
 const NEVER: u64 = u64::MAX;
 
 type AlertCallback = Box<dyn FnMut(&LagAlert) + Send>;
+/// A future that collects the inputs of one check.
 type Collection = BoxFuture<'static, (LagCheck, CheckCache)>;
 
 /// Builder for a [`LagMonitor`].
@@ -230,7 +231,7 @@ impl MonitorTask {
     /// Starts a check if one is due.
     fn start_check(&self, now: MonotonicTime) -> Option<Collection> {
         let deadline = Some(self.next_check.load(Ordering::Acquire)).filter(|deadline| *deadline <= now.0)?;
-        // The interval may be unlimited, which must not stop the first check.
+        // A very long interval must not saturate to `NEVER`, which marks the monitor as stopped.
         let next = now.after(self.settings.interval).0.min(NEVER - 1);
         // The exchange fails if the monitor was stopped concurrently.
         self.next_check.compare_exchange(deadline, next, Ordering::AcqRel, Ordering::Acquire).ok()?;

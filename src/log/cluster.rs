@@ -16,8 +16,8 @@ pub struct ClusterDescription {
     pub under_replicated: Vec<TopicPartition>,
     /// The partitions without a leader.
     pub offline: Vec<TopicPartition>,
-    /// The partitions that may have lost committed records, because no replica was known to have them all. Each has the
-    /// leader epoch of the latest such election.
+    /// The partitions that may have lost committed records, because a leader was elected when no replica was known to
+    /// have them all. Each partition is paired with the leader epoch of its latest unclean election.
     pub possible_loss: Vec<(TopicPartition, LeaderEpoch)>,
 }
 

@@ -60,7 +60,7 @@ impl AppendInfo<'_> {
         self.partition.wait_durable(self.ticket())
     }
 
-    /// Sets the time that was assigned to the batch, if any. A duplicate keeps the time of the original.
+    /// Sets the batch's log append time, if any. A duplicate keeps the append time of the original batch.
     fn with_append_time(mut self, append_time: Option<Timestamp>) -> Self {
         if append_time.is_none() || !self.duplicate {
             self.append_time = append_time;
@@ -150,7 +150,7 @@ impl Partition {
         Ok(info)
     }
 
-    #[expect(clippy::inline_always, reason = "returns after a system call are mispredicted")]
+    #[expect(clippy::inline_always, reason = "the CPU mispredicts function returns that follow a system call")]
     #[inline(always)]
     fn seal_and_append(
         &self,
@@ -168,7 +168,7 @@ impl Partition {
     }
 
     /// Appends a sealed batch.
-    #[expect(clippy::inline_always, reason = "returns after a system call are mispredicted")]
+    #[expect(clippy::inline_always, reason = "the CPU mispredicts function returns that follow a system call")]
     #[inline(always)]
     pub(super) fn append_bytes(
         &self,

@@ -15,7 +15,7 @@ use crate::types::Timestamp;
 pub(crate) struct BatchLimits(Arc<AtomicSettings>);
 
 impl BatchLimits {
-    /// Returns the limits of a local partition, which follow its configuration.
+    /// Returns the limits of a local partition. They reflect later changes to its configuration.
     pub(crate) fn of(partition: &Partition) -> Self {
         Self(Arc::clone(&partition.inner.settings))
     }

@@ -176,7 +176,7 @@ impl Flusher {
             if pending.end >= self.published.log_end() {
                 self.state.clear_timer();
             }
-            // Syncs may have become required since the segments were sealed.
+            // The partition may have switched to requiring syncs since the segments were sealed.
             self.on_synced(self.state.recovery_point());
             drop(writer);
             self.published.notify();

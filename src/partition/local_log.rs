@@ -95,7 +95,7 @@ impl LocalLog {
 
     /// Writes batches to the active segment. On failure, removes the transaction index entry `indexed`, which was
     /// written ahead of them.
-    #[expect(clippy::inline_always, reason = "returns after a system call are mispredicted")]
+    #[expect(clippy::inline_always, reason = "the CPU mispredicts function returns that follow a system call")]
     #[inline(always)]
     pub(super) fn append(
         &mut self,

@@ -1,7 +1,7 @@
 //! Validates an encoded batch from an untrusted client, like Kafka's `LogValidator`.
 //!
-//! The batch gets the checks of a local append, and those that a `BatchBuilder` satisfies by construction. Its base
-//! offset and leader epoch are ignored, because the append overwrites them.
+//! This runs the checks of a local append, and also checks the properties that a `BatchBuilder` guarantees by
+//! construction. The batch's base offset and leader epoch are ignored, because the append overwrites them.
 
 use bytes::Bytes;
 
@@ -59,7 +59,7 @@ impl LogValidator<'_> {
         if append_time.is_some() {
             return Ok(());
         }
-        // Retention and the time index rely on the header.
+        // Retention and the time index rely on the max timestamp in the header.
         if batch.header().max_timestamp() != range.map(|(_, max)| max) {
             return Err(Error::InvalidRecord("the max timestamp of the batch does not match its records"));
         }
@@ -73,7 +73,7 @@ fn check_header(header: &BatchHeader, len: usize) -> Result<()> {
         () if header.size() < len as u64 => "expected exactly one batch",
         () if header.is_control() => "clients cannot append control batches",
         () if header.has_log_attributes() => "clients cannot set the log append time or the delete horizon",
-        // Decoding checks that the offset deltas increase, so this makes them consecutive.
+        // Decoding checks that the offset deltas increase, so a matching count means that they are consecutive.
         () if u64::from(header.record_count()) != offset_count => "the batch must have one record for each offset",
         () if header.producer_id().is_some() && header.base_sequence().is_none() => {
             "a batch with a producer id requires a sequence number"

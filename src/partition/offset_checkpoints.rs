@@ -72,7 +72,7 @@ pub(crate) struct OffsetCheckpoints {
     by_kind: [Mutex<CheckpointState>; 4],
     /// Partitions whose directory this process started to create but has not finished.
     creating: Mutex<BTreeSet<TopicPartition>>,
-    /// Partitions to which `clean_shutdown` no longer applies.
+    /// The replicas that have been opened since the log started. `clean_shutdown` no longer applies to them.
     opened: Mutex<BTreeSet<TopicPartition>>,
 }
 

@@ -362,7 +362,7 @@ impl PartitionDir {
         }
     }
 
-    /// Makes any later open in the same log run recovery, because the log's clean-shutdown file predates this one.
+    /// Makes any later open of this partition run recovery. The log's clean-shutdown file covers only the first open.
     pub(super) fn forget_clean_shutdown(&self) {
         if let CheckpointStore::Log { checkpoints, .. } = &self.store {
             checkpoints.forget_clean_shutdown(&self.name);

@@ -297,7 +297,7 @@ fn restore_uncommitted(
     };
     let (mut replayed, has_marker) = replay(range.start, ProducerState::default())?;
     if has_marker {
-        // Its transaction may have started below the high watermark.
+        // A marker's transaction may have started below the high watermark, so replay again from an earlier snapshot.
         let (offset, state) = snapshots.read_newest(dir, range.start)?.unwrap_or_default();
         (replayed, _) = replay(offset, state)?;
     }

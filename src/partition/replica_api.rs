@@ -71,8 +71,8 @@ impl Partition {
         self.inner.role.as_ref()?.leadership().map(|(_, epoch)| epoch)
     }
 
-    /// Returns `Ok` if the high watermark passed an append before its leader resigned, or `None` if it still can.
-    /// Without replication, committed means durable.
+    /// Returns `Some(Ok(()))` if the append was committed while this replica was the leader, or `None` if it is still
+    /// pending. Without replication, an append is committed once it is durable.
     ///
     /// # Errors
     ///
@@ -125,7 +125,7 @@ impl Partition {
         self.inner.flusher.state().durable_offset()
     }
 
-    /// Has the log's flush threads sync now, if any record is not durable. Does not block.
+    /// Asks the log's flush threads to sync now if any record is not durable. Does not block.
     pub(crate) fn request_flush(&self) {
         if self.inner.flusher.needs_flush() && self.is_writable() {
             self.inner.flusher.state().request_flush();
@@ -135,7 +135,7 @@ impl Partition {
     /// Returns the current offsets and leader epochs, without waiting for the writer lock.
     pub(crate) fn log_state(&self) -> LogState {
         let (view, offsets) = self.inner.published.load();
-        // A concurrent truncation changes the offsets one by one.
+        // A concurrent truncation lowers the offsets one by one, so clamp them to keep them consistent.
         let log_end = offsets.log_end;
         LogState {
             log_start: view.log_start.min(log_end),

@@ -66,7 +66,8 @@ impl Role {
         state.id = LeadershipId(id.0.wrapping_add(1));
     }
 
-    /// Returns whether the high watermark reached `end` during leadership `id`, or `None` if it still can.
+    /// Returns whether the high watermark reached `end` during leadership `id`. Returns `None` if that leadership is
+    /// still current and has not reached `end` yet.
     pub(super) fn has_committed(&self, id: LeadershipId, end: Offset) -> Option<bool> {
         let state = self.state.lock();
         if state.id == id {

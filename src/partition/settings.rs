@@ -103,7 +103,7 @@ impl AtomicSettings {
         self.is_replicated
     }
 
-    /// Returns whether the value changed.
+    /// Sets whether this is the only in-sync replica. Returns whether the value changed.
     pub(super) fn set_sole_replica(&self, is_sole: bool) -> bool {
         self.is_replicated && self.is_sole_replica.swap(is_sole, Ordering::AcqRel) != is_sole
     }

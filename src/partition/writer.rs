@@ -172,7 +172,7 @@ impl Writer {
         let skips_entry = mutants::is_enabled(mutants::CLUSTER_SKIPPED_EPOCH_ENTRY);
         let start = if skips_entry { self.published.log_end() } else { self.metadata.begin_or_resume_epoch(epoch)? };
         if role.leadership().is_none() {
-            // Markers that arrive from another leader do not clear guards.
+            // Transaction markers that were replicated from another leader have not cleared their verification guards.
             self.producers.clear_verification_guards();
         }
         role.become_leader(epoch);
@@ -190,7 +190,7 @@ impl Writer {
         self.role.as_ref().is_some_and(|role| role.leadership().is_none())
     }
 
-    /// Fails if a replicated partition does not lead, or leads in an epoch other than `expected`.
+    /// Fails if a replicated partition is a follower, or is the leader in an epoch other than `expected`.
     #[inline]
     pub(super) fn check_leader(&self, expected: Option<LeaderEpoch>) -> Result<Option<LeadershipId>> {
         let Some(role) = &self.role else { return Ok(None) };
@@ -200,7 +200,7 @@ impl Writer {
         }
     }
 
-    /// Fails if a replicated partition leads.
+    /// Fails if a replicated partition is the leader.
     pub(super) fn check_follower(&self) -> Result<()> {
         if self.role.is_some() && !self.is_follower() {
             return Err(Error::PolicyViolation("the leader of a partition cannot follow another replica"));
@@ -222,7 +222,7 @@ impl Writer {
 
     /// Appends a sealed batch that has passed producer validation. If `expected` is given, it must equal the log end
     /// offset.
-    #[expect(clippy::inline_always, reason = "returns after a system call are mispredicted")]
+    #[expect(clippy::inline_always, reason = "the CPU mispredicts function returns that follow a system call")]
     #[inline(always)]
     pub(super) fn append_as_leader(
         &mut self,
@@ -317,7 +317,7 @@ impl Writer {
     }
 
     /// Writes batches to the active segment, then updates the producer state and the published offsets.
-    #[expect(clippy::inline_always, reason = "returns after a system call are mispredicted")]
+    #[expect(clippy::inline_always, reason = "the CPU mispredicts function returns that follow a system call")]
     #[inline(always)]
     fn write_and_publish(&mut self, bytes: &[u8], headers: &[BatchHeader]) -> Result<()> {
         let Some(last) = headers.last() else { return Ok(()) };
@@ -336,8 +336,8 @@ impl Writer {
         if !self.settings.requires_sync() || mutants::is_enabled(mutants::VISIBLE_BEFORE_DURABLE) {
             self.high_watermark.mark_durable(end);
         }
-        // Read the setting again. A concurrent change of the ISR also calls `mark_durable`, so either it sees this
-        // append or this append sees it.
+        // Read the setting again, because an ISR change can switch it concurrently. Either `set_sole_replica` sees this
+        // append, or this append sees the new setting.
         if self.settings.requires_sync() {
             self.flush.start_timer();
         }
@@ -362,8 +362,8 @@ impl Writer {
             self.log.delete_empty_active()?;
         } else {
             self.log.active_mut().seal()?;
-            // Recovery cannot tell the lost end of a sealed segment from a gap that compaction left, so the replica
-            // would rejoin the ISR without those records.
+            // Sync if the log can have offset gaps. Recovery would mistake the lost tail of a sealed segment for a gap
+            // left by compaction, and the replica would rejoin the ISR without those records.
             let could_hide_loss = self.settings.is_replicated() && !self.published.view().contiguous;
             if self.settings.requires_sync() || could_hide_loss {
                 self.sync_before_roll()?;

@@ -78,7 +78,7 @@ impl RecordAccumulator {
         let _listeners = (self.context.buffer_pool.listen(&signal), self.context.node.scheduler().listen(&signal));
         loop {
             self.check_open()?;
-            // A failed node completes no batches.
+            // If the node has failed, no batch will complete and free its memory, so stop waiting.
             self.context.node.check_open()?;
             if let Some(buffer) = self.reclaim_buffer(bytes, batch_size) {
                 return Ok(Some(buffer));
@@ -128,7 +128,7 @@ impl RecordAccumulator {
 
     /// Fails the incomplete batches of a transaction that has ended.
     pub(super) fn abort_batches(&self) {
-        // No batch is written outside a transaction.
+        // The transaction has ended, so flushing fails the open batches instead of writing them.
         self.flush_open_batches();
         self.fail_unacknowledged(&Error::TransactionAborted);
     }

@@ -43,7 +43,7 @@ pub(super) struct Buffer {
     capacity: usize,
     /// False for the buffer of an oversized record, which is freed instead of reused.
     is_poolable: bool,
-    /// Whether the builder has only a copy of its compressed bytes, which is not worth pooling.
+    /// Whether the compression buffer was already returned. The builder then holds a small copy, which is not pooled.
     is_detached: bool,
     pool: Arc<BufferPool>,
 }

@@ -1,7 +1,8 @@
 //! Drives the [`SendWindow`] of one partition of a cluster.
 //!
-//! The thread that closes a batch makes the first attempt if the window allows it. A task does the rest. It exists only
-//! while there are batches, and continues after the producer is dropped.
+//! The thread that closes a batch sends it immediately if the window allows it. A background task handles responses,
+//! retries and queued batches. The task exists only while there are batches, and continues after the producer is
+//! dropped.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -26,7 +27,7 @@ pub(super) struct ClusterSender {
 
 struct State {
     window: SendWindow,
-    /// Set while the task exists. It does nothing until the task has been polled.
+    /// The waker of the background task, or `None` if there is no task. It is a no-op until the task is first polled.
     task_waker: Option<Waker>,
 }
 

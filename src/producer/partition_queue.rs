@@ -257,8 +257,8 @@ impl PartitionQueue {
         Some(result)
     }
 
-    /// Flushes a batch whose linger time has expired. Behind a backlog it stays open, so that the buffer memory does
-    /// not fill up with nearly empty batches.
+    /// Flushes a batch whose linger time has expired. While earlier batches are waiting to be sent, the batch stays
+    /// open instead, so that the buffer memory does not fill up with nearly empty batches.
     pub(super) fn flush_expired(self: &Arc<Self>, batch_id: BatchId) -> Result<()> {
         let Sender::Cluster { sender, send_lock } = &self.sender else { return self.flush_batch(Some(batch_id)) };
         if !sender.has_backlog() {
@@ -294,7 +294,8 @@ impl PartitionQueue {
         if compression != Compression::None {
             buffer.attach_compression_buffer();
         }
-        let appended = self.with_fallback(&mut buffer.builder, compression, |builder| sender.append(state, builder));
+        let appended =
+            self.with_uncompressed_retry(&mut buffer.builder, compression, |builder| sender.append(state, builder));
         in_flight.result = appended.map(|appended| batch_metadata(&appended));
         let result = in_flight.result.as_ref().map(drop).map_err(Clone::clone);
         drop(in_flight);
@@ -320,7 +321,7 @@ impl PartitionQueue {
         self.linger_queue.mark_in_flight(completion.id);
         if compression != Compression::None {
             buffer.attach_compression_buffer();
-            self.with_fallback(&mut buffer.builder, compression, |builder| self.limits.check_size(builder))
+            self.with_uncompressed_retry(&mut buffer.builder, compression, |builder| self.limits.check_size(builder))
                 .inspect_err(|error| completion.complete(Err(error.clone()), filled_by_one_record))?;
             buffer.detach_compression_buffer();
         }
@@ -342,7 +343,7 @@ impl PartitionQueue {
     }
 
     /// Runs `operation`, and repeats it without compression if the compressed batch exceeds a size limit.
-    fn with_fallback<T>(
+    fn with_uncompressed_retry<T>(
         &self,
         builder: &mut BatchBuilder,
         compression: Compression,
@@ -442,7 +443,8 @@ impl BatchCompletion {
         self.result.get()
     }
 
-    /// Sets the result, and records a failure for the next flush.
+    /// Sets the result, and records a failure for the next flush to report. If `send_returns_size_error` is set, a size
+    /// error is not recorded, because `send` returns it directly.
     fn complete(&self, result: Result<BatchMetadata>, send_returns_size_error: bool) {
         if let Err(error) = &result
             && !(send_returns_size_error && is_too_large(error))

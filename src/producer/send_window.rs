@@ -9,8 +9,8 @@
 //! - Batches are pipelined only after an acknowledgement in the same leader epoch and producer epoch, because a
 //!   partition accepts any first sequence from an unknown producer.
 //! - An error of a pipelined attempt is never final, because the cause may be a missing predecessor.
-//! - After a batch fails, its successors restart at sequence 0 in a new producer epoch, which fences it (KIP-360). The
-//!   same happens if the leader lacks earlier batches, as it can with [`Acks::Leader`].
+//! - After a batch fails, later batches restart at sequence 0 in a new producer epoch, which fences the failed batch
+//!   (KIP-360). The same happens if the leader lacks earlier batches, as it can with [`Acks::Leader`].
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -27,9 +27,9 @@ use crate::node::router::{Backoff, Leader, is_routing_error};
 use crate::state_machine::ProducerIdentity;
 use crate::types::{Acks, LeaderEpoch, NodeId, ProducerEpoch, ProducerId, Sequence, TopicId, TopicPartition};
 
-/// The number of batches that a partition remembers for each producer.
+/// The maximum number of batches in flight. A leader deduplicates only this many recent batches of each producer.
 const MAX_IN_FLIGHT: usize = 5;
-/// Bounds the time for which a backlog keeps other tasks waiting.
+/// The number of send rounds after which a poll yields, so that a long backlog does not starve other tasks.
 const MAX_ROUNDS_PER_POLL: usize = 16;
 
 /// Receives the final result of a batch.
@@ -46,9 +46,11 @@ pub(super) struct SendWindow {
     next: Option<(ProducerIdentity, Sequence)>,
     new_producer_id: Option<BoxFuture<'static, Result<ProducerId>>>,
     leader: Option<(NodeId, LeaderEpoch)>,
-    /// The epochs of the latest acknowledgement, unless the head has failed since.
+    /// The leader epoch and producer identity of the latest acknowledged batch. Batches are pipelined only while these
+    /// are current. Cleared when the head fails.
     confirmed: Option<(LeaderEpoch, ProducerIdentity)>,
-    /// The request of an expired batch that no sequence protects. It must end before the next batch is sent.
+    /// The outstanding request of an expired batch that a new producer epoch cannot fence. It must finish before the
+    /// next batch is sent, or the two could be reordered.
     expired_attempt: Option<Attempt>,
     backoff: Backoff,
     retry_at: Option<MonotonicTime>,
@@ -60,7 +62,7 @@ struct Batch {
     buffer: Buffer,
     deadline: MonotonicTime,
     on_complete: Callback,
-    /// The identity under which the batch has its sequence.
+    /// The producer id and epoch under which the batch's sequence was assigned. `None` if it has no sequence.
     producer: Option<ProducerIdentity>,
     is_in_doubt: bool,
     progress: Progress,
@@ -76,7 +78,7 @@ enum Progress {
     Acknowledged(Acknowledgement, LeaderEpoch),
     /// A pipelined attempt failed. The batch is queued again when the head completes.
     Held,
-    /// An attempt as the head failed.
+    /// An attempt that was not pipelined failed. The error determines whether the batch is retried.
     Rejected(Error),
 }
 
@@ -114,7 +116,7 @@ impl SendWindow {
         self.completed
     }
 
-    /// Returns `true` if the newest batch is waiting for its turn.
+    /// Returns `true` if the newest batch is waiting to be sent or resent.
     pub(super) fn has_backlog(&self) -> bool {
         self.batches.back().is_some_and(|batch| matches!(batch.progress, Progress::Queued | Progress::Held))
     }
@@ -167,7 +169,7 @@ impl SendWindow {
         }
     }
 
-    /// Abandons the attempts on a node that no longer leads. The leader epoch in their requests fences them.
+    /// Records the current leader, and abandons the attempts sent to a previous one. Their leader epoch fences them.
     fn set_leader(&mut self, leader: Option<(NodeId, LeaderEpoch)>) {
         let previous = std::mem::replace(&mut self.leader, leader);
         if previous == leader {
@@ -272,7 +274,8 @@ impl SendWindow {
         on_complete(result);
     }
 
-    /// Bumps the epoch if `used` is still current. For a transactional producer, the abort does that instead.
+    /// Bumps the producer epoch if `used` is still the current identity. A transactional producer gets its new epoch
+    /// from the abort instead.
     fn retire_epoch(&mut self, used: Option<ProducerIdentity>) {
         if let Some((current, _)) = self.next
             && used == Some(current)
@@ -359,14 +362,14 @@ const fn first_sequence(id: ProducerId) -> (ProducerIdentity, Sequence) {
     (ProducerIdentity { id, epoch: ProducerEpoch(0) }, Sequence(0))
 }
 
-/// A replica that is poisoned or closed loses its leadership, so those errors are retried too.
+/// Returns `true` if a retry may succeed. That includes a poisoned or closed replica, which loses its leadership.
 fn is_retriable(error: &Error) -> bool {
     matches!(error.kind(), ErrorKind::Retriable | ErrorKind::Poisoned)
         || is_routing_error(error)
         || matches!(error, Error::Closed { .. })
 }
 
-/// Returns `true` if `error` says that the transaction has ended, so that it is irrelevant what was written.
+/// Returns `true` if `error` means that the transaction cannot commit, so the batch's outcome no longer matters.
 const fn ends_transaction(context: &ProducerContext, error: &Error) -> bool {
     context.txn_manager.is_some()
         && matches!(

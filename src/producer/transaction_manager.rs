@@ -40,7 +40,7 @@ struct State {
     partitions: BTreeSet<(TopicId, u32)>,
     /// Set if a request to add partitions failed, but may still have taken effect.
     has_unconfirmed_partitions: bool,
-    /// Set if a request was sent whose receiver adds a partition.
+    /// Set once a produce or offset commit request was sent, since its receiver adds a partition to the transaction.
     is_enlisted: bool,
     /// The error that prevents the open transaction from committing.
     failure: Option<Error>,
@@ -102,7 +102,7 @@ impl TransactionManager {
         state.is_enlisted || state.has_unconfirmed_partitions || !state.partitions.is_empty()
     }
 
-    /// Returns `true` if the coordinator has added any partition to a transaction whose requests all succeeded.
+    /// Returns `true` if the transaction includes any partition. Valid only if all of its requests succeeded.
     pub(super) fn has_partitions(&self) -> bool {
         let state = self.state.lock();
         state.is_enlisted || !state.partitions.is_empty()
@@ -163,7 +163,8 @@ impl TransactionManager {
         match result {
             Ok(()) => state.partitions.extend(entries.iter().map(TxnPartition::key)),
             Err(error) => {
-                // `ConcurrentTransactions` means that the request had no effect, but a cluster may have sent several.
+                // `ConcurrentTransactions` means that the request had no effect. In a cluster, however, an earlier
+                // attempt may have succeeded.
                 state.has_unconfirmed_partitions |=
                     node.env().cluster().is_some() || !matches!(error, Error::ConcurrentTransactions);
                 return Err(error);

@@ -10,8 +10,10 @@ use bytes::Bytes;
 use super::encoder::LengthType;
 use super::error_details::DetailReader;
 
-/// Enough for the densest valid input: arrays of empty strings, or of little more than error codes.
+/// The bytes that decoding may allocate per byte of input. This suffices for the valid input that expands the most:
+/// arrays of empty strings, or of structs with little more than an error code.
 const BUDGET_PER_INPUT_BYTE: usize = 32;
+/// The bytes that decoding may allocate regardless of the input size.
 const BASE_BUDGET: usize = 256 << 10;
 
 /// The reason why a message is malformed.
@@ -157,7 +159,7 @@ impl<'a> Decoder<'a> {
         if self.input.remaining == 0 { Ok(()) } else { Err(DecodeError::new("trailing bytes")) }
     }
 
-    /// Must be called before allocating `bytes`.
+    /// Deducts `bytes` from the allocation budget. Must be called before allocating them.
     pub(super) fn charge(&mut self, bytes: usize) -> Result<(), DecodeError> {
         self.budget = self.budget.checked_sub(bytes).ok_or(DecodeError::new("memory limit exceeded"))?;
         Ok(())

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-/// Shorter byte strings are cheaper to copy than to send as chunks of their own.
+/// The size from which a byte string becomes its own chunk. Shorter ones are cheaper to copy.
 const MIN_SHARED_BYTES: usize = 512;
 
 /// An encoded message.
@@ -10,7 +10,7 @@ const MIN_SHARED_BYTES: usize = 512;
 pub(crate) struct Encoded {
     /// The message in Kafka's layout, as non-empty chunks.
     pub(crate) body: Vec<Bytes>,
-    /// The errors behind the non-zero error codes of the body, in order.
+    /// The variant and fields of the error for each non-zero error code in the body, in order.
     pub(crate) error_details: Vec<u8>,
 }
 
@@ -69,7 +69,7 @@ impl Encoder {
         self.buffer.push(value.to_le_bytes()[0]);
     }
 
-    /// A length that does not fit is written as an invalid one, so that the receiver rejects the message.
+    /// Writes a length prefix. If `length` does not fit, writes an invalid value so that the receiver rejects it.
     pub(super) fn put_length(&mut self, length: usize, length_type: LengthType) {
         match length_type {
             _ if self.is_flexible => self.put_unsigned_varint(length + 1),

@@ -32,7 +32,7 @@ pub(super) struct DetailReader<'a> {
     pub(super) rest: &'a [u8],
     /// The node that sent the details.
     pub(super) from: NodeId,
-    /// The number of errors that enclose the input.
+    /// The nesting depth of the error being read, which increases with each cause.
     pub(super) depth: u8,
 }
 
@@ -135,7 +135,7 @@ variants! {
     }
 }
 
-/// Implements [`Detail`] by converting to and from another type.
+/// Implements [`Detail`] by converting to and from another type. Each row is `Type as Other, |v| encode, decode;`.
 macro_rules! conversions {
     ($($type:ty as $other:ty, |$value:ident| $to:expr, $from:expr;)*) => {$(
         impl Detail for $type {
@@ -194,7 +194,7 @@ const IO_KINDS: &[io::ErrorKind] = &[
     io::ErrorKind::TimedOut,
 ];
 
-/// A kind that is not listed becomes `Other` or `InvalidInput`, whichever preserves its [`ErrorKind`].
+/// Returns the index in [`IO_KINDS`]. An unlisted kind becomes `Other` if it is retriable, and `InvalidInput` if not.
 fn io_kind_index(source: &io::Error) -> usize {
     IO_KINDS
         .iter()

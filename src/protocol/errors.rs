@@ -18,7 +18,7 @@ use super::sampler::Sampler;
 use crate::error::{Error, ErrorKind};
 use crate::types::NodeId;
 
-/// Causes that are nested more deeply keep only their code.
+/// The maximum nesting depth of decoded errors. Deeper causes keep only their error code.
 const MAX_DEPTH: u8 = 4;
 /// Once the side table has this size, further errors keep only their code.
 const MAX_TABLE_BYTES: usize = 4 << 20;

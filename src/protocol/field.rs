@@ -13,7 +13,7 @@ use crate::types::{Acks, IsolationLevel, LeaderEpoch, NodeId, Offset, ProducerEp
 
 /// A value in a message.
 pub(crate) trait Field: Debug {
-    /// Returns the default value. Ids have one here, although they do not implement `Default`.
+    /// Returns the default value. This replaces `Default`, which some id types do not implement.
     fn initial() -> Self
     where
         Self: Sized;
@@ -71,8 +71,8 @@ impl Null {
 
 const OUT_OF_RANGE: DecodeError = DecodeError::new("value out of range");
 
-/// Declares types that are encoded as integers. Each row has the default, the byte that is repeated for `None`, and the
-/// conversions to and from the integer.
+/// Implements [`Field`] for types that are encoded as integers. Each row is `Type as WireType = default, null_byte, |v|
+/// encode, decode;`. `None` is encoded by repeating `null_byte`.
 macro_rules! scalars {
     ($($type:ty as $wire:ty = $initial:expr, $null:literal, |$value:ident| $encode:expr, $decode:expr;)*) => {$(
         impl Field for $type {

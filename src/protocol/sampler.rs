@@ -32,7 +32,7 @@ impl Sampler {
         self.values.truncate(count);
     }
 
-    /// Offers ever smaller integers until `accept` returns `Some`.
+    /// Passes random integers of decreasing bit width to `accept` until it returns `Some`.
     pub(super) fn integer(&mut self, accept: &mut dyn FnMut(i128) -> Option<()>) {
         for bits in [63, 31, 15, 7, 1] {
             let candidate = self.random.below(1 << bits).into();

@@ -1,4 +1,4 @@
-//! Declares structs. The macro generates only a table of fields, which the functions here interpret.
+//! The macro that declares message structs. It generates only a table of fields, which [`Schema`] interprets.
 
 use std::ops::RangeInclusive;
 
@@ -93,7 +93,7 @@ pub(crate) struct FieldSpec {
     pub(crate) name: &'static str,
     pub(crate) versions: RangeInclusive<i16>,
     pub(crate) tag: Option<usize>,
-    /// Such a tagged field is never omitted, because its value is not compared with the default.
+    /// Whether the declaration specifies a default. A tagged field that has one is always written.
     pub(crate) has_custom_default: bool,
 }
 

@@ -84,7 +84,7 @@ fn malformed_messages_are_rejected() {
 
 #[test]
 fn decoded_memory_is_proportional_to_input() {
-    // Claims one group for each remaining byte.
+    // The array length claims about one group per remaining byte, which would need far more memory than the input.
     let bytes = [&[0, 0, 0, 0, 0x80, 0x80, 0x04][..], &vec![0; 1 << 16]].concat();
     assert_eq!(decode::<ConsumerGroupDescribeResponse>(&bytes).unwrap_err(), "memory limit exceeded in field groups");
 

@@ -58,7 +58,7 @@ pub struct FetchResponse {
 /// What a follower does with a response before it fetches again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FollowerAction {
-    /// Append the response's records, if any, and then advance two offsets.
+    /// Append the response's records, if any, and then advance the high watermark and the log start offset.
     Append {
         /// The new high watermark. The node limits it to the local log.
         high_watermark: Offset,

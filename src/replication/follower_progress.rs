@@ -1,4 +1,4 @@
-//! Tracks how much of the leader's log a follower has, and how long it has lacked the rest.
+//! Tracks how far a follower has replicated the leader's log, and for how long it has been lagging.
 
 use std::time::Duration;
 
@@ -21,7 +21,7 @@ pub(super) struct FollowerProgress {
 /// Bounds the age of the oldest record that a follower lacks, without storing the time of each append.
 #[derive(Clone, Copy, Debug)]
 struct Lag {
-    /// The follower is out of sync from `deadline` until it reaches `target`.
+    /// The offset that the follower must reach by `deadline` to stay in sync.
     target: Offset,
     deadline: MonotonicTime,
     /// The deadline for the records from `target` onwards, set when the first of them is appended.
@@ -57,7 +57,8 @@ impl FollowerProgress {
         self.deadline().is_none_or(|deadline| now < deadline)
     }
 
-    /// Records a fetch, unless it was sent before the follower's latest known restart.
+    /// Records a fetch, unless it was sent before the follower's latest known restart. `is_prefix` is whether the
+    /// follower's log is a prefix of the leader's.
     pub(super) fn record_fetch(&mut self, fetch: &Fetch, is_prefix: bool, log_end: Offset, now: MonotonicTime) {
         if fetch.node_epoch < self.node_epoch {
             return;

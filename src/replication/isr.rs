@@ -122,7 +122,7 @@ struct Leader {
     node_epoch: Option<u64>,
     /// An earlier leader may have committed any record below this offset.
     epoch_start_offset: Offset,
-    /// The highest value returned so far, which the log may not reflect yet.
+    /// The latest high watermark that `poll` returned. The log may not have applied it yet.
     high_watermark: Offset,
     has_min_isr: bool,
     followers: Vec<Follower>,
@@ -210,7 +210,8 @@ impl Leader {
         let needs_change = |follower: &Follower| match follower.membership {
             Membership::Member => !follower.belongs_in_isr(required, now),
             Membership::Outside => follower.belongs_in_isr(required, now),
-            // Only a new partition epoch removes the doubt, so even an unchanged ISR is proposed.
+            // An earlier proposal may still succeed until the partition epoch changes. Force that change by proposing
+            // even an unchanged ISR.
             Membership::Proposed | Membership::InDoubt => true,
         };
         if self.proposal != Proposal::Idle || !self.followers.iter().any(needs_change) {
@@ -267,7 +268,7 @@ enum Membership {
 }
 
 impl Follower {
-    /// Returns `true` if the follower is within the lag limit and has shown so since it last registered.
+    /// Returns `true` if the follower is within the lag limit, and has sent a valid fetch in its current node epoch.
     fn is_candidate(&self, now: MonotonicTime) -> bool {
         self.node_epoch == Some(self.progress.node_epoch())
             && self.progress.durable_offset().is_some()

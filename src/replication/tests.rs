@@ -17,6 +17,7 @@ fn epochs(entries: &[(i32, u64)]) -> &'static [(LeaderEpoch, Offset)] {
     entries.iter().map(|&(epoch, start)| (LeaderEpoch(epoch), Offset(start))).collect::<Vec<_>>().leak()
 }
 
+/// Returns a view of a fully durable log. `entries` lists its leader epochs as (epoch, start offset).
 fn log(start: u64, end: u64, entries: &[(i32, u64)]) -> LogView<'static> {
     LogView {
         log_start_offset: Offset(start),

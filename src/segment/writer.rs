@@ -189,7 +189,7 @@ impl Segment {
     /// - [`Error::Io`] if the append failed and the segment is unchanged.
     /// - [`Error::Poisoned`] if a failed write could not be rolled back. The caller must not append to the segment
     ///   again.
-    #[expect(clippy::inline_always, reason = "returns after a system call are mispredicted")]
+    #[expect(clippy::inline_always, reason = "the CPU mispredicts function returns that follow a system call")]
     #[inline(always)]
     pub fn append(&mut self, bytes: &[u8], headers: &[BatchHeader]) -> Result<()> {
         let position = self.size();

@@ -15,13 +15,13 @@ pub struct Sample {
     pub api_key: i16,
     pub version: i16,
     pub bytes: Bytes,
-    /// The path and value of each field that Kafka has too.
+    /// The path and value of each field that is part of Kafka's protocol.
     pub values: Vec<(String, String)>,
     /// The `Debug` output of the message.
     pub debug: String,
 }
 
-/// Returns a sample of every message that Kafka has too.
+/// Returns a sample of every message that is part of Kafka's protocol.
 #[must_use]
 pub fn samples(seed: u64) -> Vec<Sample> {
     let types = MESSAGE_TYPES.iter().filter(|kind| kind.api_key < FIRST_EXTENSION.cast_signed());

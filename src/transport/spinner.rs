@@ -1,8 +1,7 @@
 //! Polls briefly for a message before a thread blocks.
 //!
-//! Waking a blocked thread can take longer than a nearby node needs to answer. Yielding instead is cheap while the
-//! other runnable threads block soon, but loses a whole time slice to each one that does not. A slow yield therefore
-//! turns the polling off for a while.
+//! Waking a blocked thread can take longer than a nearby node needs to respond, so the thread first yields and polls a
+//! few times. On a busy machine, however, a yield can cost a whole time slice. A slow yield therefore pauses polling.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -10,7 +9,7 @@ use std::time::Duration;
 use crate::clock::Clock;
 
 const MAX_YIELDS: usize = 16;
-/// Longer than handling a message, and shorter than a time slice.
+/// The duration from which a yield counts as slow: longer than handling a message, and shorter than a time slice.
 const SLOW_YIELD: Duration = Duration::from_micros(500);
 /// The length of a pause as a multiple of the yield that caused it, which bounds the share of time that is lost.
 const PAUSE_FACTOR: u32 = 32;
@@ -19,7 +18,7 @@ const MAX_PAUSE: Duration = Duration::from_secs(1);
 /// Remembers whether yielding has recently been slow.
 #[derive(Debug, Default)]
 pub(crate) struct Spinner {
-    /// In monotonic nanoseconds.
+    /// The time at which polling resumes, in nanoseconds on the monotonic clock.
     paused_until: AtomicU64,
 }
 
@@ -29,7 +28,7 @@ impl Spinner {
         poll().or_else(|| (0..MAX_YIELDS).take_while(|_| self.try_yield(clock)).find_map(|_| poll()))
     }
 
-    /// Returns `false`, without yielding, during a pause.
+    /// Yields the thread and returns `true`, unless polling is paused.
     fn try_yield(&self, clock: &dyn Clock) -> bool {
         let before = clock.monotonic();
         if before.0 < self.paused_until.load(Ordering::Relaxed) {

@@ -281,7 +281,7 @@ fn topic_id_is_tagged_field_zero_of_version_four() {
 fn unfinished_sweep_distinguishes_offsets_by_topic_id() {
     let mut harness = Harness::new(&[("bills", 1000), ("orders", 1)]);
     harness.coordinator.use_topic_ids();
-    // These offsets use up the first step of the sweep.
+    // These offsets fill the first step of the sweep, so that it does not reach "orders" yet.
     let offsets = (0..1000).map(|index| (("bills", index).into(), offset_and_metadata(1))).collect();
     harness.run(Command::ResetOffsets { group: GROUP.to_owned(), offsets }).unwrap();
     harness.commit(None, "orders", 7).unwrap();

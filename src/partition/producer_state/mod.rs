@@ -289,8 +289,8 @@ impl ProducerState {
         self.entries.insert(id, producer).is_none()
     }
 
-    /// Completes the state from a snapshot with the completed transactions and recent batches of `replayed`, which is the
-    /// result of replaying part of the log up to the snapshot's offset.
+    /// Adds the completed transactions and recent batches that a snapshot omits. `replayed` is the result of replaying
+    /// part of the log up to the snapshot's offset.
     pub(super) fn restore_from_replay(&mut self, replayed: Self) {
         self.transactions.restore_unreplicated(replayed.transactions);
         let last_batch = |entry: &ProducerStateEntry| entry.recent_batches.last().map(|batch| batch.last_offset);

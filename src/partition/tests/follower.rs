@@ -200,6 +200,7 @@ fn batch_that_compaction_made_larger_than_decompression_limit_is_readable() {
 /// The batch is labelled as zstd but not compressed, so any attempt to decompress it fails.
 #[test]
 fn replication_and_recovery_never_decompress() {
+    // Byte 22 is the low byte of the attributes: 0x10 means transactional, and 0x04 means zstd.
     let bytes = patched(stored(transactional(0), 0, 0), 22, &[0x14]);
     let storage = MemoryStorage::new(1);
     let partition = open_replica(&storage, PartitionConfig::new());

@@ -118,6 +118,7 @@ fn follow(partition: &Partition, bytes: &[u8]) -> Result<()> {
     partition.append_from_leader(bytes, LeaderEpoch(i32::MAX))?.wait()
 }
 
+/// Returns the log start offset and the log end offset.
 fn bounds(partition: &Partition) -> (u64, u64) {
     (partition.log_start_offset().0, partition.log_end_offset().0)
 }

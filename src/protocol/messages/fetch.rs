@@ -30,7 +30,7 @@ structs! {
         replica_state: Option<ReplicaState> [tag 1],
     }
 
-    /// A follower's fetch. It has its own key, so that it never waits for consumers' fetches.
+    /// A follower's fetch. It has its own API key, so that it is never queued behind consumers' fetches.
     struct ReplicaFetchRequest {
         fetch: FetchRequest,
     }
@@ -108,7 +108,8 @@ structs! {
         log_end_offset: Option<Offset> [tag 10010],
         /// Every assigned replica has the records below this offset.
         fully_replicated_offset: Option<Offset> [tag 10011],
-        /// Whether a follower's position is outside the leader's log. Unlike with an error, the offsets are set.
+        /// Whether a follower's position is outside the leader's log. This is not an error code, because the follower
+        /// still needs the offsets in this response.
         is_out_of_range: bool [tag 10012],
     }
 

@@ -25,6 +25,7 @@ structs! {
         index: u32,
         records: Bytes,
         current_leader_epoch: Option<LeaderEpoch> [tag 10000],
+        /// Whether the batch was sent before the producer's previous batch was acknowledged.
         is_pipelined: bool [tag 10001],
     }
 

@@ -21,7 +21,7 @@ structs! {
     }
 
     struct PartitionStatsResponse {
-        /// In the order of the request.
+        /// One result per query, in the order of the request.
         partitions: Vec<PartitionStatsData>,
     }
 
@@ -52,6 +52,7 @@ structs! {
         age_ms: u64,
     }
 
+    /// The location of a committed offset in the log, from which consumer lag is computed.
     struct LocationData {
         log_start_offset: Offset,
         last_stable_offset: Offset,

@@ -13,7 +13,7 @@ structs! {
         transaction_timeout: Duration,
         producer_id: Option<ProducerId>,
         producer_epoch: Option<ProducerEpoch>,
-        /// The only epoch in which the request may run, so that a delayed attempt cannot fence its own retry.
+        /// The request is rejected in any other coordinator epoch, so that a delayed attempt cannot fence its retry.
         coordinator_epoch: Option<LeaderEpoch> [tag 10000],
     }
 

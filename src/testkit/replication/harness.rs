@@ -65,7 +65,7 @@ struct Replica {
     log: ModelLog,
     controller: ModelController,
     deadline: Option<MonotonicTime>,
-    /// The fetch that the leader's session remembers, and does not report again.
+    /// The fetch cached in the leader's fetch session. An identical fetch is not passed to the protocol again.
     session: Option<Fetch>,
     response: Option<Response>,
 }
@@ -93,12 +93,14 @@ impl Replica {
 struct Response {
     header: FetchResponse,
     records: Vec<ModelRecord>,
+    /// Whether the leader served the fetch, and the follower's log really is a prefix of the leader's.
     is_prefix: bool,
 }
 
 struct Proposal {
     change: IsrChange,
     outcome: Option<IsrOutcome>,
+    /// Whether the leader is still waiting for the outcome.
     is_awaited: bool,
 }
 

@@ -15,6 +15,7 @@ use harness::Step::{
 };
 use harness::{Factory, Harness, MAX_LAG, Step};
 
+/// The number of random steps per seed.
 const STEPS: u32 = 600;
 
 /// Checks that a protocol satisfies the [`Replication`] contract. `factory` creates the instance of one replica.
