@@ -37,6 +37,7 @@ pub(crate) struct Executor {
     clock: Arc<dyn Clock>,
     queue: Arc<RunQueue>,
     tasks: Mutex<Tasks>,
+    /// The wakers of the sleeping futures, by deadline and timer id.
     timers: Mutex<BTreeMap<(MonotonicTime, u64), Waker>>,
     next_timer: NextDeadline,
     next_id: AtomicU64,
@@ -130,8 +131,9 @@ impl Executor {
         poll_fn(|context| output.poll(context)).await
     }
 
-    /// Like [`Self::run_blocking`], for long reads that many tasks may start at once. They take turns, so that metadata
-    /// and heartbeats never queue behind them, and a cancelled task leaves no job waiting.
+    /// Like [`Self::run_blocking`], for long reads that many tasks may start at once. At most [`MAX_SCANS`] of them are
+    /// in the pool at a time, so that they cannot delay metadata updates or heartbeats. The others wait in their tasks,
+    /// so cancelling such a task leaves no job in the queue.
     pub(crate) async fn run_scan<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
         if self.blocking_jobs.lock().is_none() {
             return work();
@@ -226,7 +228,8 @@ impl Executor {
 
     fn poll_task(&self, task: Arc<TaskWaker>) {
         let id = task.id;
-        // Unlike a store, a swap acquires the changes made before wake-ups that found the task already queued.
+        // A waker that finds the task already queued only writes this flag. Using a swap instead of a store
+        // synchronizes with that write, so this poll sees the waker's earlier changes.
         task.is_queued.swap(false, Ordering::AcqRel);
         let Some(mut future) = self.tasks.lock().by_id.get_mut(&id).and_then(Option::take) else { return };
         let poll = self.catch_panic(|| future.as_mut().poll(&mut Context::from_waker(&Waker::from(task))));

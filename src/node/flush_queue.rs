@@ -86,7 +86,7 @@ impl FlushQueue {
 #[derive(Debug)]
 enum FlushMessage {
     Partition(Arc<PartitionFlusher>),
-    /// Sync now. At most one request per partition is queued.
+    /// A request to sync the partition immediately. At most one request per partition is queued.
     Request(Arc<PartitionFlusher>),
     Stop,
 }

@@ -20,6 +20,7 @@ use crate::protocol::{
 };
 use crate::types::{TopicId, TopicPartition, check_topic_name};
 
+// The member epochs that have a special meaning in a heartbeat (KIP-848).
 const JOIN_EPOCH: i32 = 0;
 const LEAVE_EPOCH: i32 = -1;
 const STATIC_LEAVE_EPOCH: i32 = -2;
@@ -88,7 +89,7 @@ pub(super) fn encode_heartbeat_reply(reply: Reply) -> ConsumerGroupHeartbeatResp
     let left =
         ConsumerGroupHeartbeatResponse { member_epoch: LEAVE_EPOCH, ..ConsumerGroupHeartbeatResponse::default() };
     let Reply::Heartbeat(response) = reply else { return left };
-    // The codec rounds up, which would extend the leases.
+    // The codec rounds up to whole milliseconds, which would let the member keep its partitions for too long.
     let round_down = |lease: Duration| Duration::new(lease.as_secs(), lease.subsec_millis() * 1_000_000);
     ConsumerGroupHeartbeatResponse {
         member_epoch: response.epoch.to_i32(),

@@ -162,7 +162,8 @@ impl LogManager {
                 _ => {}
             }
         }
-        // An entry without a directory would look like a lost replica. On a full disk, deleting must come first.
+        // Save the checkpoints first, because an entry without a directory would look like a lost replica after a
+        // crash. Ignore a failure, because on a full disk the save can succeed only after the deletion.
         drop(self.checkpoints.save());
         let results = self.scheduler.parallel_map(&strays, |(name, id)| {
             self.log_dir.empty_partition(name)?;
@@ -173,7 +174,8 @@ impl LogManager {
         results.into_iter().fold(result, Result::and)
     }
 
-    /// Returns `true` if a replica that is not open has existed before, and is now missing or was poisoned.
+    /// Returns `true` if a replica that is about to be opened may have lost data: it has a checkpoint, but its topic id
+    /// is missing or unreadable, or one of its syncs failed.
     pub(super) fn is_suspect(&self, request: &PartitionToOpen<'_>) -> bool {
         let name = request.name();
         let was_poisoned =
@@ -309,7 +311,7 @@ impl LogManager {
     }
 }
 
-/// A partition in the metadata.
+/// Identifies a partition to open or create by its topic's metadata and its index.
 pub(super) struct PartitionToOpen<'c> {
     pub(super) metadata: &'c TopicImage,
     pub(super) index: u32,

@@ -12,8 +12,8 @@
 //! A snapshot is made durable first. The Raft log is then appended again with a snapshot marker, and the older segments
 //! are deleted. Corruption in the middle of this partition fails the open, because truncating it would lose topics.
 //!
-//! A snapshot from another voter is ahead of the log, so it cannot replace the latest one until the log has its marker.
-//! Until then it is kept in `received.taffrail`, in the same format.
+//! A snapshot from another voter is ahead of the local log, so it cannot replace the current snapshot until its marker
+//! has been appended to the log. Until then it is kept in `received.taffrail`, in the same format.
 
 use std::path::Path;
 use std::sync::Arc;

@@ -404,7 +404,8 @@ impl Node {
         self.log_manager.topics()
     }
 
-    /// Returns a topic, which must have `partition` if one is given. Catches up with the controller before it fails.
+    /// Returns a topic, which must have `partition` if one is given. If either is unknown, catches up with the
+    /// controller's metadata and looks again.
     pub(crate) fn find_topic(&self, name: &str, partition: Option<u32>) -> Result<Arc<Topic>> {
         let find = || -> Result<_> {
             let topic = self.local_topics().get(name)?;

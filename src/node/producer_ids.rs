@@ -84,7 +84,8 @@ impl ProducerIdManager {
         if let Some(id) = self.try_allocate() {
             return Ok(id);
         }
-        // Concurrent callers each get a block, and the rest of all but the last is discarded.
+        // Concurrent callers each request a block. The last block to arrive replaces the others, whose remaining ids
+        // are never used.
         let block = member.allocate_producer_ids(deadline).await?;
         let mut available = self.available.lock();
         available.block = block;

@@ -4,8 +4,8 @@
 //! with the groups' committed offsets, and reports unread records that were deleted because a hold exceeded its size
 //! limit.
 //!
-//! In a cluster, leaders enforce the holds. The end of each maintenance pass requests the offsets that the next one
-//! uses, so no pass waits for a coordinator. A group whose offsets have not arrived holds everything.
+//! In a cluster, leaders enforce the holds. Each maintenance pass ends by requesting the offsets for the next pass, so
+//! no pass waits for a coordinator. If a group's offsets have not arrived, its hold covers all records.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
@@ -25,7 +25,8 @@ use crate::sync::Mutex;
 use crate::trace;
 use crate::types::{Offset, TopicPartition};
 
-/// The time after its request at which a group's offsets count as unknown, because they may have been reset.
+/// How long a group's offsets remain usable after they were requested. Older offsets count as unknown, because they may
+/// have been reset since.
 const MAX_OFFSET_AGE: Duration = Duration::from_secs(5);
 
 /// A request for a group's offsets, and the time at which it expires.

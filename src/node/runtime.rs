@@ -145,7 +145,7 @@ impl<K: CoordinatorKind> CoordinatorRuntime<K> {
         loop {
             match router.call_leader(&self.topics, topic.id, index, deadline, &mut attempt).await {
                 Err(error @ (Error::NotEnoughReplicas { .. } | Error::NotEnoughReplicasAfterAppend { .. })) => {
-                    // Once an attempt has appended, the outcome stays unknown.
+                    // If an earlier attempt appended its records, keep that error, because they may still be committed.
                     let appended =
                         isr_error.filter(|error| matches!(error, Error::NotEnoughReplicasAfterAppend { .. }));
                     let error = appended.unwrap_or(error);

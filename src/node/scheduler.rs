@@ -40,7 +40,8 @@ use crate::transport::Spinner;
 pub(crate) const COMPLETION_POLL_INTERVAL: Duration = Duration::from_millis(5);
 const PANICKED: &str = "the node stopped because a background task panicked; close the log and open it again";
 const FLUSH_THREADS: usize = 2;
-/// One each for applying metadata, syncing the metadata log and recovering replicas, plus those for scans.
+/// The size of the blocking pool: one thread each for applying metadata, syncing the metadata log and recovering
+/// replicas, plus the threads for [`Executor::run_scan`].
 const BLOCKING_THREADS: usize = 3 + MAX_SCANS;
 /// The longest that the network thread waits for a frame before it checks for shutdown.
 const NETWORK_THREAD_WAIT: Duration = Duration::from_millis(100);
@@ -362,7 +363,8 @@ impl Scheduler {
         self.node_tasks.get().into_iter().flat_map(|tasks| &tasks.coordinators).filter_map(Weak::upgrade)
     }
 
-    /// The coordinators of a failed node do nothing, so their expired deadlines would keep the timer thread spinning.
+    /// Returns the coordinators, or none if the node has failed. A failed node's coordinators do no work, so their
+    /// expired deadlines would keep the timer thread spinning.
     fn running_coordinators(&self) -> impl Iterator<Item = Arc<dyn ScheduledTask>> {
         self.coordinators().filter(|_| self.env.failure().is_none())
     }

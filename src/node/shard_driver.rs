@@ -479,7 +479,7 @@ pub(super) fn warn_load_failed(partition: &Partition, error: &Error) {
     trace::warn(partition.path(), || format!("failed to load coordinator state: {error}"));
 }
 
-/// Replaces the errors that an election or a reload resolves, so that clients retry.
+/// Converts the errors that an election or a reload can resolve to [`Error::NotCoordinator`], so that clients retry.
 fn to_client_error(name: &TopicPartition, error: Error) -> Error {
     match error {
         Error::NotEnoughReplicas { .. }

@@ -43,7 +43,7 @@ pub(super) struct Startup {
     pub(super) was_clean: bool,
     pub(super) checkpoints: Arc<OffsetCheckpoints>,
     pub(super) node_id: NodeId,
-    /// Unlike the configured seed, this does not repeat the ids of earlier runs.
+    /// The seed for this run. It is derived from the configured seed so that the ids of earlier runs are not repeated.
     pub(super) seed: u64,
     pub(super) mode: StartupMode,
 }

@@ -20,7 +20,8 @@ use crate::protocol::{
 };
 use crate::types::{NodeId, TopicId};
 
-/// The longest that the result of one batch waits for the rest of its request. The remaining batches time out.
+/// How long a response waits for the remaining batches once the first batch has a result. Batches that are still
+/// pending then fail with a timeout.
 const MAX_RESULT_DELAY: Duration = Duration::from_millis(250);
 
 pub(crate) struct ProduceHandler {

@@ -16,7 +16,7 @@ use crate::state_machine::ProducerIdentity;
 use crate::txn::STATE_TOPIC;
 use crate::types::{TopicId, TopicPartition, check_topic_name};
 
-/// The most partitions that one request may name.
+/// The maximum number of partitions in one request.
 const MAX_PARTITIONS: usize = 1 << 20;
 
 pub(in crate::node) fn register(router: &Router, coordinator: &Arc<ClusterCoordinator>) {

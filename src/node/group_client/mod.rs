@@ -112,7 +112,7 @@ impl GroupClient {
         self.send_pending_leaves();
         let seed = self.env.next_seed();
         if self.is_standalone() {
-            // Earlier members have written records.
+            // Every join appends records, so the log end offset differs from the one that earlier members used.
             return Ok(mix_seed(seed, self.coordinator.log_end_offset(group).map_or(0, |end| end.0)));
         }
         let node_seed = mix_seed(seed, self.env.node_id().0.into()).rotate_left(32);
@@ -168,7 +168,8 @@ impl GroupClient {
 
 /// Offsets.
 impl GroupClient {
-    /// Starts an offset commit. In a cluster, raises `signal` when it finishes, and concurrent commits may be reordered.
+    /// Starts an offset commit. In a cluster, `signal` is raised when the commit finishes, and concurrent commits may
+    /// be reordered.
     pub(crate) fn begin_commit(
         &self,
         group: &str,
@@ -390,7 +391,8 @@ impl GroupClient {
             self.controller.sync_metadata(deadline).await?;
         }
         let attempt = |leader: Leader| async move {
-            // A topic that the coordinator does not know is retried only while this node knows it.
+            // The inner error is not retried. If only the coordinator lacks a topic, its metadata may be stale. If this
+            // node lacks it too, the topic was deleted.
             if let Err(error) = check_topics() {
                 return Ok(Err(error));
             }
@@ -451,7 +453,7 @@ pub(crate) struct PendingReply<T> {
     group: String,
     responder: Responder<Reply>,
     convert: fn(Reply) -> Result<T>,
-    /// `None` in a standalone log.
+    /// The task that sends and retries the request, or `None` in a standalone log.
     task: Option<Task<()>>,
 }
 

@@ -40,7 +40,8 @@ use crate::types::{LeaderEpoch, Offset, TopicId, TopicPartition};
 
 pub(crate) use local_members::{LocalMember, LocalMembers};
 
-/// In a cluster, the heartbeat interval during a rebalance. Members on other nodes learn of changes only by asking.
+/// The heartbeat interval during a rebalance in a cluster. It is short, because members on other nodes learn of
+/// assignment changes only from heartbeat responses.
 const FAST_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Manages the consumer groups and committed offsets stored in `__consumer_offsets`.
@@ -49,7 +50,8 @@ pub(crate) struct GroupCoordinator {
     runtime: Arc<CoordinatorRuntime<GroupContext>>,
     shard_metadata: ShardMetadata,
     members: LocalMembers,
-    /// Set in a cluster, where an offset commit can arrive long after its transaction has ended.
+    /// Verifies transactional offset commits. It is set only in a cluster, where a commit can arrive long after its
+    /// transaction has ended.
     txn_verifier: OnceLock<Weak<dyn TransactionVerifier>>,
 }
 
@@ -137,10 +139,12 @@ impl GroupCoordinator {
             .await
     }
 
-    /// Shortens a member's lease so that it ends before a successor of this coordinator can remove the member.
+    /// Shortens the session timeout in a heartbeat response, so that the member stops using its partitions before a
+    /// successor of this coordinator can remove it from the group.
     ///
-    /// A heartbeat that writes nothing does not prove that this node still leads. A successor was elected after the
-    /// leadership was last confirmed, and then waits for the configured session timeout.
+    /// A heartbeat that writes nothing does not prove that this node is still the leader. However, any successor was
+    /// elected after this node's leadership was last confirmed, and waits a full session timeout before it removes a
+    /// member.
     fn limit_lease(
         &self,
         context: &GroupContext,
@@ -314,7 +318,7 @@ impl fmt::Debug for GroupCoordinator {
 
 /// Gives the group coordinator access to the transaction coordinators.
 pub(super) trait TransactionVerifier: Send + Sync {
-    /// Adds partitions to the producer's transaction, or fails if that has ended.
+    /// Adds partitions to the producer's transaction, or fails if the transaction has ended.
     fn verify<'a>(
         &'a self,
         id: &'a str,

@@ -18,10 +18,10 @@ use crate::error::{Error, Result};
 use crate::partition::RawFetch;
 use crate::types::{IsolationLevel, LeaderEpoch, NodeId, Offset};
 
-/// How long a call that can do without a result waits for a node that may be down.
+/// The timeout of calls with [`RetryPolicy::BestEffort`].
 const BEST_EFFORT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How hard a call tries to get a result for every partition.
+/// Determines how long a call retries the partitions whose leaders are unavailable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RetryPolicy {
     /// Retries for the cluster's `api_timeout`, which outlasts a failover.
@@ -57,8 +57,11 @@ impl PartitionClient {
         }
     }
 
-    /// Fetches from `node` until it responds and, unless `limits.max_wait` is zero, has something to report. Has no
-    /// results for the queries after the size limit. The caller must drop the future when the leaders change.
+    /// Fetches from `node`, retrying until it responds. Unless `limits.max_wait` is zero, also repeats the fetch until
+    /// a partition makes progress or fails.
+    ///
+    /// Returns fewer results than queries if the size limit is reached. The caller must drop the future when the
+    /// leaders change.
     pub(crate) async fn fetch_from(
         &self,
         node: NodeId,
@@ -73,7 +76,8 @@ impl PartitionClient {
                 Ok(results) if limits.max_wait.is_zero() || has_progress_or_error(queries, &results) => return results,
                 Ok(_) => {
                     backoff.reset();
-                    // The router limits outstanding calls. Let a waiting fetch go first, or idle consumers starve it.
+                    // The router limits the number of outstanding calls. Yield to any fetch that is waiting for a slot,
+                    // so that idle consumers cannot starve it.
                     yield_now().await;
                 }
                 Err(error) if is_routing_error(&error) => self.executor.sleep(backoff.next_delay()).await,
@@ -150,7 +154,7 @@ impl PartitionClient {
         if self.env.cluster().is_none() {
             return attempt(self.env.node_id(), queries.to_vec()).await;
         }
-        // Each leader's share is retried on its own, so that a node that is down does not delay the others.
+        // The queries for each leader are retried separately, so that a node that is down does not delay the others.
         let mut shares: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for (index, query) in queries.iter().enumerate() {
             shares.entry(self.leader(query).ok().map(|(node, _)| node)).or_default().push((index, *query));
@@ -161,7 +165,8 @@ impl PartitionClient {
         results.into_values().collect()
     }
 
-    /// Repeats numbered queries until they have no routing error. At the deadline, returns their last errors.
+    /// Retries each query until its result is not a routing error, or the deadline passes. Each query is paired with
+    /// its index in the original call, which is also the key of its last result.
     async fn retry<T: Copy + Send + Sync, R: Clone + Send + Sync>(
         &self,
         mut pending: Vec<(usize, PartitionQuery<T>)>,
@@ -207,7 +212,7 @@ impl PartitionClient {
         }
     }
 
-    /// Waits until one of the queries names an old leader epoch.
+    /// Waits until the leader epoch of any query differs from the one in this node's metadata.
     async fn leader_change<T>(&self, queries: &[PartitionQuery<T>]) {
         let is_stale =
             |query: &PartitionQuery<T>| self.leader(query).ok().map(|(_, epoch)| epoch) != query.leader_epoch;

@@ -36,7 +36,7 @@ pub(crate) struct AppendOptions {
     pub(crate) deadline: MonotonicTime,
 }
 
-/// The position of an acknowledged batch. For a retry, it is that of the original.
+/// The position of an acknowledged batch. For a duplicate, this is the position of the original batch.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Acknowledgement {
     pub(crate) base_offset: Offset,
@@ -127,7 +127,8 @@ impl LeaderAppender {
                 });
             }
             let appended = match partition.append_encoded(&batch, AppendOrigin::VerifiedClient, options.leader_epoch) {
-                // Either a marker or an abandoned attempt has cleared the guard. A retry finds out which.
+                // The guard was cleared, either by a transaction marker or by an abandoned attempt. Return a retriable
+                // error, so that the next attempt asks the coordinator whether the transaction has ended.
                 Err(Error::TransactionAborted) => Err(Error::ConcurrentTransactions),
                 other => other,
             }?;
@@ -141,7 +142,8 @@ fn check_replicas(replica: &Replica, acks: Acks) -> Result<()> {
     if acks == Acks::All { replica.check_min_isr() } else { Ok(()) }
 }
 
-/// Waits for what `acks` requires. A duplicate waits too, because its original may not be committed yet.
+/// Returns a future that completes once the append satisfies `acks`. A duplicate batch waits too, because the original
+/// may not be committed yet.
 fn acknowledge(replica: &Arc<Replica>, appended: &AppendInfo<'_>, acks: Acks) -> Attempt {
     let acknowledgement = Acknowledgement { base_offset: appended.offsets.start, append_time: appended.append_time };
     if acks != Acks::All {
@@ -159,7 +161,8 @@ struct TransactionStart {
 }
 
 impl TransactionStart {
-    /// Ignores any verification guard, because the attempt that set it may still be waiting for the coordinator.
+    /// Returns `Some` if the batch would start a transaction in `partition`. An existing verification guard does not
+    /// count as an open transaction, because the attempt that set it may still be waiting for the coordinator.
     fn of(partition: &Partition, header: &BatchHeader) -> Option<Self> {
         let (id, epoch, sequence) = (header.producer_id()?, header.producer_epoch()?, header.base_sequence()?);
         (header.is_transactional() && partition.open_transaction_epoch(id) != Some(epoch))

@@ -17,10 +17,10 @@ use crate::record::builder::BatchBuilder;
 use crate::sync::{Mutex, Notify};
 use crate::types::{Acks, NodeId, TopicId};
 
-/// The total size of the batches in a request, unless it has only one (Kafka: `max.request.size`).
+/// The maximum total size of the batches in a request. A larger batch is sent alone. Kafka: `max.request.size`.
 const MAX_REQUEST_BYTES: usize = 1 << 20;
 
-/// Makes single attempts. The producer decides what to retry.
+/// Sends batches to their leaders. It never retries, because the producer decides which batches to send again.
 pub(crate) struct ProduceClient {
     executor: Arc<Executor>,
     router: Arc<Router>,
@@ -40,7 +40,8 @@ pub(crate) struct Destination<'a> {
     pub(crate) leader: &'a Leader,
     /// Whether the batch before this one has not been acknowledged.
     pub(crate) is_pipelined: bool,
-    /// Retries are grouped separately, so that a stalled partition does not keep delaying the others.
+    /// Whether the batch was sent before. Retries go in separate requests, so that a stalled partition does not keep
+    /// delaying the others.
     pub(crate) is_retry: bool,
 }
 
@@ -75,7 +76,8 @@ impl ProduceClient {
     }
 
     fn send_remote(&self, to: Destination<'_>, batch: &mut BatchBuilder) -> Result<Attempt> {
-        // The leader times out a batch that holds up the rest of its request, so it must be safe to retry.
+        // The leader times out a batch that delays the rest of its request. A batch may therefore share a request only
+        // if it does not wait for replication, or is idempotent and can be retried safely.
         let can_share = self.acks != Acks::All || batch.seal(None)?.producer_id().is_some();
         let data = PartitionProduceData {
             index: to.partition,
@@ -121,8 +123,10 @@ struct PendingRequest {
     _task: Task<()>,
 }
 
+/// The state that a request's task shares with the attempts of its batches.
 #[derive(Default)]
 struct Exchange {
+    /// The batches to send, or `None` once the task has taken them.
     unsent: Mutex<Option<RequestBatches>>,
     response: OnceLock<Result<ProduceResponse>>,
     responded: Notify,

@@ -1,4 +1,4 @@
-//! Takes producers' batches to the leaders of their partitions.
+//! Delivers producers' batches to the leaders of their partitions.
 //!
 //! In a cluster, a producer's [`ProduceClient`] passes each batch to the [`LeaderAppender`] of the leading node, either
 //! directly or in a request. In a standalone log, the producer calls a [`StandaloneLeader`].

@@ -12,7 +12,7 @@ use crate::types::{Offset, ProducerId};
 pub(crate) struct StandaloneLeader(Partition);
 
 impl StandaloneLeader {
-    /// Returns `None` in a cluster.
+    /// Returns the leader of a standalone log's partition, or `None` in a cluster.
     pub(crate) fn of(route: &Route) -> Option<Self> {
         route
             .replica

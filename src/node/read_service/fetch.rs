@@ -16,7 +16,8 @@ use crate::types::{IsolationLevel, NodeId};
 
 /// The size limit of a response, which its last batch can exceed. Kafka: `fetch.max.bytes`.
 pub(crate) const MAX_FETCH_BYTES: usize = 4 << 20;
-/// More than a node can have outstanding, so only abandoned fetches make it reach this limit.
+/// The maximum number of waiting fetches from one node. It exceeds the router's limit on outstanding calls, so it is
+/// reached only if the node has abandoned some fetches.
 const MAX_PARKED_PER_CLIENT: usize = 300;
 
 /// The options that apply to all partitions of a fetch.
@@ -50,7 +51,8 @@ pub(super) fn read(
 
 /// Returns whether the consumer can act on any of the results.
 ///
-/// Routing errors do not count. They end when the metadata of one of the two nodes changes, and both watch for that.
+/// Routing errors do not count. They are resolved by a metadata change on the consumer's node or on the serving node,
+/// and both nodes already watch for such changes.
 pub(crate) fn has_progress_or_error(queries: &[PartitionQuery<FetchSpec>], results: &[Result<RawFetch>]) -> bool {
     queries.iter().zip(results).any(|(query, result)| match result {
         Ok(fetched) => fetched.next_offset > query.spec.offset,
@@ -58,7 +60,7 @@ pub(crate) fn has_progress_or_error(queries: &[PartitionQuery<FetchSpec>], resul
     })
 }
 
-/// The fetches that wait for records.
+/// The fetches that wait for records, like Kafka's fetch purgatory.
 ///
 /// A consumer abandons its fetch without notice when it seeks or is dropped. To keep such fetches from piling up, the
 /// oldest one from a node is answered early when that node has too many.

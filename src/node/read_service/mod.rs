@@ -25,7 +25,7 @@ pub(crate) use fetch::{FetchLimits, MAX_FETCH_BYTES, has_progress_or_error};
 pub(crate) use stats::{LeaderStats, LocateSpec};
 
 pub(super) const MAX_PARTITIONS_PER_REQUEST: usize = 100_000;
-/// The allowance for network delays during a confirmation.
+/// The extra time allowed for network delays while this node confirms its leadership.
 const CONFIRMATION_MARGIN: Duration = Duration::from_millis(750);
 
 /// The part of a request that concerns one partition.
@@ -53,7 +53,8 @@ impl<T> PartitionQuery<T> {
         topics.get_by_id(self.topic_id)?.replica(self.partition).cloned()
     }
 
-    /// Calls `read` with the leader's log. A loss of leadership takes precedence over the error that it causes.
+    /// Calls `read` with the local leader. If `read` fails and the replica is no longer the leader, returns the
+    /// leadership error instead.
     fn read<R>(&self, topics: &LocalTopics, read: impl FnOnce(&Replica) -> Result<R>) -> Result<R> {
         read(&*self.leader(topics)?).map_err(|error| self.leader(topics).err().unwrap_or(error))
     }
@@ -113,7 +114,8 @@ impl ReadService {
         &self.losses
     }
 
-    /// Waits up to `limits.max_wait` for something to report. Has no results for the queries after the size limit.
+    /// Reads the partitions, waiting up to `limits.max_wait` for one of them to make progress or fail. Returns fewer
+    /// results than queries if the size limit is reached.
     pub(super) async fn fetch(
         &self,
         client: NodeId,
@@ -186,7 +188,8 @@ impl ReadService {
         let read_at = self.executor.now();
         let is_followed = |leader: &Arc<Replica>| leader.leadership_confirmed_at(self.executor.now()) >= Some(read_at);
 
-        // Idle followers need two fetches.
+        // A fetch confirms the leadership only as of the previous response, so an idle follower may need two long
+        // polls.
         let timeout = cluster.max_fetch_wait.saturating_mul(2).saturating_add(CONFIRMATION_MARGIN);
         let deadline = read_at.after(timeout.min(cluster.request_timeout / 2));
         let all_followed = || leaders.iter().all(is_followed);

@@ -8,7 +8,8 @@ use crate::partition::{AppendTotals, OffsetLocation, Partition, PartitionStats, 
 use crate::protocol::{LocationData, LossData, PartitionStatsData};
 use crate::types::{LeaderEpoch, Offset, Timestamp};
 
-/// The most aborted data and markers to skip in search of the next record. Beyond this, its timestamp is estimated.
+/// The maximum size of the aborted batches and transaction markers to skip when searching for the next visible record.
+/// If the limit is reached, the record's timestamp is estimated.
 const MAX_SKIPPED_BYTES: usize = 16 << 20;
 
 /// A group's committed offset, to be located in the log.
@@ -26,9 +27,10 @@ pub(crate) struct LocateSpec {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct LeaderStats {
     pub(crate) stats: PartitionStats,
-    /// Comparable only within one `leader_epoch`, because each replica counts from when it was opened.
+    /// The number of records and bytes appended. Values are comparable only within one `leader_epoch`, because each
+    /// replica starts counting when it is opened.
     pub(crate) appended: AppendTotals,
-    /// `None` in a standalone log.
+    /// The leader epoch in which the statistics were read, or `None` in a standalone log.
     pub(crate) leader_epoch: Option<LeaderEpoch>,
     pub(crate) compaction_error: Option<Error>,
     pub(crate) losses: Vec<RecentLoss>,

@@ -18,7 +18,7 @@ impl Backoff {
         Self::starting_at(INITIAL_DELAY)
     }
 
-    /// If `initial` is above the maximum, the delay is constant.
+    /// Creates a backoff that starts at `initial`. If that exceeds the maximum delay, every delay equals `initial`.
     pub(crate) const fn starting_at(initial: Duration) -> Self {
         Self { initial, delay: initial }
     }

@@ -1,6 +1,7 @@
 //! The format of the frames that nodes exchange.
 //!
-//! Integers are big-endian. Every version starts with these fields, so that any two nodes can reject each other:
+//! Integers are big-endian. Every protocol version starts with these fields, so that a node can reject a frame of any
+//! version in a way that the sender understands:
 //!
 //! ```text
 //! u32  CRC-32C of the rest of the frame
@@ -32,6 +33,7 @@ pub(super) const MAX_PAYLOAD_BYTES: usize = MAX_FRAME_BYTES - (1 << 20);
 pub(super) const NO_SESSION: u64 = 0;
 const MAX_CLUSTER_ID_BYTES: usize = 1 << 16;
 
+// The values of a frame's `kind` field.
 const REJECTION: u8 = 0;
 const REQUEST: u8 = 1;
 const PROBE: u8 = 2;
@@ -53,7 +55,7 @@ pub(super) struct Envelope {
 /// Identifies a call. The callee copies it into its replies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct CallId {
-    /// Differs each time the caller starts.
+    /// A random id that changes each time the calling node starts.
     pub(super) incarnation: u64,
     pub(super) session: u64,
     pub(super) correlation_id: u64,
@@ -77,6 +79,7 @@ pub(super) enum Query {
     Probe {
         attempt: u32,
     },
+    /// Requests the cached response again, after [`Reply::Completed`] has shown that it was lost.
     ResendResponse,
 }
 
@@ -88,7 +91,8 @@ pub(super) enum Reply {
     Missing {
         attempt: u32,
     },
-    /// The response was sent before the probe arrived, and is too large to repeat unless it was lost.
+    /// The response was sent before the probe arrived. It is too large to repeat for every probe, so the caller must
+    /// send [`Query::ResendResponse`] if it has not received it.
     Completed {
         attempt: u32,
     },
@@ -102,7 +106,7 @@ pub(super) enum Reply {
 #[derive(Clone, Debug)]
 pub(super) struct Window {
     pub(super) next_id: u64,
-    /// Ascending, and below `next_id`.
+    /// The correlation ids of the outstanding calls, in ascending order. All are below `next_id`.
     pub(super) outstanding: Vec<u64>,
 }
 
@@ -191,6 +195,7 @@ pub(super) fn encode_rejection(call: CallId, cluster_id: &str) -> Frame {
 
 fn start_header(kind: u8, call: CallId, cluster_id: &str) -> Vec<u8> {
     let mut header = Vec::with_capacity(160);
+    // A placeholder for the checksum, which `seal` fills in.
     header.put_u32(0);
     header.put_u16(VERSION);
     header.put_u8(kind);

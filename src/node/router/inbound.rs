@@ -8,13 +8,14 @@ use crate::clock::MonotonicTime;
 use crate::transport::MAX_FRAME_BYTES;
 use crate::types::NodeId;
 
-/// Beyond this, the least recently used session is evicted.
+/// The maximum number of sessions. Opening another one evicts the least recently used session.
 pub(super) const MAX_SESSIONS: usize = 1024;
-/// Beyond this, requests are dropped, and their callers retransmit them.
+/// The maximum number of running handlers per API key. Further requests are dropped, and their callers retransmit them.
 pub(super) const MAX_HANDLERS_PER_API: usize = 4096;
-/// The same limit for the total size of the requests that are being handled.
+/// The maximum total size of the requests that are being handled, per API key. Further requests are dropped.
 const MAX_REQUEST_BYTES_PER_API: usize = 2 * MAX_FRAME_BYTES;
-/// Cached responses keep deleted segments mapped, so they expire even if the caller never acknowledges them.
+/// How long a response stays cached if the caller never acknowledges it. Responses must expire, because they can keep
+/// deleted segments memory-mapped.
 pub(super) const RESPONSE_RETENTION: Duration = Duration::from_secs(5);
 /// The limit on the total size of a session's large responses.
 const MAX_CACHED_BYTES: usize = MAX_FRAME_BYTES;
@@ -55,7 +56,8 @@ pub(super) enum Action {
 }
 
 impl Inbound {
-    /// Session ids count up from `incarnation`, which is random, so they do not repeat after a restart.
+    /// Creates an empty state. Session ids count up from the random `incarnation`, so they do not repeat after a
+    /// restart.
     pub(super) const fn new(incarnation: u64) -> Self {
         Self { last_session_id: incarnation, sessions: BTreeMap::new(), running: BTreeMap::new() }
     }
@@ -139,7 +141,7 @@ struct Session {
     last_used: MonotonicTime,
     /// The highest `next_id` of any window. A lower id that is not in `calls` never runs.
     next_id: u64,
-    /// A subset of the newest window, which bounds its size.
+    /// The calls by correlation id. Only calls in the newest [`Window`] are kept, which bounds the size of the map.
     calls: BTreeMap<u64, CallState>,
 }
 
@@ -156,7 +158,8 @@ enum CallState {
 }
 
 impl Session {
-    /// Windows can be applied in any order, because a finished call never becomes outstanding again.
+    /// Forgets the calls that the caller no longer waits for, and adds its new calls. Windows can be applied in any
+    /// order, because a finished call never becomes outstanding again.
     fn apply(&mut self, window: &Window) {
         self.calls.retain(|id, _| *id >= window.next_id || window.outstanding.binary_search(id).is_ok());
         let new_ids = window.outstanding.iter().filter(|id| **id >= self.next_id);

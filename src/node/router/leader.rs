@@ -103,7 +103,8 @@ impl<'a> LeaderCall<'a> {
         Leader::find(self.topics, self.topic, self.partition)
     }
 
-    /// Waits until an attempt must be abandoned. A local replica reports the loss of its leadership itself.
+    /// Returns a timeout error once the deadline passes or a remote leader is replaced. A local leader is not watched,
+    /// because the attempt itself fails if the replica loses its leadership.
     async fn give_up_on(&self, leader: &Leader) -> Error {
         let replaced = async {
             match leader.replica {

@@ -10,8 +10,8 @@
 //!
 //! # Protocol
 //!
-//! The callee gives each caller a *session*, in which it remembers the state of the caller's outstanding calls. It
-//! runs only requests that name a current session, so after a restart it never runs a frame from before.
+//! The callee gives each caller a *session*, in which it remembers the state of the caller's outstanding calls. It runs
+//! only requests that name a current session, so it never runs a request that was sent before it restarted.
 //!
 //! Calls have increasing ids, and each request lists the ids that the caller still waits for. The callee forgets all
 //! other calls, frees their cached responses, and ignores their frames from then on.
@@ -56,6 +56,7 @@ use crate::types::{NodeId, TopicId};
 pub(crate) use backoff::Backoff;
 pub(crate) use leader::{Leader, is_routing_error};
 
+/// The interval at which expired responses are removed from the cache.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Sends requests to other nodes, and dispatches their requests to handlers.
@@ -395,7 +396,8 @@ impl Drop for CallGuard<'_> {
     }
 }
 
-/// Mixes in both clocks, because an application may open the log with the same seed every time.
+/// Returns a random id for this run of the node. It includes the wall-clock and monotonic times, because an application
+/// may open the log with the same seed every time.
 fn new_incarnation(env: &Environment) -> u64 {
     let now = env.now();
     mix_seed(mix_seed(env.next_seed(), now.wall.0.cast_unsigned()).rotate_left(32), now.monotonic.0)

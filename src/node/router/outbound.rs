@@ -8,8 +8,8 @@ use super::envelope::{
 };
 use crate::clock::MonotonicTime;
 
-/// The limit is per API key, so that clients cannot starve heartbeats or replication, and so that a handler's own
-/// calls never wait for the calls that it serves.
+/// The maximum number of outstanding calls to one peer. The limit applies per API key, so that clients cannot starve
+/// heartbeats or replication, and so that the calls made by a handler never wait for the calls that it serves.
 pub(super) const MAX_CALLS_PER_API: usize = 256;
 
 /// The outstanding calls to one peer.
@@ -132,7 +132,8 @@ impl Outbound {
         self.calls.values_mut().filter_map(|call| call.finish(Outcome::Unknown)).collect()
     }
 
-    /// Returns `false` if `attempt` is not the current attempt of an unfinished call.
+    /// Starts a call's next attempt. Does nothing and returns `false` if the call has finished or `attempt` is
+    /// outdated.
     fn begin_attempt_after(&mut self, id: u64, attempt: u32) -> bool {
         match self.calls.get_mut(&id) {
             Some(call) if call.outcome.is_none() && call.attempt == attempt => {

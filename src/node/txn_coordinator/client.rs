@@ -104,7 +104,7 @@ impl TransactionClient {
     /// Acquires a transactional id, after fencing its previous producer and aborting that producer's transaction.
     pub(crate) fn init_producer_id(&self, id: &str, timeout: Duration) -> Result<ProducerIdentity> {
         if self.cluster().is_some() {
-            // A message cannot hold every invalid value.
+            // Validate before sending, because some invalid values cannot be encoded in a request.
             validate_id(id).and(validate_timeout(timeout))?;
         }
         expect_identity(self.call_blocking(id, TxnRequest::InitProducerId { timeout, expected: None })?)
@@ -117,8 +117,9 @@ impl TransactionClient {
         timeout: Duration,
         producer: ProducerIdentity,
     ) -> Result<ProducerIdentity> {
-        // An abort also bumps the epoch, and a new coordinator recognizes its retry from the log. It cannot tell a
-        // retried `InitProducerId` from that of a fenced producer.
+        // In a cluster, try an abort first, because it also bumps the epoch and is safe to retry. A new coordinator can
+        // recognize a retried abort from its log, but cannot distinguish a retried `InitProducerId` from one sent by a
+        // fenced producer.
         if self.cluster().is_some() {
             match self.end_transaction(id, producer, TransactionResult::Aborted) {
                 Err(error) if is_rejection(&error) => {}
@@ -166,10 +167,11 @@ impl TransactionClient {
             return result;
         }
         result.map_err(|error| {
-            // A new owner of the id erases the result of an earlier attempt.
-            let is_erased =
+            // An earlier attempt may have committed before another producer acquired the transactional id. The
+            // coordinator then no longer knows that result, so its rejection does not prove that the commit failed.
+            let may_hide_commit =
                 attempts > 1 && matches!(error, Error::ProducerFenced { .. } | Error::InvalidProducerIdMapping { .. });
-            if is_rejection(&error) && !is_erased {
+            if is_rejection(&error) && !may_hide_commit {
                 error
             } else {
                 Error::CommitOutcomeUnknown { cause: Arc::new(error) }

@@ -164,7 +164,7 @@ pub(super) struct ClusterContext {
     inner: CoordinatorContext<TransactionCoordinatorShard, Reply>,
     /// The task of each prepared transaction, by the identity in its markers.
     marker_tasks: BTreeMap<ProducerIdentity, Task<()>>,
-    /// The load of the shard that started the tasks.
+    /// The shard generation in which `marker_tasks` were started. The generation changes each time the shard is loaded.
     generation: Option<u64>,
     /// Fires when a transaction completes or the shard is unloaded.
     completed: Notify,
@@ -209,8 +209,8 @@ impl CoordinatorKind for ClusterContext {
     }
 }
 
-/// Returns `true` for the errors with which a replaced coordinator would reject a producer that its successor accepts.
-/// A rejection appends nothing, so no commit proves that the coordinator is current.
+/// Returns `true` if `error` could be caused by the stale state of a coordinator that has been replaced. A rejection
+/// appends no records, so the coordinator must confirm its leadership separately before it returns such an error.
 fn may_be_outdated(error: &Error) -> bool {
     match error {
         Error::ProducerFenced { epoch, current, .. } => epoch > current,

@@ -184,8 +184,9 @@ struct MarkerWrite {
 }
 
 impl MarkerWrite {
-    /// Waits for the whole log. If the partition needed no marker, because it has this one or a newer producer epoch,
-    /// the batch that proves it may not be committed yet.
+    /// Waits until the partition is committed up to its current log end offset. This is necessary even if nothing was
+    /// appended because the partition already has this marker or a newer producer epoch: that earlier batch may not be
+    /// committed yet.
     async fn committed(self) -> Result<()> {
         if let Some(responder) = &self.delegated {
             responder.wait_async().await?;
