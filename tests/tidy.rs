@@ -224,7 +224,7 @@ fn restricted_names_are_used_only_where_allowed() {
     assert_no_violations(violations);
 }
 
-/// A client that holds a partition works only on the node that leads it.
+/// Clients must not use a `Partition` directly, because that works only on the node that leads it.
 #[test]
 fn clients_use_routes_instead_of_partitions() {
     let mut violations = Vec::new();

@@ -140,7 +140,7 @@ pub(crate) fn raw_round_trips(directory: &Path, records: usize) -> Workload {
 pub(crate) fn idle_summary(duration: Duration) -> String {
     let directory = tempfile::tempdir().expect("failed to create a temporary directory");
     let cluster = Cluster::start(directory.path(), IDLE_PARTITIONS);
-    // The nodes are not idle until they have finished the work that a partition's first write defers to its next sync.
+    // A partition's first write leaves background work for its next sync. Sync now, so that this work is not measured.
     for node in &cluster.nodes {
         for index in 0..IDLE_PARTITIONS {
             node.partition(TOPIC, index).and_then(|partition| partition.sync()).expect("failed to sync a partition");

@@ -8,7 +8,7 @@ use taffrail::testkit::transport_suite;
 use taffrail::transport::{Frame, InProcessNetwork, InProcessTransport, Transport};
 use taffrail::types::NodeId;
 
-/// Sends a frame, given the number of earlier frames.
+/// Replaces `Transport::send`. The `u32` is the number of frames that the node has sent before this one.
 type SendFn = fn(&InProcessTransport, u32, NodeId, Frame);
 
 #[derive(Debug)]

@@ -50,7 +50,7 @@ fn setup(mode: Mode) -> (ClientFixture, Log) {
     (fixture, log)
 }
 
-/// Returns the files of every node. In a cluster, time passes during a call, so checkpoints are left out.
+/// Returns the files of every node. In a cluster, omits the checkpoint files, which background work can rewrite.
 fn snapshot_files(fixture: &ClientFixture) -> Vec<Tree> {
     fixture.settle();
     let mut trees: Vec<_> = fixture.storages().iter().map(snapshot_storage).collect();

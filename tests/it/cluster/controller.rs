@@ -420,7 +420,7 @@ fn node_of_another_cluster_is_refused() {
 
 #[test]
 fn duplicate_node_id_is_refused() {
-    // The long session stands in for a first node that keeps sending heartbeats.
+    // The long session timeout keeps the first node 1 registered, as if it were still sending heartbeats.
     let cluster = TestCluster::builder(1).config(|config| config.session_timeout(10 * MINUTE)).start();
     cluster.wipe(1);
     cluster.try_restart(1, config()).unwrap();

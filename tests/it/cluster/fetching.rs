@@ -114,7 +114,7 @@ fn polls_keep_their_timeouts_while_the_leader_is_down() {
 }
 
 #[test]
-fn parked_fetch_does_not_delay_a_partition_that_becomes_fetchable() {
+fn long_poll_does_not_delay_a_partition_that_becomes_fetchable() {
     let cluster = cluster_with_topic(1, 2);
     append(&cluster, 1, 3);
     let mut reader = reader(&cluster, 0).max_bytes(1).open().unwrap();
@@ -341,7 +341,7 @@ fn decompression_limit_applies_to_fetches_and_lookups_on_every_node() {
 }
 
 #[test]
-fn first_poll_of_a_member_fixes_the_latest_offset() {
+fn first_poll_of_a_member_resolves_the_latest_offset() {
     let cluster = cluster_with_topic(3, 1);
     append(&cluster, 0, 2);
     cluster.set_faults(Faults::LOSSY);
@@ -381,7 +381,7 @@ fn group_offsets_are_reset_from_a_node_without_replicas_during_a_failover() {
     reset(OffsetResetTarget::Shift(9), 5);
 }
 
-/// A node has at most 256 fetches outstanding with each leader.
+/// A node has at most 256 fetches in flight to each leader. The idle readers' long polls use all of them.
 #[test]
 fn idle_readers_do_not_starve_another_reader() {
     let cluster = cluster_with_topic(1, 1);

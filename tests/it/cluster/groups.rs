@@ -20,13 +20,15 @@ const TOPIC: &str = "orders";
 const GROUP: &str = "billing";
 const OFFSETS: &str = "__consumer_offsets";
 const SECOND: Duration = Duration::from_secs(1);
+/// Long enough for several round trips.
 const MOMENT: Duration = Duration::from_millis(50);
 
 fn topic() -> TopicConfig {
     TopicConfig::new().partitions(3).replication_factor(3).retention(Retention::forever())
 }
 
-/// Returns a cluster with 100 records in each partition, and the coordinator followed by its successors.
+/// Returns a cluster with 100 records in each partition, and the data nodes in the order in which they become the group
+/// coordinator. The first is the current coordinator.
 fn start() -> (TestCluster, [u32; 3]) {
     start_with(TestCluster::builder(3))
 }
@@ -95,7 +97,7 @@ fn read_everything(consumer: &mut Consumer) -> usize {
 }
 
 #[test]
-fn withheld_high_watermark_blocks_an_offset_commit() {
+fn stalled_high_watermark_blocks_an_offset_commit() {
     let (cluster, [coordinator, follower, _]) = start();
     for node in [0, coordinator] {
         let mut consumer = assigned(&cluster, node);

@@ -27,7 +27,8 @@ fn monitor(log: &Log) -> (LagMonitor, Receiver<LagAlert>) {
     (log.monitor().on_alert(move |alert| drop(sender.send(alert.clone()))).start().unwrap(), alerts)
 }
 
-/// Returns a topic with one 900-byte record per segment, which only the hold of group `g` retains.
+/// Returns a configuration in which each 900-byte record fills a segment, and retention deletes every segment that is
+/// not held for group `g`.
 fn held_topic(max_held_bytes: u64) -> TopicConfig {
     let retention = Retention::forever().bytes(1).hold_for_groups(["g"], max_held_bytes);
     TopicConfig::new().segment_bytes(1_000).retention(retention)

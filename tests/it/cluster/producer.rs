@@ -50,7 +50,7 @@ fn produce(producer: &Producer, values: &str) -> Vec<u64> {
     offsets(send_each(producer, values))
 }
 
-/// Runs for a moment, and returns the log of each node.
+/// Runs the cluster for [`MOMENT`], and returns the concatenated values in each node's replica.
 fn logs<const N: usize>(cluster: &TestCluster, nodes: [u32; N]) -> [String; N] {
     cluster.run_for(MOMENT);
     nodes.map(|node| cluster.values(node, TOPIC, 0).concat())
@@ -62,7 +62,7 @@ fn wait_for_logs(cluster: &TestCluster, nodes: &[u32], expected: &str) {
     cluster.run_until(&format!("the log is {expected}"), || nodes.iter().all(matches));
 }
 
-/// Returns whether the outcome is unknown, and the cause.
+/// Expects `Error::DeliveryTimedOut`, and returns its `is_outcome_unknown` and `cause`.
 #[track_caller]
 fn expect_timeout(delivery: Delivery) -> (bool, Error) {
     match delivery.wait() {
@@ -147,7 +147,7 @@ fn acks_all_stores_a_retry_once_with_either_successor() {
 }
 
 #[test]
-fn acks_all_is_refused_with_two_nodes_down() {
+fn acks_all_is_rejected_with_two_nodes_down() {
     let (cluster, [leader, second, third]) = start();
     cluster.kill(second);
     cluster.kill(third);
@@ -161,7 +161,7 @@ fn acks_all_is_refused_with_two_nodes_down() {
     assert_eq!(logs(&cluster, [leader]), [""]);
     assert_eq!(produce(&unbatched(&cluster, 0).acks(Acks::Leader).open().unwrap(), "a"), [0]);
 
-    // The refusal is definite, so it is retried even without idempotence.
+    // `NotEnoughReplicas` means that nothing was written, so it is retried even without idempotence.
     let deliveries = send_each(&unbatched(&cluster, 0).idempotent(false).open().unwrap(), "bc");
     cluster.run_for(SECOND);
     cluster.restart(second);
@@ -169,7 +169,7 @@ fn acks_all_is_refused_with_two_nodes_down() {
 }
 
 #[test]
-fn withheld_high_watermark_blocks_acknowledgements_and_limits_batches_in_flight() {
+fn stalled_high_watermark_blocks_acknowledgements_and_limits_batches_in_flight() {
     for is_local in [true, false] {
         let (cluster, [leader, follower, _]) = start();
         let producer = unbatched(&cluster, if is_local { leader } else { 0 }).open().unwrap();
@@ -177,7 +177,7 @@ fn withheld_high_watermark_blocks_acknowledgements_and_limits_batches_in_flight(
         for (values, appended) in [("abc", "a"), ("defghij", "abcdefgh")] {
             cluster.pause(follower);
             let deliveries = send_each(&producer, values);
-            assert_eq!(cluster.values(leader, TOPIC, 0).concat() == appended, is_local, "a local send appends itself");
+            assert_eq!(cluster.values(leader, TOPIC, 0).concat() == appended, is_local, "only local sends append now");
             cluster.run_for(SECOND);
             cluster.log(leader).partition(TOPIC, 0).unwrap().sync().unwrap();
             assert_eq!(logs(&cluster, [leader]), [appended]);
@@ -273,6 +273,7 @@ fn retry_that_the_partition_has_forgotten_is_not_duplicated() {
     let cluster = TestCluster::new(2);
     cluster.create_topic(TOPIC, TopicConfig::new().replication_factor(1));
     let leader = cluster.leader(TOPIC, 0);
+    // The data nodes are 1 and 2, so this is the one that is not the leader.
     let client = 3 - leader;
     let producer = unbatched(&cluster, client).open().unwrap();
     produce(&producer, "a");
@@ -290,7 +291,7 @@ fn retry_that_the_partition_has_forgotten_is_not_duplicated() {
 }
 
 #[test]
-fn expired_batch_never_lands_after_its_successor() {
+fn expired_batch_is_never_appended_after_a_later_batch() {
     for (idempotent, was_written) in [(true, true), (true, false), (false, true), (false, false)] {
         let (cluster, [leader, ..]) = start();
         let producer = unbatched(&cluster, 0).idempotent(idempotent).delivery_timeout(SECOND).open().unwrap();
@@ -338,7 +339,7 @@ fn memory_is_bounded_while_the_leader_is_down() {
         producer.try_send(TOPIC, Record::new(&value)).ok()
     };
     let deliveries: Vec<_> = (0..200).map_while(send_slowly).collect();
-    // The batches behind the first two keep filling after their linger time.
+    // The first two batches have one record each. The other eight stay open past their linger time and fill up.
     assert_eq!(deliveries.len(), 2 + 8 * 8);
     assert!(matches!(producer.send(TOPIC, Record::new(&value)), Err(Error::BufferExhausted { .. })));
     cluster.run_until("all are acknowledged", || deliveries.iter().all(|delivery| delivery.try_wait().is_some()));
@@ -347,7 +348,7 @@ fn memory_is_bounded_while_the_leader_is_down() {
 }
 
 #[test]
-fn slow_partition_does_not_hold_up_its_request() {
+fn slow_partition_does_not_delay_others_in_the_same_request() {
     for idempotent in [true, false] {
         let (cluster, [leader, follower, _]) = start();
         cluster.create_topic("fast", TopicConfig::new().partitions(6).replication_factor(1));

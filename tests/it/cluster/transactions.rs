@@ -42,6 +42,7 @@ fn start_with(change: impl FnOnce(ClusterConfig) -> ClusterConfig) -> (Fixture, 
     let coordinator = cluster.leader(STATE, 0);
     let remote = (0..3).find(|index| cluster.leader(TOPIC, *index) != coordinator).unwrap();
     let leader = cluster.leader(TOPIC, remote);
+    // The ids of the three data nodes add up to 6.
     (Fixture { cluster, coordinator, remote, leader, third: 6 - coordinator - leader }, producer)
 }
 
@@ -202,7 +203,7 @@ fn coordinator_does_not_add_a_topic_that_it_does_not_know() {
 }
 
 #[test]
-fn withheld_high_watermark_blocks_the_commit_and_its_markers() {
+fn stalled_high_watermark_blocks_the_commit_and_its_markers() {
     let (fixture, mut producer) = start_with(|config| config.api_timeout(5 * SECOND));
     let transaction = begin(&mut producer, "a");
     fixture.cluster.block(fixture.third, fixture.coordinator);
@@ -213,7 +214,8 @@ fn withheld_high_watermark_blocks_the_commit_and_its_markers() {
     fixture.assert_committed(&["a", "b"]);
 }
 
-/// The first request times out, so the retries find either a duplicate or a newer epoch in the uncommitted tail.
+/// The first marker request times out. Its retries then find an uncommitted marker in the log: either the same one, or
+/// one with a newer producer epoch.
 #[test]
 fn uncommitted_marker_does_not_complete_the_transaction() {
     for has_newer_epoch in [false, true] {
@@ -266,7 +268,7 @@ fn restarted_nodes_keep_transactions_of_other_coordinators_open() {
 fn new_coordinator_sends_the_markers_of_a_prepared_transaction() {
     let (fixture, mut producer) = start_with(|config| config.api_timeout(5 * SECOND));
     let transaction = begin(&mut producer, "a");
-    // The followers receive the decision, but the coordinator never learns that.
+    // The followers replicate the decision to commit, but their next fetches never reach the coordinator.
     fixture.cluster.run_for(SECOND / 10);
     fixture.cluster.block(fixture.leader, fixture.coordinator);
     fixture.cluster.block(fixture.third, fixture.coordinator);
@@ -289,7 +291,7 @@ fn commit_with_a_lost_response_succeeds_at_the_next_coordinator() {
     fixture.assert_committed(&["a", "b"]);
 }
 
-/// The producer cannot know whether its first attempt preceded the takeover.
+/// The producer cannot know whether its first attempt committed before the new producer fenced it.
 #[test]
 fn commit_that_is_fenced_on_a_retry_has_an_unknown_outcome() {
     let (fixture, mut producer) = start();

@@ -187,7 +187,7 @@ fn blocked_alert_callback_does_not_delay_lingering_batches() {
 }
 
 fn time_lag_is_known_after_any_amount_of_aborted_records(mode: Mode) {
-    // With the larger size, the search ends among the aborted records.
+    // With the larger size, the aborted records exceed the 16 MiB search limit, so one of them supplies the timestamp.
     for (size, expected_ms) in [(10, 3_000), (900_000, 4_000)] {
         let fixture = ClientFixture::new(mode);
         let (log, start) = (&fixture.log, fixture.now().0);

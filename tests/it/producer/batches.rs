@@ -53,7 +53,7 @@ fn zero_linger_appends_on_next_tick(mode: Mode) {
 
 fn batch_is_appended_when_linger_expires(mode: Mode) {
     let fixture = Fixture::unsynced(mode, 2);
-    // The time that the network takes must not matter.
+    // In a cluster, use a unit that is long enough to make network delays negligible.
     let unit = if fixture.is_remote() { HOUR } else { MS };
     let producer = fixture.builder().linger(5 * unit).open().unwrap();
     let send = |partition| producer.send("orders", Record::new("a").partition(partition)).unwrap();

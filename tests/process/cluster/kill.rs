@@ -19,7 +19,7 @@ fn killed_leaders_lose_and_duplicate_nothing() {
     if let Some(input) = child::enter() {
         let (id, root) = input.split_once(' ').unwrap();
         let _log = open(Path::new(root), NodeId(id.parse().unwrap()));
-        // The input ends if the parent dies.
+        // Run until killed. Standard input closes if the parent dies, so the child never outlives it.
         io::copy(&mut io::stdin(), &mut io::sink()).unwrap();
         return;
     }

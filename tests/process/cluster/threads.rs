@@ -17,7 +17,8 @@ use crate::support::child::isolated;
 use crate::support::{WATCHDOG, wait_until};
 
 const FAILING_NODE: NodeId = NodeId(3);
-/// Each names a topic, a group and a transactional id. Consecutive names have their coordinators on different nodes.
+/// The names of the jobs that copy the input. Each job uses its name for its output topic, group and transactional id.
+/// The names map to coordinators on different nodes.
 const COPIES: [&str; 3] = ["copy-0", "copy-1", "copy-2"];
 
 #[test]
@@ -141,7 +142,7 @@ fn start_interrupted_clients(log: &Log) -> [JoinHandle<()>; 3] {
     })
 }
 
-/// Returns `None` on systems without `/proc`.
+/// Returns the number of threads in this process, or `None` on systems without `/proc`.
 fn thread_count() -> Option<usize> {
     std::fs::read_dir("/proc/self/task").ok().map(Iterator::count)
 }

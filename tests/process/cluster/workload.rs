@@ -18,7 +18,7 @@ const BURST: u32 = 20;
 /// The value of the last record of each partition.
 pub(super) const END: &str = "end";
 
-/// On a busy machine, the short session also fences healthy nodes. The tests must pass regardless.
+/// Returns a configuration with short timeouts. A busy machine may fence healthy nodes, which the tests must tolerate.
 pub(super) fn cluster_config() -> ClusterConfig {
     ClusterConfig::new("test", [VOTER])
         .heartbeat_interval(Duration::from_millis(50))
@@ -113,7 +113,7 @@ pub(super) fn join(thread: JoinHandle<()>) {
     thread.join().unwrap();
 }
 
-/// Asserts that each partition has exactly the records of writers that finished with `counts`, in order.
+/// Asserts that each partition has every writer's records once and in order. `counts` is from [`Writers::finish`].
 pub(super) fn assert_exactly_once(log: &Log, topic: &str, counts: &[u32]) {
     let mut reader = log.reader().topics([topic]).isolation_level(IsolationLevel::ReadCommitted).open().unwrap();
     let (mut next, mut ended) = (vec![vec![0; counts.len()]; PARTITIONS as usize], 0);
