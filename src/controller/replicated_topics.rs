@@ -41,7 +41,15 @@ pub(super) fn enable_cluster(
 /// Fills in the default replication factor and minimum ISR size of a new topic. Fenced nodes are counted too, so that
 /// an outage does not lower the defaults.
 pub(super) fn resolve_new_config(image: &MetadataImage, config: TopicConfig) -> Result<TopicConfig> {
-    let default = data_node_count(image).min(DEFAULT_REPLICATION_FACTOR).max(config.min_insync_replicas.unwrap_or(1));
+    let nodes = data_node_count(image);
+    if let (None, Some(min_isr)) = (config.replication_factor, config.min_insync_replicas)
+        && min_isr > nodes.max(1)
+    {
+        let reason =
+            format!("{min_isr} exceeds the {nodes} nodes that can hold replicas; lower it or start more nodes");
+        return Err(Error::InvalidConfig { setting: "min_insync_replicas", reason });
+    }
+    let default = nodes.min(DEFAULT_REPLICATION_FACTOR).max(config.min_insync_replicas.unwrap_or(1));
     let replication_factor = config.replication_factor.unwrap_or(default);
     let min_isr = config.min_insync_replicas.unwrap_or(default_min_isr(replication_factor));
     let config = config.replication_factor(replication_factor).min_insync_replicas(min_isr);

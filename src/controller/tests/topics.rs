@@ -111,6 +111,12 @@ fn unsupported_settings_are_rejected() {
 }
 
 #[test]
+fn min_insync_replicas_above_the_node_count_is_reported_by_name() {
+    let result = Cluster::new(3).run(create("t", 1, TopicConfig::new().min_insync_replicas(4)));
+    assert!(matches!(result, Err(Error::InvalidConfig { setting: "min_insync_replicas", .. })), "{result:?}");
+}
+
+#[test]
 fn creation_and_deletion_can_be_retried() {
     let mut cluster = Cluster::with_topic(TopicConfig::new());
     assert_eq!(cluster.run(create("t", 1, TopicConfig::new())).unwrap(), Reply::Created { id: id(1) });
