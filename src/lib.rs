@@ -52,6 +52,7 @@
 //! # Cargo features
 //!
 //! - `gzip`, `snappy`, `lz4`, `zstd` (default): compression codecs.
+//! - `tcp`: `transport::TcpTransport`, which connects nodes in different processes. `tls` adds mutual TLS to it.
 //! - `tracing`: events for recovery, truncation, corruption, failed syncs and lag alerts.
 //! - `metrics`: topic and consumer group statistics through the `metrics` crate.
 //! - `testkit`: in-memory storage with fault injection, and conformance suites for [`storage::Storage`], [`Transport`],

@@ -25,3 +25,18 @@ pub(crate) fn info<M: Display>(path: &Path, message: impl FnOnce() -> M) {
     #[cfg(feature = "tracing")]
     tracing::info!(path = %path.display(), "{}", message());
 }
+
+/// Logs that a connection of `node` has failed with `error`, or has been established if there is no error.
+#[cfg(feature = "tcp")]
+#[cfg_attr(
+    not(feature = "tracing"),
+    expect(unused_variables, reason = "only used when the `tracing` feature is enabled")
+)]
+pub(crate) fn connection<M: Display>(node: crate::types::NodeId, error: Option<&str>, subject: impl FnOnce() -> M) {
+    #[cfg(feature = "tracing")]
+    if let Some(error) = error {
+        tracing::warn!(%node, "{} failed: {error}", subject());
+    } else {
+        tracing::info!(%node, "{} established", subject());
+    }
+}

@@ -2,13 +2,14 @@
 //!
 //! 1. [Concepts](concepts): topics, producers, consumer groups, transactions and standalone partitions
 //! 2. [Durability](durability): acknowledgements, the disk model, guarantees and recovery
-//! 3. [Clusters](clusters): replication, failures, unknown outcomes and transports
-//! 4. [Configuration](configuration): settings, their Kafka names and their defaults
-//! 5. [Operations](operations): lag, metrics, import and export, errors and limits
-//! 6. [File formats](file_formats): the directory structure and byte layouts
-//! 7. [Architecture](architecture): the components, and the path of one record
-//! 8. [Performance](performance): benchmark results and how to reproduce them
-//! 9. [Testing](testing): running the tests and reproducing a failure
+//! 3. [Clusters](clusters): replication, failures and unknown outcomes
+//! 4. [Deployment](deployment) over TCP and TLS, and [writing a transport](transports)
+//! 5. [Configuration](configuration): settings, their Kafka names and their defaults
+//! 6. [Operations](operations): lag, metrics, import and export, errors and limits
+//! 7. [File formats](file_formats): the directory structure and byte layouts
+//! 8. [Architecture](architecture): the components, and the path of one record
+//! 9. [Performance](performance): benchmark results and how to reproduce them
+//! 10. [Testing](testing): running the tests and reproducing a failure
 
 // Lets the pages link to API items by their short names.
 use crate::{config::*, consumer::*, lag::*, partition::*, producer::*, storage::*, types::*, *};
@@ -27,8 +28,18 @@ pub mod concepts {}
 pub mod durability {}
 
 /// [configuration]: configuration
+/// [deployment]: deployment
 #[doc = include_str!("clusters.md")]
 pub mod clusters {}
+
+/// [clusters]: clusters
+/// [transports]: transports
+#[doc = include_str!("deployment.md")]
+pub mod deployment {}
+
+/// [deployment]: deployment
+#[doc = include_str!("transports.md")]
+pub mod transports {}
 
 #[doc = include_str!("configuration.md")]
 pub mod configuration {}

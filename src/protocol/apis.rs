@@ -2,7 +2,20 @@
 
 #[cfg(feature = "testkit")]
 use super::message::MessageType;
-use super::{messages, request};
+use super::{Request, messages, request};
+
+/// Returns `true` for the requests that transfer records. Other requests may overtake them in the transport.
+pub(crate) const fn is_bulk(api_key: i16) -> bool {
+    matches!(
+        api_key,
+        messages::ProduceRequest::API_KEY
+            | messages::FetchRequest::API_KEY
+            | messages::FetchSnapshotRequest::API_KEY
+            | messages::ReplicaFetchRequest::API_KEY
+            // This request is small, but should not overtake the fetch that it interrupts.
+            | messages::InterruptFetchRequest::API_KEY
+    )
+}
 
 macro_rules! apis {
     ($($key:literal: $request:ident => $response:ident, $versions:expr $(, flexible $flexible:literal)?;)*) => {

@@ -37,6 +37,7 @@ mod tests;
 
 #[cfg(feature = "testkit")]
 pub(crate) use apis::MESSAGE_TYPES;
+pub(crate) use apis::is_bulk;
 pub(crate) use decoder::{DecodeError, Decoder};
 pub(crate) use encoder::{Encoded, Encoder};
 pub(crate) use errors::{decode_error, encode_error};

@@ -19,13 +19,31 @@ use bytes::Bytes;
 #[derive(Clone, Default)]
 pub struct Frame {
     chunks: Vec<Bytes>,
+    is_bulk: bool,
 }
 
 impl Frame {
     /// Creates a frame that consists of `chunks`, in order.
     #[must_use]
     pub const fn new(chunks: Vec<Bytes>) -> Self {
-        Self { chunks }
+        Self { chunks, is_bulk: false }
+    }
+
+    /// Marks the frame as [bulk data](Self::is_bulk).
+    #[must_use]
+    pub const fn bulk(mut self) -> Self {
+        self.is_bulk = true;
+        self
+    }
+
+    /// Returns `true` if the frame belongs to a request that transfers records, such as a produce or fetch request.
+    ///
+    /// A transport should let other frames overtake bulk frames, so that heartbeats arrive in time under load. Within
+    /// each of the two classes it should keep the order, because nodes send an overtaken frame again. The mark need
+    /// not be set on received frames.
+    #[must_use]
+    pub const fn is_bulk(&self) -> bool {
+        self.is_bulk
     }
 
     /// Returns the size in bytes.

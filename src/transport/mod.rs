@@ -1,11 +1,13 @@
 //! The network between the nodes of a cluster.
 //!
 //! The application connects its nodes by implementing [`Transport`] over the network that it already has.
-//! [`InProcessNetwork`] connects nodes that run in the same process.
+//! [`InProcessNetwork`] connects nodes that run in the same process, and the `tcp` feature provides `TcpTransport`.
 
 mod frame;
 mod in_process;
 mod spinner;
+#[cfg(feature = "tcp")]
+mod tcp;
 
 use std::fmt;
 use std::sync::Arc;
@@ -16,6 +18,10 @@ use crate::types::NodeId;
 pub use frame::Frame;
 pub use in_process::{InProcessNetwork, InProcessTransport};
 pub(crate) use spinner::Spinner;
+#[cfg(feature = "tls")]
+pub use tcp::TlsConfig;
+#[cfg(feature = "tcp")]
+pub use tcp::{PeerStatus, TcpStatus, TcpTransport, TcpTransportBuilder};
 
 /// The largest `max_message_bytes` that a topic in a cluster can have: 64 MiB.
 pub const MAX_BATCH_BYTES: usize = 64 << 20;
@@ -38,7 +44,8 @@ pub const MAX_FRAME_BYTES: usize = 2 * MAX_BATCH_BYTES;
 /// 4. [`send`](Self::send) never blocks. Queues are bounded, and frames that do not fit are dropped.
 /// 5. [`recv`](Self::recv) returns when a frame arrives or the timeout passes.
 ///
-/// A node never sends an empty frame, or a frame to itself.
+/// A node never sends an empty frame, or a frame to itself. A transport should not let
+/// [bulk frames](Frame::is_bulk) delay the others, which include heartbeats.
 ///
 /// # Examples
 ///

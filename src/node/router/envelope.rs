@@ -6,7 +6,7 @@
 //! ```text
 //! u32  CRC-32C of the rest of the frame
 //! u16  protocol version
-//! u8   kind; 0 is a rejection, which ends after these fields
+//! u8   kind; 0 is a rejection, which ends after these fields; the high bit marks a bulk call
 //! u64  incarnation of the caller
 //! u64  correlation id
 //! u32  length of the cluster id, then the cluster id
@@ -44,6 +44,7 @@ const MISSING: u8 = 6;
 const COMPLETED: u8 = 7;
 const EXPIRED: u8 = 8;
 const NEW_SESSION: u8 = 9;
+const BULK_FLAG: u8 = 0x80;
 
 /// The contents of a frame.
 #[derive(Clone, Debug)]
@@ -59,6 +60,8 @@ pub(super) struct CallId {
     pub(super) incarnation: u64,
     pub(super) session: u64,
     pub(super) correlation_id: u64,
+    /// All frames of a call have the same priority, because a probe that overtakes a frame causes its retransmission.
+    pub(super) is_bulk: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -144,7 +147,8 @@ pub(super) enum Decoded {
 
 impl Envelope {
     pub(super) fn encode(self, cluster_id: &str) -> Frame {
-        let mut header = start_header(self.kind(), self.call, cluster_id);
+        let flags = if self.call.is_bulk { BULK_FLAG } else { 0 };
+        let mut header = start_header(self.kind() | flags, self.call, cluster_id);
         header.put_u64(self.call.session);
         let mut chunks = Vec::new();
         match self.body {
@@ -170,7 +174,8 @@ impl Envelope {
             Body::Reply(Reply::NewSession(session)) => header.put_u64(session),
             Body::Query(Query::ResendResponse) | Body::Reply(Reply::Expired) => {}
         }
-        seal(header, chunks)
+        let frame = seal(header, chunks);
+        if self.call.is_bulk { frame.bulk() } else { frame }
     }
 
     const fn kind(&self) -> u8 {
@@ -240,7 +245,8 @@ pub(super) fn decode(frame: Frame, own_cluster_id: &str) -> Option<Decoded> {
     }
     let version = u16::from_be_bytes(reader.array()?);
     let [kind] = reader.array()?;
-    let mut call = CallId { incarnation: reader.u64()?, correlation_id: reader.u64()?, session: NO_SESSION };
+    let is_bulk = kind & BULK_FLAG != 0;
+    let mut call = CallId { incarnation: reader.u64()?, correlation_id: reader.u64()?, session: NO_SESSION, is_bulk };
     let cluster_id = reader.bytes(MAX_CLUSTER_ID_BYTES)?;
     if kind == REJECTION {
         return Some(Decoded::Rejection { call, version, cluster_id: String::from_utf8(cluster_id).ok()? });
@@ -249,7 +255,7 @@ pub(super) fn decode(frame: Frame, own_cluster_id: &str) -> Option<Decoded> {
         return Some(Decoded::Incompatible(call));
     }
     call.session = reader.u64()?;
-    let body = match kind {
+    let body = match kind & !BULK_FLAG {
         REQUEST => Body::Query(reader.request()?),
         PROBE => Body::Query(Query::Probe { attempt: reader.u32()? }),
         RESEND_RESPONSE => Body::Query(Query::ResendResponse),

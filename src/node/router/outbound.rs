@@ -7,6 +7,7 @@ use super::envelope::{
     Body, CallId, Envelope, MAX_WINDOW_LEN, NO_SESSION, Query, RawRequest, RawResponse, Reply, Window,
 };
 use crate::clock::MonotonicTime;
+use crate::protocol::is_bulk;
 
 /// The maximum number of outstanding calls to one peer. The limit applies per API key, so that clients cannot starve
 /// heartbeats or replication, and so that the calls made by a handler never wait for the calls that it serves.
@@ -156,8 +157,9 @@ impl Outbound {
         Some(self.envelope(id, Query::Request { window, timeout, request }))
     }
 
-    const fn envelope(&self, correlation_id: u64, query: Query) -> Envelope {
-        let call = CallId { incarnation: self.incarnation, session: self.session, correlation_id };
+    fn envelope(&self, correlation_id: u64, query: Query) -> Envelope {
+        let is_bulk = self.calls.get(&correlation_id).is_some_and(|call| is_bulk(call.request.api_key));
+        let call = CallId { incarnation: self.incarnation, session: self.session, correlation_id, is_bulk };
         Envelope { call, body: Body::Query(query) }
     }
 }

@@ -137,3 +137,22 @@ fn run_with_faults(seed: u64, with_restarts: bool) {
         assert!(latest.insert(senders[&tag], tag) < Some(tag), "seed {seed}: call {tag} ran twice or too late");
     }
 }
+
+#[test]
+fn all_frames_of_a_call_have_the_priority_of_its_request() {
+    use crate::protocol::messages::{BrokerHeartbeatRequest, ProduceRequest, QuorumMessageRequest};
+
+    fn check<R: Request + Default>(is_bulk: bool) {
+        let pair = Pair::new();
+        let _call = pair.call(CALLEE, R::default());
+        // The probe, the new session, the request and the response.
+        for _ in 0..4 {
+            let frames = pair.take_frames();
+            assert_eq!(frames.iter().map(|(_, frame)| frame.is_bulk()).collect::<Vec<_>>(), [is_bulk]);
+            pair.deliver(frames);
+        }
+    }
+    check::<ProduceRequest>(true);
+    check::<BrokerHeartbeatRequest>(false);
+    check::<QuorumMessageRequest>(false);
+}

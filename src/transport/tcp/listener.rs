@@ -1,0 +1,201 @@
+//! Incoming connections: the thread that accepts them, and the threads that read them.
+
+use std::convert::Infallible;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
+use std::thread::{self, Scope, ScopedJoinHandle};
+use std::time::Duration;
+
+use crossbeam_channel::Receiver;
+
+use super::connection::Connection;
+use super::handshake::{self, Request};
+use super::inbox::Inbox;
+use super::peers::Peers;
+use super::settings::{Settings, with_context};
+use crate::clock::{Clock, MonotonicTime, SystemClock};
+use crate::sync::Mutex;
+use crate::trace;
+
+/// The limit on connections that have not completed the handshake. Each has a thread.
+const MAX_HANDSHAKES: usize = 64;
+/// The pause after running out of file descriptors or threads.
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(20);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+const REJECTION_LOG_INTERVAL: Duration = Duration::from_secs(10);
+
+pub(super) struct Listener {
+    address: SocketAddr,
+    shared: Arc<Shared>,
+    /// Disconnects when the port is free and the reading threads have finished.
+    stopped: Receiver<Infallible>,
+}
+
+struct Shared {
+    settings: Arc<Settings>,
+    peers: Arc<Peers>,
+    inbox: Arc<Inbox>,
+    rejections: Mutex<Rejections>,
+    is_closed: AtomicBool,
+}
+
+#[derive(Default)]
+struct Rejections {
+    count: u64,
+    last: Option<String>,
+    next_log: MonotonicTime,
+}
+
+/// A connection whose handshake may still be in progress.
+struct Handshake<'scope> {
+    source: IpAddr,
+    socket: Weak<TcpStream>,
+    /// Set by the connection's thread when the handshake ends, or by the listener to abort it.
+    has_ended: Arc<AtomicBool>,
+    thread: ScopedJoinHandle<'scope, ()>,
+}
+
+impl Listener {
+    pub(super) fn start(
+        listener: TcpListener,
+        settings: Arc<Settings>,
+        peers: Arc<Peers>,
+        inbox: Arc<Inbox>,
+    ) -> io::Result<Self> {
+        listener.set_nonblocking(false)?;
+        let shared = Arc::new(Shared { settings, peers, inbox, rejections: Mutex::default(), is_closed: false.into() });
+        let (running, stopped) = crossbeam_channel::bounded(0);
+        let this = Self { address: listener.local_addr()?, shared: Arc::clone(&shared), stopped };
+        let thread = thread::Builder::new().name("taffrail-accept".to_owned()).spawn(move || {
+            thread::scope(|scope| shared.accept_until_closed(&listener, scope));
+            drop((listener, running));
+        });
+        thread.map(|_| this).map_err(with_context("cannot start the thread that accepts connections"))
+    }
+
+    pub(super) const fn address(&self) -> SocketAddr {
+        self.address
+    }
+
+    /// Returns the number of rejected connections, and a description of the last one.
+    pub(super) fn rejections(&self) -> (u64, Option<String>) {
+        let rejections = self.shared.rejections.lock();
+        (rejections.count, rejections.last.clone())
+    }
+
+    /// Stops the threads. Call [`Peers::close`] first, which closes the established connections.
+    pub(super) fn close(&self) {
+        // The only portable way to interrupt `accept` is to connect.
+        let _connection = (!self.shared.is_closed.swap(true, Ordering::AcqRel)).then(|| {
+            let mut address = self.address;
+            if address.ip().is_unspecified() {
+                address.set_ip(if address.is_ipv4() { Ipv4Addr::LOCALHOST.into() } else { Ipv6Addr::LOCALHOST.into() });
+            }
+            TcpStream::connect_timeout(&address, CLOSE_TIMEOUT)
+        });
+        let _ = self.stopped.recv_timeout(CLOSE_TIMEOUT);
+    }
+}
+
+impl Shared {
+    fn accept_until_closed<'scope>(&'scope self, listener: &TcpListener, scope: &'scope Scope<'scope, '_>) {
+        let mut handshakes = Vec::new();
+        for id in 0..u64::MAX {
+            let accepted = listener.accept();
+            if self.is_closed.load(Ordering::Acquire) {
+                break;
+            }
+            let started = accepted.and_then(|(socket, source)| {
+                limit_handshakes(&mut handshakes);
+                let (socket, has_ended) = (Arc::new(socket), Arc::new(AtomicBool::new(false)));
+                let (weak_socket, flag) = (Arc::downgrade(&socket), Arc::clone(&has_ended));
+                let builder = thread::Builder::new().name("taffrail-recv".to_owned());
+                let thread = builder.spawn_scoped(scope, move || self.serve(id, socket, source, &flag))?;
+                Ok(Handshake { source: source.ip(), socket: weak_socket, has_ended, thread })
+            });
+            match started {
+                Ok(handshake) => handshakes.push(handshake),
+                Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => {}
+                Err(error) => {
+                    self.record_rejection(&format!("cannot accept a connection: {error}"));
+                    thread::sleep(ACCEPT_BACKOFF);
+                }
+            }
+        }
+        handshakes.into_iter().for_each(Handshake::abort);
+    }
+
+    fn serve(&self, id: u64, socket: Arc<TcpStream>, source: SocketAddr, has_handshake_ended: &AtomicBool) {
+        let result = self.admit(id, socket);
+        let is_aborted = has_handshake_ended.swap(true, Ordering::AcqRel);
+        match result {
+            Ok((connection, request)) => {
+                let Err(error) = self.read_frames(connection, &request);
+                let (Request { from, priority, .. }, reason) = (request, error.to_string());
+                if self.peers.detach(from, priority, id, &reason) {
+                    let subject = || format!("{priority:?} connection from node {from} at {source}");
+                    trace::connection(self.settings.node, Some(&reason), subject);
+                }
+            }
+            Err(_) if self.is_closed.load(Ordering::Acquire) => {}
+            Err(_) if is_aborted => self.record_rejection(&format!("{source}: too many handshakes are in progress")),
+            Err(error) => self.record_rejection(&format!("{source}: {error}")),
+        }
+    }
+
+    /// Reads the handshake request, and either registers the connection or sends the reason for rejecting it.
+    fn admit(&self, id: u64, socket: Arc<TcpStream>) -> io::Result<(Connection, Request)> {
+        let mut connection = Connection::new(Arc::clone(&socket), &self.settings, None)?;
+        let request = handshake::read_request(&mut connection, &self.settings)
+            .and_then(|request| self.peers.attach(request.from, request.priority, id, socket).map(|()| request))
+            .inspect_err(|error| drop(handshake::respond(&mut connection, &self.settings, Some(error))))?;
+        Ok((connection, request))
+    }
+
+    fn read_frames(&self, mut connection: Connection, request: &Request) -> io::Result<Infallible> {
+        handshake::respond(&mut connection, &self.settings, None)?;
+        let mut reader = connection.into_reader(request.timeout)?;
+        loop {
+            if !self.inbox.push(request.from, request.priority, reader.read()?) {
+                self.peers.count_dropped_frame(request.from);
+            }
+        }
+    }
+
+    fn record_rejection(&self, reason: &str) {
+        let (now, mut rejections) = (SystemClock.monotonic(), self.rejections.lock());
+        rejections.count += 1;
+        rejections.last = Some(reason.to_owned());
+        if now >= rejections.next_log {
+            rejections.next_log = now.after(REJECTION_LOG_INTERVAL);
+            drop(rejections);
+            trace::connection(self.settings.node, Some(reason), || "Incoming connection");
+        }
+    }
+}
+
+impl Handshake<'_> {
+    /// Closes the connection and waits for its thread, unless the handshake has ended.
+    fn abort(self) {
+        if !self.has_ended.swap(true, Ordering::AcqRel) {
+            if let Some(socket) = self.socket.upgrade() {
+                let _ = socket.shutdown(Shutdown::Both);
+            }
+            let _ = self.thread.join();
+        }
+    }
+}
+
+/// At the limit, aborts the oldest handshake of the host that has the most. Rejecting the new connection instead would
+/// let one host lock out all peers.
+fn limit_handshakes(handshakes: &mut Vec<Handshake<'_>>) {
+    handshakes.retain(|handshake| !handshake.has_ended.load(Ordering::Acquire));
+    let count = |source| handshakes.iter().filter(|handshake| handshake.source == source).count();
+    if handshakes.len() >= MAX_HANDSHAKES
+        && let Some(index) = (0..handshakes.len()).rev().max_by_key(|index| count(handshakes[*index].source))
+    {
+        handshakes.remove(index).abort();
+    }
+}

@@ -1,0 +1,58 @@
+//! The bounded queue at each end of a connection.
+
+use std::collections::VecDeque;
+
+use crate::transport::Frame;
+
+const MAX_QUEUED_FRAMES: usize = 16_384;
+
+/// Selects one of the two connections to a peer. Also used as an array index.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Priority {
+    Control = 0,
+    Bulk = 1,
+}
+
+impl Priority {
+    pub(super) const ALL: [Self; 2] = [Self::Control, Self::Bulk];
+
+    pub(super) const fn of(frame: &Frame) -> Self {
+        if frame.is_bulk() { Self::Bulk } else { Self::Control }
+    }
+}
+
+#[derive(Default)]
+pub(super) struct FrameQueue {
+    frames: VecDeque<Frame>,
+    bytes: usize,
+}
+
+impl FrameQueue {
+    /// Returns `false` if the queue is full. The size of `frame` is ignored, so small frames cannot starve large ones.
+    pub(super) fn push(&mut self, frame: Frame, max_bytes: usize) -> bool {
+        let has_space = self.bytes < max_bytes && self.frames.len() < MAX_QUEUED_FRAMES;
+        if has_space {
+            self.bytes += frame.len();
+            self.frames.push_back(frame);
+        }
+        has_space
+    }
+
+    pub(super) fn pop(&mut self) -> Option<Frame> {
+        self.frames.pop_front().inspect(|frame| self.bytes -= frame.len())
+    }
+
+    /// Removes frames until their total size reaches `bytes` or the queue is empty.
+    pub(super) fn pop_many(&mut self, bytes: usize) -> Vec<Frame> {
+        let remaining = self.bytes.saturating_sub(bytes);
+        std::iter::from_fn(|| if self.bytes > remaining { self.pop() } else { None }).collect()
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.frames.is_empty()
+    }
+
+    pub(super) const fn bytes(&self) -> usize {
+        self.bytes
+    }
+}

@@ -1,0 +1,128 @@
+//! Tests of mutual TLS. `tests/data/tls/generate.sh` creates the certificates.
+
+use std::io::{Read, Write};
+use std::sync::Arc;
+
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
+use taffrail::Transport;
+use taffrail::testkit::transport_suite;
+use taffrail::transport::{TcpTransport, TcpTransportBuilder, TlsConfig};
+use taffrail::types::NodeId;
+
+use crate::tcp::{
+    ANY_PORT, SHORT_TIMEOUT, TIMEOUT, assert_connected, builder, check_idle_connections, dial, expect_outgoing_error,
+    expect_rejection, handshake, start, wait_until,
+};
+
+fn file(name: &str) -> Vec<u8> {
+    std::fs::read(format!("{}/tests/data/tls/{name}", env!("CARGO_MANIFEST_DIR"))).unwrap()
+}
+
+fn config(name: &str) -> TlsConfig {
+    TlsConfig::from_pem(file("ca.pem"), file(&format!("{name}.pem")), file(&format!("{name}.key"))).unwrap()
+}
+
+/// Allowing plaintext must not weaken a node that has TLS.
+fn secure(id: u32) -> TcpTransportBuilder {
+    builder(id).tls(config(&format!("node-{id}"))).allow_plaintext(true)
+}
+
+/// Checks that node 2 is rejected as a server and as a client, and that the other nodes are unaffected.
+fn check_rejected(node_2: &TcpTransportBuilder, reason: &str, reason_on_node_2: &str) {
+    let [first, second, third] = start(|id| if id == 2 { node_2.clone() } else { secure(id) });
+    third.send(NodeId(0), vec![1].into());
+    expect_outgoing_error(&first, 2, reason);
+    expect_rejection(&first, reason);
+    expect_outgoing_error(&third, 0, reason_on_node_2);
+    assert_connected(&first, &second);
+}
+
+/// Connects to node 0, claims to be node 2, and sends a frame without waiting for the response.
+fn send_as_node_2(node: &TcpTransport, certificate: Option<&str>) -> impl Sized {
+    let parse = |name: &str| CertificateDer::from_pem_slice(&file(&format!("{name}.pem"))).unwrap();
+    let mut roots = RootCertStore::empty();
+    roots.add(parse("ca")).unwrap();
+    #[allow(deprecated, reason = "selects ring, as the library does")]
+    let config = ClientConfig::builder().with_root_certificates(roots);
+    let config = match certificate {
+        Some(name) => {
+            let key = PrivateKeyDer::from_pem_slice(&file(&format!("{name}.key"))).unwrap();
+            config.with_client_auth_cert(vec![parse(name)], key).unwrap()
+        }
+        None => config.with_no_client_auth(),
+    };
+    let session = ClientConnection::new(Arc::new(config), "taffrail-node-0".try_into().unwrap()).unwrap();
+    let mut stream = StreamOwned::new(session, dial(node));
+    let _ = stream.write_all(&[&handshake(2, 0)[..], b"\0\0\0\x01x"].concat());
+    let _ = stream.read_exact(&mut [0]);
+    stream
+}
+
+#[test]
+fn tls_transport_conforms() {
+    transport_suite(&|_| start(secure).map(|transport| Arc::new(transport) as _));
+}
+
+#[test]
+fn idle_connections_stay_open() {
+    check_idle_connections(secure);
+}
+
+#[test]
+fn untrusted_certificate_is_rejected() {
+    check_rejected(&builder(2).tls(config("node-2-untrusted")), "not from a trusted CA", "UnknownCA");
+}
+
+#[test]
+fn expired_certificate_is_rejected() {
+    check_rejected(&builder(2).tls(config("node-2-expired")), "certificate has expired", "CertificateExpired");
+}
+
+#[test]
+fn plaintext_peer_is_rejected() {
+    check_rejected(&builder(2), "the peer does not use TLS", "the peer uses TLS, but this node does not");
+}
+
+#[test]
+fn certificate_of_another_node_is_rejected() {
+    let [first, second] = start(secure);
+    first.set_peer(NodeId(2), second.local_addr()).unwrap();
+    expect_outgoing_error(&first, 2, "certificate not valid for name \"taffrail-node-2\"");
+
+    for (certificate, reason) in [(Some("node-1"), "does not belong to node 2"), (None, "sent no certificates")] {
+        let _stream = send_as_node_2(&first, certificate);
+        expect_rejection(&first, reason);
+    }
+    assert_connected(&first, &second);
+
+    let _stream = send_as_node_2(&first, Some("node-2"));
+    while first.recv(TIMEOUT).unwrap().0 != NodeId(2) {}
+}
+
+#[test]
+fn handshake_that_arrives_byte_by_byte_times_out() {
+    let [node] = start(|id| secure(id).connection_timeout(SHORT_TIMEOUT));
+    let mut socket = dial(&node);
+    // The header of a handshake record of 16 KiB.
+    socket.write_all(&[22, 3, 1, 0x40, 0]).unwrap();
+    wait_until(&node, |_| socket.write_all(&[0]).is_err());
+    expect_rejection(&node, "the handshake did not finish within 300ms");
+}
+
+#[test]
+fn wrong_files_are_reported_at_startup() {
+    for (names, expected) in [
+        (["node-1.key", "node-1.pem", "node-1.key"], "invalid PEM for the CA certificates"),
+        (["ca.pem", "node-1.key", "node-1.key"], "invalid PEM for the node's certificate"),
+        (["ca.pem", "node-1.pem", "node-1.pem"], "invalid PEM for the private key"),
+        (["ca.pem", "node-1.pem", "node-2.key"], "cannot use the node's certificate with this private key"),
+        (["ca.pem", "node-2.pem", "node-2.key"], "lacks the subject alternative name DNS:taffrail-node-1"),
+    ] {
+        let [authorities, chain, key] = names.map(file);
+        let result = TlsConfig::from_pem(authorities, chain, key).and_then(|tls| builder(1).tls(tls).bind(ANY_PORT));
+        let error = result.unwrap_err().to_string();
+        assert!(error.contains(expected), "{error}");
+    }
+}
