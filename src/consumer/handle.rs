@@ -183,8 +183,7 @@ impl Consumer {
     /// [`auto_commit`](crate::consumer::ConsumerBuilder::auto_commit), including while it waits. It never returns
     /// records from a partition that another member may own.
     ///
-    /// In a cluster, a subscribed consumer's first poll also waits for the start offsets, but not for records from
-    /// other nodes. With manually assigned partitions, it can return nothing while they are looked up. Later polls
+    /// In a cluster, the first poll also waits for the start offsets, but not for records from other nodes. Later polls
     /// keep to `timeout` even if the group's coordinator is unreachable. Automatic commits run in the background, and a
     /// later poll returns their errors. No records are returned while a revocation waits for a commit, or once the
     /// session has expired.
@@ -232,7 +231,8 @@ impl Consumer {
         self.core.maybe_initialize_positions()
     }
 
-    /// Waits for the initial assignment on the first poll. Returns `false` if the waker interrupted the wait.
+    /// Waits for the initial assignment and its start offsets on the first poll. Returns `false` if the waker
+    /// interrupted the wait.
     fn wait_for_initial_join(&mut self) -> Result<bool> {
         let deadline = self.core.now().after(INITIAL_JOIN_TIMEOUT);
         let mut listener = None;
@@ -242,11 +242,14 @@ impl Consumer {
             let was_member = has_joined(&self.core);
             self.prepare_fetch()?;
             let has_positions = !self.core.initializer.is_waiting() && !self.core.fetcher.poll_lookups();
-            let Some(membership) = self.core.session.membership() else { break };
-            if was_member && has_positions || self.core.now() >= deadline {
+            let membership = self.core.session.membership();
+            let has_assignment = was_member || membership.is_none();
+            if has_assignment && has_positions || self.core.now() >= deadline {
                 break;
             }
-            membership.wait_for_responses();
+            if let Some(membership) = membership {
+                membership.wait_for_responses();
+            }
             if has_joined(&self.core) == was_member {
                 if self.core.fetcher.waker().take_wakeup() {
                     return Ok(false);

@@ -353,6 +353,16 @@ fn first_poll_of_a_member_resolves_the_latest_offset() {
 }
 
 #[test]
+fn first_poll_returns_local_records_without_a_timeout() {
+    let cluster = cluster_with_topic(3, 1);
+    append(&cluster, 0, 2);
+    let log = cluster.log(cluster.leader("t", 0));
+    for builder in [log.consumer("assigned").assign([("t", 0)]), log.consumer("subscribed").subscribe(["t"])] {
+        assert_eq!(builder.open().unwrap().poll(Duration::ZERO).unwrap().next_offset(), Offset(2));
+    }
+}
+
+#[test]
 fn revocation_discards_prefetched_records() {
     let cluster = cluster_with_topic(3, 1);
     append(&cluster, 0, 50);
