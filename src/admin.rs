@@ -3,5 +3,6 @@
 pub use crate::group::GroupState;
 pub use crate::log::{
     ClusterDescription, EnsureTopicResult, GroupDescription, GroupListing, GroupMember, GroupOffset, LogStats,
-    MemberState, NodeDescription, OffsetResetTarget, PartitionsAdded, TopicDescription,
+    MemberState, NodeDescription, OffsetResetTarget, PartitionsAdded, ReassignmentPlan, ReassignmentProgress,
+    TopicDescription,
 };

@@ -183,6 +183,9 @@ pub enum CloseReason {
     /// The partition's topic was deleted.
     #[error("the partition was closed because its topic was deleted")]
     TopicDeleted,
+    /// The replica was reassigned to another node.
+    #[error("the partition was closed because its replica was moved off this node")]
+    ReplicaRemoved,
     /// The producer was closed or dropped.
     #[error("the producer is closed")]
     ProducerClosed,
@@ -1016,6 +1019,13 @@ pub enum Error {
         /// The id of the node.
         node: NodeId,
     },
+    /// A request to move replicas, or to cordon or unregister a node, was rejected.
+    #[error("{reason}")]
+    #[doc(alias = "INVALID_REPLICA_ASSIGNMENT")]
+    InvalidReassignment {
+        /// What was rejected, and why.
+        reason: String,
+    },
     /// A topic needs more replicas than the cluster has nodes.
     #[error("cannot place {requested} replicas on {nodes} nodes; start more nodes or lower `replication_factor`")]
     #[doc(alias = "INVALID_REPLICATION_FACTOR")]
@@ -1182,6 +1192,7 @@ impl Error {
             | Self::CoordinatorFenced { .. }
             | Self::ProducerIdsExhausted
             | Self::DuplicateNodeId { .. }
+            | Self::InvalidReassignment { .. }
             | Self::InvalidReplicationFactor { .. }
             | Self::UnsupportedProtocol { .. }
             | Self::RequestTooLarge { .. }

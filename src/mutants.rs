@@ -55,6 +55,10 @@ pub(crate) const OFFSETS_OUTLIVE_TOPIC: &str = "offsets-outlive-topic";
 /// A coordinator responds before its records are replicated.
 pub(crate) const CLUSTER_COORDINATOR_ACKS_EARLY: &str = "cluster-coordinator-acks-early";
 
+/// A reassignment removes the old replicas before the new ones are in sync.
+pub(crate) const CLUSTER_REPLICA_DROPPED_EARLY: &str = "cluster-replica-dropped-early";
+/// The controller accepts an ISR change whose leader epoch or partition epoch is stale.
+pub(crate) const CLUSTER_STALE_ISR_CHANGE: &str = "cluster-stale-isr-change";
 /// The controller elects a replica that is neither in sync nor an eligible leader.
 pub(crate) const CLUSTER_INELIGIBLE_LEADER: &str = "cluster-ineligible-leader";
 
@@ -107,6 +111,8 @@ const ALL: &[&str] = &[
     GROUP_IGNORES_TXN_MARKER,
     FENCED_MEMBER_COMMITS,
     OFFSETS_OUTLIVE_TOPIC,
+    CLUSTER_REPLICA_DROPPED_EARLY,
+    CLUSTER_STALE_ISR_CHANGE,
     CLUSTER_COORDINATOR_ACKS_EARLY,
     CLUSTER_INELIGIBLE_LEADER,
 ];

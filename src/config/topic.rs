@@ -71,9 +71,11 @@ impl TopicConfig {
         self
     }
 
-    /// Sets the number of replicas per partition (Kafka: `replication.factor`). It cannot be changed later.
+    /// Sets the number of replicas per partition (Kafka: `replication.factor`). To change it later, call
+    /// [`Log::set_replication_factor`](crate::Log::set_replication_factor).
     ///
-    /// Default: the number of registered nodes that are not client-only, up to 3, but at least `min_insync_replicas`.
+    /// Default: the number of registered nodes that are neither client-only nor cordoned, up to 3, but at least
+    /// `min_insync_replicas`.
     /// A standalone log rejects values above 1.
     #[doc(alias = "replication.factor")]
     #[doc(alias = "default.replication.factor")]

@@ -20,6 +20,8 @@
 //!  17 NodeRegistered        registration, 8 node epoch
 //!  18 NodeStatusChanged     4 node id, 1 status (0 fenced, 1 active, 2 shut down)
 //!  19 PartitionsChanged     16 topic id, 4 count; for each: 4 index, partition
+//!  50 NodeCordoned          4 node id, 1 cordoned (0 or 1)
+//!  51 NodeUnregistered      4 node id, 16 directory id
 //!
 //!  registration   4  node id
 //!                 16 incarnation id
@@ -33,6 +35,11 @@
 //!              4  epoch of the latest unclean election, or -1
 //!              4  last known leader, which is the leader unless the ISR is empty
 //!              4  replica count; for each: 4 node id, 1 state (0 out of sync, 1 in sync, 2 eligible, 3 offline)
+//!              .. reassignment, if the highest bit of the replica count is set
+//!
+//!  reassignment   8  throttle in bytes per second, or 0
+//!                 4  target replica count; for each: 4 node id
+//!                 4  added replica count; for each: 4 node id, 8 image version
 //!
 //!  config   4  partition count
 //!           4  replication factor, or 0 for the default
@@ -46,11 +53,13 @@
 //! Decoding validates names, ids, the partition count and the replication factor. The rest of the configuration is
 //! validated when partitions are opened, so a release with stricter checks can still read older events.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::num::NonZeroU64;
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::names::{check_allowed_topic_name, check_cluster_id, check_topic_id};
-use super::{Event, NodeStatus, PartitionImage, Registration};
+use super::{Event, NodeStatus, PartitionImage, Reassignment, Registration};
 use crate::config::TopicConfig;
 use crate::state_machine::field_reader::{FieldReader, put_string};
 use crate::types::{LeaderEpoch, NodeId, PartitionState, ProducerId, TopicId};
@@ -69,16 +78,26 @@ const CLUSTER_ENABLED: u8 = 16;
 const NODE_REGISTERED: u8 = 17;
 const NODE_STATUS_CHANGED: u8 = 18;
 const PARTITIONS_CHANGED: u8 = 19;
+const NODE_CORDONED: u8 = 50;
+const NODE_UNREGISTERED: u8 = 51;
 
 const OUT_OF_SYNC: u8 = 0;
 const IN_SYNC: u8 = 1;
 const ELIGIBLE: u8 = 2;
 const OFFLINE: u8 = 3;
+/// A flag in the replica count of a partition.
+const HAS_REASSIGNMENT: u32 = 1 << 31;
 
 /// Returns the size of an [`Event::PartitionsChanged`] in a log entry, including its 4-byte length.
 pub(super) fn partitions_changed_bytes(partitions: u32, replication_factor: u32) -> u64 {
     // The header has 26 bytes: length, version, kind, topic id and count. See the module docs for the other sizes.
     26 + u64::from(partitions) * (24 + 5 * u64::from(replication_factor))
+}
+
+/// Returns the size of one partition in an [`Event::PartitionsChanged`].
+pub(super) fn partition_bytes(partition: &PartitionImage) -> u64 {
+    let size = |reassignment: &Reassignment| 16 + 4 * reassignment.target.len() + 12 * reassignment.added.len();
+    (24 + 5 * partition.state.replicas.len() + partition.reassignment.as_deref().map_or(0, size)) as u64
 }
 
 pub(super) fn encode(event: &Event, into: &mut Vec<u8>) {
@@ -117,6 +136,16 @@ pub(super) fn encode(event: &Event, into: &mut Vec<u8>) {
             into.push(NODE_REGISTERED);
             put_registration(registration, into);
             into.extend_from_slice(&epoch.to_be_bytes());
+        }
+        Event::NodeCordoned { node, is_cordoned } => {
+            into.push(NODE_CORDONED);
+            into.extend_from_slice(&node.0.to_be_bytes());
+            into.push(u8::from(*is_cordoned));
+        }
+        Event::NodeUnregistered { node, directory_id } => {
+            into.push(NODE_UNREGISTERED);
+            into.extend_from_slice(&node.0.to_be_bytes());
+            into.extend_from_slice(directory_id);
         }
         Event::NodeStatusChanged { node, status } => {
             into.push(NODE_STATUS_CHANGED);
@@ -164,6 +193,14 @@ fn decode_body(reader: &mut FieldReader<'_>) -> DecodeResult<Event> {
         NODE_REGISTERED => {
             Ok(Event::NodeRegistered { registration: read_registration(reader)?, epoch: reader.u64("the node epoch")? })
         }
+        NODE_CORDONED => Ok(Event::NodeCordoned {
+            node: NodeId(reader.u32("the node id")?),
+            is_cordoned: reader.flag("the cordoned flag")?,
+        }),
+        NODE_UNREGISTERED => Ok(Event::NodeUnregistered {
+            node: NodeId(reader.u32("the node id")?),
+            directory_id: reader.array("the directory id")?,
+        }),
         NODE_STATUS_CHANGED => {
             Ok(Event::NodeStatusChanged { node: NodeId(reader.u32("the node id")?), status: read_node_status(reader)? })
         }
@@ -289,12 +326,39 @@ pub(super) fn put_partition(partition: &PartitionImage, into: &mut Vec<u8>) {
     into.extend_from_slice(&state.partition_epoch.to_be_bytes());
     into.extend_from_slice(&partition.unclean_leader_epoch.map_or(-1, |epoch| epoch.0).to_be_bytes());
     into.extend_from_slice(&partition.last_known_leader.0.to_be_bytes());
-    put_count(state.replicas.len(), into);
+    let flag = if partition.reassignment.is_some() { HAS_REASSIGNMENT } else { 0 };
+    put_count(state.replicas.len() | flag as usize, into);
     let sets = [(IN_SYNC, &state.isr), (ELIGIBLE, &state.eligible_leaders), (OFFLINE, &partition.offline_replicas)];
     for node in &state.replicas {
         into.extend_from_slice(&node.0.to_be_bytes());
         into.push(sets.iter().find(|(_, members)| members.contains(node)).map_or(OUT_OF_SYNC, |(code, _)| *code));
     }
+    if let Some(Reassignment { target, added, throttle }) = partition.reassignment.as_deref() {
+        into.extend_from_slice(&throttle.map_or(0, NonZeroU64::get).to_be_bytes());
+        put_count(target.len(), into);
+        into.extend(target.iter().flat_map(|node| node.0.to_be_bytes()));
+        put_count(added.len(), into);
+        for (node, version) in added {
+            into.extend_from_slice(&node.0.to_be_bytes());
+            into.extend_from_slice(&version.to_be_bytes());
+        }
+    }
+}
+
+fn read_reassignment(reader: &mut FieldReader<'_>, replicas: &[NodeId]) -> DecodeResult<Arc<Reassignment>> {
+    let throttle = NonZeroU64::new(reader.u64("the throttle")?);
+    let target = read_array(reader, "the target replica count", |reader| reader.u32("the replica id").map(NodeId))?;
+    let added = BTreeMap::from_iter(read_array(reader, "the added replica count", |reader| {
+        Ok((NodeId(reader.u32("the replica id")?), reader.u64("the image version")?))
+    })?);
+    let mut unused: BTreeSet<_> = replicas.iter().collect();
+    if target.is_empty() || !target.iter().all(|node| unused.remove(node)) {
+        return Err("the target of a reassignment must be a non-empty subset of the replicas".to_owned());
+    }
+    if added.len() >= replicas.len() || !added.keys().eq(replicas.iter().skip(replicas.len() - added.len())) {
+        return Err("the added replicas must follow the original ones".to_owned());
+    }
+    Ok(Arc::new(Reassignment { target, added, throttle }))
 }
 
 pub(super) fn read_partition(reader: &mut FieldReader<'_>) -> DecodeResult<PartitionImage> {
@@ -304,7 +368,8 @@ pub(super) fn read_partition(reader: &mut FieldReader<'_>) -> DecodeResult<Parti
     let last_known_leader = NodeId(reader.u32("the last known leader")?);
     let [mut replicas, mut isr, mut eligible_leaders, mut offline_replicas] = [const { Vec::new() }; 4];
     let mut seen = BTreeSet::new();
-    for _ in 0..reader.u32("the replica count")? {
+    let count = reader.u32("the replica count")?;
+    for _ in 0..count & !HAS_REASSIGNMENT {
         let node = NodeId(reader.u32("the replica id")?);
         if !seen.insert(node) {
             return Err(format!("duplicate replica {node}"));
@@ -322,6 +387,7 @@ pub(super) fn read_partition(reader: &mut FieldReader<'_>) -> DecodeResult<Parti
     if !candidates.contains(&last_known_leader) {
         return Err(format!("invalid last known leader {last_known_leader}"));
     }
+    let reassignment = (count & HAS_REASSIGNMENT != 0).then(|| read_reassignment(reader, &replicas)).transpose()?;
     let state = PartitionState { replicas, isr, eligible_leaders, leader, leader_epoch, partition_epoch };
-    Ok(PartitionImage { state, last_known_leader, offline_replicas, unclean_leader_epoch })
+    Ok(PartitionImage { state, last_known_leader, offline_replicas, unclean_leader_epoch, reassignment })
 }

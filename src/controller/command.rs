@@ -1,5 +1,7 @@
 //! Requests to the controller, and their results.
 
+use std::collections::BTreeMap;
+use std::num::NonZeroU64;
 use std::time::Duration;
 
 use crate::config::{ConfigDifference, TopicConfig};
@@ -48,6 +50,13 @@ pub(crate) enum Command {
     Heartbeat { node: NodeId, node_epoch: u64, metadata_version: u64, shutting_down: bool },
     /// Fences the nodes whose sessions have expired. Submit it at the state machine's deadline.
     FenceExpiredNodes,
+    /// Moves each partition to its target replicas, or cancels its reassignment if the target is `None`. `throttle` is
+    /// in bytes per second.
+    AlterReassignments { targets: BTreeMap<TopicPartition, Option<Vec<NodeId>>>, throttle: Option<NonZeroU64> },
+    /// Sets whether a node is excluded from receiving new replicas.
+    CordonNode { node: NodeId, is_cordoned: bool },
+    /// Removes a node that is not active and has no replicas. A retry succeeds.
+    UnregisterNode { node: NodeId },
     /// Changes the ISRs of partitions that `node` leads. Each change succeeds or fails on its own.
     AlterPartition { node: NodeId, node_epoch: u64, changes: Vec<IsrChange> },
     /// Reports replicas on `node` that may have lost data. Unknown replicas are ignored.

@@ -3,7 +3,7 @@
 use super::names::{check_allowed_topic_name, check_cluster_id, check_topic_id, is_internal, names_collide};
 use super::{
     Command, ControllerResult, Event, MetadataImage, PRODUCER_ID_BLOCK_SIZE, Reply, TopicImage, leadership, membership,
-    replicated_topics,
+    reassignment, replicated_topics,
 };
 use crate::clock::MonotonicTime;
 use crate::config::{CleanupPolicy, TopicConfig};
@@ -59,6 +59,9 @@ pub(super) fn decide(image: &mut MetadataImage, now: MonotonicTime, command: Com
             membership::heartbeat(image, now, node, node_epoch, metadata_version, shutting_down)
         }
         Command::FenceExpiredNodes => Ok((membership::fence_expired(image, now), Reply::Done)),
+        Command::AlterReassignments { targets, throttle } => reassignment::alter(image, &targets, throttle),
+        Command::CordonNode { node, is_cordoned } => reassignment::cordon(image, node, is_cordoned),
+        Command::UnregisterNode { node } => reassignment::unregister(image, node),
         Command::AlterPartition { node, node_epoch, changes } => {
             leadership::alter_partition(image, node, node_epoch, &changes)
         }

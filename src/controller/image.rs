@@ -3,7 +3,7 @@
 //! Invariants: `topic_ids` indexes exactly the entries of `topics`, and no id is in both `topics` and
 //! `pending_deletions`.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use super::history::{History, MetadataPosition};
@@ -16,6 +16,8 @@ use crate::types::{NodeId, ProducerId, TopicId};
 
 /// The number of deleted topic ids that a cluster remembers.
 const MAX_RECENTLY_DELETED: usize = 256;
+/// The number of unregistered nodes that a cluster remembers.
+const MAX_UNREGISTERED_NODES: usize = 10_000;
 
 /// The cluster metadata that results from applying a sequence of events. Clones share their unchanged topics.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -23,6 +25,8 @@ pub(crate) struct MetadataImage {
     cluster_id: Option<String>,
     log_id: Option<[u8; 16]>,
     nodes: BTreeMap<NodeId, NodeImage>,
+    cordoned_nodes: BTreeSet<NodeId>,
+    unregistered_nodes: BTreeMap<NodeId, [u8; 16]>,
     topics: BTreeMap<TopicId, Arc<TopicImage>>,
     topic_ids: BTreeMap<String, TopicId>,
     pending_deletions: BTreeMap<TopicId, PendingDeletion>,
@@ -73,9 +77,10 @@ impl TopicImage {
 
     /// Replaces the partition at `index`, or appends it if `index` is the next unused one. Ignores any other index.
     fn set_partition(&mut self, index: u32, partition: PartitionImage) {
-        // Count the actual replicas, because an internal topic gains replicas before its replication factor changes.
+        // A partition gains replicas before the replication factor changes. While it moves to a single replica, all of
+        // its replicas sync.
         self.always_synced &=
-            partition.state.replicas.len() == 1 || self.config.partition.durability == Durability::Sync;
+            partition.target_replicas().len() == 1 || self.config.partition.durability == Durability::Sync;
         if let Some(existing) = self.partitions.get_mut(index as usize) {
             *existing = partition;
         } else if index as usize == self.partitions.len() && index < self.config.partitions {
@@ -137,9 +142,31 @@ impl MetadataImage {
         self.nodes.values()
     }
 
-    /// Returns the registered nodes that can hold replicas, including fenced ones.
-    pub(crate) fn data_nodes(&self) -> impl Iterator<Item = &NodeImage> {
-        self.nodes().filter(|node| !node.registration.client_only)
+    /// Returns the registered nodes that can receive new replicas, including fenced ones.
+    pub(crate) fn assignable_nodes(&self) -> impl Iterator<Item = &NodeImage> {
+        self.nodes().filter(|node| !node.registration.client_only && !self.is_cordoned(node.registration.id))
+    }
+
+    /// Returns `true` if a node must not receive new replicas.
+    pub(crate) fn is_cordoned(&self, id: NodeId) -> bool {
+        self.cordoned_nodes.contains(&id)
+    }
+
+    /// Returns the nodes that were unregistered, with their directory ids.
+    pub(super) const fn unregistered_nodes(&self) -> &BTreeMap<NodeId, [u8; 16]> {
+        &self.unregistered_nodes
+    }
+
+    /// Returns the events that restore the cordoned and unregistered nodes from a snapshot.
+    pub(super) fn node_events(&self) -> impl Iterator<Item = Event> {
+        let unregistered =
+            self.unregistered_nodes.iter().map(|(&node, &directory_id)| Event::NodeUnregistered { node, directory_id });
+        unregistered.chain(self.cordoned_nodes.iter().map(|&node| Event::NodeCordoned { node, is_cordoned: true }))
+    }
+
+    /// Returns the number of partitions that are being reassigned.
+    pub(crate) fn reassignment_count(&self) -> usize {
+        self.topics().flat_map(|topic| &topic.partitions).filter(|partition| partition.reassignment.is_some()).count()
     }
 
     /// Returns a node's epoch if the node is active.
@@ -227,9 +254,13 @@ impl MetadataImage {
             Event::NodeRegistered { registration, epoch } => {
                 let node = NodeImage { registration: registration.clone(), epoch: *epoch, status: NodeStatus::Fenced };
                 self.nodes.insert(registration.id, node);
+                self.unregistered_nodes.remove(&registration.id);
                 let incarnation_id = registration.incarnation_id;
                 self.history.push(MetadataPosition { version: self.version, incarnation_id });
             }
+            Event::NodeCordoned { node, is_cordoned: true } => _ = self.cordoned_nodes.insert(*node),
+            Event::NodeCordoned { node, is_cordoned: false } => _ = self.cordoned_nodes.remove(node),
+            Event::NodeUnregistered { node, directory_id } => self.unregister(*node, *directory_id),
             Event::NodeStatusChanged { node, status } => {
                 self.nodes.entry(*node).and_modify(|node| node.status = *status);
             }
@@ -241,6 +272,13 @@ impl MetadataImage {
         }
     }
 
+    /// Applies an event that is part of a snapshot, and is therefore already counted in the version.
+    pub(super) fn restore_event(&mut self, event: &Event) {
+        let version = self.version;
+        self.apply_event(event);
+        self.version = version;
+    }
+
     fn enable_cluster(&mut self, log_id: [u8; 16]) {
         self.log_id = Some(log_id);
         self.pending_deletions.clear();
@@ -249,6 +287,15 @@ impl MetadataImage {
             topic.config.min_insync_replicas = Some(1);
             topic.always_synced = topic.syncs_before_commit();
         }
+    }
+
+    fn unregister(&mut self, node: NodeId, directory_id: [u8; 16]) {
+        self.nodes.remove(&node);
+        self.cordoned_nodes.remove(&node);
+        if self.unregistered_nodes.len() >= MAX_UNREGISTERED_NODES {
+            self.unregistered_nodes.pop_first();
+        }
+        self.unregistered_nodes.insert(node, directory_id);
     }
 
     /// Adds a topic. Returns `false` and changes nothing if its name or id is in use.

@@ -6,6 +6,7 @@ use super::partition::PartitionChange;
 use super::{
     ControllerResult, Event, IsrChange, IsrRejection, MetadataImage, PartitionImage, ReplicaReport, Reply, TopicImage,
 };
+use crate::mutants;
 use crate::types::{NodeId, PartitionState, TopicId};
 
 /// The partitions that one command changes. A later change of a partition builds on the earlier one.
@@ -80,6 +81,7 @@ fn check_isr_change(
     };
     let current = state.leader_epoch;
     match () {
+        () if mutants::is_enabled(mutants::CLUSTER_STALE_ISR_CHANGE) && request.isr.iter().all(is_eligible) => Ok(()),
         () if request.leader_epoch < current => Err(IsrRejection::FencedLeaderEpoch { current }),
         () if request.leader_epoch > current => Err(IsrRejection::UnknownLeaderEpoch { current }),
         () if request.partition_epoch != state.partition_epoch => Err(IsrRejection::InvalidUpdateVersion),

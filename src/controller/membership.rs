@@ -12,7 +12,7 @@
 use std::time::Duration;
 
 use super::leadership::change_partitions;
-use super::replicated_topics::grow_internal_topics;
+use super::reassignment::grow_internal_topics;
 use super::{ControllerResult, Event, MetadataImage, NodeStatus, Registration, Reply};
 use crate::clock::MonotonicTime;
 use crate::error::{Error, Result};
@@ -69,6 +69,9 @@ fn check_registration(image: &MetadataImage, registration: &Registration) -> Res
         () if !image.is_cluster() => ("cluster", "nodes cannot join a standalone log".to_owned()),
         () if image.node(id).is_none() && image.nodes().count() >= MAX_NODES => {
             ("node_id", format!("the cluster already has the maximum of {MAX_NODES} nodes"))
+        }
+        () if image.unregistered_nodes().get(&id) == Some(&registration.directory_id) => {
+            ("node_id", format!("node {id} was unregistered; use an empty directory to add it to the cluster again"))
         }
         () if registration.rack.as_ref().is_some_and(|rack| rack.len() > MAX_RACK_BYTES) => {
             ("rack", format!("must be at most {MAX_RACK_BYTES} bytes long"))

@@ -35,6 +35,8 @@ mod names;
 mod node;
 mod partition;
 mod placement;
+mod planner;
+mod reassignment;
 mod replicated_topics;
 mod snapshot;
 
@@ -49,7 +51,8 @@ pub(crate) use history::MetadataPosition;
 pub(crate) use image::{MetadataImage, PendingDeletion, TopicImage};
 pub(crate) use names::{check_allowed_topic_name, check_cluster_id, is_internal};
 pub(crate) use node::{NodeImage, NodeStatus};
-pub(crate) use partition::PartitionImage;
+pub(crate) use partition::{PartitionImage, Reassignment};
+pub(crate) use planner::{Targets, plan_drain, plan_rebalance, plan_replication_factor};
 
 /// The events and the reply of an accepted command.
 type ControllerResult = Result<(Vec<Event>, Reply)>;
@@ -96,6 +99,15 @@ pub(crate) enum Event {
         node: NodeId,
         status: NodeStatus,
     },
+    NodeCordoned {
+        node: NodeId,
+        is_cordoned: bool,
+    },
+    /// Removes a node. It cannot register again with the same directory.
+    NodeUnregistered {
+        node: NodeId,
+        directory_id: [u8; 16],
+    },
     /// Sets the state of new or existing partitions, in index order.
     PartitionsChanged {
         id: TopicId,
@@ -122,7 +134,10 @@ impl StateMachine for MetadataImage {
 
     fn decide(&mut self, now: ClockReading, command: Command) -> Decision<Event, Result<Reply>> {
         match decide::decide(self, now.monotonic, command) {
-            Ok((events, reply)) => Decision::events(events, Ok(reply)),
+            Ok((mut events, reply)) => {
+                reassignment::update_resized_topics(self, &mut events);
+                Decision::events(events, Ok(reply))
+            }
             Err(error) => Decision::reply(Err(error)),
         }
     }

@@ -10,6 +10,10 @@
 //! - The leader is in the ISR. There is no leader only if the ISR is empty.
 //! - The ELR is empty unless the ISR is smaller than the minimum.
 
+use std::collections::BTreeMap;
+use std::num::NonZeroU64;
+use std::sync::Arc;
+
 use crate::mutants;
 use crate::types::{LeaderEpoch, NodeId, PartitionState};
 
@@ -24,13 +28,55 @@ pub(crate) struct PartitionImage {
     /// The epoch of the latest leader that was in neither the ISR nor the ELR when it was elected. Records that were
     /// committed in earlier epochs may have been lost.
     pub(crate) unclean_leader_epoch: Option<LeaderEpoch>,
+    pub(crate) reassignment: Option<Arc<Reassignment>>,
+}
+
+/// A running reassignment. The partition's replicas are the original ones, followed by those in `added`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Reassignment {
+    pub(crate) target: Vec<NodeId>,
+    /// The new replicas, each with the version of the first image that lists it.
+    pub(crate) added: BTreeMap<NodeId, u64>,
+    /// The bytes per second that the leader's node may send to new replicas.
+    pub(crate) throttle: Option<NonZeroU64>,
 }
 
 impl PartitionImage {
     /// Creates a partition whose replicas are all in sync.
     pub(super) fn new(leader: NodeId, followers: &[NodeId], leader_epoch: LeaderEpoch) -> Self {
         let state = PartitionState { leader_epoch, ..PartitionState::new([&[leader], followers].concat()) };
-        Self { state, last_known_leader: leader, offline_replicas: Vec::new(), unclean_leader_epoch: None }
+        Self {
+            state,
+            last_known_leader: leader,
+            offline_replicas: Vec::new(),
+            unclean_leader_epoch: None,
+            reassignment: None,
+        }
+    }
+
+    /// Returns the replicas, except for those that a running reassignment has added.
+    pub(crate) fn assigned_replicas(&self) -> &[NodeId] {
+        let added = self.reassignment.as_ref().map_or(0, |reassignment| reassignment.added.len());
+        &self.state.replicas[..self.state.replicas.len().saturating_sub(added)]
+    }
+
+    /// Returns the replicas that the partition has once any running reassignment is complete.
+    pub(crate) fn target_replicas(&self) -> &[NodeId] {
+        self.reassignment.as_ref().map_or(&self.state.replicas, |reassignment| &reassignment.target)
+    }
+
+    /// Returns `true` if a running reassignment added the replica on `node` after the image with `version`.
+    pub(crate) fn was_added_after(&self, node: NodeId, version: u64) -> bool {
+        self.reassignment.as_ref().is_some_and(|reassignment| reassignment.added.get(&node) > Some(&version))
+    }
+
+    fn is_electable(&self, node: NodeId) -> bool {
+        self.state.isr.contains(&node) || self.state.eligible_leaders.contains(&node) || self.last_known_leader == node
+    }
+
+    /// Returns `true` if the ISR is smaller than the replica count, not counting replicas that are being added.
+    pub(crate) fn is_under_replicated(&self) -> bool {
+        self.state.isr.len() < self.assigned_replicas().len()
     }
 
     /// Returns the replicas that satisfy `predicate`, in assignment order.
@@ -63,9 +109,65 @@ impl<'a> PartitionChange<'a> {
         self.next.state.isr = isr;
     }
 
-    /// Adds replicas outside the ISR. This starts a new leader epoch, so the replicas never change within one.
-    pub(super) fn add_replicas(&mut self, nodes: &[NodeId]) {
-        self.next.state.replicas.extend(nodes);
+    /// Starts a reassignment, or changes the running one. `version` is that of the next metadata image.
+    pub(super) fn reassign(&mut self, target: &[NodeId], throttle: Option<NonZeroU64>, version: u64) {
+        let (original, state) = (self.current.assigned_replicas(), &self.current.state);
+        let mut added = self.next.reassignment.take().map_or_else(BTreeMap::new, |running| running.added.clone());
+        // A replica of an earlier target stays until the end if it may be needed as the leader.
+        added.retain(|node, _| target.contains(node) || self.current.is_electable(*node));
+        added.extend(target.iter().filter(|node| !state.replicas.contains(node)).map(|node| (*node, version)));
+        self.set_replicas(original.iter().chain(added.keys()).copied().collect());
+        self.next.reassignment = Some(Arc::new(Reassignment { target: target.to_vec(), added, throttle }));
+    }
+
+    /// Restores the original replicas. Returns `false` and changes nothing if the added replicas are needed.
+    pub(super) fn cancel_reassignment(&mut self) -> bool {
+        let original = self.current.assigned_replicas();
+        let is_safe = self.can_keep_only(original);
+        if is_safe {
+            self.next.reassignment = None;
+            self.set_replicas(original.to_vec());
+        }
+        is_safe
+    }
+
+    /// Switches to the target replicas and their preferred leader, if the new ones are in sync.
+    fn try_complete_reassignment(&mut self) {
+        let Some(reassignment) = self.next.reassignment.clone() else { return };
+        let (Reassignment { target, added, .. }, isr) = (&*reassignment, &self.next.state.isr);
+        let in_sync = |nodes: &[NodeId]| nodes.iter().filter(|node| isr.contains(node)).count();
+        let is_ready = target.iter().all(|node| isr.contains(node) || !added.contains_key(node))
+            // As in Kafka, a lower replication factor must not give up an in-sync replica for one that lags.
+            && in_sync(target) >= in_sync(self.next.assigned_replicas()).min(target.len())
+            && self.can_keep_only(target);
+        if is_ready || mutants::is_enabled(mutants::CLUSTER_REPLICA_DROPPED_EARLY) {
+            self.next.reassignment = None;
+            self.set_replicas(target.clone());
+            self.elect_preferred();
+            self.update_leader();
+        }
+    }
+
+    /// Returns `true` if `kept` includes the minimum number of in-sync replicas, or all replicas that can be elected.
+    fn can_keep_only(&self, kept: &[NodeId]) -> bool {
+        let state = &self.next.state;
+        state.isr.iter().filter(|node| kept.contains(node)).count() >= self.min_isr
+            || state.replicas.iter().all(|node| kept.contains(node) || !self.next.is_electable(*node))
+    }
+
+    /// Replaces the replicas. A change starts a new leader epoch, so the replicas never change within one.
+    fn set_replicas(&mut self, replicas: Vec<NodeId>) {
+        if replicas == self.next.state.replicas {
+            return;
+        }
+        let PartitionImage { state, offline_replicas, last_known_leader, .. } = &mut self.next;
+        for subset in [&mut state.isr, &mut state.eligible_leaders, offline_replicas] {
+            *subset = replicas.iter().copied().filter(|node| subset.contains(node)).collect();
+        }
+        if !replicas.contains(last_known_leader) {
+            *last_known_leader = *state.isr.first().or(replicas.first()).unwrap_or(last_known_leader);
+        }
+        state.replicas = replicas;
         self.bump_leader_epoch();
     }
 
@@ -110,20 +212,26 @@ impl<'a> PartitionChange<'a> {
         self.next.state.partition_epoch = self.current.state.partition_epoch.saturating_add(1);
     }
 
-    /// Removes unavailable replicas from the ISR, elects a leader if one is needed, and returns the resulting state.
+    /// Updates the ISR and the leader, completes a reassignment that is ready, and returns the resulting state.
     pub(super) fn finish(mut self) -> PartitionImage {
-        let isr = self.next.select(|node| self.next.state.isr.contains(node) && self.is_available(*node));
-        self.set_isr(|node| isr.contains(node));
-        let leader = self.next.state.leader.filter(|leader| isr.contains(leader)).or_else(|| self.elect());
-        self.next.state.leader = leader;
-        self.next.last_known_leader = leader.unwrap_or(self.next.last_known_leader);
-        if leader != self.current.state.leader {
+        self.update_leader();
+        self.try_complete_reassignment();
+        if self.next.state.leader != self.current.state.leader {
             self.bump_leader_epoch();
         }
         if self.next != *self.current {
             self.bump_partition_epoch();
         }
         self.next
+    }
+
+    /// Removes unavailable replicas from the ISR, and elects a leader if one is needed.
+    fn update_leader(&mut self) {
+        let isr = self.next.select(|node| self.next.state.isr.contains(node) && self.is_available(*node));
+        self.set_isr(|node| isr.contains(node));
+        let leader = self.next.state.leader.filter(|leader| isr.contains(leader)).or_else(|| self.elect());
+        self.next.state.leader = leader;
+        self.next.last_known_leader = leader.unwrap_or(self.next.last_known_leader);
     }
 
     /// Chooses a leader from the ISR, or else from the ELR. If both are empty, chooses the last known leader.

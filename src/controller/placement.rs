@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{MetadataImage, PartitionImage, TopicImage};
+use super::MetadataImage;
 use crate::types::{NodeId, TopicId};
 
 /// A node that can hold replicas, with its current load.
@@ -33,7 +33,7 @@ struct Assignment {
 
 /// Returns the replicas of `count` new partitions of `topic`, each starting with the preferred leader.
 ///
-/// `replication_factor` must not exceed the number of data nodes.
+/// `replication_factor` must not exceed the number of assignable nodes.
 pub(super) fn place(image: &MetadataImage, topic: TopicId, count: u32, replication_factor: u32) -> Vec<Vec<NodeId>> {
     let mut nodes = candidates(image, topic);
     let mut assignments: Vec<_> = (0..count).map_while(|_| place_leader(&mut nodes)).collect();
@@ -45,25 +45,10 @@ pub(super) fn place(image: &MetadataImage, topic: TopicId, count: u32, replicati
     assignments.iter().map(|assignment| assignment.replicas.iter().map(|index| nodes[*index].id).collect()).collect()
 }
 
-/// Returns the followers that each partition of `topic` needs in order to have `replication_factor` replicas.
-pub(super) fn extend(image: &MetadataImage, topic: &TopicImage, replication_factor: u32) -> Vec<Vec<NodeId>> {
-    let mut nodes = candidates(image, topic.id);
-    let extend = |(search_start, partition): (usize, &PartitionImage)| {
-        let existing = &partition.state.replicas;
-        let replicas = (0..nodes.len()).filter(|index| existing.contains(&nodes[*index].id)).collect();
-        let mut assignment = Assignment { replicas, search_start };
-        for _ in existing.len()..replication_factor as usize {
-            place_follower(&mut nodes, &mut assignment);
-        }
-        assignment.replicas.iter().map(|index| nodes[*index].id).filter(|id| !existing.contains(id)).collect()
-    };
-    topic.partitions.iter().enumerate().map(extend).collect()
-}
-
-/// Returns the data nodes in an order that alternates between racks.
+/// Returns the assignable nodes in an order that alternates between racks.
 fn candidates(image: &MetadataImage, topic_id: TopicId) -> Vec<Candidate> {
     let (mut nodes, mut racks) = (BTreeMap::new(), BTreeMap::new());
-    for node in image.data_nodes() {
+    for node in image.assignable_nodes() {
         let id = node.registration.id;
         let (rack, index_in_rack) = match &node.registration.rack {
             Some(name) => *racks.entry(name).and_modify(|(_, index)| *index += 1).or_insert((id, 0)),
@@ -72,7 +57,8 @@ fn candidates(image: &MetadataImage, topic_id: TopicId) -> Vec<Candidate> {
         nodes.insert(id, Candidate { id, rack, index_in_rack, is_fenced: !node.is_active(), ..Candidate::default() });
     }
     for topic in image.topics() {
-        for (position, id) in topic.partitions.iter().flat_map(|partition| partition.state.replicas.iter().enumerate())
+        for (position, id) in
+            topic.partitions.iter().flat_map(|partition| partition.target_replicas().iter().enumerate())
         {
             let Some(node) = nodes.get_mut(id) else { continue };
             node.replicas += 1;

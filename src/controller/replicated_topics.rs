@@ -3,10 +3,7 @@
 use std::ops::Range;
 
 use super::partition::PartitionChange;
-use super::{
-    ControllerResult, Event, MetadataImage, PartitionImage, Reply, TopicImage, codec, is_internal, leadership,
-    placement,
-};
+use super::{ControllerResult, Event, MetadataImage, PartitionImage, Reply, TopicImage, codec, placement};
 use crate::config::{HighWatermarkMode, TopicConfig};
 use crate::error::{Error, Result};
 use crate::transport::MAX_BATCH_BYTES;
@@ -41,7 +38,7 @@ pub(super) fn enable_cluster(
 /// Fills in the default replication factor and minimum ISR size of a new topic. Fenced nodes are counted too, so that
 /// an outage does not lower the defaults.
 pub(super) fn resolve_new_config(image: &MetadataImage, config: TopicConfig) -> Result<TopicConfig> {
-    let nodes = data_node_count(image);
+    let nodes = assignable_node_count(image);
     if let (None, Some(min_isr)) = (config.replication_factor, config.min_insync_replicas)
         && min_isr > nodes.max(1)
     {
@@ -49,7 +46,7 @@ pub(super) fn resolve_new_config(image: &MetadataImage, config: TopicConfig) -> 
             format!("{min_isr} exceeds the {nodes} nodes that can hold replicas; lower it or start more nodes");
         return Err(Error::InvalidConfig { setting: "min_insync_replicas", reason });
     }
-    let default = nodes.min(DEFAULT_REPLICATION_FACTOR).max(config.min_insync_replicas.unwrap_or(1));
+    let default = default_replication_factor(image).max(config.min_insync_replicas.unwrap_or(1));
     let replication_factor = config.replication_factor.unwrap_or(default);
     let min_isr = config.min_insync_replicas.unwrap_or(default_min_isr(replication_factor));
     let config = config.replication_factor(replication_factor).min_insync_replicas(min_isr);
@@ -60,8 +57,14 @@ pub(super) fn resolve_new_config(image: &MetadataImage, config: TopicConfig) -> 
 pub(super) fn resolve_changed_config(topic: &TopicImage, config: TopicConfig) -> Result<TopicConfig> {
     let config = inherit_replica_counts(topic, config);
     if config.replication_factor != topic.config.replication_factor {
-        let reason = format!("cannot be changed from {} after the topic is created", topic.replication_factor());
+        let reason = format!("is {}; call `set_replication_factor` to change it", topic.replication_factor());
         return Err(Error::InvalidConfig { setting: "replication_factor", reason });
+    }
+    let min_isr = config.min_insync_replicas.unwrap_or(1) as usize;
+    let mut reassignments = topic.partitions.iter().filter_map(|partition| partition.reassignment.as_ref());
+    if reassignments.any(|reassignment| reassignment.target.len() < min_isr) {
+        let reason = format!("{min_isr} exceeds the replication factor after a running reassignment");
+        return Err(Error::InvalidConfig { setting: "min_insync_replicas", reason });
     }
     check_config(&config).map(|()| config)
 }
@@ -84,7 +87,7 @@ pub(super) fn create_partitions(
     if !image.is_cluster() {
         return Ok(None);
     }
-    let (requested, nodes) = (config.replication_factor.unwrap_or(1), data_node_count(image));
+    let (requested, nodes) = (config.replication_factor.unwrap_or(1), assignable_node_count(image));
     if requested > nodes {
         return Err(Error::InvalidReplicationFactor { requested, nodes });
     }
@@ -99,39 +102,11 @@ pub(super) fn create_partitions(
     Ok(Some(Event::PartitionsChanged { id, partitions: indexes.zip(partitions).collect() }))
 }
 
-/// Takes the next step towards the default replication factor for internal topics that were created with fewer nodes.
-///
-/// New replicas start outside the ISR. The configured replication factor and minimum ISR size change once all replicas
-/// are in sync.
-pub(super) fn grow_internal_topics(image: &MetadataImage) -> Vec<Event> {
-    let target = data_node_count(image).min(DEFAULT_REPLICATION_FACTOR);
-    let mut events = Vec::new();
-    for topic in image.topics().filter(|topic| topic.replication_factor() < target && is_internal(&topic.name)) {
-        if topic.partitions.iter().any(|partition| partition.state.replicas.len() < target as usize) {
-            events.extend(add_replicas(image, topic, target));
-        } else if topic.partitions.iter().all(|partition| partition.state.isr.len() >= target as usize) {
-            let min_isr = topic.min_insync_replicas().max(default_min_isr(target));
-            let config = topic.config.clone().replication_factor(target).min_insync_replicas(min_isr);
-            events.push(Event::ConfigChanged { id: topic.id, config });
-            events.extend(leadership::change_min_isr(image, topic, min_isr));
-        }
-    }
-    events
+pub(super) fn default_replication_factor(image: &MetadataImage) -> u32 {
+    assignable_node_count(image).min(DEFAULT_REPLICATION_FACTOR)
 }
 
-/// Gives each partition `total` replicas, unless the metadata would become too large.
-fn add_replicas(image: &MetadataImage, topic: &TopicImage, total: u32) -> Option<Event> {
-    check_capacity(image, codec::partitions_changed_bytes(topic.config.partitions, total)).ok()?;
-    let active_nodes = image.active_nodes();
-    let partitions = topic.partitions.iter().zip(placement::extend(image, topic, total)).map(|(partition, added)| {
-        let mut change = PartitionChange::new(partition, topic.min_insync_replicas(), &active_nodes);
-        change.add_replicas(&added);
-        change.finish()
-    });
-    Some(Event::PartitionsChanged { id: topic.id, partitions: (0..).zip(partitions).collect() })
-}
-
-const fn default_min_isr(replication_factor: u32) -> u32 {
+pub(super) const fn default_min_isr(replication_factor: u32) -> u32 {
     if replication_factor >= 3 { 2 } else { 1 }
 }
 
@@ -149,9 +124,14 @@ fn check_config(config: &TopicConfig) -> Result<()> {
 }
 
 /// Checks that the encoded state of all partitions can grow by `added_bytes` without exceeding its limit.
-fn check_capacity(image: &MetadataImage, added_bytes: u64) -> Result<()> {
-    let size =
-        |topic: &TopicImage| codec::partitions_changed_bytes(topic.config.partitions, topic.replication_factor());
+pub(super) fn check_capacity(image: &MetadataImage, added_bytes: u64) -> Result<()> {
+    let size = |topic: &TopicImage| {
+        if image.is_cluster() {
+            codec::partitions_changed_bytes(0, 0) + topic.partitions.iter().map(codec::partition_bytes).sum::<u64>()
+        } else {
+            codec::partitions_changed_bytes(topic.config.partitions, 1)
+        }
+    };
     let total = image.topics().map(size).fold(added_bytes, u64::saturating_add);
     if total <= MAX_PARTITION_STATE_BYTES {
         return Ok(());
@@ -163,6 +143,6 @@ fn check_capacity(image: &MetadataImage, added_bytes: u64) -> Result<()> {
     Err(Error::InvalidConfig { setting: "partitions", reason })
 }
 
-fn data_node_count(image: &MetadataImage) -> u32 {
-    u32::try_from(image.data_nodes().count()).unwrap_or(u32::MAX)
+fn assignable_node_count(image: &MetadataImage) -> u32 {
+    u32::try_from(image.assignable_nodes().count()).unwrap_or(u32::MAX)
 }

@@ -19,6 +19,7 @@
 //!                     4  node count; for each, in id order: registration, 8 node epoch, 1 status
 //!                     4  count of recently deleted topics; for each, oldest first: 16 id
 //!                     4  count of recent registrations; for each, oldest first: 8 image version, 16 incarnation id
+//!                     .. events with the remaining state, up to the end; for each: 4 length, event
 //! ```
 //!
 //! Version 0 is also readable. It has no producer id field, which means that no ids were allocated.
@@ -28,8 +29,9 @@
 use bytes::Bytes;
 
 use super::codec::{
-    put_config, put_count, put_partition, put_registration, read_array, read_cluster_id, read_config, read_node_status,
-    read_partition, read_partition_count, read_producer_id, read_registration, read_topic_id, read_topic_name,
+    self, put_config, put_count, put_partition, put_registration, read_array, read_cluster_id, read_config,
+    read_node_status, read_partition, read_partition_count, read_producer_id, read_registration, read_topic_id,
+    read_topic_name,
 };
 use super::{MetadataImage, MetadataPosition, NodeImage, PendingDeletion, TopicImage};
 use crate::state_machine::field_reader::{FieldReader, put_string};
@@ -65,6 +67,12 @@ pub(super) fn encode(image: &MetadataImage) -> Vec<u8> {
         content.extend_from_slice(&position.version.to_be_bytes());
         content.extend_from_slice(&position.incarnation_id);
     }
+    for event in image.node_events() {
+        let mut bytes = Vec::new();
+        codec::encode(&event, &mut bytes);
+        put_count(bytes.len(), &mut content);
+        content.extend(bytes);
+    }
     framed::frame(CLUSTER_VERSION, &content)
 }
 
@@ -87,8 +95,21 @@ pub(super) fn decode(bytes: &[u8]) -> DecodeResult<MetadataImage> {
         for position in read_array(&mut reader, "the registration count", read_position)? {
             image.history.push(position);
         }
+        return restore_events(&mut image, reader.remaining()).map(|()| image);
     }
     reader.finish().map(|()| image)
+}
+
+/// Applies the events at the end of a cluster's snapshot.
+fn restore_events(image: &mut MetadataImage, mut bytes: &[u8]) -> DecodeResult<()> {
+    while !bytes.is_empty() {
+        let mut reader = FieldReader::new(bytes);
+        let length = reader.u32("the event length")? as usize;
+        let (event, rest) = reader.remaining().split_at_checked(length).ok_or("an event is truncated")?;
+        image.restore_event(&codec::decode(event)?);
+        bytes = rest;
+    }
+    Ok(())
 }
 
 /// Verifies the frame and returns the format version and the content.

@@ -2,7 +2,7 @@
 //!
 //! 1. [Concepts](concepts): topics, producers, consumer groups, transactions and standalone partitions
 //! 2. [Durability](durability): acknowledgements, the disk model, guarantees and recovery
-//! 3. [Clusters](clusters): replication, failures and unknown outcomes
+//! 3. [Clusters](clusters): replication, failures and unknown outcomes; [growing and shrinking](scaling)
 //! 4. [Deployment](deployment) over TCP and TLS, and [writing a transport](transports)
 //! 5. [Configuration](configuration): settings, their Kafka names and their defaults
 //! 6. [Operations](operations): lag, metrics, import and export, errors and limits
@@ -29,8 +29,12 @@ pub mod durability {}
 
 /// [configuration]: configuration
 /// [deployment]: deployment
+/// [growing and shrinking]: scaling
 #[doc = include_str!("clusters.md")]
 pub mod clusters {}
+
+#[doc = include_str!("scaling.md")]
+pub mod scaling {}
 
 /// [clusters]: clusters
 /// [transports]: transports

@@ -31,6 +31,8 @@ pub struct NodeDescription {
     pub rack: Option<String>,
     /// Whether the node holds no replicas.
     pub client_only: bool,
+    /// Whether the node receives no new replicas. See [`Log::cordon_node`](crate::Log::cordon_node).
+    pub is_cordoned: bool,
     /// Whether the node can lead partitions. It is fenced instead while it starts, after it has shut down, and while it
     /// misses its heartbeats.
     pub is_active: bool,
@@ -42,17 +44,18 @@ pub(super) fn describe(node: &Node) -> ClusterDescription {
         id: node.registration.id,
         rack: node.registration.rack.clone(),
         client_only: node.registration.client_only,
+        is_cordoned: image.is_cordoned(node.registration.id),
         is_active: node.is_active(),
     });
     let (controller, nodes) = match node.controller().cluster() {
         Some(member) => (member.controller(), nodes.collect()),
-        None => (id, vec![NodeDescription { id, rack: None, client_only: false, is_active: true }]),
+        None => (id, vec![NodeDescription { id, rack: None, client_only: false, is_cordoned: false, is_active: true }]),
     };
     let (mut under_replicated, mut offline, mut possible_loss) = (Vec::new(), Vec::new(), Vec::new());
     for topic in image.topics() {
         for (index, partition) in (0..).zip(&topic.partitions) {
             let (name, state) = (|| TopicPartition { topic: topic.name.clone(), partition: index }, &partition.state);
-            under_replicated.extend((state.isr.len() < state.replicas.len()).then(name));
+            under_replicated.extend(partition.is_under_replicated().then(name));
             offline.extend(state.leader.is_none().then(name));
             possible_loss.extend(partition.unclean_leader_epoch.map(|epoch| (name(), epoch)));
         }

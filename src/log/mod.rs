@@ -2,6 +2,7 @@
 
 mod cluster;
 mod groups;
+mod reassignment;
 mod stats;
 mod topics;
 
@@ -12,7 +13,7 @@ use std::time::Duration;
 use crate::clock::{Clock, MonotonicTime, SystemClock};
 use crate::config::{CleanerConfig, ClusterConfig, GroupConfig, TopicConfig};
 use crate::consumer::{ConsumerBuilder, PartitionSelector, ReaderBuilder};
-use crate::controller::{Command, Reply, is_internal};
+use crate::controller::{self, Command, Reply, is_internal};
 use crate::error::{CloseReason, Error, Result};
 use crate::lag::{GroupLag, LagMonitorBuilder, MonitorRegistry, group_lag};
 use crate::node::{MemberOptions, Node, NodeOptions, ReplicationFactory, format_voter};
@@ -26,6 +27,7 @@ use crate::types::{NodeId, Offset, PartitionState, TopicId, TopicPartition};
 
 pub use cluster::{ClusterDescription, NodeDescription};
 pub use groups::{GroupDescription, GroupListing, GroupMember, GroupOffset, MemberState, OffsetResetTarget};
+pub use reassignment::{ReassignmentPlan, ReassignmentProgress};
 pub use stats::LogStats;
 pub use topics::{EnsureTopicResult, PartitionsAdded, TopicDescription};
 
@@ -868,5 +870,166 @@ impl Log {
     /// recovers it. In a forked child process, returns [`Error::Forked`] without closing anything.
     pub fn close(self) -> Result<()> {
         self.node().close()
+    }
+}
+
+/// Moving replicas between the nodes of a cluster. See [Growing and shrinking](crate::guide::scaling).
+///
+/// These methods work on any node. Besides the errors that they list, they return [`Error::Closed`] if the log is closed,
+/// and [`Error::RequestTimedOut`] or [`Error::TimedOut`] if they need the controller and it does not respond within
+/// [`ClusterConfig::api_timeout()`]. All of them are safe to repeat. A standalone log has no reassignments, and rejects
+/// plans and changes with [`Error::InvalidReassignment`].
+impl Log {
+    /// Starts to move the partitions in `plan` to their new replicas (KIP-455), without waiting for the moves.
+    ///
+    /// Each partition stays available. Once its new replicas are in sync, the old ones are deleted, and the first replica
+    /// becomes the leader if it is in sync. A partition that is already moving gets the plan's target and throttle.
+    ///
+    /// # Errors
+    ///
+    /// If one target is rejected, no partition is changed.
+    ///
+    /// - [`Error::InvalidReassignment`] if a target has fewer replicas than `min_insync_replicas`, lists a node twice, or
+    ///   adds a node that is unknown, client-only or cordoned.
+    /// - [`Error::UnknownTopic`] or [`Error::UnknownPartition`] if a partition does not exist.
+    /// - [`Error::InvalidConfig`] if the throttle is zero.
+    #[doc(alias = "alterPartitionReassignments")]
+    pub fn reassign(&self, plan: &ReassignmentPlan) -> Result<()> {
+        plan.start(self.node())
+    }
+
+    /// Returns the running reassignments and their progress, sorted by partition. If the controller is unavailable, the
+    /// list reflects this node's latest metadata.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Closed`] if the log is closed.
+    #[doc(alias = "listPartitionReassignments")]
+    pub fn reassignments(&self) -> Result<Vec<ReassignmentProgress>> {
+        reassignment::list(self.node())
+    }
+
+    /// Blocks until no reassignment is running in the cluster.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::TimedOut`] if `timeout` passes first. The reassignments continue.
+    pub fn wait_for_reassignments(&self, timeout: Duration) -> Result<()> {
+        self.node().check_open()?;
+        self.node().controller().cluster().map_or(Ok(()), |member| member.wait_for_reassignments(timeout))
+    }
+
+    /// Restores the original replicas of `partitions`, and deletes the new ones. Ignores partitions that are not moving.
+    ///
+    /// # Errors
+    ///
+    /// If one partition is rejected, none is changed.
+    ///
+    /// - [`Error::InvalidReassignment`] if a new replica has all committed records, and fewer than `min_insync_replicas`
+    ///   of the original ones are in sync.
+    /// - [`Error::UnknownTopic`] or [`Error::UnknownPartition`] if a partition does not exist.
+    pub fn cancel_reassignments(&self, partitions: impl IntoIterator<Item = impl Into<TopicPartition>>) -> Result<()> {
+        let targets = partitions.into_iter().map(|partition| (partition.into(), None)).collect();
+        reassignment::execute(self.node(), Command::AlterReassignments { targets, throttle: None })
+    }
+
+    /// Computes a plan that spreads each partition over the racks, and evens out the numbers of replicas and preferred
+    /// leaders on the nodes that are active and not cordoned. Partition sizes and traffic are not considered.
+    ///
+    /// Internal topics get up to three replicas. Other topics keep their replication factor.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the log is standalone or closed, or if the controller does not respond.
+    pub fn plan_rebalance(&self) -> Result<ReassignmentPlan> {
+        let image = reassignment::latest_image(self.node())?;
+        Ok(ReassignmentPlan::computed(controller::plan_rebalance(&image), None))
+    }
+
+    /// Starts the plan of [`Self::plan_rebalance`] without a throttle, elects the preferred leaders, and returns the plan.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`Self::plan_rebalance`] and [`Self::reassign`].
+    pub fn rebalance(&self) -> Result<ReassignmentPlan> {
+        let plan = self.plan_rebalance()?;
+        self.reassign(&plan)?;
+        self.elect_preferred_leaders().map(|_| plan)
+    }
+
+    /// Computes a plan that gives each partition of `topic` that number of `replicas`, spread over the racks.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::InvalidReplicationFactor`] if too few nodes can receive replicas.
+    /// - [`Error::UnknownTopic`] if the topic does not exist.
+    pub fn plan_replication_factor(&self, topic: &str, replicas: u32) -> Result<ReassignmentPlan> {
+        let image = reassignment::latest_image(self.node())?;
+        Ok(ReassignmentPlan::computed(controller::plan_replication_factor(&image, topic, replicas)?, None))
+    }
+
+    /// Starts the plan of [`Self::plan_replication_factor`] without a throttle, and returns it.
+    ///
+    /// The topic's configuration shows a higher factor once all partitions have reached it. When the factor grows from
+    /// below three to three or more, a `min_insync_replicas` of 1 then becomes 2, as for a new topic.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`Self::plan_replication_factor`] and [`Self::reassign`].
+    pub fn set_replication_factor(&self, topic: &str, replicas: u32) -> Result<ReassignmentPlan> {
+        let plan = self.plan_replication_factor(topic, replicas)?;
+        self.reassign(&plan).map(|()| plan)
+    }
+
+    /// Computes a plan that moves all replicas off `node`, which may be down. Starting the plan also
+    /// [cordons](Self::cordon_node) the node, and moves any replicas that it has received in the meantime.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::InvalidReassignment`] if the node is not registered, or if too few nodes would be left for the
+    /// replication factor of a topic.
+    pub fn plan_drain(&self, node: NodeId) -> Result<ReassignmentPlan> {
+        let image = reassignment::latest_image(self.node())?;
+        Ok(ReassignmentPlan::computed(controller::plan_drain(&image, node)?, Some(node)))
+    }
+
+    /// Starts the plan of [`Self::plan_drain`] without a throttle, and returns it. The node receives no new replicas until
+    /// [`Self::uncordon_node`] is called.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`Self::plan_drain`] and [`Self::reassign`].
+    pub fn drain_node(&self, node: NodeId) -> Result<ReassignmentPlan> {
+        let plan = self.plan_drain(node)?;
+        self.reassign(&plan).map(|()| plan)
+    }
+
+    /// Stops placing new replicas on `node`, even after it restarts (KIP-1066). It keeps the replicas that it has, but no
+    /// longer counts towards the default replication factor.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::InvalidReassignment`] if the node is not registered.
+    pub fn cordon_node(&self, node: NodeId) -> Result<()> {
+        reassignment::execute(self.node(), Command::CordonNode { node, is_cordoned: true })
+    }
+
+    /// Lets a cordoned or drained node receive replicas again. Call [`Self::rebalance`] to move existing ones to it.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::InvalidReassignment`] if the node is not registered.
+    pub fn uncordon_node(&self, node: NodeId) -> Result<()> {
+        reassignment::execute(self.node(), Command::CordonNode { node, is_cordoned: false })
+    }
+
+    /// Removes a node that was drained and closed. Its id can be used again only with an empty directory.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::InvalidReassignment`] if the node is active, holds replicas, is a voter, or never registered.
+    #[doc(alias = "unregisterBroker")]
+    pub fn unregister_node(&self, node: NodeId) -> Result<()> {
+        reassignment::execute(self.node(), Command::UnregisterNode { node })
     }
 }

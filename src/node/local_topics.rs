@@ -73,7 +73,7 @@ impl LocalTopics {
 }
 
 /// A topic and the routes to its partitions.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Topic {
     pub(crate) name: Arc<str>,
     pub(crate) id: TopicId,

@@ -145,15 +145,15 @@ impl LogManager {
         self.checkpoints.save()
     }
 
-    /// Removes the partition directories whose topic id is not in `image`. Continues after an error.
-    pub(super) fn remove_strays(&self, image: &MetadataImage) -> Result<()> {
+    /// Removes the partition directories that are not open and satisfy `is_stray`. Continues after an error.
+    pub(super) fn remove_strays(&self, is_stray: &dyn Fn(TopicId, &TopicPartition) -> bool) -> Result<()> {
         let topics = self.topics.snapshot();
         let is_open =
             |name: &TopicPartition| topics.get(&*name.topic).is_some_and(|topic| topic.replica(name.partition).is_ok());
         let (mut strays, mut result) = (Vec::new(), Ok(()));
         for name in self.log_dir.list_partitions()?.into_iter().filter(|name| !is_open(name)) {
             match self.log_dir.read_topic_id(&name) {
-                Ok(Some(id)) if image.topic_by_id(id).is_none() => {
+                Ok(Some(id)) if is_stray(id, &name) => {
                     self.checkpoints.remove(&name);
                     strays.push((name, id));
                 }

@@ -63,7 +63,7 @@ impl LogTotals {
 /// Topics that were deleted since the log was opened.
 #[derive(Debug, Default)]
 struct DeletedTopics {
-    /// The sum of their final counters.
+    /// The sum of their final counters, and those of replicas that moved to other nodes.
     counters: Counters,
     /// The topics whose final metrics have not been reported.
     unreported: Vec<DeletedTopic>,
@@ -114,6 +114,25 @@ impl LogMetrics {
             let (name, partitions) = (Arc::clone(&topic.name), topic.routes.len());
             deleted.unreported.push(DeletedTopic { name, id: topic.id, partitions, counters });
         }
+        self.topics.publish(topics);
+    }
+
+    /// Publishes `topics`, which no longer have the replicas in `removed`, and keeps their counters in the totals.
+    pub(super) fn publish_replica_removal(&self, removed: &[Partition], topics: Topics) {
+        let mut reported = self.reported.lock();
+        if metrics::ENABLED {
+            for (old, new) in
+                self.topics.snapshot().values().zip(topics.values()).filter(|(old, new)| !Arc::ptr_eq(old, new))
+            {
+                let previous = reported.insert(new.id, Counters::for_topic(new));
+                report_counter_deltas(&old.name, previous.unwrap_or_default(), Counters::for_topic(old));
+            }
+            for name in removed.iter().map(Partition::name) {
+                reset_partition_gauges(&name.topic, &name.partition.to_string());
+            }
+        }
+        let mut deleted = self.deleted.lock();
+        deleted.counters = removed.iter().fold(deleted.counters, Counters::plus_partition);
         self.topics.publish(topics);
     }
 
@@ -185,10 +204,13 @@ fn reset_topic_gauges(topic: &DeletedTopic) {
     metrics::TOPIC_BYTES.set(&[name], 0.0);
     metrics::TOPIC_SEGMENTS.set(&[name], 0.0);
     for index in 0..topic.partitions {
-        let index = index.to_string();
-        metrics::PARTITION_LOG_END_OFFSET.set(&[name, &index], 0.0);
-        metrics::PARTITION_HIGH_WATERMARK.set(&[name, &index], 0.0);
+        reset_partition_gauges(name, &index.to_string());
     }
+}
+
+fn reset_partition_gauges(topic: &str, index: &str) {
+    metrics::PARTITION_LOG_END_OFFSET.set(&[topic, index], 0.0);
+    metrics::PARTITION_HIGH_WATERMARK.set(&[topic, index], 0.0);
 }
 
 /// Counts the segments and bytes that retention deleted.

@@ -102,7 +102,7 @@ use std::sync::Arc;
 
 use self::admin::Admin;
 use self::apis::produce::ProduceHandler;
-use self::cluster::{ClusterMember, MemberContext};
+use self::cluster::MemberContext;
 use self::controller_client::{ControllerClient, ControllerMode};
 use self::environment::Environment;
 use self::group_coordinator::GroupCoordinator;
@@ -127,7 +127,7 @@ use crate::sync::Mutex;
 use crate::trace;
 use crate::types::Acks;
 
-pub(crate) use cluster::MemberOptions;
+pub(crate) use cluster::{ClusterMember, MemberOptions};
 pub(crate) use group_client::{GroupClient, PendingReply};
 pub(crate) use group_coordinator::LocalMember;
 pub(crate) use local_topics::{Route, Target, Topic, TopicNames, Topics};

@@ -71,6 +71,11 @@ apis! {
     37: CreatePartitionsRequest => CreatePartitionsResponse, 3..=3, flexible 2;
     43: ElectLeadersRequest => ElectLeadersResponse, 2..=2, flexible 2;
 
+    // Reassignment
+    45: AlterPartitionReassignmentsRequest => AlterPartitionReassignmentsResponse, 0..=0, flexible 0;
+    64: UnregisterBrokerRequest => UnregisterBrokerResponse, 0..=0, flexible 0;
+    10200: CordonNodeRequest => CordonNodeResponse, 0..=0, flexible 0;
+
     // Controller
     56: AlterPartitionRequest => AlterPartitionResponse, 3..=3, flexible 0;
     59: FetchSnapshotRequest => FetchSnapshotResponse, 1..=1, flexible 0;

@@ -185,6 +185,7 @@ error_codes! {
     TOPIC_ALREADY_EXISTS = 36: TopicExists { name }, DuplicateTopicId { name, id, existing };
     INVALID_PARTITIONS = 37: InvalidPartitions { topic, partitions, requested };
     INVALID_REPLICATION_FACTOR = 38: InvalidReplicationFactor { requested, nodes };
+    INVALID_REPLICA_ASSIGNMENT = 39: InvalidReassignment { reason };
     INVALID_CONFIG = 40: InvalidConfig { setting, reason }, UnknownSetting { name };
     NOT_CONTROLLER = 41: NotController { node };
     INVALID_REQUEST = 42: InvalidRequest { reason };

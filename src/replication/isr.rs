@@ -102,6 +102,11 @@ impl Replication for IsrReplication {
         LeaderOutput { high_watermark, isr_change, deadline: leader.deadline(now) }
     }
 
+    fn waits_for(&self, follower: NodeId, now: MonotonicTime) -> bool {
+        let Role::Leader(leader) = &self.role else { return false };
+        leader.followers.iter().any(|other| other.id == follower && other.limits_high_watermark(now))
+    }
+
     fn fetch_position(&mut self, log: &LogView<'_>) -> FetchPosition {
         if mutants::is_enabled(mutants::CLUSTER_TRUNCATE_TO_HIGH_WATERMARK)
             && let Role::Follower { has_fetched } = &mut self.role

@@ -129,6 +129,14 @@ pub trait Replication: Send + fmt::Debug + 'static {
     /// [`LeaderOutput::deadline`].
     fn poll(&mut self, log: &LogView<'_>, now: MonotonicTime) -> LeaderOutput;
 
+    /// On a leader, returns `true` if the high watermark may wait for `follower`. The
+    /// [throttle](crate::admin::ReassignmentPlan::throttle) of a reassignment never applies to such a follower.
+    ///
+    /// The default implementation returns `true`, so nothing is throttled.
+    fn waits_for(&self, _follower: NodeId, _now: MonotonicTime) -> bool {
+        true
+    }
+
     /// On a follower, returns the position to fetch from. Called after the metadata or the log changes.
     ///
     /// If the offset is below the log end offset, the node truncates the log to it and calls this method again.

@@ -134,6 +134,11 @@ impl Cluster {
         self.run(Command::SetTopicConfig { name: "t".to_owned(), config })
     }
 
+    pub(super) fn reassign(&mut self, target: Option<Vec<NodeId>>) -> Result<Reply> {
+        let targets = [(("t", 0).into(), target)].into();
+        self.run(Command::AlterReassignments { targets, throttle: std::num::NonZeroU64::new(1000) })
+    }
+
     pub(super) fn partition(&self) -> &PartitionImage {
         &self.topic().partitions[0]
     }

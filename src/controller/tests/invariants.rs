@@ -31,18 +31,32 @@ impl Model {
         let node = u32::try_from(self.random.below(NODES.into())).unwrap() + 1;
         let leader = self.cluster.partition().last_known_leader.0;
         let view = (self.cluster.partition().state.clone(), self.cluster.topic().min_insync_replicas());
-        match self.random.below(24) {
+        match self.random.below(28) {
             0 => self.cluster.fence(&[node]),
             1 => self.cluster.shut_down(node),
             2 | 3 => self.cluster.restart(node, false),
             4 => self.lose_data(node),
             5 => self.cluster.reload(),
             6 => drop(self.cluster.run(Command::ElectPreferredLeaders).unwrap()),
-            7 | 8 => drop(self.cluster.configure(TopicConfig::new().min_insync_replicas(node)).unwrap()),
+            7 | 8 => {
+                let result = self.cluster.configure(TopicConfig::new().min_insync_replicas(node));
+                let partition = self.cluster.partition();
+                assert_eq!(
+                    result.is_ok(),
+                    node as usize <= partition.assigned_replicas().len().min(partition.target_replicas().len())
+                );
+            }
             9..=11 => self.cluster.heartbeat(node),
             12..=16 => drop(self.views.insert(leader, view)),
+            24..=27 => self.reassign(),
             _ => self.change_isr(leader, node),
         }
+    }
+
+    /// Requests a random target, or a cancellation. The controller may reject either.
+    fn reassign(&mut self) {
+        let target: Vec<_> = (1..=NODES).rev().filter(|_| !self.random.one_in(3)).map(NodeId).collect();
+        drop(self.cluster.reassign((!self.random.one_in(3)).then_some(target)));
     }
 
     fn lose_data(&mut self, node: u32) {
@@ -93,6 +107,7 @@ fn clean_elections_never_lose_committed_records() {
                 model.complete = BTreeSet::from([after.last_known_leader.0]);
                 model.views.clear();
             }
+            model.complete.retain(|node| new.replicas.contains(&NodeId(*node)));
             model.commit();
             let electable = [numbers(&new.isr), numbers(&new.eligible_leaders)].concat();
             let is_active = |node: &NodeId| model.cluster.node(node.0).is_active();
@@ -100,7 +115,7 @@ fn clean_elections_never_lose_committed_records() {
                 electable.iter().all(|node| model.complete.contains(node)),
                 new.isr.iter().all(is_active),
                 new.leader.is_some() || !new.eligible_leaders.iter().any(is_active),
-                new.leader == old.leader || new.leader_epoch > old.leader_epoch,
+                (new.leader == old.leader && new.replicas == old.replicas) || new.leader_epoch > old.leader_epoch,
                 after == before || new.partition_epoch > old.partition_epoch,
             ];
             assert_eq!(invariants, [true; 5], "seed {seed}: {before:?} became {after:?}");
@@ -112,6 +127,7 @@ fn clean_elections_never_lose_committed_records() {
 fn corrupt_cluster_metadata_never_panics() {
     let mut cluster = Cluster::with_topic(TopicConfig::new());
     cluster.join(Registration { rack: Some("a".to_owned()), ..registration(4) });
+    cluster.reassign(Some([4, 2, 3].map(NodeId).to_vec())).unwrap();
     cluster.report(2, true);
     cluster.shut_down(1);
     let corruptions = |bytes: &[u8], index: usize| {

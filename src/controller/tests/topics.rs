@@ -61,6 +61,60 @@ fn replicas_cover_as_many_racks_as_possible() {
     }
 }
 
+/// Returns the number of replicas that a plan copies, and the resulting counts of replicas and leaders per node.
+fn evaluate(cluster: &Cluster, plan: &Targets) -> (usize, Vec<usize>, Vec<usize>) {
+    let nodes = cluster.image.nodes().count();
+    let (mut copies, mut replicas, mut leaders) = (0, vec![0; nodes], vec![0; nodes]);
+    for (index, PartitionImage { state, .. }) in (0..).zip(&cluster.topic().partitions) {
+        let target = plan.get(&("t", index).into()).unwrap_or(&state.replicas);
+        leaders[target[0].0 as usize - 1] += 1;
+        for node in target {
+            copies += usize::from(!state.replicas.contains(node));
+            replicas[node.0 as usize - 1] += 1;
+        }
+    }
+    (copies, replicas, leaders)
+}
+
+#[test]
+fn rebalance_copies_only_the_share_of_the_new_nodes() {
+    for (old, new) in [(3, 4), (3, 6), (5, 10), (15, 20)] {
+        let mut cluster = Cluster::new(old);
+        cluster.run(create("t", 1, TopicConfig::new().partitions(60))).unwrap();
+        (old + 1..=new).for_each(|node| cluster.join(registration(node)));
+        let (old, new) = (old as usize, new as usize);
+        let expected = (180 / new * (new - old), vec![180 / new; new], vec![60 / new; new]);
+        assert_eq!(evaluate(&cluster, &plan_rebalance(&cluster.image)), expected);
+    }
+}
+
+#[test]
+fn plans_spread_replicas_over_racks() {
+    let mut cluster = with_racks("aaa");
+    cluster.run(create("t", 1, TopicConfig::new().partitions(12))).unwrap();
+    for (node, rack) in [(4, "b"), (5, "b"), (6, "c")] {
+        cluster.join(Registration { rack: Some(rack.to_owned()), ..registration(node) });
+    }
+    assert_eq!(evaluate(&cluster, &plan_rebalance(&cluster.image)), (24, vec![4, 4, 4, 6, 6, 12], vec![2; 6]));
+
+    let mut cluster = with_racks("aabbcc");
+    cluster.run(create("t", 1, TopicConfig::new().partitions(12))).unwrap();
+    let (copies, replicas, _) = evaluate(&cluster, &plan_drain(&cluster.image, NodeId(1)).unwrap());
+    assert_eq!((copies, &replicas[..2]), (load(&cluster, 3)[0], &[0, 12][..]));
+}
+
+#[test]
+fn cordoned_and_unregistered_nodes_get_no_replicas() {
+    let mut cluster = Cluster::new(3);
+    cluster.run(Command::CordonNode { node: NodeId(1), is_cordoned: true }).unwrap();
+    cluster.replace_directory(1);
+    cluster.shut_down(3);
+    cluster.run(Command::UnregisterNode { node: NodeId(3) }).unwrap();
+    cluster.run(create("t", 1, TopicConfig::new().partitions(4))).unwrap();
+    assert_eq!(load(&cluster, 1), [0, 4]);
+    assert!(plan_rebalance(&cluster.image).is_empty());
+}
+
 #[test]
 fn defaults_depend_on_the_number_of_data_nodes() {
     for (nodes, expected) in [(1, (1, 1)), (2, (2, 1)), (3, (3, 2)), (5, (3, 2))] {

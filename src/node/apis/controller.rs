@@ -3,6 +3,8 @@
 //! A rejected command is reported in the result for its topic or partition. If the controller itself is unavailable,
 //! the whole request fails, which makes the sender retry it.
 
+use std::collections::BTreeMap;
+use std::num::NonZeroU64;
 use std::sync::Arc;
 
 use crate::config::TopicConfig;
@@ -12,16 +14,17 @@ use crate::node::cluster::{ControllerService, TOPIC_RESOURCE, is_unavailable};
 use crate::node::router::{RequestContext, Router};
 use crate::protocol::{
     AllocateProducerIdsRequest, AllocateProducerIdsResponse, AlterConfigsRequest, AlterConfigsResourceResponse,
-    AlterConfigsResponse, AlterPartitionData, AlterPartitionRequest, AlterPartitionResponse, AlterPartitionResult,
-    AlterPartitionTopicResult, BrokerHeartbeatRequest, BrokerHeartbeatResponse, BrokerRegistrationRequest,
-    BrokerRegistrationResponse, ConfigEntry, CreatableTopic, CreatableTopicResult, CreatePartitionsRequest,
+    AlterConfigsResponse, AlterPartitionData, AlterPartitionReassignmentsRequest, AlterPartitionReassignmentsResponse,
+    AlterPartitionRequest, AlterPartitionResponse, AlterPartitionResult, AlterPartitionTopicResult,
+    BrokerHeartbeatRequest, BrokerHeartbeatResponse, BrokerRegistrationRequest, BrokerRegistrationResponse,
+    ConfigEntry, CordonNodeRequest, CordonNodeResponse, CreatableTopic, CreatableTopicResult, CreatePartitionsRequest,
     CreatePartitionsResponse, CreatePartitionsTopicResult, CreateTopicsRequest, CreateTopicsResponse,
     DeletableTopicResult, DeleteTopicsRequest, DeleteTopicsResponse, ElectLeadersRequest, ElectLeadersResponse,
     FetchMetadataRequest, FetchMetadataResponse, FetchSnapshotPartitionResult, FetchSnapshotRequest,
     FetchSnapshotResponse, FetchSnapshotTopicResult, QuorumMessageRequest, QuorumMessageResponse,
-    ReportReplicasRequest, ReportReplicasResponse, Request,
+    ReportReplicasRequest, ReportReplicasResponse, Request, UnregisterBrokerRequest, UnregisterBrokerResponse,
 };
-use crate::types::{NodeId, ProducerId, TopicId};
+use crate::types::{NodeId, ProducerId, TopicId, check_topic_name};
 
 const UNEXPECTED_REPLY: Error = Error::Internal("the controller's reply does not match the command");
 
@@ -31,6 +34,9 @@ pub(in crate::node) fn register(router: &Router, service: &Arc<ControllerService
     add(router, service, Handler::alter_partition);
     add(router, service, Handler::report_replicas);
     add(router, service, Handler::allocate_producer_ids);
+    add(router, service, Handler::alter_reassignments);
+    add(router, service, Handler::cordon_node);
+    add(router, service, Handler::unregister_node);
     add(router, service, Handler::create_topics);
     add(router, service, Handler::delete_topics);
     add(router, service, Handler::create_partitions);
@@ -138,6 +144,35 @@ impl Handler {
         let Reply::ProducerIds { first } = reply else { return Err(UNEXPECTED_REPLY) };
         let producer_id_len = PRODUCER_ID_BLOCK_SIZE.try_into().unwrap_or(u32::MAX);
         Ok(AllocateProducerIdsResponse { producer_id_start: first, producer_id_len, ..Default::default() })
+    }
+
+    async fn alter_reassignments(
+        self,
+        request: AlterPartitionReassignmentsRequest,
+    ) -> Result<AlterPartitionReassignmentsResponse> {
+        let mut targets = BTreeMap::new();
+        for topic in request.topics {
+            // The name is copied for each partition, so its length must be bounded.
+            if check_topic_name(&topic.name).is_err() {
+                return Err(Error::UnknownTopic { name: topic.name });
+            }
+            for partition in topic.partitions {
+                targets.insert((&topic.name, partition.partition_index).into(), partition.replicas);
+            }
+        }
+        let throttle = NonZeroU64::new(request.throttle_bytes_per_second);
+        let error = self.try_execute(Ok(Command::AlterReassignments { targets, throttle })).await?.err();
+        Ok(AlterPartitionReassignmentsResponse { error, ..Default::default() })
+    }
+
+    async fn cordon_node(self, request: CordonNodeRequest) -> Result<CordonNodeResponse> {
+        let command = Command::CordonNode { node: request.node_id, is_cordoned: request.is_cordoned };
+        Ok(CordonNodeResponse { error: self.try_execute(Ok(command)).await?.err() })
+    }
+
+    async fn unregister_node(self, request: UnregisterBrokerRequest) -> Result<UnregisterBrokerResponse> {
+        let error = self.try_execute(Ok(Command::UnregisterNode { node: request.broker_id })).await?.err();
+        Ok(UnregisterBrokerResponse { error, ..Default::default() })
     }
 
     async fn create_topics(self, request: CreateTopicsRequest) -> Result<CreateTopicsResponse> {

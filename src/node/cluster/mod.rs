@@ -42,7 +42,7 @@ use super::scheduler::Scheduler;
 use crate::clock::MonotonicTime;
 use crate::config::ClusterConfig;
 use crate::controller::{Command, IsrChange, MetadataImage, Registration, ReplicaReport, Reply};
-use crate::error::{CloseReason, Result};
+use crate::error::{CloseReason, Error, Result};
 use crate::protocol::{
     AllocateProducerIdsRequest, AlterPartitionData, AlterPartitionRequest, AlterPartitionTopic, BrokerState,
     group_by_topic,
@@ -180,6 +180,21 @@ impl ClusterMember {
     /// Blocks until this node is unfenced and knows of at least `count` unfenced nodes.
     pub(crate) fn wait_for_nodes(&self, count: usize, timeout: Duration) -> Result<()> {
         self.scheduler.block_on(self.nodes_active(count, self.env.clock().monotonic().after(timeout)))?
+    }
+
+    /// Blocks until no partition is being reassigned.
+    pub(crate) fn wait_for_reassignments(&self, timeout: Duration) -> Result<()> {
+        let deadline = self.env.clock().monotonic().after(timeout);
+        self.scheduler.block_on(async {
+            let synced = self.publisher.sync(deadline, deadline).await;
+            synced.map_err(|error| if is_unavailable(&error) { Error::TimedOut } else { error })?;
+            self.publisher.wait_for(deadline, |image| image.reassignment_count() == 0).await
+        })?
+    }
+
+    /// Blocks until this node has applied the committed metadata, and returns it.
+    pub(crate) fn latest_image(&self) -> Result<crate::sync::Arc<MetadataImage>> {
+        self.block_on(|deadline| self.publisher.sync(deadline, deadline)).map(|()| self.publisher.image())
     }
 
     async fn nodes_active(&self, count: usize, deadline: MonotonicTime) -> Result<()> {

@@ -2,12 +2,16 @@
 //!
 //! A replica that cannot be opened or has lost data is *withheld*: its route has no replica and it takes no role. Once
 //! it is open and the controller has removed it from the ISR and the eligible leader replicas, it is released.
+//!
+//! A replica that moves away and back must start empty, even if the node saw neither change. Its earlier copy may be
+//! partly deleted, or lack tombstones that the leader has compacted away. The stored metadata position therefore passes
+//! the addition of a replica only after any earlier copy is deleted, and the replica is opened only after that.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::node_state::NodeState;
-use crate::controller::{MetadataImage, ReplicaReport, TopicImage};
+use crate::controller::{MetadataImage, PartitionImage, ReplicaReport, TopicImage};
 use crate::error::{CloseReason, Result};
 use crate::node::environment::Environment;
 use crate::node::local_topics::{Route, Topic, Topics};
@@ -27,7 +31,7 @@ pub(super) struct ReplicaLoader {
     state: NodeState,
     node_epoch: Option<u64>,
     withheld: BTreeMap<PartitionId, Withheld>,
-    /// Whether directories of deleted topics may exist.
+    /// Whether directories of deleted topics or removed replicas may exist.
     has_strays: bool,
     /// Whether some partition may not have its topic's configuration.
     has_stale_config: bool,
@@ -69,6 +73,12 @@ impl ReplicaLoader {
     /// Also records the image's position. If only that fails, it is retried later, because a node with a full or
     /// broken disk must still delete topics and learn of new leaders.
     pub(super) fn pin_metadata_log(&mut self, image: &MetadataImage) -> Result<()> {
+        // New replicas may have been waiting for the position, so all topics need an update.
+        self.has_stale_config |= self.has_stale_position;
+        if self.state.log_id.is_some() && !self.remove_earlier_copies(image) {
+            self.has_stale_position = true;
+            return Ok(());
+        }
         let result = self.state.update(self.log_manager.log_dir(), |state| {
             (state.log_id, state.applied) = (state.log_id.or(image.log_id()), image.position());
         });
@@ -128,6 +138,9 @@ impl ReplicaLoader {
             topics.extend(updated.into_iter().map(|topic| (Arc::clone(&topic.name), Arc::new(topic))));
             self.log_manager.topics().publish(topics);
         }
+        // Deleting files can be slow, so clients learn of the new leaders first.
+        self.close_unassigned(image);
+        self.remove_strays(image);
         if previous.version() == 0 {
             self.log_manager.metrics().report_recoveries();
         }
@@ -170,9 +183,67 @@ impl ReplicaLoader {
             self.log_manager.close_topic(&topic.name, topic.id);
             self.has_strays = true;
         }
-        if self.has_strays {
-            self.has_strays = !self.succeeded("remove a deleted topic", self.log_manager.remove_strays(image));
+        self.remove_strays(image);
+    }
+
+    /// Returns `true` if this node may keep or create a directory for `partition`.
+    fn is_assigned(&self, partition: &PartitionImage) -> bool {
+        let node = self.env.node_id();
+        partition.state.replicas.contains(&node) && !partition.was_added_after(node, self.state.applied.version)
+    }
+
+    fn is_unassigned(&self, image: &MetadataImage, (id, index): PartitionId) -> bool {
+        image.partition(id, index).is_some_and(|partition| !self.is_assigned(partition))
+    }
+
+    /// Closes the replicas that were moved off this node, and removes them from the routes.
+    fn close_unassigned(&mut self, image: &MetadataImage) {
+        let (mut topics, mut removed) = (Topics::clone(&self.log_manager.topics().snapshot()), Vec::new());
+        for topic in topics.values_mut() {
+            for index in 0..topic.partition_count() {
+                if topic.routes[index as usize].replica.is_some()
+                    && self.is_unassigned(image, (topic.id, index))
+                    && let Some(replica) = Arc::make_mut(topic).routes[index as usize].replica.take()
+                {
+                    self.replicas.remove_replica(&replica);
+                    removed.push(replica.partition().clone());
+                }
+            }
         }
+        if !removed.is_empty() {
+            self.has_strays = true;
+            self.log_manager.metrics().publish_replica_removal(&removed, topics);
+        }
+        for partition in removed {
+            trace::info(partition.path(), || "deleting the replica, because it was moved off this node");
+            // Errors do not matter, because the files are about to be deleted.
+            drop(partition.close_with_reason(CloseReason::ReplicaRemoved));
+        }
+    }
+
+    /// Deletes the directories of deleted topics, and of unassigned replicas that are not in the routes.
+    fn remove_strays(&mut self, image: &MetadataImage) {
+        let withheld: BTreeSet<_> = self.withheld.keys().copied().filter(|id| self.is_unassigned(image, *id)).collect();
+        self.close_withheld(CloseReason::ReplicaRemoved, |id| withheld.contains(id));
+        if self.has_strays || !withheld.is_empty() {
+            let result = self.log_manager.remove_strays(&|id, name| {
+                image
+                    .topic_by_id(id)
+                    .is_none_or(|topic| topic.name == name.topic && self.is_unassigned(image, (id, name.partition)))
+            });
+            self.has_strays = !self.succeeded("delete a replica", result);
+        }
+    }
+
+    /// Deletes any earlier copies of the replicas that were added since the stored position. Returns `true` on success.
+    fn remove_earlier_copies(&mut self, image: &MetadataImage) -> bool {
+        let mut partitions = image.topics().flat_map(|topic| &topic.partitions);
+        if !partitions.any(|partition| partition.was_added_after(self.env.node_id(), self.state.applied.version)) {
+            return true;
+        }
+        self.close_unassigned(image);
+        self.remove_strays(image);
+        !self.has_strays
     }
 
     /// Opens the replicas that are assigned to this node but not open, and adds them to `withheld`.
@@ -181,7 +252,7 @@ impl ReplicaLoader {
         for &metadata in topics {
             let existing = current.get(metadata.name.as_str());
             for (index, partition) in (0..).zip(&metadata.partitions) {
-                if partition.state.replicas.contains(&self.env.node_id())
+                if self.is_assigned(partition)
                     && existing.is_none_or(|topic| topic.replica(index).is_err())
                     && self.withheld.get(&(metadata.id, index)).is_none_or(|replica| replica.opened.is_none())
                 {

@@ -3,6 +3,9 @@
 //! A request is sent again if its response is lost. Each request must therefore be idempotent, or its sender must
 //! recognize that an earlier attempt succeeded.
 
+use std::collections::BTreeMap;
+use std::num::NonZeroU64;
+
 use super::connection::{ControllerConnection, check, is_unavailable, only};
 use super::publisher::MetadataPublisher;
 use crate::clock::{ClockReading, MonotonicTime};
@@ -10,11 +13,13 @@ use crate::config::TopicConfig;
 use crate::controller::{Command, MetadataImage, Reply};
 use crate::error::{Error, Result};
 use crate::protocol::{
-    AlterConfigsRequest, AlterConfigsResource, ConfigEntry, CreatableTopic, CreatePartitionsRequest,
-    CreatePartitionsTopic, CreateTopicsRequest, DeleteTopicState, DeleteTopicsRequest, ElectLeadersRequest,
+    AlterConfigsRequest, AlterConfigsResource, AlterPartitionReassignmentsRequest, ConfigEntry, CordonNodeRequest,
+    CreatableTopic, CreatePartitionsRequest, CreatePartitionsTopic, CreateTopicsRequest, DeleteTopicState,
+    DeleteTopicsRequest, ElectLeadersRequest, ReassignablePartition, ReassignableTopic, UnregisterBrokerRequest,
+    group_by_topic,
 };
 use crate::state_machine::StateMachine;
-use crate::types::TopicId;
+use crate::types::{NodeId, TopicId, TopicPartition};
 
 /// Kafka's resource type for topics.
 pub(in crate::node) const TOPIC_RESOURCE: i8 = 2;
@@ -49,6 +54,15 @@ impl TopicAdmin<'_> {
             Command::DeleteTopic { name } => self.delete(&name).await,
             Command::AddPartitions { name, total } => self.add_partitions(name, total).await,
             Command::SetTopicConfig { name, config } => self.set_config(name, &config).await,
+            Command::AlterReassignments { targets, throttle } => self.alter_reassignments(targets, throttle).await,
+            Command::CordonNode { node, is_cordoned } => {
+                let request = CordonNodeRequest { node_id: node, is_cordoned };
+                check(self.connection.call(&request, self.deadline).await?.error).map(|()| Reply::Done)
+            }
+            Command::UnregisterNode { node } => {
+                let request = UnregisterBrokerRequest { broker_id: node };
+                check(self.connection.call(&request, self.deadline).await?.error).map(|()| Reply::Done)
+            }
             Command::ElectPreferredLeaders => {
                 let response = self.connection.call(&ElectLeadersRequest::default(), self.deadline).await?;
                 check(response.error).map(|()| Reply::LeadersElected { count: response.elected_count })
@@ -106,6 +120,24 @@ impl TopicAdmin<'_> {
             error => check(error)?,
         }
         Ok(Reply::PartitionsAdded { previous_count })
+    }
+
+    async fn alter_reassignments(
+        &self,
+        targets: BTreeMap<TopicPartition, Option<Vec<NodeId>>>,
+        throttle: Option<NonZeroU64>,
+    ) -> Result<Reply> {
+        let partitions = targets
+            .into_iter()
+            .map(|(name, replicas)| (name.topic, ReassignablePartition { partition_index: name.partition, replicas }));
+        let request = AlterPartitionReassignmentsRequest {
+            topics: group_by_topic(partitions)
+                .map(|(name, partitions)| ReassignableTopic { name, partitions })
+                .collect(),
+            throttle_bytes_per_second: throttle.map_or(0, NonZeroU64::get),
+            ..Default::default()
+        };
+        check(self.connection.call(&request, self.deadline).await?.error).map(|()| Reply::Done)
     }
 
     async fn set_config(&self, name: String, config: &TopicConfig) -> Result<Reply> {

@@ -153,6 +153,8 @@ impl ReadService {
         for (query, result) in queries.iter().zip(&mut results) {
             if let (None, Ok(stats)) = (query.spec, result) {
                 stats.leader_epoch = query.leader_epoch;
+                stats.copied_offset =
+                    query.replica(&self.topics).ok().and_then(|replica| replica.cluster()?.copied_offset());
                 stats.losses = self.losses.get((query.topic_id, query.partition), now);
             }
         }

@@ -34,6 +34,8 @@ pub(crate) struct LeaderStats {
     pub(crate) leader_epoch: Option<LeaderEpoch>,
     pub(crate) compaction_error: Option<Error>,
     pub(crate) losses: Vec<RecentLoss>,
+    /// During a reassignment, the offset up to which all target replicas have copied the log.
+    pub(crate) copied_offset: Option<Offset>,
     pub(crate) location: OffsetLocation,
     /// The timestamp of the first visible record at the location.
     pub(crate) next_timestamp: Option<Timestamp>,
@@ -76,7 +78,16 @@ fn next_timestamp(partition: &Partition, mut offset: Offset) -> Option<Timestamp
 
 impl From<LeaderStats> for PartitionStatsData {
     fn from(leader: LeaderStats) -> Self {
-        let LeaderStats { stats, appended, leader_epoch, compaction_error, losses, location, next_timestamp } = leader;
+        let LeaderStats {
+            stats,
+            appended,
+            leader_epoch,
+            compaction_error,
+            losses,
+            copied_offset,
+            location,
+            next_timestamp,
+        } = leader;
         let losses = losses.into_iter().map(|RecentLoss { group, loss, age }| LossData {
             group,
             start_offset: loss.offsets.start,
@@ -99,6 +110,7 @@ impl From<LeaderStats> for PartitionStatsData {
             appended_bytes: appended.bytes,
             compaction_error,
             losses: losses.collect(),
+            copied_offset,
             location: LocationData {
                 log_start_offset: location.log_start_offset,
                 last_stable_offset: location.last_stable_offset,
@@ -138,6 +150,7 @@ impl TryFrom<PartitionStatsData> for LeaderStats {
             appended: AppendTotals { records: data.appended_records, bytes: data.appended_bytes },
             leader_epoch: data.leader_epoch,
             compaction_error: data.compaction_error,
+            copied_offset: data.copied_offset,
             losses: losses.filter(|recent| !recent.loss.offsets.is_empty()).collect(),
             location: OffsetLocation {
                 log_start_offset: data.location.log_start_offset,

@@ -8,6 +8,7 @@
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
+use std::num::NonZeroU64;
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
 use std::task::{Poll, Waker};
@@ -18,6 +19,7 @@ use super::leader::{Leader, SessionLink};
 use super::replicated_log::{PartitionFetch, PartitionResponse, ReplicatedLog, view};
 use super::work_queue::{PartitionId, WorkQueue};
 use crate::clock::MonotonicTime;
+use crate::controller::Reassignment;
 use crate::error::{Error, Result};
 use crate::node::executor::{Executor, current_waker};
 use crate::partition::{AppendTicket, Partition, ReadLimit, ReadOptions, TruncateMode};
@@ -55,6 +57,7 @@ pub(crate) struct ControllerQueues {
 pub(crate) struct Assignment {
     pub(crate) state: PartitionState,
     pub(crate) min_isr: u32,
+    pub(crate) reassignment: Option<Arc<Reassignment>>,
     /// The node epochs of the nodes that are neither fenced nor shutting down.
     pub(crate) active_nodes: Arc<BTreeMap<NodeId, u64>>,
 }
@@ -279,6 +282,27 @@ impl ClusterReplica {
         self.partition.poll_committed(ticket).or_else(|| error().map(Err))
     }
 
+    /// Returns the limit in bytes per second if `follower` is a throttled new replica that no commit waits for.
+    pub(crate) fn throttle_for(&self, follower: NodeId) -> Option<NonZeroU64> {
+        let state = self.state.lock();
+        let assignment = state.assignment.as_ref()?;
+        let reassignment = assignment.reassignment.as_ref()?;
+        reassignment.throttle.filter(|_| {
+            reassignment.added.contains_key(&follower)
+                && !assignment.state.isr.contains(&follower)
+                && !state.log.replication.waits_for(follower, self.executor.now())
+        })
+    }
+
+    /// During a reassignment, returns the offset up to which all target replicas have copied the leader's log.
+    pub(crate) fn copied_offset(&self) -> Option<Offset> {
+        let state = self.state.lock();
+        let Role::Leader(leader) = &state.role else { return None };
+        let target = &state.assignment.as_ref()?.reassignment.as_ref()?.target;
+        let offsets = target.iter().filter_map(|node| leader.fetch_offset(*node));
+        Some(offsets.fold(self.partition.log_end_offset(), Offset::min).max(self.partition.log_start_offset()))
+    }
+
     pub(crate) fn take_isr_change(&self) -> Option<IsrChange> {
         self.with_leader(None, |leader, _| Ok(leader.take_isr_change())).ok()?
     }
@@ -376,7 +400,7 @@ impl State {
 
     fn assign(&mut self, assignment: &Assignment, now: MonotonicTime) {
         self.assignment = Some(assignment.clone());
-        let (Assignment { state, min_isr, active_nodes }, partition) = (assignment, &self.log.partition);
+        let (Assignment { state, min_isr, reassignment, active_nodes }, partition) = (assignment, &self.log.partition);
         match &mut self.role {
             Role::Leader(leader) => leader.set_state(state, *min_isr),
             Role::Inactive | Role::Follower(_) => {}
@@ -384,7 +408,9 @@ impl State {
         }
         // `Durability::Auto` follows the committed ISR. A pending expansion may be rejected, and during a pending
         // shrink the high watermark still waits for the old members.
-        partition.set_sole_replica(matches!(self.role, Role::Leader(_)) && state.isr.len() < 2);
+        let is_sole = matches!(self.role, Role::Leader(_)) && state.isr.len() < 2;
+        // A replica that is about to be the only one must have synced its records before the others are deleted.
+        partition.set_sole_replica(is_sole || reassignment.as_ref().is_some_and(|running| running.target.len() == 1));
         let metadata = PartitionMetadata { state, min_insync_replicas: *min_isr as usize, active_nodes };
         self.log.replication.on_metadata(&metadata, &view(&partition.log_state()), now);
     }

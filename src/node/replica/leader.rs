@@ -62,6 +62,11 @@ impl Leader {
         (self.state, self.min_isr) = (state.clone(), min_isr);
     }
 
+    /// Returns the offset of a follower's latest valid fetch, or `None` if `node` is not a follower.
+    pub(super) fn fetch_offset(&self, node: NodeId) -> Option<Offset> {
+        self.followers.get(&node).map(|follower| follower.fetch_offset)
+    }
+
     pub(super) fn isr_size(&self) -> u32 {
         u32::try_from(self.state.isr.len()).unwrap_or(u32::MAX)
     }
@@ -176,6 +181,7 @@ impl Leader {
         let input = Fetch { follower: node, node_epoch: session.node_epoch, position };
         let decision = log.replication.on_fetch(&input, &view(&log.partition.log_state()), now);
         follower.replicated_offset = if decision == FetchDecision::Serve { fetch.synced_offset } else { Offset::ZERO };
+        follower.fetch_offset = if decision == FetchDecision::Serve { position.offset } else { Offset::ZERO };
         follower.entry =
             Some(SessionEntry { session: Arc::clone(session), fetch, decision: Some(decision), announced: None });
         session.changed.push(log.id);
@@ -255,6 +261,7 @@ impl SessionLink {
 /// The leader's knowledge of one follower.
 #[derive(Debug, Default)]
 struct RemoteReplica {
+    fetch_offset: Offset,
     /// The offset below which the follower has synced all records, or zero if its log does not match the leader's.
     replicated_offset: Offset,
     /// The value of [`Self::confirmed_at`] when the partition last left a session.

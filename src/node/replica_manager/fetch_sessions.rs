@@ -6,11 +6,12 @@ use std::time::Duration;
 
 use super::messages::{decode_fetch, encode_response, next_session_epoch, require};
 use super::registry::Registry;
+use super::throttle::Throttle;
 use super::time_slice::TimeSlice;
 use crate::clock::MonotonicTime;
 use crate::error::{Error, Result};
 use crate::node::executor::{Executor, race, yield_now};
-use crate::node::replica::{ClusterReplica, PartitionFetch, PartitionId, PartitionResponse, SessionLink};
+use crate::node::replica::{ClusterReplica, PartitionFetch, PartitionId, PartitionResponse, SessionLink, WorkQueue};
 use crate::protocol::{FetchRequest, FetchResponse, FetchableTopicResponse, group_by_topic};
 use crate::sync::{Mutex, Notify};
 use crate::types::NodeId;
@@ -28,6 +29,7 @@ pub(crate) struct FetchSessions {
     executor: Arc<Executor>,
     registry: Arc<Registry>,
     state: Mutex<State>,
+    throttle: Mutex<Throttle>,
 }
 
 #[derive(Default)]
@@ -38,12 +40,14 @@ struct State {
 
 impl FetchSessions {
     pub(super) fn new(executor: Arc<Executor>, registry: Arc<Registry>) -> Self {
-        Self { executor, registry, state: Mutex::default() }
+        Self { executor, registry, state: Mutex::default(), throttle: Mutex::default() }
     }
 
     /// Sets the nodes that may fetch, and their latest known epochs.
     pub(super) fn set_node_epochs(&self, node_epochs: BTreeMap<NodeId, u64>) {
-        self.state.lock().node_epochs = node_epochs;
+        let mut state = self.state.lock();
+        state.sessions.retain(|node, _| node_epochs.contains_key(node));
+        state.node_epochs = node_epochs;
     }
 
     /// Records the follower's positions, and responds when there is something to send or the wait is over.
@@ -98,6 +102,7 @@ impl FetchSessions {
             link: SessionLink::new(from, node_epoch),
             progress: Mutex::new(Progress { next_epoch: Some(0), ..Progress::default() }),
             interrupted: Notify::default(),
+            throttled: WorkQueue::default(),
         });
         if let Some(replaced) = state.sessions.insert(from, Arc::clone(&session)) {
             replaced.close();
@@ -132,6 +137,7 @@ impl FetchSessions {
         let is_interrupted = || session.is_interrupted(request.session_epoch);
         let has_errors = !responses.is_empty();
         loop {
+            session.resume_throttled(self.executor.now());
             let is_urgent = self.read_changed(session, max_bytes, responses).await?;
             let now = self.executor.now();
             if is_urgent || has_errors || is_interrupted() || now >= deadline {
@@ -141,7 +147,8 @@ impl FetchSessions {
                 deadline = deadline.min(now.after(OFFSET_UPDATE_DELAY));
             }
             let interrupted = session.interrupted.until(|| is_interrupted().then_some(()));
-            self.executor.timeout_at(deadline, race(session.link.changed.ready(), interrupted)).await;
+            let wake_at = session.progress.lock().resume_at.map_or(deadline, |time| time.min(deadline));
+            self.executor.timeout_at(wake_at, race(session.link.changed.ready(), interrupted)).await;
         }
     }
 
@@ -156,7 +163,7 @@ impl FetchSessions {
             if responses.get(&id).is_some_and(Result::is_err) {
                 continue;
             }
-            let response = self.replica(id).and_then(|replica| replica.read_for(session.link.follower, max_bytes));
+            let response = self.replica(id).and_then(|replica| self.read(session, &replica, max_bytes));
             let Some(response) = response.transpose() else { continue };
             is_urgent |= response.as_ref().map_or(true, PartitionResponse::changes_position);
             max_bytes = max_bytes.saturating_sub(response.as_ref().map_or(0, |response| response.records.len()));
@@ -166,6 +173,21 @@ impl FetchSessions {
             }
         }
         Ok(is_urgent)
+    }
+
+    /// Reads one partition, or postpones that if the follower is throttled.
+    fn read(&self, session: &Session, replica: &ClusterReplica, max_bytes: usize) -> Result<Option<PartitionResponse>> {
+        let follower = session.link.follower;
+        let Some(rate) = replica.throttle_for(follower) else { return replica.read_for(follower, max_bytes) };
+        let now = self.executor.now();
+        let allowance = self.throttle.lock().allowance(rate, now);
+        if allowance == 0 {
+            let resume_at = self.throttle.lock().empty_at(rate);
+            session.postpone(replica.id(), resume_at);
+            return Ok(None);
+        }
+        let response = replica.read_for(follower, max_bytes.min(allowance))?;
+        Ok(response.inspect(|response| self.throttle.lock().record(response.records.len(), rate, now)))
     }
 
     fn replica(&self, id: PartitionId) -> Result<Arc<ClusterReplica>> {
@@ -179,6 +201,8 @@ struct Session {
     link: Arc<SessionLink>,
     progress: Mutex<Progress>,
     interrupted: Notify,
+    /// The partitions that wait for the throttle.
+    throttled: WorkQueue,
 }
 
 #[derive(Default)]
@@ -190,6 +214,8 @@ struct Progress {
     interrupted_epoch: i32,
     responded_at: Option<MonotonicTime>,
     is_closed: bool,
+    /// The time at which the throttled partitions are read again.
+    resume_at: Option<MonotonicTime>,
 }
 
 impl Session {
@@ -203,6 +229,18 @@ impl Session {
     fn end_fetch(&self, epoch: i32, now: MonotonicTime) {
         let mut progress = self.progress.lock();
         (progress.next_epoch, progress.responded_at) = (Some(next_session_epoch(epoch)), Some(now));
+    }
+
+    fn postpone(&self, id: PartitionId, until: MonotonicTime) {
+        self.throttled.push(id);
+        let mut progress = self.progress.lock();
+        progress.resume_at = Some(progress.resume_at.map_or(until, |time| time.min(until)));
+    }
+
+    fn resume_throttled(&self, now: MonotonicTime) {
+        if self.progress.lock().resume_at.take_if(|time| *time <= now).is_some() {
+            self.throttled.drain().for_each(|id| self.link.changed.push(id));
+        }
     }
 
     fn interrupt(&self, epoch: i32) {

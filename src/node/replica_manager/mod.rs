@@ -16,6 +16,7 @@ mod registry;
 mod reporter;
 #[cfg(all(test, not(loom)))]
 mod tests;
+mod throttle;
 mod time_slice;
 
 use std::collections::BTreeMap;
@@ -132,15 +133,17 @@ impl ReplicaManager {
         let mut leaders = Vec::new();
         for replica in self.registry.replicas() {
             let (topic_id, index) = replica.id();
-            let (Some(topic), Some(partition), Some(_)) =
-                (image.topic_by_id(topic_id), image.partition(topic_id, index), node_epoch)
-            else {
+            let partition = image
+                .partition(topic_id, index)
+                .filter(|partition| partition.state.replicas.contains(&self.env.node_id()));
+            let (Some(topic), Some(partition), Some(_)) = (image.topic_by_id(topic_id), partition, node_epoch) else {
                 replica.resign();
                 continue;
             };
             let assignment = Assignment {
                 state: partition.state.clone(),
                 min_isr: topic.min_insync_replicas().min(topic.replication_factor()),
+                reassignment: partition.reassignment.clone(),
                 active_nodes: Arc::clone(&active_nodes),
             };
             match assignment.state.leader {

@@ -94,7 +94,12 @@ impl Fixture {
 fn assignment(change: impl FnOnce(&mut PartitionState)) -> Assignment {
     let mut state = PartitionState { leader_epoch: EPOCH, ..PartitionState::new(vec![LEADER, FOLLOWER]) };
     change(&mut state);
-    Assignment { state, min_isr: 2, active_nodes: Arc::new([(LEADER, NODE_EPOCH), (FOLLOWER, NODE_EPOCH)].into()) }
+    Assignment {
+        state,
+        min_isr: 2,
+        reassignment: None,
+        active_nodes: Arc::new([(LEADER, NODE_EPOCH), (FOLLOWER, NODE_EPOCH)].into()),
+    }
 }
 
 /// Returns a request of the follower's first session, with the given partitions and fetch offsets.

@@ -8,6 +8,7 @@ mod controller;
 mod fetch;
 mod groups;
 mod produce;
+mod reassignment;
 mod stats;
 mod transactions;
 
@@ -17,5 +18,6 @@ pub(crate) use controller::*;
 pub(crate) use fetch::*;
 pub(crate) use groups::*;
 pub(crate) use produce::*;
+pub(crate) use reassignment::*;
 pub(crate) use stats::*;
 pub(crate) use transactions::*;

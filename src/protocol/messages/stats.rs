@@ -41,6 +41,7 @@ structs! {
         compaction_error: Option<Error>,
         losses: Vec<LossData>,
         location: LocationData,
+        copied_offset: Option<Offset> [tag 0],
     }
 
     /// Unread records that retention deleted despite a group's hold.

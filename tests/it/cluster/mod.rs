@@ -6,5 +6,6 @@ mod groups;
 mod lag;
 mod network;
 mod producer;
+mod reassignment;
 mod replication;
 mod transactions;

@@ -23,6 +23,7 @@ fn messages_match_kafka_field_by_field() {
         OffsetDeleteRequest OffsetCommitRequest OffsetFetchRequest
         InitProducerIdRequest AddPartitionsToTxnRequest TxnOffsetCommitRequest EndTxnRequest
         WriteTxnMarkersRequest
+        AlterPartitionReassignmentsRequest UnregisterBrokerRequest
         CreateTopicsRequest DeleteTopicsRequest CreatePartitionsRequest AlterConfigsRequest ElectLeadersRequest
         BrokerRegistrationRequest BrokerHeartbeatRequest AlterPartitionRequest AllocateProducerIdsRequest
         FetchSnapshotRequest

@@ -1,0 +1,319 @@
+//! Moving replicas, changing replication factors, and draining and removing nodes.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use taffrail::admin::ReassignmentPlan;
+use taffrail::storage::Storage;
+use taffrail::types::NodeId;
+use taffrail::{Error, Log, Offset, Record, Result, TopicConfig};
+
+use crate::support::cluster::{DIRECTORY, TestCluster};
+
+const SECOND: Duration = Duration::from_secs(1);
+const MINUTE: Duration = Duration::from_secs(60);
+const OFFSETS: &str = "__consumer_offsets";
+
+/// Starts a cluster in which `t-0` has 20 batches of about 1 kB on the nodes `1..=replicas`.
+fn with_records(nodes: u32, replicas: u32) -> TestCluster {
+    let cluster = TestCluster::new(nodes);
+    cluster.create_topic("t", TopicConfig::new().replication_factor(replicas));
+    write(&cluster, 0, 20);
+    cluster
+}
+
+fn write(cluster: &TestCluster, partition: u32, count: usize) {
+    let producer = cluster.log(0).producer().open().unwrap();
+    for index in 0..count {
+        producer.send("t", Record::new(&format!("{index:1000}")).partition(partition)).unwrap().wait().unwrap();
+    }
+}
+
+fn plan(target: &[u32]) -> ReassignmentPlan {
+    ReassignmentPlan::new().assign(("t", 0), target.iter().copied().map(NodeId))
+}
+
+#[track_caller]
+fn finish(cluster: &TestCluster) {
+    cluster.log(0).wait_for_reassignments(MINUTE).unwrap();
+    cluster.run_for(SECOND);
+}
+
+#[track_caller]
+fn move_to(cluster: &TestCluster, target: &[u32]) {
+    cluster.log(0).reassign(&plan(target)).unwrap();
+    finish(cluster);
+    assert_eq!(replicas(cluster), target);
+}
+
+fn replicas(cluster: &TestCluster) -> Vec<u32> {
+    cluster.state("t", 0).replicas.iter().map(|node| node.0).collect()
+}
+
+fn has_replica_counts(cluster: &TestCluster, topic: &str, factor: u32, min_isr: u32) -> bool {
+    let config = cluster.log(0).describe_topic(topic).unwrap().config;
+    config == config.clone().replication_factor(factor).min_insync_replicas(min_isr)
+}
+
+fn directory() -> PathBuf {
+    Path::new(DIRECTORY).join("t-0")
+}
+
+fn has_directory(cluster: &TestCluster, node: u32) -> bool {
+    cluster.storage(node).list(&directory()).is_ok()
+}
+
+#[track_caller]
+fn assert_rejected<T: std::fmt::Debug>(result: Result<T>, expected: &str) {
+    assert!(matches!(&result, Err(Error::InvalidReassignment { reason }) if reason.contains(expected)), "{result:?}");
+}
+
+#[test]
+fn old_replicas_are_deleted_only_after_the_new_ones_are_in_sync() {
+    let cluster = with_records(4, 2);
+    let (values, old) = (cluster.values(1, "t", 0), cluster.log(1).partition("t", 0).unwrap());
+    cluster.block(4, 1);
+    cluster.log(2).reassign(&plan(&[4, 3])).unwrap();
+    assert!(matches!(cluster.log(3).wait_for_reassignments(5 * SECOND), Err(Error::TimedOut)));
+    assert_eq!((replicas(&cluster), cluster.isr("t", 0)), (vec![1, 2, 3, 4], vec![1, 2, 3]));
+    assert!(cluster.log(0).describe_cluster().unwrap().under_replicated.is_empty());
+    cluster.kill(2);
+    cluster.heal();
+    finish(&cluster);
+    assert_eq!((cluster.leader("t", 0), cluster.values(4, "t", 0)), (4, values));
+    assert!(matches!(old.sync(), Err(Error::Closed { .. })));
+    assert!(!has_directory(&cluster, 1) && has_directory(&cluster, 2));
+    cluster.restart(2);
+    cluster.run_until("the restarted node deletes its replica", || !has_directory(&cluster, 2));
+    move_to(&cluster, &[1, 2]);
+    assert_eq!(cluster.values(1, "t", 0).len(), 20);
+}
+
+#[test]
+fn replica_that_moves_away_and_back_unnoticed_starts_empty() {
+    for is_running in [false, true] {
+        let cluster = with_records(3, 2);
+        if is_running {
+            cluster.isolate(2);
+        } else {
+            cluster.kill(2);
+        }
+        move_to(&cluster, &[1, 3]);
+        cluster.log(0).reassign(&plan(&[1, 2])).unwrap();
+        cluster.heal();
+        cluster.block(2, 1);
+        if !is_running {
+            cluster.restart(2);
+        }
+        cluster.run_for(MINUTE);
+        assert_eq!(cluster.log(2).partition("t", 0).unwrap().log_end_offset(), Offset(0));
+        cluster.heal();
+        finish(&cluster);
+        assert_eq!(cluster.values(2, "t", 0), cluster.values(1, "t", 0));
+    }
+}
+
+#[test]
+fn only_replica_survives_a_power_loss_right_after_its_move() {
+    let cluster = with_records(2, 1);
+    cluster.log(0).reassign(&plan(&[2])).unwrap();
+    cluster.run_until("the move is complete", || replicas(&cluster) == [2]);
+    cluster.power_loss(2);
+    cluster.restart(2);
+    cluster.run_for(5 * SECOND);
+    assert_eq!(cluster.values(2, "t", 0).len(), 20);
+    assert!(cluster.log(0).describe_cluster().unwrap().possible_loss.is_empty());
+}
+
+#[test]
+fn throttle_is_shared_by_the_new_replicas() {
+    let cluster = with_records(3, 1);
+    let start = cluster.now();
+    cluster.log(0).reassign(&plan(&[2, 3]).throttle(4000)).unwrap();
+    cluster.log(0).wait_for_reassignments(MINUTE).unwrap();
+    let elapsed = cluster.now().since(start);
+    assert!((10 * SECOND..12 * SECOND).contains(&elapsed), "{elapsed:?}");
+}
+
+#[test]
+fn throttle_never_delays_commits() {
+    let cluster = with_records(4, 3);
+    cluster.log(0).reassign(&plan(&[1, 2, 4]).throttle(2000)).unwrap();
+    for _ in 0..20 {
+        cluster.run_for(SECOND);
+        let start = cluster.now();
+        write(&cluster, 0, 1);
+        assert!(cluster.now().since(start) < SECOND / 10);
+    }
+    assert_eq!(replicas(&cluster), [1, 2, 4]);
+}
+
+#[test]
+fn progress_and_throttle_survive_restarts() {
+    let cluster = with_records(2, 1);
+    cluster.log(0).reassign(&plan(&[2]).throttle(1000)).unwrap();
+    cluster.run_for(10 * SECOND);
+    cluster.log(0).reassign(&plan(&[2]).throttle(1)).unwrap();
+    (0..=2).for_each(|node| cluster.restart(node));
+    cluster.run_for(MINUTE);
+    let progress = cluster.log(2).reassignments().unwrap().remove(0);
+    assert!(
+        matches!((progress.remaining_offsets, progress.remaining_bytes), (Some(8..=10), Some(5000..=15000))),
+        "{progress:?}"
+    );
+    assert_eq!((progress.original, progress.target, progress.throttle), (vec![NodeId(1)], vec![NodeId(2)], Some(1)));
+    move_to(&cluster, &[2]);
+    assert!(cluster.log(1).reassignments().unwrap().is_empty());
+}
+
+#[test]
+fn cancel_and_new_target_delete_the_unfinished_replica() {
+    let cluster = with_records(3, 1);
+    for node in [2, 3] {
+        cluster.log(0).reassign(&plan(&[node]).throttle(1)).unwrap();
+        cluster.run_until("only the latest target has a copy", || {
+            has_directory(&cluster, node) && !has_directory(&cluster, 5 - node)
+        });
+    }
+    for _ in 0..2 {
+        cluster.log(3).cancel_reassignments([("t", 0)]).unwrap();
+    }
+    assert_eq!((replicas(&cluster), has_directory(&cluster, 3)), (vec![1], false));
+    write(&cluster, 0, 1);
+}
+
+#[test]
+fn cancel_that_would_leave_no_in_sync_replica_is_rejected() {
+    let cluster = with_records(3, 1);
+    cluster.stop(3);
+    cluster.log(0).reassign(&plan(&[2, 3])).unwrap();
+    cluster.run_until("node 2 is in sync", || cluster.isr("t", 0) == [1, 2]);
+    cluster.stop(1);
+    write(&cluster, 0, 1);
+    assert_rejected(cluster.log(0).cancel_reassignments([("t", 0)]), "in sync");
+    cluster.log(0).reassign(&plan(&[1])).unwrap();
+    assert_eq!(replicas(&cluster), [1, 2]);
+    cluster.restart(1);
+    finish(&cluster);
+    assert_eq!(cluster.values(1, "t", 0).len(), 21);
+}
+
+#[test]
+fn deleting_a_topic_ends_its_reassignment() {
+    let cluster = with_records(2, 1);
+    cluster.log(2).reassign(&plan(&[2]).throttle(1)).unwrap();
+    cluster.log(1).delete_topic("t").unwrap();
+    finish(&cluster);
+    assert!(!has_directory(&cluster, 1) && !has_directory(&cluster, 2));
+    assert!(matches!(cluster.log(1).reassign(&plan(&[2])), Err(Error::UnknownTopic { .. })));
+}
+
+#[test]
+fn invalid_requests_change_nothing() {
+    let cluster = with_records(3, 3);
+    let (log, before) = (cluster.log(1), cluster.state("t", 0));
+    assert_rejected(log.reassign(&plan(&[])), "last replica");
+    assert_rejected(log.set_replication_factor("t", 0), "last replica");
+    assert_rejected(log.reassign(&plan(&[1])), "min_insync_replicas");
+    assert_rejected(log.reassign(&plan(&[1, 9])), "node 9 is not registered");
+    assert_rejected(log.reassign(&plan(&[1, 1])), "listed twice");
+    assert_rejected(log.reassign(&plan(&[1, 0])), "client-only");
+    assert_rejected(log.drain_node(NodeId(1)), "too few nodes");
+    assert_rejected(log.drain_node(NodeId(9)), "not registered");
+    assert_rejected(log.unregister_node(NodeId(9)), "not registered");
+    assert_rejected(log.unregister_node(NodeId(2)), "drain_node");
+    assert!(matches!(log.set_replication_factor("t", 4), Err(Error::InvalidReplicationFactor { .. })));
+    assert!(matches!(log.reassign(&plan(&[2, 1]).throttle(0)), Err(Error::InvalidConfig { .. })));
+    assert!(matches!(log.reassign(&plan(&[2, 1]).assign(("t", 1), [NodeId(1)])), Err(Error::UnknownPartition { .. })));
+    assert_eq!(cluster.state("t", 0), before);
+    assert!(log.describe_cluster().unwrap().nodes.iter().all(|node| !node.is_cordoned));
+
+    let standalone = Log::builder(DIRECTORY).storage(cluster.storage(9).shared()).open().unwrap();
+    assert_rejected(standalone.rebalance(), "standalone");
+    assert!(standalone.reassignments().unwrap().is_empty());
+}
+
+#[test]
+fn cluster_grows_to_three_nodes_and_shrinks_to_two() {
+    let cluster = with_records(1, 1);
+    let log = cluster.log(0);
+    log.add_partitions("t", 3).unwrap();
+    log.consumer("g").assign([("t", 0)]).open().unwrap().commit_offsets([(("t", 0), Offset(7))]).unwrap();
+    for node in [2, 3] {
+        cluster.block(node, 1);
+        cluster.restart(node);
+    }
+    log.wait_for_nodes(4, MINUTE).unwrap();
+    log.set_replication_factor("t", 3).unwrap();
+    log.rebalance().unwrap();
+    write(&cluster, 1, 1);
+    assert!(has_replica_counts(&cluster, "t", 1, 1));
+    cluster.heal();
+    finish(&cluster);
+    for topic in ["t", OFFSETS] {
+        assert!(has_replica_counts(&cluster, topic, 3, 2));
+        assert!((1..=3).all(|node| (0..3).any(|partition| cluster.leader(topic, partition) == node)));
+    }
+    assert!(log.plan_rebalance().unwrap().targets().is_empty());
+
+    assert_rejected(log.set_replication_factor(OFFSETS, 2), "cordon");
+    log.cordon_node(NodeId(1)).unwrap();
+    for topic in ["t", OFFSETS] {
+        log.set_replication_factor(topic, 2).unwrap();
+    }
+    finish(&cluster);
+    cluster.stop(1);
+    log.unregister_node(NodeId(1)).unwrap();
+    assert!(has_replica_counts(&cluster, "t", 2, 2));
+    assert_eq!(log.describe_group("g").unwrap().offsets[0].committed.offset, Offset(7));
+}
+
+#[test]
+fn drained_node_receives_no_replicas_until_it_is_uncordoned() {
+    let cluster = with_records(4, 3);
+    let log = cluster.log(2);
+    let drain = log.plan_drain(NodeId(1)).unwrap();
+    cluster.create_topic("after-plan", TopicConfig::new().partitions(4));
+    log.reassign(&drain).unwrap();
+    finish(&cluster);
+    cluster.restart(1);
+    cluster.create_topic("after-drain", TopicConfig::new().partitions(4));
+    log.rebalance().unwrap();
+    finish(&cluster);
+    assert_eq!(cluster.log(1).stats().unwrap().partitions, 0);
+    assert_rejected(log.reassign(&plan(&[1, 2, 3])), "cordoned");
+    assert_rejected(log.unregister_node(NodeId(1)), "close it");
+    log.uncordon_node(NodeId(1)).unwrap();
+    log.rebalance().unwrap();
+    finish(&cluster);
+    assert_eq!(cluster.log(1).stats().unwrap().partitions, 6);
+}
+
+#[test]
+fn unregistered_node_returns_only_with_an_empty_directory() {
+    let cluster = with_records(4, 3);
+    cluster.kill(1);
+    cluster.log(2).drain_node(NodeId(1)).unwrap();
+    finish(&cluster);
+    for _ in 0..2 {
+        cluster.log(2).unregister_node(NodeId(1)).unwrap();
+    }
+    cluster.restart(1);
+    assert!(matches!(cluster.log(1).wait_for_nodes(1, MINUTE), Err(Error::InvalidConfig { setting: "node_id", .. })));
+    assert_eq!(cluster.log(0).describe_cluster().unwrap().nodes.len(), 4);
+    cluster.wipe(1);
+    cluster.restart(1);
+    cluster.log(1).wait_for_nodes(5, MINUTE).unwrap();
+    move_to(&cluster, &[1, 2, 3]);
+}
+
+#[test]
+fn preferred_election_follows_the_new_order_once_that_replica_is_in_sync() {
+    let cluster = with_records(3, 3);
+    cluster.stop(3);
+    move_to(&cluster, &[3, 2, 1]);
+    assert_eq!((cluster.log(2).elect_preferred_leaders().unwrap(), cluster.leader("t", 0)), (0, 1));
+    cluster.restart(3);
+    cluster.run_until("node 3 is in sync", || cluster.isr("t", 0).len() == 3);
+    assert_eq!((cluster.log(2).elect_preferred_leaders().unwrap(), cluster.leader("t", 0)), (1, 3));
+}
