@@ -93,7 +93,7 @@ impl MetadataLog {
         &self.path
     }
 
-    /// Reads the Raft log and the latest snapshot.
+    /// Reads the latest snapshot and the Raft log that follows it.
     pub(super) fn load(&self) -> Result<(RaftLog, Option<Snapshot>)> {
         let mut replay = RaftLogLoader::default();
         let mut offset = self.partition.log_start_offset();
@@ -106,8 +106,13 @@ impl MetadataLog {
             }
             offset = fetched.next_offset();
         }
-        let raft_log = replay.finish().map_err(|reason| self.corruption_error(offset, reason))?;
+        let mut raft_log = replay.finish().map_err(|reason| self.corruption_error(offset, reason))?;
         let snapshot = self.load_snapshot(&raft_log)?;
+        if let Some((last_included, _)) = snapshot {
+            // A crash may have prevented the marker from being written.
+            let result = raft_log.apply(raft_log.snapshot_marker(last_included));
+            result.map_err(|reason| self.corruption_error(last_included.index, reason))?;
+        }
         Ok((raft_log, snapshot))
     }
 
@@ -201,7 +206,7 @@ impl MetadataLog {
         snapshot: &[u8],
     ) -> Result<()> {
         self.write_snapshot_file(RECEIVED_SNAPSHOT_FILE, last_included, snapshot)?;
-        let ticket = self.append_records(&[RaftRecord::Snapshot(last_included)])?;
+        let ticket = self.append_records(&[raft_log.snapshot_marker(last_included)])?;
         self.partition.wait_durable(ticket)?;
         self.write_snapshot(raft_log, last_included, snapshot)?;
         let received = self.path.join(RECEIVED_SNAPSHOT_FILE);

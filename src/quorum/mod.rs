@@ -15,9 +15,11 @@
 pub(crate) mod raft_log;
 pub(crate) mod record;
 mod single_node;
+mod voter_set;
 
 use std::fmt;
 use std::ops::Range;
+use std::time::Duration;
 
 use bytes::Bytes;
 
@@ -28,6 +30,30 @@ use crate::types::{LeaderEpoch, NodeId, Offset};
 pub use raft_log::RaftLog;
 pub(crate) use raft_log::RaftLogLoader;
 pub use single_node::SingleNodeQuorum;
+pub use voter_set::{ReplicaKey, VoterChange, VoterChangeError, VoterSet};
+
+/// Creates a quorum, or describes why that is not possible. A node calls it at startup and after a storage error.
+pub type QuorumFactory = dyn Fn(&QuorumContext<'_>) -> Result<Box<dyn MetadataQuorum>, String> + Send + Sync;
+
+/// The stored state and the settings from which a [`QuorumFactory`] creates a quorum.
+#[derive(Clone, Debug)]
+pub struct QuorumContext<'a> {
+    /// The identity of this node.
+    pub local: ReplicaKey,
+    /// The nodes that create the quorum, or an empty list if this directory was not formatted as one of them. The
+    /// voter set in the log takes precedence.
+    pub initial_voters: &'a [NodeId],
+    /// The stored log.
+    pub log: &'a RaftLog,
+    /// The content of the snapshot that [`RaftLog::snapshot`] identifies. Empty if there is no snapshot.
+    pub snapshot: Bytes,
+    /// The minimum time without contact with the leader after which a voter starts an election.
+    pub election_timeout: Duration,
+    /// The maximum size of the message in an [`Output::Send`], in bytes.
+    pub max_message_bytes: usize,
+    /// The seed for all random choices. It differs for each node and each start.
+    pub seed: u64,
+}
 
 /// A sans-IO consensus protocol that agrees on one sequence of entries.
 ///
@@ -42,24 +68,22 @@ pub use single_node::SingleNodeQuorum;
 /// 2. **Commits are contiguous.** [`Output::Committed`] ranges have no gaps or overlaps. The first starts after the
 ///    restored snapshot, or at 0. After an [`Output::Restore`], the next starts after `last_included`. A committed
 ///    entry never changes and is identical on every node.
-/// 3. **Epochs never decrease**, even across restarts. An epoch has at most one leader, and a restarted node cannot
-///    lead the same epoch again. Each epoch is announced at most twice: once without a leader and once with it.
+/// 3. **Epochs never decrease**, even across restarts. An epoch has at most one leader. A node that restarts or steps
+///    down cannot lead the same epoch again. Each [`Output::Leadership`] differs from the previous one.
 /// 4. **Commits precede leadership.** A node announces its own leadership only after emitting all earlier commits.
 ///    Until then it rejects proposals.
-/// 5. **Messages may be lost, duplicated or reordered.** An implementation that needs ordered delivery must report that
-///    in [`requires_fifo`](Self::requires_fifo), and cannot be used with a transport that reorders.
+/// 5. **Messages may be lost, duplicated or reordered.** The quorum retransmits them, and splits snapshots and entries
+///    that exceed [`QuorumContext::max_message_bytes`].
 /// 6. **Storage errors are fatal.** After [`on_storage_error`](Self::on_storage_error), the quorum emits and accepts
 ///    nothing, and [`status`](Self::status) reports the cause. An invalid message from a peer only returns an error and
 ///    changes nothing.
 /// 7. **A proposal may be lost.** After an epoch change, its outcome is unknown until some entry is committed at its
 ///    index.
+/// 8. **A voter is a [`ReplicaKey`].** A node with a new directory id neither votes nor acknowledges entries in place of
+///    its old identity, even if it was formatted as an initial voter again.
 pub trait MetadataQuorum: fmt::Debug + Send {
-    /// Returns `true` if messages between two nodes must arrive in the order sent. Defaults to `false`.
-    fn requires_fifo(&self) -> bool {
-        false
-    }
-
-    /// Advances the quorum's timers to `now`, which never decreases.
+    /// Advances the quorum's timers to `now`, which never decreases. The node calls this at the
+    /// [`deadline`](Self::deadline), and before it passes on new messages or requests.
     fn tick(&mut self, now: MonotonicTime);
 
     /// Processes a message that node `from` emitted as [`Output::Send`].
@@ -81,11 +105,20 @@ pub trait MetadataQuorum: fmt::Debug + Send {
     /// Resigns as leader of `epoch`, preferring `successor` as the next leader. Does nothing in any other epoch.
     fn resign(&mut self, epoch: LeaderEpoch, successor: Option<NodeId>);
 
-    /// Reports that the controller has a durable snapshot, so entries up to `last_included` may be discarded.
-    fn on_snapshot_created(&mut self, last_included: EntryId);
+    /// Starts a change of the voters, which is complete once [`status`](Self::status) shows it. Like a proposal, the
+    /// change may be lost. Repeating it is harmless.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`VoterChangeError`] if the change was not started. The default implementation rejects every change.
+    fn change_voters(&mut self, _epoch: LeaderEpoch, _change: VoterChange) -> Result<(), VoterChangeError> {
+        let reason = "this metadata quorum cannot change its voters; use `RaftQuorum`, from the `raft` feature";
+        Err(VoterChangeError::Rejected(reason.to_owned()))
+    }
 
-    /// Reports that a snapshot received from another node is durable on this node.
-    fn on_snapshot_installed(&mut self, last_included: EntryId);
+    /// Reports that the committed entries up to `last_included` were replaced by the durable `snapshot`. The quorum
+    /// sends it to the members that lack those entries.
+    fn on_snapshot_created(&mut self, last_included: EntryId, snapshot: Bytes);
 
     /// Reports that every [`Persist`] up to and including `seq` is durable. Duplicate and out-of-order reports are
     /// allowed.
@@ -110,30 +143,26 @@ pub trait MetadataQuorum: fmt::Debug + Send {
 pub enum Output {
     /// Write this to the log, sync it, and call [`MetadataQuorum::on_synced`].
     Persist(Persist),
-    /// Send a message. The node reads the payloads of `entries` from the log and appends them to `header`.
+    /// Send a message.
     Send {
         /// The recipient.
         to: NodeId,
-        /// The implementation-specific part of the message.
-        header: Bytes,
-        /// The indexes of the entries to attach.
-        entries: Range<Offset>,
-    },
-    /// Send the latest snapshot.
-    SendSnapshot {
-        /// The recipient.
-        to: NodeId,
+        /// The bytes to pass to the recipient's [`MetadataQuorum::step`].
+        message: Bytes,
     },
     /// The entries in this index range are committed. The range is never empty.
     Committed(Range<Offset>),
-    /// Replace all state with this snapshot.
+    /// Replace all state with this snapshot. The node makes the snapshot and all earlier writes durable before it polls
+    /// again, or reports a storage error.
     Restore {
         /// The last entry included in the snapshot.
         last_included: EntryId,
+        /// The voter set as of that entry, if one had been recorded.
+        voter_set: Option<VoterSet>,
         /// The serialized state.
         snapshot: Bytes,
     },
-    /// A new epoch started, or its leader became known.
+    /// A new epoch started, its leader became known, or its leader was lost.
     Leadership {
         /// The epoch.
         epoch: LeaderEpoch,
@@ -166,6 +195,8 @@ pub struct Entry {
     pub epoch: LeaderEpoch,
     /// The proposed bytes. Empty for an entry that the quorum created itself.
     pub payload: Bytes,
+    /// The new members of the quorum, if this entry changes them. The payload of such an entry is empty.
+    pub voter_set: Option<VoterSet>,
 }
 
 impl Entry {
@@ -198,6 +229,9 @@ pub struct HardState {
     pub epoch: LeaderEpoch,
     /// The candidate that the node voted for in that epoch, if any.
     pub vote: Option<NodeId>,
+    /// Identifies the quorum that the log belongs to, so that logs with separate histories are never merged. It is
+    /// `None` if the log is empty or has only been used by a [`SingleNodeQuorum`].
+    pub quorum_id: Option<[u8; 16]>,
 }
 
 /// The state of the quorum as seen by one node.
@@ -211,10 +245,25 @@ pub struct QuorumStatus {
     pub role: Role,
     /// The index after the last committed entry.
     pub high_watermark: Offset,
-    /// The voting members.
-    pub voters: Vec<NodeId>,
-    /// The storage error that stopped the quorum, if any.
+    /// The voters, as of the latest change that this node knows to be committed.
+    pub voters: Vec<ReplicaStatus>,
+    /// The members that become voters once they have caught up.
+    pub learners: Vec<ReplicaStatus>,
+    /// The error that stopped the quorum, if any.
     pub error: Option<Error>,
+}
+
+/// The identity and progress of a voter or learner. Equivalent to Kafka's `QuorumInfo.ReplicaState`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ReplicaStatus {
+    /// The id of the node.
+    pub node_id: NodeId,
+    /// The id of its log directory, if the log records it.
+    pub directory_id: Option<[u8; 16]>,
+    /// The index after the last entry that the member has acknowledged. Only the leader knows it.
+    pub end_index: Option<Offset>,
+    /// The time of the member's latest response. Only the leader knows it.
+    pub last_contact: Option<MonotonicTime>,
 }
 
 /// A node's role in the current epoch.
@@ -227,7 +276,11 @@ pub enum Role {
     Candidate,
     /// The node replicates the leader's log.
     Follower,
-    /// The node stopped after a storage error.
+    /// The node replicates the leader's log, but is not a voter yet.
+    Learner,
+    /// The node is not a member of the quorum.
+    Observer,
+    /// The node stopped after an error.
     Stopped,
 }
 

@@ -15,11 +15,11 @@
 //! - Entries are contiguous and follow the snapshot.
 //! - Entry epochs never decrease, and never exceed the epoch of the hard state.
 //! - The epoch of the hard state never decreases, and each epoch has at most one vote.
-//! - A duplicate entry is ignored. A conflicting entry must have a later epoch, and replaces all entries from its index
-//!   onwards.
+//! - A duplicate entry is ignored. A conflicting entry must have another epoch, and replaces all entries from its index
+//!   onwards. That epoch may be lower, because a new leader also replicates the entries of earlier leaders.
 
 use super::record::RaftRecord;
-use super::{Entry, EntryId, HardState, Persist};
+use super::{Entry, EntryId, HardState, Persist, VoterSet};
 use crate::types::Offset;
 
 /// The state that a quorum is restored from: the hard state, the id of the latest snapshot, and the entries after it.
@@ -27,6 +27,7 @@ use crate::types::Offset;
 pub struct RaftLog {
     hard_state: HardState,
     snapshot: Option<EntryId>,
+    snapshot_voter_set: Option<VoterSet>,
     /// The index of the first entry, or of the next entry if there are none.
     start_index: Offset,
     entries: Vec<Entry>,
@@ -76,11 +77,29 @@ impl RaftLog {
         self.entries.last().map(Entry::id).or(self.snapshot)
     }
 
+    /// Returns the latest voter set, which may be uncommitted, or `None` if none has been recorded.
+    #[must_use]
+    pub fn voter_set(&self) -> Option<&VoterSet> {
+        self.voter_set_before(self.end_index())
+    }
+
+    /// Returns the latest voter set in the entries before `end`, or else the one in the snapshot.
+    #[must_use]
+    pub fn voter_set_before(&self, end: Offset) -> Option<&VoterSet> {
+        let entries = &self.entries[..self.entries.partition_point(|entry| entry.index < end)];
+        entries.iter().rev().find_map(|entry| entry.voter_set.as_ref()).or(self.snapshot_voter_set.as_ref())
+    }
+
+    /// Returns the marker for a snapshot of this log's entries up to `last_included`.
+    pub(crate) fn snapshot_marker(&self, last_included: EntryId) -> RaftRecord {
+        RaftRecord::Snapshot(last_included, self.voter_set_before(last_included.index.plus(1)).cloned())
+    }
+
     /// Returns the records that reproduce this log, for rewriting it after a snapshot. They may span several batches,
     /// because a partial rewrite is harmless.
     pub(crate) fn records(&self) -> impl Iterator<Item = RaftRecord> {
         let entries = self.entries.iter().cloned().map(RaftRecord::Entry);
-        let snapshot = self.snapshot.map(RaftRecord::Snapshot);
+        let snapshot = self.snapshot.map(|last_included| self.snapshot_marker(last_included));
         std::iter::once(RaftRecord::HardState(self.hard_state)).chain(snapshot).chain(entries)
     }
 
@@ -97,12 +116,17 @@ impl RaftLog {
         match record {
             RaftRecord::Entry(entry) => self.append(entry),
             RaftRecord::HardState(state) => self.set_hard_state(state),
-            RaftRecord::Snapshot(last_included) => self.apply_snapshot_marker(last_included),
+            RaftRecord::Snapshot(last_included, voter_set) => {
+                voter_set.as_ref().map_or(Ok(()), VoterSet::validate)?;
+                self.apply_snapshot_marker(last_included)?;
+                self.snapshot_voter_set = voter_set;
+                Ok(())
+            }
         }
     }
 
     fn set_hard_state(&mut self, state: HardState) -> Result<(), String> {
-        let HardState { epoch, vote } = self.hard_state;
+        let HardState { epoch, vote, .. } = self.hard_state;
         if state.epoch < epoch {
             return Err(format!("hard state epoch decreases from {epoch} to {}", state.epoch));
         }
@@ -115,9 +139,15 @@ impl RaftLog {
 
     fn append(&mut self, entry: Entry) -> Result<(), String> {
         self.check_entry_order(entry.id())?;
+        if let Some(voter_set) = &entry.voter_set {
+            voter_set.validate()?;
+            if !entry.payload.is_empty() {
+                return Err(format!("entry {} has both a payload and a voter set", entry.id()));
+            }
+        }
         match self.entry(entry.index) {
             Some(existing) if *existing == entry => return Ok(()),
-            Some(existing) if entry.epoch <= existing.epoch => {
+            Some(existing) if entry.epoch == existing.epoch => {
                 return Err(format!("entry {} conflicts with existing entry {}", entry.id(), existing.id()));
             }
             _ => {}
@@ -232,15 +262,15 @@ mod tests {
 
     fn entry(index: u64, epoch: i32) -> RaftRecord {
         let payload = Bytes::from(format!("{index} of {epoch}"));
-        RaftRecord::Entry(Entry { index: Offset(index), epoch: LeaderEpoch(epoch), payload })
+        RaftRecord::Entry(Entry { index: Offset(index), epoch: LeaderEpoch(epoch), payload, voter_set: None })
     }
 
     fn hard_state(epoch: i32) -> RaftRecord {
-        RaftRecord::HardState(HardState { epoch: LeaderEpoch(epoch), vote: Some(NodeId(1)) })
+        RaftRecord::HardState(HardState { epoch: LeaderEpoch(epoch), vote: Some(NodeId(1)), quorum_id: None })
     }
 
     fn snapshot_marker(index: u64, epoch: i32) -> RaftRecord {
-        RaftRecord::Snapshot(id(index, epoch))
+        RaftRecord::Snapshot(id(index, epoch), None)
     }
 
     fn replay(records: &[RaftRecord]) -> Result<RaftLog, String> {
@@ -330,7 +360,6 @@ mod tests {
             (entry(1, 4), "entry 1 (epoch 4) is already covered by snapshot 1 (epoch 2)"),
             (entry(4, 2), "entry 4 (epoch 2) has a lower epoch than entry 3 (epoch 3)"),
             (entry(2, 1), "entry 2 (epoch 1) has a lower epoch than entry 1 (epoch 2)"),
-            (entry(3, 2), "entry 3 (epoch 2) conflicts with existing entry 3 (epoch 3)"),
             (entry(max, 4), "entry 9223372036854775807 (epoch 4) exceeds the maximum index"),
             (snapshot_marker(0, 2), "snapshot moves backwards from 1 (epoch 2) to 0 (epoch 2)"),
             (snapshot_marker(1, 1), "snapshot moves backwards from 1 (epoch 2) to 1 (epoch 1)"),
@@ -346,21 +375,33 @@ mod tests {
 
     #[test]
     fn rejects_conflicting_vote_or_entry_in_same_epoch() {
-        let vote = |node| RaftRecord::HardState(HardState { epoch: LeaderEpoch(4), vote: node });
+        let vote = |node| RaftRecord::HardState(HardState { epoch: LeaderEpoch(4), vote: node, quorum_id: None });
         let mut raft_log = RaftLog::default();
         assert_eq!(raft_log.apply(vote(None)), Ok(()));
         assert_eq!(raft_log.apply(vote(Some(NodeId(1)))), Ok(()));
         assert_eq!(raft_log.apply(vote(Some(NodeId(2)))), Err("conflicting votes in epoch 4".to_owned()));
         assert_eq!(raft_log.apply(vote(None)), Err("conflicting votes in epoch 4".to_owned()));
         assert_eq!(raft_log.apply(entry(0, 4)), Ok(()));
-        let conflicting = Entry { index: Offset(0), epoch: LeaderEpoch(4), payload: Bytes::from_static(b"other") };
+        let conflicting =
+            Entry { index: Offset(0), epoch: LeaderEpoch(4), payload: Bytes::from_static(b"other"), voter_set: None };
         assert!(raft_log.apply(RaftRecord::Entry(conflicting)).is_err());
+    }
+
+    #[test]
+    fn entry_of_earlier_epoch_replaces_uncommitted_entries() {
+        let raft_log = replay(&[hard_state(4), entry(0, 1), entry(1, 3), entry(2, 3), entry(1, 2)]).unwrap();
+        assert_eq!(ids(&raft_log), [id(0, 1), id(1, 2)]);
     }
 
     #[test]
     fn apply_write_rejects_gaps() {
         let persist = |index| {
-            let entry = Entry { index: Offset(index), epoch: LeaderEpoch(0), payload: Bytes::from_static(b"x") };
+            let entry = Entry {
+                index: Offset(index),
+                epoch: LeaderEpoch(0),
+                payload: Bytes::from_static(b"x"),
+                voter_set: None,
+            };
             Persist { seq: super::super::PersistSeq(1), hard_state: None, entries: vec![entry] }
         };
         let mut raft_log = RaftLog::default();

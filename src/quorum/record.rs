@@ -12,7 +12,14 @@
 //!        6  8  index              6  4  epoch                       6  8  last included index
 //!       14  4  epoch             10  1  vote flag (0 or 1)         14  4  last included epoch
 //!       18  .. payload           11  4  voted node id, or 0
+//!
+//!  kind 3: like kind 0, with a voter set instead of the payload
+//!  kind 4: like kind 1, followed by the 16-byte quorum id
+//!  kind 5: like kind 2, followed by a voter set
 //! ```
+//!
+//! A voter set lists the voters and then the learners. Each list is a 1-byte count, followed by a 4-byte node id and a
+//! 16-byte directory id for each member.
 //!
 //! The layout of the first five bytes is fixed, so an unsupported version can be distinguished from corruption. Records
 //! have their own CRC because the batch CRC is recomputed when records are rewritten.
@@ -22,7 +29,7 @@
 
 use bytes::Bytes;
 
-use super::{Entry, EntryId, HardState, Persist};
+use super::{Entry, EntryId, HardState, Persist, VoterSet};
 use crate::state_machine::field_reader::FieldReader;
 use crate::types::{LeaderEpoch, NodeId, Offset};
 
@@ -30,6 +37,9 @@ const VERSION: u8 = 0;
 const ENTRY: u8 = 0;
 const HARD_STATE: u8 = 1;
 const SNAPSHOT: u8 = 2;
+const VOTER_SET_ENTRY: u8 = 3;
+const HARD_STATE_WITH_QUORUM_ID: u8 = 4;
+const SNAPSHOT_WITH_VOTER_SET: u8 = 5;
 const CHECKSUM_BYTES: usize = 4;
 const ENTRY_HEADER_BYTES: usize = 18;
 
@@ -38,8 +48,8 @@ const ENTRY_HEADER_BYTES: usize = 18;
 pub(crate) enum RaftRecord {
     Entry(Entry),
     HardState(HardState),
-    /// A durable snapshot includes all entries up to this one.
-    Snapshot(EntryId),
+    /// A durable snapshot includes all entries up to this one. The voter set is the latest among those entries.
+    Snapshot(EntryId, Option<VoterSet>),
 }
 
 impl RaftRecord {
@@ -55,9 +65,14 @@ impl RaftRecord {
         match self {
             Self::Entry(entry) => put_entry(entry, &mut bytes),
             Self::HardState(state) => put_hard_state(*state, &mut bytes),
-            Self::Snapshot(id) => {
+            Self::Snapshot(id, None) => {
                 bytes.push(SNAPSHOT);
                 put_id(*id, &mut bytes);
+            }
+            Self::Snapshot(id, Some(voter_set)) => {
+                bytes.push(SNAPSHOT_WITH_VOTER_SET);
+                put_id(*id, &mut bytes);
+                voter_set.encode(&mut bytes);
             }
         }
         write_checksum(&mut bytes);
@@ -82,15 +97,27 @@ impl RaftRecord {
         match reader.u8("the kind")? {
             ENTRY => {
                 let EntryId { index, epoch } = read_id(&mut reader)?;
-                Ok(Self::Entry(Entry { index, epoch, payload: Bytes::copy_from_slice(reader.remaining()) }))
+                Ok(Self::Entry(Entry {
+                    index,
+                    epoch,
+                    payload: Bytes::copy_from_slice(reader.remaining()),
+                    voter_set: None,
+                }))
             }
-            HARD_STATE => {
+            VOTER_SET_ENTRY => {
+                let EntryId { index, epoch } = read_id(&mut reader)?;
+                let voter_set = Some(VoterSet::decode(&mut reader)?);
+                reader.finish().map(|()| Self::Entry(Entry { index, epoch, payload: Bytes::new(), voter_set }))
+            }
+            kind @ (HARD_STATE | HARD_STATE_WITH_QUORUM_ID) => {
                 let state = read_hard_state(&mut reader)?;
-                reader.finish().map(|()| Self::HardState(state))
+                let quorum_id = (kind != HARD_STATE).then(|| reader.array("the quorum id")).transpose()?;
+                reader.finish().map(|()| Self::HardState(HardState { quorum_id, ..state }))
             }
-            SNAPSHOT => {
+            kind @ (SNAPSHOT | SNAPSHOT_WITH_VOTER_SET) => {
                 let id = read_id(&mut reader)?;
-                reader.finish().map(|()| Self::Snapshot(id))
+                let voter_set = (kind != SNAPSHOT).then(|| VoterSet::decode(&mut reader)).transpose()?;
+                reader.finish().map(|()| Self::Snapshot(id, voter_set))
             }
             other => Err(format!("unknown record kind {other}")),
         }
@@ -106,16 +133,20 @@ pub(crate) fn write_checksum(bytes: &mut [u8]) {
 
 fn put_entry(entry: &Entry, into: &mut Vec<u8>) {
     into.reserve(ENTRY_HEADER_BYTES + entry.payload.len());
-    into.push(ENTRY);
+    into.push(if entry.voter_set.is_some() { VOTER_SET_ENTRY } else { ENTRY });
     put_id(entry.id(), into);
-    into.extend_from_slice(&entry.payload);
+    match &entry.voter_set {
+        Some(voter_set) => voter_set.encode(into),
+        None => into.extend_from_slice(&entry.payload),
+    }
 }
 
 fn put_hard_state(state: HardState, into: &mut Vec<u8>) {
-    into.push(HARD_STATE);
+    into.push(if state.quorum_id.is_some() { HARD_STATE_WITH_QUORUM_ID } else { HARD_STATE });
     into.extend_from_slice(&state.epoch.0.to_be_bytes());
     into.push(u8::from(state.vote.is_some()));
     into.extend_from_slice(&state.vote.map_or(0, |node| node.0).to_be_bytes());
+    into.extend(state.quorum_id.into_iter().flatten());
 }
 
 fn put_id(id: EntryId, into: &mut Vec<u8>) {
@@ -138,8 +169,8 @@ fn read_hard_state(reader: &mut FieldReader<'_>) -> Result<HardState, String> {
     let epoch = read_epoch(reader)?;
     let voted = reader.flag("the vote flag")?;
     match (voted, reader.u32("the vote")?) {
-        (true, node) => Ok(HardState { epoch, vote: Some(NodeId(node)) }),
-        (false, 0) => Ok(HardState { epoch, vote: None }),
+        (true, node) => Ok(HardState { epoch, vote: Some(NodeId(node)), quorum_id: None }),
+        (false, 0) => Ok(HardState { epoch, vote: None, quorum_id: None }),
         (false, node) => Err(format!("found a vote for node {node}, but the vote flag is not set")),
     }
 }
@@ -147,24 +178,44 @@ fn read_hard_state(reader: &mut FieldReader<'_>) -> Result<HardState, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::quorum::ReplicaKey;
 
-    fn samples() -> [RaftRecord; 4] {
+    fn samples() -> [RaftRecord; 7] {
+        let voters = vec![ReplicaKey { node_id: NodeId(7), directory_id: [9; 16] }];
+        let voter_set = Some(VoterSet { voters, learners: Vec::new() });
         let id = EntryId { index: Offset(0x0102), epoch: LeaderEpoch(3) };
         [
-            RaftRecord::Entry(Entry { index: id.index, epoch: id.epoch, payload: Bytes::from_static(b"ab") }),
-            RaftRecord::HardState(HardState { epoch: LeaderEpoch(3), vote: Some(NodeId(7)) }),
+            RaftRecord::Entry(Entry {
+                index: id.index,
+                epoch: id.epoch,
+                payload: Bytes::from_static(b"ab"),
+                voter_set: None,
+            }),
+            RaftRecord::HardState(HardState { epoch: LeaderEpoch(3), vote: Some(NodeId(7)), quorum_id: None }),
             RaftRecord::HardState(HardState::default()),
-            RaftRecord::Snapshot(id),
+            RaftRecord::Snapshot(id, None),
+            RaftRecord::Entry(Entry {
+                index: id.index,
+                epoch: id.epoch,
+                payload: Bytes::new(),
+                voter_set: voter_set.clone(),
+            }),
+            RaftRecord::HardState(HardState { quorum_id: Some([9; 16]), ..HardState::default() }),
+            RaftRecord::Snapshot(id, voter_set),
         ]
     }
 
     #[test]
     fn encoding_matches_documented_layout() {
-        let expected: [&[u8]; 4] = [
+        let voter_set = [&[1, 0, 0, 0, 7][..], &[9; 16], &[0]].concat();
+        let expected: [&[u8]; 7] = [
             &[0, 0, 0, 0, 0, 0, 0, 0, 1, 2, 0, 0, 0, 3, b'a', b'b'],
             &[0, 1, 0, 0, 0, 3, 1, 0, 0, 0, 7],
             &[0, 1, 0, 0, 0, 0, 0, 0, 0, 0, 0],
             &[0, 2, 0, 0, 0, 0, 0, 0, 1, 2, 0, 0, 0, 3],
+            &[&[0, 3, 0, 0, 0, 0, 0, 0, 1, 2, 0, 0, 0, 3][..], &voter_set].concat(),
+            &[&[0, 4, 0, 0, 0, 0, 0, 0, 0, 0, 0][..], &[9; 16]].concat(),
+            &[&[0, 5, 0, 0, 0, 0, 0, 0, 1, 2, 0, 0, 0, 3][..], &voter_set].concat(),
         ];
         for (record, body) in samples().iter().zip(expected) {
             let bytes = record.encode();

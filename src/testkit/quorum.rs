@@ -87,7 +87,7 @@ struct Harness<'a> {
 impl<'a> Harness<'a> {
     fn new(seed: u64, restore: RestoreFn<'a>) -> Self {
         let engine = restore(&RaftLog::default(), seed);
-        let node = engine.status().voters.first().copied().unwrap_or_default();
+        let node = engine.status().voters.first().copied().unwrap_or_default().node_id;
         let harness = Self {
             restore,
             seed,
@@ -110,7 +110,7 @@ impl<'a> Harness<'a> {
             announced: None,
             max_epoch_seen: LeaderEpoch::default(),
         };
-        harness.check(harness.engine.status().voters == [node], "this suite requires an engine with a single voter");
+        harness.check(harness.engine.status().voters.len() == 1, "this suite requires an engine with a single voter");
         harness
     }
 
@@ -140,7 +140,7 @@ impl<'a> Harness<'a> {
                 let expected_index =
                     self.proposed.back().map_or(self.requested_log.end_index(), |last| last.index.plus(1));
                 self.check(index == expected_index, "7: a proposal must get the next index");
-                self.proposed.push_back(Entry { index, epoch, payload });
+                self.proposed.push_back(Entry { index, epoch, payload, voter_set: None });
             }
             Err(_) => self.check(false, "7: a leader must accept proposals for its epoch"),
         }
@@ -281,11 +281,11 @@ impl<'a> Harness<'a> {
         if self.pending_writes.is_empty() && self.random.one_in(2) {
             self.disk = self.synced_log.records().map(|record| record.encode()).collect();
         }
-        self.engine.on_snapshot_created(entry_id);
+        self.engine.on_snapshot_created(entry_id, Bytes::new());
     }
 
     fn record_snapshot(&mut self, entry_id: EntryId) {
-        let record = RaftRecord::Snapshot(entry_id);
+        let record = self.synced_log.snapshot_marker(entry_id);
         self.disk.push(record.encode());
         for raft_log in [&mut self.synced_log, &mut self.requested_log] {
             raft_log.apply(record.clone()).expect("a committed entry should still be in the log");

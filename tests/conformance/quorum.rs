@@ -140,12 +140,8 @@ impl MetadataQuorum for FaultyQuorum {
         self.inner.resign(epoch, successor);
     }
 
-    fn on_snapshot_created(&mut self, last_included: EntryId) {
-        self.inner.on_snapshot_created(last_included);
-    }
-
-    fn on_snapshot_installed(&mut self, last_included: EntryId) {
-        self.inner.on_snapshot_installed(last_included);
+    fn on_snapshot_created(&mut self, last_included: EntryId, snapshot: Bytes) {
+        self.inner.on_snapshot_created(last_included, snapshot);
     }
 
     fn on_synced(&mut self, seq: PersistSeq) {

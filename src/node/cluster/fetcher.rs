@@ -72,6 +72,7 @@ impl MetadataFetcher {
                 index: start.plus(position),
                 epoch: entry.epoch,
                 payload: Bytes::copy_from_slice(&entry.payload),
+                voter_set: None,
             });
             self.feed.append(&entries.collect::<Vec<_>>()).map_err(|(_, reason)| invalid_response(reason))?;
         }

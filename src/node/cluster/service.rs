@@ -8,7 +8,6 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::connection::ControllerConnection;
-use super::fetcher::download_snapshot;
 use crate::clock::MonotonicTime;
 use crate::controller::{Command, MetadataImage, MetadataPosition, Reply};
 use crate::error::{Error, Result};
@@ -137,15 +136,12 @@ impl ControllerService {
         Ok((bytes.len(), bytes.slice(position..end)))
     }
 
-    /// Passes another voter's message to the quorum, or downloads the snapshot that it offers.
+    /// Passes another voter's message to the quorum.
     pub(in crate::node) async fn receive(&self, from: NodeId, request: QuorumMessageRequest) -> Result<()> {
         if !self.connection.config().voters.contains(&from) {
             return Err(Error::InvalidRequest { reason: format!("node {from} is not a voter") });
         }
-        self.enqueue(match request.snapshot_id {
-            Some(id) => Input::Snapshot(download_snapshot(&self.connection, from, id).await?),
-            None => Input::Message(from, request.message),
-        })
+        self.enqueue(Input::Message(from, request.message))
     }
 
     fn check_leader(&self) -> Result<()> {
@@ -206,14 +202,9 @@ impl ControllerService {
 
     fn send(&self, outbound: Vec<Outbound>) {
         let config = self.connection.config();
-        for item in outbound {
-            let (to, message, snapshot_id, timeout) = match item {
-                Outbound::Message(to, message) => (to, message, None, config.heartbeat_interval),
-                Outbound::Snapshot(to) => {
-                    (to, Bytes::new(), self.prepare_snapshot(self.feed.start()), config.request_timeout)
-                }
-            };
-            let (connection, request) = (Arc::clone(&self.connection), QuorumMessageRequest { message, snapshot_id });
+        let timeout = config.heartbeat_interval;
+        for Outbound::Message(to, message) in outbound {
+            let (connection, request) = (Arc::clone(&self.connection), QuorumMessageRequest { message });
             // Errors are ignored, because the quorum resends lost messages.
             let send = async move { drop(connection.call_voter(to, &request, timeout).await) };
             self.connection.executor().spawn(send).detach();

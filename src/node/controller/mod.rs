@@ -21,14 +21,14 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::completion::Completion;
-use super::metadata_feed::{MetadataFeed, Snapshot, encode_entry};
+use super::metadata_feed::{MetadataFeed, encode_entry};
 use super::metadata_log::MetadataLog;
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::controller::{Command, MetadataImage, Reply};
 use crate::error::{Error, Result};
 use crate::partition::{AppendTicket, Partition};
 use crate::quorum::record::RaftRecord;
-use crate::quorum::{Entry, EntryId, MetadataQuorum, Output, Persist, PersistSeq, RaftLog, SingleNodeQuorum};
+use crate::quorum::{Entry, EntryId, MetadataQuorum, Output, Persist, PersistSeq, RaftLog, SingleNodeQuorum, VoterSet};
 use crate::state_machine::{Decision, EventContext, RaftStateMachine, StateMachine};
 use crate::types::{LeaderEpoch, NodeId, Offset};
 use crate::{sync, trace};
@@ -49,15 +49,12 @@ pub(super) enum Input {
     Command(Box<Command>, Responder),
     /// A message from another voter's quorum.
     Message(NodeId, Bytes),
-    /// A snapshot that was downloaded from the leader.
-    Snapshot(Snapshot),
 }
 
 /// A message or snapshot offer for another voter. Delivery is not guaranteed.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Outbound {
     Message(NodeId, Bytes),
-    Snapshot(NodeId),
 }
 
 /// Commits metadata changes through the quorum. Its methods block on the local disk, but never on other nodes.
@@ -169,7 +166,6 @@ impl QuorumController {
                         trace::warn(self.metadata_log.path(), || error.to_string());
                     }
                 }
-                Input::Snapshot(snapshot) => self.receive_snapshot(&snapshot),
             }
             self.handle_outputs(now);
         }
@@ -280,16 +276,9 @@ impl QuorumController {
                         Some(Leadership { epoch, image, end: self.feed.end(), deferred: VecDeque::new() });
                 }
             }
-            Output::Send { to, header, entries } => {
-                let mut message = header.to_vec();
-                self.entries(entries)?.iter().for_each(|entry| message.extend_from_slice(&entry.payload));
-                self.outbound.push(Outbound::Message(to, message.into()));
-            }
-            Output::SendSnapshot { to } => self.outbound.push(Outbound::Snapshot(to)),
-            Output::Restore { last_included, .. } if last_included.index < self.feed.end() => {}
-            Output::Restore { last_included, snapshot } => {
-                let image = decode_snapshot(&self.metadata_log, last_included, &snapshot)?;
-                self.install_snapshot(last_included, &snapshot, image)?;
+            Output::Send { to, message } => self.outbound.push(Outbound::Message(to, message)),
+            Output::Restore { last_included, voter_set, snapshot } => {
+                self.install_snapshot(last_included, voter_set, &snapshot)?;
             }
         }
         Ok(())
@@ -328,23 +317,10 @@ impl QuorumController {
         leader.deferred.drain(..count).for_each(|(_, responder, reply)| responder.complete(reply));
     }
 
-    /// Installs a downloaded snapshot, unless it is outdated, invalid, or from an epoch that the quorum has not seen.
-    fn receive_snapshot(&mut self, &(last_included, ref bytes): &Snapshot) {
-        let is_usable = self.failure.is_none()
-            && !self.is_leader()
-            && last_included.index >= self.feed.end()
-            && last_included.epoch <= self.raft_log.hard_state().epoch;
-        if is_usable && let Ok(image) = MetadataImage::restore(bytes) {
-            match self.install_snapshot(last_included, bytes, image) {
-                Ok(()) => self.quorum.on_snapshot_installed(last_included),
-                Err(error) => self.fail(error),
-            }
-        }
-    }
-
-    fn install_snapshot(&mut self, last_included: EntryId, bytes: &[u8], image: MetadataImage) -> Result<()> {
+    fn install_snapshot(&mut self, last_included: EntryId, voter_set: Option<VoterSet>, bytes: &[u8]) -> Result<()> {
+        let image = decode_snapshot(&self.metadata_log, last_included, bytes)?;
         self.resign(&self.not_leader());
-        let raft_log = self.log_after_snapshot(last_included)?;
+        let raft_log = self.log_after_snapshot(RaftRecord::Snapshot(last_included, voter_set))?;
         self.metadata_log.install_snapshot(&raft_log, last_included, bytes)?;
         self.raft_log = raft_log;
         self.feed.restore(last_included, image);
@@ -363,17 +339,19 @@ impl QuorumController {
 
     fn take_snapshot(&mut self) -> Result<()> {
         let Some((last_included, bytes)) = self.feed.snapshot() else { return Ok(()) };
-        let raft_log = self.log_after_snapshot(last_included)?;
+        let raft_log = self.log_after_snapshot(self.raft_log.snapshot_marker(last_included))?;
         self.metadata_log.write_snapshot(&raft_log, last_included, &bytes)?;
         self.raft_log = raft_log;
-        self.quorum.on_snapshot_created(last_included);
+        self.quorum.on_snapshot_created(last_included, bytes);
         Ok(())
     }
 
-    fn log_after_snapshot(&self, last_included: EntryId) -> Result<RaftLog> {
+    fn log_after_snapshot(&self, marker: RaftRecord) -> Result<RaftLog> {
         let mut raft_log = self.raft_log.clone();
-        let result = raft_log.apply(RaftRecord::Snapshot(last_included));
-        result.map(|()| raft_log).map_err(|reason| self.metadata_log.corruption_error(last_included.index, reason))
+        let result = raft_log.apply(marker);
+        result
+            .map(|()| raft_log)
+            .map_err(|reason| self.metadata_log.corruption_error(self.raft_log.end_index(), reason))
     }
 }
 

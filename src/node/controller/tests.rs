@@ -6,6 +6,7 @@ use super::*;
 use crate::clock::{Clock, ManualClock};
 use crate::config::TopicConfig;
 use crate::node::log_dir::LogDir;
+use crate::node::metadata_feed::Snapshot;
 use crate::partition::OffsetCheckpoints;
 use crate::quorum::{HardState, InvalidMessage, NotLeader, QuorumStatus};
 use crate::storage::MemoryStorage;
@@ -42,17 +43,13 @@ impl MetadataQuorum for ScriptedQuorum {
         let mut script = self.0.lock();
         let index = script.next_index;
         script.next_index = index.plus(1);
-        script.outputs.push_back(persist(epoch.0, vec![Entry { index, epoch, payload }]));
+        script.outputs.push_back(persist(epoch.0, vec![Entry { index, epoch, payload, voter_set: None }]));
         Ok(index)
     }
 
     fn resign(&mut self, _: LeaderEpoch, _: Option<NodeId>) {}
 
-    fn on_snapshot_created(&mut self, id: EntryId) {
-        self.0.lock().snapshots.push(id);
-    }
-
-    fn on_snapshot_installed(&mut self, id: EntryId) {
+    fn on_snapshot_created(&mut self, id: EntryId, _: Bytes) {
         self.0.lock().snapshots.push(id);
     }
 
@@ -124,11 +121,11 @@ fn create(name: &str) -> Command {
 
 fn entry(index: u64, epoch: i32, topic: &str) -> Entry {
     let payload = encode_entry(&MetadataImage::default().decide(now(), create(topic)).events);
-    Entry { index: Offset(index), epoch: LeaderEpoch(epoch), payload }
+    Entry { index: Offset(index), epoch: LeaderEpoch(epoch), payload, voter_set: None }
 }
 
 fn persist(epoch: i32, entries: Vec<Entry>) -> Output {
-    let hard_state = Some(HardState { epoch: LeaderEpoch(epoch), vote: None });
+    let hard_state = Some(HardState { epoch: LeaderEpoch(epoch), vote: None, quorum_id: None });
     Output::Persist(Persist { seq: PersistSeq(1), hard_state, entries })
 }
 
@@ -155,14 +152,10 @@ fn follower_rejects_commands() {
 }
 
 #[test]
-fn messages_snapshots_and_ticks_are_passed_on() {
-    let (mut fixture, entry) = (Fixture::new(), entry(0, 1, "a"));
-    let send = Output::Send { to: PEER, header: "header".into(), entries: Offset(0)..Offset(1) };
-    let outbound = fixture.emit([persist(1, vec![entry.clone()]), send, Output::SendSnapshot { to: PEER }]);
-    assert_eq!(
-        outbound,
-        [Outbound::Message(PEER, [b"header", &*entry.payload].concat().into()), Outbound::Snapshot(PEER)]
-    );
+fn messages_and_ticks_are_passed_on() {
+    let mut fixture = Fixture::new();
+    let outbound = fixture.emit([Output::Send { to: PEER, message: "append".into() }]);
+    assert_eq!(outbound, [Outbound::Message(PEER, "append".into())]);
 
     fixture.controller.process(now(), [Input::Message(PEER, "vote".into())]);
     assert_eq!(fixture.script.lock().received, [(PEER, b"vote".to_vec())]);
@@ -233,7 +226,7 @@ fn restore_is_atomic_across_power_loss() {
         let (mut fixture, (last_included, snapshot)) = (Fixture::new(), snapshot_of_a_and_b());
         fixture.emit([persist(1, Vec::new())]);
         fixture.storage.crash_at(fixture.storage.operation_count() + step);
-        fixture.emit([Output::Restore { last_included, snapshot }]);
+        fixture.emit([Output::Restore { last_included, voter_set: None, snapshot }]);
         let is_complete = !fixture.storage.has_lost_power();
         let recovered = Fixture::open(fixture.storage.crash(step)).topics();
         assert!(recovered == "ab" || recovered == fixture.topics(), "step {step}");
@@ -244,12 +237,12 @@ fn restore_is_atomic_across_power_loss() {
 }
 
 #[test]
-fn only_valid_downloaded_snapshots_are_installed() {
-    let (mut fixture, (id, bytes)) = (Fixture::new(), snapshot_of_a_and_b());
-    fixture.emit([persist(1, Vec::new())]);
-    let future = EntryId { epoch: LeaderEpoch(2), ..id };
-    let snapshots = [(id, bytes.slice(1..)), (future, bytes.clone()), (id, bytes.clone()), (id, bytes)];
-    fixture.controller.process(now(), snapshots.map(Input::Snapshot));
-    assert_eq!(fixture.script.lock().snapshots, [id]);
+fn invalid_snapshot_is_not_installed() {
+    let (mut fixture, (last_included, bytes)) = (Fixture::new(), snapshot_of_a_and_b());
+    fixture
+        .emit([persist(1, Vec::new()), Output::Restore { last_included, voter_set: None, snapshot: bytes.slice(1..) }]);
+    fixture.controller.recover();
+    assert_eq!(fixture.topics(), "");
+    fixture.emit([Output::Restore { last_included, voter_set: None, snapshot: bytes }]);
     assert_eq!(fixture.topics(), "ab");
 }

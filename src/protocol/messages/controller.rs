@@ -134,8 +134,6 @@ structs! {
 
     struct QuorumMessageRequest {
         message: Bytes,
-        /// If set, there is no message, and the receiver must download this snapshot from the sender.
-        snapshot_id: Option<SnapshotId> [tag 0],
     }
 
     struct QuorumMessageResponse {

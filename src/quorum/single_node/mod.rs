@@ -17,7 +17,7 @@ use bytes::Bytes;
 
 use super::{
     Entry, EntryId, HardState, InvalidMessage, MetadataQuorum, NotLeader, Output, Persist, PersistSeq, QuorumStatus,
-    RaftLog, Role,
+    RaftLog, ReplicaStatus, Role,
 };
 use crate::clock::MonotonicTime;
 use crate::error::Error;
@@ -47,6 +47,7 @@ use crate::types::{LeaderEpoch, NodeId, Offset};
 #[derive(Debug)]
 pub struct SingleNodeQuorum {
     node_id: NodeId,
+    quorum_id: Option<[u8; 16]>,
     /// The latest durable epoch.
     epoch: LeaderEpoch,
     state: ElectionState,
@@ -81,12 +82,20 @@ impl SingleNodeQuorum {
     ///
     /// # Errors
     ///
-    /// Returns an error message if the log's epoch is already `i32::MAX`.
+    /// Returns an error message if the log belongs to a quorum with other members, or its epoch is
+    /// already `i32::MAX`.
     pub fn restore(node_id: NodeId, raft_log: &RaftLog) -> Result<Self, String> {
-        let epoch = raft_log.hard_state().epoch;
+        let HardState { epoch, quorum_id, .. } = raft_log.hard_state();
+        let is_only_member = raft_log
+            .voter_set()
+            .map_or(quorum_id.is_none(), |voter_set| voter_set.members().all(|key| key.node_id == node_id));
+        if !is_only_member {
+            return Err("the metadata log is shared with other voters; enable the `raft` feature".to_owned());
+        }
         let end = raft_log.end_index();
         Ok(Self {
             node_id,
+            quorum_id,
             epoch,
             state: ElectionState::Starting(
                 next_epoch(epoch).ok_or_else(|| format!("cannot start a new epoch: {epoch} is the maximum"))?,
@@ -139,7 +148,8 @@ impl SingleNodeQuorum {
         }
         self.last_seq = seq;
         self.in_flight.push_back((seq, self.next_index));
-        let hard_state = new_epoch.map(|epoch| HardState { epoch, vote: Some(self.node_id) });
+        let hard_state =
+            new_epoch.map(|epoch| HardState { epoch, vote: Some(self.node_id), quorum_id: self.quorum_id });
         Some(Persist { seq, hard_state, entries: mem::take(&mut self.proposed) })
     }
 }
@@ -156,7 +166,7 @@ impl MetadataQuorum for SingleNodeQuorum {
         if !self.is_leader_of(epoch) || index >= Offset::MAX {
             return Err(NotLeader { epoch: self.epoch, leader: self.leader() });
         }
-        self.proposed.push(Entry { index, epoch, payload: batch });
+        self.proposed.push(Entry { index, epoch, payload: batch, voter_set: None });
         self.next_index = index.plus(1);
         Ok(index)
     }
@@ -168,9 +178,7 @@ impl MetadataQuorum for SingleNodeQuorum {
         }
     }
 
-    fn on_snapshot_created(&mut self, _last_included: EntryId) {}
-
-    fn on_snapshot_installed(&mut self, _last_included: EntryId) {}
+    fn on_snapshot_created(&mut self, _last_included: EntryId, _snapshot: Bytes) {}
 
     fn on_synced(&mut self, synced_seq: PersistSeq) {
         while let Some((_, end)) = self.in_flight.front().filter(|(seq, _)| *seq <= synced_seq) {
@@ -205,13 +213,15 @@ impl MetadataQuorum for SingleNodeQuorum {
             ElectionState::Stopped(cause) => (Role::Stopped, Some(cause.clone())),
             _ => (Role::Candidate, None),
         };
-        let voters = vec![self.node_id];
+        let voters =
+            vec![ReplicaStatus { node_id: self.node_id, end_index: Some(self.synced_end), ..ReplicaStatus::default() }];
         QuorumStatus {
             epoch: self.epoch,
             leader: self.leader(),
             role,
             high_watermark: self.high_watermark,
             voters,
+            learners: Vec::new(),
             error,
         }
     }

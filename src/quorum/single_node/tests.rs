@@ -7,10 +7,10 @@ const BATCH: Bytes = Bytes::from_static(b"batch");
 
 fn log_with(epoch: i32, entries: u64) -> RaftLog {
     let mut raft_log = RaftLog::default();
-    let state = HardState { epoch: LeaderEpoch(epoch), vote: Some(NodeId(0)) };
+    let state = HardState { epoch: LeaderEpoch(epoch), vote: Some(NodeId(0)), quorum_id: None };
     raft_log.apply(RaftRecord::HardState(state)).unwrap();
     for index in 0..entries {
-        let entry = Entry { index: Offset(index), epoch: LeaderEpoch(epoch), payload: BATCH };
+        let entry = Entry { index: Offset(index), epoch: LeaderEpoch(epoch), payload: BATCH, voter_set: None };
         raft_log.apply(RaftRecord::Entry(entry)).unwrap();
     }
     raft_log
@@ -35,7 +35,7 @@ fn elected_leader(raft_log: &RaftLog) -> SingleNodeQuorum {
 fn commits_restored_entries_before_leading() {
     let mut quorum = SingleNodeQuorum::restore(NodeId(0), &log_with(4, 3)).unwrap();
     let persist = expect_vote(&mut quorum);
-    assert_eq!(persist.hard_state, Some(HardState { epoch: LeaderEpoch(5), vote: Some(NodeId(0)) }));
+    assert_eq!(persist.hard_state, Some(HardState { epoch: LeaderEpoch(5), vote: Some(NodeId(0)), quorum_id: None }));
     assert_eq!((quorum.poll(), quorum.status().epoch), (None, LeaderEpoch(4)));
     assert_eq!(quorum.propose(LeaderEpoch(5), BATCH), Err(NotLeader { epoch: LeaderEpoch(4), leader: None }));
     quorum.on_synced(persist.seq);
@@ -48,7 +48,7 @@ fn commits_restored_entries_before_leading() {
 fn commits_start_after_snapshot() {
     let mut raft_log = log_with(1, 3);
     let last_included = EntryId { index: Offset(1), epoch: LeaderEpoch(1) };
-    raft_log.apply(RaftRecord::Snapshot(last_included)).unwrap();
+    raft_log.apply(RaftRecord::Snapshot(last_included, None)).unwrap();
     let mut quorum = SingleNodeQuorum::restore(NodeId(0), &raft_log).unwrap();
     let seq = expect_vote(&mut quorum).seq;
     quorum.on_synced(seq);
@@ -148,7 +148,7 @@ fn reports_epoch_and_index_exhaustion() {
     assert_eq!(reason, "cannot start a new epoch: 2147483647 is the maximum");
     let mut full = log_with(1, 0);
     let last_included = EntryId { index: Offset(Offset::MAX.0 - 2), epoch: LeaderEpoch(1) };
-    full.apply(RaftRecord::Snapshot(last_included)).unwrap();
+    full.apply(RaftRecord::Snapshot(last_included, None)).unwrap();
     let mut quorum = elected_leader(&full);
     assert_eq!(quorum.propose(LeaderEpoch(2), BATCH), Ok(Offset(Offset::MAX.0 - 1)));
     assert!(quorum.propose(LeaderEpoch(2), BATCH).is_err());

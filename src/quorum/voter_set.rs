@@ -1,0 +1,104 @@
+//! The members of a quorum, and changes to them.
+
+use super::NotLeader;
+use crate::state_machine::field_reader::FieldReader;
+use crate::types::NodeId;
+
+/// The maximum number of voters, and of learners, in a [`VoterSet`].
+pub(crate) const MAX_VOTERS: usize = u8::MAX as usize;
+
+/// The identity of a quorum member (KIP-853).
+///
+/// A node that loses its disk forgets its votes and the entries that it acknowledged. It gets a new directory id, so it
+/// counts as a different member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct ReplicaKey {
+    /// The id of the node.
+    pub node_id: NodeId,
+    /// The random id of the node's log directory.
+    pub directory_id: [u8; 16],
+}
+
+impl ReplicaKey {
+    pub(crate) fn encode(self, into: &mut Vec<u8>) {
+        into.extend_from_slice(&self.node_id.0.to_be_bytes());
+        into.extend_from_slice(&self.directory_id);
+    }
+
+    pub(crate) fn decode(reader: &mut FieldReader<'_>) -> Result<Self, String> {
+        Ok(Self { node_id: NodeId(reader.u32("the node id")?), directory_id: reader.array("the directory id")? })
+    }
+}
+
+/// The members of a quorum. Equivalent to Kafka's `VotersRecord`.
+///
+/// Each list is sorted, names a node at most once, and has at most 255 members. While a node's lost directory is being
+/// replaced, the node is in both lists with different directory ids.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct VoterSet {
+    /// The members that count towards a majority. A stored voter set has at least one.
+    pub voters: Vec<ReplicaKey>,
+    /// The members that copy the log, and become voters once they have caught up.
+    pub learners: Vec<ReplicaKey>,
+}
+
+impl VoterSet {
+    /// Returns the voters, followed by the learners.
+    pub fn members(&self) -> impl Iterator<Item = ReplicaKey> {
+        self.voters.iter().chain(&self.learners).copied()
+    }
+
+    pub(crate) fn validate(&self) -> Result<(), String> {
+        let is_sorted = |keys: &[ReplicaKey]| keys.is_sorted_by(|left, right| left.node_id < right.node_id);
+        if self.voters.is_empty() {
+            Err("a quorum needs at least one voter".to_owned())
+        } else if self.voters.len().max(self.learners.len()) > MAX_VOTERS {
+            Err(format!("a quorum can have at most {MAX_VOTERS} voters and {MAX_VOTERS} learners"))
+        } else if !is_sorted(&self.voters) || !is_sorted(&self.learners) {
+            Err("the voter set is not sorted, or repeats a node".to_owned())
+        } else if self.learners.iter().any(|learner| self.voters.contains(learner)) {
+            Err("a member of the quorum is both a voter and a learner".to_owned())
+        } else {
+            Ok(())
+        }
+    }
+
+    pub(crate) fn encode(&self, into: &mut Vec<u8>) {
+        for keys in [&self.voters, &self.learners] {
+            into.push(u8::try_from(keys.len()).unwrap_or(u8::MAX));
+            keys.iter().take(MAX_VOTERS).for_each(|key| key.encode(into));
+        }
+    }
+
+    pub(crate) fn decode(reader: &mut FieldReader<'_>) -> Result<Self, String> {
+        let mut read_keys = || -> Result<Vec<_>, String> {
+            (0..reader.u8("the number of members")?).map(|_| ReplicaKey::decode(reader)).collect()
+        };
+        let voter_set = Self { voters: read_keys()?, learners: read_keys()? };
+        voter_set.validate().map(|()| voter_set)
+    }
+}
+
+/// A request to [`MetadataQuorum::change_voters`](super::MetadataQuorum::change_voters).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum VoterChange {
+    /// Adds a learner, which becomes a voter once it has caught up, even if the leader changes in between. It then
+    /// replaces any voter with the same node id.
+    Add(ReplicaKey),
+    /// Removes a node, whether it is a voter or a learner.
+    Remove(NodeId),
+}
+
+/// The reason that a [`VoterChange`] was not started.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum VoterChangeError {
+    /// The request must be sent to the leader. A leader that is asked to remove itself resigns and returns this error.
+    #[error(transparent)]
+    NotLeader(#[from] NotLeader),
+    /// An earlier change is not committed yet, or a new leader is still waiting to hear from the voters.
+    #[error("an election or another voter change is in progress; try again")]
+    InProgress,
+    /// The change is not possible, for example because the quorum would lose its majority.
+    #[error("{0}")]
+    Rejected(String),
+}
