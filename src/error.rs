@@ -964,6 +964,12 @@ pub enum Error {
         /// The partition that stores the coordinator's state.
         partition: TopicPartition,
     },
+    /// The metadata quorum on a node stopped because of an internal error.
+    #[error("the metadata quorum stopped: {reason}; restart the node if this error persists")]
+    QuorumStopped {
+        /// A description of the problem.
+        reason: String,
+    },
     /// The node is not the active controller.
     #[error("node {node} is not the active controller; retry")]
     #[doc(alias = "NOT_CONTROLLER")]
@@ -1131,6 +1137,7 @@ impl Error {
             | Self::UnknownTopicId { .. }
             | Self::NotCoordinator { .. }
             | Self::NotController { .. }
+            | Self::QuorumStopped { .. }
             | Self::NodeUnavailable { .. }
             | Self::RequestTimedOut { .. }
             | Self::StaleNodeEpoch { .. }

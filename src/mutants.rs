@@ -35,6 +35,16 @@ pub(crate) const CLUSTER_COUNTS_DIVERGING_FOLLOWER: &str = "cluster-counts-diver
 /// The leader counts the records that a follower has written but not synced.
 pub(crate) const CLUSTER_WRITTEN_AS_DURABLE: &str = "cluster-written-as-durable";
 
+/// The metadata quorum reports entries as committed as soon as they are in the local log.
+#[cfg(any(feature = "raft", mutants))]
+pub(crate) const CLUSTER_APPLY_BEFORE_COMMIT: &str = "cluster-apply-before-commit";
+/// A voter does not store its vote, so it can vote again in the same epoch after a restart.
+#[cfg(any(feature = "raft", mutants))]
+pub(crate) const CLUSTER_VOTE_NOT_PERSISTED: &str = "cluster-vote-not-persisted";
+/// The metadata quorum ignores directory ids, so a voter that lost its disk still votes.
+#[cfg(any(feature = "raft", mutants))]
+pub(crate) const CLUSTER_WIPED_VOTER_VOTES: &str = "cluster-wiped-voter-votes";
+
 /// The transaction coordinator sends no markers to other nodes.
 pub(crate) const CLUSTER_SKIPPED_REMOTE_MARKER: &str = "cluster-skipped-remote-marker";
 /// A new leader returns the latest offset before its high watermark has caught up.
@@ -103,6 +113,9 @@ const ALL: &[&str] = &[
     CLUSTER_TRUNCATE_TO_HIGH_WATERMARK,
     CLUSTER_COUNTS_DIVERGING_FOLLOWER,
     CLUSTER_WRITTEN_AS_DURABLE,
+    CLUSTER_APPLY_BEFORE_COMMIT,
+    CLUSTER_VOTE_NOT_PERSISTED,
+    CLUSTER_WIPED_VOTER_VOTES,
     CLUSTER_SKIPPED_EPOCH_ENTRY,
     CLUSTER_LATEST_GOES_BACKWARDS,
     CLUSTER_TRUSTS_STALE_LEADER,

@@ -187,7 +187,7 @@ error_codes! {
     INVALID_REPLICATION_FACTOR = 38: InvalidReplicationFactor { requested, nodes };
     INVALID_REPLICA_ASSIGNMENT = 39: InvalidReassignment { reason };
     INVALID_CONFIG = 40: InvalidConfig { setting, reason }, UnknownSetting { name };
-    NOT_CONTROLLER = 41: NotController { node };
+    NOT_CONTROLLER = 41: NotController { node }, QuorumStopped { reason };
     INVALID_REQUEST = 42: InvalidRequest { reason };
     UNSUPPORTED_FOR_MESSAGE_FORMAT = 43: LegacyFormat { path, position, magic };
     POLICY_VIOLATION = 44: OffsetPinned { pinned, requested }, PolicyViolation(reason);

@@ -1,4 +1,4 @@
-//! The consensus interface for cluster metadata, and its single-node implementation.
+//! The consensus interface for cluster metadata, and its implementations.
 //!
 //! ```text
 //!  controller ──────── propose ────────► quorum ─── Persist ───► the node writes and
@@ -9,10 +9,12 @@
 //! the node calls it and acts on the outputs of [`poll`](MetadataQuorum::poll). Its state is stored in a [`RaftLog`],
 //! whose format does not depend on the implementation.
 //!
-//! [`SingleNodeQuorum`] is the implementation for one voter. Other implementations can be tested with
-//! `taffrail::testkit::quorum_suite`.
+//! [`SingleNodeQuorum`] is the implementation for one voter, and `RaftQuorum` (feature `raft`) for any number. Other
+//! implementations can be tested with `taffrail::testkit::quorum_suite` and `multi_voter_quorum_suite`.
 
 pub(crate) mod raft_log;
+#[cfg(feature = "raft")]
+mod raft_quorum;
 pub(crate) mod record;
 mod single_node;
 mod voter_set;
@@ -29,6 +31,8 @@ use crate::types::{LeaderEpoch, NodeId, Offset};
 
 pub use raft_log::RaftLog;
 pub(crate) use raft_log::RaftLogLoader;
+#[cfg(feature = "raft")]
+pub use raft_quorum::RaftQuorum;
 pub use single_node::SingleNodeQuorum;
 pub use voter_set::{ReplicaKey, VoterChange, VoterChangeError, VoterSet};
 

@@ -1,0 +1,105 @@
+//! Learns the directory ids of the initial voters, which are configured by node id only.
+//!
+//! The *founder* is the initial voter that has entries from a single-node quorum, or else the one with the lowest node
+//! id. It asks all the others for their directory ids, and writes the first voter set. A node responds only while its
+//! log is empty, so existing metadata is never overwritten.
+//!
+//! A majority of responses would not be enough: a voter that was wiped and formatted again, together with one that has
+//! not received any entries yet, could start a second history. For the same reason, the founder asks twice. The second
+//! round shows that all the directories were empty at the same time.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::message::{DiscoveryRequest, require};
+use crate::clock::MonotonicTime;
+use crate::quorum::{QuorumContext, ReplicaKey, VoterSet};
+use crate::types::NodeId;
+
+/// The state of an initial voter whose log does not belong to a quorum yet.
+pub(super) struct Discovery {
+    local: ReplicaKey,
+    voters: Vec<NodeId>,
+    request: DiscoveryRequest,
+    next_request: MonotonicTime,
+    responses: BTreeMap<NodeId, ReplicaKey>,
+    previous_responses: BTreeMap<NodeId, ReplicaKey>,
+}
+
+impl Discovery {
+    /// Returns `None` if the node already belongs to a quorum, or must wait for a leader to add it.
+    pub(super) fn new(context: &QuorumContext<'_>) -> Option<Self> {
+        let has_entries = context.log.last_entry_id().is_some();
+        let is_initial_voter = context.initial_voters.contains(&context.local.node_id);
+        if context.log.hard_state().quorum_id.is_some() || !(is_initial_voter || has_entries) {
+            return None;
+        }
+        let mut voters = if is_initial_voter { context.initial_voters.to_vec() } else { vec![context.local.node_id] };
+        voters.sort_unstable();
+        voters.dedup();
+        let encoded: Vec<_> = voters.iter().flat_map(|node| node.0.to_be_bytes()).collect();
+        Some(Self {
+            local: context.local,
+            voters,
+            request: DiscoveryRequest { round: context.seed, voters_checksum: crc32fast::hash(&encoded), has_entries },
+            next_request: MonotonicTime::default(),
+            responses: BTreeMap::new(),
+            previous_responses: BTreeMap::new(),
+        })
+    }
+
+    pub(super) fn voters(&self) -> &[NodeId] {
+        &self.voters
+    }
+
+    /// Returns the time of the next requests, or `None` if this node cannot be the founder.
+    pub(super) fn deadline(&self) -> Option<MonotonicTime> {
+        (self.request.has_entries || self.voters.first() == Some(&self.local.node_id)).then_some(self.next_request)
+    }
+
+    /// Returns the requests that are due, and schedules their repetition.
+    pub(super) fn requests(&mut self, now: MonotonicTime, interval: Duration) -> Vec<(NodeId, DiscoveryRequest)> {
+        if self.deadline().is_none_or(|deadline| now < deadline) {
+            return Vec::new();
+        }
+        self.next_request = now.after(interval);
+        self.missing().map(|node| (node, self.request)).collect()
+    }
+
+    /// Returns `true` if this node agrees that the sender of `request` is the founder.
+    pub(super) fn accepts(&self, request: DiscoveryRequest) -> Result<bool, String> {
+        require(
+            request.voters_checksum == self.request.voters_checksum,
+            "the sender has a different list of initial voters; configure the same list on every node",
+        )?;
+        require(
+            !(request.has_entries && self.request.has_entries),
+            "both nodes already hold metadata, which cannot be merged; all initial voters but one must start empty",
+        )?;
+        Ok(!self.request.has_entries)
+    }
+
+    pub(super) fn on_response(&mut self, from: ReplicaKey, round: u64) {
+        if round != self.request.round || self.deadline().is_none() || !self.voters.contains(&from.node_id) {
+            return;
+        }
+        self.responses.insert(from.node_id, from);
+        if self.missing().next().is_none() && self.responses != self.previous_responses {
+            self.previous_responses = std::mem::take(&mut self.responses);
+            self.request.round = round.wrapping_add(1);
+            self.next_request = MonotonicTime::default();
+        }
+    }
+
+    /// Returns the first voter set, once two consecutive rounds have had the same result.
+    pub(super) fn voter_set(&self) -> Option<VoterSet> {
+        let key = |node: &NodeId| {
+            if *node == self.local.node_id { Some(self.local) } else { self.responses.get(node).copied() }
+        };
+        Some(VoterSet { voters: self.voters.iter().map(key).collect::<Option<_>>()?, learners: Vec::new() })
+    }
+
+    fn missing(&self) -> impl Iterator<Item = NodeId> {
+        self.voters.iter().copied().filter(|node| *node != self.local.node_id && !self.responses.contains_key(node))
+    }
+}

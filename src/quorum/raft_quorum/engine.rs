@@ -1,0 +1,400 @@
+//! Drives the `raft` crate: its timers, its log and its view of the members.
+//!
+//! A voter set takes effect as soon as it is in the log, as in KIP-853 and in section 4.1 of the Raft dissertation. The
+//! voters therefore depend only on the log, and the commit index need not be stored. This is safe because consecutive
+//! sets differ in at most one voter, and a leader proposes a set only after it has committed both the previous set and
+//! an entry of its own epoch.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use raft::eraftpb::{ConfChange, ConfChangeType, Message, MessageType};
+use raft::{ProgressState, RawNode, SnapshotStatus, StateRole};
+
+use super::message::require;
+use super::outbox::{Announcement, Outbox};
+use super::storage::{
+    LogStore, decode_voter_set, encode_voter_set, to_entry, to_entry_id, to_epoch, to_node_id, to_raft_id, to_term,
+};
+use crate::mutants;
+use crate::quorum::record::RaftRecord;
+use crate::quorum::{Entry, EntryId, HardState, QuorumContext, RaftLog, ReplicaKey, Role, VoterSet};
+use crate::random::Random;
+use crate::types::Offset;
+
+/// The number of ticks in the election timeout.
+pub(super) const ELECTION_TICKS: u16 = 50;
+pub(super) const HEARTBEAT_TICKS: u16 = 10;
+const MAX_APPENDS_IN_FLIGHT: usize = 16;
+
+/// One instance of the Raft algorithm. Every change must be followed by [`Engine::flush`].
+pub(super) struct Engine {
+    node: RawNode<LogStore>,
+    local: ReplicaKey,
+    random: Random,
+    /// The current randomized election timeout. It overrides the crate's, which is not deterministic.
+    election_ticks: usize,
+    /// The latest voter set in the log. Empty if there is none.
+    voter_set: VoterSet,
+    /// The index of the entry that held `voter_set` when it was loaded, or `None` if it came from a snapshot.
+    voter_set_index: Option<Offset>,
+    /// The voter set of the snapshot that is being received.
+    received_voter_set: Option<VoterSet>,
+    /// Whether a leader has reported that this node is no longer a member. Such a node starts no elections.
+    is_removed: bool,
+}
+
+impl Engine {
+    pub(super) fn new(context: &QuorumContext<'_>, append_bytes: usize) -> Result<Self, String> {
+        let config = raft::Config {
+            election_tick: ELECTION_TICKS.into(),
+            heartbeat_tick: HEARTBEAT_TICKS.into(),
+            applied: context.log.start_index().0,
+            max_size_per_msg: append_bytes as u64,
+            max_inflight_msgs: MAX_APPENDS_IN_FLIGHT,
+            check_quorum: true,
+            pre_vote: true,
+            ..raft::Config::new(to_raft_id(context.local))
+        };
+        let store = LogStore { log: context.log.clone(), snapshot: context.snapshot.clone() };
+        let logger = slog::Logger::root(slog::Discard, slog::o!());
+        let mut random = Random::seeded(context.seed);
+        let mut engine = Self {
+            node: RawNode::new(&config, store, &logger).map_err(|error| error.to_string())?,
+            local: context.local,
+            election_ticks: random_election_ticks(&mut random),
+            random,
+            voter_set: VoterSet::default(),
+            voter_set_index: None,
+            received_voter_set: None,
+            is_removed: false,
+        };
+        engine.load_voter_set()?;
+        engine.campaign_if_only_voter();
+        Ok(engine)
+    }
+
+    pub(super) fn log(&self) -> &RaftLog {
+        &self.node.store().log
+    }
+
+    pub(super) const fn voter_set(&self) -> &VoterSet {
+        &self.voter_set
+    }
+
+    /// Returns the latest voter set that is certainly committed, or the first one.
+    pub(super) fn committed_voter_set(&self, high_watermark: Offset) -> &VoterSet {
+        let uncommitted = self.voter_set_index.filter(|index| *index >= high_watermark);
+        uncommitted.and_then(|index| self.log().voter_set_before(index)).unwrap_or(&self.voter_set)
+    }
+
+    /// Returns the Raft index and the term of the last committed entry.
+    pub(super) fn last_committed(&self) -> (u64, u64) {
+        self.node.raft.raft_log.commit_info()
+    }
+
+    pub(super) fn is_leader(&self) -> bool {
+        self.node.raft.state == StateRole::Leader
+    }
+
+    pub(super) fn follows(&self, member: ReplicaKey) -> bool {
+        self.node.raft.leader_id == to_raft_id(member)
+    }
+
+    /// Returns `true` on a leader that has committed an entry of its epoch and is not resigning.
+    pub(super) fn accepts_proposals(&self) -> bool {
+        self.is_leader() && self.node.raft.commit_to_current_term() && self.node.raft.lead_transferee.is_none()
+    }
+
+    pub(super) fn can_change_voters(&self) -> bool {
+        self.accepts_proposals() && self.voter_set_index.is_none_or(|index| index.0 < self.node.raft.raft_log.committed)
+    }
+
+    /// Returns the role of a node that has not announced its own leadership.
+    pub(super) fn non_leader_role(&self) -> Role {
+        if self.node.raft.state != StateRole::Follower {
+            Role::Candidate
+        } else if self.can_campaign() {
+            Role::Follower
+        } else if self.node.raft.leader_id != raft::INVALID_ID
+            || (!self.is_removed && self.voter_set.learners.contains(&self.local))
+        {
+            Role::Learner
+        } else {
+            Role::Observer
+        }
+    }
+
+    /// Returns the index after the last entry that `member` has acknowledged to this leader.
+    pub(super) fn acknowledged_end(&self, member: ReplicaKey) -> Option<Offset> {
+        let progress = self.node.raft.prs().get(to_raft_id(member));
+        progress.filter(|_| self.is_leader()).map(|progress| Offset(progress.matched))
+    }
+
+    /// Returns `true` if `member` has the latest voter set and the entries before `end`.
+    pub(super) fn has_caught_up(&self, member: ReplicaKey, end: Offset) -> bool {
+        let acknowledged = self.acknowledged_end(member);
+        acknowledged >= Some(end) && acknowledged > self.voter_set_index
+    }
+
+    /// Returns the number of ticks until the next heartbeat or election timeout, or `None` if no timer is running.
+    pub(super) fn ticks_until_timeout(&self) -> Option<u32> {
+        let raft = &self.node.raft;
+        let ticks = if self.is_leader() {
+            usize::from(HEARTBEAT_TICKS).saturating_sub(raft.heartbeat_elapsed())
+        } else if self.can_campaign() || raft.leader_id != raft::INVALID_ID {
+            self.election_ticks.saturating_sub(raft.election_elapsed)
+        } else {
+            return None;
+        };
+        u32::try_from(ticks.max(1)).ok()
+    }
+
+    /// Advances the timers by one tick. Returns `true` if the leader sent heartbeats.
+    pub(super) fn tick(&mut self) -> bool {
+        let was_resigning = self.node.raft.lead_transferee.is_some();
+        let times_out = !self.is_leader() && self.node.raft.election_elapsed + 1 >= self.election_ticks;
+        self.node.raft.set_randomized_election_timeout(self.election_ticks);
+        self.node.tick();
+        if times_out {
+            self.election_ticks = random_election_ticks(&mut self.random);
+        }
+        // The crate would let a learner remember a lost leader, and a leader continue after a failed transfer.
+        if (times_out && !self.can_campaign()) || (was_resigning && self.node.raft.lead_transferee.is_none()) {
+            self.step_down();
+        }
+        self.is_leader() && self.node.raft.heartbeat_elapsed() == 0
+    }
+
+    /// Processes a decoded message, unless it contradicts the log in a way that would make the crate panic.
+    pub(super) fn step(&mut self, from: ReplicaKey, mut message: Message) -> Result<(), String> {
+        let raft = &self.node.raft;
+        (message.from, message.to) = (to_raft_id(from), raft.id);
+        let last_index = raft.raft_log.last_index();
+        match message.msg_type {
+            _ if message.term < raft.term => {}
+            MessageType::MsgAppend | MessageType::MsgHeartbeat => {
+                if self.has_lost_entries(&message) {
+                    message.commit = 0;
+                }
+                self.is_removed = false;
+            }
+            MessageType::MsgAppendResponse if message.term == raft.term && self.is_leader() => {
+                require(message.index <= last_index, "the acknowledged index is beyond the end of the log")?;
+            }
+            MessageType::MsgSnapshot => {
+                let (index, term) = self.last_committed();
+                let conflicts = (message.index == index && message.log_term != term)
+                    || (message.index > index && message.log_term < term);
+                require(!conflicts, "the snapshot conflicts with the committed entries")?;
+                self.received_voter_set = decode_voter_set(&message.context)?;
+                self.is_removed = false;
+                // The crate ignores a snapshot that does not list this node, such as one from before the node was added.
+                // `flush` replaces this placeholder with the real members.
+                let members = message.mut_snapshot().mut_metadata().mut_conf_state();
+                (members.voters, members.learners) = (vec![to_raft_id(from)], vec![raft.id]);
+            }
+            MessageType::MsgTimeoutNow if self.is_removed => return Ok(()),
+            _ => {}
+        }
+        // The only possible error is a late response from a former member.
+        drop(self.node.step(message));
+        Ok(())
+    }
+
+    /// Returns `true` for a heartbeat that commits an entry that this node has acknowledged but no longer has. Recovery
+    /// cannot tell corruption in the last write from a torn write, and truncates it.
+    pub(super) fn has_lost_entries(&self, message: &Message) -> bool {
+        let log = &self.node.raft.raft_log;
+        message.msg_type == MessageType::MsgHeartbeat
+            && message.term >= self.node.raft.term
+            && message.commit > log.committed
+            && (message.commit_term == 0 || !log.match_term(message.commit, message.commit_term))
+    }
+
+    /// Forgets what `member` has acknowledged, so that the leader finds the end of its log again.
+    pub(super) fn reset_progress(&mut self, member: ReplicaKey) {
+        let next_index = self.node.raft.raft_log.last_index() + 1;
+        if self.is_leader()
+            && let Some(progress) = self.node.raft.mut_prs().get_mut(to_raft_id(member))
+        {
+            *progress = raft::Progress::new(next_index, MAX_APPENDS_IN_FLIGHT);
+            progress.recent_active = true;
+        }
+    }
+
+    /// Stops starting elections if the log lacks the given committed entry, so that this node could not win one anyway.
+    pub(super) fn on_removed(&mut self, term: u64, index: u64) {
+        let log = &self.node.raft.raft_log;
+        if !self.is_leader() && (log.last_term(), log.last_index()) < (term, index) {
+            self.is_removed = true;
+            self.step_down();
+        }
+    }
+
+    /// Appends the first voter set in a new epoch, and starts an election.
+    pub(super) fn create_quorum(&mut self, voter_set: &VoterSet, outbox: &mut Outbox) -> Result<(), String> {
+        let term = self.node.raft.term + 1;
+        self.node.raft.become_follower(term, raft::INVALID_ID);
+        let entry = raft::eraftpb::Entry { context: encode_voter_set(Some(voter_set)).into(), ..Default::default() };
+        require(self.node.raft.append_entry(&mut [entry]), "failed to append the first voter set")?;
+        self.flush(self.local.directory_id, outbox)?;
+        self.node.campaign().map_err(|error| error.to_string())
+    }
+
+    pub(super) fn propose(&mut self, payload: Bytes) -> Result<(), String> {
+        self.node.propose(Vec::new(), payload.into()).map_err(|error| error.to_string())
+    }
+
+    /// Proposes a voter set. [`Self::can_change_voters`] must be `true`.
+    pub(super) fn propose_voter_set(&mut self, voter_set: &VoterSet) -> Result<(), String> {
+        self.node.propose(encode_voter_set(Some(voter_set)), Vec::new()).map_err(|error| error.to_string())
+    }
+
+    pub(super) fn resign(&mut self, successor: Option<ReplicaKey>) {
+        if let Some(successor) = successor {
+            self.node.transfer_leader(to_raft_id(successor));
+        } else {
+            self.step_down();
+            self.campaign_if_only_voter();
+        }
+    }
+
+    /// Resumes appends to a member that has been sent a snapshot. If the snapshot was lost, it is then sent again.
+    pub(super) fn finish_snapshot(&mut self, member: ReplicaKey) {
+        let id = to_raft_id(member);
+        if self.node.raft.prs().get(id).is_some_and(|progress| progress.state == ProgressState::Snapshot) {
+            self.node.report_snapshot(id, SnapshotStatus::Finish);
+        }
+    }
+
+    /// Discards the entries in a snapshot that the node has created.
+    pub(super) fn compact(
+        &mut self,
+        last_included: EntryId,
+        snapshot: Bytes,
+        outbox: &mut Outbox,
+    ) -> Result<(), String> {
+        if self.log().entry(last_included.index).map(Entry::id) != Some(last_included) {
+            return Ok(());
+        }
+        // A node that also fetches metadata as an observer can learn of a commit before the quorum does.
+        self.node.raft.raft_log.maybe_commit(last_included.index.0 + 1, to_term(last_included.epoch));
+        self.flush(self.log().hard_state().quorum_id.unwrap_or_default(), outbox)?;
+        outbox.on_snapshot(last_included);
+        let store = self.node.mut_store();
+        store.snapshot = snapshot;
+        store.log.apply(store.log.snapshot_marker(last_included))
+    }
+
+    /// Passes the pending writes and the resulting state to `outbox`, and returns the messages to send.
+    ///
+    /// A log that belongs to no quorum joins `quorum_id` with its first entry or snapshot.
+    pub(super) fn flush(&mut self, quorum_id: [u8; 16], outbox: &mut Outbox) -> Result<Vec<Message>, String> {
+        let mut messages = Vec::new();
+        while self.node.has_ready() {
+            let mut ready = self.node.ready();
+            let may_change_voters = self.write(&ready, quorum_id, outbox)?;
+            messages.extend(ready.take_messages());
+            messages.extend(ready.take_persisted_messages());
+            let number = ready.number();
+            self.node.advance_append_async(ready);
+            // This precedes the leader's own acknowledgement, so that the new voters decide on the commit.
+            if may_change_voters {
+                self.load_voter_set()?;
+            }
+            self.node.on_persist_ready(number);
+            self.node.advance_apply();
+        }
+        let (raft, log) = (&self.node.raft, self.log());
+        let applies_early = mutants::is_enabled(mutants::CLUSTER_APPLY_BEFORE_COMMIT);
+        outbox.announce(Announcement {
+            epoch: log.hard_state().epoch,
+            leader: to_node_id(raft.leader_id).filter(|_| !self.is_leader() || self.accepts_proposals()),
+            high_watermark: if applies_early { log.end_index() } else { Offset(raft.raft_log.committed) },
+        });
+        for message in &mut messages {
+            if message.has_snapshot() {
+                message.context = encode_voter_set(log.voter_set_before(log.start_index())).into();
+            } else if message.msg_type == MessageType::MsgHeartbeat {
+                // The term lets the recipient verify its entry. An entry before the snapshot has no known term.
+                message.commit_term = raft.raft_log.term(message.commit).unwrap_or(0);
+                if message.commit_term == 0 {
+                    message.commit = 0;
+                }
+            }
+        }
+        // The crate iterates over hash tables, whose order may differ between platforms.
+        messages.sort_by_key(|message| message.to);
+        Ok(messages)
+    }
+
+    /// Stores the hard state and either entries or a snapshot. Returns `true` if the voter set may have changed.
+    fn write(&mut self, ready: &raft::Ready, quorum_id: [u8; 16], outbox: &mut Outbox) -> Result<bool, String> {
+        let entries = ready.entries().iter().map(to_entry).collect::<Result<Vec<_>, _>>()?;
+        let has_snapshot = !ready.snapshot().is_empty();
+        let may_change_voters = has_snapshot
+            || entries.iter().any(|entry| entry.voter_set.is_some() || Some(entry.index) <= self.voter_set_index);
+        let hard_state = HardState {
+            epoch: to_epoch(self.node.raft.term)?,
+            vote: to_node_id(self.node.raft.vote).filter(|_| !mutants::is_enabled(mutants::CLUSTER_VOTE_NOT_PERSISTED)),
+            quorum_id: self.log().hard_state().quorum_id.or((has_snapshot || !entries.is_empty()).then_some(quorum_id)),
+        };
+        let store = self.node.mut_store();
+        outbox.persist(&mut store.log, hard_state, entries)?;
+        if has_snapshot {
+            let metadata = ready.snapshot().get_metadata();
+            let (last_included, voter_set) =
+                (to_entry_id(metadata.index, metadata.term)?, self.received_voter_set.take());
+            store.log.apply(RaftRecord::Snapshot(last_included, voter_set.clone()))?;
+            store.snapshot = ready.snapshot().data.clone();
+            outbox.restore(last_included, voter_set, store.snapshot.clone());
+        }
+        Ok(may_change_voters)
+    }
+
+    /// Makes the crate's members match the latest voter set in the log.
+    fn load_voter_set(&mut self) -> Result<(), String> {
+        self.voter_set = self.log().voter_set().cloned().unwrap_or_default();
+        self.voter_set_index =
+            self.log().entries().iter().rfind(|entry| entry.voter_set.is_some()).map(|entry| entry.index);
+        let ids = |keys: &[ReplicaKey]| keys.iter().copied().map(to_raft_id).collect::<BTreeSet<_>>();
+        let (mut voters, learners) = (ids(&self.voter_set.voters), ids(&self.voter_set.learners));
+        if voters.is_empty() {
+            // The crate requires a voter. An even Raft id matches no member.
+            voters.insert(2);
+        }
+        let known = self.node.raft.prs().iter().map(|(id, _)| *id);
+        let removed: BTreeSet<_> = known.filter(|id| !voters.contains(id) && !learners.contains(id)).collect();
+        let changes = voters
+            .iter()
+            .map(|id| (ConfChangeType::AddNode, *id))
+            .chain(learners.difference(&voters).map(|id| (ConfChangeType::AddLearnerNode, *id)))
+            .chain(removed.into_iter().map(|id| (ConfChangeType::RemoveNode, id)));
+        for (change_type, node_id) in changes {
+            let change = ConfChange { change_type, node_id, ..Default::default() };
+            self.node.apply_conf_change(&change).map_err(|error| error.to_string())?;
+        }
+        Ok(())
+    }
+
+    fn can_campaign(&self) -> bool {
+        self.node.raft.promotable() && !self.is_removed
+    }
+
+    fn campaign_if_only_voter(&mut self) {
+        if self.voter_set.voters == [self.local] {
+            drop(self.node.campaign());
+        }
+    }
+
+    fn step_down(&mut self) {
+        let term = self.node.raft.term;
+        self.node.raft.become_follower(term, raft::INVALID_ID);
+    }
+}
+
+/// Returns between one and one and a half election timeouts.
+fn random_election_ticks(random: &mut Random) -> usize {
+    usize::from(ELECTION_TICKS) + usize::try_from(random.below((ELECTION_TICKS / 2).into())).unwrap_or(0)
+}

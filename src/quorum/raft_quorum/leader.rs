@@ -1,0 +1,135 @@
+//! The leader's decisions about members: which voter changes are safe, when to promote a learner, and who succeeds it.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::engine::Engine;
+use crate::clock::MonotonicTime;
+use crate::quorum::{ReplicaKey, VoterChange, VoterChangeError, VoterSet};
+use crate::types::{NodeId, Offset};
+
+/// The state that exists only while this node leads the quorum.
+pub(super) struct LeaderState {
+    local: ReplicaKey,
+    election_timeout: Duration,
+    elected_at: MonotonicTime,
+    now: MonotonicTime,
+    /// Also includes removed members, until they are notified.
+    last_contact: BTreeMap<ReplicaKey, MonotonicTime>,
+    /// The end of the log at the latest heartbeat. Under load, a learner may never reach the current end.
+    catch_up_target: Offset,
+}
+
+impl LeaderState {
+    pub(super) const fn new(
+        local: ReplicaKey,
+        election_timeout: Duration,
+        now: MonotonicTime,
+        log_end: Offset,
+    ) -> Self {
+        Self { local, election_timeout, elected_at: now, now, last_contact: BTreeMap::new(), catch_up_target: log_end }
+    }
+
+    pub(super) const fn set_time(&mut self, now: MonotonicTime) {
+        self.now = now;
+    }
+
+    pub(super) const fn on_heartbeat(&mut self, log_end: Offset) {
+        self.catch_up_target = log_end;
+    }
+
+    pub(super) fn on_response(&mut self, member: ReplicaKey) {
+        self.last_contact.insert(member, self.now);
+    }
+
+    pub(super) fn last_contact(&self, member: ReplicaKey) -> Option<MonotonicTime> {
+        if member == self.local { Some(self.now) } else { self.last_contact.get(&member).copied() }
+    }
+
+    /// Forgets and returns the former members.
+    pub(super) fn take_removed(&mut self, voter_set: &VoterSet) -> Vec<ReplicaKey> {
+        let removed = self.last_contact.extract_if(.., |key, _| voter_set.members().all(|member| member != *key));
+        removed.map(|(key, _)| key).collect()
+    }
+
+    /// Returns the voter set that results from `change`.
+    pub(super) fn plan(&self, current: &VoterSet, change: VoterChange) -> Result<VoterSet, VoterChangeError> {
+        let mut next = current.clone();
+        match change {
+            VoterChange::Add(key) if key.node_id == self.local.node_id && key != self.local => {
+                let reason = format!("node {} leads the quorum from another directory", key.node_id);
+                return Err(VoterChangeError::Rejected(reason));
+            }
+            VoterChange::Add(key) => {
+                next.learners.retain(|learner| learner.node_id != key.node_id);
+                if !next.voters.contains(&key) {
+                    next.learners.push(key);
+                    next.learners.sort_unstable();
+                }
+            }
+            VoterChange::Remove(node) => {
+                next.voters.retain(|voter| voter.node_id != node);
+                next.learners.retain(|learner| learner.node_id != node);
+            }
+        }
+        next.validate().map_err(VoterChangeError::Rejected)?;
+        if next.voters == current.voters || self.has_majority(&next) {
+            return Ok(next);
+        }
+        if self.now.since(self.elected_at) < self.election_timeout {
+            return Err(VoterChangeError::InProgress);
+        }
+        let silent: Vec<_> =
+            next.voters.iter().filter(|key| !self.is_reachable(**key, &next)).map(|key| key.node_id.0).collect();
+        Err(VoterChangeError::Rejected(format!(
+            "the quorum would lose its majority, because voters {silent:?} are unreachable; restart or remove them first"
+        )))
+    }
+
+    /// Returns the next step for a learner that has caught up: removing its node's old identity, or making it a voter.
+    pub(super) fn next_promotion(&self, engine: &Engine) -> Option<VoterSet> {
+        let current = engine.voter_set();
+        let is_ready = |learner: &&ReplicaKey| {
+            self.is_reachable(**learner, current) && engine.has_caught_up(**learner, self.catch_up_target)
+        };
+        current.learners.iter().filter(is_ready).find_map(|learner| {
+            let mut next = current.clone();
+            match next.voters.binary_search_by_key(&learner.node_id, |voter| voter.node_id) {
+                Ok(old_identity) => {
+                    next.voters.remove(old_identity);
+                }
+                Err(position) => {
+                    next.voters.insert(position, *learner);
+                    next.learners.retain(|other| other != learner);
+                }
+            }
+            (next.validate().is_ok() && self.has_majority(&next)).then_some(next)
+        })
+    }
+
+    /// Returns `preferred` if it is a reachable voter, or else the voter that can take over soonest.
+    pub(super) fn successor(&self, engine: &Engine, preferred: Option<NodeId>) -> Option<ReplicaKey> {
+        let voter_set = engine.voter_set();
+        voter_set.voters.iter().copied().filter(|voter| *voter != self.local).max_by_key(|&voter| {
+            let is_preferred = Some(voter.node_id) == preferred;
+            (
+                self.is_reachable(voter, voter_set),
+                is_preferred,
+                engine.acknowledged_end(voter),
+                self.last_contact(voter),
+            )
+        })
+    }
+
+    fn has_majority(&self, voter_set: &VoterSet) -> bool {
+        2 * voter_set.voters.iter().filter(|voter| self.is_reachable(**voter, voter_set)).count()
+            > voter_set.voters.len()
+    }
+
+    /// Returns `true` if `member` has responded recently, and its node has not since responded from another directory.
+    fn is_reachable(&self, member: ReplicaKey, voter_set: &VoterSet) -> bool {
+        let contact = self.last_contact(member);
+        contact.is_some_and(|time| self.now.since(time) < self.election_timeout)
+            && voter_set.members().all(|other| other.node_id != member.node_id || self.last_contact(other) <= contact)
+    }
+}

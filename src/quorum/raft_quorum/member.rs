@@ -1,0 +1,320 @@
+//! Connects the Raft engine to the other members: checks identities, and dispatches messages and timers.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use raft::eraftpb::{Message, MessageType};
+
+use super::discovery::Discovery;
+use super::engine::{ELECTION_TICKS, Engine, HEARTBEAT_TICKS};
+use super::leader::LeaderState;
+use super::message::{Body, Chunk, HEADER_BYTES, Header, MAX_APPEND_BYTES, MESSAGE_OVERHEAD_BYTES, require};
+use super::outbox::Outbox;
+use super::storage::to_raft_id;
+use super::transfers::{IncomingTransfer, OutgoingTransfers};
+use crate::clock::MonotonicTime;
+use crate::mutants;
+use crate::quorum::{
+    EntryId, NotLeader, QuorumContext, QuorumStatus, ReplicaKey, ReplicaStatus, Role, VoterChange, VoterChangeError,
+};
+use crate::types::{LeaderEpoch, NodeId, Offset};
+
+/// This node's part in the quorum. Every change must be followed by [`Member::flush`].
+pub(super) struct Member {
+    local: ReplicaKey,
+    engine: Engine,
+    pub(super) outbox: Outbox,
+    discovery: Option<Discovery>,
+    leader: Option<LeaderState>,
+    outgoing: OutgoingTransfers,
+    incoming: IncomingTransfer,
+    /// The header of the message being processed. Its sender may be missing from this node's voter set.
+    request: Option<Header>,
+    max_message_bytes: usize,
+    tick_interval: Duration,
+    /// The time of the engine's latest tick.
+    last_tick: Option<MonotonicTime>,
+    now: MonotonicTime,
+}
+
+impl Member {
+    pub(super) fn new(context: &QuorumContext<'_>) -> Result<Self, String> {
+        require(
+            context.max_message_bytes >= 2 * MESSAGE_OVERHEAD_BYTES,
+            "the maximum message size must be at least 256 bytes",
+        )?;
+        require(context.election_timeout >= Duration::from_millis(1), "the election timeout must be at least 1 ms")?;
+        let payload_bytes = (context.max_message_bytes - MESSAGE_OVERHEAD_BYTES).min(MAX_APPEND_BYTES);
+        Ok(Self {
+            local: context.local,
+            engine: Engine::new(context, payload_bytes)?,
+            outbox: Outbox::new(context.log),
+            discovery: Discovery::new(context),
+            leader: None,
+            outgoing: OutgoingTransfers::new(payload_bytes, context.seed),
+            incoming: IncomingTransfer::default(),
+            request: None,
+            max_message_bytes: context.max_message_bytes,
+            tick_interval: context.election_timeout / ELECTION_TICKS.into(),
+            last_tick: None,
+            now: MonotonicTime::default(),
+        })
+    }
+
+    pub(super) fn deadline(&self) -> Option<MonotonicTime> {
+        let Some(last_tick) = self.last_tick else { return Some(self.now) };
+        let timeout =
+            self.engine.ticks_until_timeout().map(|ticks| last_tick.after(self.tick_interval.saturating_mul(ticks)));
+        timeout.into_iter().chain(self.discovery.as_ref().and_then(Discovery::deadline)).min()
+    }
+
+    pub(super) fn tick(&mut self, now: MonotonicTime) {
+        self.now = now;
+        if let Some(leader) = &mut self.leader {
+            leader.set_time(now);
+        }
+        let last_tick = self.last_tick.unwrap_or(now);
+        let due = u32::try_from(now.since(last_tick).as_nanos() / self.tick_interval.as_nanos()).unwrap_or(u32::MAX);
+        // After a long pause, only one timeout fires, so that peers have time to respond before the next.
+        let ticks = due.min(self.engine.ticks_until_timeout().unwrap_or(0));
+        self.last_tick =
+            Some(if ticks < due { now } else { last_tick.after(self.tick_interval.saturating_mul(ticks)) });
+        for _ in 0..ticks {
+            if self.engine.tick() {
+                self.on_heartbeat();
+            }
+        }
+    }
+
+    fn on_heartbeat(&mut self) {
+        if let Some(leader) = &mut self.leader {
+            leader.on_heartbeat(self.engine.log().end_index());
+        }
+        for (to, chunk) in self.outgoing.on_heartbeat() {
+            self.send(to, &Body::Chunk(chunk));
+        }
+        for member in self.engine.voter_set().clone().members().filter(|member| !self.outgoing.is_sending_to(*member)) {
+            self.engine.finish_snapshot(member);
+        }
+    }
+
+    /// Processes a message, or describes why it is invalid.
+    pub(super) fn step(&mut self, sender: NodeId, message: &[u8]) -> Result<(), String> {
+        let (header @ Header { from, to, .. }, body) = Header::decode(message)?;
+        require(from.node_id == sender && sender != self.local.node_id, "the message names the wrong sender")?;
+        require(to.node_id == self.local.node_id, "the message is addressed to another node")?;
+        match Body::decode(body)? {
+            Body::DiscoveryRequest(request) => {
+                if self.discovery.as_ref().map_or(Ok(false), |discovery| discovery.accepts(request))? {
+                    self.send(from, &Body::DiscoveryResponse { round: request.round });
+                }
+            }
+            // Peers keep writing to a lost directory until it has been replaced.
+            _ if to != self.local && !mutants::is_enabled(mutants::CLUSTER_WIPED_VOTER_VOTES) => {}
+            Body::DiscoveryResponse { round } => {
+                if let Some(discovery) = &mut self.discovery {
+                    discovery.on_response(from, round);
+                }
+            }
+            _ if !self.can_follow(header.quorum_id) => {
+                return Err("the sender's metadata log was created separately from this node's; a node can join a \
+                            quorum only with an empty directory"
+                    .to_owned());
+            }
+            Body::Raft(message) => self.step_raft(header, *message)?,
+            Body::Removed { term, index } => self.engine.on_removed(term, index),
+            Body::EntriesLost => self.engine.reset_progress(from),
+            Body::Chunk(chunk) => self.receive_chunk(header, &chunk)?,
+            Body::ChunkResponse { transfer_id, position } => {
+                if let Some(chunk) = self.outgoing.on_response(from, transfer_id, position) {
+                    self.send(from, &Body::Chunk(chunk));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns `true` if the log belongs to the given quorum, or is still empty.
+    fn can_follow(&self, quorum_id: [u8; 16]) -> bool {
+        let log = self.engine.log();
+        log.hard_state().quorum_id.map_or(log.last_entry_id().is_none(), |own| own == quorum_id)
+    }
+
+    fn step_raft(&mut self, header: Header, message: Message) -> Result<(), String> {
+        let (kind, has_lost_entries) = (message.msg_type, self.engine.has_lost_entries(&message));
+        self.engine.step(header.from, message)?;
+        self.request = Some(header);
+        if has_lost_entries {
+            self.send(header.from, &Body::EntriesLost);
+        }
+        let is_member = self.engine.voter_set().members().any(|member| member == header.from);
+        match (kind, &mut self.leader) {
+            (MessageType::MsgAppendResponse | MessageType::MsgHeartbeatResponse, Some(leader)) if is_member => {
+                leader.on_response(header.from);
+            }
+            (MessageType::MsgRequestPreVote, _) if !is_member && self.engine.can_change_voters() => {
+                self.notify_removed(header.from)
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn receive_chunk(&mut self, header: Header, chunk: &Chunk) -> Result<(), String> {
+        if !self.engine.follows(header.from) {
+            return Ok(());
+        }
+        let (position, complete) = self.incoming.receive(chunk)?;
+        match complete.as_deref().map(Body::decode).transpose()? {
+            Some(Body::Raft(message)) => self.step_raft(header, *message)?,
+            Some(_) => return Err("the chunks do not form a Raft message".to_owned()),
+            None => self.request = Some(header),
+        }
+        self.send(header.from, &Body::ChunkResponse { transfer_id: chunk.transfer_id, position });
+        Ok(())
+    }
+
+    pub(super) fn propose(&mut self, epoch: LeaderEpoch, batch: Bytes) -> Result<Offset, NotLeader> {
+        self.leader_of(epoch)?;
+        let index = self.engine.log().end_index();
+        self.engine.propose(batch).map(|()| index).map_err(|_| self.not_leader())
+    }
+
+    pub(super) fn resign(&mut self, epoch: LeaderEpoch, preferred: Option<NodeId>) {
+        if let Ok(leader) = self.leader_of(epoch) {
+            let successor = leader.successor(&self.engine, preferred);
+            self.engine.resign(successor);
+        }
+    }
+
+    pub(super) fn change_voters(&mut self, epoch: LeaderEpoch, change: VoterChange) -> Result<(), VoterChangeError> {
+        let next = self.leader_of(epoch)?.plan(self.engine.voter_set(), change)?;
+        if next == *self.engine.voter_set() {
+            Ok(())
+        } else if !self.engine.can_change_voters() {
+            Err(VoterChangeError::InProgress)
+        } else if next.voters.contains(&self.local) {
+            self.engine.propose_voter_set(&next).map_err(VoterChangeError::Rejected)
+        } else {
+            self.resign(epoch, None);
+            Err(self.not_leader().into())
+        }
+    }
+
+    pub(super) fn compact(&mut self, last_included: EntryId, snapshot: Bytes) -> Result<(), String> {
+        self.engine.compact(last_included, snapshot, &mut self.outbox)
+    }
+
+    /// Returns the leader's state if this node has announced its leadership of `epoch`, and still has it.
+    fn leader_of(&self, epoch: LeaderEpoch) -> Result<&LeaderState, NotLeader> {
+        let announced = self.outbox.announced();
+        let is_announced = (announced.epoch, announced.leader) == (epoch, Some(self.local.node_id));
+        let is_current = self.engine.log().hard_state().epoch == epoch && self.engine.accepts_proposals();
+        self.leader.as_ref().filter(|_| is_announced && is_current).ok_or_else(|| self.not_leader())
+    }
+
+    fn not_leader(&self) -> NotLeader {
+        let announced = self.outbox.announced();
+        let leader = announced.leader.filter(|node| *node != self.local.node_id || self.engine.accepts_proposals());
+        NotLeader { epoch: announced.epoch, leader }
+    }
+
+    pub(super) fn status(&self) -> QuorumStatus {
+        let announced = self.outbox.announced();
+        let voter_set = self.engine.committed_voter_set(announced.high_watermark);
+        let describe = |key: &ReplicaKey| ReplicaStatus {
+            node_id: key.node_id,
+            directory_id: Some(key.directory_id),
+            end_index: self.engine.acknowledged_end(*key),
+            last_contact: self.leader.as_ref().and_then(|leader| leader.last_contact(*key)),
+        };
+        let voters = match &self.discovery {
+            Some(discovery) => {
+                discovery.voters().iter().map(|&node_id| ReplicaStatus { node_id, ..Default::default() }).collect()
+            }
+            None => voter_set.voters.iter().map(describe).collect(),
+        };
+        let is_leader = announced.leader == Some(self.local.node_id);
+        QuorumStatus {
+            epoch: announced.epoch,
+            leader: announced.leader,
+            role: if is_leader { Role::Leader } else { self.engine.non_leader_role() },
+            high_watermark: announced.high_watermark,
+            voters,
+            learners: voter_set.learners.iter().map(describe).collect(),
+            error: None,
+        }
+    }
+
+    /// Takes the steps that have become possible, and queues all outputs. An error is fatal.
+    pub(super) fn flush(&mut self) -> Result<(), String> {
+        self.flush_engine()?;
+        self.request = None;
+        if let Some(discovery) = &mut self.discovery {
+            if let Some(voter_set) = discovery.voter_set() {
+                self.engine.create_quorum(&voter_set, &mut self.outbox)?;
+                return self.flush_engine();
+            }
+            for (node_id, request) in discovery.requests(self.now, self.tick_interval * HEARTBEAT_TICKS.into()) {
+                self.send(ReplicaKey { node_id, directory_id: [0; 16] }, &Body::DiscoveryRequest(request));
+            }
+        }
+        if let Some(leader) = self.leader.as_mut().filter(|_| self.engine.can_change_voters()) {
+            let promotion = leader.next_promotion(&self.engine);
+            for member in leader.take_removed(self.engine.voter_set()) {
+                self.notify_removed(member);
+            }
+            if let Some(voter_set) = promotion {
+                self.engine.propose_voter_set(&voter_set)?;
+                self.flush_engine()?;
+            }
+        }
+        Ok(())
+    }
+
+    fn flush_engine(&mut self) -> Result<(), String> {
+        for message in self.engine.flush(self.quorum_id(), &mut self.outbox)? {
+            let requester = self.request.map(|header| header.from);
+            let to = requester
+                .into_iter()
+                .chain(self.engine.voter_set().members())
+                .find(|key| to_raft_id(*key) == message.to);
+            if let Some(to) = to.filter(|to| to.node_id != self.local.node_id) {
+                self.send(to, &Body::Raft(Box::new(message)));
+            }
+        }
+        if self.engine.log().hard_state().quorum_id.is_some() {
+            self.discovery = None;
+        }
+        if !self.engine.is_leader() {
+            self.leader = None;
+            self.outgoing.clear();
+        } else if self.leader.is_none() {
+            let election_timeout = self.tick_interval * ELECTION_TICKS.into();
+            self.leader = Some(LeaderState::new(self.local, election_timeout, self.now, self.engine.log().end_index()));
+        }
+        Ok(())
+    }
+
+    fn notify_removed(&mut self, former_member: ReplicaKey) {
+        let (index, term) = self.engine.last_committed();
+        self.send(former_member, &Body::Removed { term, index });
+    }
+
+    /// Sends a message, in chunks if necessary. A second large message is dropped, and Raft repeats it later.
+    fn send(&mut self, to: ReplicaKey, body: &Body) {
+        let mut body = body.encode();
+        if HEADER_BYTES + body.len() > self.max_message_bytes {
+            if self.outgoing.is_sending_to(to) {
+                return;
+            }
+            body = Body::Chunk(self.outgoing.start(to, body.into())).encode();
+        }
+        self.outbox.send(to.node_id, Header { from: self.local, to, quorum_id: self.quorum_id() }.encode(&body));
+    }
+
+    /// Returns the id of this node's quorum. A node with an empty log responds with the id in the request.
+    fn quorum_id(&self) -> [u8; 16] {
+        self.engine.log().hard_state().quorum_id.or(self.request.map(|header| header.quorum_id)).unwrap_or_default()
+    }
+}

@@ -1,0 +1,301 @@
+//! The messages that members exchange. Integers are big-endian, and byte strings have a 4-byte length.
+//!
+//! ```text
+//!  byte  0   1  version: 0
+//!        1  20  sender: node id, directory id
+//!       21  20  recipient: node id, directory id (zero in a discovery request)
+//!       41  16  quorum id (zero during discovery)
+//!       57   1  kind
+//!       58  ..  the fields of the `Body` variant, in order
+//! ```
+//!
+//! A Raft message has a 1-byte type; 8 bytes each for the term, log term, commit term, index, commit index and rejection
+//! hint; and a flag for a rejection or a leadership transfer. An append continues with the term, voter set and payload
+//! of each entry. A snapshot continues with its voter set and content.
+//!
+//! The `raft` crate panics on many malformed messages. Decoding rejects those that are invalid in any state.
+
+use bytes::{BufMut, Bytes};
+use raft::eraftpb::{Entry, Message, MessageType};
+
+use super::storage::{ENTRY_OVERHEAD_BYTES, decode_voter_set};
+use crate::quorum::ReplicaKey;
+use crate::state_machine::field_reader::FieldReader;
+
+const VERSION: u8 = 0;
+pub(super) const HEADER_BYTES: usize = 57;
+/// An upper bound for the size of a message without its entries or chunk data.
+pub(super) const MESSAGE_OVERHEAD_BYTES: usize = 128;
+/// The maximum size of the entries in an append that has more than one.
+pub(super) const MAX_APPEND_BYTES: usize = 1 << 20;
+/// Allows for one new entry, which the crate adds to the stored ones.
+const MAX_ENTRIES_PER_MESSAGE: usize = MAX_APPEND_BYTES / ENTRY_OVERHEAD_BYTES + 1;
+/// These limits leave room for the crate to count further without overflow.
+const MAX_INDEX: u64 = 1 << 62;
+const MAX_TERM: u64 = 1 << 30;
+
+const RAFT: u8 = 0;
+const DISCOVERY_REQUEST: u8 = 1;
+const DISCOVERY_RESPONSE: u8 = 2;
+const REMOVED: u8 = 3;
+const CHUNK: u8 = 4;
+const CHUNK_RESPONSE: u8 = 5;
+const ENTRIES_LOST: u8 = 6;
+
+/// The Raft messages that a peer may send. A type is encoded as its position in this list.
+const RAFT_TYPES: [MessageType; 10] = [
+    MessageType::MsgAppend,
+    MessageType::MsgAppendResponse,
+    MessageType::MsgHeartbeat,
+    MessageType::MsgHeartbeatResponse,
+    MessageType::MsgRequestVote,
+    MessageType::MsgRequestVoteResponse,
+    MessageType::MsgRequestPreVote,
+    MessageType::MsgRequestPreVoteResponse,
+    MessageType::MsgTimeoutNow,
+    MessageType::MsgSnapshot,
+];
+
+#[derive(Clone, Copy)]
+pub(super) struct Header {
+    pub(super) from: ReplicaKey,
+    pub(super) to: ReplicaKey,
+    pub(super) quorum_id: [u8; 16],
+}
+
+impl Header {
+    /// Returns a message with this header and an encoded [`Body`].
+    pub(super) fn encode(self, body: &[u8]) -> Bytes {
+        let mut bytes = Vec::with_capacity(HEADER_BYTES + body.len());
+        bytes.push(VERSION);
+        self.from.encode(&mut bytes);
+        self.to.encode(&mut bytes);
+        bytes.extend_from_slice(&self.quorum_id);
+        bytes.extend_from_slice(body);
+        bytes.into()
+    }
+
+    /// Splits a message into its header and its encoded [`Body`].
+    pub(super) fn decode(bytes: &[u8]) -> Result<(Self, &[u8]), String> {
+        let mut reader = FieldReader::new(bytes);
+        let version = reader.u8("the version")?;
+        if version != VERSION {
+            return Err(format!("unsupported message version {version}: expected {VERSION}"));
+        }
+        let (from, to) = (ReplicaKey::decode(&mut reader)?, ReplicaKey::decode(&mut reader)?);
+        Ok((Self { from, to, quorum_id: reader.array("the quorum id")? }, reader.remaining()))
+    }
+}
+
+pub(super) enum Body {
+    /// A message of the `raft` crate. The `context` of a snapshot message is the snapshot's voter set.
+    Raft(Box<Message>),
+    DiscoveryRequest(DiscoveryRequest),
+    /// The sender's log is empty.
+    DiscoveryResponse {
+        round: u64,
+    },
+    /// The recipient is not a member as of this committed entry.
+    Removed {
+        term: u64,
+        index: u64,
+    },
+    /// The sender lacks entries that it has acknowledged.
+    EntriesLost,
+    Chunk(Chunk),
+    /// The sender has received the bytes before `position`.
+    ChunkResponse {
+        transfer_id: u64,
+        position: usize,
+    },
+}
+
+/// Asks an initial voter for its directory id.
+#[derive(Clone, Copy)]
+pub(super) struct DiscoveryRequest {
+    pub(super) round: u64,
+    /// The CRC-32 of the initial voters' node ids.
+    pub(super) voters_checksum: u32,
+    /// Whether the sender has entries from a single-node quorum.
+    pub(super) has_entries: bool,
+}
+
+/// Part of an encoded [`Body::Raft`] that is too large for one message.
+pub(super) struct Chunk {
+    pub(super) transfer_id: u64,
+    pub(super) total_bytes: usize,
+    pub(super) position: usize,
+    pub(super) data: Bytes,
+}
+
+impl Body {
+    pub(super) fn encode(&self) -> Vec<u8> {
+        let mut bytes = Vec::new();
+        match self {
+            Self::Raft(message) => {
+                bytes.push(RAFT);
+                put_raft(message, &mut bytes);
+            }
+            Self::DiscoveryRequest(request) => {
+                bytes.push(DISCOVERY_REQUEST);
+                bytes.put_u64(request.round);
+                bytes.put_u32(request.voters_checksum);
+                bytes.push(request.has_entries.into());
+            }
+            Self::DiscoveryResponse { round } => {
+                bytes.push(DISCOVERY_RESPONSE);
+                bytes.put_u64(*round);
+            }
+            Self::Removed { term, index } => {
+                bytes.push(REMOVED);
+                bytes.put_u64(*term);
+                bytes.put_u64(*index);
+            }
+            Self::EntriesLost => bytes.push(ENTRIES_LOST),
+            Self::Chunk(chunk) => {
+                bytes.push(CHUNK);
+                bytes.put_u64(chunk.transfer_id);
+                put_size(chunk.total_bytes, &mut bytes);
+                put_size(chunk.position, &mut bytes);
+                put_bytes(&chunk.data, &mut bytes);
+            }
+            Self::ChunkResponse { transfer_id, position } => {
+                bytes.push(CHUNK_RESPONSE);
+                bytes.put_u64(*transfer_id);
+                put_size(*position, &mut bytes);
+            }
+        }
+        bytes
+    }
+
+    pub(super) fn decode(bytes: &[u8]) -> Result<Self, String> {
+        let mut reader = FieldReader::new(bytes);
+        let body = match reader.u8("the kind")? {
+            RAFT => Self::Raft(Box::new(read_raft(&mut reader)?)),
+            DISCOVERY_REQUEST => Self::DiscoveryRequest(DiscoveryRequest {
+                round: reader.u64("the round")?,
+                voters_checksum: reader.u32("the checksum of the voters")?,
+                has_entries: reader.flag("the entries flag")?,
+            }),
+            DISCOVERY_RESPONSE => Self::DiscoveryResponse { round: reader.u64("the round")? },
+            REMOVED => Self::Removed { term: reader.u64("the term")?, index: reader.u64("the index")? },
+            ENTRIES_LOST => Self::EntriesLost,
+            CHUNK => Self::Chunk(Chunk {
+                transfer_id: reader.u64("the transfer id")?,
+                total_bytes: reader.u32("the total size")? as usize,
+                position: reader.u32("the position")? as usize,
+                data: read_bytes(&mut reader, "the chunk")?,
+            }),
+            CHUNK_RESPONSE => Self::ChunkResponse {
+                transfer_id: reader.u64("the transfer id")?,
+                position: reader.u32("the position")? as usize,
+            },
+            other => return Err(format!("unknown message kind {other}")),
+        };
+        reader.finish().map(|()| body)
+    }
+}
+
+fn put_raft(message: &Message, into: &mut Vec<u8>) {
+    let code = (0..).zip(RAFT_TYPES).find(|(_, kind)| *kind == message.msg_type);
+    into.push(code.map_or(u8::MAX, |(code, _)| code));
+    let snapshot = message.snapshot.as_ref();
+    let metadata = snapshot.and_then(|snapshot| snapshot.metadata.as_ref());
+    let (log_term, index) = metadata.map_or((message.log_term, message.index), |last| (last.term, last.index));
+    for number in [message.term, log_term, message.commit_term, index, message.commit, message.reject_hint] {
+        into.put_u64(number);
+    }
+    into.push((message.reject || message.context == raft::CAMPAIGN_TRANSFER).into());
+    for entry in &message.entries {
+        into.put_u64(entry.term);
+        put_bytes(&entry.context, into);
+        put_bytes(&entry.data, into);
+    }
+    if let Some(snapshot) = snapshot {
+        put_bytes(&message.context, into);
+        put_bytes(&snapshot.data, into);
+    }
+}
+
+fn read_raft(reader: &mut FieldReader<'_>) -> Result<Message, String> {
+    let code = reader.u8("the message type")?;
+    let term = read_number(reader, "the term", MAX_TERM)?;
+    let mut message = Message {
+        msg_type: *RAFT_TYPES.get(usize::from(code)).ok_or_else(|| format!("unknown Raft message type {code}"))?,
+        term,
+        log_term: read_number(reader, "the log term", term)?,
+        commit_term: read_number(reader, "the commit term", term)?,
+        index: read_number(reader, "the index", MAX_INDEX)?,
+        commit: read_number(reader, "the commit index", MAX_INDEX)?,
+        reject_hint: read_number(reader, "the rejection hint", MAX_INDEX)?,
+        ..Default::default()
+    };
+    let flag = reader.flag("the flag")?;
+    require(term > 0, "the term is 0")?;
+    match message.msg_type {
+        MessageType::MsgAppend => read_entries(reader, &mut message)?,
+        MessageType::MsgSnapshot => {
+            let (index, log_term) = (message.index, message.log_term);
+            require(index > 0 && log_term > 0, "the snapshot includes no entries")?;
+            message.context = read_voter_set(reader)?;
+            let snapshot = message.mut_snapshot();
+            snapshot.data = read_bytes(reader, "the snapshot")?;
+            snapshot.mut_metadata().index = index;
+            snapshot.mut_metadata().term = log_term;
+        }
+        MessageType::MsgRequestVote | MessageType::MsgRequestPreVote => {
+            require(message.commit == 0 || message.commit_term > 0, "the commit index has no term")?;
+            if flag {
+                message.context = raft::CAMPAIGN_TRANSFER.into();
+            }
+        }
+        _ => message.reject = flag,
+    }
+    Ok(message)
+}
+
+fn read_entries(reader: &mut FieldReader<'_>, message: &mut Message) -> Result<(), String> {
+    require((message.index == 0) == (message.log_term == 0), "only one of the index and the log term is 0")?;
+    let (mut index, mut min_term) = (message.index, message.log_term.max(1));
+    while !reader.remaining().is_empty() {
+        require(message.entries.len() < MAX_ENTRIES_PER_MESSAGE, "the message has too many entries")?;
+        let term = read_number(reader, "the term of an entry", message.term)?;
+        require(term >= min_term, "the terms of the entries decrease")?;
+        let (context, data) = (read_voter_set(reader)?, read_bytes(reader, "the payload")?);
+        require(context.is_empty() || data.is_empty(), "an entry has both a payload and a voter set")?;
+        (index, min_term) = (index + 1, term);
+        message.entries.push(Entry { term, index, data, context, ..Default::default() });
+    }
+    Ok(())
+}
+
+fn read_voter_set(reader: &mut FieldReader<'_>) -> Result<Bytes, String> {
+    let bytes = read_bytes(reader, "the voter set")?;
+    decode_voter_set(&bytes).map(|_| bytes)
+}
+
+fn read_number(reader: &mut FieldReader<'_>, field: &str, max: u64) -> Result<u64, String> {
+    let number = reader.u64(field)?;
+    if number <= max { Ok(number) } else { Err(format!("{field} is {number}: expected at most {max}")) }
+}
+
+fn read_bytes(reader: &mut FieldReader<'_>, field: &str) -> Result<Bytes, String> {
+    let length = reader.u32(field)? as usize;
+    let (bytes, rest) = reader.remaining().split_at_checked(length).ok_or_else(|| format!("{field} is truncated"))?;
+    *reader = FieldReader::new(rest);
+    Ok(Bytes::copy_from_slice(bytes))
+}
+
+fn put_size(size: usize, into: &mut Vec<u8>) {
+    into.put_u32(u32::try_from(size).unwrap_or(u32::MAX));
+}
+
+fn put_bytes(bytes: &[u8], into: &mut Vec<u8>) {
+    put_size(bytes.len(), into);
+    into.extend_from_slice(bytes);
+}
+
+/// Returns `problem` as an error unless `condition` holds.
+pub(super) fn require(condition: bool, problem: &str) -> Result<(), String> {
+    if condition { Ok(()) } else { Err(problem.to_owned()) }
+}

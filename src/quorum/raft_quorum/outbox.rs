@@ -1,0 +1,128 @@
+//! Holds outputs back until the writes that precede them are synced.
+//!
+//! The `raft` crate is told that each write is durable as soon as it is requested. That is safe because no message,
+//! commit or leadership that follows from the write leaves the [`Outbox`] before the sync.
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+
+use crate::quorum::{Entry, EntryId, HardState, Output, Persist, PersistSeq, RaftLog, VoterSet};
+use crate::types::{LeaderEpoch, NodeId, Offset};
+
+/// Messages are dropped while this many outputs wait for a sync.
+const MAX_WAITING: usize = 4096;
+
+/// The state that the quorum announces to the node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Announcement {
+    pub(super) epoch: LeaderEpoch,
+    pub(super) leader: Option<NodeId>,
+    pub(super) high_watermark: Offset,
+}
+
+enum Waiting {
+    Message(NodeId, Bytes),
+    Announcement(Announcement),
+}
+
+pub(super) struct Outbox {
+    /// [`Output::Persist`] and [`Output::Restore`], which never wait.
+    writes: VecDeque<Output>,
+    /// The other outputs, each with the write that it waits for.
+    waiting: VecDeque<(PersistSeq, Waiting)>,
+    last_queued: PersistSeq,
+    last_emitted: PersistSeq,
+    last_synced: PersistSeq,
+    latest: Announcement,
+    announced: Announcement,
+}
+
+impl Outbox {
+    pub(super) fn new(log: &RaftLog) -> Self {
+        let announced = Announcement { epoch: log.hard_state().epoch, leader: None, high_watermark: log.start_index() };
+        Self {
+            writes: VecDeque::new(),
+            waiting: VecDeque::new(),
+            last_queued: PersistSeq(0),
+            last_emitted: PersistSeq(0),
+            last_synced: PersistSeq(0),
+            latest: announced,
+            announced,
+        }
+    }
+
+    /// Returns what the node has been told so far.
+    pub(super) const fn announced(&self) -> Announcement {
+        self.announced
+    }
+
+    /// Applies a write to `log` and asks the node to store it.
+    pub(super) fn persist(
+        &mut self,
+        log: &mut RaftLog,
+        hard_state: HardState,
+        entries: Vec<Entry>,
+    ) -> Result<(), String> {
+        let hard_state = (hard_state != log.hard_state()).then_some(hard_state);
+        if hard_state.is_some() || !entries.is_empty() {
+            let persist = Persist { seq: PersistSeq(self.last_queued.0 + 1), hard_state, entries };
+            log.apply_write(&persist)?;
+            self.last_queued = persist.seq;
+            self.writes.push_back(Output::Persist(persist));
+        }
+        Ok(())
+    }
+
+    pub(super) fn restore(&mut self, last_included: EntryId, voter_set: Option<VoterSet>, snapshot: Bytes) {
+        self.writes.push_back(Output::Restore { last_included, voter_set, snapshot });
+        self.on_snapshot(last_included);
+    }
+
+    /// Ensures that the entries in a snapshot are not announced as committed, because the node no longer has them.
+    pub(super) fn on_snapshot(&mut self, last_included: EntryId) {
+        self.announced.high_watermark = self.announced.high_watermark.max(last_included.index.plus(1));
+    }
+
+    pub(super) fn send(&mut self, to: NodeId, message: Bytes) {
+        if self.waiting.len() < MAX_WAITING {
+            self.waiting.push_back((self.last_queued, Waiting::Message(to, message)));
+        }
+    }
+
+    pub(super) fn announce(&mut self, announcement: Announcement) {
+        if std::mem::replace(&mut self.latest, announcement) != announcement {
+            self.waiting.push_back((self.last_queued, Waiting::Announcement(announcement)));
+        }
+    }
+
+    pub(super) fn on_synced(&mut self, seq: PersistSeq) {
+        self.last_synced = self.last_synced.max(seq.min(self.last_emitted));
+    }
+
+    pub(super) fn poll(&mut self) -> Option<Output> {
+        if let Some(write) = self.writes.pop_front() {
+            if let Output::Persist(persist) = &write {
+                self.last_emitted = persist.seq;
+            }
+            return Some(write);
+        }
+        loop {
+            let (seq, next) = self.waiting.pop_front_if(|(seq, _)| *seq <= self.last_synced)?;
+            match next {
+                Waiting::Message(to, message) => return Some(Output::Send { to, message }),
+                Waiting::Announcement(Announcement { epoch, leader, high_watermark }) => {
+                    if high_watermark > self.announced.high_watermark {
+                        self.waiting.push_front((seq, next));
+                        let start = std::mem::replace(&mut self.announced.high_watermark, high_watermark);
+                        return Some(Output::Committed(start..high_watermark));
+                    }
+                    if (epoch, leader) != (self.announced.epoch, self.announced.leader) {
+                        (self.announced.epoch, self.announced.leader) = (epoch, leader);
+                        return Some(Output::Leadership { epoch, leader });
+                    }
+                }
+            }
+        }
+    }
+}

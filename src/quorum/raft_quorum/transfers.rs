@@ -1,0 +1,111 @@
+//! Sends snapshots and large entries in chunks. The leader has one unacknowledged chunk per member.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+
+use super::message::{Chunk, require};
+use crate::quorum::ReplicaKey;
+
+/// Enough for the largest snapshot that a node stores, and its voter set.
+const MAX_TRANSFER_BYTES: usize = 257 << 20;
+/// A transfer is abandoned after this many heartbeats without a response.
+const MAX_SILENT_HEARTBEATS: u32 = 10;
+
+/// The leader's transfers in progress.
+pub(super) struct OutgoingTransfers {
+    chunk_bytes: usize,
+    last_id: u64,
+    transfers: BTreeMap<ReplicaKey, Transfer>,
+}
+
+struct Transfer {
+    id: u64,
+    bytes: Bytes,
+    position: usize,
+    silent_heartbeats: u32,
+}
+
+impl Transfer {
+    fn next_chunk(&self, chunk_bytes: usize) -> Chunk {
+        let data = self.bytes.slice(self.position..self.bytes.len().min(self.position + chunk_bytes));
+        Chunk { transfer_id: self.id, total_bytes: self.bytes.len(), position: self.position, data }
+    }
+}
+
+impl OutgoingTransfers {
+    /// Transfer ids start at `seed`, so that they differ from those of earlier leaders.
+    pub(super) const fn new(chunk_bytes: usize, seed: u64) -> Self {
+        Self { chunk_bytes, last_id: seed, transfers: BTreeMap::new() }
+    }
+
+    pub(super) fn is_sending_to(&self, member: ReplicaKey) -> bool {
+        self.transfers.contains_key(&member)
+    }
+
+    /// Starts a transfer and returns its first chunk.
+    pub(super) fn start(&mut self, to: ReplicaKey, bytes: Bytes) -> Chunk {
+        self.last_id = self.last_id.wrapping_add(1);
+        let transfer = Transfer { id: self.last_id, bytes, position: 0, silent_heartbeats: 0 };
+        let chunk = transfer.next_chunk(self.chunk_bytes);
+        self.transfers.insert(to, transfer);
+        chunk
+    }
+
+    /// Returns the next chunk if the recipient has made progress. The position decreases if the recipient restarts.
+    pub(super) fn on_response(&mut self, from: ReplicaKey, id: u64, position: usize) -> Option<Chunk> {
+        let transfer = self.transfers.get_mut(&from).filter(|transfer| transfer.id == id)?;
+        if position >= transfer.bytes.len() {
+            self.transfers.remove(&from);
+            return None;
+        }
+        transfer.silent_heartbeats = 0;
+        let previous = std::mem::replace(&mut transfer.position, position);
+        (position > previous).then(|| transfer.next_chunk(self.chunk_bytes))
+    }
+
+    /// Returns the chunks to send again because a whole heartbeat interval has passed without a response.
+    pub(super) fn on_heartbeat(&mut self) -> Vec<(ReplicaKey, Chunk)> {
+        self.transfers.retain(|_, transfer| {
+            transfer.silent_heartbeats += 1;
+            transfer.silent_heartbeats <= MAX_SILENT_HEARTBEATS
+        });
+        let stalled = self.transfers.iter().filter(|(_, transfer)| transfer.silent_heartbeats > 1);
+        stalled.map(|(to, transfer)| (*to, transfer.next_chunk(self.chunk_bytes))).collect()
+    }
+
+    pub(super) fn clear(&mut self) {
+        self.transfers.clear();
+    }
+}
+
+/// The latest transfer from the leader.
+#[derive(Default)]
+pub(super) struct IncomingTransfer {
+    id: u64,
+    total_bytes: usize,
+    /// The number of bytes received. It outlasts `bytes`, so that a repeated last chunk is acknowledged.
+    position: usize,
+    bytes: Vec<u8>,
+}
+
+impl IncomingTransfer {
+    /// Returns the position to acknowledge, and all the bytes if this chunk completes the transfer.
+    pub(super) fn receive(&mut self, chunk: &Chunk) -> Result<(usize, Option<Vec<u8>>), String> {
+        let end = chunk.position.saturating_add(chunk.data.len());
+        require(chunk.total_bytes <= MAX_TRANSFER_BYTES, "the snapshot or entry is too large")?;
+        require(!chunk.data.is_empty() && end <= chunk.total_bytes, "the chunk is empty or out of range")?;
+        if (chunk.transfer_id, chunk.total_bytes) != (self.id, self.total_bytes) {
+            if chunk.position > 0 {
+                return Ok((0, None));
+            }
+            *self = Self { id: chunk.transfer_id, total_bytes: chunk.total_bytes, ..Self::default() };
+        }
+        if chunk.position != self.position {
+            return Ok((self.position, None));
+        }
+        self.bytes.extend_from_slice(&chunk.data);
+        self.position = end;
+        Ok((end, (end == self.total_bytes).then(|| std::mem::take(&mut self.bytes))))
+    }
+}
