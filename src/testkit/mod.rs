@@ -33,7 +33,8 @@
 //! });
 //! ```
 //!
-//! To test a custom [`MetadataQuorum`](crate::quorum::MetadataQuorum), run [`quorum_suite`]:
+//! To test a custom [`MetadataQuorum`](crate::quorum::MetadataQuorum), run [`multi_voter_quorum_suite`] and, with a
+//! single voter, [`quorum_suite`]:
 //!
 //! ```
 //! use taffrail::quorum::SingleNodeQuorum;
@@ -45,6 +46,7 @@
 //! });
 //! ```
 
+mod multi_voter;
 mod quorum;
 mod replication;
 mod storage;
@@ -59,6 +61,7 @@ pub mod group_records;
 #[doc(hidden)]
 pub mod messages;
 
+pub use multi_voter::multi_voter_quorum_suite;
 pub use quorum::quorum_suite;
 pub use replication::replication_suite;
 pub use storage::storage_suite;

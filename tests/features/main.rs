@@ -5,3 +5,5 @@
 mod support;
 mod tcp;
 mod tls;
+
+mod raft_quorum;

@@ -14,6 +14,8 @@ mod member;
 mod message;
 mod outbox;
 mod storage;
+#[cfg(all(test, not(loom)))]
+mod tests;
 mod transfers;
 
 use std::fmt;

@@ -6,6 +6,7 @@ mod segment;
 
 use bytes::Bytes;
 
+pub use super::multi_voter::forged_quorum_messages;
 pub use groups::group_state;
 pub use protocol::messages;
 pub use segment::segment_recovery;

@@ -1,0 +1,9 @@
+//! Alters the messages and snapshots of a running Raft quorum. No node may panic, stop, or write an invalid log.
+#![no_main]
+
+use taffrail::quorum::RaftQuorum;
+use taffrail::testkit::fuzzing::forged_quorum_messages;
+
+libfuzzer_sys::fuzz_target!(|bytes: &[u8]| {
+    forged_quorum_messages(bytes, &|context| Ok(Box::new(RaftQuorum::restore(context)?)));
+});

@@ -1,0 +1,150 @@
+//! What all the nodes have stored, committed and led, and the rules that span nodes.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::quorum::record::RaftRecord;
+use crate::quorum::{Entry, EntryId, Persist, RaftLog, ReplicaKey, VoterSet};
+use crate::types::{LeaderEpoch, NodeId, Offset};
+
+/// The size of each entry's checksum in the simulated state machine.
+const CHECKSUM_BYTES: usize = 4;
+
+#[derive(Default)]
+pub(super) struct History {
+    /// Disables the checks, because consensus does not tolerate messages that are well-formed but false.
+    pub(super) has_forged_messages: bool,
+    /// The checksums of all committed entries. A snapshot is a prefix of this state.
+    state: Vec<u8>,
+    /// Proposals that a leader has accepted.
+    proposals: BTreeMap<EntryId, Entry>,
+    /// The committed voter sets, by index.
+    voter_sets: BTreeMap<Offset, VoterSet>,
+    written_voter_sets: BTreeMap<EntryId, VoterSet>,
+    synced_entries: BTreeSet<(EntryId, ReplicaKey)>,
+    /// The epoch, the candidate and the voter.
+    synced_votes: BTreeSet<(LeaderEpoch, NodeId, ReplicaKey)>,
+    /// The epochs whose leader has announced itself.
+    led_epochs: BTreeSet<LeaderEpoch>,
+    leaders: BTreeMap<LeaderEpoch, NodeId>,
+}
+
+impl History {
+    pub(super) fn end(&self) -> Offset {
+        Offset((self.state.len() / CHECKSUM_BYTES) as u64)
+    }
+
+    /// Returns the state after the entry at `index`, or no bytes if that entry is not committed.
+    pub(super) fn snapshot(&self, index: Offset) -> &[u8] {
+        let entries = usize::try_from(index.0 + 1).unwrap_or(usize::MAX);
+        self.state.get(..entries.saturating_mul(CHECKSUM_BYTES)).unwrap_or_default()
+    }
+
+    /// Returns the latest committed voter set.
+    pub(super) fn voter_set(&self) -> Option<&VoterSet> {
+        self.voter_sets.values().next_back()
+    }
+
+    /// Returns the latest committed voter set, and those that may still be committed.
+    pub(super) fn possible_voter_sets(&self) -> impl Iterator<Item = &VoterSet> {
+        let uncommitted = self.written_voter_sets.iter().filter(|(id, _)| id.index >= self.end());
+        uncommitted.map(|(_, voter_set)| voter_set).chain(self.voter_set())
+    }
+
+    pub(super) fn on_proposed(&mut self, entry: Entry) {
+        self.proposals.insert(entry.id(), entry);
+    }
+
+    pub(super) fn on_written(&mut self, persist: &Persist) {
+        self.written_voter_sets
+            .extend(persist.entries.iter().filter_map(|entry| Some((entry.id(), entry.voter_set.clone()?))));
+    }
+
+    pub(super) fn on_synced(&mut self, node: ReplicaKey, persist: &Persist) {
+        self.synced_entries.extend(persist.entries.iter().map(|entry| (entry.id(), node)));
+        self.synced_votes.extend(persist.hard_state.and_then(|state| Some((state.epoch, state.vote?, node))));
+    }
+
+    /// Records the next committed entry without checking it.
+    pub(super) fn push(&mut self, entry: &Entry) {
+        self.state.extend(checksum(entry));
+        self.voter_sets.extend(entry.voter_set.clone().map(|voter_set| (entry.index, voter_set)));
+    }
+
+    pub(super) fn check_commit(&mut self, entry: &Entry, log: &RaftLog) -> Result<(), String> {
+        if entry.index == self.end() {
+            let is_synced = has_majority(log, entry.index, &|voter| self.synced_entries.contains(&(entry.id(), voter)));
+            self.check(is_synced, "1: a majority must sync an entry before it is committed")?;
+            let is_proposed =
+                self.proposals.get(&entry.id()).map_or(entry.payload.is_empty(), |proposal| proposal == entry);
+            self.check(is_proposed, "7: a proposal must be committed unchanged, and only at its own index")?;
+            self.push(entry);
+        }
+        self.check(
+            self.snapshot(entry.index).ends_with(&checksum(entry)),
+            "2: a committed entry is identical on every node",
+        )
+    }
+
+    pub(super) fn check_snapshot(
+        &self,
+        index: Offset,
+        voter_set: Option<&VoterSet>,
+        snapshot: &[u8],
+    ) -> Result<(), String> {
+        let expected = self.voter_sets.range(..=index).next_back().map(|(_, voter_set)| voter_set);
+        self.check(
+            snapshot == self.snapshot(index) && voter_set == expected,
+            "2: a snapshot must match the committed entries",
+        )
+    }
+
+    pub(super) fn check_leader(&mut self, epoch: LeaderEpoch, leader: NodeId) -> Result<(), String> {
+        let first = *self.leaders.entry(epoch).or_insert(leader);
+        self.check(first == leader, "3: an epoch has at most one leader")
+    }
+
+    /// Checks a node's announcement of its own leadership, after it has committed the entries before `committed`.
+    pub(super) fn check_election(
+        &mut self,
+        epoch: LeaderEpoch,
+        leader: NodeId,
+        log: &RaftLog,
+        committed: Offset,
+    ) -> Result<(), String> {
+        let is_new = self.led_epochs.insert(epoch);
+        self.check(is_new, "3: an epoch is never led twice")?;
+        if log.hard_state().epoch > epoch {
+            // The announcement waited for a sync, and a later leader may have changed the log since.
+            return Ok(());
+        }
+        let is_elected =
+            has_majority(log, log.start_index(), &|voter| self.synced_votes.contains(&(epoch, leader, voter)));
+        self.check(is_elected, "1 and 8: a majority of the recorded directories must sync their votes for a leader")?;
+        self.check(
+            log.entry(committed).is_none_or(|entry| entry.epoch == epoch),
+            "4: leadership is announced after every earlier commit",
+        )
+    }
+
+    fn check(&self, condition: bool, rule: &str) -> Result<(), String> {
+        check(condition || self.has_forged_messages, rule)
+    }
+}
+
+/// Returns `true` if `agrees` holds for a majority of any voter set that was in effect at `start` or later. This
+/// leaves open when an implementation switches to a new set.
+fn has_majority(log: &RaftLog, start: Offset, agrees: &dyn Fn(ReplicaKey) -> bool) -> bool {
+    let later = log.entries().iter().filter(|entry| entry.index >= start).filter_map(|entry| entry.voter_set.as_ref());
+    log.voter_set_before(start)
+        .into_iter()
+        .chain(later)
+        .any(|set| 2 * set.voters.iter().filter(|voter| agrees(**voter)).count() > set.voters.len())
+}
+
+fn checksum(entry: &Entry) -> [u8; CHECKSUM_BYTES] {
+    crc32fast::hash(&RaftRecord::Entry(entry.clone()).encode()).to_be_bytes()
+}
+
+pub(super) fn check(condition: bool, rule: &str) -> Result<(), String> {
+    if condition { Ok(()) } else { Err(rule.to_owned()) }
+}

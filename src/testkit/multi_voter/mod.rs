@@ -1,0 +1,371 @@
+//! Conformance suite for a [`MetadataQuorum`](crate::quorum::MetadataQuorum) with several voters.
+//!
+//! The numbers in failure messages refer to the rules documented on that trait.
+
+mod history;
+mod host;
+
+use std::collections::{BTreeSet, VecDeque};
+use std::ops::Range;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use self::history::{History, check};
+use self::host::{Disk, Host, MAX_MESSAGE_BYTES};
+use crate::clock::MonotonicTime;
+use crate::error::Error;
+use crate::quorum::record::RaftRecord;
+use crate::quorum::{Entry, HardState, QuorumFactory, ReplicaKey, VoterChange, VoterSet};
+use crate::random::Random;
+use crate::types::{LeaderEpoch, NodeId, Offset};
+
+const NODES: usize = 5;
+/// A tenth of the election timeout.
+const STEP: Duration = Duration::from_millis(10);
+const STEPS_WITH_FAULTS: usize = 800;
+/// Without faults, the quorum must make progress within this many steps.
+const MAX_RECOVERY_STEPS: usize = 1000;
+const MAX_RECENT_MESSAGES: usize = 32;
+
+/// Checks that a quorum with several voters satisfies the [`MetadataQuorum`](crate::quorum::MetadataQuorum) contract.
+///
+/// Each seed runs five nodes in virtual time. One to five are initial voters, and one of those may start with the log
+/// of a single-node quorum. Proposals, snapshots, resignations and voter changes are mixed with these faults:
+///
+/// - lost, delayed, duplicated and malformed messages, and one-way and two-way network partitions;
+/// - slow syncs, storage errors, power failures of several nodes at once, and immediate restarts;
+/// - wiped disks, which may be formatted as an initial voter again.
+///
+/// When the faults stop, all five nodes must become voters and commit a new proposal. The quorum must record its
+/// members in [`Entry::voter_set`], and its votes in [`HardState::vote`].
+///
+/// # Panics
+///
+/// Panics at the first violation, naming the rule and the seed.
+pub fn multi_voter_quorum_suite(seeds: Range<u64>, factory: &QuorumFactory) {
+    for seed in seeds {
+        Simulation::run(seed, factory, |simulation| {
+            (0..STEPS_WITH_FAULTS).try_for_each(|_| simulation.step_with_faults())?;
+            simulation.check_liveness()
+        });
+    }
+}
+
+/// Runs the suite's simulation while delivering altered copies of real messages. No quorum may stop, or write an
+/// invalid log.
+///
+/// The first byte of `script` is the seed. Each following group of six bytes selects a recent message, an operation,
+/// and two pairs of a position and a value.
+pub fn forged_quorum_messages(script: &[u8], factory: &QuorumFactory) {
+    let Some((&seed, script)) = script.split_first() else { return };
+    Simulation::run(seed.into(), factory, |simulation| {
+        simulation.history.has_forged_messages = true;
+        (0..seed).try_for_each(|_| simulation.step_with_faults())?;
+        for &forgery in script.as_chunks().0 {
+            simulation.step_with_faults()?;
+            simulation.forge(forgery)?;
+        }
+        (0..NODES).try_for_each(|node| simulation.restart(node, 0))
+    });
+}
+
+#[derive(Clone)]
+struct Packet {
+    from: NodeId,
+    to: usize,
+    message: Bytes,
+}
+
+/// The nodes and their network. A node's id is its position in `hosts`.
+struct Simulation<'a> {
+    factory: &'a QuorumFactory,
+    random: Random,
+    now: MonotonicTime,
+    step: usize,
+    initial_voters: Vec<NodeId>,
+    hosts: Vec<Host>,
+    /// The step at which each node finishes restarting.
+    down_until: [usize; NODES],
+    /// Each packet with the step at which it arrives.
+    in_flight: Vec<(usize, Packet)>,
+    recent: VecDeque<Packet>,
+    /// The senders and recipients whose messages are dropped.
+    cut_links: BTreeSet<(usize, usize)>,
+    /// The probability of each message fault and of a slow sync.
+    fault_percent: usize,
+    history: History,
+}
+
+impl<'a> Simulation<'a> {
+    fn run(seed: u64, factory: &'a QuorumFactory, scenario: impl FnOnce(&mut Self) -> Result<(), String>) {
+        let mut random = Random::seeded(seed);
+        let mut simulation = Self {
+            factory,
+            now: MonotonicTime::default(),
+            step: 0,
+            initial_voters: (0..[1, 2, 3, 3, 3, 4, 5][below(&mut random, 7)]).map(NodeId).collect(),
+            hosts: Vec::new(),
+            down_until: [0; NODES],
+            in_flight: Vec::new(),
+            recent: VecDeque::new(),
+            cut_links: BTreeSet::new(),
+            fault_percent: below(&mut random, 20),
+            history: History::default(),
+            random,
+        };
+        if let Err(rule) = simulation.start().and_then(|()| scenario(&mut simulation)) {
+            let statuses: Vec<_> = simulation.hosts.iter().map(|host| format!("{:?}", host.quorum.status())).collect();
+            panic!("seed {seed}, step {}: {rule}; quorum statuses:\n{}", simulation.step, statuses.join("\n"));
+        }
+    }
+
+    fn start(&mut self) -> Result<(), String> {
+        let former_single_node = self.initial_voters.get(below(&mut self.random, 2 * NODES)).copied();
+        for node_id in (0..).map(NodeId).take(NODES) {
+            let mut disk = self.new_disk(node_id, true);
+            if former_single_node == Some(node_id) {
+                let epoch = LeaderEpoch(3);
+                disk.append(&RaftRecord::HardState(HardState { epoch, vote: Some(node_id), quorum_id: None }));
+                for index in (0..20).map(Offset) {
+                    let entry = Entry { index, epoch, payload: Bytes::from_static(b"existing"), voter_set: None };
+                    self.history.push(&entry);
+                    disk.append(&RaftRecord::Entry(entry));
+                }
+            }
+            self.hosts.push(Host::start(disk, self.factory, self.random.below(u64::MAX))?);
+        }
+        Ok(())
+    }
+
+    fn new_disk(&mut self, node_id: NodeId, may_format: bool) -> Disk {
+        let is_formatted = may_format && self.initial_voters.contains(&node_id);
+        let key = ReplicaKey { node_id, directory_id: self.random.uuid() };
+        Disk::new(key, if is_formatted { self.initial_voters.clone() } else { Vec::new() })
+    }
+
+    fn below(&mut self, bound: usize) -> usize {
+        below(&mut self.random, bound)
+    }
+
+    fn is_faulty(&mut self) -> bool {
+        self.below(100) < self.fault_percent
+    }
+
+    fn is_up(&self, node: usize) -> bool {
+        self.down_until[node] <= self.step
+    }
+
+    /// Calls `action` on a running node, after advancing its timers. Then handles its outputs.
+    fn call(
+        &mut self,
+        node: usize,
+        action: impl FnOnce(&mut Host, &mut History) -> Result<(), String>,
+    ) -> Result<(), String> {
+        if !self.is_up(node) {
+            return Ok(());
+        }
+        self.hosts[node].quorum.tick(self.now);
+        self.poll(node)?;
+        action(&mut self.hosts[node], &mut self.history)?;
+        self.poll(node)
+    }
+
+    fn poll(&mut self, node: usize) -> Result<(), String> {
+        for (to, message) in self.hosts[node].poll(&mut self.history).map_err(|rule| format!("{rule} (node {node})"))? {
+            let packet = Packet { from: self.hosts[node].disk.key.node_id, to: to.0 as usize, message };
+            if packet.to >= NODES {
+                continue;
+            }
+            let is_lost = self.cut_links.contains(&(node, packet.to)) || self.is_faulty();
+            let copies = if is_lost { 0 } else { 1 + usize::from(self.is_faulty()) };
+            for _ in 0..copies {
+                let delay = if self.is_faulty() { self.below(30) } else { 0 };
+                self.in_flight.push((self.step + delay, packet.clone()));
+            }
+            self.recent.push_front(packet);
+            self.recent.truncate(MAX_RECENT_MESSAGES);
+        }
+        Ok(())
+    }
+
+    /// Delivers messages, fires timers and syncs writes.
+    fn advance(&mut self) -> Result<(), String> {
+        self.step += 1;
+        self.now = self.now.after(STEP);
+        let arrived: Vec<_> = self.in_flight.extract_if(.., |(arrival, _)| *arrival <= self.step).collect();
+        for (_, packet) in arrived {
+            self.deliver(&packet)?;
+        }
+        for node in 0..NODES {
+            if self.hosts[node].quorum.deadline().is_some_and(|deadline| deadline <= self.now) {
+                self.call(node, |_, _| Ok(()))?;
+            }
+            if self.is_up(node) {
+                let count = if self.is_faulty() { self.below(2) } else { usize::MAX };
+                self.hosts[node].sync(count, &mut self.history);
+                self.poll(node)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn deliver(&mut self, packet: &Packet) -> Result<(), String> {
+        self.call(packet.to, |host, history| match host.quorum.step(packet.from, &packet.message) {
+            Err(error) if !history.has_forged_messages => Err(format!("5: a peer's message must be accepted: {error}")),
+            _ => Ok(()),
+        })
+    }
+
+    fn step_with_faults(&mut self) -> Result<(), String> {
+        let leaders: Vec<_> = (0..NODES).filter(|node| self.hosts[*node].led_epoch().is_some()).collect();
+        let (node, choice) = (self.below(NODES), self.below(leaders.len().max(1)));
+        let leader = leaders.get(choice).copied().unwrap_or(node);
+        let key = self.hosts[node].disk.key;
+        match self.below(300) {
+            0..80 => self.propose(leader)?,
+            80..92 => {
+                let retained = self.random.below(8);
+                self.call(node, |host, history| host.take_snapshot(retained, history))?;
+            }
+            92..112 => self.change_voters(leader, VoterChange::Add(key))?,
+            // The leader cannot know at once that a disk is lost, and might leave too few intact voters.
+            112..118 if self.history.possible_voter_sets().all(|set| self.is_intact(set)) => {
+                self.change_voters(leader, VoterChange::Remove(key.node_id))?;
+            }
+            118..120 => self.call(leader, |host, _| {
+                let epoch = host.led_epoch().unwrap_or_default();
+                host.quorum.resign(epoch, Some(key.node_id));
+                check(host.quorum.propose(epoch, "late".into()).is_err(), "4: a resigned leader must reject proposals")
+            })?,
+            120..123 => self.partition(),
+            123..130 => self.cut_links.clear(),
+            130..132 => {
+                let steps = self.below(60);
+                self.restart(node, steps)?;
+            }
+            132 => {
+                for node in 0..NODES {
+                    let steps = self.below(5);
+                    if steps < 4 {
+                        self.restart(node, steps)?;
+                    }
+                }
+            }
+            133..135 => self.wipe(node)?,
+            135..138 => self.send_garbage(node)?,
+            // Restarts during an election reveal votes that were not stored.
+            138..158 if leaders.is_empty() => self.restart(node, 0)?,
+            _ => {}
+        }
+        self.advance()
+    }
+
+    fn propose(&mut self, node: usize) -> Result<(), String> {
+        let width = if self.random.one_in(20) { 2 * MAX_MESSAGE_BYTES } else { 1 };
+        let payload = Bytes::from(format!("{:width$}", self.step));
+        self.call(node, |host, history| {
+            let epoch = host.led_epoch().unwrap_or_else(|| host.quorum.status().epoch);
+            let Ok(index) = host.quorum.propose(epoch, payload.clone()) else { return Ok(()) };
+            history.on_proposed(Entry { index, epoch, payload, voter_set: None });
+            check(host.led_epoch().is_some(), "4: a proposal must be rejected unless this node leads its epoch")
+        })
+    }
+
+    fn change_voters(&mut self, node: usize, change: VoterChange) -> Result<(), String> {
+        self.call(node, |host, _| {
+            let result = host.quorum.change_voters(host.led_epoch().unwrap_or_default(), change);
+            check(result.is_err() || host.led_epoch().is_some(), "4: only the leader may change the voters")
+        })
+    }
+
+    fn partition(&mut self) {
+        let is_two_way = !self.random.one_in(3);
+        let (left, right): (Vec<_>, Vec<_>) = (0..NODES).partition(|_| self.random.one_in(2));
+        self.cut_links.clear();
+        for from in left {
+            self.cut_links.extend(right.iter().map(|&to| (from, to)));
+            self.cut_links.extend(right.iter().map(|&to| (to, from)).filter(|_| is_two_way));
+        }
+    }
+
+    /// Stops a node for the given number of steps. Only some of its unsynced writes survive.
+    fn restart(&mut self, node: usize, steps: usize) -> Result<(), String> {
+        let surviving = self.below(2);
+        let host = &mut self.hosts[node];
+        host.check_running()?;
+        host.quorum.on_storage_error(Error::TimedOut);
+        host.sync(surviving, &mut self.history);
+        check(host.quorum.poll().is_none(), "6: there must be no output after a storage fault")?;
+        *host = Host::start(host.disk.clone(), self.factory, self.random.below(u64::MAX))?;
+        self.down_until[node] = self.step + steps;
+        Ok(())
+    }
+
+    /// Replaces a node's disk, if a majority is certain to remain.
+    fn wipe(&mut self, node: usize) -> Result<(), String> {
+        if self.history.voter_set().is_none()
+            || !self.history.possible_voter_sets().all(|set| set.voters.len() >= 3 && self.is_intact(set))
+        {
+            return Ok(());
+        }
+        // Formatting all the initial voters again would create a new quorum.
+        let (node_id, may_format) = (self.hosts[node].disk.key.node_id, node + 1 < self.initial_voters.len());
+        self.hosts[node].check_running()?;
+        self.hosts[node] = Host::start(self.new_disk(node_id, may_format), self.factory, self.random.below(u64::MAX))?;
+        Ok(())
+    }
+
+    fn is_intact(&self, voter_set: &VoterSet) -> bool {
+        voter_set.members().all(|member| self.hosts.iter().any(|host| host.disk.key == member))
+    }
+
+    fn send_garbage(&mut self, node: usize) -> Result<(), String> {
+        let from = self.hosts[(node + 1) % NODES].disk.key.node_id;
+        let message: Vec<_> = (0..self.below(10)).flat_map(|_| self.random.uuid()).collect();
+        self.call(node, |host, _| {
+            drop(host.quorum.step(from, &message));
+            check(host.quorum.poll().is_none(), "6: a malformed peer message must not change the state")
+        })
+    }
+
+    fn forge(&mut self, [choice, operation, edits @ ..]: [u8; 6]) -> Result<(), String> {
+        let Some(packet) = self.recent.get(usize::from(choice) % MAX_RECENT_MESSAGES) else { return Ok(()) };
+        let mut message = packet.message.to_vec();
+        for &[position, value] in edits.as_chunks().0 {
+            match (operation % 8, message.get_mut(usize::from(position))) {
+                (0, _) => message.resize(position.into(), value),
+                (1..=3, Some(byte)) => *byte = value,
+                (4 | 5, Some(byte)) => *byte = byte.wrapping_add(value),
+                (_, Some(byte)) => *byte = byte.wrapping_sub(value),
+                (_, None) => {}
+            }
+        }
+        self.deliver(&Packet { message: message.into(), ..*packet })
+    }
+
+    fn check_liveness(&mut self) -> Result<(), String> {
+        self.fault_percent = 0;
+        self.cut_links.clear();
+        let keys: Vec<_> = self.hosts.iter().map(|host| host.disk.key).collect();
+        let mut target = None;
+        for _ in 0..MAX_RECOVERY_STEPS {
+            self.hosts.iter().try_for_each(Host::check_running)?;
+            let leader = (0..NODES).max_by_key(|node| self.hosts[*node].led_epoch()).unwrap_or(0);
+            self.change_voters(leader, VoterChange::Add(keys[self.step % NODES]))?;
+            if self.history.voter_set().is_some_and(|set| set.voters == keys) {
+                let target = *target.get_or_insert(self.history.end());
+                if self.hosts.iter().all(|host| host.next_commit > target) {
+                    return Ok(());
+                }
+                self.propose(leader)?;
+            }
+            self.advance()?;
+        }
+        Err("without faults, every node must become a voter and commit new proposals".to_owned())
+    }
+}
+
+fn below(random: &mut Random, bound: usize) -> usize {
+    usize::try_from(random.below(bound as u64)).unwrap_or(0)
+}

@@ -1,0 +1,58 @@
+//! Runs the conformance suites on `RaftQuorum`, and sends it forged messages.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use taffrail::quorum::{MetadataQuorum, QuorumContext, RaftQuorum, ReplicaKey};
+use taffrail::testkit::fuzzing::forged_quorum_messages;
+use taffrail::testkit::{multi_voter_quorum_suite, quorum_suite};
+use taffrail::types::NodeId;
+
+use crate::support::seeds;
+
+fn create(context: &QuorumContext<'_>) -> Result<Box<dyn MetadataQuorum>, String> {
+    Ok(Box::new(RaftQuorum::restore(context)?))
+}
+
+#[test]
+fn single_voter_conforms() {
+    quorum_suite(seeds(), &|log, seed| {
+        let context = QuorumContext {
+            local: ReplicaKey { node_id: NodeId(7), directory_id: [7; 16] },
+            initial_voters: &[NodeId(7)],
+            log,
+            snapshot: Bytes::new(),
+            election_timeout: Duration::from_secs(1),
+            max_message_bytes: 1024,
+            seed,
+        };
+        create(&context).unwrap()
+    });
+}
+
+#[test]
+fn several_voters_conform() {
+    multi_voter_quorum_suite(seeds(), &create);
+}
+
+#[test]
+fn forged_messages_never_stop_a_node() {
+    // The positions of a Raft message's type, the low byte of each number, the flag, and the first entry's term.
+    const FIELDS: [u8; 9] = [58, 66, 74, 82, 90, 98, 106, 107, 115];
+    for seed in seeds() {
+        let mut random = fastrand::Rng::with_seed(seed);
+        let mut script = vec![random.u8(..)];
+        for _ in 0..300 {
+            script.extend([random.u8(..), random.u8(..)]);
+            for _ in 0..2 {
+                let is_targeted = seed % 2 == 0 || random.bool();
+                script.extend(if is_targeted {
+                    [random.choice(FIELDS).unwrap(), random.u8(..10)]
+                } else {
+                    [random.u8(..), random.u8(..)]
+                });
+            }
+        }
+        forged_quorum_messages(&script, &create);
+    }
+}
