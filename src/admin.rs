@@ -2,7 +2,7 @@
 
 pub use crate::group::GroupState;
 pub use crate::log::{
-    ClusterDescription, EnsureTopicResult, GroupDescription, GroupListing, GroupMember, GroupOffset, LogStats,
-    MemberState, NodeDescription, OffsetResetTarget, PartitionsAdded, ReassignmentPlan, ReassignmentProgress,
+    ClusterDescription, DataLoss, EnsureTopicResult, GroupDescription, GroupListing, GroupMember, GroupOffset,
+    LogStats, MemberState, NodeDescription, OffsetResetTarget, PartitionsAdded, ReassignmentPlan, ReassignmentProgress,
     TopicDescription,
 };

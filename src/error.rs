@@ -138,14 +138,17 @@ pub enum LogDirProblem {
     /// A voter's directory has no metadata log.
     #[error("this node is a voter, but the directory is not formatted; to create a new cluster, call `Log::format`")]
     NotFormatted,
-    /// A directory that already belongs to a cluster was formatted.
+    /// A directory that already belongs to a cluster was formatted or converted.
     #[error("it already belongs to a cluster; open it without formatting it again")]
     AlreadyFormatted,
     /// The directory of a node in a cluster was opened as a standalone log.
     #[error("it belongs to a cluster; open it with `LogBuilder::cluster`")]
     InCluster,
     /// The directory of a standalone log was used for a node in a cluster.
-    #[error("it contains a standalone log, which cannot join a cluster; use an empty directory")]
+    #[error(
+        "it contains a standalone log, which cannot join a cluster; use an empty directory, or make the log the first \
+         node of a new cluster with `Log::convert_to_cluster`"
+    )]
     Standalone,
     /// The directory belongs to another node.
     #[error("it belongs to node {found}, not to node {expected}")]
@@ -156,7 +159,10 @@ pub enum LogDirProblem {
         expected: NodeId,
     },
     /// The controller lost its metadata or was formatted again, so it does not know the topics in this directory.
-    #[error("the cluster's metadata log was replaced; restore the voter's directory, or use an empty directory")]
+    #[error(
+        "the cluster's metadata log was replaced, or belongs to another cluster with the same id; restore the voter's \
+         directory, or use an empty directory"
+    )]
     MetadataLogReplaced,
     /// The controller lacks metadata that this node has applied, for example because the voter was restored from a
     /// backup. Following it could delete topics and reuse leader epochs and producer ids.
@@ -165,6 +171,12 @@ pub enum LogDirProblem {
          or use an empty directory"
     )]
     MetadataLogRolledBack,
+    /// [`Log::convert_to_cluster`](crate::Log::convert_to_cluster) was interrupted.
+    #[error("its conversion to a cluster was interrupted; call `Log::convert_to_cluster` again")]
+    UnfinishedConversion,
+    /// [`Log::convert_to_cluster`](crate::Log::convert_to_cluster) found no standalone log.
+    #[error("it contains no standalone log to convert; check the path, or create an empty cluster with `Log::format`")]
+    NothingToConvert,
 }
 
 /// The reason for an [`Error::Closed`].

@@ -46,6 +46,20 @@ define_metrics! {
     COMPACTIONS = Counter "taffrail_compactions_total" ["topic"] "completed compactions";
     COMPACTION_BYTES = Counter "taffrail_compaction_bytes_total" ["topic"] "bytes removed by compaction";
     RECOVERIES = Counter "taffrail_recoveries_total" ["outcome"] "partitions opened: clean, recovered, or corrupt";
+    CLUSTER_NODES = Gauge "taffrail_cluster_nodes" ["node", "status"]
+        "registered nodes: active, fenced, or shut_down";
+    CLUSTER_PARTITIONS = Gauge "taffrail_cluster_partitions" ["node", "state"]
+        "partitions in the cluster: under_replicated, under_min_isr, offline, or possible_loss";
+    CLUSTER_REPLICAS = Gauge "taffrail_cluster_replicas" ["node", "role"]
+        "replicas on this node: leader or follower";
+    CLUSTER_METADATA_VERSION = Gauge "taffrail_cluster_metadata_version" ["node"]
+        "version of the metadata that this node has applied";
+    CLUSTER_NODE_CHANGES = Counter "taffrail_cluster_node_changes_total" ["node", "status"]
+        "times that any node became active, fenced, or shut_down";
+    CLUSTER_ELECTIONS = Counter "taffrail_cluster_elections_total" ["node", "kind"]
+        "partition leader elections that this node won: clean or unclean";
+    CLUSTER_ISR_CHANGES = Counter "taffrail_cluster_isr_changes_total" ["node", "kind"]
+        "ISR changes of the partitions that this node leads: shrink or expand";
     GROUPS = Gauge "taffrail_groups" [] "number of consumer groups";
     GROUP_LAG_RECORDS = Gauge "taffrail_group_lag_records" ["group", "topic", "partition"] "consumer lag in records";
     GROUP_LAG_BYTES = Gauge "taffrail_group_lag_bytes" ["group", "topic", "partition"] "consumer lag in bytes";

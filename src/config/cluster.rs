@@ -45,6 +45,8 @@ pub struct ClusterConfig {
     pub transaction_topic_partitions: u32,
     /// See [`internal_topic_durability()`](Self::internal_topic_durability()).
     pub internal_topic_durability: Durability,
+    /// See [`fetch_from_followers()`](Self::fetch_from_followers()).
+    pub fetch_from_followers: bool,
 }
 
 impl ClusterConfig {
@@ -65,6 +67,7 @@ impl ClusterConfig {
             offsets_topic_partitions: 50,
             transaction_topic_partitions: 50,
             internal_topic_durability: Durability::Auto,
+            fetch_from_followers: false,
         }
     }
 
@@ -153,6 +156,17 @@ impl ClusterConfig {
     /// Use [`Durability::Sync`] if committed offsets and transactions must survive a power loss on all nodes at once.
     pub const fn internal_topic_durability(mut self, durability: Durability) -> Self {
         self.internal_topic_durability = durability;
+        self
+    }
+
+    /// Sets whether the consumers and readers on this node fetch from the closest in-sync replica (KIP-392): one on
+    /// this node, or else one in this node's [rack](crate::LogBuilder::rack), or else the leader.
+    /// Default: `false`. Kafka: `replica.selector.class`.
+    ///
+    /// This saves traffic between racks, but records become visible about 10 ms later on a follower.
+    #[doc(alias = "replica.selector.class")]
+    pub const fn fetch_from_followers(mut self, enabled: bool) -> Self {
+        self.fetch_from_followers = enabled;
         self
     }
 

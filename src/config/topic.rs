@@ -37,6 +37,8 @@ pub struct TopicConfig {
     pub replication_factor: Option<u32>,
     /// The minimum ISR size for `Acks::All`, or `None` for the log's default.
     pub min_insync_replicas: Option<u32>,
+    /// Whether an offline partition automatically elects a replica that may lack committed records.
+    pub unclean_leader_election: bool,
     /// The codec for producers that do not set their own.
     pub compression: Option<Compression>,
     /// The per-partition settings. [`partition_config`](Self::partition_config) returns their effective values.
@@ -54,7 +56,14 @@ impl TopicConfig {
     pub const fn new() -> Self {
         let mut partition = PartitionConfig::new().max_segment_age(Some(WEEK));
         partition.retention.age = Some(WEEK);
-        Self { partitions: 1, replication_factor: None, min_insync_replicas: None, compression: None, partition }
+        Self {
+            partitions: 1,
+            replication_factor: None,
+            min_insync_replicas: None,
+            unclean_leader_election: false,
+            compression: None,
+            partition,
+        }
     }
 
     /// Returns the configuration for a topic imported without settings: one partition, and nothing is ever deleted.
@@ -91,6 +100,17 @@ impl TopicConfig {
     #[doc(alias = "min.insync.replicas")]
     pub const fn min_insync_replicas(mut self, replicas: u32) -> Self {
         self.min_insync_replicas = Some(replicas);
+        self
+    }
+
+    /// Sets whether a partition whose in-sync replicas and eligible leaders are all down elects another replica
+    /// (Kafka: `unclean.leader.election.enable`). Default: `false`, which keeps the partition offline.
+    ///
+    /// **Such an election can lose committed records.** It works like
+    /// [`Log::elect_unclean_leader`](crate::Log::elect_unclean_leader). A standalone log ignores this setting.
+    #[doc(alias = "unclean.leader.election.enable")]
+    pub const fn unclean_leader_election(mut self, enabled: bool) -> Self {
+        self.unclean_leader_election = enabled;
         self
     }
 

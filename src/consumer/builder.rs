@@ -110,6 +110,7 @@ impl ConsumerBuilder {
     }
 
     /// Sets the consumer's rack, so that the assignor can prefer partitions with a replica in that rack.
+    /// [Fetching from followers](crate::config::ClusterConfig::fetch_from_followers()) uses the rack of the node.
     ///
     /// Default: none. Kafka: `client.rack`.
     #[doc(alias = "client.rack")]

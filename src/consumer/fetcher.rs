@@ -1,6 +1,6 @@
 //! Fetches from the assigned partitions in round-robin order.
 //!
-//! A local leader is read directly. Results from other nodes are taken from the buffers that `prefetcher` fills.
+//! A local replica is read directly. Results from other nodes are taken from the buffers that `prefetcher` fills.
 //!
 //! Invariants:
 //!
@@ -398,12 +398,21 @@ impl Fetcher {
         }
     }
 
-    /// Takes the buffered result or reads from the local leader. Returns `None` if neither is possible yet.
+    /// Takes the buffered result or reads from the local replica. Returns `None` if neither is possible yet.
     fn read(&mut self, index: usize) -> Result<Option<FetchData>> {
         let state = &self.assignment.states()[index];
         let route = state.route()?;
         if state.prefetch.buffered.is_some() {
             return self.take_buffered(index);
+        }
+        if let Some(Target::Local(replica)) = state.follower() {
+            let result = replica.check_readable_follower(Some(route.state.leader_epoch));
+            return result.and_then(|()| read_local(replica, state.fetch_position, self.options)).or_else(|error| {
+                let now = self.now();
+                self.assignment.state_mut(index).prefetch.fall_back_to_leader(&error, now);
+                self.assignment.bump_revision();
+                Ok(None)
+            });
         }
         let Target::Local(replica) = route.target() else { return Ok(None) };
         match read_local(replica, state.fetch_position, self.options) {
@@ -469,14 +478,14 @@ impl Fetcher {
     }
 }
 
-fn read_local(leader: &Replica, position: FetchPosition, options: FetchOptions) -> Result<Option<FetchData>> {
+fn read_local(replica: &Replica, position: FetchPosition, options: FetchOptions) -> Result<Option<FetchData>> {
     let Position { offset, leader_epoch } = match position {
         FetchPosition::Uninitialized | FetchPosition::AwaitingLookup(_) => return Ok(None),
-        FetchPosition::Earliest => leader.partition().log_start_offset().into(),
+        FetchPosition::Earliest => replica.partition().log_start_offset().into(),
         FetchPosition::At(position) => position,
     };
     let options = ReadOptions::new().isolation_level(options.isolation).max_bytes(options.max_bytes);
-    leader.partition().try_read_with_epoch(offset, leader_epoch, options).map(Some)
+    replica.partition().try_read_with_epoch(offset, leader_epoch, options).map(Some)
 }
 
 #[cfg(all(test, not(loom)))]

@@ -94,6 +94,10 @@ impl PollWaiter {
         let revision = fetcher.assignment().revision();
         match &self.listeners {
             Some(listeners) if listeners.revision == revision => {
+                // A local follower raises no signal when it stalls, so it is checked as often as a remote one.
+                let cluster = fetcher.node().env().cluster().filter(|cluster| cluster.fetch_from_followers);
+                let deadline =
+                    cluster.map_or(deadline, |cluster| deadline.min(fetcher.now().after(cluster.max_fetch_wait)));
                 fetcher.node().scheduler().wait(fetcher.signal(), deadline);
             }
             _ => self.listeners = Some(Listeners::register(fetcher)),
@@ -104,7 +108,7 @@ impl PollWaiter {
 impl Listeners {
     fn register(fetcher: &Fetcher) -> Self {
         let unpaused = fetcher.assignment().states().iter().filter(|state| !state.paused);
-        let partitions = unpaused.filter_map(|state| match state.route().ok()?.target() {
+        let partitions = unpaused.filter_map(|state| match state.fetch_target() {
             Target::Local(replica) => Some(replica.partition().listen(fetcher.signal())),
             Target::Remote(_) | Target::NoLeader => None,
         });

@@ -3,6 +3,9 @@
 //! Each leader has at most one fetch and one lookup in flight. Only the polling thread starts them and takes their
 //! results.
 //!
+//! A partition with a preferred follower is fetched from that node, under the same rules as from a leader. Lookups
+//! always go to the leader, and so does a fetch that the follower has failed.
+//!
 //! Invariants:
 //!
 //! - A result is used only if the partition would still send the same query. A seek, pause, revocation or leader change
@@ -20,6 +23,7 @@ use std::time::Duration;
 
 use super::position::FetchPosition;
 use super::subscription_state::{Buffered, SubscriptionState, TopicPartitionState};
+use crate::clock::MonotonicTime;
 use crate::error::{Error, Result};
 use crate::node::executor::{Executor, Task};
 use crate::node::router::is_routing_error;
@@ -135,7 +139,9 @@ impl Prefetcher {
         let in_flight = self.fetches.len() + self.lookups.len();
         self.fetches.retain(|_, fetch| {
             let wanted = |state: &TopicPartitionState| fetch_query(state, self.max_partition_bytes);
-            let accept = |state: &mut _, result| accept_fetch(state, result, self.limits.isolation, self.responses + 1);
+            let accept = |state: &mut _, result| {
+                accept_fetch(state, result, self.limits.isolation, self.responses + 1, self.executor.now())
+            };
             !fetch.complete(assignment, wanted, accept, &self.waker)
         });
         self.lookups.retain(|_, lookup| !lookup.complete(assignment, lookup_query, accept_lookup, &self.waker));
@@ -167,8 +173,13 @@ impl Prefetcher {
         let mut demands: BTreeMap<_, Demand> = BTreeMap::new();
         for state in assignment.states() {
             let Some(leader) = state.route().ok().and_then(|route| route.state.leader) else { continue };
-            let (demand, prefetch) = (demands.entry(leader).or_default(), &state.prefetch);
-            if let Some(query) = lookup_query(state) {
+            let lookup = lookup_query(state);
+            let node = match state.follower() {
+                Some(Target::Remote(follower)) if lookup.is_none() => follower,
+                _ => leader,
+            };
+            let (demand, prefetch) = (demands.entry(node).or_default(), &state.prefetch);
+            if let Some(query) = lookup {
                 demand.lookups.push(query);
                 demand.has_new_lookup |= !prefetch.has_lookup_failed;
             } else if let Some(query) = fetch_query(state, self.max_partition_bytes) {
@@ -227,10 +238,18 @@ impl Prefetcher {
 
 /// Returns the fetch that a partition needs from another node, if any.
 fn fetch_query(state: &TopicPartitionState, max_bytes: usize) -> Option<PartitionQuery<FetchSpec>> {
-    let is_remote = matches!(state.route().ok()?.target(), Target::Remote(_));
+    let is_remote = matches!(state.fetch_target(), Target::Remote(_));
     let position =
         state.remote_position().filter(|_| is_remote && !state.paused && state.prefetch.buffered.is_none())?;
-    query(state, FetchSpec { offset: position.offset, last_epoch: position.leader_epoch, max_bytes })
+    query(
+        state,
+        FetchSpec {
+            offset: position.offset,
+            last_epoch: position.leader_epoch,
+            max_bytes,
+            from_follower: state.follower().is_some(),
+        },
+    )
 }
 
 /// Returns the lookup that a partition needs, if any.
@@ -249,10 +268,17 @@ fn query<T>(state: &TopicPartitionState, spec: T) -> Option<PartitionQuery<T>> {
     Some(PartitionQuery { topic_id: state.topic_id(), partition: state.partition_index, leader_epoch, spec })
 }
 
-fn accept_fetch(state: &mut TopicPartitionState, result: Result<RawFetch>, isolation: IsolationLevel, response: u64) {
+fn accept_fetch(
+    state: &mut TopicPartitionState,
+    result: Result<RawFetch>,
+    isolation: IsolationLevel,
+    response: u64,
+    now: MonotonicTime,
+) {
     state.prefetch.may_wait = true;
     match result {
         Ok(fetched) => {
+            state.prefetch.use_leader_until.take_if(|time| *time <= now);
             let end = match isolation {
                 IsolationLevel::ReadCommitted => fetched.last_stable_offset,
                 IsolationLevel::ReadUncommitted => fetched.high_watermark,
@@ -265,6 +291,7 @@ fn accept_fetch(state: &mut TopicPartitionState, result: Result<RawFetch>, isola
                 state.prefetch.buffered = Some(Buffered::Ready(Ok(fetched)));
             }
         }
+        Err(error) if state.follower().is_some() => state.prefetch.fall_back_to_leader(&error, now),
         Err(error) if is_routing_error(&error) => {}
         Err(error) => state.prefetch.buffered = Some(Buffered::error(error)),
     }

@@ -13,15 +13,22 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::committed_offset::PartitionOffsets;
 use super::position::{FetchPosition, Position};
+use crate::clock::MonotonicTime;
 use crate::error::{Error, Result};
 use crate::group::PartitionSet;
 use crate::mutants;
-use crate::node::{Route, Topic, Topics};
+use crate::node::{Route, Target, Topic, Topics};
 use crate::partition::RawFetch;
 use crate::types::{Offset, TopicId, TopicPartition};
+
+/// How long a partition is fetched from its leader after a follower has returned an error.
+const FOLLOWER_BACKOFF: Duration = Duration::from_secs(1);
+/// Replaces [`FOLLOWER_BACKOFF`] if the follower did not respond, because each further attempt delays the consumer.
+const UNREACHABLE_FOLLOWER_BACKOFF: Duration = Duration::from_secs(60);
 
 /// Selects the partitions that an operation applies to.
 ///
@@ -100,6 +107,18 @@ pub(super) struct Prefetch {
     /// Changes with each seek, so that the result of an identical lookup from before the seek is discarded.
     pub(super) lookup_id: u64,
     pub(super) has_lookup_failed: bool,
+    /// Set after a fetch from a follower has failed. The leader's first successful response after this time clears it.
+    pub(super) use_leader_until: Option<MonotonicTime>,
+}
+
+impl Prefetch {
+    /// Repeats a follower's failed fetch on the leader. Only the leader can tell whether the position is valid.
+    pub(super) fn fall_back_to_leader(&mut self, error: &Error, now: MonotonicTime) {
+        let is_unreachable = matches!(error, Error::RequestTimedOut { .. });
+        self.use_leader_until =
+            Some(now.after(if is_unreachable { UNREACHABLE_FOLLOWER_BACKOFF } else { FOLLOWER_BACKOFF }));
+        self.may_wait = false;
+    }
 }
 
 /// A result that no poll has returned yet.
@@ -171,6 +190,18 @@ impl TopicPartitionState {
                 Err(Error::UnknownPartition { topic, partition, partitions })
             }
         }
+    }
+
+    /// Returns the follower to fetch from, or `None` to use the leader.
+    #[inline]
+    pub(super) fn follower(&self) -> Option<Target<'_>> {
+        self.route().ok()?.preferred_follower().filter(|_| self.prefetch.use_leader_until.is_none())
+    }
+
+    /// Returns the replica to fetch from.
+    #[inline]
+    pub(super) fn fetch_target(&self) -> Target<'_> {
+        self.follower().unwrap_or_else(|| self.route().map_or(Target::NoLeader, Route::target))
     }
 
     pub(super) const fn max_decompressed_bytes(&self) -> usize {

@@ -22,6 +22,7 @@
 //!  19 PartitionsChanged     16 topic id, 4 count; for each: 4 index, partition
 //!  50 NodeCordoned          4 node id, 1 cordoned (0 or 1)
 //!  51 NodeUnregistered      4 node id, 16 directory id
+//!  60 LossReportChanged     16 topic id, 4 index; each or -1: 4 acknowledged epoch, 8 first offset, 8 end offset
 //!
 //!  registration   4  node id
 //!                 16 incarnation id
@@ -59,10 +60,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::names::{check_allowed_topic_name, check_cluster_id, check_topic_id};
-use super::{Event, NodeStatus, PartitionImage, Reassignment, Registration};
+use super::{Event, LossReport, NodeStatus, PartitionImage, Reassignment, Registration};
 use crate::config::TopicConfig;
 use crate::state_machine::field_reader::{FieldReader, put_string};
-use crate::types::{LeaderEpoch, NodeId, PartitionState, ProducerId, TopicId};
+use crate::types::{LeaderEpoch, NodeId, Offset, PartitionState, ProducerId, TopicId};
 
 type DecodeResult<T> = Result<T, String>;
 
@@ -80,6 +81,7 @@ const NODE_STATUS_CHANGED: u8 = 18;
 const PARTITIONS_CHANGED: u8 = 19;
 const NODE_CORDONED: u8 = 50;
 const NODE_UNREGISTERED: u8 = 51;
+const LOSS_REPORT_CHANGED: u8 = 60;
 
 const OUT_OF_SYNC: u8 = 0;
 const IN_SYNC: u8 = 1;
@@ -152,6 +154,14 @@ pub(super) fn encode(event: &Event, into: &mut Vec<u8>) {
             into.extend_from_slice(&node.0.to_be_bytes());
             into.push(*status as u8);
         }
+        Event::LossReportChanged { id, index, report } => {
+            put_kind_and_id(LOSS_REPORT_CHANGED, *id, into);
+            into.extend_from_slice(&index.to_be_bytes());
+            into.extend_from_slice(&report.acknowledged_epoch.map_or(-1, |epoch| epoch.0).to_be_bytes());
+            for offset in [report.first_offset, report.end_offset] {
+                into.extend_from_slice(&offset.map_or(-1, Offset::to_i64).to_be_bytes());
+            }
+        }
         Event::PartitionsChanged { id, partitions } => {
             put_kind_and_id(PARTITIONS_CHANGED, *id, into);
             put_count(partitions.len(), into);
@@ -204,6 +214,15 @@ fn decode_body(reader: &mut FieldReader<'_>) -> DecodeResult<Event> {
         NODE_STATUS_CHANGED => {
             Ok(Event::NodeStatusChanged { node: NodeId(reader.u32("the node id")?), status: read_node_status(reader)? })
         }
+        LOSS_REPORT_CHANGED => Ok(Event::LossReportChanged {
+            id: read_topic_id(reader)?,
+            index: reader.u32("the partition index")?,
+            report: LossReport {
+                acknowledged_epoch: LeaderEpoch::from_i32(reader.i32("the acknowledged epoch")?),
+                first_offset: Offset::from_i64(reader.i64("the first lost offset")?),
+                end_offset: Offset::from_i64(reader.i64("the end of the lost offsets")?),
+            },
+        }),
         PARTITIONS_CHANGED => Ok(Event::PartitionsChanged {
             id: read_topic_id(reader)?,
             partitions: read_array(reader, "the partition count", |reader| {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use crate::config::{ConfigDifference, TopicConfig};
 use crate::error::Error;
-use crate::types::{LeaderEpoch, NodeId, PartitionState, ProducerId, TopicId, TopicPartition};
+use crate::types::{LeaderEpoch, NodeId, Offset, PartitionState, ProducerId, TopicId, TopicPartition};
 
 /// A request to the controller.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -16,6 +16,14 @@ pub(crate) enum Command {
     /// Turns a standalone log into a cluster, unless it already is one. Existing partitions get `node` as their only
     /// replica. `leader_epoch` must be at least the highest epoch in their logs. `log_id` must be random.
     EnableCluster { log_id: [u8; 16], node: NodeId, leader_epoch: LeaderEpoch },
+    /// Like `EnableCluster`, but also replaces the cluster id and skips the producer ids below `min_producer_id`.
+    ConvertToCluster {
+        cluster_id: String,
+        log_id: [u8; 16],
+        node: NodeId,
+        leader_epoch: LeaderEpoch,
+        min_producer_id: ProducerId,
+    },
     /// Creates a topic. In a cluster, a retry with the same name and id succeeds.
     CreateTopic { name: String, id: TopicId, config: TopicConfig },
     /// Creates a topic, or checks that the existing one has the same partition count.
@@ -61,6 +69,12 @@ pub(crate) enum Command {
     AlterPartition { node: NodeId, node_epoch: u64, changes: Vec<IsrChange> },
     /// Reports replicas on `node` that may have lost data. Unknown replicas are ignored.
     ReportReplicas { node: NodeId, node_epoch: u64, reports: Vec<ReplicaReport> },
+    /// Gives an offline partition a leader that may lack committed records. An outdated command is ignored.
+    ElectUncleanLeader(UncleanElection),
+    /// Records offsets that were lost in the unclean election that started `epoch`.
+    ReportLoss { partition: (TopicId, u32), epoch: LeaderEpoch, first_offset: Offset, end_offset: Option<Offset> },
+    /// Clears a partition's loss report if `epoch` is that of its latest unclean election.
+    AcknowledgeLoss { partition: (TopicId, u32), epoch: LeaderEpoch },
     /// Moves the leadership of every partition to its first replica, if that replica is in sync.
     ElectPreferredLeaders,
 }
@@ -107,6 +121,21 @@ pub(crate) struct Registration {
     pub(crate) client_only: bool,
     /// How long the node may go without a heartbeat before it is fenced.
     pub(crate) session_timeout: Duration,
+}
+
+/// The replica that was chosen to lead an offline partition.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct UncleanElection {
+    pub(crate) topic_id: TopicId,
+    pub(crate) partition: u32,
+    /// The leader epoch in which the replicas' logs were compared.
+    pub(crate) leader_epoch: LeaderEpoch,
+    pub(crate) node: NodeId,
+    pub(crate) node_epoch: u64,
+    /// The log end offset of the chosen replica.
+    pub(crate) log_end_offset: Offset,
+    /// Whether the election needs the topic setting `unclean.leader.election.enable`.
+    pub(crate) is_automatic: bool,
 }
 
 /// A leader's proposal for a new ISR. The epochs are those of the state that it replaces.

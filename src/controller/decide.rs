@@ -3,7 +3,7 @@
 use super::names::{check_allowed_topic_name, check_cluster_id, check_topic_id, is_internal, names_collide};
 use super::{
     Command, ControllerResult, Event, MetadataImage, PRODUCER_ID_BLOCK_SIZE, Reply, TopicImage, leadership, membership,
-    reassignment, replicated_topics,
+    reassignment, replicated_topics, unclean,
 };
 use crate::clock::MonotonicTime;
 use crate::config::{CleanupPolicy, TopicConfig};
@@ -15,6 +15,12 @@ pub(super) fn decide(image: &mut MetadataImage, now: MonotonicTime, command: Com
         Command::Format { cluster_id } => format_cluster(image, cluster_id),
         Command::EnableCluster { log_id, node, leader_epoch } => {
             replicated_topics::enable_cluster(image, log_id, node, leader_epoch)
+        }
+        Command::ConvertToCluster { cluster_id, log_id, node, leader_epoch, min_producer_id } => {
+            check_cluster_id(&cluster_id).map_err(|reason| Error::InvalidName { name: cluster_id.clone(), reason })?;
+            let (mut events, reply) = replicated_topics::enable_cluster(image, log_id, node, leader_epoch)?;
+            events.extend([Event::Formatted { cluster_id }, Event::ProducerIdsAllocated { next: min_producer_id }]);
+            Ok((events, reply))
         }
         Command::CreateTopic { name, id, .. } | Command::EnsureTopic { name, id, .. }
             if image.is_cluster() && image.topic_name(id) == Some(name.as_str()) =>
@@ -67,6 +73,15 @@ pub(super) fn decide(image: &mut MetadataImage, now: MonotonicTime, command: Com
         }
         Command::ReportReplicas { node, node_epoch, reports } => {
             leadership::report_replicas(image, node, node_epoch, &reports)
+        }
+        Command::ElectUncleanLeader(election) => {
+            Ok((unclean::elect(image, &election).unwrap_or_default(), Reply::Done))
+        }
+        Command::ReportLoss { partition, epoch, first_offset, end_offset } => {
+            Ok((Vec::from_iter(unclean::report_loss(image, partition, epoch, first_offset, end_offset)), Reply::Done))
+        }
+        Command::AcknowledgeLoss { partition, epoch } => {
+            Ok((Vec::from_iter(unclean::acknowledge_loss(image, partition, epoch)), Reply::Done))
         }
         Command::ElectPreferredLeaders => Ok(leadership::elect_preferred_leaders(image)),
     }

@@ -8,11 +8,11 @@ use std::sync::Arc;
 
 use super::history::{History, MetadataPosition};
 use super::node::Sessions;
-use super::{Event, NodeImage, NodeStatus, PartitionImage};
+use super::{Event, LossReport, NodeImage, NodeStatus, PartitionImage};
 use crate::clock::MonotonicTime;
 use crate::config::{Durability, TopicConfig};
 use crate::error::Error;
-use crate::types::{NodeId, ProducerId, TopicId};
+use crate::types::{LeaderEpoch, NodeId, ProducerId, TopicId};
 
 /// The number of deleted topic ids that a cluster remembers.
 const MAX_RECENTLY_DELETED: usize = 256;
@@ -54,11 +54,13 @@ pub(crate) struct TopicImage {
     /// Whether every configuration that the topic has had in a cluster syncs records before they are committed. If so,
     /// a replica that loses its unsynced writes still has all committed records.
     pub(super) always_synced: bool,
+    /// The loss reports of the partitions that have had an unclean election, by partition index.
+    loss_reports: BTreeMap<u32, LossReport>,
 }
 
 impl TopicImage {
     pub(super) const fn new(name: String, id: TopicId, config: TopicConfig, imported: bool) -> Self {
-        Self { name, id, config, imported, partitions: Vec::new(), always_synced: false }
+        Self { name, id, config, imported, partitions: Vec::new(), always_synced: false, loss_reports: BTreeMap::new() }
     }
 
     pub(crate) fn replication_factor(&self) -> u32 {
@@ -68,6 +70,26 @@ impl TopicImage {
     /// Returns the ISR size below which the high watermark does not advance. It never exceeds the replication factor.
     pub(crate) fn min_insync_replicas(&self) -> u32 {
         self.config.min_insync_replicas.unwrap_or(1).min(self.replication_factor())
+    }
+
+    pub(super) fn loss_report(&self, index: u32) -> LossReport {
+        self.loss_reports.get(&index).copied().unwrap_or_default()
+    }
+
+    /// Returns the epoch of a partition's latest unclean election and its report, unless it was acknowledged.
+    pub(crate) fn unacknowledged_loss(&self, index: u32) -> Option<(LeaderEpoch, LossReport)> {
+        let (epoch, report) = (self.partitions.get(index as usize)?.unclean_leader_epoch?, self.loss_report(index));
+        (Some(epoch) > report.acknowledged_epoch).then_some((epoch, report))
+    }
+
+    /// Returns the events that restore the loss reports from a snapshot.
+    pub(super) fn loss_report_events(&self) -> impl Iterator<Item = Event> {
+        self.loss_reports.iter().map(|(&index, &report)| Event::LossReportChanged { id: self.id, index, report })
+    }
+
+    /// Returns `true` if `partition`, which belongs to this topic, has too few in-sync replicas to commit records.
+    pub(crate) fn is_under_min_isr(&self, partition: &PartitionImage) -> bool {
+        partition.state.isr.len() < self.min_insync_replicas() as usize
     }
 
     fn syncs_before_commit(&self) -> bool {
@@ -174,6 +196,12 @@ impl MetadataImage {
         self.node(id).filter(|node| node.is_active()).map(|node| node.epoch)
     }
 
+    /// Returns the usable replicas of `partition` that are on active nodes, with their node epochs.
+    pub(crate) fn available_replicas(&self, partition: &PartitionImage) -> impl Iterator<Item = (NodeId, u64)> {
+        let usable = partition.state.replicas.iter().filter(|node| !partition.offline_replicas.contains(node));
+        usable.filter_map(|&node| Some((node, self.active_node_epoch(node)?)))
+    }
+
     /// Returns the ids of the active nodes in ascending order.
     pub(super) fn active_nodes(&self) -> Vec<NodeId> {
         self.nodes().filter(|node| node.is_active()).map(|node| node.registration.id).collect()
@@ -215,8 +243,13 @@ impl MetadataImage {
     }
 
     /// Returns the ids of the most recently deleted topics, oldest first. Empty in a standalone log.
-    pub(super) const fn recently_deleted(&self) -> &VecDeque<TopicId> {
+    pub(crate) const fn recently_deleted(&self) -> &VecDeque<TopicId> {
         &self.recently_deleted
+    }
+
+    /// Returns `true` if [`Self::recently_deleted`] lists every topic that the cluster has ever deleted.
+    pub(crate) fn remembers_all_deletions(&self) -> bool {
+        self.recently_deleted.len() < MAX_RECENTLY_DELETED
     }
 
     /// Returns the first unallocated producer id.
@@ -264,6 +297,9 @@ impl MetadataImage {
             Event::NodeStatusChanged { node, status } => {
                 self.nodes.entry(*node).and_modify(|node| node.status = *status);
             }
+            Event::LossReportChanged { id, index, report } => self.update(*id, |topic| {
+                topic.loss_reports.insert(*index, *report);
+            }),
             Event::PartitionsChanged { id, partitions } => self.update(*id, |topic| {
                 for (index, partition) in partitions {
                     topic.set_partition(*index, partition.clone());

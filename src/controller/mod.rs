@@ -30,6 +30,7 @@ mod decide;
 mod history;
 mod image;
 mod leadership;
+mod loss_report;
 mod membership;
 mod names;
 mod node;
@@ -39,6 +40,7 @@ mod planner;
 mod reassignment;
 mod replicated_topics;
 mod snapshot;
+mod unclean;
 
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::config::TopicConfig;
@@ -46,9 +48,10 @@ use crate::error::Result;
 use crate::state_machine::{Decision, EventContext, RaftStateMachine, StateMachine};
 use crate::types::{NodeId, ProducerId, TopicId};
 
-pub(crate) use command::{Command, IsrChange, IsrRejection, Registration, ReplicaReport, Reply};
+pub(crate) use command::{Command, IsrChange, IsrRejection, Registration, ReplicaReport, Reply, UncleanElection};
 pub(crate) use history::MetadataPosition;
 pub(crate) use image::{MetadataImage, PendingDeletion, TopicImage};
+pub(crate) use loss_report::LossReport;
 pub(crate) use names::{check_allowed_topic_name, check_cluster_id, is_internal};
 pub(crate) use node::{NodeImage, NodeStatus};
 pub(crate) use partition::{PartitionImage, Reassignment};
@@ -107,6 +110,11 @@ pub(crate) enum Event {
     NodeUnregistered {
         node: NodeId,
         directory_id: [u8; 16],
+    },
+    LossReportChanged {
+        id: TopicId,
+        index: u32,
+        report: LossReport,
     },
     /// Sets the state of new or existing partitions, in index order.
     PartitionsChanged {

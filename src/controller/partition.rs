@@ -202,6 +202,13 @@ impl<'a> PartitionChange<'a> {
         state.leader = state.replicas.first().copied().filter(|node| state.isr.contains(node)).or(state.leader);
     }
 
+    /// Makes [`Self::finish`] elect `node` in a partition without a leader. The ELR is cleared, because its members
+    /// will lack the records that `node` commits.
+    pub(super) fn elect_unclean(&mut self, node: NodeId) {
+        self.next.state.eligible_leaders.clear();
+        self.next.last_known_leader = node;
+    }
+
     /// Invalidates the fetches and ISR changes that are based on the current state.
     pub(super) fn bump_leader_epoch(&mut self) {
         self.next.state.leader_epoch = LeaderEpoch(self.current.state.leader_epoch.0.saturating_add(1));

@@ -28,7 +28,12 @@ pub(super) fn enable_cluster(
     let partition = PartitionChange::new(&PartitionImage::new(node, &[], leader_epoch), 1, &[]).finish();
     let mut events = vec![Event::ClusterEnabled { log_id }];
     for topic in image.topics() {
-        check_config(&topic.config)?;
+        check_config(&topic.config).map_err(|error| match error {
+            Error::InvalidConfig { setting, reason } => {
+                Error::InvalidConfig { setting, reason: format!("{reason}; reconfigure topic {:?} first", topic.name) }
+            }
+            other => other,
+        })?;
         let partitions = (0..topic.config.partitions).map(|index| (index, partition.clone())).collect();
         events.push(Event::PartitionsChanged { id: topic.id, partitions });
     }

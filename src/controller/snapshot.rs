@@ -67,7 +67,7 @@ pub(super) fn encode(image: &MetadataImage) -> Vec<u8> {
         content.extend_from_slice(&position.version.to_be_bytes());
         content.extend_from_slice(&position.incarnation_id);
     }
-    for event in image.node_events() {
+    for event in image.node_events().chain(image.topics().flat_map(TopicImage::loss_report_events)) {
         let mut bytes = Vec::new();
         codec::encode(&event, &mut bytes);
         put_count(bytes.len(), &mut content);

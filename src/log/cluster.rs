@@ -1,7 +1,8 @@
 //! The description of a cluster.
 
+use crate::controller::TopicImage;
 use crate::node::Node;
-use crate::types::{LeaderEpoch, NodeId, TopicPartition};
+use crate::types::{LeaderEpoch, NodeId, Offset, TopicId, TopicPartition};
 
 /// The nodes of a cluster and its unhealthy partitions, returned by
 /// [`Log::describe_cluster`](crate::Log::describe_cluster). Internal topics are included.
@@ -14,11 +15,14 @@ pub struct ClusterDescription {
     pub nodes: Vec<NodeDescription>,
     /// The partitions that have replicas outside the ISR.
     pub under_replicated: Vec<TopicPartition>,
+    /// The partitions that cannot commit records, because their ISR is smaller than `min_insync_replicas`. This
+    /// includes the offline partitions.
+    pub under_min_isr: Vec<TopicPartition>,
     /// The partitions without a leader.
     pub offline: Vec<TopicPartition>,
-    /// The partitions that may have lost committed records, because a leader was elected when no replica was known to
-    /// have them all. Each partition is paired with the leader epoch of its latest unclean election.
-    pub possible_loss: Vec<(TopicPartition, LeaderEpoch)>,
+    /// The partitions that may have lost committed records in an unclean election. Each stays listed, also across
+    /// restarts, until it is passed to [`Log::acknowledge_data_loss`](crate::Log::acknowledge_data_loss).
+    pub possible_loss: Vec<DataLoss>,
 }
 
 /// A node of a cluster.
@@ -38,6 +42,44 @@ pub struct NodeDescription {
     pub is_active: bool,
 }
 
+/// The offsets at which a partition may have lost committed records in an
+/// [unclean election](crate::guide::clusters#unclean-elections). New records reuse these offsets.
+///
+/// If there were several elections since the last acknowledgement, the offsets span the losses of all of them.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct DataLoss {
+    /// The affected partition.
+    pub partition: TopicPartition,
+    /// The id of the partition's topic.
+    pub topic_id: TopicId,
+    /// The leader epoch that the latest unclean election started.
+    pub leader_epoch: LeaderEpoch,
+    /// The first offset that may be lost, which is where the elected replica's log ended. It decreases if another
+    /// replica returns whose log diverges earlier.
+    ///
+    /// It is `None` only after the controller has elected the last known leader, until that node has reported it.
+    pub first_offset: Option<Offset>,
+    /// The offset after the last record that a replica has removed to match the new leader. Not all removed records
+    /// need have been committed.
+    ///
+    /// It is `None` until such a replica returns, and stays `None` if nothing was lost or no copy has survived.
+    pub end_offset: Option<Offset>,
+}
+
+impl DataLoss {
+    /// Returns the unacknowledged loss of a partition, if it has one.
+    pub(super) fn find(topic: &TopicImage, index: u32) -> Option<Self> {
+        topic.unacknowledged_loss(index).map(|(leader_epoch, report)| Self {
+            partition: (topic.name.as_str(), index).into(),
+            topic_id: topic.id,
+            leader_epoch,
+            first_offset: report.first_offset,
+            end_offset: report.end_offset,
+        })
+    }
+}
+
 pub(super) fn describe(node: &Node) -> ClusterDescription {
     let (image, id) = (node.metadata().image(), node.env().node_id());
     let nodes = image.nodes().map(|node| NodeDescription {
@@ -51,14 +93,16 @@ pub(super) fn describe(node: &Node) -> ClusterDescription {
         Some(member) => (member.controller(), nodes.collect()),
         None => (id, vec![NodeDescription { id, rack: None, client_only: false, is_cordoned: false, is_active: true }]),
     };
-    let (mut under_replicated, mut offline, mut possible_loss) = (Vec::new(), Vec::new(), Vec::new());
+    let (mut under_replicated, mut under_min_isr, mut offline, mut possible_loss) =
+        (Vec::new(), Vec::new(), Vec::new(), Vec::new());
     for topic in image.topics() {
         for (index, partition) in (0..).zip(&topic.partitions) {
             let (name, state) = (|| TopicPartition { topic: topic.name.clone(), partition: index }, &partition.state);
             under_replicated.extend(partition.is_under_replicated().then(name));
+            under_min_isr.extend(topic.is_under_min_isr(partition).then(name));
             offline.extend(state.leader.is_none().then(name));
-            possible_loss.extend(partition.unclean_leader_epoch.map(|epoch| (name(), epoch)));
+            possible_loss.extend(DataLoss::find(topic, index));
         }
     }
-    ClusterDescription { controller, nodes, under_replicated, offline, possible_loss }
+    ClusterDescription { controller, nodes, under_replicated, under_min_isr, offline, possible_loss }
 }

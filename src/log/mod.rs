@@ -16,7 +16,7 @@ use crate::consumer::{ConsumerBuilder, PartitionSelector, ReaderBuilder};
 use crate::controller::{self, Command, Reply, is_internal};
 use crate::error::{CloseReason, Error, Result};
 use crate::lag::{GroupLag, LagMonitorBuilder, MonitorRegistry, group_lag};
-use crate::node::{MemberOptions, Node, NodeOptions, ReplicationFactory, format_voter};
+use crate::node::{MemberOptions, Node, NodeOptions, ReplicationFactory, convert_to_cluster, format_voter};
 use crate::partition::{CompactionReport, Partition, RecoveryReport};
 use crate::producer::{ProducerBuilder, TransactionalProducerBuilder};
 use crate::random::Random;
@@ -25,7 +25,7 @@ use crate::storage::{FileStorage, Storage};
 use crate::transport::Transport;
 use crate::types::{NodeId, Offset, PartitionState, TopicId, TopicPartition};
 
-pub use cluster::{ClusterDescription, NodeDescription};
+pub use cluster::{ClusterDescription, DataLoss, NodeDescription};
 pub use groups::{GroupDescription, GroupListing, GroupMember, GroupOffset, MemberState, OffsetResetTarget};
 pub use reassignment::{ReassignmentPlan, ReassignmentProgress};
 pub use stats::LogStats;
@@ -244,13 +244,22 @@ impl LogBuilder {
         format_voter(&self.into_options(), node_id, cluster)
     }
 
+    /// Like [`Log::convert_to_cluster`], but uses this builder's storage, clock and seed.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`Log::convert_to_cluster`].
+    pub fn convert_to_cluster(self, node_id: NodeId, cluster: &ClusterConfig) -> Result<()> {
+        convert_to_cluster(self.into_options(), node_id, cluster)
+    }
+
     /// Opens the log, creating the directory if it does not exist.
     ///
     /// After an unclean shutdown the partitions are recovered, in parallel if background threads are enabled.
     ///
     /// Topics that are in the directory but not in the cluster metadata, such as those copied from a Kafka broker, are
     /// imported. An imported topic retains all records until [`Log::set_topic_config`] is called for it.
-    /// A node in a cluster imports nothing, and deletes the partitions whose topic id the cluster does not know.
+    /// A node in a cluster imports nothing, and moves such partitions to directories whose names end in `-stray`.
     ///
     /// # Errors
     ///
@@ -317,6 +326,49 @@ impl Log {
     /// - [`Error::Io`] or [`Error::Poisoned`] if a file operation fails. The call can be repeated.
     pub fn format(directory: impl AsRef<Path>, node_id: NodeId, cluster: &ClusterConfig) -> Result<()> {
         Self::builder(directory).format(node_id, cluster)
+    }
+
+    /// Turns the closed standalone log in `directory` into the first node of a new cluster. This cannot be undone.
+    ///
+    /// Call this instead of [`Log::format`], and then open the directory with [`LogBuilder::cluster`]. `node_id` must
+    /// be the only voter in `cluster`, and all other nodes start with an empty directory.
+    ///
+    /// The log keeps its topics, configurations, committed offsets, transactions and producer ids, and takes the id of
+    /// `cluster`. Its topics have one replica until they are reassigned. Internal topics gain replicas as nodes join.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use std::time::Duration;
+    /// use taffrail::config::ClusterConfig;
+    /// use taffrail::transport::InProcessNetwork;
+    /// use taffrail::types::NodeId;
+    /// use taffrail::{Log, TopicConfig};
+    /// # let directory = tempfile::tempdir()?;
+    /// # let path = directory.path().join("data");
+    /// let standalone = Log::open(&path)?;
+    /// standalone.create_topic("orders", TopicConfig::new())?;
+    /// standalone.close()?;
+    ///
+    /// let (id, network) = (NodeId(1), InProcessNetwork::new());
+    /// let cluster = ClusterConfig::new("shop", [id]);
+    /// Log::convert_to_cluster(&path, id, &cluster)?;
+    /// let node = Log::builder(&path).cluster(id, cluster, network.join(id)).open()?;
+    /// node.wait_for_nodes(1, Duration::from_secs(30))?;
+    /// assert_eq!(node.list_topics(), ["orders"]);
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::InvalidConfig`] or [`Error::InvalidName`] if `cluster` is invalid or has other voters, or a topic has
+    ///   a setting that clusters do not support. The log stays standalone.
+    /// - [`Error::InvalidLogDir`] if the directory contains no log, or already belongs to a cluster.
+    /// - [`Error::Io`] or [`Error::Poisoned`] if a file operation fails. After such an error or a crash, repeat the
+    ///   call with the same arguments.
+    /// - The errors of [`LogBuilder::open`], such as [`Error::Locked`] if the log is open.
+    pub fn convert_to_cluster(directory: impl AsRef<Path>, node_id: NodeId, cluster: &ClusterConfig) -> Result<()> {
+        Self::builder(directory).convert_to_cluster(node_id, cluster)
     }
 
     /// Returns a builder for opening the log with custom storage, clock or configuration.
@@ -811,6 +863,47 @@ impl Log {
     pub fn describe_cluster(&self) -> Result<ClusterDescription> {
         self.node().check_open()?;
         Ok(cluster::describe(self.node()))
+    }
+
+    /// Brings an offline partition back by electing a replica that is not in sync. **This can lose committed records.**
+    ///
+    /// Among the replicas on active nodes, the one with the most recent records is elected. A replica that does not
+    /// respond within [`ClusterConfig::session_timeout()`] is skipped. Returns the offsets that may be lost, or `None`
+    /// if the partition has a leader without such an election.
+    ///
+    /// Equivalent to Kafka's `electLeaders` with `ElectionType.UNCLEAN`. The
+    /// [guide](crate::guide::clusters#unclean-elections) describes the consequences.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::UnknownTopic`] or [`Error::UnknownPartition`] if the partition does not exist.
+    /// - [`Error::LeaderNotAvailable`] if none of its replicas is available.
+    /// - [`Error::Closed`] if the log is closed.
+    /// - [`Error::RequestTimedOut`] or [`Error::TimedOut`] if the controller does not respond within
+    ///   [`ClusterConfig::api_timeout()`]. The outcome is unknown; [`Log::describe_cluster`] lists any loss.
+    pub fn elect_unclean_leader(&self, topic: &str, partition: u32) -> Result<Option<DataLoss>> {
+        let id = self.node().find_topic(topic, Some(partition))?.id;
+        match self.node().controller().cluster() {
+            Some(member) if member.elect_unclean_leader((id, partition))? => {
+                Ok(self.node().metadata().image().topic_by_id(id).and_then(|topic| DataLoss::find(topic, partition)))
+            }
+            _ => Ok(None),
+        }
+    }
+
+    /// Removes `loss` from [`ClusterDescription::possible_loss`] on all nodes.
+    ///
+    /// Does nothing if the partition has had another unclean election since, so that no loss is dismissed unseen.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::Closed`] if the log is closed.
+    /// - [`Error::RequestTimedOut`] or [`Error::TimedOut`] if the controller does not respond within
+    ///   [`ClusterConfig::api_timeout()`]. The call can be repeated.
+    pub fn acknowledge_data_loss(&self, loss: &DataLoss) -> Result<()> {
+        self.node().check_open()?;
+        let Some(member) = self.node().controller().cluster() else { return Ok(()) };
+        member.acknowledge_loss((loss.topic_id, loss.partition.partition), loss.leader_epoch)
     }
 
     /// Moves the leadership of each partition to its first replica, if that replica is in sync (KIP-183). Returns the

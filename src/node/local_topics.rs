@@ -8,6 +8,7 @@ use super::environment::Environment;
 use super::replica::Replica;
 use super::scheduler::Scheduler;
 use crate::config::TopicConfig;
+use crate::controller::MetadataImage;
 use crate::error::{Error, Result};
 use crate::partition::Partition;
 use crate::sync::{self, ArcCell, Notify};
@@ -119,9 +120,11 @@ pub(crate) struct Route {
     pub(crate) state: PartitionState,
     /// This node's replica, if it has one that is open.
     pub(crate) replica: Option<Arc<Replica>>,
+    /// The in-sync follower that consumers prefer to the leader.
+    preferred_follower: Option<NodeId>,
 }
 
-/// The leader of a partition.
+/// The replica that serves a request, which is the leader except for [`Route::preferred_follower`].
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Target<'a> {
     Local(&'a Arc<Replica>),
@@ -131,12 +134,40 @@ pub(crate) enum Target<'a> {
 
 impl Route {
     pub(super) const fn new(local_node: NodeId, state: PartitionState, replica: Option<Arc<Replica>>) -> Self {
-        Self { local_node, state, replica }
+        Self { local_node, state, replica, preferred_follower: None }
     }
 
     /// Creates the route to a partition of a standalone log.
     pub(crate) fn standalone(partition: Partition) -> Self {
         Self::new(NodeId(0), PartitionState::new(vec![NodeId(0)]), Some(Replica::standalone(partition)))
+    }
+
+    /// Returns `true` if this node is in the ISR.
+    pub(super) fn is_in_sync(&self) -> bool {
+        self.state.isr.contains(&self.local_node)
+    }
+
+    /// Directs consumers to an in-sync follower if it is closer than the leader (KIP-392). The partition `index` spreads
+    /// the load over several followers in this node's rack.
+    pub(super) fn prefer_closest_replica(&mut self, image: &MetadataImage, index: u32) {
+        let rack = |node: NodeId| image.node(node)?.registration.rack.as_deref();
+        let is_in_rack = |node: &NodeId| rack(*node).is_some() && rack(*node) == rack(self.local_node);
+        let closest = if self.is_in_sync() {
+            Some(self.local_node)
+        } else {
+            let nearby: Vec<_> = self.state.isr.iter().copied().filter(is_in_rack).collect();
+            self.state.leader.filter(is_in_rack).or_else(|| nearby.get(index as usize % nearby.len().max(1)).copied())
+        };
+        self.preferred_follower = closest.filter(|_| closest != self.state.leader);
+    }
+
+    /// Returns the follower that consumers prefer to the leader, if there is one.
+    #[inline]
+    pub(crate) fn preferred_follower(&self) -> Option<Target<'_>> {
+        match self.preferred_follower? {
+            node if node == self.local_node => self.replica.as_ref().map(Target::Local),
+            node => Some(Target::Remote(node)),
+        }
     }
 
     #[inline]

@@ -196,6 +196,38 @@ impl LogDir {
         Ok(true)
     }
 
+    /// Moves a partition to a directory named `<topic>-<n>.<32 hex digits>-stray`, as Kafka does.
+    ///
+    /// [`Storage`] cannot rename directories, so the files move one by one. The topic id moves last, which lets the
+    /// next call continue after a crash.
+    pub(super) fn set_aside(&self, name: &TopicPartition, topic_id: TopicId) -> Result<()> {
+        let (storage, source) = (&*self.storage, self.path(&name.to_string()));
+        let is_topic_id = |entry: &DirEntry| entry.name == partition_metadata::NAME;
+        let mut suffix = u128::from_be_bytes(topic_id.0);
+        let target = loop {
+            // The topic name is shortened so that the whole name fits in 255 bytes.
+            let target = self.path(&format!("{:.200}-{}.{suffix:032x}-stray", name.topic, name.partition));
+            if !list_or_create(storage, &target)?.iter().any(is_topic_id) {
+                break target;
+            }
+            suffix = suffix.wrapping_add(1);
+        };
+        self.sync()?;
+        let (last, first): (Vec<_>, Vec<_>) = list(storage, &source)?.into_iter().partition(is_topic_id);
+        for entries in [first, last] {
+            for entry in entries {
+                let path = source.join(&entry.name);
+                storage.rename(&path, &target.join(&entry.name)).map_err(|error| Error::io("rename", path, error))?;
+            }
+            sync_directory(storage, &target)?;
+            sync_directory(storage, &source)?;
+        }
+        trace::warn(&source, || {
+            format!("the cluster does not know topic id {topic_id}; moved the partition to {}", target.display())
+        });
+        storage.remove_directory(&source).map_err(|error| Error::io("remove", &source, error))
+    }
+
     /// Makes the directory's entries durable.
     pub(super) fn sync(&self) -> Result<()> {
         sync_directory(&*self.storage, &self.directory)

@@ -145,14 +145,26 @@ impl LogManager {
         self.checkpoints.save()
     }
 
-    /// Removes the partition directories that are not open and satisfy `is_stray`. Continues after an error.
-    pub(super) fn remove_strays(&self, is_stray: &dyn Fn(TopicId, &TopicPartition) -> bool) -> Result<()> {
+    /// Removes the partition directories that are not open and satisfy `is_stray`, and sets aside those from other
+    /// logs. Continues after an error.
+    pub(super) fn remove_strays(
+        &self,
+        image: &MetadataImage,
+        is_stray: &dyn Fn(TopicId, &TopicPartition) -> bool,
+    ) -> Result<()> {
         let topics = self.topics.snapshot();
         let is_open =
             |name: &TopicPartition| topics.get(&*name.topic).is_some_and(|topic| topic.replica(name.partition).is_ok());
         let (mut strays, mut result) = (Vec::new(), Ok(()));
         for name in self.log_dir.list_partitions()?.into_iter().filter(|name| !is_open(name)) {
             match self.log_dir.read_topic_id(&name) {
+                Ok(Some(id)) if self.is_foreign(image, &name, id) => {
+                    // If the directory has replaced a replica, the checkpoint must remain to reveal the loss.
+                    if image.topic(&name.topic).is_none() {
+                        self.checkpoints.remove(&name);
+                    }
+                    result = result.and(self.log_dir.set_aside(&name, id));
+                }
                 Ok(Some(id)) if is_stray(id, &name) => {
                     self.checkpoints.remove(&name);
                     strays.push((name, id));
@@ -172,6 +184,12 @@ impl LogManager {
         self.log_dir.sync()?;
         self.checkpoints.save()?;
         results.into_iter().fold(result, Result::and)
+    }
+
+    /// Returns `true` if a partition directory was copied in from another log, rather than left by a deleted topic.
+    fn is_foreign(&self, image: &MetadataImage, name: &TopicPartition, id: TopicId) -> bool {
+        let was_deleted_long_ago = !image.remembers_all_deletions() && self.checkpoints.contains(name);
+        image.topic_by_id(id).is_none() && !image.recently_deleted().contains(&id) && !was_deleted_long_ago
     }
 
     /// Returns `true` if a replica that is about to be opened may have lost data: it has a checkpoint, but its topic id

@@ -60,6 +60,7 @@ mod cluster;
 mod completion;
 mod controller;
 mod controller_client;
+mod conversion;
 mod environment;
 pub(crate) mod executor;
 mod flush_queue;
@@ -128,6 +129,7 @@ use crate::trace;
 use crate::types::Acks;
 
 pub(crate) use cluster::{ClusterMember, MemberOptions};
+pub(crate) use conversion::convert_to_cluster;
 pub(crate) use group_client::{GroupClient, PendingReply};
 pub(crate) use group_coordinator::LocalMember;
 pub(crate) use local_topics::{Route, Target, Topic, TopicNames, Topics};

@@ -141,6 +141,11 @@ impl ProducerIdManager {
         self.skip_below(ProducerId(max_id.map_or(0, |id| id.0.saturating_add(1))));
     }
 
+    /// Returns the id below which ids may be in use although the controller has not allocated them.
+    pub(super) fn min_id(&self) -> ProducerId {
+        ProducerId(self.available.lock().min_id)
+    }
+
     pub(super) fn skip_below(&self, min_id: ProducerId) {
         let mut available = self.available.lock();
         available.min_id = available.min_id.max(min_id.0);

@@ -89,6 +89,9 @@ impl Startup {
         let open_controller = || {
             let controller = QuorumController::open(MetadataLog::open(&log_dir, &checkpoints, clock)?, node_id)?;
             let image = controller.image();
+            if !log_dir.is_in_cluster && image.is_cluster() && image.nodes().next().is_none() {
+                return Err(log_dir.error(LogDirProblem::UnfinishedConversion));
+            }
             check_cluster_ids_match(directory, image.cluster_id(), meta.as_ref(), options.cluster_id.as_deref())?;
             match &cluster {
                 Some((_, cluster_dir)) => cluster_dir.check_metadata(&log_dir, &image)?,

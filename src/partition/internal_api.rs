@@ -11,7 +11,7 @@ use super::{Components, Partition};
 use crate::clock::MonotonicTime;
 use crate::error::Result;
 use crate::sync::{Arc, Signal};
-use crate::types::{Offset, ProducerEpoch, ProducerId};
+use crate::types::{LeaderEpoch, Offset, ProducerEpoch, ProducerId};
 
 /// Identifies an append so that its durability can be checked later, without borrowing the partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -88,6 +88,13 @@ impl Partition {
     /// Returns the largest producer id in the partition that satisfies `predicate`.
     pub(crate) fn max_producer_id(&self, predicate: impl Fn(ProducerId) -> bool) -> Option<ProducerId> {
         self.inner.producers.lock().max_producer_id(predicate)
+    }
+
+    /// Returns the highest coordinator epoch among the latest markers of the producers, or 0 if there are none.
+    pub(crate) fn max_coordinator_epoch(&self) -> LeaderEpoch {
+        LeaderEpoch(
+            self.inner.producers.lock().iter().filter_map(|(_, entry)| entry.coordinator_epoch).max().unwrap_or(0),
+        )
     }
 
     /// Returns the transactions that have no marker yet.

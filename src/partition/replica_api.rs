@@ -23,6 +23,11 @@ pub(crate) struct LogState {
 }
 
 impl LogState {
+    /// Returns the leader epoch of the offset before the log end offset, if it is known.
+    pub(crate) fn last_record_epoch(&self) -> Option<LeaderEpoch> {
+        self.epochs().iter().rfind(|(_, start)| *start < self.log_end).map(|(epoch, _)| *epoch)
+    }
+
     /// Returns each leader epoch and its start offset, in ascending order.
     pub(crate) fn epochs(&self) -> &[(LeaderEpoch, Offset)] {
         &self.view.epochs

@@ -64,6 +64,13 @@ apis! {
     27: WriteTxnMarkersRequest => WriteTxnMarkersResponse, 1..=1, flexible 1;
     28: TxnOffsetCommitRequest => TxnOffsetCommitResponse, 5..=5, flexible 3;
 
+    // Unclean elections
+    10310: ReplicaLogInfoRequest => ReplicaLogInfoResponse, 0..=0, flexible 0;
+    10311: ElectUncleanLeaderRequest => ElectUncleanLeaderResponse, 0..=0, flexible 0;
+    10312: ReportLossRequest => ReportLossResponse, 0..=0, flexible 0;
+    10313: AcknowledgeLossRequest => AcknowledgeLossResponse, 0..=0, flexible 0;
+    10314: ResolveTransactionRequest => ResolveTransactionResponse, 0..=0, flexible 0;
+
     // Topic administration
     19: CreateTopicsRequest => CreateTopicsResponse, 7..=7, flexible 5;
     20: DeleteTopicsRequest => DeleteTopicsResponse, 6..=6, flexible 4;

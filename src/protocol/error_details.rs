@@ -120,6 +120,8 @@ variants! {
         WrongNodeId { found, expected },
         MetadataLogReplaced,
         MetadataLogRolledBack,
+        UnfinishedConversion,
+        NothingToConvert,
     }
 }
 

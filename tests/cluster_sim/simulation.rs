@@ -129,7 +129,8 @@ fn check_partitions(world: &World) {
     for partition in model.partitions.values_mut() {
         partition.check_contents(&mut model.history, &mut model.trace);
     }
-    for (name, epoch) in world.cluster.log(0).describe_cluster().unwrap().possible_loss {
+    for loss in world.cluster.log(0).describe_cluster().unwrap().possible_loss {
+        let (name, epoch) = (loss.partition, loss.leader_epoch);
         let is_protected = world.plan.partitions().any(|(topic, _)| topic == name.topic);
         assert!(!is_protected, "{name} had an unclean election in epoch {epoch}");
     }

@@ -7,8 +7,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use taffrail::clock::ManualClock;
-use taffrail::config::{CleanupPolicy, Durability, Retention};
-use taffrail::{Log, Offset, Timestamp, TopicConfig};
+use taffrail::config::{CleanupPolicy, ClusterConfig, Durability, Retention};
+use taffrail::transport::InProcessNetwork;
+use taffrail::types::NodeId;
+use taffrail::{Log, LogBuilder, Offset, Timestamp, TopicConfig};
 
 const FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data/log-0.1.tar.gz");
 /// The time at which the fixture was written.
@@ -16,6 +18,10 @@ const WRITTEN_AT: Timestamp = Timestamp(1_700_000_000_000);
 
 /// Runs `check` on two copies of the fixture: one that was shut down cleanly, and one that needs recovery.
 fn with_fixture(check: impl Fn(&Log)) {
+    with_fixture_opened_by(|builder| builder().open().unwrap(), check);
+}
+
+fn with_fixture_opened_by(open: impl Fn(&dyn Fn() -> LogBuilder) -> Log, check: impl Fn(&Log)) {
     for clean_shutdown in [true, false] {
         let directory = tempfile::tempdir().unwrap();
         assert!(Command::new("tar").args(["-xzf", FIXTURE, "-C"]).arg(directory.path()).status().unwrap().success());
@@ -23,7 +29,7 @@ fn with_fixture(check: impl Fn(&Log)) {
             std::fs::remove_file(directory.path().join(".kafka_cleanshutdown")).unwrap();
         }
         let clock = Arc::new(ManualClock::at(WRITTEN_AT));
-        let log = Log::builder(directory.path()).clock(clock).background_threads(false).open().unwrap();
+        let log = open(&|| Log::builder(directory.path()).clock(clock.clone()).background_threads(false));
         assert!(log.recovery_problems().is_empty() && log.group_load_errors().is_empty());
         check(&log);
         log.close().unwrap();
@@ -79,5 +85,30 @@ fn open_transaction_is_aborted_by_the_next_producer() {
         log.tick();
         expected.push("8:after-open");
         assert_eq!(read_committed(log, "orders", 0), expected);
+    });
+}
+
+#[test]
+fn fixture_becomes_the_first_node_of_a_cluster() {
+    let convert = |builder: &dyn Fn() -> LogBuilder| {
+        let (id, cluster) = (NodeId(1), ClusterConfig::new("shop", [NodeId(1)]));
+        builder().convert_to_cluster(id, &cluster).unwrap();
+        let log = builder().cluster(id, cluster, InProcessNetwork::new().join(id)).open().unwrap();
+        log.wait_for_nodes(1, Duration::MAX).unwrap();
+        log.tick();
+        log
+    };
+    with_fixture_opened_by(convert, |log| {
+        assert_eq!(log.list_topics(), ["orders", "profiles"]);
+        assert_eq!(log.describe_cluster().unwrap().possible_loss, []);
+        assert_eq!(log.describe_topic("profiles").unwrap().config.partition.cleanup_policy, CleanupPolicy::Compact);
+        assert_eq!(log.describe_group("billing").unwrap().offsets[0].committed.offset, Offset(2));
+        let orders = log.partition("orders", 0).unwrap();
+        assert_eq!(orders.last_stable_offset(), Offset(7));
+        log.transactional_producer("checkout").open().unwrap().close().unwrap();
+        let mut reader = log.reader().partitions([("orders", 0)]).open().unwrap();
+        let polls = std::iter::from_fn(|| Some(reader.try_poll().unwrap()).filter(|records| !records.is_empty()));
+        let offsets = polls.flat_map(|records| records.iter().map(|record| record.offset().0).collect::<Vec<_>>());
+        assert_eq!(offsets.collect::<Vec<_>>(), [0, 1, 2, 3, 8]);
     });
 }

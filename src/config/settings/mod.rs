@@ -124,6 +124,11 @@ const SETTINGS: &[Setting] = &[
         apply: |config, text| set(&mut config.min_insync_replicas, parse_number(text, "replicas").map(Some)),
     },
     Setting {
+        name: "unclean.leader.election.enable",
+        format: |config| format_enum(BOOLEAN, config.unclean_leader_election),
+        apply: |config, text| set(&mut config.unclean_leader_election, parse_enum(BOOLEAN, text)),
+    },
+    Setting {
         name: "taffrail.durability",
         format: |config| format_enum(DURABILITY, config.partition.durability),
         apply: |config, text| set(&mut config.partition.durability, parse_enum(DURABILITY, text)),
@@ -169,6 +174,8 @@ const SETTINGS: &[Setting] = &[
         apply: |config, text| set(&mut config.partition.max_decompressed_bytes, parse_number(text, "bytes")),
     },
 ];
+
+const BOOLEAN: &[(&str, bool)] = &[("true", true), ("false", false)];
 
 const CLEANUP_POLICY: &[(&str, CleanupPolicy)] = &[
     ("delete", CleanupPolicy::Delete),

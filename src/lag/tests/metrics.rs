@@ -97,7 +97,7 @@ impl Recorder for TestRecorder {
     }
 }
 
-/// Runs a workload that emits every metric at least once.
+/// Runs a workload that emits every metric of a standalone log at least once.
 fn run_workload() -> Fixture {
     let fixture = Fixture::new();
     fixture.create_topic("t", 2, retention_secs(100).hold_for_groups(["billing"], 3 * BATCH_BYTES));
@@ -124,7 +124,8 @@ fn run_workload() -> Fixture {
 fn every_declared_metric_is_emitted() {
     let recorder = TestRecorder::default();
     with_local_recorder(&recorder, run_workload);
-    for metric in ALL {
+    // `tests/features/cluster_metrics.rs` checks the metrics that need several nodes.
+    for metric in ALL.iter().filter(|metric| !metric.name.starts_with("taffrail_cluster_")) {
         let values = recorder.values.lock();
         let mut keys = values.keys().filter(|key| key.starts_with(&format!("{}{{", metric.name))).peekable();
         assert!(keys.peek().is_some(), "{} was never emitted", metric.name);

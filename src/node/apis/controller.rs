@@ -8,21 +8,25 @@ use std::num::NonZeroU64;
 use std::sync::Arc;
 
 use crate::config::TopicConfig;
-use crate::controller::{Command, IsrChange, PRODUCER_ID_BLOCK_SIZE, Registration, ReplicaReport, Reply, is_internal};
+use crate::controller::{
+    Command, IsrChange, PRODUCER_ID_BLOCK_SIZE, Registration, ReplicaReport, Reply, UncleanElection, is_internal,
+};
 use crate::error::{Error, Result};
 use crate::node::cluster::{ControllerService, TOPIC_RESOURCE, is_unavailable};
 use crate::node::router::{RequestContext, Router};
 use crate::protocol::{
-    AllocateProducerIdsRequest, AllocateProducerIdsResponse, AlterConfigsRequest, AlterConfigsResourceResponse,
-    AlterConfigsResponse, AlterPartitionData, AlterPartitionReassignmentsRequest, AlterPartitionReassignmentsResponse,
-    AlterPartitionRequest, AlterPartitionResponse, AlterPartitionResult, AlterPartitionTopicResult,
-    BrokerHeartbeatRequest, BrokerHeartbeatResponse, BrokerRegistrationRequest, BrokerRegistrationResponse,
-    ConfigEntry, CordonNodeRequest, CordonNodeResponse, CreatableTopic, CreatableTopicResult, CreatePartitionsRequest,
-    CreatePartitionsResponse, CreatePartitionsTopicResult, CreateTopicsRequest, CreateTopicsResponse,
-    DeletableTopicResult, DeleteTopicsRequest, DeleteTopicsResponse, ElectLeadersRequest, ElectLeadersResponse,
-    FetchMetadataRequest, FetchMetadataResponse, FetchSnapshotPartitionResult, FetchSnapshotRequest,
-    FetchSnapshotResponse, FetchSnapshotTopicResult, QuorumMessageRequest, QuorumMessageResponse,
-    ReportReplicasRequest, ReportReplicasResponse, Request, UnregisterBrokerRequest, UnregisterBrokerResponse,
+    AcknowledgeLossRequest, AcknowledgeLossResponse, AllocateProducerIdsRequest, AllocateProducerIdsResponse,
+    AlterConfigsRequest, AlterConfigsResourceResponse, AlterConfigsResponse, AlterPartitionData,
+    AlterPartitionReassignmentsRequest, AlterPartitionReassignmentsResponse, AlterPartitionRequest,
+    AlterPartitionResponse, AlterPartitionResult, AlterPartitionTopicResult, BrokerHeartbeatRequest,
+    BrokerHeartbeatResponse, BrokerRegistrationRequest, BrokerRegistrationResponse, ConfigEntry, CordonNodeRequest,
+    CordonNodeResponse, CreatableTopic, CreatableTopicResult, CreatePartitionsRequest, CreatePartitionsResponse,
+    CreatePartitionsTopicResult, CreateTopicsRequest, CreateTopicsResponse, DeletableTopicResult, DeleteTopicsRequest,
+    DeleteTopicsResponse, ElectLeadersRequest, ElectLeadersResponse, ElectUncleanLeaderRequest,
+    ElectUncleanLeaderResponse, FetchMetadataRequest, FetchMetadataResponse, FetchSnapshotPartitionResult,
+    FetchSnapshotRequest, FetchSnapshotResponse, FetchSnapshotTopicResult, QuorumMessageRequest, QuorumMessageResponse,
+    ReportLossRequest, ReportLossResponse, ReportReplicasRequest, ReportReplicasResponse, Request,
+    UnregisterBrokerRequest, UnregisterBrokerResponse,
 };
 use crate::types::{NodeId, ProducerId, TopicId, check_topic_name};
 
@@ -33,6 +37,9 @@ pub(in crate::node) fn register(router: &Router, service: &Arc<ControllerService
     add(router, service, Handler::heartbeat);
     add(router, service, Handler::alter_partition);
     add(router, service, Handler::report_replicas);
+    add(router, service, Handler::elect_unclean_leader);
+    add(router, service, Handler::report_loss);
+    add(router, service, Handler::acknowledge_loss);
     add(router, service, Handler::allocate_producer_ids);
     add(router, service, Handler::alter_reassignments);
     add(router, service, Handler::cordon_node);
@@ -136,6 +143,33 @@ impl Handler {
             .await?;
         let Reply::ReplicasReported { metadata_version } = reply else { return Err(UNEXPECTED_REPLY) };
         Ok(ReportReplicasResponse { metadata_version })
+    }
+
+    async fn elect_unclean_leader(self, request: ElectUncleanLeaderRequest) -> Result<ElectUncleanLeaderResponse> {
+        let ElectUncleanLeaderRequest {
+            topic_id,
+            partition,
+            leader_epoch,
+            node,
+            node_epoch,
+            log_end_offset,
+            is_automatic,
+        } = request;
+        let election =
+            UncleanElection { topic_id, partition, leader_epoch, node, node_epoch, log_end_offset, is_automatic };
+        self.service.execute(Command::ElectUncleanLeader(election)).await.map(|_| ElectUncleanLeaderResponse {})
+    }
+
+    async fn report_loss(self, request: ReportLossRequest) -> Result<ReportLossResponse> {
+        let ReportLossRequest { topic_id, partition, epoch, first_offset, end_offset } = request;
+        let command = Command::ReportLoss { partition: (topic_id, partition), epoch, first_offset, end_offset };
+        self.service.execute(command).await.map(|_| ReportLossResponse {})
+    }
+
+    async fn acknowledge_loss(self, request: AcknowledgeLossRequest) -> Result<AcknowledgeLossResponse> {
+        let command =
+            Command::AcknowledgeLoss { partition: (request.topic_id, request.partition), epoch: request.epoch };
+        self.service.execute(command).await.map(|_| AcknowledgeLossResponse {})
     }
 
     async fn allocate_producer_ids(self, request: AllocateProducerIdsRequest) -> Result<AllocateProducerIdsResponse> {

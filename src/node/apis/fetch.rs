@@ -38,6 +38,7 @@ async fn fetch(reads: Arc<ReadService>, client: NodeId, request: FetchRequest) -
             spec: FetchSpec {
                 offset: partition.fetch_offset,
                 last_epoch: partition.last_fetched_epoch,
+                from_follower: partition.from_follower,
                 max_bytes: partition.partition_max_bytes as usize,
             },
         }));

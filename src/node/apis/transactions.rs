@@ -1,4 +1,4 @@
-//! Handles `InitProducerId`, `AddPartitionsToTxn`, `EndTxn` and `WriteTxnMarkers`.
+//! Handles `InitProducerId`, `AddPartitionsToTxn`, `EndTxn`, `WriteTxnMarkers` and `ResolveTransaction`.
 
 use std::sync::Arc;
 
@@ -8,8 +8,8 @@ use crate::node::txn_coordinator::{ClusterCoordinator, TxnRequest, expect_identi
 use crate::node::txn_marker::TxnMarkerEntry;
 use crate::protocol::{
     AddPartitionsToTxnRequest, AddPartitionsToTxnResponse, EndTxnRequest, EndTxnResponse, InitProducerIdRequest,
-    InitProducerIdResponse, PartitionError, TopicErrors, WritableTxnMarkerResult, WriteTxnMarkersRequest,
-    WriteTxnMarkersResponse,
+    InitProducerIdResponse, PartitionError, ResolveTransactionRequest, ResolveTransactionResponse, TopicErrors,
+    WritableTxnMarkerResult, WriteTxnMarkersRequest, WriteTxnMarkersResponse,
 };
 use crate::record::control::{TransactionResult, TransactionVersion};
 use crate::state_machine::ProducerIdentity;
@@ -28,6 +28,8 @@ pub(in crate::node) fn register(router: &Router, coordinator: &Arc<ClusterCoordi
     router.register(move |context, request| end_txn(Arc::clone(&this), context, request));
     let this = Arc::clone(coordinator);
     router.register(move |_, request| write_markers(Arc::clone(&this), request));
+    let this = Arc::clone(coordinator);
+    router.register(move |_, request| resolve(Arc::clone(&this), request));
 }
 
 async fn init_producer_id(
@@ -102,6 +104,19 @@ async fn write_markers(
     });
     let result = WritableTxnMarkerResult { producer_id: marker.producer_id, topics: topics.collect() };
     Ok(WriteTxnMarkersResponse { markers: vec![result] })
+}
+
+async fn resolve(
+    coordinator: Arc<ClusterCoordinator>,
+    message: ResolveTransactionRequest,
+) -> Result<ResolveTransactionResponse> {
+    let producer = ProducerIdentity { id: message.producer_id, epoch: message.producer_epoch };
+    let partition = TopicPartition { topic: message.topic, partition: message.partition };
+    let result = coordinator.resolve(message.state_partition, producer, &partition).await?;
+    Ok(ResolveTransactionResponse {
+        is_pending: result.is_none(),
+        is_committed: result == Some(TransactionResult::Committed),
+    })
 }
 
 /// Validates one topic of a request, and appends its partitions to `partitions`.

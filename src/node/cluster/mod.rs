@@ -13,6 +13,7 @@
 
 mod connection;
 mod directory;
+mod events;
 mod fetcher;
 mod lifecycle;
 mod node_state;
@@ -20,6 +21,7 @@ mod publisher;
 mod replica_loader;
 mod service;
 mod topic_admin;
+mod unclean;
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -31,6 +33,7 @@ use self::lifecycle::Lifecycle;
 use self::publisher::MetadataPublisher;
 use self::replica_loader::ReplicaLoader;
 use self::topic_admin::TopicAdmin;
+use self::unclean::UncleanElections;
 use super::controller::QuorumController;
 use super::environment::Environment;
 use super::executor::{BoxFuture, Task, race};
@@ -48,10 +51,11 @@ use crate::protocol::{
     group_by_topic,
 };
 use crate::trace;
-use crate::types::{NodeId, TopicId};
+use crate::types::{LeaderEpoch, NodeId, TopicId};
 
 pub(super) use connection::is_unavailable;
 pub(super) use directory::ClusterDirectory;
+pub(super) use node_state::NodeState;
 pub(super) use service::ControllerService;
 pub(super) use topic_admin::TOPIC_RESOURCE;
 
@@ -84,6 +88,7 @@ pub(crate) struct ClusterMember {
     scheduler: Arc<Scheduler>,
     connection: Arc<ControllerConnection>,
     publisher: Arc<MetadataPublisher>,
+    unclean: Arc<UncleanElections>,
     lifecycle: Lifecycle,
     service: Option<Arc<ControllerService>>,
 }
@@ -130,7 +135,15 @@ impl ClusterMember {
             loader,
         ));
         let lifecycle = Lifecycle::new(Arc::clone(env), Arc::clone(&connection), Arc::clone(&publisher), registration);
+        let unclean = UncleanElections {
+            node_id: id,
+            connection: Arc::clone(&connection),
+            publisher: Arc::clone(&publisher),
+            router: Arc::clone(router),
+            topics: Arc::clone(log_manager.topics()),
+        };
         let member = Arc::new(Self {
+            unclean: unclean.start(),
             env: Arc::clone(env),
             scheduler: Arc::clone(scheduler),
             connection,
@@ -228,6 +241,16 @@ impl ClusterMember {
     /// Like [`Self::execute`], for an application thread.
     pub(crate) fn execute_blocking(&self, command: Command) -> Result<Reply> {
         self.block_on(|deadline| self.execute(command, deadline))
+    }
+
+    /// Gives a partition a leader. Returns `false` if that needed no unclean election.
+    pub(crate) fn elect_unclean_leader(&self, partition: (TopicId, u32)) -> Result<bool> {
+        self.block_on(|deadline| self.unclean.elect(partition, deadline))
+    }
+
+    /// Clears a partition's loss report if `epoch` is that of its latest unclean election.
+    pub(crate) fn acknowledge_loss(&self, partition: (TopicId, u32), epoch: LeaderEpoch) -> Result<()> {
+        self.block_on(|deadline| self.unclean.acknowledge(partition, epoch, deadline))
     }
 
     /// Waits until this node has applied the committed metadata. Fails early if the controller does not respond.

@@ -15,7 +15,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::controller::MetadataPosition;
+use crate::controller::{MetadataImage, MetadataPosition};
 use crate::error::{Corruption, Error, LogDirProblem, Result};
 use crate::node::log_dir::{LogDir, NODE_STATE_FILE};
 use crate::node::replica::PartitionId;
@@ -29,7 +29,7 @@ const MAX_BOOT_ID_BYTES: usize = 1024;
 
 /// The content of `node.taffrail`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct NodeState {
+pub(in crate::node) struct NodeState {
     pub(super) directory_id: [u8; 16],
     /// The id of the metadata log that this directory follows. A reformatted controller has a different id and none of
     /// the topics, so applying its metadata would delete every local replica.
@@ -57,6 +57,15 @@ impl NodeState {
         let state = Self { directory_id: new_directory_id, ..Self::default() };
         state.write(log_dir)?;
         Ok(state)
+    }
+
+    /// Creates the file for a standalone log whose metadata has been converted to `image`.
+    pub(in crate::node) fn create_converted(
+        log_dir: &LogDir,
+        directory_id: [u8; 16],
+        image: &MetadataImage,
+    ) -> Result<()> {
+        Self { directory_id, log_id: image.log_id(), applied: image.position(), ..Self::default() }.write(log_dir)
     }
 
     /// Records a start. Unsynced writes survive an unclean shutdown only if the operating system kept running.

@@ -10,6 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use super::events::report_changes;
 use super::node_state::NodeState;
 use crate::controller::{MetadataImage, PartitionImage, ReplicaReport, TopicImage};
 use crate::error::{CloseReason, Result};
@@ -128,7 +129,7 @@ impl ReplicaLoader {
         let changed: Vec<_> = image.topics().filter(needs_update).collect();
         self.open_assigned(&changed, &current);
         let updated: Vec<_> =
-            changed.iter().filter_map(|topic| self.update_topic(topic, &current, reconfigure_all)).collect();
+            changed.iter().filter_map(|topic| self.update_topic(image, topic, &current, reconfigure_all)).collect();
         self.save_state();
         self.log_manager.set_needs_recovery(!self.withheld.is_empty());
         self.replicas.apply_image(image, node_epoch);
@@ -138,6 +139,7 @@ impl ReplicaLoader {
             topics.extend(updated.into_iter().map(|topic| (Arc::clone(&topic.name), Arc::new(topic))));
             self.log_manager.topics().publish(topics);
         }
+        report_changes(&self.env, &previous, image);
         // Deleting files can be slow, so clients learn of the new leaders first.
         self.close_unassigned(image);
         self.remove_strays(image);
@@ -226,7 +228,7 @@ impl ReplicaLoader {
         let withheld: BTreeSet<_> = self.withheld.keys().copied().filter(|id| self.is_unassigned(image, *id)).collect();
         self.close_withheld(CloseReason::ReplicaRemoved, |id| withheld.contains(id));
         if self.has_strays || !withheld.is_empty() {
-            let result = self.log_manager.remove_strays(&|id, name| {
+            let result = self.log_manager.remove_strays(image, &|id, name| {
                 image
                     .topic_by_id(id)
                     .is_none_or(|topic| topic.name == name.topic && self.is_unassigned(image, (id, name.partition)))
@@ -323,21 +325,19 @@ impl ReplicaLoader {
     }
 
     /// Reconfigures a topic's replicas and releases the usable ones. Returns the new topic if anything changed.
-    fn update_topic(&mut self, metadata: &TopicImage, current: &Topics, reconfigure: bool) -> Option<Topic> {
+    fn update_topic(
+        &mut self,
+        image: &MetadataImage,
+        metadata: &TopicImage,
+        current: &Topics,
+        reconfigure: bool,
+    ) -> Option<Topic> {
         let existing = current.get(metadata.name.as_str());
         let has_new_config = existing.is_none_or(|topic| topic.config != metadata.config);
         let mut is_changed = has_new_config;
         let mut routes = Vec::with_capacity(metadata.partitions.len());
         for (index, partition) in (0..).zip(&metadata.partitions) {
             let previous = existing.and_then(|topic| topic.routes.get(index as usize));
-            let epoch = partition.state.leader_epoch;
-            if partition.unclean_leader_epoch == Some(epoch)
-                && previous.is_none_or(|route| route.state.leader_epoch != epoch)
-            {
-                trace::warn(self.env.directory(), || {
-                    format!("{}-{index} may have lost committed records before leader epoch {epoch}", metadata.name)
-                });
-            }
             let released = self.release((metadata.id, index));
             let released = released.map(|partition| self.replicas.create_replica(metadata.id, partition));
             is_changed |= released.is_some() || previous.is_none_or(|route| route.state != partition.state);
@@ -347,7 +347,11 @@ impl ReplicaLoader {
                 let result = replica.partition().apply_config(metadata.config.partition_config());
                 self.has_stale_config |= !self.succeeded("reconfigure a partition", result);
             }
-            routes.push(Route::new(self.env.node_id(), partition.state.clone(), replica));
+            let mut route = Route::new(self.env.node_id(), partition.state.clone(), replica);
+            if self.env.cluster().is_some_and(|cluster| cluster.fetch_from_followers) {
+                route.prefer_closest_replica(image, index);
+            }
+            routes.push(route);
         }
         is_changed.then(|| Topic {
             name: metadata.name.as_str().into(),

@@ -18,6 +18,7 @@ pub(super) fn fetch_request(queries: &[PartitionQuery<FetchSpec>], limits: Fetch
         current_leader_epoch: query.leader_epoch,
         fetch_offset: query.spec.offset,
         last_fetched_epoch: query.spec.last_epoch,
+        from_follower: query.spec.from_follower,
         partition_max_bytes: saturate(query.spec.max_bytes),
         ..FetchPartition::default()
     });

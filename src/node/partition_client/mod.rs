@@ -18,6 +18,8 @@ use crate::error::{Error, Result};
 use crate::partition::RawFetch;
 use crate::types::{IsolationLevel, LeaderEpoch, NodeId, Offset};
 
+/// How long a consumer waits for a follower, in addition to the long poll, before it fetches from the leader.
+const FOLLOWER_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout of calls with [`RetryPolicy::BestEffort`].
 const BEST_EFFORT_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -69,9 +71,15 @@ impl PartitionClient {
         limits: FetchLimits,
     ) -> Vec<Result<RawFetch>> {
         let request = messages::fetch_request(queries, limits);
+        let has_follower = queries.iter().any(|query| query.spec.from_follower);
         let mut backoff = self.router.backoff();
         loop {
-            let response = self.router.call(node, &request, self.env.request_deadline()).await;
+            let deadline = if has_follower {
+                self.executor.now().after(limits.max_wait).after(FOLLOWER_TIMEOUT)
+            } else {
+                self.env.request_deadline()
+            };
+            let response = self.router.call(node, &request, deadline).await;
             match response.and_then(|response| messages::fetch_results(queries, response)) {
                 Ok(results) if limits.max_wait.is_zero() || has_progress_or_error(queries, &results) => return results,
                 Ok(_) => {
@@ -80,7 +88,9 @@ impl PartitionClient {
                     // so that idle consumers cannot starve it.
                     yield_now().await;
                 }
-                Err(error) if is_routing_error(&error) => self.executor.sleep(backoff.next_delay()).await,
+                Err(error) if is_routing_error(&error) && !has_follower => {
+                    self.executor.sleep(backoff.next_delay()).await
+                }
                 Err(error) => return vec![Err(error); queries.len()],
             }
         }

@@ -9,6 +9,7 @@ use super::{FetchSpec, PartitionQuery};
 use crate::error::Result;
 use crate::node::executor::current_waker;
 use crate::node::local_topics::LocalTopics;
+use crate::node::replica::Replica;
 use crate::node::router::is_routing_error;
 use crate::partition::{RawFetch, ReadOptions};
 use crate::sync::Mutex;
@@ -37,9 +38,14 @@ pub(super) fn read(
     let mut remaining = limits.max_bytes.clamp(1, MAX_FETCH_BYTES);
     let mut results = Vec::new();
     for query in queries {
-        let FetchSpec { offset, last_epoch, max_bytes } = query.spec;
+        let FetchSpec { offset, last_epoch, max_bytes, from_follower } = query.spec;
         let options = ReadOptions::new().isolation_level(limits.isolation).max_bytes(max_bytes.min(remaining));
-        let result = query.read(topics, |replica| replica.partition().read_raw(offset, last_epoch, options));
+        let read = |replica: &Replica| replica.partition().read_raw(offset, last_epoch, options);
+        let result = if from_follower {
+            query.follower(topics).and_then(|replica| read(&replica))
+        } else {
+            query.read(topics, read)
+        };
         remaining = remaining.saturating_sub(result.as_ref().map_or(0, |fetched| fetched.records.len()));
         results.push(result);
         if remaining == 0 {
@@ -52,11 +58,12 @@ pub(super) fn read(
 /// Returns whether the consumer can act on any of the results.
 ///
 /// Routing errors do not count. They are resolved by a metadata change on the consumer's node or on the serving node,
-/// and both nodes already watch for such changes.
+/// and both nodes already watch for such changes. Every error from a follower counts, because the consumer then
+/// fetches from the leader.
 pub(crate) fn has_progress_or_error(queries: &[PartitionQuery<FetchSpec>], results: &[Result<RawFetch>]) -> bool {
     queries.iter().zip(results).any(|(query, result)| match result {
         Ok(fetched) => fetched.next_offset > query.spec.offset,
-        Err(error) => !is_routing_error(error),
+        Err(error) => query.spec.from_follower || !is_routing_error(error),
     })
 }
 

@@ -1,4 +1,5 @@
 //! Serves clients' reads from the partitions that this node leads: fetches, offset lookups and statistics.
+//! An in-sync follower serves only the fetches that ask for a follower.
 //!
 //! A leader does not learn at once that it has been replaced. The records that it returns are still committed, but its
 //! end offsets are out of date. It therefore *confirms* its leadership before it returns a result that depends on them.
@@ -49,6 +50,16 @@ impl<T> PartitionQuery<T> {
         replica.check_leader(self.leader_epoch).map(|()| replica)
     }
 
+    /// Returns the local replica if it is an in-sync follower that can serve consumers in the expected epoch.
+    fn follower(&self, topics: &LocalTopics) -> Result<Arc<Replica>> {
+        let topic = topics.get_by_id(self.topic_id)?;
+        let replica = topic.replica(self.partition)?;
+        if !topic.route(self.partition)?.is_in_sync() {
+            return Err(Error::NotLeader { partition: replica.partition().name().clone() });
+        }
+        replica.check_readable_follower(self.leader_epoch).map(|()| Arc::clone(replica))
+    }
+
     fn replica(&self, topics: &LocalTopics) -> Result<Arc<Replica>> {
         topics.get_by_id(self.topic_id)?.replica(self.partition).cloned()
     }
@@ -77,6 +88,8 @@ pub(crate) struct FetchSpec {
     /// The leader epoch of the record before `offset` (KIP-320).
     pub(crate) last_epoch: Option<LeaderEpoch>,
     pub(crate) max_bytes: usize,
+    /// Whether to read from an in-sync follower instead of the leader (KIP-392).
+    pub(crate) from_follower: bool,
 }
 
 /// Answers queries from local and remote clients. Results are in the order of the queries.

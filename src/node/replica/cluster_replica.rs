@@ -9,6 +9,7 @@
 use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::num::NonZeroU64;
+use std::ops::Range;
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
 use std::task::{Poll, Waker};
@@ -90,7 +91,7 @@ impl ClusterReplica {
         executor: Arc<Executor>,
         controller: Arc<ControllerQueues>,
     ) -> Self {
-        let log = ReplicatedLog { id, partition: partition.clone(), replication };
+        let log = ReplicatedLog { id, partition: partition.clone(), replication, last_truncation: None };
         let state = Mutex::new(State { log, role: Role::Inactive, assignment: None, notified: [Offset::ZERO; 3] });
         Self { id, partition, executor, controller, state, changed: Notify::default(), waker: OnceLock::new() }
     }
@@ -365,6 +366,17 @@ impl ClusterReplica {
 
     // The follower
 
+    pub(super) fn check_readable_follower(&self, expected: Option<LeaderEpoch>) -> Result<()> {
+        let state = self.state.lock();
+        state.check_epoch(expected)?;
+        match &state.role {
+            Role::Follower(follower) if self.partition.is_writable() && !follower.is_stalled(self.executor.now()) => {
+                Ok(())
+            }
+            _ => Err(Error::NotLeader { partition: self.partition.name().clone() }),
+        }
+    }
+
     /// Returns the fetch that `fetcher` should send, or `None` if the partition must not be in its session.
     pub(crate) fn next_fetch(&self, fetcher: &Arc<WorkQueue>) -> Option<PartitionFetch> {
         self.with_follower(|follower, log| follower.next_fetch(log, fetcher, self.executor.now()))?
@@ -372,6 +384,14 @@ impl ClusterReplica {
 
     pub(crate) fn on_fetch_response(&self, fetch: &PartitionFetch, response: Result<PartitionResponse>) {
         self.with_follower(|follower, log| follower.on_response(log, fetch, response, self.executor.now()));
+    }
+
+    /// Returns the offsets that this replica had before the election in `epoch`, and has had to remove since.
+    pub(crate) fn offsets_lost_to(&self, epoch: LeaderEpoch) -> Option<Range<Offset>> {
+        let state = self.state.lock();
+        let truncation = state.log.last_truncation.as_ref()?;
+        (truncation.last_record_epoch < Some(epoch) && epoch <= truncation.leader_epoch)
+            .then(|| truncation.offsets.clone())
     }
 
     fn with_follower<T>(&self, operation: impl FnOnce(&mut Follower, &mut ReplicatedLog) -> T) -> Option<T> {

@@ -17,6 +17,8 @@ const MAX_FETCH_BYTES: u32 = 1 << 20;
 /// The first retry delay. It is short, because the usual error is that the leader has yet to apply the latest metadata.
 const MIN_BACKOFF: Duration = Duration::from_millis(5);
 const MAX_BACKOFF: Duration = Duration::from_millis(500);
+/// How long a follower serves consumers while its high watermark is stuck below its log end offset.
+const MAX_HIGH_WATERMARK_DELAY: Duration = Duration::from_secs(1);
 
 /// A follower's state within one leader epoch.
 #[derive(Debug)]
@@ -34,6 +36,8 @@ pub(super) struct Follower {
     retry_at: Option<MonotonicTime>,
     backoff: Duration,
     has_logged_error: bool,
+    /// The high watermark and the time since which it has been below the log end offset.
+    awaiting_commit: Option<(Offset, MonotonicTime)>,
 }
 
 impl Follower {
@@ -48,6 +52,7 @@ impl Follower {
             retry_at: None,
             backoff: MIN_BACKOFF,
             has_logged_error: false,
+            awaiting_commit: None,
         }
     }
 
@@ -55,11 +60,20 @@ impl Follower {
         self.epoch
     }
 
+    /// Returns `true` if the leader may have committed records that this replica has, without being able to tell it.
+    /// Such a follower can stay in the ISR, because it lacks no records.
+    pub(super) fn is_stalled(&self, now: MonotonicTime) -> bool {
+        self.awaiting_commit.is_some_and(|(_, since)| now.since(since) > MAX_HIGH_WATERMARK_DELAY)
+    }
+
     /// Wakes the fetcher if the leader needs a new position. Returns the next time to poll.
     pub(super) fn poll(&mut self, log: &ReplicatedLog, now: MonotonicTime) -> Option<MonotonicTime> {
         self.retry_at.take_if(|time| *time <= now);
         self.recheck_pins_at.take_if(|time| *time <= now);
         let offsets = log.partition.log_state();
+        let unchanged = self.awaiting_commit.filter(|(high_watermark, _)| *high_watermark == offsets.high_watermark);
+        self.awaiting_commit =
+            (offsets.high_watermark < offsets.log_end).then(|| unchanged.unwrap_or((offsets.high_watermark, now)));
         let has_changed = self.reported != Some(view(&offsets).fetch_position())
             || self.reported_synced_offset != log.partition.synced_offset()
             || self.can_advance_log_start(&offsets);
@@ -153,9 +167,13 @@ impl Follower {
                 self.target_log_start = log_start_offset;
                 appended?;
             }
-            FollowerAction::Truncate(offset) => truncate(partition, offset)?,
+            FollowerAction::Truncate(offset) => {
+                truncate(partition, offset)?;
+                log.record_truncation(&before, self.epoch);
+            }
             FollowerAction::Restart(offset) if offset <= summary.log_end_offset => {
                 partition.truncate_fully_and_start_at(offset)?;
+                log.record_truncation(&before, self.epoch);
             }
             FollowerAction::Retry => return Ok(false),
             FollowerAction::Append { .. } | FollowerAction::Restart(_) => {
@@ -165,7 +183,7 @@ impl Follower {
             }
         }
         Ok(!response.changes_position()
-            || view(&partition.log_state()).fetch_position() != view(&before).fetch_position())
+            || view(&log.partition.log_state()).fetch_position() != view(&before).fetch_position())
     }
 
     fn on_error(&mut self, log: &ReplicatedLog, error: &Error, now: MonotonicTime) {

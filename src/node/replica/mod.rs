@@ -57,6 +57,11 @@ impl Replica {
         self.cluster().map_or(Ok(()), |replica| replica.check_leader(expected))
     }
 
+    /// Fails unless this replica follows in the `expected` epoch and its high watermark keeps up with the leader's.
+    pub(crate) fn check_readable_follower(&self, expected: Option<LeaderEpoch>) -> Result<()> {
+        self.cluster().map_or(Ok(()), |replica| replica.check_readable_follower(expected))
+    }
+
     /// Fails unless this replica is the leader and its ISR is large enough to commit records.
     #[inline]
     pub(crate) fn check_min_isr(&self) -> Result<()> {

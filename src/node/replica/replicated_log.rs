@@ -1,5 +1,7 @@
 //! The state and the messages that leaders and followers have in common.
 
+use std::ops::Range;
+
 use bytes::Bytes;
 
 use super::work_queue::PartitionId;
@@ -13,6 +15,28 @@ pub(super) struct ReplicatedLog {
     pub(super) id: PartitionId,
     pub(super) partition: Partition,
     pub(super) replication: Box<dyn Replication>,
+    pub(super) last_truncation: Option<Truncation>,
+}
+
+impl ReplicatedLog {
+    /// Records that the log was truncated from the state `before`, to match the leader of `leader_epoch`.
+    pub(super) fn record_truncation(&mut self, before: &LogState, leader_epoch: LeaderEpoch) {
+        let offsets = self.partition.log_end_offset()..before.log_end;
+        match &mut self.last_truncation {
+            _ if offsets.is_empty() => {}
+            // Finding the point of divergence can take several rounds.
+            Some(last) if last.leader_epoch == leader_epoch => last.offsets.start = offsets.start,
+            last => *last = Some(Truncation { leader_epoch, last_record_epoch: before.last_record_epoch(), offsets }),
+        }
+    }
+}
+
+/// The records that a follower removed because the leader of `leader_epoch` did not have them.
+#[derive(Debug)]
+pub(super) struct Truncation {
+    pub(super) leader_epoch: LeaderEpoch,
+    pub(super) last_record_epoch: Option<LeaderEpoch>,
+    pub(super) offsets: Range<Offset>,
 }
 
 /// One partition of a follower's fetch.

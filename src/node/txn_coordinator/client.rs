@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use super::cluster::ClusterCoordinator;
+use super::hanging::HangingTransactions;
 use super::marker_channel::MarkerChannel;
 use super::request::TxnRequest;
 use super::standalone::StandaloneCoordinator;
@@ -67,10 +68,32 @@ impl TransactionClient {
             let (env, scheduler, topics) = (Arc::clone(&env), Arc::clone(&scheduler), Arc::clone(&topics));
             if env.cluster().is_some() {
                 let (executor, router) = (Arc::clone(scheduler.executor()), Arc::clone(&router));
-                let markers =
-                    MarkerChannel::new(Arc::clone(&env), Arc::clone(&executor), Arc::clone(&topics), router, groups);
+                let markers = MarkerChannel::new(
+                    Arc::clone(&env),
+                    Arc::clone(&executor),
+                    Arc::clone(&topics),
+                    Arc::clone(&router),
+                    groups,
+                );
                 let runtime = CoordinatorRuntime::new(Arc::clone(&env), scheduler, Arc::clone(&topics), controller);
-                Coordinator::Cluster(ClusterCoordinator::new(env, executor, topics, producer_ids, markers, runtime))
+                let coordinator = ClusterCoordinator::new(
+                    Arc::clone(&env),
+                    Arc::clone(&executor),
+                    Arc::clone(&topics),
+                    producer_ids,
+                    markers,
+                    runtime,
+                );
+                let hanging = HangingTransactions {
+                    env,
+                    executor: Arc::clone(&executor),
+                    router,
+                    metadata,
+                    topics,
+                    coordinator: Arc::clone(&coordinator),
+                };
+                executor.spawn(hanging.run()).detach();
+                Coordinator::Cluster(coordinator)
             } else {
                 let coordinator =
                     StandaloneCoordinator::new(env, scheduler, metadata, topics, controller, producer_ids, groups);

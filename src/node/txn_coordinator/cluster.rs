@@ -18,7 +18,7 @@ use crate::node::local_topics::LocalTopics;
 use crate::node::producer_ids::ProducerIdManager;
 use crate::node::runtime::{CoordinatorContext, CoordinatorKind, CoordinatorRuntime};
 use crate::node::txn_marker::TxnMarkerEntry;
-use crate::record::control::TransactionVersion;
+use crate::record::control::{TransactionResult, TransactionVersion};
 use crate::state_machine::ProducerIdentity;
 use crate::sync::{Mutex, Notify};
 use crate::trace;
@@ -109,6 +109,26 @@ impl ClusterCoordinator {
         }
     }
 
+    /// Returns the result of the transaction that `producer` has open in `partition`, or `None` if shard `index` has yet
+    /// to end it. A transaction that the shard does not know counts as aborted.
+    pub(in crate::node) async fn resolve(
+        &self,
+        index: u32,
+        producer: ProducerIdentity,
+        partition: &TopicPartition,
+    ) -> Result<Option<TransactionResult>> {
+        let context = self.runtime.context_at(index)?;
+        // A replaced coordinator would not know the transactions that its successor has begun.
+        self.runtime.confirm_leadership(context, self.executor.now()).await?;
+        let driver = &context.lock().inner.driver;
+        // Uncommitted state is safe to use, because a transaction completes only after its result is committed.
+        let shard = driver.shard().ok_or_else(|| driver.unavailable_error())?;
+        let mut transactions = shard.transactions().map(|(_, transaction)| &transaction.metadata);
+        let owner = transactions
+            .find(|owner| owner.producer_id == producer.id || owner.previous_producer_id == Some(producer.id));
+        Ok(owner.map_or(Some(TransactionResult::Aborted), |owner| owner.resolve_hanging_txn(producer, partition)))
+    }
+
     /// Times out transactions and expires transactional ids.
     pub(super) fn run_timers(self: &Arc<Self>, now: ClockReading) {
         if self.env.check_open().is_ok() && self.runtime.clear_expired_deadline(now.monotonic) {
@@ -126,7 +146,8 @@ impl ClusterCoordinator {
         for action in context.inner.driver.actions(now) {
             match action {
                 Action::WriteMarkers { id, producer, outcome: result, partitions, .. } => {
-                    // Only imported transactions have an older version, and a cluster imports none.
+                    // Only imported transactions have an older version. Their markers are written before a log is
+                    // converted, and a cluster imports none.
                     let marker =
                         TxnMarkerEntry { producer, result, version: TransactionVersion::V2, coordinator_epoch };
                     let spawn = || self.executor.spawn(Arc::clone(self).complete(id, marker, partitions));

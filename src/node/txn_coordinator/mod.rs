@@ -4,11 +4,13 @@
 //!
 //! - `standalone` writes and syncs them on the producer's thread, with `context` and `pending_markers`. It sees every
 //!   partition and shard, so it can also end hanging transactions.
-//! - `cluster` sends them to the partitions' leaders in the background, through `marker_channel`.
+//! - `cluster` sends them to the partitions' leaders in the background, through `marker_channel`. After an unclean
+//!   election, `hanging` replaces the markers that were lost.
 
 mod client;
 mod cluster;
 mod context;
+mod hanging;
 mod marker_channel;
 mod pending_markers;
 mod request;

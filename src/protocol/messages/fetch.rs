@@ -70,6 +70,8 @@ structs! {
         durable_offset: Option<Offset> [tag 10000],
         /// The offset below which the follower has synced its log.
         synced_offset: Option<Offset> [tag 10001],
+        /// Whether a consumer expects this node to be an in-sync follower rather than the leader (KIP-392).
+        from_follower: bool [tag 10030],
     }
 
     struct ForgottenTopic {

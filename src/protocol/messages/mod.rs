@@ -11,6 +11,7 @@ mod produce;
 mod reassignment;
 mod stats;
 mod transactions;
+mod unclean;
 
 pub(crate) use admin::*;
 pub(crate) use common::*;
@@ -21,3 +22,4 @@ pub(crate) use produce::*;
 pub(crate) use reassignment::*;
 pub(crate) use stats::*;
 pub(crate) use transactions::*;
+pub(crate) use unclean::*;

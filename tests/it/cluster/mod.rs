@@ -1,7 +1,9 @@
 //! Tests of several nodes, on `support::cluster::TestCluster`.
 
 mod controller;
+mod conversion;
 mod fetching;
+mod follower_fetch;
 mod groups;
 mod lag;
 mod network;
@@ -9,3 +11,4 @@ mod producer;
 mod reassignment;
 mod replication;
 mod transactions;
+mod unclean;

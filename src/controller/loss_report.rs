@@ -1,0 +1,22 @@
+//! The offsets that a partition may have lost in unclean elections.
+
+use crate::types::{LeaderEpoch, Offset};
+
+/// Covers the losses of all unclean elections of one partition after `acknowledged_epoch`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct LossReport {
+    /// The leader epoch of the latest unclean election that the operator has acknowledged.
+    pub(crate) acknowledged_epoch: Option<LeaderEpoch>,
+    /// The lowest offset that may be lost, or `None` until the elected leader has reported it.
+    pub(crate) first_offset: Option<Offset>,
+    /// The highest log end offset of any replica that had to truncate its log.
+    pub(crate) end_offset: Option<Offset>,
+}
+
+impl LossReport {
+    /// Returns this report, widened to include the given offsets.
+    pub(crate) fn including(self, first_offset: Offset, end_offset: Option<Offset>) -> Self {
+        let first_offset = Some(self.first_offset.map_or(first_offset, |known| known.min(first_offset)));
+        Self { first_offset, end_offset: self.end_offset.max(end_offset), ..self }
+    }
+}

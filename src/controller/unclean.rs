@@ -1,0 +1,52 @@
+//! Decides unclean elections, and keeps the reports of the offsets that they lose.
+
+use super::partition::PartitionChange;
+use super::{Event, LossReport, MetadataImage, UncleanElection};
+use crate::types::{LeaderEpoch, Offset, TopicId};
+
+/// Elects the candidate, unless the partition or the candidate's node has changed since the logs were compared.
+pub(super) fn elect(image: &MetadataImage, election: &UncleanElection) -> Option<Vec<Event>> {
+    let UncleanElection { topic_id: id, partition: index, leader_epoch, node, node_epoch, .. } = *election;
+    let topic = image.topic_by_id(id)?;
+    let is_allowed = topic.config.unclean_leader_election || !election.is_automatic;
+    let current = image.partition(id, index).filter(|current| {
+        is_allowed
+            && current.state.leader.is_none()
+            && current.state.leader_epoch == leader_epoch
+            && image.available_replicas(current).any(|candidate| candidate == (node, node_epoch))
+    })?;
+    let active_nodes = image.active_nodes();
+    let mut change = PartitionChange::new(current, topic.min_insync_replicas(), &active_nodes);
+    change.elect_unclean(node);
+    let report = topic.loss_report(index).including(election.log_end_offset, None);
+    let elected = Event::PartitionsChanged { id, partitions: vec![(index, change.finish())] };
+    Some(vec![elected, Event::LossReportChanged { id, index, report }])
+}
+
+/// Adds offsets to the report for the election in `epoch`, unless that report was acknowledged.
+pub(super) fn report_loss(
+    image: &MetadataImage,
+    (id, index): (TopicId, u32),
+    epoch: LeaderEpoch,
+    first_offset: Offset,
+    end_offset: Option<Offset>,
+) -> Option<Event> {
+    let (_, current) = image.topic_by_id(id)?.unacknowledged_loss(index)?;
+    let report = current.including(first_offset, end_offset);
+    (report != current && Some(epoch) > current.acknowledged_epoch).then_some(Event::LossReportChanged {
+        id,
+        index,
+        report,
+    })
+}
+
+/// Clears a partition's report, unless there was another unclean election after `epoch`.
+pub(super) fn acknowledge_loss(
+    image: &MetadataImage,
+    (id, index): (TopicId, u32),
+    epoch: LeaderEpoch,
+) -> Option<Event> {
+    let (latest, _) = image.topic_by_id(id)?.unacknowledged_loss(index)?;
+    let report = LossReport { acknowledged_epoch: Some(epoch), ..LossReport::default() };
+    (latest == epoch).then_some(Event::LossReportChanged { id, index, report })
+}

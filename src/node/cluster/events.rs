@@ -1,0 +1,151 @@
+//! Reports changes of the cluster metadata as metrics and tracing events.
+//!
+//! Every node reports the changes of all nodes, offline partitions and losses. Only a partition's leader reports its
+//! elections and ISR changes. Changes that cancel out between two applied images are not reported.
+
+use crate::controller::{MetadataImage, NodeStatus, PartitionImage, TopicImage};
+use crate::metrics::{self, Metric};
+use crate::node::environment::Environment;
+use crate::trace;
+use crate::types::NodeId;
+
+/// Reports the state of `image`, and its differences from the `previous` image that this node applied.
+pub(super) fn report_changes(env: &Environment, previous: &MetadataImage, image: &MetadataImage) {
+    let reporter = Reporter { env, node_label: env.node_id().to_string() };
+    reporter.report_nodes(previous, image);
+    for topic in image.topics() {
+        let old = previous.topic_by_id(topic.id);
+        if old.is_some_and(|old| std::ptr::eq(old, topic)) {
+            continue;
+        }
+        for (index, partition) in (0..).zip(&topic.partitions) {
+            reporter.report_loss(old, topic, index);
+            if let Some(old) = previous.partition(topic.id, index) {
+                reporter.report_partition(topic, index, old, partition);
+            }
+        }
+    }
+    if metrics::ENABLED {
+        reporter.set_gauges(image);
+    }
+}
+
+struct Reporter<'a> {
+    env: &'a Environment,
+    node_label: String,
+}
+
+impl Reporter<'_> {
+    fn report_nodes(&self, previous: &MetadataImage, image: &MetadataImage) {
+        for node in image.nodes() {
+            let (id, directory) = (node.registration.id, self.env.directory());
+            let old = previous.node(id).map_or(NodeStatus::Fenced, |old| old.status);
+            match (old, node.status) {
+                // The first image shows the current state rather than changes.
+                _ if previous.version() == 0 || old == node.status => continue,
+                (_, NodeStatus::Active) => trace::info(directory, || format!("node {id} is active")),
+                (_, NodeStatus::ShutDown) => {
+                    trace::info(directory, || format!("node {id} began a controlled shutdown"))
+                }
+                (NodeStatus::Active, NodeStatus::Fenced) => {
+                    trace::warn(directory, || {
+                        format!("node {id} was fenced, because it missed heartbeats or restarted")
+                    });
+                }
+                (_, NodeStatus::Fenced) => continue,
+            }
+            self.count(&metrics::CLUSTER_NODE_CHANGES, status_label(node.status), true);
+        }
+    }
+
+    fn report_loss(&self, old: Option<&TopicImage>, topic: &TopicImage, index: u32) {
+        let loss = topic.unacknowledged_loss(index);
+        let Some((epoch, report)) = loss.filter(|_| loss != old.and_then(|old| old.unacknowledged_loss(index))) else {
+            return;
+        };
+        trace::warn(self.env.directory(), || {
+            let offsets = match (report.first_offset, report.end_offset) {
+                (Some(first), Some(end)) => format!("at offsets {first}..{end}"),
+                (Some(first), None) => format!("from offset {first}"),
+                (None, _) => "at the end of its log".to_owned(),
+            };
+            format!("{}-{index} may have lost committed records {offsets} before leader epoch {epoch}", topic.name)
+        });
+    }
+
+    fn report_partition(&self, topic: &TopicImage, index: u32, old: &PartitionImage, new: &PartitionImage) {
+        let (name, directory, before, after) = (&topic.name, self.env.directory(), &old.state, &new.state);
+        if before.leader.is_some() && after.leader.is_none() {
+            trace::warn(directory, || {
+                format!("{name}-{index} is offline; its eligible leaders are {:?}", ids(&after.eligible_leaders))
+            });
+        }
+        if after.leader != Some(self.env.node_id()) || before == after {
+            return;
+        }
+        let is_unclean = old.unclean_leader_epoch != new.unclean_leader_epoch;
+        if is_unclean || before.leader != after.leader {
+            trace::info(directory, || format!("became the leader of {name}-{index} in epoch {}", after.leader_epoch));
+            self.count(&metrics::CLUSTER_ELECTIONS, if is_unclean { "unclean" } else { "clean" }, true);
+        }
+        if before.isr != after.isr {
+            let change =
+                || format!("the ISR of {name}-{index} changed from {:?} to {:?}", ids(&before.isr), ids(&after.isr));
+            if topic.is_under_min_isr(new) {
+                trace::warn(directory, || format!("{}, which is too small to commit records", change()));
+            } else {
+                trace::info(directory, change);
+            }
+            self.count(&metrics::CLUSTER_ISR_CHANGES, "shrink", before.isr.iter().any(|id| !after.isr.contains(id)));
+            self.count(&metrics::CLUSTER_ISR_CHANGES, "expand", after.isr.iter().any(|id| !before.isr.contains(id)));
+        }
+    }
+
+    fn set_gauges(&self, image: &MetadataImage) {
+        let set = |metric: &Metric, label, count: usize| {
+            metric.set(&[&self.node_label, label], metrics::to_f64(count as u64))
+        };
+        for status in [NodeStatus::Active, NodeStatus::Fenced, NodeStatus::ShutDown] {
+            set(
+                &metrics::CLUSTER_NODES,
+                status_label(status),
+                image.nodes().filter(|node| node.status == status).count(),
+            );
+        }
+        let [mut under_replicated, mut under_min_isr, mut offline, mut possible_loss, mut leaders, mut replicas] =
+            [0; 6];
+        for topic in image.topics() {
+            for (index, partition) in (0..).zip(&topic.partitions) {
+                under_replicated += usize::from(partition.is_under_replicated());
+                under_min_isr += usize::from(topic.is_under_min_isr(partition));
+                offline += usize::from(partition.state.leader.is_none());
+                possible_loss += usize::from(topic.unacknowledged_loss(index).is_some());
+                leaders += usize::from(partition.state.leader == Some(self.env.node_id()));
+                replicas += usize::from(partition.state.replicas.contains(&self.env.node_id()));
+            }
+        }
+        set(&metrics::CLUSTER_PARTITIONS, "under_replicated", under_replicated);
+        set(&metrics::CLUSTER_PARTITIONS, "under_min_isr", under_min_isr);
+        set(&metrics::CLUSTER_PARTITIONS, "offline", offline);
+        set(&metrics::CLUSTER_PARTITIONS, "possible_loss", possible_loss);
+        set(&metrics::CLUSTER_REPLICAS, "leader", leaders);
+        set(&metrics::CLUSTER_REPLICAS, "follower", replicas - leaders);
+        metrics::CLUSTER_METADATA_VERSION.set(&[&self.node_label], metrics::to_f64(image.version()));
+    }
+
+    fn count(&self, metric: &Metric, label: &str, has_occurred: bool) {
+        metric.increment(&[&self.node_label, label], has_occurred.into());
+    }
+}
+
+const fn status_label(status: NodeStatus) -> &'static str {
+    match status {
+        NodeStatus::Active => "active",
+        NodeStatus::Fenced => "fenced",
+        NodeStatus::ShutDown => "shut_down",
+    }
+}
+
+fn ids(nodes: &[NodeId]) -> Vec<u32> {
+    nodes.iter().map(|node| node.0).collect()
+}

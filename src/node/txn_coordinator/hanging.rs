@@ -1,0 +1,169 @@
+//! Ends the transactions that an unclean election has left open in a partition (see KIP-664).
+//!
+//! Such an election can lose a transaction's marker, or the coordinator's record of the transaction. No coordinator
+//! would then end it, and the partition's last stable offset would never advance again.
+//!
+//! The leader therefore asks the coordinators about the transactions that were open after the election, until each has
+//! ended. It writes the marker itself if no coordinator is going to.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::cluster::ClusterCoordinator;
+use crate::controller::MetadataImage;
+use crate::error::{Error, Result};
+use crate::node::environment::Environment;
+use crate::node::executor::{Executor, join_all};
+use crate::node::local_topics::LocalTopics;
+use crate::node::metadata_cache::MetadataCache;
+use crate::node::replica::PartitionId;
+use crate::node::router::Router;
+use crate::node::txn_marker::TxnMarkerEntry;
+use crate::partition::{OpenTransaction, Partition};
+use crate::protocol::ResolveTransactionRequest;
+use crate::record::control::{TransactionResult, TransactionVersion};
+use crate::state_machine::ProducerIdentity;
+use crate::trace;
+use crate::txn::STATE_TOPIC;
+use crate::types::{LeaderEpoch, ProducerEpoch, TopicId};
+
+/// The delay before each check. Most transactions end normally in this time, and then need no request.
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Finds and ends the hanging transactions in the partitions that this node leads.
+pub(super) struct HangingTransactions {
+    pub(super) env: Arc<Environment>,
+    pub(super) executor: Arc<Executor>,
+    pub(super) router: Arc<Router>,
+    pub(super) metadata: Arc<MetadataCache>,
+    pub(super) topics: Arc<LocalTopics>,
+    pub(super) coordinator: Arc<ClusterCoordinator>,
+}
+
+/// The transactions that may be hanging in one partition.
+struct Suspects {
+    /// The leader epoch in which the transactions were listed.
+    leader_epoch: LeaderEpoch,
+    transactions: Vec<OpenTransaction>,
+}
+
+impl HangingTransactions {
+    pub(super) async fn run(self) {
+        let (mut suspects, mut coordinator_losses) = (BTreeMap::new(), Vec::new());
+        loop {
+            let (version, image) = (self.topics.version(), self.metadata.image());
+            let losses: Vec<_> = image.topic(STATE_TOPIC).map_or_else(Vec::new, |topic| {
+                topic.partitions.iter().filter_map(|partition| partition.unclean_leader_epoch).collect()
+            });
+            if losses != coordinator_losses {
+                coordinator_losses = losses;
+                suspects.clear();
+            }
+            suspects = self.find_suspects(&image, !coordinator_losses.is_empty(), suspects);
+            if suspects.values().all(|suspects| suspects.transactions.is_empty()) {
+                self.topics.changed().until(|| (self.topics.version() != version).then_some(())).await;
+                continue;
+            }
+            self.executor.sleep(CHECK_INTERVAL).await;
+            for (id, suspects) in &suspects {
+                for transaction in &suspects.transactions {
+                    // A failed attempt is repeated in the next round.
+                    drop(self.end_if_hanging(*id, *transaction).await);
+                }
+            }
+        }
+    }
+
+    /// Lists the open transactions of each affected partition once per leader epoch, and drops those that have ended.
+    fn find_suspects(
+        &self,
+        image: &MetadataImage,
+        has_coordinator_loss: bool,
+        mut previous: BTreeMap<PartitionId, Suspects>,
+    ) -> BTreeMap<PartitionId, Suspects> {
+        let mut suspects = BTreeMap::new();
+        // As in a standalone log, the application manages imported topics and the producer ids that it chose itself.
+        for topic in image.topics().filter(|topic| !topic.imported) {
+            for (index, metadata) in (0..).zip(&topic.partitions) {
+                let (id, leader_epoch) = ((topic.id, index), metadata.state.leader_epoch);
+                if (has_coordinator_loss || metadata.unclean_leader_epoch.is_some())
+                    && let Ok(partition) = self.local_leader(id)
+                {
+                    let listed = previous.remove(&id).filter(|listed| listed.leader_epoch == leader_epoch);
+                    let mut transactions = partition.open_transactions();
+                    transactions.retain(|open| {
+                        open.producer_id < image.next_producer_id()
+                            && listed.as_ref().is_none_or(|listed| listed.transactions.contains(open))
+                    });
+                    suspects.insert(id, Suspects { leader_epoch, transactions });
+                }
+            }
+        }
+        suspects
+    }
+
+    fn local_leader(&self, (topic_id, index): PartitionId) -> Result<Partition> {
+        let replica = Arc::clone(self.topics.get_by_id(topic_id)?.replica(index)?);
+        replica.check_leader(None).map(|()| replica.partition().clone())
+    }
+
+    async fn end_if_hanging(&self, id: PartitionId, transaction: OpenTransaction) -> Result<()> {
+        let (partition, OpenTransaction { producer_id, epoch }) = (self.local_leader(id)?, transaction);
+        let is_open = || partition.open_transaction_epoch(producer_id) == Some(epoch);
+        if is_open()
+            && let Some(result) = self.ask_coordinators(&partition, transaction).await?
+            && is_open()
+        {
+            let producer = ProducerIdentity { id: producer_id, epoch: ProducerEpoch(epoch.0.saturating_add(1)) };
+            let marker =
+                TxnMarkerEntry { producer, result, version: TransactionVersion::V2, coordinator_epoch: LeaderEpoch(0) };
+            match self.write(marker, id.0, &partition).await {
+                // Repeating the epoch of the producer's previous marker cannot fence its coordinator.
+                Err(Error::CoordinatorFenced { current, .. }) => {
+                    self.write(TxnMarkerEntry { coordinator_epoch: LeaderEpoch(current), ..marker }, id.0, &partition)
+                        .await?;
+                }
+                other => other?,
+            }
+            trace::warn(partition.path(), || {
+                format!("ended the hanging transaction of producer {} with result {result:?}", producer_id.0)
+            });
+        }
+        Ok(())
+    }
+
+    /// Returns the result for a hanging transaction, or `None` if a coordinator will end it. A partition does not know
+    /// the transactional id, so all coordinators are asked.
+    async fn ask_coordinators(
+        &self,
+        partition: &Partition,
+        transaction: OpenTransaction,
+    ) -> Result<Option<TransactionResult>> {
+        let (state_topic, deadline) = (self.topics.get(STATE_TOPIC)?, self.env.request_deadline());
+        let ask = |state_partition| {
+            self.router.call_leader(&self.topics, state_topic.id, state_partition, deadline, move |leader| async move {
+                let request = ResolveTransactionRequest {
+                    state_partition,
+                    producer_id: transaction.producer_id,
+                    producer_epoch: transaction.epoch,
+                    topic: partition.name().topic.clone(),
+                    partition: partition.name().partition,
+                };
+                self.router.call(leader.node, &request, deadline).await
+            })
+        };
+        let responses = join_all((0..state_topic.partition_count()).map(ask).collect()).await;
+        if responses.iter().flatten().any(|response| response.is_committed) {
+            return Ok(Some(TransactionResult::Committed));
+        }
+        let responses = responses.into_iter().collect::<Result<Vec<_>>>()?;
+        Ok(responses.iter().all(|response| !response.is_pending).then_some(TransactionResult::Aborted))
+    }
+
+    async fn write(&self, marker: TxnMarkerEntry, topic_id: TopicId, partition: &Partition) -> Result<()> {
+        let write = self.coordinator.markers().write(marker, vec![(topic_id, partition.name().clone())]);
+        let results = self.executor.timeout_at(self.env.request_deadline(), write).await.ok_or(Error::TimedOut)?;
+        results.into_iter().try_for_each(|(_, result)| result)
+    }
+}

@@ -1,0 +1,231 @@
+//! Converting a standalone log to a cluster, and partition directories that a cluster does not know.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use taffrail::clock::ManualClock;
+use taffrail::config::{ClusterConfig, HighWatermarkMode};
+use taffrail::error::LogDirProblem;
+use taffrail::storage::{Fault, MemoryStorage, Storage};
+use taffrail::transport::InProcessNetwork;
+use taffrail::types::NodeId;
+use taffrail::{Error, Log, LogBuilder, Offset, Record, Result, Timestamp, TopicConfig};
+
+use crate::support::cluster::{DIRECTORY, TestCluster};
+
+const MINUTE: Duration = Duration::from_secs(60);
+const SEGMENT: &str = "00000000000000000000.log";
+
+fn builder(storage: &MemoryStorage) -> LogBuilder {
+    let clock = Arc::new(ManualClock::at(Timestamp(1_700_000_000_000)));
+    Log::builder(DIRECTORY).storage(storage.shared()).clock(clock).background_threads(false).seed(1)
+}
+
+fn config(voter: u32) -> ClusterConfig {
+    ClusterConfig::new("test", [NodeId(voter)])
+}
+
+fn convert(storage: &MemoryStorage, id: u32) -> Result<()> {
+    builder(storage).convert_to_cluster(NodeId(id), &config(id))
+}
+
+fn open_node(storage: &MemoryStorage, id: u32) -> Result<Log> {
+    let log = builder(storage).cluster(NodeId(id), config(id), InProcessNetwork::new().join(NodeId(id))).open()?;
+    log.wait_for_nodes(1, MINUTE).map(|()| log)
+}
+
+/// Creates a standalone log in which `t-0` has the record `a`.
+fn standalone() -> MemoryStorage {
+    let storage = MemoryStorage::new(1);
+    let log = builder(&storage).open().unwrap();
+    log.create_topic("t", TopicConfig::new().segment_bytes(1 << 20)).unwrap();
+    send(&log, "a");
+    log.close().unwrap();
+    storage
+}
+
+fn send(log: &Log, value: &str) -> Offset {
+    log.producer().open().unwrap().send("t", Record::new(value)).unwrap().wait().unwrap().offset
+}
+
+/// Starts a cluster whose only node has the converted log in `storage`.
+fn start_converted(storage: MemoryStorage) -> TestCluster {
+    convert(&storage, 0).unwrap();
+    let cluster = TestCluster::builder(0).customize(|_, builder| builder.client_only(false)).start();
+    cluster.restore(0, storage);
+    cluster.restart(0);
+    cluster.log(0).wait_for_nodes(1, MINUTE).unwrap();
+    cluster
+}
+
+#[track_caller]
+fn problem<T: std::fmt::Debug>(result: Result<T>) -> LogDirProblem {
+    match result {
+        Err(Error::InvalidLogDir { reason, .. }) => reason,
+        other => panic!("expected an invalid log directory, got {other:?}"),
+    }
+}
+
+#[test]
+fn converted_log_keeps_its_state_and_gains_nodes() {
+    let mut storage = standalone();
+    // Each recovery starts a leader epoch.
+    for _ in 0..5 {
+        let log = builder(&storage).open().unwrap();
+        send(&log, "b");
+        storage = storage.kill();
+    }
+    let log = builder(&storage).open().unwrap();
+    let mut consumer = log.consumer("g").assign([("t", 0)]).open().unwrap();
+    while !consumer.try_poll().unwrap().is_empty() {}
+    consumer.commit().unwrap();
+    let mut producer = log.transactional_producer("id").open().unwrap();
+    let transaction = producer.begin().unwrap();
+    transaction.send("t", Record::new("open")).unwrap().wait().unwrap();
+    let epoch = log.partition("t", 0).unwrap().leader_epoch();
+
+    let cluster = start_converted(storage.kill());
+    assert!(cluster.state("t", 0).leader_epoch > epoch && epoch.0 >= 5);
+    assert_eq!(cluster.log(0).partition("t", 0).unwrap().last_stable_offset(), Offset(6));
+    (1..=2).for_each(|id| cluster.restart(id));
+    let is_replicated = |topic| cluster.isr(topic, 0).len() == 3;
+    cluster.run_until("the internal topics grow", || {
+        is_replicated("__consumer_offsets") && is_replicated("__transaction_state")
+    });
+    let remote = cluster.log(1);
+    assert_eq!(remote.describe_topic("t").unwrap().config.partition.segment_bytes, 1 << 20);
+    assert_eq!(send(&remote, "c"), Offset(7));
+    remote.transactional_producer("id").open().unwrap();
+    let records = remote.consumer("g").assign([("t", 0)]).open().unwrap().poll(MINUTE).unwrap();
+    assert_eq!(records.iter().map(|record| record.offset()).collect::<Vec<_>>(), [Offset(7)]);
+    assert_eq!(remote.describe_cluster().unwrap().possible_loss, []);
+}
+
+#[test]
+fn producer_ids_of_imported_partitions_are_not_reused() {
+    let storage = MemoryStorage::new(2);
+    builder(&storage).seed(2).open().unwrap();
+    copy_partition(&standalone(), &storage);
+    assert_eq!(send(&start_converted(storage).log(0), "b"), Offset(1));
+}
+
+#[test]
+fn interrupted_conversion_can_be_repeated() {
+    let original = standalone();
+    for step in 0.. {
+        for failure in ["power loss", "kill", "error"] {
+            let storage = original.snapshot();
+            let operation = storage.operation_count() + step;
+            match failure {
+                "power loss" => storage.crash_at(operation),
+                "kill" => storage.kill_at(operation),
+                _ => storage.fail_at(operation, Fault::Io),
+            }
+            if convert(&storage, 7).is_ok() && storage.operation_count() <= operation {
+                return;
+            }
+            let storage = if failure == "power loss" { storage.crash(step) } else { storage.kill() };
+            storage.clear_faults();
+            match builder(&storage).open().map(drop).map_err(|error| problem::<()>(Err(error))) {
+                Ok(()) => convert(&storage, 7).unwrap(),
+                Err(LogDirProblem::UnfinishedConversion) => {
+                    assert!(open_node(&storage, 7).is_err());
+                    assert!(matches!(problem(convert(&storage, 8)), LogDirProblem::WrongNodeId { .. }));
+                    convert(&storage, 7).unwrap();
+                }
+                Err(other) => assert_eq!(other, LogDirProblem::InCluster),
+            }
+            assert_eq!(send(&open_node(&storage, 7).unwrap(), "b"), Offset(1), "{failure} at step {step}");
+        }
+    }
+}
+
+#[test]
+fn only_a_closed_log_with_supported_settings_is_converted() {
+    assert_eq!(problem(convert(&MemoryStorage::new(1), 1)), LogDirProblem::NothingToConvert);
+    let storage = standalone();
+    let log = builder(&storage).open().unwrap();
+    assert!(matches!(convert(&storage, 1), Err(Error::Locked { .. })));
+    log.create_topic("manual", TopicConfig::new().high_watermark_mode(HighWatermarkMode::Manual)).unwrap();
+    log.close().unwrap();
+    assert!(convert(&storage, 1).unwrap_err().to_string().contains("reconfigure topic \"manual\""));
+    builder(&storage).open().unwrap().delete_topic("manual").unwrap();
+    convert(&storage, 1).unwrap();
+    assert_eq!(problem(convert(&storage, 1)), LogDirProblem::AlreadyFormatted);
+    assert_eq!(problem(builder(&storage).open()), LogDirProblem::InCluster);
+}
+
+#[test]
+fn two_logs_with_topics_cannot_found_one_cluster() {
+    let second = standalone();
+    let result = builder(&second).convert_to_cluster(NodeId(1), &ClusterConfig::new("test", [NodeId(0), NodeId(1)]));
+    assert!(matches!(result, Err(Error::InvalidConfig { setting: "voters", .. })), "{result:?}");
+    convert(&second, 1).unwrap();
+
+    let cluster = start_converted(standalone());
+    cluster.restore(1, second);
+    let joined = cluster.try_restart(1, config(0)).and_then(|()| cluster.log(1).wait_for_nodes(2, MINUTE));
+    assert_eq!(problem(joined), LogDirProblem::MetadataLogReplaced);
+    cluster.kill(1);
+    assert_eq!(send(&cluster.log(0), "b"), Offset(1));
+    assert_eq!(send(&open_node(&cluster.storage(1), 1).unwrap(), "b"), Offset(1));
+}
+
+/// Durably copies `t-0`, replacing the files of the same names.
+fn copy_partition(from: &MemoryStorage, to: &MemoryStorage) {
+    let directory = Path::new(DIRECTORY).join("t-0");
+    drop(to.create_directory(&directory));
+    for path in from.paths().into_iter().filter(|path| path.parent() == Some(&directory)) {
+        drop(to.create(&path, 0));
+        to.set_contents(&path, &from.contents(&path).unwrap()).unwrap();
+    }
+    to.sync_directory(&directory).and(to.sync_directory(Path::new(DIRECTORY))).unwrap();
+}
+
+/// Counts the stray directories that have the segment of `t-0` in `original`.
+fn stray_copies(storage: &MemoryStorage, original: &MemoryStorage) -> usize {
+    let expected = original.contents(format!("{DIRECTORY}/t-0/{SEGMENT}"));
+    let strays = storage.paths().into_iter().filter(|path| path.to_string_lossy().contains("-stray/"));
+    strays.filter(|path| path.ends_with(SEGMENT) && storage.contents(path) == expected).count()
+}
+
+#[test]
+fn foreign_partition_is_kept_aside_despite_a_power_loss() {
+    let foreign = standalone();
+    for step in 0.. {
+        let cluster = TestCluster::new(1);
+        cluster.stop(1);
+        copy_partition(&foreign, &cluster.storage(1));
+        cluster.restart(1);
+        let storage = cluster.storage(1);
+        storage.crash_at(storage.operation_count() + step);
+        cluster.run_for(Duration::from_millis(100));
+        let was_interrupted = storage.has_lost_power();
+        cluster.power_loss(1);
+        cluster.restart(1);
+        cluster.log(1).create_topic("t", TopicConfig::new()).unwrap();
+        assert_eq!(send(&cluster.log(1), "b"), Offset(0), "step {step}");
+        assert_eq!(stray_copies(&cluster.storage(1), &foreign), 1, "step {step}");
+        if !was_interrupted {
+            return;
+        }
+    }
+}
+
+#[test]
+fn replica_that_a_foreign_partition_replaced_is_restored() {
+    let (foreign, cluster) = (standalone(), TestCluster::new(2));
+    cluster.create_topic("t", TopicConfig::new().min_insync_replicas(2));
+    send(&cluster.log(0), "kept");
+    for copies in 1..=2 {
+        (1..=2).for_each(|id| cluster.stop(id));
+        copy_partition(&foreign, &cluster.storage(1));
+        cluster.restart(1);
+        cluster.log(1).wait_for_nodes(1, MINUTE).unwrap();
+        cluster.restart(2);
+        cluster.run_until("both replicas are in sync", || cluster.isr("t", 0) == [1, 2]);
+        assert_eq!(cluster.values(1, "t", 0), ["kept"]);
+        assert_eq!(stray_copies(&cluster.storage(1), &foreign), copies);
+    }
+}

@@ -1,0 +1,183 @@
+//! Unclean elections, their loss reports, and the transactions that they leave open.
+
+use std::time::Duration;
+
+use taffrail::admin::DataLoss;
+use taffrail::{Error, Offset, Record, TopicConfig};
+
+use crate::support::cluster::TestCluster;
+
+const SECOND: Duration = Duration::from_secs(1);
+const STATE_TOPIC: &str = "__transaction_state";
+
+fn send(cluster: &TestCluster, value: &str) {
+    cluster.log(0).producer().open().unwrap().send("t", Record::new(value)).unwrap().wait().unwrap();
+}
+
+fn start(cluster: &TestCluster, id: u32) {
+    cluster.restart(id);
+    cluster.log(id).wait_for_nodes(1, 60 * SECOND).unwrap();
+}
+
+fn losses(cluster: &TestCluster, id: u32) -> Vec<DataLoss> {
+    cluster.run_for(SECOND);
+    cluster.log(id).describe_cluster().unwrap().possible_loss
+}
+
+fn lost_offsets(cluster: &TestCluster, id: u32) -> Vec<(Option<u64>, Option<u64>)> {
+    let number = |offset: Option<Offset>| offset.map(|offset| offset.0);
+    losses(cluster, id).iter().map(|loss| (number(loss.first_offset), number(loss.end_offset))).collect()
+}
+
+/// Returns a cluster in which node `n` has `n` records of `t-0`, and all three data nodes are down.
+fn with_unequal_replicas() -> TestCluster {
+    let cluster = TestCluster::new(3);
+    cluster.create_topic("t", TopicConfig::new().min_insync_replicas(1));
+    for (id, value) in (1..).zip(["a", "b", "c"]) {
+        send(&cluster, value);
+        cluster.stop(id);
+    }
+    cluster
+}
+
+#[test]
+fn description_lists_unhealthy_partitions() {
+    let cluster = TestCluster::new(3);
+    cluster.create_topic("t", TopicConfig::new());
+    for (id, expected) in (1..).zip([[1, 0, 0], [1, 1, 0], [1, 1, 1]]) {
+        cluster.stop(id);
+        let found = cluster.log(0).describe_cluster().unwrap();
+        assert_eq!([found.under_replicated.len(), found.under_min_isr.len(), found.offline.len()], expected);
+    }
+}
+
+#[test]
+fn election_chooses_the_longest_log_and_reports_the_lost_offsets() {
+    let cluster = with_unequal_replicas();
+    assert!(matches!(cluster.log(0).elect_unclean_leader("t", 0), Err(Error::LeaderNotAvailable { .. })));
+    assert!(matches!(cluster.log(0).elect_unclean_leader("t", 1), Err(Error::UnknownPartition { .. })));
+    (1..=2).for_each(|id| start(&cluster, id));
+    cluster.run_for(20 * SECOND);
+    assert_eq!(cluster.state("t", 0).leader, None);
+
+    cluster.clog(2, 1, 3 * SECOND);
+    let loss = cluster.log(1).elect_unclean_leader("t", 0).unwrap().unwrap();
+    assert_eq!((cluster.leader("t", 0), loss.first_offset, loss.end_offset), (2, Some(Offset(2)), None));
+    assert_eq!(cluster.log(1).elect_unclean_leader("t", 0).unwrap(), None);
+    send(&cluster, "d");
+    send(&cluster, "e");
+    start(&cluster, 3);
+    assert_eq!(lost_offsets(&cluster, 1), [(Some(2), Some(3))]);
+    assert_eq!(cluster.values(3, "t", 0), ["a", "b", "d", "e"]);
+}
+
+#[test]
+fn topic_setting_elects_automatically_and_consumers_notice_the_truncation() {
+    let cluster = with_unequal_replicas();
+    start(&cluster, 3);
+    let mut reader = cluster.log(0).reader().topics(["t"]).open().unwrap();
+    assert_eq!(reader.poll(SECOND).unwrap().iter().count(), 3);
+    cluster.stop(3);
+    (1..=2).for_each(|id| start(&cluster, id));
+    let config = TopicConfig::new().setting("unclean.leader.election.enable", "true").unwrap();
+    cluster.log(1).set_topic_config("t", config).unwrap();
+    assert_eq!(cluster.wait_for_new_leader("t", 0, 3), 2);
+    assert_eq!(lost_offsets(&cluster, 0), [(Some(2), None)]);
+    assert!(matches!(reader.poll(10 * SECOND), Err(Error::LogTruncation { divergent_offset: Offset(2), .. })));
+}
+
+#[test]
+fn report_survives_restarts_until_its_latest_election_is_acknowledged() {
+    let cluster = with_unequal_replicas();
+    let [older, newer] = [2, 1].map(|id| {
+        start(&cluster, id);
+        let loss = cluster.log(0).elect_unclean_leader("t", 0).unwrap().unwrap();
+        cluster.stop(id);
+        loss
+    });
+    cluster.log(0).acknowledge_data_loss(&older).unwrap();
+    // This many changes make the controller write a snapshot.
+    for bytes in 1000..2000 {
+        cluster.log(0).set_topic_config("t", TopicConfig::new().index_interval_bytes(bytes)).unwrap();
+    }
+    start(&cluster, 0);
+    assert_eq!(lost_offsets(&cluster, 0), [(Some(1), None)]);
+    cluster.log(0).acknowledge_data_loss(&newer).unwrap();
+    (0..=3).for_each(|id| start(&cluster, id));
+    assert_eq!(losses(&cluster, 3), []);
+}
+
+#[test]
+fn election_of_the_last_known_leader_reports_its_offsets() {
+    let cluster = with_unequal_replicas();
+    cluster.wipe(3);
+    [3, 1, 2].into_iter().for_each(|id| start(&cluster, id));
+    assert_eq!(lost_offsets(&cluster, 0), [(Some(1), Some(2))]);
+}
+
+#[test]
+fn election_times_out_without_a_controller() {
+    let cluster = with_unequal_replicas();
+    start(&cluster, 1);
+    cluster.kill(0);
+    let result = cluster.log(1).elect_unclean_leader("t", 0);
+    assert!(matches!(result, Err(Error::RequestTimedOut { .. } | Error::TimedOut)), "{result:?}");
+}
+
+/// Returns the values that a read-committed consumer gets.
+fn read_committed(cluster: &TestCluster) -> Vec<String> {
+    let (mut reader, mut values) = (cluster.log(0).reader().topics(["t"]).open().unwrap(), Vec::new());
+    while let Some(records) = Some(reader.poll(10 * SECOND).unwrap()).filter(|records| !records.is_empty()) {
+        values.extend(records.iter().map(|record| record.value_str().unwrap().to_owned()));
+    }
+    values
+}
+
+#[test]
+fn lost_markers_are_written_again_and_running_transactions_continue() {
+    let cluster = TestCluster::new(3);
+    cluster.create_topic("t", TopicConfig::new().replication_factor(2));
+    let (leader, follower) = (cluster.leader("t", 0), cluster.followers("t", 0)[0]);
+    let mut producers =
+        ["committed", "aborted", "running"].map(|id| (id, cluster.log(0).transactional_producer(id).open().unwrap()));
+    // The restarts raise the coordinator epoch that the first markers leave in the partition.
+    for id in 1..=3 {
+        start(&cluster, id);
+        cluster.run_for(SECOND);
+    }
+    let [committed, aborted, running] = producers.each_mut().map(|(id, producer)| {
+        let earlier = producer.begin().unwrap();
+        earlier.send("t", Record::new("earlier")).unwrap().wait().unwrap();
+        earlier.abort().unwrap();
+        let transaction = producer.begin().unwrap();
+        transaction.send("t", Record::new(*id)).unwrap().wait().unwrap();
+        transaction
+    });
+    cluster.stop(follower);
+    committed.commit().unwrap();
+    aborted.abort().unwrap();
+    cluster.run_for(SECOND);
+    cluster.stop(leader);
+    start(&cluster, follower);
+    cluster.log(0).elect_unclean_leader("t", 0).unwrap().unwrap();
+    assert_eq!(read_committed(&cluster), ["committed"]);
+    running.commit().unwrap();
+    assert_eq!(read_committed(&cluster), ["committed", "running"]);
+}
+
+#[test]
+fn transaction_that_the_coordinator_lost_is_aborted() {
+    let cluster = TestCluster::builder(2).config(|config| config.transaction_topic_partitions(1)).start();
+    cluster.create_topic("t", TopicConfig::new().replication_factor(1));
+    let (leader, other) = (cluster.leader("t", 0), 3 - cluster.leader("t", 0));
+    let mut producer = cluster.log(0).transactional_producer("id").open().unwrap();
+    cluster.stop(other);
+    let transaction = producer.begin().unwrap();
+    transaction.send("t", Record::new("forgotten")).unwrap().wait().unwrap();
+    send(&cluster, "after");
+    cluster.stop(leader);
+    start(&cluster, other);
+    cluster.log(0).elect_unclean_leader(STATE_TOPIC, 0).unwrap().unwrap();
+    start(&cluster, leader);
+    assert_eq!(read_committed(&cluster), ["after"]);
+}
