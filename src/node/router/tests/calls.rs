@@ -140,7 +140,7 @@ fn run_with_faults(seed: u64, with_restarts: bool) {
 
 #[test]
 fn all_frames_of_a_call_have_the_priority_of_its_request() {
-    use crate::protocol::messages::{BrokerHeartbeatRequest, ProduceRequest, QuorumMessageRequest};
+    use crate::protocol::{BrokerHeartbeatRequest, ProduceRequest, QuorumMessageRequest};
 
     fn check<R: Request + Default>(is_bulk: bool) {
         let pair = Pair::new();
