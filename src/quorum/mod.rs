@@ -83,7 +83,7 @@ pub struct QuorumContext<'a> {
 ///    changes nothing.
 /// 7. **A proposal may be lost.** After an epoch change, its outcome is unknown until some entry is committed at its
 ///    index.
-/// 8. **A voter is a [`ReplicaKey`].** A node with a new directory id neither votes nor acknowledges entries in place of
+/// 8. **A voter is a [`ReplicaKey`].** A node with a new directory id neither votes nor acknowledges entries under
 ///    its old identity, even if it was formatted as an initial voter again.
 pub trait MetadataQuorum: fmt::Debug + Send {
     /// Advances the quorum's timers to `now`, which never decreases. The node calls this at the

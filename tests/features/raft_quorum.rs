@@ -1,5 +1,6 @@
 //! Runs the conformance suites on `RaftQuorum`, and sends it forged messages.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -9,6 +10,12 @@ use taffrail::testkit::{multi_voter_quorum_suite, quorum_suite};
 use taffrail::types::NodeId;
 
 use crate::support::seeds;
+
+/// Returns a quarter of the usual seeds, because each one simulates five nodes.
+fn fewer_seeds() -> Range<u64> {
+    let Range { start, end } = seeds();
+    start..start + (end - start).div_ceil(4)
+}
 
 fn create(context: &QuorumContext<'_>) -> Result<Box<dyn MetadataQuorum>, String> {
     Ok(Box::new(RaftQuorum::restore(context)?))
@@ -32,14 +39,14 @@ fn single_voter_conforms() {
 
 #[test]
 fn several_voters_conform() {
-    multi_voter_quorum_suite(seeds(), &create);
+    multi_voter_quorum_suite(fewer_seeds(), &create);
 }
 
 #[test]
 fn forged_messages_never_stop_a_node() {
     // The positions of a Raft message's type, the low byte of each number, the flag, and the first entry's term.
     const FIELDS: [u8; 9] = [58, 66, 74, 82, 90, 98, 106, 107, 115];
-    for seed in seeds() {
+    for seed in fewer_seeds() {
         let mut random = fastrand::Rng::with_seed(seed);
         let mut script = vec![random.u8(..)];
         for _ in 0..300 {

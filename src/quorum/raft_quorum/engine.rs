@@ -26,6 +26,8 @@ use crate::types::Offset;
 pub(super) const ELECTION_TICKS: u16 = 50;
 pub(super) const HEARTBEAT_TICKS: u16 = 10;
 const MAX_APPENDS_IN_FLIGHT: usize = 16;
+/// More elections than a member can plausibly miss. Without a limit, one bad message could use up all the epochs.
+const MAX_TERM_INCREASE: u64 = 1 << 22;
 
 /// One instance of the Raft algorithm. Every change must be followed by [`Engine::flush`].
 pub(super) struct Engine {
@@ -171,6 +173,7 @@ impl Engine {
         let raft = &self.node.raft;
         (message.from, message.to) = (to_raft_id(from), raft.id);
         let last_index = raft.raft_log.last_index();
+        require(last_index == 0 || message.term <= raft.term + MAX_TERM_INCREASE, "the term is implausibly far ahead")?;
         match message.msg_type {
             _ if message.term < raft.term => {}
             MessageType::MsgAppend | MessageType::MsgHeartbeat => {
@@ -189,7 +192,7 @@ impl Engine {
                 require(!conflicts, "the snapshot conflicts with the committed entries")?;
                 self.received_voter_set = decode_voter_set(&message.context)?;
                 self.is_removed = false;
-                // The crate ignores a snapshot that does not list this node, such as one from before the node was added.
+                // The crate ignores a snapshot that does not list this node, such as one from before it was added.
                 // `flush` replaces this placeholder with the real members.
                 let members = message.mut_snapshot().mut_metadata().mut_conf_state();
                 (members.voters, members.learners) = (vec![to_raft_id(from)], vec![raft.id]);

@@ -82,7 +82,7 @@ impl LeaderState {
         let silent: Vec<_> =
             next.voters.iter().filter(|key| !self.is_reachable(**key, &next)).map(|key| key.node_id.0).collect();
         Err(VoterChangeError::Rejected(format!(
-            "the quorum would lose its majority, because voters {silent:?} are unreachable; restart or remove them first"
+            "the quorum would lose its majority: voters {silent:?} are unreachable; restart or remove them first"
         )))
     }
 

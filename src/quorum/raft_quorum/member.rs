@@ -153,7 +153,7 @@ impl Member {
                 leader.on_response(header.from);
             }
             (MessageType::MsgRequestPreVote, _) if !is_member && self.engine.can_change_voters() => {
-                self.notify_removed(header.from)
+                self.notify_removed(header.from);
             }
             _ => {}
         }

@@ -9,7 +9,7 @@
 //!       58  ..  the fields of the `Body` variant, in order
 //! ```
 //!
-//! A Raft message has a 1-byte type; 8 bytes each for the term, log term, commit term, index, commit index and rejection
+//! A Raft message has a type byte; 8 bytes each for the term, log term, commit term, index, commit index and rejection
 //! hint; and a flag for a rejection or a leadership transfer. An append continues with the term, voter set and payload
 //! of each entry. A snapshot continues with its voter set and content.
 //!

@@ -38,9 +38,9 @@ use crate::types::{LeaderEpoch, NodeId, Offset};
 /// outputs.
 ///
 /// - **Creation.** All initial voters must be running at the same time once, so that their directory ids can be
-///   recorded. At most one of them may have a log from a [`SingleNodeQuorum`](super::SingleNodeQuorum), which the others
+///   recorded. At most one may have a log from a [`SingleNodeQuorum`](super::SingleNodeQuorum), which the others
 ///   then copy.
-/// - **Elections.** The leader sends five heartbeats per election timeout. A voter that misses them for 1 to 1.5 timeouts
+/// - **Elections.** A leader sends five heartbeats per election timeout. A voter that misses them for 1 to 1.5 timeouts
 ///   starts an election, but only if a majority would vote for it (pre-vote, KIP-996). A leader that cannot reach a
 ///   majority steps down within two timeouts. A leader that resigns hands over without waiting for a timeout.
 /// - **Voter changes** happen one at a time, and a new voter first catches up as a learner (KIP-853). A removal is

@@ -297,6 +297,7 @@ fn invalid_messages_and_snapshots_change_nothing() {
         (message(MsgAppend, 0, 0, 0), "the term is 0"),
         (message(MsgAppend, 1 << 31, 0, 0), "the term is 2147483648"),
         (message(MsgAppend, 9, 0, 7), "only one of"),
+        (message(MsgAppend, 1 << 30, 0, 0), "implausibly far ahead"),
         (append(1), "decrease"),
         (append(10), "the term of an entry is 10"),
         (snapshot(2, 0, &[]), "includes no entries"),
