@@ -3,6 +3,6 @@
 pub use crate::group::GroupState;
 pub use crate::log::{
     ClusterDescription, DataLoss, EnsureTopicResult, GroupDescription, GroupListing, GroupMember, GroupOffset,
-    LogStats, MemberState, NodeDescription, OffsetResetTarget, PartitionsAdded, ReassignmentPlan, ReassignmentProgress,
-    TopicDescription,
+    LogStats, MemberState, NodeDescription, OffsetResetTarget, PartitionsAdded, QuorumDescription, QuorumMember,
+    ReassignmentPlan, ReassignmentProgress, TopicDescription,
 };

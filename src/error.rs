@@ -135,7 +135,7 @@ pub enum LogDirProblem {
     /// The directory contains an interrupted export, so records are missing.
     #[error("it contains an unfinished export; remove the directory and export again")]
     UnfinishedExport,
-    /// A voter's directory has no metadata log.
+    /// The directory of the only voter has no metadata log.
     #[error("this node is a voter, but the directory is not formatted; to create a new cluster, call `Log::format`")]
     NotFormatted,
     /// A directory that already belongs to a cluster was formatted or converted.
@@ -989,6 +989,17 @@ pub enum Error {
         /// The id of the node.
         node: NodeId,
     },
+    /// A call timed out because this node found no active controller among the voters. The call may have taken effect.
+    #[error("timed out without an active controller; check that a majority of the voters is running and reachable")]
+    QuorumUnavailable,
+    /// The controller refused to add or remove a voter.
+    #[error("cannot add or remove voter {node}: {reason}")]
+    InvalidVoterChange {
+        /// The id of the node.
+        node: NodeId,
+        /// The reason for the refusal.
+        reason: String,
+    },
     /// Another node is starting, stopping or overloaded. The request may have taken effect.
     #[error("node {node} is unavailable; retry")]
     #[doc(alias = "BROKER_NOT_AVAILABLE")]
@@ -1149,6 +1160,7 @@ impl Error {
             | Self::UnknownTopicId { .. }
             | Self::NotCoordinator { .. }
             | Self::NotController { .. }
+            | Self::QuorumUnavailable
             | Self::QuorumStopped { .. }
             | Self::NodeUnavailable { .. }
             | Self::RequestTimedOut { .. }
@@ -1210,6 +1222,7 @@ impl Error {
             | Self::InvalidTransactionState(_)
             | Self::CoordinatorFenced { .. }
             | Self::ProducerIdsExhausted
+            | Self::InvalidVoterChange { .. }
             | Self::DuplicateNodeId { .. }
             | Self::InvalidReassignment { .. }
             | Self::InvalidReplicationFactor { .. }

@@ -60,6 +60,12 @@ define_metrics! {
         "partition leader elections that this node won: clean or unclean";
     CLUSTER_ISR_CHANGES = Counter "taffrail_cluster_isr_changes_total" ["node", "kind"]
         "ISR changes of the partitions that this node leads: shrink or expand";
+    QUORUM_LEADER = Gauge "taffrail_cluster_quorum_leader" ["node"]
+        "id of the active controller, or -1 if the node knows none";
+    QUORUM_EPOCH = Gauge "taffrail_cluster_quorum_epoch" ["node"] "epoch of the last known controller";
+    QUORUM_VOTERS = Gauge "taffrail_cluster_quorum_voters" ["node"] "number of voters";
+    QUORUM_MAX_LAG = Gauge "taffrail_cluster_quorum_max_lag" ["node"]
+        "committed metadata entries that the slowest voter lacks";
     GROUPS = Gauge "taffrail_groups" [] "number of consumer groups";
     GROUP_LAG_RECORDS = Gauge "taffrail_group_lag_records" ["group", "topic", "partition"] "consumer lag in records";
     GROUP_LAG_BYTES = Gauge "taffrail_group_lag_bytes" ["group", "topic", "partition"] "consumer lag in bytes";

@@ -1,5 +1,6 @@
 //! Cluster membership and timeouts.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::Durability;
@@ -21,8 +22,11 @@ use crate::types::NodeId;
 pub struct ClusterConfig {
     /// The cluster id (Kafka: `cluster.id`). Requests from other clusters are rejected.
     pub id: String,
-    /// The nodes that store the cluster metadata and run the controller (Kafka: `controller.quorum.voters`).
+    /// The voters that create the cluster, and through which a new node finds it (Kafka:
+    /// `controller.quorum.bootstrap.servers`). Changing this list does not change the voters of an existing cluster.
     pub voters: Vec<NodeId>,
+    /// See [`election_timeout()`](Self::election_timeout()).
+    pub election_timeout: Duration,
     /// See [`heartbeat_interval()`](Self::heartbeat_interval()).
     pub heartbeat_interval: Duration,
     /// See [`session_timeout()`](Self::session_timeout()).
@@ -50,12 +54,15 @@ pub struct ClusterConfig {
 }
 
 impl ClusterConfig {
-    /// Creates a configuration with the default timeouts. There must be exactly one voter. Other nodes need not be
+    /// Creates a configuration with the default timeouts. Nodes other than the [voters](Self::voters) need not be
     /// listed: they register with the controller when they start.
+    ///
+    /// Several voters need the `raft` feature. Three voters tolerate the failure of one, and five tolerate two.
     pub fn new(id: impl Into<String>, voters: impl IntoIterator<Item = NodeId>) -> Self {
         Self {
             id: id.into(),
             voters: voters.into_iter().collect(),
+            election_timeout: Duration::from_secs(1),
             heartbeat_interval: Duration::from_secs(2),
             session_timeout: Duration::from_secs(9),
             max_replica_lag: Duration::from_secs(30),
@@ -69,6 +76,15 @@ impl ClusterConfig {
             internal_topic_durability: Durability::Auto,
             fetch_from_followers: false,
         }
+    }
+
+    /// Sets how long the active controller may be silent before the voters elect another one. It should be several
+    /// times as long as a network round trip plus an fsync, and must be at least 10 ms.
+    /// Default: 1 s. Kafka: `controller.quorum.election.timeout.ms`.
+    #[doc(alias = "controller.quorum.election.timeout.ms")]
+    pub const fn election_timeout(mut self, duration: Duration) -> Self {
+        self.election_timeout = duration;
+        self
     }
 
     /// Sets the interval between this node's heartbeats to the controller.
@@ -172,8 +188,12 @@ impl ClusterConfig {
 
     pub(crate) fn validate(&self) -> Result<()> {
         let invalid = |setting, reason| Err(Error::InvalidConfig { setting, reason });
-        if self.voters.len() != 1 {
-            return invalid("voters", format!("expected exactly one voter, found {}", self.voters.len()));
+        let valid_ids: BTreeSet<_> = self.voters.iter().filter(|id| i32::try_from(id.0).is_ok()).collect();
+        if !(1..=usize::from(u8::MAX)).contains(&valid_ids.len()) || valid_ids.len() != self.voters.len() {
+            return invalid("voters", format!("expected 1 to 255 different node ids of at most {}", i32::MAX));
+        }
+        if self.election_timeout < Duration::from_millis(10) {
+            return invalid("election_timeout", "must be at least 10 ms".to_owned());
         }
         for (setting, count) in [
             ("offsets_topic_partitions", self.offsets_topic_partitions),

@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::history::{History, MetadataPosition};
 use super::node::Sessions;
@@ -217,6 +218,15 @@ impl MetadataImage {
         self.sessions = Sessions::default();
         for node in self.nodes.values().filter(|node| node.is_active()) {
             self.sessions.presume(&node.registration, now);
+        }
+    }
+
+    /// Counts the time for which a node has already been silent towards its session, so that a failed controller is
+    /// fenced as quickly as any other node. The node keeps half of its session, in which it can find the new controller.
+    pub(crate) fn shorten_session(&mut self, id: NodeId, silence: Duration, now: MonotonicTime) {
+        if let Some(node) = self.nodes.get(&id) {
+            let timeout = node.registration.session_timeout;
+            self.sessions.expire_by(id, now.after(timeout.saturating_sub(silence).max(timeout / 2)));
         }
     }
 

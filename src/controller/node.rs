@@ -52,6 +52,11 @@ impl Sessions {
         self.presumed.insert(registration.id);
     }
 
+    /// Makes the node's session, if it has one, expire no later than `latest`.
+    pub(super) fn expire_by(&mut self, node: NodeId, latest: MonotonicTime) {
+        self.deadlines.entry(node).and_modify(|deadline| *deadline = latest.min(*deadline));
+    }
+
     pub(super) fn is_presumed(&self, node: NodeId) -> bool {
         self.presumed.contains(&node)
     }

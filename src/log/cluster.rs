@@ -1,5 +1,6 @@
 //! The description of a cluster.
 
+use super::quorum::QuorumDescription;
 use crate::controller::TopicImage;
 use crate::node::Node;
 use crate::types::{LeaderEpoch, NodeId, Offset, TopicId, TopicPartition};
@@ -11,6 +12,8 @@ use crate::types::{LeaderEpoch, NodeId, Offset, TopicId, TopicPartition};
 pub struct ClusterDescription {
     /// The node that runs the controller. It may be down.
     pub controller: NodeId,
+    /// The voters and their progress.
+    pub quorum: QuorumDescription,
     /// All registered nodes, sorted by id.
     pub nodes: Vec<NodeDescription>,
     /// The partitions that have replicas outside the ISR.
@@ -104,5 +107,6 @@ pub(super) fn describe(node: &Node) -> ClusterDescription {
             possible_loss.extend(DataLoss::find(topic, index));
         }
     }
-    ClusterDescription { controller, nodes, under_replicated, under_min_isr, offline, possible_loss }
+    let quorum = QuorumDescription::new(node);
+    ClusterDescription { controller, quorum, nodes, under_replicated, under_min_isr, offline, possible_loss }
 }

@@ -2,6 +2,7 @@
 
 mod cluster;
 mod groups;
+mod quorum;
 mod reassignment;
 mod stats;
 mod topics;
@@ -16,9 +17,12 @@ use crate::consumer::{ConsumerBuilder, PartitionSelector, ReaderBuilder};
 use crate::controller::{self, Command, Reply, is_internal};
 use crate::error::{CloseReason, Error, Result};
 use crate::lag::{GroupLag, LagMonitorBuilder, MonitorRegistry, group_lag};
-use crate::node::{MemberOptions, Node, NodeOptions, ReplicationFactory, convert_to_cluster, format_voter};
+use crate::node::{
+    MemberOptions, Node, NodeOptions, QuorumProtocol, ReplicationFactory, convert_to_cluster, format_voter,
+};
 use crate::partition::{CompactionReport, Partition, RecoveryReport};
 use crate::producer::{ProducerBuilder, TransactionalProducerBuilder};
+use crate::quorum::{MetadataQuorum, QuorumContext};
 use crate::random::Random;
 use crate::replication::{Replication, ReplicationContext};
 use crate::storage::{FileStorage, Storage};
@@ -27,6 +31,7 @@ use crate::types::{NodeId, Offset, PartitionState, TopicId, TopicPartition};
 
 pub use cluster::{ClusterDescription, DataLoss, NodeDescription};
 pub use groups::{GroupDescription, GroupListing, GroupMember, GroupOffset, MemberState, OffsetResetTarget};
+pub use quorum::{QuorumDescription, QuorumMember};
 pub use reassignment::{ReassignmentPlan, ReassignmentProgress};
 pub use stats::LogStats;
 pub use topics::{EnsureTopicResult, PartitionsAdded, TopicDescription};
@@ -113,6 +118,7 @@ pub struct LogBuilder {
     rack: Option<String>,
     client_only: bool,
     replication: ReplicationFactory,
+    quorum: QuorumProtocol,
 }
 
 impl LogBuilder {
@@ -170,7 +176,7 @@ impl LogBuilder {
 
     /// Makes the log node `node_id` of a cluster (Kafka: `node.id`). By default a log is standalone.
     ///
-    /// The voter's directory must have been [formatted](Log::format). Other nodes start with an empty directory.
+    /// The voters of a new cluster must have been [formatted](Log::format). Other nodes start with an empty directory.
     ///
     /// [`open`](Self::open) returns without waiting for the controller; use [`Log::wait_for_nodes`] for that. If the
     /// cluster refuses the node, that method and all later calls return the reason.
@@ -235,12 +241,26 @@ impl LogBuilder {
         self
     }
 
-    /// Like [`Log::format`], but uses this builder's storage, clock and seed.
+    /// Sets the consensus protocol for the metadata of a cluster. Defaults to `RaftQuorum` with the `raft` feature, and
+    /// otherwise to [`SingleNodeQuorum`](crate::quorum::SingleNodeQuorum). All voters must use the same protocol.
+    ///
+    /// `factory` is called when the node opens or creates its metadata log, and after a storage error. It must not call
+    /// into the log. Its error is reported as [`Error::InvalidConfig`].
+    pub fn quorum(
+        mut self,
+        factory: impl Fn(&QuorumContext<'_>) -> std::result::Result<Box<dyn MetadataQuorum>, String> + Send + Sync + 'static,
+    ) -> Self {
+        self.quorum = QuorumProtocol(Some(Arc::new(factory)));
+        self
+    }
+
+    /// Like [`Log::format`], but uses this builder's storage, clock, seed and quorum.
     ///
     /// # Errors
     ///
     /// Returns the same errors as [`Log::format`].
     pub fn format(self, node_id: NodeId, cluster: &ClusterConfig) -> Result<()> {
+        self.quorum.validate(node_id, cluster)?;
         format_voter(&self.into_options(), node_id, cluster)
     }
 
@@ -266,7 +286,7 @@ impl LogBuilder {
     /// - [`Error::Locked`] if the log is already open, or one of its partitions is open as a standalone `Partition`.
     /// - [`Error::InvalidLogDir`] if the path is a partition directory, or a subdirectory is not a topic partition.
     ///   This includes a broker's `__cluster_metadata-0`.
-    /// - [`Error::InvalidLogDir`] if a voter is not formatted, the directory belongs to another node id, or it was
+    /// - [`Error::InvalidLogDir`] if a sole voter is not formatted, the directory belongs to another node id, or it was
     ///   created as a standalone log and is opened in a cluster, or the reverse.
     /// - [`Error::InvalidName`] or [`Error::InvalidConfig`] if the cluster id or a setting is invalid.
     /// - [`Error::InconsistentClusterId`] if the directory belongs to another cluster.
@@ -296,6 +316,7 @@ impl LogBuilder {
                 rack,
                 client_only,
                 replication,
+                quorum: self.quorum,
             }),
             transport: self.transport,
         }
@@ -312,16 +333,18 @@ impl Log {
         Self::builder(directory).open()
     }
 
-    /// Creates a cluster by preparing the directory of its voter, like `kafka-storage format`.
+    /// Prepares the directory of one of a new cluster's voters, like `kafka-storage format`.
     ///
-    /// Call this once, before the voter is first opened with [`LogBuilder::cluster`]. Opening never formats a
-    /// directory, so that a voter that has lost its disk cannot silently start an empty cluster.
+    /// Call this once for each voter in `cluster`, before it is first opened with [`LogBuilder::cluster`]. The cluster
+    /// starts once all of them are running. Opening never formats a directory, so that voters that have lost their
+    /// disks cannot silently start an empty cluster. Do not format a node that joins or rejoins an existing cluster.
     ///
     /// # Errors
     ///
     /// - [`Error::InvalidLogDir`] if the directory is already formatted or contains a standalone log.
     /// - [`Error::InconsistentClusterId`] if it belongs to another cluster.
-    /// - [`Error::InvalidConfig`] or [`Error::InvalidName`] if `cluster` is invalid or `node_id` is not its voter.
+    /// - [`Error::InvalidConfig`] or [`Error::InvalidName`] if `cluster` is invalid or `node_id` is not one of its
+    ///   voters, or if it has several voters and the `raft` feature is disabled.
     /// - [`Error::Locked`] if the directory is open.
     /// - [`Error::Io`] or [`Error::Poisoned`] if a file operation fails. The call can be repeated.
     pub fn format(directory: impl AsRef<Path>, node_id: NodeId, cluster: &ClusterConfig) -> Result<()> {
@@ -387,6 +410,7 @@ impl Log {
             rack: None,
             client_only: false,
             replication: ReplicationFactory::default(),
+            quorum: QuorumProtocol::default(),
         }
     }
 
@@ -472,8 +496,8 @@ impl Log {
     ///
     /// - [`Error::Io`] if a file operation fails. Creating the missing partitions is retried automatically.
     /// - [`Error::Poisoned`] if writing the metadata log fails. The next topic change reopens the metadata log.
-    /// - [`Error::RequestTimedOut`] or [`Error::TimedOut`] if the controller of a cluster does not respond within
-    ///   [`ClusterConfig::api_timeout()`].
+    /// - [`Error::RequestTimedOut`], [`Error::TimedOut`] or [`Error::QuorumUnavailable`] if the controller of a cluster
+    ///   does not respond within [`ClusterConfig::api_timeout()`].
     pub fn create_topic(&self, name: &str, config: TopicConfig) -> Result<TopicId> {
         let id = self.node().env().new_topic_id();
         let command = Command::CreateTopic { name: name.to_owned(), id, config };
@@ -511,8 +535,8 @@ impl Log {
     /// - [`Error::Closed`] if the log is closed.
     /// - [`Error::Io`] or [`Error::Poisoned`] if a file operation fails. The topic may still have been deleted, in
     ///   which case removing its files is retried automatically.
-    /// - [`Error::RequestTimedOut`] or [`Error::TimedOut`] if the controller of a cluster does not respond within
-    ///   [`ClusterConfig::api_timeout()`]. The outcome is unknown.
+    /// - [`Error::RequestTimedOut`], [`Error::TimedOut`] or [`Error::QuorumUnavailable`] if the controller of a cluster
+    ///   does not respond within [`ClusterConfig::api_timeout()`]. The outcome is unknown.
     pub fn delete_topic(&self, name: &str) -> Result<()> {
         self.node().admin().execute(name, Command::DeleteTopic { name: name.to_owned() }).map(drop)
     }
@@ -572,8 +596,8 @@ impl Log {
     /// - [`Error::InvalidPartitions`] if `config` has a different partition count.
     /// - [`Error::Closed`] if the log is closed.
     /// - [`Error::Io`] or [`Error::Poisoned`] if a file operation fails. The change may still take effect.
-    /// - [`Error::RequestTimedOut`] or [`Error::TimedOut`] if the controller of a cluster does not respond within
-    ///   [`ClusterConfig::api_timeout()`]. The outcome is unknown.
+    /// - [`Error::RequestTimedOut`], [`Error::TimedOut`] or [`Error::QuorumUnavailable`] if the controller of a cluster
+    ///   does not respond within [`ClusterConfig::api_timeout()`]. The outcome is unknown.
     pub fn set_topic_config(&self, name: &str, config: TopicConfig) -> Result<()> {
         self.node().admin().execute(name, Command::SetTopicConfig { name: name.to_owned(), config }).map(drop)
     }
@@ -914,8 +938,8 @@ impl Log {
     /// # Errors
     ///
     /// - [`Error::Closed`] if the log is closed.
-    /// - [`Error::RequestTimedOut`] or [`Error::TimedOut`] if the controller of a cluster does not respond within
-    ///   [`ClusterConfig::api_timeout()`].
+    /// - [`Error::RequestTimedOut`], [`Error::TimedOut`] or [`Error::QuorumUnavailable`] if the controller of a cluster
+    ///   does not respond within [`ClusterConfig::api_timeout()`].
     #[doc(alias = "electLeaders")]
     pub fn elect_preferred_leaders(&self) -> Result<usize> {
         self.node().check_open()?;
@@ -924,6 +948,42 @@ impl Log {
             Reply::LeadersElected { count } => Ok(count),
             _ => Ok(0),
         }
+    }
+
+    /// Makes a running node a voter (KIP-853). Does nothing if it already is one.
+    ///
+    /// The node first copies the metadata log as a learner, and the call returns once it has been promoted. The node and
+    /// the existing voters need the `raft` feature. See [Voters](crate::guide::clusters#voters).
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::InvalidVoterChange`] if the node is not active, the quorum cannot change its voters, or the log is
+    ///   standalone.
+    /// - [`Error::TimedOut`], [`Error::RequestTimedOut`] or [`Error::QuorumUnavailable`] if the change is not complete
+    ///   within [`ClusterConfig::api_timeout()`]. It may complete later. [`remove_voter`](Self::remove_voter) cancels it.
+    /// - [`Error::Closed`] if the log is closed.
+    #[doc(alias = "addRaftVoter")]
+    pub fn add_voter(&self, node: NodeId) -> Result<()> {
+        self.node().check_open()?;
+        self.node().controller().cluster().ok_or_else(|| quorum::standalone_error(node))?.add_voter(node)
+    }
+
+    /// Removes a voter or learner from the quorum (KIP-853). Does nothing if the node is neither.
+    ///
+    /// The node may be down. It stays in the cluster and keeps its replicas. If it is the active controller, another
+    /// voter takes over first.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::InvalidVoterChange`] if the node is the last voter, no majority of the remaining voters is reachable,
+    ///   or the log is standalone.
+    /// - [`Error::TimedOut`], [`Error::RequestTimedOut`] or [`Error::QuorumUnavailable`] if the change is not complete
+    ///   within [`ClusterConfig::api_timeout()`]. It may complete later.
+    /// - [`Error::Closed`] if the log is closed.
+    #[doc(alias = "removeRaftVoter")]
+    pub fn remove_voter(&self, node: NodeId) -> Result<()> {
+        self.node().check_open()?;
+        self.node().controller().cluster().ok_or_else(|| quorum::standalone_error(node))?.remove_voter(node)
     }
 
     /// Blocks until this node has joined the cluster and at least `count` nodes are unfenced. The count includes this
@@ -954,8 +1014,10 @@ impl Log {
     /// does the same, but only logs errors.
     ///
     /// A node of a cluster first waits up to [`ClusterConfig::shutdown_timeout()`] for its clients' pending requests,
-    /// and then up to one heartbeat interval for the controller to move its leaderships. Neither timeout is an error,
-    /// so call [`Producer::close`](crate::Producer::close) first to learn whether all records were acknowledged.
+    /// and then up to one heartbeat interval for the controller to move its leaderships. With several voters, it waits up
+    /// to two election timeouts if that is longer, and an active controller also hands over to another voter. Neither
+    /// timeout is an error, so call [`Producer::close`](crate::Producer::close) first to learn whether all records were
+    /// acknowledged.
     ///
     /// # Errors
     ///

@@ -4,8 +4,8 @@
 //! publishes a topic only when all its partitions are open. In a cluster, the `ReplicaLoader` decides what to publish.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use super::environment::Environment;
 use super::flush_queue::{FlushQueue, PartitionFlusher};
@@ -32,7 +32,7 @@ pub(crate) struct LogManager {
     log_dir: LogDir,
     checkpoints: Arc<OffsetCheckpoints>,
     /// The controller opens this partition, but it is checkpointed and closed with the others. An observer has none.
-    metadata_partition: Option<Partition>,
+    metadata_partition: OnceLock<Partition>,
     /// Whether a partition that is not published may need recovery.
     needs_recovery: AtomicBool,
     topics: Arc<LocalTopics>,
@@ -59,7 +59,7 @@ impl LogManager {
             scheduler,
             log_dir,
             checkpoints,
-            metadata_partition,
+            metadata_partition: metadata_partition.map(OnceLock::from).unwrap_or_default(),
             needs_recovery: AtomicBool::new(false),
             topics,
             flush_queue,
@@ -72,8 +72,13 @@ impl LogManager {
         &self.log_dir
     }
 
-    pub(super) const fn metadata_partition(&self) -> Option<&Partition> {
-        self.metadata_partition.as_ref()
+    pub(super) fn metadata_partition(&self) -> Option<&Partition> {
+        self.metadata_partition.get()
+    }
+
+    /// Adopts the metadata log of an observer that has joined the quorum.
+    pub(super) fn set_metadata_partition(&self, partition: Partition) {
+        self.metadata_partition.get_or_init(|| partition);
     }
 
     pub(super) const fn topics(&self) -> &Arc<LocalTopics> {
@@ -254,7 +259,7 @@ impl LogManager {
     }
 
     fn all_partitions<'a>(&'a self, topics: &'a Topics) -> impl Iterator<Item = &'a Partition> {
-        topics.values().flat_map(|topic| topic.local_partitions()).chain(&self.metadata_partition)
+        topics.values().flat_map(|topic| topic.local_partitions()).chain(self.metadata_partition())
     }
 
     /// Writes the clean-shutdown file, unless a partially opened topic needs recovery on the next open.

@@ -19,9 +19,12 @@ pub(super) type Snapshot = (EntryId, Bytes);
 
 /// The latest committed image and the most recent entries.
 ///
-/// It has one writer: the controller on a voter, and the metadata fetcher on an observer. It never moves backwards.
+/// The local quorum and the metadata fetcher both write to it, and may deliver the same entries. It never moves
+/// backwards.
 #[derive(Debug, Default)]
 pub(super) struct MetadataFeed {
+    /// Serializes the writers, without blocking readers while entries are applied.
+    write_lock: Mutex<()>,
     state: Mutex<FeedState>,
     changed: Notify,
 }
@@ -58,6 +61,7 @@ impl MetadataFeed {
     /// Applies committed entries, skipping those that are already applied. If an entry is invalid, changes nothing and
     /// returns its index and the reason.
     pub(super) fn append(&self, entries: &[Entry]) -> Result<(), (Offset, String)> {
+        let _write_guard = self.write_lock.lock();
         let mut next = self.end();
         let entries = &entries[entries.partition_point(|entry| entry.index < next)..];
         let Some(last) = entries.last() else { return Ok(()) };
@@ -84,6 +88,7 @@ impl MetadataFeed {
 
     /// Replaces the image with that of a snapshot, unless `last_included` is already applied.
     pub(super) fn restore(&self, last_included: EntryId, image: MetadataImage) {
+        let _write_guard = self.write_lock.lock();
         if last_included.index >= self.end() {
             *self.state.lock() =
                 FeedState { image: Arc::new(image), last: Some(last_included), ..FeedState::default() };

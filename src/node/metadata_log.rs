@@ -89,6 +89,10 @@ impl MetadataLog {
         &self.partition
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.partition.log_end_offset() == Offset::ZERO
+    }
+
     pub(super) fn path(&self) -> &Path {
         &self.path
     }

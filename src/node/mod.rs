@@ -128,7 +128,7 @@ use crate::sync::Mutex;
 use crate::trace;
 use crate::types::Acks;
 
-pub(crate) use cluster::{ClusterMember, MemberOptions};
+pub(crate) use cluster::{ClusterMember, MemberOptions, QuorumProtocol};
 pub(crate) use conversion::convert_to_cluster;
 pub(crate) use group_client::{GroupClient, PendingReply};
 pub(crate) use group_coordinator::LocalMember;
@@ -199,14 +199,14 @@ impl Node {
                 Arc::clone(&metadata),
                 Arc::clone(&log_manager),
             ))),
-            StartupMode::Cluster(member, directory, controller) => {
+            StartupMode::Cluster(member) => {
                 log_manager.set_needs_recovery(!was_clean);
                 let replicas = ReplicaManager::new(
                     Arc::clone(&env),
-                    member.config.clone(),
+                    member.options.config.clone(),
                     Arc::clone(&scheduler),
                     Arc::clone(&router),
-                    member.replication.clone(),
+                    member.options.replication.clone(),
                 );
                 apis::replica_fetch::register(&router, &replicas);
                 let context = MemberContext {
@@ -217,11 +217,9 @@ impl Node {
                     log_manager: &log_manager,
                     replicas: &replicas,
                 };
-                let member = ClusterMember::start(&context, *member, directory, controller);
+                let member = ClusterMember::start(&context, *member);
                 replicas.start(Arc::clone(&member) as _);
-                if let Some(service) = member.service() {
-                    apis::controller::register(&router, service);
-                }
+                apis::controller::register(&router, member.service());
                 ControllerMode::Cluster(member)
             }
         };

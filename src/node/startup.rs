@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::cluster::{ClusterDirectory, MemberOptions};
+use super::cluster::{ClusterDirectory, LoadedMember, MemberOptions};
 use super::controller::QuorumController;
 use super::environment::mix_seed;
 use super::log_dir::{LogDir, check_meta_properties};
@@ -51,17 +51,14 @@ pub(super) struct Startup {
 /// The loaded state that depends on whether the log is part of a cluster.
 pub(super) enum StartupMode {
     Standalone(Box<QuorumController>),
-    /// Only a voter has a controller.
-    Cluster(Box<MemberOptions>, ClusterDirectory, Option<Box<QuorumController>>),
+    Cluster(Box<LoadedMember>),
 }
 
 impl StartupMode {
     pub(super) fn metadata_partition(&self) -> Option<Partition> {
         match self {
-            Self::Standalone(controller) | Self::Cluster(_, _, Some(controller)) => {
-                Some(controller.partition().clone())
-            }
-            Self::Cluster(_, _, None) => None,
+            Self::Standalone(controller) => Some(controller.partition().clone()),
+            Self::Cluster(member) => member.metadata_partition().cloned(),
         }
     }
 }
@@ -71,6 +68,7 @@ impl Startup {
         let NodeOptions { directory, storage, clock, member, .. } = options;
         options.cleaner.validate()?;
         options.groups.validate()?;
+        member.iter().try_for_each(|member| member.quorum.validate(member.node_id, &member.config))?;
         let (log_dir, meta) = lock_directory(options, member.as_ref().map(|member| (member.node_id, &member.config)))?;
         let cluster = match member {
             Some(member) => Some((
@@ -86,28 +84,35 @@ impl Startup {
         let restore = |_: &Error| log_dir.restore_clean_shutdown_file(was_clean);
         let checkpoints =
             Arc::new(OffsetCheckpoints::open(Arc::clone(storage), directory, was_clean).inspect_err(restore)?);
-        let open_controller = || {
+        let check_cluster_id = |controller: &QuorumController| {
+            check_cluster_ids_match(
+                directory,
+                controller.image().cluster_id(),
+                meta.as_ref(),
+                options.cluster_id.as_deref(),
+            )
+        };
+        let load = || {
+            if let Some((member, mut directory)) = cluster {
+                let seed = directory.next_seed();
+                let (voter_storage, voter) =
+                    directory.open_voter(&log_dir, node_id, &member.config, &member.quorum, &checkpoints, clock)?;
+                voter.iter().try_for_each(|voter| check_cluster_id(&voter.controller))?;
+                let member = LoadedMember { options: member.clone(), directory, voter_storage, voter };
+                return Ok((seed, StartupMode::Cluster(Box::new(member))));
+            }
             let controller = QuorumController::open(MetadataLog::open(&log_dir, &checkpoints, clock)?, node_id)?;
             let image = controller.image();
-            if !log_dir.is_in_cluster && image.is_cluster() && image.nodes().next().is_none() {
+            if image.is_cluster() && image.nodes().next().is_none() {
                 return Err(log_dir.error(LogDirProblem::UnfinishedConversion));
             }
-            check_cluster_ids_match(directory, image.cluster_id(), meta.as_ref(), options.cluster_id.as_deref())?;
-            match &cluster {
-                Some((_, cluster_dir)) => cluster_dir.check_metadata(&log_dir, &image)?,
-                None if image.is_cluster() => return Err(log_dir.error(LogDirProblem::InCluster)),
-                None => {}
+            check_cluster_id(&controller)?;
+            if image.is_cluster() {
+                return Err(log_dir.error(LogDirProblem::InCluster));
             }
-            Ok(Box::new(controller))
+            Ok((mix_seed(options.seed, image.version()), StartupMode::Standalone(Box::new(controller))))
         };
-        let (seed, mode) = if let Some((member, mut cluster_dir)) = cluster.clone() {
-            let controller =
-                member.config.voters.contains(&node_id).then(open_controller).transpose().inspect_err(restore)?;
-            (cluster_dir.next_seed(), StartupMode::Cluster(Box::new(member.clone()), cluster_dir, controller))
-        } else {
-            let controller = open_controller().inspect_err(restore)?;
-            (mix_seed(options.seed, controller.image().version()), StartupMode::Standalone(controller))
-        };
+        let (seed, mode) = load().inspect_err(restore)?;
         Ok(Self { log_dir, meta, was_clean, checkpoints, node_id, seed, mode })
     }
 }

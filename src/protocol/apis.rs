@@ -89,6 +89,9 @@ apis! {
     62: BrokerRegistrationRequest => BrokerRegistrationResponse, 4..=4, flexible 0;
     63: BrokerHeartbeatRequest => BrokerHeartbeatResponse, 1..=1, flexible 0;
     67: AllocateProducerIdsRequest => AllocateProducerIdsResponse, 0..=0, flexible 0;
+    10100: FindControllerRequest => FindControllerResponse, 0..=0, flexible 0;
+    10101: JoinQuorumRequest => JoinQuorumResponse, 0..=0, flexible 0;
+    10102: ChangeVotersRequest => ChangeVotersResponse, 0..=0, flexible 0;
     10300: FetchMetadataRequest => FetchMetadataResponse, 0..=0, flexible 0;
     10301: ReportReplicasRequest => ReportReplicasResponse, 0..=0, flexible 0;
     10302: QuorumMessageRequest => QuorumMessageResponse, 0..=0, flexible 0;

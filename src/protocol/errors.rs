@@ -187,8 +187,8 @@ error_codes! {
     INVALID_REPLICATION_FACTOR = 38: InvalidReplicationFactor { requested, nodes };
     INVALID_REPLICA_ASSIGNMENT = 39: InvalidReassignment { reason };
     INVALID_CONFIG = 40: InvalidConfig { setting, reason }, UnknownSetting { name };
-    NOT_CONTROLLER = 41: NotController { node }, QuorumStopped { reason };
-    INVALID_REQUEST = 42: InvalidRequest { reason };
+    NOT_CONTROLLER = 41: NotController { node }, QuorumUnavailable, QuorumStopped { reason };
+    INVALID_REQUEST = 42: InvalidRequest { reason }, InvalidVoterChange { node, reason };
     UNSUPPORTED_FOR_MESSAGE_FORMAT = 43: LegacyFormat { path, position, magic };
     POLICY_VIOLATION = 44: OffsetPinned { pinned, requested }, PolicyViolation(reason);
     OUT_OF_ORDER_SEQUENCE_NUMBER = 45: OutOfOrderSequence { producer_id, expected, found };

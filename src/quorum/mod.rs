@@ -34,6 +34,7 @@ pub(crate) use raft_log::RaftLogLoader;
 #[cfg(feature = "raft")]
 pub use raft_quorum::RaftQuorum;
 pub use single_node::SingleNodeQuorum;
+pub(crate) use voter_set::MAX_VOTERS;
 pub use voter_set::{ReplicaKey, VoterChange, VoterChangeError, VoterSet};
 
 /// Creates a quorum, or describes why that is not possible. A node calls it at startup and after a storage error.

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use metrics::{Counter, Gauge, Histogram, Key, KeyName, Metadata, Recorder, SharedString, Unit};
 use taffrail::TopicConfig;
+use taffrail::types::NodeId;
 
 use crate::support::cluster::TestCluster;
 
@@ -78,6 +79,11 @@ fn metrics_follow_failures_and_elections() {
         settle();
         values.assert(&[("elections_total 1 unclean", 1), ("isr_changes_total 1 expand", 1)]);
         values.assert(&[("partitions 0 offline", 0), ("partitions 0 possible_loss", 1)]);
+
+        cluster.log(0).add_voter(NodeId(1)).unwrap();
+        values.assert(&[("quorum_voters 0", 2), ("quorum_leader 1", 0)]);
+        cluster.log(0).remove_voter(NodeId(0)).unwrap();
+        values.assert(&[("quorum_voters 0", 1), ("quorum_leader 0", 1), ("quorum_max_lag 0", 0)]);
     });
     for name in include_str!("../../src/guide/operations.md").split('`').filter(|name| name.starts_with(PREFIX)) {
         assert!(values.0.borrow().keys().any(|key| key.starts_with(name)), "{name} was never emitted");

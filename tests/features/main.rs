@@ -8,3 +8,4 @@ mod tcp;
 mod tls;
 
 mod raft_quorum;
+mod voters;

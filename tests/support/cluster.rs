@@ -1,6 +1,6 @@
 //! A deterministic cluster on one thread, with in-memory storage and virtual time.
 //!
-//! Node 0 is the only voter, and by default holds no replicas. The data nodes are `1..=n`.
+//! By default, node 0 is the only voter and holds no replicas. The data nodes are `1..=n`.
 //!
 //! Ordinary blocking calls work: while a node waits in `Transport::recv`, the other nodes run and time advances.
 //! Otherwise nothing happens until the test calls [`TestCluster::run_for`] or [`TestCluster::run_until`].
@@ -45,6 +45,12 @@ impl TestClusterBuilder {
         Self { faults, ..self }
     }
 
+    /// Sets the initial voters. Unless node 0 is among them, it is an observer.
+    pub fn voters(mut self, ids: impl IntoIterator<Item = u32>) -> Self {
+        self.config.voters = ids.into_iter().map(NodeId).collect();
+        self
+    }
+
     /// Changes the cluster configuration, which starts with the default timeouts and small internal topics.
     pub fn config(self, change: impl FnOnce(ClusterConfig) -> ClusterConfig) -> Self {
         Self { config: change(self.config), ..self }
@@ -64,7 +70,9 @@ impl TestClusterBuilder {
             on_step: OnceLock::new(),
         };
         let cluster = TestCluster { world: Arc::new(world), disks: Mutex::default(), options: self };
-        cluster.log_builder(0).format(NodeId(0), cluster.config()).unwrap();
+        for voter in &cluster.config().voters {
+            cluster.format(voter.0).unwrap();
+        }
         let ids = 0..=cluster.options.data_nodes;
         for id in ids.clone() {
             cluster.restart(id);
@@ -184,6 +192,23 @@ impl TestCluster {
     #[track_caller]
     pub fn log(&self, id: u32) -> Log {
         lock(&self.world.running).get(&id).expect("the node should be running").log.clone()
+    }
+
+    /// Formats the directory of an initial voter that is not running.
+    pub fn format(&self, id: u32) -> Result<()> {
+        self.log_builder(id).format(NodeId(id), self.config())
+    }
+
+    /// Runs until a node that is not paused is the active controller. Returns the one with the highest epoch.
+    #[track_caller]
+    pub fn controller(&self) -> u32 {
+        let claim = |(id, log): (u32, Log)| {
+            let quorum = log.describe_cluster().ok()?.quorum;
+            (quorum.leader == Some(NodeId(id))).then_some((quorum.epoch, id))
+        };
+        let find = || self.world.runnable(None).into_iter().filter_map(claim).max();
+        self.run_until("a controller is active", || find().is_some());
+        find().unwrap().1
     }
 
     /// Returns a node's storage. Killing the node invalidates the handle.

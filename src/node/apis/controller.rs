@@ -1,4 +1,4 @@
-//! Handles the requests that a voter receives.
+//! Handles the requests for the controller and the metadata quorum.
 //!
 //! A rejected command is reported in the result for its topic or partition. If the controller itself is unavailable,
 //! the whole request fails, which makes the sender retry it.
@@ -19,14 +19,15 @@ use crate::protocol::{
     AlterConfigsRequest, AlterConfigsResourceResponse, AlterConfigsResponse, AlterPartitionData,
     AlterPartitionReassignmentsRequest, AlterPartitionReassignmentsResponse, AlterPartitionRequest,
     AlterPartitionResponse, AlterPartitionResult, AlterPartitionTopicResult, BrokerHeartbeatRequest,
-    BrokerHeartbeatResponse, BrokerRegistrationRequest, BrokerRegistrationResponse, ConfigEntry, CordonNodeRequest,
-    CordonNodeResponse, CreatableTopic, CreatableTopicResult, CreatePartitionsRequest, CreatePartitionsResponse,
-    CreatePartitionsTopicResult, CreateTopicsRequest, CreateTopicsResponse, DeletableTopicResult, DeleteTopicsRequest,
-    DeleteTopicsResponse, ElectLeadersRequest, ElectLeadersResponse, ElectUncleanLeaderRequest,
-    ElectUncleanLeaderResponse, FetchMetadataRequest, FetchMetadataResponse, FetchSnapshotPartitionResult,
-    FetchSnapshotRequest, FetchSnapshotResponse, FetchSnapshotTopicResult, QuorumMessageRequest, QuorumMessageResponse,
-    ReportLossRequest, ReportLossResponse, ReportReplicasRequest, ReportReplicasResponse, Request,
-    UnregisterBrokerRequest, UnregisterBrokerResponse,
+    BrokerHeartbeatResponse, BrokerRegistrationRequest, BrokerRegistrationResponse, ChangeVotersRequest,
+    ChangeVotersResponse, ConfigEntry, CordonNodeRequest, CordonNodeResponse, CreatableTopic, CreatableTopicResult,
+    CreatePartitionsRequest, CreatePartitionsResponse, CreatePartitionsTopicResult, CreateTopicsRequest,
+    CreateTopicsResponse, DeletableTopicResult, DeleteTopicsRequest, DeleteTopicsResponse, ElectLeadersRequest,
+    ElectLeadersResponse, ElectUncleanLeaderRequest, ElectUncleanLeaderResponse, FetchMetadataRequest,
+    FetchMetadataResponse, FetchSnapshotPartitionResult, FetchSnapshotRequest, FetchSnapshotResponse,
+    FetchSnapshotTopicResult, FindControllerRequest, JoinQuorumRequest, JoinQuorumResponse, QuorumMessageRequest,
+    QuorumMessageResponse, ReportLossRequest, ReportLossResponse, ReportReplicasRequest, ReportReplicasResponse,
+    Request, UnregisterBrokerRequest, UnregisterBrokerResponse,
 };
 use crate::types::{NodeId, ProducerId, TopicId, check_topic_name};
 
@@ -51,7 +52,10 @@ pub(in crate::node) fn register(router: &Router, service: &Arc<ControllerService
     add(router, service, Handler::elect_leaders);
     add(router, service, Handler::fetch_metadata);
     add(router, service, |handler, request| std::future::ready(handler.fetch_snapshot(&request)));
-    add(router, service, Handler::quorum_message);
+    add(router, service, |handler, request| std::future::ready(Ok(handler.quorum_message(&request))));
+    add(router, service, |handler, _: FindControllerRequest| std::future::ready(Ok(handler.service.host().describe())));
+    add(router, service, Handler::join_quorum);
+    add(router, service, Handler::change_voters);
 }
 
 fn add<R: Request + 'static, F>(router: &Router, service: &Arc<ControllerService>, handle: fn(Handler, R) -> F)
@@ -300,8 +304,16 @@ impl Handler {
         Ok(FetchSnapshotResponse { topics: vec![topic], ..Default::default() })
     }
 
-    async fn quorum_message(self, request: QuorumMessageRequest) -> Result<QuorumMessageResponse> {
-        Ok(QuorumMessageResponse { error: self.service.receive(self.from, request).await.err() })
+    fn quorum_message(&self, request: &QuorumMessageRequest) -> QuorumMessageResponse {
+        QuorumMessageResponse { error: self.service.host().receive(self.from, &request.message).err() }
+    }
+
+    async fn join_quorum(self, _: JoinQuorumRequest) -> Result<JoinQuorumResponse> {
+        Ok(JoinQuorumResponse { directory_id: self.service.host().join().await? })
+    }
+
+    async fn change_voters(self, request: ChangeVotersRequest) -> Result<ChangeVotersResponse> {
+        self.service.change_voters(request).await
     }
 
     /// Returns the result for one item of a request. The outer error fails the whole request.
@@ -364,7 +376,7 @@ mod tests {
     use crate::clock::{ManualClock, MonotonicTime};
     use crate::config::{CleanerConfig, ClusterConfig, GroupConfig};
     use crate::node::replica_manager::ReplicationFactory;
-    use crate::node::{MemberOptions, Node, NodeOptions, format_voter};
+    use crate::node::{MemberOptions, Node, NodeOptions, QuorumProtocol, format_voter};
     use crate::storage::MemoryStorage;
     use crate::transport::InProcessNetwork;
     use crate::types::Offset;
@@ -386,6 +398,7 @@ mod tests {
                 rack: None,
                 client_only: false,
                 replication: ReplicationFactory::default(),
+                quorum: QuorumProtocol::default(),
             }),
             transport: Some(Arc::new(InProcessNetwork::new().join(node_id))),
         };

@@ -1,13 +1,13 @@
-//! Finds the active controller among the voters and sends requests to it.
+//! Sends requests to the active controller.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use super::locator::ControllerLocator;
 use crate::clock::MonotonicTime;
 use crate::config::ClusterConfig;
 use crate::error::{Error, ErrorKind, Result};
-use crate::node::executor::Executor;
+use crate::node::executor::{Executor, race};
 use crate::node::router::Router;
 use crate::protocol::Request;
 use crate::types::NodeId;
@@ -17,13 +17,17 @@ pub(super) struct ControllerConnection {
     config: ClusterConfig,
     executor: Arc<Executor>,
     router: Arc<Router>,
-    /// The index in `config.voters` of the voter that receives the next request.
-    active: AtomicUsize,
+    locator: ControllerLocator,
 }
 
 impl ControllerConnection {
-    pub(super) const fn new(config: ClusterConfig, executor: Arc<Executor>, router: Arc<Router>) -> Self {
-        Self { config, executor, router, active: AtomicUsize::new(0) }
+    pub(super) const fn new(
+        config: ClusterConfig,
+        executor: Arc<Executor>,
+        router: Arc<Router>,
+        locator: ControllerLocator,
+    ) -> Self {
+        Self { config, executor, router, locator }
     }
 
     pub(super) const fn config(&self) -> &ClusterConfig {
@@ -34,8 +38,13 @@ impl ControllerConnection {
         &self.executor
     }
 
-    pub(super) fn controller(&self) -> NodeId {
-        self.config.voters[self.active.load(Ordering::Relaxed)]
+    pub(super) const fn locator(&self) -> &ControllerLocator {
+        &self.locator
+    }
+
+    /// Keeps track of the active controller until the future is dropped.
+    pub(super) async fn track_controller(self: Arc<Self>) {
+        self.locator.run(&self.executor, &self.router).await;
     }
 
     /// Returns the deadline for a request that starts now.
@@ -43,7 +52,7 @@ impl ControllerConnection {
         self.executor.now().after(self.config.request_timeout)
     }
 
-    pub(super) async fn call_voter<R: Request>(
+    pub(super) async fn call_node<R: Request>(
         &self,
         to: NodeId,
         request: &R,
@@ -52,14 +61,25 @@ impl ControllerConnection {
         self.router.call(to, request, self.executor.now().after(timeout)).await
     }
 
-    /// Sends the request without retrying. If the voter is unavailable, later requests go to the next voter.
+    /// Sends the request without retrying.
     pub(super) async fn call_once<R: Request>(&self, request: &R, deadline: MonotonicTime) -> Result<R::Response> {
-        let (index, voters) = (self.active.load(Ordering::Relaxed), &self.config.voters);
-        let result = self.router.call(voters[index], request, deadline.min(self.request_deadline())).await;
-        if result.as_ref().is_err_and(is_unavailable) {
-            // A concurrent request may already have switched to another voter.
-            let _ =
-                self.active.compare_exchange(index, (index + 1) % voters.len(), Ordering::Relaxed, Ordering::Relaxed);
+        self.call_controller(self.locator.controller(), request, deadline).await
+    }
+
+    /// Sends the request to `node`, and abandons it as soon as another node is known to be the controller.
+    pub(super) async fn call_controller<R: Request>(
+        &self,
+        node: NodeId,
+        request: &R,
+        deadline: MonotonicTime,
+    ) -> Result<R::Response> {
+        let replaced = async {
+            self.locator.replaced(node).await;
+            Err(Error::NotController { node })
+        };
+        let result = race(self.router.call(node, request, deadline.min(self.request_deadline())), replaced).await;
+        if matches!(result, Err(Error::NotController { .. })) {
+            self.locator.mark_unavailable(node);
         }
         result
     }
@@ -68,13 +88,23 @@ impl ControllerConnection {
     pub(super) async fn call<R: Request>(&self, request: &R, deadline: MonotonicTime) -> Result<R::Response> {
         let mut backoff = self.router.backoff();
         loop {
-            let result = self.call_once(request, deadline).await;
+            let node = self.locator.controller();
+            let error = match self.call_controller(node, request, deadline).await {
+                Err(error) if is_unavailable(&error) => error,
+                result => return result,
+            };
             let retry_at = self.executor.now().after(backoff.next_delay());
-            if retry_at >= deadline || !result.as_ref().is_err_and(is_unavailable) {
-                return result;
+            if retry_at >= deadline {
+                return Err(self.explain_timeout(error));
             }
-            self.executor.sleep_until(retry_at).await;
+            self.executor.timeout_at(retry_at, self.locator.replaced(node)).await;
         }
+    }
+
+    /// Names the cause of a timeout if several voters have no active controller, which is not the fault of one node.
+    pub(super) fn explain_timeout(&self, error: Error) -> Error {
+        let quorum = self.locator.quorum();
+        if quorum.voters.len() > 1 && !quorum.is_active { Error::QuorumUnavailable } else { error }
     }
 }
 

@@ -1,19 +1,21 @@
 //! Formats and validates the log directory of a node in a cluster.
 
+use std::path::Path;
 use std::sync::Arc;
 
 use super::node_state::NodeState;
+use super::voter_storage::{LocalVoter, QuorumProtocol, VoterIdentity, VoterStorage, bootstrap_commands};
 use crate::clock::Clock;
 use crate::config::ClusterConfig;
-use crate::controller::{Command, MetadataImage};
-use crate::error::{CloseReason, Error, LogDirProblem, Result};
+use crate::controller::MetadataImage;
+use crate::error::{CloseReason, Error, ErrorKind, LogDirProblem, Result};
 use crate::node::controller::QuorumController;
 use crate::node::environment::mix_seed;
 use crate::node::log_dir::LogDir;
 use crate::node::metadata_log::MetadataLog;
 use crate::partition::OffsetCheckpoints;
 use crate::random::Random;
-use crate::types::{LeaderEpoch, NodeId, TopicId};
+use crate::types::{NodeId, TopicId};
 
 /// A log directory that is known to belong to this node.
 #[derive(Clone)]
@@ -31,19 +33,69 @@ impl ClusterDirectory {
         clock: &dyn Clock,
         seed: u64,
     ) -> Result<Self> {
-        let is_voter = config.voters.contains(&node_id);
-        if is_voter && !log_dir.has_metadata_log {
+        // One of several voters can start with an empty directory, because it copies the metadata from the others.
+        if config.voters == [node_id] && !log_dir.has_metadata_log && !log_dir.is_in_cluster {
             return Err(log_dir.error(LogDirProblem::NotFormatted));
         }
         let mut directory = Self::claim(log_dir, node_id, config, clock, seed)?;
-        if is_voter && directory.state.log_id.is_none() {
+        let is_formatted = log_dir.has_metadata_log && directory.state.log_id.is_some();
+        if directory.state.known_voters(config) == [node_id] && !is_formatted {
             return Err(log_dir.error(LogDirProblem::NotFormatted));
         }
         directory.state.record_start(log_dir, log_dir.has_clean_shutdown_file()?)?;
         Ok(directory)
     }
 
-    /// Creates a voter's metadata log. Storing the log's id is the last step, so an interrupted call can be repeated.
+    /// Opens the node's metadata log, if it has one. A corrupt log is set aside if there are other voters.
+    pub(in crate::node) fn open_voter(
+        &mut self,
+        log_dir: &LogDir,
+        node_id: NodeId,
+        config: &ClusterConfig,
+        protocol: &QuorumProtocol,
+        checkpoints: &Arc<OffsetCheckpoints>,
+        clock: &Arc<dyn Clock>,
+    ) -> Result<(VoterStorage, Option<LocalVoter>)> {
+        let mut storage = VoterStorage {
+            node_id,
+            cluster_id: config.id.clone(),
+            election_timeout: config.election_timeout,
+            protocol: protocol.clone(),
+            checkpoints: Arc::clone(checkpoints),
+            clock: Arc::clone(clock),
+            feed: Arc::default(),
+            random: Random::seeded(self.next_seed()),
+        };
+        if !log_dir.has_metadata_log {
+            return Ok((storage, None));
+        }
+        let has_other_voters = self.state.known_voters(config) != [node_id];
+        let voter = match storage.open(log_dir, self.state.directory_id, self.state.log_id.is_some()) {
+            Err(error) if error.kind() == ErrorKind::Corruption && has_other_voters => {
+                storage.set_aside(log_dir, &error).map(|()| None)?
+            }
+            result => result?,
+        };
+        let is_only_voter = voter.as_ref().map_or(!has_other_voters, |voter| voter.is_only_voter);
+        if is_only_voter {
+            self.check_metadata(&log_dir.directory, &storage.feed.image())?;
+            // Such a configuration suggests an attempt to merge this cluster with another one.
+            let is_founder = voter.as_ref().is_some_and(|voter| voter.directory_id == self.state.directory_id);
+            let is_first_start = self.state.voters.is_empty();
+            if is_founder && (!config.voters.contains(&node_id) || is_first_start && has_other_voters) {
+                let reason = format!(
+                    "node {node_id} is the only voter of its own cluster, and cannot join another one; configure it \
+                     as the only voter, and add others with `Log::add_voter`"
+                );
+                return Err(Error::InvalidConfig { setting: "voters", reason });
+            }
+        }
+        Ok((storage, voter))
+    }
+
+    /// Creates a voter's metadata log. The last step marks it as formatted, so an interrupted call can be repeated.
+    ///
+    /// With several voters the log stays empty, and their first leader writes the first entries.
     pub(in crate::node) fn format(
         log_dir: &LogDir,
         node_id: NodeId,
@@ -52,15 +104,21 @@ impl ClusterDirectory {
         seed: u64,
     ) -> Result<()> {
         let Self { mut state, mut random } = Self::claim(log_dir, node_id, config, &**clock, seed)?;
-        if state.log_id.is_some() {
+        if state.log_id.is_some() || VoterIdentity::read(log_dir)?.is_some() {
             return Err(log_dir.error(LogDirProblem::AlreadyFormatted));
         }
         log_dir.remove_clean_shutdown_file()?;
         let checkpoints = Arc::new(OffsetCheckpoints::open(Arc::clone(&log_dir.storage), &log_dir.directory, false)?);
-        let mut controller = QuorumController::open(MetadataLog::open(log_dir, &checkpoints, clock)?, node_id)?;
-        controller.call(clock.now(), Command::Format { cluster_id: config.id.clone() })?;
-        let enable = Command::EnableCluster { log_id: random.uuid(), node: node_id, leader_epoch: LeaderEpoch(0) };
-        controller.call(clock.now(), enable)?;
+        let log = MetadataLog::open(log_dir, &checkpoints, clock)?;
+        if config.voters.len() > 1 {
+            log.partition().close_with_reason(CloseReason::LogClosed)?;
+            checkpoints.save()?;
+            return VoterIdentity { directory_id: random.uuid(), initial_voters: config.voters.clone() }.write(log_dir);
+        }
+        let mut controller = QuorumController::open(log, node_id)?;
+        for command in bootstrap_commands(&config.id, node_id, &mut random) {
+            controller.call(clock.now(), command)?;
+        }
         controller.partition().close_with_reason(CloseReason::LogClosed)?;
         checkpoints.save()?;
         state.update(log_dir, |state| state.log_id = controller.image().log_id())
@@ -86,23 +144,19 @@ impl ClusterDirectory {
         mix_seed(self.random.below(u64::MAX), self.state.starts)
     }
 
-    /// Checks that a voter's metadata log is the one that it was formatted with, and has not lost its tail.
-    pub(in crate::node) fn check_metadata(&self, log_dir: &LogDir, image: &MetadataImage) -> Result<()> {
-        check_log_id(&log_dir.directory, self.state.log_id, image.log_id())?;
+    /// Checks that an up-to-date image continues the metadata that this node applied in its previous run.
+    pub(super) fn check_metadata(&self, directory: &Path, image: &MetadataImage) -> Result<()> {
+        check_log_id(directory, self.state.log_id, image.log_id())?;
         if image.includes(self.state.applied) {
             Ok(())
         } else {
-            Err(log_dir.error(LogDirProblem::MetadataLogRolledBack))
+            Err(Error::InvalidLogDir { path: directory.to_owned(), reason: LogDirProblem::MetadataLogRolledBack })
         }
     }
 }
 
 /// Checks that the controller has the metadata log that this node has followed so far, if any.
-pub(super) fn check_log_id(
-    directory: &std::path::Path,
-    followed: Option<[u8; 16]>,
-    offered: Option<[u8; 16]>,
-) -> Result<()> {
+pub(super) fn check_log_id(directory: &Path, followed: Option<[u8; 16]>, offered: Option<[u8; 16]>) -> Result<()> {
     if followed.is_none() || followed == offered {
         return Ok(());
     }

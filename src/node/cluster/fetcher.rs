@@ -1,4 +1,7 @@
-//! Follows the committed metadata log on a node that is not a voter. Such an observer stores no metadata.
+//! Fetches the committed metadata log on every node other than the active controller.
+//!
+//! An observer has no other source of metadata, and stores none. Voters and learners fetch too, so that they stay up to
+//! date while their own metadata log is catching up or has failed.
 
 use std::sync::Arc;
 
@@ -24,44 +27,53 @@ pub(super) struct MetadataFetcher {
     pub(super) env: Arc<Environment>,
     pub(super) connection: Arc<ControllerConnection>,
     pub(super) feed: Arc<MetadataFeed>,
-    /// The id of the metadata log that this node follows, once it is known.
-    pub(super) log_id: Option<[u8; 16]>,
     /// The position of the last image that this node applied in its previous run.
     pub(super) applied: MetadataPosition,
 }
 
 impl MetadataFetcher {
     /// Fetches metadata continuously. Returns only if the controller's metadata log was replaced or rolled back.
-    pub(super) async fn run(mut self) -> Error {
+    pub(super) async fn run(self) -> Error {
+        let (executor, locator) = (self.connection.executor(), self.connection.locator());
         loop {
-            let Err(error) = self.fetch().await else { continue };
+            locator.until(|quorum| !quorum.is_active || quorum.controller != self.env.node_id()).await;
+            let controller = locator.controller();
+            let Err(error) = self.fetch(controller).await else { continue };
             if matches!(error, Error::InvalidLogDir { .. }) {
                 return error;
             }
             if !is_unavailable(&error) {
                 trace::warn(self.env.directory(), || format!("failed to fetch metadata, will retry: {error}"));
             }
-            self.connection.executor().sleep(self.connection.config().retry_backoff).await;
+            let retry_at = executor.now().after(self.connection.config().retry_backoff);
+            executor.timeout_at(retry_at, locator.replaced(controller)).await;
         }
     }
 
-    async fn fetch(&mut self) -> Result<()> {
+    async fn fetch(&self, controller: NodeId) -> Result<()> {
         let (connection, start) = (&self.connection, self.feed.end());
         let known = std::cmp::max_by_key(self.feed.image().position(), self.applied, |position| position.version);
         let request = FetchMetadataRequest {
             start: Some(start),
             known_version: known.version,
             known_incarnation_id: known.incarnation_id,
-            max_wait: connection.config().max_fetch_wait,
+            // The responses also show that the controller is alive.
+            max_wait: connection.config().max_fetch_wait.min(connection.config().election_timeout / 2),
         };
-        let response = connection.call(&request, connection.request_deadline()).await?;
-        check_log_id(self.env.directory(), self.log_id, Some(response.log_id))?;
+        let response = connection.call_controller(controller, &request, connection.request_deadline()).await?;
+        if let Some(quorum) = response.quorum {
+            if connection.locator().is_unrelated(&quorum) {
+                return Err(Error::NotController { node: controller });
+            }
+            connection.locator().observe(controller, quorum);
+        }
+        check_log_id(self.env.directory(), connection.locator().log_id(), Some(response.log_id))?;
         if response.is_rolled_back {
             let path = self.env.directory().to_owned();
             return Err(Error::InvalidLogDir { path, reason: LogDirProblem::MetadataLogRolledBack });
         }
         if let Some(id) = response.snapshot_id {
-            let (last_included, bytes) = download_snapshot(connection, connection.controller(), id).await?;
+            let (last_included, bytes) = download_snapshot(connection, controller, id).await?;
             let image = connection.executor().run_blocking(move || MetadataImage::restore(&bytes)).await;
             let image = image.map_err(invalid_response)?;
             check_log_id(self.env.directory(), Some(response.log_id), image.log_id())?;
@@ -76,24 +88,19 @@ impl MetadataFetcher {
             });
             self.feed.append(&entries.collect::<Vec<_>>()).map_err(|(_, reason)| invalid_response(reason))?;
         }
-        self.log_id = Some(response.log_id);
         Ok(())
     }
 }
 
 /// Downloads a snapshot from a voter in chunks (KIP-630).
-pub(super) async fn download_snapshot(
-    connection: &ControllerConnection,
-    from: NodeId,
-    id: SnapshotId,
-) -> Result<Snapshot> {
+async fn download_snapshot(connection: &ControllerConnection, from: NodeId, id: SnapshotId) -> Result<Snapshot> {
     let index = id.end_offset.0.checked_sub(1).ok_or_else(|| invalid_response("the snapshot includes no entries"))?;
     let mut bytes = Vec::new();
     loop {
         let partition = FetchSnapshotPartition { snapshot_id: id.clone(), position: bytes.len(), ..Default::default() };
         let topic = FetchSnapshotTopic { partitions: vec![partition], ..Default::default() };
         let request = FetchSnapshotRequest { topics: vec![topic], ..Default::default() };
-        let response = connection.call_voter(from, &request, connection.config().request_timeout).await?;
+        let response = connection.call_controller(from, &request, connection.request_deadline()).await?;
         let chunk = only(only(response.topics)?.partitions)?;
         check(chunk.error)?;
         if chunk.unaligned_records.is_empty() || chunk.size as u64 > MAX_SNAPSHOT_BYTES {

@@ -121,7 +121,9 @@ impl Lifecycle {
                 let progress = || (self.publisher.ready_version() != version).then_some(());
                 executor.timeout_at(next, self.publisher.changed().until(progress)).await;
             } else {
-                executor.sleep_until(next).await;
+                // A new controller is told at once that this node is alive.
+                let locator = self.connection.locator();
+                executor.timeout_at(next, locator.replaced(locator.controller())).await;
             }
         }
     }

@@ -1,9 +1,9 @@
 //! The parts of a node that make it a member of a cluster.
 //!
 //! ```text
-//!  ControllerService (voter) ──┐
+//!  QuorumHost (voter) ─────────┐
 //!                              ├─► MetadataFeed ─► MetadataPublisher ─► ReplicaLoader ─► roles and routes
-//!  MetadataFetcher (observer) ─┘                          │ applied version
+//!  MetadataFetcher ────────────┘                          │ applied version
 //!                                                         ▼
 //!                                                     Lifecycle ─► registration and heartbeats
 //! ```
@@ -16,13 +16,19 @@ mod directory;
 mod events;
 mod fetcher;
 mod lifecycle;
+mod locator;
 mod node_state;
 mod publisher;
+mod quorum_host;
 mod replica_loader;
 mod service;
+mod shutdown;
 mod topic_admin;
 mod unclean;
+mod voter_changes;
+mod voter_storage;
 
+use std::future::pending;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,11 +36,13 @@ use std::time::Duration;
 use self::connection::{ControllerConnection, check, invalid_response};
 use self::fetcher::MetadataFetcher;
 use self::lifecycle::Lifecycle;
+use self::locator::ControllerLocator;
 use self::publisher::MetadataPublisher;
+use self::quorum_host::QuorumHost;
 use self::replica_loader::ReplicaLoader;
 use self::topic_admin::TopicAdmin;
 use self::unclean::UncleanElections;
-use super::controller::QuorumController;
+use self::voter_storage::{LocalVoter, VoterStorage};
 use super::environment::Environment;
 use super::executor::{BoxFuture, Task, race};
 use super::log_manager::LogManager;
@@ -46,9 +54,10 @@ use crate::clock::MonotonicTime;
 use crate::config::ClusterConfig;
 use crate::controller::{Command, IsrChange, MetadataImage, Registration, ReplicaReport, Reply};
 use crate::error::{CloseReason, Error, Result};
+use crate::partition::Partition;
 use crate::protocol::{
     AllocateProducerIdsRequest, AlterPartitionData, AlterPartitionRequest, AlterPartitionTopic, BrokerState,
-    group_by_topic,
+    ChangeVotersRequest, QuorumState, group_by_topic,
 };
 use crate::trace;
 use crate::types::{LeaderEpoch, NodeId, TopicId};
@@ -58,6 +67,7 @@ pub(super) use directory::ClusterDirectory;
 pub(super) use node_state::NodeState;
 pub(super) use service::ControllerService;
 pub(super) use topic_admin::TOPIC_RESOURCE;
+pub(crate) use voter_storage::QuorumProtocol;
 
 /// How long to wait for the controller's response if the caller can continue without it.
 const OPTIONAL_CALL_TIMEOUT: Duration = Duration::from_secs(3);
@@ -70,6 +80,22 @@ pub(crate) struct MemberOptions {
     pub(crate) rack: Option<String>,
     pub(crate) client_only: bool,
     pub(crate) replication: ReplicationFactory,
+    pub(crate) quorum: QuorumProtocol,
+}
+
+/// The settings and the stored state from which a [`ClusterMember`] starts.
+pub(super) struct LoadedMember {
+    pub(super) options: MemberOptions,
+    pub(super) directory: ClusterDirectory,
+    pub(super) voter_storage: VoterStorage,
+    /// `None` if the node has no metadata log.
+    pub(super) voter: Option<LocalVoter>,
+}
+
+impl LoadedMember {
+    pub(super) fn metadata_partition(&self) -> Option<&Partition> {
+        self.voter.as_ref().map(|voter| voter.controller.partition())
+    }
 }
 
 /// The components on which a [`ClusterMember`] builds.
@@ -90,41 +116,37 @@ pub(crate) struct ClusterMember {
     publisher: Arc<MetadataPublisher>,
     unclean: Arc<UncleanElections>,
     lifecycle: Lifecycle,
-    service: Option<Arc<ControllerService>>,
+    service: Arc<ControllerService>,
 }
 
 impl ClusterMember {
-    /// Spawns the member's tasks, which run once the scheduler has started. `controller` is `None` on an observer.
-    pub(super) fn start(
-        context: &MemberContext<'_>,
-        options: MemberOptions,
-        directory: ClusterDirectory,
-        controller: Option<Box<QuorumController>>,
-    ) -> Arc<Self> {
+    /// Spawns the member's tasks, which run once the scheduler has started.
+    pub(super) fn start(context: &MemberContext<'_>, loaded: LoadedMember) -> Arc<Self> {
+        let LoadedMember { options, directory, voter_storage, voter } = loaded;
         let MemberContext { env, scheduler, router, metadata, log_manager, replicas } = *context;
         let MemberOptions { node_id: id, config, rack, client_only, .. } = options;
-        let (executor, state, incarnation_id) = (scheduler.executor(), directory.state, env.new_topic_id().0);
-        let (directory_id, log_id, may_have_lost_data) = (state.directory_id, state.log_id, state.may_have_lost_data);
+        let (executor, state, incarnation_id) = (scheduler.executor(), directory.state.clone(), env.new_topic_id().0);
         let registration = Registration {
             id,
             incarnation_id,
-            directory_id,
+            directory_id: state.directory_id,
             rack,
             client_only,
             session_timeout: config.session_timeout,
         };
 
-        let connection = Arc::new(ControllerConnection::new(config, Arc::clone(executor), Arc::clone(router)));
-        let feed = controller.as_ref().map_or_else(Arc::default, |controller| Arc::clone(controller.feed()));
-        let service =
-            controller.map(|controller| ControllerService::start(Arc::clone(env), Arc::clone(&connection), controller));
-        let fetcher = service.is_none().then(|| MetadataFetcher {
+        let feed = Arc::clone(&voter_storage.feed);
+        let locator = ControllerLocator::new(Arc::clone(env), config.clone(), Arc::clone(&feed), &state);
+        let connection = Arc::new(ControllerConnection::new(config, Arc::clone(executor), Arc::clone(router), locator));
+        let host =
+            QuorumHost::start(Arc::clone(env), Arc::clone(&connection), Arc::clone(log_manager), voter_storage, voter);
+        let service = Arc::new(ControllerService::new(id, Arc::clone(&connection), host, Arc::clone(&feed)));
+        let fetcher = MetadataFetcher {
             env: Arc::clone(env),
             connection: Arc::clone(&connection),
             feed: Arc::clone(&feed),
-            log_id,
             applied: state.applied,
-        });
+        };
         let loader = ReplicaLoader::new(Arc::clone(env), Arc::clone(log_manager), Arc::clone(replicas), state);
         let publisher = Arc::new(MetadataPublisher::new(
             Arc::clone(env),
@@ -151,20 +173,29 @@ impl ClusterMember {
             lifecycle,
             service,
         });
-        let membership = executor.spawn(Arc::clone(&member).run(fetcher, may_have_lost_data));
+        let membership = executor.spawn(Arc::clone(&member).run(fetcher, directory));
         executor.spawn(Arc::clone(&member).resign_on_failure(membership)).detach();
         member
     }
 
     /// Runs registration, heartbeats and metadata updates. Marks the node as failed if the cluster rejects it.
-    async fn run(self: Arc<Self>, fetcher: Option<MetadataFetcher>, may_have_lost_data: bool) {
+    async fn run(self: Arc<Self>, fetcher: MetadataFetcher, directory: ClusterDirectory) {
         let executor = self.scheduler.executor();
-        let _publisher_task = executor.spawn(Arc::clone(&self.publisher).run());
-        let lifecycle = self.lifecycle.run(may_have_lost_data);
-        let error = match fetcher {
-            Some(fetcher) => race(fetcher.run(), lifecycle).await,
-            None => lifecycle.await,
+        let _locator_task = executor.spawn(Arc::clone(&self.connection).track_controller());
+        let publish = async {
+            let image = self.publisher.first_image().await;
+            if let Err(error) = directory.check_metadata(self.env.directory(), &image) {
+                return error;
+            }
+            drop(image);
+            let _publisher_task = executor.spawn(Arc::clone(&self.publisher).run());
+            if self.nodes_active(1, MonotonicTime(u64::MAX)).await.is_ok() {
+                voter_changes::replace_lost_identity(&self.env, &self.connection, self.service.host()).await;
+            }
+            pending().await
         };
+        let lifecycle = self.lifecycle.run(directory.state.may_have_lost_data);
+        let error = race(fetcher.run(), race(lifecycle, publish)).await;
         trace::warn(self.env.directory(), || format!("this node cannot be part of the cluster: {error}"));
         self.env.fail(error);
         self.scheduler.notify_listeners();
@@ -180,14 +211,39 @@ impl ClusterMember {
         executor.run_blocking(move || publisher.with_loader(|loader| loader.resign(&publisher.image()))).await;
     }
 
-    /// Returns the controller service if this node is a voter.
-    pub(super) const fn service(&self) -> Option<&Arc<ControllerService>> {
-        self.service.as_ref()
+    pub(super) const fn service(&self) -> &Arc<ControllerService> {
+        &self.service
     }
 
     /// Returns the voter that this node believes to be the active controller.
     pub(crate) fn controller(&self) -> NodeId {
-        self.connection.controller()
+        self.connection.locator().controller()
+    }
+
+    /// Returns the last known state of the quorum.
+    pub(crate) fn quorum(&self) -> QuorumState {
+        self.connection.locator().quorum()
+    }
+
+    /// Blocks until `node_id` is a voter.
+    pub(crate) fn add_voter(&self, node_id: NodeId) -> Result<()> {
+        self.change_voters(&ChangeVotersRequest { node_id, ..Default::default() })
+    }
+
+    /// Blocks until `node_id` is neither a voter nor a learner.
+    pub(crate) fn remove_voter(&self, node_id: NodeId) -> Result<()> {
+        self.change_voters(&ChangeVotersRequest { node_id, is_removal: true, ..Default::default() })
+    }
+
+    fn change_voters(&self, request: &ChangeVotersRequest) -> Result<()> {
+        self.block_on(|deadline| async move {
+            self.wait_until_active(deadline).await?;
+            voter_changes::request(&self.connection, request, deadline).await
+        })
+    }
+
+    async fn wait_until_active(&self, deadline: MonotonicTime) -> Result<()> {
+        self.nodes_active(1, deadline).await.map_err(|error| self.connection.explain_timeout(error))
     }
 
     /// Blocks until this node is unfenced and knows of at least `count` unfenced nodes.
@@ -231,7 +287,7 @@ impl ClusterMember {
     pub(super) fn execute(&self, command: Command, deadline: MonotonicTime) -> BoxFuture<'_, Result<Reply>> {
         Box::pin(async move {
             // A topic that is created right after startup must be able to have replicas on this node.
-            self.nodes_active(1, deadline).await?;
+            self.wait_until_active(deadline).await?;
             let admin =
                 TopicAdmin { connection: &self.connection, publisher: &self.publisher, now: self.env.now(), deadline };
             admin.execute(command).await
@@ -275,17 +331,9 @@ impl ClusterMember {
         if self.env.check_open().is_err() || self.scheduler.is_background_thread() {
             return;
         }
-        let config = self.connection.config();
-        let deadline = self.env.clock().monotonic().after(config.shutdown_timeout.min(config.heartbeat_interval));
-        let leave = async {
-            self.lifecycle.shut_down(deadline).await?;
-            if let Some(service) = &self.service {
-                service.wait_for_observers(deadline).await;
-            }
-            Ok(())
-        };
+        let leave = shutdown::hand_over(self.env.node_id(), &self.connection, &self.lifecycle, &self.service);
         if let Err(error) = self.scheduler.block_on(leave).and_then(|result| result) {
-            trace::info(self.env.directory(), || format!("shutting down without notifying the controller: {error}"));
+            trace::info(self.env.directory(), || format!("shutting down without a complete handover: {error}"));
         }
     }
 

@@ -11,17 +11,22 @@
 //!   1  1 if unsynced writes may have been lost, and the controller may not know yet
 //!  ..  string with the boot id at the last start, empty if unknown
 //!   4  count of incomplete replicas; for each: 16 topic id, 4 partition index
+//!   4  count of voters; for each: 4 node id
+//!   4  count of registered nodes; for each: 4 node id
 //! ```
+//!
+//! Files from earlier releases end before the voters.
 
 use std::collections::BTreeSet;
 
+use crate::config::ClusterConfig;
 use crate::controller::{MetadataImage, MetadataPosition};
 use crate::error::{Corruption, Error, LogDirProblem, Result};
 use crate::node::log_dir::{LogDir, NODE_STATE_FILE};
 use crate::node::replica::PartitionId;
 use crate::state_machine::field_reader::{FieldReader, put_string};
 use crate::storage::checkpoint::{read_framed, write_framed};
-use crate::types::TopicId;
+use crate::types::{NodeId, TopicId};
 
 const VERSION: u16 = 0;
 const MAX_FILE_BYTES: u64 = 64 << 20;
@@ -41,6 +46,10 @@ pub(in crate::node) struct NodeState {
     boot_id: String,
     /// The replicas that lost data. Each stays in the set until the controller has recorded the loss.
     pub(super) incomplete: BTreeSet<PartitionId>,
+    /// The last known voters. Empty until the node has joined the cluster.
+    pub(super) voters: Vec<NodeId>,
+    /// The last known nodes, which can name the controller if all of `voters` have been replaced.
+    pub(super) nodes: Vec<NodeId>,
 }
 
 impl NodeState {
@@ -66,6 +75,11 @@ impl NodeState {
         image: &MetadataImage,
     ) -> Result<()> {
         Self { directory_id, log_id: image.log_id(), applied: image.position(), ..Self::default() }.write(log_dir)
+    }
+
+    /// Returns the last known voters, or else the configured ones.
+    pub(super) fn known_voters<'a>(&'a self, config: &'a ClusterConfig) -> &'a [NodeId] {
+        if self.voters.is_empty() { &config.voters } else { &self.voters }
     }
 
     /// Records a start. Unsynced writes survive an unclean shutdown only if the operating system kept running.
@@ -106,6 +120,8 @@ impl NodeState {
             bytes.extend_from_slice(&topic_id.0);
             bytes.extend_from_slice(&index.to_be_bytes());
         }
+        put_node_ids(&self.voters, &mut bytes);
+        put_node_ids(&self.nodes, &mut bytes);
         write_framed(&*log_dir.storage, &log_dir.path(NODE_STATE_FILE), VERSION, &bytes)
     }
 
@@ -121,11 +137,23 @@ impl NodeState {
             starts: reader.u64("the number of starts")?,
             may_have_lost_data: reader.flag("the data loss flag")?,
             boot_id: reader.string("the boot id")?.to_owned(),
-            incomplete: BTreeSet::new(),
+            ..Self::default()
         };
         for _ in 0..reader.u32("the replica count")? {
             state.incomplete.insert((TopicId(reader.array("the topic id")?), reader.u32("the partition index")?));
         }
+        if !reader.remaining().is_empty() {
+            (state.voters, state.nodes) = (read_node_ids(&mut reader)?, read_node_ids(&mut reader)?);
+        }
         reader.finish().map(|()| state)
     }
+}
+
+pub(super) fn put_node_ids(ids: &[NodeId], into: &mut Vec<u8>) {
+    into.extend_from_slice(&u32::try_from(ids.len()).unwrap_or(u32::MAX).to_be_bytes());
+    into.extend(ids.iter().flat_map(|id| id.0.to_be_bytes()));
+}
+
+pub(super) fn read_node_ids(reader: &mut FieldReader<'_>) -> std::result::Result<Vec<NodeId>, String> {
+    (0..reader.u32("the node count")?).map(|_| reader.u32("the node id").map(NodeId)).collect()
 }

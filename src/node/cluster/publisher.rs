@@ -14,7 +14,7 @@ use crate::clock::MonotonicTime;
 use crate::controller::{MetadataImage, ReplicaReport};
 use crate::error::{Error, Result};
 use crate::node::environment::Environment;
-use crate::node::executor::yield_now;
+use crate::node::executor::{race, yield_now};
 use crate::node::metadata_cache::MetadataCache;
 use crate::node::metadata_feed::MetadataFeed;
 use crate::protocol::{FetchMetadataRequest, ReportReplicasRequest, ReportedReplica};
@@ -119,12 +119,17 @@ impl MetadataPublisher {
         Ok(self.connection.call(&request, self.connection.request_deadline()).await?.metadata_version)
     }
 
+    /// Waits for a committed image that has the registration of this process.
+    pub(super) async fn first_image(&self) -> sync::Arc<MetadataImage> {
+        self.feed.changed().until(|| Some(self.feed.image()).filter(|image| self.node_epoch(image).is_some())).await
+    }
+
+    /// Applies each new image. Call this once [`Self::first_image`] has returned.
     pub(super) async fn run(self: Arc<Self>) {
         let executor = self.connection.executor();
-        self.feed.changed().until(|| self.node_epoch(&self.feed.image())).await;
         let mut recorded = Vec::new();
         loop {
-            let image = self.feed.image();
+            let (image, voters) = (self.feed.image(), self.connection.locator().voters());
             let (version, node_epoch) = (image.version(), self.node_epoch(&image));
             let (publisher, reported) = (Arc::clone(&self), std::mem::take(&mut recorded));
             let remaining = executor.run_blocking(move || publisher.apply(&image, &reported)).await;
@@ -135,7 +140,12 @@ impl MetadataPublisher {
                 recorded = remaining.reports;
             } else {
                 let wait = if remaining.needs_retry { RETRY_INTERVAL } else { Duration::MAX };
-                executor.timeout_at(executor.now().after(wait), self.committed(version.saturating_add(1))).await;
+                let voters_changed = self
+                    .connection
+                    .locator()
+                    .until(|quorum| quorum.voters.iter().map(|voter| &voter.node_id).ne(&voters));
+                let changed = race(self.committed(version.saturating_add(1)), voters_changed);
+                executor.timeout_at(executor.now().after(wait), changed).await;
             }
             yield_now().await;
         }
@@ -158,7 +168,7 @@ impl MetadataPublisher {
         if self.env.check_open().is_err() {
             return Remaining::default();
         }
-        if let Err(error) = loader.pin_metadata_log(image) {
+        if let Err(error) = loader.pin_metadata_log(image, self.connection.locator().voters()) {
             trace::warn(self.env.directory(), || format!("failed to apply metadata, will retry: {error}"));
             return Remaining { reports: Vec::new(), needs_retry: true };
         }

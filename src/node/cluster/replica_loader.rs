@@ -21,7 +21,7 @@ use crate::node::metadata_cache::MetadataCache;
 use crate::node::replica::PartitionId;
 use crate::node::replica_manager::ReplicaManager;
 use crate::partition::{Partition, TruncateMode};
-use crate::types::Offset;
+use crate::types::{NodeId, Offset};
 use crate::{sync, trace};
 
 /// Tracks the differences between the metadata and the replicas on this node.
@@ -71,9 +71,9 @@ impl ReplicaLoader {
 
     /// Ties the directory to the metadata log of `image`. This must succeed before the first replica is created.
     ///
-    /// Also records the image's position. If only that fails, it is retried later, because a node with a full or
-    /// broken disk must still delete topics and learn of new leaders.
-    pub(super) fn pin_metadata_log(&mut self, image: &MetadataImage) -> Result<()> {
+    /// Also records the image's position, its nodes and `voters`. If only that fails, it is retried later, because a
+    /// node with a full or broken disk must still delete topics and learn of new leaders.
+    pub(super) fn pin_metadata_log(&mut self, image: &MetadataImage, voters: Vec<NodeId>) -> Result<()> {
         // New replicas may have been waiting for the position, so all topics need an update.
         self.has_stale_config |= self.has_stale_position;
         if self.state.log_id.is_some() && !self.remove_earlier_copies(image) {
@@ -82,6 +82,7 @@ impl ReplicaLoader {
         }
         let result = self.state.update(self.log_manager.log_dir(), |state| {
             (state.log_id, state.applied) = (state.log_id.or(image.log_id()), image.position());
+            (state.voters, state.nodes) = (voters, image.nodes().map(|node| node.registration.id).collect());
         });
         if self.state.log_id.is_none() {
             return result;

@@ -1,77 +1,84 @@
-//! Runs the [`QuorumController`] of a voter, and serves the committed metadata to other nodes.
+//! Serves the requests for the active controller. On any other node, they fail with `Error::NotController`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::connection::ControllerConnection;
+use super::connection::{ControllerConnection, is_unavailable};
+use super::quorum_host::QuorumHost;
+use super::voter_changes;
 use crate::clock::MonotonicTime;
 use crate::controller::{Command, MetadataImage, MetadataPosition, Reply};
 use crate::error::{Error, Result};
-use crate::node::completion::Completion;
-use crate::node::controller::{Input, Outbound, QuorumController};
-use crate::node::environment::Environment;
-use crate::node::executor::yield_now;
+use crate::node::executor::race;
 use crate::node::metadata_feed::{MetadataFeed, Snapshot};
-use crate::protocol::{FetchMetadataRequest, FetchMetadataResponse, MetadataEntry, QuorumMessageRequest, SnapshotId};
+use crate::protocol::{
+    ChangeVotersRequest, ChangeVotersResponse, FetchMetadataRequest, FetchMetadataResponse, MetadataEntry, SnapshotId,
+};
 use crate::sync::{self, Mutex, Notify};
 use crate::types::{NodeId, Offset};
 
-const MAX_QUEUED_INPUTS: usize = 4096;
 /// The maximum size of the metadata in one response. A larger entry reaches observers as part of a snapshot.
 const MAX_RESPONSE_BYTES: usize = 256 << 10;
-/// The pause before the metadata log is reloaded after a storage error.
-const RECOVERY_BACKOFF: Duration = Duration::from_millis(250);
 
-/// Queues inputs for the controller, which processes them in rounds on the blocking pool.
+/// Executes commands, and serves the committed metadata to other nodes.
 pub(in crate::node) struct ControllerService {
-    env: Arc<Environment>,
+    node_id: NodeId,
     connection: Arc<ControllerConnection>,
+    host: Arc<QuorumHost>,
     feed: Arc<MetadataFeed>,
-    inputs: Mutex<Vec<Input>>,
-    input_queued: Notify,
-    round_finished: Notify,
-    is_leader: AtomicBool,
     /// The snapshot that other nodes download.
     snapshot: Mutex<Option<Snapshot>>,
-    /// The start offset of the latest fetch from each registered observer.
+    /// The start offset of the latest fetch from each registered node.
     observers: Mutex<BTreeMap<NodeId, Offset>>,
     observer_fetched: Notify,
 }
 
 impl ControllerService {
-    pub(super) fn start(
-        env: Arc<Environment>,
+    pub(super) fn new(
+        node_id: NodeId,
         connection: Arc<ControllerConnection>,
-        mut controller: Box<QuorumController>,
-    ) -> Arc<Self> {
-        // A sole voter is elected here, so that the first requests need no retry.
-        let outbound = controller.process(env.now(), []);
-        let service = Arc::new(Self {
-            env,
-            connection,
-            feed: Arc::clone(controller.feed()),
-            inputs: Mutex::default(),
-            input_queued: Notify::default(),
-            round_finished: Notify::default(),
-            is_leader: AtomicBool::new(controller.is_leader()),
-            snapshot: Mutex::default(),
-            observers: Mutex::default(),
-            observer_fetched: Notify::default(),
-        });
-        service.send(outbound);
-        service.connection.executor().spawn(Arc::clone(&service).run(controller)).detach();
-        service
+        host: Arc<QuorumHost>,
+        feed: Arc<MetadataFeed>,
+    ) -> Self {
+        let (snapshot, observers, observer_fetched) = Default::default();
+        Self { node_id, connection, host, feed, snapshot, observers, observer_fetched }
+    }
+
+    pub(in crate::node) const fn host(&self) -> &Arc<QuorumHost> {
+        &self.host
+    }
+
+    pub(super) fn metadata_changed(&self) -> &Notify {
+        self.feed.changed()
     }
 
     /// Submits a command, and returns its reply once the command is committed.
     pub(in crate::node) async fn execute(&self, command: Command) -> Result<Reply> {
-        let responder = Arc::new(Completion::new());
-        self.enqueue(Input::Command(Box::new(command), Arc::clone(&responder)))?;
-        self.round_finished.until(|| responder.try_take()).await
+        if let Command::UnregisterNode { node } = command
+            && voter_changes::identities(&self.host.leadership()?, node).count() > 0
+        {
+            let reason = format!("cannot unregister node {node}: it is a voter; call `remove_voter` first");
+            return self.confirmed(Err(Error::InvalidReassignment { reason })).await;
+        }
+        // Heartbeats are frequent, and an outdated reply to one is harmless.
+        let is_heartbeat = matches!(command, Command::Heartbeat { .. });
+        let reply = self.host.execute(command).await;
+        if is_heartbeat { reply } else { self.confirmed(reply).await }
+    }
+
+    pub(in crate::node) async fn change_voters(&self, request: ChangeVotersRequest) -> Result<ChangeVotersResponse> {
+        self.host.leadership()?;
+        self.confirmed(voter_changes::handle(&self.connection, &self.host, &self.image(), request).await).await
+    }
+
+    /// Returns `result` once it is certain that it was not based on outdated metadata.
+    async fn confirmed<T>(&self, result: Result<T>) -> Result<T> {
+        if !result.as_ref().is_err_and(is_unavailable) {
+            self.host.confirm_leadership().await?;
+        }
+        result
     }
 
     /// Returns the committed entries from `start`, or the id of a snapshot that includes `start`. Waits up to
@@ -83,23 +90,34 @@ impl ControllerService {
     ) -> Result<FetchMetadataResponse> {
         let executor = self.connection.executor();
         let FetchMetadataRequest { start, max_wait, known_version, known_incarnation_id } = request;
-        self.check_leader()?;
-        if !self.image().includes(MetadataPosition { version: known_version, incarnation_id: known_incarnation_id }) {
+        let (locator, known) = (
+            self.connection.locator(),
+            MetadataPosition { version: known_version, incarnation_id: known_incarnation_id },
+        );
+        let quorum = Some(self.host.leadership()?);
+        // The sender may have newer metadata from a successor that this node has not heard of.
+        if start.is_none() || !self.image().includes(known) {
+            self.host.confirm_leadership().await?;
+        }
+        if !self.image().includes(known) {
             let log_id = self.image().log_id().unwrap_or_default();
-            return Ok(FetchMetadataResponse { log_id, is_rolled_back: true, ..Default::default() });
+            return Ok(FetchMetadataResponse { log_id, is_rolled_back: true, quorum, ..Default::default() });
         }
         if let Some(start) = start.filter(|_| self.image().node(from).is_some()) {
             self.observers.lock().insert(from, start);
             self.observer_fetched.notify();
         }
-        let has_entries = self.feed.changed().until(|| start.filter(|start| *start < self.feed.end()));
-        let start = executor.timeout_at(executor.now().after(max_wait), has_entries).await;
+        let available = || start.filter(|start| *start < self.feed.end());
+        let has_entries = self.feed.changed().until(|| available().map(drop));
+        executor.timeout_at(executor.now().after(max_wait), race(has_entries, locator.replaced(self.node_id))).await;
+        let start = available();
         let entries = start.map_or_else(Vec::new, |start| self.feed.read(start, MAX_RESPONSE_BYTES));
         let image = self.feed.image();
         Ok(FetchMetadataResponse {
             log_id: image.log_id().unwrap_or_default(),
             metadata_version: image.version(),
             is_rolled_back: false,
+            quorum: Some(locator.quorum()),
             snapshot_id: start.filter(|_| entries.is_empty()).and_then(|start| self.prepare_snapshot(start)),
             entries: entries
                 .into_iter()
@@ -113,11 +131,12 @@ impl ControllerService {
         self.feed.image()
     }
 
-    /// Waits until the unfenced observers have fetched everything that is committed now, or until `deadline`.
+    /// Waits until the other unfenced nodes have fetched everything that is committed now, or until `deadline`.
     pub(super) async fn wait_for_observers(&self, deadline: MonotonicTime) {
         let (end, image) = (self.feed.end(), self.image());
-        let is_current = |(node, start): (&NodeId, &Offset)| *start >= end || image.active_node_epoch(*node).is_none();
-        let fetched = self.observer_fetched.until(|| self.observers.lock().iter().all(is_current).then_some(()));
+        let is_current = |id| id == self.node_id || self.observers.lock().get(&id).is_some_and(|start| *start >= end);
+        let all_current = || image.nodes().all(|node| !node.is_active() || is_current(node.registration.id));
+        let fetched = self.observer_fetched.until(|| all_current().then_some(()));
         self.connection.executor().timeout_at(deadline, fetched).await;
     }
 
@@ -136,33 +155,6 @@ impl ControllerService {
         Ok((bytes.len(), bytes.slice(position..end)))
     }
 
-    /// Passes another voter's message to the quorum.
-    pub(in crate::node) async fn receive(&self, from: NodeId, request: QuorumMessageRequest) -> Result<()> {
-        if !self.connection.config().voters.contains(&from) {
-            return Err(Error::InvalidRequest { reason: format!("node {from} is not a voter") });
-        }
-        self.enqueue(Input::Message(from, request.message))
-    }
-
-    fn check_leader(&self) -> Result<()> {
-        if self.is_leader.load(Ordering::Acquire) {
-            Ok(())
-        } else {
-            Err(Error::NotController { node: self.env.node_id() })
-        }
-    }
-
-    fn enqueue(&self, input: Input) -> Result<()> {
-        let mut inputs = self.inputs.lock();
-        if inputs.len() >= MAX_QUEUED_INPUTS {
-            return Err(Error::NodeUnavailable { node: self.env.node_id() });
-        }
-        inputs.push(input);
-        drop(inputs);
-        self.input_queued.notify();
-        Ok(())
-    }
-
     /// Returns the id of a snapshot that includes the entry at `index`. The previous snapshot is kept while it is
     /// useful, so that downloads can finish although the metadata changes.
     fn prepare_snapshot(&self, index: Offset) -> Option<SnapshotId> {
@@ -171,43 +163,5 @@ impl ControllerService {
             *snapshot = self.feed.snapshot();
         }
         snapshot.as_ref().map(|(last, _)| SnapshotId { end_offset: last.index.plus(1), epoch: last.epoch })
-    }
-
-    async fn run(self: Arc<Self>, mut controller: Box<QuorumController>) {
-        let executor = self.connection.executor();
-        loop {
-            if controller.has_failed() {
-                executor.sleep(RECOVERY_BACKOFF).await;
-            } else {
-                let has_input = self.input_queued.until(|| (!self.inputs.lock().is_empty()).then_some(()));
-                executor.timeout_at(controller.deadline().unwrap_or(MonotonicTime(u64::MAX)), has_input).await;
-            }
-            let service = Arc::clone(&self);
-            let round = move || {
-                service.run_round(&mut controller);
-                controller
-            };
-            controller = executor.run_blocking(round).await;
-            yield_now().await;
-        }
-    }
-
-    fn run_round(&self, controller: &mut QuorumController) {
-        controller.recover();
-        let inputs = std::mem::take(&mut *self.inputs.lock());
-        self.send(controller.process(self.env.now(), inputs));
-        self.is_leader.store(controller.is_leader(), Ordering::Release);
-        self.round_finished.notify();
-    }
-
-    fn send(&self, outbound: Vec<Outbound>) {
-        let config = self.connection.config();
-        let timeout = config.heartbeat_interval;
-        for Outbound::Message(to, message) in outbound {
-            let (connection, request) = (Arc::clone(&self.connection), QuorumMessageRequest { message });
-            // Errors are ignored, because the quorum resends lost messages.
-            let send = async move { drop(connection.call_voter(to, &request, timeout).await) };
-            self.connection.executor().spawn(send).detach();
-        }
     }
 }

@@ -92,7 +92,7 @@ impl UncleanElections {
             for chunk in reports.chunks(MAX_CONCURRENT_PARTITIONS) {
                 join_all(chunk.iter().map(|report| self.connection.call(report, deadline)).collect()).await;
             }
-            if self.connection.controller() == self.node_id {
+            if self.connection.locator().controller() == self.node_id {
                 for chunk in offline.chunks(MAX_CONCURRENT_PARTITIONS) {
                     let elections = chunk
                         .iter()

@@ -17,6 +17,7 @@ mod tests;
 use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 
@@ -28,7 +29,10 @@ use crate::controller::{Command, MetadataImage, Reply};
 use crate::error::{Error, Result};
 use crate::partition::{AppendTicket, Partition};
 use crate::quorum::record::RaftRecord;
-use crate::quorum::{Entry, EntryId, MetadataQuorum, Output, Persist, PersistSeq, RaftLog, SingleNodeQuorum, VoterSet};
+use crate::quorum::{
+    Entry, EntryId, MetadataQuorum, Output, Persist, PersistSeq, QuorumStatus, RaftLog, SingleNodeQuorum, VoterChange,
+    VoterChangeError, VoterSet,
+};
 use crate::state_machine::{Decision, EventContext, RaftStateMachine, StateMachine};
 use crate::types::{LeaderEpoch, NodeId, Offset};
 use crate::{sync, trace};
@@ -37,24 +41,31 @@ use crate::{sync, trace};
 const ENTRIES_PER_SNAPSHOT: u64 = 1000;
 /// Limits the replies that wait for a commit, which may never come if the leader has lost its majority.
 const MAX_DEFERRED_REPLIES: usize = 4096;
+/// The minimum time between warnings about invalid messages.
+const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Delivers the result of a controller command to its caller.
 pub(super) type Responder = Arc<Completion<Result<Reply>>>;
 
-/// Creates a quorum from its stored log.
-type QuorumFactory = Box<dyn Fn(&RaftLog) -> std::result::Result<Box<dyn MetadataQuorum>, String> + Send>;
+/// Creates a quorum from its stored log and the content of its snapshot.
+type QuorumFactory = Box<dyn Fn(&RaftLog, Bytes) -> Result<Box<dyn MetadataQuorum>> + Send>;
 
 /// An input to [`QuorumController::process`].
 pub(super) enum Input {
     Command(Box<Command>, Responder),
     /// A message from another voter's quorum.
     Message(NodeId, Bytes),
+    /// The reply does not wait for the change to be committed.
+    ChangeVoters(VoterChange, Responder),
+    /// Transfers the leadership to another voter.
+    Resign,
 }
 
-/// A message or snapshot offer for another voter. Delivery is not guaranteed.
+/// A message for another member of the quorum. Delivery is not guaranteed.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Outbound {
-    Message(NodeId, Bytes),
+pub(super) struct Outbound {
+    pub(super) to: NodeId,
+    pub(super) message: Bytes,
 }
 
 /// Commits metadata changes through the quorum. Its methods block on the local disk, but never on other nodes.
@@ -65,6 +76,15 @@ pub(super) struct QuorumController {
     raft_log: RaftLog,
     metadata_log: MetadataLog,
     feed: Arc<MetadataFeed>,
+    /// The index after the last entry that the quorum reported as committed. The feed can be further ahead, because
+    /// the node also fetches metadata from the active controller.
+    committed_end: Offset,
+    /// The commands that each new leader executes first.
+    bootstrap_commands: Vec<Command>,
+    /// The last leader other than this node, and the time of its latest message.
+    previous_leader: Option<(NodeId, MonotonicTime)>,
+    /// The earliest time at which another invalid message is logged.
+    next_warning: MonotonicTime,
     leadership: Option<Leadership>,
     /// The latest write, until it is synced.
     unsynced: Option<(PersistSeq, AppendTicket)>,
@@ -88,18 +108,29 @@ struct Leadership {
 impl QuorumController {
     /// Loads the metadata log of the only voter.
     pub(super) fn open(metadata_log: MetadataLog, node_id: NodeId) -> Result<Self> {
-        let factory = move |log: &RaftLog| Ok(Box::new(SingleNodeQuorum::restore(node_id, log)?) as _);
-        let controller = Self::with_quorum(metadata_log, node_id, Box::new(factory))?;
-        // No other voter can overwrite the stored entries, so they are usable even if a full disk prevents an election.
-        controller.publish(controller.raft_log.entries())?;
+        let path = metadata_log.path().to_owned();
+        let factory = move |log: &RaftLog, _| match SingleNodeQuorum::restore(node_id, log) {
+            Ok(quorum) => Ok(Box::new(quorum) as _),
+            Err(reason) => Err(Error::CorruptMetadataLog { path: path.clone(), offset: log.end_index(), reason }),
+        };
+        let controller = Self::with_quorum(metadata_log, node_id, Arc::default(), Box::new(factory))?;
+        controller.publish_stored_entries()?;
         Ok(controller)
     }
 
     /// Loads the metadata log. The entries after the snapshot are published once the quorum reports them as committed.
-    fn with_quorum(metadata_log: MetadataLog, node_id: NodeId, factory: QuorumFactory) -> Result<Self> {
-        let feed = Arc::default();
-        let (raft_log, quorum) = load(&metadata_log, &feed, &factory)?;
+    pub(super) fn with_quorum(
+        metadata_log: MetadataLog,
+        node_id: NodeId,
+        feed: Arc<MetadataFeed>,
+        factory: QuorumFactory,
+    ) -> Result<Self> {
+        let (raft_log, quorum) = load(&metadata_log, &feed, Offset::ZERO, &factory)?;
         Ok(Self {
+            committed_end: raft_log.start_index(),
+            bootstrap_commands: Vec::new(),
+            previous_leader: None,
+            next_warning: MonotonicTime(0),
             node_id,
             quorum,
             factory,
@@ -113,13 +144,32 @@ impl QuorumController {
         })
     }
 
+    /// Publishes the whole log of a sole voter. No other node can overwrite its entries, so they are usable even if a
+    /// full disk prevents an election.
+    pub(super) fn publish_stored_entries(&self) -> Result<()> {
+        self.publish(self.raft_log.entries())
+    }
+
+    pub(super) fn set_bootstrap_commands(&mut self, commands: Vec<Command>) {
+        self.bootstrap_commands = commands;
+    }
+
+    pub(super) const fn raft_log(&self) -> &RaftLog {
+        &self.raft_log
+    }
+
+    /// Returns the status of the quorum. If the quorum has stopped by itself, marks the controller as failed.
+    pub(super) fn check_status(&mut self) -> QuorumStatus {
+        let status = self.quorum.status();
+        if let Some(error) = status.error.clone().filter(|_| self.failure.is_none()) {
+            self.fail(error);
+        }
+        status
+    }
+
     /// Returns the partition that stores the metadata log.
     pub(super) const fn partition(&self) -> &Partition {
         self.metadata_log.partition()
-    }
-
-    pub(super) const fn feed(&self) -> &Arc<MetadataFeed> {
-        &self.feed
     }
 
     /// Returns the latest committed image.
@@ -161,9 +211,11 @@ impl QuorumController {
         for input in inputs {
             match input {
                 Input::Command(command, responder) => self.submit(now, *command, responder),
-                Input::Message(from, message) => {
-                    if let Err(error) = self.quorum.step(from, &message) {
-                        trace::warn(self.metadata_log.path(), || error.to_string());
+                Input::Message(from, message) => self.step(now.monotonic, from, &message),
+                Input::ChangeVoters(change, responder) => responder.complete(self.change_voters(change)),
+                Input::Resign => {
+                    if let Some(leader) = &self.leadership {
+                        self.quorum.resign(leader.epoch, None);
                     }
                 }
             }
@@ -186,14 +238,54 @@ impl QuorumController {
         self.resign(&self.not_leader());
         self.failure = None;
         let reopened = if self.partition().is_poisoned() { self.partition().reopen() } else { Ok(()) };
-        match reopened.and_then(|()| load(&self.metadata_log, &self.feed, &self.factory)) {
-            Ok(loaded) => (self.raft_log, self.quorum) = loaded,
+        match reopened.and_then(|()| load(&self.metadata_log, &self.feed, self.committed_end, &self.factory)) {
+            Ok(loaded) => {
+                (self.raft_log, self.quorum) = loaded;
+                self.committed_end = self.committed_end.max(self.raft_log.start_index());
+            }
             Err(error) => self.fail(error),
         }
     }
 
     fn not_leader(&self) -> Error {
         self.failure.clone().unwrap_or(Error::NotController { node: self.node_id })
+    }
+
+    fn step(&mut self, now: MonotonicTime, from: NodeId, message: &[u8]) {
+        if let Some((_, last_contact)) = self.previous_leader.as_mut().filter(|(leader, _)| *leader == from) {
+            *last_contact = now;
+        }
+        if let Err(error) = self.quorum.step(from, message)
+            && now >= self.next_warning
+        {
+            self.next_warning = now.after(WARNING_INTERVAL);
+            trace::warn(self.metadata_log.path(), || error.to_string());
+        }
+    }
+
+    fn change_voters(&mut self, change: VoterChange) -> Result<Reply> {
+        let epoch = self.leadership.as_ref().ok_or_else(|| self.not_leader())?.epoch;
+        let node = match change {
+            VoterChange::Add(key) => key.node_id,
+            VoterChange::Remove(node) => node,
+        };
+        match self.quorum.change_voters(epoch, change) {
+            Ok(()) | Err(VoterChangeError::InProgress) => Ok(Reply::Done),
+            Err(VoterChangeError::NotLeader(_)) => Err(self.not_leader()),
+            Err(VoterChangeError::Rejected(reason)) => Err(Error::InvalidVoterChange { node, reason }),
+        }
+    }
+
+    fn become_leader(&mut self, now: ClockReading, epoch: LeaderEpoch) {
+        let mut image = MetadataImage::clone(&self.image());
+        image.on_loaded(now);
+        if let Some((node, last_contact)) = self.previous_leader.take() {
+            image.shorten_session(node, now.monotonic.since(last_contact), now.monotonic);
+        }
+        self.leadership = Some(Leadership { epoch, image, end: self.feed.end(), deferred: VecDeque::new() });
+        for command in self.bootstrap_commands.clone() {
+            drop(self.propose(now, command));
+        }
     }
 
     fn submit(&mut self, now: ClockReading, command: Command, responder: Responder) {
@@ -269,14 +361,13 @@ impl QuorumController {
             Output::Committed(range) => self.commit(range)?,
             Output::Leadership { epoch, leader } => {
                 self.resign(&self.not_leader());
-                if leader == Some(self.node_id) {
-                    let mut image = MetadataImage::clone(&self.image());
-                    image.on_loaded(now);
-                    self.leadership =
-                        Some(Leadership { epoch, image, end: self.feed.end(), deferred: VecDeque::new() });
+                match leader {
+                    Some(leader) if leader == self.node_id => self.become_leader(now, epoch),
+                    Some(leader) => self.previous_leader = Some((leader, now.monotonic)),
+                    None => {}
                 }
             }
-            Output::Send { to, message } => self.outbound.push(Outbound::Message(to, message)),
+            Output::Send { to, message } => self.outbound.push(Outbound { to, message }),
             Output::Restore { last_included, voter_set, snapshot } => {
                 self.install_snapshot(last_included, voter_set, &snapshot)?;
             }
@@ -298,12 +389,14 @@ impl QuorumController {
     }
 
     fn commit(&mut self, range: Range<Offset>) -> Result<()> {
-        let entries = self.entries(range.start.max(self.feed.end())..range.end)?;
+        let entries = self.entries(range.start.max(self.committed_end)..range.end)?;
         // A successor's entries may have replaced this node's proposals.
         if self.leadership.as_ref().zip(entries.last()).is_some_and(|(leader, last)| last.epoch > leader.epoch) {
             self.resign(&self.not_leader());
         }
-        self.publish(&entries)
+        self.publish(&entries)?;
+        self.committed_end = self.committed_end.max(range.end);
+        Ok(())
     }
 
     fn publish(&self, entries: &[Entry]) -> Result<()> {
@@ -312,8 +405,8 @@ impl QuorumController {
 
     fn release_replies(&mut self) {
         let Some(leader) = &mut self.leadership else { return };
-        let committed = self.feed.end();
-        let count = leader.deferred.partition_point(|(end, ..)| *end <= committed);
+
+        let count = leader.deferred.partition_point(|(end, ..)| *end <= self.committed_end);
         leader.deferred.drain(..count).for_each(|(_, responder, reply)| responder.complete(reply));
     }
 
@@ -323,6 +416,7 @@ impl QuorumController {
         let raft_log = self.log_after_snapshot(RaftRecord::Snapshot(last_included, voter_set))?;
         self.metadata_log.install_snapshot(&raft_log, last_included, bytes)?;
         self.raft_log = raft_log;
+        self.committed_end = self.committed_end.max(last_included.index.plus(1));
         self.feed.restore(last_included, image);
         Ok(())
     }
@@ -330,7 +424,8 @@ impl QuorumController {
     /// Takes a snapshot if enough entries have accumulated. Snapshots are optional, so a failure is only logged.
     fn maybe_snapshot(&mut self) {
         if self.failure.is_none()
-            && self.feed.end() >= self.raft_log.start_index().plus(ENTRIES_PER_SNAPSHOT)
+            && self.feed.end() == self.committed_end
+            && self.committed_end >= self.raft_log.start_index().plus(ENTRIES_PER_SNAPSHOT)
             && let Err(error) = self.take_snapshot()
         {
             trace::warn(self.metadata_log.path(), || format!("failed to write metadata snapshot, will retry: {error}"));
@@ -338,7 +433,8 @@ impl QuorumController {
     }
 
     fn take_snapshot(&mut self) -> Result<()> {
-        let Some((last_included, bytes)) = self.feed.snapshot() else { return Ok(()) };
+        let snapshot = self.feed.snapshot().filter(|(last_included, _)| last_included.index < self.committed_end);
+        let Some((last_included, bytes)) = snapshot else { return Ok(()) };
         let raft_log = self.log_after_snapshot(self.raft_log.snapshot_marker(last_included))?;
         self.metadata_log.write_snapshot(&raft_log, last_included, &bytes)?;
         self.raft_log = raft_log;
@@ -359,17 +455,18 @@ impl QuorumController {
 fn load(
     metadata_log: &MetadataLog,
     feed: &MetadataFeed,
+    committed_end: Offset,
     factory: &QuorumFactory,
 ) -> Result<(RaftLog, Box<dyn MetadataQuorum>)> {
     let (raft_log, snapshot) = metadata_log.load()?;
-    if let Some((last_included, bytes)) = snapshot {
-        feed.restore(last_included, decode_snapshot(metadata_log, last_included, &bytes)?);
+    if let Some((last_included, bytes)) = &snapshot {
+        feed.restore(*last_included, decode_snapshot(metadata_log, *last_included, bytes)?);
     }
     let end = raft_log.end_index();
-    if end < feed.end() {
+    if end < committed_end {
         return Err(metadata_log.corruption_error(end, "committed entries are missing"));
     }
-    let quorum = factory(&raft_log).map_err(|reason| metadata_log.corruption_error(end, reason))?;
+    let quorum = factory(&raft_log, snapshot.map(|(_, bytes)| bytes).unwrap_or_default())?;
     Ok((raft_log, quorum))
 }
 

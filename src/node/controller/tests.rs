@@ -8,7 +8,7 @@ use crate::config::TopicConfig;
 use crate::node::log_dir::LogDir;
 use crate::node::metadata_feed::Snapshot;
 use crate::partition::OffsetCheckpoints;
-use crate::quorum::{HardState, InvalidMessage, NotLeader, QuorumStatus};
+use crate::quorum::{HardState, InvalidMessage, NotLeader};
 use crate::storage::MemoryStorage;
 use crate::sync::Mutex;
 use crate::types::TopicId;
@@ -90,8 +90,12 @@ impl Fixture {
         let log = MetadataLog::open(&log_dir, &checkpoints, &clock).unwrap();
         let script = Arc::default();
         let shared = Arc::clone(&script);
-        let factory: QuorumFactory = Box::new(move |_| Ok(Box::new(ScriptedQuorum(Arc::clone(&shared)))));
-        Self { controller: QuorumController::with_quorum(log, LOCAL, factory).unwrap(), script, storage }
+        let factory: QuorumFactory = Box::new(move |_, _| Ok(Box::new(ScriptedQuorum(Arc::clone(&shared)))));
+        Self {
+            controller: QuorumController::with_quorum(log, LOCAL, Arc::default(), factory).unwrap(),
+            script,
+            storage,
+        }
     }
 
     fn emit(&mut self, outputs: impl IntoIterator<Item = Output>) -> Vec<Outbound> {
@@ -155,7 +159,7 @@ fn follower_rejects_commands() {
 fn messages_and_ticks_are_passed_on() {
     let mut fixture = Fixture::new();
     let outbound = fixture.emit([Output::Send { to: PEER, message: "append".into() }]);
-    assert_eq!(outbound, [Outbound::Message(PEER, "append".into())]);
+    assert_eq!(outbound, [Outbound { to: PEER, message: "append".into() }]);
 
     fixture.controller.process(now(), [Input::Message(PEER, "vote".into())]);
     assert_eq!(fixture.script.lock().received, [(PEER, b"vote".to_vec())]);
@@ -168,7 +172,7 @@ fn only_committed_entries_are_published_even_after_a_restart() {
     let mut fixture = Fixture::new();
     fixture.emit([leader(1, PEER), persist(1, vec![entry(0, 1, "a"), entry(1, 1, "b")]), committed(0)]);
     assert_eq!(fixture.topics(), "a");
-    assert_eq!(fixture.controller.feed().read(Offset::ZERO, usize::MAX), [entry(0, 1, "a")]);
+    assert_eq!(fixture.controller.feed.read(Offset::ZERO, usize::MAX), [entry(0, 1, "a")]);
 
     let mut fixture = Fixture::open(fixture.storage.crash(1));
     assert_eq!(fixture.topics(), "");
@@ -204,6 +208,16 @@ fn deposed_leader_fails_and_forgets_its_proposals() {
         assert!(retry.try_take().unwrap().is_ok());
         assert_eq!(fixture.topics(), "ab");
     }
+}
+
+#[test]
+fn entry_fetched_from_a_successor_does_not_complete_a_proposal() {
+    let mut fixture = Fixture::new();
+    fixture.emit([leader(1, LOCAL)]);
+    let lost = fixture.submit(create("a"));
+    fixture.controller.feed.append(&[entry(0, 2, "b")]).unwrap();
+    fixture.emit([]);
+    assert!(lost.try_take().is_none());
 }
 
 #[test]

@@ -5,6 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::fetch::{LeaderIdAndEpoch, SnapshotId};
+use super::quorum::QuorumState;
 use crate::error::Error;
 use crate::protocol::structs;
 use crate::types::{LeaderEpoch, NodeId, Offset, ProducerId, TopicId};
@@ -132,14 +133,6 @@ structs! {
         metadata_version: u64,
     }
 
-    struct QuorumMessageRequest {
-        message: Bytes,
-    }
-
-    struct QuorumMessageResponse {
-        error: Option<Error>,
-    }
-
     struct FetchMetadataRequest {
         /// The index of the first entry to return, or `None` to return no entries.
         start: Option<Offset>,
@@ -158,6 +151,7 @@ structs! {
         snapshot_id: Option<SnapshotId> [tag 0],
         /// Whether the metadata log lacks events that the sender has seen.
         is_rolled_back: bool [tag 1],
+        quorum: Option<QuorumState> [tag 2],
     }
 
     struct MetadataEntry {

@@ -84,7 +84,10 @@ fn voter_must_be_formatted_exactly_once() {
     assert_eq!(problem(open(&storage, 0, config())), LogDirProblem::NotFormatted);
     assert!(matches!(builder(&storage).format(NodeId(1), &config()), Err(Error::InvalidConfig { .. })));
     let two_voters = ClusterConfig::new("test", [NodeId(0), NodeId(1)]);
-    assert!(matches!(builder(&storage).format(NodeId(0), &two_voters), Err(Error::InvalidConfig { .. })));
+    if cfg!(not(feature = "raft")) {
+        let error = builder(&storage).format(NodeId(0), &two_voters).unwrap_err();
+        assert!(matches!(error, Error::InvalidConfig { .. }) && error.to_string().contains("`raft` feature"));
+    }
     builder(&storage).format(NodeId(0), &config()).unwrap();
     assert_eq!(problem(builder(&storage).format(NodeId(0), &config())), LogDirProblem::AlreadyFormatted);
     assert!(matches!(open(&storage, 0, two_voters), Err(Error::InvalidConfig { .. })));

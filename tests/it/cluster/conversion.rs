@@ -166,7 +166,7 @@ fn two_logs_with_topics_cannot_found_one_cluster() {
     let cluster = start_converted(standalone());
     cluster.restore(1, second);
     let joined = cluster.try_restart(1, config(0)).and_then(|()| cluster.log(1).wait_for_nodes(2, MINUTE));
-    assert_eq!(problem(joined), LogDirProblem::MetadataLogReplaced);
+    assert!(joined.unwrap_err().to_string().contains("node 1 is the only voter of its own cluster"));
     cluster.kill(1);
     assert_eq!(send(&cluster.log(0), "b"), Offset(1));
     assert_eq!(send(&open_node(&cluster.storage(1), 1).unwrap(), "b"), Offset(1));

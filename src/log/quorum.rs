@@ -1,0 +1,61 @@
+//! The description of the metadata quorum.
+
+use crate::error::Error;
+use crate::node::Node;
+use crate::protocol::QuorumReplica;
+use crate::types::{LeaderEpoch, NodeId, Offset};
+
+/// The state of the metadata quorum, as the controller last reported it to this node. Equivalent to Kafka's `QuorumInfo`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+#[doc(alias = "describeMetadataQuorum")]
+pub struct QuorumDescription {
+    /// The active controller, or `None` if it has stepped down or has been silent for an election timeout.
+    pub leader: Option<NodeId>,
+    /// The epoch of the last known leader. It increases with each election, and is 0 in a standalone log.
+    pub epoch: LeaderEpoch,
+    /// The number of committed entries in the metadata log. It is 0 in a standalone log.
+    pub high_watermark: Offset,
+    /// The nodes that elect the leader. A majority of them must store each change.
+    pub voters: Vec<QuorumMember>,
+    /// The nodes that become voters once they have caught up. A voter that is replacing its lost metadata log is in
+    /// both lists.
+    pub learners: Vec<QuorumMember>,
+}
+
+/// A voter or learner.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct QuorumMember {
+    /// The node id.
+    pub id: NodeId,
+    /// The number of committed entries that the node has not acknowledged, or `None` if the leader does not know it.
+    pub lag: Option<u64>,
+}
+
+impl QuorumDescription {
+    pub(super) fn new(node: &Node) -> Self {
+        let Some(member) = node.controller().cluster() else {
+            let id = node.env().node_id();
+            let (voters, learners) = (vec![QuorumMember { id, lag: Some(0) }], Vec::new());
+            return Self { leader: Some(id), epoch: LeaderEpoch(0), high_watermark: Offset::ZERO, voters, learners };
+        };
+        let quorum = member.quorum();
+        let describe = |replica: &QuorumReplica| QuorumMember {
+            id: replica.node_id,
+            lag: replica.end_index.map(|end| quorum.high_watermark.0.saturating_sub(end.0)),
+        };
+        Self {
+            leader: quorum.is_active.then_some(quorum.controller),
+            epoch: quorum.epoch,
+            high_watermark: quorum.high_watermark,
+            voters: quorum.voters.iter().map(describe).collect(),
+            learners: quorum.learners.iter().map(describe).collect(),
+        }
+    }
+}
+
+/// Returns the error for an attempt to change the voters of a standalone log.
+pub(super) fn standalone_error(node: NodeId) -> Error {
+    Error::InvalidVoterChange { node, reason: "the log is not part of a cluster".to_owned() }
+}

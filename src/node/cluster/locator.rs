@@ -1,0 +1,234 @@
+//! Tracks which voter is the active controller.
+//!
+//! Every response to a metadata fetch describes the quorum. If those responses stop for an election timeout, or the
+//! controller reports that it has stepped down, the node asks other nodes until it has found the new one.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::node_state::NodeState;
+use crate::clock::MonotonicTime;
+use crate::config::ClusterConfig;
+use crate::node::environment::Environment;
+use crate::node::executor::{Executor, join_all, race};
+use crate::node::metadata_feed::MetadataFeed;
+use crate::node::router::Router;
+use crate::protocol::{FindControllerRequest, QuorumReplica, QuorumState};
+use crate::quorum::MAX_VOTERS;
+use crate::sync::{Mutex, Notify};
+use crate::types::{LeaderEpoch, NodeId};
+use crate::{metrics, trace};
+
+/// The number of nodes other than the known voters that each round of a search asks.
+const OTHER_NODES_PER_ROUND: usize = 3;
+
+/// This node's knowledge of the quorum.
+pub(super) struct ControllerLocator {
+    env: Arc<Environment>,
+    config: ClusterConfig,
+    feed: Arc<MetadataFeed>,
+    stored_log_id: Option<[u8; 16]>,
+    /// The nodes that were registered when this node last ran.
+    stored_nodes: Vec<NodeId>,
+    state: Mutex<LocatorState>,
+    changed: Notify,
+}
+
+struct LocatorState {
+    /// `is_active` is set while the controller is known to respond.
+    quorum: QuorumState,
+    last_contact: MonotonicTime,
+}
+
+impl ControllerLocator {
+    pub(super) fn new(
+        env: Arc<Environment>,
+        config: ClusterConfig,
+        feed: Arc<MetadataFeed>,
+        stored: &NodeState,
+    ) -> Self {
+        let voters = stored.known_voters(&config);
+        let quorum = QuorumState {
+            controller: voters.first().copied().unwrap_or_default(),
+            voters: voters.iter().map(|&node_id| QuorumReplica { node_id, ..Default::default() }).collect(),
+            ..Default::default()
+        };
+        let state = Mutex::new(LocatorState { quorum, last_contact: env.clock().monotonic() });
+        let (stored_log_id, stored_nodes) = (stored.log_id, stored.nodes.clone());
+        Self { env, config, feed, stored_log_id, stored_nodes, state, changed: Notify::default() }
+    }
+
+    /// Returns the last known controller.
+    pub(super) fn controller(&self) -> NodeId {
+        self.state.lock().quorum.controller
+    }
+
+    pub(super) fn voters(&self) -> Vec<NodeId> {
+        self.state.lock().quorum.voters.iter().map(|voter| voter.node_id).collect()
+    }
+
+    pub(super) fn quorum(&self) -> QuorumState {
+        let log_id = self.log_id();
+        QuorumState { log_id, ..self.state.lock().quorum.clone() }
+    }
+
+    /// Returns the id of the metadata log that this node follows, once it is known.
+    pub(super) fn log_id(&self) -> Option<[u8; 16]> {
+        self.stored_log_id.or_else(|| self.feed.image().log_id())
+    }
+
+    /// Waits until `condition` holds. It is checked when the controller, its availability or the members change.
+    pub(super) async fn until(&self, condition: impl Fn(&QuorumState) -> bool) {
+        self.changed.until(|| condition(&self.state.lock().quorum).then_some(())).await;
+    }
+
+    /// Waits until a node other than `controller` is known to be the controller.
+    pub(super) async fn replaced(&self, controller: NodeId) {
+        self.until(|quorum| quorum.controller != controller).await;
+    }
+
+    /// Returns `true` if `quorum` has another metadata log and lacks some of this cluster's voters. The remaining voters
+    /// may still have the right log, for example after one voter was formatted as a new cluster by mistake.
+    pub(super) fn is_unrelated(&self, quorum: &QuorumState) -> bool {
+        let is_included = |id: &NodeId| quorum.voters.iter().any(|voter| voter.node_id == *id);
+        self.log_id().is_some_and(|id| Some(id) != quorum.log_id) && !self.voters().iter().all(is_included)
+    }
+
+    /// Adopts the description of the quorum that node `from` gave, unless it is outdated.
+    pub(super) fn observe(&self, from: NodeId, mut quorum: QuorumState) {
+        let is_valid = (1..=MAX_VOTERS).contains(&quorum.voters.len()) && quorum.learners.len() <= MAX_VOTERS;
+        if !is_valid || self.is_unrelated(&quorum) {
+            return;
+        }
+        quorum.is_active &= from == quorum.controller;
+        let now = self.env.clock().monotonic();
+        self.update(|state| {
+            let order = (quorum.epoch, quorum.high_watermark).cmp(&(state.quorum.epoch, state.quorum.high_watermark));
+            // A controller whose log was replaced can have a lower epoch. Contacting it reveals the problem.
+            let is_last_resort = !state.quorum.is_active && now.since(state.last_contact) > self.config.session_timeout;
+            if quorum.is_active && (order.is_ge() || is_last_resort) {
+                *state = LocatorState { quorum, last_contact: now };
+            } else if quorum.epoch > state.quorum.epoch || (order.is_gt() && !state.quorum.is_active) {
+                state.quorum = quorum;
+            }
+        });
+    }
+
+    /// Records the result of an election that this node has seen as a member of the quorum.
+    pub(super) fn observe_election(&self, epoch: LeaderEpoch, leader: NodeId) {
+        self.update(|LocatorState { quorum, .. }| {
+            if epoch > quorum.epoch {
+                (quorum.epoch, quorum.controller, quorum.is_active) = (epoch, leader, false);
+            }
+        });
+    }
+
+    /// Starts a search if `node` is the last known controller.
+    pub(super) fn mark_unavailable(&self, node: NodeId) {
+        self.update(|state| state.quorum.is_active &= state.quorum.controller != node);
+    }
+
+    /// Applies `change`, and reports anything that changed other than the members' progress.
+    fn update(&self, change: impl FnOnce(&mut LocatorState)) {
+        let summarize = |quorum: &QuorumState| {
+            let keys = |members: &[QuorumReplica]| -> (Vec<_>, Vec<_>) {
+                members.iter().map(|member| (member.node_id.0, member.directory_id)).unzip()
+            };
+            (quorum.controller, quorum.epoch, quorum.is_active, keys(&quorum.voters), keys(&quorum.learners))
+        };
+        let mut state = self.state.lock();
+        let before = summarize(&state.quorum);
+        change(&mut state);
+        let after = summarize(&state.quorum);
+        drop(state);
+        if before == after {
+            return;
+        }
+        self.changed.notify();
+        let (controller, epoch, is_active, (voters, _), (learners, _)) = after;
+        if is_active {
+            trace::info(self.env.directory(), || {
+                format!(
+                    "node {controller} is the active controller in epoch {epoch}, with voters {voters:?} and learners {learners:?}"
+                )
+            });
+        }
+        self.report_metrics();
+    }
+
+    fn report_metrics(&self) {
+        if !metrics::ENABLED {
+            return;
+        }
+        let (quorum, node) = (self.quorum(), self.env.node_id().to_string());
+        let labels = [node.as_str()];
+        let lag = quorum
+            .voters
+            .iter()
+            .map(|voter| quorum.high_watermark.0.saturating_sub(voter.end_index.unwrap_or_default().0));
+        metrics::QUORUM_LEADER.set(&labels, if quorum.is_active { quorum.controller.0.into() } else { -1.0 });
+        metrics::QUORUM_EPOCH.set(&labels, quorum.epoch.0.into());
+        metrics::QUORUM_VOTERS.set(&labels, metrics::to_f64(quorum.voters.len() as u64));
+        metrics::QUORUM_MAX_LAG.set(&labels, metrics::to_f64(lag.max().unwrap_or(0)));
+    }
+
+    /// Searches for the controller whenever it is not known to be active.
+    pub(super) async fn run(&self, executor: &Executor, router: &Router) {
+        loop {
+            race(self.until(|quorum| quorum.is_active), self.search(executor, router)).await;
+            race(self.until(|quorum| !quorum.is_active), self.detect_silence(executor)).await;
+        }
+    }
+
+    /// Marks a controller on another node as unavailable once it has not responded for an election timeout.
+    async fn detect_silence(&self, executor: &Executor) {
+        loop {
+            self.report_metrics();
+            let (now, controller) = (executor.now(), self.controller());
+            let last_contact = if controller == self.env.node_id() { now } else { self.state.lock().last_contact };
+            let deadline = last_contact.after(self.config.election_timeout);
+            if deadline <= now {
+                return self.mark_unavailable(controller);
+            }
+            executor.sleep_until(deadline).await;
+        }
+    }
+
+    /// Asks other nodes for the controller, in rounds of one election timeout, until the future is dropped.
+    async fn search(&self, executor: &Executor, router: &Router) {
+        let timeout = self.config.election_timeout;
+        for round in 0_usize.. {
+            let (deadline, voters) = (executor.now().after(timeout), self.voters());
+            if round == 3 {
+                trace::warn(self.env.directory(), || {
+                    let voters: Vec<_> = voters.iter().map(|id| id.0).collect();
+                    format!(
+                        "cannot find an active controller: a majority of the voters {voters:?} must be reachable, and in \
+                         a new cluster all of them must be formatted and running"
+                    )
+                });
+            }
+            let ask = |(node, interval): (NodeId, Duration)| async move {
+                loop {
+                    if let Ok(response) = router.call(node, &FindControllerRequest::default(), deadline).await {
+                        self.observe(node, response.quorum);
+                    }
+                    executor.sleep(interval).await;
+                }
+            };
+            let others = self.other_nodes(&voters, round).into_iter().map(|node| (node, timeout));
+            let nodes = voters.iter().map(|node| (*node, timeout / 5)).chain(others);
+            let _: Option<Vec<()>> = executor.timeout_at(deadline, join_all(nodes.map(ask).collect())).await;
+        }
+    }
+
+    /// Returns the next few nodes that are not among `voters`. They are needed if all of those have been replaced.
+    fn other_nodes(&self, voters: &[NodeId], round: usize) -> Vec<NodeId> {
+        let mut nodes: BTreeSet<_> = self.feed.image().nodes().map(|node| node.registration.id).collect();
+        nodes.extend(self.config.voters.iter().chain(&self.stored_nodes));
+        nodes.retain(|node| !voters.contains(node) && *node != self.env.node_id());
+        let first = round.wrapping_mul(OTHER_NODES_PER_ROUND) % nodes.len().max(1);
+        nodes.iter().cycle().skip(first).take(nodes.len().min(OTHER_NODES_PER_ROUND)).copied().collect()
+    }
+}

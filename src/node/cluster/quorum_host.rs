@@ -1,0 +1,254 @@
+//! Runs the [`QuorumController`] of a voter or learner, and connects it to the other members of the quorum.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::connection::ControllerConnection;
+use super::voter_storage::{LocalVoter, MAX_QUORUM_MESSAGE_BYTES, VoterStorage};
+use crate::clock::MonotonicTime;
+use crate::controller::{Command, Reply};
+use crate::error::{Error, Result};
+use crate::node::completion::Completion;
+use crate::node::controller::{Input, Outbound, QuorumController, Responder};
+use crate::node::environment::Environment;
+use crate::node::executor::{join_all, race, yield_now};
+use crate::node::log_manager::LogManager;
+use crate::protocol::{
+    FindControllerRequest, FindControllerResponse, QuorumMessageRequest, QuorumReplica, QuorumState,
+};
+use crate::quorum::{ReplicaStatus, VoterChange};
+use crate::sync::{Mutex, Notify};
+use crate::types::{LeaderEpoch, NodeId};
+
+const MAX_QUEUED_INPUTS: usize = 4096;
+/// The pause before the metadata log is reloaded after a storage error.
+const RECOVERY_BACKOFF: Duration = Duration::from_millis(250);
+
+/// Queues inputs for the controller, which processes them in rounds on the blocking pool. It is idle until the node
+/// has a metadata log.
+pub(in crate::node) struct QuorumHost {
+    env: Arc<Environment>,
+    connection: Arc<ControllerConnection>,
+    log_manager: Arc<LogManager>,
+    /// Locked while the metadata log is created.
+    storage: Mutex<VoterStorage>,
+    inputs: Mutex<Vec<Input>>,
+    input_queued: Notify,
+    state: Mutex<HostState>,
+    round_finished: Notify,
+}
+
+/// The state of the quorum after the latest round.
+#[derive(Default)]
+struct HostState {
+    /// `None` if the node has no metadata log.
+    directory_id: Option<[u8; 16]>,
+    /// `None` if the quorum is not running.
+    epoch: Option<LeaderEpoch>,
+    /// Set while this node is the active controller.
+    leadership: Option<QuorumState>,
+}
+
+impl QuorumHost {
+    pub(super) fn start(
+        env: Arc<Environment>,
+        connection: Arc<ControllerConnection>,
+        log_manager: Arc<LogManager>,
+        storage: VoterStorage,
+        voter: Option<LocalVoter>,
+    ) -> Arc<Self> {
+        let (inputs, input_queued, state, round_finished) = Default::default();
+        let storage = Mutex::new(storage);
+        let host =
+            Arc::new(Self { env, connection, log_manager, storage, inputs, input_queued, state, round_finished });
+        if let Some(voter) = voter {
+            host.spawn(voter);
+        }
+        host
+    }
+
+    /// Creates the metadata log unless it exists, and returns this node's identity in the quorum.
+    pub(in crate::node) async fn join(self: &Arc<Self>) -> Result<[u8; 16]> {
+        let host = Arc::clone(self);
+        let join = move || {
+            let mut storage = host.storage.lock();
+            if let Some(directory_id) = host.directory_id() {
+                return Ok(directory_id);
+            }
+            host.env.check_open()?;
+            let voter = storage.create(host.log_manager.log_dir())?;
+            let directory_id = voter.directory_id;
+            host.log_manager.set_metadata_partition(voter.controller.partition().clone());
+            host.spawn(voter);
+            Ok(directory_id)
+        };
+        self.connection.executor().run_blocking(join).await
+    }
+
+    pub(super) fn directory_id(&self) -> Option<[u8; 16]> {
+        self.state.lock().directory_id
+    }
+
+    /// Returns the state of the quorum, or an error if this node is not the active controller.
+    pub(super) fn leadership(&self) -> Result<QuorumState> {
+        self.state.lock().leadership.clone().ok_or_else(|| self.not_controller())
+    }
+
+    /// Waits until `condition` holds. Fails if this node stops being the active controller.
+    pub(super) async fn leadership_until(&self, condition: impl Fn(&QuorumState) -> bool) -> Result<QuorumState> {
+        self.round_finished
+            .until(|| self.leadership().map(|quorum| condition(&quorum).then_some(quorum)).transpose())
+            .await
+    }
+
+    /// Answers a node that is looking for the controller, or a leader that is confirming its epoch.
+    pub(in crate::node) fn describe(&self) -> FindControllerResponse {
+        let quorum = self.connection.locator().quorum();
+        let state = self.state.lock();
+        FindControllerResponse { quorum, directory_id: state.directory_id, member_epoch: state.epoch }
+    }
+
+    /// Checks that no other node had been elected when this call started, like Raft's `ReadIndex`. A leader that was
+    /// paused or cut off would otherwise answer from outdated metadata.
+    pub(super) async fn confirm_leadership(&self) -> Result<()> {
+        let QuorumState { epoch, voters, .. } = self.leadership()?;
+        let (count, counted) = (&AtomicUsize::new(0), &Notify::default());
+        let ask = |&QuorumReplica { node_id, directory_id, .. }| async move {
+            let timeout = self.connection.config().request_timeout;
+            if let Ok(response) = self.connection.call_node(node_id, &FindControllerRequest::default(), timeout).await
+                && response.member_epoch.is_some_and(|member_epoch| member_epoch <= epoch)
+                && directory_id.is_none_or(|id| Some(id) == response.directory_id)
+            {
+                count.fetch_add(1, Ordering::Relaxed);
+                counted.notify();
+            }
+        };
+        let has_majority = || (count.load(Ordering::Relaxed) > voters.len() / 2).then_some(());
+        let requests = join_all(voters.iter().map(ask).collect());
+        let all_answered = async { drop(requests.await) };
+        let deposed = async { drop(self.leadership_until(|quorum| quorum.epoch != epoch).await) };
+        race(all_answered, race(counted.until(has_majority), deposed)).await;
+        has_majority().ok_or_else(|| self.not_controller())
+    }
+
+    /// Submits a command, and returns its reply once the command is committed.
+    pub(super) async fn execute(&self, command: Command) -> Result<Reply> {
+        self.submit(|responder| Input::Command(Box::new(command), responder)).await
+    }
+
+    /// Starts a change of the voters, unless another one is in progress.
+    pub(super) async fn change_voters(&self, change: VoterChange) -> Result<()> {
+        self.submit(|responder| Input::ChangeVoters(change, responder)).await.map(drop)
+    }
+
+    /// Asks the quorum to elect another leader.
+    pub(super) fn resign(&self) -> Result<()> {
+        self.enqueue(Input::Resign)
+    }
+
+    /// Passes another member's message to the quorum, which validates the sender and the content.
+    pub(in crate::node) fn receive(&self, from: NodeId, message: &[u8]) -> Result<()> {
+        if message.len() > MAX_QUORUM_MESSAGE_BYTES {
+            return Err(Error::RequestTooLarge { size: message.len(), limit: MAX_QUORUM_MESSAGE_BYTES });
+        }
+        self.enqueue(Input::Message(from, Bytes::copy_from_slice(message)))
+    }
+
+    async fn submit(&self, input: impl FnOnce(Responder) -> Input) -> Result<Reply> {
+        let responder = Arc::new(Completion::new());
+        self.enqueue(input(Arc::clone(&responder)))?;
+        self.round_finished.until(|| responder.try_take()).await
+    }
+
+    fn not_controller(&self) -> Error {
+        Error::NotController { node: self.env.node_id() }
+    }
+
+    fn enqueue(&self, input: Input) -> Result<()> {
+        self.directory_id().ok_or_else(|| self.not_controller())?;
+        let mut inputs = self.inputs.lock();
+        if inputs.len() >= MAX_QUEUED_INPUTS {
+            return Err(Error::NodeUnavailable { node: self.env.node_id() });
+        }
+        inputs.push(input);
+        drop(inputs);
+        self.input_queued.notify();
+        Ok(())
+    }
+
+    fn spawn(self: &Arc<Self>, LocalVoter { mut controller, directory_id, .. }: LocalVoter) {
+        self.state.lock().directory_id = Some(directory_id);
+        // A sole voter is elected here, so that the first requests need no retry.
+        self.run_round(&mut controller);
+        self.connection.executor().spawn(Arc::clone(self).run(controller)).detach();
+    }
+
+    async fn run(self: Arc<Self>, mut controller: Box<QuorumController>) {
+        let executor = self.connection.executor();
+        loop {
+            if controller.has_failed() {
+                executor.sleep(RECOVERY_BACKOFF).await;
+            } else {
+                let has_input = self.input_queued.until(|| (!self.inputs.lock().is_empty()).then_some(()));
+                executor.timeout_at(controller.deadline().unwrap_or(MonotonicTime(u64::MAX)), has_input).await;
+            }
+            let host = Arc::clone(&self);
+            let round = move || {
+                host.run_round(&mut controller);
+                controller
+            };
+            controller = executor.run_blocking(round).await;
+            yield_now().await;
+        }
+    }
+
+    fn run_round(&self, controller: &mut QuorumController) {
+        controller.recover();
+        let inputs = std::mem::take(&mut *self.inputs.lock());
+        let outbound = controller.process(self.env.now(), inputs);
+        // A new epoch must be visible to `confirm_leadership` on other nodes before the vote for it is sent.
+        self.publish_state(controller);
+        for Outbound { to, message } in outbound {
+            let (connection, request) = (Arc::clone(&self.connection), QuorumMessageRequest { message });
+            // Errors are ignored, because the quorum resends lost messages.
+            let send =
+                async move { drop(connection.call_node(to, &request, connection.config().election_timeout).await) };
+            self.connection.executor().spawn(send).detach();
+        }
+        self.round_finished.notify();
+    }
+
+    fn publish_state(&self, controller: &mut QuorumController) {
+        let (status, log_id, node_id) = (controller.check_status(), controller.image().log_id(), self.env.node_id());
+        let describe = |&ReplicaStatus { node_id, directory_id, end_index, .. }| QuorumReplica {
+            node_id,
+            directory_id,
+            end_index,
+        };
+        // The first leader of a cluster is not active until it has committed the log id.
+        let leadership = (controller.is_leader() && log_id.is_some()).then(|| QuorumState {
+            log_id,
+            controller: node_id,
+            is_active: true,
+            epoch: status.epoch,
+            high_watermark: status.high_watermark,
+            voters: status.voters.iter().map(describe).collect(),
+            learners: status.learners.iter().map(describe).collect(),
+        });
+        let mut state = self.state.lock();
+        state.epoch = status.error.is_none().then_some(status.epoch);
+        state.leadership.clone_from(&leadership);
+        drop(state);
+        let locator = self.connection.locator();
+        match leadership {
+            Some(quorum) => locator.observe(node_id, quorum),
+            None => locator.mark_unavailable(node_id),
+        }
+        if let Some(leader) = status.leader {
+            locator.observe_election(status.epoch, leader);
+        }
+    }
+}

@@ -1,0 +1,51 @@
+//! Controlled shutdown: moves a node's partition leaderships, and then the controller, to other nodes.
+
+use super::connection::ControllerConnection;
+use super::lifecycle::Lifecycle;
+use super::service::ControllerService;
+use crate::controller::{MetadataImage, NodeStatus};
+use crate::error::{Error, Result};
+use crate::node::executor::race;
+use crate::protocol::FetchMetadataRequest;
+use crate::types::NodeId;
+
+/// Hands over the work of node `node_id`. Does not wait for a quorum whose majority is known to have shut down.
+pub(super) async fn hand_over(
+    node_id: NodeId,
+    connection: &ControllerConnection,
+    lifecycle: &Lifecycle,
+    service: &ControllerService,
+) -> Result<()> {
+    let (config, executor, locator) = (connection.config(), connection.executor(), connection.locator());
+    let voters = locator.voters();
+    // With several voters, the shutdown may coincide with an election.
+    let election = config.election_timeout.saturating_mul(if voters.len() > 1 { 2 } else { 0 });
+    let timeout = config.heartbeat_interval.max(election).min(config.shutdown_timeout);
+    let deadline = executor.now().after(timeout);
+
+    let quorum_closed = async {
+        let is_closed = || (!has_majority(&service.image(), &voters, Some(node_id))).then_some(());
+        service.metadata_changed().until(is_closed).await;
+        Err(Error::QuorumUnavailable)
+    };
+    race(lifecycle.shut_down(deadline), quorum_closed).await?;
+    if service.host().leadership().is_err() {
+        return Ok(());
+    }
+    if voters.len() == 1 || !has_majority(&service.image(), &voters, None) {
+        service.wait_for_observers(deadline).await;
+        return Ok(());
+    }
+    service.wait_for_observers(deadline.min(executor.now().after(timeout / 4))).await;
+    service.host().resign()?;
+    executor.timeout_at(deadline, locator.replaced(node_id)).await.ok_or(Error::TimedOut)?;
+    // Stay until the successor is active. Meanwhile this node directs the others to it.
+    connection.call(&FetchMetadataRequest::default(), deadline).await.map(drop)
+}
+
+/// Returns `true` if a majority of `voters` has not announced a shutdown. The node `running` counts in any case.
+fn has_majority(image: &MetadataImage, voters: &[NodeId], running: Option<NodeId>) -> bool {
+    let may_run =
+        |id: &&NodeId| Some(**id) == running || image.node(**id).is_none_or(|node| node.status != NodeStatus::ShutDown);
+    voters.iter().filter(may_run).count() > voters.len() / 2
+}

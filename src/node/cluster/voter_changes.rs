@@ -1,0 +1,110 @@
+//! Adds, removes and replaces voters (KIP-853).
+//!
+//! The caller repeats its request until the controller reports that the change is complete, so a change continues
+//! after a failover. To add a node, the controller first asks it to create a metadata log and return its identity.
+
+use super::connection::{ControllerConnection, is_unavailable};
+use super::quorum_host::QuorumHost;
+use crate::clock::MonotonicTime;
+use crate::controller::MetadataImage;
+use crate::error::{Error, Result};
+use crate::node::environment::Environment;
+use crate::protocol::{ChangeVotersRequest, ChangeVotersResponse, JoinQuorumRequest, QuorumReplica, QuorumState};
+use crate::quorum::{ReplicaKey, VoterChange};
+use crate::trace;
+use crate::types::NodeId;
+
+/// Sends `request` to the controller until the change is committed.
+pub(super) async fn request(
+    connection: &ControllerConnection,
+    request: &ChangeVotersRequest,
+    deadline: MonotonicTime,
+) -> Result<()> {
+    loop {
+        let ChangeVotersResponse { is_complete, quorum } = connection.call(request, deadline).await?;
+        connection.locator().observe(quorum.controller, quorum);
+        if is_complete {
+            return Ok(());
+        }
+        // Stop before an attempt is cut short, which would look like a failure of the controller.
+        if connection.executor().now().after(connection.config().election_timeout) >= deadline {
+            return Err(Error::TimedOut);
+        }
+    }
+}
+
+/// Replaces this node's identity whenever the quorum lists it only with a metadata log that it no longer has.
+pub(super) async fn replace_lost_identity(env: &Environment, connection: &ControllerConnection, host: &QuorumHost) {
+    let node_id = env.node_id();
+    let is_lost = |quorum: &QuorumState| {
+        let is_current = |member| host.directory_id().is_some_and(|id| has_directory(member, id));
+        quorum.is_active && identities(quorum, node_id).count() > 0 && !identities(quorum, node_id).any(is_current)
+    };
+    loop {
+        connection.locator().until(is_lost).await;
+        trace::info(env.directory(), || "this voter has lost its metadata log, and rejoins the quorum as a learner");
+        let change = ChangeVotersRequest { node_id, is_removal: false, only_if_member: true };
+        if let Err(error) = request(connection, &change, connection.request_deadline()).await {
+            trace::warn(env.directory(), || format!("failed to rejoin the quorum, will retry: {error}"));
+        }
+        connection.executor().sleep(connection.config().election_timeout).await;
+    }
+}
+
+/// Starts a change on the active controller, and waits briefly for it to complete.
+pub(super) async fn handle(
+    connection: &ControllerConnection,
+    host: &QuorumHost,
+    image: &MetadataImage,
+    ChangeVotersRequest { node_id, is_removal, only_if_member }: ChangeVotersRequest,
+) -> Result<ChangeVotersResponse> {
+    let quorum = host.leadership()?;
+    // A voter that is down cannot be asked for its identity.
+    if !is_removal
+        && image.active_node_epoch(node_id).is_none()
+        && quorum.voters.iter().any(|voter| voter.node_id == node_id)
+    {
+        return Ok(ChangeVotersResponse { is_complete: true, quorum });
+    }
+    let change = if is_removal {
+        VoterChange::Remove(node_id)
+    } else {
+        VoterChange::Add(invite(connection, image, node_id).await?)
+    };
+    let is_complete = |quorum: &QuorumState| match change {
+        _ if identities(quorum, node_id).count() == 0 => is_removal || only_if_member,
+        VoterChange::Add(key) => {
+            quorum.voters.iter().any(|voter| voter.node_id == node_id && has_directory(voter, key.directory_id))
+        }
+        VoterChange::Remove(_) => false,
+    };
+    if !is_complete(&host.leadership()?) {
+        host.change_voters(change).await?;
+        let deadline = connection.executor().now().after(connection.config().election_timeout / 5);
+        connection.executor().timeout_at(deadline, host.leadership_until(is_complete)).await;
+    }
+    host.leadership().map(|quorum| ChangeVotersResponse { is_complete: is_complete(&quorum), quorum })
+}
+
+/// Asks a node to create a metadata log, and returns its identity.
+async fn invite(connection: &ControllerConnection, image: &MetadataImage, node_id: NodeId) -> Result<ReplicaKey> {
+    let reject = |reason| Error::InvalidVoterChange { node: node_id, reason };
+    if image.active_node_epoch(node_id).is_none() {
+        return Err(reject("it is not an active node of the cluster; start it first".to_owned()));
+    }
+    match connection.call_node(node_id, &JoinQuorumRequest::default(), connection.config().session_timeout).await {
+        Ok(response) => Ok(ReplicaKey { node_id, directory_id: response.directory_id }),
+        Err(error) if is_unavailable(&error) => Err(error),
+        Err(error) => Err(reject(error.to_string())),
+    }
+}
+
+/// Returns the voter and the learner with the id `node_id`, if they exist.
+pub(super) fn identities(quorum: &QuorumState, node_id: NodeId) -> impl Iterator<Item = &QuorumReplica> {
+    quorum.voters.iter().chain(&quorum.learners).filter(move |member| member.node_id == node_id)
+}
+
+/// A member whose directory id the quorum does not record matches any id.
+fn has_directory(member: &QuorumReplica, directory_id: [u8; 16]) -> bool {
+    member.directory_id.is_none_or(|id| id == directory_id)
+}

@@ -1,0 +1,492 @@
+//! Clusters with several voters: controller failover, controlled shutdown and voter changes.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use taffrail::admin::{QuorumDescription, QuorumMember};
+use taffrail::config::ClusterConfig;
+use taffrail::error::LogDirProblem;
+use taffrail::quorum::SingleNodeQuorum;
+use taffrail::storage::{Fault, MemoryStorage, Storage};
+use taffrail::transport::InProcessNetwork;
+use taffrail::types::NodeId;
+use taffrail::{Error, Log, Producer, Record, Result, TopicConfig};
+
+use crate::support::cluster::{DIRECTORY, Faults, TestCluster, TestClusterBuilder, active_nodes};
+
+const SECOND: Duration = Duration::from_secs(1);
+const MINUTE: Duration = Duration::from_secs(60);
+const METADATA_DIR: &str = "/log/__taffrail_metadata-0";
+const METADATA_SEGMENT: &str = "/log/__taffrail_metadata-0/00000000000000000000.log";
+
+fn three_voters(data_nodes: u32) -> TestClusterBuilder {
+    TestCluster::builder(data_nodes).voters([1, 2, 3])
+}
+
+/// Starts a cluster with the topic `t`, which has three partitions.
+fn start(builder: TestClusterBuilder) -> TestCluster {
+    let cluster = builder.start();
+    cluster.create_topic("t", TopicConfig::new().partitions(3));
+    cluster
+}
+
+fn quorum(cluster: &TestCluster) -> QuorumDescription {
+    cluster.log(0).describe_cluster().unwrap().quorum
+}
+
+fn ids(members: &[QuorumMember]) -> Vec<u32> {
+    members.iter().map(|member| member.id.0).collect()
+}
+
+/// Returns the controller, followed by the other two of the nodes 1 to 3.
+fn roles(cluster: &TestCluster) -> [u32; 3] {
+    let controller = cluster.controller();
+    [controller, controller % 3 + 1, (controller + 1) % 3 + 1]
+}
+
+/// Writes `value` to the first three partitions of `t`.
+fn write(producer: &Producer, value: &str) {
+    for delivery in [0, 1, 2].map(|index| producer.send("t", Record::new(value).partition(index)).unwrap()) {
+        delivery.wait().unwrap();
+    }
+}
+
+/// Runs until the node is active, and all replicas and voters have caught up.
+#[track_caller]
+fn wait_until_healthy(cluster: &TestCluster, id: u32) {
+    cluster.log(id).wait_for_nodes(1, MINUTE).unwrap();
+    cluster.run_for(SECOND);
+    cluster.run_until("all replicas and voters have caught up", || {
+        let description = cluster.log(0).describe_cluster().unwrap();
+        let quorum = description.quorum;
+        description.under_replicated.is_empty()
+            && quorum.learners.is_empty()
+            && quorum.voters.iter().all(|voter| voter.lag == Some(0))
+    });
+}
+
+#[track_caller]
+fn assert_refused(result: Result<()>, text: &str) {
+    let error = result.unwrap_err();
+    assert!(matches!(error, Error::InvalidVoterChange { .. }) && error.to_string().contains(text), "{error}");
+}
+
+#[test]
+fn pause_after_the_controller_fails_is_bounded() {
+    for (seed, fail) in (0..9).zip([TestCluster::kill, TestCluster::pause, TestCluster::isolate].iter().cycle()) {
+        let cluster = start(three_voters(3).seed(seed));
+        let producer = cluster.log(0).producer().open().unwrap();
+        write(&producer, "a");
+        let (old, epoch, failed_at) = (cluster.controller(), quorum(&cluster).epoch, cluster.now());
+        fail(&cluster, old);
+        write(&producer, "b");
+        // The election overlaps with the old controller's session.
+        let pause = cluster.now().since(failed_at);
+        assert!(pause <= cluster.config().session_timeout + SECOND, "{pause:?} with seed {seed}");
+        assert_eq!(active_nodes(&cluster.log(0)).len(), 3);
+        assert!(quorum(&cluster).epoch > epoch);
+        assert_eq!(quorum(&cluster).leader, Some(NodeId(cluster.controller())));
+    }
+}
+
+#[test]
+fn admin_calls_succeed_if_the_controller_fails_before_it_responds() {
+    let calls: [fn(&Log) -> Result<()>; 3] = [
+        |log| log.create_topic("u", TopicConfig::new()).map(drop),
+        |log| log.add_partitions("u", 2).map(drop),
+        |log| log.delete_topic("u"),
+    ];
+    let cluster = Arc::new(three_voters(3).start());
+    let weak = Arc::downgrade(&cluster);
+    // Cuts the controller off as soon as it has changed the partition count of `u`, and drops its response.
+    let partitions = AtomicUsize::new(0);
+    cluster.on_step(move || {
+        let cluster = weak.upgrade().unwrap();
+        let controller = cluster.log(0).describe_cluster().unwrap().controller.0;
+        let count = cluster.log(controller).partition_states("u").map_or(0, |states| states.len());
+        if partitions.swap(count, Ordering::Relaxed) != count {
+            cluster.isolate(controller);
+        }
+        cluster.now().after(MINUTE)
+    });
+    for call in calls {
+        let (old, started_at) = (cluster.controller(), cluster.now());
+        call(&cluster.log(0)).unwrap();
+        assert_ne!(cluster.controller(), old);
+        assert!(cluster.now().since(started_at) < 5 * SECOND);
+        cluster.heal();
+        wait_until_healthy(&cluster, old);
+    }
+}
+
+#[test]
+fn admin_calls_time_out_without_a_quorum_while_clients_continue() {
+    let builder = three_voters(5).config(|config| config.api_timeout(5 * SECOND));
+    let cluster = start(builder.customize(|id, builder| builder.client_only(id <= 3)));
+    let ([_, second, third], log) = (roles(&cluster), cluster.log(0));
+    cluster.kill(second);
+    cluster.kill(third);
+    for result in [log.create_topic("u", TopicConfig::new()).map(drop), log.remove_voter(NodeId(third))] {
+        assert!(matches!(result, Err(Error::QuorumUnavailable)), "{result:?}");
+    }
+    assert_eq!(quorum(&cluster).leader, None);
+    write(&log.producer().open().unwrap(), "a");
+    assert!(!log.reader().topics(["t"]).open().unwrap().poll(MINUTE).unwrap().is_empty());
+
+    cluster.restart(second);
+    log.ensure_topic("u", TopicConfig::new()).unwrap();
+}
+
+#[test]
+fn deposed_controller_does_not_answer_from_outdated_metadata() {
+    let cluster = start(three_voters(3));
+    cluster.run_for(SECOND);
+    let old = cluster.controller();
+    cluster.isolate(old);
+    // The fast clocks of the other voters let them elect a leader before the old one steps down.
+    cluster.run_until("another controller is elected", || {
+        (0..=3).filter(|id| *id != old).for_each(|id| cluster.clock_skew(id).advance(SECOND / 10));
+        quorum(&cluster).leader.is_some_and(|id| id.0 != old)
+    });
+    cluster.log(0).delete_topic("t").unwrap();
+    assert_eq!(cluster.log(old).describe_cluster().unwrap().quorum.leader, Some(NodeId(old)));
+    cluster.heal();
+    cluster.log(old).create_topic("t", TopicConfig::new()).unwrap();
+}
+
+#[test]
+fn isolated_leader_acknowledges_nothing() {
+    let cluster = start(three_voters(3));
+    let old = cluster.controller();
+    let index = (0..3).find(|index| cluster.leader("t", *index) == old).unwrap();
+    let producer = cluster.log(old).producer().open().unwrap();
+    write(&producer, "a");
+    cluster.isolate(old);
+    let delivery = producer.send("t", Record::new("isolated").partition(index)).unwrap();
+    write(&cluster.log(0).producer().open().unwrap(), "b");
+    cluster.run_for(cluster.config().max_replica_lag * 2);
+    assert!(delivery.try_wait().is_none());
+
+    cluster.heal();
+    delivery.wait().unwrap();
+    wait_until_healthy(&cluster, old);
+    assert_eq!(cluster.values(old, "t", index), ["a", "b", "isolated"]);
+}
+
+#[test]
+fn losing_a_rack_loses_nothing() {
+    let cluster = three_voters(6).customize(|id, builder| builder.rack((id % 3).to_string())).start();
+    cluster.create_topic("t", TopicConfig::new().partitions(12));
+    let producer = cluster.log(0).producer().open().unwrap();
+    let write_all = |value| {
+        for index in 0..12 {
+            producer.send("t", Record::new(value).partition(index)).unwrap().wait().unwrap();
+        }
+    };
+    write_all("a");
+    let controller = cluster.controller();
+    cluster.wipe(controller);
+    cluster.wipe(controller + 3);
+    write_all("b");
+    for index in 0..12 {
+        assert_eq!(cluster.values(cluster.leader("t", index), "t", index), ["a", "b"]);
+    }
+    assert!(cluster.log(0).describe_cluster().unwrap().possible_loss.is_empty());
+}
+
+#[test]
+fn rolling_restart_shows_no_error_to_any_client() {
+    let cluster = start(three_voters(3));
+    cluster.create_topic("output", TopicConfig::new());
+    let log = cluster.log(0);
+    let producer = log.producer().open().unwrap();
+    let mut consumer = log.consumer("group").subscribe(["t"]).open().unwrap();
+    let mut transactional = log.transactional_producer("copy").open().unwrap();
+    let mut expected = Vec::new();
+    // Runs `action` while records are in flight and a transaction is open.
+    let mut under_load = |action: &dyn Fn()| {
+        let (value, started_at) = (expected.len().to_string(), cluster.now());
+        let transaction = transactional.begin().unwrap();
+        transaction.send("output", Record::new(&value)).unwrap().wait().unwrap();
+        let deliveries = [0, 1, 2].map(|index| producer.send("t", Record::new(&value).partition(index)).unwrap());
+        action();
+        for delivery in deliveries {
+            delivery.wait().unwrap();
+        }
+        let mut copied = 0;
+        while copied < 3 {
+            let records = consumer.poll(MINUTE).unwrap();
+            assert!(!records.is_empty());
+            for record in records.records() {
+                transaction.send("output", Record::new(record.value_str().unwrap())).unwrap().wait().unwrap();
+                copied += 1;
+            }
+        }
+        transaction.send_offsets(consumer.transaction_offsets()).unwrap();
+        transaction.commit().unwrap();
+        expected.extend(std::iter::repeat_n(value, 4));
+        cluster.now().since(started_at)
+    };
+    under_load(&|| {});
+    for id in [1, 2, 3, 3, 2, 1] {
+        let duration = under_load(&|| cluster.stop(id));
+        assert!(duration < cluster.config().election_timeout, "{duration:?}");
+        under_load(&|| cluster.restart(id));
+        wait_until_healthy(&cluster, id);
+    }
+    assert_eq!(cluster.values(1, "output", 0), expected);
+}
+
+#[test]
+fn closing_the_controller_transfers_it() {
+    let cluster = start(three_voters(3));
+    let started_at = cluster.now();
+    cluster.stop(cluster.controller());
+    cluster.log(0).delete_topic("t").unwrap();
+    assert!(cluster.now().since(started_at) < SECOND / 2);
+}
+
+#[test]
+fn closing_all_nodes_is_quick_in_any_order() {
+    for order in [[1, 2, 3, 0], [1, 3, 0, 2], [2, 1, 0, 3], [2, 3, 1, 0], [0, 3, 1, 2], [3, 2, 1, 0]] {
+        let cluster = start(three_voters(3));
+        let started_at = cluster.now();
+        for id in order {
+            cluster.stop(id);
+        }
+        assert!(cluster.now().since(started_at) < SECOND / 2, "{order:?}: {:?}", cluster.now().since(started_at));
+        (0..=3).for_each(|id| cluster.restart(id));
+        wait_until_healthy(&cluster, 0);
+    }
+}
+
+#[test]
+fn voters_run_on_background_threads() {
+    let config = ClusterConfig::new("test", [1, 2, 3].map(NodeId)).election_timeout(SECOND / 2);
+    let network = InProcessNetwork::new();
+    let logs = [1, 2, 3, 4].map(NodeId).map(|id| {
+        let storage = MemoryStorage::new(1);
+        let builder = || Log::builder(DIRECTORY).storage(storage.shared());
+        if config.voters.contains(&id) {
+            builder().format(id, &config).unwrap();
+        }
+        builder().cluster(id, config.clone(), network.join(id)).open().unwrap()
+    });
+    logs[3].wait_for_nodes(4, MINUTE).unwrap();
+    logs[3].add_voter(NodeId(4)).unwrap();
+    logs[0].create_topic("t", TopicConfig::new()).unwrap();
+    for log in logs {
+        log.close().unwrap();
+    }
+}
+
+#[test]
+fn formatting_twice_is_refused() {
+    let cluster = start(three_voters(3));
+    let is_refused =
+        |id| matches!(cluster.format(id), Err(Error::InvalidLogDir { reason: LogDirProblem::AlreadyFormatted, .. }));
+    cluster.stop(1);
+    assert!(is_refused(1));
+    cluster.wipe(2);
+    cluster.format(2).unwrap();
+    assert!(is_refused(2));
+    cluster.restart(1);
+    cluster.log(1).delete_topic("t").unwrap();
+}
+
+#[test]
+fn voter_that_lost_its_metadata_replaces_its_old_identity() {
+    let losses: [fn(&TestCluster, u32); 5] = [
+        TestCluster::wipe,
+        |cluster, id| {
+            cluster.wipe(id);
+            cluster.format(id).unwrap();
+        },
+        |cluster, id| cluster.storage(id).flip_bit(METADATA_SEGMENT, 70, 0).unwrap(),
+        |cluster, id| cluster.storage(id).remove(Path::new(METADATA_SEGMENT)).unwrap(),
+        |cluster, id| cluster.storage(id).flip_bit(format!("{METADATA_DIR}/voter.taffrail"), 12, 0).unwrap(),
+    ];
+    let cluster = start(three_voters(3));
+    write(&cluster.log(0).producer().open().unwrap(), "a");
+    // Each round needs the vote of the node that was replaced in the previous one.
+    for (lose, id) in losses.into_iter().zip(roles(&cluster).into_iter().cycle()) {
+        cluster.kill(id);
+        lose(&cluster, id);
+        cluster.restart(id);
+        wait_until_healthy(&cluster, id);
+        assert_eq!(ids(&quorum(&cluster).voters), [1, 2, 3]);
+        assert_eq!(cluster.values(id, "t", 0), ["a"]);
+    }
+}
+
+#[test]
+fn corrupt_metadata_log_is_kept_aside_despite_a_power_loss() {
+    let cluster = start(three_voters(3));
+    cluster.stop(1);
+    cluster.storage(1).flip_bit(METADATA_SEGMENT, 70, 0).unwrap();
+    let (backup, corrupt) = (cluster.storage(1).snapshot(), cluster.storage(1).contents(METADATA_SEGMENT).unwrap());
+    for step in 0.. {
+        cluster.restore(1, backup.snapshot().kill());
+        cluster.storage(1).crash_at(cluster.storage(1).operation_count() + step);
+        let result = cluster.try_restart(1, cluster.config().clone());
+        cluster.power_loss(1);
+        cluster.restart(1);
+        let storage = cluster.storage(1);
+        let mut outside = storage.paths().into_iter().filter(|path| !path.starts_with(METADATA_DIR));
+        assert!(outside.any(|path| storage.contents(path).is_some_and(|bytes| bytes == corrupt)), "step {step}");
+        if result.is_ok() {
+            break;
+        }
+    }
+    wait_until_healthy(&cluster, 1);
+}
+
+#[test]
+fn wiped_and_formatted_voter_does_not_help_an_outdated_voter_to_win() {
+    let cluster = start(three_voters(3));
+    let [controller, wiped, outdated] = roles(&cluster);
+    cluster.kill(outdated);
+    cluster.create_topic("u", TopicConfig::new());
+    cluster.kill(controller);
+    cluster.wipe(wiped);
+    cluster.format(wiped).unwrap();
+    cluster.restart(wiped);
+    cluster.restart(outdated);
+    cluster.run_for(15 * SECOND);
+    assert_eq!(quorum(&cluster).leader, None);
+
+    cluster.restart(controller);
+    wait_until_healthy(&cluster, wiped);
+    assert_eq!(cluster.log(wiped).list_topics(), ["t", "u"]);
+}
+
+#[test]
+fn formatting_all_voters_again_does_not_make_nodes_delete_their_data() {
+    let cluster = start(three_voters(4));
+    for id in 1..=3 {
+        cluster.wipe(id);
+        cluster.format(id).unwrap();
+        cluster.restart(id);
+    }
+    let result = cluster.log(4).wait_for_nodes(6, MINUTE);
+    assert!(
+        matches!(result, Err(Error::InvalidLogDir { reason: LogDirProblem::MetadataLogReplaced, .. })),
+        "{result:?}"
+    );
+    assert!(cluster.storage(4).paths().iter().any(|path| path.to_string_lossy().starts_with("/log/t-")));
+}
+
+#[test]
+fn controller_with_a_failing_disk_is_replaced() {
+    let cluster = start(three_voters(3));
+    let old = cluster.controller();
+    cluster.storage(old).fail_between(0..u64::MAX, Fault::SyncFailure);
+    cluster.log(0).create_topic("u", TopicConfig::new()).unwrap();
+    assert_ne!(cluster.controller(), old);
+}
+
+#[test]
+fn one_voter_grows_to_three_and_shrinks_again() {
+    for faults in [Faults::NONE, Faults::LOSSY] {
+        let cluster = start(TestCluster::builder(3).voters([1]).faults(faults));
+        for id in [2, 3, 3] {
+            cluster.log(3).add_voter(NodeId(id)).unwrap();
+        }
+        assert_eq!(ids(&cluster.log(3).describe_cluster().unwrap().quorum.voters), [1, 2, 3]);
+        cluster.kill(1);
+        cluster.log(0).create_topic("u", TopicConfig::new()).unwrap();
+        (0..=3).for_each(|id| cluster.restart(id));
+        wait_until_healthy(&cluster, 1);
+
+        for _ in 0..2 {
+            cluster.log(0).remove_voter(NodeId(cluster.controller())).unwrap();
+        }
+        let [last, second, third] = roles(&cluster);
+        assert_eq!(ids(&quorum(&cluster).voters), [last]);
+        cluster.kill(third);
+        cluster.restart(last);
+        cluster.log(second).delete_topic("u").unwrap();
+        cluster.log(second).add_voter(NodeId(second)).unwrap();
+    }
+}
+
+#[test]
+fn new_voter_catches_up_from_a_snapshot_in_several_chunks() {
+    let cluster = TestCluster::builder(2).customize(|id, builder| builder.client_only(id != 2)).start();
+    // Keep the data node registered but down, so that no directories are created.
+    cluster.stop(2);
+    cluster.create_topic("large", TopicConfig::new().partitions(20_000));
+    cluster.create_topic("t", TopicConfig::new());
+    cluster.stop(1);
+    for round in 0..1000 {
+        cluster.log(0).set_topic_config("t", TopicConfig::new().segment_bytes((1 << 24) + round)).unwrap();
+    }
+    cluster.restart(1);
+    cluster.log(1).add_voter(NodeId(1)).unwrap();
+    assert!(cluster.storage(1).contents(format!("{METADATA_DIR}/catalogue.taffrail")).unwrap().len() > 256 << 10);
+    cluster.log(1).remove_voter(NodeId(0)).unwrap();
+    cluster.wipe(0);
+    cluster.power_loss(1);
+    cluster.restart(1);
+    cluster.log(1).delete_topic("t").unwrap();
+    assert_eq!(cluster.log(1).list_topics(), ["large"]);
+}
+
+#[test]
+fn nodes_find_the_controller_after_all_initial_voters_were_replaced() {
+    let cluster = start(three_voters(7));
+    cluster.stop(7);
+    for id in 1..=3 {
+        cluster.log(0).add_voter(NodeId(id + 3)).unwrap();
+        cluster.log(id).remove_voter(NodeId(id)).unwrap();
+        cluster.wipe(id);
+    }
+    for id in [0, 4, 5, 6, 7] {
+        cluster.restart(id);
+    }
+    for id in [0, 7] {
+        cluster.log(id).wait_for_nodes(1, 6 * SECOND).unwrap();
+    }
+    assert_eq!(ids(&quorum(&cluster).voters), [4, 5, 6]);
+    // A new node needs to know only one running node.
+    cluster.try_restart(8, ClusterConfig::new("test", [NodeId(7)])).unwrap();
+    cluster.log(8).wait_for_nodes(1, SECOND).unwrap();
+}
+
+#[test]
+fn change_that_would_lose_the_majority_is_refused() {
+    let cluster = start(three_voters(3));
+    let ([controller, running, down], log) = (roles(&cluster), cluster.log(0));
+    cluster.kill(down);
+    cluster.run_for(10 * SECOND);
+    assert!(quorum(&cluster).voters[down as usize - 1].lag > Some(0));
+    assert_refused(log.remove_voter(NodeId(running)), "majority");
+    assert_refused(log.remove_voter(NodeId(controller)), "majority");
+    assert_refused(log.add_voter(NodeId(9)), "not an active node");
+    assert!(log.unregister_node(NodeId(down)).unwrap_err().to_string().contains("it is a voter"));
+    log.add_voter(NodeId(down)).unwrap();
+    assert_eq!(ids(&quorum(&cluster).voters), [1, 2, 3]);
+
+    for id in [down, down, running] {
+        log.remove_voter(NodeId(id)).unwrap();
+    }
+    assert_refused(log.remove_voter(NodeId(controller)), "voter");
+    cluster.restart(down);
+    cluster.log(down).delete_topic("t").unwrap();
+    assert_eq!(ids(&quorum(&cluster).voters), [controller]);
+}
+
+#[test]
+fn application_can_supply_the_quorum() {
+    let cluster = start(TestCluster::builder(1).customize(|_, builder| {
+        builder.quorum(|context| match context.initial_voters {
+            [only] => Ok(Box::new(SingleNodeQuorum::restore(*only, context.log)?)),
+            _ => Err("only one voter is supported".to_owned()),
+        })
+    }));
+    assert_refused(cluster.log(0).add_voter(NodeId(1)), "only one voter is supported");
+    cluster.restart(1);
+    cluster.log(1).delete_topic("t").unwrap();
+}
