@@ -903,8 +903,8 @@ impl Log {
     /// - [`Error::UnknownTopic`] or [`Error::UnknownPartition`] if the partition does not exist.
     /// - [`Error::LeaderNotAvailable`] if none of its replicas is available.
     /// - [`Error::Closed`] if the log is closed.
-    /// - [`Error::RequestTimedOut`] or [`Error::TimedOut`] if the controller does not respond within
-    ///   [`ClusterConfig::api_timeout()`]. The outcome is unknown; [`Log::describe_cluster`] lists any loss.
+    /// - [`Error::RequestTimedOut`], [`Error::TimedOut`] or [`Error::QuorumUnavailable`] if the controller does not
+    ///   respond within [`ClusterConfig::api_timeout()`]. The outcome is unknown.
     pub fn elect_unclean_leader(&self, topic: &str, partition: u32) -> Result<Option<DataLoss>> {
         let id = self.node().find_topic(topic, Some(partition))?.id;
         match self.node().controller().cluster() {
@@ -922,8 +922,8 @@ impl Log {
     /// # Errors
     ///
     /// - [`Error::Closed`] if the log is closed.
-    /// - [`Error::RequestTimedOut`] or [`Error::TimedOut`] if the controller does not respond within
-    ///   [`ClusterConfig::api_timeout()`]. The call can be repeated.
+    /// - [`Error::RequestTimedOut`], [`Error::TimedOut`] or [`Error::QuorumUnavailable`] if the controller does not
+    ///   respond within [`ClusterConfig::api_timeout()`]. The call can be repeated.
     pub fn acknowledge_data_loss(&self, loss: &DataLoss) -> Result<()> {
         self.node().check_open()?;
         let Some(member) = self.node().controller().cluster() else { return Ok(()) };

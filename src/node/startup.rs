@@ -6,7 +6,7 @@ use std::sync::Arc;
 use super::cluster::{ClusterDirectory, LoadedMember, MemberOptions};
 use super::controller::QuorumController;
 use super::environment::mix_seed;
-use super::log_dir::{LogDir, check_meta_properties};
+use super::log_dir::{LogDir, METADATA_DIR, NODE_STATE_FILE, check_meta_properties};
 use super::metadata_log::MetadataLog;
 use crate::clock::Clock;
 use crate::config::{CleanerConfig, ClusterConfig, GroupConfig};
@@ -146,7 +146,19 @@ fn lock_directory(
     if let Some(name) = cluster_id {
         check_cluster_id(name).map_err(|reason| Error::InvalidName { name: name.to_owned(), reason })?;
     }
-    let log_dir = LogDir::open(Arc::clone(&options.storage), &options.directory, cluster_id)?;
+    let log_dir = LogDir::open(Arc::clone(&options.storage), &options.directory, cluster_id).map_err(|error| {
+        let exists =
+            |name| options.storage.list(&options.directory).is_ok_and(|all| all.iter().any(|entry| entry.name == name));
+        match error {
+            // A standalone log usually has a random cluster id, but configuring that id would not help.
+            Error::InconsistentClusterId { path, .. }
+                if cluster.is_some() && exists(METADATA_DIR) && !exists(NODE_STATE_FILE) =>
+            {
+                Error::InvalidLogDir { path, reason: LogDirProblem::Standalone }
+            }
+            other => other,
+        }
+    })?;
     let meta = log_dir.read_meta_properties()?;
     check_meta_properties(&log_dir.directory, meta.as_ref(), cluster_id)?;
     Ok((log_dir, meta))

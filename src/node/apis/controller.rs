@@ -83,6 +83,11 @@ impl Handler {
         let [directory_id] = request.log_dirs[..] else {
             return Err(Error::invalid_request("expected exactly one log directory"));
         };
+        // A node of another cluster with the same id must not get replicas, or replace a node that is down. It learns
+        // the reason when it fetches the metadata.
+        if request.log_id.is_some() && request.log_id != self.service.image().log_id() {
+            return Err(Error::NodeUnavailable { node: id });
+        }
         let registration = Registration { id, incarnation_id, directory_id, rack, client_only, session_timeout };
         let reply = self.service.execute(Command::RegisterNode { registration, may_have_lost_data }).await?;
         let Reply::Registered { node_epoch } = reply else { return Err(UNEXPECTED_REPLY) };

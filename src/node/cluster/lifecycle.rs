@@ -45,9 +45,9 @@ impl Lifecycle {
     }
 
     /// Registers the node and sends heartbeats. Returns only if the controller rejects a registration.
-    pub(super) async fn run(&self, mut may_have_lost_data: bool) -> Error {
+    pub(super) async fn run(&self, log_id: Option<[u8; 16]>, mut may_have_lost_data: bool) -> Error {
         loop {
-            let node_epoch = match self.register(std::mem::take(&mut may_have_lost_data)).await {
+            let node_epoch = match self.register(log_id, std::mem::take(&mut may_have_lost_data)).await {
                 Ok(node_epoch) => node_epoch,
                 Err(error) => return error,
             };
@@ -65,7 +65,7 @@ impl Lifecycle {
         self.heartbeat(node_epoch, deadline).await.map(drop)
     }
 
-    async fn register(&self, may_have_lost_data: bool) -> Result<u64> {
+    async fn register(&self, log_id: Option<[u8; 16]>, may_have_lost_data: bool) -> Result<u64> {
         let (config, executor) = (self.connection.config(), self.connection.executor());
         let Registration { id, incarnation_id, directory_id, rack, client_only, session_timeout } =
             self.registration.clone();
@@ -78,6 +78,7 @@ impl Lifecycle {
             session_timeout,
             client_only,
             may_have_lost_data,
+            log_id,
             ..Default::default()
         };
         let mut duplicate_since = None;

@@ -194,7 +194,7 @@ impl ClusterMember {
             }
             pending().await
         };
-        let lifecycle = self.lifecycle.run(directory.state.may_have_lost_data);
+        let lifecycle = self.lifecycle.run(directory.state.log_id, directory.state.may_have_lost_data);
         let error = race(fetcher.run(), race(lifecycle, publish)).await;
         trace::warn(self.env.directory(), || format!("this node cannot be part of the cluster: {error}"));
         self.env.fail(error);

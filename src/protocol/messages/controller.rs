@@ -24,6 +24,8 @@ structs! {
         session_timeout: Duration [tag 10000],
         client_only: bool [tag 10001],
         may_have_lost_data: bool [tag 10002],
+        /// The id of the metadata log that the node has followed so far, if any.
+        log_id: Option<[u8; 16]> [tag 10030],
     }
 
     struct Listener {

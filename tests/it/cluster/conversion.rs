@@ -130,7 +130,7 @@ fn interrupted_conversion_can_be_repeated() {
             match builder(&storage).open().map(drop).map_err(|error| problem::<()>(Err(error))) {
                 Ok(()) => convert(&storage, 7).unwrap(),
                 Err(LogDirProblem::UnfinishedConversion) => {
-                    assert!(open_node(&storage, 7).is_err());
+                    assert_eq!(problem(open_node(&storage, 7)), LogDirProblem::Standalone);
                     assert!(matches!(problem(convert(&storage, 8)), LogDirProblem::WrongNodeId { .. }));
                     convert(&storage, 7).unwrap();
                 }
@@ -159,6 +159,7 @@ fn only_a_closed_log_with_supported_settings_is_converted() {
 #[test]
 fn two_logs_with_topics_cannot_found_one_cluster() {
     let second = standalone();
+    assert_eq!(problem(open_node(&second, 1)), LogDirProblem::Standalone);
     let result = builder(&second).convert_to_cluster(NodeId(1), &ClusterConfig::new("test", [NodeId(0), NodeId(1)]));
     assert!(matches!(result, Err(Error::InvalidConfig { setting: "voters", .. })), "{result:?}");
     convert(&second, 1).unwrap();
@@ -170,6 +171,26 @@ fn two_logs_with_topics_cannot_found_one_cluster() {
     cluster.kill(1);
     assert_eq!(send(&cluster.log(0), "b"), Offset(1));
     assert_eq!(send(&open_node(&cluster.storage(1), 1).unwrap(), "b"), Offset(1));
+}
+
+#[test]
+fn node_of_another_cluster_with_the_same_id_replaces_no_node() {
+    let [ours, theirs] = [1, 2].map(|seed| {
+        let cluster = TestCluster::builder(1).seed(seed).start();
+        cluster.create_topic("t", TopicConfig::new());
+        send(&cluster.log(0), "a");
+        cluster.stop(1);
+        cluster
+    });
+    let before = ours.state("t", 0);
+    ours.restore(1, theirs.storage(1));
+    ours.restart(1);
+    assert_eq!(problem(ours.log(1).wait_for_nodes(2, MINUTE)), LogDirProblem::MetadataLogReplaced);
+    ours.kill(1);
+    assert_eq!(ours.state("t", 0), before);
+    theirs.restore(1, ours.storage(1));
+    theirs.restart(1);
+    assert_eq!(send(&theirs.log(0), "b"), Offset(1));
 }
 
 /// Durably copies `t-0`, replacing the files of the same names.
