@@ -48,7 +48,8 @@ fn free_addresses() -> io::Result<String> {
     Ok(addresses.collect::<io::Result<Vec<_>>>()?.join(","))
 }
 
-/// A child process, which is killed on drop. If this process is killed instead, the child's input ends and it exits.
+/// A child process, which is killed on drop. If this process is killed instead, the child's input ends, and it exits
+/// when its current call returns or times out.
 struct Process {
     child: Child,
     lines: Receiver<String>,

@@ -37,6 +37,7 @@ pub mod clusters {}
 pub mod scaling {}
 
 /// [clusters]: clusters
+/// [scaling]: scaling
 /// [transports]: transports
 #[doc = include_str!("deployment.md")]
 pub mod deployment {}

@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
 
 mod cluster_metrics;
+mod examples;
 mod operations;
 #[path = "../support/mod.rs"]
 mod support;

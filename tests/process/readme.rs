@@ -37,6 +37,12 @@ fn first_program_matches_readme() {
     assert_eq!(code.split("```").next().unwrap(), include_str!("first_program.rs"));
 }
 
+/// `tests/features/examples.rs` runs this program, which needs the `raft` feature.
+#[test]
+fn three_node_program_matches_readme() {
+    assert!(README.contains(&format!("```rust,no_run\n{}```", include_str!("../features/three_nodes.rs"))));
+}
+
 #[test]
 fn first_program_resumes_on_second_run() {
     isolated(|| {
