@@ -49,7 +49,7 @@ define_metrics! {
     CLUSTER_NODES = Gauge "taffrail_cluster_nodes" ["node", "status"]
         "registered nodes: active, fenced, or shut_down";
     CLUSTER_PARTITIONS = Gauge "taffrail_cluster_partitions" ["node", "state"]
-        "partitions in the cluster: under_replicated, under_min_isr, offline, or possible_loss";
+        "partitions in the cluster: under_replicated, under_min_isr, offline, possible_loss, or reassigning";
     CLUSTER_REPLICAS = Gauge "taffrail_cluster_replicas" ["node", "role"]
         "replicas on this node: leader or follower";
     CLUSTER_METADATA_VERSION = Gauge "taffrail_cluster_metadata_version" ["node"]

@@ -208,8 +208,8 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Returns the exchanges that shift one unit of load. Changing a leader copies nothing, so if the two nodes share no
-    /// suitable partition, a third one of `nodes` can take one leadership and give up another.
+    /// Returns the exchanges that shift one unit of load. Changing a leader copies nothing, so if the two nodes share
+    /// no suitable partition, a third one of `nodes` can take one leadership and give up another.
     fn find_moves(
         &self,
         role: Role,

@@ -165,7 +165,8 @@ pub(super) fn unregister(image: &MetadataImage, node: NodeId) -> ControllerResul
     let replicas = partitions.filter(|partition| partition.state.replicas.contains(&node)).count();
     if replicas > 0 {
         return Err(invalid(format!(
-            "cannot unregister node {node}: it holds {replicas} replicas; call `drain_node` and `wait_for_reassignments` first"
+            "cannot unregister node {node}: it holds {replicas} replicas; \
+             call `drain_node` and `wait_for_reassignments` first"
         )));
     }
     if registered.is_active() {

@@ -952,15 +952,16 @@ impl Log {
 
     /// Makes a running node a voter (KIP-853). Does nothing if it already is one.
     ///
-    /// The node first copies the metadata log as a learner, and the call returns once it has been promoted. The node and
-    /// the existing voters need the `raft` feature. See [Voters](crate::guide::clusters#voters).
+    /// The node first copies the metadata log as a learner, and the call returns once it has been promoted. The node
+    /// and the existing voters need the `raft` feature. See [Voters](crate::guide::clusters#voters).
     ///
     /// # Errors
     ///
     /// - [`Error::InvalidVoterChange`] if the node is not active, the quorum cannot change its voters, or the log is
     ///   standalone.
     /// - [`Error::TimedOut`], [`Error::RequestTimedOut`] or [`Error::QuorumUnavailable`] if the change is not complete
-    ///   within [`ClusterConfig::api_timeout()`]. It may complete later. [`remove_voter`](Self::remove_voter) cancels it.
+    ///   within [`ClusterConfig::api_timeout()`]. It may complete later. [`remove_voter`](Self::remove_voter) cancels
+    ///   it.
     /// - [`Error::Closed`] if the log is closed.
     #[doc(alias = "addRaftVoter")]
     pub fn add_voter(&self, node: NodeId) -> Result<()> {
@@ -1014,10 +1015,10 @@ impl Log {
     /// does the same, but only logs errors.
     ///
     /// A node of a cluster first waits up to [`ClusterConfig::shutdown_timeout()`] for its clients' pending requests,
-    /// and then up to one heartbeat interval for the controller to move its leaderships. With several voters, it waits up
-    /// to two election timeouts if that is longer, and an active controller also hands over to another voter. Neither
-    /// timeout is an error, so call [`Producer::close`](crate::Producer::close) first to learn whether all records were
-    /// acknowledged.
+    /// and then up to one heartbeat interval for the controller to move its leaderships. With several voters, it waits
+    /// up to two election timeouts if that is longer, and an active controller also hands over to another voter.
+    /// Neither timeout is an error, so call [`Producer::close`](crate::Producer::close) first to learn whether all
+    /// records were acknowledged.
     ///
     /// # Errors
     ///
@@ -1030,22 +1031,24 @@ impl Log {
 
 /// Moving replicas between the nodes of a cluster. See [Growing and shrinking](crate::guide::scaling).
 ///
-/// These methods work on any node. Besides the errors that they list, they return [`Error::Closed`] if the log is closed,
-/// and [`Error::RequestTimedOut`] or [`Error::TimedOut`] if they need the controller and it does not respond within
-/// [`ClusterConfig::api_timeout()`]. All of them are safe to repeat. A standalone log has no reassignments, and rejects
-/// plans and changes with [`Error::InvalidReassignment`].
+/// These methods work on any node, and are safe to repeat. Besides the errors that they list, they return
+/// [`Error::Closed`] if the log is closed, and [`Error::RequestTimedOut`], [`Error::TimedOut`] or
+/// [`Error::QuorumUnavailable`] if they need the controller and it does not respond within
+/// [`ClusterConfig::api_timeout()`]. A standalone log has no reassignments, and rejects plans and changes with
+/// [`Error::InvalidReassignment`].
 impl Log {
     /// Starts to move the partitions in `plan` to their new replicas (KIP-455), without waiting for the moves.
     ///
-    /// Each partition stays available. Once its new replicas are in sync, the old ones are deleted, and the first replica
-    /// becomes the leader if it is in sync. A partition that is already moving gets the plan's target and throttle.
+    /// Each partition stays available. Once its new replicas are in sync, the old ones are deleted, and the first
+    /// replica becomes the leader if it is in sync. A partition that is already moving gets the plan's target and
+    /// throttle.
     ///
     /// # Errors
     ///
     /// If one target is rejected, no partition is changed.
     ///
-    /// - [`Error::InvalidReassignment`] if a target has fewer replicas than `min_insync_replicas`, lists a node twice, or
-    ///   adds a node that is unknown, client-only or cordoned.
+    /// - [`Error::InvalidReassignment`] if a target has fewer replicas than `min_insync_replicas`, lists a node twice,
+    ///   or adds a node that is unknown, client-only or cordoned.
     /// - [`Error::UnknownTopic`] or [`Error::UnknownPartition`] if a partition does not exist.
     /// - [`Error::InvalidConfig`] if the throttle is zero.
     #[doc(alias = "alterPartitionReassignments")]
@@ -1074,14 +1077,15 @@ impl Log {
         self.node().controller().cluster().map_or(Ok(()), |member| member.wait_for_reassignments(timeout))
     }
 
-    /// Restores the original replicas of `partitions`, and deletes the new ones. Ignores partitions that are not moving.
+    /// Restores the original replicas of `partitions`, and deletes the new ones. Ignores partitions that are not
+    /// moving.
     ///
     /// # Errors
     ///
     /// If one partition is rejected, none is changed.
     ///
-    /// - [`Error::InvalidReassignment`] if a new replica has all committed records, and fewer than `min_insync_replicas`
-    ///   of the original ones are in sync.
+    /// - [`Error::InvalidReassignment`] if a new replica has all committed records, and fewer than
+    ///   `min_insync_replicas` of the original ones are in sync.
     /// - [`Error::UnknownTopic`] or [`Error::UnknownPartition`] if a partition does not exist.
     pub fn cancel_reassignments(&self, partitions: impl IntoIterator<Item = impl Into<TopicPartition>>) -> Result<()> {
         let targets = partitions.into_iter().map(|partition| (partition.into(), None)).collect();
@@ -1101,7 +1105,8 @@ impl Log {
         Ok(ReassignmentPlan::computed(controller::plan_rebalance(&image), None))
     }
 
-    /// Starts the plan of [`Self::plan_rebalance`] without a throttle, elects the preferred leaders, and returns the plan.
+    /// Starts the plan of [`Self::plan_rebalance`] without a throttle, elects the preferred leaders, and returns the
+    /// plan.
     ///
     /// # Errors
     ///
@@ -1148,8 +1153,8 @@ impl Log {
         Ok(ReassignmentPlan::computed(controller::plan_drain(&image, node)?, Some(node)))
     }
 
-    /// Starts the plan of [`Self::plan_drain`] without a throttle, and returns it. The node receives no new replicas until
-    /// [`Self::uncordon_node`] is called.
+    /// Starts the plan of [`Self::plan_drain`] without a throttle, and returns it. The node receives no new replicas
+    /// until [`Self::uncordon_node`] is called.
     ///
     /// # Errors
     ///
@@ -1159,8 +1164,8 @@ impl Log {
         self.reassign(&plan).map(|()| plan)
     }
 
-    /// Stops placing new replicas on `node`, even after it restarts (KIP-1066). It keeps the replicas that it has, but no
-    /// longer counts towards the default replication factor.
+    /// Stops placing new replicas on `node`, even after it restarts (KIP-1066). It keeps the replicas that it has, but
+    /// no longer counts towards the default replication factor.
     ///
     /// # Errors
     ///

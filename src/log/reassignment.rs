@@ -47,8 +47,8 @@ impl ReassignmentPlan {
     /// Limits the bytes per second that each node sends to new replicas, in total (Kafka:
     /// `leader.replication.throttled.rate`). Must not be zero. Default: unlimited.
     ///
-    /// The limit ends for a replica once it is within `max_replica_lag` of its leader, and never applies to the original
-    /// replicas. A reassignment may never finish if producers write faster than the limit.
+    /// The limit ends for a replica once it is within `max_replica_lag` of its leader, and never applies to the
+    /// original replicas. A reassignment may never finish if producers write faster than the limit.
     #[must_use]
     #[doc(alias = "leader.replication.throttled.rate")]
     pub const fn throttle(mut self, bytes_per_second: u64) -> Self {

@@ -10,4 +10,5 @@ mod tcp;
 mod tls;
 
 mod raft_quorum;
+mod scaling;
 mod voters;

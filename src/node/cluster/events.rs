@@ -13,6 +13,7 @@ use crate::types::NodeId;
 pub(super) fn report_changes(env: &Environment, previous: &MetadataImage, image: &MetadataImage) {
     let reporter = Reporter { env, node_label: env.node_id().to_string() };
     reporter.report_nodes(previous, image);
+    reporter.report_node_removals(previous, image);
     for topic in image.topics() {
         let old = previous.topic_by_id(topic.id);
         if old.is_some_and(|old| std::ptr::eq(old, topic)) {
@@ -58,6 +59,18 @@ impl Reporter<'_> {
         }
     }
 
+    fn report_node_removals(&self, previous: &MetadataImage, image: &MetadataImage) {
+        for id in previous.nodes().map(|node| node.registration.id) {
+            let change = match (previous.is_cordoned(id), image.is_cordoned(id)) {
+                _ if image.node(id).is_none() => "unregistered",
+                (false, true) => "cordoned",
+                (true, false) => "uncordoned",
+                _ => continue,
+            };
+            trace::info(self.env.directory(), || format!("node {id} was {change}"));
+        }
+    }
+
     fn report_loss(&self, old: Option<&TopicImage>, topic: &TopicImage, index: u32) {
         let loss = topic.unacknowledged_loss(index);
         let Some((epoch, report)) = loss.filter(|_| loss != old.and_then(|old| old.unacknowledged_loss(index))) else {
@@ -82,6 +95,13 @@ impl Reporter<'_> {
         }
         if after.leader != Some(self.env.node_id()) || before == after {
             return;
+        }
+        if new.reassignment.is_some() && old.reassignment != new.reassignment {
+            trace::info(directory, || format!("reassigning {name}-{index} to {:?}", ids(new.target_replicas())));
+        } else if old.reassignment != new.reassignment || before.replicas != after.replicas {
+            trace::info(directory, || {
+                format!("the reassignment of {name}-{index} ended with the replicas {:?}", ids(&after.replicas))
+            });
         }
         let is_unclean = old.unclean_leader_epoch != new.unclean_leader_epoch;
         if is_unclean || before.leader != after.leader {
@@ -128,6 +148,7 @@ impl Reporter<'_> {
         set(&metrics::CLUSTER_PARTITIONS, "under_min_isr", under_min_isr);
         set(&metrics::CLUSTER_PARTITIONS, "offline", offline);
         set(&metrics::CLUSTER_PARTITIONS, "possible_loss", possible_loss);
+        set(&metrics::CLUSTER_PARTITIONS, "reassigning", image.reassignment_count());
         set(&metrics::CLUSTER_REPLICAS, "leader", leaders);
         set(&metrics::CLUSTER_REPLICAS, "follower", replicas - leaders);
         metrics::CLUSTER_METADATA_VERSION.set(&[&self.node_label], metrics::to_f64(image.version()));
