@@ -136,7 +136,10 @@ pub enum LogDirProblem {
     #[error("it contains an unfinished export; remove the directory and export again")]
     UnfinishedExport,
     /// The directory of the only voter has no metadata log.
-    #[error("this node is a voter, but the directory is not formatted; to create a new cluster, call `Log::format`")]
+    #[error(
+        "this node is the only voter, but the directory is not formatted; to create a new cluster, call `Log::format`; \
+         to rejoin an existing one, list its current voters in `ClusterConfig`"
+    )]
     NotFormatted,
     /// A directory that already belongs to a cluster was formatted or converted.
     #[error("it already belongs to a cluster; open it without formatting it again")]

@@ -139,8 +139,8 @@ fn admin_calls_time_out_without_a_quorum_while_clients_continue() {
     log.ensure_topic("u", TopicConfig::new()).unwrap();
 }
 
-#[test]
-fn deposed_controller_does_not_answer_from_outdated_metadata() {
+/// Returns a cluster in which `t` was deleted, and an isolated node that still believes that it is the controller.
+fn with_deposed_controller() -> (TestCluster, u32) {
     let cluster = start(three_voters(3));
     cluster.run_for(SECOND);
     let old = cluster.controller();
@@ -152,8 +152,26 @@ fn deposed_controller_does_not_answer_from_outdated_metadata() {
     });
     cluster.log(0).delete_topic("t").unwrap();
     assert_eq!(cluster.log(old).describe_cluster().unwrap().quorum.leader, Some(NodeId(old)));
+    (cluster, old)
+}
+
+#[test]
+fn deposed_controller_does_not_answer_from_outdated_metadata() {
+    let (cluster, old) = with_deposed_controller();
     cluster.heal();
     cluster.log(old).create_topic("t", TopicConfig::new()).unwrap();
+}
+
+#[test]
+fn deposed_controller_is_not_mistaken_for_a_rollback() {
+    let (cluster, old) = with_deposed_controller();
+    cluster.isolate(0);
+    cluster.unblock(0, old);
+    cluster.unblock(old, 0);
+    cluster.restart(0);
+    cluster.run_for(3 * SECOND);
+    cluster.heal();
+    cluster.log(0).wait_for_nodes(4, MINUTE).unwrap();
 }
 
 #[test]
@@ -379,6 +397,22 @@ fn formatting_all_voters_again_does_not_make_nodes_delete_their_data() {
 }
 
 #[test]
+fn first_voter_that_is_formatted_as_a_new_cluster_is_ignored() {
+    let cluster = start(TestCluster::builder(3).voters([1]));
+    for id in [2, 3] {
+        cluster.log(0).add_voter(NodeId(id)).unwrap();
+    }
+    cluster.run_for(SECOND);
+    cluster.wipe(1);
+    cluster.format(1).unwrap();
+    cluster.restart(1);
+    cluster.run_for(5 * SECOND);
+    cluster.restart(0);
+    cluster.log(0).delete_topic("t").unwrap();
+    assert!(cluster.log(2).describe_cluster().is_ok() && cluster.log(3).describe_cluster().is_ok());
+}
+
+#[test]
 fn controller_with_a_failing_disk_is_replaced() {
     let cluster = start(three_voters(3));
     let old = cluster.controller();
@@ -489,4 +523,14 @@ fn application_can_supply_the_quorum() {
     assert_refused(cluster.log(0).add_voter(NodeId(1)), "only one voter is supported");
     cluster.restart(1);
     cluster.log(1).delete_topic("t").unwrap();
+}
+
+#[test]
+fn invalid_voters_are_rejected() {
+    let builder = || Log::builder(DIRECTORY).storage(MemoryStorage::new(1).shared()).background_threads(false);
+    for voters in [vec![], vec![1, 1], vec![1, u32::MAX], (0..256).collect()] {
+        let result = builder().format(NodeId(1), &ClusterConfig::new("test", voters.into_iter().map(NodeId)));
+        assert!(matches!(result, Err(Error::InvalidConfig { setting: "voters", .. })), "{result:?}");
+    }
+    assert_refused(builder().open().unwrap().add_voter(NodeId(1)), "not part of a cluster");
 }
