@@ -222,7 +222,8 @@ impl MetadataImage {
     }
 
     /// Counts the time for which a node has already been silent towards its session, so that a failed controller is
-    /// fenced as quickly as any other node. The node keeps half of its session, in which it can find the new controller.
+    /// fenced as quickly as any other node. The node keeps half of its session, in which it can find the new
+    /// controller.
     pub(crate) fn shorten_session(&mut self, id: NodeId, silence: Duration, now: MonotonicTime) {
         if let Some(node) = self.nodes.get(&id) {
             let timeout = node.registration.session_timeout;

@@ -246,10 +246,10 @@ impl LogBuilder {
     ///
     /// `factory` is called when the node opens or creates its metadata log, and after a storage error. It must not call
     /// into the log. Its error is reported as [`Error::InvalidConfig`].
-    pub fn quorum(
-        mut self,
-        factory: impl Fn(&QuorumContext<'_>) -> std::result::Result<Box<dyn MetadataQuorum>, String> + Send + Sync + 'static,
-    ) -> Self {
+    pub fn quorum<F>(mut self, factory: F) -> Self
+    where
+        F: Fn(&QuorumContext<'_>) -> std::result::Result<Box<dyn MetadataQuorum>, String> + Send + Sync + 'static,
+    {
         self.quorum = QuorumProtocol(Some(Arc::new(factory)));
         self
     }
@@ -996,8 +996,8 @@ impl Log {
     ///
     /// - [`Error::TimedOut`] if `timeout` passes first. A standalone log returns it at once if `count` exceeds 1.
     /// - [`Error::DuplicateNodeId`] if another node keeps this node's id for two session timeouts.
-    /// - [`Error::InconsistentClusterId`] if the voter belongs to another cluster.
-    /// - [`Error::InvalidLogDir`] if the voter was formatted again after this node first joined.
+    /// - [`Error::InconsistentClusterId`] if the controller belongs to another cluster.
+    /// - [`Error::InvalidLogDir`] if the voters were formatted again after this node first joined.
     /// - [`Error::Closed`] if the log is closed.
     pub fn wait_for_nodes(&self, count: usize, timeout: Duration) -> Result<()> {
         self.node().check_open()?;

@@ -5,7 +5,8 @@ use crate::node::Node;
 use crate::protocol::QuorumReplica;
 use crate::types::{LeaderEpoch, NodeId, Offset};
 
-/// The state of the metadata quorum, as the controller last reported it to this node. Equivalent to Kafka's `QuorumInfo`.
+/// The state of the metadata quorum, as the controller last reported it to this node. Equivalent to Kafka's
+/// `QuorumInfo`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 #[doc(alias = "describeMetadataQuorum")]

@@ -63,6 +63,7 @@ impl MetadataFetcher {
         let response = connection.call_controller(controller, &request, connection.request_deadline()).await?;
         if let Some(quorum) = response.quorum {
             if connection.locator().is_unrelated(&quorum) {
+                connection.locator().mark_unavailable(controller);
                 return Err(Error::NotController { node: controller });
             }
             connection.locator().observe(controller, quorum);

@@ -83,6 +83,7 @@ impl Lifecycle {
         };
         let mut duplicate_since = None;
         loop {
+            self.connection.locator().until_safe_to_register().await;
             let response = self.connection.call_once(&request, self.connection.request_deadline()).await;
             match response.and_then(|response| check(response.error).map(|()| response.broker_epoch)) {
                 Ok(node_epoch) => return node_epoch.ok_or_else(|| invalid_response("the node epoch is missing")),

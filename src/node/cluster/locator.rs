@@ -88,8 +88,16 @@ impl ControllerLocator {
         self.until(|quorum| quorum.controller != controller).await;
     }
 
-    /// Returns `true` if `quorum` has another metadata log and lacks some of this cluster's voters. The remaining voters
-    /// may still have the right log, for example after one voter was formatted as a new cluster by mistake.
+    /// Waits until the controller is known not to be [unrelated](Self::is_unrelated). A node that has no metadata log
+    /// id or only one voter does not wait, because its registration reports why the cluster refuses it.
+    pub(super) async fn until_safe_to_register(&self) {
+        if self.log_id().is_some() {
+            self.until(|quorum| quorum.is_active || quorum.voters.len() == 1).await;
+        }
+    }
+
+    /// Returns `true` if `quorum` has another metadata log and lacks some of this cluster's voters. The remaining
+    /// voters may still have the right log, for example after one voter was formatted as a new cluster by mistake.
     pub(super) fn is_unrelated(&self, quorum: &QuorumState) -> bool {
         let is_included = |id: &NodeId| quorum.voters.iter().any(|voter| voter.node_id == *id);
         self.log_id().is_some_and(|id| Some(id) != quorum.log_id) && !self.voters().iter().all(is_included)
@@ -150,7 +158,8 @@ impl ControllerLocator {
         if is_active {
             trace::info(self.env.directory(), || {
                 format!(
-                    "node {controller} is the active controller in epoch {epoch}, with voters {voters:?} and learners {learners:?}"
+                    "node {controller} is the active controller in epoch {epoch}, with voters {voters:?} and \
+                     learners {learners:?}"
                 )
             });
         }
@@ -204,8 +213,8 @@ impl ControllerLocator {
                 trace::warn(self.env.directory(), || {
                     let voters: Vec<_> = voters.iter().map(|id| id.0).collect();
                     format!(
-                        "cannot find an active controller: a majority of the voters {voters:?} must be reachable, and in \
-                         a new cluster all of them must be formatted and running"
+                        "cannot find an active controller: a majority of the voters {voters:?} must be reachable, \
+                         and in a new cluster all of them must be formatted and running"
                     )
                 });
             }
