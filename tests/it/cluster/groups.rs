@@ -227,13 +227,20 @@ fn poll_keeps_its_timeout_while_the_coordinator_is_unreachable() {
     let mut member = join(subscriber(&cluster, node).auto_commit(SECOND));
     cluster.block(node, coordinator);
     let mut errors = Vec::new();
-    for consumer in [&mut member, &mut assigned(&cluster, node)] {
+    let mut poll_repeatedly = |consumer: &mut Consumer| {
         for _ in 0..20 {
             let start = cluster.now();
             errors.extend(consumer.poll(SECOND / 2).err());
             assert!(cluster.now().since(start) <= SECOND / 2 + MOMENT);
         }
-    }
+    };
+    poll_repeatedly(&mut member);
+
+    // Only the first poll waits for the committed offsets, until the request times out.
+    let (mut consumer, start) = (assigned(&cluster, node), cluster.now());
+    assert!(consumer.poll(Duration::ZERO).unwrap().is_empty());
+    assert!(cluster.now().since(start) <= 5 * SECOND + MOMENT);
+    poll_repeatedly(&mut consumer);
     assert!(!errors.is_empty(), "the automatic commit should time out");
     assert!(errors.iter().all(|error| error.kind() == ErrorKind::Retriable), "{errors:?}");
 }
