@@ -52,6 +52,9 @@ pub enum ErrorKind {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Corruption {
+    /// The segment file was deleted, or has lost its end.
+    #[error("the segment was deleted or truncated")]
+    Missing,
     /// The data ends in the middle of a batch.
     #[error("truncated batch: needs {needed} bytes, {available} available")]
     Truncated {
@@ -285,6 +288,18 @@ pub enum Error {
         offsets: Range<Offset>,
         /// The validation failure.
         reason: Corruption,
+    },
+    /// The partition rejects reads and appends, because durable data is corrupt or missing. See
+    /// [`CorruptionPolicy`](crate::config::CorruptionPolicy).
+    #[error(
+        "{partition} is offline because {cause}; restore the file from a backup, or accept the loss with \
+         `Partition::acknowledge_corruption`"
+    )]
+    PartitionOffline {
+        /// The affected partition.
+        partition: TopicPartition,
+        /// The first unreadable range.
+        cause: Arc<Error>,
     },
     /// A batch supplied by the caller is corrupt.
     #[error("invalid batch at byte {position} of the input: {reason}")]
@@ -957,6 +972,13 @@ pub enum Error {
         /// The error of the last attempt.
         cause: Arc<Error>,
     },
+    /// The replica is restoring corrupt or missing data from another replica.
+    #[error("a replica of {partition} is restoring corrupt data from another replica; retry")]
+    #[doc(alias = "REPLICA_NOT_AVAILABLE")]
+    ReplicaUnderRepair {
+        /// The affected partition.
+        partition: TopicPartition,
+    },
     /// A new leader does not know the latest committed offset yet (KIP-207).
     #[error("the new leader of {partition} does not know its high watermark yet; retry")]
     #[doc(alias = "OFFSET_NOT_AVAILABLE")]
@@ -1139,6 +1161,7 @@ impl Error {
             Self::Io { source, .. } => classify_io_error(source),
             Self::Corrupt { .. }
             | Self::CorruptFile { .. }
+            | Self::PartitionOffline { .. }
             | Self::CorruptMetadataLog { .. }
             | Self::CorruptCoordinatorState { .. } => ErrorKind::Corruption,
             Self::LogEndOffsetMismatch { .. }
@@ -1160,6 +1183,7 @@ impl Error {
             | Self::DeliveryTimedOut { .. }
             | Self::DeliveryUnknown { .. }
             | Self::OffsetNotAvailable { .. }
+            | Self::ReplicaUnderRepair { .. }
             | Self::UnknownTopicId { .. }
             | Self::NotCoordinator { .. }
             | Self::NotController { .. }

@@ -46,6 +46,10 @@ define_metrics! {
     COMPACTIONS = Counter "taffrail_compactions_total" ["topic"] "completed compactions";
     COMPACTION_BYTES = Counter "taffrail_compaction_bytes_total" ["topic"] "bytes removed by compaction";
     RECOVERIES = Counter "taffrail_recoveries_total" ["outcome"] "partitions opened: clean, recovered, or corrupt";
+    CORRUPT_RANGES = Counter "taffrail_corrupt_ranges_total" ["topic"] "corrupt or missing ranges found";
+    CORRUPT_PARTITIONS = Gauge "taffrail_corrupt_partitions" ["topic"] "local partitions with unrepaired corruption";
+    REPAIRED_SEGMENTS = Counter "taffrail_repaired_segments_total" ["topic"] "segments repaired from other replicas";
+    REPAIRED_BYTES = Counter "taffrail_repaired_bytes_total" ["topic"] "bytes restored from other replicas";
     CLUSTER_NODES = Gauge "taffrail_cluster_nodes" ["node", "status"]
         "registered nodes: active, fenced, or shut_down";
     CLUSTER_PARTITIONS = Gauge "taffrail_cluster_partitions" ["node", "state"]

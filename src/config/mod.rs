@@ -81,6 +81,22 @@ impl CleanupPolicy {
     }
 }
 
+/// What a partition does if recovery or [`Partition::verify`](crate::Partition::verify) finds that durable data is
+/// corrupt or missing. Kafka has no such setting: it truncates the log.
+///
+/// Under either policy, valid batches are kept, and the problem is reported until the files are restored or
+/// [`Partition::acknowledge_corruption`](crate::Partition::acknowledge_corruption) is called.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum CorruptionPolicy {
+    /// Reads and appends fail with [`Error::PartitionOffline`], and retention stops. Other partitions are unaffected.
+    #[default]
+    Offline,
+    /// The partition stays available, and only reads of the affected offsets fail. If the end of the log was lost, its
+    /// offsets are reused under a new leader epoch.
+    Tolerate,
+}
+
 /// Controls how the high watermark advances, and so when records become visible to readers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]

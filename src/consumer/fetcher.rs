@@ -416,6 +416,7 @@ impl Fetcher {
         }
         let Target::Local(replica) = route.target() else { return Ok(None) };
         match read_local(replica, state.fetch_position, self.options) {
+            Err(Error::ReplicaUnderRepair { .. }) => Ok(None),
             Err(error) if !replica.is_standalone() => {
                 // Ignore the error if the replica is no longer the leader, because new metadata will redirect the
                 // fetch.

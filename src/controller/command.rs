@@ -187,12 +187,24 @@ impl IsrRejection {
     }
 }
 
-/// A replica that may have lost data. It leaves the ISR and the eligible leader replicas, and stops leading.
+/// A replica that may have lost data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ReplicaReport {
     pub(crate) topic_id: TopicId,
     pub(crate) partition: u32,
-    /// Whether the replica is unusable. If so, it can neither lead nor join the ISR until another report clears this
-    /// flag or its node registers again.
-    pub(crate) is_offline: bool,
+    pub(crate) condition: ReplicaCondition,
+}
+
+/// What is wrong with a replica. Unless it is `Corrupt`, it leaves the ISR and the eligible leader replicas.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ReplicaCondition {
+    /// The replica is unusable. It can neither lead nor join the ISR until it is reported as `Incomplete` or `Empty`,
+    /// or its node registers again.
+    Offline,
+    /// The replica may lack records at the end of its log.
+    Incomplete,
+    /// The replica has lost all records, so any other replica is a better leader.
+    Empty,
+    /// The replica is restoring a range within its log. It hands its leadership to another replica if it can.
+    Corrupt,
 }

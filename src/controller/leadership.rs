@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use super::partition::PartitionChange;
 use super::{
-    ControllerResult, Event, IsrChange, IsrRejection, MetadataImage, PartitionImage, ReplicaReport, Reply, TopicImage,
+    ControllerResult, Event, IsrChange, IsrRejection, MetadataImage, PartitionImage, ReplicaCondition, ReplicaReport,
+    Reply, TopicImage,
 };
 use crate::mutants;
 use crate::types::{NodeId, PartitionState, TopicId};
@@ -103,11 +104,15 @@ pub(super) fn report_replicas(
 ) -> ControllerResult {
     image.node_in_epoch(node, node_epoch)?;
     let mut changes = Changes::new(image);
-    for &ReplicaReport { topic_id, partition, is_offline } in reports {
+    for &ReplicaReport { topic_id, partition, condition } in reports {
         if image.partition(topic_id, partition).is_some_and(|partition| partition.state.replicas.contains(&node)) {
             changes.change(topic_id, partition, &|change| {
-                change.disqualify(node);
-                change.set_offline(node, is_offline);
+                match condition {
+                    ReplicaCondition::Corrupt => return change.hand_over_leadership(node),
+                    ReplicaCondition::Empty => change.disqualify_empty(node),
+                    ReplicaCondition::Offline | ReplicaCondition::Incomplete => change.disqualify(node),
+                }
+                change.set_offline(node, condition == ReplicaCondition::Offline);
                 // The node epoch stays the same, so a fetch from before the failure could otherwise restore the replica
                 // to the ISR.
                 change.bump_leader_epoch();

@@ -48,7 +48,9 @@ use crate::error::Result;
 use crate::state_machine::{Decision, EventContext, RaftStateMachine, StateMachine};
 use crate::types::{NodeId, ProducerId, TopicId};
 
-pub(crate) use command::{Command, IsrChange, IsrRejection, Registration, ReplicaReport, Reply, UncleanElection};
+pub(crate) use command::{
+    Command, IsrChange, IsrRejection, Registration, ReplicaCondition, ReplicaReport, Reply, UncleanElection,
+};
 pub(crate) use history::MetadataPosition;
 pub(crate) use image::{MetadataImage, PendingDeletion, TopicImage};
 pub(crate) use loss_report::LossReport;

@@ -190,6 +190,18 @@ impl<'a> PartitionChange<'a> {
         }
     }
 
+    /// If `node` leads, replaces it with another available replica that has all committed records, if there is one.
+    pub(super) fn hand_over_leadership(&mut self, node: NodeId) {
+        let state = &self.next.state;
+        let mut candidates = state.isr.iter().chain(&state.eligible_leaders).copied();
+        let successor = candidates.find(|other| *other != node && self.is_available(*other));
+        let Some(successor) = successor.filter(|_| state.leader == Some(node)) else { return };
+        if !state.isr.contains(&successor) {
+            self.set_isr(|replica| *replica == successor);
+        }
+        self.next.state.leader = Some(successor);
+    }
+
     pub(super) fn set_offline(&mut self, node: NodeId, is_offline: bool) {
         let offline = &self.next.offline_replicas;
         self.next.offline_replicas =

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::clock::{Clock, MonotonicTime, SystemClock};
-use crate::config::{CleanerConfig, ClusterConfig, GroupConfig, TopicConfig};
+use crate::config::{CleanerConfig, ClusterConfig, CorruptionPolicy, GroupConfig, TopicConfig};
 use crate::consumer::{ConsumerBuilder, PartitionSelector, ReaderBuilder};
 use crate::controller::{self, Command, Reply, is_internal};
 use crate::error::{CloseReason, Error, Result};
@@ -111,6 +111,7 @@ pub struct LogBuilder {
     background_threads: bool,
     cluster_id: Option<String>,
     cleaner: CleanerConfig,
+    corruption_policy: CorruptionPolicy,
     groups: GroupConfig,
     seed: Option<u64>,
     cluster: Option<(NodeId, ClusterConfig)>,
@@ -151,6 +152,15 @@ impl LogBuilder {
     #[doc(alias = "cluster.id")]
     pub fn cluster_id(mut self, id: impl Into<String>) -> Self {
         self.cluster_id = Some(id.into());
+        self
+    }
+
+    /// Sets what a partition does if durable data is corrupt or missing. Defaults to [`CorruptionPolicy::Offline`].
+    ///
+    /// The internal topics always tolerate corruption. A node of a cluster ignores this setting, and restores the data
+    /// from other replicas.
+    pub const fn corruption_policy(mut self, policy: CorruptionPolicy) -> Self {
+        self.corruption_policy = policy;
         self
     }
 
@@ -308,6 +318,7 @@ impl LogBuilder {
             background_threads: self.background_threads,
             cluster_id: self.cluster_id,
             cleaner: self.cleaner,
+            corruption_policy: self.corruption_policy,
             groups: self.groups,
             seed: self.seed.unwrap_or_else(|| Random::from_system().below(u64::MAX)),
             member: self.cluster.map(|(node_id, config)| MemberOptions {
@@ -403,6 +414,7 @@ impl Log {
             background_threads: true,
             cluster_id: None,
             cleaner: CleanerConfig::new(),
+            corruption_policy: CorruptionPolicy::default(),
             groups: GroupConfig::new(),
             seed: None,
             cluster: None,
@@ -541,8 +553,9 @@ impl Log {
         self.node().admin().execute(name, Command::DeleteTopic { name: name.to_owned() }).map(drop)
     }
 
-    /// Returns the recovery report of each partition whose last recovery found corrupt or missing data, or truncated
-    /// the log. The list is empty if all partitions are intact.
+    /// Returns the recovery report of each partition with corrupt or missing data. The list is empty if all partitions
+    /// are intact. A problem is listed, even after a restart, until it is repaired or
+    /// [acknowledged](Partition::acknowledge_corruption).
     ///
     /// In a cluster, covers only the replicas that this node has opened so far.
     #[must_use]

@@ -21,7 +21,7 @@ use std::sync::Arc;
 use crate::config::MAX_PARTITIONS;
 use crate::error::{Error, LogDirProblem, Result};
 use crate::storage::checkpoint::properties::{self, MetaProperties};
-use crate::storage::checkpoint::{clean_shutdown_file, partition_metadata};
+use crate::storage::checkpoint::{clean_shutdown_file, partition_metadata, read_all, write_atomically};
 use crate::storage::directory::{
     LOCK_FILE_NAME, acquire_lock, list, list_or_create, parent_of, sync_ancestors, sync_directory,
 };
@@ -71,7 +71,7 @@ impl LogDir {
         // because the current lock holder can still change the file.
         check_meta_properties(
             directory,
-            properties::read(&*storage, &directory.join(META_PROPERTIES_FILE))?.as_ref(),
+            read_meta_properties(&*storage, directory, is_in_cluster)?.as_ref(),
             cluster_id,
         )?;
         let path = directory.join(LOCK_FILE_NAME);
@@ -97,7 +97,7 @@ impl LogDir {
 
     /// Reads `meta.properties`, or returns `None` if it does not exist.
     pub(super) fn read_meta_properties(&self) -> Result<Option<MetaProperties>> {
-        properties::read(&*self.storage, &self.path(META_PROPERTIES_FILE))
+        read_meta_properties(&*self.storage, &self.directory, self.is_in_cluster)
     }
 
     pub(super) fn write_meta_properties(&self, cluster_id: &str, node_id: NodeId, directory_id: &str) -> Result<()> {
@@ -158,6 +158,22 @@ impl LogDir {
     pub(super) fn read_topic_id(&self, name: &TopicPartition) -> Result<Option<TopicId>> {
         let path = self.path(&name.to_string()).join(partition_metadata::NAME);
         Ok(partition_metadata::read(&*self.storage, &path)?.map(TopicId))
+    }
+
+    /// Rewrites a `partition.metadata` that differs from that of `expected` in exactly one byte. Topic ids are random,
+    /// so such a file is corrupt and does not belong to another topic.
+    pub(super) fn correct_topic_id(&self, name: &TopicPartition, expected: TopicId) -> Result<()> {
+        let path = self.path(&name.to_string()).join(partition_metadata::NAME);
+        let expected = partition_metadata::render(&expected.0).into_bytes();
+        let found = match read_all(&*self.storage, &path, expected.len() as u64) {
+            Err(Error::CorruptFile { .. }) => return Ok(()),
+            result => result?.unwrap_or_default(),
+        };
+        if found.len() == expected.len() && found.iter().zip(&expected).filter(|(a, b)| a != b).count() == 1 {
+            trace::warn(&path, || "restoring the corrupt file from the cluster metadata");
+            write_atomically(&*self.storage, &path, &expected)?;
+        }
+        Ok(())
     }
 
     /// Durably deletes a partition's files except for its topic id, so that records never outlive the id.
@@ -236,6 +252,16 @@ impl LogDir {
     pub(super) fn unlock(&self) {
         self.locks.lock().clear();
     }
+}
+
+/// In a cluster, a corrupt file counts as missing, because the node writes it again from its configuration.
+fn read_meta_properties(
+    storage: &dyn Storage,
+    directory: &Path,
+    is_in_cluster: bool,
+) -> Result<Option<MetaProperties>> {
+    let read = if is_in_cluster { properties::read_if_intact } else { properties::read };
+    read(storage, &directory.join(META_PROPERTIES_FILE))
 }
 
 /// Checks that `meta.properties` has the expected cluster id, if both are present.

@@ -14,8 +14,8 @@ use super::log_cleaner::LogCleaner;
 use super::log_dir::LogDir;
 use super::metrics::LogMetrics;
 use super::scheduler::Scheduler;
-use crate::config::{CleanerConfig, PartitionConfig};
-use crate::controller::{MetadataImage, TopicImage};
+use crate::config::{CleanerConfig, CorruptionPolicy, PartitionConfig};
+use crate::controller::{MetadataImage, TopicImage, is_internal};
 use crate::error::{CloseReason, Error, Result};
 use crate::partition::{LogContext, OffsetCheckpoints, Partition, SYNC_FAILED_FILE};
 use crate::types::{Offset, TopicId, TopicPartition};
@@ -38,6 +38,7 @@ pub(crate) struct LogManager {
     topics: Arc<LocalTopics>,
     flush_queue: Arc<FlushQueue>,
     cleaner: Arc<LogCleaner>,
+    corruption_policy: CorruptionPolicy,
     metrics: LogMetrics,
 }
 
@@ -49,6 +50,7 @@ impl LogManager {
         checkpoints: Arc<OffsetCheckpoints>,
         metadata_partition: Option<Partition>,
         cleaner: CleanerConfig,
+        corruption_policy: CorruptionPolicy,
     ) -> Self {
         let topics = Arc::new(LocalTopics::new(Arc::clone(&env), Arc::clone(&scheduler)));
         let flush_queue = Arc::new(FlushQueue::new());
@@ -64,6 +66,7 @@ impl LogManager {
             topics,
             flush_queue,
             cleaner,
+            corruption_policy,
             metrics,
         }
     }
@@ -152,6 +155,8 @@ impl LogManager {
 
     /// Removes the partition directories that are not open and satisfy `is_stray`, and sets aside those from other
     /// logs. Continues after an error.
+    ///
+    /// A corrupt topic id is first corrected from `image`, so that it is not mistaken for that of another topic.
     pub(super) fn remove_strays(
         &self,
         image: &MetadataImage,
@@ -162,7 +167,9 @@ impl LogManager {
             |name: &TopicPartition| topics.get(&*name.topic).is_some_and(|topic| topic.replica(name.partition).is_ok());
         let (mut strays, mut result) = (Vec::new(), Ok(()));
         for name in self.log_dir.list_partitions()?.into_iter().filter(|name| !is_open(name)) {
-            match self.log_dir.read_topic_id(&name) {
+            let corrected =
+                image.topic(&name.topic).map_or(Ok(()), |topic| self.log_dir.correct_topic_id(&name, topic.id));
+            match corrected.and_then(|()| self.log_dir.read_topic_id(&name)) {
                 Ok(Some(id)) if self.is_foreign(image, &name, id) => {
                     // If the directory has replaced a replica, the checkpoint must remain to reveal the loss.
                     if image.topic(&name.topic).is_none() {
@@ -322,11 +329,14 @@ impl LogManager {
             fail_on_corruption: false,
             replicated: self.env.cluster().is_some(),
         };
+        // The coordinators decide for themselves which corrupt records they can skip.
+        let policy = if is_internal(&name.topic) { CorruptionPolicy::Tolerate } else { self.corruption_policy };
         let partition = Partition::builder(self.log_dir.path(&name.to_string()))
             .config(partition_config(request.metadata))
             .storage(Arc::clone(&self.log_dir.storage))
             .clock(Arc::clone(self.env.clock()))
             .cleaner(self.cleaner.config())
+            .corruption_policy(policy)
             .in_log(context)
             .open()?;
         flusher.attach(&partition);

@@ -180,6 +180,12 @@ impl LogMetrics {
 fn report_topic_gauges(topic: &Topic) -> Counters {
     let name: &str = &topic.name;
     let mut totals = LogTotals::default();
+    let corrupt = topic.local_partitions().filter(|partition| partition.needs_repair()).count();
+    metrics::CORRUPT_PARTITIONS.set(&[name], metrics::to_f64(corrupt as u64));
+    // An alert on an increase needs the counter to exist before the first event.
+    for counter in [metrics::CORRUPT_RANGES, metrics::REPAIRED_SEGMENTS, metrics::REPAIRED_BYTES] {
+        counter.increment(&[name], 0);
+    }
     for partition in topic.local_partitions() {
         let PartitionStats { log_end_offset, high_watermark, .. } = totals.add_partition(partition);
         let index = partition.name().partition.to_string();
@@ -203,6 +209,7 @@ fn reset_topic_gauges(topic: &DeletedTopic) {
     let name: &str = &topic.name;
     metrics::TOPIC_BYTES.set(&[name], 0.0);
     metrics::TOPIC_SEGMENTS.set(&[name], 0.0);
+    metrics::CORRUPT_PARTITIONS.set(&[name], 0.0);
     for index in 0..topic.partitions {
         reset_partition_gauges(name, &index.to_string());
     }

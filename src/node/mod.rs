@@ -190,6 +190,7 @@ impl Node {
             checkpoints,
             mode.metadata_partition(),
             options.cleaner,
+            options.corruption_policy,
         );
         let (log_manager, metadata) = (Arc::new(log_manager), Arc::new(MetadataCache::new()));
         let mode = match mode {
@@ -499,6 +500,7 @@ impl Node {
             background_threads: false,
             cluster_id: None,
             cleaner,
+            corruption_policy: crate::config::CorruptionPolicy::default(),
             groups,
             seed: 7,
             member: None,
@@ -539,6 +541,7 @@ mod tests {
                 background_threads,
                 cluster_id: None,
                 cleaner: CleanerConfig::new(),
+                corruption_policy: crate::config::CorruptionPolicy::default(),
                 groups: GroupConfig::new(),
                 seed: 7,
                 member: None,

@@ -9,7 +9,7 @@ use super::environment::mix_seed;
 use super::log_dir::{LogDir, METADATA_DIR, NODE_STATE_FILE, check_meta_properties};
 use super::metadata_log::MetadataLog;
 use crate::clock::Clock;
-use crate::config::{CleanerConfig, ClusterConfig, GroupConfig};
+use crate::config::{CleanerConfig, ClusterConfig, CorruptionPolicy, GroupConfig};
 use crate::controller::check_cluster_id;
 use crate::error::{Error, LogDirProblem, Result};
 use crate::partition::{OffsetCheckpoints, Partition};
@@ -28,6 +28,7 @@ pub(crate) struct NodeOptions {
     /// The cluster id that an existing directory must have, and that a new one is given.
     pub(crate) cluster_id: Option<String>,
     pub(crate) cleaner: CleanerConfig,
+    pub(crate) corruption_policy: CorruptionPolicy,
     pub(crate) groups: GroupConfig,
     pub(crate) seed: u64,
     /// `None` for a standalone log.

@@ -20,6 +20,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use super::Partition;
+use super::findings::FINDINGS_FILE;
 use super::metadata_store::LogMetadata;
 use super::offset_checkpoints::CheckpointKind;
 use super::partition_dir::{PartitionDir, PartitionFlags};
@@ -28,6 +29,7 @@ use super::published::LogSegments;
 use super::snapshot_codec;
 use super::snapshot_files;
 use super::writer::Writer;
+use crate::config::CorruptionPolicy;
 use crate::error::{Error, Result};
 use crate::segment::SegmentReader;
 use crate::sync::{self, Mutex};
@@ -52,7 +54,11 @@ impl Partition {
     pub fn export(&self, directory: impl AsRef<Path>) -> Result<Offset> {
         let inner = &*self.inner;
         inner.health.check_writable()?;
-        let target = PartitionDir::open_standalone(Arc::clone(&inner.dir.storage), directory.as_ref())?;
+        let target = PartitionDir::open_standalone(
+            Arc::clone(&inner.dir.storage),
+            directory.as_ref(),
+            CorruptionPolicy::default(),
+        )?;
         if target.list()?.iter().any(|entry| entry.name != ".lock") {
             return Err(Error::PolicyViolation("the export directory must be empty"));
         }
@@ -130,6 +136,9 @@ impl ExportSource {
     fn export_metadata(&self, dir: &PartitionDir, target: &PartitionDir) -> Result<()> {
         if let Some(bytes) = &self.producer_snapshot {
             target.write_file(&snapshot_files::file_name(self.end), bytes)?;
+        }
+        if let Some(bytes) = dir.corruption.findings().encode() {
+            target.write_file(FINDINGS_FILE, &bytes)?;
         }
         target.write_flags(self.flags)?;
         target.write_epochs(&self.epochs)?;

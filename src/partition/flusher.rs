@@ -141,6 +141,9 @@ impl Flusher {
 
     /// Publishes a completed sync. The group commit cannot be reset while this runs.
     fn on_synced(&self, end: Offset) {
+        if let Some(manifest) = &self.dir.manifest {
+            manifest.record_sync(end);
+        }
         if self.settings.requires_sync() {
             self.high_watermark.mark_durable(end);
         }

@@ -32,6 +32,7 @@ impl Partition {
     /// Invalid input appends nothing. After an I/O error, some leading batches may have been appended.
     pub fn append_as_follower(&self, batches: &[u8], epoch: LeaderEpoch) -> Result<AppendInfo<'_>> {
         self.check_not_replicated()?;
+        self.inner.dir.check_online()?;
         self.append_from_leader(batches, epoch)
     }
 
@@ -53,7 +54,7 @@ impl Partition {
 
 /// Validates framing, checksums and the order of offsets and epochs. Returns the headers of the complete batches up to
 /// leader epoch `epoch`.
-fn parse_fetched_batches(bytes: &[u8], epoch: LeaderEpoch) -> Result<Vec<BatchHeader>> {
+pub(super) fn parse_fetched_batches(bytes: &[u8], epoch: LeaderEpoch) -> Result<Vec<BatchHeader>> {
     let mut headers: Vec<BatchHeader> = Vec::new();
     let mut latest: Option<LeaderEpoch> = None;
     let mut position = 0_usize;

@@ -16,7 +16,7 @@
 use std::collections::BTreeSet;
 use std::ops::Range;
 
-use super::partition_dir::{PartitionDir, file_base_offset, is_leftover, parse_base_offset};
+use super::partition_dir::{FLAGS_FILE, PartitionDir, file_base_offset, is_leftover, parse_base_offset};
 use super::snapshot_files::SnapshotFiles;
 use crate::error::{Error, Result};
 use crate::record::header::{BatchHeader, HEADER_BYTES};
@@ -29,6 +29,7 @@ pub(super) struct DirectoryContents {
     /// Base offset and file size of each segment, in ascending order.
     pub(super) segment_files: Vec<(Offset, u64)>,
     pub(super) snapshots: SnapshotFiles,
+    pub(super) has_flags: bool,
 }
 
 /// Removes leftover files, completes any interrupted swap, and returns the remaining files.
@@ -66,7 +67,8 @@ pub(super) fn clean_up_directory(dir: &PartitionDir, replaced: &mut BTreeSet<Off
     if changed {
         dir.sync_directory()?;
     }
-    Ok(DirectoryContents { segment_files, snapshots: SnapshotFiles::from_entries(&entries) })
+    let has_flags = entries.iter().any(|entry| entry.name == FLAGS_FILE);
+    Ok(DirectoryContents { segment_files, has_flags, snapshots: SnapshotFiles::from_entries(&entries) })
 }
 
 /// Removes temporary files and uncommitted `.swap` files. Returns whether anything was removed.

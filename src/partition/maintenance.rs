@@ -101,6 +101,9 @@ impl Partition {
         }
         report.producers_expired = writer.expire_producers(now);
         report.index_unloaded = writer.unload_index_if_idle(now.monotonic);
+        if inner.dir.corruption.rejects_clients() {
+            return Ok(report);
+        }
         report.deleted_segments = inner.retention.apply_retention(writer, now.wall, progress)?;
         report.compaction = inner.cleaner.compact_standalone(now);
         Ok(report)

@@ -12,7 +12,9 @@ mod append;
 mod batch_limits;
 mod compact;
 mod compaction;
+mod corruption_tracker;
 mod export;
+mod findings;
 mod flush;
 mod flush_state;
 mod flusher;
@@ -20,12 +22,15 @@ mod follower_append;
 mod handles;
 mod health;
 mod high_watermark;
+mod integrity;
+mod integrity_check;
 mod internal_api;
 mod leftover_files;
 mod local_log;
 mod log_start;
 mod log_validator;
 mod maintenance;
+mod manifest;
 mod metadata_store;
 mod offset_checkpoints;
 mod offset_location;
@@ -47,6 +52,8 @@ mod replica_api;
 mod retention;
 mod retention_manager;
 mod role;
+mod segment_repair;
+mod segment_split;
 mod segment_swap;
 mod settings;
 mod snapshot_codec;
@@ -105,6 +112,7 @@ pub use recovery_report::{CorruptRange, RecoveryReport, TruncatedTail};
 pub(crate) use replica_api::LogState;
 pub(crate) use retention::GroupProgress;
 pub use retention::{DeletedSegment, DeletionReason, SegmentSummary};
+pub(crate) use segment_repair::{Patch, RepairStep, SegmentRepair, WantedRange};
 #[cfg(feature = "testkit")]
 pub(crate) use snapshot_codec::fuzz as fuzz_snapshot;
 pub use writer::TruncateMode;
@@ -232,10 +240,16 @@ impl Partition {
         end_offset_for(&view.epochs, epoch, offsets.log_end)
     }
 
-    /// Returns the recovery report from the last open or reopen.
+    /// Returns the recovery report from the last open or reopen. It includes earlier problems that have been neither
+    /// repaired nor [acknowledged](Self::acknowledge_corruption), and its corrupt ranges are kept up to date.
     #[must_use]
     pub fn recovery(&self) -> Arc<RecoveryReport> {
-        Arc::clone(&self.inner.recovery.lock())
+        let (mut report, ranges) =
+            (Arc::clone(&self.inner.recovery.lock()), self.inner.dir.corruption.findings().ranges);
+        if report.corrupt_ranges != ranges {
+            Arc::make_mut(&mut report).corrupt_ranges = ranges;
+        }
+        report
     }
 }
 

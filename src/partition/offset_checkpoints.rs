@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 use crate::error::{Error, Result};
 use crate::storage::Storage;
-use crate::storage::checkpoint::OffsetCheckpoint;
+use crate::storage::checkpoint::{OffsetCheckpoint, line_checksum, write_atomically};
 use crate::sync::Mutex;
 use crate::trace;
 use crate::types::{Offset, TopicPartition};
@@ -182,7 +182,8 @@ impl OffsetCheckpoints {
 
     fn write_file(&self, kind: CheckpointKind, state: &mut CheckpointState) -> Result<()> {
         state.is_dirty = true;
-        OffsetCheckpoint::write(&*self.storage, &self.directory.join(kind.file_name()), &state.entries)?;
+        let bytes = line_checksum::add(&OffsetCheckpoint::render(&state.entries));
+        write_atomically(&*self.storage, &self.directory.join(kind.file_name()), &bytes)?;
         state.is_dirty = false;
         Ok(())
     }

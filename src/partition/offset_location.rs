@@ -78,7 +78,7 @@ impl Partition {
     /// Locates `offset`, clamped between the log start offset and the last stable offset. `epoch` is the leader epoch
     /// of the preceding record, if known.
     pub(crate) fn locate(&self, offset: Offset, epoch: Option<LeaderEpoch>) -> Result<OffsetLocation> {
-        self.with_view(|view, offsets| {
+        self.with_consistent_view(|view, offsets| {
             let truncated_at = find_truncation(view, offsets, offset, epoch).map(|(_, end)| end);
             let location = OffsetLocation {
                 log_start_offset: view.log_start,

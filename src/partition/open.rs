@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use super::corruption_tracker::Handling;
 use super::flush_state::FlushListener;
 use super::handles::Handles;
 use super::health::Status;
@@ -16,7 +17,7 @@ use super::settings::AtomicSettings;
 use super::writer::Writer;
 use super::{Components, Partition};
 use crate::clock::{Clock, SystemClock};
-use crate::config::{CleanerConfig, HighWatermarkMode, PartitionConfig};
+use crate::config::{CleanerConfig, CorruptionPolicy, HighWatermarkMode, PartitionConfig};
 #[cfg(doc)]
 use crate::error::Error;
 use crate::error::Result;
@@ -47,6 +48,7 @@ pub struct PartitionBuilder {
     storage: Option<Arc<dyn Storage>>,
     clock: Arc<dyn Clock>,
     cleaner: CleanerConfig,
+    corruption_policy: CorruptionPolicy,
     log: Option<LogContext>,
 }
 
@@ -68,7 +70,15 @@ impl PartitionBuilder {
     pub(super) fn new(directory: &Path) -> Self {
         let (config, clock) = (PartitionConfig::default(), Arc::new(SystemClock));
         let cleaner = CleanerConfig::new();
-        Self { directory: directory.to_owned(), config, storage: None, clock, cleaner, log: None }
+        Self {
+            directory: directory.to_owned(),
+            config,
+            storage: None,
+            clock,
+            cleaner,
+            corruption_policy: CorruptionPolicy::default(),
+            log: None,
+        }
     }
 
     /// Sets the partition configuration. Default: [`PartitionConfig::default`].
@@ -116,6 +126,12 @@ impl PartitionBuilder {
         self
     }
 
+    /// Sets what the partition does if durable data is corrupt or missing. Default: [`CorruptionPolicy::Offline`].
+    pub fn corruption_policy(mut self, policy: CorruptionPolicy) -> Self {
+        self.corruption_policy = policy;
+        self
+    }
+
     /// Makes the partition part of a log, which owns the lock and the checkpoints.
     pub(crate) fn in_log(mut self, log: LogContext) -> Self {
         self.log = Some(log);
@@ -139,9 +155,14 @@ impl PartitionBuilder {
         }
         let storage = self.storage.unwrap_or_else(|| Arc::new(FileStorage::new()));
         let (dir, listener) = match self.log {
-            None => (PartitionDir::open_standalone(storage, &self.directory)?, None),
+            None => (PartitionDir::open_standalone(storage, &self.directory, self.corruption_policy)?, None),
             Some(log) => {
-                let dir = PartitionDir::open_in_log(storage, &self.directory, log.checkpoints, log.fail_on_corruption)?;
+                let handling = match (log.fail_on_corruption, replicated) {
+                    (true, _) => Handling::Fail,
+                    (false, true) => Handling::Repair,
+                    (false, false) => Handling::Report(self.corruption_policy),
+                };
+                let dir = PartitionDir::open_in_log(storage, &self.directory, log.checkpoints, handling)?;
                 dir.ensure_topic_id(log.topic_id)?;
                 (dir, log.flush_listener)
             }
@@ -183,12 +204,6 @@ impl Partition {
         let cleaned = self.inner.writer.lock().metadata().cleaned_offset;
         cleaned.map_or(Ok(()), |cleaned| dir.stage_checkpoint(CheckpointKind::Cleaner, cleaned))?;
         dir.stage_checkpoint(CheckpointKind::HighWatermark, self.high_watermark())
-    }
-
-    /// Lets a replica's recovery point pass the corruption that recovery found. Call this once the corrupt records have
-    /// been truncated, or if no other replica has them.
-    pub(crate) fn finish_repair(&self) {
-        self.inner.dir.limit_recovery_point(None);
     }
 
     /// Removes the files left by a standalone open. The log must have saved its checkpoints first.

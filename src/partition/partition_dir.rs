@@ -15,6 +15,8 @@
 //!     partition.metadata          topic id
 //!     history.taffrail            partition flags
 //!     aborted.taffrail            transaction index checksums
+//!     segments.taffrail           segment sizes and the synced offset
+//!     corruption.taffrail         present until corruption is repaired or acknowledged
 //!     sync-failed.taffrail        present after a failed fsync
 //!     export-unfinished.taffrail  present until an export completes; prevents opening
 //! ```
@@ -54,9 +56,15 @@ use std::io::{self, IoSlice};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use super::corruption_tracker::{CorruptionTracker, Handling};
+use super::findings::{FINDINGS_FILE, Findings};
+use super::manifest::ManifestWriter;
 use super::offset_checkpoints::{CheckpointKind, OffsetCheckpoints};
+use crate::config::CorruptionPolicy;
 use crate::error::{Error, LogDirProblem, Result};
-use crate::storage::checkpoint::{self, OffsetCheckpoint, clean_shutdown_file, framed, partition_metadata};
+use crate::storage::checkpoint::{
+    self, OffsetCheckpoint, clean_shutdown_file, framed, line_checksum, partition_metadata,
+};
 use crate::storage::directory::{
     LOCK_FILE_NAME, acquire_lock, list, list_or_create, list_or_create_unsynced, parent_of, sync_ancestors,
     sync_directory,
@@ -68,7 +76,7 @@ use crate::trace;
 use crate::types::{LeaderEpoch, Offset, TopicId, TopicPartition};
 
 const EPOCH_CHECKPOINT_FILE: &str = "leader-epoch-checkpoint";
-const FLAGS_FILE: &str = "history.taffrail";
+pub(super) const FLAGS_FILE: &str = "history.taffrail";
 pub(crate) const SYNC_FAILED_FILE: &str = "sync-failed.taffrail";
 /// Exists in an export directory until all other files are durable.
 const EXPORT_MARKER_FILE: &str = "export-unfinished.taffrail";
@@ -137,8 +145,9 @@ pub(super) struct PartitionDir {
     /// Set while a new directory inside a log is being populated. Directory syncs are deferred to
     /// [`Self::finish_creation`].
     is_creating: AtomicBool,
-    /// See [`Self::limit_recovery_point`].
-    max_recovery_point: Mutex<Option<Offset>>,
+    pub(super) corruption: CorruptionTracker,
+    /// `None` if the partition fails on corruption.
+    pub(super) manifest: Option<ManifestWriter>,
 }
 
 /// The owner of the lock, the offset checkpoints and the clean-shutdown file.
@@ -148,13 +157,16 @@ enum CheckpointStore {
     Standalone(Mutex<Vec<Box<dyn StorageLock>>>),
     Log {
         checkpoints: Arc<OffsetCheckpoints>,
-        fail_on_corruption: bool,
     },
 }
 
 impl PartitionDir {
     /// Locks the directory of a standalone partition, creating it if needed.
-    pub(super) fn open_standalone(storage: Arc<dyn Storage>, directory: &Path) -> Result<Self> {
+    pub(super) fn open_standalone(
+        storage: Arc<dyn Storage>,
+        directory: &Path,
+        policy: CorruptionPolicy,
+    ) -> Result<Self> {
         let file_name = directory.file_name().and_then(|name| name.to_str()).unwrap_or_default();
         let name = TopicPartition::from_directory_name(file_name)?;
         // Lock the parent first, so that nothing is created inside a log that is open elsewhere.
@@ -174,10 +186,12 @@ impl PartitionDir {
         }
         let store = CheckpointStore::Standalone(Mutex::new(locks));
         Ok(Self {
+            corruption: CorruptionTracker::new(Handling::Report(policy), &name.topic),
+            manifest: Some(ManifestWriter::new(&storage, directory)),
             storage,
             path: directory.to_owned(),
             name,
-            max_recovery_point: Mutex::new(None),
+
             store,
             had_lock_file,
             initial_entries: Mutex::new(Some(entries)),
@@ -191,7 +205,7 @@ impl PartitionDir {
         storage: Arc<dyn Storage>,
         directory: &Path,
         checkpoints: Arc<OffsetCheckpoints>,
-        fail_on_corruption: bool,
+        handling: Handling,
     ) -> Result<Self> {
         let file_name = directory.file_name().and_then(|name| name.to_str()).unwrap_or_default();
         let name = TopicPartition::from_directory_name(file_name)?;
@@ -205,12 +219,14 @@ impl PartitionDir {
         if is_creating {
             checkpoints.begin_creation(&name);
         }
-        let store = CheckpointStore::Log { checkpoints, fail_on_corruption };
+        let store = CheckpointStore::Log { checkpoints };
         Ok(Self {
+            corruption: CorruptionTracker::new(handling, &name.topic),
+            manifest: (handling != Handling::Fail).then(|| ManifestWriter::new(&storage, directory)),
             storage,
             path: directory.to_owned(),
             name,
-            max_recovery_point: Mutex::new(None),
+
             store,
             had_lock_file,
             is_creating: AtomicBool::new(is_creating),
@@ -224,7 +240,60 @@ impl PartitionDir {
 
     /// Returns whether recovery must fail, rather than truncate, on corruption that a torn write cannot explain.
     pub(super) fn fails_on_corruption(&self) -> bool {
-        matches!(self.store, CheckpointStore::Log { fail_on_corruption: true, .. })
+        self.corruption.handling() == Handling::Fail
+    }
+
+    /// Fails if the partition rejects clients because of corruption.
+    #[inline]
+    pub(super) fn check_online(&self) -> Result<()> {
+        if self.corruption.rejects_clients() { self.offline_error().map_or(Ok(()), Err) } else { Ok(()) }
+    }
+
+    #[cold]
+    fn offline_error(&self) -> Option<Error> {
+        let partition = self.name.clone();
+        if self.corruption.handling() == Handling::Repair {
+            return Some(Error::ReplicaUnderRepair { partition });
+        }
+        let cause = self.corruption.findings().ranges.iter().find(|range| range.was_durable)?.to_error();
+        Some(Error::PartitionOffline { partition, cause: Arc::new(cause) })
+    }
+
+    /// Reads the stored findings. If their file is corrupt, has recovery verify the whole log instead.
+    pub(super) fn load_findings(&self) -> Result<()> {
+        let stored = if self.fails_on_corruption() {
+            Ok(Findings::default())
+        } else {
+            Findings::read(&*self.storage, &self.path)
+        };
+        let findings = match stored {
+            Err(error @ Error::CorruptFile { .. }) => {
+                trace::warn(&self.path, || format!("verifying the whole log: {error}"));
+                Findings { replay_from: Some(Offset::ZERO), ..Findings::default() }
+            }
+            result => result?,
+        };
+        self.corruption.with_state(|state| (state.stored, state.findings) = (findings.encode(), findings));
+        Ok(())
+    }
+
+    /// Durably stores the findings if they have changed. Only recovery and the holder of the writer lock may call this.
+    pub(super) fn save_findings(&self) -> Result<()> {
+        let bytes = self.corruption.findings().encode();
+        if self.fails_on_corruption() || self.corruption.with_state(|state| state.stored == bytes) {
+            return Ok(());
+        }
+        let result = match &bytes {
+            Some(bytes) => self.write_file(FINDINGS_FILE, bytes),
+            None => self.remove(FINDINGS_FILE).and_then(|()| self.sync_directory()),
+        };
+        self.corruption.with_state(|state| state.stored = if result.is_ok() { bytes } else { Some(Vec::new()) });
+        result
+    }
+
+    /// Durably removes the manifest, so that recovery does not report segments that are removed on purpose.
+    pub(super) fn invalidate_manifest(&self) -> Result<()> {
+        self.manifest.as_ref().map_or(Ok(()), ManifestWriter::invalidate)
     }
 
     pub(super) fn unlock(&self) {
@@ -266,7 +335,7 @@ impl PartitionDir {
         if self.is_creating.load(Ordering::Relaxed) {
             self.sync_directory()?;
             self.is_creating.store(false, Ordering::Relaxed);
-            if let CheckpointStore::Log { checkpoints, .. } = &self.store {
+            if let CheckpointStore::Log { checkpoints } = &self.store {
                 checkpoints.finish_creation(&self.name);
             }
         }
@@ -353,7 +422,7 @@ impl PartitionDir {
         let remove_local = || clean_shutdown_file::remove(&*self.storage, &self.join(clean_shutdown_file::NAME));
         match (&self.store, self.had_lock_file) {
             (_, true) => remove_local(),
-            (CheckpointStore::Log { checkpoints, .. }, false) => Ok(checkpoints.had_clean_shutdown(&self.name)),
+            (CheckpointStore::Log { checkpoints }, false) => Ok(checkpoints.had_clean_shutdown(&self.name)),
             (CheckpointStore::Standalone(_), false) => {
                 let marker = self.parent_path(clean_shutdown_file::NAME);
                 let in_parent = marker.map_or(Ok(false), |path| clean_shutdown_file::is_present(&*self.storage, &path));
@@ -364,7 +433,7 @@ impl PartitionDir {
 
     /// Makes any later open of this partition run recovery. The log's clean-shutdown file covers only the first open.
     pub(super) fn forget_clean_shutdown(&self) {
-        if let CheckpointStore::Log { checkpoints, .. } = &self.store {
+        if let CheckpointStore::Log { checkpoints } = &self.store {
             checkpoints.forget_clean_shutdown(&self.name);
         }
     }
@@ -402,7 +471,7 @@ impl PartitionDir {
         }
         match &self.store {
             CheckpointStore::Standalone(_) => Ok(None),
-            CheckpointStore::Log { checkpoints, .. } => Ok(checkpoints.get(kind, &self.name)),
+            CheckpointStore::Log { checkpoints } => Ok(checkpoints.get(kind, &self.name)),
         }
     }
 
@@ -413,22 +482,15 @@ impl PartitionDir {
                 let entries = std::iter::once((self.name.clone(), offset)).collect();
                 OffsetCheckpoint::write(&*self.storage, &self.join(kind.file_name()), &entries)
             }
-            CheckpointStore::Log { checkpoints, .. } => checkpoints.write(kind, &self.name, offset),
+            CheckpointStore::Log { checkpoints } => checkpoints.write(kind, &self.name, offset),
         }
-    }
-
-    /// Keeps the staged recovery point at or below `limit`, so that the next recovery verifies the log from there.
-    pub(super) fn limit_recovery_point(&self, limit: Option<Offset>) {
-        *self.max_recovery_point.lock() = limit;
     }
 
     /// Sets a checkpoint that is safe to lose. Inside a log, the write is deferred and shared with other partitions.
     pub(super) fn stage_checkpoint(&self, kind: CheckpointKind, offset: Offset) -> Result<()> {
-        let limit = self.max_recovery_point.lock().filter(|_| matches!(kind, CheckpointKind::RecoveryPoint));
-        let offset = limit.map_or(offset, |limit| offset.min(limit));
         match &self.store {
             CheckpointStore::Standalone(_) => self.write_checkpoint(kind, offset),
-            CheckpointStore::Log { checkpoints, .. } => {
+            CheckpointStore::Log { checkpoints } => {
                 checkpoints.stage(kind, &self.name, offset);
                 Ok(())
             }
@@ -448,12 +510,14 @@ impl PartitionDir {
     }
 
     pub(super) fn write_epochs(&self, entries: &[(LeaderEpoch, Offset)]) -> Result<()> {
-        self.write_file(EPOCH_CHECKPOINT_FILE, checkpoint::render_epochs(entries).as_bytes())
+        let text = checkpoint::render_epochs(entries);
+        let bytes = if self.is_standalone() { text.into_bytes() } else { line_checksum::add(&text) };
+        self.write_file(EPOCH_CHECKPOINT_FILE, &bytes)
     }
 
     /// Reads the flags file, or returns `None` if it is missing.
     pub(super) fn read_flags(&self) -> Result<Option<PartitionFlags>> {
-        let bytes = checkpoint::read_framed(&*self.storage, &self.join(FLAGS_FILE), FLAGS_VERSION, MAX_FLAGS_BYTES)?;
+        let bytes = framed::read_correcting(&*self.storage, &self.join(FLAGS_FILE), FLAGS_VERSION, MAX_FLAGS_BYTES)?;
         Ok(bytes.map(|bytes| PartitionFlags::parse(&bytes)))
     }
 
@@ -527,7 +591,7 @@ pub(super) fn is_leftover(name: &str) -> bool {
                 .is_some_and(|(file, part)| is_known_infix(part) && file_base_offset(file).is_some());
     }
     if let Some(rest) = name.strip_suffix(".tmp") {
-        return [clean_shutdown_file::NAME, EPOCH_CHECKPOINT_FILE, partition_metadata::NAME, FLAGS_FILE]
+        return [clean_shutdown_file::NAME, EPOCH_CHECKPOINT_FILE, partition_metadata::NAME, FLAGS_FILE, FINDINGS_FILE]
             .contains(&rest)
             || CheckpointKind::ALL.iter().any(|kind| kind.file_name() == rest)
             || parse_base_offset(rest, ".snapshot").is_some();

@@ -51,6 +51,11 @@ impl LogSegments {
         count.checked_sub(1).and_then(|index| self.epochs.get(index)).map(|(epoch, _)| *epoch)
     }
 
+    /// Returns the start of the first leader epoch after `offset`, or [`Offset::MAX`] if there is none.
+    pub(super) fn epoch_end(&self, offset: Offset) -> Offset {
+        self.epochs.iter().map(|(_, start)| *start).find(|start| *start > offset).unwrap_or(Offset::MAX)
+    }
+
     /// Returns the bounds for reading the segment at `index` below `up_to`.
     pub(super) fn read_bounds(&self, index: usize, up_to: Offset) -> ReadBounds<'_> {
         ReadBounds {

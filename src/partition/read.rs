@@ -304,6 +304,8 @@ impl Partition {
     /// - [`Error::Corrupt`] if the batch at `offset` is corrupt. Reading can resume at the end of the reported range.
     /// - [`Error::CodecDisabled`], [`Error::DecompressedSizeExceeded`] or [`Error::LegacyFormat`] if the batch cannot
     ///   be decoded.
+    /// - [`Error::PartitionOffline`] if the partition is [offline](Partition::is_offline), or
+    ///   [`Error::ReplicaUnderRepair`] while a replica in a cluster restores corrupt data.
     /// - [`Error::Io`] if a file cannot be read.
     /// - [`Error::Poisoned`] if a flush performed while waiting fails.
     /// - [`Error::Closed`] or [`Error::Forked`] if the partition can no longer be used.
@@ -394,11 +396,17 @@ impl Partition {
         self.with_view(|view, offsets| search_by_timestamp(view, offsets, options.max_offset(offsets), timestamp))
     }
 
+    /// Runs `read` on behalf of a client or a follower.
+    pub(super) fn with_view<T>(&self, read: impl Fn(&LogSegments, LogOffsets) -> Result<T>) -> Result<T> {
+        self.inner.dir.check_online()?;
+        self.with_consistent_view(read).map_err(|error| self.on_read_error(error))
+    }
+
     /// Runs `read` on the current view, and retries on error if the log changed in the meantime.
     ///
     /// A concurrent truncation can make data look corrupt or out of range. It lowers the offsets, truncates the file
     /// and then publishes the view, so both the offsets and the view are compared.
-    pub(super) fn with_view<T>(&self, read: impl Fn(&LogSegments, LogOffsets) -> Result<T>) -> Result<T> {
+    pub(super) fn with_consistent_view<T>(&self, read: impl Fn(&LogSegments, LogOffsets) -> Result<T>) -> Result<T> {
         loop {
             self.inner.health.check_readable()?;
             let (view, offsets) = self.inner.published.load();
@@ -615,14 +623,14 @@ fn search_by_timestamp(
         if segment.base_offset() >= max_offset {
             break;
         }
-        if segment.largest_timestamp()?.is_none_or(|largest| largest < timestamp) {
-            continue;
-        }
         let limits = ReadBounds { log_end_offset: offsets.log_end, ..view.read_bounds(index, max_offset) };
-        let found = segment.offset_for_timestamp(timestamp, view.log_start, &limits)?;
-        if let Some((timestamp, offset, leader_epoch)) = found {
+        if segment.largest_timestamp()?.is_some_and(|largest| largest >= timestamp)
+            && let Some((timestamp, offset, leader_epoch)) =
+                segment.offset_for_timestamp(timestamp, view.log_start, &limits)?
+        {
             return Ok(Some(OffsetAndTimestamp { timestamp, offset, leader_epoch }));
         }
+        segment.check_complete(view.log_start, &limits)?;
     }
     Ok(None)
 }

@@ -1,6 +1,7 @@
 //! Loads a partition from disk and recovers it after a crash, like Kafka's `LogLoader`.
 //!
-//! 1. Clean up leftover files, then read the checkpoints, leader epochs and flags.
+//! 1. Clean up leftover files, then read the checkpoints, leader epochs and flags. Compare the segments with the
+//!    manifest.
 //! 2. Verify every batch from the recovery point onwards. After a clean shutdown, check only the active segment from
 //!    its last index entry.
 //! 3. Truncate the active segment's torn tail, and delete segments below the log start offset.
@@ -11,15 +12,16 @@
 //!
 //! - Recovery can be interrupted and repeated. It changes nothing until the clean-shutdown file is removed, and a
 //!   second run truncates the same bytes.
-//! - The log ends at the first invalid batch in the active segment. If valid batches follow, the tail is saved to
-//!   `<base>.cut-<position>` before it is truncated.
-//! - Sealed segments are never truncated. Their corrupt ranges are reported and left in place. Reads fail there and can
-//!   resume after them.
+//! - The log ends at the first invalid batch in the active segment that a crash can explain. If valid batches follow,
+//!   the tail is saved to `<base>.cut-<position>` before it is truncated.
+//! - All other corrupt ranges are reported and left in place. Reads fail there and can resume after them.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use super::corruption_tracker::Handling;
+use super::integrity_check::IntegrityCheck;
 use super::leftover_files::{DirectoryContents, clean_up_directory};
 use super::local_log::LocalLogFiles;
 use super::metadata_store::LogMetadata;
@@ -30,10 +32,11 @@ use super::producer_state_manager::ProducerFiles;
 use super::published::{LogOffsets, LogSegments};
 use super::recovery_report::{RecoveryReport, TruncatedTail};
 use super::replay::{RecoveryState, readers_of};
+use super::segment_split;
 use super::snapshot_files::SnapshotFiles;
 use super::txn_index_checksums::TxnIndexChecksums;
 use crate::clock::Clock;
-use crate::config::{Durability, HighWatermarkMode, PartitionConfig};
+use crate::config::{CorruptionPolicy, Durability, HighWatermarkMode, PartitionConfig};
 use crate::epochs::LeaderEpochCache;
 use crate::error::{Corruption, Error, Result};
 use crate::mutants;
@@ -85,16 +88,19 @@ impl LogLoader<'_> {
         })
     }
 
-    fn recover(self) -> Result<LoadedLog> {
-        let DirectoryContents { mut segment_files, snapshots } = clean_up_directory(self.dir, self.replaced)?;
+    fn recover(mut self) -> Result<LoadedLog> {
+        let DirectoryContents { mut segment_files, snapshots, .. } = self.prepare_directory()?;
         let checkpoints = self.dir.read_checkpoints()?;
+        let integrity =
+            IntegrityCheck::start(self.dir, &mut segment_files, &checkpoints, !self.open_segments.is_empty())?;
         let is_new = segment_files.is_empty() && checkpoints.log_start.is_none();
         let (previous_start, obsolete) = Self::split_at_log_start(&mut segment_files, &checkpoints);
         // If all segments are missing, continue after the last synced offset.
-        let previous_end = checkpoints
-            .recovery_point
+        let previous_end = Some(integrity.durable_end())
             .filter(|previous_end| segment_files.is_empty() && *previous_end > previous_start);
-        let log_start = previous_end.filter(|_| !self.dir.fails_on_corruption()).unwrap_or(previous_start);
+        let log_start = previous_end
+            .filter(|_| !self.dir.fails_on_corruption() && !self.keeps_lost_offsets())
+            .unwrap_or(previous_start);
         let mut state =
             self.load_state(&segment_files, snapshots, &checkpoints, log_start, is_new && previous_end.is_none())?;
         state.record_lost(
@@ -106,12 +112,8 @@ impl LogLoader<'_> {
                 self.dir.sync_unless_creating()?;
             }
         }
+        integrity.prepare(&mut state)?;
         let verified_from = self.verify_segments(&mut state)?;
-        if self.replicated {
-            // The node repairs a corrupt replica after recovery. If that is interrupted, the next recovery must find
-            // the corruption again.
-            self.dir.limit_recovery_point(state.report.first_corrupt_offset());
-        }
         if self.has_fatal_data_loss(&state) {
             return Err(self.data_loss_error(
                 &state,
@@ -124,9 +126,16 @@ impl LogLoader<'_> {
         if mutants::is_enabled(mutants::REUSED_OFFSET) {
             state.discard_verified(verified_from)?;
         }
-        let missing = state.end.max(state.log_start)..state.recovery_point;
-        state.record_lost(Some(missing).filter(|lost| !lost.is_empty()));
+        let missing = state.end.max(state.log_start)..state.durable_end;
+        state.record_lost(Some(missing.clone()).filter(|lost| !lost.is_empty()));
+        if !missing.is_empty() && self.keeps_lost_offsets() {
+            integrity.record_lost_tail(&mut state, missing)?;
+            state.end = state.durable_end;
+            state.segments.push(self.create_segment(state.end)?);
+            self.dir.sync_directory()?;
+        }
         let end = self.resolve_log_end(&mut state, &obsolete)?;
+        integrity.save_findings(&mut state)?;
         if let Some(lost) = &state.report.lost_offsets {
             trace::warn(&self.dir.path, || format!("lost synced records at offsets {}..{}", lost.start, lost.end));
         }
@@ -136,7 +145,24 @@ impl LogLoader<'_> {
         self.repair_high_watermark_checkpoint(&checkpoints, end)?;
         self.recover_leader_epoch(&mut state, end)?;
         self.dir.finish_creation()?;
+        integrity.finish(&mut state, synced);
         self.finish(state, verified_from, (end, synced, cleaned))
+    }
+
+    /// Removes leftover files. In a directory that is being imported, also splits segments whose offsets overflow.
+    fn prepare_directory(&mut self) -> Result<DirectoryContents> {
+        loop {
+            let mut contents = clean_up_directory(self.dir, self.replaced)?;
+            let is_import = self.open_segments.is_empty() && !contents.has_flags;
+            if !is_import || !segment_split::split_next(self.dir, &mut contents, self.segment_config)? {
+                return Ok(contents);
+            }
+        }
+    }
+
+    /// Returns whether offsets that are lost from the end of the log stay reserved, so that they can be restored.
+    fn keeps_lost_offsets(&self) -> bool {
+        matches!(self.dir.corruption.handling(), Handling::Repair | Handling::Report(CorruptionPolicy::Offline))
     }
 
     /// Returns the log start offset and splits off the segments entirely below it, always keeping the last one. The
@@ -217,6 +243,10 @@ impl LogLoader<'_> {
             end: log_start,
             high_watermark: self.known_high_watermark(checkpoints).max(log_start),
             recovery_point: checkpoints.recovery_point.unwrap_or(log_start).max(log_start),
+            durable_end: Offset::ZERO,
+            holes_possible_from: Offset::ZERO,
+            replay_from: None,
+            corrupt_tail: None,
             contiguous: !flags.has_gaps
                 && checkpoints.cleaned_offset.is_none()
                 && !self.config.cleanup_policy.compacts(),
@@ -294,13 +324,17 @@ impl LogLoader<'_> {
         Segment::create(&self.dir.storage, &self.dir.path, base, self.segment_config, self.clock.wall())
     }
 
-    /// Verifies the part of the log that needs it. Returns the segment index and byte position where verification
-    /// started.
+    /// Verifies the part of the log that needs it. Returns the segment index and byte position from which the log
+    /// may be unsynced.
     fn verify_segments(&self, state: &mut RecoveryState) -> Result<(usize, u64)> {
         let last = state.segments.len() - 1;
         let epochs_are_unknown = state.epochs.entries().is_empty() && state.rebuild_epochs;
-        if state.report.clean_shutdown && !epochs_are_unknown {
-            if let Some(end) = state.segments[last].clean_end_offset()?.filter(|end| *end >= state.recovery_point) {
+        if state.report.clean_shutdown && !epochs_are_unknown && state.replay_from.is_none() {
+            // The end comes from unverified headers, so it must match the one that was recorded on close.
+            let is_recorded = state.durable_end > Offset::ZERO && !state.report.imported;
+            let is_expected =
+                |end: &Offset| *end >= state.recovery_point && (!is_recorded || *end == state.durable_end);
+            if let Some(end) = state.segments[last].clean_end_offset()?.filter(is_expected) {
                 state.end = end;
                 self.rebuild_producers(state, end)?;
                 return Ok((last, state.segments[last].size()));
@@ -308,7 +342,10 @@ impl LogLoader<'_> {
             trace::warn(&self.dir.path, || "active segment changed after a clean shutdown, running recovery");
         }
         state.report.clean_shutdown &= state.segments[last].size() == 0;
-        let from = if epochs_are_unknown { (0, 0) } else { state.verification_start()? };
+        let unsynced_from = if epochs_are_unknown { (0, 0) } else { state.verification_start()? };
+        let segment_of =
+            |offset| state.segments.partition_point(|segment| segment.base_offset() <= offset).saturating_sub(1);
+        let from = state.replay_from.map_or(unsynced_from, |offset| unsynced_from.min((segment_of(offset), 0)));
         let start = state.offset_at(from)?;
         // Later snapshots may describe records lost to a truncation or power loss.
         state.snapshots.remove_above(self.dir, start)?;
@@ -327,7 +364,11 @@ impl LogLoader<'_> {
         if state.flags.has_producers && !had_producers {
             self.dir.write_flags(state.flags)?;
         }
-        Ok(from)
+        if state.replay_from.is_some() {
+            state.txn_checksums.record_rebuilt(self.dir, &readers_of(&state.segments));
+            self.dir.sync_directory()?;
+        }
+        Ok(unsynced_from)
     }
 
     /// Rebuilds the producer state up to `end`, if the partition has ever had a producer.
@@ -338,7 +379,7 @@ impl LogLoader<'_> {
         Ok(())
     }
 
-    /// Removes the invalid tail of the active segment.
+    /// Removes the invalid tail of the active segment, unless it holds durable offsets that stay reserved.
     fn truncate_tail(&self, state: &mut RecoveryState, index: usize, tail: &InvalidTail) -> Result<()> {
         let is_fatal_loss = self.has_fatal_data_loss(state);
         let Some(segment) = state.segments.get_mut(index) else { return Ok(()) };
@@ -350,12 +391,16 @@ impl LogLoader<'_> {
             let offsets = state.end..state.end.max(state.recovery_point);
             return Err(Error::Corrupt { path, position: tail.position, offsets, reason: tail.reason.clone() });
         }
+        let was_durable = state.end.max(state.log_start) < state.durable_end;
         if !tail.all_zeros {
+            if was_durable && self.keeps_lost_offsets() {
+                state.corrupt_tail = Some((tail.position, tail.reason.clone()));
+                return Ok(());
+            }
+            state.report.may_have_lost_tail |= tail.is_complete_batch && self.config.durability != Durability::Sync;
             let bytes = segment.reader().size().saturating_sub(tail.position);
-            let saved_to = match tail.next_valid_position {
-                Some(_) => Some(self.save_tail(segment, tail.position)?),
-                None => None,
-            };
+            let should_save = was_durable || tail.next_valid_position.is_some();
+            let saved_to = should_save.then(|| self.save_tail(segment, tail.position)).transpose()?;
             trace::warn(&path, || format!("truncating {bytes} bytes at position {}: {}", tail.position, tail.reason));
             let (position, reason) = (tail.position, tail.reason.clone());
             state.report.truncated_tail = Some(TruncatedTail { path, position, bytes, reason, saved_to });

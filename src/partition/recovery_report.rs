@@ -3,7 +3,7 @@
 use std::ops::Range;
 use std::path::PathBuf;
 
-use crate::error::Corruption;
+use crate::error::{Corruption, Error};
 use crate::types::{LeaderEpoch, Offset};
 
 /// The problems found and the repairs made while opening a partition.
@@ -20,12 +20,12 @@ pub struct RecoveryReport {
     pub bytes_verified: u64,
     /// The invalid tail removed from the active segment. Zero-filled preallocation is not reported.
     pub truncated_tail: Option<TruncatedTail>,
-    /// Corrupt ranges found in sealed segments. They are left in place.
+    /// The corrupt and missing ranges, in ascending order. Corrupt bytes are left in place.
     pub corrupt_ranges: Vec<CorruptRange>,
-    /// Offsets that were synced but are now missing, because files were modified externally or the disk lost data.
+    /// Durable offsets that were missing from the end of the log, because files were modified or the disk lost data.
     ///
-    /// If no segment survived, the log continues after this range. Otherwise the offsets are reused under a new leader
-    /// epoch.
+    /// The log continues after this range. Under [`CorruptionPolicy::Tolerate`](crate::config::CorruptionPolicy::Tolerate),
+    /// the offsets are instead reused under a new leader epoch, provided that a segment survived.
     pub lost_offsets: Option<Range<Offset>>,
     /// The log start offset, if the log ended below it and was restarted there as an empty log.
     pub restarted_at: Option<Offset>,
@@ -35,6 +35,8 @@ pub struct RecoveryReport {
     pub quarantined: Vec<PathBuf>,
     /// The leader epoch that was started because of an unclean shutdown.
     pub new_leader_epoch: Option<LeaderEpoch>,
+    /// Whether unsynced records are gone that would have survived a process crash.
+    pub(crate) may_have_lost_tail: bool,
 }
 
 impl RecoveryReport {
@@ -49,8 +51,9 @@ impl RecoveryReport {
             && self.restarted_at.is_none()
     }
 
+    /// Returns the offset from which a replica's log may be an incomplete tail, which it should fetch again.
     pub(crate) fn first_corrupt_offset(&self) -> Option<Offset> {
-        self.corrupt_ranges.iter().map(|range| range.offsets.start).min()
+        self.corrupt_ranges.iter().filter(|range| !range.was_durable).map(|range| range.offsets.start).min()
     }
 }
 
@@ -70,7 +73,7 @@ pub struct TruncatedTail {
     pub saved_to: Option<PathBuf>,
 }
 
-/// A range of a sealed segment that cannot be read.
+/// A range of a segment that cannot be read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct CorruptRange {
@@ -80,6 +83,26 @@ pub struct CorruptRange {
     pub position: u64,
     /// The offsets that cannot be read.
     pub offsets: Range<Offset>,
-    /// The kind of corruption.
+    /// The kind of corruption. If an earlier open found the range, every kind except [`Corruption::Missing`] becomes
+    /// [`Corruption::Malformed`] with the same message.
     pub reason: Corruption,
+    /// `false` if a power loss explains the range, because it may never have been synced. Such a range does not take
+    /// the partition offline.
+    pub was_durable: bool,
+}
+
+impl CorruptRange {
+    /// Returns the base offset of the segment.
+    pub(super) fn segment(&self) -> Option<Offset> {
+        self.path.file_stem()?.to_str()?.parse().ok().and_then(Offset::from_i64)
+    }
+
+    pub(super) fn is_missing(&self) -> bool {
+        self.reason == Corruption::Missing
+    }
+
+    pub(super) fn to_error(&self) -> Error {
+        let Self { path, position, offsets, reason, .. } = self.clone();
+        Error::Corrupt { path, position, offsets, reason }
+    }
 }

@@ -3,6 +3,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
+use super::corruption_tracker::Handling;
 use super::partition_dir::{PartitionDir, PartitionFlags};
 use super::producer_state::{ProducerState, parse_control_record};
 use super::recovery_report::{CorruptRange, RecoveryReport};
@@ -10,7 +11,7 @@ use super::snapshot_files::SnapshotFiles;
 use super::txn_index_checksums::TxnIndexChecksums;
 use crate::epochs::LeaderEpochCache;
 use crate::error::{Corruption, Error, Result};
-use crate::record::header::BatchHeader;
+use crate::record::header::{BatchHeader, verify_checksum};
 use crate::segment::{
     AbortedTransaction, RecoveryChecks, RecoveryMode, RecoveryOptions, Segment, SegmentReader, SegmentRecovery,
 };
@@ -24,6 +25,14 @@ pub(super) struct RecoveryState {
     /// The offset after the last batch seen so far.
     pub(super) end: Offset,
     pub(super) recovery_point: Offset,
+    /// No crash explains the loss of a record below this offset.
+    pub(super) durable_end: Offset,
+    /// From this offset on, valid batches after an invalid one may be unsynced writes that reached the disk first.
+    pub(super) holes_possible_from: Offset,
+    /// Verification starts no later than this offset, because the data there was restored.
+    pub(super) replay_from: Option<Offset>,
+    /// The byte position and cause of corruption at the end of the log that was left in place.
+    pub(super) corrupt_tail: Option<(u64, Corruption)>,
     /// Records below this offset are committed. It can be beyond the end of the log.
     pub(super) high_watermark: Offset,
     /// Whether the log is expected to have no offset gaps between batches.
@@ -85,7 +94,13 @@ impl RecoveryState {
         let is_last = index + 1 == self.segments.len();
         let next_base_offset = self.segments.get(index + 1).map(Segment::base_offset);
         let mode = if is_last { RecoveryMode::Active } else { RecoveryMode::Sealed };
-        let options = RecoveryOptions { mode, start_position, contiguous: self.contiguous, next_base_offset };
+        let options = RecoveryOptions {
+            mode,
+            start_position,
+            holes_possible_from: self.holes_possible_from,
+            contiguous: self.contiguous,
+            next_base_offset,
+        };
         let mut replayer = BatchReplayer {
             epochs: &mut self.epochs,
             rebuild_epochs: self.rebuild_epochs,
@@ -108,12 +123,12 @@ impl RecoveryState {
         self.report.segments_verified += 1;
         self.report.bytes_verified += scan.valid_bytes.saturating_sub(start_position);
         let path = segment.reader().path();
-        self.report.corrupt_ranges.extend(scan.corrupt_ranges.iter().map(|corruption| CorruptRange {
-            path: path.clone(),
-            position: corruption.position,
-            offsets: corruption.offsets.clone(),
-            reason: corruption.reason.clone(),
-        }));
+        for corruption in &scan.corrupt_ranges {
+            let (position, offsets, reason) =
+                (corruption.position, corruption.offsets.clone(), corruption.reason.clone());
+            let was_durable = offsets.start.max(self.log_start) < offsets.end.min(self.holes_possible_from);
+            dir.corruption.add(&CorruptRange { path: path.clone(), position, offsets, reason, was_durable });
+        }
         Ok(scan)
     }
 }
@@ -192,7 +207,7 @@ impl RecoveryState {
             if index + 1 == readers.len() && (snapshot_offset..end).contains(&reader.base_offset()) {
                 self.snapshots.write(dir, reader.base_offset(), &producers);
             }
-            let aborted = replay_segment(&mut producers, reader, snapshot_offset..end, self.now)?;
+            let aborted = replay_segment(dir, &mut producers, reader, snapshot_offset..end, self.now)?;
             if self.flags.has_transactions && !is_indexed(reader, &aborted)? {
                 trace::warn(&reader.path(), || "rebuilding transaction index from the log");
                 let mut entries = Vec::new();
@@ -242,15 +257,33 @@ fn is_indexed(reader: &SegmentReader, aborted: &[AbortedTransaction]) -> Result<
 
 /// Applies a segment's batches in `range` to `producers`, and returns the transactions they abort.
 fn replay_segment(
+    dir: &PartitionDir,
     producers: &mut ProducerState,
     reader: &SegmentReader,
     range: Range<Offset>,
     now: Timestamp,
 ) -> Result<Vec<AbortedTransaction>> {
     let mut aborted = Vec::new();
-    reader.for_each_batch(range.start, range.end, &mut |header, bytes| {
+    let (is_replica, mut has_bad_checksum) = (dir.corruption.handling() == Handling::Repair, false);
+    let has_bad_header = reader.for_each_batch(range.start, range.end, &mut |header, bytes| {
+        has_bad_checksum |= is_replica && verify_checksum(bytes, header).is_err();
         aborted.extend(producers.apply(header, parse_control_record(header, bytes), now));
     })?;
+    if is_replica && (has_bad_header || has_bad_checksum) {
+        // The repair finds the exact offsets.
+        let (base, reason) =
+            (reader.base_offset(), Corruption::Malformed("the segment has an invalid batch".to_owned()));
+        if !dir.corruption.findings().ranges.iter().any(|range| range.segment() == Some(base)) {
+            dir.corruption.add(&CorruptRange {
+                path: reader.path(),
+                position: 0,
+                offsets: base..base,
+                reason,
+                was_durable: true,
+            });
+        }
+        dir.corruption.require_replay_after_repair();
+    }
     Ok(aborted)
 }
 
@@ -267,7 +300,7 @@ pub(super) fn rebuild_producers(
     producers.reset_last_seen(now);
     restore_uncommitted(&mut producers, dir, snapshots, readers, high_watermark..snapshot_offset, now)?;
     for reader in readers.iter().skip(segment_index(readers, snapshot_offset)) {
-        replay_segment(&mut producers, reader, snapshot_offset..end, now)?;
+        replay_segment(dir, &mut producers, reader, snapshot_offset..end, now)?;
     }
     Ok(producers)
 }

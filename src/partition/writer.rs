@@ -194,7 +194,7 @@ impl Writer {
     #[inline]
     pub(super) fn check_leader(&self, expected: Option<LeaderEpoch>) -> Result<Option<LeadershipId>> {
         let Some(role) = &self.role else { return Ok(None) };
-        match role.leadership() {
+        match role.leadership().filter(|_| !self.dir.corruption.rejects_clients()) {
             Some((id, epoch)) if expected.is_none_or(|expected| expected == epoch) => Ok(Some(id)),
             _ => Err(Error::NotLeader { partition: self.dir.name.clone() }),
         }
@@ -230,6 +230,10 @@ impl Writer {
         header: BatchHeader,
         bytes: &mut [u8],
     ) -> Result<Range<Offset>> {
+        // An offline partition accepts markers, so that it does not block transactions that include other partitions.
+        if self.role.is_none() && !header.is_control() {
+            self.dir.check_online()?;
+        }
         let start = self.published.log_end();
         if let Some(expected) = expected.filter(|expected| *expected != start) {
             return Err(Error::LogEndOffsetMismatch { expected, actual: start });
@@ -359,6 +363,7 @@ impl Writer {
             return Ok(());
         }
         if is_empty {
+            self.retract_from(self.log.active().base_offset())?;
             self.log.delete_empty_active()?;
         } else {
             self.log.active_mut().seal()?;
@@ -372,7 +377,24 @@ impl Writer {
             }
         }
         self.producers.write_snapshot(self.metadata.flags());
-        self.log.start_segment(base, self.settings.requires_sync())
+        self.log.start_segment(base, self.settings.requires_sync())?;
+        self.write_manifest();
+        Ok(())
+    }
+
+    /// Durably removes the data at and after `end` from the manifest.
+    fn retract_from(&self, end: Offset) -> Result<()> {
+        let (Some(manifest), view) = (&self.dir.manifest, self.published.view()) else { return Ok(()) };
+        let kept = &view.segments[..view.segments.partition_point(|segment| segment.base_offset() < end)];
+        // Without the segment at `end`, a gap can make the log end anywhere in the previous one.
+        let synced = kept.last().map_or(Offset::ZERO, |last| last.base_offset().min(self.flush.recovery_point()));
+        manifest.retract(kept, &[], synced)
+    }
+
+    fn write_manifest(&self) {
+        if let Some(manifest) = &self.dir.manifest {
+            manifest.record_segments(&self.published.view().segments, self.flush.recovery_point(), None);
+        }
     }
 
     /// Syncs all segments, so that they are durable before the next one receives a record.
@@ -487,6 +509,7 @@ impl Writer {
         self.flush_flags()?;
         self.metadata.persist_highest_epoch(&LeaderEpochCache::new())?;
         self.flush.truncate(lowest);
+        self.retract_from(Offset::ZERO)?;
         self.high_watermark.lower_requested(lowest);
         self.published.lower_all(lowest);
         self.dir.write_checkpoint(CheckpointKind::LogStart, view.log_start)?;
@@ -495,6 +518,7 @@ impl Writer {
         self.metadata.truncate_cleaner_checkpoint(view, lowest)?;
         self.log.remove_stray_segments(view)?;
         self.log.delete_newest_first(&view.segments)?;
+        self.forget_corruption_from(Offset::ZERO)?;
         self.producers.clear()?;
         self.metadata.set_truncated_epochs(LeaderEpochCache::new())?;
         self.dir.write_checkpoint(CheckpointKind::LogStart, start)?;
@@ -522,6 +546,7 @@ impl Writer {
         self.dir.write_checkpoint(CheckpointKind::RecoveryPoint, self.flush.recovery_point().min(new_end))?;
         self.metadata.truncate_cleaner_checkpoint(view, new_end)?;
         self.flush.truncate(new_end);
+        self.retract_from(new_end)?;
         self.high_watermark.lower_requested(new_end);
         self.producers.truncate(self.metadata.flags(), new_end)?;
         self.published.lower_all(new_end);
@@ -532,6 +557,7 @@ impl Writer {
         self.dir.write_checkpoint(CheckpointKind::LogStart, view.log_start.min(new_end))?;
         let segments = self.log.truncate(view, new_end)?;
         self.producers.remove_snapshots_above(new_end)?;
+        self.forget_corruption_from(new_end)?;
         self.metadata.set_truncated_epochs(epochs)?;
         self.published.update_view(|view| {
             view.segments = segments;
@@ -556,7 +582,17 @@ impl Writer {
         let durable = if self.settings.requires_sync() { new_end } else { self.published.high_watermark() };
         self.high_watermark.mark_durable(durable);
         self.high_watermark.refresh_last_stable();
+        self.write_manifest();
         Ok(())
+    }
+
+    /// Drops the findings about data that a truncation has removed.
+    fn forget_corruption_from(&self, end: Offset) -> Result<()> {
+        self.dir.corruption.with_state(|state| {
+            state.findings.ranges.retain(|range| range.offsets.start < end);
+            state.findings.replay_from.take_if(|offset| *offset >= end);
+        });
+        self.dir.save_findings()
     }
 
     /// Deletes the `count` oldest segments, rolling first if that includes the active one.
@@ -597,6 +633,9 @@ impl Writer {
         });
         self.high_watermark.refresh_last_stable();
         self.published.notify();
+        if !deleted.is_empty() {
+            self.write_manifest();
+        }
         self.log.delete_segments(deleted);
         self.producers.prune_snapshots();
         Ok(())
@@ -610,9 +649,24 @@ impl Writer {
         removed_markers: &[RemovedMarker],
     ) -> Result<()> {
         self.producers.close_transactions(removed_markers)?;
-        self.metadata.update_flags(PartitionFlags { has_gaps: true, ..self.metadata.flags() })?;
+        self.replace_segments(old, new, true)
+    }
+
+    /// Replaces the sealed segments `old` with `new`. `has_gaps` tells whether `new` lacks any of their offsets.
+    pub(super) fn replace_segments(
+        &mut self,
+        old: &[Arc<SegmentReader>],
+        new: &[Segment],
+        has_gaps: bool,
+    ) -> Result<()> {
+        let flags = self.metadata.flags();
+        self.metadata.update_flags(PartitionFlags { has_gaps: has_gaps || flags.has_gaps, ..flags })?;
+        if let Some(manifest) = &self.dir.manifest {
+            manifest.retract(&self.published.view().segments, old, self.flush.recovery_point())?;
+        }
         self.producers.prepare_swap(old);
         self.log.swap_segments(old, new)?;
+        self.write_manifest();
         self.producers.complete_swap(new);
         Ok(())
     }
@@ -668,9 +722,23 @@ impl Writer {
         if self.settings.requires_sync() {
             self.high_watermark.mark_durable(end);
         }
+        if let Some(manifest) = &self.dir.manifest {
+            manifest.record_sync(end);
+        }
         self.write_checkpoints(self.clock.monotonic())?;
         self.dir.stage_checkpoint(CheckpointKind::LogStart, self.published.view().log_start)?;
         self.dir.write_clean_shutdown_file()
+    }
+
+    /// Runs recovery on an open log. Fails if the end of the log has been lost in the meantime.
+    pub(super) fn sync_and_reload(&mut self) -> Result<RecoveryReport> {
+        self.sync_before_roll()?;
+        self.write_checkpoints(self.clock.monotonic())?;
+        let (end, report) = (self.published.log_end(), self.reload()?);
+        if self.published.log_end() != end || self.role.is_some() && report.lost_offsets.is_some() {
+            return Err(Error::LogChanged { offset: end });
+        }
+        Ok(report)
     }
 
     /// Recovers the log from disk and replaces the in-memory state with the result.

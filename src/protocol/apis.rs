@@ -11,6 +11,7 @@ pub(crate) const fn is_bulk(api_key: i16) -> bool {
         messages::ProduceRequest::API_KEY
             | messages::FetchRequest::API_KEY
             | messages::FetchSnapshotRequest::API_KEY
+            | messages::RepairFetchRequest::API_KEY
             | messages::ReplicaFetchRequest::API_KEY
             // This request is small, but should not overtake the fetch that it interrupts.
             | messages::InterruptFetchRequest::API_KEY
@@ -47,6 +48,7 @@ apis! {
     // Replication
     10400: ReplicaFetchRequest => ReplicaFetchResponse, 18..=18, flexible 12;
     10401: InterruptFetchRequest => InterruptFetchResponse, 0..=0, flexible 0;
+    10402: RepairFetchRequest => RepairFetchResponse, 0..=0, flexible 0;
 
     // Groups
     8: OffsetCommitRequest => OffsetCommitResponse, 9..=9, flexible 8;

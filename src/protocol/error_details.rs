@@ -94,6 +94,7 @@ variants! {
 
 variants! {
     Corruption {
+        Missing,
         Truncated { needed, available },
         Length(length),
         Magic(magic),

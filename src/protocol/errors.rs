@@ -167,6 +167,7 @@ error_codes! {
         DeliveryTimedOut { partition, is_outcome_unknown, cause },
         DeliveryUnknown { partition, cause };
     BROKER_NOT_AVAILABLE = 8: NodeUnavailable { node };
+    REPLICA_NOT_AVAILABLE = 9: ReplicaUnderRepair { partition };
     MESSAGE_TOO_LARGE = 10:
         DecompressedSizeExceeded { codec, limit },
         BatchTooLarge { size, limit },
@@ -200,6 +201,7 @@ error_codes! {
     KAFKA_STORAGE_ERROR = 56:
         Io { operation, path, source },
         CorruptFile { path, reason },
+        PartitionOffline { partition, cause },
         UnsupportedVersion { path, found, supported },
         InvalidLogDir { path, reason },
         CorruptMetadataLog { path, offset, reason },

@@ -30,7 +30,7 @@ pub const HEADER_BYTES: usize = 61;
 /// Size of the base offset and length fields, which `length` does not count.
 pub(super) const LOG_OVERHEAD: usize = 12;
 /// Position of the first byte covered by the checksum.
-pub(super) const CRC_DATA_START: usize = 21;
+pub(crate) const CRC_DATA_START: usize = 21;
 /// The `length` of a batch without records.
 const MIN_LENGTH: i32 = 49;
 /// The smallest valid `length` in any Kafka message format.

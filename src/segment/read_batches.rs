@@ -264,6 +264,9 @@ pub(super) fn read_batches_strict(
 ) -> Result<Batches> {
     let validator = BatchValidator::with_bounds(log.base_offset, &bounds);
     let bytes = read_bytes_at(log, position, max_bytes)?;
+    if bytes.is_empty() && position < log.size() {
+        return Err(corruption_error_at(log, position, min_offset, Corruption::Missing));
+    }
     let mut batches = Batches::new(bytes.clone());
     let mut expected = ExpectedOffset { offset: min_offset, exact: false };
     loop {

@@ -4,6 +4,7 @@ use std::io::IoSlice;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::bounds::{Decoding, ReadBounds, SegmentBatches};
 use super::files::FileKind;
@@ -18,7 +19,7 @@ use super::timestamp_search::TimestampSearch;
 use super::txn_index::{AbortedTransaction, TxnIndex};
 use super::txn_index_cache::TxnIndexCache;
 use super::validator::{BatchValidator, ExpectedOffset};
-use crate::error::{Error, Result};
+use crate::error::{Corruption, Error, Result};
 use crate::record::batches::Batches;
 use crate::record::header::{BatchHeader, HEADER_BYTES, verify_checksum};
 use crate::storage::Storage;
@@ -32,11 +33,18 @@ pub struct SegmentReader {
     pub(super) log: LogFile,
     pub(super) indexes: IndexCache,
     pub(super) txn_cache: TxnIndexCache,
+    /// Whether batches are missing from the end of the file.
+    is_incomplete: AtomicBool,
 }
 
 impl SegmentReader {
     pub(super) fn new(log: LogFile, indexes: LoadedIndexes) -> Self {
-        Self { log, indexes: IndexCache::new(indexes), txn_cache: TxnIndexCache::new() }
+        Self {
+            log,
+            indexes: IndexCache::new(indexes),
+            txn_cache: TxnIndexCache::new(),
+            is_incomplete: AtomicBool::new(false),
+        }
     }
 
     /// Returns the base offset, which names the segment's files and is a lower bound on its offsets.
@@ -90,7 +98,52 @@ impl SegmentReader {
         bounds: &ReadBounds<'_>,
         decoding: Decoding,
     ) -> Result<SegmentBatches> {
-        self.search().read(from, max_bytes, bounds, decoding)
+        let mut read = self.search().read(from, max_bytes, bounds, decoding)?;
+        if read.end_of_segment && self.is_incomplete.load(Ordering::Relaxed) {
+            match read.batches.iter().next_back().map(|batch| batch.header().next_offset()) {
+                Some(end) => (read.next_offset, read.end_of_segment) = (end, false),
+                None => self.check_complete(from, bounds)?,
+            }
+        }
+        Ok(read)
+    }
+
+    /// Makes reads fail at the end of the file. They could otherwise mistake missing batches for a compacted range.
+    pub(crate) fn mark_incomplete(&self) {
+        self.is_incomplete.store(true, Ordering::Relaxed);
+    }
+
+    /// Fails if batches at or after `from` are known to be missing.
+    pub(crate) fn check_complete(&self, from: Offset, bounds: &ReadBounds<'_>) -> Result<()> {
+        let Some(end) = bounds.next_base_offset.filter(|_| self.is_incomplete.load(Ordering::Relaxed)) else {
+            return Ok(());
+        };
+        Err(self.log.corrupt_error(self.size(), self.end_offset_before(end)?.max(from)..end, Corruption::Missing))
+    }
+
+    /// Returns the base offset and byte position of each part into which the segment must be split so that its offsets
+    /// fit in index entries. Returns nothing if offsets decrease or exceed `end`, because that indicates corruption.
+    pub(crate) fn split_points(&self, end: Offset) -> Result<Vec<(Offset, u64)>> {
+        let mut cursor = self.log.header_cursor(self.size());
+        let (mut base, mut next_offset, mut position) = (self.base_offset(), self.base_offset(), 0);
+        let mut parts = vec![(base, 0)];
+        while let Ok(header) = cursor.parse_header(position).map_err(|e| self.log.read_error(e))? {
+            let is_in_order = next_offset <= header.base_offset() && header.next_offset() <= end;
+            if !is_in_order || i32::try_from(header.last_offset().0 - base.0).is_err() {
+                let bytes = cursor.read_bytes(position, header.size()).map_err(|e| self.log.read_error(e))?;
+                if verify_checksum(bytes, &header).is_err() {
+                    break;
+                }
+                if !is_in_order {
+                    return Ok(Vec::new());
+                }
+                base = header.base_offset();
+                parts.push((base, position));
+            }
+            next_offset = header.next_offset();
+            position += header.size();
+        }
+        Ok(parts)
     }
 
     /// Returns the byte position of the first batch whose last offset is at or after `offset`, if any.
@@ -277,15 +330,18 @@ impl SegmentReader {
     }
 
     /// Calls `visit` for each batch with a valid header that overlaps `from..to`. Checksums are not verified.
+    ///
+    /// Returns `true` if it skipped an invalid header.
     pub(crate) fn for_each_batch(
         &self,
         from: Offset,
         to: Offset,
         visit: &mut dyn FnMut(&BatchHeader, &[u8]),
-    ) -> Result<()> {
+    ) -> Result<bool> {
         if self.log.base_offset >= to {
-            return Ok(());
+            return Ok(false);
         }
+        let mut has_skipped = false;
         let validator = BatchValidator::new(self.log.base_offset);
         let log = self.log.file();
         let read_error = |e| self.log.read_error(e);
@@ -294,6 +350,7 @@ impl SegmentReader {
         let (mut position, mut expected) = (self.indexed_position(from)?, validator.expected_anywhere());
         while position < end {
             let Ok(header) = cursor.read_header(position, &validator, expected).map_err(read_error)? else {
+                has_skipped |= expected.offset < to;
                 position = find_next_valid_batch(log, end, position, &validator, expected, |_| None)
                     .map_err(read_error)?
                     .unwrap_or(end);
@@ -308,7 +365,7 @@ impl SegmentReader {
             expected = validator.expected_after(&header);
             position += header.size();
         }
-        Ok(())
+        Ok(has_skipped)
     }
 
     /// Reads up to `max_bytes` of validated batches from byte `position`. The first batch must start at or after

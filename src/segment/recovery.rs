@@ -26,7 +26,7 @@ use super::time_index::TimeIndex;
 use super::txn_index::AbortedTransaction;
 use super::validator::{BatchValidator, ExpectedOffset};
 use crate::error::{Corruption, Result};
-use crate::record::header::BatchHeader;
+use crate::record::header::{BatchHeader, CRC_DATA_START, HEADER_BYTES, crc32c};
 use crate::types::{Offset, Timestamp};
 
 /// A hook for validating batches and rebuilding partition state during segment recovery.
@@ -80,13 +80,22 @@ pub(crate) struct RecoveryOptions {
     pub(crate) contiguous: bool,
     /// The base offset of the next segment, or `None` for the last segment.
     pub(crate) next_base_offset: Option<Offset>,
+    /// Below this offset, an invalid batch that is followed by a valid one is not a torn write. Recovery continues
+    /// after it even in [`RecoveryMode::Active`].
+    pub(crate) holes_possible_from: Offset,
 }
 
 #[cfg(any(test, feature = "testkit"))]
 impl RecoveryOptions {
     /// Returns options for verifying the entire active segment. Offset gaps are allowed.
     pub(crate) const fn active() -> Self {
-        Self { mode: RecoveryMode::Active, start_position: 0, contiguous: false, next_base_offset: None }
+        Self {
+            mode: RecoveryMode::Active,
+            start_position: 0,
+            contiguous: false,
+            holes_possible_from: Offset::ZERO,
+            next_base_offset: None,
+        }
     }
 
     /// Returns options for verifying an entire sealed segment whose successor starts at `next_base_offset`. Offset gaps
@@ -96,6 +105,7 @@ impl RecoveryOptions {
             mode: RecoveryMode::Sealed,
             start_position: 0,
             contiguous: false,
+            holes_possible_from: Offset::ZERO,
             next_base_offset: Some(next_base_offset),
         }
     }
@@ -110,13 +120,15 @@ pub(crate) struct InvalidTail {
     pub(crate) reason: Corruption,
     /// Whether the tail contains only zeros, as left by preallocation.
     pub(crate) all_zeros: bool,
+    /// Whether the first batch appears to have been written to its end, unlike one whose write was interrupted.
+    pub(crate) is_complete_batch: bool,
     /// The byte position of the next valid batch within the tail, if any.
     pub(crate) next_valid_position: Option<u64>,
     /// The magic byte, if the tail starts with a valid message in Kafka's v0 or v1 format.
     pub(crate) legacy_magic: Option<i8>,
 }
 
-/// A corrupt range in a sealed segment.
+/// A corrupt range that recovery leaves in place.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct SegmentCorruption {
     /// The byte position at which the corruption starts.
@@ -140,7 +152,7 @@ pub(crate) struct SegmentRecovery {
     pub(crate) batches: u64,
     /// The data after the valid prefix, if any. Only set in [`RecoveryMode::Active`].
     pub(crate) invalid_tail: Option<InvalidTail>,
-    /// The corrupt ranges in file order. Only set in [`RecoveryMode::Sealed`].
+    /// The corrupt ranges in file order, excluding the invalid tail.
     pub(crate) corrupt_ranges: Vec<SegmentCorruption>,
 }
 
@@ -206,17 +218,29 @@ impl RecoveryScan<'_> {
                     expected = self.validator.expected_after(&header);
                     position += header.size();
                     self.report.batches += 1;
+                    self.report.invalid_tail = None;
                     self.report.next_offset = Some(header.next_offset());
                 }
                 Err(reason) if self.options.mode == RecoveryMode::Active => {
-                    self.report.invalid_tail = Some(self.inspect_tail(position, expected, reason)?);
-                    break;
+                    let tail = self.inspect_tail(position, expected, reason.clone())?;
+                    let can_skip = tail.next_valid_position.is_some() && tail.legacy_magic.is_none();
+                    // The tail starts at the first invalid batch that no valid batch follows.
+                    self.report.invalid_tail.get_or_insert(tail);
+                    if !can_skip || expected.offset >= self.options.holes_possible_from {
+                        break;
+                    }
+                    expected.exact = false;
+                    position = self.skip_corruption(position, expected, reason)?;
                 }
                 Err(reason) => {
                     expected.exact = false;
                     position = self.skip_corruption(position, expected, reason)?;
                 }
             }
+        }
+        if let Some(tail) = &self.report.invalid_tail {
+            position = tail.position;
+            self.report.corrupt_ranges.retain(|range| range.position < position);
         }
         self.report.valid_bytes = position;
         self.check_missing_tail(position, expected);
@@ -249,6 +273,10 @@ impl RecoveryScan<'_> {
             Ok(header) => header,
             Err(reason) => return Ok(Err(reason)),
         };
+        if position < self.options.start_position {
+            // A corrupt header ended the trusted prefix early. The caller has already replayed this batch.
+            return Ok(Ok(header));
+        }
         let bytes = self.cursor.read_bytes(position, header.size())?;
         Ok(checks.check_batch(position, &header, bytes).map(|aborted| {
             self.aborted.extend(aborted);
@@ -263,9 +291,29 @@ impl RecoveryScan<'_> {
             position,
             reason,
             all_zeros,
+            is_complete_batch: !all_zeros && self.is_complete_batch(position)?,
             next_valid_position,
             legacy_magic: self.cursor.legacy_magic(position)?,
         })
+    }
+
+    /// An interrupted write leaves the start of a valid batch, followed by preallocated zeros or the end of the file.
+    fn is_complete_batch(&mut self, position: u64) -> io::Result<bool> {
+        /// A complete batch can end in zeros too, for example a transaction marker.
+        const MAX_TRAILING_ZEROS: usize = 16;
+        if self.is_zero_filled(position + HEADER_BYTES as u64)? {
+            return Ok(false);
+        }
+        let bytes = self.cursor.read_bytes(position, RECOVERY_CHUNK_BYTES)?;
+        let Ok(header) = BatchHeader::parse(bytes) else { return Ok(true) };
+        let end = position + header.size();
+        let written = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
+        let mut candidates = (written..=written + MAX_TRAILING_ZEROS).filter_map(|end| bytes.get(CRC_DATA_START..end));
+        // The checksum does not cover the length field, so it still matches if only that field is wrong.
+        if end == self.end || candidates.any(|data| crc32c(data) == header.checksum()) {
+            return Ok(true);
+        }
+        Ok(end < self.end && !self.is_zero_filled(end - MAX_TRAILING_ZEROS as u64)?)
     }
 
     fn is_zero_filled(&mut self, from: u64) -> io::Result<bool> {

@@ -1,6 +1,7 @@
 //! Simulated restarts after a power loss, a process kill or a clean shutdown.
 
 use taffrail::Log;
+use taffrail::config::CorruptionPolicy;
 
 use super::faults::ScheduledCrash;
 use super::groups::group_config;
@@ -160,7 +161,13 @@ impl World {
 
     fn try_open_log(&mut self) -> Option<Log> {
         let cleaner = self.random_cleaner_config();
-        let builder = Log::builder(DIRECTORY).cleaner(cleaner).storage(self.storage.shared()).clock(self.clock.clone());
+        // Without bit flips, any offline partition is a false report and fails the run.
+        let policy = if self.plan.bit_flips { CorruptionPolicy::Tolerate } else { CorruptionPolicy::Offline };
+        let builder = Log::builder(DIRECTORY)
+            .corruption_policy(policy)
+            .cleaner(cleaner)
+            .storage(self.storage.shared())
+            .clock(self.clock.clone());
         let builder = builder.groups(group_config(&self.plan));
         let result = builder.background_threads(false).seed(self.rng.next_seed()).open();
         match result {

@@ -227,6 +227,17 @@ impl ClientFixture {
         cluster.storage(cluster.leader(topic, index))
     }
 
+    /// Flips a bit in every copy of a segment of `topic`, and waits until the replicas have given up repairing it.
+    pub(crate) fn corrupt_all_replicas(&self, topic: &str, path: &str, position: u64, bit: u8) {
+        self.settle();
+        for storage in self.storages().iter().filter(|storage| storage.contents(path).is_some()) {
+            storage.flip_bit(path, position, bit).unwrap();
+        }
+        let mut reader = self.log.reader().topics([topic]).open().unwrap();
+        assert!((0..10).any(|_| reader.poll(Duration::from_secs(5)).is_err()));
+        self.settle();
+    }
+
     /// Returns the storage of every node.
     pub(crate) fn storages(&self) -> Vec<MemoryStorage> {
         let Some(cluster) = &self.cluster else { return vec![self.storage.clone()] };

@@ -9,6 +9,7 @@ pub(crate) mod clients;
 pub(crate) mod cluster;
 pub(crate) mod compacted;
 pub(crate) mod consumers;
+pub(crate) mod damage;
 pub(crate) mod hooked_storage;
 pub(crate) mod kafka;
 mod network;

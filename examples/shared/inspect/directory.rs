@@ -82,8 +82,9 @@ const LEADER_EPOCH_FILE: &str = "leader-epoch-checkpoint";
 const METADATA_FILE: &str = "partition.metadata";
 const CLEAN_SHUTDOWN_FILE: &str = ".kafka_cleanshutdown";
 const UNFINISHED_EXPORT_FILE: &str = "export-unfinished.taffrail";
+const CORRUPTION_FILE: &str = "corruption.taffrail";
 const HISTORY_FILE: &str = "history.taffrail";
-const IGNORED_FILES: [&str; 2] = [CLEAN_SHUTDOWN_FILE, ".lock"];
+const IGNORED_FILES: [&str; 3] = ["segments.taffrail", CLEAN_SHUTDOWN_FILE, ".lock"];
 
 impl PartitionFiles {
     /// Reads the directory. A corrupt metadata file is reported as a problem and treated as missing.
@@ -133,6 +134,10 @@ impl PartitionFiles {
                 .extend(check_taffrail_file(&read_file(&path)?).map(|problem| format!("{name}: {problem}"))),
             _ if name == UNFINISHED_EXPORT_FILE => {
                 self.problems.push(format!("{name}: an export into this directory was not finished"));
+            }
+            _ if name == CORRUPTION_FILE => {
+                self.problems
+                    .push(format!("{name}: recovery found corrupt or missing data, which is not acknowledged"));
             }
             _ if IGNORED_FILES.contains(&name) || CHECKPOINTS.iter().any(|(file, _)| *file == name) => {}
             _ => self.unknown_files.push(name.to_owned()),

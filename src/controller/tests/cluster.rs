@@ -170,7 +170,8 @@ impl Cluster {
     }
 
     pub(super) fn report(&mut self, node: u32, is_offline: bool) {
-        let reports = vec![ReplicaReport { topic_id: id(1), partition: 0, is_offline }];
+        let condition = if is_offline { ReplicaCondition::Offline } else { ReplicaCondition::Incomplete };
+        let reports = vec![ReplicaReport { topic_id: id(1), partition: 0, condition }];
         let reply =
             self.run(Command::ReportReplicas { node: NodeId(node), node_epoch: self.node(node).epoch, reports });
         assert_eq!(reply.unwrap(), Reply::ReplicasReported { metadata_version: self.image.version() });

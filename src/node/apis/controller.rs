@@ -9,7 +9,8 @@ use std::sync::Arc;
 
 use crate::config::TopicConfig;
 use crate::controller::{
-    Command, IsrChange, PRODUCER_ID_BLOCK_SIZE, Registration, ReplicaReport, Reply, UncleanElection, is_internal,
+    Command, IsrChange, PRODUCER_ID_BLOCK_SIZE, Registration, ReplicaCondition, ReplicaReport, Reply, UncleanElection,
+    is_internal,
 };
 use crate::error::{Error, Result};
 use crate::node::cluster::{ControllerService, TOPIC_RESOURCE, is_unavailable};
@@ -143,7 +144,12 @@ impl Handler {
             .map(|replica| ReplicaReport {
                 topic_id: replica.topic_id,
                 partition: replica.partition,
-                is_offline: replica.is_offline,
+                condition: match () {
+                    () if replica.is_offline => ReplicaCondition::Offline,
+                    () if replica.is_empty => ReplicaCondition::Empty,
+                    () if replica.is_corrupt => ReplicaCondition::Corrupt,
+                    () => ReplicaCondition::Incomplete,
+                },
             })
             .collect();
         let reply = self
@@ -389,6 +395,7 @@ mod tests {
     fn voter() -> Arc<Node> {
         let (node_id, config) = (NodeId(0), ClusterConfig::new("test", [NodeId(0)]));
         let options = NodeOptions {
+            corruption_policy: crate::config::CorruptionPolicy::default(),
             directory: "/log".into(),
             storage: MemoryStorage::new(1).shared(),
             clock: Arc::new(ManualClock::default()),

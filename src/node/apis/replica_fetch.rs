@@ -1,4 +1,4 @@
-//! Handles the requests that followers send to their leaders.
+//! Handles the requests that replicas send to each other.
 
 use std::sync::Arc;
 
@@ -7,6 +7,7 @@ use crate::node::router::Router;
 use crate::protocol::{InterruptFetchRequest, InterruptFetchResponse, ReplicaFetchRequest, ReplicaFetchResponse};
 
 pub(crate) fn register(router: &Router, replicas: &ReplicaManager) {
+    replicas.register_repair_handler(router);
     let sessions = Arc::clone(replicas.sessions());
     router.register(move |context, request: ReplicaFetchRequest| {
         let sessions = Arc::clone(&sessions);

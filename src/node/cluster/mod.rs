@@ -52,7 +52,7 @@ use super::router::Router;
 use super::scheduler::Scheduler;
 use crate::clock::MonotonicTime;
 use crate::config::ClusterConfig;
-use crate::controller::{Command, IsrChange, MetadataImage, Registration, ReplicaReport, Reply};
+use crate::controller::{Command, IsrChange, MetadataImage, Registration, ReplicaCondition, ReplicaReport, Reply};
 use crate::error::{CloseReason, Error, Result};
 use crate::partition::Partition;
 use crate::protocol::{
@@ -383,11 +383,11 @@ impl ControllerChannel for ClusterMember {
         &self,
         node_epoch: u64,
         partitions: Vec<(TopicId, u32)>,
-        is_offline: bool,
+        condition: ReplicaCondition,
     ) -> BoxFuture<'_, Result<()>> {
         let reports: Vec<_> = partitions
             .into_iter()
-            .map(|(topic_id, partition)| ReplicaReport { topic_id, partition, is_offline })
+            .map(|(topic_id, partition)| ReplicaReport { topic_id, partition, condition })
             .collect();
         let (publisher, deadline) = (&self.publisher, self.connection.request_deadline());
         Box::pin(async move {

@@ -25,7 +25,7 @@ use crate::error::{Corruption, Error, LogDirProblem, Result};
 use crate::node::log_dir::{LogDir, NODE_STATE_FILE};
 use crate::node::replica::PartitionId;
 use crate::state_machine::field_reader::{FieldReader, put_string};
-use crate::storage::checkpoint::{read_framed, write_framed};
+use crate::storage::checkpoint::framed::{read_correcting, write_framed};
 use crate::types::{NodeId, TopicId};
 
 const VERSION: u16 = 0;
@@ -56,7 +56,7 @@ impl NodeState {
     /// Reads the file, or creates it if the directory is unused.
     pub(super) fn read_or_create(log_dir: &LogDir, new_directory_id: [u8; 16]) -> Result<Self> {
         let path = log_dir.path(NODE_STATE_FILE);
-        if let Some(bytes) = read_framed(&*log_dir.storage, &path, VERSION, MAX_FILE_BYTES)? {
+        if let Some(bytes) = read_correcting(&*log_dir.storage, &path, VERSION, MAX_FILE_BYTES)? {
             return Self::decode(&bytes)
                 .map_err(|reason| Error::CorruptFile { path, reason: Corruption::Malformed(reason) });
         }

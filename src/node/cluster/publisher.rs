@@ -11,7 +11,7 @@ use std::time::Duration;
 use super::connection::ControllerConnection;
 use super::replica_loader::ReplicaLoader;
 use crate::clock::MonotonicTime;
-use crate::controller::{MetadataImage, ReplicaReport};
+use crate::controller::{MetadataImage, ReplicaCondition, ReplicaReport};
 use crate::error::{Error, Result};
 use crate::node::environment::Environment;
 use crate::node::executor::{race, yield_now};
@@ -112,8 +112,13 @@ impl MetadataPublisher {
 
     /// Reports replicas that may have lost data. Returns a metadata version that reflects the reports.
     pub(super) async fn report(&self, node_epoch: u64, reports: &[ReplicaReport]) -> Result<u64> {
-        let encode =
-            |&ReplicaReport { topic_id, partition, is_offline }| ReportedReplica { topic_id, partition, is_offline };
+        let encode = |&ReplicaReport { topic_id, partition, condition }| ReportedReplica {
+            topic_id,
+            partition,
+            is_offline: condition == ReplicaCondition::Offline,
+            is_empty: condition == ReplicaCondition::Empty,
+            is_corrupt: condition == ReplicaCondition::Corrupt,
+        };
         let request =
             ReportReplicasRequest { broker_epoch: node_epoch, replicas: reports.iter().map(encode).collect() };
         Ok(self.connection.call(&request, self.connection.request_deadline()).await?.metadata_version)

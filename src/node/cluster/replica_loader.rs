@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use super::events::report_changes;
 use super::node_state::NodeState;
-use crate::controller::{MetadataImage, PartitionImage, ReplicaReport, TopicImage};
+use crate::controller::{MetadataImage, PartitionImage, ReplicaCondition, ReplicaReport, TopicImage};
 use crate::error::{CloseReason, Result};
 use crate::node::environment::Environment;
 use crate::node::local_topics::{Route, Topic, Topics};
@@ -98,7 +98,11 @@ impl ReplicaLoader {
             .map(|(&(topic_id, partition), replica)| ReplicaReport {
                 topic_id,
                 partition,
-                is_offline: replica.opened.is_none(),
+                condition: match replica.opened.as_ref().map(Partition::log_state) {
+                    None => ReplicaCondition::Offline,
+                    Some(log) if log.log_end == Offset::ZERO && log.epochs().is_empty() => ReplicaCondition::Empty,
+                    Some(_) => ReplicaCondition::Incomplete,
+                },
             })
             .collect()
     }
@@ -297,13 +301,19 @@ impl ReplicaLoader {
     /// Returns `true` if a replica that was just opened may lack committed records.
     fn check_for_loss(&mut self, request: &PartitionToOpen<'_>, partition: &Partition) -> Result<bool> {
         let report = partition.recovery();
+        // Corruption within the log is repaired in place. Only damage to its end can hide that records are missing.
+        let has_lost_end = report.lost_offsets.is_some() || report.first_corrupt_offset().is_some();
+        let has_lost_unsynced = report.may_have_lost_tail
+            || report.restarted_at.is_some()
+            || report.truncated_tail.as_ref().is_some_and(|tail| tail.saved_to.is_some());
         // A power loss explains any damage to the unsynced tail, and the registration has already reported it.
-        let lost_synced_data = report.lost_offsets.is_some() || !report.corrupt_ranges.is_empty();
-        if lost_synced_data || !(report.is_intact() || self.state.may_have_lost_data) {
+        if has_lost_end || has_lost_unsynced && !self.state.may_have_lost_data {
             self.state.update(self.log_manager.log_dir(), |state| state.incomplete.extend([request.id()]))?;
         }
         let is_incomplete = self.state.incomplete.contains(&request.id());
-        if is_incomplete && self.has_better_replica(request) {
+        if has_lost_end && partition.stats().bytes == 0 && request.metadata.replication_factor() > 1 {
+            partition.truncate_fully_and_start_at(Offset::ZERO)?;
+        } else if is_incomplete && self.has_better_replica(request) {
             // Recovery leaves gaps in place of lost and corrupt segments. Truncate the log so that this replica fetches
             // the missing records from the leader.
             if let Some(first) = report.first_corrupt_offset() {
@@ -312,7 +322,7 @@ impl ReplicaLoader {
                 partition.truncate_fully_and_start_at(Offset::ZERO)?;
             }
         }
-        partition.finish_repair();
+        partition.repair_remaining_ranges();
         partition.stage_checkpoints()?;
         Ok(is_incomplete)
     }

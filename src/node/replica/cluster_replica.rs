@@ -46,11 +46,13 @@ pub(crate) struct ClusterReplica {
     waker: OnceLock<Waker>,
 }
 
-/// The replicas that need a request to the controller.
+/// The replicas that need a request to the controller, or a repair.
 #[derive(Debug, Default)]
 pub(crate) struct ControllerQueues {
     pub(crate) isr_changes: WorkQueue,
     pub(crate) failures: WorkQueue,
+    pub(crate) corrupt_leaders: WorkQueue,
+    pub(crate) repairs: WorkQueue,
 }
 
 /// The metadata that determines a replica's role.
@@ -70,6 +72,11 @@ struct State {
     assignment: Option<Assignment>,
     /// The log start offset, high watermark and last stable offset at the latest notification.
     notified: [Offset; 3],
+    /// Whether the replica has given up its leadership since it became corrupt. It does so only once, because all
+    /// replicas may be corrupt.
+    has_handed_over: bool,
+    /// Set while a replay holds the writer lock. A follower stops fetching, so that it does not block the fetcher.
+    is_replaying: bool,
 }
 
 #[derive(Debug)]
@@ -78,9 +85,7 @@ enum Role {
     Leader(Box<Leader>),
     Follower(Follower),
     /// The replica may have lost records. It takes no role until the controller knows this and it has recovered.
-    Failed {
-        corrupt_offset: Option<Offset>,
-    },
+    Failed,
 }
 
 impl ClusterReplica {
@@ -92,7 +97,14 @@ impl ClusterReplica {
         controller: Arc<ControllerQueues>,
     ) -> Self {
         let log = ReplicatedLog { id, partition: partition.clone(), replication, last_truncation: None };
-        let state = Mutex::new(State { log, role: Role::Inactive, assignment: None, notified: [Offset::ZERO; 3] });
+        let state = Mutex::new(State {
+            log,
+            role: Role::Inactive,
+            assignment: None,
+            notified: [Offset::ZERO; 3],
+            has_handed_over: false,
+            is_replaying: false,
+        });
         Self { id, partition, executor, controller, state, changed: Notify::default(), waker: OnceLock::new() }
     }
 
@@ -136,14 +148,15 @@ impl ClusterReplica {
         if !self.partition.is_writable()
             && let Some(cause) = self.partition.poison_cause()
         {
-            self.fail(state, &cause, None);
+            self.fail(state, &cause);
         }
+        self.request_repair(state);
         let (deadline, has_error) = match &mut state.role {
             Role::Leader(leader) => {
                 (leader.poll(&mut state.log, &self.controller.isr_changes, now), leader.has_violation())
             }
             Role::Follower(follower) => (follower.poll(&state.log, now), false),
-            Role::Inactive | Role::Failed { .. } => (None, true),
+            Role::Inactive | Role::Failed => (None, true),
         };
         let offsets = self.partition.log_state();
         let offsets = [offsets.log_start, offsets.high_watermark, offsets.last_stable];
@@ -167,7 +180,7 @@ impl ClusterReplica {
         let mut state = self.state.lock();
         let is_new_epoch = match &state.role {
             Role::Leader(leader) => leader.epoch() != epoch,
-            Role::Failed { .. } => false,
+            Role::Failed => false,
             Role::Inactive | Role::Follower(_) => {
                 state.set_role(Role::Inactive);
                 true
@@ -179,7 +192,7 @@ impl ClusterReplica {
             state = self.state.lock();
             match result {
                 Ok(start_offset) => state.set_role(Role::Leader(Box::new(Leader::new(start_offset)))),
-                Err(error) => self.fail(&mut state, &error, None),
+                Err(error) => self.fail(&mut state, &error),
             }
         }
         state.assign(assignment, self.executor.now());
@@ -218,10 +231,10 @@ impl ClusterReplica {
 
     // Failures
 
-    fn fail(&self, state: &mut State, cause: &Error, corrupt_offset: Option<Offset>) {
-        if !matches!(state.role, Role::Failed { .. }) {
+    fn fail(&self, state: &mut State, cause: &Error) {
+        if !matches!(state.role, Role::Failed) {
             trace::warn(self.partition.path(), || format!("taking the replica offline to recover it: {cause}"));
-            state.set_role(Role::Failed { corrupt_offset });
+            state.set_role(Role::Failed);
             self.controller.failures.push(self.id);
             self.wake();
         }
@@ -231,20 +244,68 @@ impl ClusterReplica {
     /// metadata that reflects the failure.
     pub(crate) fn recover(&self) -> Result<()> {
         let state = self.state.lock();
-        let Role::Failed { corrupt_offset } = state.role else { return Ok(()) };
+        let Role::Failed = state.role else { return Ok(()) };
         let has_leader = state.assignment.as_ref().is_some_and(|assignment| assignment.state.leader.is_some());
         drop(state);
         self.partition.recover()?;
-        let corrupt_offset = corrupt_offset.into_iter().chain(self.partition.recovery().first_corrupt_offset()).min();
+        let corrupt_offset = self.partition.recovery().first_corrupt_offset();
         // Without a leader, this replica may have the only copy of the records after the corrupt batch.
         if let Some(offset) = corrupt_offset.filter(|_| has_leader) {
             self.partition.truncate_as_follower(offset.max(self.partition.log_start_offset()), TruncateMode::Force)?;
         }
-        self.partition.finish_repair();
+        self.partition.repair_remaining_ranges();
         let mut state = self.state.lock();
         (state.role, state.assignment) = (Role::Inactive, None);
         self.wake();
         Ok(())
+    }
+
+    // Repairs
+
+    fn request_repair(&self, state: &mut State) {
+        if !self.partition.needs_repair() {
+            state.has_handed_over = false;
+            return;
+        }
+        let Some(Assignment { state: metadata, active_nodes, .. }) = &state.assignment else { return };
+        self.controller.repairs.push(self.id);
+        let mut candidates = metadata.isr.iter().chain(&metadata.eligible_leaders);
+        let has_successor = candidates.any(|node| Some(*node) != metadata.leader && active_nodes.contains_key(node));
+        if matches!(state.role, Role::Leader(_)) && has_successor && !state.has_handed_over {
+            trace::warn(self.partition.path(), || "giving up the leadership because the replica is corrupt");
+            state.has_handed_over = true;
+            self.controller.corrupt_leaders.push(self.id);
+        }
+    }
+
+    /// Returns the partition's replicas and whether their nodes are active, or `None` if a repair has to wait.
+    pub(crate) fn repair_sources(&self) -> Option<Vec<(NodeId, bool)>> {
+        let state = self.state.lock();
+        let assignment = state.assignment.as_ref().filter(|_| !matches!(state.role, Role::Failed))?;
+        let mut nodes = assignment.state.replicas.clone();
+        nodes.sort_by_key(|node| !assignment.state.isr.contains(node));
+        Some(nodes.into_iter().map(|node| (node, assignment.active_nodes.contains_key(&node))).collect())
+    }
+
+    /// Rebuilds the state that was derived from corrupt data. Blocks while it reads the log.
+    pub(crate) fn replay_after_repair(&self) {
+        self.state.lock().is_replaying = true;
+        // A failure poisons the partition, which the next poll handles.
+        drop(self.partition.replay_after_repair());
+        let mut state = self.state.lock();
+        state.is_replaying = false;
+        // Changes of the high watermark and fetch responses were ignored in the meantime.
+        match &mut state.role {
+            Role::Leader(leader) => self.partition.update_high_watermark(leader.high_watermark()),
+            Role::Follower(follower) => follower.back_off(self.id, self.executor.now()),
+            Role::Inactive | Role::Failed => {}
+        }
+        self.wake();
+    }
+
+    /// Wakes the fetches that wait for a repair.
+    pub(crate) fn notify_readers(&self) {
+        self.changed.notify();
     }
 
     // The leader
@@ -343,8 +404,7 @@ impl ClusterReplica {
                 .up_to(ReadLimit::LogEnd)
                 .isolation_level(IsolationLevel::ReadUncommitted)
                 .max_bytes(max_bytes.min(fetch.max_bytes as usize));
-            let read = self.partition.read_raw(offset, None, options);
-            response.records = read.inspect_err(|error| self.on_read_error(offset, error))?.records;
+            response.records = self.partition.read_raw(offset, None, options)?.records;
         }
         if response.changes_position() {
             // If the epoch has ended, the log may have been truncated and refilled before the read.
@@ -356,21 +416,17 @@ impl ClusterReplica {
         Ok(Some(response))
     }
 
-    /// Gives up the leadership of a corrupt log if another replica can take over and repair it.
-    fn on_read_error(&self, offset: Offset, error: &Error) {
-        let mut state = self.state.lock();
-        if matches!((error, &state.role), (Error::Corrupt { .. }, Role::Leader(leader)) if leader.isr_size() > 1) {
-            self.fail(&mut state, error, Some(offset));
-        }
-    }
-
     // The follower
 
     pub(super) fn check_readable_follower(&self, expected: Option<LeaderEpoch>) -> Result<()> {
         let state = self.state.lock();
         state.check_epoch(expected)?;
         match &state.role {
-            Role::Follower(follower) if self.partition.is_writable() && !follower.is_stalled(self.executor.now()) => {
+            Role::Follower(follower)
+                if self.partition.is_writable()
+                    && !self.partition.needs_repair()
+                    && !follower.is_stalled(self.executor.now()) =>
+            {
                 Ok(())
             }
             _ => Err(Error::NotLeader { partition: self.partition.name().clone() }),
@@ -396,7 +452,10 @@ impl ClusterReplica {
 
     fn with_follower<T>(&self, operation: impl FnOnce(&mut Follower, &mut ReplicatedLog) -> T) -> Option<T> {
         let state = &mut *self.state.lock();
-        let (Role::Follower(follower), true) = (&mut state.role, self.partition.is_writable()) else { return None };
+        let (Role::Follower(follower), true) = (&mut state.role, self.partition.is_writable() && !state.is_replaying)
+        else {
+            return None;
+        };
         // The operation may set a deadline.
         self.wake();
         Some(operation(follower, &mut state.log))
@@ -406,11 +465,11 @@ impl ClusterReplica {
 impl State {
     /// Replaces the role, unless the replica has failed.
     fn set_role(&mut self, role: Role) {
-        if !matches!(self.role, Role::Failed { .. }) {
+        if !matches!(self.role, Role::Failed) {
             match std::mem::replace(&mut self.role, role) {
                 Role::Leader(leader) => leader.resign(self.log.id),
                 Role::Follower(follower) => follower.resign(self.log.id),
-                Role::Inactive | Role::Failed { .. } => {}
+                Role::Inactive | Role::Failed => {}
             }
         }
         if !matches!(self.role, Role::Leader(_)) {
@@ -424,7 +483,7 @@ impl State {
         match &mut self.role {
             Role::Leader(leader) => leader.set_state(state, *min_isr),
             Role::Inactive | Role::Follower(_) => {}
-            Role::Failed { .. } => return,
+            Role::Failed => return,
         }
         // `Durability::Auto` follows the committed ISR. A pending expansion may be rejected, and during a pending
         // shrink the high watermark still waits for the old members.

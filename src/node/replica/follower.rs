@@ -195,7 +195,7 @@ impl Follower {
     }
 
     /// Takes the partition out of the fetch session for a while.
-    fn back_off(&mut self, id: PartitionId, now: MonotonicTime) {
+    pub(super) fn back_off(&mut self, id: PartitionId, now: MonotonicTime) {
         self.retry_at = Some(now.after(self.backoff));
         self.backoff = (self.backoff * 2).min(MAX_BACKOFF);
         self.reported = None;

@@ -67,7 +67,11 @@ impl Leader {
         self.followers.get(&node).map(|follower| follower.fetch_offset)
     }
 
-    pub(super) fn isr_size(&self) -> u32 {
+    pub(super) const fn high_watermark(&self) -> Offset {
+        self.high_watermark
+    }
+
+    fn isr_size(&self) -> u32 {
         u32::try_from(self.state.isr.len()).unwrap_or(u32::MAX)
     }
 

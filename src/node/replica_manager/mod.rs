@@ -13,13 +13,14 @@ mod fetch_sessions;
 mod fetcher;
 mod messages;
 mod registry;
+mod repairer;
 mod reporter;
 #[cfg(all(test, not(loom)))]
 mod tests;
 mod throttle;
 mod time_slice;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 
@@ -37,6 +38,7 @@ use crate::types::{NodeId, TopicId};
 pub(super) use fetch_sessions::FetchSessions;
 use fetcher::Fetcher;
 use registry::Registry;
+use repairer::Repairer;
 pub(super) use reporter::ControllerChannel;
 use reporter::Reporter;
 
@@ -90,7 +92,7 @@ impl ReplicaManager {
         &self.sessions
     }
 
-    /// Starts sending ISR changes and failures to the controller.
+    /// Starts sending ISR changes and failures to the controller, and repairing corrupt replicas.
     pub(super) fn start(&self, controller: Arc<dyn ControllerChannel>) {
         let reporter = Reporter {
             executor: Arc::clone(self.scheduler.executor()),
@@ -100,6 +102,20 @@ impl ReplicaManager {
             retry_backoff: self.config.retry_backoff,
         };
         reporter.start();
+        let repairer = Repairer {
+            node_id: self.env.node_id(),
+            executor: Arc::clone(self.scheduler.executor()),
+            router: Arc::clone(&self.router),
+            registry: Arc::clone(&self.registry),
+            queues: Arc::clone(&self.controller_queues),
+            request_timeout: self.config.request_timeout.min(self.config.session_timeout),
+            unreachable: BTreeSet::new(),
+        };
+        self.scheduler.executor().spawn(repairer.run()).detach();
+    }
+
+    pub(super) fn register_repair_handler(&self, router: &Router) {
+        repairer::register_handler(router, self.scheduler.executor(), &self.registry);
     }
 
     /// Adds a replica, which has no role until the next [`Self::apply_image`].

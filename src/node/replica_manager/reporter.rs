@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::registry::Registry;
-use crate::controller;
+use crate::controller::{self, ReplicaCondition};
 use crate::error::{Error, Result};
 use crate::node::executor::{BoxFuture, Executor};
 use crate::node::replica::{ControllerQueues, PartitionId};
@@ -30,7 +30,7 @@ pub(crate) trait ControllerChannel: Send + Sync {
         &self,
         node_epoch: u64,
         partitions: Vec<PartitionId>,
-        is_offline: bool,
+        condition: ReplicaCondition,
     ) -> BoxFuture<'_, Result<()>>;
 }
 
@@ -48,6 +48,15 @@ impl Reporter {
         let reporter = Arc::new(self);
         reporter.executor.spawn(Arc::clone(&reporter).send_isr_changes()).detach();
         reporter.executor.spawn(Arc::clone(&reporter).recover_replicas()).detach();
+        reporter.executor.spawn(Arc::clone(&reporter).report_corrupt_leaders()).detach();
+    }
+
+    async fn report_corrupt_leaders(self: Arc<Self>) {
+        loop {
+            self.queues.corrupt_leaders.ready().await;
+            let corrupt: Vec<_> = self.queues.corrupt_leaders.drain().collect();
+            self.report(&corrupt, ReplicaCondition::Corrupt).await;
+        }
     }
 
     /// Sends one request at a time. The replication protocol decides whether to retry a change that failed.
@@ -79,7 +88,7 @@ impl Reporter {
                 self.queues.failures.ready().await;
             }
             let failed: Vec<_> = self.queues.failures.drain().collect();
-            self.report(&failed, true).await;
+            self.report(&failed, ReplicaCondition::Offline).await;
             offline.extend(&failed);
             let mut recovered = Vec::new();
             for id in std::mem::take(&mut offline) {
@@ -95,17 +104,17 @@ impl Reporter {
                     }
                 }
             }
-            self.report(&recovered, false).await;
+            self.report(&recovered, ReplicaCondition::Incomplete).await;
             self.executor.sleep(RECOVERY_INTERVAL).await;
         }
     }
 
     /// Retries until the controller has accepted the report.
-    async fn report(&self, partitions: &[PartitionId], is_offline: bool) {
+    async fn report(&self, partitions: &[PartitionId], condition: ReplicaCondition) {
         for chunk in partitions.chunks(MAX_CHANGES_PER_REQUEST) {
             loop {
                 if let Some(node_epoch) = self.registry.node_epoch()
-                    && self.controller.report_replicas(node_epoch, chunk.to_vec(), is_offline).await.is_ok()
+                    && self.controller.report_replicas(node_epoch, chunk.to_vec(), condition).await.is_ok()
                 {
                     break;
                 }

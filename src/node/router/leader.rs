@@ -48,6 +48,7 @@ pub(crate) const fn is_routing_error(error: &Error) -> bool {
             | Error::FencedLeaderEpoch { .. }
             | Error::UnknownLeaderEpoch { .. }
             | Error::OffsetNotAvailable { .. }
+            | Error::ReplicaUnderRepair { .. }
             | Error::UnknownTopic { .. }
             | Error::UnknownTopicId { .. }
             | Error::UnknownPartition { .. }

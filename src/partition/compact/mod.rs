@@ -57,6 +57,7 @@ use map_pass::{MapPass, MapStatus, RecordCounter};
 use plan::{CompactionPlan, Planner, TimestampCache};
 
 pub use report::{CompactionReport, CompactionStatus, CompactionStopReason};
+pub(super) use segment_writer::CleanedSegmentWriter;
 
 /// `compact_all` gives up after this many interrupted rounds.
 const MAX_INTERRUPTIONS: usize = 16;
@@ -289,7 +290,7 @@ impl Cleaner {
     }
 
     fn is_uncleanable(&self) -> bool {
-        self.failure.lock().as_ref().is_some_and(|failure| failure.is_permanent)
+        self.dir.corruption.needs_repair() || self.failure.lock().as_ref().is_some_and(|failure| failure.is_permanent)
     }
 
     fn planner(&self) -> Planner {
@@ -308,6 +309,11 @@ impl Cleaner {
         self.health.check_writable()?;
         if let Some(failure) = self.failure.lock().as_ref().filter(|failure| failure.is_permanent) {
             return Err(failure.error.clone());
+        }
+        // Compaction would turn missing records into an ordinary gap.
+        if self.dir.corruption.needs_repair() {
+            let first = self.dir.corruption.findings().ranges.into_iter().next();
+            return first.map_or(Ok(CompactionStatus::Idle), |range| Err(range.to_error()));
         }
         let result = self.run_compaction(&mut state, now, budget_bytes, trigger);
         result.or_else(|error| self.handle_error(&mut state, now, error))
@@ -501,6 +507,11 @@ impl Cleaner {
     fn record_failure(&self, state: &mut CleanerState, now: ClockReading, error: &Error) {
         // These errors concern the whole partition, which reports them itself.
         if matches!(error, Error::Poisoned { .. } | Error::Closed { .. } | Error::Forked) {
+            return;
+        }
+        if let Some(range) = self.dir.corruption.repairable_range(error) {
+            self.dir.corruption.add(&range);
+            self.published.notify();
             return;
         }
         let mut failure = self.failure.lock();

@@ -17,7 +17,7 @@ const MAX_UNSYNCED_BYTES: u64 = 32 << 20;
 
 /// A buffered writer for `.cleaned` segments.
 #[derive(Debug)]
-pub(super) struct CleanedSegmentWriter {
+pub(in crate::partition) struct CleanedSegmentWriter {
     storage: Arc<dyn Storage>,
     directory: Box<Path>,
     config: SegmentConfig,
@@ -34,7 +34,7 @@ pub(super) struct CleanedSegmentWriter {
 
 impl CleanedSegmentWriter {
     /// Creates a writer with an empty segment at `base`.
-    pub(super) fn new(
+    pub(in crate::partition) fn new(
         storage: &Arc<dyn Storage>,
         directory: &Path,
         base: Offset,
@@ -55,7 +55,7 @@ impl CleanedSegmentWriter {
     }
 
     /// Returns the offset after the last batch added, or the base offset if there is none.
-    pub(super) fn next_offset(&self) -> Offset {
+    pub(in crate::partition) fn next_offset(&self) -> Offset {
         self.next_offset
     }
 
@@ -67,12 +67,17 @@ impl CleanedSegmentWriter {
         self.aborted.extend(aborted);
     }
 
+    /// Adds transaction index entries ahead of their batches.
+    pub(in crate::partition) fn add_aborted(&mut self, entries: &[AbortedTransaction]) {
+        self.aborted.extend(entries);
+    }
+
     pub(super) fn buffered_bytes(&self) -> usize {
         self.buffer.len()
     }
 
     /// Flushes the buffer, then writes the consecutive batches in `bytes` directly.
-    pub(super) fn write_run(&mut self, headers: &[BatchHeader], bytes: &[u8]) -> Result<()> {
+    pub(in crate::partition) fn write_run(&mut self, headers: &[BatchHeader], bytes: &[u8]) -> Result<()> {
         self.flush()?;
         self.next_offset = headers.last().map_or(self.next_offset, BatchHeader::next_offset);
         self.write(headers, bytes)
@@ -162,13 +167,20 @@ impl CleanedSegmentWriter {
 
     /// Returns the segments, sealed and synced. They inherit the modification time of `source`, the last segment they
     /// replace.
-    pub(super) fn finish(mut self, source: &SegmentReader) -> Result<Vec<Segment>> {
-        self.flush()?;
-        self.current.seal()?;
-        self.current.sync()?;
-        let mut segments = self.sealed;
-        segments.push(self.current);
+    pub(super) fn finish(self, source: &SegmentReader) -> Result<Vec<Segment>> {
+        let segments = self.seal()?;
         segments.iter().try_for_each(|segment| segment.copy_modified_time(source))?;
         Ok(segments)
+    }
+
+    /// Returns the segments, sealed and synced.
+    pub(in crate::partition) fn seal(mut self) -> Result<Vec<Segment>> {
+        self.flush()?;
+        // These entries remain if their markers were lost.
+        self.aborted.iter().try_for_each(|entry| self.current.append_aborted_transaction(*entry))?;
+        self.current.seal()?;
+        self.current.sync()?;
+        self.sealed.push(self.current);
+        Ok(self.sealed)
     }
 }

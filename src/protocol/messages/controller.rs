@@ -129,6 +129,8 @@ structs! {
         topic_id: TopicId,
         partition: u32,
         is_offline: bool,
+        is_empty: bool [tag 10000],
+        is_corrupt: bool [tag 10001],
     }
 
     struct ReportReplicasResponse {

@@ -47,6 +47,22 @@ structs! {
 
     struct InterruptFetchResponse {}
 
+    /// Asks any replica for batches that the sender's replica cannot read.
+    struct RepairFetchRequest {
+        topic_id: TopicId,
+        partition: u32,
+        /// The leader epoch of the requested offsets. Without one, only committed batches are returned.
+        leader_epoch: Option<LeaderEpoch>,
+        start_offset: Offset,
+        end_offset: Offset,
+    }
+
+    struct RepairFetchResponse {
+        records: Bytes,
+        /// The offset up to which `records` is complete.
+        next_offset: Offset,
+    }
+
     struct ReplicaState {
         replica_id: NodeId,
         replica_epoch: Option<u64>,

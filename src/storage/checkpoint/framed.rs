@@ -17,10 +17,13 @@ use bytes::Bytes;
 use super::super::Storage;
 use super::{ParseError, ParseResult, malformed, read_all, write_atomically};
 use crate::error::Result;
+use crate::trace;
 
 const MAGIC: [u8; 4] = *b"TAFF";
 const CHECKSUMMED_START: usize = 8;
-const HEADER_BYTES: usize = 10;
+pub(crate) const HEADER_BYTES: usize = 10;
+/// The search for a flipped bit takes quadratic time.
+const MAX_CORRECTABLE_BYTES: usize = 8 << 10;
 
 /// Atomically and durably replaces a framed file.
 pub(crate) fn write_framed(storage: &dyn Storage, path: &Path, version: u16, content: &[u8]) -> Result<()> {
@@ -39,6 +42,28 @@ pub(crate) fn read_framed(
 ) -> Result<Option<Bytes>> {
     let Some(bytes) = read_all(storage, path, max_bytes.saturating_add(HEADER_BYTES as u64))? else { return Ok(None) };
     unframe(&bytes, supported_version).map(Some).map_err(|error| error.with_path(path))
+}
+
+/// Reads like [`read_framed`], but corrects a single flipped bit in a small file. The checksum identifies the bit.
+pub(crate) fn read_correcting(
+    storage: &dyn Storage,
+    path: &Path,
+    supported_version: u16,
+    max_bytes: u64,
+) -> Result<Option<Bytes>> {
+    let Some(bytes) = read_all(storage, path, max_bytes.saturating_add(HEADER_BYTES as u64))? else { return Ok(None) };
+    let error = match unframe(&bytes, supported_version) {
+        Err(error @ ParseError::Malformed(_)) if bytes.len() <= MAX_CORRECTABLE_BYTES => error,
+        result => return result.map(Some).map_err(|error| error.with_path(path)),
+    };
+    let corrected = (0..bytes.len() * 8).find_map(|bit| {
+        let mut candidate = bytes.to_vec();
+        candidate[bit / 8] ^= 1 << (bit % 8);
+        unframe(&candidate.into(), supported_version).ok()
+    });
+    let content = corrected.ok_or_else(|| error.with_path(path))?;
+    trace::warn(path, || "corrected a flipped bit");
+    Ok(Some(content))
 }
 
 pub(crate) fn frame(version: u16, content: &[u8]) -> Vec<u8> {

@@ -25,6 +25,7 @@
 //! than two lines as empty. Other malformed input is an error that names the line.
 
 pub(crate) mod framed;
+pub(crate) mod line_checksum;
 mod metadata;
 pub(crate) mod properties;
 
@@ -189,6 +190,9 @@ fn parse_entries<T, const N: usize>(
     bytes: &[u8],
     parse: impl Fn([&str; N]) -> ParseResult<T, String>,
 ) -> ParseResult<Vec<T>> {
+    if !line_checksum::is_valid(bytes) {
+        return Err(malformed("checksum mismatch"));
+    }
     let text = std::str::from_utf8(bytes).map_err(|error| malformed(error.to_string()))?;
     let mut lines = text.lines();
     let Some(version) = lines.next() else { return Ok(Vec::new()) };

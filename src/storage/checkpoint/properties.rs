@@ -18,8 +18,10 @@ use std::path::Path;
 use super::super::Storage;
 use super::{ParseResult, malformed, parse_number, read_all, write_atomically};
 use crate::error::Result;
+use crate::trace;
 use crate::types::NodeId;
 
+const HEADER_PREFIX: &str = "#\n#taffrail crc32 ";
 const MAX_FILE_BYTES: u64 = 64 << 10;
 
 /// The cluster and node that own a log directory.
@@ -44,9 +46,30 @@ pub(crate) fn write(
     node_id: NodeId,
     directory_id: &str,
 ) -> Result<()> {
-    let text =
-        format!("#\n#taffrail\ncluster.id={cluster_id}\nversion=1\ndirectory.id={directory_id}\nnode.id={node_id}\n");
+    let entries = format!("cluster.id={cluster_id}\nversion=1\ndirectory.id={directory_id}\nnode.id={node_id}\n");
+    let text = header(entries.as_bytes()) + &entries;
     write_atomically(storage, path, text.as_bytes())
+}
+
+/// Like [`read`], but also returns `None` if the file is corrupt, for a caller that can write it again.
+pub(crate) fn read_if_intact(storage: &dyn Storage, path: &Path) -> Result<Option<MetaProperties>> {
+    let Some(bytes) = read_all(storage, path, MAX_FILE_BYTES)? else { return Ok(None) };
+    let matches_checksum = |(found, entries)| found == header(entries).as_bytes();
+    let is_intact = !bytes.starts_with(HEADER_PREFIX.as_bytes())
+        || bytes.split_at_checked(header(&[]).len()).is_some_and(matches_checksum);
+    match parse(&bytes) {
+        Ok(properties) if is_intact => Ok(Some(properties)),
+        Err(error @ super::ParseError::UnsupportedVersion { .. }) if is_intact => Err(error.with_path(path)),
+        _ => {
+            trace::warn(path, || "ignoring the corrupt file");
+            Ok(None)
+        }
+    }
+}
+
+/// Returns the two comment lines, which hold the CRC-32 (IEEE) of the rest of the file.
+fn header(entries: &[u8]) -> String {
+    format!("{HEADER_PREFIX}{:08x}\n", crc32fast::hash(entries))
 }
 
 pub(crate) fn parse(bytes: &[u8]) -> ParseResult<MetaProperties> {

@@ -9,6 +9,7 @@ mod lag;
 mod network;
 mod producer;
 mod reassignment;
+mod repair;
 mod replication;
 mod transactions;
 mod unclean;

@@ -84,7 +84,7 @@ fn dirtiest_partition_is_compacted_first() {
     assert_eq!(order, [1, 0], "partition 1 is fully dirty, partition 0 only two thirds");
     assert_eq!(record_count(&log.partition("b", 0).unwrap()), 50);
     let checkpoint = fixture.storage.contents("data/cleaner-offset-checkpoint").unwrap();
-    assert_eq!(checkpoint, &b"0\n2\na 0 60\na 1 50\n"[..]);
+    assert_eq!(checkpoint.trim_ascii_end(), b"0\n2\na 0 60\na 1 50");
     log.close().unwrap();
     let log = fixture.builder().open().unwrap();
     assert_eq!(record_count(&log.partition("a", 1).unwrap()), 5);
@@ -202,7 +202,7 @@ fn unknown_cleaner_checkpoint_version_is_ignored() {
     log.compact("a", 0).unwrap();
     assert_eq!(record_count(&log.partition("a", 0).unwrap()), 5);
     log.close().unwrap();
-    assert_eq!(fixture.storage.contents(path).unwrap(), &b"0\n1\na 0 50\n"[..]);
+    assert_eq!(fixture.storage.contents(path).unwrap().trim_ascii_end(), b"0\n1\na 0 50");
 }
 
 #[test]

@@ -339,7 +339,7 @@ fn start_offset_error_affects_only_its_partition(mode: Mode) {
     let fixture = ClientFixture::with_topic(mode, "orders", 2);
     (0..2).for_each(|partition| fixture.send("orders", partition, 3));
     let segment_path = format!("{}/orders-1/00000000000000000000.log", fixture.directory());
-    fixture.leader_storage("orders", 1).flip_bit(segment_path, 16, 0).unwrap(); // The magic byte of the first batch.
+    fixture.corrupt_all_replicas("orders", &segment_path, 16, 0); // The magic byte of the first batch.
     let mut consumer = fixture.member("orders").start_offset(StartOffset::Time(Timestamp(0))).open().unwrap();
     for _ in 0..2 {
         let mut result = fixture.poll(&mut consumer);

@@ -50,6 +50,8 @@ fn rejected_batch_does_not_disable_gap_detection() {
         position += usize::try_from(BatchHeader::parse(&bytes[position..]).unwrap().size()).unwrap();
     }
     storage.set_contents(&first, &bytes[..last]).unwrap();
+    // Without the manifest, only the read can notice the gap.
+    storage.shared().remove(&first.with_file_name("segments.taffrail")).unwrap();
     let partition = open(&storage, config());
     assert!(matches!(read_all(&partition), Err(Error::Corrupt { .. })));
 }

@@ -103,7 +103,7 @@ fn corrupt_batch_fails_until_skipped_by_seek(mode: Mode) {
     let storage = fixture.leader_storage("t", 0);
     let path = format!("{}/t-0/00000000000000000000.log", fixture.directory());
     let size = storage.contents(&path).unwrap().len() as u64;
-    storage.flip_bit(path, size / 2, 3).unwrap();
+    fixture.corrupt_all_replicas("t", &path, size / 2, 3);
     let mut reader = fixture.log.reader().topics(["t"]).open().unwrap();
     assert_eq!(poll_once(&fixture, &mut reader).unwrap(), Some(("t".to_owned(), 0, vec![0, 1])));
     assert_eq!(poll_once(&fixture, &mut reader).unwrap(), Some(("t".to_owned(), 1, vec![0])));

@@ -3,13 +3,14 @@
 use std::sync::Arc;
 
 use taffrail::clock::ManualClock;
-use taffrail::config::Durability;
+use taffrail::config::{CorruptionPolicy, Durability};
 use taffrail::partition::ReadLimit;
 use taffrail::record::BatchHeader;
 use taffrail::storage::MemoryStorage;
 use taffrail::types::IsolationLevel;
 use taffrail::{Error, ErrorKind, Offset, Partition, PartitionConfig, ReadOptions, Result, Timestamp};
 
+use crate::support::damage::reboot;
 use crate::support::oracle::{Oracle, read_content};
 
 const DIRECTORY: &str = "data/wal-0";
@@ -20,7 +21,12 @@ fn config() -> PartitionConfig {
 
 fn open(storage: &MemoryStorage) -> Result<Partition> {
     let clock = Arc::new(ManualClock::at(Timestamp(1_000_000)));
-    Partition::builder(DIRECTORY).config(config()).storage(storage.shared()).clock(clock).open()
+    Partition::builder(DIRECTORY)
+        .config(config())
+        .storage(storage.shared())
+        .clock(clock)
+        .corruption_policy(CorruptionPolicy::Tolerate)
+        .open()
 }
 
 /// Writes 40 batches across several segments, then closes the partition or simulates a process crash.
@@ -142,7 +148,7 @@ fn recovery_reports_corruption_in_sealed_segments() {
 
 /// The truncated tail contains valid batches, so recovery saves it to a separate file.
 #[test]
-fn bit_flip_in_active_segment_truncates_and_saves_tail() {
+fn invalid_unsynced_batch_after_power_loss_truncates_and_saves_tail() {
     let (storage, oracle) = setup(false);
     let segments = layout(&storage);
     let (path, batches) = segments.last().unwrap();
@@ -152,6 +158,8 @@ fn bit_flip_in_active_segment_truncates_and_saves_tail() {
         let corrupted = storage.kill();
         corrupted.flip_bit(path, position + byte, 5).unwrap();
         let changed = corrupted.contents(path).unwrap();
+        // Only after a power loss can the invalid batch be a hole between unsynced writes.
+        let corrupted = reboot(&corrupted);
         let partition = open(&corrupted).unwrap();
         let recovery = partition.recovery();
         let tail = recovery.truncated_tail.as_ref().unwrap_or_else(|| panic!("byte {byte}: nothing was truncated"));

@@ -213,7 +213,9 @@ fn log_start_offset_without_snapshot_is_rejected() {
     let mut opened = 0;
     for start in 0..40 {
         let corrupted = storage.snapshot();
-        let modified = text.replace("__taffrail_metadata 0 0", &format!("__taffrail_metadata 0 {start}"));
+        // Trimming removes the checksum, which would reveal the change.
+        let modified = format!("{}\n", text.trim_end())
+            .replace("__taffrail_metadata 0 0", &format!("__taffrail_metadata 0 {start}"));
         corrupted.set_contents(path, modified.as_bytes()).unwrap();
         if let Ok(log) = open(&corrupted) {
             assert_eq!(describe_topics(&log), expected, "start {start}");

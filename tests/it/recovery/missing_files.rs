@@ -1,12 +1,18 @@
 //! Tests for segment files that were truncated or deleted externally. Recovery must report the lost offsets and an
 //! unclean shutdown, and readers must detect the truncation.
 
-use taffrail::config::Durability;
+use taffrail::config::{CorruptionPolicy, Durability};
 use taffrail::storage::MemoryStorage;
 use taffrail::{BatchBuilder, Error, Log, Offset, Partition, PartitionConfig, Record, TopicConfig};
 
 fn open(storage: &MemoryStorage) -> Log {
-    Log::builder("data").storage(storage.shared()).background_threads(false).seed(1).open().unwrap()
+    Log::builder("data")
+        .storage(storage.shared())
+        .background_threads(false)
+        .seed(1)
+        .corruption_policy(CorruptionPolicy::Tolerate)
+        .open()
+        .unwrap()
 }
 
 fn append(partition: &Partition, value: &str) -> Offset {
@@ -64,7 +70,7 @@ fn external_truncation_at_batch_boundary_is_reported() {
         (0..2).any(|_| matches!(reader.try_poll(), Err(Error::LogTruncation { divergent_offset: Offset(3), .. })));
     assert!(detected, "truncation before {position:?} was not detected");
     log.close().unwrap();
-    assert!(open(&storage).recovery_problems().is_empty(), "the loss should be reported only once");
+    assert_eq!(open(&storage).recovery_problems()[0].1.lost_offsets, Some(Offset(3)..Offset(6)));
 }
 
 #[test]
@@ -88,6 +94,7 @@ fn partition_with_deleted_files_resumes_at_previous_end() {
         let partition = log.partition("t", 1).unwrap();
         assert_eq!((partition.log_start_offset(), partition.log_end_offset()), (Offset(6), Offset(6)));
         assert_eq!(append(&partition, "other"), Offset(6));
+        partition.acknowledge_corruption().unwrap();
         drop(partition);
         log.close().unwrap();
         let log = open(&storage);

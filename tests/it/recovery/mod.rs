@@ -4,6 +4,7 @@ mod corrupt_headers;
 mod corruption;
 mod failed_sync;
 mod failing_open;
+mod integrity;
 mod invalid_log_start;
 mod io_errors;
 mod metadata_corruption;

@@ -19,6 +19,8 @@ use taffrail::partition::{ReadLimit, TruncateMode};
 use taffrail::storage::MemoryStorage;
 use taffrail::{BatchBuilder, Offset, Partition, PartitionConfig, ReadOptions, Record, Timestamp};
 
+use crate::support::damage::reboot;
+
 const SEGMENT_PATH: &str = "data/wal-0/00000000000000000000.log";
 const INDEX_INTERVAL_BYTES: u32 = 200;
 
@@ -79,7 +81,7 @@ fn check_torn_batch_below_old_recovery_point(durability: Durability) {
     let durable = storage.durable_contents(SEGMENT_PATH).unwrap().len();
     assert_eq!(durable, 4 * size, "the new batches should be unsynced");
 
-    let survivor = storage.kill();
+    let survivor = reboot(&storage.kill());
     drop(partition);
     tear(&survivor, 5 * size..6 * size);
     let partition = open(&survivor, durability, &clock);

@@ -2,6 +2,7 @@
 
 mod faulty_node;
 mod kill;
+mod repair;
 mod tcp;
 mod threads;
 mod workload;

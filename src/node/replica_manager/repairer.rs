@@ -1,0 +1,197 @@
+//! Restores the corrupt and missing ranges of the local replicas from other replicas.
+//!
+//! A corrupt replica keeps all of its valid batches, stays in the ISR and continues to replicate. Any replica can be
+//! the source, even one that is out of sync or corrupt elsewhere. A partition therefore recovers completely as long as
+//! each batch is valid on some replica.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::registry::Registry;
+use crate::error::{Error, Result};
+use crate::node::executor::Executor;
+use crate::node::replica::{ClusterReplica, ControllerQueues, PartitionId};
+use crate::node::router::Router;
+use crate::partition::{Patch, RepairStep, SegmentRepair, WantedRange};
+use crate::protocol::{RepairFetchRequest, RepairFetchResponse};
+use crate::types::{NodeId, Offset};
+use crate::{metrics, trace};
+
+/// The pause between rounds, which limits the cost of a repair that cannot succeed yet.
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Repairs one segment at a time.
+pub(super) struct Repairer {
+    pub(super) node_id: NodeId,
+    pub(super) executor: Arc<Executor>,
+    pub(super) router: Arc<Router>,
+    pub(super) registry: Arc<Registry>,
+    pub(super) queues: Arc<ControllerQueues>,
+    pub(super) request_timeout: Duration,
+    /// The nodes that have failed to respond in the current round.
+    pub(super) unreachable: BTreeSet<NodeId>,
+}
+
+/// The range at which the repair of each segment has stopped, by base offset.
+type Stalled = BTreeMap<Offset, WantedRange>;
+
+/// The result of asking the other replicas for a range.
+enum Search {
+    Found(Patch),
+    /// No replica has the offsets below this one, and the operator has accepted that.
+    Discard(Offset),
+    NotFound,
+}
+
+impl Repairer {
+    pub(super) async fn run(mut self) {
+        let mut pending: BTreeMap<PartitionId, Stalled> = BTreeMap::new();
+        loop {
+            if pending.is_empty() {
+                self.queues.repairs.ready().await;
+            }
+            for id in self.queues.repairs.drain() {
+                pending.entry(id).or_default();
+            }
+            self.unreachable.clear();
+            for (id, stalled) in std::mem::take(&mut pending) {
+                let Some(replica) = self.registry.get(id) else { continue };
+                let stalled = self.repair_replica(&replica, stalled).await;
+                if replica.partition().needs_repair() {
+                    pending.insert(id, stalled);
+                }
+            }
+            self.executor.sleep(RETRY_INTERVAL).await;
+        }
+    }
+
+    async fn repair_replica(&mut self, replica: &Arc<ClusterReplica>, mut previous: Stalled) -> Stalled {
+        let (partition, mut stalled) = (replica.partition(), Stalled::new());
+        if replica.repair_sources().is_none() {
+            return previous;
+        }
+        let segments = partition.corrupt_segments();
+        let mut should_replay = segments.is_empty();
+        for base in segments {
+            match self.repair_segment(replica, base, previous.remove(&base)).await {
+                Ok(None) => should_replay = true,
+                Ok(Some(wanted)) => drop(stalled.insert(base, wanted)),
+                Err(error) => {
+                    trace::warn(partition.path(), || {
+                        format!("failed to repair the segment at offset {base}, retrying: {error}")
+                    });
+                }
+            }
+        }
+        if should_replay {
+            let replica = Arc::clone(replica);
+            self.executor.run_blocking(move || replica.replay_after_repair()).await;
+        }
+        replica.notify_readers();
+        stalled
+    }
+
+    /// Returns the range at which the repair stopped, or `None` if the segment no longer needs one.
+    async fn repair_segment(
+        &mut self,
+        replica: &ClusterReplica,
+        base: Offset,
+        stalled_at: Option<WantedRange>,
+    ) -> Result<Option<WantedRange>> {
+        let (partition, topic) = (replica.partition().clone(), &replica.partition().name().topic);
+        // Avoid copying the segment again only to stop at the same place.
+        if let Some(wanted) = stalled_at.filter(|wanted| wanted.offsets.start >= partition.log_start_offset())
+            && matches!(self.search(replica, base, &wanted).await, Search::NotFound)
+        {
+            return Ok(Some(wanted));
+        }
+        let started = self.executor.run_blocking(move || SegmentRepair::start(&partition, base)).await?;
+        let Some(mut repair) = started else { return Ok(None) };
+        let (mut patch, mut restored_bytes) = (None, 0);
+        loop {
+            let fetched: Option<Patch> = patch.take();
+            let advance = move || {
+                fetched.map_or(Ok(()), |patch| repair.fill(&patch))?;
+                repair.advance().map(|step| (repair, step))
+            };
+            let step;
+            (repair, step) = self.executor.run_blocking(advance).await?;
+            match step {
+                RepairStep::Copied => {}
+                RepairStep::Unreadable(wanted) => match self.search(replica, base, &wanted).await {
+                    Search::Found(found) => restored_bytes += patch.insert(found).size_bytes(),
+                    Search::Discard(end) => repair.skip_to(end),
+                    Search::NotFound => return Ok(Some(wanted)),
+                },
+                RepairStep::Complete => break,
+            }
+        }
+        self.executor.run_blocking(move || repair.install()).await?;
+        trace::info(replica.partition().path(), || {
+            format!("repaired the segment at offset {base} with {restored_bytes} bytes from other replicas")
+        });
+        metrics::REPAIRED_SEGMENTS.increment(&[topic], 1);
+        metrics::REPAIRED_BYTES.increment(&[topic], restored_bytes);
+        Ok(None)
+    }
+
+    /// Asks each other replica in turn. The range counts as lost only if all of them answer that they do not have it.
+    async fn search(&mut self, replica: &ClusterReplica, base: Offset, wanted: &WantedRange) -> Search {
+        let Some(sources) = replica.repair_sources() else { return Search::NotFound };
+        let ((topic_id, partition), leader_epoch) = (replica.id(), wanted.leader_epoch);
+        let (start_offset, end_offset) = (wanted.offsets.start, wanted.offsets.end);
+
+        let request = RepairFetchRequest { topic_id, partition, leader_epoch, start_offset, end_offset };
+        let (mut lost_end, mut is_lost, local) = (end_offset, true, self.node_id);
+        for (node, is_active) in sources.into_iter().filter(|(node, _)| *node != local) {
+            if !is_active || self.unreachable.contains(&node) {
+                is_lost = false;
+                continue;
+            }
+            match self.router.call(node, &request, self.executor.now().after(self.request_timeout)).await {
+                Ok(RepairFetchResponse { records, next_offset }) => match Patch::new(wanted, records, next_offset) {
+                    Some(patch) => return Search::Found(patch),
+                    None => is_lost = false,
+                },
+                Err(Error::Corrupt { offsets, .. }) => lost_end = lost_end.min(offsets.end).max(start_offset.plus(1)),
+                Err(Error::OffsetOutOfRange { log_start_offset, .. }) if log_start_offset > start_offset => {
+                    lost_end = lost_end.min(log_start_offset);
+                }
+                Err(Error::OffsetOutOfRange { .. }) => {}
+                Err(error) => {
+                    is_lost = false;
+                    if matches!(error, Error::RequestTimedOut { .. } | Error::NodeUnavailable { .. }) {
+                        self.unreachable.insert(node);
+                    }
+                }
+            }
+        }
+        let partition = replica.partition();
+        if is_lost && partition.mark_unrepairable(base) {
+            trace::warn(partition.path(), || {
+                format!(
+                    "no replica has the offsets {start_offset}..{lost_end}; restore the segment from a backup, or call \
+                     `Partition::acknowledge_corruption`"
+                )
+            });
+        }
+        if is_lost && partition.is_loss_acknowledged(base) { Search::Discard(lost_end) } else { Search::NotFound }
+    }
+}
+
+/// Serves the repairs of other nodes.
+pub(super) fn register_handler(router: &Router, executor: &Arc<Executor>, registry: &Arc<Registry>) {
+    let (executor, registry) = (Arc::clone(executor), Arc::clone(registry));
+    router.register(move |_, request: RepairFetchRequest| {
+        let (executor, replica) = (Arc::clone(&executor), registry.get((request.topic_id, request.partition)));
+        async move {
+            let replica = replica.ok_or(Error::UnknownTopicId { id: request.topic_id })?;
+            let wanted =
+                WantedRange { offsets: request.start_offset..request.end_offset, leader_epoch: request.leader_epoch };
+            let (records, next_offset) =
+                executor.run_scan(move || replica.partition().read_for_repair(&wanted)).await?;
+            Ok(RepairFetchResponse { records, next_offset })
+        }
+    });
+}

@@ -1,0 +1,134 @@
+//! Tracks the known corruption of a partition, and decides whether the partition can serve clients.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use super::findings::Findings;
+use super::recovery_report::CorruptRange;
+use crate::config::CorruptionPolicy;
+use crate::error::{Corruption, Error};
+use crate::sync::Mutex;
+use crate::types::Offset;
+use crate::{metrics, trace};
+
+/// The response to corruption in durable data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Handling {
+    /// Opening fails. Such a partition stores neither a manifest nor findings.
+    Fail,
+    /// The node restores the data from another replica.
+    Repair,
+    Report(CorruptionPolicy),
+}
+
+/// The findings in memory. Its lock is never held during I/O.
+#[derive(Debug)]
+pub(super) struct CorruptionTracker {
+    handling: Handling,
+    topic: String,
+    /// `None` while everything is empty, which keeps healthy partitions small.
+    state: Mutex<Option<Box<CorruptionState>>>,
+    needs_repair: AtomicBool,
+    rejects_clients: AtomicBool,
+}
+
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct CorruptionState {
+    pub(super) findings: Findings,
+    /// The bytes of the findings file, or `None` if there is none. Empty if they are unknown.
+    pub(super) stored: Option<Vec<u8>>,
+    /// The base offsets of the segments with a range that no replica has, and whether that loss was acknowledged.
+    pub(super) unrepairable: BTreeMap<Offset, bool>,
+}
+
+impl CorruptionTracker {
+    pub(super) fn new(handling: Handling, topic: &str) -> Self {
+        let (needs_repair, rejects_clients) = Default::default();
+        Self { handling, topic: topic.to_owned(), state: Mutex::new(None), needs_repair, rejects_clients }
+    }
+
+    pub(super) const fn handling(&self) -> Handling {
+        self.handling
+    }
+
+    /// Returns whether durable data is known to be corrupt or missing, or a replay is pending.
+    pub(super) fn needs_repair(&self) -> bool {
+        self.needs_repair.load(Ordering::Acquire)
+    }
+
+    /// Returns whether the partition is offline, or is a replica that cannot trust its producer state until a repair.
+    #[inline]
+    pub(super) fn rejects_clients(&self) -> bool {
+        self.rejects_clients.load(Ordering::Acquire)
+    }
+
+    pub(super) fn findings(&self) -> Findings {
+        self.with_state(|state| state.findings.clone())
+    }
+
+    /// Reads or changes the state, and updates everything that is derived from it.
+    pub(super) fn with_state<T>(&self, operation: impl FnOnce(&mut CorruptionState) -> T) -> T {
+        let mut guard = self.state.lock();
+        let state = &mut **guard.get_or_insert_default();
+        let result = operation(state);
+        let CorruptionState { findings: Findings { ranges, replay_from, .. }, unrepairable, .. } = state;
+        unrepairable.retain(|base, _| ranges.iter().any(|range| range.segment() == Some(*base)));
+        let is_lost = |range: &CorruptRange| range.segment().is_some_and(|base| unrepairable.contains_key(&base));
+        let is_corrupt = ranges.iter().any(|range| range.was_durable);
+        let rejects_clients = match self.handling {
+            Handling::Fail => false,
+            Handling::Repair => replay_from.is_some() && !(is_corrupt && ranges.iter().all(is_lost)),
+            Handling::Report(policy) => is_corrupt && policy == CorruptionPolicy::Offline,
+        };
+        self.needs_repair.store(is_corrupt || replay_from.is_some(), Ordering::Release);
+        self.rejects_clients.store(rejects_clients, Ordering::Release);
+        guard.take_if(|state| **state == CorruptionState::default());
+        result
+    }
+
+    /// Records a range. Returns `false` if it was already known.
+    pub(super) fn add(&self, range: &CorruptRange) -> bool {
+        let is_new = self.with_state(|state| state.findings.add(range.clone()));
+        if is_new {
+            trace::warn(&range.path, || range.to_error());
+            metrics::CORRUPT_RANGES.increment(&[&self.topic], 1);
+        }
+        is_new
+    }
+
+    /// Returns the range to restore, if this is a replica and a copy from another replica can resolve `error`.
+    pub(super) fn repairable_range(&self, error: &Error) -> Option<CorruptRange> {
+        let (path, position, offsets, reason) = match error {
+            _ if self.handling != Handling::Repair => return None,
+            // The checksum is valid, so every replica has the same bytes.
+            Error::Corrupt { reason: Corruption::Record { .. } | Corruption::Compression { .. }, .. } => return None,
+            Error::Corrupt { path, position, offsets, reason } => (path, *position, Some(offsets), reason.clone()),
+            Error::CorruptFile { path, reason } => (path, 0, None, reason.clone()),
+            Error::Io { path, source, .. } if source.kind() == io::ErrorKind::NotFound => {
+                (path, 0, None, Corruption::Malformed(source.to_string()))
+            }
+            _ => return None,
+        };
+        let range = CorruptRange {
+            path: path.clone(),
+            position,
+            offsets: Offset::ZERO..Offset::ZERO,
+            reason,
+            was_durable: true,
+        };
+        let base = range.segment()?;
+        Some(CorruptRange { offsets: offsets.cloned().unwrap_or(base..base), ..range })
+    }
+
+    /// Makes a replica rebuild its producer state once the known ranges are restored.
+    pub(super) fn require_replay_after_repair(&self) {
+        self.with_state(|CorruptionState { findings, .. }| {
+            let first =
+                findings.ranges.iter().filter(|range| range.was_durable).filter_map(CorruptRange::segment).min();
+            if let Some(base) = first.filter(|_| self.handling == Handling::Repair) {
+                findings.require_replay(base);
+            }
+        });
+    }
+}

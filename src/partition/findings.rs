@@ -1,0 +1,147 @@
+//! The corruption and data loss that have been neither repaired nor acknowledged.
+//!
+//! `corruption.taffrail` exists only while there are findings. Version 1 is a 4-byte count followed by entries, each of
+//! which starts with a 1-byte type. Numbers have 8 bytes. A *location* is a file name, a byte position, and the reason
+//! as text, which is empty for missing data.
+//!
+//! ```text
+//!  0  corrupt range   location, start offset, end offset, 1 byte that is 1 if the data was durable
+//!  1  truncated tail  location, number of bytes, name of the saved copy
+//!  2  lost offsets    start offset, end offset
+//!  3  restart         log start offset
+//!  4  pending replay  base offset of the first segment to replay
+//! ```
+
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+
+use super::manifest::read_offset;
+use super::recovery_report::{CorruptRange, TruncatedTail};
+use crate::error::{Corruption, Error, Result};
+use crate::state_machine::field_reader::{FieldReader, put_string};
+use crate::storage::Storage;
+use crate::storage::checkpoint::framed;
+use crate::types::Offset;
+
+pub(super) const FINDINGS_FILE: &str = "corruption.taffrail";
+const VERSION: u16 = 1;
+const MAX_FILE_BYTES: u64 = 64 << 20;
+/// Beyond this many ranges in one segment, a new one extends an existing one.
+const MAX_RANGES_PER_SEGMENT: usize = 64;
+
+/// The content of `corruption.taffrail`. Most fields have a counterpart in the recovery report.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Findings {
+    /// In ascending order of their start offsets.
+    pub(crate) ranges: Vec<CorruptRange>,
+    pub(crate) truncated_tail: Option<TruncatedTail>,
+    pub(crate) lost_offsets: Option<Range<Offset>>,
+    pub(crate) restarted_at: Option<Offset>,
+    /// From this offset on, the producer state and the transaction indexes may have been derived from corrupt data.
+    pub(super) replay_from: Option<Offset>,
+}
+
+impl Findings {
+    /// Reads the file in a partition directory. A missing file counts as empty.
+    pub(crate) fn read(storage: &dyn Storage, directory: &Path) -> Result<Self> {
+        let path = directory.join(FINDINGS_FILE);
+        let bytes = framed::read_correcting(storage, &path, VERSION, MAX_FILE_BYTES)?;
+        let decoded = bytes.map(|bytes| Self::decode(&bytes, directory)).transpose();
+        Ok(decoded
+            .map_err(|text| Error::CorruptFile { path, reason: Corruption::Malformed(text) })?
+            .unwrap_or_default())
+    }
+
+    /// Adds `range`. Returns `false` if it was already known.
+    pub(super) fn add(&mut self, range: CorruptRange) -> bool {
+        // Reads rely on the entry for missing data, so no other kind of entry can stand in for it.
+        let is_comparable =
+            |known: &CorruptRange| known.path == range.path && (known.is_missing() || !range.is_missing());
+        let mut comparable: Vec<_> = self.ranges.iter_mut().filter(|known| is_comparable(known)).collect();
+        if comparable.iter().any(|known| known.offsets == range.offsets || known.offsets.contains(&range.offsets.start))
+        {
+            return false;
+        }
+        if let Some(last) = comparable.get_mut(MAX_RANGES_PER_SEGMENT - 1) {
+            last.offsets = last.offsets.start.min(range.offsets.start)..last.offsets.end.max(range.offsets.end);
+        } else {
+            self.ranges.push(range);
+        }
+        self.ranges.sort_by_key(|range| range.offsets.start);
+        true
+    }
+
+    pub(super) fn require_replay(&mut self, offset: Offset) {
+        self.replay_from = Some(self.replay_from.map_or(offset, |earlier| earlier.min(offset)));
+    }
+
+    /// Returns the bytes of the file, or `None` if there should be no file.
+    pub(super) fn encode(&self) -> Option<Vec<u8>> {
+        let number = |value: u64| value.to_be_bytes().to_vec();
+        let offsets = |range: &Range<Offset>| [number(range.start.0), number(range.end.0)].concat();
+        let mut entries = Vec::new();
+        for range in &self.ranges {
+            let location = encode_location(&range.path, range.position, &range.reason);
+            entries.push([vec![0], location, offsets(&range.offsets), vec![range.was_durable.into()]].concat());
+        }
+        if let Some(TruncatedTail { path, position, bytes, reason, saved_to: Some(copy) }) = &self.truncated_tail {
+            entries
+                .push([vec![1], encode_location(path, *position, reason), number(*bytes), encode_name(copy)].concat());
+        }
+        entries.extend(self.lost_offsets.iter().map(|lost| [vec![2], offsets(lost)].concat()));
+        entries.extend(self.restarted_at.map(|offset| [vec![3], number(offset.0)].concat()));
+        entries.extend(self.replay_from.map(|offset| [vec![4], number(offset.0)].concat()));
+        let count = u32::try_from(entries.len()).unwrap_or(u32::MAX);
+        (count > 0).then(|| framed::frame(VERSION, &[count.to_be_bytes().to_vec(), entries.concat()].concat()))
+    }
+
+    fn decode(bytes: &[u8], directory: &Path) -> std::result::Result<Self, String> {
+        let (reader, mut findings) = (&mut FieldReader::new(bytes), Self::default());
+        for _ in 0..reader.u32("the entry count")? {
+            match reader.u8("the entry type")? {
+                0 => {
+                    let (path, position, reason) = decode_location(reader, directory)?;
+                    let offsets = read_offset(reader)?..read_offset(reader)?;
+                    let was_durable = reader.flag("the durability flag")?;
+                    findings.ranges.push(CorruptRange { path, position, offsets, reason, was_durable });
+                }
+                1 => {
+                    let (path, position, reason) = decode_location(reader, directory)?;
+                    let bytes = reader.u64("the number of bytes")?;
+                    let saved_to = Some(directory.join(reader.string("the file name")?));
+                    findings.truncated_tail = Some(TruncatedTail { path, position, bytes, reason, saved_to });
+                }
+                2 => findings.lost_offsets = Some(read_offset(reader)?..read_offset(reader)?),
+                3 => findings.restarted_at = Some(read_offset(reader)?),
+                4 => findings.replay_from = Some(read_offset(reader)?),
+                other => return Err(format!("unknown entry type {other}")),
+            }
+        }
+        Ok(findings)
+    }
+}
+
+fn encode_name(path: &Path) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    put_string(&path.file_name().unwrap_or_default().to_string_lossy(), &mut bytes);
+    bytes
+}
+
+fn encode_location(path: &Path, position: u64, reason: &Corruption) -> Vec<u8> {
+    let mut bytes = encode_name(path);
+    bytes.extend(position.to_be_bytes());
+    put_string(&if *reason == Corruption::Missing { String::new() } else { reason.to_string() }, &mut bytes);
+    bytes
+}
+
+fn decode_location(
+    reader: &mut FieldReader<'_>,
+    directory: &Path,
+) -> std::result::Result<(PathBuf, u64, Corruption), String> {
+    let (path, position) = (directory.join(reader.string("the file name")?), reader.u64("the position")?);
+    let reason = match reader.string("the reason")? {
+        "" => Corruption::Missing,
+        text => Corruption::Malformed(text.to_owned()),
+    };
+    Ok((path, position, reason))
+}

@@ -1,0 +1,216 @@
+//! The API for finding, acknowledging and repairing corruption.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::Partition;
+use super::findings::Findings;
+use super::published::{LogOffsets, LogSegments};
+use super::recovery_report::{CorruptRange, RecoveryReport};
+use super::segment_repair::{CHUNK_BYTES, RepairStep, SegmentRepair, WantedRange};
+use crate::error::{Error, Result};
+use crate::segment::{Decoding, ReadBounds, SegmentBatches};
+use crate::trace;
+use crate::types::Offset;
+
+impl Partition {
+    /// Returns whether reads and appends fail with [`Error::PartitionOffline`] because durable data is corrupt or
+    /// missing. [`Partition::recovery`] lists the affected offsets.
+    ///
+    /// Always `false` in a cluster, and under [`CorruptionPolicy::Tolerate`](crate::config::CorruptionPolicy::Tolerate).
+    #[must_use]
+    pub fn is_offline(&self) -> bool {
+        !self.is_replicated() && self.inner.dir.corruption.rejects_clients()
+    }
+
+    /// Reads every batch, checks its checksum, offsets and leader epoch, and returns the unreadable ranges.
+    ///
+    /// The ranges are handled as if recovery had found them. They are added to [`Partition::recovery`], and the
+    /// [`CorruptionPolicy`](crate::config::CorruptionPolicy) applies. In a cluster, the replica starts to repair them.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Io`] if a file operation fails, [`Error::LegacyFormat`] for Kafka's old message formats, or
+    /// [`Error::Poisoned`], [`Error::Closed`] or [`Error::Forked`] if the partition is not writable.
+    pub fn verify(&self) -> Result<Vec<CorruptRange>> {
+        let (mut offset, end, mut found) = (self.log_start_offset(), self.log_end_offset(), Findings::default());
+        while offset < end {
+            match self.with_consistent_view(|view, offsets| read_chunk(view, offsets, offset.max(view.log_start), end))
+            {
+                Ok(read) if read.next_offset > offset => offset = read.next_offset,
+                Ok(_) => break,
+                Err(Error::Corrupt { path, position, offsets, reason }) => {
+                    offset = offsets.end.max(offset.plus(1));
+                    found.add(CorruptRange { path, position, offsets, reason, was_durable: true });
+                }
+                Err(error) => return Err(self.on_read_error(error)),
+            }
+        }
+        let _writer = self.inner.lock_writer()?;
+        for range in &found.ranges {
+            self.inner.dir.corruption.add(range);
+        }
+        self.inner.published.notify();
+        self.inner.dir.save_findings().map(|()| found.ranges)
+    }
+
+    /// Accepts the loss that [`Partition::recovery`] reports, clears the report, and brings the partition online.
+    ///
+    /// Each affected segment is rewritten with all of its valid batches, which needs free space for one segment. The
+    /// unreadable offsets become a gap that readers skip. **The corrupt bytes are deleted**, so copy the files first if
+    /// you want to examine them. A transaction that lost records or its marker is no longer atomic.
+    ///
+    /// In a cluster, this applies only to the ranges that this replica has failed to find on all other replicas, and
+    /// takes effect in the background.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Io`] if a file operation fails, [`Error::LogChanged`] after a concurrent truncation, or
+    /// [`Error::Poisoned`], [`Error::Closed`] or [`Error::Forked`] if the partition is not writable. The call can be
+    /// repeated.
+    pub fn acknowledge_corruption(&self) -> Result<()> {
+        let inner = &*self.inner;
+        inner.health.check_writable()?;
+        if self.is_replicated() {
+            inner
+                .dir
+                .corruption
+                .with_state(|state| state.unrepairable.values_mut().for_each(|accepted| *accepted = true));
+        } else {
+            let mut cleaner = inner.cleaner.pause();
+            cleaner.reset();
+            self.corrupt_segments().into_iter().try_for_each(|base| self.discard_unreadable(base))?;
+            drop(cleaner);
+            self.replay_after_repair()?;
+        }
+        let _writer = inner.lock_writer()?;
+        inner.dir.corruption.with_state(|state| {
+            let findings = &mut state.findings;
+            (findings.truncated_tail, findings.lost_offsets, findings.restarted_at) = (None, None, None);
+        });
+        inner.dir.save_findings()?;
+        let mut report = inner.recovery.lock();
+        let RecoveryReport { truncated_tail, lost_offsets, restarted_at, .. } = Arc::make_mut(&mut report);
+        (*truncated_tail, *lost_offsets, *restarted_at) = (None, None, None);
+        Ok(())
+    }
+
+    fn discard_unreadable(&self, base: Offset) -> Result<()> {
+        let Some(mut repair) = SegmentRepair::start_without_cleaner(self, base)? else { return Ok(()) };
+        loop {
+            match repair.advance()? {
+                RepairStep::Copied => {}
+                RepairStep::Unreadable(WantedRange { offsets, .. }) => {
+                    trace::warn(self.path(), || {
+                        format!("discarding the unreadable offsets {}..{}", offsets.start, offsets.end)
+                    });
+                    repair.skip_to(offsets.end);
+                }
+                RepairStep::Complete => return repair.install(),
+            }
+        }
+    }
+
+    /// Returns whether durable data is known to be corrupt or missing, or a repair is unfinished.
+    pub(crate) fn needs_repair(&self) -> bool {
+        self.inner.dir.corruption.needs_repair()
+    }
+
+    /// Returns the base offsets of the segments with known corruption.
+    pub(crate) fn corrupt_segments(&self) -> BTreeSet<Offset> {
+        self.inner.dir.corruption.findings().ranges.iter().filter_map(CorruptRange::segment).collect()
+    }
+
+    /// Schedules the repair of the ranges that recovery found and the node has decided not to truncate.
+    pub(crate) fn repair_remaining_ranges(&self) {
+        let tracker = &self.inner.dir.corruption;
+        tracker.with_state(|state| state.findings.ranges.iter_mut().for_each(|range| range.was_durable = true));
+        tracker.require_replay_after_repair();
+    }
+
+    /// Records that no replica has a range of the segment at `base`, so that reads fail there instead of waiting.
+    /// Returns `false` if that was already known.
+    pub(crate) fn mark_unrepairable(&self, base: Offset) -> bool {
+        let is_new = self.inner.dir.corruption.with_state(|state| {
+            let is_new = !state.unrepairable.contains_key(&base);
+            state.unrepairable.entry(base).or_default();
+            is_new
+        });
+        self.inner.published.notify();
+        is_new
+    }
+
+    /// Returns whether a repair of the segment at `base` may leave out the offsets that no replica has.
+    pub(crate) fn is_loss_acknowledged(&self, base: Offset) -> bool {
+        self.inner.dir.corruption.with_state(|state| state.unrepairable.get(&base) == Some(&true))
+    }
+
+    /// Rebuilds the producer state and the transaction indexes, if they were derived from corrupt data. The role and
+    /// the offsets stay the same. If that is impossible, the partition is poisoned.
+    pub(crate) fn replay_after_repair(&self) -> Result<()> {
+        let inner = &*self.inner;
+        if inner.dir.corruption.findings().replay_from.is_none() {
+            return Ok(());
+        }
+        let mut cleaner = inner.cleaner.pause();
+        cleaner.reset();
+        let mut writer = inner.lock_writer()?;
+        let report = writer.sync_and_reload().map_err(|error| inner.health.poison(error))?;
+        *inner.recovery.lock() = Arc::new(report);
+        inner.published.notify();
+        Ok(())
+    }
+
+    /// Reads the start of a range for another replica, regardless of this replica's role and its other corruption.
+    /// Returns the batches and the offset up to which they are complete.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::OffsetOutOfRange`] or [`Error::Corrupt`] if this replica does not have the first offset.
+    pub(crate) fn read_for_repair(&self, wanted: &WantedRange) -> Result<(Bytes, Offset)> {
+        let requested = wanted.offsets.start;
+        let result = self.with_consistent_view(|view, offsets| {
+            let end = match wanted.leader_epoch {
+                None => offsets.high_watermark,
+                epoch if epoch == view.epoch_before(requested.min(offsets.log_end).plus(1)) => {
+                    view.epoch_end(requested)
+                }
+                Some(_) => view.log_start,
+            };
+            let (log_start_offset, log_end_offset) = (view.log_start, end.min(offsets.log_end));
+            if (log_start_offset..log_end_offset).contains(&requested) {
+                let read = read_chunk(view, offsets, requested, end.min(wanted.offsets.end))?;
+                if read.next_offset > requested {
+                    return Ok((read.batches.into_bytes(), read.next_offset));
+                }
+            }
+            Err(Error::OffsetOutOfRange { partition: self.name().clone(), requested, log_start_offset, log_end_offset })
+        });
+        result.inspect_err(|error| drop(self.on_read_error(error.clone())))
+    }
+
+    /// Schedules a repair if a replica's read found corruption. Returns the error for the reader.
+    #[cold]
+    pub(super) fn on_read_error(&self, error: Error) -> Error {
+        let tracker = &self.inner.dir.corruption;
+        let Some(range) = tracker.repairable_range(&error) else { return error };
+        if tracker.add(&range) {
+            self.inner.published.notify();
+        }
+        if tracker.with_state(|state| range.segment().is_some_and(|base| state.unrepairable.contains_key(&base))) {
+            return error;
+        }
+        Error::ReplicaUnderRepair { partition: self.name().clone() }
+    }
+}
+
+/// Reads batches below `up_to` from the segment that contains `offset`, without decoding their records.
+fn read_chunk(view: &LogSegments, offsets: LogOffsets, offset: Offset, up_to: Offset) -> Result<SegmentBatches> {
+    let (index, up_to) = (view.segment_index(offset), up_to.min(offsets.log_end));
+    let Some(segment) = view.segments.get(index) else { return Ok(SegmentBatches::default()) };
+    let bounds = ReadBounds { log_end_offset: offsets.log_end, ..view.read_bounds(index, up_to) };
+    let read = segment.read_with(offset, CHUNK_BYTES, &bounds, Decoding::ChecksumOnly)?;
+    Ok(SegmentBatches { next_offset: read.next_offset.min(up_to), ..read })
+}

@@ -1,0 +1,196 @@
+//! The steps of recovery that compare the segments with the manifest, and keep the findings up to date.
+
+use std::ops::Range;
+
+use super::corruption_tracker::{CorruptionState, Handling};
+use super::manifest::Manifest;
+use super::partition_dir::{CheckpointedOffsets, PartitionDir, is_disk_full};
+use super::recovery_report::CorruptRange;
+use super::replay::{RecoveryState, readers_of};
+use crate::error::{Corruption, Error, Result};
+
+use crate::segment::{Decoding, ReadBounds, Segment};
+use crate::types::Offset;
+
+const READ_BYTES: usize = 1 << 20;
+
+/// What one run of recovery knows about the data that should exist.
+pub(super) struct IntegrityCheck<'a> {
+    dir: &'a PartitionDir,
+    manifest: Manifest,
+    /// Whether unsynced writes have survived too. The log can then have an incomplete last write, but no holes.
+    kept_all_writes: bool,
+    /// No crash explains the loss of a record below this offset.
+    durable_end: Offset,
+    /// The offset ranges of the sealed segments that are missing or too short.
+    incomplete: Vec<Range<Offset>>,
+    is_active_segment_missing: bool,
+}
+
+impl<'a> IntegrityCheck<'a> {
+    /// Compares `files` with the manifest. Creates an empty file in place of each missing sealed segment, so that the
+    /// log start offset stays the same and every missing range belongs to a segment.
+    pub(super) fn start(
+        dir: &'a PartitionDir,
+        files: &mut Vec<(Offset, u64)>,
+        checkpoints: &CheckpointedOffsets,
+        is_reopen: bool,
+    ) -> Result<Self> {
+        if !is_reopen || dir.fails_on_corruption() {
+            dir.load_findings()?;
+        }
+
+        let manifest =
+            if dir.manifest.is_some() { Manifest::read(&*dir.storage, &dir.path)? } else { Manifest::default() };
+        let kept_all_writes = !is_reopen && manifest.is_from_current_boot(&*dir.storage) && !dir.has_failed_sync();
+        let active_base = manifest.active_base_offset().filter(|_| kept_all_writes);
+        let is_replica = dir.corruption.handling() == Handling::Repair;
+        let committed = checkpoints.high_watermark.filter(|_| kept_all_writes && is_replica);
+        let known_ends = [checkpoints.recovery_point, active_base, committed];
+        let durable_end = known_ends.into_iter().flatten().fold(manifest.synced_offset, Offset::max);
+        let is_active_segment_missing = active_base > files.last().map(|(base, _)| *base);
+        let mut incomplete =
+            manifest.incomplete_segments(files, checkpoints.log_start.unwrap_or_default()..durable_end);
+        if is_replica && manifest.active_base_offset().is_none() {
+            // This may be a harmless gap. If it is not, the other replicas would adopt the higher log start offset.
+            let before_first = checkpoints.log_start.zip(files.first()).map(|(start, (base, _))| start..*base);
+            incomplete.extend(before_first.filter(|offsets| !offsets.is_empty()));
+        }
+        for base in incomplete.iter().map(|offsets| offsets.start) {
+            if let Err(index) = files.binary_search_by_key(&base, |file| file.0) {
+                let path = dir.join(&format!("{:020}.log", base.0));
+                dir.storage.create(&path, 0).map_err(|error| Error::io("create", path, error))?;
+                files.insert(index, (base, 0));
+            }
+        }
+        Ok(Self { dir, manifest, kept_all_writes, durable_end, incomplete, is_active_segment_missing })
+    }
+
+    pub(super) const fn durable_end(&self) -> Offset {
+        self.durable_end
+    }
+
+    /// Records the missing ranges, forgets those whose files were restored, and tells `state` what to verify.
+    pub(super) fn prepare(&self, state: &mut RecoveryState) -> Result<()> {
+        let tracker = &self.dir.corruption;
+        for range in tracker.findings().ranges {
+            if is_restored(state, &range)? {
+                tracker.with_state(|CorruptionState { findings, .. }| {
+                    findings.ranges.retain(|other| *other != range);
+                    findings.lost_offsets.take_if(|lost| *lost == range.offsets);
+                    findings.require_replay(range.segment().unwrap_or_default());
+                });
+            }
+        }
+        for offsets in &self.incomplete {
+            let Some(segment) = state.segments.iter().find(|segment| segment.base_offset() == offsets.start) else {
+                continue;
+            };
+            let reader = segment.reader();
+            let offsets = reader.valid_end_offset(offsets.end)?.max(state.log_start)..offsets.end;
+            let (path, position) = (reader.path(), reader.size());
+            tracker.add(&CorruptRange { path, position, offsets, reason: Corruption::Missing, was_durable: true });
+        }
+        state.replay_from = tracker.findings().replay_from;
+        state.durable_end = self.durable_end;
+        if !self.dir.fails_on_corruption() {
+            state.holes_possible_from = if self.kept_all_writes { Offset::MAX } else { self.durable_end };
+        }
+        state.report.may_have_lost_tail = self.is_active_segment_missing;
+        Ok(())
+    }
+
+    /// Durably records that the last segment lacks `lost`, so that the log can continue after those offsets.
+    pub(super) fn record_lost_tail(&self, state: &mut RecoveryState, lost: Range<Offset>) -> Result<()> {
+        let Some(last) = state.segments.last() else { return Ok(()) };
+        let (position, reason) = state.corrupt_tail.take().unwrap_or((last.size(), Corruption::Missing));
+        // The end of a replica's log may not have been committed, so the node decides whether to restore it.
+        let was_durable = self.dir.corruption.handling() != Handling::Repair;
+        self.dir.corruption.with_state(|known| known.findings.ranges.retain(|range| range.offsets.start < lost.start));
+        self.dir.corruption.add(&CorruptRange {
+            path: last.reader().path(),
+            position,
+            offsets: lost,
+            reason,
+            was_durable,
+        });
+        self.dir.save_findings()
+    }
+
+    /// Merges the report with the earlier findings and saves them. This must precede any step that erases the evidence.
+    pub(super) fn save_findings(&self, state: &mut RecoveryState) -> Result<()> {
+        let (tracker, report) = (&self.dir.corruption, &mut state.report);
+        let active_base = state.segments.last().map(Segment::base_offset);
+        tracker.with_state(|CorruptionState { findings, .. }| {
+            findings.replay_from = None;
+            findings.ranges.retain(|range| range.offsets.start < state.end || range.segment() < active_base);
+            if matches!(tracker.handling(), Handling::Report(_)) {
+                let saved_tail = report.truncated_tail.clone().filter(|tail| tail.saved_to.is_some());
+                findings.truncated_tail = saved_tail.or(findings.truncated_tail.take());
+                findings.restarted_at = report.restarted_at.or(findings.restarted_at);
+                let lost = findings.lost_offsets.take().into_iter().chain(report.lost_offsets.clone());
+                findings.lost_offsets = lost.reduce(|a, b| a.start.min(b.start)..a.end.max(b.end));
+            }
+        });
+        tracker.require_replay_after_repair();
+        match self.dir.save_findings() {
+            // The log must open after a power loss even if the disk is full.
+            Err(error) if is_disk_full(&error) && !tracker.needs_repair() => {}
+            result => result?,
+        }
+        if !report.clean_shutdown
+            && (!self.kept_all_writes || !report.is_intact())
+            && let Some(writer) = &self.dir.manifest
+        {
+            writer.retract(&readers_of(&state.segments), &[], self.manifest.synced_offset.min(state.end))?;
+        }
+        Ok(())
+    }
+
+    /// Completes the report, makes reads fail at the missing ranges, and writes the manifest of the recovered log.
+    pub(super) fn finish(self, state: &mut RecoveryState, synced_offset: Offset) {
+        let (findings, readers, report) =
+            (self.dir.corruption.findings(), readers_of(&state.segments), &mut state.report);
+        for base in findings.ranges.iter().filter(|range| range.is_missing()).filter_map(CorruptRange::segment) {
+            if let Some(sealed) = readers.iter().rev().skip(1).find(|reader| reader.base_offset() == base) {
+                sealed.mark_incomplete();
+            }
+        }
+        report.corrupt_ranges = findings.ranges;
+        report.truncated_tail = findings.truncated_tail.or(report.truncated_tail.take());
+        report.lost_offsets = findings.lost_offsets.or(report.lost_offsets.take());
+        report.restarted_at = findings.restarted_at.or(report.restarted_at);
+        if let Some(writer) = &self.dir.manifest {
+            let synced_offset = synced_offset.max(self.manifest.synced_offset.min(state.end));
+            writer.record_segments(&readers, synced_offset, Some(&self.manifest).filter(|_| report.clean_shutdown));
+        }
+    }
+}
+
+/// Returns whether a range that was corrupt has batches again, and all of them are valid.
+fn is_restored(state: &RecoveryState, range: &CorruptRange) -> Result<bool> {
+    let mut segments = state.segments.iter().peekable();
+    let (mut offset, mut has_batches) = (range.offsets.start, false);
+    while let Some(segment) = segments.next() {
+        let next_base_offset = segments.peek().map(|next| next.base_offset());
+        let (up_to, leader_epochs) = (range.offsets.end, Some(state.epochs.entries()));
+        let bounds = ReadBounds {
+            up_to,
+            next_base_offset,
+            leader_epochs,
+            contiguous: state.contiguous,
+            ..ReadBounds::default()
+        };
+        while offset < up_to.min(next_base_offset.unwrap_or(up_to)) {
+            match segment.reader().read_with(offset, READ_BYTES, &bounds, Decoding::ChecksumOnly) {
+                Ok(read) if read.next_offset > offset => {
+                    has_batches |= !read.batches.is_empty();
+                    offset = read.next_offset;
+                }
+                Err(error @ Error::Io { .. }) => return Err(error),
+                _ => return Ok(false),
+            }
+        }
+    }
+    Ok(has_batches)
+}

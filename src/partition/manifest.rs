@@ -1,0 +1,216 @@
+//! Records which data a partition should have, so that recovery can tell lost data from an unsynced tail.
+//!
+//! `segments.taffrail` consists of two frames of version 1. Their contents are, with sizes in bytes:
+//!
+//! ```text
+//!  first    8  offset below which the log is synced
+//!  second  ..  string with the boot id, empty if unknown
+//!           4  count of segments; for each: 8 base offset, 8 size (0 if the segment is active or being replaced)
+//! ```
+//!
+//! The first frame is overwritten after each sync. The whole file is overwritten when the list of segments changes, and
+//! zeros at the end of the second frame keep it from shrinking.
+//!
+//! These writes are not synced, so a power loss can leave an older version or none. An older version must not cause a
+//! false report. Data is therefore durably *retracted* from the file before it is truncated or replaced. Segments below
+//! the checkpointed log start offset need no retraction.
+
+use std::io::{self, IoSlice};
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use crate::error::{Error, Result};
+use crate::segment::SegmentReader;
+use crate::state_machine::field_reader::{FieldReader, put_string};
+use crate::storage::checkpoint::{framed, read_all};
+use crate::storage::directory::sync_directory;
+use crate::storage::{Storage, StorageFile};
+use crate::sync::Mutex;
+use crate::trace;
+use crate::types::Offset;
+
+const FILE_NAME: &str = "segments.taffrail";
+const VERSION: u16 = 1;
+const FIRST_FRAME_BYTES: usize = framed::HEADER_BYTES + 8;
+/// Enough for four million segments.
+const MAX_FILE_BYTES: u64 = 64 << 20;
+const MAX_BOOT_ID_BYTES: usize = 1024;
+
+/// The content of `segments.taffrail`.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct Manifest {
+    pub(crate) synced_offset: Offset,
+    boot_id: String,
+    /// The base offset and size of each segment, in ascending order.
+    segments: Vec<(Offset, u64)>,
+}
+
+impl Manifest {
+    /// Reads the file in a partition directory. A missing or invalid frame counts as empty.
+    pub(crate) fn read(storage: &dyn Storage, directory: &Path) -> Result<Self> {
+        let mut first = match read_all(storage, &directory.join(FILE_NAME), MAX_FILE_BYTES) {
+            Err(Error::CorruptFile { .. }) => Bytes::new(),
+            other => other?.unwrap_or_default(),
+        };
+        let second = first.split_off(FIRST_FRAME_BYTES.min(first.len()));
+        let [first, second] = [first, second].map(|frame| framed::unframe(&frame, VERSION).unwrap_or_default());
+        let synced_offset = read_offset(&mut FieldReader::new(&first)).unwrap_or_default();
+        Ok(Self { synced_offset, ..Self::decode_segments(&second).unwrap_or_default() })
+    }
+
+    /// Returns `true` if the operating system has kept running since the file was written, so that even unsynced writes
+    /// have survived.
+    pub(crate) fn is_from_current_boot(&self, storage: &dyn Storage) -> bool {
+        !self.boot_id.is_empty() && self.boot_id == boot_id(storage)
+    }
+
+    pub(crate) fn active_base_offset(&self) -> Option<Offset> {
+        self.segments.last().map(|(base, _)| *base)
+    }
+
+    /// Returns the offset ranges of the sealed segments that are absent from `files` or too short. Considers only the
+    /// segments that end within `expected`. `files` holds base offsets and sizes in ascending order.
+    pub(crate) fn incomplete_segments(&self, files: &[(Offset, u64)], expected: Range<Offset>) -> Vec<Range<Offset>> {
+        let file_size = |base| files.binary_search_by_key(&base, |file| file.0).map_or(0, |index| files[index].1);
+        let sealed = self.segments.iter().zip(self.segments.iter().skip(1));
+        sealed
+            .filter(|&(&(base, size), &(end, _))| expected.start < end && end <= expected.end && file_size(base) < size)
+            .map(|((base, _), (end, _))| *base..*end)
+            .collect()
+    }
+
+    fn new(storage: &dyn Storage, segments: &[Arc<SegmentReader>], synced_offset: Offset) -> Self {
+        let mut segments: Vec<_> = segments.iter().map(|segment| (segment.base_offset(), segment.size())).collect();
+        if let Some((_, active_size)) = segments.last_mut() {
+            *active_size = 0;
+        }
+        Self { synced_offset, boot_id: boot_id(storage), segments }
+    }
+
+    fn decode_segments(bytes: &[u8]) -> std::result::Result<Self, String> {
+        let mut reader = FieldReader::new(bytes);
+        let mut manifest = Self { boot_id: reader.string("the boot id")?.to_owned(), ..Self::default() };
+        for _ in 0..reader.u32("the segment count")? {
+            manifest.segments.push((read_offset(&mut reader)?, reader.u64("the segment size")?));
+        }
+        Ok(manifest)
+    }
+
+    fn encode(&self, min_size: usize) -> Vec<u8> {
+        let mut bytes = Vec::new();
+        put_string(&self.boot_id, &mut bytes);
+        bytes.extend(u32::try_from(self.segments.len()).unwrap_or(u32::MAX).to_be_bytes());
+        for (base, size) in &self.segments {
+            bytes.extend(base.0.to_be_bytes());
+            bytes.extend(size.to_be_bytes());
+        }
+        bytes.resize(bytes.len().max(min_size.saturating_sub(FIRST_FRAME_BYTES + framed::HEADER_BYTES)), 0);
+        [first_frame(self.synced_offset), framed::frame(VERSION, &bytes)].concat()
+    }
+}
+
+/// Keeps `segments.taffrail` up to date. A failed update only weakens the checks of the next recovery.
+#[derive(Debug)]
+pub(super) struct ManifestWriter {
+    storage: Arc<dyn Storage>,
+    directory: PathBuf,
+    /// The highest synced offset since the last retraction. The lock serializes changes to the file.
+    synced_offset: Mutex<Offset>,
+}
+
+impl ManifestWriter {
+    pub(super) fn new(storage: &Arc<dyn Storage>, directory: &Path) -> Self {
+        Self { storage: Arc::clone(storage), directory: directory.to_owned(), synced_offset: Mutex::new(Offset::ZERO) }
+    }
+
+    /// Overwrites the file, unless its content is known to be `stored` and would not change.
+    pub(super) fn record_segments(&self, segments: &[Arc<SegmentReader>], synced: Offset, stored: Option<&Manifest>) {
+        let mut synced_offset = self.synced_offset.lock();
+        *synced_offset = synced.max(*synced_offset);
+        let manifest = Manifest::new(&*self.storage, segments, *synced_offset);
+        if stored != Some(&manifest)
+            && let Err(error) = self.write(&manifest)
+        {
+            trace::warn(&self.path(), || format!("failed to record the list of segments: {error}"));
+        }
+    }
+
+    /// Durably records only `segments`, without the sizes of those in `replaced`, and sets the synced offset. Removes the
+    /// file if it cannot be written.
+    pub(super) fn retract(
+        &self,
+        segments: &[Arc<SegmentReader>],
+        replaced: &[Arc<SegmentReader>],
+        synced: Offset,
+    ) -> Result<()> {
+        let mut manifest = Manifest::new(&*self.storage, segments, synced);
+        for (base, size) in &mut manifest.segments {
+            if replaced.binary_search_by_key(base, |segment| segment.base_offset()).is_ok() {
+                *size = 0;
+            }
+        }
+        let mut synced_offset = self.synced_offset.lock();
+        *synced_offset = synced;
+
+        let result = self.write(&manifest).and_then(|file| file.sync());
+        drop(synced_offset);
+        if result.is_ok() { sync_directory(&*self.storage, &self.directory) } else { self.invalidate() }
+    }
+
+    /// Records a completed sync. The log must not be truncated during the call.
+    pub(super) fn record_sync(&self, end: Offset) {
+        let mut synced_offset = self.synced_offset.lock();
+        if end > *synced_offset {
+            *synced_offset = end;
+            // The file is not kept open, because the descriptor pool would have to sync it in order to close it.
+            drop(self.storage.open(&self.path(), 0).and_then(|file| file.write(0, &[IoSlice::new(&first_frame(end))])));
+        }
+    }
+
+    /// Durably removes the file. This needs no free space.
+    pub(super) fn invalidate(&self) -> Result<()> {
+        let mut synced_offset = self.synced_offset.lock();
+        *synced_offset = Offset::ZERO;
+        self.remove().map_err(|error| Error::io("remove", self.path(), error))?;
+        drop(synced_offset);
+        sync_directory(&*self.storage, &self.directory)
+    }
+
+    fn write(&self, manifest: &Manifest) -> io::Result<Arc<dyn StorageFile>> {
+        let file = match self.storage.open(&self.path(), 0) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => self.storage.create(&self.path(), 0),
+            result => result,
+        }?;
+        if file.len()? > MAX_FILE_BYTES {
+            file.truncate(0)?;
+        }
+        let size = usize::try_from(file.len()?).unwrap_or_default();
+        file.write(0, &[IoSlice::new(&manifest.encode(size))]).map(|()| file)
+    }
+
+    fn remove(&self) -> io::Result<()> {
+        match self.storage.remove(&self.path()) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            result => result,
+        }
+    }
+
+    fn path(&self) -> PathBuf {
+        self.directory.join(FILE_NAME)
+    }
+}
+
+pub(super) fn read_offset(reader: &mut FieldReader<'_>) -> std::result::Result<Offset, String> {
+    Offset::from_i64(reader.i64("an offset")?).ok_or_else(|| "negative offset".to_owned())
+}
+
+fn first_frame(synced_offset: Offset) -> Vec<u8> {
+    framed::frame(VERSION, &synced_offset.0.to_be_bytes())
+}
+
+fn boot_id(storage: &dyn Storage) -> String {
+    storage.boot_id().map(|id| id.0).filter(|id| id.len() <= MAX_BOOT_ID_BYTES).unwrap_or_default()
+}

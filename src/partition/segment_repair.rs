@@ -1,0 +1,209 @@
+//! Rewrites a corrupt segment from its own valid batches and those of other replicas.
+//!
+//! The copy is written to `.cleaned` files, and swapped in like the output of a compaction once it is complete. Until
+//! then the original is unchanged, so a failed repair loses nothing and other replicas can still copy from it.
+
+use std::io;
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::Partition;
+use super::compact::CleanedSegmentWriter;
+use super::follower_append::parse_fetched_batches;
+use super::published::LogSegments;
+use crate::error::{Error, Result};
+use crate::record::header::BatchHeader;
+use crate::segment::{Decoding, SegmentConfig, SegmentReader};
+use crate::types::{LeaderEpoch, Offset};
+
+/// The number of bytes to read or send at a time.
+pub(super) const CHUNK_BYTES: usize = 1 << 20;
+
+/// A repair in progress. Dropping it deletes the unfinished copy.
+pub(crate) struct SegmentRepair {
+    partition: Partition,
+    original: Arc<SegmentReader>,
+    output: CleanedSegmentWriter,
+    /// The offsets that have not been copied yet.
+    remaining: Range<Offset>,
+    /// The end of the latest unreadable range.
+    unreadable_end: Offset,
+    has_gaps: bool,
+    lost_txn_index: bool,
+    rewind_count: u64,
+}
+
+/// The result of [`SegmentRepair::advance`].
+pub(crate) enum RepairStep {
+    Copied,
+    /// The caller must fill or skip at least the start of this range.
+    Unreadable(WantedRange),
+    Complete,
+}
+
+/// Offsets within one leader epoch. All replicas that have an offset in the same epoch have the same record there.
+#[derive(Clone, Debug)]
+pub(crate) struct WantedRange {
+    pub(crate) offsets: Range<Offset>,
+    pub(crate) leader_epoch: Option<LeaderEpoch>,
+}
+
+impl SegmentRepair {
+    /// Starts to repair the segment at `base`, sealing it if it is active. If the segment no longer exists or holds no
+    /// offsets, forgets its corruption and returns `None`.
+    pub(crate) fn start(partition: &Partition, base: Offset) -> Result<Option<Self>> {
+        // Compaction uses the same file names. It does not resume while the partition needs repair.
+        partition.inner.cleaner.pause().reset();
+        Self::start_without_cleaner(partition, base)
+    }
+
+    /// Like [`Self::start`], for a caller that has already stopped compaction.
+    pub(super) fn start_without_cleaner(partition: &Partition, base: Offset) -> Result<Option<Self>> {
+        let inner = &*partition.inner;
+        let mut writer = inner.lock_writer()?;
+        let log_end = inner.published.log_end();
+        if base < log_end && inner.published.view().segments.last().is_some_and(|active| active.base_offset() == base) {
+            writer.roll(log_end)?;
+        }
+        let view = inner.published.view();
+        let index = view.segment_index(base);
+        let original = view.segments.get(index).filter(|segment| segment.base_offset() == base);
+        let Some((original, end)) = original.cloned().zip(view.next_base(index)) else {
+            return forget_segment(partition, base).map(|()| None);
+        };
+        let config = SegmentConfig::from(writer.config());
+        let mut output = CleanedSegmentWriter::new(&inner.dir.storage, &inner.dir.path, base, config)?;
+        let aborted = match original.aborted_transactions() {
+            Err(Error::CorruptFile { .. }) => None,
+            Err(Error::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => None,
+            result => Some(result?),
+        };
+        output.add_aborted(aborted.as_deref().map_or(&[], Vec::as_slice));
+        Ok(Some(Self {
+            partition: partition.clone(),
+            original,
+            output,
+            remaining: base..end,
+            unreadable_end: base,
+            has_gaps: false,
+            lost_txn_index: aborted.is_none(),
+            rewind_count: writer.rewind_count(),
+        }))
+    }
+
+    /// Copies the next valid batches of the original.
+    pub(crate) fn advance(&mut self) -> Result<RepairStep> {
+        self.partition.inner.health.check_writable()?;
+        let view = self.partition.inner.published.view();
+        let (index, Range { start, end }) = (self.index_in(&view)?, self.remaining.clone());
+        if start >= end {
+            return Ok(RepairStep::Complete);
+        }
+        if start < self.unreadable_end.min(view.log_start) {
+            self.skip_to(self.unreadable_end.min(view.log_start));
+        } else if start < self.unreadable_end {
+            let offsets = start..self.unreadable_end.min(view.epoch_end(start));
+            return Ok(RepairStep::Unreadable(WantedRange { offsets, leader_epoch: view.epoch_before(start.plus(1)) }));
+        } else {
+            match self.original.read_with(start, CHUNK_BYTES, &view.read_bounds(index, end), Decoding::ChecksumOnly) {
+                Ok(read) if read.next_offset > start => {
+                    let headers: Vec<_> = read.batches.iter().map(|batch| *batch.header()).collect();
+                    self.write(&headers, &read.batches.into_bytes())?;
+                    self.skip_to(read.next_offset);
+                }
+                Ok(_) => return Err(Error::LogChanged { offset: start }),
+                Err(Error::Corrupt { offsets, .. }) => self.unreadable_end = offsets.end.clamp(start.plus(1), end),
+                Err(Error::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => self.unreadable_end = end,
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(RepairStep::Copied)
+    }
+
+    /// Continues the copy with batches from another replica.
+    pub(crate) fn fill(&mut self, patch: &Patch) -> Result<()> {
+        self.write(&patch.headers, &patch.records)?;
+        self.skip_to(patch.next_offset);
+        Ok(())
+    }
+
+    /// Leaves the remaining offsets below `offset` out of the copy.
+    pub(crate) fn skip_to(&mut self, offset: Offset) {
+        self.remaining.start = self.remaining.start.max(offset);
+    }
+
+    /// Replaces the original with the complete copy.
+    pub(crate) fn install(self) -> Result<()> {
+        let (inner, base) = (&*self.partition.inner, self.original.base_offset());
+        let has_gaps = self.has_gaps || self.output.next_offset() < self.remaining.end;
+        let copies = self.output.seal()?;
+        // The original may have been deleted. The time matters only for the retention of records without timestamps.
+        drop(copies.iter().try_for_each(|copy| copy.copy_modified_time(&self.original)));
+        let mut writer = inner.lock_writer()?;
+        let is_current = inner.published.view().segments.iter().any(|segment| Arc::ptr_eq(segment, &self.original));
+        if !is_current || writer.rewind_count() != self.rewind_count {
+            return Err(Error::LogChanged { offset: base });
+        }
+        if self.lost_txn_index {
+            inner.dir.corruption.with_state(|state| state.findings.require_replay(base));
+        }
+        inner.dir.save_findings()?;
+        writer.replace_segments(std::slice::from_ref(&self.original), &copies, has_gaps)?;
+        forget_segment(&self.partition, base)
+    }
+
+    fn write(&mut self, headers: &[BatchHeader], bytes: &[u8]) -> Result<()> {
+        let mut expected = self.output.next_offset();
+        for header in headers {
+            if header.base_offset() < expected {
+                return Err(Error::LogEndOffsetMismatch { expected: header.base_offset(), actual: expected });
+            }
+            self.has_gaps |= header.base_offset() > expected;
+            expected = header.next_offset();
+        }
+        self.output.write_run(headers, bytes)
+    }
+
+    fn index_in(&self, view: &LogSegments) -> Result<usize> {
+        let index = view.segments.iter().position(|segment| Arc::ptr_eq(segment, &self.original));
+        index.ok_or(Error::LogChanged { offset: self.remaining.start })
+    }
+}
+
+/// Validated batches from another replica, which cover the start of a [`WantedRange`].
+pub(crate) struct Patch {
+    headers: Vec<BatchHeader>,
+    records: Bytes,
+    /// After the last batch if compaction left a gap.
+    next_offset: Offset,
+}
+
+impl Patch {
+    /// Validates the result of [`Partition::read_for_repair`] on another node. Returns `None` if it is unusable.
+    pub(crate) fn new(wanted: &WantedRange, records: Bytes, next_offset: Offset) -> Option<Self> {
+        let headers = parse_fetched_batches(&records, LeaderEpoch(i32::MAX)).ok()?;
+        let is_wanted = |header: &BatchHeader| {
+            (wanted.offsets.start..next_offset).contains(&header.last_offset())
+                && header.leader_epoch().zip(wanted.leader_epoch).is_none_or(|(found, expected)| found == expected)
+        };
+        let is_valid = (wanted.offsets.start.plus(1)..=wanted.offsets.end).contains(&next_offset)
+            && headers.iter().all(is_wanted)
+            && headers.iter().map(BatchHeader::size).sum::<u64>() == records.len() as u64;
+        is_valid.then_some(Self { headers, records, next_offset })
+    }
+
+    pub(crate) fn size_bytes(&self) -> u64 {
+        self.records.len() as u64
+    }
+}
+
+/// Removes a segment's ranges from the findings. The caller must hold the writer lock.
+fn forget_segment(partition: &Partition, base: Offset) -> Result<()> {
+    let inner = &*partition.inner;
+    inner.dir.corruption.with_state(|state| state.findings.ranges.retain(|range| range.segment() != Some(base)));
+    inner.cleaner.clear_failure();
+    inner.published.notify();
+    inner.dir.save_findings()
+}

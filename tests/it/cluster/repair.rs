@@ -1,0 +1,307 @@
+//! Replicas restore corrupt and missing data from each other.
+
+use std::time::Duration;
+
+use taffrail::config::{CleanupPolicy, Retention};
+use taffrail::consumer::StartOffset;
+use taffrail::storage::Storage;
+use taffrail::{Error, Offset, Partition, Record, Timestamp, TopicConfig};
+
+use crate::support::cluster::TestCluster;
+use crate::support::damage::{Damage, files_in};
+use crate::support::wal;
+
+const SECOND: Duration = Duration::from_secs(1);
+/// Three segments with four batches each.
+const RECORDS: u64 = 12;
+const BATCH_BYTES: usize = 72;
+
+fn topic() -> TopicConfig {
+    TopicConfig::new().partitions(1).replication_factor(3).retention(Retention::forever()).segment_bytes(300)
+}
+
+fn segment(base: u64) -> String {
+    format!("/log/t-0/{base:020}.log")
+}
+
+fn values() -> Vec<String> {
+    (0..RECORDS).map(|number| format!("{number:02}")).collect()
+}
+
+/// Returns a cluster that holds [`values`], and the leader followed by the followers.
+fn start(config: TopicConfig) -> (TestCluster, [u32; 3]) {
+    let cluster = TestCluster::builder(3).config(|config| config.offsets_topic_partitions(1)).start();
+    cluster.create_topic("t", config);
+    let producer = cluster.log(0).producer().open().unwrap();
+    for (time, value) in (0..).zip(values()) {
+        producer.send("t", Record::new(&value).key(&value).timestamp(Timestamp(time))).unwrap().wait().unwrap();
+    }
+    drop(producer);
+    cluster.run_for(SECOND);
+    assert_eq!(cluster.storage(1).contents(segment(4)).unwrap().len(), 4 * BATCH_BYTES);
+    let (leader, followers) = (cluster.leader("t", 0), cluster.followers("t", 0));
+    (cluster, [leader, followers[0], followers[1]])
+}
+
+fn replica(cluster: &TestCluster, node: u32) -> Partition {
+    cluster.log(node).partition("t", 0).unwrap()
+}
+
+fn corrupt(cluster: &TestCluster, node: u32, offset: u8) {
+    let position = usize::from(offset % 4) * BATCH_BYTES + 69;
+    Damage::Flip(position).apply(&cluster.storage(node), segment((offset - offset % 4).into()));
+}
+
+/// Reads from the start until nothing more arrives.
+fn consume(cluster: &TestCluster, node: u32) -> taffrail::Result<Vec<String>> {
+    let (mut reader, mut values) = (cluster.log(node).reader().topics(["t"]).open()?, Vec::new());
+    loop {
+        let records = reader.poll(3 * SECOND)?;
+        if records.is_empty() {
+            return Ok(values);
+        }
+        values.extend(records.iter().map(|record| record.value_str().unwrap().to_owned()));
+    }
+}
+
+/// Waits until every replica is in sync and returns all records.
+#[track_caller]
+fn assert_repaired(cluster: &TestCluster) {
+    let is_complete = |node| {
+        let records = cluster.log(node).partition("t", 0).and_then(|replica| wal::read_all(&replica));
+        records.is_ok_and(|records| records.into_iter().eq((0..).zip(values())))
+    };
+    cluster.run_until("all replicas are complete", || cluster.isr("t", 0) == [1, 2, 3] && (1..=3).all(is_complete));
+}
+
+#[test]
+fn local_and_remote_consumers_only_pause_at_a_corrupt_batch() {
+    // The base offset, length, leader epoch, magic byte, checksum and value.
+    for (position, is_local) in [7, 11, 15, 16, 18, 69].into_iter().zip([true, false].into_iter().cycle()) {
+        for base in [0, 8] {
+            let (cluster, [leader, follower, _]) = start(topic());
+            Damage::Flip(3 * BATCH_BYTES + position).apply(&cluster.storage(leader), segment(base));
+            assert_eq!(consume(&cluster, if is_local { leader } else { 0 }).unwrap(), values());
+            assert_ne!(cluster.leader("t", 0), leader);
+            let [repaired, healthy] =
+                [leader, follower].map(|node| cluster.storage(node).contents(segment(base)).unwrap());
+            assert_eq!(repaired, healthy[..4 * BATCH_BYTES]);
+            assert!(cluster.log(leader).recovery_problems().is_empty());
+        }
+    }
+}
+
+#[test]
+fn missing_data_is_found_at_open_and_restored_without_a_read() {
+    for policy in [CleanupPolicy::Delete, CleanupPolicy::Compact] {
+        let (cluster, [node, ..]) = start(topic().cleanup_policy(policy));
+        for damage in [Damage::Delete, Damage::Empty, Damage::Halve] {
+            for base in [0, 4, 8] {
+                cluster.stop(node);
+                damage.apply(&cluster.storage(node), segment(base));
+                cluster.restart(node);
+                let size = || cluster.log(node).partition("t", 0).map_or(0, |replica| replica.stats().bytes);
+                cluster.run_until("the data is restored", || size() == RECORDS * BATCH_BYTES as u64);
+                assert_repaired(&cluster);
+            }
+        }
+    }
+}
+
+#[test]
+fn missing_first_segment_is_found_without_the_manifest() {
+    let (cluster, [node, ..]) = start(topic().cleanup_policy(CleanupPolicy::Compact));
+    cluster.stop(node);
+    Damage::Delete.apply(&cluster.storage(node), segment(0));
+    Damage::Delete.apply(&cluster.storage(node), "/log/t-0/segments.taffrail");
+    cluster.restart(node);
+    assert_repaired(&cluster);
+}
+
+#[test]
+fn loss_on_the_only_eligible_leader_does_not_spread() {
+    for lost in [segment(0), segment(4), segment(8), "/log/t-0".to_owned()] {
+        let (cluster, [leader, second, third]) = start(topic().min_insync_replicas(1));
+        [second, third, leader].into_iter().for_each(|node| cluster.stop(node));
+        let storage = cluster.storage(leader);
+        files_in(&storage, &lost).iter().for_each(|path| storage.remove(path).unwrap());
+        drop(storage.remove_directory(lost.as_ref()));
+        cluster.restart(leader);
+        cluster.run_for(3 * SECOND);
+        [second, third].into_iter().for_each(|node| cluster.restart(node));
+        assert_repaired(&cluster);
+    }
+}
+
+#[test]
+fn replicas_that_are_all_corrupt_repair_each_other() {
+    for is_killed in [false, true] {
+        let (cluster, nodes) = start(topic());
+        // Each of the three batches survives on only one replica.
+        for (node, offsets) in nodes.into_iter().zip([[8, 9], [9, 10], [8, 10]]) {
+            if is_killed {
+                cluster.kill(node);
+            }
+            offsets.into_iter().for_each(|offset| corrupt(&cluster, node, offset));
+        }
+        if is_killed {
+            nodes.into_iter().for_each(|node| cluster.restart(node));
+        } else {
+            assert_eq!(consume(&cluster, 0).unwrap(), values());
+        }
+        assert_repaired(&cluster);
+        assert!(cluster.log(0).describe_cluster().unwrap().possible_loss.is_empty());
+    }
+}
+
+#[test]
+fn corrupt_last_batch_after_a_kill_is_not_mistaken_for_a_torn_write() {
+    for position in [7, 10, 69] {
+        let (cluster, [leader, second, third]) = start(topic());
+        [second, third].into_iter().for_each(|node| cluster.stop(node));
+        cluster.kill(leader);
+        Damage::Flip(3 * BATCH_BYTES + position).apply(&cluster.storage(leader), segment(8));
+        cluster.restart(leader);
+        cluster.run_for(12 * SECOND);
+        [second, third].into_iter().for_each(|node| cluster.restart(node));
+        assert_repaired(&cluster);
+    }
+}
+
+#[test]
+fn only_in_sync_replica_waits_for_a_source_and_keeps_its_newer_records() {
+    let (cluster, [leader, second, third]) = start(topic().min_insync_replicas(1));
+    [second, third].into_iter().for_each(|node| cluster.stop(node));
+    corrupt(&cluster, leader, 9);
+    assert_eq!(consume(&cluster, leader).unwrap(), values()[..9]);
+    cluster.log(0).producer().open().unwrap().send("t", Record::new("new")).unwrap().wait().unwrap();
+    cluster.restart(second);
+    assert_eq!(consume(&cluster, leader).unwrap(), [values(), vec!["new".to_owned()]].concat());
+}
+
+#[test]
+fn repair_survives_the_loss_of_its_source() {
+    let (cluster, [leader, second, third]) = start(topic());
+    [5, 7].into_iter().for_each(|offset| corrupt(&cluster, third, offset));
+    assert_eq!(replica(&cluster, third).verify().unwrap().len(), 2);
+    let copy = || cluster.storage(third).contents(segment(4) + ".cleaned").unwrap_or_default();
+    cluster.run_until("one batch is restored", || copy().len() > BATCH_BYTES);
+    [leader, second].into_iter().for_each(|node| cluster.kill(node));
+    cluster.wipe(leader);
+    cluster.run_for(20 * SECOND);
+    [leader, second].into_iter().for_each(|node| cluster.restart(node));
+    assert_repaired(&cluster);
+}
+
+#[test]
+fn power_loss_during_a_repair_loses_nothing() {
+    for operations in (0..60).step_by(4) {
+        let (cluster, [.., node]) = start(topic());
+        replica(&cluster, node).sync().unwrap();
+        corrupt(&cluster, node, 5);
+        replica(&cluster, node).verify().unwrap();
+        cluster.storage(node).crash_at(cluster.storage(node).operation_count() + operations);
+        cluster.run_for(SECOND / 10);
+        cluster.power_loss(node);
+        cluster.restart(node);
+        assert_repaired(&cluster);
+    }
+}
+
+#[test]
+fn batch_that_no_replica_has_is_reported_until_its_loss_is_acknowledged() {
+    let (cluster, nodes) = start(topic());
+    nodes.into_iter().for_each(|node| corrupt(&cluster, node, 5));
+    assert!(matches!(consume(&cluster, 0), Err(Error::Corrupt { offsets, .. }) if offsets == (Offset(5)..Offset(6))));
+    cluster.run_for(2 * SECOND);
+    let state = cluster.state("t", 0);
+    cluster.run_for(5 * SECOND);
+    assert_eq!(cluster.state("t", 0), state, "the leadership must not keep moving");
+    assert_eq!(cluster.log(1).recovery_problems().len(), 1);
+
+    replica(&cluster, 1).acknowledge_corruption().unwrap();
+    cluster
+        .run_until("the reports clear", || nodes.iter().all(|node| cluster.log(*node).recovery_problems().is_empty()));
+    assert_eq!(consume(&cluster, 0).unwrap(), [&values()[..5], &values()[6..]].concat());
+}
+
+#[test]
+fn offset_lookup_waits_for_the_repair() {
+    let (cluster, [leader, ..]) = start(topic());
+    corrupt(&cluster, leader, 5);
+    let mut reader =
+        cluster.log(0).reader().topics(["t"]).start_offset(StartOffset::Time(Timestamp(5))).open().unwrap();
+    assert_eq!(reader.poll(5 * SECOND).unwrap().iter().next().unwrap().offset(), Offset(5));
+    assert_ne!(cluster.leader("t", 0), leader);
+}
+
+#[test]
+fn compaction_starts_a_repair_and_then_resumes() {
+    let (cluster, [_, follower, _]) = start(topic().cleanup_policy(CleanupPolicy::Compact));
+    corrupt(&cluster, follower, 5);
+    assert!(matches!(cluster.log(follower).compact("t", 0), Err(Error::Corrupt { .. })));
+    cluster.run_for(SECOND);
+    cluster.log(follower).compact("t", 0).unwrap();
+    assert_repaired(&cluster);
+}
+
+#[test]
+fn coordinator_does_not_skip_a_corrupt_commit() {
+    const OFFSETS: &str = "__consumer_offsets";
+    let (cluster, _) = start(topic());
+    let open = || cluster.log(0).consumer("g").assign([("t", 0)]).open().unwrap();
+    open().commit_offsets([(("t", 0), Offset(7))]).unwrap();
+    let successor = cluster.followers(OFFSETS, 0)[0];
+    Damage::Flip(69).apply(&cluster.storage(successor), format!("/log/{OFFSETS}-0/{:020}.log", 0));
+    cluster.stop(cluster.leader(OFFSETS, 0));
+    assert_eq!(open().poll(10 * SECOND).unwrap().iter().next().unwrap().offset(), Offset(7));
+    assert_ne!(cluster.leader(OFFSETS, 0), successor);
+}
+
+#[test]
+fn aborted_records_stay_hidden_after_their_marker_is_restored() {
+    let (cluster, [leader, ..]) = start(topic());
+    let mut producer = cluster.log(0).transactional_producer("p").open().unwrap();
+    let transaction = producer.begin().unwrap();
+    for _ in 0..4 {
+        transaction.send("t", Record::new("no").timestamp(Timestamp(20))).unwrap().wait().unwrap();
+    }
+    transaction.abort().unwrap();
+    cluster.run_for(SECOND);
+    replica(&cluster, leader).roll().unwrap();
+    cluster.kill(leader);
+    Damage::Delete.apply(&cluster.storage(leader), segment(16));
+    cluster.restart(leader);
+    cluster.run_for(12 * SECOND);
+    cluster.log(0).elect_preferred_leaders().unwrap();
+    assert_eq!(consume(&cluster, leader).unwrap(), values());
+    assert_eq!((cluster.leader("t", 0), replica(&cluster, leader).last_stable_offset()), (leader, Offset(17)));
+}
+
+#[test]
+fn flipped_bit_in_any_other_file_loses_nothing_even_without_another_replica() {
+    let (cluster, [leader, second, third]) = start(topic().min_insync_replicas(1).index_interval_bytes(1));
+    [second, third, leader].into_iter().for_each(|node| cluster.stop(node));
+    for path in files_in(&cluster.storage(leader), "/log") {
+        let size = cluster.storage(leader).contents(&path).map_or(0, |bytes| bytes.len());
+        let step = match path.extension().and_then(|extension| extension.to_str()) {
+            Some("log") => continue,
+            None => 2,
+            Some("metadata" | "properties") => 10,
+            Some(_) => 23,
+        };
+        for position in (0..size).step_by(step).take(6) {
+            if cluster.storage(leader).contents(&path).is_some() {
+                Damage::Flip(position).apply(&cluster.storage(leader), &path);
+            }
+            cluster.restart(leader);
+            let is_committed = |replica: Partition| replica.high_watermark() == Offset(RECORDS);
+            cluster.run_until("the replica leads", || {
+                cluster.isr("t", 0) == [leader] && cluster.log(leader).partition("t", 0).is_ok_and(is_committed)
+            });
+            assert_eq!(cluster.values(leader, "t", 0), values(), "{} at {position}", path.display());
+            cluster.stop(leader);
+        }
+    }
+    assert!(cluster.log(0).describe_cluster().unwrap().possible_loss.is_empty());
+}

@@ -1,0 +1,203 @@
+//! Durable data that is corrupt or missing is reported, and takes only its own partition offline.
+
+use std::ops::Range;
+
+use taffrail::config::{CleanupPolicy, CorruptionPolicy, Durability, Retention};
+use taffrail::partition::TruncateMode;
+use taffrail::storage::{MemoryStorage, OperationKind};
+use taffrail::{Error, Log, Offset, Partition, PartitionConfig, ReadOptions, Record, TopicConfig};
+
+use crate::support::damage::{Damage, files_in};
+use crate::support::wal;
+
+const BATCH_BYTES: usize = 70;
+
+fn open(storage: &MemoryStorage, policy: CorruptionPolicy) -> Log {
+    Log::builder("data").storage(storage.shared()).background_threads(false).corruption_policy(policy).open().unwrap()
+}
+
+fn segment(base: u64) -> String {
+    format!("data/t-0/{base:020}.log")
+}
+
+/// Returns a log in which `t-0` has three segments of four batches, both after a kill and after a clean shutdown.
+fn stopped_logs(policy: CleanupPolicy) -> [MemoryStorage; 2] {
+    [true, false].map(|is_killed| {
+        let storage = MemoryStorage::new(1);
+        let log = open(&storage, CorruptionPolicy::Offline);
+        let config = TopicConfig::new().partitions(2).segment_bytes(280).retention(Retention::forever());
+        log.create_topic("t", config.cleanup_policy(policy)).unwrap();
+        for _ in 0..12 {
+            wal::append(&log.partition("t", 0).unwrap(), 1, "v");
+        }
+        if is_killed { storage.kill() } else { log.close().map(|()| storage).unwrap() }
+    })
+}
+
+fn reported(partition: &Partition) -> Vec<u64> {
+    partition.recovery().corrupt_ranges.iter().flat_map(|range| range.offsets.start.0..range.offsets.end.0).collect()
+}
+
+/// Checks the report of `lost` on each open, and that all other records are readable once it is acknowledged.
+#[track_caller]
+fn assert_offline_until_acknowledged(storage: &MemoryStorage, lost: Range<u64>) {
+    for should_acknowledge in [false, true] {
+        let log = open(storage, CorruptionPolicy::default());
+        let partition = log.partition("t", 0).unwrap();
+        assert_eq!((reported(&partition), log.recovery_problems().len()), (lost.clone().collect(), 1));
+        let error = wal::offsets(&partition).unwrap_err().to_string();
+        assert!(error.contains("t-0 is offline") && error.contains(&format!("offsets {lost:?}")), "{error}");
+        let send = |index| log.producer().open()?.send("t", Record::new("v").key("k").partition(index))?.wait();
+        assert!(matches!(send(0), Err(Error::PartitionOffline { .. })));
+        send(1).unwrap();
+        if should_acknowledge {
+            partition.acknowledge_corruption().unwrap();
+            assert!(!partition.is_offline() && log.recovery_problems().is_empty());
+        }
+        log.close().unwrap();
+    }
+    let log = open(storage, CorruptionPolicy::default());
+    let partition = log.partition("t", 0).unwrap();
+    assert!(partition.verify().unwrap().is_empty() && log.recovery_problems().is_empty());
+    assert!(wal::offsets(&partition).unwrap().into_iter().eq((0..lost.start).chain(lost.end..12)));
+    assert_eq!(wal::append(&partition, 1, "v"), Offset(12));
+}
+
+#[test]
+fn missing_offsets_are_named_at_open() {
+    for original in [CleanupPolicy::Delete, CleanupPolicy::Compact].into_iter().flat_map(stopped_logs) {
+        for (damage, kept) in [(Damage::Delete, 0), (Damage::Empty, 0), (Damage::Halve, 2)] {
+            for base in [0, 4, 8] {
+                let storage = original.snapshot();
+                damage.apply(&storage, segment(base));
+                assert_offline_until_acknowledged(&storage, base + kept..base + 4);
+            }
+        }
+    }
+}
+
+#[test]
+fn flipped_bit_after_a_crash_truncates_no_acknowledged_record() {
+    let [killed, _] = stopped_logs(CleanupPolicy::Delete);
+    for (index, offset) in (8..12).enumerate() {
+        for position in [3, 7, 10, 15, 16, 26, 68] {
+            let storage = killed.snapshot();
+            Damage::Flip(index * BATCH_BYTES + position).apply(&storage, segment(8));
+            assert_offline_until_acknowledged(&storage, offset..offset + 1);
+        }
+    }
+}
+
+#[test]
+fn restoring_the_file_clears_the_report() {
+    for (storage, base) in
+        [0, 4, 8].into_iter().flat_map(|base| stopped_logs(CleanupPolicy::Delete).map(|log| (log, base)))
+    {
+        let backup = storage.contents(segment(base)).unwrap();
+        Damage::Delete.apply(&storage, segment(base));
+        assert_eq!(open(&storage, CorruptionPolicy::Offline).recovery_problems().len(), 1);
+        storage.set_contents(segment(base), &backup).unwrap();
+        let log = open(&storage, CorruptionPolicy::Offline);
+        assert!(log.recovery_problems().is_empty(), "{:?}", log.recovery_problems());
+        assert_eq!(wal::offsets(&log.partition("t", 0).unwrap()).unwrap().len(), 12);
+    }
+}
+
+#[test]
+fn tolerated_missing_segment_is_not_mistaken_for_a_compacted_range() {
+    let [_, storage] = stopped_logs(CleanupPolicy::Compact);
+    Damage::Delete.apply(&storage, segment(4));
+    for _ in 0..2 {
+        let log = open(&storage, CorruptionPolicy::Tolerate);
+        let partition = log.partition("t", 0).unwrap();
+        assert!(matches!(log.compact("t", 0), Err(Error::Corrupt { .. })));
+        assert!(
+            matches!(wal::offsets(&partition), Err(Error::Corrupt { offsets, .. }) if offsets == (Offset(4)..Offset(8)))
+        );
+        assert_eq!(partition.read(Offset(8), ReadOptions::new()).unwrap().records().count(), 4);
+        wal::append(&partition, 1, "v");
+    }
+}
+
+#[test]
+fn open_reads_no_sealed_segment_but_verify_does() {
+    let [_, storage] = stopped_logs(CleanupPolicy::Delete);
+    Damage::Flip(68).apply(&storage, segment(4));
+    storage.record_history();
+    let log = open(&storage, CorruptionPolicy::Offline);
+    assert!(!storage.history().iter().any(|step| step.kind == OperationKind::Read && step.path.ends_with(segment(4))));
+    assert_eq!(log.partition("t", 0).unwrap().verify().unwrap().len(), 1);
+    log.close().unwrap();
+    assert_offline_until_acknowledged(&storage, 4..5);
+}
+
+#[test]
+fn damaged_manifest_and_checkpoints_cause_no_report() {
+    for original in stopped_logs(CleanupPolicy::Delete) {
+        for path in files_in(&original, "data") {
+            let name = path.to_str().unwrap();
+            if name.ends_with("segments.taffrail") || name.ends_with("-checkpoint") && !name.contains("metadata") {
+                for damage in [Damage::Delete, Damage::Empty, Damage::Halve]
+                    .into_iter()
+                    .chain((0..40).step_by(2).map(Damage::Flip))
+                {
+                    let storage = original.snapshot();
+                    damage.apply(&storage, &path);
+                    let log = open(&storage, CorruptionPolicy::Offline);
+                    assert!(log.recovery_problems().is_empty(), "{name}: {damage:?}");
+                    assert_eq!(wal::offsets(&log.partition("t", 0).unwrap()).unwrap().len(), 12, "{name}: {damage:?}");
+                }
+            }
+        }
+    }
+}
+
+#[test]
+fn crash_during_compaction_truncation_or_retention_causes_no_false_report() {
+    for durability in [Durability::Sync, Durability::Os] {
+        let config =
+            PartitionConfig::new().segment_bytes(140).durability(durability).cleanup_policy(CleanupPolicy::Compact);
+        let run = |storage: &MemoryStorage| {
+            let partition = wal::try_open(storage, wal::DIRECTORY, config.clone())?;
+            let append = || (0..5).try_for_each(|_| partition.append(&mut wal::batch(1, "v"))?.wait().map(drop));
+            append()?;
+            partition.truncate_to(Offset(1), TruncateMode::Force)?;
+            append()?;
+            partition.compact_all(wal::far_future())?;
+            append()?;
+            partition.advance_log_start_offset(Offset(7))?;
+            partition.close()
+        };
+        for operation in 0.. {
+            let storage = MemoryStorage::new(1);
+            storage.kill_at(operation);
+            if run(&storage).is_ok() {
+                break;
+            }
+            let killed = storage.kill();
+            for survivor in [killed.snapshot().crash(operation), killed] {
+                let first = wal::open(&survivor, config.clone());
+                let second = wal::open(&survivor.crash(operation), config.clone());
+                assert!(!first.is_offline() && !second.is_offline(), "{operation}: {:?}", second.recovery());
+            }
+        }
+    }
+}
+
+#[test]
+fn imported_segment_with_overflowing_offsets_is_split_even_across_a_crash() {
+    let offsets = [0, (1 << 31) + 5, (1 << 31) + 6, 1 << 33];
+    for operation in 0.. {
+        let storage = MemoryStorage::new(1);
+        let bytes = offsets.map(|offset| wal::leader_batch(offset, "v", 0)).concat();
+        storage.set_contents(format!("{}/{:020}.log", wal::DIRECTORY, 0), &bytes).unwrap();
+        storage.crash_at(storage.operation_count() + operation);
+        let has_opened = wal::try_open(&storage, wal::DIRECTORY, wal::config()).is_ok();
+        let partition = wal::open(&storage.crash(operation), wal::config());
+        assert_eq!((wal::offsets(&partition).unwrap(), partition.stats().segments), (offsets.to_vec(), 3));
+        assert!(partition.recovery().is_intact());
+        if has_opened {
+            break;
+        }
+    }
+}

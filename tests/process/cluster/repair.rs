@@ -1,0 +1,45 @@
+//! Damages the files of running and stopped nodes while producers write.
+
+use std::fs;
+use std::os::unix::fs::FileExt;
+
+use taffrail::Log;
+use taffrail::transport::InProcessNetwork;
+use taffrail::types::NodeId;
+
+use super::workload::{VOTER, Writers, assert_exactly_once, cluster_config, topic_config};
+use crate::support::{WATCHDOG, wait_until};
+
+#[test]
+fn replicas_restore_real_files_under_load() {
+    let (root, network) = (tempfile::tempdir().unwrap(), InProcessNetwork::new());
+    let directory = |id: NodeId| root.path().join(format!("node-{id}"));
+    let first_segment = |id, index: u32| directory(id).join(format!("input-{index}/{:020}.log", 0));
+    let open = |id| Log::builder(directory(id)).cluster(id, cluster_config(), network.join(id)).open().unwrap();
+    Log::format(directory(VOTER), VOTER, &cluster_config()).unwrap();
+    let [first, second, third] = [VOTER, NodeId(2), NodeId(3)].map(open);
+    first.wait_for_nodes(3, WATCHDOG).unwrap();
+    first.create_topic("input", topic_config()).unwrap();
+    let writers = Writers::start(&[&first, &second], "input");
+    let has_records = |index| third.partition("input", index).is_ok_and(|replica| replica.high_watermark().0 > 0);
+    wait_until("every partition has records", || (0..3).all(has_records));
+    third.partition("input", 1).unwrap().roll().unwrap();
+
+    third.close().unwrap();
+    fs::remove_file(first_segment(NodeId(3), 1)).unwrap();
+    fs::remove_dir_all(directory(NodeId(3)).join("input-2")).unwrap();
+    for (id, index) in [(VOTER, 0), (NodeId(2), 0), (VOTER, 1), (NodeId(2), 2)] {
+        let path = first_segment(id, index);
+        let flipped = fs::read(&path).unwrap()[62] ^ 1;
+        fs::File::options().write(true).open(path).unwrap().write_all_at(&[flipped], 62).unwrap();
+    }
+    let third = open(NodeId(3));
+    for (node, index) in [&first, &second, &third].into_iter().flat_map(|node| [0, 1, 2].map(|index| (node, index))) {
+        wait_until("the replica is valid", || {
+            let Ok(replica) = node.partition("input", index) else { return false };
+            replica.high_watermark().0 > 0 && replica.verify().is_ok_and(|corrupt| corrupt.is_empty())
+        });
+    }
+    writers.wait_for_progress();
+    assert_exactly_once(&third, "input", &writers.finish());
+}

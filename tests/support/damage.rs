@@ -1,0 +1,43 @@
+//! Ways to damage a file.
+
+use std::path::{Path, PathBuf};
+
+use taffrail::storage::{MemoryStorage, Storage};
+
+/// A change to a file that is made without the log's knowledge.
+#[derive(Clone, Copy, Debug)]
+pub enum Damage {
+    Delete,
+    Empty,
+    /// Keeps the first half.
+    Halve,
+    /// Flips the lowest bit at a byte position, which wraps around at the end of the file.
+    Flip(usize),
+}
+
+impl Damage {
+    pub fn apply(self, storage: &MemoryStorage, path: impl AsRef<Path>) {
+        let (path, bytes) = (path.as_ref(), storage.contents(&path).unwrap().to_vec());
+        match self {
+            Self::Delete => storage.remove(path).unwrap(),
+            Self::Empty => storage.set_contents(path, &[]).unwrap(),
+            Self::Halve => storage.set_contents(path, &bytes[..bytes.len() / 2]).unwrap(),
+            Self::Flip(_) if bytes.is_empty() => {}
+            Self::Flip(position) => storage.flip_bit(path, (position % bytes.len()) as u64, 0).unwrap(),
+        }
+    }
+}
+
+/// Returns the files in `directory` and its subdirectories.
+pub fn files_in(storage: &MemoryStorage, directory: &str) -> Vec<PathBuf> {
+    storage.paths().into_iter().filter(|path| path.starts_with(directory) && storage.contents(path).is_some()).collect()
+}
+
+/// Simulates a power loss at a time when all writes happen to have reached the disk.
+pub fn reboot(storage: &MemoryStorage) -> MemoryStorage {
+    for path in files_in(storage, "") {
+        storage.open(&path, 0).unwrap().sync().unwrap();
+        storage.sync_directory(path.parent().unwrap()).unwrap();
+    }
+    storage.crash(0)
+}
