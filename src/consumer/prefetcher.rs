@@ -140,7 +140,7 @@ impl Prefetcher {
         self.fetches.retain(|_, fetch| {
             let wanted = |state: &TopicPartitionState| fetch_query(state, self.max_partition_bytes);
             let accept = |state: &mut _, result| {
-                accept_fetch(state, result, self.limits.isolation, self.responses + 1, self.executor.now())
+                accept_fetch(state, result, self.limits.isolation, self.responses + 1, self.executor.now());
             };
             !fetch.complete(assignment, wanted, accept, &self.waker)
         });

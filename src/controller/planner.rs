@@ -47,7 +47,7 @@ pub(crate) fn plan_drain(image: &MetadataImage, node: NodeId) -> Result<Targets>
             planner.exchange(partition, node, replacement);
         }
     }
-    planner.balance(Role::Leader, |partition| partition.is_changed());
+    planner.balance(Role::Leader, PlannedPartition::is_changed);
     Ok(planner.finish())
 }
 

@@ -94,6 +94,10 @@ impl From<Vec<u8>> for Frame {
 
 impl fmt::Debug for Frame {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Frame").field("len", &self.len()).field("chunks", &self.chunks.len()).finish()
+        f.debug_struct("Frame")
+            .field("len", &self.len())
+            .field("chunks", &self.chunks.len())
+            .field("is_bulk", &self.is_bulk)
+            .finish()
     }
 }

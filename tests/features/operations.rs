@@ -56,11 +56,15 @@ fn new_controller_runs_the_unclean_election_and_keeps_its_report() {
     let fail_writes = move |operation: &Operation| {
         operation.path.starts_with(format!("{DIRECTORY}/t-{index}")).then_some(Fault::NoSpace)
     };
-    followers.iter().for_each(|id| cluster.storage(*id).fail_when(fail_writes));
+    for id in &followers {
+        cluster.storage(*id).fail_when(fail_writes);
+    }
     log.producer().open().unwrap().send("t", Record::new("lost").partition(index)).unwrap().wait().unwrap();
     cluster.kill(controller);
     cluster.run_for(MINUTE / 60);
-    followers.iter().for_each(|id| cluster.storage(*id).clear_faults());
+    for id in &followers {
+        cluster.storage(*id).clear_faults();
+    }
     cluster.wait_for_new_leader("t", index, controller);
     cluster.restart(controller);
     cluster.run_for(MINUTE / 10);

@@ -46,7 +46,7 @@ impl Reporter<'_> {
                 _ if previous.version() == 0 || old == node.status => continue,
                 (_, NodeStatus::Active) => trace::info(directory, || format!("node {id} is active")),
                 (_, NodeStatus::ShutDown) => {
-                    trace::info(directory, || format!("node {id} began a controlled shutdown"))
+                    trace::info(directory, || format!("node {id} began a controlled shutdown"));
                 }
                 (NodeStatus::Active, NodeStatus::Fenced) => {
                     trace::warn(directory, || {
@@ -123,7 +123,7 @@ impl Reporter<'_> {
 
     fn set_gauges(&self, image: &MetadataImage) {
         let set = |metric: &Metric, label, count: usize| {
-            metric.set(&[&self.node_label, label], metrics::to_f64(count as u64))
+            metric.set(&[&self.node_label, label], metrics::to_f64(count as u64));
         };
         for status in [NodeStatus::Active, NodeStatus::Fenced, NodeStatus::ShutDown] {
             set(

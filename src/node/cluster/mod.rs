@@ -147,14 +147,14 @@ impl ClusterMember {
             feed: Arc::clone(&feed),
             applied: state.applied,
         };
-        let loader = ReplicaLoader::new(Arc::clone(env), Arc::clone(log_manager), Arc::clone(replicas), state);
+        let replica_loader = ReplicaLoader::new(Arc::clone(env), Arc::clone(log_manager), Arc::clone(replicas), state);
         let publisher = Arc::new(MetadataPublisher::new(
             Arc::clone(env),
             Arc::clone(&connection),
             feed,
             Arc::clone(metadata),
             incarnation_id,
-            loader,
+            replica_loader,
         ));
         let lifecycle = Lifecycle::new(Arc::clone(env), Arc::clone(&connection), Arc::clone(&publisher), registration);
         let unclean = UncleanElections {

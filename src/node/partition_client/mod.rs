@@ -89,7 +89,7 @@ impl PartitionClient {
                     yield_now().await;
                 }
                 Err(error) if is_routing_error(&error) && !has_follower => {
-                    self.executor.sleep(backoff.next_delay()).await
+                    self.executor.sleep(backoff.next_delay()).await;
                 }
                 Err(error) => return vec![Err(error); queries.len()],
             }

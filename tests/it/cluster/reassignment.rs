@@ -65,7 +65,8 @@ fn has_directory(cluster: &TestCluster, node: u32) -> bool {
 
 #[track_caller]
 fn assert_rejected<T: std::fmt::Debug>(result: Result<T>, expected: &str) {
-    assert!(matches!(&result, Err(Error::InvalidReassignment { reason }) if reason.contains(expected)), "{result:?}");
+    let error = result.unwrap_err();
+    assert!(matches!(&error, Error::InvalidReassignment { reason } if reason.contains(expected)), "{error:?}");
 }
 
 #[test]

@@ -111,7 +111,9 @@ fn report_survives_restarts_until_its_latest_election_is_acknowledged() {
 fn election_of_the_last_known_leader_reports_its_offsets() {
     let cluster = with_unequal_replicas();
     cluster.wipe(3);
-    [3, 1, 2].into_iter().for_each(|id| start(&cluster, id));
+    for id in [3, 1, 2] {
+        start(&cluster, id);
+    }
     assert_eq!(lost_offsets(&cluster, 0), [(Some(1), Some(2))]);
 }
 
