@@ -1,0 +1,276 @@
+//! The clients that run on every node: a producer, a member of a consumer group and a pipeline worker.
+//!
+//! The producers write record ids to the input topic. The workers copy them to the output topic in transactions. The
+//! consumer group reads both topics.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::thread::{self, JoinHandle};
+use std::time::Duration;
+
+use taffrail::consumer::{ConsumerBuilder, ConsumerRecords, RebalanceContext, RebalanceListener};
+use taffrail::producer::TransactionalProducer;
+use taffrail::types::IsolationLevel::ReadCommitted;
+use taffrail::{Acks, Consumer, Error, Log, Record, Result, TopicPartition};
+
+use crate::history::{Event, Recorder};
+use crate::support::WATCHDOG;
+
+pub(crate) const INPUT: &str = "input";
+pub(crate) const OUTPUT: &str = "output";
+pub(crate) const PARTITIONS: u32 = 3;
+/// The id of the last record of each partition.
+pub(crate) const END: u64 = 0;
+const IDS_PER_PROCESS: u64 = 1_000_000_000;
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The settings that differ between processes.
+#[derive(Clone, Copy)]
+pub(crate) struct Options {
+    pub(crate) node: u32,
+    /// A number that no other process has.
+    pub(crate) process: u64,
+    pub(crate) acks: Acks,
+    pub(crate) send_interval: Duration,
+}
+
+/// The threads of one node's clients.
+pub(crate) struct Clients {
+    context: Arc<Context>,
+    producer: Option<JoinHandle<()>>,
+    consumers: Vec<JoinHandle<()>>,
+}
+
+struct Context {
+    log: Log,
+    recorder: Recorder,
+    options: Options,
+    next_id: AtomicU64,
+    is_producing: AtomicBool,
+    is_consuming: AtomicBool,
+}
+
+impl Clients {
+    pub(crate) fn start(log: &Log, recorder: &Recorder, options: Options) -> Self {
+        let context = Arc::new(Context {
+            log: log.clone(),
+            recorder: recorder.clone(),
+            options,
+            next_id: AtomicU64::new(options.process * IDS_PER_PROCESS + 1),
+            is_producing: AtomicBool::new(true),
+            is_consuming: AtomicBool::new(true),
+        });
+        let spawn = |name: &'static str, client: fn(&Context) -> Result<()>| {
+            let context = Arc::clone(&context);
+            thread::spawn(move || {
+                while let Err(error) = client(&context) {
+                    context.on_error(name, &error);
+                    if !context.is_consuming.load(Ordering::Relaxed) {
+                        break;
+                    }
+                    thread::sleep(POLL_INTERVAL);
+                }
+            })
+        };
+        let producer = Some(spawn("producer", Context::produce));
+        let consumers = vec![spawn("group member", Context::consume), spawn("pipeline", Context::copy)];
+        Self { context, producer, consumers }
+    }
+
+    /// Stops sending, and waits for the results of all records.
+    pub(crate) fn stop_producer(&mut self) {
+        self.context.is_producing.store(false, Ordering::Relaxed);
+        if let Some(thread) = self.producer.take() {
+            thread.join().unwrap();
+        }
+    }
+
+    pub(crate) fn stop(&mut self) {
+        self.stop_producer();
+        self.context.is_consuming.store(false, Ordering::Relaxed);
+        self.consumers.drain(..).for_each(|thread| thread.join().unwrap());
+    }
+
+    /// Appends [`END`] to each input partition. All producers must have stopped.
+    pub(crate) fn end_input(&self) {
+        let producer = self.context.log.producer().open().unwrap();
+        for partition in 0..PARTITIONS {
+            self.context.recorder.record(Event::Sending { partition, id: END });
+            producer.send(INPUT, Record::new(&format!("{END} 0")).partition(partition)).unwrap();
+        }
+        producer.close().unwrap();
+    }
+
+    /// Reads both topics up to [`END`].
+    pub(crate) fn read_everything(&self) {
+        let mut reader =
+            self.context.log.reader().topics([INPUT, OUTPUT]).isolation_level(ReadCommitted).open().unwrap();
+        let mut ended = 0;
+        while ended < 2 * PARTITIONS {
+            let records = reader.poll(WATCHDOG).unwrap();
+            assert!(!records.is_empty(), "the final read reached the end of only {ended} partitions");
+            let partition = partition_number(records.topic(), records.partition());
+            for (offset, id, transaction) in decode(&records) {
+                self.context.recorder.record(Event::FinalRead { partition, offset, id, transaction });
+                ended += u32::from(id == END);
+            }
+        }
+    }
+}
+
+impl Drop for Clients {
+    fn drop(&mut self) {
+        self.context.is_producing.store(false, Ordering::Relaxed);
+        self.context.is_consuming.store(false, Ordering::Relaxed);
+    }
+}
+
+impl Context {
+    fn new_id(&self) -> u64 {
+        self.next_id.fetch_add(1, Ordering::Relaxed)
+    }
+
+    fn on_error(&self, client: &str, error: &Error) {
+        self.recorder.note(format_args!("the {client} failed: {error}"));
+        self.recorder.record(Event::Failed);
+    }
+
+    /// Sends to each partition in turn, without waiting for earlier records.
+    fn produce(&self) -> Result<()> {
+        let producer = self.log.producer().acks(self.options.acks).open()?;
+        let mut pending = Vec::new();
+        for partition in (0..PARTITIONS).cycle() {
+            if self.is_producing.load(Ordering::Relaxed) {
+                let id = self.new_id();
+                self.recorder.record(Event::Sending { partition, id });
+                pending.push((id, producer.send(INPUT, Record::new(&format!("{id} 0")).partition(partition))?));
+            } else if pending.is_empty() {
+                break;
+            }
+            thread::sleep(self.options.send_interval);
+            pending.retain(|&(id, ref delivery)| {
+                match delivery.try_wait() {
+                    Some(Ok(metadata)) => {
+                        let (partition, offset) = (metadata.partition, metadata.offset.0);
+                        self.recorder.record(Event::Acknowledged { partition, offset, id });
+                    }
+                    Some(Err(error)) => self.on_error("delivery", &error),
+                    None => return true,
+                }
+                false
+            });
+        }
+        producer.close()
+    }
+
+    fn consumer(&self, group: &str) -> ConsumerBuilder {
+        self.log.consumer(group).isolation_level(ReadCommitted)
+    }
+
+    fn consume(&self) -> Result<()> {
+        let builder = self.consumer("readers").subscribe([INPUT, OUTPUT]);
+        let mut consumer = builder.rebalance_listener(self.recorder.clone()).open()?;
+        while self.is_consuming.load(Ordering::Relaxed) {
+            thread::sleep(POLL_INTERVAL);
+            if let Err(error) = self.poll_and_commit(&mut consumer) {
+                self.on_error("group member", &error);
+            }
+        }
+        consumer.close()
+    }
+
+    fn poll_and_commit(&self, consumer: &mut Consumer) -> Result<()> {
+        for _ in 0..2 * PARTITIONS {
+            let records = consumer.try_poll()?;
+            for (offset, id, _) in decode(&records) {
+                let partition = partition_number(records.topic(), records.partition());
+                self.recorder.record(Event::Polled { partition, offset, id });
+            }
+        }
+        if !consumer.assignment().is_empty() {
+            consumer.commit()?;
+        }
+        self.recorder.record(Event::OffsetsCommitted);
+        Ok(())
+    }
+
+    fn copy(&self) -> Result<()> {
+        let mut producer = self.log.transactional_producer(format!("pipeline-{}", self.options.node)).open()?;
+        let mut consumer = self.consumer("pipeline").subscribe([INPUT]).open()?;
+        while self.is_consuming.load(Ordering::Relaxed) {
+            thread::sleep(POLL_INTERVAL);
+            let records = consumer.try_poll()?;
+            if !records.is_empty() {
+                if fastrand::u8(..5) == 0 {
+                    self.transact(&mut producer, &mut consumer, &records, false)?;
+                    consumer.seek_to_committed((INPUT, records.partition()))?;
+                } else {
+                    self.transact(&mut producer, &mut consumer, &records, true)?;
+                }
+            }
+            self.recorder.record(Event::Processed);
+        }
+        consumer.close()?;
+        producer.close()
+    }
+
+    /// Writes the records and the consumer's offsets in one transaction, and commits or aborts it.
+    fn transact(
+        &self,
+        producer: &mut TransactionalProducer,
+        consumer: &mut Consumer,
+        records: &ConsumerRecords,
+        commits: bool,
+    ) -> Result<()> {
+        let (open, transaction) = (producer.begin()?, self.new_id());
+        let mut deliveries = Vec::new();
+        for (_, id, _) in decode(records) {
+            let value = format!("{id} {transaction}");
+            deliveries.push(open.send(OUTPUT, Record::new(&value).partition(records.partition()))?);
+        }
+        open.send_offsets(consumer.transaction_offsets())?;
+        if !commits {
+            // An abort would discard the records that have not been written.
+            deliveries.pop().unwrap().wait()?;
+            self.recorder.record(Event::Aborted { transaction });
+            return open.abort();
+        }
+        self.recorder.record(Event::Committing { transaction, records: deliveries.len() });
+        let result = open.commit();
+        match result {
+            Ok(()) => self.recorder.record(Event::Committed { transaction }),
+            Err(Error::CommitOutcomeUnknown { .. }) => {}
+            Err(_) => self.recorder.record(Event::Aborted { transaction }),
+        }
+        result
+    }
+}
+
+impl RebalanceListener for Recorder {
+    fn on_partitions_assigned(&mut self, _: &mut RebalanceContext<'_>, partitions: &[TopicPartition]) -> Result<()> {
+        for name in partitions {
+            self.record(Event::Assigned { partition: partition_number(&name.topic, name.partition) });
+        }
+        Ok(())
+    }
+
+    fn on_partitions_revoked(&mut self, _: &mut RebalanceContext<'_>, partitions: &[TopicPartition]) -> Result<()> {
+        for name in partitions {
+            self.record(Event::Revoked { partition: partition_number(&name.topic, name.partition) });
+        }
+        Ok(())
+    }
+}
+
+/// Returns the number that identifies a partition in the history.
+fn partition_number(topic: &str, partition: u32) -> u32 {
+    if topic == INPUT { partition } else { PARTITIONS + partition }
+}
+
+/// Returns the offset, id and transaction of each record.
+fn decode(records: &ConsumerRecords) -> impl Iterator<Item = (u64, u64, u64)> {
+    records.iter().map(|record| {
+        let (id, transaction) = record.value_str().unwrap().split_once(' ').unwrap();
+        (record.offset().0, id.parse().unwrap(), transaction.parse().unwrap())
+    })
+}

@@ -1,0 +1,253 @@
+//! Starts, stops and connects the nodes, and waits for their clients to make progress.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+use std::{fs, thread};
+
+use rustix::process::Signal;
+use taffrail::config::Durability;
+use taffrail::types::NodeId;
+use taffrail::{Acks, Log, TopicConfig};
+use tempfile::TempDir;
+
+use crate::checker::{self, Report};
+use crate::clients::{Clients, END, INPUT, OUTPUT, Options, PARTITIONS};
+use crate::history::{Event, History};
+use crate::node::{self, CHECK_INTERVAL, CLIENT, NODES, NodeProcess, SERVERS};
+use crate::proxy::{Link, Proxy};
+use crate::support::WATCHDOG;
+
+pub(crate) const TOPICS: [&str; 4] = [INPUT, OUTPUT, "__consumer_offsets", "__transaction_state"];
+const HISTORY_FILE: &str = "history.txt";
+
+/// Lets only one cluster run at a time, so that tests do not lengthen each other's pauses.
+static RUNNING: Mutex<()> = Mutex::new(());
+
+pub(crate) struct Cluster {
+    pub(crate) history: History,
+    /// The log of [`CLIENT`].
+    log: Log,
+    clients: Option<Clients>,
+    processes: BTreeMap<u32, NodeProcess>,
+    started_processes: u64,
+    /// The proxies by source and destination.
+    proxies: BTreeMap<(u32, u32), Proxy>,
+    root: TempDir,
+    _running: MutexGuard<'static, ()>,
+}
+
+impl Cluster {
+    pub(crate) fn start(acks: Acks) -> Self {
+        let running = RUNNING.lock().unwrap_or_else(PoisonError::into_inner);
+        let root = TempDir::with_prefix("taffrail-chaos-").unwrap();
+        let history = History::create(&root.path().join(HISTORY_FILE), CLIENT);
+        let proxies: BTreeMap<_, _> =
+            NODES.into_iter().flat_map(|from| NODES.map(|to| ((from, to), Proxy::start()))).collect();
+        let (log, port) = node::open(root.path(), CLIENT, &NODES.map(|to| proxies[&(CLIENT, to)].port()));
+        let mut cluster = Self {
+            history,
+            log,
+            clients: None,
+            processes: BTreeMap::new(),
+            started_processes: 0,
+            proxies,
+            root,
+            _running: running,
+        };
+        cluster.set_port(CLIENT, Some(port));
+        for node in SERVERS {
+            Log::format(cluster.directory(node), NodeId(node), &node::cluster_config()).unwrap();
+            cluster.spawn(node);
+        }
+        cluster.log.wait_for_nodes(4, WATCHDOG).unwrap();
+        let config = TopicConfig::new().partitions(PARTITIONS).replication_factor(3).segment_bytes(32 << 10);
+        cluster.log.create_topic(INPUT, config.clone()).unwrap();
+        cluster.log.create_topic(OUTPUT, config.durability(Durability::Sync)).unwrap();
+        let options = Options { node: CLIENT, process: 0, acks, send_interval: Duration::from_millis(50) };
+        cluster.clients = Some(Clients::start(&cluster.log, cluster.history.recorder(), options));
+        cluster.wait_for_clients();
+        cluster.wait_for_recovery();
+        cluster
+    }
+
+    /// Lets the consumers finish, reads all records and checks the history.
+    pub(crate) fn finish(&mut self) -> Report {
+        let (mut clients, started) = (self.clients.take().unwrap(), Instant::now());
+        clients.stop_producer();
+        for node in SERVERS {
+            self.command(node, "stop-producer");
+        }
+        clients.end_input();
+        for number in 0..2 * PARTITIONS {
+            let is_end = |_, event| matches!(event, Event::Polled { partition, id: END, .. } if partition == number);
+            self.wait_for_event(&format!("the group reaches the end of partition {number}"), started, is_end);
+        }
+        clients.stop();
+        for node in SERVERS {
+            self.command(node, "stop-clients");
+        }
+        clients.read_everything();
+        self.history.recorder().record(Event::CommandFinished);
+        let is_last = |node, event| (node, event) == (CLIENT, Event::CommandFinished);
+        self.wait_for_event("the history is complete", started, is_last);
+        assert_eq!(self.log.describe_cluster().unwrap().possible_loss, []);
+        checker::check(&self.history.events())
+    }
+
+    pub(crate) fn directory(&self, node: u32) -> PathBuf {
+        node::directory(self.root.path(), node)
+    }
+
+    pub(crate) fn controller(&self) -> u32 {
+        self.log.describe_cluster().unwrap().controller.0
+    }
+
+    pub(crate) fn spawn(&mut self, node: u32) {
+        self.history.recorder().note(format_args!("starting node {node}"));
+        self.started_processes += 1;
+        let (ports, started) = (NODES.map(|to| self.proxies[&(node, to)].port()), Instant::now());
+        let process = NodeProcess::spawn(self.root.path(), node, self.started_processes, &ports, &self.history);
+        self.processes.insert(node, process);
+        let mut listening_port = None;
+        self.wait_for_event(&format!("node {node} listens"), started, |_, event| {
+            if let Event::Listening { port } = event {
+                listening_port = Some(port);
+            }
+            listening_port.is_some()
+        });
+        self.set_port(node, listening_port);
+    }
+
+    pub(crate) fn kill(&mut self, nodes: &[u32]) {
+        for &node in nodes {
+            self.set_port(node, None);
+            self.signal(node, Signal::KILL);
+        }
+        self.processes.retain(|node, _| !nodes.contains(node));
+    }
+
+    pub(crate) fn signal(&self, node: u32, signal: Signal) {
+        self.history.recorder().note(format_args!("sending {signal:?} to node {node}"));
+        self.processes[&node].signal(signal);
+    }
+
+    /// Runs a command in a child process and waits for it to finish.
+    pub(crate) fn command(&mut self, node: u32, command: &str) {
+        self.history.recorder().note(format_args!("sending `{command}` to node {node}"));
+        let started = Instant::now();
+        self.processes.get_mut(&node).unwrap().send(command);
+        let is_finished = |_, event| event == Event::CommandFinished;
+        self.wait_for_event(&format!("node {node} finishes `{command}`"), started, is_finished);
+    }
+
+    /// Changes the links for whose source and destination `is_selected` returns `true`.
+    pub(crate) fn set_links(&self, link: Link, is_selected: impl Fn(u32, u32) -> bool) {
+        let links: Vec<_> = self.proxies.keys().filter(|&&(from, to)| from != to && is_selected(from, to)).collect();
+        self.history.recorder().note(format_args!("setting links to {link:?}: {links:?}"));
+        for key in links {
+            self.proxies[key].set_link(link);
+        }
+    }
+
+    fn set_port(&self, node: u32, port: Option<u16>) {
+        for from in NODES {
+            self.proxies[&(from, node)].set_destination(port);
+        }
+    }
+
+    /// Waits until every input partition has acknowledged a new record from each of `nodes`.
+    pub(crate) fn wait_for_writes(&mut self, nodes: &[u32]) {
+        let (mut sent, mut written) = (BTreeSet::new(), BTreeSet::new());
+        self.wait_for_event(&format!("nodes {nodes:?} can write to all partitions"), Instant::now(), |node, event| {
+            match event {
+                Event::Sending { id, .. } if nodes.contains(&node) => sent.insert(id),
+                Event::Acknowledged { partition, id, .. } if sent.contains(&id) => written.insert((node, partition)),
+                _ => false,
+            };
+            written.len() == nodes.len() * PARTITIONS as usize
+        });
+    }
+
+    /// Waits until each group member and pipeline worker has started and finished a new iteration without an error.
+    pub(crate) fn wait_for_clients(&mut self) {
+        let started = Instant::now();
+        for expected in NODES.into_iter().flat_map(|node| [(node, Event::OffsetsCommitted), (node, Event::Processed)]) {
+            let mut count = 0;
+            self.wait_for_event(&format!("{expected:?} occurs twice"), started, |node, event| {
+                count += u32::from((node, event) == expected);
+                count == 2
+            });
+        }
+    }
+
+    /// Waits until all kinds of clients work and the cluster can tolerate another fault, and spreads the leaders.
+    pub(crate) fn wait_for_recovery(&mut self) {
+        let started = Instant::now();
+        self.wait_for_replicas();
+        self.wait_for_event("the group reads", started, |_, event| matches!(event, Event::Polled { .. }));
+        self.wait_for_event("a transaction commits", started, |_, event| matches!(event, Event::Committed { .. }));
+    }
+
+    /// Waits until all replicas and voters are in sync, and moves the leaders to their preferred nodes.
+    pub(crate) fn wait_for_replicas(&mut self) {
+        self.wait_for_writes(&NODES);
+        let log = self.log.clone();
+        let is_healthy = || {
+            let description = log.describe_cluster().unwrap();
+            description.nodes.iter().all(|node| node.is_active)
+                && description.under_replicated.is_empty()
+                && description.quorum.voters.len() == SERVERS.len()
+                && description.quorum.learners.is_empty()
+        };
+        // The election also brings the local metadata up to date.
+        let is_ready = |_: &History| is_healthy() && log.elect_preferred_leaders().is_ok() && is_healthy();
+        self.wait_until("all replicas and voters are in sync", is_ready);
+    }
+
+    /// Passes each event from the time `since` to `is_awaited`, with its node, until that returns `true`.
+    fn wait_for_event(&mut self, description: &str, since: Instant, mut is_awaited: impl FnMut(u32, Event) -> bool) {
+        let mut seen = 0;
+        self.wait_until(description, |history| {
+            let entries = history.since(since);
+            entries[std::mem::replace(&mut seen, entries.len())..]
+                .iter()
+                .any(|entry| is_awaited(entry.node, entry.event))
+        });
+    }
+
+    fn wait_until(&mut self, description: &str, mut condition: impl FnMut(&History) -> bool) {
+        let started = Instant::now();
+        while !condition(&self.history) {
+            assert!(started.elapsed() < WATCHDOG, "timed out waiting until {description}");
+            for (node, process) in &mut self.processes {
+                assert_eq!(process.exit_status(), None, "node {node} has exited");
+            }
+            thread::sleep(CHECK_INTERVAL);
+        }
+    }
+
+    fn print_diagnostics(&self) {
+        let history = fs::read_to_string(self.root.path().join(HISTORY_FILE)).unwrap_or_default();
+        let notes: Vec<_> =
+            history.lines().filter(|line| line.contains(" # ") && !line.contains("# opened partition")).collect();
+        println!("{}", notes[notes.len().saturating_sub(40)..].join("\n"));
+        println!("{:?}", self.log.describe_cluster());
+        for topic in TOPICS {
+            println!("{topic}: {:?}", self.log.partition_states(topic));
+        }
+        println!("{HISTORY_FILE} and the nodes' directories are in {}", self.root.path().display());
+    }
+}
+
+impl Drop for Cluster {
+    fn drop(&mut self) {
+        if thread::panicking() {
+            self.processes.clear();
+            self.root.disable_cleanup(true);
+            self.print_diagnostics();
+        }
+        drop(self.log.clone().close());
+    }
+}

@@ -1,0 +1,209 @@
+//! The faults, and the order in which they are injected.
+
+use std::fs::{self, File};
+use std::os::unix::fs::FileExt as _;
+use std::time::Instant;
+use std::{fmt, thread};
+
+use fastrand::Rng;
+use rustix::process::Signal;
+
+use crate::clients::PARTITIONS;
+use crate::cluster::{Cluster, TOPICS};
+use crate::history::Event;
+use crate::node::{CLIENT, NODES, SERVERS, SESSION_TIMEOUT};
+use crate::proxy::Link;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Fault {
+    /// `SIGKILL`, followed by a restart.
+    Kill,
+    /// `SIGSTOP`, followed by `SIGCONT`.
+    Stop,
+    /// A node can neither send nor receive.
+    Isolate,
+    /// A node can send, but not receive.
+    BlockInbound,
+    /// A node can receive, but not send.
+    BlockOutbound,
+    /// A node is killed, and restarts with an empty directory.
+    Wipe,
+    /// One bit of a segment changes, while its node is running or down.
+    FlipBit,
+    /// Each node in turn is closed and restarted. No client may see an error.
+    RollingRestart,
+    /// Two nodes lose their link in one or both directions, but still reach the others.
+    CutLink,
+    KillAll,
+}
+
+impl Fault {
+    const ALL: [Self; 10] = [
+        Self::Kill,
+        Self::Stop,
+        Self::Isolate,
+        Self::BlockInbound,
+        Self::BlockOutbound,
+        Self::Wipe,
+        Self::FlipBit,
+        Self::RollingRestart,
+        Self::CutLink,
+        Self::KillAll,
+    ];
+
+    /// Returns `true` if the fault affects one node at a time.
+    pub(crate) fn is_single_failure(self) -> bool {
+        !matches!(self, Self::CutLink | Self::KillAll)
+    }
+
+    fn has_target(self) -> bool {
+        !matches!(self, Self::RollingRestart | Self::KillAll)
+    }
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Round {
+    pub(crate) fault: Fault,
+    pub(crate) targets_controller: bool,
+    /// Whether the fault ends at a random time, instead of after the failover.
+    pub(crate) is_brief: bool,
+    pub(crate) seed: u64,
+}
+
+/// Returns endless cycles that inject each fault once. A fault targets the active controller in every other cycle.
+pub(crate) fn schedule(seed: u64) -> impl Iterator<Item = Round> {
+    let (mut rng, mut faults) = (Rng::with_seed(seed), Fault::ALL.to_vec());
+    if let Ok(name) = std::env::var("CHAOS_FAULT") {
+        faults.retain(|fault| format!("{fault:?}") == name);
+        assert!(!faults.is_empty(), "CHAOS_FAULT must be one of {:?}", Fault::ALL);
+    }
+    (0_u64..).flat_map(move |cycle| {
+        rng.shuffle(&mut faults);
+        let rounds = faults.iter().map(|&fault| Round {
+            fault,
+            targets_controller: fault.has_target() && (cycle + fault as u64) % 2 == seed % 2,
+            is_brief: fault.has_target() && cycle % 3 == 2,
+            seed: rng.u64(..),
+        });
+        rounds.collect::<Vec<_>>()
+    })
+}
+
+impl Round {
+    /// Injects the fault, ends it, and waits until the cluster has recovered.
+    pub(crate) fn run(&self, cluster: &mut Cluster) {
+        let (rng, controller, mut servers) = (&mut Rng::with_seed(self.seed), cluster.controller(), SERVERS);
+        rng.shuffle(&mut servers);
+        let target = servers.into_iter().find(|node| (*node == controller) == self.targets_controller).unwrap();
+        let broken = if rng.bool() { Link::Stalled } else { Link::Rejecting };
+        match self.fault {
+            Fault::Kill | Fault::Wipe => {
+                cluster.kill(&[target]);
+                if self.fault == Fault::Wipe {
+                    fs::remove_dir_all(cluster.directory(target)).unwrap();
+                }
+                self.wait_during_fault(cluster, target, rng);
+                cluster.spawn(target);
+            }
+            Fault::Stop => {
+                cluster.signal(target, Signal::STOP);
+                self.wait_during_fault(cluster, target, rng);
+                cluster.signal(target, Signal::CONT);
+            }
+            Fault::Isolate | Fault::BlockInbound | Fault::BlockOutbound => {
+                let (inbound, outbound) = (self.fault != Fault::BlockOutbound, self.fault != Fault::BlockInbound);
+                cluster.set_links(broken, |from, to| (inbound && to == target) || (outbound && from == target));
+                cluster.history.recorder().record(Event::Isolated { node: target });
+                self.wait_during_fault(cluster, target, rng);
+                cluster.history.recorder().record(Event::Reconnected);
+                cluster.set_links(Link::Up, |_, _| true);
+            }
+            Fault::FlipBit => self.corrupt_replica(cluster, target, rng),
+            Fault::RollingRestart => restart_gracefully(cluster, servers),
+            Fault::CutLink => {
+                let (peer, is_two_way) = (servers.into_iter().rfind(|node| *node != target).unwrap(), rng.bool());
+                cluster.set_links(broken, |from, to| {
+                    (from, to) == (target, peer) || (is_two_way && (to, from) == (target, peer))
+                });
+                thread::sleep(SESSION_TIMEOUT.mul_f64(if self.is_brief { rng.f64() } else { 2.0 + rng.f64() }));
+                cluster.set_links(Link::Up, |_, _| true);
+            }
+            Fault::KillAll => {
+                cluster.kill(&servers);
+                for node in servers {
+                    cluster.spawn(node);
+                }
+            }
+        }
+        cluster.wait_for_recovery();
+    }
+
+    fn wait_during_fault(&self, cluster: &mut Cluster, target: u32, rng: &mut Rng) {
+        if self.is_brief {
+            thread::sleep(SESSION_TIMEOUT.mul_f64(1.5 * rng.f64()));
+            return;
+        }
+        cluster.wait_for_writes(&NODES.into_iter().filter(|node| *node != target).collect::<Vec<_>>());
+        if rng.u8(..5) == 0 {
+            // Let the groups remove the target's members, which then return with outdated assignments.
+            thread::sleep(3 * SESSION_TIMEOUT);
+        }
+    }
+
+    /// Flips a bit and waits for the repair. Otherwise, later rounds could destroy the other copies of the batch.
+    fn corrupt_replica(&self, cluster: &mut Cluster, target: u32, rng: &mut Rng) {
+        let restarts = rng.bool();
+        if restarts {
+            cluster.kill(&[target]);
+        }
+        let (topic, partition) = loop {
+            let (topic, partition) = (rng.choice(TOPICS).unwrap(), rng.u32(..PARTITIONS));
+            if flip_bit(cluster, target, &format!("{topic}-{partition}"), rng).is_some() {
+                break (topic, partition);
+            }
+        };
+        if restarts {
+            self.wait_during_fault(cluster, target, rng);
+            cluster.spawn(target);
+        }
+        cluster.wait_for_writes(&[CLIENT]);
+        cluster.command(target, &format!("wait-until-intact {topic} {partition}"));
+    }
+}
+
+impl fmt::Display for Round {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let target = if self.targets_controller { ", controller" } else { "" };
+        write!(f, "{:?}{target}{}", self.fault, if self.is_brief { ", brief" } else { "" })
+    }
+}
+
+/// Flips a random bit in a random segment of a replica. Returns `None` if that segment is empty or was just deleted.
+fn flip_bit(cluster: &Cluster, node: u32, partition: &str, rng: &mut Rng) -> Option<()> {
+    let paths = fs::read_dir(cluster.directory(node).join(partition)).unwrap().map(|entry| entry.unwrap().path());
+    let mut segments: Vec<_> = paths.filter(|path| path.extension().is_some_and(|suffix| suffix == "log")).collect();
+    segments.sort();
+    let path = rng.choice(segments)?;
+    let (file, bytes) = (File::options().write(true).open(&path).ok()?, fs::read(&path).ok()?);
+    // The file may end with a zero-filled preallocation.
+    let (position, bit) = (rng.usize(..=bytes.iter().rposition(|byte| *byte != 0)?), rng.u8(..8));
+    cluster.history.recorder().note(format_args!("flipping bit {bit} of byte {position} in {}", path.display()));
+    file.write_all_at(&[bytes[position] ^ (1 << bit)], position as u64).unwrap();
+    Some(())
+}
+
+fn restart_gracefully(cluster: &mut Cluster, servers: [u32; 3]) {
+    // Clients may still have to report errors from the previous round.
+    cluster.wait_for_clients();
+    let started = Instant::now();
+    for node in servers {
+        cluster.command(node, "stop-clients");
+        cluster.command(node, "close");
+        cluster.kill(&[node]);
+        cluster.spawn(node);
+        cluster.wait_for_replicas();
+    }
+    cluster.wait_for_clients();
+    let failure = cluster.history.since(started).into_iter().find(|entry| entry.event == Event::Failed);
+    assert_eq!(failure.map(|entry| entry.node), None, "a client on this node saw an error during a rolling restart");
+}

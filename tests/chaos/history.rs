@@ -1,0 +1,146 @@
+//! The operations of all clients and their results.
+//!
+//! All processes write lines to one pipe. Short writes to a pipe are atomic, so the lines are in real-time order, and
+//! a killed process leaves no partial line. Lines that are not events only go to the history file.
+
+use std::fmt::Display;
+use std::fs::File;
+use std::io::{self, BufRead as _, BufReader, PipeWriter, Write as _};
+use std::os::fd::AsFd as _;
+use std::path::Path;
+use std::sync::{Arc, Mutex};
+use std::time::Instant;
+
+/// The size of the largest write that POSIX requires to be atomic.
+const MAX_LINE_BYTES: usize = 512;
+
+macro_rules! events {
+    ($($(#[$doc:meta])* $name:ident $({ $($field:ident: $type:ty),* })?,)*) => {
+        /// Something that a client did or observed. The numbers of the output partitions follow those of the input
+        /// partitions. Ids of records and transactions are unique across processes.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+        pub(crate) enum Event {
+            $($(#[$doc])* $name $({ $($field: $type),* })?,)*
+        }
+
+        impl Event {
+            /// Parses the `Debug` format.
+            fn parse(text: &str) -> Option<Self> {
+                let mut numbers = text.split(|c: char| !c.is_ascii_digit()).filter(|number| !number.is_empty());
+                match text.split(' ').next()? {
+                    $(stringify!($name) => Some(Self::$name $({ $($field: numbers.next()?.parse().ok()?),* })?),)*
+                    _ => None,
+                }
+            }
+        }
+    };
+}
+
+events! {
+    /// A node's process has started.
+    Listening { port: u16 },
+    /// The producer is about to send a record.
+    Sending { partition: u32, id: u64 },
+    Acknowledged { partition: u32, offset: u64, id: u64 },
+    Assigned { partition: u32 },
+    Revoked { partition: u32 },
+    Polled { partition: u32, offset: u64, id: u64 },
+    /// The group member has committed its positions.
+    OffsetsCommitted,
+    /// The pipeline worker is about to commit a transaction.
+    Committing { transaction: u64, records: usize },
+    Committed { transaction: u64 },
+    Aborted { transaction: u64 },
+    /// The pipeline worker has polled and processed any records without an error.
+    Processed,
+    /// The reader at the end of the test has received a record. `transaction` is 0 in the input.
+    FinalRead { partition: u32, offset: u64, id: u64, transaction: u64 },
+    /// A client has received an error.
+    Failed,
+    /// The node cannot complete a round trip to any other node until it is `Reconnected`.
+    Isolated { node: u32 },
+    Reconnected,
+    /// The node has finished a command from the test.
+    CommandFinished,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Entry {
+    pub(crate) time: Instant,
+    pub(crate) node: u32,
+    pub(crate) event: Event,
+}
+
+/// Adds the events of one node to the history.
+#[derive(Clone)]
+pub(crate) struct Recorder {
+    node: u32,
+    pipe: Arc<PipeWriter>,
+}
+
+impl Recorder {
+    /// Returns the recorder of a child process, whose standard error is the pipe.
+    pub(crate) fn in_child(node: u32) -> Self {
+        Self { node, pipe: Arc::new(io::stderr().as_fd().try_clone_to_owned().unwrap().into()) }
+    }
+
+    pub(crate) fn record(&self, event: Event) {
+        self.write(format_args!("{event:?}"));
+    }
+
+    /// Adds a comment to the history file.
+    pub(crate) fn note(&self, text: impl Display) {
+        self.write(format_args!("# {text}"));
+    }
+
+    fn write(&self, text: impl Display) {
+        let mut line = format!("{} {text}", self.node).replace('\n', " ");
+        line.truncate(line.floor_char_boundary(MAX_LINE_BYTES - 1));
+        line.push('\n');
+        // This fails only if the test process has exited.
+        drop((&*self.pipe).write_all(line.as_bytes()));
+    }
+}
+
+/// Collects the events of all nodes.
+pub(crate) struct History {
+    recorder: Recorder,
+    entries: Arc<Mutex<Vec<Entry>>>,
+}
+
+impl History {
+    pub(crate) fn create(path: &Path, node: u32) -> Self {
+        let ((reader, writer), mut file) = (io::pipe().unwrap(), File::create(path).unwrap());
+        let history = Self { recorder: Recorder { node, pipe: Arc::new(writer) }, entries: Arc::default() };
+        let (entries, started) = (Arc::clone(&history.entries), Instant::now());
+        std::thread::spawn(move || {
+            for line in BufReader::new(reader).lines().map(Result::unwrap) {
+                file.write_all(format!("{:.3} {line}\n", started.elapsed().as_secs_f64()).as_bytes()).unwrap();
+                if let Some((node, text)) = line.split_once(' ')
+                    && let (Ok(node), Some(event)) = (node.parse(), Event::parse(text))
+                {
+                    entries.lock().unwrap().push(Entry { time: Instant::now(), node, event });
+                }
+            }
+        });
+        history
+    }
+
+    pub(crate) fn recorder(&self) -> &Recorder {
+        &self.recorder
+    }
+
+    pub(crate) fn pipe(&self) -> PipeWriter {
+        self.recorder.pipe.try_clone().unwrap()
+    }
+
+    pub(crate) fn since(&self, time: Instant) -> Vec<Entry> {
+        let entries = self.entries.lock().unwrap();
+        entries[entries.partition_point(|entry| entry.time < time)..].to_vec()
+    }
+
+    /// Returns each event with its node.
+    pub(crate) fn events(&self) -> Vec<(u32, Event)> {
+        self.entries.lock().unwrap().iter().map(|entry| (entry.node, entry.event)).collect()
+    }
+}

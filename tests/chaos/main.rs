@@ -1,0 +1,81 @@
+//! Injects faults into a cluster of real processes, which use real files and communicate over TCP.
+//!
+//! Nodes 1 to 3 are child processes that hold the replicas and are the voters. Node 0 is client-only, runs in the test
+//! process and never fails. Every node runs an idempotent producer, a member of a consumer group and a worker of an
+//! exactly-once pipeline. Each round injects one fault and waits until the cluster has recovered. At the end, the
+//! checker compares the history of the clients with the records that a new reader receives.
+//!
+//! ```text
+//! cargo test --features raft,tcp,tracing --test chaos -- --nocapture
+//! ```
+//!
+//! | Variable | Meaning |
+//! |---|---|
+//! | `CHAOS_ROUNDS` | The number of rounds. The default, 10, injects each fault once. |
+//! | `CHAOS_SEED` | Selects the faults and their targets. The timing still differs between runs. |
+//! | `CHAOS_FAULT` | Injects only this fault, such as `Wipe`. |
+//! | `CHAOS_CHECK_PAUSES` | If set, a failover that exceeds its bound fails the test. This needs an idle machine. |
+//!
+//! A failed test keeps the nodes' directories and the history, which includes the `tracing` events of nodes 1 to 3.
+#![cfg(unix)]
+#![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
+
+#[path = "../support/mod.rs"]
+mod support;
+
+mod checker;
+mod clients;
+mod cluster;
+mod faults;
+mod history;
+mod node;
+mod pauses;
+mod proxy;
+#[cfg(feature = "tracing")]
+mod subscriber;
+
+use std::time::Instant;
+
+use taffrail::Acks;
+
+use checker::Anomaly;
+use cluster::Cluster;
+use faults::{Fault, Round};
+use pauses::Pauses;
+use support::env_count;
+
+#[test]
+fn faults_lose_duplicate_and_reorder_nothing() {
+    node::run_if_child(Acks::All);
+    let (rounds, seed) = (env_count("CHAOS_ROUNDS", 10), env_count("CHAOS_SEED", 0));
+    println!("CHAOS_ROUNDS={rounds} CHAOS_SEED={seed}");
+    let (mut cluster, mut pauses) = (Cluster::start(Acks::All), Pauses::default());
+    for (number, round) in (1..=rounds).zip(faults::schedule(seed)) {
+        let started = Instant::now();
+        cluster.history.recorder().note(format_args!("round {number}: {round:?}"));
+        round.run(&mut cluster);
+        let pause = pauses.add(&round, &cluster.history.since(started));
+        println!("round {number}: {round}: paused {pause:.2?}, took {:.1?}", started.elapsed());
+    }
+    let report = cluster.finish();
+    println!("{pauses}\n{report}");
+    assert!(report.is_valid(), "the checker found anomalies");
+    assert!(std::env::var_os("CHAOS_CHECK_PAUSES").is_none() || pauses.are_within_bound(), "a failover took too long");
+}
+
+/// An isolated leader acknowledges the records of its local producer, and truncates them when it returns.
+#[test]
+fn checker_reports_loss_with_acks_leader() {
+    node::run_if_child(Acks::Leader);
+    let mut cluster = Cluster::start(Acks::Leader);
+    // On a busy machine, the target may have lost its leaderships before it is isolated.
+    for seed in 0..10 {
+        Round { fault: Fault::Isolate, targets_controller: false, is_brief: false, seed }.run(&mut cluster);
+        if checker::check(&cluster.history.events()).count(Anomaly::AcknowledgedInIsolation) > 0 {
+            break;
+        }
+    }
+    let report = cluster.finish();
+    println!("with Acks::Leader, as expected: {report}");
+    assert!(report.count(Anomaly::Lost) > 0);
+}
