@@ -4,7 +4,10 @@
 //! the timer thread, the network thread or a caller of `Log::tick` polls the tasks that are ready. Only one thread does
 //! so at a time, in the order in which the tasks were woken, so a run without background threads is deterministic.
 //!
-//! A task delays all others while it runs. It must pass slow work to [`Executor::run_blocking`].
+//! A task delays all others while it runs. It must pass slow work to [`Executor::run_blocking`]. Appends are
+//! the exception, because a hand-off to another thread would cost more than the write. An append can still stall, for
+//! example in the fsync of a segment roll. With background threads, the *control tasks* that handle heartbeats and the
+//! metadata quorum therefore have a queue of their own, which another thread can run in the meantime.
 
 use std::any::Any;
 use std::collections::{BTreeMap, VecDeque};
@@ -36,6 +39,8 @@ type PanicHandler = Box<dyn Fn(Box<dyn Any + Send>) + Send + Sync>;
 pub(crate) struct Executor {
     clock: Arc<dyn Clock>,
     queue: Arc<RunQueue>,
+    /// Unset without background threads. Control tasks then use `queue`.
+    control_queue: OnceLock<Arc<RunQueue>>,
     tasks: Mutex<Tasks>,
     /// The wakers of the sleeping futures, by deadline and timer id.
     timers: Mutex<BTreeMap<(MonotonicTime, u64), Waker>>,
@@ -59,7 +64,8 @@ impl Executor {
     pub(super) fn new(clock: Arc<dyn Clock>, wake_driver: impl Fn() + Send + Sync + 'static) -> Arc<Self> {
         Arc::new(Self {
             clock,
-            queue: Arc::new(RunQueue { state: Mutex::default(), wake_driver: Box::new(wake_driver) }),
+            queue: Arc::new(RunQueue { state: Mutex::default(), wake_driver: Arc::new(wake_driver) }),
+            control_queue: OnceLock::new(),
             tasks: Mutex::default(),
             timers: Mutex::default(),
             next_timer: NextDeadline::never(),
@@ -69,6 +75,12 @@ impl Executor {
             running_scans: Arc::default(),
             scan_finished: Notify::default(),
         })
+    }
+
+    /// Gives the control tasks that are spawned from now on a queue of their own.
+    pub(super) fn enable_control_queue(&self) {
+        let wake_driver = Arc::clone(&self.queue.wake_driver);
+        self.control_queue.get_or_init(|| Arc::new(RunQueue { state: Mutex::default(), wake_driver }));
     }
 
     /// Sets the function that receives the panics of tasks and of [`Self::catch_panic`]. Without one, they propagate.
@@ -94,23 +106,36 @@ impl Executor {
         self: &Arc<Self>,
         future: impl Future<Output = T> + Send + 'static,
     ) -> Task<T> {
-        self.spawn_boxed(Box::pin(future))
+        self.spawn_boxed(&self.queue, Box::pin(future))
     }
 
-    fn spawn_boxed<T: Send + 'static>(self: &Arc<Self>, future: BoxFuture<'static, T>) -> Task<T> {
+    /// Like [`Self::spawn`], for a task that must continue while an ordinary task waits for the disk. It can run at the
+    /// same time as an ordinary task. It must not access the disk, or lock a replica, partition or coordinator.
+    pub(crate) fn spawn_control<T: Send + 'static>(
+        self: &Arc<Self>,
+        future: impl Future<Output = T> + Send + 'static,
+    ) -> Task<T> {
+        self.spawn_boxed(self.control_queue.get().unwrap_or(&self.queue), Box::pin(future))
+    }
+
+    fn spawn_boxed<T: Send + 'static>(
+        self: &Arc<Self>,
+        queue: &Arc<RunQueue>,
+        future: BoxFuture<'static, T>,
+    ) -> Task<T> {
         let output = TaskOutput::new();
         let sender = Arc::clone(&output);
-        let id = self.insert(Box::pin(async move { sender.set(future.await) }));
+        let id = self.insert(queue, Box::pin(async move { sender.set(future.await) }));
         Task { executor: Arc::downgrade(self), id, output }
     }
 
-    fn insert(&self, future: BoxFuture<'static, ()>) -> u64 {
+    fn insert(&self, queue: &Arc<RunQueue>, future: BoxFuture<'static, ()>) -> u64 {
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
         let mut tasks = self.tasks.lock();
         if !tasks.is_shut_down {
             tasks.by_id.insert(id, Some(future));
             drop(tasks);
-            Arc::new(TaskWaker { queue: Arc::downgrade(&self.queue), id, is_queued: AtomicBool::new(false) }).wake();
+            Arc::new(TaskWaker { queue: Arc::downgrade(queue), id, is_queued: AtomicBool::new(false) }).wake();
         }
         id
     }
@@ -176,10 +201,26 @@ impl Executor {
     pub(crate) fn run_with<T>(&self, wake_tasks: impl FnOnce() -> T) -> T {
         let runner = self.queue.try_start();
         let output = wake_tasks();
+        self.poll_control_tasks();
+        self.poll_ready_tasks(runner);
+        output
+    }
+
+    fn poll_control_tasks(&self) {
+        let queue = self.control_queue.get().filter(|queue| queue.needs_runner());
+        self.poll_ready_tasks(queue.and_then(|queue| queue.try_start()));
+    }
+
+    fn poll_ready_tasks(&self, runner: Option<Runner<'_>>) {
         if let Some(runner) = runner {
             std::iter::from_fn(|| runner.pop()).take(MAX_POLLS_PER_RUN).for_each(|task| self.poll_task(task));
         }
-        output
+    }
+
+    /// Like [`Self::run`], but polls only control tasks, and therefore never waits for the disk.
+    pub(super) fn run_control_tasks(&self) {
+        self.fire_timers(self.now());
+        self.poll_control_tasks();
     }
 
     /// Fires the expired timers and polls the ready tasks.
@@ -189,7 +230,9 @@ impl Executor {
 
     /// Returns the time at which [`Self::run`] must next be called.
     pub(super) fn deadline(&self) -> Option<MonotonicTime> {
-        if self.queue.needs_runner() { Some(MonotonicTime::default()) } else { self.next_timer.get() }
+        let has_ready_tasks =
+            self.control_queue.get().into_iter().chain([&self.queue]).any(|queue| queue.needs_runner());
+        if has_ready_tasks { Some(MonotonicTime::default()) } else { self.next_timer.get() }
     }
 
     /// Returns the queue from which the threads of the blocking pool must take their jobs. It ends at shutdown.
@@ -393,7 +436,7 @@ pub(crate) async fn join_all<F: Future>(futures: Vec<F>) -> Vec<F::Output> {
 /// The tasks that have been woken.
 struct RunQueue {
     state: Mutex<RunQueueState>,
-    wake_driver: Box<dyn Fn() + Send + Sync>,
+    wake_driver: Arc<dyn Fn() + Send + Sync>,
 }
 
 #[derive(Default)]

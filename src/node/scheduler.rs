@@ -8,6 +8,7 @@
 //! | maintenance | a fixed interval | reconciliation, retention, checkpoints, metrics |
 //! | lag (one per lag monitor) | its interval or a response | checks and alert callbacks |
 //! | network (in a cluster) | a frame | dispatches it, then runs the [`Executor`] |
+//! | standby (in a cluster) | a fixed interval | runs control tasks if the timer or network thread waits for the disk |
 //! | blocking (5, in a cluster) | [`Executor::run_blocking`] | slow disk operations |
 //!
 //! Without background threads, [`Scheduler::tick`] does all of this.
@@ -25,7 +26,7 @@ use std::task::{Context, Poll, Waker};
 use std::thread::{JoinHandle, ThreadId};
 use std::time::Duration;
 
-use crossbeam_channel::{RecvTimeoutError, Sender, bounded};
+use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
 
 use super::environment::Environment;
 use super::executor::{BoxFuture, Executor, MAX_SCANS, join_all};
@@ -45,6 +46,10 @@ const FLUSH_THREADS: usize = 2;
 const BLOCKING_THREADS: usize = 3 + MAX_SCANS;
 /// The longest that the network thread waits for a frame before it checks for shutdown.
 const NETWORK_THREAD_WAIT: Duration = Duration::from_millis(100);
+/// The interval at which the standby thread runs. A stalled disk delays control tasks by up to two intervals.
+const STANDBY_INTERVAL: Duration = Duration::from_millis(25);
+/// The longest that the standby thread waits for a frame while it replaces the network thread.
+const STANDBY_NETWORK_WAIT: Duration = Duration::from_millis(2);
 /// The longest that a blocking call waits for a frame if there is no network thread. Signals cannot interrupt the wait.
 const CALLER_NETWORK_WAIT: Duration = Duration::from_millis(20);
 /// Bounds the duration of [`Scheduler::tick`] under continuous traffic.
@@ -92,6 +97,13 @@ pub(super) trait Worker: Send + Sync {
 pub(super) trait NetworkPoller: Send + Sync {
     /// Waits up to `timeout` for one frame and dispatches it. Returns `false` if none arrived.
     fn poll(&self, timeout: Duration) -> bool;
+
+    /// Like [`Self::poll`], but does not run the tasks that the frame wakes.
+    fn receive(&self, timeout: Duration);
+
+    /// While [`Self::poll`] runs tasks, returns a number that identifies that call. Meaningful only if a single thread
+    /// calls `poll`.
+    fn current_dispatch(&self) -> Option<u64>;
 
     /// Interrupts [`Self::poll`] at shutdown.
     fn close(&self);
@@ -142,6 +154,9 @@ impl Scheduler {
             }
         });
         if env.cluster().is_some() {
+            if background_threads {
+                executor.enable_control_queue();
+            }
             let (env, listeners) = (Arc::clone(&env), Arc::clone(&listeners));
             executor.set_panic_handler(Box::new(move |panic| {
                 trace::warn(env.directory(), || PANICKED);
@@ -414,6 +429,21 @@ impl Scheduler {
         }
     }
 
+    /// Runs the control tasks that other threads have left waiting, and receives frames while the network thread is
+    /// stuck in a task.
+    fn standby_loop(&self, network: &dyn NetworkPoller, stop: &Receiver<()>) {
+        let mut dispatch = None;
+        while stop.recv_timeout(STANDBY_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+            self.executor.run_control_tasks();
+            while dispatch.is_some() && network.current_dispatch() == dispatch && !self.stopping.load(Ordering::Acquire)
+            {
+                network.receive(STANDBY_NETWORK_WAIT);
+                self.executor.run_control_tasks();
+            }
+            dispatch = network.current_dispatch();
+        }
+    }
+
     fn start_threads(self: &Arc<Self>, tasks: &NodeTasks) -> Result<()> {
         for _ in 0..FLUSH_THREADS {
             let queue = Arc::clone(&tasks.flush_queue);
@@ -437,6 +467,10 @@ impl Scheduler {
         self.spawn("taffrail-timer", Self::timer_loop)?;
         let (stop_sender, stop_receiver) = bounded(0);
         self.threads.lock().stop_sender = Some(stop_sender);
+        if let Some(network) = self.network() {
+            let stop_receiver = stop_receiver.clone();
+            self.spawn("taffrail-standby", move |scheduler| scheduler.standby_loop(&*network, &stop_receiver))?;
+        }
         for worker in tasks.workers.iter().filter_map(Weak::upgrade) {
             let stop_receiver = stop_receiver.clone();
             self.spawn(worker.thread_name(), move |scheduler| {

@@ -198,7 +198,7 @@ impl Cluster {
             let description = log.describe_cluster().unwrap();
             description.nodes.iter().all(|node| node.is_active)
                 && description.under_replicated.is_empty()
-                && description.quorum.voters.len() == SERVERS.len()
+                && description.quorum.voters.iter().map(|voter| voter.lag).eq(SERVERS.map(|_| Some(0)))
                 && description.quorum.learners.is_empty()
         };
         // The election also brings the local metadata up to date.

@@ -64,7 +64,7 @@ where
     F: Future<Output = Result<R::Response>> + Send + 'static,
 {
     let service = Arc::clone(service);
-    router.register(move |RequestContext { from, .. }, request| {
+    router.register_control(move |RequestContext { from, .. }, request| {
         handle(Handler { service: Arc::clone(&service), from }, request)
     });
 }

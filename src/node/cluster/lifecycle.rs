@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use super::connection::{ControllerConnection, check, invalid_response, is_unavailable};
 use super::publisher::MetadataPublisher;
@@ -9,7 +10,8 @@ use crate::clock::MonotonicTime;
 use crate::controller::Registration;
 use crate::error::{Error, Result};
 use crate::node::environment::Environment;
-use crate::protocol::{BrokerHeartbeatRequest, BrokerRegistrationRequest};
+use crate::node::executor::{Executor, Task};
+use crate::protocol::{BrokerHeartbeatRequest, BrokerRegistrationRequest, FindControllerRequest};
 use crate::sync::Mutex;
 use crate::trace;
 
@@ -106,7 +108,12 @@ impl Lifecycle {
     async fn send_heartbeats(&self, node_epoch: u64) {
         let (config, executor) = (self.connection.config(), self.connection.executor());
         let mut was_reachable = true;
+        let mut stall_detector = StallDetector::new(executor);
         loop {
+            stall_detector.wait_if_stalled(&self.env, config.max_replica_lag).await;
+            if !was_reachable {
+                self.wait_for_round_trip().await;
+            }
             let (sent_at, version) = (executor.now(), self.publisher.ready_version());
             let next = sent_at.after(config.heartbeat_interval);
             let result = self.heartbeat(node_epoch, sent_at.after(config.session_timeout / 2)).await;
@@ -130,6 +137,13 @@ impl Lifecycle {
         }
     }
 
+    /// Waits for a response from the controller, without renewing the session. A node that can send but not receive
+    /// would otherwise keep its leaderships, although it cannot serve them.
+    async fn wait_for_round_trip(&self) {
+        let request = FindControllerRequest::default();
+        drop(self.connection.call(&request, MonotonicTime(u64::MAX)).await);
+    }
+
     /// Sends one heartbeat. Returns `true` if the controller reports that the node is fenced.
     async fn heartbeat(&self, node_epoch: u64, deadline: MonotonicTime) -> Result<bool> {
         let request = BrokerHeartbeatRequest {
@@ -141,5 +155,33 @@ impl Lifecycle {
         };
         let response = self.connection.call(&request, deadline).await?;
         check(response.error).map(|()| response.is_fenced)
+    }
+}
+
+/// Notices when the executor's ordinary tasks have stopped running, usually because one of them waits for the disk.
+struct StallDetector<'a> {
+    executor: &'a Arc<Executor>,
+    /// An ordinary task that finishes as soon as it runs.
+    probe: Task<()>,
+    spawned_at: MonotonicTime,
+}
+
+impl<'a> StallDetector<'a> {
+    fn new(executor: &'a Arc<Executor>) -> Self {
+        Self { executor, probe: executor.spawn(async {}), spawned_at: executor.now() }
+    }
+
+    /// If a stall has lasted for `limit`, waits for it to end. The controller then fences the node in the meantime.
+    async fn wait_if_stalled(&mut self, env: &Environment, limit: Duration) {
+        if self.probe.try_take().is_none() {
+            if self.executor.now().since(self.spawned_at) < limit {
+                return;
+            }
+            trace::warn(env.directory(), || {
+                format!("suspending heartbeats because a task has been blocked for {limit:?}; check the disk")
+            });
+            (&mut self.probe).await;
+        }
+        *self = Self::new(self.executor);
     }
 }

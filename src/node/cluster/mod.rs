@@ -173,7 +173,7 @@ impl ClusterMember {
             lifecycle,
             service,
         });
-        let membership = executor.spawn(Arc::clone(&member).run(fetcher, directory));
+        let membership = executor.spawn_control(Arc::clone(&member).run(fetcher, directory));
         executor.spawn(Arc::clone(&member).resign_on_failure(membership)).detach();
         member
     }
@@ -181,7 +181,7 @@ impl ClusterMember {
     /// Runs registration, heartbeats and metadata updates. Marks the node as failed if the cluster rejects it.
     async fn run(self: Arc<Self>, fetcher: MetadataFetcher, directory: ClusterDirectory) {
         let executor = self.scheduler.executor();
-        let _locator_task = executor.spawn(Arc::clone(&self.connection).track_controller());
+        let _locator_task = executor.spawn_control(Arc::clone(&self.connection).track_controller());
         let publish = async {
             let image = self.publisher.first_image().await;
             if let Err(error) = directory.check_metadata(self.env.directory(), &image) {

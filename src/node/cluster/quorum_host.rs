@@ -183,7 +183,7 @@ impl QuorumHost {
         self.state.lock().directory_id = Some(directory_id);
         // A sole voter is elected here, so that the first requests need no retry.
         self.run_round(&mut controller);
-        self.connection.executor().spawn(Arc::clone(self).run(controller)).detach();
+        self.connection.executor().spawn_control(Arc::clone(self).run(controller)).detach();
     }
 
     async fn run(self: Arc<Self>, mut controller: Box<QuorumController>) {
@@ -216,7 +216,7 @@ impl QuorumHost {
             // Errors are ignored, because the quorum resends lost messages.
             let send =
                 async move { drop(connection.call_node(to, &request, connection.config().election_timeout).await) };
-            self.connection.executor().spawn(send).detach();
+            self.connection.executor().spawn_control(send).detach();
         }
         self.round_finished.notify();
     }

@@ -4,7 +4,8 @@
 //!
 //! - A call runs at most once.
 //! - A call that finished or was abandoned before another was sent to the same node never starts after it. Concurrent
-//!   calls may be reordered.
+//!   calls may be reordered. A call to a [control handler](Router::register_control) may overtake an abandoned call to
+//!   an ordinary handler, and the reverse.
 //! - [`Error::RequestTimedOut`] means that the outcome is unknown. It is returned before the deadline if the response
 //!   can no longer arrive, for example because the peer has restarted.
 //!
@@ -29,7 +30,7 @@ mod outbound;
 #[cfg(all(test, not(loom)))]
 mod tests;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::future::poll_fn;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -69,6 +70,10 @@ pub(crate) struct Router {
     incarnation: u64,
     /// The handlers by API key and version.
     handlers: Mutex<BTreeMap<(i16, i16), Handler>>,
+    /// The API keys whose handlers run as control tasks.
+    control_apis: Mutex<BTreeSet<i16>>,
+    /// Increases before and after each dispatch in [`NetworkPoller::poll`], so it is odd during one.
+    dispatch_sequence: AtomicU64,
     inbound: Mutex<Inbound>,
     outbound: Mutex<BTreeMap<NodeId, Outbound>>,
     call_ended: Notify,
@@ -102,6 +107,8 @@ impl Router {
             transport,
             incarnation,
             handlers: Mutex::default(),
+            control_apis: Mutex::default(),
+            dispatch_sequence: AtomicU64::new(0),
             inbound: Mutex::new(Inbound::new(incarnation)),
             outbound: Mutex::default(),
             call_ended: Notify::default(),
@@ -132,6 +139,17 @@ impl Router {
         });
         let previous = self.handlers.lock().insert((R::API_KEY, R::VERSION), handler);
         debug_assert!(previous.is_none(), "API key {} has two handlers", R::API_KEY);
+    }
+
+    /// Like [`Self::register`], for a handler that runs as a [control task](Executor::spawn_control).
+    pub(crate) fn register_control<R: Request, F>(
+        &self,
+        handler: impl Fn(RequestContext, R) -> F + Send + Sync + 'static,
+    ) where
+        F: Future<Output = Result<R::Response>> + Send + 'static,
+    {
+        self.control_apis.lock().insert(R::API_KEY);
+        self.register(handler);
     }
 
     /// Sends `request` to a node, which may be this one, and returns the response. Dropping the future abandons the
@@ -294,7 +312,10 @@ impl Router {
                 let Some(router) = self.this.upgrade() else { return };
                 // Spawning under the lock starts the handlers in the order in which their requests were accepted.
                 let context = RequestContext { from, deadline: now.after(timeout) };
-                self.executor.spawn(router.serve(context, call, request, permit)).detach();
+                let is_control = self.control_apis.lock().contains(&request.api_key);
+                let serve = router.serve(context, call, request, permit);
+                let task = if is_control { self.executor.spawn_control(serve) } else { self.executor.spawn(serve) };
+                task.detach();
             }
             None => {}
         }
@@ -367,8 +388,20 @@ impl NetworkPoller for Router {
             return false;
         };
         let decoded = envelope::decode(frame, self.cluster_id());
+        self.dispatch_sequence.fetch_add(1, Ordering::Relaxed);
         self.executor.run_with(|| self.on_frame(from, decoded));
+        self.dispatch_sequence.fetch_add(1, Ordering::Relaxed);
         true
+    }
+
+    fn receive(&self, timeout: Duration) {
+        if let Some((from, frame)) = self.transport.as_ref().and_then(|transport| transport.recv(timeout)) {
+            self.on_frame(from, envelope::decode(frame, self.cluster_id()));
+        }
+    }
+
+    fn current_dispatch(&self) -> Option<u64> {
+        Some(self.dispatch_sequence.load(Ordering::Relaxed)).filter(|sequence| sequence % 2 == 1)
     }
 
     fn close(&self) {

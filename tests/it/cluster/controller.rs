@@ -515,3 +515,15 @@ fn node_with_a_full_disk_starts_and_removes_deleted_topics() {
     rejoin(&cluster, 1);
     assert!(files(&cluster.storage(1), "t-0").is_empty());
 }
+
+#[test]
+fn leader_that_can_send_but_not_receive_is_replaced() {
+    let cluster = with_record(3, TopicConfig::new());
+    let leader = cluster.leader("t", 0);
+    (0..=3).for_each(|node| cluster.block(node, leader));
+    cluster.run_for(cluster.config().session_timeout + 2 * cluster.config().heartbeat_interval);
+    assert!(!active_nodes(&cluster.log(0)).contains(&leader));
+    commit(&cluster, "b");
+    cluster.heal();
+    assert_recovers(&cluster, &["a", "b"]);
+}

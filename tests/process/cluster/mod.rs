@@ -1,8 +1,7 @@
 //! Tests of clusters with background threads, real files and the system clock.
 
 mod faulty_node;
-mod kill;
 mod repair;
-mod tcp;
+mod stalled_disk;
 mod threads;
 mod workload;

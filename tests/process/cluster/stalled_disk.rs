@@ -1,0 +1,63 @@
+//! A node whose disk stalls during an append for another node.
+
+use std::time::Duration;
+
+use crossbeam_channel::unbounded;
+use taffrail::storage::MemoryStorage;
+use taffrail::transport::InProcessNetwork;
+use taffrail::types::NodeId;
+use taffrail::{Log, Record, TopicConfig};
+
+use super::workload::{VOTER, cluster_config, wait_until_fenced};
+use crate::support::WATCHDOG;
+use crate::support::hooked_storage::{HookPoint, HookedStorage};
+
+fn open_client(network: &InProcessNetwork, id: NodeId) -> Log {
+    let builder = Log::builder("/log").storage(MemoryStorage::new(1).shared()).client_only(true);
+    builder.cluster(id, cluster_config(), network.join(id)).open().unwrap()
+}
+
+/// Calls `test` with a client-only node, while the voter is stuck in a segment roll.
+fn with_stalled_voter(max_replica_lag: Duration, test: impl FnOnce(&InProcessNetwork, &Log)) {
+    let (storage, network) = (HookedStorage::new(MemoryStorage::new(1).shared()), InProcessNetwork::new());
+    let config = cluster_config().max_replica_lag(max_replica_lag);
+    let builder = || Log::builder("/log").storage(storage.shared());
+    builder().format(VOTER, &config).unwrap();
+    let _voter = builder().cluster(VOTER, config, network.join(VOTER)).open().unwrap();
+    let client = open_client(&network, NodeId(2));
+    client.wait_for_nodes(2, WATCHDOG).unwrap();
+    client.create_topic("t", TopicConfig::new().segment_bytes(4096)).unwrap();
+    let (producer, value) = (client.producer().open().unwrap(), "v".repeat(3000));
+    producer.send("t", Record::new(&value)).unwrap().wait().unwrap();
+
+    let ((report_stall, stalled), (resume, resumed)) = (unbounded(), unbounded::<()>());
+    storage.set_hook(HookPoint::BeforeCreate, move |path| {
+        if path.ends_with("t-0/00000000000000000001.log") {
+            report_stall.send(()).unwrap();
+            resumed.recv().unwrap_err();
+        }
+        Ok(())
+    });
+    let delivery = producer.send("t", Record::new(&value)).unwrap();
+    stalled.recv_timeout(WATCHDOG).unwrap();
+    test(&network, &client);
+    drop(resume);
+    delivery.wait().unwrap();
+}
+
+#[test]
+fn controller_and_heartbeats_continue_during_a_stalled_append() {
+    with_stalled_voter(10 * WATCHDOG, |network, client| {
+        let _new_node = open_client(network, NodeId(3));
+        client.wait_for_nodes(3, WATCHDOG).unwrap();
+        // Without heartbeats, the voter's session would expire before that of the new node.
+        network.disconnect(NodeId(3));
+        wait_until_fenced(client, NodeId(3));
+        client.wait_for_nodes(2, WATCHDOG).unwrap();
+    });
+}
+
+#[test]
+fn node_is_fenced_if_an_append_stalls_for_longer_than_max_replica_lag() {
+    with_stalled_voter(Duration::from_millis(600), |_, client| wait_until_fenced(client, VOTER));
+}
