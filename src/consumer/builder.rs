@@ -143,6 +143,9 @@ impl ConsumerBuilder {
     /// The log's background threads send at least three heartbeats per timeout, so this detects crashed or stalled
     /// processes. With a short timeout, a brief stall under load can get the consumer removed.
     ///
+    /// A new coordinator learns this timeout from the next heartbeat. If the consumer and its coordinator fail together,
+    /// the coordinator's own session timeout applies instead.
+    ///
     /// Default and maximum: the coordinator's session timeout (45 seconds unless configured). Kafka:
     /// `session.timeout.ms`.
     #[doc(alias = "session.timeout.ms")]

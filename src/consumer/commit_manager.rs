@@ -24,6 +24,7 @@ use std::time::Duration;
 use super::committed_offset::{CommittedOffset, PartitionOffsets};
 use super::fetcher::Fetcher;
 use super::group_session::GroupSession;
+use super::membership::MembershipManager;
 use super::subscription_state::{SubscriptionState, TopicPartitionState};
 use super::txn_offset_tracker::TxnOffsetTracker;
 use crate::clock::MonotonicTime;
@@ -243,6 +244,7 @@ impl CommitManager {
         TransactionOffsets {
             group: session.group().to_owned(),
             member,
+            owner: session.membership().map(MembershipManager::offsets_owner),
             membership_error: session.member_identity().err(),
             status: self.txn_offsets.track(offsets.clone()),
             offsets,

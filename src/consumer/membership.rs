@@ -5,13 +5,14 @@
 //! next runs or another member joins.
 
 use std::collections::VecDeque;
-use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
 
 use crate::clock::MonotonicTime;
 use crate::error::{CloseReason, Error, MembershipProblem, Result};
 use crate::group::{
     AssignmentChanges, HeartbeatIntent, HeartbeatRequest, HeartbeatResponse, MemberConfig, MemberIdentity,
-    MemberStateMachine, PartitionSet, Subscription,
+    MemberStateMachine, OffsetsOwner, PartitionSet, Subscription,
 };
 use crate::node::{COMPLETION_POLL_INTERVAL, LocalMember, NextDeadline, Node, PendingReply};
 use crate::random::Random;
@@ -26,6 +27,8 @@ pub(crate) struct MembershipManager {
     /// request.
     send_lock: Mutex<()>,
     member: Mutex<MemberStateMachine>,
+    /// The number of polls that revoked or lost partitions. It changes only while `member` is locked.
+    release_count: AtomicU64,
     /// The heartbeats awaiting a response, with their sequence numbers.
     in_flight: Mutex<VecDeque<(u64, Arc<PendingReply<HeartbeatResponse>>)>>,
     /// Wakes the consumer when a response arrives.
@@ -47,6 +50,7 @@ impl MembershipManager {
             group,
             send_lock: Mutex::new(()),
             member,
+            release_count: AtomicU64::new(0),
             in_flight,
             signal,
             next_deadline: NextDeadline::never(),
@@ -61,7 +65,12 @@ impl MembershipManager {
     pub(crate) fn on_poll(&self, ready_to_revoke: &PartitionSet) -> Result<AssignmentChanges> {
         let now = self.now();
         self.process_responses(now);
-        let changes = self.member.lock().on_poll(now, ready_to_revoke);
+        let mut member = self.member.lock();
+        let changes = member.on_poll(now, ready_to_revoke);
+        if !changes.as_ref().is_ok_and(|changes| changes.revoked.is_empty() && changes.lost.is_empty()) {
+            self.release_count.fetch_add(1, Ordering::Relaxed);
+        }
+        drop(member);
         self.send_heartbeats(now);
         changes
     }
@@ -81,6 +90,12 @@ impl MembershipManager {
     /// Returns the identity for offset commits, or `None` if the consumer is not currently a member.
     pub(crate) fn identity(&self) -> Option<MemberIdentity> {
         self.member.lock().identity()
+    }
+
+    /// Returns the owner of offsets that are taken now.
+    pub(super) fn offsets_owner(self: &Arc<Self>) -> Arc<dyn OffsetsOwner> {
+        let release_count = self.release_count.load(Ordering::Relaxed);
+        Arc::new(Ownership { membership: Arc::downgrade(self), release_count })
     }
 
     /// Returns the error that permanently ended the membership, if any.
@@ -220,6 +235,35 @@ impl Drop for MembershipManager {
     fn drop(&mut self) {
         if let Some(leave) = self.close_locally(CloseReason::ConsumerClosed) {
             self.node.groups().members().queue_leave(leave);
+        }
+    }
+}
+
+/// A member's ownership of its partitions, which lasts until it releases any of them.
+#[derive(Debug)]
+struct Ownership {
+    membership: Weak<MembershipManager>,
+    release_count: u64,
+}
+
+impl OffsetsOwner for Ownership {
+    fn next_identity(&self, stale: &MemberIdentity, deadline: MonotonicTime) -> Option<MemberIdentity> {
+        loop {
+            let membership = self.membership.upgrade()?;
+            membership.wait_for_responses();
+            let identity = membership.identity().filter(|identity| identity.member_id == stale.member_id)?;
+            if membership.release_count.load(Ordering::Relaxed) != self.release_count {
+                return None;
+            }
+            if identity != *stale {
+                return Some(identity);
+            }
+            let (node, now) = (&membership.node, membership.now());
+            if node.groups().is_standalone() || now >= deadline || node.check_open().is_err() {
+                return None;
+            }
+            // The membership's signal belongs to the consumer, which may be waiting for it on another thread.
+            node.scheduler().wait(&Signal::new(), now.after(COMPLETION_POLL_INTERVAL));
         }
     }
 }

@@ -102,7 +102,7 @@ pub(crate) use partition_set::PartitionSet;
 pub use protocol::{Assignor, GroupState, TransactionOffsets};
 pub(crate) use protocol::{
     Epoch, GroupSnapshot, GroupSummary, HeartbeatIntent, HeartbeatRequest, HeartbeatResponse, Incarnation,
-    MemberDescription, MemberDetails, MemberIdentity, MemberReport, ReconciliationPhase, Subscription,
+    MemberDescription, MemberDetails, MemberIdentity, MemberReport, OffsetsOwner, ReconciliationPhase, Subscription,
     TxnOffsetsStatus,
 };
 pub(crate) use reconcile::CurrentAssignment;

@@ -1,13 +1,14 @@
 //! Messages between members and the coordinator, and descriptions of groups.
 
 use std::collections::BTreeSet;
+use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::Duration;
 
 use super::offsets::OffsetAndMetadata;
 use super::partition_set::PartitionSet;
-use crate::clock::ClockReading;
+use crate::clock::{ClockReading, MonotonicTime};
 use crate::error::Error;
 use crate::types::{TopicId, TopicPartition};
 
@@ -163,6 +164,8 @@ pub struct TransactionOffsets {
     pub(crate) group: String,
     /// `None` if the partitions were assigned manually.
     pub(crate) member: Option<MemberIdentity>,
+    /// `None` if the consumer has not joined a group.
+    pub(crate) owner: Option<Arc<dyn OffsetsOwner>>,
     /// Set if the consumer knows that it is not a group member. The error gives the reason, which the coordinator's
     /// rejection does not include.
     pub(crate) membership_error: Option<Error>,
@@ -174,6 +177,16 @@ pub struct TransactionOffsets {
     /// A partition that was revoked or lost before the offsets consumed from it were committed.
     pub(crate) revoked_before_commit: Option<TopicPartition>,
     pub(crate) status: TxnOffsetsStatus,
+}
+
+/// The group member from which [`TransactionOffsets`] were taken.
+///
+/// Every rebalance advances the epochs of all members. That need not abort the transactions of the members that keep
+/// their partitions, so their commits are repeated with the new epoch.
+pub(crate) trait OffsetsOwner: Send + Sync + fmt::Debug {
+    /// Waits for the identity that replaces `stale`. Returns `None` if there is none by `deadline`, or if the member has
+    /// released a partition since the offsets were taken.
+    fn next_identity(&self, stale: &MemberIdentity, deadline: MonotonicTime) -> Option<MemberIdentity>;
 }
 
 /// Shared state through which a consumer learns the outcome of its [`TransactionOffsets`].

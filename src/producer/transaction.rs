@@ -339,7 +339,7 @@ impl TransactionalProducer {
     }
 
     fn send_offsets(&self, txn_offsets: TransactionOffsets) -> Result<()> {
-        let TransactionOffsets { group, member, offsets, topic_ids, auto_commit, revoked_before_commit, .. } =
+        let TransactionOffsets { group, mut member, offsets, topic_ids, auto_commit, revoked_before_commit, .. } =
             txn_offsets;
         if auto_commit {
             let reason = "must be disabled for a consumer whose offsets are committed in transactions";
@@ -358,14 +358,17 @@ impl TransactionalProducer {
             let (topic_id, name) = self.node().groups().offsets_partition_for(&group)?;
             self.txn_manager.maybe_add_partition(self.node(), None, || TxnPartition { topic_id, name, leader: None })?
         };
+        let (groups, id, deadline) = (self.node().groups(), &self.txn_manager.id, self.node().env().api_deadline());
         // This rejects offsets that were read from another log, or before the topic was recreated.
-        let result = self.node().groups().commit_txn_offsets(
-            &self.txn_manager.id,
-            identity,
-            &group,
-            member,
-            (offsets, &topic_ids),
-        );
+        let commit = |member| groups.commit_txn_offsets(id, identity, &group, member, (offsets.clone(), &topic_ids));
+        let mut result = commit(member.clone());
+        while let (Err(Error::StaleMemberEpoch { .. }), Some(owner), Some(stale)) =
+            (&result, &txn_offsets.owner, &member)
+            && let Some(current) = owner.next_identity(stale, deadline)
+        {
+            member = Some(current);
+            result = commit(member.clone());
+        }
         match (result, txn_offsets.membership_error) {
             (Err(Error::UnknownMemberId { .. }), Some(error @ Error::UnknownMemberId { .. })) => Err(error),
             (result, _) => result,
@@ -494,7 +497,8 @@ impl Transaction<'_> {
     ///
     /// - [`Error::UnknownMemberId`], [`Error::FencedMemberEpoch`] or [`Error::FencedInstanceId`] if the consumer was
     ///   removed from the group or replaced.
-    /// - [`Error::StaleMemberEpoch`] if its member epoch advanced during processing.
+    /// - [`Error::StaleMemberEpoch`] if it has released a partition since the offsets were taken. Other rebalances do
+    ///   not affect the transaction.
     /// - [`Error::RevokedBeforeCommit`] if a later poll revoked a partition that it had consumed from.
     /// - [`Error::UnknownTopic`] if one of the topics was deleted or belongs to another log.
     /// - [`Error::InvalidConfig`] if the consumer uses

@@ -429,3 +429,35 @@ fn consume_transform_produce_is_exactly_once_over_a_lossy_network() {
     fixture.assert_committed(&values.iter().map(String::as_str).collect::<Vec<_>>());
     assert_eq!(log.describe_group("group").unwrap().offsets[0].committed.offset, Offset(10));
 }
+
+#[test]
+fn rebalance_fails_an_offset_commit_only_if_the_consumer_released_a_partition() {
+    for releases_partition in [false, true] {
+        let (Fixture { cluster, .. }, mut producer) = start();
+        cluster.create_topic("other", topic_config());
+        begin(&mut producer, "a").commit().unwrap();
+        let subscribe = |topic| cluster.log(0).consumer("g").subscribe([topic]).open().unwrap();
+        let mut consumer = subscribe(TOPIC);
+        assert!(!consumer.poll(30 * SECOND).unwrap().is_empty());
+        let offsets = consumer.transaction_offsets();
+
+        let mut other = subscribe(if releases_partition { TOPIC } else { "other" });
+        for _ in 0..10 {
+            other.try_poll().unwrap();
+            consumer.try_poll().unwrap();
+            cluster.run_for(SECOND);
+        }
+        let transaction = producer.begin().unwrap();
+        let result = transaction.send_offsets(offsets);
+        if releases_partition {
+            assert!(matches!(result, Err(Error::StaleMemberEpoch { .. })), "{result:?}");
+        } else {
+            result.unwrap();
+            transaction.commit().unwrap();
+            cluster.run_for(SECOND);
+            assert!(
+                cluster.log(0).describe_group("g").unwrap().offsets.iter().any(|entry| entry.committed.offset.0 > 0)
+            );
+        }
+    }
+}
