@@ -92,6 +92,25 @@ fn pause_after_the_controller_fails_is_bounded() {
 }
 
 #[test]
+fn pause_is_bounded_if_the_controller_can_send_but_not_receive() {
+    for seed in 0..8_u32 {
+        let cluster = start(three_voters(3).seed(seed.into()));
+        let (producer, config) = (cluster.log(0).producer().open().unwrap(), cluster.config());
+        write(&producer, "a");
+        // The controller checks once per election timeout whether it has heard from a majority.
+        cluster.run_for(config.election_timeout * seed / 8);
+        let (old, failed_at) = (cluster.controller(), cluster.now());
+        (0..=3).for_each(|node| cluster.block(node, old));
+        write(&producer, "b");
+        let pause = cluster.now().since(failed_at);
+        assert!(
+            pause <= config.session_timeout + 2 * config.election_timeout + SECOND / 4,
+            "{pause:?} with seed {seed}"
+        );
+    }
+}
+
+#[test]
 fn admin_calls_succeed_if_the_controller_fails_before_it_responds() {
     let calls: [fn(&Log) -> Result<()>; 3] = [
         |log| log.create_topic("u", TopicConfig::new()).map(drop),

@@ -81,8 +81,8 @@ pub(super) struct QuorumController {
     committed_end: Offset,
     /// The commands that each new leader executes first.
     bootstrap_commands: Vec<Command>,
-    /// The last leader other than this node, and the time of its latest message.
-    previous_leader: Option<(NodeId, MonotonicTime)>,
+    /// The last leader other than this node, and the times of its two latest messages in ascending order.
+    previous_leader: Option<(NodeId, [MonotonicTime; 2])>,
     /// The earliest time at which another invalid message is logged.
     next_warning: MonotonicTime,
     leadership: Option<Leadership>,
@@ -252,8 +252,8 @@ impl QuorumController {
     }
 
     fn step(&mut self, now: MonotonicTime, from: NodeId, message: &[u8]) {
-        if let Some((_, last_contact)) = self.previous_leader.as_mut().filter(|(leader, _)| *leader == from) {
-            *last_contact = now;
+        if let Some((_, contacts)) = self.previous_leader.as_mut().filter(|(leader, _)| *leader == from) {
+            *contacts = [contacts[1], now];
         }
         if let Err(error) = self.quorum.step(from, message)
             && now >= self.next_warning
@@ -279,7 +279,9 @@ impl QuorumController {
     fn become_leader(&mut self, now: ClockReading, epoch: LeaderEpoch) {
         let mut image = MetadataImage::clone(&self.image());
         image.on_loaded(now);
-        if let Some((node, last_contact)) = self.previous_leader.take() {
+        // The latest message does not show that the node works. A leader that can send but not receive steps down, and
+        // then requests votes.
+        if let Some((node, [last_contact, _])) = self.previous_leader.take() {
             image.shorten_session(node, now.monotonic.since(last_contact), now.monotonic);
         }
         self.leadership = Some(Leadership { epoch, image, end: self.feed.end(), deferred: VecDeque::new() });
@@ -363,7 +365,7 @@ impl QuorumController {
                 self.resign(&self.not_leader());
                 match leader {
                     Some(leader) if leader == self.node_id => self.become_leader(now, epoch),
-                    Some(leader) => self.previous_leader = Some((leader, now.monotonic)),
+                    Some(leader) => self.previous_leader = Some((leader, [now.monotonic; 2])),
                     None => {}
                 }
             }
