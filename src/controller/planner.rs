@@ -47,7 +47,8 @@ pub(crate) fn plan_drain(image: &MetadataImage, node: NodeId) -> Result<Targets>
             planner.exchange(partition, node, replacement);
         }
     }
-    planner.balance(Role::Leader, PlannedPartition::is_changed);
+    #[expect(clippy::redundant_closure_for_method_calls, reason = "the method path is not generic over the lifetime")]
+    planner.balance(Role::Leader, |partition| partition.is_changed());
     Ok(planner.finish())
 }
 
