@@ -6,3 +6,4 @@ pub use crate::log::{
     LogStats, MemberState, NodeDescription, OffsetResetTarget, PartitionsAdded, QuorumDescription, QuorumMember,
     ReassignmentPlan, ReassignmentProgress, TopicDescription,
 };
+pub use crate::node::{ImportProgress, ImportReport, ImportedTopic, SkippedSetting};

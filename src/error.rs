@@ -183,6 +183,26 @@ pub enum LogDirProblem {
     /// [`Log::convert_to_cluster`](crate::Log::convert_to_cluster) found no standalone log.
     #[error("it contains no standalone log to convert; check the path, or create an empty cluster with `Log::format`")]
     NothingToConvert,
+    /// The log directory of a Kafka broker was opened as a log.
+    #[error(
+        "it belongs to a Kafka broker; copy it into a new log with `LogBuilder::import_from_kafka` or `taffrail import`"
+    )]
+    KafkaBroker,
+    /// An import into the directory is running or was interrupted, so records are missing.
+    #[error("it contains an unfinished import; wait for the import, or run it again if it was interrupted")]
+    UnfinishedImport,
+    /// The source of an import lacks a broker's metadata.
+    #[error(
+        "it is not the log directory of a Kafka broker in KRaft mode; specify the directory that contains \
+         meta.properties and __cluster_metadata-0"
+    )]
+    NothingToImport,
+    /// The target of an import already has data, or is inside a broker's directory.
+    #[error("an import needs a new or empty directory outside the broker's directory")]
+    InvalidImportTarget,
+    /// The source of an import changed while it was being copied.
+    #[error("it changed during the import; stop the broker and run the import again")]
+    ChangedDuringImport,
 }
 
 /// The reason for an [`Error::Closed`].

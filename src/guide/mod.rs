@@ -5,7 +5,7 @@
 //! 3. [Clusters](clusters): replication, failures and unknown outcomes; [growing and shrinking](scaling)
 //! 4. [Deployment](deployment) over TCP and TLS, and [writing a transport](transports)
 //! 5. [Configuration](configuration): settings, their Kafka names and their defaults
-//! 6. [Operations](operations): lag, metrics, import and export, errors and limits
+//! 6. [Operations](operations): lag, metrics, import and export, errors and limits; the [runbook]
 //! 7. [File formats](file_formats): the directory structure and byte layouts
 //! 8. [Architecture](architecture): the components, and the path of one record
 //! 9. [Performance](performance): benchmark results and how to reproduce them
@@ -53,6 +53,9 @@ pub mod configuration {}
 /// [clusters]: clusters
 #[doc = include_str!("operations.md")]
 pub mod operations {}
+
+#[doc = include_str!("runbook.md")]
+pub mod runbook {}
 
 #[doc = include_str!("file_formats.md")]
 pub mod file_formats {}

@@ -18,14 +18,15 @@ use crate::controller::{self, Command, Reply, is_internal};
 use crate::error::{CloseReason, Error, Result};
 use crate::lag::{GroupLag, LagMonitorBuilder, MonitorRegistry, group_lag};
 use crate::node::{
-    MemberOptions, Node, NodeOptions, QuorumProtocol, ReplicationFactory, convert_to_cluster, format_voter,
+    ImportProgress, ImportReport, MemberOptions, Node, NodeOptions, QuorumProtocol, ReplicationFactory,
+    convert_to_cluster, format_voter, import_from_kafka,
 };
 use crate::partition::{CompactionReport, Partition, RecoveryReport};
 use crate::producer::{ProducerBuilder, TransactionalProducerBuilder};
 use crate::quorum::{MetadataQuorum, QuorumContext};
 use crate::random::Random;
 use crate::replication::{Replication, ReplicationContext};
-use crate::storage::{FileStorage, Storage};
+use crate::storage::{FileStorage, ReadMode, Storage};
 use crate::transport::Transport;
 use crate::types::{NodeId, Offset, PartitionState, TopicId, TopicPartition};
 
@@ -283,6 +284,47 @@ impl LogBuilder {
         convert_to_cluster(self.into_options(), node_id, cluster)
     }
 
+    /// Creates a standalone log from a copy of `source`, the log directory of a stopped Kafka broker (`log.dirs`).
+    ///
+    /// The log gets the broker's records, topic ids, partition counts, topic settings, committed offsets and
+    /// transactions, and never reuses its producer ids. It also gets the broker's cluster id, unless this builder sets
+    /// one. `source` is only read, and the new log is left closed. `on_progress` is called at least once per MiB.
+    ///
+    /// Check the report before you delete the source. The [runbook](crate::guide::runbook#import) explains it.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// use taffrail::Log;
+    ///
+    /// let report = Log::builder("data").import_from_kafka("/var/lib/kafka", |progress| {
+    ///     eprint!("\r{} of {} bytes", progress.copied_bytes, progress.total_bytes);
+    /// })?;
+    /// assert!(report.has_all_records(), "{report:#?}");
+    /// let log = Log::open("data")?;
+    /// # Ok::<(), taffrail::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// An unfinished import cannot be opened as a log. Call this method again to start it over.
+    ///
+    /// - [`Error::InvalidLogDir`] if `source` has no metadata log or changes during the import, or if this builder's
+    ///   directory is inside `source` or contains anything but an unfinished import.
+    /// - [`Error::CorruptFile`] if the broker's metadata log cannot be read.
+    /// - [`Error::Locked`] if another import into the directory is running.
+    /// - [`Error::InvalidConfig`] if [`cluster`](Self::cluster) was called.
+    /// - [`Error::Io`] if a file cannot be read or written.
+    pub fn import_from_kafka(
+        mut self,
+        source: impl AsRef<Path>,
+        mut on_progress: impl FnMut(ImportProgress),
+    ) -> Result<ImportReport> {
+        // Reading a mapped file would crash the process if a running broker truncated it.
+        self.storage.get_or_insert_with(|| Arc::new(FileStorage::new().read_mode(ReadMode::Buffered)));
+        import_from_kafka(&self.into_options(), source.as_ref(), &mut on_progress)
+    }
+
     /// Opens the log, creating the directory if it does not exist.
     ///
     /// After an unclean shutdown the partitions are recovered, in parallel if background threads are enabled.
@@ -295,7 +337,8 @@ impl LogBuilder {
     ///
     /// - [`Error::Locked`] if the log is already open, or one of its partitions is open as a standalone `Partition`.
     /// - [`Error::InvalidLogDir`] if the path is a partition directory, or a subdirectory is not a topic partition.
-    ///   This includes a broker's `__cluster_metadata-0`.
+    /// - [`Error::InvalidLogDir`] if the directory belongs to a Kafka broker or has an unfinished import. See
+    ///   [`LogBuilder::import_from_kafka`].
     /// - [`Error::InvalidLogDir`] if a sole voter is not formatted, the directory belongs to another node id, or it was
     ///   created as a standalone log and is opened in a cluster, or the reverse.
     /// - [`Error::InvalidName`] or [`Error::InvalidConfig`] if the cluster id or a setting is invalid.
@@ -564,6 +607,15 @@ impl Log {
         let partitions = topics.values().flat_map(|topic| topic.local_partitions());
         let reports = partitions.map(|partition| (partition.name().clone(), partition.recovery()));
         reports.filter(|(_, recovery)| !recovery.is_intact()).collect()
+    }
+
+    /// Returns the partitions that had no directory when [`Log::open`] imported their topic. They start empty.
+    ///
+    /// Later opens do not report them again. Except in internal topics, partitions after the last directory of a topic
+    /// cannot be detected. [`LogBuilder::import_from_kafka`] does not have that limit, and returns its own report.
+    #[must_use]
+    pub fn absent_partitions(&self) -> Vec<TopicPartition> {
+        self.node().absent_partitions()
     }
 
     /// Increases a topic's partition count to `total`.

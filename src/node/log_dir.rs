@@ -30,13 +30,16 @@ use crate::sync::Mutex;
 use crate::trace;
 use crate::types::{NodeId, TopicId, TopicPartition};
 
-const META_PROPERTIES_FILE: &str = "meta.properties";
+pub(super) const META_PROPERTIES_FILE: &str = "meta.properties";
 
 const IGNORED_DIRS: &[&str] = &["lost+found", "remote-log-index-cache"];
 /// Suffixes of partition directories that a broker is deleting, is moving, or does not recognize.
 const IGNORED_SUFFIXES: &[&str] = &["-delete", "-future", "-stray"];
 /// A broker's metadata log, which is incompatible with taffrail's.
 const KAFKA_METADATA_TOPIC: &str = "__cluster_metadata";
+pub(super) const KAFKA_METADATA_DIR: &str = "__cluster_metadata-0";
+/// Exists while a broker's directory is being imported.
+pub(super) const IMPORT_MARKER_FILE: &str = "import.taffrail";
 /// The prefix of taffrail's own directories.
 const RESERVED_PREFIX: &str = "__taffrail_";
 pub(super) const METADATA_DIR: &str = "__taffrail_metadata-0";
@@ -60,6 +63,7 @@ impl LogDir {
     pub(super) fn open(storage: Arc<dyn Storage>, directory: &Path, cluster_id: Option<&str>) -> Result<Self> {
         let parent_lock = lock_parent_log(&*storage, directory)?;
         let entries = list_or_create(&*storage, directory)?;
+        check_no_import_needed(directory, &entries)?;
         reject_partition_dir(directory, &entries)?;
         check_directories(directory, &entries)?;
         let [has_metadata_log, is_in_cluster] =
@@ -85,6 +89,15 @@ impl LogDir {
         }
         let locks = std::iter::once(lock).chain(parent_lock).collect();
         Ok(Self { storage, directory: directory.to_owned(), has_metadata_log, is_in_cluster, locks: Mutex::new(locks) })
+    }
+
+    /// Locks an existing directory whose contents an import will replace.
+    pub(super) fn lock_for_import(storage: Arc<dyn Storage>, directory: &Path) -> Result<Self> {
+        let parent_lock = lock_parent_log(&*storage, directory)?;
+        sync_ancestors(&*storage, directory)?;
+        let lock = acquire_lock(&*storage, &directory.join(LOCK_FILE_NAME), LockMode::Exclusive)?;
+        let locks = Mutex::new(std::iter::once(lock).chain(parent_lock).collect());
+        Ok(Self { storage, directory: directory.to_owned(), has_metadata_log: false, is_in_cluster: false, locks })
     }
 
     pub(super) fn path(&self, name: &str) -> PathBuf {
@@ -281,6 +294,20 @@ pub(super) fn check_meta_properties(
     }
 }
 
+/// Rejects a Kafka broker's directory and the target of an unfinished import.
+pub(super) fn check_no_import_needed(directory: &Path, entries: &[DirEntry]) -> Result<()> {
+    let contains = |name: &str| entries.iter().any(|entry| entry.name == name);
+    let is_log = contains(METADATA_DIR) || contains(NODE_STATE_FILE);
+    let reason = if contains(IMPORT_MARKER_FILE) {
+        LogDirProblem::UnfinishedImport
+    } else if contains(KAFKA_METADATA_DIR) && contains(META_PROPERTIES_FILE) && !is_log {
+        LogDirProblem::KafkaBroker
+    } else {
+        return Ok(());
+    };
+    Err(Error::InvalidLogDir { path: directory.to_owned(), reason })
+}
+
 /// Takes a shared lock on the parent directory if it is a log, so that a log cannot be opened inside an open one.
 fn lock_parent_log(storage: &dyn Storage, directory: &Path) -> Result<Option<Box<dyn StorageLock>>> {
     let lock = parent_of(directory).map(|parent| parent.join(LOCK_FILE_NAME));
@@ -341,7 +368,7 @@ fn parse_partition_dir(entry: &DirEntry) -> std::result::Result<Option<TopicPart
             Err("partition index must be below 100000 and have no leading zeros")
         }
         parsed if parsed.topic.starts_with(KAFKA_METADATA_TOPIC) => {
-            Err("a Kafka broker's metadata log cannot be imported")
+            Err("a Kafka broker's metadata log can be read only by `LogBuilder::import_from_kafka`")
         }
         partition => Ok(Some(partition)),
     }

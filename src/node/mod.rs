@@ -56,6 +56,7 @@
 
 mod admin;
 mod apis;
+mod batch_file;
 mod cluster;
 mod completion;
 mod controller;
@@ -67,6 +68,8 @@ mod flush_queue;
 mod group_client;
 mod group_coordinator;
 mod group_messages;
+mod internal_topics;
+mod kafka_import;
 mod local_topics;
 mod log_cleaner;
 mod log_dir;
@@ -126,12 +129,14 @@ use crate::error::{CloseReason, Result};
 use crate::storage::checkpoint::properties::MetaProperties;
 use crate::sync::Mutex;
 use crate::trace;
-use crate::types::Acks;
+use crate::types::{Acks, TopicPartition};
 
 pub(crate) use cluster::{ClusterMember, MemberOptions, QuorumProtocol};
 pub(crate) use conversion::convert_to_cluster;
 pub(crate) use group_client::{GroupClient, PendingReply};
 pub(crate) use group_coordinator::LocalMember;
+pub(crate) use kafka_import::import_from_kafka;
+pub use kafka_import::{ImportProgress, ImportReport, ImportedTopic, SkippedSetting};
 pub(crate) use local_topics::{Route, Target, Topic, TopicNames, Topics};
 pub(crate) use next_deadline::NextDeadline;
 pub(crate) use partition_client::{PartitionClient, RetryPolicy};
@@ -332,6 +337,14 @@ impl Node {
             network: self.router.poller(),
             workers: vec![Arc::downgrade(&self.maintenance) as _, Arc::downgrade(self.log_manager.cleaner()) as _],
         })
+    }
+
+    /// Returns the partitions that were missing from the topics imported at startup.
+    pub(crate) fn absent_partitions(&self) -> Vec<TopicPartition> {
+        match self.controller.mode() {
+            ControllerMode::Standalone(controller) => controller.absent_partitions(),
+            ControllerMode::Cluster(_) => Vec::new(),
+        }
     }
 
     /// Flushes the producers, stops the threads, closes all partitions and writes the clean-shutdown file.

@@ -20,6 +20,7 @@ use super::completion::Completion;
 use super::controller_client::ControllerClient;
 use super::environment::Environment;
 use super::executor::race;
+use super::internal_topics::internal_topic_config;
 use super::local_topics::{LocalTopics, Target, Topic};
 use super::next_deadline::NextDeadline;
 use super::replica::Replica;
@@ -28,7 +29,7 @@ use super::scheduler::{COMPLETION_POLL_INTERVAL, Scheduler};
 use super::shard_driver::{Input, PendingWrite, Responder, ShardDriver, check_can_commit, warn_load_failed};
 use super::shard_loader::load_shard;
 use crate::clock::{ClockReading, MonotonicTime};
-use crate::config::{CleanupPolicy, ClusterConfig, TopicConfig};
+use crate::config::ClusterConfig;
 use crate::error::{Error, Result};
 use crate::state_machine::CoordinatorShard;
 use crate::state_machine::partition_for::partition_for;
@@ -37,8 +38,6 @@ use crate::types::LeaderEpoch;
 
 /// The delay before a failed load is retried.
 const RELOAD_BACKOFF: Duration = Duration::from_millis(100);
-/// Kafka's default for `offsets.topic.segment.bytes` and `transaction.state.log.segment.bytes`.
-const SEGMENT_BYTES: u32 = 100 << 20;
 
 /// Creates, finds, drives and schedules the contexts of one kind of coordinator.
 pub(super) struct CoordinatorRuntime<K> {
@@ -106,12 +105,9 @@ impl<K: CoordinatorKind> CoordinatorRuntime<K> {
         if let Ok(topic) = self.topics.get(K::TOPIC) {
             return Ok(topic);
         }
-        let config = TopicConfig::new()
+        let config = internal_topic_config(K::TOPIC)
             .partitions(K::partition_count(self.env.cluster()))
-            .durability(self.env.cluster().map(|cluster| cluster.internal_topic_durability).unwrap_or_default())
-            .cleanup_policy(CleanupPolicy::Compact)
-            .segment_bytes(SEGMENT_BYTES)
-            .max_message_bytes(K::MAX_MESSAGE_BYTES);
+            .durability(self.env.cluster().map(|cluster| cluster.internal_topic_durability).unwrap_or_default());
         Box::pin(self.controller.ensure_internal_topic(K::TOPIC, config, deadline)).await?;
         self.topics.get(K::TOPIC)
     }
@@ -368,7 +364,6 @@ pub(super) trait CoordinatorKind: Sized + Send + 'static {
 
     /// The name of the state topic.
     const TOPIC: &'static str;
-    const MAX_MESSAGE_BYTES: u32;
 
     /// Returns the partition count that the state topic is created with.
     fn partition_count(cluster: Option<&ClusterConfig>) -> u32;

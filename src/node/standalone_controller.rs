@@ -9,16 +9,17 @@ use std::sync::Arc;
 
 use super::controller::QuorumController;
 use super::environment::Environment;
+use super::internal_topics::internal_topic_config;
 use super::log_manager::{LogManager, TopicErrors};
 use super::metadata_cache::MetadataCache;
 use super::topic_import::{TopicImport, find_imports};
-use crate::controller::{Action, Command, MetadataImage, Reply};
+use crate::controller::{Action, Command, MetadataImage, Reply, is_internal};
 use crate::error::Result;
 use crate::state_machine::StateMachine;
 use crate::storage::checkpoint::properties::MetaProperties;
 use crate::sync::{self, Mutex, MutexGuard};
 use crate::trace;
-use crate::types::NodeId;
+use crate::types::{NodeId, TopicPartition};
 
 /// The image that the local partitions match, or `None` if the last reconciliation failed.
 type ReconciledImage = Option<sync::Arc<MetadataImage>>;
@@ -31,6 +32,8 @@ pub(super) struct StandaloneController {
     /// Serializes changes to the log directory by controller commands, maintenance and shutdown.
     admin_lock: Mutex<ReconciledImage>,
     controller: Mutex<QuorumController>,
+    /// The partitions that were missing from the topics imported at startup.
+    absent_partitions: Mutex<Vec<TopicPartition>>,
 }
 
 impl StandaloneController {
@@ -41,7 +44,14 @@ impl StandaloneController {
         log_manager: Arc<LogManager>,
     ) -> Self {
         metadata.publish(controller.image());
-        Self { env, metadata, log_manager, admin_lock: Mutex::new(None), controller: Mutex::new(controller) }
+        Self {
+            env,
+            metadata,
+            log_manager,
+            admin_lock: Mutex::new(None),
+            controller: Mutex::new(controller),
+            absent_partitions: Mutex::default(),
+        }
     }
 
     /// Starts the controller, opens the known partitions and imports the unknown ones.
@@ -56,11 +66,17 @@ impl StandaloneController {
         // Finish pending deletions first, so that their directories are not imported.
         self.reconcile_at_startup()?;
         let imports = find_imports(self.log_manager.log_dir(), &self.metadata.image())?;
-        if !imports.is_empty() {
-            imports.into_iter().try_for_each(|import| self.import_topic(import))?;
+        let before_imports = self.metadata.image().version();
+        imports.into_iter().try_for_each(|import| self.import_topic(import))?;
+        self.configure_internal_topics()?;
+        if self.metadata.image().version() != before_imports {
             self.reconcile_at_startup()?;
         }
         Ok(())
+    }
+
+    pub(super) fn absent_partitions(&self) -> Vec<TopicPartition> {
+        self.absent_partitions.lock().clone()
     }
 
     /// Acquires the admin lock. Fails if the node is closed.
@@ -109,8 +125,12 @@ impl StandaloneController {
     /// Adds partitions found on disk to the metadata, as a new topic or as part of an existing one. A new topic retains
     /// all records until it is configured.
     fn import_topic(&self, import: TopicImport) -> Result<()> {
-        let TopicImport { topic: name, id, partitions } = import;
+        let TopicImport { topic: name, id, partitions, absent } = import;
         trace::info(self.env.directory(), || format!("importing topic {name} with {partitions} partitions"));
+        if !absent.is_empty() {
+            trace::warn(self.env.directory(), || format!("partitions {absent:?} of {name} are absent and start empty"));
+            self.absent_partitions.lock().extend(absent.into_iter().map(|index| TopicPartition::from((&*name, index))));
+        }
         let exists = self.metadata.image().topic(&name).is_some();
         let id = id.unwrap_or_else(|| self.env.new_topic_id());
         self.call(if exists {
@@ -119,6 +139,16 @@ impl StandaloneController {
             Command::ImportTopic { name, id, partitions }
         })
         .map(drop)
+    }
+
+    /// Gives internal topics that this or an earlier run imported the configuration of native ones.
+    fn configure_internal_topics(&self) -> Result<()> {
+        let image = self.metadata.image();
+        for topic in image.topics().filter(|topic| topic.imported && is_internal(&topic.name)) {
+            let config = internal_topic_config(&topic.name).partitions(topic.config.partitions);
+            self.call(Command::SetTopicConfig { name: topic.name.clone(), config })?;
+        }
+        Ok(())
     }
 
     /// Submits a command to the controller and waits for the reply, without updating the local partitions.

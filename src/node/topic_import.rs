@@ -1,11 +1,20 @@
 //! Finds partition directories that are missing from the cluster metadata, such as those copied from a Kafka broker.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
+use super::batch_file::{BatchFile, base_offset};
+use super::internal_topics::internal_topic_config;
 use super::log_dir::LogDir;
-use crate::controller::MetadataImage;
+use crate::config::MAX_PARTITIONS;
+use crate::controller::{MetadataImage, is_internal};
 use crate::error::{Error, Result};
+use crate::state_machine::kafka_codec::{Encoding, MessageReader};
+use crate::state_machine::partition_for::partition_for;
+use crate::storage::directory::list;
 use crate::types::{TopicId, TopicPartition};
+
+/// The maximum number of absent partitions that an internal topic is assumed to have after its last directory.
+const MAX_TRAILING_ABSENT: u32 = 1000;
 
 /// A topic with partition directories that are not in the cluster metadata.
 #[derive(Debug, PartialEq, Eq)]
@@ -15,6 +24,8 @@ pub(super) struct TopicImport {
     pub(super) id: Option<TopicId>,
     /// The partition count after the import.
     pub(super) partitions: u32,
+    /// The new partitions that have no directory.
+    pub(super) absent: Vec<u32>,
 }
 
 /// Returns the topics to import from the log directory, ignoring directories that are pending deletion.
@@ -56,8 +67,52 @@ fn plan_import(
         }
         id = id.or(found);
     }
-    let partitions = names.iter().map(|name| name.partition.saturating_add(1)).max().unwrap_or(1);
-    Ok(TopicImport { topic, id, partitions })
+    let mut partitions = names.iter().map(|name| name.partition.saturating_add(1)).max().unwrap_or(1);
+    if is_internal(&topic) && existing.is_none() {
+        partitions = infer_partition_count(log_dir, &topic, names, partitions)?;
+    }
+    let present: BTreeSet<_> = names.iter().map(|name| name.partition).collect();
+    let first_new = image.topic(&topic).map_or(0, |existing| existing.config.partitions);
+    let absent = (first_new..partitions).filter(|index| !present.contains(index)).collect();
+    Ok(TopicImport { topic, id, partitions, absent })
+}
+
+/// Returns a partition count with which each group or transactional id in an internal topic maps to the partition that
+/// stores it. Prefers the default count, and then the lowest.
+///
+/// The directory names give only `min_count`, because the last partitions may be on other brokers.
+fn infer_partition_count(log_dir: &LogDir, topic: &str, names: &[TopicPartition], min_count: u32) -> Result<u32> {
+    let preferred = internal_topic_config(topic).partitions.max(min_count);
+    let max_count = MAX_PARTITIONS.min(min_count + MAX_TRAILING_ABSENT);
+    let mut candidates: Vec<_> = std::iter::once(preferred).chain(min_count..=max_count).collect();
+    for name in names {
+        for_each_id(log_dir, name, &mut |id| candidates.retain(|count| partition_for(id, *count) == name.partition))?;
+    }
+    Ok(candidates.first().copied().unwrap_or(preferred))
+}
+
+/// Calls `visit` with the group id or transactional id of each readable record in a partition of an internal topic.
+fn for_each_id(log_dir: &LogDir, name: &TopicPartition, visit: &mut dyn FnMut(&str)) -> Result<()> {
+    let (storage, directory) = (&*log_dir.storage, log_dir.path(&name.to_string()));
+    for segment in list(storage, &directory)?.iter().filter(|entry| base_offset(&entry.name, ".log").is_some()) {
+        let mut file = BatchFile::open(storage, &directory.join(&segment.name))?;
+        loop {
+            let batches = match file.next_batch() {
+                Ok(Some(batches)) => batches,
+                Err(error @ Error::Io { .. }) => return Err(error),
+                // Corruption is reported when the partition is loaded.
+                Ok(None) | Err(_) => break,
+            };
+            for record in batches.iter().filter(|batch| !batch.header().is_control()).flat_map(|batch| batch.records())
+            {
+                let mut key = MessageReader::new(record.key().unwrap_or_default(), Encoding::NonFlexible);
+                if let Ok(id) = key.i16("the key type").and_then(|_| key.string("the id")) {
+                    visit(id);
+                }
+            }
+        }
+    }
+    Ok(())
 }
 
 /// Returns `true` if the directory is left over from a deleted topic.

@@ -99,6 +99,20 @@ impl OffsetCheckpoints {
         })
     }
 
+    /// Replaces the checkpoint files in the directory `to` with the entries in `from` that satisfy `filter`.
+    pub(crate) fn copy(
+        storage: &dyn Storage,
+        from: &Path,
+        to: &Path,
+        filter: &dyn Fn(&TopicPartition) -> bool,
+    ) -> Result<()> {
+        CheckpointKind::ALL.into_iter().try_for_each(|kind| {
+            let mut entries = kind.read(storage, &from.join(kind.file_name()))?.unwrap_or_default();
+            entries.retain(|partition, _| filter(partition));
+            OffsetCheckpoint::write(storage, &to.join(kind.file_name()), &entries)
+        })
+    }
+
     /// Returns whether the partition can skip recovery.
     pub(super) fn had_clean_shutdown(&self, partition: &TopicPartition) -> bool {
         self.clean_shutdown && !self.is_creating(partition) && !self.opened.lock().contains(partition)

@@ -123,6 +123,11 @@ variants! {
         MetadataLogRolledBack,
         UnfinishedConversion,
         NothingToConvert,
+        KafkaBroker,
+        UnfinishedImport,
+        NothingToImport,
+        InvalidImportTarget,
+        ChangedDuringImport,
     }
 }
 

@@ -39,8 +39,6 @@ impl CoordinatorKind for GroupContext {
     type Reply = Reply;
 
     const TOPIC: &'static str = OFFSETS_TOPIC;
-    /// Large enough for the concurrent commits of many members to fit in one batch.
-    const MAX_MESSAGE_BYTES: u32 = 64 << 20;
 
     fn partition_count(cluster: Option<&ClusterConfig>) -> u32 {
         cluster.map_or(OFFSETS_PARTITIONS, |cluster| cluster.offsets_topic_partitions)

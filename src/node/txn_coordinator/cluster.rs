@@ -22,9 +22,7 @@ use crate::record::control::{TransactionResult, TransactionVersion};
 use crate::state_machine::ProducerIdentity;
 use crate::sync::{Mutex, Notify};
 use crate::trace;
-use crate::txn::{
-    Action, Command, MAX_STATE_BATCH_BYTES, Reply, STATE_PARTITIONS, STATE_TOPIC, TransactionCoordinatorShard,
-};
+use crate::txn::{Action, Command, Reply, STATE_PARTITIONS, STATE_TOPIC, TransactionCoordinatorShard};
 use crate::types::{LeaderEpoch, TopicPartition};
 
 /// How long a request may wait for metadata or for the previous transaction before the client has to retry it.
@@ -210,7 +208,6 @@ impl CoordinatorKind for ClusterContext {
     type Reply = Reply;
 
     const TOPIC: &'static str = STATE_TOPIC;
-    const MAX_MESSAGE_BYTES: u32 = MAX_STATE_BATCH_BYTES;
 
     fn partition_count(cluster: Option<&ClusterConfig>) -> u32 {
         cluster.map_or(STATE_PARTITIONS, |cluster| cluster.transaction_topic_partitions)

@@ -9,9 +9,7 @@ use crate::config::ClusterConfig;
 use crate::node::completion::Completion;
 use crate::node::runtime::{CoordinatorContext, CoordinatorKind};
 use crate::node::shard_driver::{Input, Responder};
-use crate::txn::{
-    Action, Command, MAX_STATE_BATCH_BYTES, Reply, STATE_PARTITIONS, STATE_TOPIC, TransactionCoordinatorShard,
-};
+use crate::txn::{Action, Command, Reply, STATE_PARTITIONS, STATE_TOPIC, TransactionCoordinatorShard};
 
 /// The runtime state for one partition of `__transaction_state`.
 #[derive(Debug)]
@@ -28,7 +26,6 @@ impl CoordinatorKind for TransactionContext {
     type Reply = Reply;
 
     const TOPIC: &'static str = STATE_TOPIC;
-    const MAX_MESSAGE_BYTES: u32 = MAX_STATE_BATCH_BYTES;
 
     fn partition_count(_cluster: Option<&ClusterConfig>) -> u32 {
         STATE_PARTITIONS

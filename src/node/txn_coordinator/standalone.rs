@@ -14,6 +14,7 @@ use super::pending_markers::{MarkerTargets, PendingTxnMarkers};
 use super::request::TxnRequest;
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::error::{Error, Result};
+use crate::group::OFFSETS_TOPIC;
 use crate::node::completion::Completion;
 use crate::node::controller_client::ControllerClient;
 use crate::node::environment::Environment;
@@ -132,6 +133,7 @@ impl StandaloneCoordinator {
     /// Loads all non-empty shards and resumes their prepared transactions. Also prevents their producer ids from being
     /// allocated again, because the state topic may have been imported from a broker.
     pub(super) fn start(&self) {
+        self.create_state_topic_for_pending_offsets();
         let (contexts, now) = (self.runtime.existing_contexts(), self.env.now());
         for context in contexts {
             let mut guard = context.lock();
@@ -154,10 +156,24 @@ impl StandaloneCoordinator {
         }
     }
 
+    /// If `__consumer_offsets` was imported without `__transaction_state`, its open transactions need a coordinator to
+    /// abort them. Their groups could otherwise never fetch their offsets.
+    fn create_state_topic_for_pending_offsets(&self) {
+        let Ok(offsets) = self.topics.get(OFFSETS_TOPIC) else { return };
+        if self.runtime.existing_contexts().is_empty()
+            && offsets.local_partitions().any(|partition| !partition.open_transactions().is_empty())
+            && let Err(error) = self.runtime.ensure_context_for("")
+        {
+            trace::warn(self.env.directory(), || {
+                format!("failed to abort the transactions in {OFFSETS_TOPIC}: {error}")
+            });
+        }
+    }
+
     /// Returns the transactions that are open in any partition.
     ///
     /// Imported topics are skipped until they are configured, because they may be returned to a broker. Producer ids
-    /// that this log did not allocate are also skipped, because the application manages them.
+    /// that this log did not allocate are also skipped in the application's topics, because it manages them.
     fn open_transactions(&self) -> Vec<(TopicPartition, OpenTransaction)> {
         let (topics, image) = (self.topics.snapshot(), self.metadata.image());
         let is_managed = |topic: &&Arc<Topic>| image.topic(&topic.name).is_some_and(|metadata| !metadata.imported);
@@ -166,8 +182,9 @@ impl StandaloneCoordinator {
             for (index, partition) in (0..).zip(topic.local_partitions()) {
                 let name = || TopicPartition { topic: topic.name.to_string(), partition: index };
                 let transactions = partition.open_transactions().into_iter();
-                let transactions =
-                    transactions.filter(|transaction| transaction.producer_id < image.next_producer_id());
+                let transactions = transactions.filter(|transaction| {
+                    transaction.producer_id < image.next_producer_id() || &*topic.name == OFFSETS_TOPIC
+                });
                 open_transactions.extend(transactions.map(|transaction| (name(), transaction)));
             }
         }

@@ -1,0 +1,20 @@
+//! The configuration of the coordinators' state topics, whether they are created or imported.
+
+use crate::config::{CleanupPolicy, TopicConfig};
+use crate::group::{OFFSETS_PARTITIONS, OFFSETS_TOPIC};
+use crate::txn::{MAX_STATE_BATCH_BYTES, STATE_PARTITIONS};
+
+/// Kafka's default for `offsets.topic.segment.bytes` and `transaction.state.log.segment.bytes`.
+const SEGMENT_BYTES: u32 = 100 << 20;
+/// Large enough for the concurrent commits of many members to fit in one batch.
+const MAX_OFFSETS_BATCH_BYTES: u32 = 64 << 20;
+
+/// Returns the configuration of the internal topic `name`, with the default partition count.
+pub(super) fn internal_topic_config(name: &str) -> TopicConfig {
+    let config = TopicConfig::new().cleanup_policy(CleanupPolicy::Compact).segment_bytes(SEGMENT_BYTES);
+    if name == OFFSETS_TOPIC {
+        config.partitions(OFFSETS_PARTITIONS).max_message_bytes(MAX_OFFSETS_BATCH_BYTES)
+    } else {
+        config.partitions(STATE_PARTITIONS).max_message_bytes(MAX_STATE_BATCH_BYTES)
+    }
+}

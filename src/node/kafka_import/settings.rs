@@ -1,0 +1,107 @@
+//! Converts the settings of a broker's topic to a [`TopicConfig`].
+//!
+//! The defaults in `server.properties` are not stored in the broker's directory. Retention is therefore unlimited
+//! unless the metadata log sets it.
+
+use super::metadata::{BrokerMetadata, Settings};
+use super::report::SkippedSetting;
+use crate::config::{Retention, TopicConfig};
+use crate::error::Error;
+use crate::types::NodeId;
+
+/// Broker settings, each with the topic setting for which it is the default.
+const BROKER_DEFAULTS: &[(&str, &str)] = &[
+    ("compression.type", "compression.type"),
+    ("log.cleaner.delete.retention.ms", "delete.retention.ms"),
+    ("log.cleaner.max.compaction.lag.ms", "max.compaction.lag.ms"),
+    ("log.cleaner.min.cleanable.ratio", "min.cleanable.dirty.ratio"),
+    ("log.cleaner.min.compaction.lag.ms", "min.compaction.lag.ms"),
+    ("log.cleanup.policy", "cleanup.policy"),
+    ("log.index.interval.bytes", "index.interval.bytes"),
+    ("log.index.size.max.bytes", "segment.index.bytes"),
+    ("log.message.timestamp.after.max.ms", "message.timestamp.after.max.ms"),
+    ("log.message.timestamp.before.max.ms", "message.timestamp.before.max.ms"),
+    ("log.message.timestamp.type", "message.timestamp.type"),
+    ("log.retention.bytes", "retention.bytes"),
+    ("log.retention.ms", "retention.ms"),
+    ("log.roll.ms", "segment.ms"),
+    ("log.segment.bytes", "segment.bytes"),
+    ("message.max.bytes", "max.message.bytes"),
+    ("min.insync.replicas", "min.insync.replicas"),
+    ("producer.id.expiration.ms", "producer.id.expiration.ms"),
+    ("unclean.leader.election.enable", "unclean.leader.election.enable"),
+];
+
+/// These settings determine whether others are valid.
+const APPLIED_FIRST: &[&str] = &["cleanup.policy", "message.timestamp.type", "min.compaction.lag.ms"];
+
+/// Returns the configuration of `topic` on `broker`, and adds the settings that it lacks to `skipped`.
+pub(super) fn topic_config(
+    metadata: &BrokerMetadata,
+    broker: NodeId,
+    topic: &str,
+    skipped: &mut Vec<SkippedSetting>,
+) -> TopicConfig {
+    let settings = effective_settings(metadata, broker, topic);
+    let mut skip = |name: &str, reason: String| {
+        let value = settings.get(name).cloned();
+        skipped.push(SkippedSetting { topic: topic.to_owned(), name: name.to_owned(), value, reason });
+    };
+    let mut ordered = Vec::from_iter(&settings);
+    ordered.sort_by_key(|(name, _)| !APPLIED_FIRST.contains(&name.as_str()));
+    let mut config = TopicConfig::with_unlimited_retention();
+    for (name, value) in ordered {
+        match apply(config.clone(), name, value.trim()) {
+            Ok(changed) => config = changed,
+            Err(reason) => skip(name, reason),
+        }
+    }
+    if settings.get("cleanup.policy").is_some_and(|policy| !policy.contains("delete")) {
+        return config.retention(Retention::forever());
+    }
+    if !settings.contains_key("retention.ms") {
+        let reason = "the broker's default is not stored in its directory, so records are kept regardless of their age";
+        skip("retention.ms", reason.to_owned());
+    }
+    config
+}
+
+/// Merges the cluster's defaults, the broker's defaults and the topic's settings, in increasing order of precedence.
+fn effective_settings(metadata: &BrokerMetadata, broker: NodeId, topic: &str) -> Settings {
+    let mut settings = Settings::new();
+    for defaults in [String::new(), broker.0.to_string()].iter().filter_map(|id| metadata.broker_settings.get(id)) {
+        for (broker_name, topic_name) in BROKER_DEFAULTS {
+            settings.extend(defaults.get(*broker_name).map(|value| ((*topic_name).to_owned(), value.clone())));
+        }
+    }
+    settings.extend(metadata.topic_settings.get(topic).cloned().unwrap_or_default());
+    settings
+}
+
+/// Applies one of Kafka's settings, or returns the reason why that is not possible.
+fn apply(config: TopicConfig, name: &str, value: &str) -> Result<TopicConfig, String> {
+    let is_unlimited = value.parse() == Ok(i64::MAX);
+    let value = match (name, value) {
+        ("compression.type", "producer") | ("min.insync.replicas", "1") | ("cleanup.policy", "") => return Ok(config),
+        ("retention.ms" | "retention.bytes", _)
+            if is_unlimited || value.starts_with('-') || !config.partition.cleanup_policy.deletes() =>
+        {
+            return Ok(config);
+        }
+        ("min.insync.replicas", _) => return Err("a standalone log has only one replica".to_owned()),
+        ("remote.storage.enable", "true") => return Err("records in tiered storage are not imported".to_owned()),
+        // Falling back to the default would remove records that the broker keeps.
+        ("min.compaction.lag.ms" | "delete.retention.ms", _) if is_unlimited => (i64::MAX - 1).to_string(),
+        ("cleanup.policy", _) => {
+            let mut policies: Vec<_> = value.split(',').map(str::trim).collect();
+            policies.sort_unstable();
+            policies.dedup();
+            policies.join(",")
+        }
+        _ => value.to_owned(),
+    };
+    config.setting(name, &value).and_then(|config| config.validate().map(|()| config)).map_err(|error| match error {
+        Error::UnknownSetting { .. } => "there is no equivalent setting".to_owned(),
+        other => other.to_string(),
+    })
+}
