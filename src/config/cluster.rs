@@ -27,6 +27,8 @@ pub struct ClusterConfig {
     pub voters: Vec<NodeId>,
     /// See [`election_timeout()`](Self::election_timeout()).
     pub election_timeout: Duration,
+    /// See [`metadata_snapshot_interval()`](Self::metadata_snapshot_interval()).
+    pub metadata_snapshot_interval: u64,
     /// See [`heartbeat_interval()`](Self::heartbeat_interval()).
     pub heartbeat_interval: Duration,
     /// See [`session_timeout()`](Self::session_timeout()).
@@ -54,6 +56,8 @@ pub struct ClusterConfig {
 }
 
 impl ClusterConfig {
+    pub(crate) const DEFAULT_SNAPSHOT_INTERVAL: u64 = 1000;
+
     /// Creates a configuration with the default timeouts. Nodes other than the [voters](Self::voters) need not be
     /// listed: they register with the controller when they start.
     ///
@@ -63,6 +67,7 @@ impl ClusterConfig {
             id: id.into(),
             voters: voters.into_iter().collect(),
             election_timeout: Duration::from_secs(1),
+            metadata_snapshot_interval: Self::DEFAULT_SNAPSHOT_INTERVAL,
             heartbeat_interval: Duration::from_secs(2),
             session_timeout: Duration::from_secs(9),
             max_replica_lag: Duration::from_secs(30),
@@ -84,6 +89,15 @@ impl ClusterConfig {
     #[doc(alias = "controller.quorum.election.timeout.ms")]
     pub const fn election_timeout(mut self, duration: Duration) -> Self {
         self.election_timeout = duration;
+        self
+    }
+
+    /// Sets the number of entries after which a voter replaces its metadata log with a snapshot. A node that is further
+    /// behind than this downloads a snapshot. Must not be zero.
+    /// Default: 1,000. Kafka: `metadata.log.max.record.bytes.between.snapshots`, which counts bytes.
+    #[doc(alias = "metadata.log.max.record.bytes.between.snapshots")]
+    pub const fn metadata_snapshot_interval(mut self, entries: u64) -> Self {
+        self.metadata_snapshot_interval = entries;
         self
     }
 
@@ -194,6 +208,9 @@ impl ClusterConfig {
         }
         if self.election_timeout < Duration::from_millis(10) {
             return invalid("election_timeout", "must be at least 10 ms".to_owned());
+        }
+        if self.metadata_snapshot_interval == 0 {
+            return invalid("metadata_snapshot_interval", "must not be zero".to_owned());
         }
         for (setting, count) in [
             ("offsets_topic_partitions", self.offsets_topic_partitions),

@@ -4,14 +4,14 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 
+use crate::config::ClusterConfig;
 use crate::controller::{Event, MetadataImage};
 use crate::quorum::{Entry, EntryId};
 use crate::state_machine::{EventContext, RaftStateMachine, StateMachine};
 use crate::sync::{Arc, Mutex, Notify};
 use crate::types::Offset;
 
-/// Limits on the entries kept for observers. An observer that is further behind receives a snapshot.
-const MAX_RECENT_ENTRIES: usize = 1000;
+/// Limits the entries kept for observers. An observer that is further behind receives a snapshot.
 const MAX_RECENT_BYTES: usize = 4 << 20;
 
 /// The last included entry and the serialized image.
@@ -21,8 +21,9 @@ pub(super) type Snapshot = (EntryId, Bytes);
 ///
 /// The local quorum and the metadata fetcher both write to it, and may deliver the same entries. It never moves
 /// backwards.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct MetadataFeed {
+    snapshot_interval: u64,
     /// Serializes the writers, without blocking readers while entries are applied.
     write_lock: Mutex<()>,
     state: Mutex<FeedState>,
@@ -38,7 +39,22 @@ struct FeedState {
     recent_bytes: usize,
 }
 
+impl Default for MetadataFeed {
+    fn default() -> Self {
+        Self::new(ClusterConfig::DEFAULT_SNAPSHOT_INTERVAL)
+    }
+}
+
 impl MetadataFeed {
+    pub(super) fn new(snapshot_interval: u64) -> Self {
+        Self { snapshot_interval, write_lock: Mutex::default(), state: Mutex::default(), changed: Notify::default() }
+    }
+
+    /// Returns the number of entries between snapshots, which is also the maximum number that the feed keeps.
+    pub(super) const fn snapshot_interval(&self) -> u64 {
+        self.snapshot_interval
+    }
+
     pub(super) fn image(&self) -> Arc<MetadataImage> {
         Arc::clone(&self.state.lock().image)
     }
@@ -78,7 +94,7 @@ impl MetadataFeed {
         state.last = Some(last.id());
         state.recent.extend(entries.iter().cloned());
         state.recent_bytes += entries.iter().map(|entry| entry.payload.len()).sum::<usize>();
-        while state.recent.len() > MAX_RECENT_ENTRIES || state.recent_bytes > MAX_RECENT_BYTES {
+        while state.recent.len() as u64 > self.snapshot_interval || state.recent_bytes > MAX_RECENT_BYTES {
             state.recent_bytes -= state.recent.pop_front().map_or(0, |entry| entry.payload.len());
         }
         drop(state);

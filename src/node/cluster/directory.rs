@@ -12,6 +12,7 @@ use crate::error::{CloseReason, Error, ErrorKind, LogDirProblem, Result};
 use crate::node::controller::QuorumController;
 use crate::node::environment::mix_seed;
 use crate::node::log_dir::LogDir;
+use crate::node::metadata_feed::MetadataFeed;
 use crate::node::metadata_log::MetadataLog;
 use crate::partition::OffsetCheckpoints;
 use crate::random::Random;
@@ -63,7 +64,7 @@ impl ClusterDirectory {
             protocol: protocol.clone(),
             checkpoints: Arc::clone(checkpoints),
             clock: Arc::clone(clock),
-            feed: Arc::default(),
+            feed: Arc::new(MetadataFeed::new(config.metadata_snapshot_interval)),
             random: Random::seeded(self.next_seed()),
         };
         if !log_dir.has_metadata_log {

@@ -200,7 +200,7 @@ impl VoterStorage {
         sync_directory(storage, &source)?;
         self.remove_checkpoints()?;
         storage.remove(&identity).map_err(|error| Error::io("remove", identity, error))?;
-        self.feed = Arc::default();
+        self.feed = Arc::new(MetadataFeed::new(self.feed.snapshot_interval()));
         sync_directory(storage, &source)
     }
 

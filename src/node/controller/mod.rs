@@ -37,8 +37,6 @@ use crate::state_machine::{Decision, EventContext, RaftStateMachine, StateMachin
 use crate::types::{LeaderEpoch, NodeId, Offset};
 use crate::{sync, trace};
 
-/// The number of committed entries after the last snapshot that triggers a new one.
-const ENTRIES_PER_SNAPSHOT: u64 = 1000;
 /// Limits the replies that wait for a commit, which may never come if the leader has lost its majority.
 const MAX_DEFERRED_REPLIES: usize = 4096;
 /// The minimum time between warnings about invalid messages.
@@ -427,7 +425,7 @@ impl QuorumController {
     fn maybe_snapshot(&mut self) {
         if self.failure.is_none()
             && self.feed.end() == self.committed_end
-            && self.committed_end >= self.raft_log.start_index().plus(ENTRIES_PER_SNAPSHOT)
+            && self.committed_end >= self.raft_log.start_index().plus(self.feed.snapshot_interval())
             && let Err(error) = self.take_snapshot()
         {
             trace::warn(self.metadata_log.path(), || format!("failed to write metadata snapshot, will retry: {error}"));

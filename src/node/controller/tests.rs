@@ -223,14 +223,15 @@ fn entry_fetched_from_a_successor_does_not_complete_a_proposal() {
 #[test]
 fn snapshot_excludes_uncommitted_entries() {
     let mut fixture = Fixture::new();
-    let empty = (0..ENTRIES_PER_SNAPSHOT).map(|index| Entry { payload: Bytes::new(), ..entry(index, 1, "a") });
-    let entries = empty.chain([entry(ENTRIES_PER_SNAPSHOT, 1, "a")]).collect();
-    fixture.emit([persist(1, entries), Output::Committed(Offset::ZERO..Offset(ENTRIES_PER_SNAPSHOT))]);
+    let interval = MetadataFeed::default().snapshot_interval();
+    let empty = (0..interval).map(|index| Entry { payload: Bytes::new(), ..entry(index, 1, "a") });
+    let entries = empty.chain([entry(interval, 1, "a")]).collect();
+    fixture.emit([persist(1, entries), Output::Committed(Offset::ZERO..Offset(interval))]);
     assert_eq!(fixture.script.lock().snapshots.len(), 1);
 
     let mut fixture = Fixture::open(fixture.storage.crash(1));
     assert_eq!(fixture.topics(), "");
-    fixture.emit([committed(ENTRIES_PER_SNAPSHOT)]);
+    fixture.emit([committed(interval)]);
     assert_eq!(fixture.topics(), "a");
 }
 
