@@ -10,6 +10,7 @@ use taffrail::Timestamp;
 use taffrail::clock::MonotonicTime;
 use taffrail::config::Durability;
 use taffrail::storage::{Fault, MemoryStorage};
+use taffrail::types::NodeId;
 
 use crate::model::{Damage, Process};
 use crate::plan::millis;
@@ -32,12 +33,14 @@ enum Kind {
     CleanShutdown,
     /// Several or all nodes lose power at the same time.
     CorrelatedPowerLoss,
+    /// The next node that votes in a controller election loses power, and restarts at once.
+    PowerLossAfterVote,
     DiskFull,
     IoErrors,
 }
 
 /// The relative frequency of each kind of fault.
-const WEIGHTS: [(u64, Kind); 11] = [
+const WEIGHTS: [(u64, Kind); 12] = [
     (2, Kind::LossyNetwork),
     (5, Kind::Partition),
     (3, Kind::Clog),
@@ -47,6 +50,7 @@ const WEIGHTS: [(u64, Kind); 11] = [
     (4, Kind::KillAtOperation),
     (2, Kind::CleanShutdown),
     (2, Kind::CorrelatedPowerLoss),
+    (2, Kind::PowerLossAfterVote),
     (1, Kind::DiskFull),
     (2, Kind::IoErrors),
 ];
@@ -69,9 +73,11 @@ enum Repair {
 
 pub(crate) struct FaultInjector {
     /// Each run leaves out some kinds of faults and emphasizes others.
-    weights: [(u64, Kind); 11],
+    weights: [(u64, Kind); WEIGHTS.len()],
     max_interval_ms: u64,
     next_fault: MonotonicTime,
+    /// Whether a [`Kind::PowerLossAfterVote`] is waiting for a vote.
+    awaits_vote: bool,
     /// The pending repair of each faulty node, and the time at which it is due.
     repairs: BTreeMap<u32, (MonotonicTime, Repair)>,
     /// The time at which each blocked link, as (sender, destination), is unblocked.
@@ -96,14 +102,20 @@ impl Actor for FaultInjector {
                 None => protection::forget_reported_damage(&mut world.model.lock(), node),
             }
         }
+        let voter = world.model.lock().metadata.latest_vote.take();
         if !world.has_faults() {
             cluster.set_faults(Faults::NONE);
             world.plan.nodes().for_each(|node| cluster.storage(node).clear_faults());
+        } else if let Some(node) = voter.filter(|_| std::mem::take(&mut self.awaits_vote)) {
+            world.count("power losses after a vote");
+            self.kill(world, rng, node, None);
+            self.repair(world, rng, node, Repair::Restart(Loss::Power));
         } else if self.next_fault <= now {
             self.next_fault = now.after(millis(rng.below(self.max_interval_ms)));
             self.inject(world, rng);
         }
-        millis(rng.between(1, 15))
+        let repair_delays = self.repairs.values().map(|(time, _)| time.since(cluster.now()));
+        repair_delays.fold(millis(rng.between(1, 15)), Ord::min)
     }
 
     fn has_recovered(&self, world: &World) -> bool {
@@ -115,12 +127,14 @@ impl Actor for FaultInjector {
 impl FaultInjector {
     pub(crate) fn new(rng: &mut Rng) -> Self {
         let weights = WEIGHTS.map(|(weight, kind)| (weight * rng.pick(&[0, 1, 1, 3]), kind));
-        let (next_fault, repairs, blocked_until) = Default::default();
-        Self { weights, max_interval_ms: rng.pick(&[300, 700, 1_200]), next_fault, repairs, blocked_until }
+        let (next_fault, awaits_vote, repairs, blocked_until) = Default::default();
+        Self { weights, max_interval_ms: rng.pick(&[300, 700, 1_200]), next_fault, awaits_vote, repairs, blocked_until }
     }
 
     fn inject(&mut self, world: &World, rng: &mut Rng) {
-        let (cluster, kind, node) = (&world.cluster, rng.weighted(&self.weights), world.plan.random_node(rng));
+        let (cluster, kind) = (&world.cluster, rng.weighted(&self.weights));
+        let controller = world.model.lock().metadata.controller();
+        let node = controller.filter(|_| rng.one_in(6)).unwrap_or_else(|| world.plan.random_node(rng));
         if self.repairs.contains_key(&node) {
             return;
         }
@@ -179,6 +193,7 @@ impl FaultInjector {
                     }
                 }
             }
+            Kind::PowerLossAfterVote => self.awaits_vote = true,
             Kind::DiskFull | Kind::IoErrors => {
                 if protection::try_damage(&mut world.model.lock(), &world.plan, node, Damage::DiskErrors) {
                     break_disk(world, rng, &storage, kind);
@@ -194,7 +209,7 @@ impl FaultInjector {
         let process = world.model.lock().remove_process(node);
         drop(process);
         world.cluster.kill(node);
-        let losses = [(3, Loss::Nothing), (3, Loss::Power), (u64::from(node != 0), Loss::Disk)];
+        let losses = [(3, Loss::Nothing), (3, Loss::Power), (2, Loss::Disk)];
         let loss = loss.unwrap_or_else(|| rng.weighted(&losses));
         self.repairs.insert(node, (world.cluster.now().after(random_duration(rng)), Repair::Restart(loss)));
     }
@@ -215,11 +230,12 @@ impl FaultInjector {
     }
 }
 
-/// Restarts a node. Applies `loss` first, unless that would put committed records at risk.
+/// Restarts a node. Applies `loss` first, unless that would put committed records or the quorum at risk.
 fn restart(world: &World, rng: &mut Rng, node: u32, loss: Loss) {
     let is_harmless = loss == Loss::Nothing || (loss == Loss::Power && world.plan.durability == Durability::Sync);
-    let is_allowed =
-        is_harmless || protection::try_damage(&mut world.model.lock(), &world.plan, node, Damage::LostData);
+    let keeps_quorum = loss != Loss::Disk || world.model.lock().metadata.survives_wipe(Some(node));
+    let is_allowed = is_harmless
+        || (keeps_quorum && protection::try_damage(&mut world.model.lock(), &world.plan, node, Damage::LostData));
     let (cluster, loss) = (&world.cluster, if is_allowed { loss } else { Loss::Nothing });
     world.log(format_args!("node {node} restarts and has lost: {loss:?}"));
     match loss {
@@ -228,19 +244,34 @@ fn restart(world: &World, rng: &mut Rng, node: u32, loss: Loss) {
             world.count("power losses");
             cluster.power_loss(node);
         }
-        Loss::Disk => {
-            world.count("lost disks");
-            cluster.wipe(node);
-        }
+        Loss::Disk => wipe(world, rng, node),
     }
     let storage = cluster.storage(node);
     if world.has_faults() && rng.one_in(6) {
         storage.kill_at(rng.below(400));
     }
-    match cluster.try_restart(node, cluster.config().clone()) {
+    let mut config = cluster.config().clone();
+    // A node with an empty disk can find the cluster only through other nodes.
+    if config.voters == [NodeId(node)] {
+        config.voters = world.model.lock().metadata.voters().into_iter().map(NodeId).collect();
+    }
+    match cluster.try_restart(node, config) {
         Ok(()) => drop(world.model.lock().processes.insert(node, Process { node, log: cluster.log(node), storage })),
         Err(error) => assert!(storage.is_killed(), "node {node} fails to start: {error}"),
     }
+}
+
+fn wipe(world: &World, rng: &mut Rng, node: u32) {
+    world.count("lost disks");
+    world.cluster.wipe(node);
+    // This is a mistake, but it must be harmless. Formatting a sole initial voter would create another cluster.
+    if world.plan.initial_voters > node.max(1) && rng.one_in(2) {
+        world.log(format_args!("node {node} is formatted again"));
+        world.count("voters formatted again");
+        world.cluster.format(node).unwrap();
+    }
+    let model = &mut *world.model.lock();
+    model.metadata.on_wipe(node, &mut model.trace);
 }
 
 fn break_disk(world: &World, rng: &mut Rng, storage: &MemoryStorage, kind: Kind) {
@@ -262,7 +293,7 @@ fn break_disk(world: &World, rng: &mut Rng, storage: &MemoryStorage, kind: Kind)
 
 /// Returns a duration that is far below, near or above the timeouts.
 fn random_duration(rng: &mut Rng) -> Duration {
-    let limit = rng.pick(&[20, 400, 800, 1_500]);
+    let limit = rng.pick(&[4, 20, 400, 400, 800, 800, 1_500, 1_500]);
     millis(rng.below(limit))
 }
 

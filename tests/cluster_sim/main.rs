@@ -3,6 +3,8 @@
 //! A seed chooses a `plan`, and schedules the actors and the faults. When the faults stop, the cluster and all of its
 //! clients must recover within a bounded time. A step is one millisecond. The same seed reproduces the run exactly.
 //!
+//! With the feature `raft`, the cluster has several voters. Without it, node 0 is the only one.
+//!
 //! - `SIM_SEEDS=2000` runs that many seeds, starting at `SIM_FIRST` (default 0).
 //! - `SIM_SEED=17` runs only that seed.
 //! - `SIM_TRACE=1` prints the trace during the run.
@@ -12,10 +14,13 @@
 //!
 //! `simulation` runs the main loop, and `world` holds the state that the actors share.
 //!
-//! - Actors: `producers`, `transactions`, `readers`, `groups` and `admin`.
+//! - Actors: `producers`, `transactions`, `readers`, `groups`, `admin`, `reassignments` and `voters`.
 //! - Faults: `faults`, limited by `protection`.
 //! - Checks: `observer` and `replicas` build one `committed_log` per partition and compare all replicas with it.
-//!   `history` compares it with the clients' results, like Jepsen's Kafka workload. `model` holds all this state.
+//!   `history` compares it with the clients' results, like Jepsen's Kafka workload. `quorum_observer` and `metadata`
+//!   check the metadata quorum. `model` holds all this state.
+//!
+//! `scale` is a separate test of a large cluster.
 
 #![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
 #![expect(clippy::cast_possible_truncation, clippy::cast_possible_wrap, reason = "simulated values are small")]
@@ -25,21 +30,26 @@ mod committed_log;
 mod faults;
 mod groups;
 mod history;
+mod metadata;
 mod model;
 mod observer;
 mod plan;
 mod producers;
 mod protection;
+mod quorum_observer;
 mod readers;
+mod reassignments;
 mod replicas;
 #[path = "../sim/rng.rs"]
 mod rng;
+mod scale;
 mod simulation;
 #[path = "../support/mod.rs"]
 mod support;
 #[path = "../sim/trace.rs"]
 mod trace;
 mod transactions;
+mod voters;
 mod world;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -75,6 +85,15 @@ const COMMON_EVENTS: &[&str] = &[
     "transactional offset commits",
     "offset commits",
     "partitions assigned",
+    "metadata snapshots",
+    "reassignments started",
+    "replicas deleted",
+    #[cfg(feature = "raft")]
+    "controller changes",
+    #[cfg(feature = "raft")]
+    "voters added",
+    #[cfg(feature = "raft")]
+    "metadata snapshots restored",
 ];
 
 /// Events that must occur if at least 500 seeds run.
@@ -93,6 +112,18 @@ const RARE_EVENTS: &[&str] = &[
     "reader out-of-range errors",
     "compacted records",
     "topics deleted",
+    "reassignments cancelled",
+    "nodes drained",
+    #[cfg(feature = "raft")]
+    "voters removed",
+    #[cfg(feature = "raft")]
+    "wiped voters",
+    #[cfg(feature = "raft")]
+    "voters formatted again",
+    #[cfg(feature = "raft")]
+    "power losses after a vote",
+    #[cfg(feature = "raft")]
+    "truncated metadata logs",
 ];
 
 /// Runs one simulation. Returns its trace, and the violation if there was one.

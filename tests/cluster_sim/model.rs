@@ -7,11 +7,12 @@ use std::sync::Arc;
 use parking_lot::{Mutex, MutexGuard};
 use taffrail::consumer::ConsumerRecords;
 use taffrail::storage::MemoryStorage;
-use taffrail::types::IsolationLevel;
+use taffrail::types::{IsolationLevel, NodeId};
 use taffrail::{Log, Offset};
 
 use crate::committed_log::record_id;
 use crate::history::History;
+use crate::metadata::MetadataModel;
 use crate::plan::{PartitionId, Plan, USER_PARTITIONS};
 use crate::replicas::{PartitionModel, Replica};
 use crate::trace::Trace;
@@ -43,6 +44,7 @@ pub(crate) enum Damage {
 pub(crate) struct Model {
     pub(crate) trace: Trace,
     pub(crate) history: History,
+    pub(crate) metadata: MetadataModel,
     pub(crate) partitions: BTreeMap<PartitionId, PartitionModel>,
     pub(crate) processes: BTreeMap<u32, Process>,
     pub(crate) damaged: BTreeMap<u32, Damage>,
@@ -58,8 +60,7 @@ impl Model {
 
     pub(crate) fn remove_process(&mut self, node: u32) -> Option<Process> {
         for partition in self.partitions.values_mut() {
-            partition.replicas.remove(&node);
-            partition.applied_epochs.remove(&node);
+            partition.forget_replica(node);
         }
         self.processes.remove(&node)
     }
@@ -69,7 +70,11 @@ impl Model {
         for process in self.processes.values().filter(|process| process.is_alive()) {
             for (&(topic, index), partition) in &mut self.partitions {
                 if let Ok(states) = process.log.partition_states(topic) {
-                    partition.on_state(&states[index as usize], &mut self.trace);
+                    let state = &states[index as usize];
+                    partition.on_state(state, &mut self.trace);
+                    if !state.replicas.contains(&NodeId(process.node)) && partition.forget_replica(process.node) {
+                        self.trace.count("replicas deleted");
+                    }
                 }
             }
         }
@@ -120,8 +125,8 @@ pub(crate) struct SharedModel(Arc<Mutex<Model>>);
 impl SharedModel {
     pub(crate) fn new(plan: Plan) -> Self {
         let partitions = plan.partitions().map(|id| (id, PartitionModel::new(id, plan))).collect();
-        let (history, processes, damaged) = Default::default();
-        Self(Arc::new(Mutex::new(Model { trace: Trace::new(), history, partitions, processes, damaged })))
+        let (history, metadata, processes, damaged) = Default::default();
+        Self(Arc::new(Mutex::new(Model { trace: Trace::new(), history, metadata, partitions, processes, damaged })))
     }
 
     #[track_caller]

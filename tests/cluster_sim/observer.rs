@@ -6,6 +6,7 @@ use taffrail::replication::{
     Fetch, FetchDecision, FetchPosition, FetchResponse, FollowerAction, IsrChange, IsrOutcome, IsrReplication,
     LeaderOutput, LogView, PartitionMetadata, ReplicationContext,
 };
+use taffrail::types::NodeId;
 
 use crate::model::{Process, SharedModel};
 use crate::plan::PartitionId;
@@ -21,8 +22,13 @@ struct Observer {
 
 pub(crate) fn create(model: &SharedModel, context: &ReplicationContext) -> Box<dyn Replication> {
     let (inner, name) = (IsrReplication::new(context), &context.topic_partition);
-    match model.lock().partitions.keys().find(|id| **id == (name.topic.as_str(), name.partition)) {
-        Some(&id) => Box::new(Observer { inner, model: model.clone(), node: context.node_id.0, id, isr_size: 0 }),
+    let node = context.node_id.0;
+    match model.lock().partitions.iter_mut().find(|(id, _)| **id == (name.topic.as_str(), name.partition)) {
+        Some((&id, partition)) => {
+            // The partition may have been moved off this node and back.
+            partition.forget_replica(node);
+            Box::new(Observer { inner, model: model.clone(), node, id, isr_size: 0 })
+        }
         None => Box::new(inner),
     }
 }
@@ -48,6 +54,13 @@ impl Replication for Observer {
 
     fn on_isr_outcome(&mut self, change: &IsrChange, outcome: IsrOutcome, now: MonotonicTime) {
         self.inner.on_isr_outcome(change, outcome, now);
+        if outcome == IsrOutcome::Accepted {
+            self.model.lock().partitions[&self.id].on_isr_change_accepted(change);
+        }
+    }
+
+    fn waits_for(&self, follower: NodeId, now: MonotonicTime) -> bool {
+        self.inner.waits_for(follower, now)
     }
 
     fn poll(&mut self, log: &LogView<'_>, now: MonotonicTime) -> LeaderOutput {

@@ -29,8 +29,16 @@ pub(crate) struct Plan {
     pub(crate) seed: u64,
     /// The number of nodes that hold replicas.
     pub(crate) data_nodes: u32,
-    /// An additional node without replicas, which may be the voter.
+    /// An additional node without replicas, which may be a voter.
     pub(crate) client_only_node: Option<u32>,
+    /// The number of initial voters, which are the nodes with the lowest ids.
+    pub(crate) initial_voters: u32,
+    pub(crate) changes_voters: bool,
+    pub(crate) moves_replicas: bool,
+    /// The number of racks. If there are any, consumers fetch from a replica in their own rack.
+    pub(crate) racks: u32,
+    /// The number of metadata entries between snapshots.
+    pub(crate) snapshot_interval: u64,
     pub(crate) replication_factor: u32,
     pub(crate) min_isr: u32,
     pub(crate) durability: Durability,
@@ -39,6 +47,7 @@ pub(crate) struct Plan {
     pub(crate) internal_partitions: u32,
     pub(crate) segment_bytes: u32,
     pub(crate) session_timeout: Duration,
+    pub(crate) election_timeout: Duration,
     pub(crate) max_replica_lag: Duration,
     pub(crate) api_timeout: Duration,
     /// How long faults are injected.
@@ -50,13 +59,21 @@ pub(crate) struct Plan {
 impl Plan {
     pub(crate) fn new(seed: u64) -> Self {
         let mut rng = Rng::seeded(seed);
-        let data_nodes = rng.pick(&[3, 3, 5]);
+        let data_nodes = rng.pick(&[3, 3, 4, 4, 5]);
         let (replication_factor, min_isr) =
             rng.weighted(&[(6, (3, 2)), (1, (3, 1)), (1, (2, 1)), (1, (data_nodes, 3))]);
+        let client_only_node = rng.pick(&[None, None, None, Some(0), Some(data_nodes)]);
+        let has_five_nodes = data_nodes + u32::from(client_only_node.is_some()) >= 5;
+        let voters = rng.weighted(&[(1, 1), (4, 3), (4 * u64::from(has_five_nodes), 5)]);
         Self {
             seed: rng.next_seed(),
             data_nodes,
-            client_only_node: rng.pick(&[None, None, Some(0), Some(0), Some(data_nodes)]),
+            client_only_node,
+            initial_voters: if cfg!(feature = "raft") { voters } else { 1 },
+            changes_voters: (rng.one_in(2) || voters == 1) && cfg!(feature = "raft"),
+            moves_replicas: rng.below(4) < if data_nodes > replication_factor { 3 } else { 1 },
+            racks: rng.pick(&[0, 0, 2, 3]),
+            snapshot_interval: rng.pick(&[3, 10, 1_000]),
             replication_factor,
             min_isr,
             durability: rng.weighted(&[(2, Durability::Os), (1, Durability::Auto), (2, Durability::Sync)]),
@@ -64,6 +81,7 @@ impl Plan {
             internal_partitions: rng.pick(&[1, 1, 2]),
             segment_bytes: rng.pick(&[800, 2_000, 8_000]),
             session_timeout: millis(rng.pick(&[250, 400, 700])),
+            election_timeout: millis(rng.pick(&[100, 200, 300])),
             max_replica_lag: millis(rng.pick(&[200, 500])),
             api_timeout: millis(rng.pick(&[400, 1_000])),
             duration: millis(rng.between(2_000, 6_000)),
@@ -84,6 +102,10 @@ impl Plan {
         USER_PARTITIONS.into_iter().chain(internal)
     }
 
+    pub(crate) fn replication_factor_of(&self, topic: &str) -> usize {
+        if INTERNAL_TOPICS.contains(&topic) { 3 } else { self.replication_factor as usize }
+    }
+
     pub(crate) fn min_isr_of(&self, topic: &str) -> usize {
         if INTERNAL_TOPICS.contains(&topic) { 2 } else { self.min_isr as usize }
     }
@@ -100,6 +122,9 @@ impl Plan {
         config
             .heartbeat_interval(self.session_timeout / 4)
             .session_timeout(self.session_timeout)
+            .election_timeout(self.election_timeout)
+            .metadata_snapshot_interval(self.snapshot_interval)
+            .fetch_from_followers(self.racks > 0)
             .max_replica_lag(self.max_replica_lag)
             .max_fetch_wait(millis(120))
             .request_timeout(millis(300))
@@ -112,6 +137,10 @@ impl Plan {
     }
 
     pub(crate) fn configure_node(&self, node: u32, builder: LogBuilder) -> LogBuilder {
+        let builder = match node.checked_rem(self.racks) {
+            Some(rack) => builder.rack(format!("rack-{rack}")),
+            None => builder,
+        };
         builder
             .client_only(self.client_only_node == Some(node))
             .groups(GroupConfig::new().heartbeat_interval(millis(100)).session_timeout(millis(700)))

@@ -16,17 +16,21 @@ pub(crate) fn try_damage(model: &mut Model, plan: &Plan, node: u32, damage: Dama
     model.refresh_states();
     let mut damaged = model.damaged.clone();
     damaged.entry(node).and_modify(|earlier| *earlier = damage.max(*earlier)).or_insert(damage);
-    let cluster = model.processes.get(&0).and_then(|voter| voter.log.describe_cluster().ok());
+    let controller = model.metadata.controller().filter(|_| model.metadata.is_fully_committed());
+    let cluster = controller.and_then(|node| model.processes.get(&node)?.log.describe_cluster().ok());
     let is_fenced =
         |node| cluster.iter().flat_map(|cluster| &cluster.nodes).any(|other| other.id == node && !other.is_active);
     let is_safe = model.partitions.iter().all(|(&(topic, _), partition)| {
-        let can_be_in_isr = |replica: &&NodeId| match damaged.get(&replica.0) {
-            Some(Damage::LostData) => !is_fenced(**replica) || partition.electable().any(|node| node == replica.0),
-            Some(Damage::DiskErrors) => true,
-            None => false,
+        let can_be_in_isr = |&(&node, damage): &(&u32, &Damage)| {
+            let is_replica = partition.state().replicas.contains(&NodeId(node));
+            match damage {
+                _ if !is_replica && !plan.moves_replicas => false,
+                Damage::LostData => !is_fenced(NodeId(node)) || partition.electable().any(|other| other == node),
+                Damage::DiskErrors => true,
+            }
         };
         partition.electable().any(|node| !damaged.contains_key(&node))
-            && partition.state().replicas.iter().filter(can_be_in_isr).count() < plan.min_isr_of(topic)
+            && damaged.iter().filter(can_be_in_isr).count() < plan.min_isr_of(topic)
     });
     let is_allowed = is_safe || !plan.protects_replicas;
     if is_allowed {

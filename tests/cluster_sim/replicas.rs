@@ -4,9 +4,11 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use taffrail::config::Durability;
+use taffrail::error::CloseReason;
+use taffrail::replication::IsrChange;
 use taffrail::storage::MemoryStorage;
 use taffrail::types::{IsolationLevel, LeaderEpoch, NodeId, PartitionState};
-use taffrail::{Offset, Partition, ReadOptions};
+use taffrail::{Error, Offset, Partition, ReadOptions};
 
 use crate::committed_log::{CommittedLog, Entry, Status};
 use crate::history::History;
@@ -29,7 +31,12 @@ impl Replica {
     }
 
     pub(crate) fn is_healthy(&self) -> bool {
-        !self.storage.is_killed() && self.partition.poison_cause().is_none()
+        !self.storage.is_killed() && self.partition.poison_cause().is_none() && !self.is_moved_away()
+    }
+
+    fn is_moved_away(&self) -> bool {
+        let result = self.partition.try_read(Offset(u64::MAX), ReadOptions::new());
+        matches!(result, Err(Error::Closed { reason: CloseReason::ReplicaRemoved, .. }))
     }
 }
 
@@ -61,14 +68,23 @@ impl PartitionModel {
         self.state().isr.iter().chain(&self.state().eligible_leaders).map(|node| node.0)
     }
 
+    /// Stops checking the replica on `node`. Returns `false` if there was none.
+    pub(crate) fn forget_replica(&mut self, node: u32) -> bool {
+        self.applied_epochs.remove(&node);
+        self.replicas.remove(&node).is_some()
+    }
+
     pub(crate) fn on_state(&mut self, state: &PartitionState, trace: &mut Trace) {
         let id = self.id;
         if let Some(known) = self.states.get(&state.partition_epoch) {
             return assert_eq!(known, state, "{id:?} has two states in one partition epoch");
         }
-        let PartitionState { leader, leader_epoch, isr, eligible_leaders, .. } = state;
+        let PartitionState { leader, leader_epoch, isr, eligible_leaders, replicas, .. } = state;
+        let [replica_ids, isr_ids, eligible_ids] =
+            [replicas, isr, eligible_leaders].map(|nodes| nodes.iter().map(|node| node.0).collect::<Vec<_>>());
         trace.log(format_args!(
-            "{id:?} has leader {leader:?} in epoch {leader_epoch}, ISR {isr:?}, ELR {eligible_leaders:?}"
+            "{id:?} has leader {leader:?} in epoch {leader_epoch}, replicas {replica_ids:?}, ISR {isr_ids:?}, \
+             ELR {eligible_ids:?}"
         ));
         assert_eq!(self.leaders.entry(*leader_epoch).or_insert(*leader), leader, "{id:?} has two leaders in one epoch");
         assert!(leader.is_none_or(|leader| isr.contains(&leader)), "the leader of {id:?} is not in sync");
@@ -88,6 +104,24 @@ impl PartitionModel {
             events.iter().filter(|(_, has_happened)| *has_happened).for_each(|(event, _)| trace.count(event));
         }
         self.states.insert(state.partition_epoch, state.clone());
+        let copies = replicas.iter().filter(|node| !self.is_still_copying(**node, state.partition_epoch)).count();
+        assert!(
+            copies >= self.plan.replication_factor_of(id.0),
+            "{id:?} dropped a replica before its replacement was in sync"
+        );
+    }
+
+    /// Returns `true` if the states up to `partition_epoch` prove that a replica has not been in sync since it was added.
+    fn is_still_copying(&self, node: NodeId, partition_epoch: u32) -> bool {
+        let states = (0..=partition_epoch).rev().map_while(|epoch| self.states.get(&epoch));
+        states.take_while(|state| !state.isr.contains(&node)).any(|state| !state.replicas.contains(&node))
+    }
+
+    /// Checks that no other change came between an accepted ISR change and the state that it was based on.
+    pub(crate) fn on_isr_change_accepted(&self, change: &IsrChange) {
+        let Some(next) = self.states.get(&(change.partition_epoch + 1)) else { return };
+        let requested = next.replicas.iter().filter(|node| change.isr.iter().any(|(member, _)| member == *node));
+        assert!(requested.eq(&next.isr), "{:?} accepted the stale {change:?} after {next:?}", self.id);
     }
 
     /// Adds the records that a leader is about to commit, before compaction or retention can remove them.
@@ -178,6 +212,7 @@ impl PartitionModel {
         let leader = state.leader.and_then(|leader| self.replicas.get(&leader.0));
         match () {
             () if state.isr.len().min(self.replicas.len()) < state.replicas.len() => Some("is under-replicated"),
+            () if self.replicas.len() > state.replicas.len() => Some("has a replica that was moved away"),
             () if self.log.has_open_transactions() => Some("has a hanging transaction"),
             () if replicas().any(|replica| replica.log_end_offset() != self.log.end()) => {
                 Some("has uncommitted records")

@@ -18,11 +18,13 @@ use crate::model::{Process, SharedModel};
 use crate::plan::{CLEANED, EVENTS, INTERNAL_TOPICS, Plan, millis};
 use crate::producers::ProducerActor;
 use crate::readers::ReaderActor;
+use crate::reassignments::ReassignmentAdmin;
 use crate::rng::Rng;
 use crate::support::cluster::TestCluster;
 use crate::transactions::TransactionActor;
+use crate::voters::VoterAdmin;
 use crate::world::{Actor, World};
-use crate::{groups, observer, transactions};
+use crate::{groups, observer, quorum_observer, transactions};
 
 /// The time within which everything must recover after the faults.
 const RECOVERY_TIME: Duration = Duration::from_secs(12);
@@ -53,6 +55,10 @@ pub(crate) fn run(plan: Plan, model: &SharedModel) {
     while let Some(reason) = simulation.pending_recovery() {
         if world.cluster.now() >= world.faults_end.after(RECOVERY_TIME) {
             world.log(format_args!("{:?}", world.cluster.log(0).describe_group(groups::GROUP)));
+            for node in plan.nodes() {
+                let quorum = world.cluster.log(node).describe_cluster().map(|cluster| cluster.quorum);
+                world.log(format_args!("node {node} sees {quorum:?}"));
+            }
             panic!("liveness: {reason}");
         }
         world.cluster.run_for(millis(50));
@@ -75,10 +81,13 @@ fn start(plan: Plan, model: &SharedModel) -> World {
     let shared = model.clone();
     let cluster = TestCluster::builder(plan.nodes().end - 1)
         .seed(plan.seed)
+        .voters(0..plan.initial_voters)
         .config(|config| plan.configure_cluster(config))
         .customize(move |node, builder| {
-            let model = shared.clone();
-            plan.configure_node(node, builder).replication(move |context| observer::create(&model, context))
+            let (model, quorum_model) = (shared.clone(), shared.clone());
+            plan.configure_node(node, builder)
+                .replication(move |context| observer::create(&model, context))
+                .quorum(move |context| quorum_observer::create(&quorum_model, context))
         })
         .start();
     for node in plan.nodes() {
@@ -113,6 +122,12 @@ fn create_actors(plan: Plan, group: &SharedGroup) -> Vec<Mutex<Scheduled>> {
         ("a reader", Box::<ReaderActor>::default()),
         ("the admin client", Box::<Admin>::default()),
     ];
+    if plan.changes_voters {
+        actors.push(("the client that changes voters", Box::<VoterAdmin>::default()));
+    }
+    if plan.moves_replicas {
+        actors.push(("the client that moves replicas", Box::<ReassignmentAdmin>::default()));
+    }
     for index in 0..rng.below(3) {
         actors.push(("a transactional producer", Box::new(TransactionActor::new(index))));
     }
@@ -160,7 +175,11 @@ impl Simulation {
 
     /// Describes something that has not recovered from the faults yet.
     fn pending_recovery(&self) -> Option<String> {
+        self.world.model.lock().refresh_states();
         self.world.model.lock().check();
+        if let Some(reason) = self.world.model.lock().metadata.pending_recovery() {
+            return Some(format!("the quorum {reason}"));
+        }
         for (id, partition) in &self.world.model.lock().partitions {
             if let Some(reason) = partition.pending_recovery() {
                 return Some(format!("{id:?} {reason}"));

@@ -40,10 +40,11 @@ impl Trace {
         let recent = &self.lines[self.lines.len().saturating_sub(FAILURE_CONTEXT_LINES)..];
         format!(
             "\n{}\n\nseed {seed} fails at step {}; reproduce with: SIM_SEED={seed} cargo test --release \
-                 --test {}",
+                 --test {}{}",
             recent.join("\n"),
             self.step,
-            env!("CARGO_CRATE_NAME")
+            env!("CARGO_CRATE_NAME"),
+            if cfg!(feature = "raft") { " --features raft" } else { "" }
         )
     }
 }

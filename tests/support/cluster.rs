@@ -176,6 +176,11 @@ impl TestCluster {
         lock(&self.world.network).blocked.clear();
     }
 
+    /// Returns the number of frames sent so far, including dropped ones.
+    pub fn frames_sent(&self) -> usize {
+        lock(&self.world.network).frames_sent
+    }
+
     /// Returns the total size of the frames sent so far, including dropped ones.
     pub fn bytes_sent(&self) -> usize {
         lock(&self.world.network).bytes_sent

@@ -28,6 +28,7 @@ pub struct Network {
     pub faults: Faults,
     /// The links that drop the frames sent on them, as (sender, destination).
     pub blocked: BTreeSet<(u32, u32)>,
+    pub frames_sent: usize,
     pub bytes_sent: usize,
     /// The time until which each clogged link, as (sender, destination), delays its frames.
     pub clogged: BTreeMap<(u32, u32), MonotonicTime>,
@@ -42,6 +43,7 @@ impl Network {
     }
 
     pub fn send(&mut self, from: u32, to: u32, frame: Frame, now: MonotonicTime) {
+        self.frames_sent += 1;
         self.bytes_sent += frame.len();
         if self.blocked.contains(&(from, to)) || self.random() % 100 < self.faults.drop_percent {
             return;

@@ -1,0 +1,113 @@
+//! Measures the idle traffic and the failover of a cluster of 20 nodes with the default timeouts.
+//!
+//! `SIM_PARTITIONS=10000` sets the number of partitions. Pass `--nocapture` to see the results.
+
+use std::time::Duration;
+
+use taffrail::types::NodeId;
+use taffrail::{Record, TopicConfig};
+
+use crate::plan::{EVENTS, millis};
+use crate::support::cluster::TestCluster;
+use crate::support::env_count;
+
+const NODES: u32 = 20;
+const DEFAULT_PARTITIONS: u32 = 200;
+const IDLE_SECONDS: usize = 4;
+
+/// A number of frames, and their total size.
+#[derive(Clone, Copy, Debug)]
+struct Traffic {
+    messages: usize,
+    bytes: usize,
+}
+
+#[test]
+fn large_cluster_survives_node_failure() {
+    if std::env::var_os("SIM_SEED").is_some() {
+        return;
+    }
+    let partitions = env_count("SIM_PARTITIONS", DEFAULT_PARTITIONS.into()) as u32;
+    let cluster = start();
+    cluster.create_topic(EVENTS, TopicConfig::new().partitions(partitions).replication_factor(3));
+    write_to_all(&cluster, partitions, "before");
+    let (idle, metadata_before) = (idle_traffic(&cluster), metadata_bytes(&cluster));
+
+    // With several voters, the worst node to lose is the active controller.
+    let victim = if cfg!(feature = "raft") { cluster.controller() } else { 1 };
+    let start = cluster.now();
+    let failover = measure(&cluster, || {
+        cluster.kill(victim);
+        write_to_all(&cluster, partitions, "after");
+    });
+    let pause = cluster.now().since(start);
+    println!(
+        "{NODES} nodes, {partitions} partitions\n\
+         idle:     {} messages/s, {} bytes/s, {metadata_before} bytes of metadata\n\
+         failover: {} messages, {} bytes, {} bytes of new metadata, {pause:?} until all partitions accepted a record",
+        idle.messages,
+        idle.bytes,
+        failover.messages,
+        failover.bytes,
+        metadata_bytes(&cluster) - metadata_before,
+    );
+    let config = cluster.config();
+    assert!(pause <= config.session_timeout + 2 * config.election_timeout + Duration::from_secs(1));
+    for (index, state) in (0..).zip(cluster.log(0).partition_states(EVENTS).unwrap()) {
+        assert!(state.isr.len() >= 2 && !state.isr.contains(&NodeId(victim)), "{state:?}");
+        for node in state.isr {
+            assert_eq!(cluster.values(node.0, EVENTS, index), ["before", "after"]);
+        }
+    }
+}
+
+/// Each follower keeps one fetch open to each of its leaders, so the traffic does grow until all nodes follow each
+/// other. The default number of partitions is enough for that.
+#[test]
+fn idle_traffic_does_not_grow_with_partition_count() {
+    if std::env::var_os("SIM_SEED").is_some() {
+        return;
+    }
+    let total = (env_count("SIM_PARTITIONS", 0) as u32).max(2 * DEFAULT_PARTITIONS);
+    let cluster = start();
+    let [few, many] = [("first", DEFAULT_PARTITIONS), ("second", total - DEFAULT_PARTITIONS)].map(|(topic, count)| {
+        cluster.create_topic(topic, TopicConfig::new().partitions(count).replication_factor(3));
+        idle_traffic(&cluster)
+    });
+    println!("idle, per second: {few:?} with {DEFAULT_PARTITIONS} partitions, {many:?} with {total}");
+    assert!(many.messages <= few.messages * 21 / 20 && many.bytes <= few.bytes * 21 / 20);
+}
+
+/// Starts the nodes `1..=NODES`, and node 0 for the clients.
+fn start() -> TestCluster {
+    TestCluster::builder(NODES).voters(if cfg!(feature = "raft") { 1..4 } else { 0..1 }).start()
+}
+
+fn write_to_all(cluster: &TestCluster, partitions: u32, value: &str) {
+    let producer = cluster.log(0).producer().batch_size(200).open().unwrap();
+    for partition in 0..partitions {
+        producer.send(EVENTS, Record::new(value).partition(partition)).unwrap();
+    }
+    producer.flush().unwrap();
+}
+
+/// Waits until the cluster is idle, and returns its traffic per second.
+fn idle_traffic(cluster: &TestCluster) -> Traffic {
+    cluster.run_for(millis(2_000));
+    let Traffic { messages, bytes } = measure(cluster, || cluster.run_for(Duration::from_secs(IDLE_SECONDS as u64)));
+    Traffic { messages: messages / IDLE_SECONDS, bytes: bytes / IDLE_SECONDS }
+}
+
+fn measure(cluster: &TestCluster, run: impl FnOnce()) -> Traffic {
+    let (messages, bytes) = (cluster.frames_sent(), cluster.bytes_sent());
+    run();
+    Traffic { messages: cluster.frames_sent() - messages, bytes: cluster.bytes_sent() - bytes }
+}
+
+/// Returns the size of the active controller's metadata log, without preallocated space.
+fn metadata_bytes(cluster: &TestCluster) -> usize {
+    let storage = cluster.storage(cluster.controller());
+    let is_segment = |path: &str| path.contains("__taffrail_metadata") && path.ends_with(".log");
+    let segments = storage.paths().into_iter().filter(|path| path.to_str().is_some_and(is_segment));
+    segments.filter_map(|path| storage.contents(path)?.iter().rposition(|byte| *byte != 0)).sum()
+}

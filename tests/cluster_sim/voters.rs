@@ -1,0 +1,51 @@
+//! An actor that adds and removes voters.
+
+use std::time::Duration;
+
+use taffrail::types::NodeId;
+
+use crate::model::Process;
+use crate::plan::millis;
+use crate::rng::Rng;
+use crate::world::{Actor, World};
+
+#[derive(Default)]
+pub(crate) struct VoterAdmin {
+    has_recovered: bool,
+}
+
+impl Actor for VoterAdmin {
+    fn step(&mut self, world: &World, rng: &mut Rng) -> Duration {
+        let Some(process) = world.random_process(rng).filter(|_| !self.has_recovered) else { return millis(100) };
+        let (node, has_faults) = (world.plan.random_node(rng), world.has_faults());
+        let voters = world.model.lock().metadata.voters();
+        if has_faults && voters.contains(&node) && (voters.len() > 3 || rng.one_in(3)) {
+            remove_voter(world, &process, node);
+        } else {
+            world.log(format_args!("admin starts to add voter {node}"));
+            let result = process.log.add_voter(NodeId(node));
+            let is_added = world.success(&process, format_args!("admin adds voter {node}"), result).is_some();
+            self.has_recovered = is_added && !has_faults;
+        }
+        millis(rng.between(1, if voters.len() < 3 { 200 } else { 700 }))
+    }
+
+    fn has_recovered(&self, _: &World) -> bool {
+        self.has_recovered
+    }
+}
+
+/// Removes a voter, unless the quorum needs it because others have lost their disks. The controller cannot know that
+/// immediately.
+fn remove_voter(world: &World, process: &Process, node: u32) {
+    world.model.lock().metadata.pending_removals.push(node);
+    let is_safe = world.model.lock().metadata.survives_wipe(None);
+    if is_safe {
+        world.log(format_args!("admin starts to remove voter {node}"));
+        let result = process.log.remove_voter(NodeId(node));
+        if world.success(process, format_args!("admin removes voter {node}"), result).is_none() {
+            return;
+        }
+    }
+    world.model.lock().metadata.pending_removals.pop();
+}
