@@ -12,6 +12,7 @@ use taffrail::config::Durability;
 use taffrail::storage::{Fault, MemoryStorage};
 use taffrail::types::NodeId;
 
+use crate::corruption::corrupt_segment;
 use crate::model::{Damage, Process};
 use crate::plan::millis;
 use crate::protection;
@@ -61,6 +62,8 @@ enum Loss {
     Nothing,
     Power,
     Disk,
+    /// A segment, or one bit of it.
+    Segment,
 }
 
 /// The action that ends a fault on one node.
@@ -99,6 +102,8 @@ impl Actor for FaultInjector {
             match self.repairs.get(&node) {
                 Some(&(time, repair)) if is_due(time) => self.repair(world, rng, node, repair),
                 Some(_) => {}
+                // Delay the verification, so that clients and followers can find the corruption first.
+                None if world.model.lock().damaged.get(&node) == Some(&Damage::Corruption) && !rng.one_in(40) => {}
                 None => protection::forget_reported_damage(&mut world.model.lock(), node),
             }
         }
@@ -120,7 +125,7 @@ impl Actor for FaultInjector {
 
     fn has_recovered(&self, world: &World) -> bool {
         let sees_all_nodes = |node| active_nodes(&world.cluster.log(node)).into_iter().eq(world.plan.nodes());
-        self.repairs.is_empty() && world.plan.nodes().all(sees_all_nodes)
+        self.repairs.is_empty() && world.model.lock().damaged.is_empty() && world.plan.nodes().all(sees_all_nodes)
     }
 }
 
@@ -209,7 +214,7 @@ impl FaultInjector {
         let process = world.model.lock().remove_process(node);
         drop(process);
         world.cluster.kill(node);
-        let losses = [(3, Loss::Nothing), (3, Loss::Power), (2, Loss::Disk)];
+        let losses = [(3, Loss::Nothing), (3, Loss::Power), (2, Loss::Disk), (2, Loss::Segment)];
         let loss = loss.unwrap_or_else(|| rng.weighted(&losses));
         self.repairs.insert(node, (world.cluster.now().after(random_duration(rng)), Repair::Restart(loss)));
     }
@@ -234,8 +239,9 @@ impl FaultInjector {
 fn restart(world: &World, rng: &mut Rng, node: u32, loss: Loss) {
     let is_harmless = loss == Loss::Nothing || (loss == Loss::Power && world.plan.durability == Durability::Sync);
     let keeps_quorum = loss != Loss::Disk || world.model.lock().metadata.survives_wipe(Some(node));
-    let is_allowed = is_harmless
-        || (keeps_quorum && protection::try_damage(&mut world.model.lock(), &world.plan, node, Damage::LostData));
+    let damage = if loss == Loss::Segment { Damage::Corruption } else { Damage::LostData };
+    let is_allowed =
+        is_harmless || (keeps_quorum && protection::try_damage(&mut world.model.lock(), &world.plan, node, damage));
     let (cluster, loss) = (&world.cluster, if is_allowed { loss } else { Loss::Nothing });
     world.log(format_args!("node {node} restarts and has lost: {loss:?}"));
     match loss {
@@ -244,6 +250,7 @@ fn restart(world: &World, rng: &mut Rng, node: u32, loss: Loss) {
             world.count("power losses");
             cluster.power_loss(node);
         }
+        Loss::Segment => corrupt_segment(world, rng, node),
         Loss::Disk => wipe(world, rng, node),
     }
     let storage = cluster.storage(node);

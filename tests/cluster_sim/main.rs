@@ -7,7 +7,7 @@
 //!
 //! - `SIM_SEEDS=2000` runs that many seeds, starting at `SIM_FIRST` (default 0).
 //! - `SIM_SEED=17` runs only that seed.
-//! - `SIM_TRACE=1` prints the trace during the run.
+//! - `SIM_TRACE=1` prints the trace during the run. With the feature `tracing`, that includes the nodes' events.
 //! - `SIM_KEEP_GOING=1` continues after a failure, and lists all failures at the end.
 //! - With `RUSTFLAGS="--cfg mutants"`, `MUTANT` enables one of the `cluster-` bugs in `src/mutants.rs`, which the
 //!   simulator must detect.
@@ -15,7 +15,7 @@
 //! `simulation` runs the main loop, and `world` holds the state that the actors share.
 //!
 //! - Actors: `producers`, `transactions`, `readers`, `groups`, `admin`, `reassignments` and `voters`.
-//! - Faults: `faults`, limited by `protection`.
+//! - Faults: `faults` and `corruption`, limited by `protection`.
 //! - Checks: `observer` and `replicas` build one `committed_log` per partition and compare all replicas with it.
 //!   `history` compares it with the clients' results, like Jepsen's Kafka workload. `quorum_observer` and `metadata`
 //!   check the metadata quorum. `model` holds all this state.
@@ -27,11 +27,14 @@
 
 mod admin;
 mod committed_log;
+mod corruption;
 mod faults;
 mod groups;
 mod history;
 mod metadata;
 mod model;
+#[cfg(feature = "tracing")]
+mod node_events;
 mod observer;
 mod plan;
 mod producers;
@@ -101,6 +104,8 @@ const RARE_EVENTS: &[&str] = &[
     "lost disks",
     "power losses on all nodes",
     "full disks",
+    "flipped bits",
+    "deleted segments",
     "I/O errors",
     "poisoned replicas",
     "followers out of range",
@@ -128,6 +133,8 @@ const RARE_EVENTS: &[&str] = &[
 
 /// Runs one simulation. Returns its trace, and the violation if there was one.
 fn run(plan: Plan) -> (Trace, Option<String>) {
+    #[cfg(feature = "tracing")]
+    let _guard = node_events::print();
     let model = SharedModel::new(plan);
     let violation = catch_unwind(AssertUnwindSafe(|| simulation::run(plan, &model))).err().map(|panic| {
         let message = panic.downcast_ref::<String>().map(String::as_str);

@@ -39,6 +39,8 @@ pub(crate) enum Damage {
     LostData,
     /// The node's disk returns errors. This state lasts until they stop and all of the node's replicas are in sync.
     DiskErrors,
+    /// A segment is corrupt or missing. This state lasts until all of the node's replicas are verified and in sync.
+    Corruption,
 }
 
 pub(crate) struct Model {
@@ -96,7 +98,7 @@ impl Model {
                     }
                 }
             }
-            partition.check(&mut self.history, &|node| self.damaged.contains_key(&node));
+            partition.check(&mut self.history, &self.damaged);
         }
     }
 

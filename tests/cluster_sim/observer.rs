@@ -44,7 +44,7 @@ impl Replication for Observer {
             let epoch = metadata.state.partition_epoch;
             let previous = partition.applied_epochs.insert(self.node, epoch);
             assert!(previous <= Some(epoch), "the partition epoch of {:?} on node {} decreased", self.id, self.node);
-            partition.check_electable(&|node| model.damaged.contains_key(&node));
+            partition.check_electable(&model.damaged);
         }
     }
 
@@ -69,8 +69,8 @@ impl Replication for Observer {
             let model = &mut *self.model.lock();
             model.trace.log(format_args!("node {} commits {:?} up to {}", self.node, self.id, output.high_watermark));
             let partition = model.partitions.get_mut(&self.id).unwrap();
-            partition.on_commit(self.node, output.high_watermark, self.isr_size, &mut model.history);
-            partition.check_electable(&|node| model.damaged.contains_key(&node));
+            partition.on_commit(self.node, output.high_watermark, self.isr_size, &mut model.history, &model.damaged);
+            partition.check_electable(&model.damaged);
         }
         output
     }

@@ -9,7 +9,6 @@ use taffrail::types::NodeId;
 
 use crate::model::{Damage, Model};
 use crate::plan::Plan;
-use crate::replicas::Replica;
 
 /// Marks a node as damaged and returns `true`, unless that would put committed records at risk.
 pub(crate) fn try_damage(model: &mut Model, plan: &Plan, node: u32, damage: Damage) -> bool {
@@ -26,7 +25,7 @@ pub(crate) fn try_damage(model: &mut Model, plan: &Plan, node: u32, damage: Dama
             match damage {
                 _ if !is_replica && !plan.moves_replicas => false,
                 Damage::LostData => !is_fenced(NodeId(node)) || partition.electable().any(|other| other == node),
-                Damage::DiskErrors => true,
+                Damage::DiskErrors | Damage::Corruption => true,
             }
         };
         partition.electable().any(|node| !damaged.contains_key(&node))
@@ -52,7 +51,10 @@ pub(crate) fn forget_reported_damage(model: &mut Model, node: u32) {
         || assigned.all(|partition| {
             partition.state().isr.contains(&NodeId(node))
                 && partition.applied_epochs.get(&node) == Some(&partition.state().partition_epoch)
-                && partition.replicas.get(&node).is_some_and(Replica::is_healthy)
+                && partition
+                    .replicas
+                    .get(&node)
+                    .is_some_and(|replica| replica.is_healthy() && (damage != Damage::Corruption || replica.verify()))
         });
     if is_reported {
         model.refresh_states();

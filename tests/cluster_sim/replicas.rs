@@ -12,8 +12,12 @@ use taffrail::{Error, Offset, Partition, ReadOptions};
 
 use crate::committed_log::{CommittedLog, Entry, Status};
 use crate::history::History;
+use crate::model::Damage;
 use crate::plan::{INTERNAL_TOPICS, PartitionId, Plan};
 use crate::trace::Trace;
+
+/// The nodes that may have lost records.
+type Damaged = BTreeMap<u32, Damage>;
 
 /// A replica on a running node.
 pub(crate) struct Replica {
@@ -32,6 +36,12 @@ impl Replica {
 
     pub(crate) fn is_healthy(&self) -> bool {
         !self.storage.is_killed() && self.partition.poison_cause().is_none() && !self.is_moved_away()
+    }
+
+    /// Returns `true` if the replica is neither corrupt nor under repair. Any corruption that this finds gets repaired.
+    pub(crate) fn verify(&self) -> bool {
+        self.partition.verify().is_ok_and(|ranges| ranges.is_empty())
+            && self.partition.try_read(self.partition.log_start_offset(), ReadOptions::new()).is_ok()
     }
 
     fn is_moved_away(&self) -> bool {
@@ -125,7 +135,14 @@ impl PartitionModel {
     }
 
     /// Adds the records that a leader is about to commit, before compaction or retention can remove them.
-    pub(crate) fn on_commit(&mut self, leader: u32, end: Offset, isr_size: usize, history: &mut History) {
+    pub(crate) fn on_commit(
+        &mut self,
+        leader: u32,
+        end: Offset,
+        isr_size: usize,
+        history: &mut History,
+        damaged: &Damaged,
+    ) {
         let Some(replica) = self.replicas.get(&leader).filter(|replica| replica.is_healthy()) else { return };
         if self.plan.durability == Durability::Auto && isr_size == 1 {
             assert!(
@@ -134,11 +151,16 @@ impl PartitionModel {
                 self.id
             );
         }
-        self.merge(leader, self.log.end()..end, history);
+        if !self.merge(leader, self.log.end()..end, history, damaged) {
+            let intact = self.electable().find(|node| !damaged.contains_key(node) && self.replicas.contains_key(node));
+            if let Some(follower) = intact {
+                self.merge(follower, self.log.end()..end, history, damaged);
+            }
+        }
     }
 
-    /// Checks the replicas that have changed. A node for which `is_damaged` is true may have lost records.
-    pub(crate) fn check(&mut self, history: &mut History, is_damaged: &dyn Fn(u32) -> bool) {
+    /// Checks the replicas that have changed.
+    pub(crate) fn check(&mut self, history: &mut History, damaged: &Damaged) {
         let id = self.id;
         for node in self.plan.nodes() {
             let Some(replica) = self.replicas.get_mut(&node) else { continue };
@@ -151,20 +173,25 @@ impl PartitionModel {
             let offsets = [start, last_stable, high_watermark, end];
             assert!(offsets.is_sorted(), "{id:?} on node {node} has the offsets {offsets:?}");
             assert!(
-                high_watermark >= checked || is_damaged(node),
+                high_watermark >= checked || damaged.contains_key(&node),
                 "the high watermark of {id:?} on node {node} fell from {checked} to {high_watermark}"
             );
             (replica.checked, replica.end) = (high_watermark, end);
+            // Reading old records would find the corruption before the node does.
+            let is_corrupt = damaged.get(&node) == Some(&Damage::Corruption);
+            let checked = if is_corrupt { checked.max(self.log.end().min(high_watermark)) } else { checked };
             let first = if self.plan.has_retention(id.0) { checked.max(start) } else { checked };
-            self.merge(node, first..high_watermark, history);
-            self.check_electable(is_damaged);
+            if !self.merge(node, first..high_watermark, history, damaged) {
+                self.replicas.get_mut(&node).unwrap().checked = checked;
+            }
+            self.check_electable(damaged);
         }
     }
 
     /// Checks that every replica that may be elected has stored all committed offsets.
-    pub(crate) fn check_electable(&self, is_damaged: &dyn Fn(u32) -> bool) {
+    pub(crate) fn check_electable(&self, damaged: &Damaged) {
         let (id, committed) = (self.id, self.log.end());
-        for node in self.electable().filter(|node| !is_damaged(*node)) {
+        for node in self.electable().filter(|node| !damaged.contains_key(node)) {
             let Some(replica) = self.replicas.get(&node) else { continue };
             let stored = match self.plan.durability {
                 Durability::Sync => replica.partition.synced_offset(),
@@ -178,11 +205,13 @@ impl PartitionModel {
     }
 
     /// Compares a replica's records in `offsets` with the committed log, and appends those that the log lacks.
-    fn merge(&mut self, node: u32, offsets: Range<Offset>, history: &mut History) {
+    /// Returns `false` if a fault has made the records unreadable.
+    fn merge(&mut self, node: u32, offsets: Range<Offset>, history: &mut History, damaged: &Damaged) -> bool {
         let (id, replica) = (self.id, &self.replicas[&node]);
         let entries = match Entry::read(&replica.partition, offsets.clone()) {
             Ok(entries) => entries,
-            Err(_) if !replica.is_healthy() => return,
+            Err(_) if !replica.is_healthy() => return false,
+            Err(Error::ReplicaUnderRepair { .. }) if damaged.get(&node) == Some(&Damage::Corruption) => return false,
             Err(error) => panic!("cannot read {offsets:?} of {id:?} on node {node}: {error}"),
         };
         let is_compacted = self.plan.is_compacted(id.0);
@@ -202,6 +231,7 @@ impl PartitionModel {
                 history.on_marker(record, is_commit);
             }
         }
+        true
     }
 
     /// Returns the reason why the partition has not fully recovered, if there is one.
@@ -233,7 +263,7 @@ impl PartitionModel {
         for NodeId(node) in self.state().replicas.clone() {
             let replica = self.replicas[&node].partition.clone();
             let start = if self.plan.has_retention(id.0) { replica.log_start_offset() } else { Offset::ZERO };
-            self.merge(node, start..self.log.end(), history);
+            self.merge(node, start..self.log.end(), history, &Damaged::new());
             let (mut next, mut offsets, mut latest) = (start, Vec::new(), BTreeMap::new());
             while next < self.log.end() {
                 let data =

@@ -1,0 +1,38 @@
+//! Corrupts the segments of a node that is down. The node finds the damage when it starts, or when it reads there.
+
+use std::path::{Path, PathBuf};
+
+use taffrail::storage::Storage;
+
+use crate::rng::Rng;
+use crate::support::cluster::DIRECTORY;
+use crate::world::World;
+
+/// Flips a bit in a random segment of a user or internal topic, or deletes that segment.
+pub(crate) fn corrupt_segment(world: &World, rng: &mut Rng, node: u32) {
+    let storage = world.cluster.storage(node);
+    let directories: Vec<_> =
+        world.plan.partitions().map(|(topic, index)| Path::new(DIRECTORY).join(format!("{topic}-{index}"))).collect();
+    let is_segment = |path: &PathBuf| {
+        path.extension().is_some_and(|extension| extension == "log")
+            && directories.iter().any(|directory| path.starts_with(directory))
+    };
+    let segments: Vec<_> = storage.paths().into_iter().filter(is_segment).collect();
+    let Some(path) = segments.get(rng.index(segments.len())) else { return };
+    // Preallocated space consists of zeros.
+    let Some(last_position) = storage.contents(path).unwrap().iter().rposition(|byte| *byte != 0) else { return };
+    if rng.one_in(3) {
+        world.log(format_args!("node {node} loses {}", path.display()));
+        world.count("deleted segments");
+        storage.remove(path).unwrap();
+        storage.sync_directory(path.parent().unwrap()).unwrap();
+    } else {
+        let (position, bit) = (rng.between(0, last_position as u64), rng.below(8) as u8);
+        world.log(format_args!(
+            "bit {bit} of byte {position} of {last_position} flips in {} on node {node}",
+            path.display()
+        ));
+        world.count("flipped bits");
+        storage.flip_bit(path, position, bit).unwrap();
+    }
+}
