@@ -10,6 +10,7 @@
 //!  2  lost offsets    start offset, end offset
 //!  3  restart         log start offset
 //!  4  pending replay  base offset of the first segment to replay
+//!  5  discarding      no content
 //! ```
 
 use std::ops::Range;
@@ -39,6 +40,8 @@ pub(crate) struct Findings {
     pub(crate) restarted_at: Option<Offset>,
     /// From this offset on, the producer state and the transaction indexes may have been derived from corrupt data.
     pub(super) replay_from: Option<Offset>,
+    /// Whether a replica has started to discard its log, so that what remains of it must not be used.
+    pub(super) is_discarding: bool,
 }
 
 impl Findings {
@@ -91,6 +94,7 @@ impl Findings {
         entries.extend(self.lost_offsets.iter().map(|lost| [vec![2], offsets(lost)].concat()));
         entries.extend(self.restarted_at.map(|offset| [vec![3], number(offset.0)].concat()));
         entries.extend(self.replay_from.map(|offset| [vec![4], number(offset.0)].concat()));
+        entries.extend(self.is_discarding.then(|| vec![5]));
         let count = u32::try_from(entries.len()).unwrap_or(u32::MAX);
         (count > 0).then(|| framed::frame(VERSION, &[count.to_be_bytes().to_vec(), entries.concat()].concat()))
     }
@@ -114,6 +118,7 @@ impl Findings {
                 2 => findings.lost_offsets = Some(read_offset(reader)?..read_offset(reader)?),
                 3 => findings.restarted_at = Some(read_offset(reader)?),
                 4 => findings.replay_from = Some(read_offset(reader)?),
+                5 => findings.is_discarding = true,
                 other => return Err(format!("unknown entry type {other}")),
             }
         }

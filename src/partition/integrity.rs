@@ -130,6 +130,32 @@ impl Partition {
         tracker.require_replay_after_repair();
     }
 
+    /// Empties a replica, so that it copies the leader's whole log.
+    ///
+    /// A compacted log cannot be combined with parts of another replica's. One of the two may have removed a tombstone
+    /// or a transaction marker, while the other still has the records that it applies to.
+    pub(crate) fn discard_log(&self) -> Result<()> {
+        let set_discarding = |is_discarding| {
+            let _writer = self.inner.lock_writer()?;
+            self.inner.dir.corruption.with_state(|state| state.findings.is_discarding = is_discarding);
+            self.inner.dir.save_findings()
+        };
+        set_discarding(true)?;
+        self.truncate_fully_and_start_at(Offset::ZERO)?;
+        set_discarding(false)
+    }
+
+    /// Returns whether [`Self::discard_log`] was interrupted, and must be called again.
+    pub(crate) fn is_discarding_log(&self) -> bool {
+        self.inner.dir.corruption.findings().is_discarding
+    }
+
+    /// Returns whether this is a compacted log whose end was lost although it had been synced. The other replicas may
+    /// have removed the tombstones and transaction markers in that part.
+    pub(crate) fn has_lost_compacted_tail(&self) -> bool {
+        self.config().cleanup_policy.compacts() && self.recovery().lost_offsets.is_some()
+    }
+
     /// Records that no replica has a range of the segment at `base`, so that reads fail there instead of waiting.
     /// Returns `false` if that was already known.
     pub(crate) fn mark_unrepairable(&self, base: Offset) -> bool {

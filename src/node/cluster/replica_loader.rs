@@ -311,7 +311,10 @@ impl ReplicaLoader {
             self.state.update(self.log_manager.log_dir(), |state| state.incomplete.extend([request.id()]))?;
         }
         let is_incomplete = self.state.incomplete.contains(&request.id());
-        if has_lost_end && partition.stats().bytes == 0 && request.metadata.replication_factor() > 1 {
+        if partition.is_discarding_log() || (partition.has_lost_compacted_tail() && self.has_complete_replica(request))
+        {
+            partition.discard_log()?;
+        } else if has_lost_end && partition.stats().bytes == 0 && request.metadata.replication_factor() > 1 {
             partition.truncate_fully_and_start_at(Offset::ZERO)?;
         } else if is_incomplete && self.has_better_replica(request) {
             // Recovery leaves gaps in place of lost and corrupt segments. Truncate the log so that this replica fetches
@@ -329,9 +332,15 @@ impl ReplicaLoader {
 
     /// Returns `true` if another replica will lead the partition once this one has reported a loss.
     fn has_better_replica(&self, request: &PartitionToOpen<'_>) -> bool {
+        let partition = request.metadata.partitions.get(request.index as usize);
+        self.has_complete_replica(request)
+            || partition.is_some_and(|partition| partition.last_known_leader != self.env.node_id())
+    }
+
+    /// Returns `true` if another replica has all committed records.
+    fn has_complete_replica(&self, request: &PartitionToOpen<'_>) -> bool {
         request.metadata.partitions.get(request.index as usize).is_some_and(|partition| {
-            let candidates = partition.state.isr.iter().chain(&partition.state.eligible_leaders);
-            candidates.chain([&partition.last_known_leader]).any(|node| *node != self.env.node_id())
+            partition.state.isr.iter().chain(&partition.state.eligible_leaders).any(|node| *node != self.env.node_id())
         })
     }
 

@@ -77,6 +77,8 @@ struct State {
     has_handed_over: bool,
     /// Set while a replay holds the writer lock. A follower stops fetching, so that it does not block the fetcher.
     is_replaying: bool,
+    /// Whether the next recovery should discard the log.
+    should_discard: bool,
 }
 
 #[derive(Debug)]
@@ -104,6 +106,7 @@ impl ClusterReplica {
             notified: [Offset::ZERO; 3],
             has_handed_over: false,
             is_replaying: false,
+            should_discard: false,
         });
         Self { id, partition, executor, controller, state, changed: Notify::default(), waker: OnceLock::new() }
     }
@@ -246,16 +249,20 @@ impl ClusterReplica {
         let state = self.state.lock();
         let Role::Failed = state.role else { return Ok(()) };
         let has_leader = state.assignment.as_ref().is_some_and(|assignment| assignment.state.leader.is_some());
+        let should_discard = state.should_discard;
         drop(state);
         self.partition.recover()?;
+        let should_discard = should_discard || self.partition.has_lost_compacted_tail();
         let corrupt_offset = self.partition.recovery().first_corrupt_offset();
         // Without a leader, this replica may have the only copy of the records after the corrupt batch.
-        if let Some(offset) = corrupt_offset.filter(|_| has_leader) {
+        if (should_discard && has_leader) || self.partition.is_discarding_log() {
+            self.partition.discard_log()?;
+        } else if let Some(offset) = corrupt_offset.filter(|_| has_leader) {
             self.partition.truncate_as_follower(offset.max(self.partition.log_start_offset()), TruncateMode::Force)?;
         }
         self.partition.repair_remaining_ranges();
         let mut state = self.state.lock();
-        (state.role, state.assignment) = (Role::Inactive, None);
+        (state.role, state.assignment, state.should_discard) = (Role::Inactive, None, false);
         self.wake();
         Ok(())
     }
@@ -285,6 +292,22 @@ impl ClusterReplica {
         let mut nodes = assignment.state.replicas.clone();
         nodes.sort_by_key(|node| !assignment.state.isr.contains(node));
         Some(nodes.into_iter().map(|node| (node, assignment.active_nodes.contains_key(&node))).collect())
+    }
+
+    /// Returns `true` if `node` is in the ISR or an eligible leader, and so has all committed records.
+    pub(crate) fn is_electable(&self, node: NodeId) -> bool {
+        self.state
+            .lock()
+            .assignment
+            .as_ref()
+            .is_some_and(|Assignment { state, .. }| state.isr.contains(&node) || state.eligible_leaders.contains(&node))
+    }
+
+    /// Leaves the ISR, and then replaces the log with a copy of the leader's.
+    pub(crate) fn copy_log_again(&self) {
+        let mut state = self.state.lock();
+        state.should_discard = true;
+        self.fail(&mut state, &Error::ReplicaUnderRepair { partition: self.partition.name().clone() });
     }
 
     /// Rebuilds the state that was derived from corrupt data. Blocks while it reads the log.

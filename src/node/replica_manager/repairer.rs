@@ -3,6 +3,9 @@
 //! A corrupt replica keeps all of its valid batches, stays in the ISR and continues to replicate. Any replica can be
 //! the source, even one that is out of sync or corrupt elsewhere. A partition therefore recovers completely as long as
 //! each batch is valid on some replica.
+//!
+//! For a compacted log, that is only the last resort, because replicas compact independently. If another replica is
+//! complete and intact, the corrupt one discards its log and copies it again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -41,6 +44,7 @@ enum Search {
     Found(Patch),
     /// No replica has the offsets below this one, and the operator has accepted that.
     Discard(Offset),
+    /// The range cannot be restored in this round.
     NotFound,
 }
 
@@ -144,16 +148,27 @@ impl Repairer {
 
         let request = RepairFetchRequest { topic_id, partition, leader_epoch, start_offset, end_offset };
         let (mut lost_end, mut is_lost, local) = (end_offset, true, self.node_id);
+        let log = replica.partition().clone();
+        let is_compacted = self.executor.run_blocking(move || log.config().cleanup_policy.compacts()).await;
+        let (mut last_resort, mut awaits_electable) = (None, false);
         for (node, is_active) in sources.into_iter().filter(|(node, _)| *node != local) {
             if !is_active || self.unreachable.contains(&node) {
                 is_lost = false;
+                awaits_electable |= replica.is_electable(node);
                 continue;
             }
             match self.router.call(node, &request, self.executor.now().after(self.request_timeout)).await {
-                Ok(RepairFetchResponse { records, next_offset }) => match Patch::new(wanted, records, next_offset) {
-                    Some(patch) => return Search::Found(patch),
-                    None => is_lost = false,
-                },
+                Ok(RepairFetchResponse { records, next_offset, is_intact }) => {
+                    match Patch::new(wanted, records, next_offset) {
+                        Some(patch) if !is_compacted => return Search::Found(patch),
+                        Some(_) if is_intact && replica.is_electable(node) => {
+                            replica.copy_log_again();
+                            return Search::NotFound;
+                        }
+                        Some(patch) => last_resort = last_resort.or(Some(patch)),
+                        None => is_lost = false,
+                    }
+                }
                 Err(Error::Corrupt { offsets, .. }) => lost_end = lost_end.min(offsets.end).max(start_offset.plus(1)),
                 Err(Error::OffsetOutOfRange { log_start_offset, .. }) if log_start_offset > start_offset => {
                     lost_end = lost_end.min(log_start_offset);
@@ -161,11 +176,15 @@ impl Repairer {
                 Err(Error::OffsetOutOfRange { .. }) => {}
                 Err(error) => {
                     is_lost = false;
+                    awaits_electable |= replica.is_electable(node);
                     if matches!(error, Error::RequestTimedOut { .. } | Error::NodeUnavailable { .. }) {
                         self.unreachable.insert(node);
                     }
                 }
             }
+        }
+        if let Some(patch) = last_resort {
+            return if awaits_electable { Search::NotFound } else { Search::Found(patch) };
         }
         let partition = replica.partition();
         if is_lost && partition.mark_unrepairable(base) {
@@ -189,9 +208,10 @@ pub(super) fn register_handler(router: &Router, executor: &Arc<Executor>, regist
             let replica = replica.ok_or(Error::UnknownTopicId { id: request.topic_id })?;
             let wanted =
                 WantedRange { offsets: request.start_offset..request.end_offset, leader_epoch: request.leader_epoch };
+            let is_intact = !replica.partition().needs_repair();
             let (records, next_offset) =
                 executor.run_scan(move || replica.partition().read_for_repair(&wanted)).await?;
-            Ok(RepairFetchResponse { records, next_offset })
+            Ok(RepairFetchResponse { records, next_offset, is_intact })
         }
     });
 }

@@ -61,6 +61,8 @@ structs! {
         records: Bytes,
         /// The offset up to which `records` is complete.
         next_offset: Offset,
+        /// Whether the responding replica knows of no corruption anywhere in its log.
+        is_intact: bool,
     }
 
     struct ReplicaState {

@@ -246,6 +246,30 @@ fn compaction_starts_a_repair_and_then_resumes() {
 }
 
 #[test]
+fn repair_of_a_tombstone_that_the_source_has_removed_does_not_restore_its_key() {
+    let (cluster, [leader, follower, other]) =
+        start(topic().cleanup_policy(CleanupPolicy::Compact).delete_retention(SECOND));
+    let producer = cluster.log(0).producer().open().unwrap();
+    producer.send("t", Record::tombstone("00").timestamp(Timestamp(20))).unwrap().wait().unwrap();
+    for node in [leader, follower, other] {
+        replica(&cluster, node).roll().unwrap();
+        replica(&cluster, node).sync().unwrap();
+    }
+    producer.send("t", Record::new("12").key("12").timestamp(Timestamp(21))).unwrap().wait().unwrap();
+    for node in [leader, other, leader, other] {
+        cluster.run_for(SECOND);
+        cluster.log(node).compact("t", 0).unwrap();
+    }
+    let expected = cluster.values(leader, "t", 0);
+    assert_eq!((expected.len(), expected[0].as_str()), (12, "01"));
+
+    Damage::Flip(66).apply(&cluster.storage(follower), segment(RECORDS));
+    assert_eq!(replica(&cluster, follower).verify().unwrap().len(), 1);
+    cluster.run_for(SECOND);
+    assert_eq!((cluster.values(follower, "t", 0), cluster.isr("t", 0)), (expected, vec![1, 2, 3]));
+}
+
+#[test]
 fn coordinator_does_not_skip_a_corrupt_commit() {
     const OFFSETS: &str = "__consumer_offsets";
     let (cluster, _) = start(topic());
