@@ -1,4 +1,4 @@
-//! Corrupts the segments of a node that is down. The node finds the damage when it starts, or when it reads there.
+//! Corrupts the files of a node that is down. The node finds the damage when it starts, or when it reads there.
 
 use std::path::{Path, PathBuf};
 
@@ -7,6 +7,21 @@ use taffrail::storage::Storage;
 use crate::rng::Rng;
 use crate::support::cluster::DIRECTORY;
 use crate::world::World;
+
+/// Flips a bit in a voter's identity, if the quorum can do without that voter. The node keeps its replicas.
+pub(crate) fn corrupt_voter_identity(world: &World, rng: &mut Rng, node: u32) {
+    let (storage, model) = (world.cluster.storage(node), &mut *world.model.lock());
+    let path = Path::new(DIRECTORY).join("__taffrail_metadata-0/voter.taffrail");
+    // After voter changes, the node may remember itself as the only voter, and rightly refuse to start.
+    if !world.plan.changes_voters
+        && model.metadata.survives_wipe(Some(node))
+        && let Some(bytes) = storage.contents(&path)
+    {
+        model.trace.count("corrupt voter identities");
+        storage.flip_bit(path, rng.below(bytes.len() as u64), rng.below(8) as u8).unwrap();
+        model.metadata.on_wipe(node, &mut model.trace);
+    }
+}
 
 /// Flips a bit in a random segment of a user or internal topic, or deletes that segment.
 pub(crate) fn corrupt_segment(world: &World, rng: &mut Rng, node: u32) {

@@ -12,7 +12,7 @@ use taffrail::config::Durability;
 use taffrail::storage::{Fault, MemoryStorage};
 use taffrail::types::NodeId;
 
-use crate::corruption::corrupt_segment;
+use crate::corruption::{corrupt_segment, corrupt_voter_identity};
 use crate::model::{Damage, Process};
 use crate::plan::millis;
 use crate::protection;
@@ -64,6 +64,8 @@ enum Loss {
     Disk,
     /// A segment, or one bit of it.
     Segment,
+    /// One bit of its identity in the quorum, which makes its metadata log unusable.
+    VoterIdentity,
 }
 
 /// The action that ends a fault on one node.
@@ -133,7 +135,7 @@ impl FaultInjector {
     pub(crate) fn new(rng: &mut Rng) -> Self {
         let weights = WEIGHTS.map(|(weight, kind)| (weight * rng.pick(&[0, 1, 1, 3]), kind));
         let (next_fault, awaits_vote, repairs, blocked_until) = Default::default();
-        Self { weights, max_interval_ms: rng.pick(&[300, 700, 1_200]), next_fault, awaits_vote, repairs, blocked_until }
+        Self { weights, max_interval_ms: rng.pick(&[250, 550, 900]), next_fault, awaits_vote, repairs, blocked_until }
     }
 
     fn inject(&mut self, world: &World, rng: &mut Rng) {
@@ -214,7 +216,8 @@ impl FaultInjector {
         let process = world.model.lock().remove_process(node);
         drop(process);
         world.cluster.kill(node);
-        let losses = [(3, Loss::Nothing), (3, Loss::Power), (2, Loss::Disk), (2, Loss::Segment)];
+        let losses =
+            [(3, Loss::Nothing), (3, Loss::Power), (2, Loss::Disk), (2, Loss::Segment), (1, Loss::VoterIdentity)];
         let loss = loss.unwrap_or_else(|| rng.weighted(&losses));
         self.repairs.insert(node, (world.cluster.now().after(random_duration(rng)), Repair::Restart(loss)));
     }
@@ -237,7 +240,8 @@ impl FaultInjector {
 
 /// Restarts a node. Applies `loss` first, unless that would put committed records or the quorum at risk.
 fn restart(world: &World, rng: &mut Rng, node: u32, loss: Loss) {
-    let is_harmless = loss == Loss::Nothing || (loss == Loss::Power && world.plan.durability == Durability::Sync);
+    let is_harmless = matches!(loss, Loss::Nothing | Loss::VoterIdentity)
+        || (loss == Loss::Power && world.plan.durability == Durability::Sync);
     let keeps_quorum = loss != Loss::Disk || world.model.lock().metadata.survives_wipe(Some(node));
     let damage = if loss == Loss::Segment { Damage::Corruption } else { Damage::LostData };
     let is_allowed =
@@ -251,6 +255,7 @@ fn restart(world: &World, rng: &mut Rng, node: u32, loss: Loss) {
             cluster.power_loss(node);
         }
         Loss::Segment => corrupt_segment(world, rng, node),
+        Loss::VoterIdentity => corrupt_voter_identity(world, rng, node),
         Loss::Disk => wipe(world, rng, node),
     }
     let storage = cluster.storage(node);

@@ -124,6 +124,8 @@ const RARE_EVENTS: &[&str] = &[
     #[cfg(feature = "raft")]
     "wiped voters",
     #[cfg(feature = "raft")]
+    "corrupt voter identities",
+    #[cfg(feature = "raft")]
     "voters formatted again",
     #[cfg(feature = "raft")]
     "power losses after a vote",

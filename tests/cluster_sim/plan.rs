@@ -81,10 +81,10 @@ impl Plan {
             internal_partitions: rng.pick(&[1, 1, 2]),
             segment_bytes: rng.pick(&[800, 2_000, 8_000]),
             session_timeout: millis(rng.pick(&[250, 400, 700])),
-            election_timeout: millis(rng.pick(&[100, 200, 300])),
+            election_timeout: millis(rng.pick(&[120, 240, 300])),
             max_replica_lag: millis(rng.pick(&[200, 500])),
             api_timeout: millis(rng.pick(&[400, 1_000])),
-            duration: millis(rng.between(2_000, 6_000)),
+            duration: millis(rng.between(1_500, 4_500)),
             protects_replicas: true,
         }
     }

@@ -12,7 +12,6 @@ use crate::support::cluster::TestCluster;
 use crate::support::env_count;
 
 const NODES: u32 = 20;
-const DEFAULT_PARTITIONS: u32 = 200;
 const IDLE_SECONDS: usize = 4;
 
 /// A number of frames, and their total size.
@@ -27,7 +26,7 @@ fn large_cluster_survives_node_failure() {
     if std::env::var_os("SIM_SEED").is_some() {
         return;
     }
-    let partitions = env_count("SIM_PARTITIONS", DEFAULT_PARTITIONS.into()) as u32;
+    let partitions = partition_count();
     let cluster = start();
     cluster.create_topic(EVENTS, TopicConfig::new().partitions(partitions).replication_factor(3));
     write_to_all(&cluster, partitions, "before");
@@ -62,20 +61,23 @@ fn large_cluster_survives_node_failure() {
 }
 
 /// Each follower keeps one fetch open to each of its leaders, so the traffic does grow until all nodes follow each
-/// other. The default number of partitions is enough for that.
+/// other. The first topic achieves that with few partitions.
 #[test]
 fn idle_traffic_does_not_grow_with_partition_count() {
     if std::env::var_os("SIM_SEED").is_some() {
         return;
     }
-    let total = (env_count("SIM_PARTITIONS", 0) as u32).max(2 * DEFAULT_PARTITIONS);
-    let cluster = start();
-    let [few, many] = [("first", DEFAULT_PARTITIONS), ("second", total - DEFAULT_PARTITIONS)].map(|(topic, count)| {
-        cluster.create_topic(topic, TopicConfig::new().partitions(count).replication_factor(3));
+    let (cluster, partitions) = (start(), partition_count());
+    let [few, many] = [("first", NODES, NODES), ("second", partitions, 3)].map(|(topic, count, replicas)| {
+        cluster.create_topic(topic, TopicConfig::new().partitions(count).replication_factor(replicas));
         idle_traffic(&cluster)
     });
-    println!("idle, per second: {few:?} with {DEFAULT_PARTITIONS} partitions, {many:?} with {total}");
-    assert!(many.messages <= few.messages * 21 / 20 && many.bytes <= few.bytes * 21 / 20);
+    println!("idle, per second: {few:?} with {NODES} partitions, {many:?} with {partitions} more");
+    assert!(many.messages <= few.messages * 101 / 100 && many.bytes <= few.bytes * 101 / 100);
+}
+
+fn partition_count() -> u32 {
+    env_count("SIM_PARTITIONS", 200) as u32
 }
 
 /// Starts the nodes `1..=NODES`, and node 0 for the clients.
