@@ -83,6 +83,11 @@ impl CommittedLog {
         !self.open_transactions.is_empty()
     }
 
+    /// Returns the first offset of the oldest open transaction, or else the end of the log.
+    pub(crate) fn last_stable_offset(&self) -> Offset {
+        self.open_transactions.values().flatten().min().map_or(self.end(), |index| Offset(*index as u64))
+    }
+
     /// Appends an entry. For a transaction marker, returns `(record id, is_commit)` for each record of the transaction.
     pub(crate) fn push(&mut self, entry: Entry) -> Vec<(usize, bool)> {
         assert_eq!(entry.offset, self.end(), "committed offsets have a gap");

@@ -3,7 +3,9 @@
 use std::path::{Path, PathBuf};
 
 use taffrail::storage::Storage;
+use taffrail::types::NodeId;
 
+use crate::model::{Damage, Model};
 use crate::rng::Rng;
 use crate::support::cluster::DIRECTORY;
 use crate::world::World;
@@ -25,29 +27,35 @@ pub(crate) fn corrupt_voter_identity(world: &World, rng: &mut Rng, node: u32) {
 
 /// Flips a bit in a random segment of a user or internal topic, or deletes that segment.
 pub(crate) fn corrupt_segment(world: &World, rng: &mut Rng, node: u32) {
-    let storage = world.cluster.storage(node);
-    let directories: Vec<_> =
-        world.plan.partitions().map(|(topic, index)| Path::new(DIRECTORY).join(format!("{topic}-{index}"))).collect();
-    let is_segment = |path: &PathBuf| {
-        path.extension().is_some_and(|extension| extension == "log")
-            && directories.iter().any(|directory| path.starts_with(directory))
-    };
+    let (storage, Model { partitions, trace, .. }) = (world.cluster.storage(node), &mut *world.model.lock());
+    let mut candidates: Vec<_> = partitions
+        .iter_mut()
+        .filter(|(_, partition)| {
+            partition.state().replicas.contains(&NodeId(node)) && !partition.unrecovered.contains_key(&node)
+        })
+        .collect();
+    let choice = rng.index(candidates.len());
+    let Some(((topic, index), partition)) = candidates.get_mut(choice) else { return };
+    partition.unrecovered.insert(node, Damage::Corruption);
+    let directory = Path::new(DIRECTORY).join(format!("{topic}-{index}"));
+    let is_segment =
+        |path: &PathBuf| path.starts_with(&directory) && path.extension().is_some_and(|extension| extension == "log");
     let segments: Vec<_> = storage.paths().into_iter().filter(is_segment).collect();
     let Some(path) = segments.get(rng.index(segments.len())) else { return };
     // Preallocated space consists of zeros.
     let Some(last_position) = storage.contents(path).unwrap().iter().rposition(|byte| *byte != 0) else { return };
     if rng.one_in(3) {
-        world.log(format_args!("node {node} loses {}", path.display()));
-        world.count("deleted segments");
+        trace.log(format_args!("node {node} loses {}", path.display()));
+        trace.count("deleted segments");
         storage.remove(path).unwrap();
-        storage.sync_directory(path.parent().unwrap()).unwrap();
+        storage.sync_directory(&directory).unwrap();
     } else {
         let (position, bit) = (rng.between(0, last_position as u64), rng.below(8) as u8);
-        world.log(format_args!(
+        trace.log(format_args!(
             "bit {bit} of byte {position} of {last_position} flips in {} on node {node}",
             path.display()
         ));
-        world.count("flipped bits");
+        trace.count("flipped bits");
         storage.flip_bit(path, position, bit).unwrap();
     }
 }

@@ -142,7 +142,7 @@ impl FaultInjector {
         let (cluster, kind) = (&world.cluster, rng.weighted(&self.weights));
         let controller = world.model.lock().metadata.controller();
         let node = controller.filter(|_| rng.one_in(6)).unwrap_or_else(|| world.plan.random_node(rng));
-        if self.repairs.contains_key(&node) {
+        if self.repairs.contains_key(&node) || cluster.storage(node).is_killed() {
             return;
         }
         let duration = random_duration(rng);
@@ -203,6 +203,7 @@ impl FaultInjector {
             Kind::PowerLossAfterVote => self.awaits_vote = true,
             Kind::DiskFull | Kind::IoErrors => {
                 if protection::try_damage(&mut world.model.lock(), &world.plan, node, Damage::DiskErrors) {
+                    protection::mark_unrecovered(&mut world.model.lock(), node, Damage::DiskErrors);
                     break_disk(world, rng, &storage, kind);
                     self.repairs.insert(node, (end, Repair::FixDisk));
                 }
@@ -240,6 +241,8 @@ impl FaultInjector {
 
 /// Restarts a node. Applies `loss` first, unless that would put committed records or the quorum at risk.
 fn restart(world: &World, rng: &mut Rng, node: u32, loss: Loss) {
+    let would_hide_corruption = loss == Loss::Power && protection::has_unseen_corruption(&world.model.lock(), node);
+    let loss = if would_hide_corruption { Loss::Nothing } else { loss };
     let is_harmless = matches!(loss, Loss::Nothing | Loss::VoterIdentity)
         || (loss == Loss::Power && world.plan.durability == Durability::Sync);
     let keeps_quorum = loss != Loss::Disk || world.model.lock().metadata.survives_wipe(Some(node));
@@ -252,6 +255,7 @@ fn restart(world: &World, rng: &mut Rng, node: u32, loss: Loss) {
         Loss::Nothing => {}
         Loss::Power => {
             world.count("power losses");
+            protection::mark_unrecovered(&mut world.model.lock(), node, Damage::LostData);
             cluster.power_loss(node);
         }
         Loss::Segment => corrupt_segment(world, rng, node),

@@ -8,7 +8,7 @@ use taffrail::replication::{
 };
 use taffrail::types::NodeId;
 
-use crate::model::{Process, SharedModel};
+use crate::model::{Damage, Process, SharedModel};
 use crate::plan::PartitionId;
 
 #[derive(Debug)]
@@ -23,10 +23,14 @@ struct Observer {
 pub(crate) fn create(model: &SharedModel, context: &ReplicationContext) -> Box<dyn Replication> {
     let (inner, name) = (IsrReplication::new(context), &context.topic_partition);
     let node = context.node_id.0;
+    let has_disk_errors = model.lock().damaged.get(&node) == Some(&Damage::DiskErrors);
     match model.lock().partitions.iter_mut().find(|(id, _)| **id == (name.topic.as_str(), name.partition)) {
         Some((&id, partition)) => {
             // The partition may have been moved off this node and back.
             partition.forget_replica(node);
+            if !has_disk_errors {
+                partition.unrecovered.remove(&node);
+            }
             Box::new(Observer { inner, model: model.clone(), node, id, isr_size: 0 })
         }
         None => Box::new(inner),

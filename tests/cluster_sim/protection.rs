@@ -4,6 +4,9 @@
 //! controller learns of the damage. However, a replica that leaves the ISR stays electable unless the ISR has at least
 //! `min.insync.replicas` members. If fewer damaged replicas than that can be in the ISR, such an ISR always contains an
 //! intact replica.
+//!
+//! A replica is also never corrupted if it has not been opened since a power loss or a disk error, or the reverse. Those
+//! faults can lose the record of how much was synced, and recovery then cannot tell corruption from an unsynced write.
 
 use taffrail::types::NodeId;
 
@@ -36,6 +39,18 @@ pub(crate) fn try_damage(model: &mut Model, plan: &Plan, node: u32, damage: Dama
         model.damaged = damaged;
     }
     is_allowed
+}
+
+/// Records a fault that affects each replica of a node until that replica is opened again.
+pub(crate) fn mark_unrecovered(model: &mut Model, node: u32, damage: Damage) {
+    for partition in model.partitions.values_mut() {
+        partition.unrecovered.entry(node).or_insert(damage);
+    }
+}
+
+/// Returns `true` if a node has yet to open a replica that was corrupted.
+pub(crate) fn has_unseen_corruption(model: &Model, node: u32) -> bool {
+    model.partitions.values().any(|partition| partition.unrecovered.get(&node) == Some(&Damage::Corruption))
 }
 
 /// Stops counting a node as damaged once the controller no longer relies on data that the node may have lost. The

@@ -72,10 +72,12 @@ impl Session {
                 .map(|replica| offset(&replica.partition))
                 .max()
         };
-        let visible_end = replicas(match self.isolation {
-            IsolationLevel::ReadCommitted => Partition::last_stable_offset,
-            _ => Partition::high_watermark,
-        })?;
+        // A follower that never copied the deleted records of an open transaction is ahead of its leader.
+        let last_stable = world.model.lock().partitions[&id].log.last_stable_offset();
+        let visible_end = match self.isolation {
+            IsolationLevel::ReadCommitted => replicas(Partition::last_stable_offset)?.min(last_stable),
+            _ => replicas(Partition::high_watermark)?,
+        };
         match rng.below(5) {
             0 => self.seek(world, id, Offset(rng.between(0, visible_end.0))),
             // This offset may be beyond the high watermark of a former leader from which the reader still fetches.

@@ -57,6 +57,8 @@ pub(crate) struct PartitionModel {
     pub(crate) replicas: BTreeMap<u32, Replica>,
     /// The latest partition epoch that each replica has applied, by node id.
     pub(crate) applied_epochs: BTreeMap<u32, u32>,
+    /// The damage that each replica has suffered since it was last opened on a working disk, by node id.
+    pub(crate) unrecovered: Damaged,
     /// Each state that any node has seen, by partition epoch.
     states: BTreeMap<u32, PartitionState>,
     leaders: BTreeMap<LeaderEpoch, Option<NodeId>>,
@@ -64,8 +66,8 @@ pub(crate) struct PartitionModel {
 
 impl PartitionModel {
     pub(crate) fn new(id: PartitionId, plan: Plan) -> Self {
-        let (log, replicas, applied_epochs, states, leaders) = Default::default();
-        Self { id, plan, log, replicas, applied_epochs, states, leaders }
+        let (log, replicas, applied_epochs, unrecovered, states, leaders) = Default::default();
+        Self { id, plan, log, replicas, applied_epochs, unrecovered, states, leaders }
     }
 
     /// Returns the latest state that any node has seen.
