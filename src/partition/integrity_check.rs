@@ -51,10 +51,13 @@ impl<'a> IntegrityCheck<'a> {
         let is_active_segment_missing = active_base > files.last().map(|(base, _)| *base);
         let mut incomplete =
             manifest.incomplete_segments(files, checkpoints.log_start.unwrap_or_default()..durable_end);
-        if is_replica && manifest.active_base_offset().is_none() {
-            // This may be a harmless gap. If it is not, the other replicas would adopt the higher log start offset.
-            let before_first = checkpoints.log_start.zip(files.first()).map(|(start, (base, _))| start..*base);
-            incomplete.extend(before_first.filter(|offsets| !offsets.is_empty()));
+        if is_replica && let Some(&(first, _)) = files.first() {
+            // A power loss can leave an outdated manifest or none. The gap before the first segment may be harmless. If
+            // it is not, the other replicas would adopt the higher log start offset.
+            let start = checkpoints.log_start.max(manifest.first_base_offset()).unwrap_or_default();
+            if start < first && incomplete.iter().all(|offsets| offsets.start >= first) {
+                incomplete.push(start..first);
+            }
         }
         for base in incomplete.iter().map(|offsets| offsets.start) {
             if let Err(index) = files.binary_search_by_key(&base, |file| file.0) {

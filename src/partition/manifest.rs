@@ -67,6 +67,10 @@ impl Manifest {
         !self.boot_id.is_empty() && self.boot_id == boot_id(storage)
     }
 
+    pub(super) fn first_base_offset(&self) -> Option<Offset> {
+        self.segments.first().map(|(base, _)| *base)
+    }
+
     pub(crate) fn active_base_offset(&self) -> Option<Offset> {
         self.segments.last().map(|(base, _)| *base)
     }

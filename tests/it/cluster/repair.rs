@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use taffrail::config::{CleanupPolicy, Retention};
+use taffrail::config::{CleanupPolicy, Durability, Retention};
 use taffrail::consumer::StartOffset;
 use taffrail::storage::Storage;
 use taffrail::{Error, Offset, Partition, Record, Timestamp, TopicConfig};
@@ -116,6 +116,17 @@ fn missing_first_segment_is_found_without_the_manifest() {
     Damage::Delete.apply(&cluster.storage(node), "/log/t-0/segments.taffrail");
     cluster.restart(node);
     assert_repaired(&cluster);
+}
+
+#[test]
+fn missing_first_segment_is_found_after_a_power_loss() {
+    for index in 0..3 {
+        let (cluster, nodes) = start(topic().durability(Durability::Sync));
+        cluster.power_loss(nodes[index]);
+        Damage::Delete.apply(&cluster.storage(nodes[index]), segment(0));
+        cluster.restart(nodes[index]);
+        assert_repaired(&cluster);
+    }
 }
 
 #[test]
