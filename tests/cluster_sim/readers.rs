@@ -27,12 +27,16 @@ struct Session {
 impl Actor for ReaderActor {
     fn step(&mut self, world: &World, rng: &mut Rng) -> Duration {
         self.session.take_if(|session| !session.process.is_alive() || (world.has_faults() && rng.one_in(30)));
+        if world.has_faults() {
+            read_from_lagging_leader(world, rng);
+        }
         match &mut self.session {
             Some(session) if world.has_faults() && rng.one_in(6) => {
-                session.reposition(world, rng);
+                let id = rng.pick(&USER_PARTITIONS);
+                session.reposition(world, rng, id);
             }
             Some(session) => while session.poll(world, rng).is_some() {},
-            None => self.session = Session::open(world, rng),
+            None => self.session = world.random_process(rng).and_then(|process| Session::open(world, rng, process)),
         }
         millis(rng.between(1, 60))
     }
@@ -46,9 +50,19 @@ impl Actor for ReaderActor {
     }
 }
 
+/// Briefly opens a reader on a leader that could give outdated answers. A random choice rarely finds such a node.
+fn read_from_lagging_leader(world: &World, rng: &mut Rng) -> Option<()> {
+    let id = rng.pick(&USER_PARTITIONS);
+    let node = world.model.lock().partitions[&id].lagging_leader()?;
+    let process = world.model.lock().processes.get(&node)?.clone();
+    let mut session = Session::open(world, rng, process)?;
+    session.reposition(world, rng, id)?;
+    while session.poll(world, rng).is_some() {}
+    Some(())
+}
+
 impl Session {
-    fn open(world: &World, rng: &mut Rng) -> Option<Self> {
-        let process = world.random_process(rng)?;
+    fn open(world: &World, rng: &mut Rng, process: Process) -> Option<Self> {
         let isolation = rng.weighted(&[(3, IsolationLevel::ReadCommitted), (1, IsolationLevel::ReadUncommitted)]);
         let builder = process.log.reader().topics([EVENTS, CLEANED]).isolation_level(isolation);
         let result = builder.max_bytes(rng.pick(&[500, 100_000])).open();
@@ -60,9 +74,8 @@ impl Session {
         Some(session)
     }
 
-    /// Seeks in a random partition, or checks the result of `seek_to_end` and then seeks back.
-    fn reposition(&mut self, world: &World, rng: &mut Rng) -> Option<()> {
-        let id = rng.pick(&USER_PARTITIONS);
+    /// Seeks in a partition, or checks the result of `seek_to_end` and then seeks back.
+    fn reposition(&mut self, world: &World, rng: &mut Rng, id: PartitionId) -> Option<()> {
         let replicas = |offset: fn(&Partition) -> Offset| {
             let model = world.model.lock();
             model.partitions[&id]

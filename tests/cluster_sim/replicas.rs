@@ -80,6 +80,15 @@ impl PartitionModel {
         self.state().isr.iter().chain(&self.state().eligible_leaders).map(|node| node.0)
     }
 
+    /// Returns a node that considers itself the leader, but does not know that all committed records are committed. It
+    /// has either been replaced or just been elected.
+    pub(crate) fn lagging_leader(&self) -> Option<u32> {
+        self.applied_epochs.iter().find_map(|(&node, epoch)| {
+            let is_lagging = self.replicas.get(&node)?.partition.high_watermark() < self.log.end();
+            (is_lagging && self.states[epoch].leader == Some(NodeId(node))).then_some(node)
+        })
+    }
+
     /// Stops checking the replica on `node`. Returns `false` if there was none.
     pub(crate) fn forget_replica(&mut self, node: u32) -> bool {
         self.applied_epochs.remove(&node);
