@@ -184,9 +184,7 @@ pub enum LogDirProblem {
     #[error("it contains no standalone log to convert; check the path, or create an empty cluster with `Log::format`")]
     NothingToConvert,
     /// The log directory of a Kafka broker was opened as a log.
-    #[error(
-        "it belongs to a Kafka broker; copy it into a new log with `LogBuilder::import_from_kafka` or `taffrail import`"
-    )]
+    #[error("it belongs to a Kafka broker; copy it into a new log with `LogBuilder::import_from_kafka`")]
     KafkaBroker,
     /// An import into the directory is running or was interrupted, so records are missing.
     #[error("it contains an unfinished import; wait for the import, or run it again if it was interrupted")]

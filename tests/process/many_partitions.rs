@@ -159,7 +159,8 @@ fn idle_partition_needs_few_storage_operations() {
     assert!(closed.is_empty(), "closing a new partition must do no I/O: {closed:?}");
 }
 
-/// The limit on storage operations per partition for an open after a clean shutdown.
-const MAX_OPERATIONS_TO_OPEN: u64 = 15;
+/// The limit on storage operations per partition for an open after a clean shutdown, including the check for missing
+/// segments and earlier corruption.
+const MAX_OPERATIONS_TO_OPEN: u64 = 20;
 /// The limit on file and directory syncs for creating one partition.
 const MAX_CREATE_SYNCS: u64 = 4;
