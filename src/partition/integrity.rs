@@ -34,6 +34,9 @@ impl Partition {
     ///
     /// Returns [`Error::Io`] if a file operation fails, [`Error::LegacyFormat`] for Kafka's old message formats, or
     /// [`Error::Poisoned`], [`Error::Closed`] or [`Error::Forked`] if the partition is not writable.
+    ///
+    /// A segment file that was deleted after the partition was opened causes [`Error::Io`]. A replica instead starts to
+    /// restore the file, and returns either its range or [`Error::ReplicaUnderRepair`].
     pub fn verify(&self) -> Result<Vec<CorruptRange>> {
         let (mut offset, end, mut found) = (self.log_start_offset(), self.log_end_offset(), Findings::default());
         while offset < end {
@@ -49,6 +52,15 @@ impl Partition {
             }
         }
         let _writer = self.inner.lock_writer()?;
+        // Reads still succeed if a file was deleted while it was open or mapped.
+        let view = self.inner.published.view();
+        for (index, segment) in view.segments.iter().enumerate().filter(|(_, segment)| segment.size() > 0) {
+            if let Err(error) = segment.modified() {
+                let range = self.inner.dir.corruption.repairable_range(&error).ok_or(error)?;
+                let end = view.next_base(index).unwrap_or_else(|| self.inner.published.log_end());
+                found.add(CorruptRange { offsets: segment.base_offset()..end, ..range });
+            }
+        }
         for range in &found.ranges {
             self.inner.dir.corruption.add(range);
         }

@@ -109,6 +109,18 @@ fn missing_data_is_found_at_open_and_restored_without_a_read() {
 }
 
 #[test]
+fn verify_finds_a_segment_that_was_deleted_while_open() {
+    for base in [0, 4, 8] {
+        let (cluster, [_, node, _]) = start(topic());
+        assert!(replica(&cluster, node).verify().unwrap().is_empty());
+        Damage::Delete.apply(&cluster.storage(node), segment(base));
+        assert_eq!(replica(&cluster, node).verify().unwrap().len(), 1);
+        cluster.run_until("the file is restored", || cluster.storage(node).modified(segment(base).as_ref()).is_ok());
+        assert_repaired(&cluster);
+    }
+}
+
+#[test]
 fn missing_first_segment_is_found_without_the_manifest() {
     let (cluster, [node, ..]) = start(topic().cleanup_policy(CleanupPolicy::Compact));
     cluster.stop(node);
