@@ -1166,6 +1166,18 @@ impl Error {
         Self::InvalidRequest { reason: reason.into() }
     }
 
+    /// Returns `true` if the operation failed because the disk is full, or because it would exceed the log's
+    /// [`DiskQuota`](crate::config::DiskQuota) or a quota of the file system.
+    /// For a delivery that timed out or a transaction that must be aborted, this examines the cause.
+    #[must_use]
+    pub fn is_disk_full(&self) -> bool {
+        match self {
+            Self::Io { source, .. } => is_out_of_space(source),
+            Self::DeliveryTimedOut { cause, .. } | Self::TransactionAbortable { cause } => cause.is_disk_full(),
+            _ => false,
+        }
+    }
+
     /// Returns the category of this error, which indicates how to recover from it.
     ///
     /// ```
@@ -1277,6 +1289,10 @@ impl Error {
             | Self::Internal(_) => ErrorKind::NonRetriable,
         }
     }
+}
+
+pub(crate) fn is_out_of_space(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
 /// Classifies path and permission errors as permanent, and all other I/O errors as transient.

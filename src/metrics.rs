@@ -43,6 +43,8 @@ define_metrics! {
     RETENTION_SEGMENTS = Counter "taffrail_retention_segments_total" ["topic", "reason"]
         "segments deleted by retention";
     RETENTION_BYTES = Counter "taffrail_retention_bytes_total" ["topic", "reason"] "bytes deleted by retention";
+    DISK_RESERVE_BYTES = Gauge "taffrail_disk_reserve_bytes" []
+        "size of the disk reserve, which shrinks on a full disk";
     COMPACTIONS = Counter "taffrail_compactions_total" ["topic"] "completed compactions";
     COMPACTION_BYTES = Counter "taffrail_compaction_bytes_total" ["topic"] "bytes removed by compaction";
     RECOVERIES = Counter "taffrail_recoveries_total" ["outcome"] "partitions opened: clean, recovered, or corrupt";

@@ -26,6 +26,9 @@ pub(crate) const TOMBSTONE_REMOVED_EARLY: &str = "tombstone-removed-early";
 /// A new leader does not start its leader epoch in the log, so its batches continue the previous one.
 pub(crate) const CLUSTER_SKIPPED_EPOCH_ENTRY: &str = "cluster-skipped-epoch-entry";
 
+/// Metadata writes fail on a full disk instead of using the reserve.
+pub(crate) const UNUSED_DISK_RESERVE: &str = "unused-disk-reserve";
+
 /// The leader advances the high watermark without waiting for its followers.
 pub(crate) const CLUSTER_ACK_BEFORE_FOLLOWERS: &str = "cluster-ack-before-followers";
 /// A new follower truncates its log to its own high watermark before it fetches.
@@ -124,6 +127,7 @@ const ALL: &[&str] = &[
     GROUP_IGNORES_TXN_MARKER,
     FENCED_MEMBER_COMMITS,
     OFFSETS_OUTLIVE_TOPIC,
+    UNUSED_DISK_RESERVE,
     CLUSTER_REPLICA_DROPPED_EARLY,
     CLUSTER_STALE_ISR_CHANGE,
     CLUSTER_COORDINATOR_ACKS_EARLY,

@@ -5,6 +5,7 @@
 //! | [`TopicConfig`] | a topic in a [`Log`](crate::Log); keeps records for 7 days by default, like Kafka |
 //! | [`PartitionConfig`] | a standalone [`Partition`](crate::Partition); keeps all records by default |
 //! | [`Retention`] | the age and size limits of either |
+//! | [`DiskQuota`] | the total size of a log |
 //! | [`CleanerConfig`] | the memory and I/O that compaction may use |
 //! | [`GroupConfig`] | the timeouts and limits of consumer groups |
 //! | [`ClusterConfig`] | the id, voters and timeouts of a cluster |
@@ -18,6 +19,7 @@
 
 mod cleaner;
 mod cluster;
+mod disk_quota;
 mod groups;
 mod retention;
 pub(crate) mod settings;
@@ -30,6 +32,7 @@ use crate::error::{Error, Result};
 pub(crate) use cleaner::SLOT_BYTES;
 pub use cleaner::{CleanerConfig, Ratio};
 pub use cluster::ClusterConfig;
+pub use disk_quota::{DiskQuota, QuotaPolicy};
 pub use groups::GroupConfig;
 pub use retention::Retention;
 pub use settings::ConfigDifference;
@@ -196,7 +199,7 @@ impl PartitionConfig {
             high_watermark_mode: HighWatermarkMode::Automatic,
             cleanup_policy: CleanupPolicy::Delete,
             retention: Retention::forever(),
-            segment_bytes: 1 << 30,
+            segment_bytes: DEFAULT_SEGMENT_BYTES,
             max_segment_age: None,
             index_interval_bytes: 4096,
             segment_index_bytes: 10 << 20,
@@ -245,6 +248,10 @@ impl PartitionConfig {
     }
 
     /// Sets the maximum segment size in bytes, up to 2^31 − 1 (Kafka: `segment.bytes`). Default: 1 GiB.
+    ///
+    /// Only whole segments are deleted. While this has its default value, segments are limited to an eighth of
+    /// [`Retention::bytes()`], and to an eighth of any [`DiskQuota`] divided by the topic's partition count. Neither
+    /// limit goes below 1 MiB or `max_message_bytes`. Any other value is used as it is.
     #[doc(alias = "segment.bytes")]
     pub const fn segment_bytes(mut self, bytes: u32) -> Self {
         self.segment_bytes = bytes;
@@ -395,6 +402,20 @@ impl PartitionConfig {
         self.max_segment_age.into_iter().chain(lag).min()
     }
 
+    /// Returns the size at which a segment is rolled.
+    pub(crate) fn effective_segment_bytes(&self) -> u32 {
+        match self.retention.bytes {
+            Some(bytes) if self.segment_bytes == DEFAULT_SEGMENT_BYTES => self.segment_bytes_for(bytes),
+            _ => self.segment_bytes,
+        }
+    }
+
+    /// Returns a suitable segment size for a partition that holds up to `partition_bytes`.
+    fn segment_bytes_for(&self, partition_bytes: u64) -> u32 {
+        let eighth = u32::try_from(partition_bytes / 8).unwrap_or(u32::MAX);
+        eighth.max(self.max_message_bytes).clamp(1 << 20, DEFAULT_SEGMENT_BYTES)
+    }
+
     /// Rejects settings that are out of range or conflict with each other.
     pub(crate) fn validate(&self) -> Result<()> {
         let invalid = |setting, reason: String| Err(Error::InvalidConfig { setting, reason });
@@ -451,5 +472,6 @@ impl PartitionConfig {
     }
 }
 
+const DEFAULT_SEGMENT_BYTES: u32 = 1 << 30;
 /// Enough for a batch with one small record.
 const MIN_SEGMENT_BYTES: u32 = 70;

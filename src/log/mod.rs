@@ -12,14 +12,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::clock::{Clock, MonotonicTime, SystemClock};
-use crate::config::{CleanerConfig, ClusterConfig, CorruptionPolicy, GroupConfig, TopicConfig};
+use crate::config::{CleanerConfig, ClusterConfig, CorruptionPolicy, DiskQuota, GroupConfig, TopicConfig};
 use crate::consumer::{ConsumerBuilder, PartitionSelector, ReaderBuilder};
 use crate::controller::{self, Command, Reply, is_internal};
 use crate::error::{CloseReason, Error, Result};
 use crate::lag::{GroupLag, LagMonitorBuilder, MonitorRegistry, group_lag};
 use crate::node::{
-    ImportProgress, ImportReport, MemberOptions, Node, NodeOptions, QuorumProtocol, ReplicationFactory,
-    convert_to_cluster, format_voter, import_from_kafka,
+    DEFAULT_RESERVE_BYTES, ImportProgress, ImportReport, MemberOptions, Node, NodeOptions, QuorumProtocol,
+    ReplicationFactory, convert_to_cluster, format_voter, import_from_kafka,
 };
 use crate::partition::{CompactionReport, Partition, RecoveryReport};
 use crate::producer::{ProducerBuilder, TransactionalProducerBuilder};
@@ -113,6 +113,8 @@ pub struct LogBuilder {
     cluster_id: Option<String>,
     cleaner: CleanerConfig,
     corruption_policy: CorruptionPolicy,
+    disk_quota: Option<DiskQuota>,
+    disk_reserve_bytes: u64,
     groups: GroupConfig,
     seed: Option<u64>,
     cluster: Option<(NodeId, ClusterConfig)>,
@@ -168,6 +170,22 @@ impl LogBuilder {
     /// Sets the memory and I/O limits for compaction. Defaults to [`CleanerConfig::new`].
     pub const fn cleaner(mut self, cleaner: CleanerConfig) -> Self {
         self.cleaner = cleaner;
+        self
+    }
+
+    /// Limits the total size of the records in this directory. Default: unlimited.
+    pub const fn disk_quota(mut self, quota: DiskQuota) -> Self {
+        self.disk_quota = Some(quota);
+        self
+    }
+
+    /// Sets the disk space, in bytes, that the log sets aside in `reserve.taffrail`. Default: 4 MiB. 0 disables the
+    /// reserve. Kafka has no equivalent.
+    ///
+    /// On a full disk, the log uses this space to commit offsets, and to reconfigure and delete topics. Appends that
+    /// need space fail until the reserve is complete again. See the [runbook](crate::guide::runbook#disk-full).
+    pub const fn disk_reserve_bytes(mut self, bytes: u64) -> Self {
+        self.disk_reserve_bytes = bytes;
         self
     }
 
@@ -362,6 +380,8 @@ impl LogBuilder {
             cluster_id: self.cluster_id,
             cleaner: self.cleaner,
             corruption_policy: self.corruption_policy,
+            disk_quota: self.disk_quota,
+            disk_reserve_bytes: self.disk_reserve_bytes,
             groups: self.groups,
             seed: self.seed.unwrap_or_else(|| Random::from_system().below(u64::MAX)),
             member: self.cluster.map(|(node_id, config)| MemberOptions {
@@ -458,6 +478,8 @@ impl Log {
             cluster_id: None,
             cleaner: CleanerConfig::new(),
             corruption_policy: CorruptionPolicy::default(),
+            disk_quota: None,
+            disk_reserve_bytes: DEFAULT_RESERVE_BYTES,
             groups: GroupConfig::new(),
             seed: None,
             cluster: None,

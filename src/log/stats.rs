@@ -28,6 +28,9 @@ pub struct LogStats {
     pub bytes: u64,
     /// The size in bytes of deleted segments that readers still reference.
     pub pending_delete_bytes: u64,
+    /// The current size in bytes of the [disk reserve](crate::LogBuilder::disk_reserve_bytes), which shrinks on a full
+    /// disk.
+    pub disk_reserve_bytes: u64,
     /// The number of records appended since the log was opened, including transaction markers.
     pub appended_records: u64,
     /// The number of bytes appended since the log was opened. It is sampled once per second, so data that is compacted
@@ -61,6 +64,7 @@ impl LogStats {
             segments: totals.segments,
             bytes: totals.bytes,
             pending_delete_bytes: totals.pending_delete_bytes,
+            disk_reserve_bytes: node.log_manager().reserve().bytes(),
             appended_records: totals.counters.appended.records,
             appended_bytes: totals.counters.appended.bytes,
             produce_rate: monitors.total_produce_rate(node.clock().monotonic()),

@@ -4,6 +4,7 @@ use super::controller_client::{ControllerClient, ControllerMode};
 use super::group_coordinator::GroupCoordinator;
 use super::log_dir::LogDir;
 use super::standalone_controller::AdminGuard;
+use crate::config::MAX_PARTITIONS;
 use crate::controller::{Command, Reply, check_allowed_topic_name};
 use crate::error::Result;
 
@@ -54,6 +55,14 @@ impl Admin<'_> {
             Ok(())
         };
         // A directory may be left over from a failed deletion. If so, that failure is the more useful error.
-        available.map_err(|conflict| failures.remove(topic).unwrap_or(conflict))
+        available.map_err(|conflict| failures.remove(topic).unwrap_or(conflict))?;
+        // The log cannot open while a topic with records lacks partitions, and adding them cannot be undone.
+        if matches!(command, Command::AddPartitions { .. })
+            && (1..total).contains(&current_count)
+            && total <= MAX_PARTITIONS
+        {
+            self.log_dir.check_space_for_partitions(total - current_count)?;
+        }
+        Ok(())
     }
 }

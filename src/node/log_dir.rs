@@ -5,6 +5,7 @@
 //!   <log>/.kafka_cleanshutdown     written on close, deleted before any partition is opened
 //!   <log>/meta.properties          cluster id and node id
 //!   <log>/node.taffrail            the state of a node in a cluster
+//!   <log>/reserve.taffrail         space for recovering from a full disk
 //!   <log>/*-checkpoint             offset checkpoints for all partitions
 //!   <log>/__taffrail_metadata-0/   the metadata log
 //!   <log>/<topic>-<n>/             the partitions
@@ -145,6 +146,31 @@ impl LogDir {
         let entries = list(&*self.storage, &self.directory)?;
         let names = entries.iter().filter_map(|entry| parse_partition_dir(entry).ok().flatten());
         Ok(names.filter(|name| !name.topic.starts_with(RESERVED_PREFIX)).collect())
+    }
+
+    /// Returns `true` if no partition of `topic` has ever held a record.
+    pub(super) fn is_unwritten(&self, topic: &str) -> Result<bool> {
+        let first_segment = format!("{:020}.log", 0);
+        let is_written =
+            |entry: &DirEntry| entry.name.ends_with(".log") && (entry.len > 0 || entry.name != first_segment);
+        for name in self.list_partitions()?.iter().filter(|name| name.topic == topic) {
+            if list(&*self.storage, &self.path(&name.to_string()))?.iter().any(is_written) {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Checks that the disk has room for `count` new partitions, by briefly allocating it.
+    pub(super) fn check_space_for_partitions(&self, count: u32) -> Result<()> {
+        /// One block for the directory and for each of its files.
+        const PARTITION_BYTES: u64 = 6 * 4096;
+        let path = self.path("space-check.tmp");
+        let file = self.storage.open(&path, 0).or_else(|_| self.storage.create(&path, 0));
+        let allocated = file.and_then(|file| file.extend(u64::from(count) * PARTITION_BYTES));
+        allocated
+            .and(self.storage.remove(&path))
+            .map_err(|error| Error::io("add partitions to", &self.directory, error))
     }
 
     /// Rejects a directory that is named like a partition but contains no partition files.

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
+use super::disk_reserve::DiskReserve;
 use super::environment::Environment;
 use super::flush_queue::{FlushQueue, PartitionFlusher};
 use super::local_topics::{LocalTopics, Route, Topic, Topics};
@@ -14,10 +15,11 @@ use super::log_cleaner::LogCleaner;
 use super::log_dir::LogDir;
 use super::metrics::LogMetrics;
 use super::scheduler::Scheduler;
-use crate::config::{CleanerConfig, CorruptionPolicy, PartitionConfig};
+use crate::config::{CleanerConfig, CorruptionPolicy, DiskQuota, PartitionConfig};
 use crate::controller::{MetadataImage, TopicImage, is_internal};
 use crate::error::{CloseReason, Error, Result};
-use crate::partition::{LogContext, OffsetCheckpoints, Partition, SYNC_FAILED_FILE};
+use crate::partition::{LogContext, OffsetCheckpoints, Partition, QuotaShare, QuotaUsage, SYNC_FAILED_FILE};
+use crate::storage::checkpoint::skip_if_disk_full;
 use crate::types::{Offset, TopicId, TopicPartition};
 
 /// Reconciliation errors by topic name.
@@ -39,7 +41,17 @@ pub(crate) struct LogManager {
     flush_queue: Arc<FlushQueue>,
     cleaner: Arc<LogCleaner>,
     corruption_policy: CorruptionPolicy,
+    quota: Option<Arc<QuotaUsage>>,
+    reserve: Arc<DiskReserve>,
     metrics: LogMetrics,
+}
+
+/// The settings and resources that apply to all partitions.
+pub(super) struct LogManagerOptions {
+    pub(super) cleaner: CleanerConfig,
+    pub(super) corruption_policy: CorruptionPolicy,
+    pub(super) quota: Option<DiskQuota>,
+    pub(super) reserve: Arc<DiskReserve>,
 }
 
 impl LogManager {
@@ -49,9 +61,9 @@ impl LogManager {
         log_dir: LogDir,
         checkpoints: Arc<OffsetCheckpoints>,
         metadata_partition: Option<Partition>,
-        cleaner: CleanerConfig,
-        corruption_policy: CorruptionPolicy,
+        options: LogManagerOptions,
     ) -> Self {
+        let LogManagerOptions { cleaner, corruption_policy, quota, reserve } = options;
         let topics = Arc::new(LocalTopics::new(Arc::clone(&env), Arc::clone(&scheduler)));
         let flush_queue = Arc::new(FlushQueue::new());
         let cleaner = Arc::new(LogCleaner::new(Arc::clone(&env), Arc::clone(&topics), cleaner));
@@ -67,6 +79,8 @@ impl LogManager {
             flush_queue,
             cleaner,
             corruption_policy,
+            quota: quota.map(|quota| Arc::new(QuotaUsage::new(quota))),
+            reserve,
             metrics,
         }
     }
@@ -100,6 +114,23 @@ impl LogManager {
         &self.metrics
     }
 
+    pub(crate) fn reserve(&self) -> &DiskReserve {
+        &self.reserve
+    }
+
+    pub(super) fn quota(&self) -> Option<&QuotaUsage> {
+        self.quota.as_deref()
+    }
+
+    /// Returns the configuration of a topic's partitions on this node.
+    pub(super) fn partition_config(&self, metadata: &TopicImage) -> PartitionConfig {
+        let mut config = metadata.config.partition_config();
+        if let Some(usage) = &self.quota {
+            usage.quota().limit_segment_bytes(&mut config, metadata.config.partitions);
+        }
+        config
+    }
+
     /// Returns the number of open files, if the storage backend reports it.
     pub(crate) fn open_files(&self) -> Option<usize> {
         self.log_dir.storage.open_file_count()
@@ -110,6 +141,10 @@ impl LogManager {
     pub(super) fn finish_startup(&self) -> Result<()> {
         let topics = self.topics.snapshot();
         self.all_partitions(&topics).try_for_each(Partition::stage_checkpoints)?;
+        if !self.all_partitions(&topics).any(Partition::has_standalone_files) {
+            // Maintenance saves the checkpoints once there is space.
+            return skip_if_disk_full(self.checkpoints.save()).map(drop);
+        }
         self.checkpoints.save()?;
         self.all_partitions(&topics).try_for_each(Partition::remove_standalone_files)
     }
@@ -122,7 +157,7 @@ impl LogManager {
     pub(super) fn apply_image(&self, image: &MetadataImage, failures: &mut TopicErrors) {
         let current = self.topics.snapshot();
         let opened = self.open_missing_partitions(image, &current, failures);
-        let topics = build_topics(image, &current, opened, failures);
+        let topics = build_topics(image, &current, opened, failures, &|topic| self.partition_config(topic));
         let is_changed = topics.len() != current.len()
             || topics.iter().zip(&*current).any(|((_, new), (_, old))| !Arc::ptr_eq(new, old));
         if is_changed {
@@ -241,7 +276,10 @@ impl LogManager {
 
     /// Closes all partitions and unlocks the directory. Marks the shutdown as clean unless there was an error.
     pub(super) fn close(&self, reason: CloseReason) -> Result<()> {
-        let result = self.close_partitions(reason).and_then(|()| self.mark_clean_shutdown());
+        let result = self.close_partitions(reason).and_then(|()| {
+            // The records are durable, so a full disk only causes a recovery on the next open.
+            skip_if_disk_full(self.checkpoints.save().and_then(|()| self.mark_clean_shutdown())).map(drop)
+        });
         self.scheduler.notify_listeners();
         self.log_dir.unlock();
         result
@@ -250,19 +288,19 @@ impl LogManager {
     /// Like [`Self::close`], but after a failed startup. The shutdown is clean only if the previous one was, because
     /// some partitions may not have been recovered.
     pub(super) fn abort_startup(&self, was_clean: bool) {
-        if self.close_partitions(CloseReason::LogClosed).is_ok() && !self.checkpoints.has_unfinished_creations() {
+        let result = self.close_partitions(CloseReason::LogClosed).and_then(|()| self.checkpoints.save());
+        if result.is_ok() && !self.checkpoints.needs_recovery() {
             self.log_dir.restore_clean_shutdown_file(was_clean);
         }
         self.log_dir.unlock();
     }
 
-    /// Closes every partition, even if some fail. Saves the checkpoints only if all of them closed successfully.
+    /// Closes every partition, even if some fail.
     fn close_partitions(&self, reason: CloseReason) -> Result<()> {
         let topics = self.topics.snapshot();
         let partitions: Vec<_> = self.all_partitions(&topics).collect();
         let results = self.scheduler.parallel_map(&partitions, |partition| partition.close_with_reason(reason));
-        results.into_iter().collect::<Result<()>>()?;
-        self.checkpoints.save()
+        results.into_iter().collect()
     }
 
     fn all_partitions<'a>(&'a self, topics: &'a Topics) -> impl Iterator<Item = &'a Partition> {
@@ -273,7 +311,7 @@ impl LogManager {
     fn mark_clean_shutdown(&self) -> Result<()> {
         // A panic may have interrupted a write.
         let has_panicked = matches!(self.env.failure(), Some(Error::Internal(_)));
-        if self.checkpoints.has_unfinished_creations() || has_panicked || self.needs_recovery.load(Ordering::Relaxed) {
+        if self.checkpoints.needs_recovery() || has_panicked || self.needs_recovery.load(Ordering::Relaxed) {
             Ok(())
         } else {
             self.log_dir.write_clean_shutdown_file()
@@ -332,7 +370,7 @@ impl LogManager {
         // The coordinators decide for themselves which corrupt records they can skip.
         let policy = if is_internal(&name.topic) { CorruptionPolicy::Tolerate } else { self.corruption_policy };
         let partition = Partition::builder(self.log_dir.path(&name.to_string()))
-            .config(partition_config(request.metadata))
+            .config(self.partition_config(request.metadata))
             .storage(Arc::clone(&self.log_dir.storage))
             .clock(Arc::clone(self.env.clock()))
             .cleaner(self.cleaner.config())
@@ -340,6 +378,9 @@ impl LogManager {
             .in_log(context)
             .open()?;
         flusher.attach(&partition);
+        if let Some(usage) = &self.quota {
+            partition.set_quota(QuotaShare::new(usage, is_internal(&name.topic)));
+        }
         Ok(partition)
     }
 }
@@ -360,10 +401,6 @@ impl PartitionToOpen<'_> {
     }
 }
 
-fn partition_config(metadata: &TopicImage) -> PartitionConfig {
-    metadata.config.partition_config()
-}
-
 /// Applies configuration changes and returns the topics to publish. A topic that failed keeps its previous version, if
 /// it has one.
 fn build_topics(
@@ -371,6 +408,7 @@ fn build_topics(
     current: &Topics,
     mut opened: BTreeMap<String, Vec<Partition>>,
     failures: &mut TopicErrors,
+    partition_config: &dyn Fn(&TopicImage) -> PartitionConfig,
 ) -> Topics {
     let mut topics = Topics::new();
     for metadata in image.topics() {

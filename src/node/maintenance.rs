@@ -78,7 +78,15 @@ impl Worker for Maintenance {
         if should_maintain {
             // Apply pending configuration changes before retention deletes anything.
             self.controller.reconcile();
-            self.retention.maintain_partitions(now);
+            self.retention.maintain_partitions(now, self.log_manager.quota());
+            let reserve = self.log_manager.reserve();
+            // The admin lock keeps the directory from being unlocked during the refill.
+            let refill = || self.env.check_open().map_or(Ok(()), |()| reserve.refill());
+            if !reserve.is_complete()
+                && let Err(error) = self.controller.exclusively(refill)
+            {
+                trace::warn(self.env.directory(), || format!("{error}; will retry"));
+            }
             if let Some(Err(error)) = self.log_manager.metadata_partition().map(|partition| partition.maintain(now)) {
                 trace::warn(self.env.directory(), || format!("metadata log maintenance failed: {error}"));
             }

@@ -231,6 +231,7 @@ pub(super) fn report_retention_metrics(topic: &Topic, deleted: &[DeletedSegment]
             DeletionReason::Size => "size",
             DeletionReason::Age => "age",
             DeletionReason::Manual => "manual",
+            DeletionReason::Quota => "quota",
             DeletionReason::HoldExceeded => "hold_exceeded",
         };
         metrics::RETENTION_SEGMENTS.increment(&[&topic.name, reason], 1);

@@ -7,6 +7,7 @@
 //!
 //! | Component | Responsibility |
 //! |---|---|
+//! | [`DiskReserve`] | disk space for the writes that are needed to recover from a full disk |
 //! | [`Environment`] | the clock, random numbers and the closed flag |
 //! | [`Scheduler`] | background threads, deadlines, blocking waits and the executor for `async` tasks |
 //! | [`MetadataCache`] | the committed cluster metadata, without partition handles |
@@ -44,6 +45,7 @@
 //! 6. One group context.
 //! 7. In a cluster, the role of one replica.
 //! 8. A partition's locks.
+//! 9. The resize lock of the [`DiskReserve`].
 //!
 //! The remaining locks are held only briefly, and never while acquiring one of these. The only exception to the order
 //! is at startup, before other threads exist: the transaction coordinator locks the available producer ids while it
@@ -62,6 +64,7 @@ mod completion;
 mod controller;
 mod controller_client;
 mod conversion;
+mod disk_reserve;
 mod environment;
 pub(crate) mod executor;
 mod flush_queue;
@@ -108,10 +111,11 @@ use self::admin::Admin;
 use self::apis::produce::ProduceHandler;
 use self::cluster::MemberContext;
 use self::controller_client::{ControllerClient, ControllerMode};
+use self::disk_reserve::DiskReserve;
 use self::environment::Environment;
 use self::group_coordinator::GroupCoordinator;
 use self::local_topics::LocalTopics;
-use self::log_manager::LogManager;
+use self::log_manager::{LogManager, LogManagerOptions};
 use self::maintenance::Maintenance;
 use self::metadata_cache::MetadataCache;
 use self::produce::{LeaderAppender, ProduceClient};
@@ -133,6 +137,7 @@ use crate::types::{Acks, TopicPartition};
 
 pub(crate) use cluster::{ClusterMember, MemberOptions, QuorumProtocol};
 pub(crate) use conversion::convert_to_cluster;
+pub(crate) use disk_reserve::DEFAULT_RESERVE_BYTES;
 pub(crate) use group_client::{GroupClient, PendingReply};
 pub(crate) use group_coordinator::LocalMember;
 pub(crate) use kafka_import::import_from_kafka;
@@ -182,7 +187,9 @@ impl Node {
     ///
     /// If startup fails after a clean shutdown, the clean-shutdown file is restored, unless a partition now needs
     /// recovery.
-    pub(crate) fn open(options: NodeOptions) -> Result<Arc<Self>> {
+    pub(crate) fn open(mut options: NodeOptions) -> Result<Arc<Self>> {
+        let reserve = DiskReserve::new(options.storage, &options.directory, options.disk_reserve_bytes);
+        options.storage = reserve.storage();
         let Startup { log_dir, meta, was_clean, checkpoints, node_id, seed, mode } = Startup::open(&options)?;
         let cluster = options.member.map(|member| member.config);
         let env = Arc::new(Environment::new(node_id, cluster, options.directory, options.storage, options.clock, seed));
@@ -194,8 +201,12 @@ impl Node {
             log_dir,
             checkpoints,
             mode.metadata_partition(),
-            options.cleaner,
-            options.corruption_policy,
+            LogManagerOptions {
+                cleaner: options.cleaner,
+                corruption_policy: options.corruption_policy,
+                quota: options.disk_quota,
+                reserve,
+            },
         );
         let (log_manager, metadata) = (Arc::new(log_manager), Arc::new(MetadataCache::new()));
         let mode = match mode {
@@ -324,6 +335,7 @@ impl Node {
             let executor = self.scheduler.executor();
             executor.spawn(Arc::clone(&self.producer_ids).prefetch(Arc::clone(executor))).detach();
         }
+        self.log_manager.reserve().refill()?;
         self.groups.local_coordinator().start();
         self.transactions.start();
         if let Some(coordinator) = self.transactions.cluster() {
@@ -507,6 +519,8 @@ impl Node {
         let (cleaner, groups) = (crate::config::CleanerConfig::new(), crate::config::GroupConfig::new());
         let (directory, storage) = ("/log".into(), storage.shared());
         let options = NodeOptions {
+            disk_quota: None,
+            disk_reserve_bytes: 0,
             directory,
             storage,
             clock,
@@ -548,6 +562,8 @@ mod tests {
             // The environment and the partitions hold the clock, and the other components hold the environment.
             let clock: Arc<dyn Clock> = Arc::new(SystemClock);
             let options = NodeOptions {
+                disk_quota: None,
+                disk_reserve_bytes: 0,
                 directory: "/log".into(),
                 storage: MemoryStorage::new(1).shared(),
                 clock: Arc::clone(&clock),

@@ -18,12 +18,13 @@ use super::local_topics::{LocalTopics, Route, Target, Topic, Topics};
 use super::metrics::report_retention_metrics;
 use super::retention_loss::{LossHistory, RetentionLoss, RetentionLossQueue};
 use crate::clock::{ClockReading, MonotonicTime};
+use crate::config::QuotaPolicy;
 use crate::error::{Error, Result};
 use crate::group::{CommittedOffsets, OffsetCommit};
-use crate::partition::{DeletedSegment, GroupProgress, Partition};
+use crate::partition::{DeletedSegment, DeletionReason, GroupProgress, Partition, QuotaUsage};
 use crate::sync::Mutex;
 use crate::trace;
-use crate::types::{Offset, TopicPartition};
+use crate::types::{Offset, Timestamp, TopicPartition};
 
 /// How long a group's offsets remain usable after they were requested. Older offsets count as unknown, because they may
 /// have been reset since.
@@ -69,8 +70,8 @@ impl RetentionManager {
         queue
     }
 
-    /// Runs retention and the other periodic work of every open partition.
-    pub(super) fn maintain_partitions(&self, now: ClockReading) {
+    /// Runs retention and the other periodic work of every open partition, and then enforces the disk quota.
+    pub(super) fn maintain_partitions(&self, now: ClockReading, quota: Option<&QuotaUsage>) {
         let topics = self.topics.snapshot();
         let held_groups = held_groups(&topics);
         let group_offsets = self.take_offsets(&held_groups, now.monotonic);
@@ -91,10 +92,58 @@ impl RetentionManager {
                 partition.append_totals();
             }
         }
+        if let Some(usage) = quota.filter(|usage| usage.quota().policy == QuotaPolicy::DeleteOldest) {
+            let is_freed = self.delete_oldest(&topics, &group_offsets, usage.excess_bytes(), now.wall);
+            usage.set_rejects_excess(!is_freed);
+        }
         if self.env.cluster().is_some() {
             self.request_offsets(&held_groups);
             self.loss_history.retain_topics(|id| self.topics.get_by_id(id).is_ok());
         }
+    }
+
+    /// Deletes the oldest segments of the whole log to free `bytes`. Returns `false` if it could not free that much.
+    fn delete_oldest(&self, topics: &Topics, group_offsets: &HeldGroupOffsets, bytes: u64, now: Timestamp) -> bool {
+        if bytes == 0 {
+            return true;
+        }
+        let mut candidates = Vec::new();
+        for topic in topics.values().filter(|topic| topic.config.partition.cleanup_policy.deletes()) {
+            for partition in topic.local_partitions() {
+                let segments = partition.quota_candidates(bytes, now).unwrap_or_default();
+                candidates.extend(segments.into_iter().map(|(newest, segment)| (newest, segment, topic, partition)));
+            }
+        }
+        // The sort is stable, so the segments of each partition stay in order.
+        candidates.sort_by_key(|(newest, ..)| *newest);
+        let (mut plan, mut planned_bytes) = (BTreeMap::new(), 0);
+        for (_, segment, topic, partition) in candidates {
+            if planned_bytes >= bytes {
+                break;
+            }
+            planned_bytes += segment.bytes;
+            plan.insert(partition.name(), (topic, partition, segment.end_offset));
+        }
+        let mut freed_bytes = 0;
+        for (topic, partition, end) in plan.into_values() {
+            match partition.delete_for_quota(end) {
+                Ok(deleted) => {
+                    trace::warn(partition.path(), || {
+                        format!(
+                            "disk quota exceeded, deleted the records below offset {}",
+                            partition.log_start_offset()
+                        )
+                    });
+                    freed_bytes += deleted.iter().map(|segment| segment.bytes).sum::<u64>();
+                    report_retention_metrics(topic, &deleted);
+                    if topic.route(partition.name().partition).is_ok_and(is_leader) {
+                        self.report_losses(group_offsets, topic, partition, &deleted);
+                    }
+                }
+                Err(error) => trace::warn(partition.path(), || format!("failed to enforce the disk quota: {error}")),
+            }
+        }
+        freed_bytes >= bytes
     }
 
     /// Returns the offsets that are available without waiting for another node.
@@ -131,7 +180,7 @@ impl RetentionManager {
         partition: &Partition,
         deleted: &[DeletedSegment],
     ) {
-        let unread = deleted.iter().filter(|deleted| deleted.is_unread());
+        let unread = deleted.iter().filter(|deleted| deleted.is_unread() || deleted.reason == DeletionReason::Quota);
         let losses: Vec<_> = unread.flat_map(|deleted| group_offsets.losses(topic, partition, deleted)).collect();
         if losses.is_empty() {
             return;
@@ -154,9 +203,12 @@ impl RetentionManager {
     }
 }
 
+fn is_leader(route: &Route) -> bool {
+    matches!(route.target(), Target::Local(_))
+}
+
 /// Returns the groups that have a hold on a partition that this node leads.
 fn held_groups(topics: &Topics) -> BTreeSet<&String> {
-    let is_leader = |route: &Route| matches!(route.target(), Target::Local(_));
     let led = topics.values().filter(|topic| topic.routes.iter().any(is_leader));
     led.flat_map(|topic| &topic.config.partition.retention.held_groups).collect()
 }

@@ -91,11 +91,18 @@ impl StandaloneController {
     }
 
     /// Reconciles, and returns the first error for an active topic. Failed deletions do not prevent startup and are
-    /// retried later.
+    /// retried later. The same applies to a topic whose creation a full disk has interrupted.
     fn reconcile_at_startup(&self) -> Result<()> {
         let image = self.metadata.image();
-        let mut failures = self.lock()?.reconcile().into_iter();
-        failures.find(|(topic, _)| image.topic(topic).is_some()).map_or(Ok(()), |(_, error)| Err(error))
+        let failures = self.lock()?.reconcile();
+        for (topic, error) in failures.into_iter().filter(|(topic, _)| image.topic(topic).is_some()) {
+            if !error.is_disk_full() || !self.log_manager.log_dir().is_unwritten(&topic)? {
+                return Err(error);
+            }
+            trace::warn(self.env.directory(), || format!("failed to create topic {topic}, will retry: {error}"));
+            self.log_manager.set_needs_recovery(true);
+        }
+        Ok(())
     }
 
     /// Writes the cluster id to the metadata log and creates `meta.properties`, if either is missing. An id is

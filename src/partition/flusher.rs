@@ -14,7 +14,7 @@ use super::flush_state::{FlushState, PendingSync};
 use super::handles::Handles;
 use super::health::Health;
 use super::high_watermark::HighWatermark;
-use super::partition_dir::{PartitionDir, is_disk_full};
+use super::partition_dir::PartitionDir;
 use super::published::PublishedState;
 use super::settings::AtomicSettings;
 use super::snapshot_files;
@@ -96,7 +96,7 @@ impl Flusher {
             return Ok(()); // a close may have synced the offset; the group commit decides
         }
         writer.flush_flags().map_err(|error| {
-            if !is_disk_full(&error) {
+            if !error.is_disk_full() {
                 return self.health.poison(error);
             }
             self.state.restart_timer();

@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use super::corruption_tracker::{CorruptionState, Handling};
 use super::manifest::Manifest;
-use super::partition_dir::{CheckpointedOffsets, PartitionDir, is_disk_full};
+use super::partition_dir::{CheckpointedOffsets, PartitionDir};
 use super::recovery_report::CorruptRange;
 use super::replay::{RecoveryState, readers_of};
 use crate::error::{Corruption, Error, Result};
@@ -138,7 +138,7 @@ impl<'a> IntegrityCheck<'a> {
         tracker.require_replay_after_repair();
         match self.dir.save_findings() {
             // The log must open after a power loss even if the disk is full.
-            Err(error) if is_disk_full(&error) && !tracker.needs_repair() => {}
+            Err(error) if error.is_disk_full() && !tracker.needs_repair() => {}
             result => result?,
         }
         if !report.clean_shutdown

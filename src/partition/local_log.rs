@@ -21,11 +21,10 @@ use crate::segment::{AbortedTransaction, RollParams, Segment, SegmentConfig, Seg
 use crate::trace;
 use crate::types::{Offset, Timestamp};
 
-/// Size of the zero-filled preallocation at the end of the active segment, if the partition requires syncs.
-const PREALLOCATION_BYTES: u64 = 512 << 10;
-
-/// A sync extends the preallocation once less than this remains.
-const MIN_PREALLOCATION_BYTES: u64 = PREALLOCATION_BYTES / 2;
+/// Maximum size of the zero-filled preallocation at the end of the active segment, if the partition requires syncs.
+const MAX_PREALLOCATION_BYTES: u64 = 512 << 10;
+/// The usual block size of a file system. Preallocating to the end of a block takes no additional space.
+const BLOCK_BYTES: u64 = 4 << 10;
 
 /// The write side of a partition's segments. Guarded by the writer lock.
 pub(super) struct LocalLog {
@@ -35,6 +34,8 @@ pub(super) struct LocalLog {
     failed_deletes: Vec<Arc<SegmentReader>>,
     /// Makes the `.<n>.deleted` file names unique.
     delete_sequence: u64,
+    /// The number of bytes appended since the partition was opened.
+    appended_bytes: u64,
     /// The log end offset that maintenance last saw, and the time it first saw that value.
     last_activity: (Offset, MonotonicTime),
     index_unloaded: bool,
@@ -61,6 +62,7 @@ impl LocalLog {
             segment_config: SegmentConfig::from(config),
             failed_deletes: Vec::new(),
             delete_sequence: 0,
+            appended_bytes: 0,
             last_activity: (handles.published.log_end(), now),
             index_unloaded: false,
             dir: Arc::clone(&handles.dir),
@@ -80,6 +82,7 @@ impl LocalLog {
 
     pub(super) fn set_config(&mut self, config: &PartitionConfig) {
         self.segment_config = SegmentConfig::from(config);
+        self.files.active.limit_size(self.segment_config.segment_bytes);
         for segment in &self.published.view().segments {
             segment.set_max_decompressed_bytes(config.max_decompressed_bytes);
         }
@@ -109,6 +112,7 @@ impl LocalLog {
             }
             return Err(if matches!(error, Error::Poisoned { .. }) { self.health.poison(error) } else { error });
         }
+        self.appended_bytes += bytes.len() as u64;
         self.index_unloaded = false;
         Ok(())
     }
@@ -179,10 +183,13 @@ impl LocalLog {
         true
     }
 
-    /// Extends the zero-filled preallocation of the active segment if little of it remains.
+    /// Extends the zero-filled preallocation of the active segment if less than half of it remains. Its size grows
+    /// with the data appended, so that partitions with little traffic take little space.
     pub(super) fn preallocate(&mut self) -> Result<()> {
+        let (size, wanted) = (self.files.active.size(), self.appended_bytes.min(MAX_PREALLOCATION_BYTES));
+        let bytes = (size + wanted).next_multiple_of(BLOCK_BYTES) - size;
         // Preallocation is only an optimization. A full disk must not fail the sync of existing records.
-        let result = self.files.active.preallocate(MIN_PREALLOCATION_BYTES, PREALLOCATION_BYTES);
+        let result = self.files.active.preallocate(wanted / 2, bytes);
         if let Err(error @ Error::Poisoned { .. }) = result {
             return Err(self.health.poison(error));
         }

@@ -6,7 +6,7 @@ use super::retention::{DeletedSegment, SegmentSummary};
 #[cfg(doc)]
 use crate::error::Error;
 use crate::error::Result;
-use crate::types::Offset;
+use crate::types::{Offset, Timestamp};
 
 impl Partition {
     /// Protects the records at and after `offset` from retention, manual deletion and compaction until the pin is
@@ -38,7 +38,7 @@ impl Partition {
     /// - [`Error::OffsetOutOfRange`] if `offset` is above the log end offset.
     /// - [`Error::AboveHighWatermark`] if `offset` is in the log, but above the high watermark.
     /// - [`Error::NotLeader`] if the partition is a follower in a cluster.
-    /// - [`Error::Io`] if a file operation fails.
+    /// - [`Error::Io`] if a file operation fails. On a full disk, some of the segments may have been deleted.
     /// - [`Error::Poisoned`], [`Error::Closed`] or [`Error::Forked`] if the partition is not writable.
     pub fn advance_log_start_offset(&self, offset: Offset) -> Result<Offset> {
         self.inner.retention.advance_log_start_offset(offset)
@@ -74,5 +74,16 @@ impl Partition {
     /// if the partition is not writable. Returns [`Error::NotLeader`] if it is a follower in a cluster.
     pub fn delete_segments_while(&self, predicate: impl FnMut(&SegmentSummary) -> bool) -> Result<Vec<DeletedSegment>> {
         self.inner.retention.delete_segments_while(predicate)
+    }
+
+    /// Returns the oldest deletable segments, until their total size reaches `max_bytes`. Each comes with the newest
+    /// timestamp in it or in an earlier segment.
+    pub(crate) fn quota_candidates(&self, max_bytes: u64, now: Timestamp) -> Result<Vec<(Timestamp, SegmentSummary)>> {
+        self.inner.retention.quota_candidates(max_bytes, now)
+    }
+
+    /// Deletes the deletable segments that start below `end`, even on a follower.
+    pub(crate) fn delete_for_quota(&self, end: Offset) -> Result<Vec<DeletedSegment>> {
+        self.inner.retention.delete_for_quota(end)
     }
 }

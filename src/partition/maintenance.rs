@@ -9,6 +9,7 @@ use super::compact::CompactionReport;
 use super::retention::{DeletedSegment, GroupProgress};
 use crate::clock::ClockReading;
 use crate::error::Result;
+use crate::storage::checkpoint::skip_if_disk_full;
 use crate::types::Offset;
 
 /// The work done by one call to [`Partition::maintain`].
@@ -63,6 +64,8 @@ impl Partition {
     /// 5. Deletes segments according to the retention settings, unless the partition is a follower in a cluster.
     /// 6. Runs about 8 MiB of compaction I/O, if the partition is standalone and needs it.
     ///
+    /// The first two tasks are postponed if the disk is too full for them, so that retention still runs.
+    ///
     /// A [`Log`](crate::Log) maintains its own partitions. A direct call does not know the committed offsets, so
     /// [`Retention::hold_for_groups`](crate::config::Retention::hold_for_groups) treats all records as unread.
     ///
@@ -85,19 +88,17 @@ impl Partition {
         inner.health.check_writable()?;
         let mut report = MaintenanceReport::default();
         if inner.flusher.state().flush_deadline().is_some_and(|deadline| deadline <= now.monotonic) {
-            inner.flusher.flush()?;
-            report.synced = true;
+            report.synced = skip_if_disk_full(inner.flusher.flush())?;
         }
         let mut writer = inner.writer.lock();
         inner.health.check_writable()?;
         writer.retry_failed_deletes();
         if writer.is_checkpoint_due(now.monotonic) {
             drop(writer);
-            report.segments_synced = inner.flusher.sync_sealed()?;
+            skip_if_disk_full(inner.flusher.sync_sealed().map(|count| report.segments_synced = count))?;
             writer = inner.writer.lock();
             inner.health.check_writable()?;
-            writer.write_checkpoints(now.monotonic)?;
-            report.checkpointed = true;
+            report.checkpointed = skip_if_disk_full(writer.write_checkpoints(now.monotonic))?;
         }
         report.producers_expired = writer.expire_producers(now);
         report.index_unloaded = writer.unload_index_if_idle(now.monotonic);

@@ -15,6 +15,7 @@ use super::published::{LogSegments, PublishedState};
 use crate::epochs::LeaderEpochCache;
 use crate::error::{Corruption, Error, Result};
 use crate::record::header::BatchHeader;
+use crate::storage::checkpoint::{lacked_space, skip_if_disk_full};
 use crate::types::{LeaderEpoch, Offset};
 
 /// Keeps a [`LogMetadata`] consistent with its files. Guarded by the writer lock.
@@ -184,6 +185,9 @@ impl MetadataStore {
     fn replace_epochs(&mut self, epochs: LeaderEpochCache) -> Result<()> {
         self.persist_highest_epoch(&epochs)?;
         if let Err(error) = self.dir.write_epochs(epochs.entries()) {
+            if lacked_space(&error) {
+                return Err(error);
+            }
             // The failed write may still have reached the disk, so restore the old checkpoint.
             return Err(match self.dir.write_epochs(self.current.epochs.entries()) {
                 Ok(()) => error,
@@ -239,11 +243,12 @@ impl MetadataStore {
     pub(super) fn checkpoint_log_start(&mut self, previous: Offset, start: Offset) -> Result<()> {
         let mut epochs = self.current.epochs.clone();
         epochs.truncate_from_start(start);
-        let result = self
-            .dir
-            .write_checkpoint(CheckpointKind::LogStart, start)
-            .and_then(|()| self.dir.write_epochs(epochs.entries()));
-        if let Err(error) = result {
+        let result = self.dir.write_checkpoint(CheckpointKind::LogStart, start);
+        // Recovery drops the epochs below the log start offset too, so they can stay in the file.
+        if let Err(error) = result.and_then(|()| skip_if_disk_full(self.dir.write_epochs(epochs.entries()))) {
+            if lacked_space(&error) {
+                return Err(error);
+            }
             // The failed write may still have reached the disk, so restore the old checkpoints.
             let rollback = self.dir.write_checkpoint(CheckpointKind::LogStart, previous);
             let rollback = rollback.and_then(|()| self.dir.write_epochs(self.current.epochs.entries()));
@@ -251,6 +256,11 @@ impl MetadataStore {
         }
         self.current.epochs = epochs;
         Ok(())
+    }
+
+    /// Drops the epochs below `start` without writing the checkpoint. The caller publishes them.
+    pub(super) fn forget_epochs_below(&mut self, start: Offset) {
+        self.current.epochs.truncate_from_start(start);
     }
 
     pub(super) fn set_cleaned_offset(&mut self, cleaned: Offset) -> Result<()> {

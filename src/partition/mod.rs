@@ -42,6 +42,7 @@ mod producer_append;
 mod producer_state;
 mod producer_state_manager;
 mod published;
+mod quota;
 mod raw_fetch;
 mod read;
 mod reconfigure;
@@ -106,6 +107,7 @@ pub(crate) use partition_dir::SYNC_FAILED_FILE;
 pub use pins::RetentionPin;
 pub(crate) use producer_state::{AppendOrigin, OpenTransaction};
 pub use published::ReadLimit;
+pub(crate) use quota::{QuotaShare, QuotaUsage};
 pub(crate) use raw_fetch::{AbortedRange, RawFetch};
 pub use read::{FetchData, FetchedRecords, OffsetAndTimestamp, ReadOptions};
 pub use recovery_report::{CorruptRange, RecoveryReport, TruncatedTail};
@@ -363,6 +365,9 @@ impl Components {
         }
         let result = self.health.check_open().and_then(|()| writer.shut_down());
         self.health.mark_closed(reason);
+        writer.set_quota(None);
+        // Handles to the partition may outlive its files, and must not keep their space in use.
+        self.published.view().segments.iter().for_each(|segment| segment.release_file());
         if result.is_err() {
             self.dir.mark_failed_sync();
         }

@@ -11,10 +11,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use crate::error::{Error, Result};
 use crate::storage::Storage;
-use crate::storage::checkpoint::{OffsetCheckpoint, line_checksum, write_atomically};
+use crate::storage::checkpoint::{OffsetCheckpoint, lacked_space, line_checksum, write_atomically};
 use crate::sync::Mutex;
 use crate::trace;
 use crate::types::{Offset, TopicPartition};
@@ -74,6 +75,8 @@ pub(crate) struct OffsetCheckpoints {
     creating: Mutex<BTreeSet<TopicPartition>>,
     /// The replicas that have been opened since the log started. `clean_shutdown` no longer applies to them.
     opened: Mutex<BTreeSet<TopicPartition>>,
+    /// Whether a partition was closed in a state that needs recovery.
+    is_recovery_required: AtomicBool,
 }
 
 #[derive(Debug, Default)]
@@ -96,6 +99,7 @@ impl OffsetCheckpoints {
             by_kind: states,
             creating: Mutex::default(),
             opened: Mutex::default(),
+            is_recovery_required: AtomicBool::new(false),
         })
     }
 
@@ -137,8 +141,13 @@ impl OffsetCheckpoints {
         self.creating.lock().remove(partition);
     }
 
-    pub(crate) fn has_unfinished_creations(&self) -> bool {
-        !self.creating.lock().is_empty()
+    pub(super) fn require_recovery(&self) {
+        self.is_recovery_required.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns whether a partition has incomplete files, so that the shutdown must not be marked as clean.
+    pub(crate) fn needs_recovery(&self) -> bool {
+        self.is_recovery_required.load(Ordering::Relaxed) || !self.creating.lock().is_empty()
     }
 
     /// Returns whether the partition has been checkpointed, and so must exist.
@@ -164,13 +173,21 @@ impl OffsetCheckpoints {
     }
 
     /// Sets an entry and writes the file. On error the entry remains set in memory, and may or may not be on disk.
+    /// The exception is a log start offset that does not fit on the disk, which has no effect.
     pub(super) fn write(&self, kind: CheckpointKind, partition: &TopicPartition, offset: Offset) -> Result<()> {
         let mut state = self.state(kind).lock();
         if state.entries.get(partition) == Some(&offset) && !state.is_dirty {
             return Ok(());
         }
-        state.entries.insert(partition.clone(), offset);
-        self.write_file(kind, &mut state)
+        let previous = state.entries.insert(partition.clone(), offset);
+        let result = self.write_file(kind, &mut state);
+        if kind == CheckpointKind::LogStart && result.as_ref().is_err_and(lacked_space) {
+            match previous {
+                Some(previous) => state.entries.insert(partition.clone(), previous),
+                None => state.entries.remove(partition),
+            };
+        }
+        result
     }
 
     /// Removes a deleted partition's entries in memory. The next write of each file persists the removal.

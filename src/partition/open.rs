@@ -11,6 +11,7 @@ use super::health::Status;
 use super::offset_checkpoints::{CheckpointKind, OffsetCheckpoints};
 use super::partition_dir::PartitionDir;
 use super::published::PublishedState;
+use super::quota::QuotaShare;
 use super::reconfigure::check_no_group_hold;
 use super::recovery::LogLoader;
 use super::settings::AtomicSettings;
@@ -204,6 +205,16 @@ impl Partition {
         let cleaned = self.inner.writer.lock().metadata().cleaned_offset;
         cleaned.map_or(Ok(()), |cleaned| dir.stage_checkpoint(CheckpointKind::Cleaner, cleaned))?;
         dir.stage_checkpoint(CheckpointKind::HighWatermark, self.high_watermark())
+    }
+
+    /// Counts the partition's size towards a quota until it is closed.
+    pub(crate) fn set_quota(&self, quota: QuotaShare) {
+        self.inner.writer.lock().set_quota(Some(quota));
+    }
+
+    /// Returns whether the partition had files from a standalone open when the log opened it.
+    pub(crate) fn has_standalone_files(&self) -> bool {
+        self.inner.dir.has_standalone_files()
     }
 
     /// Removes the files left by a standalone open. The log must have saved its checkpoints first.

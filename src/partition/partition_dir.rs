@@ -145,6 +145,8 @@ pub(super) struct PartitionDir {
     /// Set while a new directory inside a log is being populated. Directory syncs are deferred to
     /// [`Self::finish_creation`].
     is_creating: AtomicBool,
+    /// Set while the leader epoch checkpoint lacks changes that recovery could not write on a full disk.
+    has_deferred_epochs: AtomicBool,
     pub(super) corruption: CorruptionTracker,
     /// `None` if the partition fails on corruption.
     pub(super) manifest: Option<ManifestWriter>,
@@ -195,6 +197,7 @@ impl PartitionDir {
             store,
             had_lock_file,
             initial_entries: Mutex::new(Some(entries)),
+            has_deferred_epochs: AtomicBool::new(false),
             is_creating: AtomicBool::new(false),
         })
     }
@@ -229,6 +232,7 @@ impl PartitionDir {
 
             store,
             had_lock_file,
+            has_deferred_epochs: AtomicBool::new(false),
             is_creating: AtomicBool::new(is_creating),
             initial_entries: Mutex::new(Some(entries)),
         })
@@ -300,6 +304,10 @@ impl PartitionDir {
         if let CheckpointStore::Standalone(locks) = &self.store {
             locks.lock().clear();
         }
+    }
+
+    pub(super) const fn has_standalone_files(&self) -> bool {
+        self.had_lock_file
     }
 
     /// Removes the local checkpoints and then the lock file left by a standalone open. The log must have saved the
@@ -439,8 +447,15 @@ impl PartitionDir {
     }
 
     /// Writes the clean-shutdown file if standalone. A log writes its own after closing all partitions.
+    ///
+    /// The shutdown is not clean if the leader epochs are still deferred.
     pub(super) fn write_clean_shutdown_file(&self) -> Result<()> {
         match &self.store {
+            CheckpointStore::Log { checkpoints } if self.has_deferred_epochs() => {
+                checkpoints.require_recovery();
+                Ok(())
+            }
+            CheckpointStore::Standalone(_) if self.has_deferred_epochs() => Ok(()),
             CheckpointStore::Standalone(_) => {
                 clean_shutdown_file::write(&*self.storage, &self.join(clean_shutdown_file::NAME))
             }
@@ -512,7 +527,22 @@ impl PartitionDir {
     pub(super) fn write_epochs(&self, entries: &[(LeaderEpoch, Offset)]) -> Result<()> {
         let text = checkpoint::render_epochs(entries);
         let bytes = if self.is_standalone() { text.into_bytes() } else { line_checksum::add(&text) };
-        self.write_file(EPOCH_CHECKPOINT_FILE, &bytes)
+        self.write_file(EPOCH_CHECKPOINT_FILE, &bytes)?;
+        self.has_deferred_epochs.store(false, Ordering::Relaxed);
+        Ok(())
+    }
+
+    /// Writes the epochs that recovery has determined. On a full disk, defers the write, which must then happen before
+    /// the next append or clean shutdown. Until then, another recovery determines the epochs again.
+    pub(super) fn write_or_defer_epochs(&self, entries: &[(LeaderEpoch, Offset)]) -> Result<()> {
+        let is_written = checkpoint::skip_if_disk_full(self.write_epochs(entries))?;
+        self.has_deferred_epochs.store(!is_written, Ordering::Relaxed);
+        Ok(())
+    }
+
+    #[inline]
+    pub(super) fn has_deferred_epochs(&self) -> bool {
+        self.has_deferred_epochs.load(Ordering::Relaxed)
     }
 
     /// Reads the flags file, or returns `None` if it is missing.
@@ -597,10 +627,4 @@ pub(super) fn is_leftover(name: &str) -> bool {
             || parse_base_offset(rest, ".snapshot").is_some();
     }
     name.strip_suffix(".cleaned").is_some_and(|file| file_base_offset(file).is_some())
-}
-
-/// Returns whether `error` was caused by a full disk or an exceeded quota.
-pub(super) fn is_disk_full(error: &Error) -> bool {
-    let is_out_of_space = |kind| matches!(kind, io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded);
-    matches!(error, Error::Io { source, .. } if is_out_of_space(source.kind()))
 }

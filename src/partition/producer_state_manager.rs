@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use super::handles::Handles;
 use super::health::Health;
-use super::partition_dir::{PartitionDir, PartitionFlags, is_disk_full};
+use super::partition_dir::{PartitionDir, PartitionFlags};
 use super::producer_state::{AppendOrigin, DuplicateBatch, ProducerState, parse_control_record};
 use super::published::PublishedState;
 use super::replay::rebuild_producers;
@@ -205,7 +205,7 @@ impl ProducerStateManager {
             let producers = rebuild_producers(&self.dir, &mut self.files.snapshots, &view.segments, start, start, now)?;
             // On a full disk, freeing space takes priority over the producer state.
             if let Err(error) = self.files.snapshots.try_write(&self.dir, start, &producers)
-                && !is_disk_full(&error)
+                && !error.is_disk_full()
             {
                 return Err(error);
             }

@@ -416,7 +416,8 @@ impl Partition {
             }
             let (current_view, current_offsets) = self.inner.published.load();
             if sync::Arc::ptr_eq(&view, &current_view) && current_offsets.all_at_least(offsets) {
-                return result;
+                // The partition may have been closed and deleted during the read.
+                return self.inner.health.check_readable().and(result);
             }
         }
     }

@@ -41,6 +41,7 @@ use crate::epochs::LeaderEpochCache;
 use crate::error::{Corruption, Error, Result};
 use crate::mutants;
 use crate::segment::{InvalidTail, Segment, SegmentConfig, SegmentReader};
+use crate::storage::checkpoint::{lacked_space, skip_if_disk_full};
 use crate::trace;
 use crate::types::{LeaderEpoch, Offset};
 
@@ -400,7 +401,11 @@ impl LogLoader<'_> {
             state.report.may_have_lost_tail |= tail.is_complete_batch && self.config.durability != Durability::Sync;
             let bytes = segment.reader().size().saturating_sub(tail.position);
             let should_save = was_durable || tail.next_valid_position.is_some();
-            let saved_to = should_save.then(|| self.save_tail(segment, tail.position)).transpose()?;
+            let saved_to = match should_save.then(|| self.save_tail(segment, tail.position)).transpose() {
+                // Opening on a full disk takes priority over keeping a copy of unsynced data.
+                Err(error) if lacked_space(&error) && !was_durable => None,
+                result => result?,
+            };
             trace::warn(&path, || format!("truncating {bytes} bytes at position {}: {}", tail.position, tail.reason));
             let (position, reason) = (tail.position, tail.reason.clone());
             state.report.truncated_tail = Some(TruncatedTail { path, position, bytes, reason, saved_to });
@@ -429,7 +434,10 @@ impl LogLoader<'_> {
             _ => {}
         }
         let end = segment.reader().size();
-        segment.reader().copy_range(position..end, &path, &self.dir.storage)?;
+        segment
+            .reader()
+            .copy_range(position..end, &path, &self.dir.storage)
+            .inspect_err(|_| drop(self.dir.storage.remove(&path)))?;
         self.dir.sync_directory()?;
         Ok(path)
     }
@@ -492,7 +500,13 @@ impl LogLoader<'_> {
         }
         if requires_sync {
             self.dir.sync_directory()?;
-            self.dir.stage_checkpoint(CheckpointKind::RecoveryPoint, end)?;
+            let result = self.dir.stage_checkpoint(CheckpointKind::RecoveryPoint, end);
+            // Lowering the recovery point is required. Raising it only shortens the next recovery.
+            if end < state.recovery_point {
+                result?;
+            } else {
+                skip_if_disk_full(result)?;
+            }
         }
         if had_failed_sync {
             self.dir.clear_failed_sync()?;
@@ -544,7 +558,11 @@ impl LogLoader<'_> {
             state.flags.highest_epoch = highest_epoch;
             self.dir.write_flags(state.flags)?;
         }
-        if state.epochs.entries() == previous_entries { Ok(()) } else { self.dir.write_epochs(state.epochs.entries()) }
+        if state.epochs.entries() == previous_entries {
+            Ok(())
+        } else {
+            self.dir.write_or_defer_epochs(state.epochs.entries())
+        }
     }
 
     /// Assembles the result of recovery. `from` is the segment index and byte position where verification started.

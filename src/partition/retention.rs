@@ -30,6 +30,8 @@ pub enum DeletionReason {
     /// The segment was deleted by size or age before a group had read it, because the size limit of
     /// [`Retention::hold_for_groups`](crate::config::Retention::hold_for_groups) was exceeded.
     HoldExceeded,
+    /// The log exceeded its [`DiskQuota`](crate::config::DiskQuota).
+    Quota,
 }
 
 /// A segment that was deleted from the start of the log.

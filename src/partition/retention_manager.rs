@@ -16,6 +16,7 @@ use super::writer::Writer;
 use crate::error::{Error, Result};
 use crate::mutants;
 use crate::segment::SegmentReader;
+use crate::storage::checkpoint::skip_if_disk_full;
 use crate::sync::{self, Mutex, MutexGuard};
 use crate::trace;
 use crate::types::{Offset, Timestamp};
@@ -120,7 +121,10 @@ impl RetentionManager {
             })
             .count();
         let count = count.min(unchanged);
-        self.delete_oldest_segments(&mut writer, &vec![DeletionReason::Manual; count], self.published.view().log_start)
+        drop((old_view, view)); // lets each deletion free its space at once
+
+        let start = self.published.view().log_start;
+        self.delete_oldest_segments(&mut writer, &vec![DeletionReason::Manual; count], start)
     }
 
     /// Deletes the segments that exceed the retention limits.
@@ -136,7 +140,7 @@ impl RetentionManager {
         // Sync the new records before deleting old ones, or a power loss could leave the log with neither.
         if !plan.is_empty() && self.flusher.needs_flush() {
             drop(writer);
-            self.flusher.flush()?;
+            skip_if_disk_full(self.flusher.flush())?;
             writer = self.writer.lock();
             self.health.check_writable()?;
             let count = plan.len();
@@ -156,6 +160,35 @@ impl RetentionManager {
             });
         }
         Ok(deleted)
+    }
+
+    /// Implements [`crate::Partition::quota_candidates`].
+    pub(super) fn quota_candidates(&self, max_bytes: u64, now: Timestamp) -> Result<Vec<(Timestamp, SegmentSummary)>> {
+        self.health.check_writable()?;
+        self.dir.check_online()?;
+        let (view, summaries) = self.deletable_segments()?;
+        let (mut candidates, mut bytes, mut newest) = (Vec::new(), 0, Timestamp(i64::MIN));
+        for (index, summary) in summaries.into_iter().enumerate() {
+            if bytes >= max_bytes {
+                break;
+            }
+            bytes += summary.bytes;
+            newest = newest.max(view.largest_timestamp(&self.dir, index, Timestamp(i64::MIN), now)?.min(now));
+            candidates.push((newest, summary));
+        }
+        Ok(candidates)
+    }
+
+    /// Implements [`crate::Partition::delete_for_quota`].
+    pub(super) fn delete_for_quota(&self, end: Offset) -> Result<Vec<DeletedSegment>> {
+        let mut writer = self.writer.lock();
+        self.health.check_writable()?;
+        if !writer.config().cleanup_policy.deletes() {
+            return Ok(Vec::new());
+        }
+        let count = self.deletable_segments()?.1.iter().take_while(|summary| summary.base_offset < end).count();
+        let start = self.published.view().log_start;
+        self.delete_oldest_segments(&mut writer, &vec![DeletionReason::Quota; count], start)
     }
 
     /// Rejects an offset above the log end offset or the high watermark. One below the log start offset is accepted.
@@ -250,14 +283,21 @@ impl RetentionManager {
         start: Offset,
     ) -> Result<Vec<DeletedSegment>> {
         let summaries = self.segment_summaries();
-        writer.delete_oldest_segments(reasons.len(), start)?;
+        let result = writer.delete_oldest_segments(reasons.len(), start);
+        let view = self.published.view();
+        let first_kept = view.segments.first().map(|segment| segment.base_offset());
+        let count = summaries.iter().take_while(|summary| Some(summary.base_offset) < first_kept).count();
+        // If a full disk interrupted the deletion, report the segments that are gone. The next call deletes the rest.
+        if count == 0 || view.log_start < start || !result.as_ref().is_err_and(Error::is_disk_full) {
+            result?;
+        }
         let to_deleted = |(summary, reason): (&SegmentSummary, &DeletionReason)| DeletedSegment {
             base_offset: summary.base_offset,
             end_offset: summary.end_offset,
             bytes: summary.bytes,
             reason: *reason,
         };
-        Ok(summaries.iter().zip(reasons).map(to_deleted).collect())
+        Ok(summaries.iter().zip(reasons).take(count).map(to_deleted).collect())
     }
 }
 

@@ -33,6 +33,7 @@ use super::partition_dir::{PartitionDir, PartitionFlags};
 use super::producer_state::DuplicateBatch;
 use super::producer_state_manager::{ProducerCheck, ProducerFiles, ProducerStateManager};
 use super::published::{LogOffsets, LogSegments, PublishedState};
+use super::quota::QuotaShare;
 use super::recovery::LogLoader;
 use super::recovery_report::RecoveryReport;
 use super::role::{LeadershipId, Role};
@@ -45,6 +46,7 @@ use crate::error::{Error, Result};
 use crate::mutants;
 use crate::record::header::{self, BatchHeader};
 use crate::segment::{Segment, SegmentConfig, SegmentReader};
+use crate::storage::checkpoint::{lacked_space, skip_if_disk_full};
 use crate::trace;
 use crate::types::{LeaderEpoch, Offset};
 
@@ -60,6 +62,7 @@ pub(super) struct Writer {
     log: LocalLog,
     metadata: MetadataStore,
     producers: ProducerStateManager,
+    quota: Option<QuotaShare>,
     rewind_count: u64,
     /// The published segments whose files a failed reopen has replaced.
     replaced_segments: BTreeSet<Offset>,
@@ -99,6 +102,7 @@ impl Writer {
             metadata: MetadataStore::new(handles, metadata),
             producers: ProducerStateManager::new(handles, producer_files, now),
             config,
+            quota: None,
             rewind_count: 0,
             replaced_segments: BTreeSet::new(),
             last_checkpoint: now,
@@ -158,6 +162,18 @@ impl Writer {
             self.high_watermark.mark_durable(self.published.log_end());
         }
         health_error.map_or(Ok(needs_flush), Err)
+    }
+
+    /// Starts or stops counting the partition's size towards a quota.
+    pub(super) fn set_quota(&mut self, quota: Option<QuotaShare>) {
+        self.quota = quota;
+        self.update_quota();
+    }
+
+    fn update_quota(&mut self) {
+        if let Some(quota) = &mut self.quota {
+            quota.set(self.published.view().size_bytes());
+        }
     }
 
     pub(super) fn begin_leader_epoch(&mut self, epoch: LeaderEpoch) -> Result<()> {
@@ -261,7 +277,7 @@ impl Writer {
         self.check_follower()?;
         let actual = self.published.log_end();
         let Some(first) = headers.first() else { return Ok(actual) };
-        let limit = u64::from(self.config.segment_bytes);
+        let limit = u64::from(self.config.effective_segment_bytes());
         if first.base_offset() < actual && !self.prepare_for_spanning_batch(first)? {
             return Err(Error::LogEndOffsetMismatch { expected: first.base_offset(), actual });
         }
@@ -325,8 +341,16 @@ impl Writer {
     #[inline(always)]
     fn write_and_publish(&mut self, bytes: &[u8], headers: &[BatchHeader]) -> Result<()> {
         let Some(last) = headers.last() else { return Ok(()) };
-        let aborted = self.producers.index_abort(self.log.active_mut(), bytes, headers)?;
-        self.log.append(bytes, headers, aborted)?;
+        if self.dir.has_deferred_epochs() {
+            self.dir.write_epochs(self.metadata().epochs.entries())?;
+        }
+        if let Some(quota) = &mut self.quota {
+            let counted = quota.try_add(bytes.len() as u64, headers.iter().all(BatchHeader::is_control));
+            counted.map_err(|error| Error::io("append to", &self.dir.path, error))?;
+        }
+        let aborted =
+            self.producers.index_abort(self.log.active_mut(), bytes, headers).inspect_err(|_| self.update_quota())?;
+        self.log.append(bytes, headers, aborted).inspect_err(|_| self.update_quota())?;
         let end = last.next_offset();
         if headers.iter().any(|header| header.producer_id().is_some()) {
             self.producers.apply(self.log.active_mut(), bytes, headers, aborted)?;
@@ -378,7 +402,7 @@ impl Writer {
         }
         self.producers.write_snapshot(self.metadata.flags());
         self.log.start_segment(base, self.settings.requires_sync())?;
-        self.write_manifest();
+        self.record_segments();
         Ok(())
     }
 
@@ -391,7 +415,9 @@ impl Writer {
         manifest.retract(kept, &[], synced)
     }
 
-    fn write_manifest(&self) {
+    /// Updates the quota and the manifest after a change to the list of segments.
+    fn record_segments(&mut self) {
+        self.update_quota();
         if let Some(manifest) = &self.dir.manifest {
             manifest.record_segments(&self.published.view().segments, self.flush.recovery_point(), None);
         }
@@ -582,7 +608,7 @@ impl Writer {
         let durable = if self.settings.requires_sync() { new_end } else { self.published.high_watermark() };
         self.high_watermark.mark_durable(durable);
         self.high_watermark.refresh_last_stable();
-        self.write_manifest();
+        self.record_segments();
         Ok(())
     }
 
@@ -605,7 +631,48 @@ impl Writer {
     /// 1. Checkpoint the new log start offset. From here on, recovery deletes the segments below it.
     /// 2. Publish a view without those segments.
     /// 3. Rename their files, oldest first. Each is unlinked when its last reader is dropped.
-    pub(super) fn delete_oldest_segments(&mut self, count: usize, start: Offset) -> Result<()> {
+    ///
+    /// While there is no space for step 1, segments are deleted one at a time without it. Some may be gone even
+    /// if this fails.
+    pub(super) fn delete_oldest_segments(&mut self, mut count: usize, start: Offset) -> Result<()> {
+        loop {
+            match self.checkpoint_and_delete(count, start) {
+                Err(error) if lacked_space(&error) && count > 0 && self.delete_first_segment()? => count -= 1,
+                result => return result,
+            }
+        }
+    }
+
+    /// Durably deletes the first segment without using disk space. The name of the next segment then implies the log
+    /// start offset. Returns `false` if that is not possible.
+    fn delete_first_segment(&mut self) -> Result<bool> {
+        let view = self.published.view();
+        let [first, next, ..] = view.segments.as_slice() else { return Ok(false) };
+        // The metadata log can be replayed only from certain offsets.
+        if self.dir.fails_on_corruption() {
+            return Ok(false);
+        }
+        if let Some(manifest) = &self.dir.manifest {
+            manifest.retract(&view.segments[1..], &[], self.flush.recovery_point())?;
+        }
+        if self.metadata.flags().has_producers {
+            self.producers.ensure_durable_snapshot(next.base_offset())?;
+        }
+        // Recovery would load an earlier segment whose deletion had failed, and find a gap after it.
+        self.log.remove_stray_segments(&view)?;
+        self.log.delete_newest_first(std::slice::from_ref(first)).map_err(|error| self.health.poison(error))?;
+        let start = next.base_offset().max(view.log_start);
+        self.metadata.forget_epochs_below(start);
+        self.publish_log_start(1, start);
+        drop(view); // unlinks the files
+        self.producers.prune_snapshots();
+        self.record_segments();
+        // The deletion is already durable, so the checkpoint is optional.
+        drop(self.dir.stage_checkpoint(CheckpointKind::LogStart, start));
+        Ok(true)
+    }
+
+    fn checkpoint_and_delete(&mut self, count: usize, start: Offset) -> Result<()> {
         if count == self.published.view().segments.len() {
             self.roll(self.published.log_end())?;
         }
@@ -625,20 +692,25 @@ impl Writer {
         }
         let start = first_kept.map_or(start, |segment| start.max(segment.base_offset()));
         self.metadata.checkpoint_log_start(view.log_start, start)?;
+        self.publish_log_start(deleted.len(), start);
+        if !deleted.is_empty() {
+            self.record_segments();
+        }
+        self.log.delete_segments(deleted);
+        self.producers.prune_snapshots();
+        Ok(())
+    }
+
+    /// Publishes a view that starts at `start` and lacks the `count` oldest segments.
+    fn publish_log_start(&self, count: usize, start: Offset) {
         let epochs = self.metadata().epochs.entries().to_vec();
         self.published.update_view(|view| {
-            view.segments.drain(..deleted.len());
+            view.segments.drain(..count);
             view.log_start = start;
             view.epochs = epochs;
         });
         self.high_watermark.refresh_last_stable();
         self.published.notify();
-        if !deleted.is_empty() {
-            self.write_manifest();
-        }
-        self.log.delete_segments(deleted);
-        self.producers.prune_snapshots();
-        Ok(())
     }
 
     /// Replaces `old` with its compacted version `new`, which lacks the transaction markers in `removed_markers`.
@@ -666,7 +738,7 @@ impl Writer {
         }
         self.producers.prepare_swap(old);
         self.log.swap_segments(old, new)?;
-        self.write_manifest();
+        self.record_segments();
         self.producers.complete_swap(new);
         Ok(())
     }
@@ -713,10 +785,10 @@ impl Writer {
             && self.log.unsynced_sealed().is_empty()
             && self.log.unsynced_directory_version().is_none();
         // A log can have thousands of idle partitions, so skip the fsync if nothing changed.
-        if was_trimmed || !is_synced || self.dir.is_standalone() {
+        if was_trimmed || !is_synced || self.dir.is_standalone() || self.dir.has_deferred_epochs() {
             self.log.sync_segments()?;
             self.dir.sync_directory()?;
-            self.dir.write_epochs(self.metadata().epochs.entries())?;
+            skip_if_disk_full(self.dir.write_epochs(self.metadata().epochs.entries()))?;
         }
         self.flush.mark_synced(end);
         if self.settings.requires_sync() {
@@ -725,6 +797,11 @@ impl Writer {
         if let Some(manifest) = &self.dir.manifest {
             manifest.record_sync(end);
         }
+        // The records are durable, so a full disk only causes a recovery on the next open.
+        skip_if_disk_full(self.record_clean_shutdown()).map(drop)
+    }
+
+    fn record_clean_shutdown(&mut self) -> Result<()> {
         self.write_checkpoints(self.clock.monotonic())?;
         self.dir.stage_checkpoint(CheckpointKind::LogStart, self.published.view().log_start)?;
         self.dir.write_clean_shutdown_file()
@@ -767,6 +844,7 @@ impl Writer {
         self.published.replace(loaded.view, loaded.offsets);
         self.high_watermark.refresh_last_stable();
         self.flush.record_reopen();
+        self.update_quota();
         Ok(loaded.report)
     }
 }

@@ -24,7 +24,7 @@ impl Default for SegmentConfig {
 impl From<&PartitionConfig> for SegmentConfig {
     fn from(config: &PartitionConfig) -> Self {
         Self {
-            segment_bytes: config.segment_bytes,
+            segment_bytes: config.effective_segment_bytes(),
             index_interval_bytes: config.index_interval_bytes,
             segment_index_bytes: config.segment_index_bytes,
             max_decompressed_bytes: config.max_decompressed_bytes,

@@ -257,7 +257,14 @@ impl SegmentFiles {
         let to = FileState::Deleted(serial);
         for kind in FileKind::ALL.into_iter().rev() {
             // An earlier attempt may already have renamed some files.
-            self.rename_if_exists(kind, FileState::Live, to)?;
+            match self.rename_if_exists(kind, FileState::Live, to) {
+                // The longer name may not fit in the directory. Freeing space takes priority over reads in progress.
+                Err(error) if error.is_disk_full() => {
+                    let path = self.path_in_state(kind, FileState::Live);
+                    self.storage.remove(&path).map_err(|error| Error::io("remove", path, error))?;
+                }
+                result => result?,
+            }
         }
         *state = to;
         Ok(())

@@ -244,6 +244,11 @@ impl SegmentReader {
         self.log.files.is_deleted()
     }
 
+    /// Closes the `.log` file until it is next used.
+    pub(crate) fn release_file(&self) {
+        self.log.file().release();
+    }
+
     pub(crate) fn set_max_decompressed_bytes(&self, bytes: usize) {
         self.log.set_max_decompressed_bytes(bytes);
     }

@@ -358,6 +358,11 @@ impl Segment {
         roll::roll_reason(&segment, params, &self.config, max_age, now)
     }
 
+    /// Lowers the size at which this segment is rolled.
+    pub(crate) fn limit_size(&mut self, segment_bytes: u32) {
+        self.config.segment_bytes = self.config.segment_bytes.min(segment_bytes);
+    }
+
     /// Returns the cached max timestamp of the first batch, without reading the file.
     pub(crate) fn first_timestamp(&self) -> Option<Timestamp> {
         self.active_indexes.as_ref().and_then(|state| state.first_timestamp)
@@ -386,6 +391,8 @@ impl Segment {
         if result.is_ok() {
             self.file_len = target_len;
         } else {
+            // Leave the last free space to other files.
+            drop(self.truncate_file(self.file_len));
             self.file_len = self.reader.log.file().len().unwrap_or(target_len).max(self.file_len);
         }
         result.map(|()| true).map_err(|e| self.files().io_error("extend", FileKind::Log, e))

@@ -168,8 +168,8 @@ pub trait Storage: Send + Sync + fmt::Debug + 'static {
 
     /// Locks the file at `path` without blocking, creating it if necessary.
     ///
-    /// An exclusive holder writes its process id to the file in decimal. Removing the file does not release existing
-    /// locks, but the next call locks a new file.
+    /// An exclusive holder writes its process id to the file in decimal, if there is space. Removing the file does
+    /// not release existing locks, but the next call locks a new file.
     ///
     /// # Errors
     ///
@@ -264,6 +264,12 @@ pub trait StorageFile: Send + Sync + fmt::Debug {
     ///
     /// Fails if the length cannot be determined.
     fn len(&self) -> io::Result<u64>;
+
+    /// Indicates that this handle is no longer in use, although it may not be dropped for a while.
+    ///
+    /// An implementation should close the underlying file, so that removing the file frees its space. Later calls must
+    /// still work for as long as the file exists. The default does nothing.
+    fn release(&self) {}
 
     /// Returns whether the file length is 0.
     ///

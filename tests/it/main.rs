@@ -8,6 +8,7 @@ mod admin;
 mod cluster;
 mod compaction;
 mod consumer;
+mod disk_full;
 mod error_messages;
 mod kafka_compat;
 mod partition;

@@ -27,6 +27,11 @@ impl World {
             0 | 1 if self.faults_active => self.clear_faults(),
             2 if self.plan.bit_flips && !self.groups.is_empty() && self.rng.one_in(2) => self.corrupt_offsets_topic(),
             2 if self.plan.bit_flips => self.corrupt_segment(),
+            3 if self.rng.one_in(2) => {
+                let free_bytes = self.rng.pick(&[0, 0, 10_000]);
+                self.limit_free_space(free_bytes);
+                self.on_fault_injected(format!("the disk has {free_bytes} bytes free"));
+            }
             3 => {
                 self.storage.set_disk_full();
                 self.on_fault_injected("the disk is full".to_owned());
@@ -60,6 +65,7 @@ impl World {
     fn clear_faults(&mut self) {
         self.trace.log("faults cleared");
         self.storage.clear_faults();
+        self.storage.set_capacity(None);
         (self.faults_active, self.scheduled_crash) = (false, None);
         for name in self.topic_names() {
             let count = self.observe_topic(name).map_or(0, |topic| topic.partitions.len());

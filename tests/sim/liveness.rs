@@ -19,6 +19,7 @@ impl World {
     pub(super) fn run_final_phase(&mut self) {
         self.trace.log("fault injection stops");
         self.storage.clear_faults();
+        self.storage.set_capacity(None);
         (self.faults_active, self.scheduled_crash) = (false, None);
         self.await_recovery();
         // Requests sent during faults may still fail, so drain them before errors are disallowed.
@@ -38,6 +39,7 @@ impl World {
         self.run_final_compaction();
         self.scan_all();
         self.check_clean_shutdown();
+        self.check_full_disk_recovery();
     }
 
     /// Advances time and reopens poisoned partitions until every partition is open and healthy.

@@ -18,7 +18,7 @@
 //! - Faults: `faults` and `restart`.
 //! - Models: `model`, `topic_model`, `txn_model` and `group_model`.
 //! - Checks: `invariants` after every step, `scan` on whole partitions, and `liveness` and `group_liveness` after
-//!   faults stop.
+//!   faults stop. `disk_full` then fills the disk and recovers from that.
 
 #![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
 #![expect(clippy::cast_possible_truncation, clippy::cast_possible_wrap, reason = "simulated values are small")]
@@ -28,6 +28,7 @@ mod assignment;
 mod commits;
 mod compaction;
 mod coverage;
+mod disk_full;
 mod faults;
 mod group_liveness;
 mod group_model;

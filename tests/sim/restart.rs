@@ -3,6 +3,7 @@
 use taffrail::Log;
 use taffrail::config::CorruptionPolicy;
 
+use super::disk_full::RESERVE_BYTES;
 use super::faults::ScheduledCrash;
 use super::groups::group_config;
 use super::producers::LogState;
@@ -115,6 +116,10 @@ impl World {
     /// Opens the log, retrying after injected faults, and checks the recovered state.
     pub(super) fn open_log(&mut self) {
         let mut attempt = 0;
+        // A restart ends all injected faults, but the full disk of the final phase remains.
+        if self.trace.step <= self.plan.steps {
+            self.storage.set_capacity(None);
+        }
         self.storage.clear_faults();
         self.log = loop {
             self.inject_open_fault(attempt);
@@ -166,6 +171,7 @@ impl World {
         let builder = Log::builder(DIRECTORY)
             .corruption_policy(policy)
             .cleaner(cleaner)
+            .disk_reserve_bytes(RESERVE_BYTES)
             .storage(self.storage.shared())
             .clock(self.clock.clone());
         let builder = builder.groups(group_config(&self.plan));

@@ -276,7 +276,7 @@ impl TestCluster {
     }
 
     fn log_builder(&self, id: u32) -> LogBuilder {
-        let builder = Log::builder(DIRECTORY).storage(self.storage(id).shared());
+        let builder = Log::builder(DIRECTORY).storage(self.storage(id).shared()).disk_reserve_bytes(16 << 10);
         builder.clock(self.clock()).background_threads(false).seed(self.random())
     }
 

@@ -395,6 +395,8 @@ mod tests {
     fn voter() -> Arc<Node> {
         let (node_id, config) = (NodeId(0), ClusterConfig::new("test", [NodeId(0)]));
         let options = NodeOptions {
+            disk_quota: None,
+            disk_reserve_bytes: 0,
             corruption_policy: crate::config::CorruptionPolicy::default(),
             directory: "/log".into(),
             storage: MemoryStorage::new(1).shared(),

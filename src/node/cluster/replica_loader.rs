@@ -364,7 +364,7 @@ impl ReplicaLoader {
             let needs_config = existing.is_some() && (reconfigure || has_new_config || released.is_some());
             let replica = released.or_else(|| previous?.replica.clone());
             if let Some(replica) = replica.as_ref().filter(|_| needs_config) {
-                let result = replica.partition().apply_config(metadata.config.partition_config());
+                let result = replica.partition().apply_config(self.log_manager.partition_config(metadata));
                 self.has_stale_config |= !self.succeeded("reconfigure a partition", result);
             }
             let mut route = Route::new(self.env.node_id(), partition.state.clone(), replica);

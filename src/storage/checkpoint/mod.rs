@@ -38,7 +38,7 @@ use std::str::FromStr;
 use bytes::Bytes;
 
 use super::Storage;
-use crate::error::{Corruption, Error, Result};
+use crate::error::{Corruption, Error, Result, is_out_of_space};
 use crate::types::{LeaderEpoch, Offset, TopicPartition, check_topic_name};
 
 pub(crate) use framed::{read_framed, write_framed};
@@ -60,8 +60,25 @@ pub(crate) fn write_and_rename(storage: &dyn Storage, path: &Path, bytes: &[u8])
     name.push(".tmp");
     let temporary = PathBuf::from(name);
     let written = write_temporary(storage, &temporary, bytes);
+    if written.as_ref().is_err_and(is_out_of_space) {
+        drop(storage.remove(&temporary));
+    }
     let file = written.map_err(|error| Error::io("write", &temporary, error))?;
     file.rename(path).map_err(|error| Error::io("rename", &temporary, error))
+}
+
+/// Returns `true` if an operation other than a sync failed on a full disk. If the operation was an atomic replacement,
+/// the file is known to be unchanged.
+pub(crate) fn lacked_space(error: &Error) -> bool {
+    matches!(error, Error::Io { operation, source, .. } if *operation != "sync" && is_out_of_space(source))
+}
+
+/// Ignores the failure of a write that can be left out on a full disk. Returns whether the write succeeded.
+pub(crate) fn skip_if_disk_full(result: Result<()>) -> Result<bool> {
+    match result {
+        Err(error) if lacked_space(&error) => Ok(false),
+        result => result.map(|()| true),
+    }
 }
 
 fn write_temporary(

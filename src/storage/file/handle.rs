@@ -413,6 +413,12 @@ impl StorageFile for FileHandle {
         result
     }
 
+    fn release(&self) {
+        if self.try_close() == CloseResult::Closed {
+            self.pool.record_close();
+        }
+    }
+
     fn unshare(&self) -> io::Result<()> {
         let mut writer = self.writer.lock();
         self.ensure_writer_open(&mut writer)?;

@@ -12,6 +12,7 @@ use std::sync::Arc;
 
 use super::super::mmap::ForkDetector;
 use super::super::{LockMode, StorageLock};
+use crate::error::is_out_of_space;
 
 /// A lock that is held until it is dropped.
 #[derive(Debug)]
@@ -38,7 +39,11 @@ impl FileLock {
             if mode == LockMode::Exclusive {
                 let pid = std::process::id().to_string();
                 file.set_len(0)?;
-                file.write_all_at(pid.as_bytes(), 0)?;
+                match file.write_all_at(pid.as_bytes(), 0) {
+                    // The process id only improves error messages.
+                    Err(error) if is_out_of_space(&error) => {}
+                    result => result?,
+                }
             }
             return Ok(Self { file, fork_detector: Arc::clone(fork_detector) });
         }

@@ -34,7 +34,9 @@ impl fmt::Debug for MemoryFile {
 
 impl Drop for MemoryFile {
     fn drop(&mut self) {
-        self.machine.lock().handles.remove(&self.handle);
+        let mut machine = self.machine.lock();
+        machine.handles.remove(&self.handle);
+        machine.released_handles.remove(&self.handle);
     }
 }
 
@@ -58,6 +60,10 @@ impl StorageFile for MemoryFile {
 
     fn truncate(&self, len: u64) -> io::Result<()> {
         self.machine.lock().truncate(self.handle, len)
+    }
+
+    fn release(&self) {
+        self.machine.lock().released_handles.insert(self.handle);
     }
 
     fn unshare(&self) -> io::Result<()> {

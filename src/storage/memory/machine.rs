@@ -3,7 +3,7 @@
 //! One mutex protects all of it. After a power loss or kill, every operation fails. The restarted machine is derived
 //! without modifying this one's files, so one crash can yield many outcomes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
 
@@ -15,6 +15,9 @@ use super::namespace::{Namespace, Node, Tree, parent};
 use crate::random::Random;
 use crate::storage::BootId;
 use crate::types::Timestamp;
+
+/// The unit in which files and directories occupy the disk.
+pub(super) const BLOCK_BYTES: u64 = 4096;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum RunState {
@@ -51,11 +54,15 @@ pub(super) struct SimulatedMachine {
     /// Unreferenced inodes are collected when the inode count exceeds this.
     gc_threshold: usize,
     pub(super) handles: BTreeMap<u64, Handle>,
+    /// The handles that no longer keep the space of a removed file in use.
+    pub(super) released_handles: BTreeSet<u64>,
     next_handle: u64,
     /// The held locks, by inode number.
     pub(super) locks: BTreeMap<u64, LockState>,
     pub(super) faults: FaultInjector,
     pub(super) time: Timestamp,
+    /// The size of the disk in bytes, or `None` if it is unlimited.
+    pub(super) capacity: Option<u64>,
 }
 
 impl SimulatedMachine {
@@ -71,10 +78,12 @@ impl SimulatedMachine {
             next_inode: 0,
             gc_threshold: 64,
             handles: BTreeMap::new(),
+            released_handles: BTreeSet::new(),
             next_handle: 0,
             locks: BTreeMap::new(),
             faults: FaultInjector::default(),
             time: Timestamp(0),
+            capacity: None,
         }
     }
 
@@ -123,6 +132,7 @@ impl SimulatedMachine {
             inodes,
             next_inode: self.next_inode,
             time: self.time,
+            capacity: self.capacity,
             ..Self::new(self.seed)
         }
     }
@@ -183,6 +193,23 @@ impl SimulatedMachine {
     pub(super) fn failed_sync_outcomes(&mut self) -> CrashOutcomes {
         let random = Random::seeded(self.random.below(u64::MAX));
         CrashOutcomes::new(random, self.unsynced_range())
+    }
+
+    /// Returns the space occupied by directories, and by files that are linked or open.
+    pub(super) fn used_bytes(&self) -> u64 {
+        let tree = self.namespace.current();
+        let open = self.handles.iter().filter(|(number, _)| !self.released_handles.contains(number));
+        let open = open.map(|(_, handle)| handle.inode);
+        let numbers: BTreeSet<_> = tree.files().map(|(_, inode)| inode).chain(open).collect();
+        let inodes = numbers.into_iter().filter_map(|number| self.inode(number));
+        let blocks: u64 = inodes.map(|inode| inode.content().len().div_ceil(BLOCK_BYTES)).sum();
+        (blocks + tree.directory_count() as u64) * BLOCK_BYTES
+    }
+
+    /// Returns the total size of the free blocks.
+    pub(super) fn free_bytes(&self) -> u64 {
+        self.capacity
+            .map_or(u64::MAX, |capacity| capacity.saturating_sub(self.used_bytes()) / BLOCK_BYTES * BLOCK_BYTES)
     }
 
     pub(super) fn next_sequence(&mut self) -> u64 {

@@ -190,7 +190,8 @@ impl MemoryStorage {
 
     /// Simulates a full disk until [`Self::clear_disk_full`] is called.
     ///
-    /// Growing a file or creating a directory entry fails. Overwriting existing bytes still succeeds.
+    /// Growing a file or creating a directory entry fails. Overwriting existing bytes still succeeds. Deleting files
+    /// does not help, as if another program took all freed space at once. See also [`Self::set_capacity`].
     pub fn set_disk_full(&self) {
         self.machine.lock().faults.is_disk_full = true;
     }
@@ -216,6 +217,21 @@ impl MemoryStorage {
 
 /// Direct access to the simulated disk. These methods do not count as operations, and also work after a crash or kill.
 impl MemoryStorage {
+    /// Sets the size of the disk in bytes. Default: `None` (unlimited).
+    ///
+    /// A write that would take [`Self::used_bytes`] above the capacity writes what fits, and then fails with
+    /// [`io::ErrorKind::StorageFull`]. The capacity survives a crash, a kill and [`Self::clear_faults`].
+    pub fn set_capacity(&self, bytes: Option<u64>) {
+        self.machine.lock().capacity = bytes;
+    }
+
+    /// Returns the disk space in use. A file occupies whole blocks of 4 KiB until it has been both removed and closed.
+    /// A directory occupies one block.
+    #[must_use]
+    pub fn used_bytes(&self) -> u64 {
+        self.machine.lock().used_bytes()
+    }
+
     /// Returns the paths of all files, sorted.
     #[must_use]
     pub fn paths(&self) -> Vec<PathBuf> {

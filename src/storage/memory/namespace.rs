@@ -180,6 +180,10 @@ impl Tree {
         self.0.iter().filter_map(|(path, node)| Some((&**path, node.inode()?)))
     }
 
+    pub(super) fn directory_count(&self) -> usize {
+        self.0.values().filter(|node| **node == Node::Directory).count()
+    }
+
     fn apply(&mut self, change: &NamespaceChange) {
         let entries = Arc::make_mut(&mut self.0);
         match change {

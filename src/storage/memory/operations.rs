@@ -13,7 +13,7 @@ use super::content::{Content, to_u64};
 use super::crash_outcomes::random_ranges;
 use super::faults::{Fault, FaultDecision, OperationKind, PendingOperation};
 use super::inode::{Change, Inode};
-use super::machine::{Handle, LockState, SimulatedMachine, path_error, power_loss_error};
+use super::machine::{BLOCK_BYTES, Handle, LockState, SimulatedMachine, path_error, power_loss_error};
 use super::namespace::{NamespaceChange, Node, parent};
 use crate::storage::{DirEntry, LockMode};
 use crate::types::Timestamp;
@@ -40,6 +40,7 @@ impl SimulatedMachine {
         }
         self.begin_creation(&operation)?;
         self.check_vacant(path)?;
+        self.check_free(BLOCK_BYTES, &operation)?;
         self.change_namespace(NamespaceChange::Add { path: Arc::from(path), node: Node::Directory });
         Ok(())
     }
@@ -152,6 +153,10 @@ impl SimulatedMachine {
         if self.faults.is_disk_full { Err(self.faults.no_space(operation).to_io_error()) } else { Ok(()) }
     }
 
+    fn check_free(&self, bytes: u64, operation: &PendingOperation<'_>) -> io::Result<()> {
+        if bytes > self.free_bytes() { Err(self.faults.no_space(operation).to_io_error()) } else { Ok(()) }
+    }
+
     /// Checks that the parent directory exists and that `path` does not.
     fn check_vacant(&self, path: &str) -> io::Result<()> {
         self.check_directory(parent(path))?;
@@ -229,6 +234,13 @@ impl SimulatedMachine {
                 self.faults.no_space(operation)
             }
             FaultDecision::Proceed => {
+                let allocated = self.inode_len(inode).next_multiple_of(BLOCK_BYTES);
+                if range.end > allocated
+                    && let Err(error) = self.check_free(range.end - allocated, operation)
+                {
+                    self.change_inode(inode, change.slice(0..allocated + self.free_bytes() - range.start));
+                    return Err(error);
+                }
                 self.change_inode(inode, change);
                 return Ok(());
             }
@@ -272,7 +284,7 @@ impl SimulatedMachine {
         if len < current_len {
             let has_hard_link = self.namespace.current().files().any(|(name, file)| file == inode && name != &*path);
             if has_hard_link {
-                self.replace_with_prefix_copy(inode, &path, len);
+                self.replace_with_prefix_copy(inode, &path, len)?;
             } else {
                 self.change_inode(inode, Change::Truncate(len));
             }
@@ -287,13 +299,14 @@ impl SimulatedMachine {
             self.begin_operation(
                 &PendingOperation::new(OperationKind::Truncate, &path).with_range(current_len..current_len),
             )?;
-            self.replace_with_prefix_copy(inode, &path, current_len);
+            self.replace_with_prefix_copy(inode, &path, current_len)?;
         }
         Ok(())
     }
 
     /// Durably replaces `path` with a copy of the first `len` bytes. Other hard links keep the original inode.
-    fn replace_with_prefix_copy(&mut self, inode: u64, path: &Arc<str>, len: u64) {
+    fn replace_with_prefix_copy(&mut self, inode: u64, path: &Arc<str>, len: u64) -> io::Result<()> {
+        self.check_free(len, &PendingOperation::new(OperationKind::Truncate, path))?;
         let mut content = self.inode(inode).map(|inode| inode.content().clone()).unwrap_or_default();
         content.truncate(len);
         let copy = self.add_inode(content);
@@ -302,6 +315,7 @@ impl SimulatedMachine {
         for handle in self.handles.values_mut().filter(|handle| handle.inode == inode && handle.path == *path) {
             handle.inode = copy;
         }
+        Ok(())
     }
 
     pub(super) fn rename_handle(&mut self, handle: u64, to: &str) -> io::Result<()> {

@@ -1,0 +1,66 @@
+//! A limit on the total size of a log.
+
+use super::{DEFAULT_SEGMENT_BYTES, PartitionConfig};
+use crate::error::{Error, Result};
+
+/// A limit on the total size of the records in a log's directory, set with
+/// [`LogBuilder::disk_quota`](crate::LogBuilder::disk_quota). Kafka has no equivalent.
+///
+/// The quota applies to [`LogStats::bytes`](crate::admin::LogStats::bytes). Leave additional room on the disk for
+/// indexes, metadata, preallocated space, compaction and deleted segments that readers still reference.
+///
+/// Offset commits and transaction markers count towards the quota, but are never rejected. In a cluster, each node
+/// applies its own quota to all its replicas, whether they lead or follow.
+///
+/// ```
+/// use taffrail::config::{DiskQuota, QuotaPolicy};
+/// # let directory = tempfile::tempdir()?;
+/// let quota = DiskQuota::new(10 << 30, QuotaPolicy::DeleteOldest);
+/// let log = taffrail::Log::builder(&directory).disk_quota(quota).open()?;
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct DiskQuota {
+    /// The limit in bytes.
+    pub max_bytes: u64,
+    /// What the log does at the limit.
+    pub policy: QuotaPolicy,
+}
+
+/// What a log does when it reaches its [`DiskQuota`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum QuotaPolicy {
+    /// An append that would exceed the quota fails as on a full disk. See [`Error::is_disk_full`].
+    RejectWrites,
+    /// The segments with the oldest timestamps are deleted, even if their retention has not expired or a group holds
+    /// them. Deletion runs once per second, so the log can exceed the quota by what is appended in that time.
+    ///
+    /// Pinned records, records above the high watermark, and topics whose cleanup policy is only compaction are never
+    /// deleted. While these alone exceed the quota, appends are rejected.
+    DeleteOldest,
+}
+
+impl DiskQuota {
+    /// Creates a quota. `max_bytes` must be greater than zero.
+    #[must_use]
+    pub const fn new(max_bytes: u64, policy: QuotaPolicy) -> Self {
+        Self { max_bytes, policy }
+    }
+
+    pub(crate) fn validate(&self) -> Result<()> {
+        if self.max_bytes == 0 {
+            return Err(Error::InvalidConfig { setting: "disk_quota", reason: "must be at least 1 byte".to_owned() });
+        }
+        Ok(())
+    }
+
+    /// Lowers a default segment size, so that a topic with this many partitions can free part of the quota at a time.
+    pub(crate) fn limit_segment_bytes(&self, config: &mut PartitionConfig, partitions: u32) {
+        if config.segment_bytes == DEFAULT_SEGMENT_BYTES {
+            let share = self.max_bytes / u64::from(partitions.max(1));
+            config.segment_bytes = config.effective_segment_bytes().min(config.segment_bytes_for(share));
+        }
+    }
+}

@@ -1,0 +1,6 @@
+//! Recovery from a full disk, and limits on disk use.
+
+mod cluster;
+mod disk;
+mod quota;
+mod standalone;

@@ -1,0 +1,54 @@
+//! Checks that the log recovers from a full disk without being given more space.
+
+use std::time::Duration;
+
+use taffrail::config::Retention;
+use taffrail::{BatchBuilder, Record, Result, TopicConfig};
+
+use super::world::World;
+
+/// The size of the log's disk reserve.
+pub(super) const RESERVE_BYTES: u64 = 256 << 10;
+/// The topic that fills the disk. The model does not track it.
+const TOPIC: &str = "filler";
+
+impl World {
+    /// Leaves only `free_bytes` on the disk.
+    pub(super) fn limit_free_space(&self, free_bytes: u64) {
+        self.storage.set_capacity(Some(self.storage.used_bytes() + free_bytes));
+    }
+
+    /// Fills the disk, restarts up to twice, frees space in a random way, and checks that appends resume.
+    pub(super) fn check_full_disk_recovery(&mut self) {
+        self.trace.log("fills the disk");
+        let config = TopicConfig::new().segment_bytes(self.rng.pick(&[50_000, 1 << 30]));
+        self.log().create_topic(TOPIC, config.clone()).unwrap();
+        self.limit_free_space(2 * RESERVE_BYTES);
+        let error = (0..100).find_map(|_| self.append_filler().err()).expect("the disk never became full");
+        assert!(error.is_disk_full(), "{error}");
+        for _ in 0..self.rng.below(3) {
+            self.limit_free_space(0);
+            self.restart();
+        }
+
+        self.limit_free_space(0);
+        let result = match self.rng.below(3) {
+            0 => self.log().partition(TOPIC, 0).unwrap().delete_records(None).map(drop),
+            1 => self.log().set_topic_config(TOPIC, config.retention(Retention::forever().bytes(0))),
+            _ => self.log().delete_topic(TOPIC).and_then(|()| self.log().create_topic(TOPIC, config)).map(drop),
+        };
+        result.expect("failed to free space");
+        self.advance_clock(Duration::from_secs(1));
+        self.log().tick();
+        self.append_filler().expect("appends did not resume");
+        self.log().delete_topic(TOPIC).unwrap();
+        self.check_invariants();
+    }
+
+    fn append_filler(&self) -> Result<()> {
+        let (partition, mut batch) = (self.log().partition(TOPIC, 0)?, BatchBuilder::new());
+        batch.push(&Record::new(&vec![1; 20_000]))?;
+        let _appended = partition.append(&mut batch)?;
+        partition.sync().map(drop)
+    }
+}
