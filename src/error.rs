@@ -858,6 +858,12 @@ pub enum Error {
     /// The operation timed out.
     #[error("the operation timed out")]
     TimedOut,
+    /// A cluster did not reach the requested state in time. It may still reach it later.
+    #[error("timed out waiting for {condition}")]
+    WaitTimedOut {
+        /// The requested state, and what is missing.
+        condition: String,
+    },
     /// The producer was fenced by a newer instance with a higher epoch. Nothing was written.
     #[error(
         "epoch {} of producer {} is fenced by epoch {}: another instance has taken over, or its transaction timed \
@@ -969,8 +975,9 @@ pub enum Error {
     /// A batch was not acknowledged within the producer's
     /// [`delivery_timeout`](crate::producer::ProducerBuilder::delivery_timeout).
     #[error(
-        "a batch for {partition} was not acknowledged within `delivery_timeout` and {}; last error: {cause}",
-        if *is_outcome_unknown { "its outcome is unknown" } else { "was not written" }
+        "a batch for {partition} was not acknowledged within `delivery_timeout` and {}; last error: {}",
+        if *is_outcome_unknown { "its outcome is unknown" } else { "was not written" },
+        if *is_outcome_unknown { describe_write_failure(cause) } else { cause.to_string() }
     )]
     DeliveryTimedOut {
         /// The affected partition.
@@ -982,7 +989,8 @@ pub enum Error {
     },
     /// A batch may or may not be in the log, and the producer cannot retry it without risking a duplicate.
     #[error(
-        "the outcome of a batch for {partition} is unknown, and sending it again may duplicate it; last error: {cause}"
+        "the outcome of a batch for {partition} is unknown, and sending it again may duplicate it; last error: {}",
+        describe_write_failure(cause)
     )]
     DeliveryUnknown {
         /// The affected partition.
@@ -1151,6 +1159,18 @@ impl From<ParseError> for Error {
     }
 }
 
+/// Describes why a batch was not acknowledged. A leader that waits for its followers looks like one that is down.
+fn describe_write_failure(cause: &Error) -> String {
+    match cause {
+        Error::RequestTimedOut { node } => format!(
+            "the write timed out; check that both the in-sync followers and the leader (node {node}) are running and \
+             reachable"
+        ),
+        Error::TimedOut => "the write timed out; check this node's disk and any in-sync followers".to_owned(),
+        _ => cause.to_string(),
+    }
+}
+
 impl Error {
     /// Wraps an I/O error. `operation` is a verb, such as "read" or "sync".
     pub(crate) fn io(operation: &'static str, path: impl Into<PathBuf>, source: io::Error) -> Self {
@@ -1225,6 +1245,7 @@ impl Error {
             | Self::StalePartitionEpoch { .. }
             | Self::IneligibleReplica { .. }
             | Self::InvalidFetchSession
+            | Self::WaitTimedOut { .. }
             | Self::TimedOut => ErrorKind::Retriable,
             Self::Poisoned { .. } => ErrorKind::Poisoned,
             Self::Remote { kind, .. } => *kind,

@@ -175,6 +175,11 @@ impl MetadataImage {
         self.cordoned_nodes.contains(&id)
     }
 
+    /// Returns `true` if the node is registered or was unregistered.
+    pub(crate) fn has_ever_registered(&self, id: NodeId) -> bool {
+        self.node(id).is_some() || self.unregistered_nodes.contains_key(&id)
+    }
+
     /// Returns the nodes that were unregistered, with their directory ids.
     pub(super) const fn unregistered_nodes(&self) -> &BTreeMap<NodeId, [u8; 16]> {
         &self.unregistered_nodes
@@ -204,7 +209,7 @@ impl MetadataImage {
     }
 
     /// Returns the ids of the active nodes in ascending order.
-    pub(super) fn active_nodes(&self) -> Vec<NodeId> {
+    pub(crate) fn active_nodes(&self) -> Vec<NodeId> {
         self.nodes().filter(|node| node.is_active()).map(|node| node.registration.id).collect()
     }
 

@@ -1046,7 +1046,8 @@ impl Log {
     ///
     /// - [`Error::InvalidVoterChange`] if the node is not active, the quorum cannot change its voters, or the log is
     ///   standalone.
-    /// - [`Error::TimedOut`], [`Error::RequestTimedOut`] or [`Error::QuorumUnavailable`] if the change is not complete
+    /// - [`Error::TimedOut`], [`Error::RequestTimedOut`] or [`Error::QuorumUnavailable`] if the controller does not
+    ///   respond, or [`Error::WaitTimedOut`] if the change is not complete
     ///   within [`ClusterConfig::api_timeout()`]. It may complete later. [`remove_voter`](Self::remove_voter) cancels
     ///   it.
     /// - [`Error::Closed`] if the log is closed.
@@ -1064,8 +1065,9 @@ impl Log {
     /// # Errors
     ///
     /// - [`Error::InvalidVoterChange`] if the node is the last voter, no majority of the remaining voters is reachable,
-    ///   or the log is standalone.
-    /// - [`Error::TimedOut`], [`Error::RequestTimedOut`] or [`Error::QuorumUnavailable`] if the change is not complete
+    ///   no node has ever had this id, or the log is standalone.
+    /// - [`Error::TimedOut`], [`Error::RequestTimedOut`] or [`Error::QuorumUnavailable`] if the controller does not
+    ///   respond, or [`Error::WaitTimedOut`] if the change is not complete
     ///   within [`ClusterConfig::api_timeout()`]. It may complete later.
     /// - [`Error::Closed`] if the log is closed.
     #[doc(alias = "removeRaftVoter")]
@@ -1081,7 +1083,7 @@ impl Log {
     ///
     /// # Errors
     ///
-    /// - [`Error::TimedOut`] if `timeout` passes first. A standalone log returns it at once if `count` exceeds 1.
+    /// - [`Error::WaitTimedOut`] if `timeout` passes first. A standalone log returns it at once if `count` exceeds 1.
     /// - [`Error::DuplicateNodeId`] if another node keeps this node's id for two session timeouts.
     /// - [`Error::InconsistentClusterId`] if the controller belongs to another cluster.
     /// - [`Error::InvalidLogDir`] if the voters were formatted again after this node first joined.
@@ -1091,7 +1093,7 @@ impl Log {
         match self.node().controller().cluster() {
             Some(member) => member.wait_for_nodes(count, timeout),
             None if count <= 1 => Ok(()),
-            None => Err(Error::TimedOut),
+            None => Err(Error::WaitTimedOut { condition: format!("{count} nodes: the log is standalone") }),
         }
     }
 

@@ -30,7 +30,8 @@ pub struct QuorumDescription {
 pub struct QuorumMember {
     /// The node id.
     pub id: NodeId,
-    /// The number of committed entries that the node has not acknowledged, or `None` if the leader does not know it.
+    /// The number of committed entries that the node has not acknowledged, or `None` if there is no leader or the
+    /// leader does not know it.
     pub lag: Option<u64>,
 }
 
@@ -44,7 +45,10 @@ impl QuorumDescription {
         let quorum = member.quorum();
         let describe = |replica: &QuorumReplica| QuorumMember {
             id: replica.node_id,
-            lag: replica.end_index.map(|end| quorum.high_watermark.0.saturating_sub(end.0)),
+            lag: replica
+                .end_index
+                .filter(|_| quorum.is_active)
+                .map(|end| quorum.high_watermark.0.saturating_sub(end.0)),
         };
         Self {
             leader: quorum.is_active.then_some(quorum.controller),

@@ -150,9 +150,12 @@ fn lock_directory(
     if let Some(name) = cluster_id {
         check_cluster_id(name).map_err(|reason| Error::InvalidName { name: name.to_owned(), reason })?;
     }
-    let log_dir = LogDir::open(Arc::clone(&options.storage), &options.directory, cluster_id).map_err(|error| {
-        let exists =
-            |name| options.storage.list(&options.directory).is_ok_and(|all| all.iter().any(|entry| entry.name == name));
+    let exists =
+        |name| options.storage.list(&options.directory).is_ok_and(|all| all.iter().any(|entry| entry.name == name));
+    // A directory that has never joined a cluster accepts a corrected id. That can only be checked under the lock.
+    let may_be_unused = cluster.is_some() && exists(NODE_STATE_FILE) && !exists(METADATA_DIR);
+    let required_id = cluster_id.filter(|_| !may_be_unused);
+    let log_dir = LogDir::open(Arc::clone(&options.storage), &options.directory, required_id).map_err(|error| {
         match error {
             // A standalone log usually has a random cluster id, but configuring that id would not help.
             Error::InconsistentClusterId { path, .. }
@@ -164,8 +167,10 @@ fn lock_directory(
         }
     })?;
     let meta = log_dir.read_meta_properties()?;
-    check_meta_properties(&log_dir.directory, meta.as_ref(), cluster_id)?;
-    Ok((log_dir, meta))
+    match check_meta_properties(&log_dir.directory, meta.as_ref(), cluster_id) {
+        Err(_) if may_be_unused && ClusterDirectory::is_unused(&log_dir)? => Ok((log_dir, None)),
+        result => result.map(|()| (log_dir, meta)),
+    }
 }
 
 /// Checks the cluster id in the metadata log against `meta.properties` and the configured id. Missing ids are ignored.

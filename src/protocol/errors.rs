@@ -165,7 +165,8 @@ error_codes! {
         RequestTimedOut { node },
         CommitOutcomeUnknown { cause },
         DeliveryTimedOut { partition, is_outcome_unknown, cause },
-        DeliveryUnknown { partition, cause };
+        DeliveryUnknown { partition, cause },
+        WaitTimedOut { condition };
     BROKER_NOT_AVAILABLE = 8: NodeUnavailable { node };
     REPLICA_NOT_AVAILABLE = 9: ReplicaUnderRepair { partition };
     MESSAGE_TOO_LARGE = 10:

@@ -151,6 +151,7 @@ fn admin_calls_time_out_without_a_quorum_while_clients_continue() {
         assert!(matches!(result, Err(Error::QuorumUnavailable)), "{result:?}");
     }
     assert_eq!(quorum(&cluster).leader, None);
+    assert!(quorum(&cluster).voters.iter().all(|voter| voter.lag.is_none()));
     write(&log.producer().open().unwrap(), "a");
     assert!(!log.reader().topics(["t"]).open().unwrap().poll(MINUTE).unwrap().is_empty());
 
@@ -552,4 +553,24 @@ fn invalid_voters_are_rejected() {
         assert!(matches!(result, Err(Error::InvalidConfig { setting: "voters", .. })), "{result:?}");
     }
     assert_refused(builder().open().unwrap().add_voter(NodeId(1)), "not part of a cluster");
+}
+
+#[test]
+fn remove_voter_rejects_only_ids_that_were_never_used() {
+    let cluster = three_voters(4).start();
+    assert_refused(cluster.log(0).remove_voter(NodeId(9)), "no node with this id");
+    cluster.log(0).remove_voter(NodeId(4)).unwrap();
+}
+
+#[test]
+fn wait_for_nodes_reports_what_is_missing() {
+    let cluster = three_voters(3).start();
+    let error = cluster.log(1).wait_for_nodes(5, SECOND).unwrap_err();
+    assert!(error.to_string().contains("the active nodes are [0, 1, 2, 3]"), "{error}");
+    for id in 0..=3 {
+        cluster.kill(id);
+    }
+    cluster.restart(1);
+    let error = cluster.log(1).wait_for_nodes(1, SECOND).unwrap_err();
+    assert!(error.to_string().contains("waiting for an active controller"), "{error}");
 }

@@ -132,12 +132,22 @@ impl ClusterDirectory {
         let seed = Random::seeded(mix_seed(seed, node_id.0.into())).below(u64::MAX);
         let mut random = Random::seeded(mix_seed(seed, clock.wall().0.cast_unsigned()));
         let state = NodeState::read_or_create(log_dir, random.uuid())?;
-        match log_dir.read_meta_properties()?.map(|meta| meta.node_id) {
-            None => log_dir.write_meta_properties(&config.id, node_id, &TopicId(state.directory_id).to_string())?,
-            Some(found) if found == node_id => {}
-            Some(found) => return Err(log_dir.error(LogDirProblem::WrongNodeId { found, expected: node_id })),
+        match log_dir.read_meta_properties()?.map(|meta| (meta.node_id, meta.cluster_id)) {
+            Some((found, _)) if found != node_id => {
+                return Err(log_dir.error(LogDirProblem::WrongNodeId { found, expected: node_id }));
+            }
+            Some((_, found)) if found.as_ref().is_none_or(|id| *id == config.id) => {}
+            // Startup has already rejected another cluster id, unless the directory is unused.
+            _ => log_dir.write_meta_properties(&config.id, node_id, &TopicId(state.directory_id).to_string())?,
         }
         Ok(Self { state, random })
+    }
+
+    /// Returns `true` if the directory was never formatted and has never joined a cluster.
+    pub(in crate::node) fn is_unused(log_dir: &LogDir) -> Result<bool> {
+        Ok(!log_dir.has_metadata_log
+            && log_dir.list_partitions()?.is_empty()
+            && NodeState::read(log_dir)?.is_none_or(|state| state.log_id.is_none()))
     }
 
     /// Returns a seed that differs for each node and each start.

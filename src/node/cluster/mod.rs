@@ -238,8 +238,24 @@ impl ClusterMember {
     fn change_voters(&self, request: &ChangeVotersRequest) -> Result<()> {
         self.block_on(|deadline| async move {
             self.wait_until_active(deadline).await?;
+            if request.is_removal {
+                self.check_known_node(request.node_id, deadline).await?;
+            }
             voter_changes::request(&self.connection, request, deadline).await
         })
+    }
+
+    /// Rejects an id that no node has had. An initial voter is known even if it has never started.
+    async fn check_known_node(&self, node: NodeId, deadline: MonotonicTime) -> Result<()> {
+        let is_known = || {
+            self.publisher.image().has_ever_registered(node)
+                || self.connection.config().voters.contains(&node)
+                || voter_changes::identities(&self.quorum(), node).count() > 0
+        };
+        if is_known() || self.publisher.sync(deadline, deadline).await.map(|()| is_known())? {
+            return Ok(());
+        }
+        Err(Error::InvalidVoterChange { node, reason: "no node with this id has joined the cluster".to_owned() })
     }
 
     async fn wait_until_active(&self, deadline: MonotonicTime) -> Result<()> {
@@ -248,7 +264,22 @@ impl ClusterMember {
 
     /// Blocks until this node is unfenced and knows of at least `count` unfenced nodes.
     pub(crate) fn wait_for_nodes(&self, count: usize, timeout: Duration) -> Result<()> {
-        self.scheduler.block_on(self.nodes_active(count, self.env.clock().monotonic().after(timeout)))?
+        let result = self.scheduler.block_on(self.nodes_active(count, self.env.clock().monotonic().after(timeout)))?;
+        result.map_err(|_| Error::WaitTimedOut { condition: self.describe_missing_nodes(count) })
+    }
+
+    fn describe_missing_nodes(&self, count: usize) -> String {
+        let (image, node_id) = (self.publisher.image(), self.env.node_id());
+        let active: Vec<_> = image.active_nodes().iter().map(|id| id.0).collect();
+        if !self.quorum().is_active || image.log_id().is_none() {
+            "an active controller; check that a majority of the voters (all, in a new cluster) is reachable, and \
+             that each was formatted with `Log::format` and the same list of voters"
+                .to_owned()
+        } else if active.contains(&node_id.0) {
+            format!("{count} nodes: the active nodes are {active:?}; check that the others are running and reachable")
+        } else {
+            format!("the controller to unfence node {node_id}: the active nodes are {active:?}")
+        }
     }
 
     /// Blocks until no partition is being reassigned.

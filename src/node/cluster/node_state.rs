@@ -53,12 +53,19 @@ pub(in crate::node) struct NodeState {
 }
 
 impl NodeState {
+    /// Reads the file, or returns `None` if it does not exist.
+    pub(super) fn read(log_dir: &LogDir) -> Result<Option<Self>> {
+        let path = log_dir.path(NODE_STATE_FILE);
+        let Some(bytes) = read_correcting(&*log_dir.storage, &path, VERSION, MAX_FILE_BYTES)? else { return Ok(None) };
+        Self::decode(&bytes)
+            .map(Some)
+            .map_err(|reason| Error::CorruptFile { path, reason: Corruption::Malformed(reason) })
+    }
+
     /// Reads the file, or creates it if the directory is unused.
     pub(super) fn read_or_create(log_dir: &LogDir, new_directory_id: [u8; 16]) -> Result<Self> {
-        let path = log_dir.path(NODE_STATE_FILE);
-        if let Some(bytes) = read_correcting(&*log_dir.storage, &path, VERSION, MAX_FILE_BYTES)? {
-            return Self::decode(&bytes)
-                .map_err(|reason| Error::CorruptFile { path, reason: Corruption::Malformed(reason) });
+        if let Some(state) = Self::read(log_dir)? {
+            return Ok(state);
         }
         if log_dir.has_metadata_log || !log_dir.list_partitions()?.is_empty() {
             return Err(log_dir.error(LogDirProblem::Standalone));

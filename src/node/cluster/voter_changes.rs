@@ -28,7 +28,9 @@ pub(super) async fn request(
         }
         // Stop before an attempt is cut short, which would look like a failure of the controller.
         if connection.executor().now().after(connection.config().election_timeout) >= deadline {
-            return Err(Error::TimedOut);
+            let (node, action) = (request.node_id, if request.is_removal { "leave" } else { "catch up and join" });
+            let condition = format!("node {node} to {action} the quorum; check the lag with `Log::describe_cluster`");
+            return Err(Error::WaitTimedOut { condition });
         }
     }
 }

@@ -111,17 +111,25 @@ fn interrupted_format_can_be_repeated() {
 }
 
 #[test]
-fn directory_belongs_to_one_node_of_one_cluster() {
+fn cluster_id_can_be_corrected_until_the_node_has_joined() {
+    let (cluster, mistyped) = (TestCluster::new(1), || ClusterConfig::new("other", [NodeId(0)]));
+    cluster.try_restart(2, mistyped()).unwrap();
+    cluster.log(2).wait_for_nodes(1, MINUTE).unwrap_err();
+    cluster.restart(2);
+    cluster.log(2).wait_for_nodes(3, MINUTE).unwrap();
+    for id in [2, 0] {
+        assert!(matches!(cluster.try_restart(id, mistyped()), Err(Error::InconsistentClusterId { .. })));
+    }
+}
+
+#[test]
+fn directory_belongs_to_one_node() {
     let storage = MemoryStorage::new(1);
     assert_eq!(open(&storage, 1, config()).unwrap().cluster_id(), "test");
     assert_eq!(
         problem(open(&storage, 2, config())),
         LogDirProblem::WrongNodeId { found: NodeId(1), expected: NodeId(2) }
     );
-    assert!(matches!(
-        open(&storage, 1, ClusterConfig::new("other", [NodeId(0)])),
-        Err(Error::InconsistentClusterId { .. })
-    ));
     assert_eq!(problem(builder(&storage).open()), LogDirProblem::InCluster);
 }
 

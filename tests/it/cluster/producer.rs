@@ -607,3 +607,14 @@ fn closing_the_log_under_load_ends_all_calls_and_frees_the_node() {
     logs.into_iter().rev().for_each(drop);
     assert_eq!(Arc::strong_count(&clock), 1);
 }
+
+#[test]
+fn delivery_timeout_mentions_the_followers() {
+    let (cluster, [leader, follower, _]) = start();
+    let producers = [0, leader].map(|node| unbatched(&cluster, node).delivery_timeout(SECOND / 2).open().unwrap());
+    cluster.kill(follower);
+    for producer in producers {
+        let error = send(&producer, "a").wait().unwrap_err();
+        assert!(error.to_string().contains("in-sync followers"), "{error}");
+    }
+}
