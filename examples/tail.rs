@@ -8,7 +8,7 @@
 //! cargo run --release --example tail -- --data DIR orders --latest --follow
 //! ```
 //!
-//! Only one process can open a log at a time, so `--follow` never sees new records from another process. The demo shows
+//! This program locks the log; use `Log::open_read_only` to follow a log that another process writes. The demo shows
 //! live tailing within a process: one thread publishes flights to a temporary log while another reads them. It fails
 //! unless every partition is read exactly as it was published.
 

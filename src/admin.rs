@@ -4,6 +4,9 @@ pub use crate::group::GroupState;
 pub use crate::log::{
     ClusterDescription, DataLoss, EnsureTopicResult, GroupDescription, GroupListing, GroupMember, GroupOffset,
     LogStats, MemberState, NodeDescription, OffsetResetTarget, PartitionsAdded, QuorumDescription, QuorumMember,
-    ReassignmentPlan, ReassignmentProgress, TopicDescription,
+    ReadOnlyLog, ReassignmentPlan, ReassignmentProgress, TopicDescription,
 };
-pub use crate::node::{ImportProgress, ImportReport, ImportedTopic, SkippedSetting};
+pub use crate::node::{
+    BackupInfo, BackupOptions, BackupProgress, BackupReport, ImportProgress, ImportReport, ImportedTopic,
+    SkippedSetting, StoredTopic,
+};

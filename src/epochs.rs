@@ -142,3 +142,18 @@ pub(crate) fn end_offset_for(
         next_index.checked_sub(1).and_then(|index| entries.get(index)).map_or(requested, |(epoch, _)| *epoch);
     Some((floor_epoch, end))
 }
+
+/// Returns the offset where the log diverges, if it was truncated below `position` (KIP-320). `epoch` is that of the
+/// record before `position`.
+pub(crate) fn divergent_offset(
+    entries: &[(LeaderEpoch, Offset)],
+    log_end: Offset,
+    position: Offset,
+    epoch: LeaderEpoch,
+) -> Option<Offset> {
+    match end_offset_for(entries, epoch, log_end) {
+        _ if entries.is_empty() => None,
+        Some((found_epoch, end)) if found_epoch == epoch && end >= position => None,
+        epoch_end => Some(epoch_end.map_or(log_end, |(_, end)| end).min(position)),
+    }
+}

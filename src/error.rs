@@ -201,6 +201,20 @@ pub enum LogDirProblem {
     /// The source of an import changed while it was being copied.
     #[error("it changed during the import; stop the broker and run the import again")]
     ChangedDuringImport,
+    /// An operation that needs an existing log found none.
+    #[error("it contains no log; check the path")]
+    NotALog,
+    /// The target of a backup has other contents. A backup that was opened for writing is no longer a backup.
+    #[error("it is neither empty nor a backup, or it is a backup that was opened for writing; use an empty directory")]
+    NotABackup,
+    /// The first backup to the directory was interrupted, or is still running.
+    #[error("it contains an unfinished backup and no earlier one; run the backup again")]
+    UnfinishedBackup,
+    /// A backup has all its data, but its files have not all been moved into place, which needs write access.
+    #[error(
+        "its backup is complete, but some files are not in place yet; run the backup again, or open a copy for writing"
+    )]
+    PendingBackup,
 }
 
 /// The reason for an [`Error::Closed`].

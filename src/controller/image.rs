@@ -279,6 +279,20 @@ impl MetadataImage {
         self.topics.get(&id).map(|topic| topic.name.as_str()).or_else(deleted_name)
     }
 
+    /// Returns the metadata of a standalone log with the same cluster id, topics and producer ids.
+    pub(crate) fn to_standalone(&self) -> Self {
+        let (cluster_id, version, next_producer_id) = (self.cluster_id.clone(), self.version, self.next_producer_id);
+        let mut image = Self { cluster_id, next_producer_id, version, ..Self::default() };
+        for topic in self.topics() {
+            let mut config = topic.config.clone();
+            if self.is_cluster() {
+                (config.replication_factor, config.min_insync_replicas) = (None, None);
+            }
+            image.insert(TopicImage::new(topic.name.clone(), topic.id, config, topic.imported));
+        }
+        image
+    }
+
     /// Applies an event. Changes to unknown topics and nodes are ignored.
     pub(super) fn apply_event(&mut self, event: &Event) {
         self.version = self.version.saturating_add(1);

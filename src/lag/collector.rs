@@ -67,16 +67,9 @@ impl<'a> LagTarget<'a> {
 
     /// Returns the retention limits that apply at `position`.
     fn retention_limits(&self, holds: &HeldGroupOffsets, position: Offset) -> RetentionLimits {
-        let config = self.topic.config.partition_config();
-        if !config.cleanup_policy.deletes() {
-            return RetentionLimits::default();
-        }
-        let retention = &config.retention;
         let hold = holds.min_committed(self.topic, self.partition);
-        let is_held = retention.held_groups.contains(self.group)
-            || hold.is_some_and(|hold| hold.min_offset.is_none_or(|offset| offset <= position));
-        let max_held_bytes = Some(retention.max_held_bytes).filter(|_| is_held);
-        RetentionLimits { age: retention.age, bytes: retention.bytes, max_held_bytes }
+        let is_held = hold.is_some_and(|hold| hold.min_offset.is_none_or(|offset| offset <= position));
+        RetentionLimits::new(&self.topic.config, self.group, is_held)
     }
 }
 

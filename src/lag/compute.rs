@@ -5,6 +5,7 @@ use std::time::Duration;
 use super::alert_tracker::MarginZone;
 use super::sampler::Throughput;
 use super::{GroupLag, InvalidOffset, PartitionLag, Rate, RetentionMargin, TotalLag};
+use crate::config::TopicConfig;
 use crate::metrics::to_f64;
 use crate::partition::OffsetLocation;
 use crate::types::{Offset, Timestamp, TopicPartition};
@@ -30,6 +31,19 @@ pub(super) struct RetentionLimits {
     /// Byte limit of the retention hold, if one covers this offset. A hold keeps records past the other limits until
     /// certain groups have read them.
     pub(super) max_held_bytes: Option<u64>,
+}
+
+impl RetentionLimits {
+    /// Returns the limits for the next unread record of `group`. `is_held` means that another group's hold covers it.
+    pub(super) fn new(config: &TopicConfig, group: &str, is_held: bool) -> Self {
+        let config = config.partition_config();
+        if !config.cleanup_policy.deletes() {
+            return Self::default();
+        }
+        let retention = &config.retention;
+        let max_held_bytes = (is_held || retention.held_groups.contains(group)).then_some(retention.max_held_bytes);
+        Self { age: retention.age, bytes: retention.bytes, max_held_bytes }
+    }
 }
 
 /// The distance to one retention limit.

@@ -27,6 +27,7 @@ mod gauges;
 mod hot_partition;
 mod monitor;
 mod query;
+mod read_only;
 mod sampler;
 mod series;
 mod settings;
@@ -42,6 +43,7 @@ pub use alert::{LagAlert, RetentionMargin};
 pub(crate) use monitor::MonitorRegistry;
 pub use monitor::{LagMonitor, LagMonitorBuilder};
 pub(crate) use query::group_lag;
+pub(crate) use read_only::{StoredLag, StoredProgress};
 
 /// The lag of a consumer group. Extends the information shown by `kafka-consumer-groups --describe`.
 #[derive(Clone, Debug, PartialEq)]

@@ -129,16 +129,12 @@ pub enum OffsetResetTarget {
 pub(super) fn describe(node: &Node, name: &str) -> Result<GroupDescription> {
     let description = node.groups().describe(name)?;
     let offsets = node.groups().fetch_offsets(name, None, false)?.into_iter();
-    let to_group_offset = |(partition, committed)| {
-        let OffsetCommit { value, commit_timestamp: timestamp, .. } = committed;
-        GroupOffset { partition, committed: value.into(), timestamp }
-    };
     let is_unknown = |(id, _)| node.local_topics().get_by_id(id).is_err();
     if description.members.iter().flat_map(|member| member.target.topics()).any(is_unknown) {
         node.sync_metadata();
     }
     let topics = node.local_topics().snapshot();
-    Ok(group_description(description, &TopicNames::new(&topics), offsets.map(to_group_offset).collect()))
+    Ok(group_description(description, &TopicNames::new(&topics), offsets.map(group_offset).collect()))
 }
 
 pub(super) fn reset_offsets(
@@ -216,7 +212,11 @@ impl OffsetResetTarget {
     }
 }
 
-fn group_description(
+pub(super) fn group_offset((partition, commit): (TopicPartition, OffsetCommit)) -> GroupOffset {
+    GroupOffset { partition, committed: commit.value.into(), timestamp: commit.commit_timestamp }
+}
+
+pub(super) fn group_description(
     description: GroupSnapshot,
     names: &TopicNames<'_>,
     offsets: Vec<GroupOffset>,

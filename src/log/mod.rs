@@ -3,6 +3,7 @@
 mod cluster;
 mod groups;
 mod quorum;
+mod read_only;
 mod reassignment;
 mod stats;
 mod topics;
@@ -18,8 +19,8 @@ use crate::controller::{self, Command, Reply, is_internal};
 use crate::error::{CloseReason, Error, Result};
 use crate::lag::{GroupLag, LagMonitorBuilder, MonitorRegistry, group_lag};
 use crate::node::{
-    DEFAULT_RESERVE_BYTES, ImportProgress, ImportReport, MemberOptions, Node, NodeOptions, QuorumProtocol,
-    ReplicationFactory, convert_to_cluster, format_voter, import_from_kafka,
+    BackupOptions, BackupReport, DEFAULT_RESERVE_BYTES, ImportProgress, ImportReport, MemberOptions, Node, NodeOptions,
+    QuorumProtocol, ReplicationFactory, StoredLog, backup, convert_to_cluster, format_voter, import_from_kafka,
 };
 use crate::partition::{CompactionReport, Partition, RecoveryReport};
 use crate::producer::{ProducerBuilder, TransactionalProducerBuilder};
@@ -33,6 +34,7 @@ use crate::types::{NodeId, Offset, PartitionState, TopicId, TopicPartition};
 pub use cluster::{ClusterDescription, DataLoss, NodeDescription};
 pub use groups::{GroupDescription, GroupListing, GroupMember, GroupOffset, MemberState, OffsetResetTarget};
 pub use quorum::{QuorumDescription, QuorumMember};
+pub use read_only::ReadOnlyLog;
 pub use reassignment::{ReassignmentPlan, ReassignmentProgress};
 pub use stats::LogStats;
 pub use topics::{EnsureTopicResult, PartitionsAdded, TopicDescription};
@@ -75,6 +77,8 @@ pub struct Log {
 #[derive(Debug)]
 struct LogInner {
     node: Arc<Node>,
+    /// The application's storage. Backups bypass the node, so that a full target does not use up the disk reserve.
+    storage: Arc<dyn Storage>,
     monitors: Arc<MonitorRegistry>,
 }
 
@@ -366,8 +370,20 @@ impl LogBuilder {
     ///   corrupt.
     /// - [`Error::Io`] if a file operation fails.
     pub fn open(self) -> Result<Log> {
-        let node = Node::open(self.into_options())?;
-        Ok(Log { inner: Arc::new(LogInner { node, monitors: Arc::default() }) })
+        let options = self.into_options();
+        let storage = Arc::clone(&options.storage);
+        let node = Node::open(options)?;
+        Ok(Log { inner: Arc::new(LogInner { node, storage, monitors: Arc::default() }) })
+    }
+
+    /// Opens the log like [`Log::open_read_only`]. Only the storage and the clock of this builder apply.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`Log::open_read_only`].
+    pub fn open_read_only(self) -> Result<ReadOnlyLog> {
+        let NodeOptions { storage, directory, clock, .. } = self.into_options();
+        Ok(ReadOnlyLog::new(StoredLog::open(storage, &directory)?, clock))
     }
 
     fn into_options(self) -> NodeOptions {
@@ -1280,5 +1296,56 @@ impl Log {
     #[doc(alias = "unregisterBroker")]
     pub fn unregister_node(&self, node: NodeId) -> Result<()> {
         reassignment::execute(self.node(), Command::UnregisterNode { node })
+    }
+}
+
+/// Read-only access and backups.
+impl Log {
+    /// Opens a log for reading, without locking or changing it. This works on a read-only file system, and while
+    /// another process has the log open.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::InvalidLogDir`] if the directory contains no log, or an unfinished backup or import.
+    /// - [`Error::Io`] if it does not exist or cannot be read.
+    pub fn open_read_only(directory: impl AsRef<Path>) -> Result<ReadOnlyLog> {
+        Self::builder(directory).open_read_only()
+    }
+
+    /// Copies the log to `directory`, which may be on another file system, without pausing producers or consumers.
+    ///
+    /// The backup has the topic configs, and all records, offset commits and transactions that were acknowledged before
+    /// the call. Each transaction is restored entirely or not at all, and committed offsets are never ahead of the
+    /// records. If `directory` has an earlier backup, only the changes are copied, and they take effect atomically.
+    ///
+    /// To restore a backup, copy it and pass the copy to [`Log::open`].
+    ///
+    /// In a cluster, the backup has only this node's replicas, and is not consistent across partitions. See the
+    /// [runbook](crate::guide::runbook#backup-and-restore).
+    ///
+    /// # Errors
+    ///
+    /// After an error, `directory` holds either the earlier backup or the new one.
+    ///
+    /// - [`Error::InvalidLogDir`] if `directory` is neither empty nor a backup, or [`Error::InconsistentClusterId`] if
+    ///   it is a backup of another log.
+    /// - [`Error::PolicyViolation`] if it is inside a log, or [`Error::Locked`] if another backup is writing it.
+    /// - [`Error::Corrupt`] if a batch that has to be copied is corrupt or missing.
+    /// - [`Error::LogChanged`] if compaction, truncation or changes of topics interfered with each of many attempts.
+    /// - [`Error::Io`] if a file cannot be read or written, or [`Error::Closed`] if the log is closed.
+    pub fn backup(&self, directory: impl AsRef<Path>) -> Result<BackupReport> {
+        self.backup_with(directory, &BackupOptions::new())
+    }
+
+    /// Like [`backup`](Self::backup), with options.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`backup`](Self::backup).
+    pub fn backup_with(&self, directory: impl AsRef<Path>, options: &BackupOptions) -> Result<BackupReport> {
+        let node = self.node();
+        node.check_open()?;
+        let files = StoredLog::open(Arc::clone(&self.inner.storage), node.directory())?;
+        backup(&files, Some(node), directory.as_ref(), options, node.clock().wall())
     }
 }

@@ -23,7 +23,7 @@ pub(super) struct BatchFile {
 
 impl BatchFile {
     pub(super) fn open(storage: &dyn Storage, path: &Path) -> Result<Self> {
-        let file = storage.open(path, 0).map_err(|error| Error::io("open", path, error))?;
+        let file = storage.open_read_only(path).map_err(|error| Error::io("open", path, error))?;
         let len = file.len().map_err(|error| Error::io("read", path, error))?;
         Ok(Self { path: path.to_owned(), file, position: 0, len })
     }

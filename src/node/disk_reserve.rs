@@ -217,6 +217,10 @@ impl Storage for ReservingStorage {
         Ok(self.wrap(path, self.inner.open(path, capacity)?))
     }
 
+    fn open_read_only(&self, path: &Path) -> io::Result<Arc<dyn StorageFile>> {
+        self.inner.open_read_only(path)
+    }
+
     fn create(&self, path: &Path, capacity: u64) -> io::Result<Arc<dyn StorageFile>> {
         Ok(self.wrap(path, self.reserve.run(self.entry_priority(path), || self.inner.create(path, capacity))?))
     }

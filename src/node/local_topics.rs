@@ -184,7 +184,7 @@ impl Route {
 pub(crate) type Topics = BTreeMap<Arc<str>, Arc<Topic>>;
 
 /// Maps topic ids to names.
-pub(crate) struct TopicNames<'t>(BTreeMap<TopicId, &'t str>);
+pub(crate) struct TopicNames<'t>(pub(crate) BTreeMap<TopicId, &'t str>);
 
 impl<'t> TopicNames<'t> {
     pub(crate) fn new(topics: &'t Topics) -> Self {

@@ -19,6 +19,7 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use super::backup_dir;
 use crate::config::MAX_PARTITIONS;
 use crate::error::{Error, LogDirProblem, Result};
 use crate::storage::checkpoint::properties::{self, MetaProperties};
@@ -63,8 +64,12 @@ impl LogDir {
     /// Creates the directory if necessary, validates its contents and cluster id, and locks it.
     pub(super) fn open(storage: Arc<dyn Storage>, directory: &Path, cluster_id: Option<&str>) -> Result<Self> {
         let parent_lock = lock_parent_log(&*storage, directory)?;
-        let entries = list_or_create(&*storage, directory)?;
+        let mut entries = list_or_create(&*storage, directory)?;
         check_no_import_needed(directory, &entries)?;
+        if backup_dir::is_backup(&entries) {
+            backup_dir::restore(&storage, directory)?;
+            entries = list(&*storage, directory)?;
+        }
         reject_partition_dir(directory, &entries)?;
         check_directories(directory, &entries)?;
         let [has_metadata_log, is_in_cluster] =
@@ -341,7 +346,7 @@ fn lock_parent_log(storage: &dyn Storage, directory: &Path) -> Result<Option<Box
     lock.map(|lock| acquire_lock(storage, &lock, LockMode::Shared)).transpose()
 }
 
-fn reject_partition_dir(directory: &Path, entries: &[DirEntry]) -> Result<()> {
+pub(super) fn reject_partition_dir(directory: &Path, entries: &[DirEntry]) -> Result<()> {
     let belongs_to_partition =
         |entry: &DirEntry| !entry.is_directory && is_partition_file(&entry.name) && entry.name != LOCK_FILE_NAME;
     if entries.iter().any(belongs_to_partition) {
@@ -383,7 +388,7 @@ fn check_directories(directory: &Path, entries: &[DirEntry]) -> Result<()> {
 
 /// Parses the name of a partition directory. Returns `None` for files and ignored directories. If the name is invalid,
 /// the error is the rule that it violates.
-fn parse_partition_dir(entry: &DirEntry) -> std::result::Result<Option<TopicPartition>, &'static str> {
+pub(super) fn parse_partition_dir(entry: &DirEntry) -> std::result::Result<Option<TopicPartition>, &'static str> {
     let name = entry.name.as_str();
     let has_ignored_suffix = name.contains('.') && IGNORED_SUFFIXES.iter().any(|suffix| name.ends_with(suffix));
     if !entry.is_directory || has_ignored_suffix || IGNORED_DIRS.contains(&name) {

@@ -21,17 +21,24 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::log_dir::{LogDir, METADATA_DIR};
-use super::metadata_feed::Snapshot;
+use super::metadata_feed::{MetadataFeed, Snapshot};
 use crate::clock::Clock;
 use crate::config::{Durability, PartitionConfig};
+use crate::controller::MetadataImage;
 use crate::error::{Error, Result};
-use crate::partition::{AppendTicket, LogContext, OffsetCheckpoints, Partition, ReadLimit, ReadOptions};
+use crate::partition::{
+    AppendTicket, LogContext, OffsetCheckpoints, Partition, PartitionSource, ReadLimit, ReadOptions,
+};
 use crate::quorum::record::RaftRecord;
-use crate::quorum::{EntryId, Persist, RaftLog, RaftLogLoader};
+use crate::quorum::{EntryId, HardState, Persist, RaftLog, RaftLogLoader};
+use crate::record::batches::Batches;
 use crate::record::builder::{BatchBuilder, Record};
+use crate::record::header::set_leader_epoch;
+use crate::state_machine::RaftStateMachine;
 use crate::state_machine::field_reader::FieldReader;
-use crate::storage::checkpoint::{read_framed, write_framed};
-use crate::types::{LeaderEpoch, Offset, TopicId};
+use crate::storage::checkpoint::{framed, partition_metadata, read_framed, write_framed};
+use crate::sync;
+use crate::types::{LeaderEpoch, Offset, Timestamp, TopicId};
 
 const SNAPSHOT_FILE: &str = "catalogue.taffrail";
 const RECEIVED_SNAPSHOT_FILE: &str = "received.taffrail";
@@ -218,16 +225,67 @@ impl MetadataLog {
     }
 
     fn write_snapshot_file(&self, name: &str, last_included: EntryId, snapshot: &[u8]) -> Result<()> {
-        let mut content = Vec::with_capacity(12 + snapshot.len());
-        content.extend_from_slice(&last_included.index.to_i64().to_be_bytes());
-        content.extend_from_slice(&last_included.epoch.0.to_be_bytes());
-        content.extend_from_slice(snapshot);
+        let content = encode_snapshot(last_included, snapshot);
         write_framed(&*self.storage, &self.path.join(name), SNAPSHOT_VERSION, &content)
     }
 
     pub(super) fn corruption_error(&self, offset: Offset, reason: impl Into<String>) -> Error {
         Error::CorruptMetadataLog { path: self.path.clone(), offset, reason: reason.into() }
     }
+}
+
+/// Replays a metadata log that another process may be writing, including any entries that are not committed yet.
+pub(super) fn read_image(source: &PartitionSource) -> Result<sync::Arc<MetadataImage>> {
+    let path = source.directory();
+    let corrupt = |offset, reason| Error::CorruptMetadataLog { path: path.clone(), offset, reason };
+    let raft_log = source.with_files(|files| {
+        let mut replay = RaftLogLoader::default();
+        let end = files.scan(files.log_start, &mut None, &mut |_, bytes| {
+            let batches = Batches::parse(Bytes::copy_from_slice(bytes), SEGMENT_BYTES as usize)?;
+            for record in batches.iter().flat_map(|batch| batch.records()) {
+                let result = replay.replay_record(record.value().unwrap_or_default());
+                result.map_err(|reason| corrupt(record.offset(), reason))?;
+            }
+            Ok(true)
+        })?;
+        replay.finish().map_err(|reason| corrupt(end.unwrap_or_default(), reason))
+    })?;
+    let (feed, start) = (MetadataFeed::default(), raft_log.start_index());
+    // The writer removes a received snapshot only after it has replaced the other file.
+    for name in [RECEIVED_SNAPSHOT_FILE, SNAPSHOT_FILE] {
+        if let Some(bytes) = read_framed(&*source.log.storage, &path.join(name), SNAPSHOT_VERSION, MAX_SNAPSHOT_BYTES)?
+        {
+            let (last_included, bytes) = parse_snapshot(&bytes).map_err(|reason| corrupt(start, reason))?;
+            feed.restore(last_included, MetadataImage::restore(&bytes).map_err(|reason| corrupt(start, reason))?);
+        }
+    }
+    if feed.end() < start {
+        return Err(corrupt(start, "the snapshot is missing".to_owned()));
+    }
+    feed.append(raft_log.entries()).map_err(|(index, reason)| corrupt(index, reason))?;
+    Ok(feed.image())
+}
+
+/// Returns the names and contents of the files of a new metadata log that holds only a snapshot of `image`.
+pub(super) fn files_for_image(image: &MetadataImage) -> Result<[(&'static str, Vec<u8>); 3]> {
+    let last_included = EntryId { index: Offset::ZERO, epoch: LeaderEpoch(1) };
+    let hard_state = HardState { epoch: last_included.epoch, vote: None, quorum_id: None };
+    let mut builder = BatchBuilder::new();
+    builder.default_timestamp(Timestamp(0));
+    for record in [RaftRecord::HardState(hard_state), RaftRecord::Snapshot(last_included, None)] {
+        builder.push(&Record::new(&record.encode()))?;
+    }
+    let mut batch = builder.encode()?.to_vec();
+    set_leader_epoch(&mut batch, LeaderEpoch(0));
+    Ok([
+        ("00000000000000000000.log", batch),
+        (SNAPSHOT_FILE, framed::frame(SNAPSHOT_VERSION, &encode_snapshot(last_included, &image.snapshot()))),
+        (partition_metadata::NAME, partition_metadata::render(&METADATA_TOPIC_ID.0).into_bytes()),
+    ])
+}
+
+fn encode_snapshot(last_included: EntryId, snapshot: &[u8]) -> Vec<u8> {
+    [&last_included.index.to_i64().to_be_bytes()[..], &last_included.epoch.0.to_be_bytes(), snapshot].concat()
 }
 
 fn parse_snapshot(bytes: &Bytes) -> std::result::Result<Snapshot, String> {

@@ -58,6 +58,8 @@
 
 mod admin;
 mod apis;
+mod backup;
+mod backup_dir;
 mod batch_file;
 mod cluster;
 mod completion;
@@ -99,6 +101,7 @@ mod shard_driver;
 mod shard_loader;
 mod standalone_controller;
 mod startup;
+mod stored_log;
 mod topic_import;
 mod txn_coordinator;
 mod txn_marker;
@@ -135,6 +138,10 @@ use crate::sync::Mutex;
 use crate::trace;
 use crate::types::{Acks, TopicPartition};
 
+pub(crate) use backup::backup;
+pub use backup::{BackupOptions, BackupProgress, BackupReport};
+pub use backup_dir::BackupInfo;
+pub(crate) use backup_dir::backup_info;
 pub(crate) use cluster::{ClusterMember, MemberOptions, QuorumProtocol};
 pub(crate) use conversion::convert_to_cluster;
 pub(crate) use disk_reserve::DEFAULT_RESERVE_BYTES;
@@ -154,6 +161,8 @@ pub(crate) use retention::HeldGroupOffsets;
 pub(crate) use retention_loss::{RetentionLoss, RetentionLossQueue};
 pub(crate) use scheduler::{COMPLETION_POLL_INTERVAL, NodeListenerGuard, ScheduledTask, Scheduler};
 pub(crate) use startup::{NodeOptions, format_voter};
+pub(crate) use stored_log::StoredLog;
+pub use stored_log::StoredTopic;
 pub(crate) use txn_coordinator::TransactionClient;
 
 /// The components shared by a log and all its clients.

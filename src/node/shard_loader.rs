@@ -8,6 +8,7 @@
 //! marker can still commit the records.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 
 use crate::error::{Error, Result};
 use crate::partition::{Partition, ReadLimit, ReadOptions};
@@ -17,6 +18,7 @@ use crate::state_machine::{CoordinatorShard, EventContext, ProducerIdentity};
 use crate::types::{Offset, ProducerEpoch, ProducerId};
 
 /// The result of replaying a coordinator's partition.
+#[derive(Debug)]
 pub(super) struct LoadedShard<M> {
     pub(super) shard: M,
     pub(super) end_offset: Offset,
@@ -27,8 +29,7 @@ pub(super) struct LoadedShard<M> {
 }
 
 pub(super) fn load_shard<M: CoordinatorShard + Default>(partition: &Partition) -> Result<LoadedShard<M>> {
-    let (shard, load_errors, open_transactions) = (M::default(), Vec::new(), BTreeMap::new());
-    let mut loaded = LoadedShard { shard, end_offset: partition.log_end_offset(), load_errors, open_transactions };
+    let mut loaded = LoadedShard::<M>::new(partition.log_end_offset());
     let options = ReadOptions::new().up_to(ReadLimit::LogEnd);
     let mut offset = partition.log_start_offset();
     while offset < loaded.end_offset {
@@ -36,7 +37,7 @@ pub(super) fn load_shard<M: CoordinatorShard + Default>(partition: &Partition) -
             Ok(fetched) if fetched.next_offset() <= offset => break,
             Ok(fetched) => {
                 for batch in fetched.non_aborted_batches() {
-                    loaded.replay_batch(partition, &batch)?;
+                    loaded.replay_batch(partition.path(), &batch)?;
                 }
                 offset = fetched.next_offset();
             }
@@ -59,8 +60,12 @@ pub(super) fn load_shard<M: CoordinatorShard + Default>(partition: &Partition) -
     Ok(loaded)
 }
 
-impl<M: CoordinatorShard> LoadedShard<M> {
-    fn replay_batch(&mut self, partition: &Partition, batch: &Batch<'_>) -> Result<()> {
+impl<M: CoordinatorShard + Default> LoadedShard<M> {
+    pub(super) fn new(end_offset: Offset) -> Self {
+        Self { shard: M::default(), end_offset, load_errors: Vec::new(), open_transactions: BTreeMap::new() }
+    }
+
+    pub(super) fn replay_batch(&mut self, directory: &Path, batch: &Batch<'_>) -> Result<()> {
         let header = batch.header();
         let identity = header.producer_id().zip(header.producer_epoch());
         let identity = identity.map(|(id, epoch)| ProducerIdentity { id, epoch });
@@ -81,7 +86,7 @@ impl<M: CoordinatorShard> LoadedShard<M> {
                 Ok(Some(event)) => self.shard.apply(context, &event),
                 Ok(None) => {}
                 Err(reason) => {
-                    let (path, offset) = (partition.path().to_owned(), record.offset());
+                    let (path, offset) = (directory.to_owned(), record.offset());
                     let error = Error::CorruptCoordinatorState { path, offset, reason };
                     if !M::SKIPS_CORRUPT_RECORDS {
                         return Err(error);

@@ -15,12 +15,13 @@
 
 use std::collections::BTreeSet;
 use std::ops::Range;
+use std::path::Path;
 
 use super::partition_dir::{FLAGS_FILE, PartitionDir, file_base_offset, is_leftover, parse_base_offset};
 use super::snapshot_files::SnapshotFiles;
 use crate::error::{Error, Result};
 use crate::record::header::{BatchHeader, HEADER_BYTES};
-use crate::storage::DirEntry;
+use crate::storage::{DirEntry, Storage};
 use crate::types::Offset;
 
 /// The files that remain after the cleanup.
@@ -111,7 +112,7 @@ fn complete_interrupted_swap(
     let log_bases: Vec<Offset> = swaps.iter().filter_map(|(name, _)| parse_base_offset(name, ".log.swap")).collect();
     let mut range: Option<Range<Offset>> = None;
     for base in &log_bases {
-        let next = read_next_offset(dir, &format!("{:020}.log.swap", base.0), *base)?;
+        let next = read_next_offset(&*dir.storage, &dir.join(&format!("{:020}.log.swap", base.0)), *base)?;
         let covered = range.unwrap_or(*base..next);
         range = Some(covered.start.min(*base)..covered.end.max(next));
     }
@@ -149,15 +150,14 @@ fn remove_swap_suffix(dir: &PartitionDir, name: &str) -> Result<()> {
 }
 
 /// Returns the offset after the last batch in a `.log.swap` file.
-fn read_next_offset(dir: &PartitionDir, name: &str, base: Offset) -> Result<Offset> {
-    let path = dir.join(name);
-    let file = dir.storage.open(&path, 0).map_err(|error| Error::io("open", &path, error))?;
-    let len = file.len().map_err(|error| Error::io("read", &path, error))?;
+pub(super) fn read_next_offset(storage: &dyn Storage, path: &Path, base: Offset) -> Result<Offset> {
+    let file = storage.open_read_only(path).map_err(|error| Error::io("open", path, error))?;
+    let len = file.len().map_err(|error| Error::io("read", path, error))?;
     let mut next = base;
     let mut position = 0;
     while position < len {
         let bytes =
-            file.read(position..position + HEADER_BYTES as u64).map_err(|error| Error::io("read", &path, error))?;
+            file.read(position..position + HEADER_BYTES as u64).map_err(|error| Error::io("read", path, error))?;
         let Ok(header) = BatchHeader::parse(&bytes) else { break };
         next = header.next_offset();
         position += header.size();

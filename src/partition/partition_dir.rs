@@ -75,7 +75,7 @@ use crate::sync::atomic::{AtomicBool, Ordering};
 use crate::trace;
 use crate::types::{LeaderEpoch, Offset, TopicId, TopicPartition};
 
-const EPOCH_CHECKPOINT_FILE: &str = "leader-epoch-checkpoint";
+pub(super) const EPOCH_CHECKPOINT_FILE: &str = "leader-epoch-checkpoint";
 pub(super) const FLAGS_FILE: &str = "history.taffrail";
 pub(crate) const SYNC_FAILED_FILE: &str = "sync-failed.taffrail";
 /// Exists in an export directory until all other files are durable.
@@ -105,6 +105,16 @@ impl PartitionFlags {
 }
 
 impl PartitionFlags {
+    /// Reads the file in a partition directory, or returns `None` if it is missing.
+    pub(super) fn read(storage: &dyn Storage, directory: &Path) -> Result<Option<Self>> {
+        let bytes = framed::read_correcting(storage, &directory.join(FLAGS_FILE), FLAGS_VERSION, MAX_FLAGS_BYTES)?;
+        Ok(bytes.map(|bytes| Self::parse(&bytes)))
+    }
+
+    pub(super) fn to_file(self) -> Vec<u8> {
+        framed::frame(FLAGS_VERSION, &self.to_bytes())
+    }
+
     fn parse(bytes: &[u8]) -> Self {
         let Some((flags, rest)) = bytes.split_first() else { return Self::UNKNOWN };
         let highest_epoch = rest.first_chunk().and_then(|bytes| LeaderEpoch::from_i32(i32::from_be_bytes(*bytes)));
@@ -547,12 +557,11 @@ impl PartitionDir {
 
     /// Reads the flags file, or returns `None` if it is missing.
     pub(super) fn read_flags(&self) -> Result<Option<PartitionFlags>> {
-        let bytes = framed::read_correcting(&*self.storage, &self.join(FLAGS_FILE), FLAGS_VERSION, MAX_FLAGS_BYTES)?;
-        Ok(bytes.map(|bytes| PartitionFlags::parse(&bytes)))
+        PartitionFlags::read(&*self.storage, &self.path)
     }
 
     pub(super) fn write_flags(&self, flags: PartitionFlags) -> Result<()> {
-        self.write_file(FLAGS_FILE, &framed::frame(FLAGS_VERSION, &flags.to_bytes()))
+        self.write_file(FLAGS_FILE, &flags.to_file())
     }
 
     pub(super) fn read_topic_id(&self) -> Result<Option<[u8; 16]>> {

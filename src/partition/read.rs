@@ -11,7 +11,7 @@ use super::Partition;
 use super::health::Status;
 use super::published::{LogOffsets, LogSegments, ReadLimit};
 use super::raw_fetch::{AbortedRange, RawFetch};
-use crate::epochs::end_offset_for;
+use crate::epochs::divergent_offset;
 use crate::error::{Error, Result};
 use crate::record::batches::{Batch, BatchIter, Batches};
 use crate::record::control::ControlRecord;
@@ -37,10 +37,10 @@ use crate::types::{IsolationLevel, LeaderEpoch, Offset, ProducerId, Timestamp, T
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[must_use]
 pub struct ReadOptions {
-    max_bytes: usize,
-    isolation_level: IsolationLevel,
-    up_to: ReadLimit,
-    max_wait: Duration,
+    pub(super) max_bytes: usize,
+    pub(super) isolation_level: IsolationLevel,
+    pub(super) up_to: ReadLimit,
+    pub(super) max_wait: Duration,
 }
 
 impl Default for ReadOptions {
@@ -87,7 +87,7 @@ impl ReadOptions {
         self
     }
 
-    fn max_offset(&self, offsets: LogOffsets) -> Offset {
+    pub(super) fn max_offset(&self, offsets: LogOffsets) -> Offset {
         match (self.up_to, self.isolation_level) {
             (ReadLimit::LogEnd, _) => offsets.log_end,
             (ReadLimit::HighWatermark, IsolationLevel::ReadCommitted) => offsets.last_stable,
@@ -539,11 +539,7 @@ pub(super) fn find_truncation(
     position: Offset,
     epoch: Option<LeaderEpoch>,
 ) -> Option<(LeaderEpoch, Offset)> {
-    let epoch = epoch.filter(|_| !view.epochs.is_empty())?;
-    match end_offset_for(&view.epochs, epoch, offsets.log_end) {
-        Some((found_epoch, end)) if found_epoch == epoch && end >= position => None,
-        epoch_end => Some((epoch, epoch_end.map_or(offsets.log_end, |(_, end)| end).min(position))),
-    }
+    epoch.zip(divergent_offset(&view.epochs, offsets.log_end, position, epoch?))
 }
 
 fn check_range(partition: &TopicPartition, view: &LogSegments, offsets: LogOffsets, offset: Offset) -> Result<()> {

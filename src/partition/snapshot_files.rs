@@ -31,7 +31,7 @@ use crate::trace;
 use crate::types::{Offset, ProducerId};
 
 /// Enough for about 46 million producers.
-const MAX_SNAPSHOT_BYTES: u64 = i32::MAX.unsigned_abs() as u64;
+pub(super) const MAX_SNAPSHOT_BYTES: u64 = i32::MAX.unsigned_abs() as u64;
 
 /// The offsets of the snapshot files on disk.
 #[derive(Debug, Default)]

@@ -128,6 +128,10 @@ variants! {
         NothingToImport,
         InvalidImportTarget,
         ChangedDuringImport,
+        NotALog,
+        NotABackup,
+        UnfinishedBackup,
+        PendingBackup,
     }
 }
 

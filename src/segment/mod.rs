@@ -44,6 +44,7 @@ mod reader;
 mod recovery;
 mod roll;
 mod scan;
+mod scanner;
 mod sparse_index;
 #[cfg(all(test, not(loom)))]
 mod tests;
@@ -62,6 +63,7 @@ pub use offset_index::{IndexEntry, OffsetIndex};
 pub use reader::SegmentReader;
 pub(crate) use recovery::{InvalidTail, RecoveryChecks, RecoveryMode, RecoveryOptions, SegmentRecovery};
 pub(crate) use roll::RollParams;
+pub(crate) use scanner::SegmentScanner;
 pub use time_index::{TimeIndex, TimeIndexEntry};
 pub use txn_index::{AbortedTransaction, TxnIndex};
 pub use writer::Segment;

@@ -87,6 +87,18 @@ pub trait Storage: Send + Sync + fmt::Debug + 'static {
     /// Returns [`io::ErrorKind::NotFound`] if the file does not exist.
     fn open(&self, path: &Path, capacity: u64) -> io::Result<Arc<dyn StorageFile>>;
 
+    /// Opens an existing file only for reading, while another handle or process may be changing it.
+    ///
+    /// Reads must stay safe if the file is truncated, so they must not use a memory map. The default calls
+    /// [`open`](Self::open). A storage that wraps [`FileStorage`] must forward this method.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`io::ErrorKind::NotFound`] if the file does not exist.
+    fn open_read_only(&self, path: &Path) -> io::Result<Arc<dyn StorageFile>> {
+        self.open(path, 0)
+    }
+
     /// Creates and opens an empty file. See [`open`](Self::open) for `capacity`.
     ///
     /// # Errors

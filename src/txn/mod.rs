@@ -46,9 +46,9 @@ use crate::state_machine::{
 use crate::types::{ProducerId, TopicPartition};
 
 pub(crate) use decide::{validate_id, validate_timeout};
-pub(crate) use state::{BumpReason, TransactionCoordinatorShard, TransactionMetadata};
 #[cfg(test)]
-use state::{PartitionsByTopic, TransactionState};
+use state::PartitionsByTopic;
+pub(crate) use state::{BumpReason, TransactionCoordinatorShard, TransactionMetadata, TransactionState};
 
 /// The internal topic that stores transaction state.
 pub(crate) const STATE_TOPIC: &str = "__transaction_state";

@@ -5,6 +5,7 @@
 mod support;
 
 mod admin;
+mod backup;
 mod cluster;
 mod compaction;
 mod consumer;
@@ -13,6 +14,7 @@ mod error_messages;
 mod kafka_compat;
 mod partition;
 mod producer;
+mod read_only;
 mod reader;
 mod record;
 mod recovery;

@@ -7,6 +7,7 @@
 mod support;
 
 mod batch_memory;
+mod beside_writer;
 mod cluster;
 mod compaction_memory;
 mod compatibility;

@@ -14,6 +14,7 @@ pub(crate) mod hooked_storage;
 pub(crate) mod kafka;
 mod network;
 pub(crate) mod oracle;
+pub(crate) mod pipeline;
 pub(crate) mod sha256;
 pub(crate) mod trees;
 pub(crate) mod wal;

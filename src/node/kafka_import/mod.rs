@@ -125,7 +125,7 @@ impl Import<'_> {
     fn copy_file(&mut self, from: &Path, to: &Path, len: u64) -> Result<()> {
         let storage = &*self.options.storage;
         let (read_error, write_error) = (|error| Error::io("read", from, error), |error| Error::io("write", to, error));
-        let original = storage.open(from, 0).map_err(read_error)?;
+        let original = storage.open_read_only(from).map_err(read_error)?;
         let copy = storage.create(to, 0).map_err(write_error)?;
         for start in (0..len.div_ceil(COPY_CHUNK_BYTES)).map(|chunk| chunk * COPY_CHUNK_BYTES) {
             let bytes = original.read(start..len.min(start + COPY_CHUNK_BYTES)).map_err(read_error)?;

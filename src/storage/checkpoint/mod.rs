@@ -106,7 +106,7 @@ fn parent_directory(path: &Path) -> &Path {
 /// Reads a small file, or returns `None` if it does not exist. A file larger than `max_bytes` is reported as corrupt.
 pub(crate) fn read_all(storage: &dyn Storage, path: &Path, max_bytes: u64) -> Result<Option<Bytes>> {
     let read_error = |error| Error::io("read", path, error);
-    let file = match storage.open(path, 0) {
+    let file = match storage.open_read_only(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         result => result.map_err(|error| Error::io("open", path, error))?,
     };

@@ -145,6 +145,14 @@ impl Storage for FileStorage {
         Ok(self.new_handle(&path, capacity, opened))
     }
 
+    fn open_read_only(&self, path: &Path) -> io::Result<Arc<dyn StorageFile>> {
+        self.pool.evict_if_full();
+        let path = self.base_dir.resolve(path);
+        let file = retry_with_eviction(&self.pool, || fs::File::open(&path))?;
+        let opened = OpenedFile { metadata: file.metadata()?, file, is_writable: false };
+        Ok(FileHandle::new(&self.pool, &self.base_dir, &path, opened, 0, /* use_mmap */ false))
+    }
+
     fn create(&self, path: &Path, capacity: u64) -> io::Result<Arc<dyn StorageFile>> {
         self.pool.evict_if_full();
         let path = self.base_dir.resolve(path);

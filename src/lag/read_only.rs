@@ -1,0 +1,74 @@
+//! Computes lag from the files of a log. Each query is also a sample for the rates.
+
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+use std::time::Duration;
+
+use super::GroupLag;
+use super::compute::{LagInputs, RetentionLimits, aggregate_group_lag, compute_partition_lag, resume_offset};
+use super::sampler::RateSampler;
+use crate::clock::ClockReading;
+use crate::error::Result;
+use crate::node::{StoredLog, StoredTopic};
+use crate::partition::{AppendTotals, ReadOnlyPartition};
+use crate::types::{LeaderEpoch, Offset, TopicId, TopicPartition};
+
+const RATE_WINDOW: Duration = Duration::from_secs(60);
+
+/// A group's progress in one partition.
+pub(crate) struct StoredProgress {
+    pub(crate) partition: TopicPartition,
+    pub(crate) committed: Option<Offset>,
+    pub(crate) leader_epoch: Option<LeaderEpoch>,
+    /// The lowest offset that a retention hold covers, if the topic has a hold.
+    pub(crate) held_from: Option<Offset>,
+}
+
+/// The state that a read-only log keeps between lag queries.
+#[derive(Debug)]
+pub(crate) struct StoredLag {
+    sampler: RateSampler,
+    partitions: BTreeMap<(TopicPartition, TopicId), ReadOnlyPartition>,
+}
+
+impl StoredLag {
+    pub(crate) fn new() -> Self {
+        Self { sampler: RateSampler::new(RATE_WINDOW), partitions: BTreeMap::new() }
+    }
+
+    /// Returns the lag in those partitions of `progress` that the directory has.
+    pub(crate) fn group_lag(
+        &mut self,
+        log: &StoredLog,
+        topics: &BTreeMap<String, StoredTopic>,
+        group: &str,
+        progress: Vec<StoredProgress>,
+        now: ClockReading,
+    ) -> Result<GroupLag> {
+        let find_topic = |name: &TopicPartition| {
+            topics.get(&name.topic).filter(|topic| topic.partitions.binary_search(&name.partition).is_ok())
+        };
+        self.partitions.retain(|(name, id), _| find_topic(name).is_some_and(|topic| topic.id == *id));
+        self.sampler.prune(now.monotonic);
+        let mut lags = Vec::new();
+        for StoredProgress { partition, committed, leader_epoch, held_from } in progress {
+            let Some(topic) = find_topic(&partition) else { continue };
+            let reader = match self.partitions.entry((partition.clone(), topic.id)) {
+                Entry::Occupied(entry) => entry.into_mut(),
+                Entry::Vacant(entry) => entry.insert(log.partition(topic, partition.partition)?),
+            };
+            let (location, next_timestamp) = reader.locate(committed.unwrap_or_default(), leader_epoch)?;
+            let totals = AppendTotals { records: location.log_end_offset.0, bytes: reader.appended_bytes() };
+            self.sampler.record_produced(now.monotonic, &partition, totals);
+            if let Some(committed) = committed {
+                self.sampler.record_consumed(now.monotonic, group, &partition, committed, location.lag_bytes, totals);
+            }
+            let is_held = held_from.is_some_and(|offset| offset <= resume_offset(committed, &location));
+            let limits = RetentionLimits::new(&topic.config, group, is_held);
+            let throughput = self.sampler.throughput(group, &partition, now.monotonic);
+            let inputs = LagInputs { partition, committed, location, next_timestamp, limits };
+            lags.push(compute_partition_lag(&inputs, throughput, now.wall).0);
+        }
+        Ok(aggregate_group_lag(group, lags))
+    }
+}

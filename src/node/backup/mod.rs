@@ -1,0 +1,215 @@
+//! Copies a log without pausing its writer, which may be another process.
+//!
+//! The partitions are copied one after another, so their ends belong to different times. A backup therefore
+//! synchronizes all partitions, and then makes three more passes that only append:
+//!
+//! ```text
+//!  ───────────────┼──────────────┼───────╥──────┼──────────────┤
+//!            synchronized      pass 1   cut   pass 2         pass 3
+//! ```
+//!
+//! A batch depends only on batches that were written before it, so each pass contains all dependencies of the previous
+//! one. A cut between passes 1 and 2 can therefore be checked using only the batches of the three passes. A consistent
+//! cut exists, because the log itself was in such a state between those passes.
+//!
+//! The batches of the three passes are copied before compaction changes them. No record is therefore removed in favour
+//! of one after the cut. If compaction or a change of topics interferes, the backup synchronizes and tries again.
+//!
+//! The replicas on a node of a cluster lag independently, so each one simply ends at its high watermark.
+
+mod cut;
+mod options;
+mod partition_copy;
+mod staging;
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+
+use super::Node;
+use super::backup_dir::{BackupDir, BackupFile, FileList};
+use super::log_dir::{METADATA_DIR, NODE_STATE_FILE};
+use super::metadata_log::files_for_image;
+use super::stored_log::StoredLog;
+use crate::controller::{MetadataImage, TopicImage};
+use crate::error::{Error, Result};
+use crate::partition::{CheckpointKind, PartitionSource, Visibility};
+use crate::storage::checkpoint::{OffsetCheckpoint, line_checksum};
+use crate::storage::directory::parent_of;
+use crate::types::{Offset, Timestamp, TopicPartition};
+use crate::{sync, trace};
+use cut::{Cut, Window, find_cut};
+use partition_copy::PartitionCopy;
+use staging::Staging;
+
+pub use options::{BackupOptions, BackupProgress, BackupReport};
+
+const MAX_ATTEMPTS: usize = 100;
+/// Limits the memory for choosing a cut to about 200 MiB.
+const MAX_DEPENDENCIES: usize = 1 << 20;
+
+/// Backs up `log` to `target`. `node` is the writer, if it is in this process.
+pub(crate) fn backup(
+    log: &StoredLog,
+    node: Option<&Node>,
+    target: &Path,
+    options: &BackupOptions,
+    now: Timestamp,
+) -> Result<BackupReport> {
+    let storage = &log.source.storage;
+    let is_log = |path: &Path| {
+        storage.list(&path.join(METADATA_DIR)).is_ok() || storage.modified(&path.join(NODE_STATE_FILE)).is_ok()
+    };
+    // An ancestor before a `..` does not contain the target.
+    let mut ancestors = target.ancestors().take_while(|path| path.file_name().is_some()).filter_map(parent_of);
+    if target == log.source.directory || ancestors.any(is_log) {
+        return Err(Error::PolicyViolation("a backup cannot be stored inside a log directory; choose another path"));
+    }
+    let cluster_id = current_image(log, node)?.cluster_id().map(str::to_owned).ok_or(Error::PolicyViolation(
+        "the topic configs are not available; back up a voter, or call `Log::backup` on a node that has joined its cluster",
+    ))?;
+    let (dir, previous_files) = BackupDir::begin(storage, target, &cluster_id)?;
+    let mut previous: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    for file in previous_files {
+        previous.entry(file.directory.clone()).or_default().push(file);
+    }
+    let mut backup = Backup { log, node, previous, staging: Staging::new(&dir, options), copies: BTreeMap::new() };
+    let result = backup
+        .run()
+        .and_then(|(files, report)| dir.commit(&FileList { cluster_id, created: now, files }).map(|()| report));
+    match &result {
+        Ok(report) => trace::info(target, || format!("completed a backup of {} bytes", report.size_bytes)),
+        Err(error) => {
+            trace::warn(target, || format!("the backup failed: {error}"));
+            // Free the space of the staged files. If that fails too, the next backup or open does it.
+            drop(dir.recover());
+        }
+    }
+    result
+}
+
+fn current_image(log: &StoredLog, node: Option<&Node>) -> Result<sync::Arc<MetadataImage>> {
+    match node {
+        Some(node) if log.is_cluster_node => Ok(node.metadata().image()),
+        _ => log.image(),
+    }
+}
+
+fn all_partitions(image: &MetadataImage) -> impl Iterator<Item = (&TopicImage, TopicPartition)> {
+    image.topics().flat_map(|topic| {
+        (0..topic.config.partitions)
+            .map(move |partition| (topic, TopicPartition { topic: topic.name.clone(), partition }))
+    })
+}
+
+/// A backup in progress.
+struct Backup<'a> {
+    log: &'a StoredLog,
+    node: Option<&'a Node>,
+    /// The files of the previous backup, by directory.
+    previous: BTreeMap<String, Vec<BackupFile>>,
+    staging: Staging<'a>,
+    copies: BTreeMap<TopicPartition, PartitionCopy>,
+}
+
+impl Backup<'_> {
+    fn run(&mut self) -> Result<(Vec<BackupFile>, BackupReport)> {
+        let mut image = current_image(self.log, self.node)?;
+        let mut last_offset = Offset::ZERO;
+        for _ in 0..MAX_ATTEMPTS {
+            let result = self.copy_partitions(&image);
+            // The metadata is read last, so that it covers every producer id in the copies.
+            let earlier = std::mem::replace(&mut image, current_image(self.log, self.node)?);
+            let layout = |topic: &TopicImage| (topic.id, topic.config.partitions);
+            match result {
+                _ if earlier.topics().map(layout).ne(image.topics().map(layout)) => {}
+                Ok(Some(cut)) => return self.list_files(&image, &cut),
+                Ok(None) => {}
+                Err(Error::LogChanged { offset }) => last_offset = offset,
+                Err(error) => return Err(error),
+            }
+        }
+        Err(Error::LogChanged { offset: last_offset })
+    }
+
+    /// Makes one attempt. Returns `None` if it found no consistent cut.
+    fn copy_partitions(&mut self, image: &MetadataImage) -> Result<Option<Cut>> {
+        self.select_partitions(image)?;
+        let (count, mut budget) = (self.copies.len(), MAX_DEPENDENCIES);
+        // The first round can take hours. The second one catches up, which keeps the three passes short.
+        for _ in 0..2 {
+            for (done, copy) in (1..).zip(self.copies.values_mut()) {
+                copy.synchronize(&mut self.staging)?;
+                self.staging.report(done, count);
+            }
+        }
+        if self.log.is_cluster_node {
+            return Ok(Some(self.copies.iter().map(|(name, copy)| (name.clone(), copy.end())).collect()));
+        }
+        let mut windows: BTreeMap<_, _> = self.copies.keys().map(|name| (name.clone(), Window::default())).collect();
+        for pass in 0..3 {
+            for (copy, window) in self.copies.values_mut().zip(windows.values_mut()) {
+                copy.extend(window, &mut budget, &mut self.staging)?;
+                window.ends[pass] = copy.end();
+            }
+        }
+        Ok(find_cut(&windows))
+    }
+
+    /// Keeps or creates a copy for each partition of `image` that belongs in the backup.
+    fn select_partitions(&mut self, image: &MetadataImage) -> Result<()> {
+        let mut earlier = std::mem::take(&mut self.copies);
+        for (topic, name) in all_partitions(image) {
+            let topic_id = self.log.source.topic_id(&name)?;
+            let visibility = if !self.log.is_cluster_node {
+                Visibility::Written
+            } else if topic_id == Some(topic.id) {
+                let local = self.node.and_then(|node| node.local_topics().get_by_id(topic.id).ok());
+                let high_watermark =
+                    local.and_then(|topic| Some(topic.partition(name.partition).ok()?.high_watermark()));
+                Visibility::Replicated(high_watermark.unwrap_or_default())
+            } else {
+                continue;
+            };
+            let topic_id = topic_id.map(|_| topic.id);
+            let source =
+                PartitionSource { log: Arc::clone(&self.log.source), name: name.clone(), topic_id, visibility };
+            let copy = earlier.remove(&name).filter(|copy| copy.topic_id == topic.id).unwrap_or_else(|| {
+                let previous = self.previous.remove(&name.to_string()).unwrap_or_default();
+                PartitionCopy::new(source, topic, &previous, &mut self.staging)
+            });
+            self.copies.insert(name, copy);
+        }
+        Ok(())
+    }
+
+    /// Stages the metadata, and returns all files of the backup.
+    fn list_files(&mut self, image: &MetadataImage, cut: &Cut) -> Result<(Vec<BackupFile>, BackupReport)> {
+        let (mut files, mut start_offsets, mut end_offsets) = (Vec::new(), BTreeMap::new(), BTreeMap::new());
+        for (copy, (name, end)) in self.copies.values().zip(cut) {
+            files.extend(copy.files(*end, &mut self.staging)?);
+            start_offsets.insert(name.clone(), copy.log_start.min(end.offset));
+            end_offsets.insert(name.clone(), end.offset);
+        }
+        for (name, bytes) in files_for_image(&image.to_standalone())? {
+            files.push(self.staging.add_file(METADATA_DIR, name, &bytes)?);
+        }
+        for (kind, offsets) in
+            [(CheckpointKind::LogStart, &start_offsets), (CheckpointKind::RecoveryPoint, &end_offsets)]
+        {
+            let bytes = line_checksum::add(&OffsetCheckpoint::render(offsets));
+            files.push(self.staging.add_file("", kind.file_name(), &bytes)?);
+        }
+        self.staging.flush()?;
+        let report = BackupReport {
+            end_offsets,
+            missing_partitions: all_partitions(image)
+                .map(|(_, name)| name)
+                .filter(|name| !cut.contains_key(name))
+                .collect(),
+            size_bytes: files.iter().map(|file| file.copy.len).sum(),
+            copied_bytes: self.staging.copied_bytes(),
+        };
+        Ok((files, report))
+    }
+}

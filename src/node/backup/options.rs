@@ -1,0 +1,69 @@
+//! The options, progress and result of a backup.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::Arc;
+
+use crate::types::{Offset, TopicPartition};
+
+/// Options for [`Log::backup_with`](crate::Log::backup_with).
+#[derive(Clone, Default)]
+#[must_use]
+pub struct BackupOptions {
+    pub(super) hard_links: bool,
+    pub(super) on_progress: Option<Arc<dyn Fn(BackupProgress) + Send + Sync>>,
+}
+
+impl BackupOptions {
+    /// Creates the default options.
+    pub fn new() -> Self {
+        Self::default()
+    }
+
+    /// Sets whether new sealed segments are hard-linked instead of copied. Default: `false`.
+    ///
+    /// Links take no space, but corruption of a linked segment affects both the log and the backup. A segment that
+    /// cannot be linked, for example across file systems, is copied.
+    pub const fn hard_links(mut self, enabled: bool) -> Self {
+        self.hard_links = enabled;
+        self
+    }
+
+    /// Sets a function that is called after each partition, and after about every MiB that is copied.
+    pub fn on_progress(mut self, callback: impl Fn(BackupProgress) + Send + Sync + 'static) -> Self {
+        self.on_progress = Some(Arc::new(callback));
+        self
+    }
+}
+
+impl fmt::Debug for BackupOptions {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("BackupOptions").field("hard_links", &self.hard_links).finish_non_exhaustive()
+    }
+}
+
+/// The progress of a backup, passed to [`BackupOptions::on_progress`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct BackupProgress {
+    /// The number of partitions that have been copied. The backup then adds the records that arrived in the meantime.
+    pub partitions_done: usize,
+    /// The number of partitions to copy, including those of internal topics.
+    pub partitions: usize,
+    /// The number of bytes copied so far.
+    pub copied_bytes: u64,
+}
+
+/// The result of [`Log::backup`](crate::Log::backup).
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct BackupReport {
+    /// The log end offset of each partition in the backup, including those of internal topics.
+    pub end_offsets: BTreeMap<TopicPartition, Offset>,
+    /// The partitions of a cluster that have no replica on this node. They are empty after a restore.
+    pub missing_partitions: Vec<TopicPartition>,
+    /// The size of the whole backup in bytes.
+    pub size_bytes: u64,
+    /// The number of bytes that this call copied.
+    pub copied_bytes: u64,
+}

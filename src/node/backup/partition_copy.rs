@@ -1,0 +1,191 @@
+//! Keeps the copy of one partition up to date with its source.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::Path;
+
+use super::cut::{Boundary, Dependencies, Window};
+use super::staging::Staging;
+use crate::controller::TopicImage;
+use crate::error::{Error, Result};
+use crate::node::backup_dir::{BackupDir, BackupFile, COPY_BYTES, FileCopy};
+use crate::partition::{BatchLocation, PartitionFiles, PartitionSource, Tail};
+use crate::types::{LeaderEpoch, Offset, TopicId};
+
+/// The segments of a partition in the new backup. Each one is a prefix of the source's segment with the same name.
+pub(super) struct PartitionCopy {
+    pub(super) source: PartitionSource,
+    pub(super) topic_id: TopicId,
+    pub(super) log_start: Offset,
+    /// Keyed by base offset.
+    segments: BTreeMap<Offset, FileCopy>,
+    /// Whether to compare whole segments with the previous backup, instead of only their last batches. Compaction can
+    /// change a segment without moving its last batch.
+    needs_full_comparison: bool,
+    tail: Tail,
+    epoch: Option<LeaderEpoch>,
+    metadata_files: Vec<(&'static str, Vec<u8>)>,
+}
+
+impl PartitionCopy {
+    /// `previous` lists the partition's files in the previous backup.
+    pub(super) fn new(
+        source: PartitionSource,
+        topic: &TopicImage,
+        previous: &[BackupFile],
+        staging: &mut Staging<'_>,
+    ) -> Self {
+        let segments = previous.iter().filter_map(|file| {
+            Some((Offset(file.name.strip_suffix(".log")?.parse().ok()?), staging.continue_file(file.copy)))
+        });
+        Self {
+            source,
+            topic_id: topic.id,
+            log_start: Offset::ZERO,
+            segments: segments.collect(),
+            needs_full_comparison: topic.config.partition.cleanup_policy.compacts(),
+            tail: Tail::default(),
+            epoch: None,
+            metadata_files: Vec::new(),
+        }
+    }
+
+    /// Makes the copy equal to the source, whatever has happened to the source.
+    pub(super) fn synchronize(&mut self, staging: &mut Staging<'_>) -> Result<()> {
+        self.tail = self.source.clone().with_files(|files| {
+            files.check_first_segment(files.log_start)?;
+            let tail = self.tail.advanced(files)?;
+            let count = files.segments.partition_point(|segment| segment.base_offset <= tail.high_watermark);
+            let wanted = &files.segments[..count];
+            self.segments.retain(|base, _| wanted.binary_search_by_key(base, |segment| segment.base_offset).is_ok());
+            (0..count).try_for_each(|index| self.copy_segment(files, index, tail.high_watermark, staging))?;
+            if self.segments.is_empty() {
+                self.segments.insert(files.log_start, empty_segment(files.log_start, staging));
+            }
+            (self.log_start, self.epoch) = (files.log_start, files.latest_epoch());
+            self.metadata_files = files.metadata_files(self.topic_id, self.end().offset).into();
+            Ok(tail)
+        })?;
+        self.needs_full_comparison = false;
+        Ok(())
+    }
+
+    /// Copies the batches that were appended since the last call, and adds them to `window`. Each of their dependencies
+    /// uses one unit of `budget`.
+    ///
+    /// Returns [`Error::LogChanged`] if the budget runs out, or if the batches were compacted, deleted or truncated.
+    pub(super) fn extend(&mut self, window: &mut Window, budget: &mut usize, staging: &mut Staging<'_>) -> Result<()> {
+        let changed = Error::LogChanged { offset: self.end().offset };
+        self.source.clone().with_files(|files| {
+            let (from, mut hint) = (self.end().offset, self.tail.last_batch);
+            if files.latest_epoch() != self.epoch || files.log_start > from {
+                return Err(changed.clone());
+            }
+            let log_end = files.scan(from, &mut hint, &mut |batch, bytes| {
+                let (start, header) = (self.end(), &batch.header);
+                let mut copy = match start.segment {
+                    (base, copy) if base == batch.segment => copy,
+                    _ => empty_segment(batch.segment, staging),
+                };
+                let is_complete = header.next_offset() == start.offset.plus(header.record_count().into());
+                if !is_complete || (header.base_offset(), batch.position) != (copy.end_offset, copy.len) {
+                    return Err(changed.clone());
+                }
+                let dependencies = Dependencies::of_batch(&self.source.name.topic, header, bytes)?;
+                *budget = budget.checked_sub(dependencies.count()).ok_or_else(|| changed.clone())?;
+                staging.append(&mut copy, bytes)?;
+                self.segments.insert(batch.segment, ending_with(copy, batch));
+                self.tail.push(header, bytes);
+                self.tail.last_batch = Some(*batch);
+                if dependencies.count() > 0 {
+                    window.batches.push((start, dependencies));
+                }
+                Ok(true)
+            })?;
+            self.metadata_files = files.metadata_files(self.topic_id, from).into();
+            if log_end == Some(self.end().offset) { Ok(()) } else { Err(changed.clone()) }
+        })
+    }
+
+    pub(super) fn end(&self) -> Boundary {
+        let segment = self.segments.last_key_value().map(|(base, copy)| (*base, *copy)).unwrap_or_default();
+        Boundary { offset: segment.1.end_offset, last_stable: self.tail.last_stable, segment }
+    }
+
+    /// Returns the files of the partition up to `end`.
+    pub(super) fn files(&self, end: Boundary, staging: &mut Staging<'_>) -> Result<Vec<BackupFile>> {
+        let directory = self.source.name.to_string();
+        let sealed = self.segments.range(..end.segment.0).map(|(base, copy)| (*base, *copy));
+        let to_file = |(base, copy)| Ok(BackupFile { directory: directory.clone(), name: segment_name(base), copy });
+        let metadata = self.metadata_files.iter().map(|(name, bytes)| staging.add_file(&directory, name, bytes));
+        sealed.chain([end.segment]).map(to_file).chain(metadata).collect()
+    }
+
+    /// Verifies and copies the batches of one segment that are below `limit` and not in the copy yet.
+    fn copy_segment(
+        &mut self,
+        files: &PartitionFiles,
+        index: usize,
+        limit: Offset,
+        staging: &mut Staging<'_>,
+    ) -> Result<()> {
+        let (base, path, dir) = (files.segments[index].base_offset, &files.segments[index].path, staging.dir);
+        staging.flush()?;
+        // If the comparison fails because of the source, the scan reports the error.
+        let existing =
+            self.segments.remove(&base).filter(|copy| self.is_prefix(base, copy, path, dir).unwrap_or(false));
+        let copy = self.segments.entry(base).or_insert(existing.unwrap_or_else(|| empty_segment(base, staging)));
+        let is_linked = staging.options.hard_links
+            && existing.is_none()
+            && index + 1 < files.segments.len()
+            && dir.storage.link(path, &dir.staged_path(copy.staged)).is_ok();
+        files.scan_segment(index, copy.end_offset, Some(copy.last_batch_position), &mut |batch, bytes| {
+            if batch.header.next_offset() > limit {
+                return Ok(false);
+            }
+            if batch.header.next_offset() > copy.end_offset {
+                if batch.position != copy.len {
+                    return Err(Error::LogChanged { offset: limit });
+                } else if !is_linked {
+                    staging.append(copy, bytes)?;
+                }
+                *copy = ending_with(*copy, batch);
+            }
+            Ok(true)
+        })?;
+        Ok(())
+    }
+
+    /// Returns whether the segment at `source` starts with the bytes of `copy`.
+    fn is_prefix(&self, base: Offset, copy: &FileCopy, source: &Path, dir: &BackupDir) -> io::Result<bool> {
+        let (path, file_start) = if copy.is_staged() {
+            (dir.staged_path(copy.staged), copy.reused)
+        } else {
+            (dir.path(&self.source.name.to_string(), &segment_name(base)), 0)
+        };
+        let (source, target) = (dir.storage.open_read_only(source)?, dir.storage.open_read_only(&path)?);
+        let mut position = if self.needs_full_comparison { file_start } else { copy.last_batch_position };
+        while position < copy.len {
+            let end = copy.len.min(position + COPY_BYTES);
+            let bytes = source.read(position..end)?;
+            if bytes.len() as u64 != end - position || bytes != target.read(position - file_start..end - file_start)? {
+                return Ok(false);
+            }
+            position = end;
+        }
+        Ok(true)
+    }
+}
+
+fn empty_segment(base: Offset, staging: &mut Staging<'_>) -> FileCopy {
+    staging.continue_file(FileCopy { end_offset: base, ..FileCopy::default() })
+}
+
+const fn ending_with(copy: FileCopy, batch: &BatchLocation) -> FileCopy {
+    let (len, end_offset) = (batch.position + batch.header.size(), batch.header.next_offset());
+    FileCopy { len, last_batch_position: batch.position, end_offset, ..copy }
+}
+
+fn segment_name(base: Offset) -> String {
+    format!("{:020}.log", base.0)
+}

@@ -1,0 +1,81 @@
+//! Writes the staged files of a backup, and reports progress.
+
+use std::io::IoSlice;
+
+use super::options::{BackupOptions, BackupProgress};
+use crate::error::{Error, Result};
+use crate::node::backup_dir::{BackupDir, BackupFile, COPY_BYTES, FileCopy};
+use crate::storage::checkpoint::read_all;
+
+/// Combines consecutive appends to a staged file into large writes.
+pub(super) struct Staging<'a> {
+    pub(super) dir: &'a BackupDir,
+    pub(super) options: &'a BackupOptions,
+    progress: BackupProgress,
+    file_count: u64,
+    buffer: Vec<u8>,
+    /// The number of the staged file that `buffer` belongs to, and its byte position there.
+    destination: (u64, u64),
+    /// The first failed write. It has lost the buffer, so every later flush fails too.
+    failure: Option<Error>,
+}
+
+impl<'a> Staging<'a> {
+    pub(super) fn new(dir: &'a BackupDir, options: &'a BackupOptions) -> Self {
+        let progress = BackupProgress::default();
+        Self { dir, options, progress, file_count: 0, buffer: Vec::new(), destination: (0, 0), failure: None }
+    }
+
+    pub(super) const fn copied_bytes(&self) -> u64 {
+        self.progress.copied_bytes
+    }
+
+    /// Reserves a staged file for the bytes that follow those of `existing`.
+    pub(super) const fn continue_file(&mut self, existing: FileCopy) -> FileCopy {
+        self.file_count += 1;
+        FileCopy { reused: existing.len, staged: self.file_count, ..existing }
+    }
+
+    pub(super) fn append(&mut self, copy: &mut FileCopy, bytes: &[u8]) -> Result<()> {
+        let (destination, buffered) = ((copy.staged, copy.len - copy.reused), self.buffer.len() as u64);
+        if buffered >= COPY_BYTES || destination != (self.destination.0, self.destination.1 + buffered) {
+            self.flush()?;
+            self.destination = destination;
+        }
+        self.buffer.extend_from_slice(bytes);
+        copy.len += bytes.len() as u64;
+        Ok(())
+    }
+
+    /// Stages a small file, unless the previous backup has the same content.
+    pub(super) fn add_file(&mut self, directory: &str, name: &str, bytes: &[u8]) -> Result<BackupFile> {
+        let (mut copy, len) = (self.continue_file(FileCopy::default()), bytes.len() as u64);
+        match read_all(&*self.dir.storage, &self.dir.path(directory, name), len) {
+            Ok(Some(existing)) if existing == bytes => (copy.reused, copy.len) = (len, len),
+            _ => self.append(&mut copy, bytes)?,
+        }
+        Ok(BackupFile { directory: directory.to_owned(), name: name.to_owned(), copy })
+    }
+
+    pub(super) fn flush(&mut self) -> Result<()> {
+        if self.failure.is_none() && !self.buffer.is_empty() {
+            let (number, position) = self.destination;
+            let written = self.dir.modify(&self.dir.staged_path(number), &|file| {
+                file.unshare().and_then(|()| file.write(position, &[IoSlice::new(&self.buffer)]))
+            });
+            self.failure = written.err();
+            self.progress.copied_bytes += self.buffer.len() as u64;
+            self.buffer.clear();
+            self.report(self.progress.partitions_done, self.progress.partitions);
+        }
+        self.failure.clone().map_or(Ok(()), Err)
+    }
+
+    pub(super) fn report(&mut self, partitions_done: usize, partitions: usize) {
+        let partitions_done = partitions_done.max(self.progress.partitions_done).min(partitions);
+        self.progress = BackupProgress { partitions_done, partitions, ..self.progress };
+        if let Some(callback) = &self.options.on_progress {
+            callback(self.progress);
+        }
+    }
+}

@@ -1,0 +1,201 @@
+//! One listing of a partition's files, and scans of its batches.
+
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use crate::error::{Corruption, Error, Result};
+use crate::partition::partition_dir::{EPOCH_CHECKPOINT_FILE, FLAGS_FILE, PartitionFlags};
+use crate::record::header::{BatchHeader, HEADER_BYTES};
+use crate::segment::{OffsetIndex, SegmentScanner, TimeIndex};
+use crate::storage::checkpoint::{line_checksum, partition_metadata, read_all, render_epochs};
+use crate::storage::{Storage, StorageFile};
+use crate::types::{LeaderEpoch, Offset, TopicId};
+
+/// A larger index is ignored.
+const MAX_INDEX_BYTES: u64 = 64 << 20;
+
+/// Receives a verified batch. Returns `false` to end the scan.
+type Visitor<'a> = &'a mut dyn FnMut(&BatchLocation, &[u8]) -> Result<bool>;
+
+/// A `.log` file, or a `.log.swap` file that is about to replace one.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct SegmentFile {
+    pub(crate) base_offset: Offset,
+    pub(crate) path: PathBuf,
+    /// The size in bytes, or 0 for the active segment, whose file includes preallocation.
+    pub(super) sealed_size: u64,
+}
+
+/// A batch and the place where it was found.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct BatchLocation {
+    /// The base offset of the segment.
+    pub(crate) segment: Offset,
+    pub(crate) position: u64,
+    pub(crate) header: BatchHeader,
+}
+
+/// The segments and metadata of a partition at one time.
+#[derive(Debug)]
+pub(crate) struct PartitionFiles {
+    pub(super) storage: Arc<dyn Storage>,
+    pub(super) directory: PathBuf,
+    /// In ascending order. Empty while the partition is being created.
+    pub(crate) segments: Vec<SegmentFile>,
+    pub(crate) log_start: Offset,
+    /// An invalid batch below this offset is corrupt. From this offset on, it is an unfinished write.
+    pub(super) durable_end: Offset,
+    /// The offset up to which records may be read, if the files specify one.
+    pub(crate) high_watermark: Option<Offset>,
+    /// The offset ranges of the segments that are known to be missing or too short.
+    pub(super) missing: Vec<Range<Offset>>,
+    /// The offsets of the producer snapshots, in ascending order.
+    pub(super) snapshots: Vec<Offset>,
+    pub(super) epochs: Vec<(LeaderEpoch, Offset)>,
+    pub(super) flags: PartitionFlags,
+}
+
+impl PartitionFiles {
+    pub(crate) fn latest_epoch(&self) -> Option<LeaderEpoch> {
+        self.epochs.last().map(|(epoch, _)| *epoch)
+    }
+
+    pub(super) fn active_base_offset(&self) -> Offset {
+        self.segments.last().map_or(self.log_start, |segment| segment.base_offset)
+    }
+
+    /// Returns whether only appends, rolls and retention happened between this listing and `later`.
+    pub(super) fn is_continued_by(&self, later: &Self) -> bool {
+        let deleted = later.segments.first().map_or(0, |first| self.segment_index(first.base_offset));
+        let has_same_segments = self.segments[deleted..].split_last().is_none_or(|(active, sealed)| {
+            later.segments.starts_with(sealed)
+                && later.segments.get(sealed.len()).is_some_and(|segment| segment.path == active.path)
+        });
+        has_same_segments
+            && (self.latest_epoch(), self.flags, &self.missing) == (later.latest_epoch(), later.flags, &later.missing)
+    }
+
+    /// Returns the index of the segment that contains `offset`, or 0 if it precedes all segments.
+    pub(super) fn segment_index(&self, offset: Offset) -> usize {
+        self.segments.partition_point(|segment| segment.base_offset <= offset).saturating_sub(1)
+    }
+
+    /// Returns whether a batch from an earlier scan is still in the same place.
+    pub(super) fn contains(&self, batch: &BatchLocation) -> Result<bool> {
+        let Some(segment) = self.segments.get(self.segment_index(batch.segment)) else { return Ok(false) };
+        let bytes = self.open(&segment.path)?.read(batch.position..batch.position + HEADER_BYTES as u64);
+        Ok(BatchHeader::parse(&bytes.map_err(|error| Error::io("read", &segment.path, error))?) == Ok(batch.header))
+    }
+
+    /// Fails if the log should have offsets from `from` on that precede its first segment.
+    pub(crate) fn check_first_segment(&self, from: Offset) -> Result<()> {
+        let offsets = from..self.segments.first().map_or(self.durable_end, |first| first.base_offset);
+        if offsets.is_empty() {
+            return Ok(());
+        }
+        Err(Error::Corrupt { path: self.directory.clone(), position: 0, offsets, reason: Corruption::Missing })
+    }
+
+    /// Visits the batches that end after `from`. Returns the log end offset, or `None` if `visit` ended the scan.
+    ///
+    /// `last` is set to each batch that the scan passes. Its initial value may save an index lookup.
+    pub(crate) fn scan(
+        &self,
+        from: Offset,
+        last: &mut Option<BatchLocation>,
+        visit: Visitor<'_>,
+    ) -> Result<Option<Offset>> {
+        self.check_first_segment(from)?;
+        let mut end = self.durable_end;
+        for (index, segment) in self.segments.iter().enumerate().skip(self.segment_index(from)) {
+            let hint = last.filter(|last| last.segment == segment.base_offset).map(|last| last.position);
+            let scanned = self.scan_segment(index, from, hint, &mut |batch, bytes| {
+                *last = Some(*batch);
+                if batch.header.next_offset() > from { visit(batch, bytes) } else { Ok(true) }
+            })?;
+            let Some(segment_end) = scanned else { return Ok(None) };
+            end = segment_end;
+        }
+        Ok(Some(end.max(self.log_start)))
+    }
+
+    /// Visits the batches of one segment, starting at or before `from`. `hint` is a byte position that may be close.
+    /// Returns the segment's end offset, or `None` if `visit` ended the scan.
+    pub(crate) fn scan_segment(
+        &self,
+        index: usize,
+        from: Offset,
+        hint: Option<u64>,
+        visit: Visitor<'_>,
+    ) -> Result<Option<Offset>> {
+        let SegmentFile { base_offset, ref path, .. } = self.segments[index];
+        let next_base_offset = self.segments.get(index + 1).map(|next| next.base_offset);
+        let (file, io_error) = (self.open(path)?, |error| Error::io("read", path, error));
+        let mut scanner =
+            SegmentScanner::new(&*file, base_offset, next_base_offset, !self.flags.has_gaps).map_err(io_error)?;
+        let hinted = hint.map(|hint| scanner.try_skip_to(hint, from)).transpose().map_err(io_error)?.flatten();
+        if hinted.map_or(base_offset, |header| header.next_offset()) < from
+            && let Ok(offset_index) = OffsetIndex::from_bytes(base_offset, &self.read_index(path, "index"))
+        {
+            let entry = offset_index.lookup(from);
+            scanner.try_skip_to(entry.position, entry.offset).map_err(io_error)?;
+        }
+        let required_end = next_base_offset.unwrap_or(self.durable_end);
+        loop {
+            let (position, next) = (scanner.position(), scanner.next_offset());
+            let reason = match scanner.next_batch().map_err(io_error)? {
+                Ok((header, bytes)) if visit(&BatchLocation { segment: base_offset, position, header }, bytes)? => {
+                    continue;
+                }
+                Ok(_) => return Ok(None),
+                Err(reason) => reason,
+            };
+            let is_gap = reason == Corruption::Missing
+                && self.flags.has_gaps
+                && next_base_offset.is_some()
+                && !self.missing.iter().any(|missing| missing.start < required_end && next < missing.end);
+            if next >= required_end || is_gap {
+                return Ok(Some(next.max(required_end)));
+            }
+            let resumed = scanner.skip_corruption().map_err(io_error)?;
+            let offsets = next..resumed.unwrap_or(required_end);
+            if offsets.end > from {
+                return Err(Error::Corrupt { path: path.clone(), position, offsets, reason });
+            } else if resumed.is_none() {
+                return Ok(Some(required_end));
+            }
+        }
+    }
+
+    pub(super) fn time_index(&self, segment: &SegmentFile) -> Option<TimeIndex> {
+        TimeIndex::from_bytes(segment.base_offset, &self.read_index(&segment.path, "timeindex")).ok()
+    }
+
+    /// Returns the names and contents of the metadata files for a copy of the partition that ends at `end`.
+    pub(crate) fn metadata_files(&self, topic_id: TopicId, end: Offset) -> [(&'static str, Vec<u8>); 3] {
+        let epochs = &self.epochs[..self.epochs.partition_point(|(_, start)| *start <= end)];
+        // The writer stores `has_producers` only some time after the first batch with a producer id.
+        let highest_epoch = self.flags.highest_epoch.max(self.latest_epoch());
+        let flags = PartitionFlags { has_producers: true, highest_epoch, ..self.flags };
+        [
+            (partition_metadata::NAME, partition_metadata::render(&topic_id.0).into_bytes()),
+            (EPOCH_CHECKPOINT_FILE, line_checksum::add(&render_epochs(epochs))),
+            (FLAGS_FILE, flags.to_file()),
+        ]
+    }
+
+    /// Indexes are only hints, so an unreadable one counts as empty.
+    fn read_index(&self, log_path: &Path, extension: &str) -> Bytes {
+        read_all(&*self.storage, &log_path.with_extension(extension), MAX_INDEX_BYTES)
+            .ok()
+            .flatten()
+            .unwrap_or_default()
+    }
+
+    fn open(&self, path: &Path) -> Result<Arc<dyn StorageFile>> {
+        self.storage.open_read_only(path).map_err(|error| Error::io("open", path, error))
+    }
+}

@@ -1,0 +1,55 @@
+//! Finds aborted transactions by scanning ahead to their markers.
+//!
+//! The transaction indexes are not used, because after a crash they are complete only once a writer has recovered them.
+
+use std::ops::Range;
+
+use super::files::{BatchLocation, PartitionFiles};
+use crate::error::{Error, Result};
+use crate::partition::producer_state::{ProducerState, parse_control_record};
+use crate::partition::raw_fetch::AbortedRange;
+use crate::segment::AbortedTransaction;
+use crate::types::{LeaderEpoch, Offset, Timestamp};
+
+/// The transactions in a range of offsets. It is kept between reads, so that a long transaction is scanned once.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Lookahead {
+    offsets: Range<Offset>,
+    /// The latest leader epoch during the scan. A truncation changes it.
+    epoch: Option<LeaderEpoch>,
+    last_batch: Option<BatchLocation>,
+    producers: ProducerState,
+    pub(super) aborted: Vec<AbortedRange>,
+}
+
+impl Lookahead {
+    /// Returns a lookahead with the result of every transaction that has records from `first` up to `end`, which must
+    /// not exceed the last stable offset.
+    pub(super) fn covering(&self, files: &PartitionFiles, first: BatchLocation, end: Offset) -> Result<Self> {
+        let (start, epoch) = (first.header.base_offset(), files.latest_epoch());
+        let mut next = if self.offsets.contains(&start) && self.epoch == epoch {
+            self.clone()
+        } else {
+            Self { offsets: start..start, epoch, last_batch: Some(first), ..Self::default() }
+        };
+        let Self { offsets, last_batch, producers, aborted, .. } = &mut next;
+        offsets.start = start;
+        aborted.retain(|range| range.last_offset >= start);
+        if producers.update_last_stable(offsets.end) >= end {
+            return Ok(next);
+        }
+        let log_end = files.scan(offsets.end, last_batch, &mut |BatchLocation { header, .. }, bytes| {
+            if header.is_transactional()
+                && header.record_count() > 0
+                && let Some(entry) = producers.apply(header, parse_control_record(header, bytes), Timestamp(0))
+            {
+                let AbortedTransaction { producer_id, first_offset, last_offset, .. } = entry;
+                aborted.push(AbortedRange { producer_id, first_offset, last_offset });
+            }
+            offsets.end = header.next_offset();
+            Ok(producers.update_last_stable(offsets.end) < end)
+        })?;
+        // If the scan reached the end of the log, a truncation has removed a marker.
+        log_end.map_or(Ok(next), |offset| Err(Error::LogChanged { offset }))
+    }
+}

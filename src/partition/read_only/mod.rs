@@ -1,0 +1,332 @@
+//! Reads a partition without a lock, while another process may be writing it.
+//!
+//! Each operation lists the directory, reads what it needs, and lists the directory again. It is repeated if segments
+//! were replaced in between. Files are never mapped, because the writer can shorten them, and they are not kept open,
+//! so that deleted segments free their space. The log ends at the first invalid batch after the synced offset, which
+//! covers both preallocation and a write in progress.
+
+mod files;
+mod lookahead;
+mod source;
+mod tail;
+
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::offset_location::OffsetLocation;
+use super::published::{LogOffsets, ReadLimit};
+use super::raw_fetch::RawFetch;
+use super::read::{FetchData, ReadOptions};
+use crate::epochs::divergent_offset;
+use crate::error::{Error, Result};
+use crate::record::batches::Batches;
+use crate::types::{IsolationLevel, LeaderEpoch, Offset, Timestamp, TopicPartition};
+use lookahead::Lookahead;
+
+pub(crate) use files::{BatchLocation, PartitionFiles};
+pub(crate) use source::{LogSource, PartitionSource, Visibility};
+pub(crate) use tail::Tail;
+
+/// The interval at which a waiting read looks for new records.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// Reads one partition of a [`ReadOnlyLog`](crate::admin::ReadOnlyLog) from a position that advances with each read.
+///
+/// Keep the value between calls: the first call may scan the active segment, and later calls scan only new batches.
+#[derive(Debug)]
+pub struct ReadOnlyPartition {
+    source: PartitionSource,
+    max_decompressed_bytes: usize,
+    tail: Tail,
+    appended_bytes: u64,
+    cursor: Cursor,
+}
+
+/// The offsets and size of a partition, returned by [`ReadOnlyPartition::status`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct PartitionStatus {
+    /// The first offset that can be read.
+    pub log_start_offset: Offset,
+    /// The offset at which `read_committed` reads stop.
+    pub last_stable_offset: Offset,
+    /// The offset at which `read_uncommitted` reads stop.
+    pub high_watermark: Offset,
+    /// The offset after the last batch that has been written.
+    pub log_end_offset: Offset,
+    /// The size of all batches in bytes, without indexes and preallocation.
+    pub size_bytes: u64,
+    /// The number of segments.
+    pub segments: usize,
+    /// The bytes appended since the first call on this [`ReadOnlyPartition`]. Data that was appended and deleted
+    /// between two calls is not counted.
+    pub appended_bytes: u64,
+}
+
+/// The fetch position, and the state that speeds up a read from it.
+#[derive(Clone, Debug, Default)]
+struct Cursor {
+    /// `None` stands for the log start offset.
+    offset: Option<Offset>,
+    /// The leader epoch of the last batch that was read.
+    epoch: Option<LeaderEpoch>,
+    last_batch: Option<BatchLocation>,
+    lookahead: Lookahead,
+}
+
+impl ReadOnlyPartition {
+    pub(crate) fn new(source: PartitionSource, max_decompressed_bytes: usize) -> Self {
+        Self { source, max_decompressed_bytes, tail: Tail::default(), appended_bytes: 0, cursor: Cursor::default() }
+    }
+
+    /// Returns the topic and the partition index.
+    #[must_use]
+    pub const fn name(&self) -> &TopicPartition {
+        &self.source.name
+    }
+
+    /// Returns the offset of the next read. Before the first read or seek it is `None`, which stands for the log start
+    /// offset.
+    #[must_use]
+    pub const fn position(&self) -> Option<Offset> {
+        self.cursor.offset
+    }
+
+    /// Sets the offset of the next read.
+    pub fn seek(&mut self, offset: Offset) {
+        self.cursor = Cursor { offset: Some(offset), ..Cursor::default() };
+    }
+
+    /// Returns the current offsets and size.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::UnknownTopic`] if the topic was deleted, or its replica was moved off this node.
+    /// - [`Error::LogChanged`] if the writer replaced segments during each of many attempts. Call it again.
+    /// - [`Error::Io`] if a file cannot be read.
+    pub fn status(&mut self) -> Result<PartitionStatus> {
+        let status = self.with_tail(|_, files, tail| {
+            Ok(PartitionStatus {
+                log_start_offset: files.log_start,
+                last_stable_offset: tail.last_stable,
+                high_watermark: tail.high_watermark,
+                log_end_offset: tail.log_end,
+                size_bytes: bytes_from_segment(files, tail, 0),
+                segments: files.segments.len(),
+                appended_bytes: 0,
+            })
+        })?;
+        Ok(PartitionStatus { appended_bytes: self.appended_bytes, ..status })
+    }
+
+    /// Reads batches at the position and moves past them. If there are none, checks again every 10 ms for about
+    /// [`ReadOptions::max_wait`].
+    ///
+    /// # Errors
+    ///
+    /// The position does not change after an error. Use [`seek`](Self::seek) to continue after the first three.
+    ///
+    /// - [`Error::OffsetOutOfRange`] if retention has deleted the position, or it is beyond the log end offset.
+    /// - [`Error::LogTruncation`] if records that were already returned have been truncated.
+    /// - [`Error::Corrupt`] if the next batch is corrupt or missing, or corruption hides the result of its transaction.
+    /// - [`Error::InvalidBatch`], [`Error::CodecDisabled`] or [`Error::DecompressedSizeExceeded`] if the next batch
+    ///   cannot be decoded.
+    /// - Any error from [`status`](Self::status).
+    pub fn read(&mut self, options: ReadOptions) -> Result<FetchData> {
+        let mut remaining = options.max_wait;
+        loop {
+            let fetched;
+            (fetched, self.cursor) = self.with_tail(|this, files, tail| this.fetch(files, tail, options))?;
+            if remaining.is_zero() || !fetched.is_empty() {
+                return Ok(fetched);
+            }
+            std::thread::sleep(remaining.min(POLL_INTERVAL));
+            remaining = remaining.saturating_sub(POLL_INTERVAL);
+        }
+    }
+
+    /// Returns the first offset below the last stable offset whose timestamp is at or after `timestamp` (milliseconds
+    /// since the Unix epoch), or `None` if there is none. Equivalent to Kafka's `offsetsForTimes`.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`read`](Self::read) if the search reaches an unreadable batch.
+    pub fn offset_for_timestamp(&mut self, timestamp: Timestamp) -> Result<Option<Offset>> {
+        self.with_tail(|this, files, tail| {
+            let mut found = None;
+            for (index, segment) in files.segments.iter().enumerate() {
+                let entry = files.time_index(segment).and_then(|time_index| time_index.lookup(timestamp));
+                let from = entry.map_or(segment.base_offset, |entry| entry.offset).max(files.log_start);
+                files.scan_segment(index, from, None, &mut |batch, bytes| {
+                    if batch.header.max_timestamp() >= Some(timestamp) {
+                        found = this.find_record(bytes, files.log_start, Some(timestamp))?;
+                    }
+                    Ok(found.is_none())
+                })?;
+                if found.is_some() {
+                    break;
+                }
+            }
+            Ok(found.map(|(offset, _)| offset).filter(|offset| *offset < tail.last_stable))
+        })
+    }
+
+    pub(crate) const fn appended_bytes(&self) -> u64 {
+        self.appended_bytes
+    }
+
+    /// Like `Partition::locate`, but also returns the timestamp of the next record.
+    pub(crate) fn locate(
+        &mut self,
+        offset: Offset,
+        epoch: Option<LeaderEpoch>,
+    ) -> Result<(OffsetLocation, Option<Timestamp>)> {
+        // A replica can lag behind the leader from which the group has read.
+        let epoch = epoch.filter(|_| !matches!(self.source.visibility, Visibility::Replicated(_)));
+        self.with_tail(|this, files, tail| {
+            let truncated_at = epoch.and_then(|epoch| divergent_offset(&files.epochs, tail.log_end, offset, epoch));
+            let offset = truncated_at.unwrap_or(offset).max(files.log_start).min(tail.last_stable);
+            let index = files.segment_index(offset);
+            let (bytes_from_offset, timestamp) = this.next_record(files, tail, offset)?;
+            let bytes_after_segment = bytes_from_segment(files, tail, index + 1);
+            let location = OffsetLocation {
+                log_start_offset: files.log_start,
+                last_stable_offset: tail.last_stable,
+                high_watermark: tail.high_watermark,
+                log_end_offset: tail.log_end,
+                truncated_at,
+                lag_bytes: bytes_from_offset.saturating_sub(this.next_record(files, tail, tail.last_stable)?.0),
+                bytes_after_segment,
+                segment_bytes: bytes_from_segment(files, tail, index) - bytes_after_segment,
+                segment_max_timestamp: max_timestamp(files, tail, index)?.max(timestamp),
+            };
+            Ok((location, timestamp))
+        })
+    }
+
+    /// Runs `operation` with the current files and end of the log.
+    fn with_tail<T>(&mut self, operation: impl Fn(&Self, &PartitionFiles, &Tail) -> Result<T>) -> Result<T> {
+        if self.source.topic_id.is_none() {
+            self.source.topic_id = self.source.log.topic_id(self.name())?;
+        }
+        let (result, growth, tail) = self.source.with_files(|files| {
+            let tail = self.tail.advanced(files)?;
+            let recent = self.tail.active.map_or(0, |base| bytes_from_segment(files, &tail, files.segment_index(base)));
+            Ok((operation(self, files, &tail)?, recent.saturating_sub(self.tail.active_size()), tail))
+        })?;
+        self.tail = tail;
+        self.appended_bytes += growth;
+        Ok(result)
+    }
+
+    fn check_position(&self, files: &PartitionFiles, log_end_offset: Offset, position: Offset) -> Result<()> {
+        let (partition, log_start_offset) = (self.name().clone(), files.log_start);
+        if let Some(epoch) = self.cursor.epoch
+            && let Some(divergent_offset) = divergent_offset(&files.epochs, log_end_offset, position, epoch)
+        {
+            return Err(Error::LogTruncation { partition, epoch, position, divergent_offset });
+        }
+        if position < log_start_offset || position > log_end_offset {
+            return Err(Error::OffsetOutOfRange { partition, requested: position, log_start_offset, log_end_offset });
+        }
+        Ok(())
+    }
+
+    /// Reads at the position, and returns the cursor for the next read.
+    fn fetch(&self, files: &PartitionFiles, tail: &Tail, options: ReadOptions) -> Result<(FetchData, Cursor)> {
+        let Tail { log_end, high_watermark, last_stable, .. } = *tail;
+        let mut cursor = self.cursor.clone();
+        let offset = cursor.offset.unwrap_or(files.log_start);
+        self.check_position(files, log_end, offset)?;
+        let limit = options.max_offset(LogOffsets { log_end, high_watermark, last_stable });
+        let (mut records, mut end, mut first_transactional) = (Vec::new(), offset, None);
+        if offset < limit {
+            let scanned = files.scan(offset, &mut cursor.last_batch, &mut |batch, bytes| {
+                let is_full = !records.is_empty() && records.len() + bytes.len() > options.max_bytes;
+                if is_full || batch.header.next_offset() > limit {
+                    end = end.max(batch.header.base_offset());
+                    return Ok(false);
+                }
+                records.extend_from_slice(bytes);
+                end = batch.header.next_offset();
+                first_transactional = first_transactional.or(batch.header.is_transactional().then_some(*batch));
+                Ok(end < limit)
+            });
+            match scanned {
+                // The next read reports the corruption.
+                Err(Error::Corrupt { .. }) if !records.is_empty() => {}
+                other => end = other?.unwrap_or(end),
+            }
+        }
+        let mut aborted = Vec::new();
+        if let Some(first) = first_transactional.filter(|_| options.isolation_level == IsolationLevel::ReadCommitted) {
+            let batches_end = cursor.last_batch.map_or(end, |last| last.header.next_offset().min(end));
+            cursor.lookahead = cursor.lookahead.covering(files, first, batches_end.min(last_stable))?;
+            aborted.clone_from(&cursor.lookahead.aborted);
+        }
+        let raw = RawFetch {
+            records: records.into(),
+            next_offset: end,
+            leader_epoch: files.epochs.iter().rfind(|(_, start)| *start < end.min(limit)).map(|(epoch, _)| *epoch),
+            high_watermark: if options.up_to == ReadLimit::LogEnd { log_end } else { high_watermark },
+            last_stable_offset: limit,
+            log_start_offset: files.log_start,
+            aborted,
+        };
+        let fetched = FetchData::from_raw(raw, offset, options.isolation_level, self.max_decompressed_bytes)?;
+        if fetched.next_offset() > offset {
+            cursor.epoch = fetched.leader_epoch();
+        }
+        cursor.offset = Some(fetched.next_offset());
+        Ok((fetched, cursor))
+    }
+
+    /// Returns the number of bytes from the batch at `offset` to the log end, and the timestamp of the record there.
+    fn next_record(&self, files: &PartitionFiles, tail: &Tail, offset: Offset) -> Result<(u64, Option<Timestamp>)> {
+        let (mut found, mut hint) = ((0, None), tail.last_batch);
+        if offset < tail.log_end {
+            files.scan(offset, &mut hint, &mut |batch, bytes| {
+                let record = self.find_record(bytes, offset, None).ok().flatten();
+                let size = bytes_from_segment(files, tail, files.segment_index(batch.segment));
+                found = (size.saturating_sub(batch.position), record.and_then(|(_, timestamp)| timestamp));
+                Ok(false)
+            })?;
+        }
+        Ok(found)
+    }
+
+    /// Returns the offset and timestamp of the first record in `batch` that is at or after both arguments.
+    fn find_record(
+        &self,
+        batch: &[u8],
+        offset: Offset,
+        timestamp: Option<Timestamp>,
+    ) -> Result<Option<(Offset, Option<Timestamp>)>> {
+        let batches = Batches::parse(Bytes::copy_from_slice(batch), self.max_decompressed_bytes)?;
+        let mut records = batches.iter().flat_map(|batch| batch.records());
+        let found = records.find(|record| record.offset() >= offset && record.timestamp() >= timestamp);
+        Ok(found.map(|record| (record.offset(), record.timestamp())))
+    }
+}
+
+/// Returns the total size of the segment at `index` and all later ones.
+fn bytes_from_segment(files: &PartitionFiles, tail: &Tail, index: usize) -> u64 {
+    let active_size = if index < files.segments.len() { tail.active_size() } else { 0 };
+    files.segments.iter().skip(index).map(|segment| segment.sealed_size).sum::<u64>() + active_size
+}
+
+/// Estimates the largest timestamp in a segment. Scans a sealed segment only if it has no time index.
+fn max_timestamp(files: &PartitionFiles, tail: &Tail, index: usize) -> Result<Option<Timestamp>> {
+    let Some(segment) = files.segments.get(index) else { return Ok(None) };
+    let indexed = files.time_index(segment).and_then(|time_index| time_index.last()).map(|entry| entry.timestamp);
+    let last_batch = tail.last_batch.filter(|batch| batch.segment == segment.base_offset);
+    let mut max = indexed.max(last_batch.and_then(|batch| batch.header.max_timestamp()));
+    if max.is_none() {
+        files.scan_segment(index, segment.base_offset, None, &mut |batch, _| {
+            max = max.max(batch.header.max_timestamp());
+            Ok(true)
+        })?;
+    }
+    Ok(max)
+}

@@ -1,0 +1,172 @@
+//! Lists the files of a partition without a lock, and detects the changes that invalidate a listing.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::files::{PartitionFiles, SegmentFile};
+use crate::error::{Error, Result};
+use crate::partition::findings::Findings;
+use crate::partition::leftover_files::read_next_offset;
+use crate::partition::manifest::Manifest;
+use crate::partition::offset_checkpoints::CheckpointKind;
+use crate::partition::partition_dir::{EPOCH_CHECKPOINT_FILE, PartitionFlags, file_base_offset, parse_base_offset};
+use crate::storage::checkpoint::{partition_metadata, read_all, read_epochs};
+use crate::storage::{DirEntry, Storage};
+use crate::sync::Mutex;
+use crate::types::{Offset, TopicId, TopicPartition};
+
+/// The number of times that an operation runs before it gives up because the writer keeps replacing files.
+const MAX_ATTEMPTS: usize = 100;
+const MAX_CHECKPOINT_BYTES: u64 = 256 << 20;
+
+/// A log directory that another process may be writing.
+#[derive(Debug)]
+pub(crate) struct LogSource {
+    pub(crate) storage: Arc<dyn Storage>,
+    pub(crate) directory: PathBuf,
+    /// The bytes and entries of each checkpoint file, so that it is not parsed again for every partition.
+    checkpoints: [Mutex<(Bytes, BTreeMap<TopicPartition, Offset>)>; 4],
+}
+
+impl LogSource {
+    pub(crate) fn new(storage: Arc<dyn Storage>, directory: &Path) -> Self {
+        Self { storage, directory: directory.to_owned(), checkpoints: Default::default() }
+    }
+
+    /// Returns the topic id in a partition's directory, unless it is missing or corrupt.
+    pub(crate) fn topic_id(&self, name: &TopicPartition) -> Result<Option<TopicId>> {
+        let path = self.directory.join(name.to_string()).join(partition_metadata::NAME);
+        Ok(default_if_corrupt(partition_metadata::read(&*self.storage, &path))?.map(TopicId))
+    }
+
+    fn checkpoint(&self, kind: CheckpointKind, name: &TopicPartition) -> Result<Offset> {
+        let path = self.directory.join(kind.file_name());
+        let mut cached = self.checkpoints[kind as usize].lock();
+        let bytes = read_all(&*self.storage, &path, MAX_CHECKPOINT_BYTES)?.unwrap_or_default();
+        if cached.0 != bytes {
+            *cached = (bytes, kind.read(&*self.storage, &path)?.unwrap_or_default());
+        }
+        Ok(cached.1.get(name).copied().unwrap_or_default())
+    }
+}
+
+/// Selects the records that count as committed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Visibility {
+    Written,
+    /// The records below the synced offset in the manifest. After a reboot, everything in the files is synced.
+    Synced,
+    /// The records below the checkpointed high watermark, or below this offset if it is higher.
+    Replicated(Offset),
+}
+
+/// A partition directory that another process may be writing.
+#[derive(Clone, Debug)]
+pub(crate) struct PartitionSource {
+    pub(crate) log: Arc<LogSource>,
+    pub(crate) name: TopicPartition,
+    /// The id that the directory must have, or `None` to accept a directory that has none yet.
+    pub(crate) topic_id: Option<TopicId>,
+    pub(crate) visibility: Visibility,
+}
+
+impl PartitionSource {
+    pub(crate) fn directory(&self) -> PathBuf {
+        self.log.directory.join(self.name.to_string())
+    }
+
+    /// Runs `operation` on a listing, and repeats it if compaction, truncation or retention may have affected it.
+    pub(crate) fn with_files<T>(&self, mut operation: impl FnMut(&PartitionFiles) -> Result<T>) -> Result<T> {
+        let mut files = self.list()?;
+        for _ in 0..MAX_ATTEMPTS {
+            let result = operation(&files);
+            let later = self.list()?;
+            let has_shrunk = later.log_start != files.log_start || later.durable_end < files.durable_end;
+            if files.is_continued_by(&later) && (result.is_ok() || !has_shrunk) {
+                return result;
+            }
+            files = later;
+        }
+        Err(Error::LogChanged { offset: files.durable_end })
+    }
+
+    /// The end offsets are read before the directory, so that the segments reach them. The log start offset and the
+    /// flags are read after it, because the writer stores them before it changes the segments.
+    fn list(&self) -> Result<PartitionFiles> {
+        let (storage, directory) = (&*self.log.storage, self.directory());
+        let checkpoint = |kind| self.log.checkpoint(kind, &self.name);
+        let manifest = Manifest::read(storage, &directory)?;
+        let durable_end = manifest.synced_offset.max(checkpoint(CheckpointKind::RecoveryPoint)?);
+        let high_watermark = match self.visibility {
+            Visibility::Written => None,
+            Visibility::Synced => manifest.is_from_current_boot(storage).then_some(durable_end),
+            Visibility::Replicated(known) => {
+                Some(known.max(checkpoint(CheckpointKind::HighWatermark)?).max(checkpoint(CheckpointKind::Cleaner)?))
+            }
+        };
+        let entries = match storage.list(&directory) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+            entries => entries.map_err(|error| Error::io("list", &directory, error))?,
+        };
+        let mut segments = current_segments(storage, &directory, &entries);
+        let checkpointed_start = checkpoint(CheckpointKind::LogStart)?;
+        let sizes: Vec<_> = segments.iter().map(|segment| (segment.base_offset, segment.sealed_size)).collect();
+        let mut missing = manifest.incomplete_segments(&sizes, checkpointed_start..durable_end);
+        let findings = default_if_corrupt(Findings::read(storage, &directory))?.ranges.into_iter();
+        missing.extend(findings.filter_map(|range| range.is_missing().then_some(range.offsets)));
+        let first = missing.iter().map(|range| range.start).chain(sizes.first().map(|(base, _)| *base)).min();
+        let log_start = checkpointed_start.max(first.unwrap_or_default());
+        segments.drain(..sizes.partition_point(|(base, _)| *base <= log_start).saturating_sub(1));
+        if let Some(active) = segments.last_mut() {
+            active.sealed_size = 0;
+        }
+        let epochs = default_if_corrupt(read_epochs(storage, &directory.join(EPOCH_CHECKPOINT_FILE)))?;
+        let flags = default_if_corrupt(PartitionFlags::read(storage, &directory))?.unwrap_or(PartitionFlags::UNKNOWN);
+        if self.topic_id.is_some() && self.log.topic_id(&self.name)? != self.topic_id {
+            return Err(Error::UnknownTopic { name: self.name.topic.clone() });
+        }
+        Ok(PartitionFiles {
+            storage: Arc::clone(&self.log.storage),
+            snapshots: entries.iter().filter_map(|entry| parse_base_offset(&entry.name, ".snapshot")).collect(),
+            epochs: epochs.unwrap_or_default(),
+            directory,
+            segments,
+            log_start,
+            durable_end,
+            high_watermark,
+            missing,
+            flags,
+        })
+    }
+}
+
+/// Returns the segments that remain once any committed swap is complete.
+fn current_segments(storage: &dyn Storage, directory: &Path, entries: &[DirEntry]) -> Vec<SegmentFile> {
+    let with_suffix = |suffix| {
+        entries.iter().filter_map(move |entry| {
+            let base_offset = parse_base_offset(&entry.name, suffix)?;
+            Some(SegmentFile { base_offset, path: directory.join(&entry.name), sealed_size: entry.len })
+        })
+    };
+    let mut segments: Vec<_> = with_suffix(".log").collect();
+    let min_cleaned = entries.iter().filter_map(|entry| file_base_offset(entry.name.strip_suffix(".cleaned")?)).min();
+    for swap in with_suffix(".log.swap").filter(|swap| min_cleaned.is_none_or(|min| swap.base_offset < min)) {
+        // If the file was renamed, the next listing differs. Any other error recurs when the file is scanned.
+        let end = read_next_offset(storage, &swap.path, swap.base_offset).unwrap_or_default();
+        segments.retain(|old| !(swap.base_offset..end.max(swap.base_offset.plus(1))).contains(&old.base_offset));
+        segments.push(swap);
+    }
+    segments.sort_by_key(|segment| segment.base_offset);
+    segments
+}
+
+fn default_if_corrupt<T: Default>(result: Result<T>) -> Result<T> {
+    match result {
+        Err(Error::CorruptFile { .. }) => Ok(T::default()),
+        other => other,
+    }
+}

@@ -1,0 +1,91 @@
+//! Follows the end of a partition, and derives its offsets from the batches.
+
+use super::files::{BatchLocation, PartitionFiles};
+use crate::error::{Error, Result};
+use crate::partition::producer_state::{ProducerState, parse_control_record};
+use crate::partition::snapshot_codec;
+use crate::partition::snapshot_files::{MAX_SNAPSHOT_BYTES, file_name};
+use crate::record::header::BatchHeader;
+use crate::storage::checkpoint::read_all;
+use crate::types::{Offset, Timestamp};
+
+/// The state at the end of the last scan.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Tail {
+    /// The base offset of the active segment, or `None` before the first scan.
+    pub(super) active: Option<Offset>,
+    pub(crate) last_batch: Option<BatchLocation>,
+    pub(crate) log_end: Offset,
+    pub(crate) high_watermark: Offset,
+    pub(crate) last_stable: Offset,
+    /// The highest high watermark that the files have specified. It still applies while the manifest is rewritten.
+    limit: Option<Offset>,
+    producers: ProducerState,
+}
+
+impl Tail {
+    /// Returns the state at the current end of the log. Skips corrupt batches, which reads report.
+    pub(crate) fn advanced(&self, files: &PartitionFiles) -> Result<Self> {
+        let is_in_place = self.last_batch.map_or(Ok(true), |batch| files.contains(&batch))?;
+        let limit = files.high_watermark.max(self.limit.filter(|_| is_in_place));
+        // Starting again after each roll discards the state of expired producers.
+        let can_continue = is_in_place && self.active == Some(files.active_base_offset());
+        let mut tail = if can_continue { self.clone() } else { Self::starting_point(files, limit)? };
+        tail.limit = limit;
+        let mut last_batch = tail.last_batch;
+        let log_end = loop {
+            let scanned = files.scan(tail.log_end, &mut last_batch, &mut |batch, bytes| {
+                tail.push(&batch.header, bytes);
+                Ok(true)
+            });
+            match scanned {
+                Err(Error::Corrupt { offsets, .. }) if offsets.end > tail.log_end => tail.log_end = offsets.end,
+                other => break other?.unwrap_or(tail.log_end),
+            }
+        };
+        tail.last_batch = last_batch;
+        tail.set_log_end(log_end);
+        tail.high_watermark = tail.high_watermark.max(files.log_start);
+        tail.last_stable = tail.last_stable.max(files.log_start);
+        Ok(tail)
+    }
+
+    /// Applies the next batch of the log.
+    pub(crate) fn push(&mut self, header: &BatchHeader, bytes: &[u8]) {
+        if header.is_transactional() {
+            self.producers.apply(header, parse_control_record(header, bytes), Timestamp(0));
+        }
+        self.set_log_end(header.next_offset());
+    }
+
+    /// Returns the size in bytes of the batches in the active segment.
+    pub(super) fn active_size(&self) -> u64 {
+        let last = self.last_batch.filter(|batch| Some(batch.segment) == self.active);
+        last.map_or(0, |batch| batch.position + batch.header.size())
+    }
+
+    fn set_log_end(&mut self, end: Offset) {
+        self.log_end = end;
+        self.high_watermark = self.limit.map_or(end, |limit| limit.min(end));
+        self.last_stable = self.producers.update_last_stable(self.high_watermark);
+    }
+
+    /// Returns the latest state that is known without a scan.
+    fn starting_point(files: &PartitionFiles, limit: Option<Offset>) -> Result<Self> {
+        let active = files.active_base_offset();
+        let at = |log_end, producers| Self { active: Some(active), log_end, producers, ..Self::default() };
+        let known_end = files.durable_end.max(active);
+        if !files.flags.has_transactions {
+            return Ok(at(known_end, ProducerState::default()));
+        }
+        let first = files.segments.first().map_or(active, |first| first.base_offset);
+        let usable = first..=limit.map_or(known_end, |limit| limit.min(known_end));
+        for &offset in files.snapshots.iter().rev().filter(|offset| usable.contains(offset)) {
+            let bytes = read_all(&*files.storage, &files.directory.join(file_name(offset)), MAX_SNAPSHOT_BYTES)?;
+            if let Some(Ok(producers)) = bytes.map(|bytes| snapshot_codec::parse(&bytes, offset)) {
+                return Ok(at(offset, producers));
+            }
+        }
+        Ok(at(first, ProducerState::default()))
+    }
+}

@@ -1,0 +1,206 @@
+//! Backups. `TAFFRAIL_BACKUPS=100` sets the number of backups under load, here and in `tests/process`.
+
+use std::os::unix::fs::MetadataExt;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use taffrail::admin::BackupOptions;
+use taffrail::clock::ManualClock;
+use taffrail::config::{CleanupPolicy, Retention};
+use taffrail::error::LogDirProblem;
+use taffrail::partition::TruncateMode;
+use taffrail::storage::{Fault, MemoryStorage};
+use taffrail::{Error, Log, LogBuilder, Offset, Timestamp, TopicConfig};
+
+use crate::support::cluster::{DIRECTORY, TestCluster};
+use crate::support::env_count;
+use crate::support::hooked_storage::{HookPoint, HookedStorage};
+use crate::support::pipeline::{Pipeline, append_numbers, check_restored, numbers, read_values, values_below};
+use crate::support::trees::snapshot_directory;
+
+fn builder(storage: &MemoryStorage, directory: &str) -> LogBuilder {
+    let clock = Arc::new(ManualClock::at(Timestamp(1_000_000)));
+    Log::builder(directory).storage(storage.shared()).clock(clock).background_threads(false).disk_reserve_bytes(0)
+}
+
+/// Returns a log whose topic `t` has a sealed and an active segment of ten records each.
+fn source(builder: LogBuilder) -> Log {
+    let log = builder.open().unwrap();
+    log.create_topic("t", TopicConfig::new().retention(Retention::forever())).unwrap();
+    append_numbers(&log, "t", 0..10);
+    log.partition("t", 0).unwrap().roll().unwrap();
+    append_numbers(&log, "t", 10..20);
+    log
+}
+
+fn restore(storage: &MemoryStorage) -> taffrail::Result<Log> {
+    builder(&storage.snapshot(), "backup").open()
+}
+
+/// Returns the name, config and values of each topic.
+fn contents(log: &Log) -> Vec<(String, TopicConfig, Vec<String>)> {
+    assert!(log.recovery_problems().is_empty(), "{:?}", log.recovery_problems());
+    let topics = log.list_topics().into_iter().map(|name| log.describe_topic(&name).unwrap());
+    topics.map(|topic| (topic.name.clone(), topic.config, values_below(log, &topic.name, 0, Offset::MAX))).collect()
+}
+
+#[test]
+fn backups_under_transactional_load_restore_to_a_consistent_state() {
+    let storage = MemoryStorage::new(1);
+    let log = builder(&storage, "data").open().unwrap();
+    let pipeline = Arc::new(Mutex::new(Pipeline::new(&log)));
+    // The pipeline runs at irregular intervals between the reads of the backup.
+    let (hooked, load, mut random) = (HookedStorage::new(storage.shared()), Arc::clone(&pipeline), 1_u64);
+    hooked.set_non_reentrant_hook(HookPoint::BeforeRead, move |path| {
+        random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+        match (random >> 33) % 100 {
+            _ if path.extension().is_none_or(|extension| extension != "log") => {}
+            0 => load.lock().unwrap().compact(),
+            1..12 => load.lock().unwrap().step(),
+            _ => {}
+        }
+    });
+    let reader = Log::builder("data").storage(hooked.shared()).open_read_only().unwrap();
+    for _ in 0..env_count("TAFFRAIL_BACKUPS", 5) {
+        let acknowledged = pipeline.lock().unwrap().count;
+        reader.backup("backup").unwrap();
+        assert!(check_restored(&restore(&storage).unwrap()) >= acknowledged);
+    }
+    assert!(pipeline.lock().unwrap().count > 0);
+}
+
+#[test]
+fn repeated_backup_copies_only_the_changes() {
+    let storage = MemoryStorage::new(1);
+    let log = source(builder(&storage, "data"));
+    let backup = || {
+        let report = log.backup("backup").unwrap();
+        assert_eq!(contents(&restore(&storage).unwrap()), contents(&log));
+        report
+    };
+    append_numbers(&log, "t", 20..100);
+    let first = backup();
+    assert_eq!((first.copied_bytes, backup().copied_bytes), (first.size_bytes, 0));
+    append_numbers(&log, "t", 100..101);
+    assert!(backup().copied_bytes < 200);
+
+    let partition = log.partition("t", 0).unwrap();
+    partition.delete_records(Some(Offset(12))).unwrap();
+    assert!(backup().size_bytes < first.size_bytes);
+    partition.truncate_to(Offset(100), TruncateMode::Force).unwrap();
+    append_numbers(&log, "t", 200..202);
+    backup();
+    log.set_topic_config("t", TopicConfig::new().cleanup_policy(CleanupPolicy::Compact)).unwrap();
+    partition.roll().unwrap();
+    log.compact("t", 0).unwrap();
+    backup();
+    log.delete_topic("t").unwrap();
+    log.create_topic("t", TopicConfig::new()).unwrap();
+    backup();
+}
+
+#[test]
+fn interrupted_backup_is_recognizable_and_leaves_the_previous_one_usable() {
+    for has_previous in [false, true] {
+        let original = MemoryStorage::new(1);
+        let log = source(builder(&original, "data"));
+        log.create_topic("deleted", TopicConfig::new()).unwrap();
+        let old = has_previous.then(|| log.backup("backup").map(|_| contents(&log)).unwrap());
+        append_numbers(&log, "t", 20..25);
+        log.partition("t", 0).unwrap().roll().unwrap();
+        log.partition("t", 0).unwrap().delete_records(Some(Offset(10))).unwrap();
+        log.delete_topic("deleted").unwrap();
+        log.create_topic("new", TopicConfig::new()).unwrap();
+        let new = contents(&log);
+        log.close().unwrap();
+
+        let backup = |storage: &MemoryStorage| builder(storage, "data").open_read_only()?.backup("backup");
+        let trial = original.snapshot();
+        trial.record_history();
+        backup(&trial).unwrap();
+        let steps = trial.history().into_iter().filter(|operation| operation.kind.is_mutating());
+        for (step, fault) in steps.flat_map(|step| ["power loss", "kill", "error"].map(|fault| (step.number, fault))) {
+            let storage = original.snapshot();
+            match fault {
+                "power loss" => storage.crash_at(step),
+                "kill" => storage.kill_at(step),
+                _ => storage.fail_at(step, Fault::Io),
+            }
+            let result = backup(&storage);
+            let storage = if fault == "power loss" { storage.crash(step) } else { storage.kill() };
+            let has_marker = storage.contents("backup/backup-unfinished.taffrail").is_some();
+            let restored = match restore(&storage) {
+                Err(Error::InvalidLogDir { reason: LogDirProblem::UnfinishedBackup, .. }) => None,
+                // Without a marker, the directory of a first backup is still empty.
+                log => Some(contents(&log.unwrap())).filter(|topics| has_marker || !topics.is_empty()),
+            };
+            let is_new = restored.as_ref() == Some(&new);
+            assert!(is_new || (restored == old && result.is_err()), "{fault} at {step}: {restored:?}");
+            if has_previous && !is_new {
+                let reader = builder(&storage, "backup").open_read_only().unwrap();
+                assert_eq!(reader.backup_info().unwrap().unwrap().was_interrupted, has_marker);
+                assert_eq!(read_values(&mut reader.partition("t", 0).unwrap(), 1000).unwrap(), numbers(0..20));
+            }
+            backup(&storage).unwrap();
+            assert_eq!(contents(&restore(&storage.crash(step)).unwrap()), new, "{fault} at {step}");
+        }
+    }
+}
+
+#[test]
+fn corruption_fails_the_backup_and_keeps_the_previous_one() {
+    let storage = MemoryStorage::new(1);
+    let log = source(builder(&storage, "data"));
+    log.backup("backup").unwrap();
+    let previous = contents(&log);
+    log.partition("t", 0).unwrap().roll().unwrap();
+    append_numbers(&log, "t", 20..21);
+    storage.flip_bit("data/t-0/00000000000000000020.log", 65, 0).unwrap();
+    assert!(matches!(log.backup("backup"), Err(Error::Corrupt { .. })));
+    assert!(builder(&storage, "backup").open_read_only().unwrap().backup_info().unwrap().unwrap().was_interrupted);
+    assert_eq!(contents(&restore(&storage).unwrap()), previous);
+}
+
+#[test]
+fn backup_never_overwrites_other_data() {
+    let storage = MemoryStorage::new(1);
+    let [log, other] = ["data", "other"].map(|directory| source(builder(&storage, directory)));
+    log.backup("backup").unwrap();
+    assert!(matches!(other.backup("backup"), Err(Error::InconsistentClusterId { .. })));
+    builder(&storage, "backup").open().unwrap().close().unwrap();
+    for target in ["other", "backup"] {
+        assert!(matches!(log.backup(target), Err(Error::InvalidLogDir { reason: LogDirProblem::NotABackup, .. })));
+    }
+    for target in ["data", "data/backups/1", "other/backup"] {
+        assert!(matches!(log.backup(target), Err(Error::PolicyViolation(_))));
+    }
+}
+
+#[test]
+fn inodes_are_shared_only_on_request() {
+    let directory = tempfile::tempdir().unwrap();
+    let log = source(Log::builder(directory.path().join("data")));
+    for hard_links in [false, true] {
+        let target = directory.path().join(hard_links.to_string());
+        log.backup_with(&target, &BackupOptions::new().hard_links(hard_links)).unwrap();
+        let files = snapshot_directory(&target).into_keys().filter(|path| path.is_file());
+        assert_eq!(files.filter(|path| path.metadata().unwrap().nlink() > 1).count(), usize::from(hard_links));
+        assert_eq!(contents(&Log::open(target).unwrap()), contents(&log));
+    }
+}
+
+#[test]
+fn backup_of_a_cluster_node_opens_as_a_standalone_log() {
+    let cluster = TestCluster::new(3);
+    cluster.create_topic("t", TopicConfig::new().retention(Retention::forever()));
+    cluster.create_topic("spread", TopicConfig::new().partitions(3).replication_factor(1));
+    append_numbers(&cluster.log(0), "t", 0..5);
+    cluster.run_for(Duration::from_secs(1));
+    let node = cluster.followers("t", 0)[0];
+    assert_eq!(cluster.log(node).backup("backup").unwrap().missing_partitions.len(), 2);
+    let restored = restore(&cluster.storage(node)).unwrap();
+    append_numbers(&restored, "t", 5..6);
+    assert_eq!(contents(&restored)[1].2, numbers(0..6));
+    let reader = builder(&cluster.storage(node), DIRECTORY).open_read_only().unwrap();
+    assert!(matches!(reader.backup("backup"), Err(Error::PolicyViolation(_))));
+}

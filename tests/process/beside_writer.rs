@@ -1,0 +1,67 @@
+//! Reads and backs up a log that another process is writing.
+
+use std::io::{self, Read};
+use std::process::Stdio;
+use std::thread;
+
+use taffrail::{Log, Offset};
+
+use crate::support::pipeline::{Pipeline, check_restored, numbers, read_values};
+use crate::support::trees::{copy_tree, snapshot_directory};
+use crate::support::{child, env_count, wait_until};
+
+/// Runs the pipeline until the parent kills this process or exits.
+fn write(directory: &str) {
+    let parent = thread::spawn(|| io::stdin().read_to_end(&mut Vec::new()));
+    let mut pipeline = Pipeline::new(&Log::open(directory).unwrap());
+    while !parent.is_finished() {
+        pipeline.step();
+        if pipeline.count.is_multiple_of(50) {
+            pipeline.compact();
+        }
+    }
+}
+
+#[test]
+fn tailing_and_backups_work_beside_a_writer_process() {
+    if let Some(directory) = child::enter() {
+        return write(&directory);
+    }
+    let source = tempfile::tempdir().unwrap();
+    // On Linux, this is another file system.
+    let other_directory = || tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
+    let backup = other_directory();
+    let mut writer = child::spawn(child::command(&child::current_test(), source.path()).stdin(Stdio::piped()));
+    wait_until("the topics exist", || Log::open_read_only(&source).and_then(|log| log.topic("last")).is_ok());
+    let log = Log::open_read_only(&source).unwrap();
+    let [mut input, mut last] = ["input", "last"].map(|topic| log.partition(topic, 0).unwrap());
+    let mut seen = Vec::new();
+    for _ in 0..env_count("TAFFRAIL_BACKUPS", 4) {
+        let previous_count = seen.len();
+        wait_until("there are new records", || {
+            seen.extend(read_values(&mut input, 4096).unwrap());
+            seen.len() > previous_count + 1
+        });
+        assert_eq!(seen, numbers(0..seen.len()));
+        last.seek(Offset::ZERO);
+        let latest: usize = read_values(&mut last, 64 << 10).unwrap().last().unwrap().parse().unwrap();
+        assert!(latest + 2 >= seen.len());
+
+        log.backup(&backup).unwrap();
+        let restored = other_directory();
+        copy_tree(backup.path(), restored.path());
+        assert!(check_restored(&Log::open(&restored).unwrap()) >= seen.len());
+    }
+    writer.kill().unwrap();
+    writer.wait().unwrap();
+
+    let files = snapshot_directory(source.path());
+    seen.extend(read_values(&mut input, 4096).unwrap());
+    assert_eq!(log.lag("audit").unwrap().total.invalid_offsets, 0);
+    log.backup(&backup).unwrap();
+    assert!(snapshot_directory(source.path()) == files);
+    let recovered = check_restored(&Log::open(&source).unwrap());
+    seen.extend(read_values(&mut input, 4096).unwrap());
+    assert_eq!(seen, numbers(0..recovered));
+    assert_eq!(check_restored(&Log::open(&backup).unwrap()), recovered);
+}

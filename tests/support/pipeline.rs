@@ -1,0 +1,124 @@
+//! An exactly-once pipeline, and the checks that a consistent copy of its log passes.
+//!
+//! One producer writes consecutive numbers to both partitions of `input` and to one key of the compacted topic `last`.
+//! Another copies `input-0` to `copied`, with its offsets. The group `audit` commits offsets without transactions.
+
+use std::time::Duration;
+
+use taffrail::config::CleanupPolicy;
+use taffrail::partition::ReadOnlyPartition;
+use taffrail::producer::TransactionalProducer;
+use taffrail::{Consumer, Log, Offset, ReadOptions, Record, TopicConfig};
+
+pub(crate) struct Pipeline {
+    log: Log,
+    counter: TransactionalProducer,
+    copier: TransactionalProducer,
+    input: Consumer,
+    audit: Consumer,
+    /// The number of values that have been committed to `input`.
+    pub(crate) count: usize,
+}
+
+impl Pipeline {
+    pub(crate) fn new(log: &Log) -> Self {
+        let config = TopicConfig::new().segment_bytes(16 << 10);
+        log.create_topic("input", config.clone().partitions(2)).unwrap();
+        log.create_topic("copied", config.clone()).unwrap();
+        log.create_topic("last", config.cleanup_policy(CleanupPolicy::Compact)).unwrap();
+        let [counter, copier] = ["counter", "copier"].map(|id| log.transactional_producer(id).open().unwrap());
+        let [input, audit] = ["copier", "audit"].map(|id| log.consumer(id).assign([("input", 0)]).open().unwrap());
+        Self { log: log.clone(), counter, copier, input, audit, count: 0 }
+    }
+
+    pub(crate) fn step(&mut self) {
+        if self.count.is_multiple_of(4) {
+            self.write("aborted", false);
+        }
+        self.write(&self.count.to_string(), true);
+        self.count += 1;
+
+        let records = self.input.poll(Duration::ZERO).unwrap();
+        let transaction = self.copier.begin().unwrap();
+        for record in &records {
+            transaction.send("copied", Record::new(record.value_str().unwrap())).unwrap();
+        }
+        transaction.send_offsets(self.input.transaction_offsets()).unwrap();
+        transaction.commit().unwrap();
+        self.audit.poll(Duration::ZERO).unwrap();
+        self.audit.commit().unwrap();
+    }
+
+    pub(crate) fn compact(&self) {
+        self.log.partition("last", 0).unwrap().roll().unwrap();
+        self.log.compact("last", 0).unwrap();
+    }
+
+    fn write(&mut self, value: &str, commit: bool) {
+        let transaction = self.counter.begin().unwrap();
+        for (topic, partition) in [("input", 0), ("input", 1), ("last", 0)] {
+            transaction.send(topic, Record::new(value).key("key").partition(partition)).unwrap().wait().unwrap();
+        }
+        if commit { transaction.commit() } else { transaction.abort() }.unwrap();
+    }
+}
+
+/// Checks a restored log, and returns the number of values in `input`.
+pub(crate) fn check_restored(log: &Log) -> usize {
+    assert!(log.recovery_problems().is_empty(), "{:?}", log.recovery_problems());
+    let end = log.partition("input", 0).unwrap().log_end_offset();
+    // A new producer ends the transaction of its predecessor.
+    for id in ["counter", "copier"] {
+        log.transactional_producer(id).open().unwrap();
+    }
+    let [copier, audit] = ["copier", "audit"].map(|group| {
+        let offsets = log.describe_group(group).map(|group| group.offsets).unwrap_or_default();
+        offsets.first().map_or(Offset::ZERO, |offset| offset.committed.offset)
+    });
+    assert!(copier.max(audit) <= end, "offsets {copier} and {audit} are ahead of {end}");
+    let input = values_below(log, "input", 0, Offset::MAX);
+    assert_eq!(input, numbers(0..input.len()));
+    assert_eq!(values_below(log, "input", 1, Offset::MAX), input);
+    assert_eq!(values_below(log, "last", 0, Offset::MAX).last(), input.last());
+    assert_eq!(values_below(log, "copied", 0, Offset::MAX), values_below(log, "input", 0, copier));
+    input.len()
+}
+
+pub(crate) fn numbers(range: std::ops::Range<usize>) -> Vec<String> {
+    range.map(|number| number.to_string()).collect()
+}
+
+/// Returns the committed values below `end`.
+pub(crate) fn values_below(log: &Log, topic: &str, index: u32, end: Offset) -> Vec<String> {
+    let partition = log.partition(topic, index).unwrap();
+    let (mut values, mut offset) = (Vec::new(), partition.log_start_offset());
+    while offset < partition.last_stable_offset() {
+        let fetched = partition.read(offset, ReadOptions::new()).unwrap();
+        let records = fetched.records().filter(|record| record.offset() < end);
+        values.extend(records.map(|record| record.value_str().unwrap().to_owned()));
+        offset = fetched.next_offset();
+    }
+    values
+}
+
+/// Reads committed values, at least up to the current last stable offset.
+pub(crate) fn read_values(partition: &mut ReadOnlyPartition, max_bytes: usize) -> taffrail::Result<Vec<String>> {
+    let (mut values, end) = (Vec::new(), partition.status()?.last_stable_offset);
+    loop {
+        let fetched = partition.read(ReadOptions::new().max_bytes(max_bytes))?;
+        values.extend(fetched.records().map(|record| record.value_str().unwrap().to_owned()));
+        if fetched.next_offset() >= end {
+            return Ok(values);
+        }
+    }
+}
+
+/// Appends one batch per number to partition 0. Its key is the last digit, and its timestamp is 1,000,000 + the number.
+pub(crate) fn append_numbers(log: &Log, topic: &str, range: std::ops::Range<usize>) {
+    let producer = log.producer().open().unwrap();
+    for value in numbers(range) {
+        let timestamp = taffrail::Timestamp(1_000_000 + value.parse::<i64>().unwrap());
+        let record = Record::new(&value).key(&value[value.len() - 1..]).partition(0).timestamp(timestamp);
+        producer.send(topic, record).unwrap().wait().unwrap();
+    }
+}
